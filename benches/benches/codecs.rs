@@ -3,12 +3,12 @@
 use std::hint::black_box;
 
 use criterion::{BenchmarkId, Criterion, Throughput, criterion_group, criterion_main};
-use windlass_common::codec::{Codec, Patch, Scratch};
-use windlass_common::rng::{Purpose, normal};
+use windlass_common::codec::{Codec, CodecScratch, Patch};
+use windlass_common::rng::{RngPurpose, normal};
 
 /// The number of values of 2NN, which fit into the last cache, and a number that does not.
 const SIZES: [(&str, usize); 2] = [("2nn", 199_210), ("16Mi", 16 << 20)];
-const PURPOSE: Purpose<'static> = Purpose::PushRounding { source: 0, variable: 0, step: 0 };
+const PURPOSE: RngPurpose<'static> = RngPurpose::PushRounding { source: 0, variable: 0, step: 0 };
 
 fn cases() -> Vec<Codec> {
     let others = ["topk:0.1%", "topk:10%"].map(|text| text.parse().expect("topk is a codec"));
@@ -20,9 +20,9 @@ fn codecs(c: &mut Criterion) {
     group.sample_size(20);
     for (size, len) in SIZES {
         let mut variable = vec![0.0; len];
-        normal(1, Purpose::InitialValues("bench"), 0, 1e-3, &mut variable);
+        normal(1, RngPurpose::InitialValues("bench"), 0, 1e-3, &mut variable);
         let (mut residual, mut decoded) = (vec![0.0; len], vec![0.0; len]);
-        let (mut scratch, mut bytes) = (Scratch::default(), Vec::new());
+        let (mut scratch, mut bytes) = (CodecScratch::default(), Vec::new());
         group.throughput(Throughput::Bytes(4 * len as u64));
         for codec in cases() {
             let name = |what: &str| BenchmarkId::new(format!("{codec}, {what}"), size);
@@ -57,11 +57,11 @@ fn patches(c: &mut Criterion) {
     group.sample_size(20);
     for (size, len) in SIZES {
         let (mut values, mut reference) = (vec![0.0; len], vec![0.0; len]);
-        normal(1, Purpose::InitialValues("bench"), 0, 1e-3, &mut values);
+        normal(1, RngPurpose::InitialValues("bench"), 0, 1e-3, &mut values);
         let mut bytes = Vec::new();
         group.throughput(Throughput::Bytes(4 * len as u64));
         for share in ["topk:2%", "topk:5%", "topk:20%"] {
-            let patch = Patch::of(share.parse().expect("topk is a codec")).expect("there are patches");
+            let patch = Patch::for_codec(share.parse().expect("topk is a codec")).expect("there are patches");
             let name = |what: &str| BenchmarkId::new(format!("{share}, {what}"), size);
             group.bench_function(name("write"), |b| {
                 b.iter(|| {

@@ -6,8 +6,8 @@ use criterion::{BenchmarkId, Criterion, Throughput, criterion_group, criterion_m
 use ndarray::Array2;
 use ndarray::linalg::general_mat_mul;
 use windlass_benches::setting::plan;
-use windlass_common::kernels::floats::Floats;
-use windlass_worker::data::{self, Gathered};
+use windlass_common::kernels::floats::AlignedFloats;
+use windlass_worker::data::{self, BatchBuffer};
 use windlass_worker::models::{self, Batch};
 
 /// A product of an m x k by a k x n matrix.
@@ -55,14 +55,14 @@ fn gradients(c: &mut Criterion) {
         let values =
             plan(name, 1, 1).and_then(|p| Ok(p.layout()?.initial_values(1))).expect("it is built in");
         let mut gradient = vec![0.0; values.len()];
-        let mut gathered = Gathered::default();
+        let mut gathered = BatchBuffer::default();
         digits.gather(&(0..batch as u32).collect::<Vec<_>>(), &mut gathered);
         let batch_of_digits = gathered.batch();
         group.bench_function(BenchmarkId::new(format!("{name}, digits"), batch), |b| {
             b.iter(|| model.gradient(&values, batch_of_digits, &mut gradient));
         });
         if batch < 64 {
-            let (mut values, mut room) = (values.clone(), Floats::default());
+            let (mut values, mut room) = (values.clone(), AlignedFloats::default());
             group.bench_function(
                 BenchmarkId::new(format!("{name}, digits, with a client's step"), batch),
                 |b| {

@@ -1,10 +1,10 @@
 //! Reads figures of the machine, such as stolen time, and computes medians.
 
-pub use windlass_process::Ticks;
+pub use windlass_process::CpuTicks;
 
 /// Prints the fraction of the CPU time that has been stolen since an earlier reading.
-pub fn print_steal_since(before: Option<Ticks>) {
-    if let Some(fraction) = before.and_then(|before| Ticks::now()?.stolen_fraction_since(before)) {
+pub fn print_steal_since(before: Option<CpuTicks>) {
+    if let Some(fraction) = before.and_then(|before| CpuTicks::now()?.stolen_fraction_since(before)) {
         println!("stolen time {:.1} %", fraction * 100.0);
     }
 }

@@ -8,10 +8,10 @@ use anyhow::Context;
 use windlass_common::ids::{ServerId, WorkerId};
 use windlass_common::plan::{
     Clients, Cluster, Codecs, Data, FORMAT, Heterogeneity, LEASE_S, Membership, Mode, Model, Plan,
-    STALL_DEADLINE_S, StalenessScaling, Training,
+    STALL_TIMEOUT_S, StalenessScaling, Training,
 };
-use windlass_common::schedule::{Schedule, Shape};
-use windlass_ps::{Options, ServerRole};
+use windlass_common::schedule::{Schedule, ScheduleShape};
+use windlass_ps::{ServerOptions, ServerRole};
 use windlass_transport::{Identity, Role, RunAuthority};
 use windlass_worker::models;
 
@@ -47,7 +47,7 @@ pub fn plan(model: &str, workers: u32, pushes: u64) -> anyhow::Result<Plan> {
             join_deadline_s: 30,
             rejoin_deadline_s: 30,
             lease_s: LEASE_S,
-            stall_deadline_s: STALL_DEADLINE_S,
+            stall_deadline_s: STALL_TIMEOUT_S,
         },
         clients: Clients::one_per_worker(workers),
         codecs: Codecs::default(),
@@ -64,7 +64,7 @@ pub fn plan(model: &str, workers: u32, pushes: u64) -> anyhow::Result<Plan> {
             overlap: true,
         },
         optimizer: "sgd".parse()?,
-        schedule: Schedule { rate: 0.01, warm_up: 0.0, shape: Shape::Constant },
+        schedule: Schedule { rate: 0.01, warm_up: 0.0, shape: ScheduleShape::Constant },
         checkpoints: Default::default(),
         data: Data {
             path: String::new(),
@@ -110,17 +110,17 @@ pub fn serve(plan: Plan, identity: Identity, directory: &Path) -> anyhow::Result
     let run_directory: PathBuf = directory.join("run");
     std::thread::spawn(move || -> anyhow::Result<()> {
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
-        let options = Options {
+        let options = ServerOptions {
             identity,
             listen: SocketAddr::from(([127, 0, 0, 1], 0)),
             advertise: None,
-            part: ServerRole::Coordinator {
+            role: ServerRole::Coordinator {
                 plan: Box::new(plan),
                 run_directory,
                 resume: false,
                 checkpoints: None,
             },
-            connect_deadline: Duration::from_secs(10),
+            connect_timeout: Duration::from_secs(10),
             apply_threads: 1,
         };
         let ready = move |address| {

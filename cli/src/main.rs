@@ -20,21 +20,21 @@ mod ui;
 use std::process::ExitCode;
 use std::time::SystemTime;
 
-use windlass_process::{readable, with_hint_lines};
+use windlass_process::{sanitize_for_terminal, with_hint_lines};
 
 fn main() -> ExitCode {
     let started = SystemTime::now();
     let (command, given) = args::parse(std::env::args_os()).unwrap_or_else(|error| exit_with(&error));
     windlass_process::start_log("warn");
     evaluation::mnist::provide();
-    windlass_process::allow_open_files();
+    windlass_process::raise_open_files_limit();
     windlass_process::report(commands::run(command, given, started))
 }
 
 /// Prints a usage error, or the help that was asked for.
 fn exit_with(error: &clap::Error) -> ! {
     let original = error.render().to_string();
-    let text = with_hint_lines(&readable(&original));
+    let text = with_hint_lines(&sanitize_for_terminal(&original));
     if text == original {
         // clap adds color.
         error.exit();

@@ -3,9 +3,9 @@
 use windlass_common::ids::{Examples, MembershipVersion};
 use windlass_common::optimizer::Optimizer;
 use windlass_common::plan::{
-    Clients, Cluster, Data, FORMAT, LEASE_S, Membership, Mode, Model, Plan, STALL_DEADLINE_S, Training,
+    Clients, Cluster, Data, FORMAT, LEASE_S, Membership, Mode, Model, Plan, STALL_TIMEOUT_S, Training,
 };
-use windlass_common::wire::{CheckpointStatus, Checkpointed, Meter, Phase, Status, TableStatus};
+use windlass_common::wire::{CheckpointStatus, CompletedCheckpoint, Phase, ServerMeter, Status, TableStatus};
 use windlass_worker::models::by_name;
 
 use crate::args::{self, Command};
@@ -31,7 +31,7 @@ pub(crate) fn plan_of_model(model: &str, servers: u32, shards_per_server: u32) -
             join_deadline_s: 60,
             rejoin_deadline_s: 30,
             lease_s: LEASE_S,
-            stall_deadline_s: STALL_DEADLINE_S,
+            stall_deadline_s: STALL_TIMEOUT_S,
         },
         clients: Clients::one_per_worker(2),
         log: Default::default(),
@@ -95,7 +95,7 @@ pub(crate) fn status(examples: u64, target: u64) -> Status {
         first_applied_us: None,
         placement: Vec::new(),
         checkpoints: CheckpointStatus::default(),
-        meter: Meter { wire_up: examples * 3, wire_down: examples, ..Meter::default() },
+        meter: ServerMeter { wire_up: examples * 3, wire_down: examples, ..ServerMeter::default() },
         workers: Vec::new(),
         shards: Vec::new(),
         blocked: Vec::new(),
@@ -109,8 +109,8 @@ pub(crate) fn status(examples: u64, target: u64) -> Status {
 }
 
 /// A saved checkpoint.
-pub(crate) fn kept(number: u64, examples: u64) -> Checkpointed {
-    Checkpointed { number, at_us: 5, examples: Examples(examples), rounds: 0 }
+pub(crate) fn kept(number: u64, examples: u64) -> CompletedCheckpoint {
+    CompletedCheckpoint { number, at_us: 5, examples: Examples(examples), rounds: 0 }
 }
 
 /// The most embedding tables that a model may have. The largest come last, and have awkward names.

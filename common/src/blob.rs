@@ -129,7 +129,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bytes_survive_in_any_length() {
+    fn bytes_of_any_length_round_trip() {
         let bytes: Vec<u8> = (0..=255).rev().collect();
         for len in 0..10 {
             assert_eq!(*Blob::concat(&[&bytes[..len / 2], &bytes[len / 2..len]]), bytes[..len]);

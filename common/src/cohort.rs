@@ -8,8 +8,8 @@ use std::collections::{BTreeMap, BinaryHeap};
 
 use crate::ids::{ClientId, WorkerId};
 use crate::plan::{Hosting, Sampler};
-use crate::rng::{Purpose, Rng};
-use crate::wire::Task;
+use crate::rng::{Rng, RngPurpose};
+use crate::wire::ClientTask;
 
 /// The clients asked in a round, in order.
 ///
@@ -17,25 +17,25 @@ use crate::wire::Task;
 ///
 /// # Panics
 /// If more clients are asked than there are, or a list names none. A checked plan has neither.
-pub fn choose(
+pub fn sample_cohort(
     sampler: &Sampler,
     seed: u64,
     round: u64,
     clients: u32,
     sizes: &[u32],
-    asked: u32,
+    sample_size: u32,
 ) -> Vec<ClientId> {
-    assert!(asked <= clients, "a round asks at most every client");
-    let mut rng = Rng::new(seed, Purpose::Cohort { round });
+    assert!(sample_size <= clients, "a round asks at most every client");
+    let mut rng = Rng::new(seed, RngPurpose::Cohort { round });
     let mut chosen: Vec<u32> = match sampler {
         Sampler::Uniform => {
             let mut all: Vec<u32> = (0..clients).collect();
             // Only the first `asked` places of a shuffle are needed.
-            for i in 0..asked as usize {
+            for i in 0..sample_size as usize {
                 let other = i + rng.below(u64::from(clients) - i as u64) as usize;
                 all.swap(i, other);
             }
-            all.truncate(asked as usize);
+            all.truncate(sample_size as usize);
             all
         }
         Sampler::BySize => {
@@ -44,12 +44,12 @@ pub fn choose(
             let key = |client: u32| libm::log(rng.unit()) / f64::from(sizes[client as usize].max(1));
             let mut keys: Vec<(f64, u32)> = (0..clients).map(key).zip(0..clients).collect();
             keys.sort_by(|a, b| b.0.total_cmp(&a.0).then(a.1.cmp(&b.1)));
-            keys.into_iter().take(asked as usize).map(|(_, client)| client).collect()
+            keys.into_iter().take(sample_size as usize).map(|(_, client)| client).collect()
         }
         Sampler::RoundRobin => {
-            let first = u128::from(round) * u128::from(asked);
+            let first = u128::from(round) * u128::from(sample_size);
             let client = |i: u32| ((first + u128::from(i)) % u128::from(clients)) as u32;
-            (0..asked).map(client).collect()
+            (0..sample_size).map(client).collect()
         }
         Sampler::List { rounds } => rounds[(round % rounds.len() as u64) as usize].clone(),
     };
@@ -61,16 +61,18 @@ pub fn choose(
 ///
 /// # Panics
 /// If there is no member.
-pub fn deal(
+pub fn assign_tasks(
     hosting: Hosting,
     cohort: &[ClientId],
     sizes: &[u32],
-    hosts: &ClientAssignment,
+    assignment: &ClientAssignment,
     members: &[WorkerId],
-) -> Vec<Task> {
+) -> Vec<ClientTask> {
     match hosting {
-        Hosting::Fixed => cohort.iter().map(|&client| Task { client, worker: hosts.of(client) }).collect(),
-        Hosting::Balanced => balanced(cohort, sizes, members),
+        Hosting::Fixed => {
+            cohort.iter().map(|&client| ClientTask { client, worker: assignment.of(client) }).collect()
+        }
+        Hosting::Balanced => assign_balanced(cohort, sizes, members),
     }
 }
 
@@ -104,8 +106,8 @@ impl ClientAssignment {
 
     /// The clients whose data a worker has, in order.
     pub fn clients_of(&self, worker: WorkerId) -> Vec<ClientId> {
-        let its = self.of.iter().enumerate().filter(|(_, of)| **of == worker);
-        its.map(|(client, _)| ClientId(client as u32)).collect()
+        let assigned = self.of.iter().enumerate().filter(|(_, owner)| **owner == worker);
+        assigned.map(|(client, _)| ClientId(client as u32)).collect()
     }
 
     /// The clients of every worker, by its number, in order. For all workers together this takes no longer
@@ -121,37 +123,37 @@ impl ClientAssignment {
 
     /// Assigns the clients anew to these members, in order of rank. Their numbers of clients differ by one at
     /// most, and as few clients as possible move. Returns those that moved.
-    pub fn deal_anew(&mut self, members: &[WorkerId]) -> Vec<Task> {
+    pub fn deal_anew(&mut self, members: &[WorkerId]) -> Vec<ClientTask> {
         if self.own || members.is_empty() {
             return Vec::new();
         }
         let mut counts: BTreeMap<WorkerId, usize> = members.iter().map(|&w| (w, 0)).collect();
-        for of in &self.of {
-            if let Some(count) = counts.get_mut(of) {
+        for owner in &self.of {
+            if let Some(count) = counts.get_mut(owner) {
                 *count += 1;
             }
         }
         // If the clients do not come out even, the workers with the most clients keep one more.
-        let (share, mut larger) = (self.of.len() / members.len(), self.of.len() % members.len());
+        let (base_count, mut remainder) = (self.of.len() / members.len(), self.of.len() % members.len());
         let mut order = members.to_vec();
         order.sort_by_key(|worker| (Reverse(counts[worker]), *worker));
-        let mut room: BTreeMap<WorkerId, usize> = BTreeMap::new();
+        let mut capacity: BTreeMap<WorkerId, usize> = BTreeMap::new();
         for worker in order {
-            room.insert(worker, share + usize::from(larger > 0));
-            larger = larger.saturating_sub(1);
+            capacity.insert(worker, base_count + usize::from(remainder > 0));
+            remainder = remainder.saturating_sub(1);
         }
         let mut moving = Vec::new();
-        for (client, of) in self.of.iter().enumerate() {
-            match room.get_mut(of) {
-                Some(places) if *places > 0 => *places -= 1,
+        for (client, owner) in self.of.iter().enumerate() {
+            match capacity.get_mut(owner) {
+                Some(slots) if *slots > 0 => *slots -= 1,
                 _ => moving.push(client),
             }
         }
-        let mut places = room.into_iter().flat_map(|(worker, places)| std::iter::repeat_n(worker, places));
+        let mut slots = capacity.into_iter().flat_map(|(worker, slots)| std::iter::repeat_n(worker, slots));
         let mut moved = Vec::with_capacity(moving.len());
         for client in moving {
-            self.of[client] = places.next().expect("there is a place for every client");
-            moved.push(Task { client: ClientId(client as u32), worker: self.of[client] });
+            self.of[client] = slots.next().expect("there is a place for every client");
+            moved.push(ClientTask { client: ClientId(client as u32), worker: self.of[client] });
         }
         moved
     }
@@ -162,24 +164,24 @@ impl ClientAssignment {
 /// # Panics
 /// If the worker has none.
 pub fn next_client(seed: u64, worker: WorkerId, step: u64, hosted: &[ClientId]) -> ClientId {
-    let mut rng = Rng::new(seed, Purpose::NextClient { worker: worker.0, step });
+    let mut rng = Rng::new(seed, RngPurpose::NextClient { worker: worker.0, step });
     hosted[rng.below(hosted.len() as u64) as usize]
 }
 
 /// Assigns the largest client first, each to the worker with the least load (Graham 1969, longest processing
 /// time).
-fn balanced(cohort: &[ClientId], sizes: &[u32], members: &[WorkerId]) -> Vec<Task> {
+fn assign_balanced(cohort: &[ClientId], sizes: &[u32], members: &[WorkerId]) -> Vec<ClientTask> {
     let size = |client: ClientId| sizes.get(client.index()).copied().unwrap_or(1);
     let mut order: Vec<ClientId> = cohort.to_vec();
     order.sort_by_key(|&client| (Reverse(size(client)), client));
     let mut loads: BinaryHeap<_> = (0..members.len()).map(|member| Reverse((0_u64, member))).collect();
-    let mut tasks: Vec<Task> = order
+    let mut tasks: Vec<ClientTask> = order
         .into_iter()
         .map(|client| {
-            let mut least = loads.peek_mut().expect("there is a worker");
-            let Reverse((load, member)) = &mut *least;
+            let mut least_loaded = loads.peek_mut().expect("there is a worker");
+            let Reverse((load, member)) = &mut *least_loaded;
             *load += u64::from(size(client));
-            Task { client, worker: members[*member] }
+            ClientTask { client, worker: members[*member] }
         })
         .collect();
     tasks.sort_unstable();
@@ -195,10 +197,10 @@ mod tests {
     }
 
     #[test]
-    fn a_cohort_is_a_set_that_seed_and_round_decide() {
+    fn cohort_is_determined_by_seed_and_round() {
         let sizes: Vec<u32> = (1..=50).collect();
         for sampler in [Sampler::Uniform, Sampler::BySize] {
-            let cohort = |seed, round| choose(&sampler, seed, round, 50, &sizes, 12);
+            let cohort = |seed, round| sample_cohort(&sampler, seed, round, 50, &sizes, 12);
             for round in 0..50 {
                 let found = cohort(1, round);
                 assert_eq!(found.len(), 12);
@@ -207,17 +209,17 @@ mod tests {
             }
             assert_ne!(cohort(1, 0), cohort(1, 1));
             assert_ne!(cohort(1, 0), cohort(2, 0));
-            assert_eq!(choose(&sampler, 1, 0, 50, &sizes, 50), ids(0..50));
+            assert_eq!(sample_cohort(&sampler, 1, 0, 50, &sizes, 50), ids(0..50));
         }
     }
 
     #[test]
-    fn chances_are_equal_or_follow_the_sizes() {
+    fn sampling_is_uniform_or_proportional_to_size() {
         let sizes = [100, 300, 600];
         let mut counts = [[0_u32; 3]; 2];
         for round in 0..20_000 {
             for (sampler, counts) in [Sampler::Uniform, Sampler::BySize].iter().zip(&mut counts) {
-                counts[choose(sampler, 7, round, 3, &sizes, 1)[0].index()] += 1;
+                counts[sample_cohort(sampler, 7, round, 3, &sizes, 1)[0].index()] += 1;
             }
         }
         assert!(counts[0].iter().all(|&c| (6_400..6_930).contains(&c)), "{counts:?}");
@@ -227,12 +229,12 @@ mod tests {
     }
 
     #[test]
-    fn round_robin_and_lists_are_what_they_say() {
-        let robin = |round| choose(&Sampler::RoundRobin, 1, round, 5, &[], 2);
+    fn round_robin_and_list_samplers_follow_their_order() {
+        let robin = |round| sample_cohort(&Sampler::RoundRobin, 1, round, 5, &[], 2);
         assert_eq!([robin(0), robin(1), robin(2)], [ids([0, 1]), ids([2, 3]), ids([0, 4])]);
         assert_eq!(robin(u64::MAX).len(), 2);
         let list = Sampler::List { rounds: vec![vec![3, 1], vec![0, 4]] };
-        let listed = |round| choose(&list, 1, round, 5, &[], 2);
+        let listed = |round| sample_cohort(&list, 1, round, 5, &[], 2);
         assert_eq!([listed(0), listed(1), listed(2)], [ids([1, 3]), ids([0, 4]), ids([1, 3])]);
     }
 
@@ -241,43 +243,45 @@ mod tests {
         let sizes = [5, 1, 9, 9, 2, 7];
         let cohort = ids([0, 2, 3, 4, 5]);
         let members = [WorkerId(0), WorkerId(1)];
-        let hosts = ClientAssignment::dealt(6, &members);
-        let tasks = deal(Hosting::Balanced, &cohort, &sizes, &hosts, &members);
+        let assignment = ClientAssignment::dealt(6, &members);
+        let tasks = assign_tasks(Hosting::Balanced, &cohort, &sizes, &assignment, &members);
         assert_eq!(tasks.iter().map(|t| t.client).collect::<Vec<_>>(), cohort);
         let load = |w| {
             tasks.iter().filter(|t| t.worker == WorkerId(w)).map(|t| sizes[t.client.index()]).sum::<u32>()
         };
         assert_eq!((load(0), load(1)), (16, 16));
-        let fixed = deal(Hosting::Fixed, &cohort, &sizes, &hosts, &members);
+        let fixed = assign_tasks(Hosting::Fixed, &cohort, &sizes, &assignment, &members);
         assert!(fixed.iter().all(|t| t.worker.0 == t.client.0 % 2));
-        assert_eq!(hosts.clients_of(WorkerId(1)), ids([1, 3, 5]));
-        assert!(hosts.clients_of(WorkerId(3)).is_empty());
-        assert_eq!(hosts.by_worker(), [ids([0, 2, 4]), ids([1, 3, 5])]);
+        assert_eq!(assignment.clients_of(WorkerId(1)), ids([1, 3, 5]));
+        assert!(assignment.clients_of(WorkerId(3)).is_empty());
+        assert_eq!(assignment.by_worker(), [ids([0, 2, 4]), ids([1, 3, 5])]);
     }
 
     #[test]
-    fn clients_are_dealt_evenly_and_few_of_them_move() {
+    fn rebalancing_is_even_and_moves_few_clients() {
         let workers = |numbers: &[u32]| numbers.iter().copied().map(WorkerId).collect::<Vec<_>>();
-        let mut hosts = ClientAssignment::dealt(10, &workers(&[0, 1, 2, 3]));
-        let mut rng = Rng::new(5, Purpose::Partition);
+        let mut assignment = ClientAssignment::dealt(10, &workers(&[0, 1, 2, 3]));
+        let mut rng = Rng::new(5, RngPurpose::Partition);
         for _ in 0..200 {
             let mut members = workers(&[0, 1, 2, 3, 4, 5]);
             members.retain(|_| rng.below(3) > 0);
-            let before = hosts.clone();
-            let moved = hosts.deal_anew(&members);
+            let before = assignment.clone();
+            let moved = assignment.deal_anew(&members);
             if members.is_empty() {
-                assert_eq!(hosts, before);
+                assert_eq!(assignment, before);
                 continue;
             }
-            let counts: Vec<usize> = members.iter().map(|&w| hosts.clients_of(w).len()).collect();
+            let counts: Vec<usize> = members.iter().map(|&w| assignment.clients_of(w).len()).collect();
             assert_eq!(counts.iter().sum::<usize>(), 10);
             assert!(counts.iter().max().unwrap() - counts.iter().min().unwrap() <= 1, "{counts:?}");
             let kept = |w: &&WorkerId| before.clients_of(**w).len();
-            let over =
-                members.iter().map(|w| kept(&w).saturating_sub(hosts.clients_of(*w).len())).sum::<usize>();
-            let homeless = (0..10).filter(|&c| !members.contains(&before.of(ClientId(c)))).count();
-            assert_eq!(moved.len(), over + homeless, "nobody else moves");
-            assert_eq!(hosts.deal_anew(&members), []);
+            let over = members
+                .iter()
+                .map(|w| kept(&w).saturating_sub(assignment.clients_of(*w).len()))
+                .sum::<usize>();
+            let orphaned = (0..10).filter(|&c| !members.contains(&before.of(ClientId(c)))).count();
+            assert_eq!(moved.len(), over + orphaned, "nobody else moves");
+            assert_eq!(assignment.deal_anew(&members), []);
         }
         let mut own = ClientAssignment::own(4);
         assert_eq!(own.deal_anew(&workers(&[1, 2])), []);
@@ -285,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn each_client_of_a_worker_has_its_turn() {
+    fn next_client_is_sampled_uniformly() {
         let own = ids([1, 4, 7]);
         let mut counts = [0_u32; 8];
         for step in 0..3_000 {

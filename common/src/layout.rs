@@ -3,7 +3,11 @@
 use serde::{Deserialize, Serialize};
 
 use crate::ids::VariableId;
-use crate::rng::{self, Purpose};
+use crate::rng::{self, RngPurpose};
+
+// Earlier names, which released programs may use.
+#[doc(hidden)]
+pub use self::{Initializer as Initial, PARAMETERS_MAX as VALUES_MAX};
 
 /// Most variables of one model.
 pub const VARIABLES_MAX: usize = 65_536;
@@ -12,12 +16,12 @@ pub const DIMENSIONS_MAX: usize = 8;
 /// Longest name of a variable, in bytes.
 pub const NAME_BYTES_MAX: usize = 256;
 /// Most values of one model, over all its variables (16 TiB as f32).
-pub const VALUES_MAX: u64 = 1 << 42;
+pub const PARAMETERS_MAX: u64 = 1 << 42;
 
 /// How a variable's values are chosen before the first step.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Initial {
+pub enum Initializer {
     /// All zero.
     Zeros,
     /// Normal with mean 0 and standard deviation sqrt(2 / fan_in) (He et al. 2015, equation 10).
@@ -36,12 +40,12 @@ pub struct Variable {
     /// Sizes of the dimensions, row-major, the last one contiguous; none for a single value.
     pub shape: Vec<u64>,
     /// How its values are chosen before the first step.
-    pub initial: Initial,
+    pub initial: Initializer,
 }
 
 impl Variable {
     /// A variable of this name, shape and initial value.
-    pub fn new(name: impl Into<String>, shape: &[u64], initial: Initial) -> Self {
+    pub fn new(name: impl Into<String>, shape: &[u64], initial: Initializer) -> Self {
         Self { name: name.into(), shape: shape.to_vec(), initial }
     }
 
@@ -62,10 +66,10 @@ impl Variable {
     /// If `start` is odd; slices start at multiples of 64.
     pub fn fill_initial(&self, seed: u64, start: u64, values: &mut [f32]) {
         match self.initial {
-            Initial::Zeros => values.fill(0.0),
-            Initial::HeNormal { fan_in } => {
+            Initializer::Zeros => values.fill(0.0),
+            Initializer::HeNormal { fan_in } => {
                 let deviation = libm::sqrt(2.0 / fan_in as f64);
-                rng::normal(seed, Purpose::InitialValues(&self.name), start, deviation, values);
+                rng::normal(seed, RngPurpose::InitialValues(&self.name), start, deviation, values);
             }
         }
     }
@@ -86,7 +90,7 @@ pub enum LayoutError {
          none of size 0"
     )]
     Shape { name: String, shape: Vec<u64> },
-    #[error("the model exceeds the limit of {VALUES_MAX} parameters at variable {name}")]
+    #[error("the model exceeds the limit of {PARAMETERS_MAX} parameters at variable {name}")]
     TooLarge { name: String },
     #[error("variable {name} has fan_in 0, but He-normal initialization requires at least 1")]
     FanIn { name: String },
@@ -123,13 +127,13 @@ impl Layout {
             if variable.shape.len() > DIMENSIONS_MAX || variable.shape.contains(&0) {
                 return Err(LayoutError::Shape { name: name(), shape: variable.shape.clone() });
             }
-            if variable.initial == (Initial::HeNormal { fan_in: 0 }) {
+            if variable.initial == (Initializer::HeNormal { fan_in: 0 }) {
                 return Err(LayoutError::FanIn { name: name() });
             }
             let values = variable.shape.iter().try_fold(1_u64, |product, &d| product.checked_mul(d));
             total = values
                 .and_then(|v| total.checked_add(v))
-                .filter(|&t| t <= VALUES_MAX)
+                .filter(|&t| t <= PARAMETERS_MAX)
                 .ok_or_else(|| LayoutError::TooLarge { name: name() })?;
             offsets.push(total);
         }
@@ -180,11 +184,11 @@ mod tests {
     use super::*;
 
     fn dense(name: &str, shape: &[u64]) -> Variable {
-        Variable::new(name, shape, Initial::HeNormal { fan_in: shape[0] })
+        Variable::new(name, shape, Initializer::HeNormal { fan_in: shape[0] })
     }
 
     #[test]
-    fn variables_lie_end_to_end() {
+    fn variables_are_contiguous() {
         let layout = Layout::new(vec![dense("w", &[784, 10]), dense("b", &[10])]).unwrap();
         assert_eq!(layout.total(), 7850);
         assert_eq!(layout.range(VariableId(1)), 7840..7850);
@@ -193,13 +197,15 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_a_model_is_named() {
+    fn invalid_layouts_have_descriptive_errors() {
         let error = |v| Layout::new(v).unwrap_err().to_string();
         assert!(error(vec![]).contains("0 variables"));
         assert!(error(vec![dense("w", &[2]), dense("w", &[2])]).contains("named w"));
-        assert!(error(vec![Variable::new("w", &[3, 0], Initial::Zeros)]).contains("[3, 0]"));
-        assert!(error(vec![Variable::new("w", &[u64::MAX, 2], Initial::Zeros)]).contains("exceeds"));
-        assert!(error(vec![Variable::new("w", &[2], Initial::HeNormal { fan_in: 0 })]).contains("fan_in"));
-        assert!(error(vec![Variable::new("", &[2], Initial::Zeros)]).contains("0 bytes"));
+        assert!(error(vec![Variable::new("w", &[3, 0], Initializer::Zeros)]).contains("[3, 0]"));
+        assert!(error(vec![Variable::new("w", &[u64::MAX, 2], Initializer::Zeros)]).contains("exceeds"));
+        assert!(
+            error(vec![Variable::new("w", &[2], Initializer::HeNormal { fan_in: 0 })]).contains("fan_in")
+        );
+        assert!(error(vec![Variable::new("", &[2], Initializer::Zeros)]).contains("0 bytes"));
     }
 }

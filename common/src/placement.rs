@@ -18,11 +18,11 @@ use crate::layout::Layout;
 /// cut.
 pub const BLOCK: u64 = 64;
 /// A variable of at most this many values is not cut.
-pub const WHOLE_MAX: u64 = 1024;
+pub const UNSPLIT_PARAMETERS_MAX: u64 = 1024;
 /// Most shards of one run.
 pub const SHARDS_MAX: u32 = 4096;
 /// A model is divided into buckets only if each shard gets this many values, which are 1 MiB in f32.
-pub const BUCKET_SHARD_MIN: u64 = 1 << 18;
+pub const BUCKET_SHARD_PARAMETERS_MIN: u64 = 1 << 18;
 
 /// A contiguous part of one variable, owned by one shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -62,7 +62,7 @@ pub struct Placement {
 
 /// The part of a variable that lies in one bucket.
 #[derive(Clone, Copy)]
-struct Piece {
+struct BucketSegment {
     variable: VariableId,
     start: u64,
     len: u64,
@@ -106,13 +106,17 @@ impl Placement {
         if shards == 0 || shards > SHARDS_MAX {
             return Err(PlacementError::Shards { found: shards });
         }
-        let buckets =
-            if layout.total() / u64::from(shards) >= BUCKET_SHARD_MIN { shards_per_server } else { 1 };
+        let buckets = if layout.total() / u64::from(shards) >= BUCKET_SHARD_PARAMETERS_MIN {
+            shards_per_server
+        } else {
+            1
+        };
         let mut slices = Vec::new();
-        for (bucket, pieces) in (0..).zip(divide(layout, buckets)) {
-            let of_bucket = place(&pieces, shards / buckets).into_iter();
+        for (bucket, segments) in (0..).zip(divide_into_buckets(layout, buckets)) {
+            let bucket_slices = place_bucket(&segments, shards / buckets).into_iter();
             slices.extend(
-                of_bucket.map(|slice| Slice { shard: ShardId(slice.shard.0 * buckets + bucket), ..slice }),
+                bucket_slices
+                    .map(|slice| Slice { shard: ShardId(slice.shard.0 * buckets + bucket), ..slice }),
             );
         }
         slices.sort_by_key(|s| (s.shard, s.variable, s.start));
@@ -162,32 +166,34 @@ impl Placement {
 }
 
 /// Divides the model into consecutive buckets of nearly equal size.
-fn divide(layout: &Layout, buckets: u32) -> Vec<Vec<Piece>> {
+fn divide_into_buckets(layout: &Layout, buckets: u32) -> Vec<Vec<BucketSegment>> {
     let size = layout.total().div_ceil(buckets.into());
-    let mut pieces = vec![Vec::new(); buckets as usize];
+    let mut segments = vec![Vec::new(); buckets as usize];
     for (variable, range) in (0..).map(VariableId).zip(layout.ranges()) {
-        let (offset, values, mut start) = (range.start as u64, range.len() as u64, 0);
-        while start < values {
+        let (offset, variable_len, mut start) = (range.start as u64, range.len() as u64, 0);
+        while start < variable_len {
             let bucket = (offset + start) / size;
             let cut = ((bucket + 1) * size - offset).next_multiple_of(BLOCK);
-            let end = if values <= WHOLE_MAX { values } else { cut.min(values) };
-            pieces[bucket as usize].push(Piece { variable, start, len: end - start });
+            let end =
+                if variable_len <= UNSPLIT_PARAMETERS_MAX { variable_len } else { cut.min(variable_len) };
+            segments[bucket as usize].push(BucketSegment { variable, start, len: end - start });
             start = end;
         }
     }
-    pieces
+    segments
 }
 
 /// Places one bucket over this many shards.
-fn place(pieces: &[Piece], shards: u32) -> Vec<Slice> {
+fn place_bucket(segments: &[BucketSegment], shards: u32) -> Vec<Slice> {
     let (mut load, mut slices) = (vec![0_u64; shards as usize], Vec::new());
-    let (large, mut small): (Vec<Piece>, Vec<Piece>) = pieces.iter().partition(|piece| piece.len > WHOLE_MAX);
-    for piece in large {
-        spread(piece, &mut load, &mut slices);
+    let (large, mut small): (Vec<BucketSegment>, Vec<BucketSegment>) =
+        segments.iter().partition(|segment| segment.len > UNSPLIT_PARAMETERS_MAX);
+    for segment in large {
+        spread_across_shards(segment, &mut load, &mut slices);
     }
     // The small pieces fill what the cuts left uneven, largest first.
-    small.sort_by_key(|piece| (std::cmp::Reverse(piece.len), piece.variable));
-    for Piece { variable, start, len } in small {
+    small.sort_by_key(|segment| (std::cmp::Reverse(segment.len), segment.variable));
+    for BucketSegment { variable, start, len } in small {
         let shard = least_loaded(&load);
         load[shard] += len;
         slices.push(Slice { shard: ShardId(shard as u32), variable, start, len });
@@ -197,17 +203,17 @@ fn place(pieces: &[Piece], shards: u32) -> Vec<Slice> {
 
 /// Gives each shard the same number of whole blocks. Of the remaining blocks one each goes to the shards that
 /// have least.
-fn spread(piece: Piece, load: &mut [u64], slices: &mut Vec<Slice>) {
+fn spread_across_shards(segment: BucketSegment, load: &mut [u64], slices: &mut Vec<Slice>) {
     let shards = load.len() as u64;
-    let blocks = piece.len.div_ceil(BLOCK);
-    let mut share = vec![blocks / shards; load.len()];
+    let blocks = segment.len.div_ceil(BLOCK);
+    let mut blocks_per_shard = vec![blocks / shards; load.len()];
     let mut order: Vec<usize> = (0..load.len()).collect();
     order.sort_by_key(|&shard| (load[shard], shard));
     for &shard in order.iter().take((blocks % shards) as usize) {
-        share[shard] += 1;
+        blocks_per_shard[shard] += 1;
     }
-    let (variable, mut start, end) = (piece.variable, piece.start, piece.start + piece.len);
-    for (shard, &blocks) in share.iter().enumerate().filter(|&(_, &blocks)| blocks > 0) {
+    let (variable, mut start, end) = (segment.variable, segment.start, segment.start + segment.len);
+    for (shard, &blocks) in blocks_per_shard.iter().enumerate().filter(|&(_, &blocks)| blocks > 0) {
         let len = (blocks * BLOCK).min(end - start);
         slices.push(Slice { shard: ShardId(shard as u32), variable, start, len });
         load[shard] += len;
@@ -224,11 +230,11 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::layout::{Initial, Variable};
+    use crate::layout::{Initializer, Variable};
 
     fn layout(shapes: &[&[u64]]) -> Layout {
         let variables = shapes.iter().enumerate();
-        Layout::new(variables.map(|(i, s)| Variable::new(format!("v{i}"), s, Initial::Zeros)).collect())
+        Layout::new(variables.map(|(i, s)| Variable::new(format!("v{i}"), s, Initializer::Zeros)).collect())
             .unwrap()
     }
 
@@ -296,17 +302,17 @@ mod tests {
 
     #[test]
     fn small_shards_form_one_bucket() {
-        let layout = vectors(&[6 * BUCKET_SHARD_MIN - 1]);
+        let layout = vectors(&[6 * BUCKET_SHARD_PARAMETERS_MIN - 1]);
         assert_eq!(Placement::on_servers(&layout, 2, 3), Placement::new(&layout, 6));
     }
 
     proptest! {
         #[test]
-        fn every_value_has_one_owner(lengths in prop::collection::vec(1_u64..5000, 1..12), shards in 1_u32..9) {
+        fn every_parameter_has_one_owner(lengths in prop::collection::vec(1_u64..5000, 1..12), shards in 1_u32..9) {
             let layout = vectors(&lengths);
             let Ok(placement) = Placement::new(&layout, shards) else { return Ok(()) };
             in_model_order(&placement, &layout);
-            prop_assert!(size_difference(&placement) <= WHOLE_MAX + BLOCK * lengths.len() as u64);
+            prop_assert!(size_difference(&placement) <= UNSPLIT_PARAMETERS_MAX + BLOCK * lengths.len() as u64);
         }
 
         #[test]
@@ -315,12 +321,12 @@ mod tests {
             servers in 1_u32..5,
             buckets in 1_u32..9,
         ) {
-            lengths.insert(lengths.len() / 2, u64::from(servers * buckets) * BUCKET_SHARD_MIN);
+            lengths.insert(lengths.len() / 2, u64::from(servers * buckets) * BUCKET_SHARD_PARAMETERS_MIN);
             let layout = vectors(&lengths);
             let placement = Placement::on_servers(&layout, servers, buckets).unwrap();
             prop_assert_eq!((placement.shards(), placement.buckets()), (servers * buckets, buckets));
             prop_assert!(in_model_order(&placement, &layout).is_sorted_by_key(|s| s.shard.0 % buckets));
-            prop_assert!(size_difference(&placement) <= 4 * WHOLE_MAX + BLOCK * lengths.len() as u64);
+            prop_assert!(size_difference(&placement) <= 4 * UNSPLIT_PARAMETERS_MAX + BLOCK * lengths.len() as u64);
         }
     }
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 /// Most buffers kept while they are read, besides the free ones. Each worker that is being sent another version
 /// reads one. Without a limit, hundreds of workers would leave hundreds of buffers behind. An older buffer is
 /// freed by its last reader.
-const READ_MAX: usize = 8;
+const IN_USE_MAX: usize = 8;
 
 /// Shared buffers in the order in which they were given up.
 #[derive(Clone, Debug, Default)]
@@ -19,20 +19,20 @@ impl<T> Recycler<T> {
     }
 
     /// Keeps a buffer that may still be read.
-    pub fn give(&mut self, buffer: Arc<T>) {
+    pub fn recycle(&mut self, buffer: Arc<T>) {
         self.0.push(buffer);
     }
 
     /// Frees all buffers that nobody reads but for `most`, the oldest first.
-    pub fn leave(&mut self, most: usize) {
-        self.0.drain(..self.0.len().saturating_sub(most + READ_MAX));
-        if self.0.len() > most {
+    pub fn trim_free(&mut self, free_max: usize) {
+        self.0.drain(..self.0.len().saturating_sub(free_max + IN_USE_MAX));
+        if self.0.len() > free_max {
             let is_free = |buffer: &Arc<T>| Arc::strong_count(buffer) == 1;
             let mut free = self.0.iter().filter(|buffer| is_free(buffer)).count();
             self.0.retain(|buffer| {
-                let is_too_much = free > most && is_free(buffer);
-                free -= usize::from(is_too_much);
-                !is_too_much
+                let is_excess = free > free_max && is_free(buffer);
+                free -= usize::from(is_excess);
+                !is_excess
             });
         }
     }
@@ -60,9 +60,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_read_last_is_lent_first_and_what_is_read_never() {
+    fn take_returns_latest_free_buffer_and_never_one_in_use() {
         let (mut spares, buffers) = (Recycler::default(), [1, 2, 3, 4].map(Arc::new));
-        buffers.iter().for_each(|buffer| spares.give(Arc::clone(buffer)));
+        buffers.iter().for_each(|buffer| spares.recycle(Arc::clone(buffer)));
         assert_eq!(spares.take(), None);
         let [one, two, three, four] = buffers;
         drop((one, three));
@@ -76,46 +76,50 @@ mod tests {
 
     /// Runs `rounds` rounds. In each a buffer is written, and read for `way` rounds, or for ever if `is_kept`
     /// says so. Returns how many buffers were made.
-    fn made(rounds: usize, way: usize, is_kept: impl Fn(usize) -> bool) -> usize {
-        let (mut spares, mut on_their_way, mut kept, mut made) =
+    fn count_allocations(rounds: usize, read_rounds: usize, is_retained: impl Fn(usize) -> bool) -> usize {
+        let (mut spares, mut in_flight, mut retained, mut allocations) =
             (Recycler::default(), VecDeque::new(), Vec::new(), 0);
         for round in 0..rounds {
             let buffer = spares.take().unwrap_or_else(|| {
-                made += 1;
+                allocations += 1;
                 Arc::new(round)
             });
-            on_their_way.push_back(Arc::clone(&buffer));
-            on_their_way.drain(..on_their_way.len().saturating_sub(way));
-            if is_kept(round) {
-                kept.push(Arc::clone(&buffer));
+            in_flight.push_back(Arc::clone(&buffer));
+            in_flight.drain(..in_flight.len().saturating_sub(read_rounds));
+            if is_retained(round) {
+                retained.push(Arc::clone(&buffer));
             }
-            spares.give(buffer);
-            spares.leave(2);
+            spares.recycle(buffer);
+            spares.trim_free(2);
         }
-        made
+        allocations
     }
 
     #[test]
-    fn buffers_come_back_while_others_are_read_for_long() {
-        for way in [1, 2, 5, READ_MAX] {
-            assert_eq!(made(1000, way, |_| false), way + 1, "{way} on their way");
+    fn buffers_are_reused_despite_long_lived_readers() {
+        for read_rounds in [1, 2, 5, IN_USE_MAX] {
             assert_eq!(
-                made(1000, way, |round| round % 50 == 7),
-                way + 1 + 20,
-                "{way} on their way and 20 kept"
+                count_allocations(1000, read_rounds, |_| false),
+                read_rounds + 1,
+                "{read_rounds} on their way"
+            );
+            assert_eq!(
+                count_allocations(1000, read_rounds, |round| round % 50 == 7),
+                read_rounds + 1 + 20,
+                "{read_rounds} on their way and 20 kept"
             );
         }
     }
 
     #[test]
-    fn what_is_free_is_given_back_but_for_some() {
+    fn trim_drops_only_excess_free_buffers() {
         let (mut spares, buffers) = (Recycler::default(), [1, 2, 3, 4, 5].map(Arc::new));
-        buffers.iter().for_each(|buffer| spares.give(Arc::clone(buffer)));
-        spares.leave(1);
+        buffers.iter().for_each(|buffer| spares.recycle(Arc::clone(buffer)));
+        spares.trim_free(1);
         assert_eq!(spares.len(), 5, "all are read");
         let [one, two, three, four, five] = buffers;
         drop((one, three, four));
-        spares.leave(1);
+        spares.trim_free(1);
         assert_eq!(spares.iter().map(|buffer| **buffer).collect::<Vec<_>>(), [2, 4, 5]);
         drop((two, five));
     }

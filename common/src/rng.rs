@@ -7,9 +7,13 @@
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::{Rng as _, SeedableRng as _};
 
+// Earlier names, which released programs may use.
+#[doc(hidden)]
+pub use self::RngPurpose as Purpose;
+
 /// What a stream of random numbers is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Purpose<'a> {
+pub enum RngPurpose<'a> {
     /// The initial values of the variable with this name.
     InitialValues(&'a str),
     /// How the examples are dealt to the clients.
@@ -103,7 +107,7 @@ pub enum Purpose<'a> {
     Simulation(u64),
 }
 
-impl Purpose<'_> {
+impl RngPurpose<'_> {
     fn key(self) -> (&'static [u8; 8], u64, u64) {
         match self {
             Self::InitialValues(name) => (b"initial\0", xxhash_rust::xxh3::xxh3_64(name.as_bytes()), 0),
@@ -136,7 +140,7 @@ pub struct Rng(ChaCha8Rng);
 
 impl Rng {
     /// Opens the stream of this purpose at its beginning.
-    pub fn new(seed: u64, purpose: Purpose<'_>) -> Self {
+    pub fn new(seed: u64, purpose: RngPurpose<'_>) -> Self {
         let (tag, a, b) = purpose.key();
         let mut key = [0_u8; 32];
         key[..8].copy_from_slice(&seed.to_le_bytes());
@@ -190,7 +194,7 @@ impl Rng {
 ///
 /// # Panics
 /// If `start` is odd, since deviates are made in pairs.
-pub fn normal(seed: u64, purpose: Purpose<'_>, start: u64, deviation: f64, values: &mut [f32]) {
+pub fn normal(seed: u64, purpose: RngPurpose<'_>, start: u64, deviation: f64, values: &mut [f32]) {
     assert!(start.is_multiple_of(2), "normal deviates are made in pairs");
     let mut rng = Rng::new(seed, purpose);
     // A pair of deviates takes two u64, which are four words of the generator.
@@ -210,8 +214,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn any_part_of_a_variable_is_the_same_as_in_the_whole() {
-        let purpose = Purpose::InitialValues("dense1/weight");
+    fn partial_fill_matches_the_whole_variable() {
+        let purpose = RngPurpose::InitialValues("dense1/weight");
         let mut whole = vec![0.0; 1001];
         normal(7, purpose, 0, 0.5, &mut whole);
         for start in [0, 64, 128, 640, 998] {
@@ -224,7 +228,7 @@ mod tests {
     #[test]
     fn normal_deviates_have_the_moments_of_a_normal_distribution() {
         let mut values = vec![0.0; 200_000];
-        normal(1, Purpose::InitialValues("w"), 0, 2.0, &mut values);
+        normal(1, RngPurpose::InitialValues("w"), 0, 2.0, &mut values);
         let n = values.len() as f64;
         let mean = values.iter().map(|&x| f64::from(x)).sum::<f64>() / n;
         let moment = |k: i32| values.iter().map(|&x| (f64::from(x) - mean).powi(k)).sum::<f64>() / n;
@@ -236,38 +240,38 @@ mod tests {
     #[test]
     fn purposes_do_not_share_a_stream() {
         let mut first: Vec<u64> = [
-            Purpose::InitialValues("a"),
-            Purpose::InitialValues("b"),
-            Purpose::Partition,
-            Purpose::Shuffle { worker: 0, pass: 0 },
-            Purpose::Shuffle { worker: 0, pass: 1 },
-            Purpose::Shuffle { worker: 1, pass: 0 },
-            Purpose::PartitionPart(0),
-            Purpose::PartitionPart(1),
-            Purpose::FeatureNoise { example: 0 },
-            Purpose::ClientShuffle { client: 0, round: 0 },
-            Purpose::ClientShuffle { client: 1, round: 0 },
-            Purpose::ClientShuffle { client: 0, round: 1 },
-            Purpose::Cohort { round: 0 },
-            Purpose::Cohort { round: 1 },
-            Purpose::Dropout { client: 0, round: 0 },
-            Purpose::Straggler { client: 0, round: 0 },
-            Purpose::NextClient { worker: 0, step: 0 },
-            Purpose::StepTime { worker: 0, step: 0 },
-            Purpose::PushRounding { source: 0, variable: 0, step: 0 },
-            Purpose::PushRounding { source: 1, variable: 0, step: 0 },
-            Purpose::PushRounding { source: 0, variable: 1, step: 0 },
-            Purpose::PushRounding { source: 0, variable: 0, step: 1 },
-            Purpose::ValuesRounding { variable: 0, version: 0 },
-            Purpose::ValuesRounding { variable: 1, version: 0 },
-            Purpose::ValuesRounding { variable: 0, version: 1 },
-            Purpose::Delivery,
-            Purpose::Link { link: 0 },
-            Purpose::Link { link: 1 },
-            Purpose::Disturbance,
-            Purpose::Storage { operation: 0 },
-            Purpose::Simulation(0),
-            Purpose::Simulation(1),
+            RngPurpose::InitialValues("a"),
+            RngPurpose::InitialValues("b"),
+            RngPurpose::Partition,
+            RngPurpose::Shuffle { worker: 0, pass: 0 },
+            RngPurpose::Shuffle { worker: 0, pass: 1 },
+            RngPurpose::Shuffle { worker: 1, pass: 0 },
+            RngPurpose::PartitionPart(0),
+            RngPurpose::PartitionPart(1),
+            RngPurpose::FeatureNoise { example: 0 },
+            RngPurpose::ClientShuffle { client: 0, round: 0 },
+            RngPurpose::ClientShuffle { client: 1, round: 0 },
+            RngPurpose::ClientShuffle { client: 0, round: 1 },
+            RngPurpose::Cohort { round: 0 },
+            RngPurpose::Cohort { round: 1 },
+            RngPurpose::Dropout { client: 0, round: 0 },
+            RngPurpose::Straggler { client: 0, round: 0 },
+            RngPurpose::NextClient { worker: 0, step: 0 },
+            RngPurpose::StepTime { worker: 0, step: 0 },
+            RngPurpose::PushRounding { source: 0, variable: 0, step: 0 },
+            RngPurpose::PushRounding { source: 1, variable: 0, step: 0 },
+            RngPurpose::PushRounding { source: 0, variable: 1, step: 0 },
+            RngPurpose::PushRounding { source: 0, variable: 0, step: 1 },
+            RngPurpose::ValuesRounding { variable: 0, version: 0 },
+            RngPurpose::ValuesRounding { variable: 1, version: 0 },
+            RngPurpose::ValuesRounding { variable: 0, version: 1 },
+            RngPurpose::Delivery,
+            RngPurpose::Link { link: 0 },
+            RngPurpose::Link { link: 1 },
+            RngPurpose::Disturbance,
+            RngPurpose::Storage { operation: 0 },
+            RngPurpose::Simulation(0),
+            RngPurpose::Simulation(1),
         ]
         .map(|p| Rng::new(7, p).bits())
         .to_vec();
@@ -278,7 +282,7 @@ mod tests {
 
     #[test]
     fn below_is_uniform() {
-        let mut rng = Rng::new(3, Purpose::Delivery);
+        let mut rng = Rng::new(3, RngPurpose::Delivery);
         let mut counts = [0_u32; 7];
         for _ in 0..70_000 {
             counts[rng.below(7) as usize] += 1;
@@ -289,7 +293,7 @@ mod tests {
     #[test]
     fn a_shuffle_keeps_every_item() {
         let mut items: Vec<u32> = (0..1000).collect();
-        Rng::new(1, Purpose::Shuffle { worker: 2, pass: 3 }).shuffle(&mut items);
+        Rng::new(1, RngPurpose::Shuffle { worker: 2, pass: 3 }).shuffle(&mut items);
         assert_ne!(items, (0..1000).collect::<Vec<_>>());
         items.sort_unstable();
         assert_eq!(items, (0..1000).collect::<Vec<_>>());

@@ -17,19 +17,19 @@ use serde::{Deserialize, Serialize};
 use crate::text::no_fields;
 
 /// Most drops of a step schedule.
-pub const DROPS_MAX: usize = 64;
+pub const MILESTONES_MAX: usize = 64;
 
 /// The share of the peak rate that a warm-up starts at.
 ///
 /// Goyal et al. start at the rate of one worker, 1/n of the peak. A schedule does not know n, so the start is
 /// fixed.
-pub const WARM_UP_START: f64 = 0.1;
+pub const WARM_UP_START_FRACTION: f64 = 0.1;
 
-const RATE_RANGE: RangeInclusive<f64> = 1e-30..=1e6;
+const LEARNING_RATE_RANGE: RangeInclusive<f64> = 1e-30..=1e6;
 
 /// The learning rate over a run.
 ///
-/// The rate rises linearly from [`WARM_UP_START`] of the peak to the peak over the warm-up (Goyal et al.
+/// The rate rises linearly from [`WARM_UP_START_FRACTION`] of the peak to the peak over the warm-up (Goyal et al.
 /// 2017, "Accurate, Large Minibatch SGD: Training ImageNet in 1 Hour", section 2.2, "gradual warmup"),
 /// without a jump, and then follows the shape.
 ///
@@ -42,12 +42,12 @@ pub struct Schedule {
     /// The share of all examples over which the rate rises to the peak; in [0, 1).
     pub warm_up: f64,
     /// How the rate falls afterwards.
-    pub shape: Shape,
+    pub shape: ScheduleShape,
 }
 
 impl Default for Schedule {
     fn default() -> Self {
-        Self { rate: 0.1, warm_up: 0.03, shape: Shape::default() }
+        Self { rate: 0.1, warm_up: 0.03, shape: ScheduleShape::default() }
     }
 }
 
@@ -57,7 +57,7 @@ impl Default for Schedule {
 /// `step` or `step:0.5,0.75:0.1`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "name", rename_all = "lowercase", deny_unknown_fields)]
-pub enum Shape {
+pub enum ScheduleShape {
     /// Stays at the peak.
     #[serde(deserialize_with = "no_fields")]
     Constant,
@@ -81,7 +81,7 @@ pub enum Shape {
     },
 }
 
-impl Default for Shape {
+impl Default for ScheduleShape {
     fn default() -> Self {
         Self::Cosine { final_share: cosine_final_share() }
     }
@@ -121,7 +121,7 @@ pub enum ScheduleError {
          at most 1"
     )]
     Factor { found: f64 },
-    #[error("the step schedule has {found} milestones, but must have 1 to {DROPS_MAX}")]
+    #[error("the step schedule has {found} milestones, but must have 1 to {MILESTONES_MAX}")]
     Drops { found: usize },
     #[error(
         "the step schedule has a milestone at {found:?} of the run, but it must be after {after:?} and \
@@ -139,12 +139,12 @@ impl Schedule {
         // Beyond 2^53 examples f64 rounds their number, by less than one part in 10^15.
         let (applied, total) = (applied as f64, total as f64);
         let warm_up = self.warm_up * total;
-        let share = if applied < warm_up {
-            WARM_UP_START + (1.0 - WARM_UP_START) * (applied / warm_up)
+        let fraction = if applied < warm_up {
+            WARM_UP_START_FRACTION + (1.0 - WARM_UP_START_FRACTION) * (applied / warm_up)
         } else {
-            self.shape.share(applied, warm_up, total)
+            self.shape.fraction_of_peak(applied, warm_up, total)
         };
-        (self.rate * share) as f32
+        (self.rate * fraction) as f32
     }
 
     /// Checks that every number is in its range.
@@ -152,7 +152,7 @@ impl Schedule {
     /// # Errors
     /// Names the first that is not, with what was found and what would be right.
     pub fn check(&self) -> Result<(), ScheduleError> {
-        if !RATE_RANGE.contains(&self.rate) {
+        if !LEARNING_RATE_RANGE.contains(&self.rate) {
             return Err(ScheduleError::Rate { found: self.rate });
         }
         if !(0.0..1.0).contains(&self.warm_up) {
@@ -162,14 +162,14 @@ impl Schedule {
     }
 }
 
-impl Shape {
+impl ScheduleShape {
     /// The rate as a share of the peak, after the warm-up.
-    fn share(&self, applied: f64, warm_up: f64, total: f64) -> f64 {
+    fn fraction_of_peak(&self, applied: f64, warm_up: f64, total: f64) -> f64 {
         match self {
             Self::Constant => 1.0,
             Self::Step { at, factor } => {
                 let passed = at.iter().take_while(|&&at| applied >= at * total);
-                passed.fold(1.0, |share, _| share * factor)
+                passed.fold(1.0, |fraction, _| fraction * factor)
             }
             Self::Cosine { final_share } if applied >= total => *final_share,
             Self::Cosine { final_share } => {
@@ -188,7 +188,7 @@ impl Shape {
                 if !(*factor > 0.0 && *factor <= 1.0) {
                     return Err(ScheduleError::Factor { found: *factor });
                 }
-                if at.is_empty() || at.len() > DROPS_MAX {
+                if at.is_empty() || at.len() > MILESTONES_MAX {
                     return Err(ScheduleError::Drops { found: at.len() });
                 }
                 let mut after = warm_up;
@@ -204,7 +204,7 @@ impl Shape {
     }
 }
 
-impl FromStr for Shape {
+impl FromStr for ScheduleShape {
     type Err = ScheduleError;
 
     /// Reads `constant`, `cosine`, `cosine:0.01`, `step`, `step:0.5,0.75` or `step:0.5,0.75:0.1`; ranges are
@@ -214,18 +214,18 @@ impl FromStr for Shape {
             let error = || ScheduleError::Number { text: text.to_owned(), part: part.to_owned(), example };
             part.trim().parse::<f64>().map_err(|_| error())
         };
-        let shares = |parts: &str| -> Result<Vec<f64>, ScheduleError> {
+        let parse_milestones = |parts: &str| -> Result<Vec<f64>, ScheduleError> {
             parts.split(',').map(|part| number(part, "step:0.5,0.75:0.1")).collect()
         };
         let parts: Vec<&str> = text.trim().split(':').collect();
         let shape = match parts[..] {
             ["constant"] => Self::Constant,
             ["cosine"] => Self::Cosine { final_share: cosine_final_share() },
-            ["cosine", share] => Self::Cosine { final_share: number(share, "cosine:0.01")? },
+            ["cosine", fraction] => Self::Cosine { final_share: number(fraction, "cosine:0.01")? },
             ["step"] => Self::Step { at: step_at(), factor: step_factor() },
-            ["step", at] => Self::Step { at: shares(at)?, factor: step_factor() },
+            ["step", at] => Self::Step { at: parse_milestones(at)?, factor: step_factor() },
             ["step", at, factor] => {
-                Self::Step { at: shares(at)?, factor: number(factor, "step:0.5,0.75:0.1")? }
+                Self::Step { at: parse_milestones(at)?, factor: number(factor, "step:0.5,0.75:0.1")? }
             }
             _ => {
                 return Err(ScheduleError::Unknown { text: text.to_owned() });
@@ -236,7 +236,7 @@ impl FromStr for Shape {
     }
 }
 
-impl fmt::Display for Shape {
+impl fmt::Display for ScheduleShape {
     /// Writes the form that [`FromStr`] reads, with every number.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {

@@ -5,13 +5,13 @@ use std::ops::Range;
 use crate::ids::VariableId;
 use crate::layout::Layout;
 use crate::placement::Placement;
-use crate::wire::Part;
+use crate::wire::PayloadSlice;
 
 /// A slice, and where it lies.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SliceRange {
     /// Its number in the placement, and how many values it has.
-    pub part: Part,
+    pub part: PayloadSlice,
     /// Its shard.
     pub shard: usize,
     /// Its index among the slices of its shard, which is their order in a payload.
@@ -25,7 +25,7 @@ pub struct SliceRange {
 }
 
 /// A slice of the caller's buffer: its number in the placement, and its values.
-pub type SliceValues<'a> = (u32, &'a mut [f32]);
+pub type SliceBuffer<'a> = (u32, &'a mut [f32]);
 
 /// Where each slice lies in a flat buffer of the whole model.
 #[derive(Clone, Debug)]
@@ -33,20 +33,20 @@ pub struct SliceMap {
     /// The slices of each shard, in the order in which a payload holds them.
     shards: Vec<Vec<SliceRange>>,
     /// The shard and the index of each slice, in the order of the flat buffer.
-    in_order: Vec<(usize, usize)>,
+    flat_order: Vec<(usize, usize)>,
 }
 
 impl SliceMap {
     /// The slices of this placement of a model with this layout.
     pub fn new(layout: &Layout, placement: &Placement) -> Self {
         let mut shards = vec![Vec::new(); placement.shards() as usize];
-        let mut in_order = Vec::with_capacity(placement.slices().len());
+        let mut flat_order = Vec::with_capacity(placement.slices().len());
         for (slice, s) in (0_u32..).zip(placement.slices()) {
             let (shard, from) = (s.shard.index(), layout.range(s.variable).start + s.start as usize);
             let slices: &mut Vec<SliceRange> = &mut shards[shard];
-            in_order.push((shard, slices.len()));
+            flat_order.push((shard, slices.len()));
             slices.push(SliceRange {
-                part: Part { slice, values: s.len },
+                part: PayloadSlice { slice, elements: s.len },
                 shard,
                 index: slices.len(),
                 variable: s.variable,
@@ -54,8 +54,8 @@ impl SliceMap {
                 flat: from..from + s.len as usize,
             });
         }
-        in_order.sort_unstable_by_key(|&(shard, index)| shards[shard][index].flat.start);
-        Self { shards, in_order }
+        flat_order.sort_unstable_by_key(|&(shard, index)| shards[shard][index].flat.start);
+        Self { shards, flat_order }
     }
 
     /// Number of shards.
@@ -67,21 +67,21 @@ impl SliceMap {
     ///
     /// # Panics
     /// If there is no such shard.
-    pub fn of(&self, shard: usize) -> &[SliceRange] {
+    pub fn shard_slices(&self, shard: usize) -> &[SliceRange] {
         &self.shards[shard]
     }
 
     /// The slices that have values in this range of the flat buffer, in its order, with the range of those
     /// values.
-    pub fn within(
+    pub fn overlapping(
         &self,
         range: Range<usize>,
     ) -> impl DoubleEndedIterator<Item = (&SliceRange, Range<usize>)> {
         let slice = |&(shard, index): &(usize, usize)| &self.shards[shard][index];
-        let first = self.in_order.partition_point(|place| slice(place).flat.end <= range.start);
-        let end = self.in_order.partition_point(|place| slice(place).flat.start < range.end);
-        self.in_order[first..end.max(first)].iter().map(move |place| {
-            let slice = slice(place);
+        let first = self.flat_order.partition_point(|position| slice(position).flat.end <= range.start);
+        let end = self.flat_order.partition_point(|position| slice(position).flat.start < range.end);
+        self.flat_order[first..end.max(first)].iter().map(move |position| {
+            let slice = slice(position);
             (slice, slice.flat.start.max(range.start)..slice.flat.end.min(range.end))
         })
     }
@@ -90,13 +90,13 @@ impl SliceMap {
     ///
     /// # Panics
     /// If it is shorter than the model.
-    pub fn split<'a>(&self, mut rest: &'a mut [f32]) -> Vec<Vec<SliceValues<'a>>> {
+    pub fn split<'a>(&self, mut rest: &'a mut [f32]) -> Vec<Vec<SliceBuffer<'a>>> {
         let mut shards: Vec<_> = self.shards.iter().map(|slices| Vec::with_capacity(slices.len())).collect();
-        for &(shard, index) in &self.in_order {
+        for &(shard, index) in &self.flat_order {
             let SliceRange { part, flat, .. } = &self.shards[shard][index];
-            let (now, later) = std::mem::take(&mut rest).split_at_mut(flat.len());
-            rest = later;
-            shards[shard].push((part.slice, now));
+            let (head, tail) = std::mem::take(&mut rest).split_at_mut(flat.len());
+            rest = tail;
+            shards[shard].push((part.slice, head));
         }
         shards
     }

@@ -10,20 +10,20 @@ use windlass_common::ids::ServerId;
 use windlass_transport::quic_config::{self, quinn};
 use windlass_transport::{Identity, Limits, Role};
 
-use crate::processor::processor_time;
+use crate::cpu::cpu_time;
 
 /// The time that a series of exchanges took.
 #[derive(Clone, Copy, Debug)]
-pub struct Took {
+pub struct ExchangeTimes {
     /// Wall time.
     pub wall: Duration,
     /// Processor time of this process, servers and clients together.
-    pub processor: Duration,
+    pub cpu: Duration,
     /// Exchanges of all clients together.
     pub exchanges: u64,
 }
 
-impl Took {
+impl ExchangeTimes {
     /// Exchanges per second, all clients together.
     pub fn per_second(&self) -> f64 {
         self.exchanges as f64 / self.wall.as_secs_f64()
@@ -31,13 +31,13 @@ impl Took {
 
     /// Processor seconds of one exchange, both ends together.
     pub fn core_seconds(&self) -> f64 {
-        self.processor.as_secs_f64() / self.exchanges as f64
+        self.cpu.as_secs_f64() / self.exchanges as f64
     }
 }
 
 /// Bytes of a push, and of the values pulled for it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Payload {
+pub struct PayloadSizes {
     /// From the worker.
     pub up: usize,
     /// To the worker.
@@ -53,19 +53,19 @@ pub struct Payload {
 pub fn serve(
     identity: &Identity,
     limits: &Limits,
-    payload: Payload,
+    payload: PayloadSizes,
     clients: usize,
 ) -> anyhow::Result<Vec<SocketAddr>> {
     let threads = std::thread::available_parallelism()?.get().min(clients);
-    let (tell, told) = std::sync::mpsc::channel();
+    let (address_tx, address_rx) = std::sync::mpsc::channel();
     for _ in 0..threads {
-        let (identity, limits, tell) = (identity.clone(), limits.clone(), tell.clone());
+        let (identity, limits, address_tx) = (identity.clone(), limits.clone(), address_tx.clone());
         std::thread::spawn(move || -> anyhow::Result<()> {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
             runtime.block_on(async move {
                 let endpoint =
                     quic_config::endpoint(SocketAddr::from(([127, 0, 0, 1], 0)), &identity, &limits)?;
-                tell.send(endpoint.local_addr()?)?;
+                address_tx.send(endpoint.local_addr()?)?;
                 while let Some(incoming) = endpoint.accept().await {
                     tokio::spawn(async move { echo(incoming.await?, payload).await });
                 }
@@ -73,24 +73,25 @@ pub fn serve(
             })
         });
     }
-    let address =
-        |_| told.recv_timeout(Duration::from_secs(10)).context("the QUIC benchmark server did not start");
+    let address = |_| {
+        address_rx.recv_timeout(Duration::from_secs(10)).context("the QUIC benchmark server did not start")
+    };
     (0..threads).map(address).collect()
 }
 
-async fn echo(connection: quinn::Connection, payload: Payload) -> anyhow::Result<()> {
+async fn echo(connection: quinn::Connection, payload: PayloadSizes) -> anyhow::Result<()> {
     let (mut send, mut receive) = connection.accept_bi().await?;
     let mut gradient = vec![0; payload.up];
-    let fresh = in_memory(payload.down);
+    let parameters = resident_buffer(payload.down);
     loop {
         receive.read_exact(&mut gradient).await?;
-        send.write_chunk(fresh.clone()).await?;
+        send.write_chunk(parameters.clone()).await?;
     }
 }
 
 /// This many bytes to send, in memory of their own as those of a run. A large buffer of zeros that was never
 /// written to is one page for the processor, so that copying it is faster than sending anything would be.
-fn in_memory(bytes: usize) -> Bytes {
+fn resident_buffer(bytes: usize) -> Bytes {
     Bytes::from(vec![1; bytes])
 }
 
@@ -102,10 +103,10 @@ fn in_memory(bytes: usize) -> Bytes {
 pub fn exchange(
     servers: &[SocketAddr],
     identities: &[Identity],
-    payload: Payload,
+    payload: PayloadSizes,
     exchanges: u64,
-) -> anyhow::Result<Took> {
-    at_once(identities.len(), exchanges, |client| {
+) -> anyhow::Result<ExchangeTimes> {
+    measure_concurrently(identities.len(), exchanges, |client| {
         let server = servers[client % servers.len()];
         let mut client = Client::connect(server, &identities[client], payload)?;
         Ok(move || client.exchange())
@@ -119,8 +120,8 @@ pub struct Client {
     send: quinn::SendStream,
     receive: quinn::RecvStream,
     gradient: Bytes,
-    fresh: Vec<u8>,
-    _open: quinn::Endpoint,
+    parameters: Vec<u8>,
+    _endpoint: quinn::Endpoint,
 }
 
 impl Client {
@@ -128,7 +129,7 @@ impl Client {
     ///
     /// # Errors
     /// If it cannot be reached.
-    pub fn connect(server: SocketAddr, identity: &Identity, payload: Payload) -> anyhow::Result<Self> {
+    pub fn connect(server: SocketAddr, identity: &Identity, payload: PayloadSizes) -> anyhow::Result<Self> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let (endpoint, send, receive) = runtime.block_on(async {
             let any = SocketAddr::from(([127, 0, 0, 1], 0));
@@ -138,8 +139,8 @@ impl Client {
             let (send, receive) = connection.open_bi().await?;
             anyhow::Ok((endpoint, send, receive))
         })?;
-        let (gradient, fresh) = (in_memory(payload.up), vec![0; payload.down]);
-        Ok(Self { runtime, send, receive, gradient, fresh, _open: endpoint })
+        let (gradient, parameters) = (resident_buffer(payload.up), vec![0; payload.down]);
+        Ok(Self { runtime, send, receive, gradient, parameters, _endpoint: endpoint })
     }
 
     /// Makes one push-pull.
@@ -147,10 +148,10 @@ impl Client {
     /// # Errors
     /// If the connection is lost.
     pub fn exchange(&mut self) -> anyhow::Result<()> {
-        let Self { runtime, send, receive, gradient, fresh, .. } = self;
+        let Self { runtime, send, receive, gradient, parameters, .. } = self;
         runtime.block_on(async {
             send.write_chunk(gradient.clone()).await?;
-            receive.read_exact(fresh).await?;
+            receive.read_exact(parameters).await?;
             anyhow::Ok(())
         })
     }
@@ -161,11 +162,11 @@ impl Client {
 ///
 /// # Errors
 /// If one of them fails.
-pub fn at_once<E: FnMut() -> anyhow::Result<()>>(
+pub fn measure_concurrently<E: FnMut() -> anyhow::Result<()>>(
     clients: usize,
     exchanges: u64,
     prepare: impl Fn(usize) -> anyhow::Result<E> + Sync,
-) -> anyhow::Result<Took> {
+) -> anyhow::Result<ExchangeTimes> {
     const WARM_UP: u64 = 50;
     let ready = std::sync::Barrier::new(clients + 1);
     std::thread::scope(|scope| {
@@ -184,11 +185,11 @@ pub fn at_once<E: FnMut() -> anyhow::Result<()>>(
             })
             .collect();
         ready.wait();
-        let (start, before) = (Instant::now(), processor_time());
+        let (start, before) = (Instant::now(), cpu_time());
         for thread in threads {
             thread.join().map_err(|_| anyhow::anyhow!("a client panicked"))??;
         }
-        let (wall, processor) = (start.elapsed(), processor_time() - before);
-        Ok(Took { wall, processor, exchanges: exchanges * clients as u64 })
+        let (wall, cpu) = (start.elapsed(), cpu_time() - before);
+        Ok(ExchangeTimes { wall, cpu, exchanges: exchanges * clients as u64 })
     })
 }

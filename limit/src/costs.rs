@@ -5,16 +5,16 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, ensure};
 use windlass_common::codec::Codec;
 use windlass_common::ids::{ServerId, WorkerId};
-use windlass_common::kernels::floats::Floats;
+use windlass_common::kernels::floats::AlignedFloats;
 use windlass_common::layout::Layout;
 use windlass_common::plan::{Mode, Plan};
-use windlass_common::records::Costs;
+use windlass_common::records::PushCpuCosts;
 use windlass_transport::{Role, RunAuthority};
-use windlass_worker::is_in_parts;
+use windlass_worker::should_stream_push;
 
-use crate::applying::{Applying, Stores, changes};
-use crate::bare::{self, Payload};
-use crate::computing::{Computed, Computing, Examples, threads};
+use crate::bare::{self, PayloadSizes};
+use crate::gradient::{ComputedGradient, GradientWorkload, SampleBatches, threads};
+use crate::update::{Stores, UpdateWorkload, changed_pull_bytes};
 
 /// Pushes per second that emulated links allow, if the plan has any. Each worker's link carries this many
 /// bytes of a push up and of a pull down, both at once.
@@ -22,14 +22,14 @@ pub fn links_pushes_per_s(plan: &Plan, up: f64, down: f64) -> Option<f64> {
     let (links, cluster) = (&plan.heterogeneity, &plan.cluster);
     let ends = [(links.link_rate, cluster.workers), (links.server_link_rate, cluster.shard_servers())];
     let bits_per_s = ends.into_iter().filter_map(|(rate, count)| Some(rate?.0 * u64::from(count))).min()?;
-    let most = up.max(down);
-    (most > 0.0).then(|| bits_per_s as f64 / 8.0 / most)
+    let bytes_max = up.max(down);
+    (bytes_max > 0.0).then(|| bits_per_s as f64 / 8.0 / bytes_max)
 }
 
 /// The time for measuring each of the costs.
-const MEASURED: Duration = Duration::from_millis(1500);
+const MEASUREMENT_DURATION: Duration = Duration::from_millis(1500);
 /// How often an operation is repeated for its measurement, at least and at most.
-const TIMES: (f64, f64) = (10.0, 4000.0);
+const REPETITIONS_RANGE: (f64, f64) = (10.0, 4000.0);
 
 /// Measures the costs of a push of this plan on a machine with this many cores. It takes some seconds, every
 /// core, and the plan's data.
@@ -37,20 +37,20 @@ const TIMES: (f64, f64) = (10.0, 4000.0);
 /// # Errors
 /// If workers of the plan train locally between pushes, its model is not built in, its data is missing, or no
 /// socket can be opened.
-pub fn measure(plan: &Plan, cores: usize) -> anyhow::Result<Costs> {
+pub fn measure(plan: &Plan, cores: usize) -> anyhow::Result<PushCpuCosts> {
     ensure!(
         plan.mode.local().is_none(),
         "cannot measure the peak throughput of {}, because each push covers many local steps",
         plan.mode
     );
     let layout = plan.layout()?;
-    let values = Floats::from(&layout.initial_values(plan.seed)[..]);
-    let examples = Examples::of(plan)?;
-    let (gradient_s, computed) = gradient(plan, cores, &layout, &values, &examples)?;
-    let (apply_s, payload) = codecs_and_update(plan, cores, &layout, &values, &computed)?;
-    let payload = without_what_is_there(payload, plan, &layout, &values, &examples)?;
-    let wire_s = wire(plan, payload)?;
-    Ok(Costs { gradient_s, wire_s, apply_s })
+    let parameters = AlignedFloats::from(&layout.initial_values(plan.seed)[..]);
+    let examples = SampleBatches::load(plan)?;
+    let (gradient_s, computed) = measure_gradient(plan, cores, &layout, &parameters, &examples)?;
+    let (apply_s, payload) = measure_codecs_and_update(plan, cores, &layout, &parameters, &computed)?;
+    let payload = without_unchanged_parameters(payload, plan, &layout, &parameters, &examples)?;
+    let wire_s = measure_wire(plan, payload)?;
+    Ok(PushCpuCosts { gradient_s, wire_s, apply_s })
 }
 
 /// Processor seconds for all bytes of a push and of the values pulled for it, whether they have to be sent or
@@ -59,144 +59,151 @@ pub fn measure(plan: &Plan, cores: usize) -> anyhow::Result<Costs> {
 ///
 /// # Errors
 /// Those of [`measure`].
-pub fn whole_wire_s(plan: &Plan) -> anyhow::Result<f64> {
+pub fn dense_wire_s(plan: &Plan) -> anyhow::Result<f64> {
     let layout = plan.layout()?;
     let variables = || layout.variables().iter().map(|variable| variable.len());
-    let fixed = |codec: Codec| variables().map(|values| codec.fixed_bytes(values)).sum::<Option<u64>>();
+    let fixed =
+        |codec: Codec| variables().map(|parameters| codec.fixed_bytes(parameters)).sum::<Option<u64>>();
     let payload = match [plan.codecs.push, plan.codecs.pull].map(fixed) {
-        [Some(up), Some(down)] => Payload { up: up as usize, down: down as usize },
+        [Some(up), Some(down)] => PayloadSizes { up: up as usize, down: down as usize },
         [up, down] => {
-            let values = Floats::from(&layout.initial_values(plan.seed)[..]);
-            let (examples, mut one) = (Examples::of(plan)?, Computed::new(plan, &layout)?);
-            Computing::new(plan, &examples)?.once_to(&values, &mut one);
+            let parameters = AlignedFloats::from(&layout.initial_values(plan.seed)[..]);
+            let (examples, mut sample_gradient) =
+                (SampleBatches::load(plan)?, ComputedGradient::new(plan, &layout)?);
+            GradientWorkload::new(plan, &examples)?.compute_and_encode(&parameters, &mut sample_gradient);
             let [sent, pulled] =
-                Applying::new(plan, &layout, &values, Stores::new(plan, &layout)?)?.once(&one, &values)?;
+                UpdateWorkload::new(plan, &layout, &parameters, Stores::new(plan, &layout)?)?
+                    .run_once(&sample_gradient, &parameters)?;
             let or = |fixed: Option<u64>, found| fixed.map_or(found, |bytes| bytes as usize);
-            Payload { up: or(up, sent), down: or(down, pulled) }
+            PayloadSizes { up: or(up, sent), down: or(down, pulled) }
         }
     };
-    wire(plan, payload)
+    measure_wire(plan, payload)
 }
 
 /// Pushes per second if as many workers as this machine has cores for do all of a push in turn: a gradient,
 /// its bytes over bare QUIC, the codecs, and an update of the values that they share. Each has a server's
-/// thread of its own. It is the limit of [`Costs`] with what a run adds to it: caches that the three share,
+/// thread of its own. It is the limit of [`PushCpuCosts`] with what a run adds to it: caches that the three share,
 /// values that go from core to core, and threads that wait for each other.
 ///
 /// # Errors
 /// Those of [`measure`].
-pub fn together(plan: &Plan, cores: usize) -> anyhow::Result<f64> {
+pub fn measure_combined_throughput(plan: &Plan, cores: usize) -> anyhow::Result<f64> {
     let layout = plan.layout()?;
-    let values = Floats::from(&layout.initial_values(plan.seed)[..]);
+    let parameters = AlignedFloats::from(&layout.initial_values(plan.seed)[..]);
     let workers = (cores / threads(plan).get()).max(1);
-    let (examples, mut one) = (Examples::of(plan)?, Computed::new(plan, &layout)?);
-    Computing::new(plan, &examples)?.once_to(&values, &mut one);
-    let [up, down] =
-        Applying::new(plan, &layout, &values, Stores::new(plan, &layout)?)?.once(&one, &values)?;
-    let payload = without_what_is_there(Payload { up, down }, plan, &layout, &values, &examples)?;
+    let (examples, mut sample_gradient) = (SampleBatches::load(plan)?, ComputedGradient::new(plan, &layout)?);
+    GradientWorkload::new(plan, &examples)?.compute_and_encode(&parameters, &mut sample_gradient);
+    let [up, down] = UpdateWorkload::new(plan, &layout, &parameters, Stores::new(plan, &layout)?)?
+        .run_once(&sample_gradient, &parameters)?;
+    let payload =
+        without_unchanged_parameters(PayloadSizes { up, down }, plan, &layout, &parameters, &examples)?;
     let authority = RunAuthority::new("limit")?;
     let identities = (0..workers as u32).map(|w| authority.issue(Role::Worker(WorkerId(w))));
     let identities = identities.collect::<Result<Vec<_>, _>>()?;
     let server = authority.issue(Role::Server(ServerId(0)))?;
     let servers = bare::serve(&server, &windlass_ps::limits(), payload, workers)?;
     let stores = Stores::new(plan, &layout)?;
-    let took = |times| {
-        bare::at_once(workers, times, |worker| {
+    let run = |repetitions| {
+        bare::measure_concurrently(workers, repetitions, |worker| {
             let (mut computing, mut computed) =
-                (Computing::new(plan, &examples)?, Computed::new(plan, &layout)?);
-            let mut applying = Applying::new(plan, &layout, &values, stores.clone())?;
+                (GradientWorkload::new(plan, &examples)?, ComputedGradient::new(plan, &layout)?);
+            let mut applying = UpdateWorkload::new(plan, &layout, &parameters, stores.clone())?;
             let server = servers[worker % servers.len()];
             let mut client = bare::Client::connect(server, &identities[worker], payload)?;
-            let values = &values;
+            let parameters = &parameters;
             Ok(move || {
-                computing.once_to(values, &mut computed);
+                computing.compute_and_encode(parameters, &mut computed);
                 client.exchange()?;
-                applying.once(&computed, values).map(drop)
+                applying.run_once(&computed, parameters).map(drop)
             })
         })
     };
-    let probe = took(20)?;
-    Ok(took(times(probe.wall / 20))?.per_second())
+    let probe = run(20)?;
+    Ok(run(repetitions_for(probe.wall / 20))?.per_second())
 }
 
 /// Processor seconds of a gradient, and one gradient.
-fn gradient(
+fn measure_gradient(
     plan: &Plan,
     cores: usize,
     layout: &Layout,
-    values: &[f32],
-    examples: &Examples,
-) -> anyhow::Result<(f64, Computed)> {
-    let (mut computing, mut one) = (Computing::new(plan, examples)?, Computed::new(plan, layout)?);
-    let begun = Instant::now();
-    computing.once_to(values, &mut one);
-    let times = times(begun.elapsed());
+    parameters: &[f32],
+    examples: &SampleBatches,
+) -> anyhow::Result<(f64, ComputedGradient)> {
+    let (mut computing, mut sample_gradient) =
+        (GradientWorkload::new(plan, examples)?, ComputedGradient::new(plan, layout)?);
+    let started = Instant::now();
+    computing.compute_and_encode(parameters, &mut sample_gradient);
+    let repetitions = repetitions_for(started.elapsed());
     let workers = (cores / threads(plan).get()).max(1);
-    let took = bare::at_once(workers, times, |_| {
-        let (mut computing, mut computed) = (Computing::new(plan, examples)?, Computed::new(plan, layout)?);
+    let took = bare::measure_concurrently(workers, repetitions, |_| {
+        let (mut computing, mut computed) =
+            (GradientWorkload::new(plan, examples)?, ComputedGradient::new(plan, layout)?);
         Ok(move || {
-            computing.once_to(values, &mut computed);
+            computing.compute_and_encode(parameters, &mut computed);
             Ok(())
         })
     })?;
-    Ok((took.core_seconds(), one))
+    Ok((took.core_seconds(), sample_gradient))
 }
 
 /// The payload without the values that are not sent because workers have them already.
-fn without_what_is_there(
-    payload: Payload,
+fn without_unchanged_parameters(
+    payload: PayloadSizes,
     plan: &Plan,
     layout: &Layout,
-    values: &[f32],
-    examples: &Examples,
-) -> anyhow::Result<Payload> {
-    let (mut computing, mut took) = (Computing::new(plan, examples)?, Duration::ZERO);
-    let down = changes(plan, layout, |gradient| {
-        let begun = Instant::now();
-        computing.once(values, gradient);
-        took = begun.elapsed();
+    parameters: &[f32],
+    examples: &SampleBatches,
+) -> anyhow::Result<PayloadSizes> {
+    let (mut computing, mut took) = (GradientWorkload::new(plan, examples)?, Duration::ZERO);
+    let down = changed_pull_bytes(plan, layout, |gradient| {
+        let started = Instant::now();
+        computing.compute(parameters, gradient);
+        took = started.elapsed();
     })?;
-    let down = down.filter(|_| !is_in_parts(plan, took));
-    Ok(Payload { down: down.unwrap_or(payload.down), ..payload })
+    let down = down.filter(|_| !should_stream_push(plan, took));
+    Ok(PayloadSizes { down: down.unwrap_or(payload.down), ..payload })
 }
 
 /// Processor seconds of encoding and decoding a gradient and values, and of the update; and the bytes that
 /// are sent.
-fn codecs_and_update(
+fn measure_codecs_and_update(
     plan: &Plan,
     cores: usize,
     layout: &Layout,
-    values: &[f32],
-    computed: &Computed,
-) -> anyhow::Result<(f64, Payload)> {
-    let mut applying = Applying::new(plan, layout, values, Stores::new(plan, layout)?)?;
-    let begun = Instant::now();
-    let [up, down] = applying.once(computed, values)?;
-    let times = times(begun.elapsed());
-    let took = bare::at_once(cores, times, |_| {
-        let mut applying = Applying::new(plan, layout, values, Stores::new(plan, layout)?)?;
-        Ok(move || applying.once(computed, values).map(drop))
+    parameters: &[f32],
+    computed: &ComputedGradient,
+) -> anyhow::Result<(f64, PayloadSizes)> {
+    let mut applying = UpdateWorkload::new(plan, layout, parameters, Stores::new(plan, layout)?)?;
+    let started = Instant::now();
+    let [up, down] = applying.run_once(computed, parameters)?;
+    let repetitions = repetitions_for(started.elapsed());
+    let took = bare::measure_concurrently(cores, repetitions, |_| {
+        let mut applying = UpdateWorkload::new(plan, layout, parameters, Stores::new(plan, layout)?)?;
+        Ok(move || applying.run_once(computed, parameters).map(drop))
     })?;
-    Ok((took.core_seconds(), Payload { up, down }))
+    Ok((took.core_seconds(), PayloadSizes { up, down }))
 }
 
 /// Processor seconds of one exchange of these bytes over bare QUIC, with as many workers at once as the plan
 /// has.
-fn wire(plan: &Plan, payload: Payload) -> anyhow::Result<f64> {
+fn measure_wire(plan: &Plan, payload: PayloadSizes) -> anyhow::Result<f64> {
     let authority = RunAuthority::new("limit")?;
     let workers = (0..plan.cluster.workers).map(|w| authority.issue(Role::Worker(WorkerId(w))));
     let workers = workers.collect::<Result<Vec<_>, _>>()?;
     let server = authority.issue(Role::Server(ServerId(0)))?;
     let servers = bare::serve(&server, &windlass_ps::limits(), payload, workers.len())?;
     let probe = bare::exchange(&servers, &workers[..1], payload, 20)?;
-    let times = times(probe.wall / 20) / u64::from(plan.cluster.workers).max(1);
-    let took = bare::exchange(&servers, &workers, payload, times.max(TIMES.0 as u64));
+    let repetitions = repetitions_for(probe.wall / 20) / u64::from(plan.cluster.workers).max(1);
+    let took = bare::exchange(&servers, &workers, payload, repetitions.max(REPETITIONS_RANGE.0 as u64));
     Ok(took.context("could not exchange data over loopback")?.core_seconds())
 }
 
 /// How often an operation that takes this long is repeated in the time for its measurement.
-fn times(took: Duration) -> u64 {
-    (MEASURED.as_secs_f64() / took.as_secs_f64().max(1e-9)).clamp(TIMES.0, TIMES.1) as u64
+fn repetitions_for(took: Duration) -> u64 {
+    (MEASUREMENT_DURATION.as_secs_f64() / took.as_secs_f64().max(1e-9))
+        .clamp(REPETITIONS_RANGE.0, REPETITIONS_RANGE.1) as u64
 }
 
 /// Whether the costs of a push limit the pushes of this plan. They do not if workers train locally between

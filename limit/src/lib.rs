@@ -1,13 +1,13 @@
 //! Measures how fast a machine and its links allow a training to be, so that runs can be compared with that.
 
-mod applying;
 pub mod bare;
-mod computing;
+mod cache;
 mod costs;
-mod kept;
-mod processor;
+mod cpu;
+mod gradient;
+mod update;
 
-pub use costs::{has_limit, links_pushes_per_s, measure, together, whole_wire_s};
-pub use kept::{Kept, keep, kept, location};
-pub use processor::processor_time;
-pub use windlass_common::records::Costs;
+pub use cache::{CachedCosts, cache_path, load_costs, save_costs};
+pub use costs::{dense_wire_s, has_limit, links_pushes_per_s, measure, measure_combined_throughput};
+pub use cpu::cpu_time;
+pub use windlass_common::records::PushCpuCosts;

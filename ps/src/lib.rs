@@ -11,17 +11,17 @@ mod server;
 mod shard;
 pub mod study;
 
-pub use checkpoint::beginning::{Progress, begin_with};
-pub use checkpoint::place::{
+pub use checkpoint::initial::{InitialProgress, write_initial_checkpoint};
+pub use checkpoint::location::{
     CHECKPOINT_LOCATION_FILE, check_checkpoint_location, checkpoint_location, claim_checkpoint_location,
 };
 pub use connections::flow_control::limits;
-pub use coordinator::event_log::shorten::is_about_push;
+pub use coordinator::event_log::compaction::is_push_event;
 pub use coordinator::profiles::LastStatus;
-pub use coordinator::{DECISIONS_FILE, EVENTS_FILE, has_begun};
-pub use run::directory::{CHECKPOINTS, MODEL_FILE, PLAN_FILE, STATUS_FILE, SUMMARY_FILE};
-pub use runtime::SILENCE_MAX;
-pub use server::{Options, ServerRole, serve, serve_within};
+pub use coordinator::{DECISIONS_FILE, EVENTS_FILE, has_run_started};
+pub use run::directory::{CHECKPOINTS_DIRECTORY, MODEL_FILE, PLAN_FILE, STATUS_FILE, SUMMARY_FILE};
+pub use runtime::PEER_IDLE_TIMEOUT;
+pub use server::{ServerOptions, ServerRole, serve, serve_with_idle_timeout};
 pub use shard::update_pool::UpdatePool;
 pub use windlass_common::records::CurvePoint;
-pub use windlass_ps_core::shard::{SNAPSHOT_BYTES, SNAPSHOTS_MAX, SNAPSHOTS_MIN};
+pub use windlass_ps_core::shard::{SNAPSHOT_BUDGET_BYTES, SNAPSHOTS_MAX, SNAPSHOTS_MIN};

@@ -11,20 +11,20 @@ use std::time::Duration;
 use windlass_common::exit::Exit;
 use windlass_common::ids::ServerId;
 use windlass_common::plan::Plan;
-use windlass_common::wire::Stop;
+use windlass_common::wire::StopReason;
 use windlass_process::{Failure, OrExit};
 use windlass_transport::{CongestionControl, Endpoint, Identity, Limits, Role};
 
 use crate::connections::flow_control::limits;
 use crate::run::coordinator_server::{self, CoordinatorOptions};
 use crate::run::local_shards::LocalShards;
-use crate::run::shard_server::{self, Joining, Waits};
-use crate::runtime::{FAREWELL, Interrupted, SILENCE_MAX};
+use crate::run::shard_server::{self, AdvertisedAddress, CoordinatorTimeouts};
+use crate::runtime::{InterruptSignal, PEER_IDLE_TIMEOUT, SHUTDOWN_TIMEOUT};
 use crate::shard::update_pool::UpdatePool;
 
 /// The options of a server.
 #[derive(Clone, Debug)]
-pub struct Options {
+pub struct ServerOptions {
     /// The identity, which says which server it is.
     pub identity: Identity,
     /// The address that it listens on.
@@ -32,9 +32,9 @@ pub struct Options {
     /// The address at which others reach it, if not the one that it connects from.
     pub advertise: Option<String>,
     /// The role of the server.
-    pub part: ServerRole,
+    pub role: ServerRole,
     /// How long it tries to reach the coordinator.
-    pub connect_deadline: Duration,
+    pub connect_timeout: Duration,
     /// Threads with which its shards apply large slices together. With 1, each shard applies them alone.
     pub apply_threads: usize,
 }
@@ -62,27 +62,27 @@ pub enum ServerRole {
 }
 
 /// Serves until the run has ended. The coordinator waits for other processes no longer than the plan says.
-/// Any other server waits for the coordinator's next message no longer than [`SILENCE_MAX`]. `ready` is
+/// Any other server waits for the coordinator's next message no longer than [`PEER_IDLE_TIMEOUT`]. `ready` is
 /// called with the address once the server listens. When `interrupted` resolves, the run is ended in good
 /// order.
 ///
 /// # Errors
 /// Says why the run could not begin or go on, with the exit code for it.
 pub async fn serve(
-    options: Options,
+    options: ServerOptions,
     ready: impl FnOnce(SocketAddr),
     interrupted: impl Future<Output = ()> + Send,
 ) -> Result<(), Failure> {
-    serve_within(options, SILENCE_MAX, ready, interrupted).await
+    serve_with_idle_timeout(options, PEER_IDLE_TIMEOUT, ready, interrupted).await
 }
 
 /// As [`serve`], with another limit on how long peers may be silent.
 ///
 /// # Errors
 /// Those of [`serve`].
-pub async fn serve_within(
-    mut options: Options,
-    silence: Duration,
+pub async fn serve_with_idle_timeout(
+    mut options: ServerOptions,
+    idle_timeout: Duration,
     ready: impl FnOnce(SocketAddr),
     interrupted: impl Future<Output = ()> + Send,
 ) -> Result<(), Failure> {
@@ -94,36 +94,38 @@ pub async fn serve_within(
         options.advertise = Some(format!("{host}:{}", address.port()));
     }
     ready(address);
-    serve_at(endpoint, address, options, silence, Box::pin(interrupted)).await
+    serve_on_endpoint(endpoint, address, options, idle_timeout, Box::pin(interrupted)).await
 }
 
 /// The part that does not depend on the caller's types. It is boxed, so that it is compiled once and not
 /// again into each program.
-fn serve_at<'a>(
+fn serve_on_endpoint<'a>(
     endpoint: Endpoint,
     address: SocketAddr,
-    options: Options,
-    silence: Duration,
-    interrupted: Interrupted<'a>,
+    options: ServerOptions,
+    idle_timeout: Duration,
+    interrupted: InterruptSignal<'a>,
 ) -> Pin<Box<dyn Future<Output = Result<(), Failure>> + Send + 'a>> {
     Box::pin(async move {
-        if let Some(place) = options.advertise.as_deref().filter(|place| is_everywhere(place)) {
+        if let Some(advertised) =
+            options.advertise.as_deref().filter(|advertised| is_wildcard_address(advertised))
+        {
             let reason = anyhow::anyhow!(
-                "`--advertise {place}` is a wildcard address; hint: use the address at which other nodes \
+                "`--advertise {advertised}` is a wildcard address; hint: use the address at which other nodes \
                  reach this one"
             );
             return Err(reason).or_exit(Exit::Usage);
         }
-        let is_told = AtomicBool::new(false);
-        let interrupted: Interrupted<'_> = Box::pin(async {
+        let is_interrupted = AtomicBool::new(false);
+        let interrupted: InterruptSignal<'_> = Box::pin(async {
             interrupted.await;
-            is_told.store(true, Ordering::Relaxed);
+            is_interrupted.store(true, Ordering::Relaxed);
         });
         let update_pool = match options.apply_threads {
             0 | 1 => None,
             threads => Some(Arc::new(UpdatePool::new(threads).or_exit(Exit::System)?)),
         };
-        let stop = match (options.identity.role(), options.part) {
+        let stop = match (options.identity.role(), options.role) {
             (
                 Role::Server(ServerId(0)),
                 ServerRole::Coordinator { plan, run_directory, resume, checkpoints },
@@ -135,9 +137,9 @@ fn serve_at<'a>(
                     resume,
                     checkpoints,
                     advertise: options.advertise.unwrap_or_default(),
-                    silence,
+                    idle_timeout,
                 };
-                coordinator_server::coordinate(
+                coordinator_server::run_coordinator(
                     &endpoint,
                     LocalShards::new(ServerId(0), update_pool),
                     (coordinator, None),
@@ -146,20 +148,21 @@ fn serve_at<'a>(
                 .await?
             }
             (Role::Server(id), ServerRole::Shards { coordinator }) if id != ServerId(0) => {
-                let joining = Joining { address: options.advertise, port: address.port() };
-                let waits = Waits { connect: options.connect_deadline, silence };
-                shard_server::hold_shards(
+                let advertised_address =
+                    AdvertisedAddress { address: options.advertise, port: address.port() };
+                let timeouts = CoordinatorTimeouts { connect_timeout: options.connect_timeout, idle_timeout };
+                shard_server::run_shard_server(
                     &endpoint,
                     (id, LocalShards::new(id, update_pool)),
                     &coordinator,
-                    joining,
-                    waits,
+                    advertised_address,
+                    timeouts,
                     interrupted,
                 )
                 .await?
             }
-            (role, part) => {
-                let needed = match part {
+            (role, server_role) => {
+                let needed = match server_role {
                     ServerRole::Coordinator { .. } => {
                         "`--plan` starts the coordinator, which requires the identity of server 0"
                     }
@@ -172,11 +175,11 @@ fn serve_at<'a>(
                     .or_exit(Exit::Usage);
             }
         };
-        endpoint.shutdown(FAREWELL).await;
+        endpoint.shutdown(SHUTDOWN_TIMEOUT).await;
         match stop {
-            Stop::Completed => Ok(()),
-            Stop::Failed { reason, kind } => {
-                let exit = if is_told.load(Ordering::Relaxed) { Exit::Interrupted } else { Exit::Run };
+            StopReason::Completed => Ok(()),
+            StopReason::Failed { reason, kind } => {
+                let exit = if is_interrupted.load(Ordering::Relaxed) { Exit::Interrupted } else { Exit::Run };
                 Err(Failure::new(exit, reason).with_kind(kind))
             }
         }
@@ -184,8 +187,8 @@ fn serve_at<'a>(
 }
 
 /// Whether this is the address of no machine, on which a server may listen and nobody can reach it.
-fn is_everywhere(place: &str) -> bool {
-    place.parse::<SocketAddr>().is_ok_and(|address| address.ip().to_canonical().is_unspecified())
+fn is_wildcard_address(advertised: &str) -> bool {
+    advertised.parse::<SocketAddr>().is_ok_and(|address| address.ip().to_canonical().is_unspecified())
 }
 
 #[cfg(test)]
@@ -195,7 +198,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_server_can_be_a_task_of_its_own() {
+    fn serve_future_is_send() {
         fn task(_: impl Future + Send) {}
         let _ = |options| task(serve(options, |_| {}, pending()));
     }

@@ -5,18 +5,18 @@ use std::path::Path;
 use windlass_common::exit::Exit;
 use windlass_common::ids::ServerId;
 use windlass_common::plan::Plan;
-use windlass_common::wire::Stop;
+use windlass_common::wire::StopReason;
 use windlass_process::Failure;
-pub use windlass_ps_core::coordinator::{GlobalModel, Readiness};
-pub use windlass_ps_core::shard::Exported;
+pub use windlass_ps_core::coordinator::{CombinerReadiness, GlobalModel};
+pub use windlass_ps_core::shard::ExportKind;
 use windlass_transport::Endpoint;
 
-use crate::coordinator::has_begun;
+use crate::coordinator::has_run_started;
 pub use crate::coordinator::study_link::{StudyLink, StudyReport};
-use crate::run::coordinator_server::{CoordinatorOptions, coordinate};
+use crate::run::coordinator_server::{CoordinatorOptions, run_coordinator};
+pub use crate::run::feature_statistics::pool_site_statistics;
 use crate::run::local_shards::LocalShards;
-pub use crate::run::pooled_scale::pool_sites;
-use crate::runtime::SILENCE_MAX;
+use crate::runtime::PEER_IDLE_TIMEOUT;
 
 /// Starts or resumes the study in `directory`, and serves until training has ended. Dropping the future is like a
 /// crash: the sites wait for the server to return.
@@ -32,14 +32,14 @@ pub async fn serve_study(
     let options = CoordinatorOptions {
         plan,
         run_directory: directory,
-        resume: has_begun(directory),
+        resume: has_run_started(directory),
         checkpoints: None,
         advertise: String::new(),
-        silence: SILENCE_MAX,
+        idle_timeout: PEER_IDLE_TIMEOUT,
     };
     let (shards, never) = (LocalShards::new(ServerId(0), None), Box::pin(std::future::pending()));
-    match Box::pin(coordinate(endpoint, shards, (options, Some(link)), never)).await? {
-        Stop::Completed => Ok(()),
-        Stop::Failed { reason, kind } => Err(Failure::new(Exit::Run, reason).with_kind(kind)),
+    match Box::pin(run_coordinator(endpoint, shards, (options, Some(link)), never)).await? {
+        StopReason::Completed => Ok(()),
+        StopReason::Failed { reason, kind } => Err(Failure::new(Exit::Run, reason).with_kind(kind)),
     }
 }

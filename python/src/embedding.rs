@@ -6,7 +6,7 @@ use parking_lot::RwLock;
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 use pyo3::types::PyDict;
-use windlass_common::embedding::{self, Columns, RecordKind, Table, TableSpec, Tables};
+use windlass_common::embedding::{self, RecordKind, Table, TableColumns, TableSpec, Tables};
 use windlass_common::ids::TableId;
 use windlass_common::wire::RowGradients;
 
@@ -32,7 +32,7 @@ fn parse<T: serde::de::DeserializeOwned>(json: &str) -> PyResult<T> {
 
 /// The flat tensors of a table, given all of its parts.
 fn tensors_of(py: Python<'_>, parts: Vec<Table>) -> PyResult<Bound<'_, PyDict>> {
-    let (tensors, mut columns) = (PyDict::new(py), Columns::default());
+    let (tensors, mut columns) = (PyDict::new(py), TableColumns::default());
     tensors.set_item("seed", signed(py, parts.iter().take(1).map(Table::seed).collect()))?;
     tensors.set_item("step", signed(py, Vec::from_iter(parts.iter().map(Table::step).max())))?;
     py.detach(|| {
@@ -74,12 +74,12 @@ impl LocalTable {
     fn new(settings: &str, seed: i64, step: u64) -> PyResult<Self> {
         let spec: TableSpec = parse(settings)?;
         spec.check().map_err(PyValueError::new_err)?;
-        Ok(Self(RwLock::new(Table::whole(spec, seed.cast_unsigned(), step))))
+        Ok(Self(RwLock::new(Table::unsharded(spec, seed.cast_unsigned(), step))))
     }
 
     /// The number of floats of optimizer state per row.
     fn state_len(&self) -> usize {
-        self.0.read().spec().layout().state
+        self.0.read().spec().layout().state_len
     }
 
     /// Returns the rows of these ids, end to end.
@@ -104,7 +104,7 @@ impl LocalTable {
         last_step: Integers<'_>,
         candidates: Integers<'_>,
     ) -> PyResult<()> {
-        let columns = Columns {
+        let columns = TableColumns {
             ids: unsigned(&ids)?.to_vec(),
             weight: weight.as_slice()?.to_vec(),
             optimizer_state: optimizer_state.as_slice()?.to_vec(),
@@ -135,7 +135,7 @@ pub(crate) struct ServerTables(pub(crate) Py<Client>);
 fn gradients_of(updates: &[Update<'_>]) -> PyResult<Vec<RowGradients>> {
     let convert = |(table, ids, gradients, lr): &Update<'_>| {
         let (ids, gradients) = (unsigned(ids)?.to_vec(), gradients.as_slice()?.to_vec());
-        Ok(RowGradients { table: TableId(*table), rate: Some(*lr), ids, gradients })
+        Ok(RowGradients { table: TableId(*table), learning_rate: Some(*lr), ids, gradients })
     };
     updates.iter().map(convert).collect()
 }

@@ -6,7 +6,7 @@ use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 use pyo3::types::PyBytes;
 use windlass_common::ids::WorkerId;
-use windlass_common::kernels::elementwise::{Element, Reduction};
+use windlass_common::kernels::elementwise::{ElementType, Reduction};
 use windlass_worker::client::{BlockingGroup, ClientError, Compressor, Reduce, Tensors};
 
 use crate::exception;
@@ -104,17 +104,17 @@ fn workers(ranks: Option<Vec<u32>>) -> Option<Vec<WorkerId>> {
     ranks.map(|ranks| ranks.into_iter().map(WorkerId).collect())
 }
 
-fn parse_element(name: &str) -> PyResult<Element> {
+fn parse_element(name: &str) -> PyResult<ElementType> {
     Ok(match name {
-        "float16" => Element::F16,
-        "bfloat16" => Element::Bf16,
-        "float32" => Element::F32,
-        "float64" => Element::F64,
-        "uint8" => Element::U8,
-        "int8" => Element::I8,
-        "int16" => Element::I16,
-        "int32" => Element::I32,
-        "int64" => Element::I64,
+        "float16" => ElementType::F16,
+        "bfloat16" => ElementType::Bf16,
+        "float32" => ElementType::F32,
+        "float64" => ElementType::F64,
+        "uint8" => ElementType::U8,
+        "int8" => ElementType::I8,
+        "int16" => ElementType::I16,
+        "int32" => ElementType::I32,
+        "int64" => ElementType::I64,
         _ => return Err(PyValueError::new_err(format!("unknown element type {name}"))),
     })
 }

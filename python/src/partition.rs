@@ -1,7 +1,7 @@
 //! Partitions a script's examples by their labels, with the partitioners of the built-in models.
 
 use windlass_common::plan::Partition;
-use windlass_worker::data::partition::deal;
+use windlass_worker::data::partition::partition_dataset;
 use windlass_worker::data::{CLASSES_MAX, Dataset, EXAMPLES_MAX, Features};
 
 /// The indices of each client's examples. `spec` is written as in `--partition`.
@@ -23,5 +23,7 @@ pub(crate) fn by_labels(
     }
     // Partitioners read only the labels.
     let examples = Dataset::new(Features::Bytes(vec![0; labels.len()]), labels.to_vec(), classes);
-    deal(&partition, seed, &examples, clients).map(|dealt| dealt.clients).map_err(|error| error.to_string())
+    partition_dataset(&partition, seed, &examples, clients)
+        .map(|dealt| dealt.clients)
+        .map_err(|error| error.to_string())
 }

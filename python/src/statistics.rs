@@ -6,13 +6,13 @@ use parking_lot::Mutex;
 use windlass_common::ids::Step;
 use windlass_common::wire::{CallWork, WorkerReport};
 use windlass_worker::client::{BlockingClient, ClientError, InPlaceReduce, OverlappedPush, Work};
-use windlass_worker::emulation::{Begun, Emulation};
+use windlass_worker::emulation::{Emulation, StepTimer};
 
 /// Pads a script's steps to the duration that `--step-time` specifies.
 #[derive(Debug)]
 pub(crate) struct Pace {
     emulation: Emulation,
-    begun: Begun,
+    begun: StepTimer,
     /// Whether each push ends a step. With `--sync-every` and in federated modes, the script reports its local steps
     /// instead.
     push_ends_step: bool,
@@ -40,7 +40,7 @@ impl Pace {
         std::mem::take(&mut self.group_waits)
     }
 
-    pub(crate) fn begin(&mut self) -> Begun {
+    pub(crate) fn begin(&mut self) -> StepTimer {
         std::mem::replace(&mut self.begun, self.emulation.begin())
     }
 

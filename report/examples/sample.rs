@@ -6,8 +6,8 @@
 use std::process::ExitCode;
 
 use windlass_report::{
-    Baseline, ClientContribution, Comparison, Cost, ModeResult, Outcome, Point, RateChoice, RunResult,
-    Setting, SettingKind, Sweep, crossing,
+    Baseline, ClientContribution, Comparison, Cost, LearningCurvePoint, LearningRateChoice, ModeResult,
+    Outcome, RunResult, Setting, SettingKind, Sweep, find_crossing,
 };
 
 #[path = "sample/comparison.rs"]

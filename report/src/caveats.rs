@@ -2,32 +2,32 @@
 
 use std::collections::BTreeSet;
 
-use crate::data::{Comparison, Measure, RateChoice, RunResult, SettingKind};
-use crate::format::{counted, grouped, listed, short};
+use crate::data::{Comparison, LearningRateChoice, QualityMetric, RunResult, SettingKind};
+use crate::format::{compact_number, join_list, pluralize, with_commas};
 use crate::series::{Series, series};
-use crate::settings::{names, spreads};
-use crate::sweep::parts;
+use crate::settings::{collect_settings, row_names};
+use crate::sweep::split_by_sweep_value;
 
 /// Rows whose numbers of examples differ by more than this factor did not have the same budget.
 pub const BUDGET_TOLERANCE: f64 = 1.05;
 /// The settings that not every run records.
-const OPTIONAL_RECORDS: [&str; 3] = ["machine", "command", "script hash"];
+const OPTIONAL_SETTINGS: [&str; 3] = ["machine", "command", "script hash"];
 /// Settings that a user may give each mode, but that can matter more than the mode.
-const DECISIVE: [&str; 3] = ["optimizer", "push-codec", "pull-codec"];
+const CONFOUNDING_SETTINGS: [&str; 3] = ["optimizer", "push-codec", "pull-codec"];
 
 /// The warnings that follow from the rows of a comparison, most serious first.
 pub fn caveats(comparison: &Comparison) -> Vec<String> {
     let all = series(comparison);
-    let rows = Rows { comparison, all: &all };
+    let rows = CaveatChecker { comparison, all: &all };
     let mut warnings = unequal_conditions(comparison);
     warnings.extend(rows.unequal_work());
     warnings.extend(rows.unequal_seeds());
     warnings.extend(rows.wasted_runs());
-    warnings.extend(rows.learning_rates());
-    warnings.extend(rows.targets());
+    warnings.extend(rows.learning_rate_warnings());
+    warnings.extend(rows.target_warning());
     warnings.extend(rows.diluted_skew());
-    warnings.extend(rows.traffic());
-    warnings.extend(rows.crowded_machine());
+    warnings.extend(rows.traffic_warnings());
+    warnings.extend(rows.oversubscribed_cpus());
     warnings.extend(rows.missing_records());
     warnings
 }
@@ -35,12 +35,12 @@ pub fn caveats(comparison: &Comparison) -> Vec<String> {
 /// Differences among rows that are ranked against each other, which in a sweep are those with the same value.
 fn unequal_conditions(comparison: &Comparison) -> Vec<String> {
     let mut warnings: Vec<String> = Vec::new();
-    for (_, part) in parts(comparison) {
+    for (_, part) in split_by_sweep_value(comparison) {
         let all = series(&part);
-        let (unrecorded, differing): (Vec<_>, Vec<_>) = spreads(&all)
+        let (unrecorded, differing): (Vec<_>, Vec<_>) = collect_settings(&all)
             .into_iter()
-            .filter(|spread| !spread.is_shared)
-            .partition(|spread| OPTIONAL_RECORDS.contains(&spread.name) && spread.values.len() == 1);
+            .filter(|setting| !setting.is_shared)
+            .partition(|setting| OPTIONAL_SETTINGS.contains(&setting.name) && setting.values.len() == 1);
         let mut found = Vec::new();
         for (kind, problem) in [
             (SettingKind::Data, "do not use the same data"),
@@ -48,16 +48,16 @@ fn unequal_conditions(comparison: &Comparison) -> Vec<String> {
             (SettingKind::Budget, "do not have the same budget"),
             (SettingKind::Cluster, "did not run under the same conditions"),
         ] {
-            let of_kind = differing.iter().filter(|spread| spread.kind == kind);
-            let names = Vec::from_iter(of_kind.map(|spread| spread.name));
+            let of_kind = differing.iter().filter(|setting| setting.kind == kind);
+            let names = Vec::from_iter(of_kind.map(|setting| setting.name));
             if !names.is_empty() {
-                found.push(format!("The rows {problem}: they differ in {}.", listed(&names)));
+                found.push(format!("The rows {problem}: they differ in {}.", join_list(&names)));
             }
         }
         if let Some(batch) =
-            differing.iter().find(|spread| spread.name == "batch-size" && spread.values.len() > 1)
+            differing.iter().find(|setting| setting.name == "batch-size" && setting.values.len() > 1)
         {
-            let emulated = match all.iter().any(|one| one.mode.setting("step-time").is_some()) {
+            let emulated = match all.iter().any(|row| row.mode.setting("step-time").is_some()) {
                 true => {
                     " An emulated step takes equally long for any batch size, which favors larger batches."
                 }
@@ -66,15 +66,15 @@ fn unequal_conditions(comparison: &Comparison) -> Vec<String> {
             let sizes = batch.describe(&part, &all);
             found.push(format!("The batch sizes differ ({sizes}), which can decide the ranking.{emulated}"));
         }
-        for spread in differing.iter().filter(|spread| DECISIVE.contains(&spread.name)) {
-            let values = spread.describe(&part, &all);
+        for setting in differing.iter().filter(|setting| CONFOUNDING_SETTINGS.contains(&setting.name)) {
+            let values = setting.describe(&part, &all);
             found.push(format!(
                 "The rows differ in {} ({values}), which can decide the ranking.",
-                spread.name
+                setting.name
             ));
         }
         if !unrecorded.is_empty() {
-            let names = listed(&Vec::from_iter(unrecorded.iter().map(|spread| spread.name)));
+            let names = join_list(&Vec::from_iter(unrecorded.iter().map(|setting| setting.name)));
             found.push(format!("Only some rows recorded their {names}, so the others may differ from them."));
         }
         found.retain(|warning| !warnings.contains(warning));
@@ -83,36 +83,36 @@ fn unequal_conditions(comparison: &Comparison) -> Vec<String> {
     warnings
 }
 
-struct Rows<'a> {
+struct CaveatChecker<'a> {
     comparison: &'a Comparison,
     all: &'a [Series<'a>],
 }
 
-impl Rows<'_> {
+impl CaveatChecker<'_> {
     /// The names of the rows for which `test` is true; `None` if there are none.
-    fn named(&self, test: impl Fn(&Series) -> bool) -> Option<String> {
-        let rows: Vec<&Series> = self.all.iter().filter(|one| test(one)).collect();
-        (!rows.is_empty()).then(|| listed(&names(self.comparison, &rows, self.all)))
+    fn names_matching(&self, test: impl Fn(&Series) -> bool) -> Option<String> {
+        let rows: Vec<&Series> = self.all.iter().filter(|row| test(row)).collect();
+        (!rows.is_empty()).then(|| join_list(&row_names(self.comparison, &rows, self.all)))
     }
 
     /// The names of the rows with a run for which `test` is true.
-    fn with_run(&self, test: impl Fn(&RunResult) -> bool) -> Option<String> {
-        self.named(|one| one.runs().iter().any(&test))
+    fn names_with_run(&self, test: impl Fn(&RunResult) -> bool) -> Option<String> {
+        self.names_matching(|row| row.runs().iter().any(&test))
     }
 
     /// What the runs actually processed, whatever their plans said.
     fn unequal_work(&self) -> Option<String> {
         let swept = self.comparison.sweep.as_ref().map(|sweep| sweep.flag.as_str());
         let varies_budget = matches!(swept, Some("epochs" | "rounds" | "data"));
-        let work = |one: &'_ Series| one.at_end(|cost| cost.gradient_evaluations).map(|mean| mean.value);
-        let measured = Vec::from_iter(self.all.iter().filter_map(|one| Some((one, work(one)?))));
+        let work = |row: &'_ Series| row.mean_at_end(|cost| cost.gradient_evaluations).map(|mean| mean.value);
+        let measured = Vec::from_iter(self.all.iter().filter_map(|row| Some((row, work(row)?))));
         let pairs = measured.iter().flat_map(|least| measured.iter().map(move |most| (least, most)));
         let (least, most) = pairs
             .filter(|(least, most)| !varies_budget || least.0.mode.sweep_value == most.0.mode.sweep_value)
             .filter(|(least, most)| most.1 > least.1 * BUDGET_TOLERANCE)
             .max_by(|a, b| (a.1.1 / a.0.1).total_cmp(&(b.1.1 / b.0.1)))?;
         let describe =
-            |(one, examples): &(&Series, f64)| format!("{} in {}", grouped(*examples as u64), one.label);
+            |(row, examples): &(&Series, f64)| format!("{} in {}", with_commas(*examples as u64), row.label);
         Some(format!(
             "The rows did not process the same number of examples, from {} to {}, so their final results do not \
              reflect one budget.",
@@ -122,83 +122,88 @@ impl Rows<'_> {
     }
 
     fn unequal_seeds(&self) -> Option<String> {
-        let seeds = |one: &Series| BTreeSet::from_iter(one.runs().iter().map(|run| run.seed));
+        let seeds = |row: &Series| BTreeSet::from_iter(row.runs().iter().map(|run| run.seed));
         let all = BTreeSet::from_iter(self.all.iter().flat_map(seeds));
-        self.named(|one| seeds(one) != all).map(|rows| {
+        self.names_matching(|row| seeds(row) != all).map(|rows| {
             format!("The rows do not have the same seeds, which decide the initial model and the data order: some are missing in {rows}.")
         })
     }
 
     /// Runs, rounds and workers that achieved nothing.
     fn wasted_runs(&self) -> Vec<String> {
-        let mut warnings = Vec::from_iter(self.with_run(|run| run.learned_nothing).map(|rows| {
+        let mut warnings = Vec::from_iter(self.names_with_run(|run| run.learned_nothing).map(|rows| {
             format!(
                 "Some runs learned nothing, in {rows}: the final model is no better than the initial one, or than \
                  always predicting the most common class."
             )
         }));
-        for one in self.all {
-            let total = |count: fn(&RunResult) -> u64| one.runs().iter().map(count).sum::<u64>();
+        for row in self.all {
+            let total = |count: fn(&RunResult) -> u64| row.runs().iter().map(count).sum::<u64>();
             if let abandoned @ 1.. = total(|run| run.rounds_abandoned) {
-                let rounds = counted(total(|run| run.rounds), "round");
+                let rounds = pluralize(total(|run| run.rounds), "round");
                 warnings
-                    .push(format!("{} abandoned {abandoned} of {rounds} for lack of a quorum.", one.label));
+                    .push(format!("{} abandoned {abandoned} of {rounds} for lack of a quorum.", row.label));
             }
-            let absent = one.completed().into_iter().flat_map(|run| run.absent_workers.iter().flatten());
+            let absent = row.completed_runs().into_iter().flat_map(|run| run.absent_workers.iter().flatten());
             let absent = BTreeSet::from_iter(absent);
             if !absent.is_empty() {
-                let workers = listed(&Vec::from_iter(absent.iter().map(|worker| format!("worker {worker}"))));
+                let workers =
+                    join_list(&Vec::from_iter(absent.iter().map(|worker| format!("worker {worker}"))));
                 warnings
-                    .push(format!("In {}, {workers} never contributed to the model in some run.", one.label));
+                    .push(format!("In {}, {workers} never contributed to the model in some run.", row.label));
             }
         }
         warnings
     }
 
-    fn learning_rates(&self) -> Vec<String> {
+    fn learning_rate_warnings(&self) -> Vec<String> {
         let mut warnings = Vec::new();
         let is_swept = self.comparison.sweep.as_ref().is_some_and(|sweep| sweep.flag == "lr");
-        if self.all.len() > 1 && self.comparison.rate_choice == RateChoice::Script {
+        if self.all.len() > 1 && self.comparison.rate_choice == LearningRateChoice::Script {
             warnings.push(
                 "The ranking rests on the script's own learning rate, which Windlass has not tuned for each mode. To \
                  tune it, pass `--lr auto`, and `{lr}` as an argument of the script."
                     .to_owned(),
             );
         } else if let Some(rows) =
-            self.named(|one| one.mode.tuning.is_none()).filter(|_| self.all.len() > 1 && !is_swept)
+            self.names_matching(|row| row.mode.tuning.is_none()).filter(|_| self.all.len() > 1 && !is_swept)
         {
             warnings.push(format!(
                 "The ranking rests on untuned learning rates in {rows}, and may change if they are tuned (see `--lr auto`)."
             ));
         }
         let has_server_optimizer =
-            |one: &Series| one.mode.setting("server optimizer").is_some_and(|o| o != "sgd");
-        warnings.extend(self.named(has_server_optimizer).filter(|_| self.all.len() > 1).map(|rows| {
-            format!("The server optimizer's learning rate is untuned in {rows}; set it with `--server-lr`.")
-        }));
-        for one in self.all {
-            let Some(tuning) = &one.mode.tuning else { continue };
+            |row: &Series| row.mode.setting("server optimizer").is_some_and(|o| o != "sgd");
+        warnings.extend(self.names_matching(has_server_optimizer).filter(|_| self.all.len() > 1).map(
+            |rows| {
+                format!(
+                    "The server optimizer's learning rate is untuned in {rows}; set it with `--server-lr`."
+                )
+            },
+        ));
+        for row in self.all {
+            let Some(tuning) = &row.mode.tuning else { continue };
             if [tuning.trials.first(), tuning.trials.last()]
                 .iter()
                 .flatten()
-                .any(|trial| trial.0 == one.mode.rate)
+                .any(|trial| trial.0 == row.mode.rate)
             {
-                let lr = short(one.mode.rate);
+                let lr = compact_number(row.mode.rate);
                 warnings.push(format!(
                     "The learning rate of {} ({lr}) is at the edge of the searched grid.",
-                    one.label
+                    row.label
                 ));
             }
         }
         warnings
     }
 
-    fn targets(&self) -> Option<String> {
+    fn target_warning(&self) -> Option<String> {
         self.comparison.target?;
-        if Measure::of(self.comparison) == Measure::Loss {
+        if QualityMetric::for_comparison(self.comparison) == QualityMetric::Loss {
             return Some("`--target` is an accuracy, but the runs report only a loss.".to_owned());
         }
-        self.named(|one| one.has_upper_bound()).map(|rows| {
+        self.names_matching(|row| row.has_upper_bound()).map(|rows| {
             format!(
                 "The first evaluation was already past the target in {rows}, so that cost is only an upper bound (≤). \
                  Raise `--target` or lower `--evaluate-every`."
@@ -208,12 +213,12 @@ impl Rows<'_> {
 
     /// Outside the federated modes, a worker mixes the data of its clients.
     fn diluted_skew(&self) -> Option<String> {
-        let is_diluted = |one: &Series| {
-            let clients = one.mode.setting("clients").and_then(|clients| clients.parse::<u64>().ok());
-            let is_skewed = one.mode.setting("partition").is_some_and(|partition| partition != "iid");
-            is_skewed && one.mode.setting("server-lr").is_none() && clients > Some(one.mode.workers)
+        let is_diluted = |row: &Series| {
+            let clients = row.mode.setting("clients").and_then(|clients| clients.parse::<u64>().ok());
+            let is_skewed = row.mode.setting("partition").is_some_and(|partition| partition != "iid");
+            is_skewed && row.mode.setting("server-lr").is_none() && clients > Some(row.mode.workers)
         };
-        self.named(is_diluted).map(|rows| {
+        self.names_matching(is_diluted).map(|rows| {
             format!(
                 "In {rows}, each worker draws its batches from the pooled data of several clients, which is less \
                  skewed than one client's. For equal skew, set `--clients` to the number of workers."
@@ -221,15 +226,15 @@ impl Rows<'_> {
         })
     }
 
-    fn traffic(&self) -> Vec<String> {
-        let overhead = self.named(|one| one.has_high_overhead()).map(|rows| {
+    fn traffic_warnings(&self) -> Vec<String> {
+        let overhead = self.names_matching(|row| row.has_high_overhead()).map(|rows| {
             format!(
                 "Much of the traffic in {rows} is protocol overhead, such as handshakes and path MTU probes. For so \
                  little data, compare the payload instead."
             )
         });
-        let shares_link = |one: &Series| one.simulates_clients() && one.mode.setting("link-rate").is_some();
-        let shared_link = self.named(shares_link).map(|rows| {
+        let shares_link = |row: &Series| row.simulates_clients() && row.mode.setting("link-rate").is_some();
+        let shared_link = self.names_matching(shares_link).map(|rows| {
             format!(
                 "In {rows}, the clients of a worker share its emulated link and its downloads, so the time differs \
                  from that of separate clients."
@@ -238,28 +243,34 @@ impl Rows<'_> {
         overhead.into_iter().chain(shared_link).collect()
     }
 
-    fn crowded_machine(&self) -> Option<String> {
-        let processes = |one: &Series| one.mode.workers + one.mode.servers;
-        let is_crowded = |one: &Series| one.mode.cores.is_some_and(|cores| processes(one) > cores);
-        let worst = self.all.iter().filter(|one| is_crowded(one)).max_by_key(|one| processes(one))?;
-        let rows =
-            if self.all.iter().all(is_crowded) { "all rows".to_owned() } else { self.named(is_crowded)? };
-        let effect =
-            match self.all.iter().all(|one| !is_crowded(one) || one.mode.setting("step-time").is_some()) {
-                true => "Steps are emulated, but communication still competes for the cores.",
-                false => "Times reflect this contention rather than a cluster; `--step-time` emulates one.",
-            };
-        let cores = counted(worst.mode.cores?, "core");
+    fn oversubscribed_cpus(&self) -> Option<String> {
+        let processes = |row: &Series| row.mode.workers + row.mode.servers;
+        let is_oversubscribed = |row: &Series| row.mode.cores.is_some_and(|cores| processes(row) > cores);
+        let worst = self.all.iter().filter(|row| is_oversubscribed(row)).max_by_key(|row| processes(row))?;
+        let rows = if self.all.iter().all(is_oversubscribed) {
+            "all rows".to_owned()
+        } else {
+            self.names_matching(is_oversubscribed)?
+        };
+        let effect = match self
+            .all
+            .iter()
+            .all(|row| !is_oversubscribed(row) || row.mode.setting("step-time").is_some())
+        {
+            true => "Steps are emulated, but communication still competes for the cores.",
+            false => "Times reflect this contention rather than a cluster; `--step-time` emulates one.",
+        };
+        let cores = pluralize(worst.mode.cores?, "core");
         Some(format!("Processes outnumber cores in {rows} (up to {} on {cores}). {effect}", processes(worst)))
     }
 
     fn missing_records(&self) -> Vec<String> {
         let mut kinds: Vec<&String> =
-            self.all.iter().flat_map(|one| one.runs()).flat_map(|run| &run.missing).collect();
+            self.all.iter().flat_map(|row| row.runs()).flat_map(|run| &run.missing).collect();
         kinds.sort_unstable();
         kinds.dedup();
         let describe = |what: &&String| {
-            Some(format!("Missing in {}: {what}.", self.with_run(|run| run.missing.contains(what))?))
+            Some(format!("Missing in {}: {what}.", self.names_with_run(|run| run.missing.contains(what))?))
         };
         kinds.iter().filter_map(describe).collect()
     }
@@ -268,38 +279,45 @@ impl Rows<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::data::Tuning;
-    use crate::sample::{self, set};
+    use crate::data::LearningRateSearch;
+    use crate::sample::{self, set_setting};
 
     /// Two rows, sync and async, that give no reason for a warning.
-    fn fair() -> Comparison {
+    fn fair_comparison() -> Comparison {
         let mut comparison = Comparison { sweep: None, ..sample::sweep(&[4], 2) };
         for mode in &mut comparison.modes {
-            mode.tuning = Some(Tuning { trials: vec![(0.01, Some(0.8)), (0.1, Some(0.9)), (1.0, None)] });
+            mode.tuning =
+                Some(LearningRateSearch { trials: vec![(0.01, Some(0.8)), (0.1, Some(0.9)), (1.0, None)] });
         }
         comparison
     }
 
     #[test]
     fn each_problem_has_its_warning() {
-        assert_eq!(caveats(&fair()), [""; 0]);
+        assert_eq!(caveats(&fair_comparison()), [""; 0]);
         type Change = fn(&mut crate::ModeResult);
         let cases: [(Change, &str); 20] = [
-            (|row| set(row, "data", "other", SettingKind::Data), "same data: they differ in data"),
-            (|row| set(row, "init-from", "best", SettingKind::Model), "same model: they differ in init-from"),
-            (|row| set(row, "budget", "5", SettingKind::Budget), "same budget"),
-            (|row| set(row, "workers", "8", SettingKind::Cluster), "same conditions: they differ in workers"),
-            (|row| set(row, "batch-size", "10", SettingKind::Training), "(64 in sync; 10 in async)"),
+            (|row| set_setting(row, "data", "other", SettingKind::Data), "same data: they differ in data"),
+            (
+                |row| set_setting(row, "init-from", "best", SettingKind::Model),
+                "same model: they differ in init-from",
+            ),
+            (|row| set_setting(row, "budget", "5", SettingKind::Budget), "same budget"),
+            (
+                |row| set_setting(row, "workers", "8", SettingKind::Cluster),
+                "same conditions: they differ in workers",
+            ),
+            (|row| set_setting(row, "batch-size", "10", SettingKind::Training), "(64 in sync; 10 in async)"),
             (
                 |row| row.runs[0].at_end.as_mut().unwrap().gradient_evaluations = 0.0,
                 "from 240,000 in async to 480,000",
             ),
             (
-                |row| set(row, "push-codec", "int8", SettingKind::Training),
+                |row| set_setting(row, "push-codec", "int8", SettingKind::Training),
                 "differ in push-codec (int8 in async)",
             ),
             (
-                |row| set(row, "machine", "Xeon", SettingKind::Cluster),
+                |row| set_setting(row, "machine", "Xeon", SettingKind::Cluster),
                 "Only some rows recorded their machine",
             ),
             (|row| row.runs[1].seed = 1, "some are missing in async"),
@@ -319,13 +337,13 @@ mod tests {
             (|row| row.runs[0].absent_workers = Some(vec![1, 3]), "worker 1 and worker 3 never contributed"),
             (|row| row.tuning = None, "untuned learning rates in async"),
             (|row| row.rate = 0.01, "async (0.01) is at the edge"),
-            (|row| set(row, "server optimizer", "adam", SettingKind::Training), "untuned in async"),
+            (|row| set_setting(row, "server optimizer", "adam", SettingKind::Training), "untuned in async"),
             (|row| row.runs[0].target_is_upper_bound = true, "past the target in async"),
             (|row| row.cores = Some(2), "outnumber cores in async (up to 6 on 2 cores)"),
             (|row| row.runs[0].missing.push("traffic".into()), "Missing in async: traffic."),
         ];
         for (change, part) in cases {
-            let mut comparison = fair();
+            let mut comparison = fair_comparison();
             change(&mut comparison.modes[1]);
             let warnings = caveats(&comparison);
             assert!(warnings.len() == 1 && warnings[0].contains(part), "{part}: {warnings:?}");
@@ -333,28 +351,31 @@ mod tests {
     }
 
     #[test]
-    fn workers_that_pool_skewed_clients_are_pointed_out() {
-        let mut comparison = fair();
+    fn warns_when_workers_pool_skewed_clients() {
+        let mut comparison = fair_comparison();
         for (clients, count) in [("4", 0), ("100", 1)] {
             for row in &mut comparison.modes {
-                set(row, "partition", "shards:2", SettingKind::Data);
-                set(row, "clients", clients, SettingKind::Data);
+                set_setting(row, "partition", "shards:2", SettingKind::Data);
+                set_setting(row, "clients", clients, SettingKind::Data);
             }
             assert_eq!(caveats(&comparison).len(), count);
         }
     }
 
     #[test]
-    fn clients_that_share_an_emulated_link_are_pointed_out() {
-        let mut comparison = fair();
+    fn warns_when_clients_share_an_emulated_link() {
+        let mut comparison = fair_comparison();
         comparison.modes[1].runs[0].curve[0].separate_client_bytes = Some(0);
         assert_eq!(caveats(&comparison), [""; 0]);
-        comparison.modes.iter_mut().for_each(|row| set(row, "link-rate", "1mbit", SettingKind::Cluster));
+        comparison
+            .modes
+            .iter_mut()
+            .for_each(|row| set_setting(row, "link-rate", "1mbit", SettingKind::Cluster));
         assert!(caveats(&comparison)[0].starts_with("In async, the clients of a worker share"));
     }
 
     #[test]
-    fn the_varied_setting_is_no_inequality() {
+    fn swept_setting_causes_no_warning() {
         let warnings = caveats(&sample::sweep(&[1, 2], 2));
         assert!(warnings.len() == 1 && warnings[0].contains("rates in sync and async,"), "{warnings:?}");
     }

@@ -1,33 +1,41 @@
 //! Ranks the rows of a report, and states the result in a few sentences.
 
-use crate::data::{Comparison, Cost, Measure, Sweep};
-use crate::format::{Unit, counted, level, listed, measured, single};
-use crate::series::{Series, ending, series};
+use crate::data::{Comparison, Cost, QualityMetric, Sweep};
+use crate::format::{Unit, compact_percent, format_mean, format_value, join_list, pluralize};
+use crate::series::{Series, describe_outcome, series};
 use crate::statistics::Mean;
-use crate::sweep::{lines, parts};
+use crate::sweep::{split_by_sweep_value, sweep_lines};
 
-type Field = fn(&Cost) -> f64;
+type CostGetter = fn(&Cost) -> f64;
 
 /// A cost by which rows are ranked.
 #[derive(Clone, Copy)]
-struct Criterion {
+struct RankingCriterion {
     superlative: &'static str,
     noun: &'static str,
     unit: Unit,
-    field: Field,
+    field: CostGetter,
 }
 
-const TIME: Criterion =
-    Criterion { superlative: "Shortest time", noun: "Time", unit: Unit::Seconds, field: |cost| cost.seconds };
-const TRAFFIC: Criterion =
-    Criterion { superlative: "Least traffic", noun: "Traffic", unit: Unit::Bytes, field: Cost::wire_bytes };
-const PAYLOAD: Criterion = Criterion {
+const TIME: RankingCriterion = RankingCriterion {
+    superlative: "Shortest time",
+    noun: "Time",
+    unit: Unit::Seconds,
+    field: |cost| cost.seconds,
+};
+const TRAFFIC: RankingCriterion = RankingCriterion {
+    superlative: "Least traffic",
+    noun: "Traffic",
+    unit: Unit::Bytes,
+    field: Cost::wire_bytes,
+};
+const PAYLOAD: RankingCriterion = RankingCriterion {
     superlative: "Least payload",
     noun: "Payload",
     unit: Unit::Bytes,
     field: Cost::payload_bytes,
 };
-const EXAMPLES: Criterion = Criterion {
+const EXAMPLES: RankingCriterion = RankingCriterion {
     superlative: "Fewest examples",
     noun: "Examples",
     unit: Unit::Count,
@@ -40,31 +48,37 @@ pub(crate) fn conclusion(comparison: &Comparison) -> Vec<String> {
     if all.is_empty() {
         return vec!["No modes were run.".to_owned()];
     }
-    let mut sentences: Vec<String> = all.iter().filter_map(without_result).collect();
+    let mut sentences: Vec<String> = all.iter().filter_map(describe_missing_result).collect();
     match &comparison.sweep {
-        Some(sweep) => sentences.extend(of_sweep(comparison, sweep, &all)),
+        Some(sweep) => sentences.extend(summarize_sweep(comparison, sweep, &all)),
         None => {
             if let Some(target) = comparison.target {
                 let bytes = if all.iter().any(Series::has_high_overhead) { PAYLOAD } else { TRAFFIC };
-                sentences.extend(to_target(comparison, &all, target, &[TIME, bytes, EXAMPLES]));
+                sentences.extend(summarize_cost_to_target(
+                    comparison,
+                    &all,
+                    target,
+                    &[TIME, bytes, EXAMPLES],
+                ));
             }
-            sentences.extend(best_at_end(comparison, &all));
+            sentences.extend(describe_best_final_result(comparison, &all));
         }
     }
-    if all.len() > 1 && all.iter().any(|one| one.runs().len() == 1) {
+    if all.len() > 1 && all.iter().any(|row| row.runs().len() == 1) {
         sentences.push("With a single seed, a ranking may be due to chance.".to_owned());
     }
     sentences
 }
 
 /// The fastest mode at each value, or the best one if there is no target.
-fn of_sweep(comparison: &Comparison, sweep: &Sweep, all: &[Series]) -> Vec<String> {
-    let mut sentences = Vec::from_iter(sweep.is_over_workers().then(|| scaling(sweep, all)).flatten());
-    for (value, part) in parts(comparison) {
+fn summarize_sweep(comparison: &Comparison, sweep: &Sweep, all: &[Series]) -> Vec<String> {
+    let mut sentences =
+        Vec::from_iter(sweep.varies_workers().then(|| summarize_scaling(sweep, all)).flatten());
+    for (value, part) in split_by_sweep_value(comparison) {
         let all = series(&part);
         let found = match part.target {
-            Some(target) => to_target(&part, &all, target, &[TIME]),
-            None => Vec::from_iter(best_at_end(&part, &all)),
+            Some(target) => summarize_cost_to_target(&part, &all, target, &[TIME]),
+            None => Vec::from_iter(describe_best_final_result(&part, &all)),
         };
         if !found.is_empty() {
             sentences.push(format!("At {}={}. {}", sweep.flag, value.unwrap_or_default(), found.join(" ")));
@@ -73,114 +87,125 @@ fn of_sweep(comparison: &Comparison, sweep: &Sweep, all: &[Series]) -> Vec<Strin
     sentences
 }
 
-fn scaling(sweep: &Sweep, all: &[Series]) -> Option<String> {
-    let describe = |line: &crate::sweep::Line| {
-        let (fewest, most) = (line.base()?, line.measured().max_by_key(|one| one.mode.workers)?);
+fn summarize_scaling(sweep: &Sweep, all: &[Series]) -> Option<String> {
+    let describe = |line: &crate::sweep::SweepLine| {
+        let (fewest, most) =
+            (line.baseline_row()?, line.rows_with_throughput().max_by_key(|row| row.mode.workers)?);
         let speedup = line.scaling(most).filter(|_| most.index != fewest.index)?.speedup;
         Some(((fewest.mode.workers, most.mode.workers), format!("{speedup:.1}× in {}", line.name)))
     };
-    let found: Vec<((u64, u64), String)> = lines(sweep, all).iter().filter_map(describe).collect();
+    let found: Vec<((u64, u64), String)> = sweep_lines(sweep, all).iter().filter_map(describe).collect();
     let range = found.first()?.0;
     let with_range = |(own, text): &((u64, u64), String)| match *own == range {
         true => text.clone(),
         false => format!("{text} (from {} to {})", own.0, own.1),
     };
-    let speedups = listed(&Vec::from_iter(found.iter().map(with_range)));
-    Some(format!("Speedup in throughput from {} to {}: {speedups}.", range.0, counted(range.1, "worker")))
+    let speedups = join_list(&Vec::from_iter(found.iter().map(with_range)));
+    Some(format!("Speedup in throughput from {} to {}: {speedups}.", range.0, pluralize(range.1, "worker")))
 }
 
-fn to_target(comparison: &Comparison, all: &[Series], target: f64, criteria: &[Criterion]) -> Vec<String> {
-    let goal = format!("{} {} accuracy", level(target), comparison.evaluated_on.word());
-    let (ranked, others): (Vec<&Series>, Vec<&Series>) = all.iter().partition(|one| one.always_reached());
-    if all.iter().all(|one| one.reached().is_empty()) {
+fn summarize_cost_to_target(
+    comparison: &Comparison,
+    all: &[Series],
+    target: f64,
+    criteria: &[RankingCriterion],
+) -> Vec<String> {
+    let goal = format!("{} {} accuracy", compact_percent(target), comparison.evaluated_on.label());
+    let (ranked, others): (Vec<&Series>, Vec<&Series>) =
+        all.iter().partition(|row| row.always_reached_target());
+    if all.iter().all(|row| row.costs_at_target().is_empty()) {
         return vec![format!("No run reached {goal}.")];
     }
-    let mut sentences: Vec<String> =
-        criteria.iter().filter_map(|criterion| ranking(&ranked, *criterion, &level(target))).collect();
+    let mut sentences: Vec<String> = criteria
+        .iter()
+        .filter_map(|criterion| describe_ranking(&ranked, *criterion, &compact_percent(target)))
+        .collect();
     if !others.is_empty() {
-        let count =
-            |one: &&Series| format!("{} ({} of {})", one.label, one.reached().len(), one.runs().len());
-        let counts = listed(&Vec::from_iter(others.iter().map(count)));
+        let count = |row: &&Series| {
+            format!("{} ({} of {})", row.label, row.costs_at_target().len(), row.runs().len())
+        };
+        let counts = join_list(&Vec::from_iter(others.iter().map(count)));
         sentences.push(format!("Not ranked because not every run reached {goal}: {counts}."));
     }
     sentences
 }
 
-fn ranking(rows: &[&Series], criterion: Criterion, target: &str) -> Option<String> {
-    let Criterion { superlative, noun, unit, field } = criterion;
+fn describe_ranking(rows: &[&Series], criterion: RankingCriterion, target: &str) -> Option<String> {
+    let RankingCriterion { superlative, noun, unit, field } = criterion;
     let mut order: Vec<(&Series, Mean)> =
-        rows.iter().filter_map(|one| Some((*one, one.at_target(field)?))).collect();
+        rows.iter().filter_map(|row| Some((*row, row.mean_at_target(field)?))).collect();
     order.sort_by(|a, b| a.1.value.total_cmp(&b.1.value));
-    let describe = |one: &Series| {
-        let separate = match one.at_target(|cost| cost.separate_client_bytes) {
+    let describe = |row: &Series| {
+        let separate = match row.mean_at_target(|cost| cost.separate_client_bytes) {
             Some(mean) if unit == Unit::Bytes => {
-                format!(" ({} as separate clients)", single(unit, mean.value))
+                format!(" ({} as separate clients)", format_value(unit, mean.value))
             }
             _ => String::new(),
         };
-        format!("{} with {}{separate}", one.label, one.cost_to_target(unit, field))
+        format!("{} with {}{separate}", row.label, row.format_cost_to_target(unit, field))
     };
     // A row that is only bounded from above, or not measured, could be the best.
-    let is_bounded = |one: &Series| {
-        one.has_upper_bound()
-            || unit == Unit::Seconds && one.runs().iter().any(|run| run.time_includes_loading)
+    let is_bounded = |row: &Series| {
+        row.has_upper_bound()
+            || unit == Unit::Seconds && row.runs().iter().any(|run| run.time_includes_loading)
     };
-    let is_open = order.len() < rows.len() || order.iter().skip(1).any(|(one, _)| is_bounded(one));
+    let is_undecided = order.len() < rows.len() || order.iter().skip(1).any(|(row, _)| is_bounded(row));
     Some(match &order[..] {
         [] => return None,
-        _ if is_open => {
-            let all = listed(&Vec::from_iter(rows.iter().map(|one| describe(one))));
+        _ if is_undecided => {
+            let all = join_list(&Vec::from_iter(rows.iter().map(|row| describe(row))));
             format!("{noun} to {target} cannot be ranked: {all}.")
         }
         [(only, _)] => format!("{noun} to {target}: {}.", describe(only)),
-        _ => format!("{superlative} to {target}: {}", top_two(&order, |(one, _)| describe(one))),
+        _ => format!("{superlative} to {target}: {}", describe_top_two(&order, |(row, _)| describe(row))),
     })
 }
 
-fn best_at_end(comparison: &Comparison, all: &[Series]) -> Option<String> {
-    let (superlative, noun, unit, field, sign): (_, _, _, Field, _) = match Measure::of(comparison) {
-        Measure::Accuracy => ("Best", "accuracy", Unit::Share, |cost| cost.accuracy, -1.0),
-        Measure::Loss => ("Lowest", "loss", Unit::Loss, |cost| cost.loss, 1.0),
-    };
+fn describe_best_final_result(comparison: &Comparison, all: &[Series]) -> Option<String> {
+    let (superlative, noun, unit, field, sign): (_, _, _, CostGetter, _) =
+        match QualityMetric::for_comparison(comparison) {
+            QualityMetric::Accuracy => ("Best", "accuracy", Unit::Fraction, |cost| cost.accuracy, -1.0),
+            QualityMetric::Loss => ("Lowest", "loss", Unit::Loss, |cost| cost.loss, 1.0),
+        };
     let mut order: Vec<(&Series, Mean)> =
-        all.iter().filter_map(|one| Some((one, one.at_end(field)?))).collect();
+        all.iter().filter_map(|row| Some((row, row.mean_at_end(field)?))).collect();
     order.sort_by(|a, b| (sign * a.1.value).total_cmp(&(sign * b.1.value)));
-    let describe = |(one, mean): &(&Series, Mean)| match one.runs().len() {
-        runs if runs == mean.runs => format!("{} with {}", one.label, measured(unit, Some(*mean))),
+    let describe = |(row, mean): &(&Series, Mean)| match row.runs().len() {
+        runs if runs == mean.runs => format!("{} with {}", row.label, format_mean(unit, Some(*mean))),
         runs => {
-            format!("{} with {} over {} of {runs} runs", one.label, measured(unit, Some(*mean)), mean.runs)
+            format!("{} with {} over {} of {runs} runs", row.label, format_mean(unit, Some(*mean)), mean.runs)
         }
     };
-    let what = format!("{} {noun}", comparison.evaluated_on.word());
+    let what = format!("{} {noun}", comparison.evaluated_on.label());
     Some(match &order[..] {
         [] => return None,
         [only] => format!("Final {what}: {}.", describe(only)),
-        _ => format!("{superlative} final {what}: {}", top_two(&order, describe)),
+        _ => format!("{superlative} final {what}: {}", describe_top_two(&order, describe)),
     })
 }
 
 /// The first of at least two ranked rows, and the next one, preferably of another mode.
-fn top_two(order: &[(&Series, Mean)], describe: impl Fn(&(&Series, Mean)) -> String) -> String {
+fn describe_top_two(order: &[(&Series, Mean)], describe: impl Fn(&(&Series, Mean)) -> String) -> String {
     let first = &order[0];
-    let second = order.iter().find(|(one, _)| one.mode.name != first.0.mode.name).unwrap_or(&order[1]);
+    let second = order.iter().find(|(row, _)| row.mode.name != first.0.mode.name).unwrap_or(&order[1]);
     let gap = (first.1.value - second.1.value).abs();
-    let reach = first.1.half_width.zip(second.1.half_width).map(|(one, other)| one + other);
+    let margin = first.1.half_width.zip(second.1.half_width).map(|(row, other)| row + other);
     let link = if gap == 0.0 { "tied with" } else { "followed by" };
     let remark =
-        if reach.is_some_and(|reach| gap <= reach) { " Their confidence intervals overlap." } else { "" };
+        if margin.is_some_and(|margin| gap <= margin) { " Their confidence intervals overlap." } else { "" };
     format!("{}, {link} {}.{remark}", describe(first), describe(second))
 }
 
 /// Names a row none of whose runs completed, since the rankings skip it.
-fn without_result(one: &Series) -> Option<String> {
-    if !one.completed().is_empty() {
+fn describe_missing_result(row: &Series) -> Option<String> {
+    if !row.completed_runs().is_empty() {
         return None;
     }
-    Some(match one.runs().first() {
-        None => format!("{} was not run.", one.label),
+    Some(match row.runs().first() {
+        None => format!("{} was not run.", row.label),
         Some(run) => {
-            let how = ending(&run.outcome);
-            format!("No run of {} completed (seed {} {}).", one.label, run.seed, how.trim_end_matches('.'))
+            let how = describe_outcome(&run.outcome);
+            format!("No run of {} completed (seed {} {}).", row.label, run.seed, how.trim_end_matches('.'))
         }
     })
 }
@@ -196,7 +221,7 @@ mod tests {
     }
 
     /// Rows named sync, sync:backup=1 and ssp:4, which reach the target after these times.
-    fn timed(times: [f64; 3], spread: f64) -> Comparison {
+    fn comparison_with_times(times: [f64; 3], spread: f64) -> Comparison {
         let mut comparison = sample::comparison(3, 3);
         for (mode, seconds) in comparison.modes.iter_mut().zip(times) {
             for (run, jitter) in mode.runs.iter_mut().zip([-spread, 0.0, spread]) {
@@ -207,73 +232,76 @@ mod tests {
     }
 
     #[track_caller]
-    fn assert_says(comparison: &Comparison, part: &str) {
+    fn assert_conclusion_contains(comparison: &Comparison, part: &str) {
         assert!(text(comparison).contains(part), "{}", text(comparison));
     }
 
     #[test]
     fn only_rows_that_always_reach_the_target_are_ranked() {
-        let mut comparison = timed([10.0, 30.0, 20.0], 0.1);
-        assert_says(
+        let mut comparison = comparison_with_times([10.0, 30.0, 20.0], 0.1);
+        assert_conclusion_contains(
             &comparison,
             "Shortest time to 97%: sync with 10.0 ± 0.2 s, followed by ssp:4 with 20.0 ± 0.2 s.\n",
         );
         comparison.modes[0].runs[0].at_target = None;
-        assert_says(&comparison, "Shortest time to 97%: ssp:4 with");
-        assert_says(&comparison, "not every run reached 97% test accuracy: sync (2 of 3).");
+        assert_conclusion_contains(&comparison, "Shortest time to 97%: ssp:4 with");
+        assert_conclusion_contains(&comparison, "not every run reached 97% test accuracy: sync (2 of 3).");
     }
 
     #[test]
-    fn close_results_and_single_seeds_are_pointed_out() {
-        assert_says(&timed([10.0, 30.0, 11.0], 1.0), "± 2.5 s. Their confidence intervals overlap.");
-        assert_says(&sample::comparison(2, 1), "With a single seed");
+    fn close_results_and_single_seeds_are_flagged() {
+        assert_conclusion_contains(
+            &comparison_with_times([10.0, 30.0, 11.0], 1.0),
+            "± 2.5 s. Their confidence intervals overlap.",
+        );
+        assert_conclusion_contains(&sample::comparison(2, 1), "With a single seed");
     }
 
     #[test]
     fn an_upper_bound_can_win_but_cannot_lose() {
-        let mut comparison = timed([10.0, 30.0, 20.0], 0.1);
+        let mut comparison = comparison_with_times([10.0, 30.0, 20.0], 0.1);
         comparison.modes[0].runs[0].target_is_upper_bound = true;
-        assert_says(&comparison, "Shortest time to 97%: sync with ≤ 10.0");
+        assert_conclusion_contains(&comparison, "Shortest time to 97%: sync with ≤ 10.0");
         comparison.modes[1].runs[0].target_is_upper_bound = true;
-        assert_says(&comparison, "Time to 97% cannot be ranked");
+        assert_conclusion_contains(&comparison, "Time to 97% cannot be ranked");
     }
 
     #[test]
     fn a_time_that_includes_loading_cannot_lose() {
-        let mut comparison = timed([10.0, 30.0, 20.0], 0.1);
+        let mut comparison = comparison_with_times([10.0, 30.0, 20.0], 0.1);
         comparison.modes[1].runs[0].time_includes_loading = true;
-        assert_says(&comparison, "Time to 97% cannot be ranked");
-        assert_says(&comparison, "Fewest examples to 97%");
+        assert_conclusion_contains(&comparison, "Time to 97% cannot be ranked");
+        assert_conclusion_contains(&comparison, "Fewest examples to 97%");
     }
 
     #[test]
     fn the_runner_up_is_another_mode_and_may_be_tied() {
-        let mut comparison = timed([10.0, 11.0, 20.0], 0.0);
+        let mut comparison = comparison_with_times([10.0, 11.0, 20.0], 0.0);
         comparison.modes[1].name = "sync".into();
-        assert_says(&comparison, "followed by ssp:4 with 20.0");
-        assert_says(&timed([10.0, 30.0, 10.0], 0.0), "tied with ssp:4");
+        assert_conclusion_contains(&comparison, "followed by ssp:4 with 20.0");
+        assert_conclusion_contains(&comparison_with_times([10.0, 30.0, 10.0], 0.0), "tied with ssp:4");
     }
 
     #[test]
     fn the_payload_is_ranked_if_handshakes_dominate_the_traffic() {
         let mut comparison = sample::comparison(2, 1);
-        assert_says(&comparison, "Least traffic to 97%");
+        assert_conclusion_contains(&comparison, "Least traffic to 97%");
         comparison.modes[0].runs[0].at_target.as_mut().unwrap().wire_bytes_up *= 9.0;
-        assert_says(&comparison, "Least payload to 97%");
+        assert_conclusion_contains(&comparison, "Least payload to 97%");
     }
 
     #[test]
     fn traffic_is_not_ranked_if_a_row_did_not_record_it() {
         let mut comparison = sample::comparison(2, 2);
         comparison.modes[0].runs[0].at_target.as_mut().unwrap().wire_bytes_up = f64::NAN;
-        assert_says(&comparison, "Traffic to 97% cannot be ranked: sync with missing and");
+        assert_conclusion_contains(&comparison, "Traffic to 97% cannot be ranked: sync with missing and");
     }
 
     #[test]
-    fn a_mean_over_some_runs_says_so() {
+    fn partial_mean_reports_its_run_count() {
         let mut comparison = sample::comparison(1, 2);
         comparison.modes[0].runs[1].outcome = Outcome::Failed { reason: "killed".into() };
-        assert_says(&comparison, "over 1 of 2 runs");
+        assert_conclusion_contains(&comparison, "over 1 of 2 runs");
         comparison.modes.clear();
         assert_eq!(text(&comparison), "No modes were run.");
     }
@@ -284,7 +312,7 @@ mod tests {
         for part in
             ["from 2 to 8 workers: 2.0× in sync and 4.0× in async", "At workers=2. Shortest", "At workers=8."]
         {
-            assert_says(&comparison, part);
+            assert_conclusion_contains(&comparison, part);
         }
     }
 }

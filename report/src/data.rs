@@ -46,7 +46,7 @@ pub struct Comparison {
     /// The machine, in words.
     pub machine: String,
     /// How the learning rates were found.
-    pub rate_choice: RateChoice,
+    pub rate_choice: LearningRateChoice,
     /// The modes in the order in which they are shown. A mode may be there twice, with different rates.
     pub modes: Vec<ModeResult>,
     /// What the modes are held against.
@@ -75,7 +75,7 @@ pub enum EvaluationSet {
 
 impl EvaluationSet {
     /// The word that precedes "accuracy" or "loss".
-    pub(crate) fn word(self) -> &'static str {
+    pub(crate) fn label(self) -> &'static str {
         match self {
             Self::Test => "test",
             Self::Validation => "validation",
@@ -124,7 +124,7 @@ pub enum SettingKind {
 
 /// The search for one row's learning rate.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Tuning {
+pub struct LearningRateSearch {
     /// The learning rates in ascending order, each with its accuracy, unless the trial failed or has only a loss.
     pub trials: Vec<(f64, Option<f64>)>,
 }
@@ -132,7 +132,7 @@ pub struct Tuning {
 /// How the learning rates were found.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum RateChoice {
+pub enum LearningRateChoice {
     /// The rows have different learning rates, and there was no search.
     #[default]
     PerMode,
@@ -171,7 +171,7 @@ pub struct ModeResult {
     /// Whether the rate was chosen for this mode rather than common to all.
     pub rate_was_chosen: bool,
     /// The search that chose the learning rate, if there was one.
-    pub tuning: Option<Tuning>,
+    pub tuning: Option<LearningRateSearch>,
     /// This row's value of the setting that the comparison varies.
     pub sweep_value: Option<String>,
     /// Examples per gradient of one worker or client, if that is known.
@@ -249,7 +249,7 @@ pub struct RunResult {
     /// What became of each client's work; empty where not federated.
     pub client_contributions: Vec<ClientContribution>,
     /// The evaluations, in order of time.
-    pub curve: Vec<Point>,
+    pub curve: Vec<LearningCurvePoint>,
 }
 
 /// How a run ended.
@@ -297,7 +297,7 @@ pub struct ClientContribution {
 
 /// One evaluation, with everything that had been spent until then. Bytes are `None` if they were not recorded.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct Point {
+pub struct LearningCurvePoint {
     /// Since the first step began.
     #[serde(deserialize_with = "number_or_null")]
     pub seconds: f64,
@@ -354,7 +354,7 @@ pub struct Cost {
     /// UDP payload from servers to workers, with everything.
     #[serde(deserialize_with = "number_or_null")]
     pub wire_bytes_down: f64,
-    /// As in [`Point`].
+    /// As in [`LearningCurvePoint`].
     #[serde(default = "nan", deserialize_with = "number_or_null")]
     pub separate_client_bytes: f64,
     /// Test accuracy, 0 to 1.
@@ -377,8 +377,8 @@ impl Cost {
     }
 }
 
-impl From<&Point> for Cost {
-    fn from(point: &Point) -> Self {
+impl From<&LearningCurvePoint> for Cost {
+    fn from(point: &LearningCurvePoint) -> Self {
         let known = |bytes: Option<u64>| bytes.map_or(f64::NAN, |bytes| bytes as f64);
         Self {
             seconds: point.seconds,
@@ -412,17 +412,17 @@ pub struct Baseline {
 
 /// What models are held against each other by.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Measure {
+pub(crate) enum QualityMetric {
     Accuracy,
     /// For models without classes, such as language models.
     Loss,
 }
 
-impl Measure {
-    pub(crate) fn of(comparison: &Comparison) -> Self {
+impl QualityMetric {
+    pub(crate) fn for_comparison(comparison: &Comparison) -> Self {
         let runs = comparison.modes.iter().flat_map(|mode| &mode.runs);
-        let points: Vec<&Point> = runs.flat_map(|run| &run.curve).collect();
-        let has = |part: fn(&Point) -> f64| points.iter().any(|point| part(point).is_finite());
+        let points: Vec<&LearningCurvePoint> = runs.flat_map(|run| &run.curve).collect();
+        let has = |part: fn(&LearningCurvePoint) -> f64| points.iter().any(|point| part(point).is_finite());
         match !has(|point| point.accuracy) && has(|point| point.loss) {
             true => Self::Loss,
             false => Self::Accuracy,

@@ -11,25 +11,25 @@ pub(crate) enum Unit {
     Count,
     Bytes,
     /// A share, 0 to 1, written in percent.
-    Share,
+    Fraction,
     Plain,
     Loss,
 }
 
 /// A mean with its interval, such as `12.3 ± 0.4 s`.
-pub(crate) fn measured(unit: Unit, mean: Option<Mean>) -> String {
+pub(crate) fn format_mean(unit: Unit, mean: Option<Mean>) -> String {
     let Some(Mean { value, half_width, .. }) = mean else { return "–".to_owned() };
     let (divisor, suffix) = match unit {
         Unit::Seconds => (1.0, " s"),
         Unit::Count | Unit::Plain | Unit::Loss => (1.0, ""),
         Unit::Duration => time_unit(value),
         Unit::Bytes => byte_unit(value),
-        Unit::Share => (0.01, "%"),
+        Unit::Fraction => (0.01, "%"),
     };
     let (value, half_width) = (value / divisor, half_width.map(|half| half / divisor));
     let decimals = match unit {
         Unit::Count if value.abs() >= 100.0 || value.fract() == 0.0 => 0,
-        Unit::Share | Unit::Plain => 2,
+        Unit::Fraction | Unit::Plain => 2,
         Unit::Loss => 4,
         // With an interval, a size gets three significant digits, so that a small spread is not rounded to 0.
         Unit::Bytes if half_width.is_none() => usize::from(divisor > 1.0),
@@ -37,7 +37,7 @@ pub(crate) fn measured(unit: Unit, mean: Option<Mean>) -> String {
         _ if value.abs() >= 9.995 => 1,
         _ => 2,
     };
-    let written = |number: f64| grouped_decimal(number, decimals);
+    let written = |number: f64| decimal_with_commas(number, decimals);
     match half_width {
         // Equal values have no spread, not a small one.
         Some(half) if half <= 1e-12 * value.abs() => format!("{} ± 0{suffix}", written(value)),
@@ -47,18 +47,18 @@ pub(crate) fn measured(unit: Unit, mean: Option<Mean>) -> String {
 }
 
 /// A single value in its unit.
-pub(crate) fn single(unit: Unit, value: f64) -> String {
-    measured(unit, value.is_finite().then_some(Mean { value, half_width: None, runs: 1 }))
+pub(crate) fn format_value(unit: Unit, value: f64) -> String {
+    format_mean(unit, value.is_finite().then_some(Mean { value, half_width: None, runs: 1 }))
 }
 
 /// A fraction from 0 to 1 as a percentage, such as `97.70%`. NaN is shown as a dash.
 pub fn percent(fraction: f64) -> String {
-    single(Unit::Share, fraction)
+    format_value(Unit::Fraction, fraction)
 }
 
 /// A size in decimal units, such as `62.8 kB`. NaN is shown as a dash.
 pub fn bytes(count: f64) -> String {
-    single(Unit::Bytes, count)
+    format_value(Unit::Bytes, count)
 }
 
 /// A duration rounded to whole seconds or minutes, such as `1 min 23 s`.
@@ -72,12 +72,12 @@ pub fn duration(seconds: f64) -> String {
 }
 
 /// A share that was set and not measured, in percent without digits that say nothing.
-pub(crate) fn level(share: f64) -> String {
-    format!("{}%", short(share * 100.0))
+pub(crate) fn compact_percent(fraction: f64) -> String {
+    format!("{}%", compact_number(fraction * 100.0))
 }
 
 /// `1234567` as `1,234,567`.
-pub fn grouped(number: u64) -> String {
+pub fn with_commas(number: u64) -> String {
     let digits = number.to_string();
     let mut text = String::new();
     for (i, digit) in digits.chars().enumerate() {
@@ -90,10 +90,10 @@ pub fn grouped(number: u64) -> String {
 }
 
 /// A number of things, such as `1 server` or `2 servers`.
-pub fn counted(number: impl Into<u64>, thing: &str) -> String {
+pub fn pluralize(number: impl Into<u64>, noun: &str) -> String {
     let number = number.into();
     let plural = if number == 1 { "" } else { "s" };
-    format!("{} {thing}{plural}", grouped(number))
+    format!("{} {noun}{plural}", with_commas(number))
 }
 
 /// The name of an embedding table on one short line. A long name keeps its end, where the paths of modules differ.
@@ -108,7 +108,7 @@ pub fn table_name(name: &str) -> String {
 }
 
 /// Joins items as in `a, b and c`. A long list is cut short.
-pub fn listed(items: &[impl AsRef<str>]) -> String {
+pub fn join_list(items: &[impl AsRef<str>]) -> String {
     const SHOWN_MAX: usize = 6;
     let mut items: Vec<String> = items.iter().map(|item| item.as_ref().to_owned()).collect();
     if items.len() > SHOWN_MAX {
@@ -122,7 +122,7 @@ pub fn listed(items: &[impl AsRef<str>]) -> String {
 }
 
 /// A rate or another number as short as it goes, to five digits.
-pub fn short(number: f64) -> String {
+pub fn compact_number(number: f64) -> String {
     if !number.is_finite() {
         return "–".to_owned();
     }
@@ -130,23 +130,23 @@ pub fn short(number: f64) -> String {
         return "0".to_owned();
     }
     let decimals = (4 - number.abs().log10().floor() as i32).clamp(0, 12) as usize;
-    trimmed(&format!("{number:.decimals$}"))
+    trim_trailing_zeros(&format!("{number:.decimals$}"))
 }
 
 /// A tick of an axis of counts: `0`, `500`, `20 k`, `1.5 M`.
 pub(crate) fn count_tick(value: f64) -> String {
     match value.abs() {
-        size if size >= 1e9 => format!("{} G", short(value / 1e9)),
-        size if size >= 1e6 => format!("{} M", short(value / 1e6)),
-        size if size >= 1e4 => format!("{} k", short(value / 1e3)),
-        _ => short(value),
+        size if size >= 1e9 => format!("{} G", compact_number(value / 1e9)),
+        size if size >= 1e6 => format!("{} M", compact_number(value / 1e6)),
+        size if size >= 1e4 => format!("{} k", compact_number(value / 1e3)),
+        _ => compact_number(value),
     }
 }
 
 /// A tick of an axis of bytes: `200 kB`, `1 GB`.
 pub(crate) fn byte_tick(value: f64) -> String {
     let (divisor, suffix) = byte_unit(value);
-    format!("{}{suffix}", short(value / divisor))
+    format!("{}{suffix}", compact_number(value / divisor))
 }
 
 /// The unit that suits so many seconds: its own seconds, and its symbol after a space.
@@ -171,10 +171,10 @@ fn byte_unit(value: f64) -> (f64, &'static str) {
     }
 }
 
-fn grouped_decimal(number: f64, decimals: usize) -> String {
+fn decimal_with_commas(number: f64, decimals: usize) -> String {
     let text = format!("{:.decimals$}", number.abs());
     let (whole, fraction) = text.split_once('.').unwrap_or((&text, ""));
-    let whole = whole.parse().map_or_else(|_| whole.to_owned(), grouped);
+    let whole = whole.parse().map_or_else(|_| whole.to_owned(), with_commas);
     let sign = if number < 0.0 { "−" } else { "" };
     match fraction {
         "" => format!("{sign}{whole}"),
@@ -182,7 +182,7 @@ fn grouped_decimal(number: f64, decimals: usize) -> String {
     }
 }
 
-fn trimmed(text: &str) -> String {
+fn trim_trailing_zeros(text: &str) -> String {
     match text.contains('.') {
         true => text.trim_end_matches('0').trim_end_matches('.').to_owned(),
         false => text.to_owned(),
@@ -194,25 +194,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_read_well() {
+    fn numbers_are_formatted_with_units() {
         let mean = |value, half_width| Some(Mean { value, half_width, runs: 3 });
-        assert_eq!(measured(Unit::Seconds, mean(12.345, Some(0.44))), "12.3 ± 0.4 s");
-        assert_eq!(measured(Unit::Seconds, mean(0.5, None)), "0.50 s");
-        assert_eq!(measured(Unit::Count, mean(48_000.4, Some(1_200.0))), "48,000 ± 1,200");
-        assert_eq!(measured(Unit::Count, mean(12.5, None)), "12.5");
-        assert_eq!(measured(Unit::Bytes, mean(1.234e9, Some(4e7))), "1.23 ± 0.04 GB");
-        assert_eq!(measured(Unit::Share, mean(0.97712, Some(0.0005))), "97.71 ± 0.05%");
-        assert_eq!(measured(Unit::Plain, mean(2.0, Some(0.0))), "2.00 ± 0");
-        assert_eq!((level(0.97), level(0.9725)), ("97%".into(), "97.25%".into()));
-        assert_eq!((measured(Unit::Plain, None), single(Unit::Plain, f64::NAN)), ("–".into(), "–".into()));
+        assert_eq!(format_mean(Unit::Seconds, mean(12.345, Some(0.44))), "12.3 ± 0.4 s");
+        assert_eq!(format_mean(Unit::Seconds, mean(0.5, None)), "0.50 s");
+        assert_eq!(format_mean(Unit::Count, mean(48_000.4, Some(1_200.0))), "48,000 ± 1,200");
+        assert_eq!(format_mean(Unit::Count, mean(12.5, None)), "12.5");
+        assert_eq!(format_mean(Unit::Bytes, mean(1.234e9, Some(4e7))), "1.23 ± 0.04 GB");
+        assert_eq!(format_mean(Unit::Fraction, mean(0.97712, Some(0.0005))), "97.71 ± 0.05%");
+        assert_eq!(format_mean(Unit::Plain, mean(2.0, Some(0.0))), "2.00 ± 0");
+        assert_eq!((compact_percent(0.97), compact_percent(0.9725)), ("97%".into(), "97.25%".into()));
         assert_eq!(
-            [0.1, 0.000_316_23, 100.0, 0.0, 12_345_678.0].map(short),
+            (format_mean(Unit::Plain, None), format_value(Unit::Plain, f64::NAN)),
+            ("–".into(), "–".into())
+        );
+        assert_eq!(
+            [0.1, 0.000_316_23, 100.0, 0.0, 12_345_678.0].map(compact_number),
             ["0.1", "0.00031623", "100", "0", "12345678"]
         );
         assert_eq!([0.0, 5e3, 2e4, 1.5e6].map(count_tick), ["0", "5000", "20 k", "1.5 M"]);
         assert_eq!([500.0, 2e5, 1e9].map(byte_tick), ["500 B", "200 kB", "1 GB"]);
-        assert_eq!([1_u32, 1200].map(|n| counted(n, "run")), ["1 run", "1,200 runs"]);
-        assert_eq!([0, 999, 1000, 1_234_567].map(grouped), ["0", "999", "1,000", "1,234,567"]);
+        assert_eq!([1_u32, 1200].map(|n| pluralize(n, "run")), ["1 run", "1,200 runs"]);
+        assert_eq!([0, 999, 1000, 1_234_567].map(with_commas), ["0", "999", "1,000", "1,234,567"]);
         assert_eq!([0.977, f64::NAN].map(percent), ["97.70%", "–"]);
         assert_eq!(
             [0.0, 999.0, 1000.0, 2.5e6, 7e9].map(bytes),

@@ -4,29 +4,29 @@
 
 mod caveats;
 mod conclusion;
+mod csv_export;
 mod data;
 pub mod format;
 mod html;
 pub mod live;
+mod narrative;
 mod series;
 mod settings;
-mod sheets;
 mod statistics;
 mod sweep;
 mod table;
 mod tables;
 mod terminal;
-mod words;
 
 pub use caveats::{BUDGET_TOLERANCE, caveats};
+pub use csv_export::{clients_csv, csv, csv_row, curves_csv, sweep_csv};
 pub use data::{
-    Baseline, ClientContribution, Comparison, Cost, EvaluationSet, ModeResult, Outcome, Point, RateChoice,
-    RunResult, Setting, SettingKind, Sweep, Tuning,
+    Baseline, ClientContribution, Comparison, Cost, EvaluationSet, LearningCurvePoint, LearningRateChoice,
+    LearningRateSearch, ModeResult, Outcome, RunResult, Setting, SettingKind, Sweep,
 };
-pub use format::grouped;
+pub use format::with_commas;
 pub use html::html;
-pub use sheets::{clients_csv, csv, csv_row, curves_csv, sweep_csv};
-pub use statistics::{Crossing, Mean, crossing, interval, mean, t_quantile};
+pub use statistics::{Mean, TargetCrossing, confidence_interval, find_crossing, mean, t_quantile};
 pub use terminal::terminal;
 
 /// The comparison as JSON, which reads back into a [`Comparison`].
@@ -45,7 +45,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn json_reads_back_also_after_divergence() {
+    fn json_round_trips_after_divergence() {
         let mut comparison = sample::comparison(3, 2);
         let same: Comparison = serde_json::from_str(&json(&comparison)).unwrap();
         assert!(json(&same) == json(&comparison), "a comparison does not read back");
@@ -84,7 +84,7 @@ mod tests {
         for evaluations in [1, 49] {
             let mut comparison = Comparison {
                 command: "windlass compare -- python train.py".into(),
-                rate_choice: RateChoice::Script,
+                rate_choice: LearningRateChoice::Script,
                 data: String::new(),
                 train_examples: 1,
                 target: None,

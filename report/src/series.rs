@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use crate::data::{Comparison, Cost, ModeResult, Outcome, RunResult, SettingKind};
-use crate::format::{Unit, measured, short};
+use crate::format::{Unit, compact_number, format_mean};
 use crate::statistics::{Mean, mean};
 
 /// Stands in for what a run did not record.
@@ -15,7 +15,7 @@ pub(crate) struct Series<'a> {
     /// Its place in the comparison; dash pattern and marker follow from it.
     pub(crate) index: usize,
     /// The place of its name among the different names; the colour follows from it.
-    pub(crate) colour: usize,
+    pub(crate) color_index: usize,
     /// The mode, with what tells this row from others of that mode, except the learning rate and the sweep value.
     pub(crate) name: String,
     /// A name that no other row has.
@@ -25,9 +25,9 @@ pub(crate) struct Series<'a> {
 
 /// What became of one client's work, over all runs of a mode.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct Fate {
+pub(crate) struct ClientTotals {
     pub(crate) client: u64,
-    pub(crate) asked: u64,
+    pub(crate) requested: u64,
     pub(crate) aggregated: u64,
     pub(crate) late: u64,
     pub(crate) dropped: u64,
@@ -35,15 +35,15 @@ pub(crate) struct Fate {
     pub(crate) accuracy: Option<f64>,
 }
 
-impl Fate {
+impl ClientTotals {
     /// The updates that were not sent, because their round or the run had ended.
     pub(crate) fn unfinished(&self) -> u64 {
-        self.asked.saturating_sub(self.aggregated + self.late + self.dropped)
+        self.requested.saturating_sub(self.aggregated + self.late + self.dropped)
     }
 
     /// Share of the asked updates that went into the model; none if it was never asked.
-    pub(crate) fn served(&self) -> Option<f64> {
-        (self.asked > 0).then(|| self.aggregated as f64 / self.asked as f64)
+    pub(crate) fn aggregated_fraction(&self) -> Option<f64> {
+        (self.requested > 0).then(|| self.aggregated as f64 / self.requested as f64)
     }
 }
 
@@ -54,33 +54,41 @@ pub(crate) fn series(comparison: &Comparison) -> Vec<Series<'_>> {
     let mut labels: Vec<String> = Vec::new();
     let mut all = Vec::new();
     for (index, mode) in comparison.modes.iter().enumerate() {
-        let colour = modes.iter().position(|name| *name == mode.name).unwrap_or_else(|| {
+        let color_index = modes.iter().position(|name| *name == mode.name).unwrap_or_else(|| {
             modes.push(&mode.name);
             modes.len() - 1
         });
         let is_twin =
             |other: &&ModeResult| (&other.name, &other.sweep_value) == (&mode.name, &mode.sweep_value);
         let twins: Vec<&ModeResult> = comparison.modes.iter().filter(is_twin).collect();
-        let has_own_rate =
+        let has_own_learning_rate =
             twins.iter().any(|twin| twin.rate.total_cmp(&mode.rate).is_ne()) && !mode.rate.is_nan();
-        let name = match distinction(mode, &twins, has_own_rate) {
+        let name = match distinguishing_label(mode, &twins, has_own_learning_rate) {
             Some(distinction) => format!("{} ({distinction})", mode.name),
             None => mode.name.clone(),
         };
-        let mut label = if has_own_rate { format!("{name} (lr {})", short(mode.rate)) } else { name.clone() };
+        let mut label = if has_own_learning_rate {
+            format!("{name} (lr {})", compact_number(mode.rate))
+        } else {
+            name.clone()
+        };
         if let (Some(flag), Some(value)) = (swept, &mode.sweep_value) {
             label.push_str(&format!(" at {flag}={value}"));
         }
         let same = labels.iter().filter(|other| **other == label).count();
         labels.push(label.clone());
         let label = if same == 0 { label } else { format!("{label} ({})", same + 1) };
-        all.push(Series { index, colour, name, label, mode });
+        all.push(Series { index, color_index, name, label, mode });
     }
     all
 }
 
 /// What tells a row from the `twins` with its mode, which include it: one short setting, or else its directory.
-fn distinction(mode: &ModeResult, twins: &[&ModeResult], has_own_rate: bool) -> Option<String> {
+fn distinguishing_label(
+    mode: &ModeResult,
+    twins: &[&ModeResult],
+    has_own_learning_rate: bool,
+) -> Option<String> {
     const VALUE_CHARACTERS_MAX: usize = 20;
     let settings = twins.iter().flat_map(|twin| &twin.settings);
     let names = settings
@@ -94,7 +102,7 @@ fn distinction(mode: &ModeResult, twins: &[&ModeResult], has_own_rate: bool) -> 
     let is_short =
         |name| twins.iter().all(|twin| twin.setting(name).is_none_or(|v| v.len() <= VALUE_CHARACTERS_MAX));
     match differing[..] {
-        [] if twins.len() == 1 || has_own_rate => None,
+        [] if twins.len() == 1 || has_own_learning_rate => None,
         [name] if is_short(name) => Some(format!("{name}={}", value(name))),
         _ => mode.runs.first().map(|run| run.directory.clone()).filter(|directory| !directory.is_empty()),
     }
@@ -102,14 +110,18 @@ fn distinction(mode: &ModeResult, twins: &[&ModeResult], has_own_rate: bool) -> 
 
 impl<'a> Series<'a> {
     /// The learning rate, with a mark if a search chose it; empty for a script.
-    pub(crate) fn rate(&self) -> String {
+    pub(crate) fn learning_rate_label(&self) -> String {
         let tuned = if self.mode.tuning.is_some() { " (tuned)" } else { "" };
-        if self.mode.rate.is_nan() { String::new() } else { format!("{}{tuned}", short(self.mode.rate)) }
+        if self.mode.rate.is_nan() {
+            String::new()
+        } else {
+            format!("{}{tuned}", compact_number(self.mode.rate))
+        }
     }
 
     /// Whether there are runs, and all of them reached the target.
-    pub(crate) fn always_reached(&self) -> bool {
-        !self.runs().is_empty() && self.reached().len() == self.runs().len()
+    pub(crate) fn always_reached_target(&self) -> bool {
+        !self.runs().is_empty() && self.costs_at_target().len() == self.runs().len()
     }
 
     /// Whether the cost to the target is only an upper bound in some run.
@@ -122,7 +134,7 @@ impl<'a> Series<'a> {
     pub(crate) fn has_high_overhead(&self) -> bool {
         const OVERHEAD_MAX: f64 = 1.25;
         let ratio = |cost: &Cost| cost.wire_bytes() / cost.payload_bytes();
-        self.at_target(ratio).or(self.at_end(ratio)).is_some_and(|ratio| ratio.value > OVERHEAD_MAX)
+        self.mean_at_target(ratio).or(self.mean_at_end(ratio)).is_some_and(|ratio| ratio.value > OVERHEAD_MAX)
     }
 
     /// Whether its workers simulate several clients each.
@@ -131,11 +143,11 @@ impl<'a> Series<'a> {
     }
 
     /// The mean cost to the target as text, marked if it is an upper bound.
-    pub(crate) fn cost_to_target(&self, unit: Unit, field: fn(&Cost) -> f64) -> String {
-        match self.at_target(field) {
-            None if !self.reached().is_empty() => MISSING.to_owned(),
-            mean if self.has_upper_bound() => format!("≤ {}", measured(unit, mean)),
-            mean => measured(unit, mean),
+    pub(crate) fn format_cost_to_target(&self, unit: Unit, field: fn(&Cost) -> f64) -> String {
+        match self.mean_at_target(field) {
+            None if !self.costs_at_target().is_empty() => MISSING.to_owned(),
+            mean if self.has_upper_bound() => format!("≤ {}", format_mean(unit, mean)),
+            mean => format_mean(unit, mean),
         }
     }
 
@@ -145,30 +157,30 @@ impl<'a> Series<'a> {
     }
 
     /// What the runs took to the target that reached it.
-    pub(crate) fn reached(&self) -> Vec<&'a Cost> {
+    pub(crate) fn costs_at_target(&self) -> Vec<&'a Cost> {
         self.runs().iter().filter_map(|run| run.at_target.as_ref()).collect()
     }
 
     /// The runs that completed.
-    pub(crate) fn completed(&self) -> Vec<&'a RunResult> {
+    pub(crate) fn completed_runs(&self) -> Vec<&'a RunResult> {
         self.runs().iter().filter(|run| run.outcome == Outcome::Completed).collect()
     }
 
     /// A mean over the runs that reached the target, if all of them recorded the cost.
-    pub(crate) fn at_target(&self, field: fn(&Cost) -> f64) -> Option<Mean> {
-        let costs: Vec<f64> = self.reached().into_iter().map(field).collect();
+    pub(crate) fn mean_at_target(&self, field: fn(&Cost) -> f64) -> Option<Mean> {
+        let costs: Vec<f64> = self.costs_at_target().into_iter().map(field).collect();
         mean(&costs).filter(|mean| mean.runs == costs.len())
     }
 
     /// A mean over the ends of the runs that completed.
-    pub(crate) fn at_end(&self, field: fn(&Cost) -> f64) -> Option<Mean> {
-        let ends = self.completed().into_iter().filter_map(|run| run.at_end.as_ref());
+    pub(crate) fn mean_at_end(&self, field: fn(&Cost) -> f64) -> Option<Mean> {
+        let ends = self.completed_runs().into_iter().filter_map(|run| run.at_end.as_ref());
         mean(&ends.map(field).collect::<Vec<_>>())
     }
 
     /// A mean over the runs that completed.
-    pub(crate) fn over_completed(&self, field: fn(&RunResult) -> f64) -> Option<Mean> {
-        mean(&self.completed().into_iter().map(field).collect::<Vec<_>>())
+    pub(crate) fn mean_over_completed(&self, field: fn(&RunResult) -> f64) -> Option<Mean> {
+        mean(&self.completed_runs().into_iter().map(field).collect::<Vec<_>>())
     }
 
     /// Whether clients were asked for updates.
@@ -177,7 +189,7 @@ impl<'a> Series<'a> {
     }
 
     /// Examples computed for late pushes, and that as a share of all that were computed, over all runs.
-    pub(crate) fn wasted(&self) -> (u64, Option<f64>) {
+    pub(crate) fn wasted_examples(&self) -> (u64, Option<f64>) {
         let wasted = self.runs().iter().map(|run| run.examples_late).sum();
         let known = self.runs().iter().filter_map(|run| Some((run.examples_late, run.at_end.as_ref()?)));
         let (late, all) = known.fold((0.0, 0.0), |(late, all), (run_late, end)| {
@@ -187,26 +199,26 @@ impl<'a> Series<'a> {
     }
 
     /// What became of each client's work over all runs, in order of clients.
-    pub(crate) fn fates(&self) -> Vec<Fate> {
-        let mut fates: BTreeMap<u64, (Fate, Vec<f64>)> = BTreeMap::new();
+    pub(crate) fn client_totals(&self) -> Vec<ClientTotals> {
+        let mut clients: BTreeMap<u64, (ClientTotals, Vec<f64>)> = BTreeMap::new();
         for part in self.runs().iter().flat_map(|run| &run.client_contributions) {
-            let (fate, accuracies) = fates.entry(part.client).or_default();
-            fate.client = part.client;
-            fate.asked += part.asked;
-            fate.aggregated += part.aggregated;
-            fate.late += part.late;
-            fate.dropped += part.dropped;
+            let (totals, accuracies) = clients.entry(part.client).or_default();
+            totals.client = part.client;
+            totals.requested += part.asked;
+            totals.aggregated += part.aggregated;
+            totals.late += part.late;
+            totals.dropped += part.dropped;
             accuracies.extend(part.accuracy);
         }
-        let finish = |(mut fate, accuracies): (Fate, Vec<f64>)| {
-            fate.accuracy = mean(&accuracies).map(|mean| mean.value);
-            fate
+        let finish = |(mut totals, accuracies): (ClientTotals, Vec<f64>)| {
+            totals.accuracy = mean(&accuracies).map(|mean| mean.value);
+            totals
         };
-        fates.into_values().map(finish).collect()
+        clients.into_values().map(finish).collect()
     }
 
     /// The most clients, in any one run, whose data never reached the model.
-    pub(crate) fn never_aggregated(&self) -> usize {
+    pub(crate) fn never_aggregated_count(&self) -> usize {
         let of =
             |run: &RunResult| run.client_contributions.iter().filter(|client| client.aggregated == 0).count();
         self.runs().iter().map(of).max().unwrap_or(0)
@@ -214,10 +226,13 @@ impl<'a> Series<'a> {
 
     /// The tenth of the asked clients whose updates were lost most, and the others; nobody where nothing was
     /// lost.
-    pub(crate) fn worst_served(&self) -> (Vec<Fate>, Vec<Fate>) {
-        let mut asked: Vec<Fate> = self.fates().into_iter().filter(|fate| fate.asked > 0).collect();
-        asked.sort_by(|a, b| a.served().unwrap_or(0.0).total_cmp(&b.served().unwrap_or(0.0)));
-        if asked.first().and_then(Fate::served).is_none_or(|served| served >= 1.0) {
+    pub(crate) fn split_least_aggregated(&self) -> (Vec<ClientTotals>, Vec<ClientTotals>) {
+        let mut asked: Vec<ClientTotals> =
+            self.client_totals().into_iter().filter(|totals| totals.requested > 0).collect();
+        asked.sort_by(|a, b| {
+            a.aggregated_fraction().unwrap_or(0.0).total_cmp(&b.aggregated_fraction().unwrap_or(0.0))
+        });
+        if asked.first().and_then(ClientTotals::aggregated_fraction).is_none_or(|served| served >= 1.0) {
             return (Vec::new(), Vec::new());
         }
         let others = asked.split_off(asked.len().div_ceil(10));
@@ -226,24 +241,24 @@ impl<'a> Series<'a> {
 }
 
 /// The mean accuracy of the clients that it was measured on.
-pub(crate) fn accuracy_of(fates: &[Fate]) -> Option<Mean> {
-    mean(&fates.iter().filter_map(|fate| fate.accuracy).collect::<Vec<_>>())
+pub(crate) fn mean_client_accuracy(clients: &[ClientTotals]) -> Option<Mean> {
+    mean(&clients.iter().filter_map(|totals| totals.accuracy).collect::<Vec<_>>())
         .map(|mean| Mean { half_width: None, ..mean })
 }
 
 /// A sentence about the rows that a figure has nothing to draw of, so that none is missing without a word;
 /// empty if there are none.
-pub(crate) fn missing<'a>(why: &str, rows: impl Iterator<Item = &'a Series<'a>>) -> String {
-    let labels: Vec<&str> = rows.map(|one| one.label.as_str()).collect();
+pub(crate) fn missing_rows_note<'a>(reason: &str, rows: impl Iterator<Item = &'a Series<'a>>) -> String {
+    let labels: Vec<&str> = rows.map(|row| row.label.as_str()).collect();
     if labels.is_empty() {
         String::new()
     } else {
-        format!(" Not shown because {why}: {}.", labels.join(", "))
+        format!(" Not shown because {reason}: {}.", labels.join(", "))
     }
 }
 
 /// How a run ended, in words.
-pub(crate) fn ending(outcome: &Outcome) -> String {
+pub(crate) fn describe_outcome(outcome: &Outcome) -> String {
     match outcome {
         Outcome::Completed => "completed".to_owned(),
         Outcome::Diverged { reason } => format!("diverged: {reason}"),
@@ -258,16 +273,16 @@ mod tests {
     use crate::sample;
 
     #[test]
-    fn labels_differ_and_colours_follow_the_name() {
+    fn labels_are_unique_and_colors_follow_the_mode() {
         let mut comparison = sample::comparison(3, 1);
         comparison.modes.push(comparison.modes[0].clone());
         comparison.modes[3].rate = 0.05;
         comparison.modes.push(comparison.modes[3].clone());
         let all = series(&comparison);
-        let labels: Vec<&str> = all.iter().map(|one| one.label.as_str()).collect();
+        let labels: Vec<&str> = all.iter().map(|row| row.label.as_str()).collect();
         assert_eq!(labels[0], "sync (lr 0.1)");
         assert_eq!(labels[3..], ["sync (lr 0.05)", "sync (lr 0.05) (2)"]);
-        assert_eq!(all.iter().map(|one| one.colour).collect::<Vec<_>>(), [0, 1, 2, 0, 0]);
+        assert_eq!(all.iter().map(|row| row.color_index).collect::<Vec<_>>(), [0, 1, 2, 0, 0]);
     }
 
     #[test]
@@ -278,30 +293,32 @@ mod tests {
             mode.runs[0].directory = directory.into();
         }
         let labels =
-            |comparison: &Comparison| Vec::from_iter(series(comparison).into_iter().map(|one| one.label));
+            |comparison: &Comparison| Vec::from_iter(series(comparison).into_iter().map(|row| row.label));
         assert_eq!(labels(&comparison), ["sync (here)", "sync (there)"]);
-        sample::set(&mut comparison.modes[1], "workers", "8", SettingKind::Cluster);
+        sample::set_setting(&mut comparison.modes[1], "workers", "8", SettingKind::Cluster);
         assert_eq!(labels(&comparison), ["sync (workers=4)", "sync (workers=8)"]);
     }
 
     #[test]
-    fn means_say_over_how_many_runs_they_are() {
+    fn means_report_their_run_count() {
         let mut comparison = sample::comparison(1, 3);
         comparison.modes[0].runs[1].outcome = Outcome::Diverged { reason: "loss is NaN".into() };
         comparison.modes[0].runs[1].at_target = None;
         let all = series(&comparison);
-        assert_eq!(all[0].at_target(|cost| cost.seconds).unwrap().runs, 2);
-        assert_eq!(all[0].at_end(|cost| cost.seconds).unwrap().runs, 2);
+        assert_eq!(all[0].mean_at_target(|cost| cost.seconds).unwrap().runs, 2);
+        assert_eq!(all[0].mean_at_end(|cost| cost.seconds).unwrap().runs, 2);
     }
 
     #[test]
-    fn the_worst_served_clients_come_apart() {
+    fn least_aggregated_clients_are_split_off() {
         let comparison = sample::comparison(8, 3);
         let all = series(&comparison);
-        let federated = all.iter().find(|one| one.is_federated()).unwrap();
-        let (worst, others) = federated.worst_served();
+        let federated = all.iter().find(|row| row.is_federated()).unwrap();
+        let (worst, others) = federated.split_least_aggregated();
         assert_eq!((worst.len(), others.len()), (10, 90));
-        let served = |fates: &[Fate]| fates.iter().filter_map(Fate::served).sum::<f64>() / fates.len() as f64;
+        let served = |clients: &[ClientTotals]| {
+            clients.iter().filter_map(ClientTotals::aggregated_fraction).sum::<f64>() / clients.len() as f64
+        };
         assert!(served(&worst) < served(&others));
     }
 }

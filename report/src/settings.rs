@@ -5,7 +5,7 @@ use crate::series::Series;
 
 /// A setting with its values over all rows.
 #[derive(Debug)]
-pub(crate) struct Spread<'a> {
+pub(crate) struct SettingValues<'a> {
     pub(crate) name: &'a str,
     pub(crate) kind: SettingKind,
     /// Each value with the rows that have it. Rows to which the setting does not apply are in none of them.
@@ -16,47 +16,48 @@ pub(crate) struct Spread<'a> {
 
 /// Every setting of any row, in the order of first appearance. A row whose runs never started has no settings, and
 /// does not count.
-pub(crate) fn spreads<'a>(all: &'a [Series<'a>]) -> Vec<Spread<'a>> {
-    let mut spreads: Vec<Spread> = Vec::new();
+pub(crate) fn collect_settings<'a>(all: &'a [Series<'a>]) -> Vec<SettingValues<'a>> {
+    let mut settings: Vec<SettingValues> = Vec::new();
     for (one, setting) in
         all.iter().flat_map(|one| one.mode.settings.iter().map(move |setting| (one, setting)))
     {
-        let index = spreads.iter().position(|spread| spread.name == setting.name).unwrap_or_else(|| {
-            spreads.push(Spread {
+        let index = settings.iter().position(|entry| entry.name == setting.name).unwrap_or_else(|| {
+            settings.push(SettingValues {
                 name: &setting.name,
                 kind: setting.kind,
                 values: Vec::new(),
                 is_shared: false,
             });
-            spreads.len() - 1
+            settings.len() - 1
         });
-        let values = &mut spreads[index].values;
+        let values = &mut settings[index].values;
         match values.iter_mut().find(|(value, _)| *value == setting.value) {
             Some((_, rows)) => rows.push(one),
             None => values.push((&setting.value, vec![one])),
         }
     }
     let started = all.iter().filter(|one| !one.mode.settings.is_empty()).count();
-    for spread in &mut spreads {
-        spread.is_shared = spread.values[0].1.len() == started;
+    for entry in &mut settings {
+        entry.is_shared = entry.values[0].1.len() == started;
     }
-    spreads
+    settings
 }
 
-impl Spread<'_> {
+impl SettingValues<'_> {
     /// The values with their rows, such as `64 in sync, async; 10 in fedavg`.
     pub(crate) fn describe(&self, comparison: &Comparison, all: &[Series]) -> String {
-        let describe = |(value, rows): &(&str, Vec<&Series>)| match names(comparison, rows, all).join(", ") {
-            _ if self.is_shared => format!("{value} in all rows"),
-            rows if rows == format!("{}={value}", self.name) => (*value).to_owned(),
-            rows => format!("{value} in {rows}"),
-        };
+        let describe =
+            |(value, rows): &(&str, Vec<&Series>)| match row_names(comparison, rows, all).join(", ") {
+                _ if self.is_shared => format!("{value} in all rows"),
+                rows if rows == format!("{}={value}", self.name) => (*value).to_owned(),
+                rows => format!("{value} in {rows}"),
+            };
         Vec::from_iter(self.values.iter().map(describe)).join("; ")
     }
 }
 
 /// Names some rows. In a sweep, all rows of a mode or of a value are named together.
-pub(crate) fn names(comparison: &Comparison, rows: &[&Series], all: &[Series]) -> Vec<String> {
+pub(crate) fn row_names(comparison: &Comparison, rows: &[&Series], all: &[Series]) -> Vec<String> {
     let has_all = |belongs: &dyn Fn(&Series) -> bool| {
         all.iter().filter(|one| belongs(one)).all(|one| rows.iter().any(|row| row.index == one.index))
     };
@@ -84,14 +85,14 @@ mod tests {
 
     fn described(comparison: &Comparison, name: &str) -> String {
         let all = series(comparison);
-        spreads(&all).iter().find(|spread| spread.name == name).unwrap().describe(comparison, &all)
+        collect_settings(&all).iter().find(|entry| entry.name == name).unwrap().describe(comparison, &all)
     }
 
     #[test]
     fn a_setting_that_only_some_rows_have_is_a_difference() {
         let mut comparison = sample::comparison(2, 1);
         assert_eq!(described(&comparison, "workers"), "4 in all rows");
-        sample::set(&mut comparison.modes[0], "proximal", "0.1", SettingKind::Training);
+        sample::set_setting(&mut comparison.modes[0], "proximal", "0.1", SettingKind::Training);
         assert_eq!(described(&comparison, "proximal"), "0.1 in sync");
     }
 
@@ -100,7 +101,7 @@ mod tests {
         let mut comparison = sample::sweep(&[1, 2], 1);
         assert_eq!(described(&comparison, "workers"), "1; 2");
         for row in [0, 2, 3] {
-            sample::set(&mut comparison.modes[row], "push-codec", "int8", SettingKind::Training);
+            sample::set_setting(&mut comparison.modes[row], "push-codec", "int8", SettingKind::Training);
         }
         assert_eq!(described(&comparison, "push-codec"), "int8 in sync, workers=2");
     }

@@ -1,9 +1,9 @@
 //! Sums up what several seeds have given, without hiding how many they were.
 
-use crate::data::{Cost, Point};
+use crate::data::{Cost, LearningCurvePoint};
 
 /// Two-sided 95 % quantiles of Student's t distribution for 1 to 30 degrees of freedom.
-const T_95: [f64; 30] = [
+const T_QUANTILES_95: [f64; 30] = [
     12.706, 4.303, 3.182, 2.776, 2.571, 2.447, 2.365, 2.306, 2.262, 2.228, 2.201, 2.179, 2.160, 2.145, 2.131,
     2.120, 2.110, 2.101, 2.093, 2.086, 2.080, 2.074, 2.069, 2.064, 2.060, 2.056, 2.052, 2.048, 2.045, 2.042,
 ];
@@ -27,12 +27,12 @@ pub fn mean(values: &[f64]) -> Option<Mean> {
         return None;
     }
     let value = finite.iter().sum::<f64>() / runs as f64;
-    Some(Mean { value, half_width: interval(&finite).map(|(_, half_width)| half_width), runs })
+    Some(Mean { value, half_width: confidence_interval(&finite).map(|(_, half_width)| half_width), runs })
 }
 
 /// The mean and the half-width of its 95 % Student t interval; none for fewer than two finite values, of
 /// which no spread can be known.
-pub fn interval(values: &[f64]) -> Option<(f64, f64)> {
+pub fn confidence_interval(values: &[f64]) -> Option<(f64, f64)> {
     let finite: Vec<f64> = values.iter().copied().filter(|value| value.is_finite()).collect();
     let count = finite.len() as f64;
     if finite.len() < 2 {
@@ -47,7 +47,7 @@ pub fn interval(values: &[f64]) -> Option<(f64, f64)> {
 pub fn t_quantile(degrees_of_freedom: usize) -> f64 {
     match degrees_of_freedom {
         0 => f64::INFINITY,
-        1..=30 => T_95[degrees_of_freedom - 1],
+        1..=30 => T_QUANTILES_95[degrees_of_freedom - 1],
         // Cornish and Fisher's expansion around the normal quantile; off by less than 0.0001 from 31 on.
         _ => {
             let (z, v) = (1.959_964_f64, degrees_of_freedom as f64);
@@ -59,7 +59,7 @@ pub fn t_quantile(degrees_of_freedom: usize) -> f64 {
 
 /// Where a curve reaches a target.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Crossing {
+pub struct TargetCrossing {
     /// What it took.
     pub cost: Cost,
     /// Whether the target may have been reached much earlier.
@@ -72,28 +72,28 @@ pub struct Crossing {
 /// Accuracy rises too steeply at first to interpolate from the untrained model. If the first evaluation of a trained
 /// model is past the target, its cost is returned as an upper bound. Evaluations without a finite accuracy are
 /// skipped. None if the target is never reached.
-pub fn crossing(curve: &[Point], target: f64) -> Option<Crossing> {
-    let mut before: Option<(&Point, f64)> = None;
+pub fn find_crossing(curve: &[LearningCurvePoint], target: f64) -> Option<TargetCrossing> {
+    let mut before: Option<(&LearningCurvePoint, f64)> = None;
     for point in curve.iter().filter(|point| point.accuracy.is_finite()) {
         if point.accuracy < target {
             before = Some((point, before.map_or(point.accuracy, |(_, best)| best.max(point.accuracy))));
             continue;
         }
         return Some(match before.filter(|(previous, _)| previous.steps > 0) {
-            None => Crossing { cost: Cost::from(point), is_upper_bound: point.steps > 0 },
+            None => TargetCrossing { cost: Cost::from(point), is_upper_bound: point.steps > 0 },
             Some((previous, best)) => {
                 // Below the target before and not below it now, so the divisor is positive.
-                let share = (target - best) / (point.accuracy - best);
-                let cost = between(&Cost::from(previous), &Cost::from(point), share, target);
-                Crossing { cost, is_upper_bound: false }
+                let fraction = (target - best) / (point.accuracy - best);
+                let cost = interpolate_cost(&Cost::from(previous), &Cost::from(point), fraction, target);
+                TargetCrossing { cost, is_upper_bound: false }
             }
         });
     }
     None
 }
 
-fn between(from: &Cost, to: &Cost, share: f64, accuracy: f64) -> Cost {
-    let mix = |field: fn(&Cost) -> f64| field(from) + share * (field(to) - field(from));
+fn interpolate_cost(from: &Cost, to: &Cost, fraction: f64, accuracy: f64) -> Cost {
+    let mix = |field: fn(&Cost) -> f64| field(from) + fraction * (field(to) - field(from));
     Cost {
         seconds: mix(|cost| cost.seconds),
         steps: mix(|cost| cost.steps),
@@ -114,12 +114,15 @@ fn between(from: &Cost, to: &Cost, share: f64, accuracy: f64) -> Cost {
 pub(crate) fn mean_curve(curves: &[Vec<(f64, f64)>]) -> Vec<(f64, f64)> {
     let begin = curves.iter().map(|curve| curve.first().map_or(f64::INFINITY, |at| at.0));
     let begin = begin.fold(f64::NEG_INFINITY, f64::max);
-    let mut places: Vec<f64> = curves.iter().flatten().map(|at| at.0).collect();
-    places.retain(|&x| x >= begin);
-    places.sort_by(f64::total_cmp);
-    places.dedup();
+    let mut x_values: Vec<f64> = curves.iter().flatten().map(|at| at.0).collect();
+    x_values.retain(|&x| x >= begin);
+    x_values.sort_by(f64::total_cmp);
+    x_values.dedup();
     let count = curves.len() as f64;
-    places.iter().map(|x| (*x, curves.iter().map(|curve| value_at(curve, *x)).sum::<f64>() / count)).collect()
+    x_values
+        .iter()
+        .map(|x| (*x, curves.iter().map(|curve| value_at(curve, *x)).sum::<f64>() / count))
+        .collect()
 }
 
 /// The value of a curve that is not empty, between its points on a straight line.
@@ -137,7 +140,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn quantiles_are_those_of_the_tables() {
+    fn t_quantiles_match_published_tables() {
         assert_eq!([1, 2, 4].map(t_quantile), [12.706, 4.303, 2.776]);
         for (degrees, quantile) in [(31, 2.0395), (40, 2.0211), (60, 2.0003), (120, 1.9799)] {
             assert!((t_quantile(degrees) - quantile).abs() < 2e-4, "{degrees}: {}", t_quantile(degrees));
@@ -147,53 +150,58 @@ mod tests {
 
     #[test]
     fn an_interval_needs_two_values() {
-        assert_eq!((interval(&[]), interval(&[1.0]), interval(&[1.0, f64::NAN])), (None, None, None));
-        let (centre, half_width) = interval(&[1.0, 2.0, 3.0]).unwrap();
-        assert!((centre - 2.0).abs() < 1e-12 && (half_width - 4.303 / 3.0_f64.sqrt()).abs() < 1e-12);
+        assert_eq!(
+            (confidence_interval(&[]), confidence_interval(&[1.0]), confidence_interval(&[1.0, f64::NAN])),
+            (None, None, None)
+        );
+        let (center, half_width) = confidence_interval(&[1.0, 2.0, 3.0]).unwrap();
+        assert!((center - 2.0).abs() < 1e-12 && (half_width - 4.303 / 3.0_f64.sqrt()).abs() < 1e-12);
         assert_eq!(mean(&[5.0]), Some(Mean { value: 5.0, half_width: None, runs: 1 }));
         assert_eq!(mean(&[5.0, f64::INFINITY]).unwrap().runs, 1);
         assert_eq!(mean(&[f64::NAN]), None);
     }
 
-    fn curve(accuracies: &[f64]) -> Vec<Point> {
+    fn curve(accuracies: &[f64]) -> Vec<LearningCurvePoint> {
         let point = |i: usize| i as u64;
-        let with = |(i, accuracy): (usize, &f64)| Point {
+        let with = |(i, accuracy): (usize, &f64)| LearningCurvePoint {
             seconds: i as f64 * 10.0,
             steps: point(i),
             wire_bytes_up: Some(point(i) * 1000),
             accuracy: *accuracy,
-            ..Point::default()
+            ..LearningCurvePoint::default()
         };
         accuracies.iter().enumerate().map(with).collect()
     }
 
     #[test]
     fn a_crossing_lies_between_evaluations() {
-        let cost = crossing(&curve(&[0.90, 0.96, 0.98]), 0.97).unwrap().cost;
-        for (found, right) in [(cost.steps, 1.5), (cost.seconds, 15.0), (cost.wire_bytes_up, 1500.0)] {
-            assert!((found - right).abs() < 1e-9, "{found} is not {right}");
+        let cost = find_crossing(&curve(&[0.90, 0.96, 0.98]), 0.97).unwrap().cost;
+        for (found, expected) in [(cost.steps, 1.5), (cost.seconds, 15.0), (cost.wire_bytes_up, 1500.0)] {
+            assert!((found - expected).abs() < 1e-9, "{found} is not {expected}");
         }
         assert_eq!((cost.pushes, cost.accuracy), (0.0, 0.97));
     }
 
     #[test]
-    fn a_crossing_counts_from_the_best_so_far() {
+    fn crossing_interpolates_from_best_accuracy_so_far() {
         // The dip to 0.5 is filled up to 0.96: the crossing is half-way between steps 2 and 3.
-        let cost = crossing(&curve(&[0.90, 0.96, 0.5, 0.98]), 0.97).unwrap().cost;
+        let cost = find_crossing(&curve(&[0.90, 0.96, 0.5, 0.98]), 0.97).unwrap().cost;
         assert!((cost.steps - 2.5).abs() < 1e-9);
     }
 
     #[test]
-    fn a_crossing_at_the_edges() {
-        assert_eq!(crossing(&[], 0.5), None);
-        assert_eq!(crossing(&curve(&[0.4]), 0.5), None);
-        let found = |curve: &[Point]| crossing(curve, 0.5).map(|at| (at.cost.steps, at.is_upper_bound));
+    fn crossing_edge_cases() {
+        assert_eq!(find_crossing(&[], 0.5), None);
+        assert_eq!(find_crossing(&curve(&[0.4]), 0.5), None);
+        let found = |curve: &[LearningCurvePoint]| {
+            find_crossing(curve, 0.5).map(|at| (at.cost.steps, at.is_upper_bound))
+        };
         assert_eq!(found(&curve(&[0.5])), Some((0.0, false)), "the initial model costs nothing");
         assert_eq!(found(&curve(&[0.2, 0.9])), Some((1.0, true)), "the untrained model is no bracket");
         assert_eq!(found(&curve(&[0.2, 0.9])[1..]), Some((1.0, true)));
         // Half-way between steps 1 and 3.
         assert_eq!(found(&curve(&[0.1, 0.25, f64::NAN, 0.75])), Some((2.0, false)));
-        assert_eq!(crossing(&curve(&[f64::NAN]), 0.4), None);
+        assert_eq!(find_crossing(&curve(&[f64::NAN]), 0.4), None);
     }
 
     #[test]

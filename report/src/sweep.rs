@@ -6,10 +6,10 @@ use crate::statistics::Mean;
 
 /// One mode over all values of a sweep.
 #[derive(Debug)]
-pub(crate) struct Line<'a> {
+pub(crate) struct SweepLine<'a> {
     pub(crate) name: String,
     /// The mode's first row, which decides its color and marker.
-    pub(crate) first: &'a Series<'a>,
+    pub(crate) first_row: &'a Series<'a>,
     /// The row at each value of the sweep.
     pub(crate) rows: Vec<Option<&'a Series<'a>>>,
 }
@@ -24,13 +24,13 @@ pub(crate) struct Scaling {
 }
 
 impl Sweep {
-    pub(crate) fn is_over_workers(&self) -> bool {
+    pub(crate) fn varies_workers(&self) -> bool {
         self.flag == "workers"
     }
 }
 
 /// The comparison at each value of its sweep, with that value. Without a sweep, it is the only part.
-pub(crate) fn parts(comparison: &Comparison) -> Vec<(Option<&str>, Comparison)> {
+pub(crate) fn split_by_sweep_value(comparison: &Comparison) -> Vec<(Option<&str>, Comparison)> {
     let Some(sweep) = &comparison.sweep else { return vec![(None, comparison.clone())] };
     let empty = Comparison { sweep: None, modes: Vec::new(), ..comparison.clone() };
     let part = |value: &str| {
@@ -42,44 +42,48 @@ pub(crate) fn parts(comparison: &Comparison) -> Vec<(Option<&str>, Comparison)> 
 }
 
 /// One line per mode. If a mode has several rows at one value, each starts its own line.
-pub(crate) fn lines<'a>(sweep: &Sweep, all: &'a [Series<'a>]) -> Vec<Line<'a>> {
-    let mut lines: Vec<Line> = Vec::new();
-    for one in all {
-        let is_own = |value: &String| Some(value) == one.mode.sweep_value.as_ref();
-        let Some(place) = sweep.values.iter().position(is_own) else { continue };
-        let has_room = |line: &Line| line.first.name == one.name && line.rows[place].is_none();
-        let index = lines.iter().position(has_room).unwrap_or_else(|| {
-            let is_further = lines.iter().any(|line| line.first.name == one.name);
-            let name =
-                if is_further { format!("{} (lr {})", one.name, one.rate()) } else { one.name.clone() };
-            lines.push(Line { name, first: one, rows: vec![None; sweep.values.len()] });
+pub(crate) fn sweep_lines<'a>(sweep: &Sweep, all: &'a [Series<'a>]) -> Vec<SweepLine<'a>> {
+    let mut lines: Vec<SweepLine> = Vec::new();
+    for row in all {
+        let is_own = |value: &String| Some(value) == row.mode.sweep_value.as_ref();
+        let Some(value_index) = sweep.values.iter().position(is_own) else { continue };
+        let has_free_slot =
+            |line: &SweepLine| line.first_row.name == row.name && line.rows[value_index].is_none();
+        let index = lines.iter().position(has_free_slot).unwrap_or_else(|| {
+            let is_duplicate = lines.iter().any(|line| line.first_row.name == row.name);
+            let name = if is_duplicate {
+                format!("{} (lr {})", row.name, row.learning_rate_label())
+            } else {
+                row.name.clone()
+            };
+            lines.push(SweepLine { name, first_row: row, rows: vec![None; sweep.values.len()] });
             lines.len() - 1
         });
-        lines[index].rows[place] = Some(one);
+        lines[index].rows[value_index] = Some(row);
     }
     lines
 }
 
 /// The mean throughput of a row's completed runs, in examples per second.
-pub(crate) fn throughput(one: &Series) -> Option<Mean> {
-    one.over_completed(|run| run.examples_per_s)
+pub(crate) fn throughput(row: &Series) -> Option<Mean> {
+    row.mean_over_completed(|run| run.examples_per_s)
 }
 
-impl<'a> Line<'a> {
+impl<'a> SweepLine<'a> {
     /// The rows that have a throughput.
-    pub(crate) fn measured(&self) -> impl Iterator<Item = &'a Series<'a>> {
-        self.rows.iter().flatten().copied().filter(|one| throughput(one).is_some())
+    pub(crate) fn rows_with_throughput(&self) -> impl Iterator<Item = &'a Series<'a>> {
+        self.rows.iter().flatten().copied().filter(|row| throughput(row).is_some())
     }
 
     /// The measured row with the fewest workers, which the others are compared with.
-    pub(crate) fn base(&self) -> Option<&'a Series<'a>> {
-        self.measured().min_by_key(|one| one.mode.workers)
+    pub(crate) fn baseline_row(&self) -> Option<&'a Series<'a>> {
+        self.rows_with_throughput().min_by_key(|row| row.mode.workers)
     }
 
-    pub(crate) fn scaling(&self, one: &Series) -> Option<Scaling> {
-        let base = self.base()?;
-        let speedup = throughput(one)?.value / throughput(base)?.value;
-        Some(Scaling { speedup, efficiency: speedup * base.mode.workers as f64 / one.mode.workers as f64 })
+    pub(crate) fn scaling(&self, row: &Series) -> Option<Scaling> {
+        let base = self.baseline_row()?;
+        let speedup = throughput(row)?.value / throughput(base)?.value;
+        Some(Scaling { speedup, efficiency: speedup * base.mode.workers as f64 / row.mode.workers as f64 })
     }
 }
 
@@ -98,7 +102,7 @@ mod tests {
         }
         let at_eight = |comparison: &Comparison| {
             let all = series(comparison);
-            lines(comparison.sweep.as_ref().unwrap(), &all)[0].scaling(&all[0]).unwrap()
+            sweep_lines(comparison.sweep.as_ref().unwrap(), &all)[0].scaling(&all[0]).unwrap()
         };
         assert_eq!(at_eight(&comparison), Scaling { speedup: 4.5, efficiency: 0.5625 });
         comparison.modes[2].runs[0].outcome = Outcome::TimedOut { after_s: 1 };

@@ -13,16 +13,16 @@ pub(crate) struct Column {
     pub(crate) heading: String,
     pub(crate) align: Align,
     /// Where the table is too wide, the columns with the highest number go first; 0 always stays.
-    pub(crate) rank: u8,
+    pub(crate) drop_priority: u8,
 }
 
 impl Column {
-    pub(crate) fn left(heading: &str, rank: u8) -> Self {
-        Self { heading: heading.to_owned(), align: Align::Left, rank }
+    pub(crate) fn left(heading: &str, drop_priority: u8) -> Self {
+        Self { heading: heading.to_owned(), align: Align::Left, drop_priority }
     }
 
-    pub(crate) fn right(heading: &str, rank: u8) -> Self {
-        Self { heading: heading.to_owned(), align: Align::Right, rank }
+    pub(crate) fn right(heading: &str, drop_priority: u8) -> Self {
+        Self { heading: heading.to_owned(), align: Align::Right, drop_priority }
     }
 }
 
@@ -42,7 +42,7 @@ pub(crate) struct Table {
     pub(crate) notes: Vec<String>,
 }
 
-const GAP: usize = 2;
+const COLUMN_GAP: usize = 2;
 
 impl Table {
     /// Drops the columns that apply to no row, such as the learning rate of a script.
@@ -58,38 +58,38 @@ impl Table {
 
     /// The table within `width` columns of text: less important columns are left out, and a note says which;
     /// then the widest columns of words are folded.
-    pub(crate) fn text(&self, width: usize) -> String {
+    pub(crate) fn render_text(&self, width: usize) -> String {
         let mut shown: Vec<usize> = (0..self.columns.len()).collect();
-        let mut left_out = Vec::new();
-        while self.natural(&shown) > width {
-            let Some(place) = self.least(&shown) else { break };
-            left_out.push(self.columns[shown.remove(place)].heading.as_str());
+        let mut omitted = Vec::new();
+        while self.total_natural_width(&shown) > width {
+            let Some(index) = self.least_important_column(&shown) else { break };
+            omitted.push(self.columns[shown.remove(index)].heading.as_str());
         }
-        let widths = self.fitted(&shown, width);
+        let widths = self.fit_widths(&shown, width);
         let headings: Vec<&str> = shown.iter().map(|at| self.columns[*at].heading.as_str()).collect();
         let mut text = format!("{}\n\n", self.title);
-        text.push_str(&self.lines(&shown, &widths, &headings));
+        text.push_str(&self.render_row(&shown, &widths, &headings));
         let rules: Vec<String> = widths.iter().map(|width| "─".repeat(*width)).collect();
-        text.push_str(&format!("{}\n", rules.join(&" ".repeat(GAP))));
+        text.push_str(&format!("{}\n", rules.join(&" ".repeat(COLUMN_GAP))));
         for row in &self.rows {
             let cells: Vec<&str> = shown.iter().map(|at| row.cells[*at].as_str()).collect();
-            text.push_str(&self.lines(&shown, &widths, &cells));
+            text.push_str(&self.render_row(&shown, &widths, &cells));
         }
         let mut notes = self.notes.clone();
-        if !left_out.is_empty() {
-            notes.push(format!("Not shown at this width: {}.", left_out.join(", ")));
+        if !omitted.is_empty() {
+            notes.push(format!("Not shown at this width: {}.", omitted.join(", ")));
         }
         for (i, note) in notes.iter().enumerate() {
             text.push_str(if i == 0 { "\n" } else { "" });
-            text.push_str(&format!("{}\n", folded(note, width).join("\n")));
+            text.push_str(&format!("{}\n", wrap_text(note, width).join("\n")));
         }
         text
     }
 
     /// The column to leave out first; of equals the last one.
-    fn least(&self, shown: &[usize]) -> Option<usize> {
-        let places = (0..shown.len()).filter(|place| self.columns[shown[*place]].rank > 0);
-        places.max_by_key(|place| self.columns[shown[*place]].rank)
+    fn least_important_column(&self, shown: &[usize]) -> Option<usize> {
+        let indices = (0..shown.len()).filter(|index| self.columns[shown[*index]].drop_priority > 0);
+        indices.max_by_key(|index| self.columns[shown[*index]].drop_priority)
     }
 
     fn natural_width(&self, column: usize) -> usize {
@@ -97,14 +97,14 @@ impl Table {
         cells.fold(self.columns[column].heading.chars().count(), usize::max)
     }
 
-    fn natural(&self, shown: &[usize]) -> usize {
-        shown.iter().map(|at| self.natural_width(*at) + GAP).sum::<usize>().saturating_sub(GAP)
+    fn total_natural_width(&self, shown: &[usize]) -> usize {
+        shown.iter().map(|at| self.natural_width(*at) + COLUMN_GAP).sum::<usize>().saturating_sub(COLUMN_GAP)
     }
 
     /// Takes from the widest column until all fit, but leaves eight characters to each.
-    fn fitted(&self, shown: &[usize], width: usize) -> Vec<usize> {
+    fn fit_widths(&self, shown: &[usize], width: usize) -> Vec<usize> {
         let mut widths: Vec<usize> = shown.iter().map(|at| self.natural_width(*at)).collect();
-        let gaps = GAP * widths.len().saturating_sub(1);
+        let gaps = COLUMN_GAP * widths.len().saturating_sub(1);
         while widths.iter().sum::<usize>() + gaps > width {
             let Some(widest) = widths.iter_mut().filter(|width| **width > 8).max() else { break };
             *widest -= 1;
@@ -113,22 +113,22 @@ impl Table {
     }
 
     /// One row, on as many lines as its longest folded cell needs.
-    fn lines(&self, shown: &[usize], widths: &[usize], cells: &[&str]) -> String {
-        let folds: Vec<Vec<String>> =
-            cells.iter().zip(widths).map(|(cell, width)| folded(cell, *width)).collect();
-        let height = folds.iter().map(Vec::len).max().unwrap_or(0);
+    fn render_row(&self, shown: &[usize], widths: &[usize], cells: &[&str]) -> String {
+        let wrapped_cells: Vec<Vec<String>> =
+            cells.iter().zip(widths).map(|(cell, width)| wrap_text(cell, *width)).collect();
+        let height = wrapped_cells.iter().map(Vec::len).max().unwrap_or(0);
         let mut text = String::new();
         for line in 0..height {
             let mut parts = Vec::new();
-            for ((at, width), fold) in shown.iter().zip(widths).zip(&folds) {
-                let part = fold.get(line).map_or("", String::as_str);
+            for ((at, width), cell_lines) in shown.iter().zip(widths).zip(&wrapped_cells) {
+                let part = cell_lines.get(line).map_or("", String::as_str);
                 let blank = " ".repeat(width.saturating_sub(part.chars().count()));
                 parts.push(match self.columns[*at].align {
                     Align::Left => format!("{part}{blank}"),
                     Align::Right => format!("{blank}{part}"),
                 });
             }
-            text.push_str(parts.join(&" ".repeat(GAP)).trim_end());
+            text.push_str(parts.join(&" ".repeat(COLUMN_GAP)).trim_end());
             text.push('\n');
         }
         text
@@ -136,7 +136,7 @@ impl Table {
 }
 
 /// Text on lines of at most `width` characters, broken between words where that is possible.
-pub(crate) fn folded(text: &str, width: usize) -> Vec<String> {
+pub(crate) fn wrap_text(text: &str, width: usize) -> Vec<String> {
     let width = width.max(1);
     let mut lines = vec![String::new()];
     let mut used = 0;
@@ -183,7 +183,7 @@ mod tests {
 
     #[test]
     fn a_table_is_aligned() {
-        let right = "At the end
+        let expected = "At the end
 
 mode                  time  payload
 ──────────────────  ──────  ───────
@@ -192,12 +192,12 @@ a rather long mode  12.0 s  1.25 GB
 
 Means over 3 runs.
 ";
-        assert_eq!(table().text(80), right);
+        assert_eq!(table().render_text(80), expected);
     }
 
     #[test]
-    fn a_table_that_is_too_wide_loses_columns_and_then_folds() {
-        let right = "At the end
+    fn wide_table_drops_columns_then_wraps() {
+        let expected = "At the end
 
 mode         time
 ─────────  ──────
@@ -210,12 +210,12 @@ runs.
 Not shown at this
 width: payload.
 ";
-        assert_eq!(table().text(17), right);
+        assert_eq!(table().render_text(17), expected);
     }
 
     #[test]
-    fn words_that_are_too_long_are_cut() {
-        assert_eq!(folded("ab abcdefg h", 3), ["ab", "abc", "def", "g h"].map(String::from));
-        assert_eq!(folded("", 3), [""]);
+    fn long_words_are_split() {
+        assert_eq!(wrap_text("ab abcdefg h", 3), ["ab", "abc", "def", "g h"].map(String::from));
+        assert_eq!(wrap_text("", 3), [""]);
     }
 }

@@ -1,24 +1,24 @@
 //! Builds the tables of a report.
 
-use crate::data::{Comparison, Cost, Measure, Outcome, RunResult};
-use crate::format::{Unit, grouped, level, measured, single};
-use crate::series::{Fate, MISSING, Series, accuracy_of, ending, series};
-use crate::settings::spreads;
+use crate::data::{Comparison, Cost, Outcome, QualityMetric, RunResult};
+use crate::format::{Unit, compact_percent, format_mean, format_value, with_commas};
+use crate::series::{ClientTotals, MISSING, Series, describe_outcome, mean_client_accuracy, series};
+use crate::settings::collect_settings;
 use crate::statistics::mean;
-use crate::sweep::{lines, throughput};
+use crate::sweep::{sweep_lines, throughput};
 use crate::table::{Column, Row, Table};
 
 /// All tables that have something to say, in the order in which they are shown.
 pub(crate) fn tables(comparison: &Comparison) -> Vec<Table> {
     let all = series(comparison);
     let all_tables = [
-        scaling(comparison, &all),
-        at_target(comparison, &all),
-        at_end(comparison, &all),
-        settings(comparison, &all),
-        incomplete(comparison, &all),
-        baselines(comparison),
-        lost(comparison, &all),
+        scaling_table(comparison, &all),
+        cost_to_target_table(comparison, &all),
+        final_results_table(comparison, &all),
+        settings_table(comparison, &all),
+        incomplete_runs_table(comparison, &all),
+        baselines_table(comparison),
+        lost_updates_table(comparison, &all),
     ];
     all_tables
         .into_iter()
@@ -30,7 +30,8 @@ pub(crate) fn tables(comparison: &Comparison) -> Vec<Table> {
 
 /// The main results of every row, without notes.
 pub(crate) fn overview(comparison: &Comparison) -> Option<Table> {
-    let (all, is_loss) = (series(comparison), Measure::of(comparison) == Measure::Loss);
+    let (all, is_loss) =
+        (series(comparison), QualityMetric::for_comparison(comparison) == QualityMetric::Loss);
     let headings = [
         (if is_loss { "loss" } else { "accuracy" }, 0),
         ("time to target", 0),
@@ -41,16 +42,16 @@ pub(crate) fn overview(comparison: &Comparison) -> Option<Table> {
     let cells = |one: &Series| {
         vec![
             match is_loss {
-                true => measured(Unit::Loss, one.at_end(|cost| cost.loss)),
-                false => measured(Unit::Share, one.at_end(|cost| cost.accuracy)),
+                true => format_mean(Unit::Loss, one.mean_at_end(|cost| cost.loss)),
+                false => format_mean(Unit::Fraction, one.mean_at_end(|cost| cost.accuracy)),
             },
             comparison
                 .target
-                .map(|_| one.cost_to_target(Unit::Seconds, |cost| cost.seconds))
+                .map(|_| one.format_cost_to_target(Unit::Seconds, |cost| cost.seconds))
                 .unwrap_or_default(),
-            measured(Unit::Seconds, one.at_end(|cost| cost.seconds)),
-            measured(Unit::Count, throughput(one)),
-            measured(Unit::Bytes, one.at_end(Cost::wire_bytes)),
+            format_mean(Unit::Seconds, one.mean_at_end(|cost| cost.seconds)),
+            format_mean(Unit::Count, throughput(one)),
+            format_mean(Unit::Bytes, one.mean_at_end(Cost::wire_bytes)),
         ]
     };
     let columns = columns(comparison, headings.map(|(heading, rank)| Column::right(heading, rank)));
@@ -59,10 +60,10 @@ pub(crate) fn overview(comparison: &Comparison) -> Option<Table> {
         .then(|| Table { title: "Summary", columns, rows, notes: Vec::new() }.without_empty_columns())
 }
 
-const INTERVALS: &str = "Results are means over seeds. ± gives the 95% confidence interval (Student's t) and is \
+const CONFIDENCE_INTERVAL_NOTE: &str = "Results are means over seeds. ± gives the 95% confidence interval (Student's t) and is \
                          omitted for a single run.";
 
-const SEPARATE_CLIENTS: &str = "A worker that simulates several clients shares downloads among them. \"As separate \
+const SEPARATE_CLIENTS_NOTE: &str = "A worker that simulates several clients shares downloads among them. \"As separate \
                                 clients\" is calculated, not measured: the uploaded payload, plus one whole model for \
                                 each client that trains, without protocol overhead.";
 
@@ -73,23 +74,25 @@ fn columns(comparison: &Comparison, others: impl IntoIterator<Item = Column>) ->
 }
 
 fn row(one: &Series, cells: Vec<String>) -> Row {
-    let names = vec![one.name.clone(), one.mode.sweep_value.clone().unwrap_or_default(), one.rate()];
+    let names =
+        vec![one.name.clone(), one.mode.sweep_value.clone().unwrap_or_default(), one.learning_rate_label()];
     Row { series: Some(one.index), cells: [names, cells].concat() }
 }
 
-fn scaling(comparison: &Comparison, all: &[Series]) -> Option<Table> {
-    let sweep = comparison.sweep.as_ref().filter(|sweep| sweep.is_over_workers())?;
+fn scaling_table(comparison: &Comparison, all: &[Series]) -> Option<Table> {
+    let sweep = comparison.sweep.as_ref().filter(|sweep| sweep.varies_workers())?;
     let others = ["examples/s", "speedup", "efficiency", "time to target", "processes per core"];
     let mut rows = Vec::new();
-    for line in lines(sweep, all) {
+    for line in sweep_lines(sweep, all) {
         for one in line.rows.iter().flatten() {
             let (scaling, mode) = (line.scaling(one), one.mode);
             let per_core = mode.cores.map(|cores| (mode.workers + mode.servers) as f64 / cores as f64);
-            let time = comparison.target.map(|_| one.cost_to_target(Unit::Seconds, |cost| cost.seconds));
+            let time =
+                comparison.target.map(|_| one.format_cost_to_target(Unit::Seconds, |cost| cost.seconds));
             let cells = vec![
-                measured(Unit::Count, throughput(one)),
-                single(Unit::Plain, scaling.map_or(f64::NAN, |scaling| scaling.speedup)),
-                single(Unit::Share, scaling.map_or(f64::NAN, |scaling| scaling.efficiency)),
+                format_mean(Unit::Count, throughput(one)),
+                format_value(Unit::Plain, scaling.map_or(f64::NAN, |scaling| scaling.speedup)),
+                format_value(Unit::Fraction, scaling.map_or(f64::NAN, |scaling| scaling.efficiency)),
                 time.unwrap_or_default(),
                 per_core.map(|per_core| format!("{per_core:.1}")).unwrap_or_default(),
             ];
@@ -103,11 +106,13 @@ fn scaling(comparison: &Comparison, all: &[Series]) -> Option<Table> {
 }
 
 /// The batch sizes, and every setting that is not the same in all rows.
-fn settings(comparison: &Comparison, all: &[Series]) -> Option<Table> {
-    let shown = spreads(all).into_iter().filter(|spread| !spread.is_shared || spread.name.contains("batch"));
-    let rows = shown.map(|spread| Row {
+fn settings_table(comparison: &Comparison, all: &[Series]) -> Option<Table> {
+    let shown = collect_settings(all)
+        .into_iter()
+        .filter(|setting| !setting.is_shared || setting.name.contains("batch"));
+    let rows = shown.map(|setting| Row {
         series: None,
-        cells: vec![spread.name.to_owned(), spread.describe(comparison, all)],
+        cells: vec![setting.name.to_owned(), setting.describe(comparison, all)],
     });
     let note = "A setting is unused, or off, in the rows that it does not list. The effective batch size is the number \
                 of examples per optimizer step. In federated modes, lr and optimizer are those of the clients.";
@@ -119,7 +124,7 @@ fn settings(comparison: &Comparison, all: &[Series]) -> Option<Table> {
     })
 }
 
-fn at_target(comparison: &Comparison, all: &[Series]) -> Option<Table> {
+fn cost_to_target_table(comparison: &Comparison, all: &[Series]) -> Option<Table> {
     let target = comparison.target?;
     let others = [
         Column::left("reached", 0),
@@ -135,31 +140,31 @@ fn at_target(comparison: &Comparison, all: &[Series]) -> Option<Table> {
     ];
     let cells = |one: &Series| {
         vec![
-            format!("{} of {}", one.reached().len(), one.runs().len()),
-            one.cost_to_target(Unit::Seconds, |cost| cost.seconds),
-            one.cost_to_target(Unit::Count, |cost| cost.steps),
-            one.cost_to_target(Unit::Count, |cost| cost.pushes),
-            one.cost_to_target(Unit::Count, |cost| cost.gradient_evaluations),
-            one.cost_to_target(Unit::Bytes, |cost| cost.wire_bytes()),
+            format!("{} of {}", one.costs_at_target().len(), one.runs().len()),
+            one.format_cost_to_target(Unit::Seconds, |cost| cost.seconds),
+            one.format_cost_to_target(Unit::Count, |cost| cost.steps),
+            one.format_cost_to_target(Unit::Count, |cost| cost.pushes),
+            one.format_cost_to_target(Unit::Count, |cost| cost.gradient_evaluations),
+            one.format_cost_to_target(Unit::Bytes, |cost| cost.wire_bytes()),
             match one.simulates_clients() {
-                true => one.cost_to_target(Unit::Bytes, |cost| cost.separate_client_bytes),
+                true => one.format_cost_to_target(Unit::Bytes, |cost| cost.separate_client_bytes),
                 false => String::new(),
             },
-            one.cost_to_target(Unit::Bytes, |cost| cost.wire_bytes_up),
-            one.cost_to_target(Unit::Bytes, |cost| cost.wire_bytes_down),
-            one.cost_to_target(Unit::Bytes, |cost| cost.payload_bytes()),
+            one.format_cost_to_target(Unit::Bytes, |cost| cost.wire_bytes_up),
+            one.format_cost_to_target(Unit::Bytes, |cost| cost.wire_bytes_down),
+            one.format_cost_to_target(Unit::Bytes, |cost| cost.payload_bytes()),
         ]
     };
     let mut notes = vec![
         format!(
             "The target is {} {} accuracy. The point at which a run reaches it is interpolated between \
              evaluations, using the best accuracy so far (McMahan et al., 2017).",
-            level(target),
-            comparison.evaluated_on.word()
+            compact_percent(target),
+            comparison.evaluated_on.label()
         ),
-        INTERVALS.to_owned(),
+        CONFIDENCE_INTERVAL_NOTE.to_owned(),
     ];
-    if all.iter().any(|one| one.reached().len() < one.runs().len()) {
+    if all.iter().any(|one| one.costs_at_target().len() < one.runs().len()) {
         let note =
             "Runs that missed the target are excluded from the mean, which makes their mode look better.";
         notes.push(note.to_owned());
@@ -172,9 +177,9 @@ fn at_target(comparison: &Comparison, all: &[Series]) -> Option<Table> {
     })
 }
 
-fn at_end(comparison: &Comparison, all: &[Series]) -> Option<Table> {
-    let measure = Measure::of(comparison);
-    let is_loss = measure == Measure::Loss;
+fn final_results_table(comparison: &Comparison, all: &[Series]) -> Option<Table> {
+    let measure = QualityMetric::for_comparison(comparison);
+    let is_loss = measure == QualityMetric::Loss;
     let others = [
         Column::left("completed", 0),
         Column::right("accuracy", 0),
@@ -191,37 +196,39 @@ fn at_end(comparison: &Comparison, all: &[Series]) -> Option<Table> {
     ];
     let idle = |run: &RunResult| mean(&run.idle_share).map_or(f64::NAN, |mean| mean.value);
     let cells = |one: &Series| {
-        let at_end = |unit, field: fn(&Cost) -> f64| match one.at_end(field) {
-            None if !one.completed().is_empty() => MISSING.to_owned(),
-            mean => measured(unit, mean),
+        let at_end = |unit, field: fn(&Cost) -> f64| match one.mean_at_end(field) {
+            None if !one.completed_runs().is_empty() => MISSING.to_owned(),
+            mean => format_mean(unit, mean),
         };
-        let has_loss = all.iter().any(|one| one.at_end(|cost| cost.loss).is_some());
+        let has_loss = all.iter().any(|one| one.mean_at_end(|cost| cost.loss).is_some());
         let only_if = |applies: bool, cell: String| if applies { cell } else { String::new() };
         vec![
-            format!("{} of {}", one.completed().len(), one.runs().len()),
-            only_if(!is_loss, at_end(Unit::Share, |cost| cost.accuracy)),
+            format!("{} of {}", one.completed_runs().len(), one.runs().len()),
+            only_if(!is_loss, at_end(Unit::Fraction, |cost| cost.accuracy)),
             only_if(has_loss, at_end(Unit::Loss, |cost| cost.loss)),
             match measure {
-                Measure::Accuracy => measured(Unit::Share, one.over_completed(|run| run.best_accuracy)),
-                Measure::Loss => measured(Unit::Loss, one.over_completed(best_loss)),
+                QualityMetric::Accuracy => {
+                    format_mean(Unit::Fraction, one.mean_over_completed(|run| run.best_accuracy))
+                }
+                QualityMetric::Loss => format_mean(Unit::Loss, one.mean_over_completed(best_loss)),
             },
             at_end(Unit::Seconds, |cost| cost.seconds),
             at_end(Unit::Count, |cost| cost.gradient_evaluations),
-            measured(Unit::Count, throughput(one)),
+            format_mean(Unit::Count, throughput(one)),
             at_end(Unit::Bytes, Cost::wire_bytes),
             only_if(one.simulates_clients(), at_end(Unit::Bytes, |cost| cost.separate_client_bytes)),
-            measured(Unit::Plain, one.over_completed(|run| run.staleness_mean)),
-            measured(Unit::Plain, one.over_completed(|run| run.staleness_p95)),
-            measured(Unit::Share, one.over_completed(idle)),
+            format_mean(Unit::Plain, one.mean_over_completed(|run| run.staleness_mean)),
+            format_mean(Unit::Plain, one.mean_over_completed(|run| run.staleness_p95)),
+            format_mean(Unit::Fraction, one.mean_over_completed(idle)),
         ]
     };
-    let mut notes = vec![INTERVALS.to_owned()];
-    if all.iter().any(|one| one.completed().len() < one.runs().len()) {
+    let mut notes = vec![CONFIDENCE_INTERVAL_NOTE.to_owned()];
+    if all.iter().any(|one| one.completed_runs().len() < one.runs().len()) {
         notes
             .push("Runs that did not complete are excluded from the means and listed separately.".to_owned());
     }
     if all.iter().any(Series::simulates_clients) {
-        notes.push(SEPARATE_CLIENTS.to_owned());
+        notes.push(SEPARATE_CLIENTS_NOTE.to_owned());
     }
     Some(Table {
         title: "Final results",
@@ -235,8 +242,8 @@ fn best_loss(run: &RunResult) -> f64 {
     run.curve.iter().map(|point| point.loss).fold(f64::NAN, f64::min)
 }
 
-fn incomplete(comparison: &Comparison, all: &[Series]) -> Option<Table> {
-    let is_loss = Measure::of(comparison) == Measure::Loss;
+fn incomplete_runs_table(comparison: &Comparison, all: &[Series]) -> Option<Table> {
+    let is_loss = QualityMetric::for_comparison(comparison) == QualityMetric::Loss;
     let others = [
         Column::right("seed", 0),
         Column::left("outcome", 0),
@@ -252,13 +259,13 @@ fn incomplete(comparison: &Comparison, all: &[Series]) -> Option<Table> {
                 (_, None) => "not reached",
             };
             let (unit, best) =
-                if is_loss { (Unit::Loss, best_loss(run)) } else { (Unit::Share, run.best_accuracy) };
+                if is_loss { (Unit::Loss, best_loss(run)) } else { (Unit::Fraction, run.best_accuracy) };
             rows.push(row(
                 one,
                 vec![
                     run.seed.to_string(),
-                    ending(&run.outcome),
-                    if best.is_finite() { single(unit, best) } else { String::new() },
+                    describe_outcome(&run.outcome),
+                    if best.is_finite() { format_value(unit, best) } else { String::new() },
                     reached.to_owned(),
                 ],
             ));
@@ -272,16 +279,20 @@ fn incomplete(comparison: &Comparison, all: &[Series]) -> Option<Table> {
     })
 }
 
-fn baselines(comparison: &Comparison) -> Option<Table> {
+fn baselines_table(comparison: &Comparison) -> Option<Table> {
     let columns = vec![Column::left("baseline", 0), Column::right("accuracy", 0), Column::left("note", 0)];
     let rows = comparison.baselines.iter().map(|baseline| Row {
         series: None,
-        cells: vec![baseline.name.clone(), single(Unit::Share, baseline.accuracy), baseline.note.clone()],
+        cells: vec![
+            baseline.name.clone(),
+            format_value(Unit::Fraction, baseline.accuracy),
+            baseline.note.clone(),
+        ],
     });
     Some(Table { title: "Baselines", columns, rows: rows.collect(), notes: Vec::new() })
 }
 
-fn lost(comparison: &Comparison, all: &[Series]) -> Option<Table> {
+fn lost_updates_table(comparison: &Comparison, all: &[Series]) -> Option<Table> {
     let is_federated = all.iter().any(Series::is_federated);
     let mut others = vec![
         Column::right("late pushes", 3),
@@ -301,19 +312,19 @@ fn lost(comparison: &Comparison, all: &[Series]) -> Option<Table> {
             Column::right("others acc", 0),
         ]);
     }
-    let has_losses = |one: &Series| {
+    let has_lost_updates = |one: &Series| {
         one.is_federated() || one.runs().iter().any(|run| run.pushes_late > 0 || run.examples_late > 0)
     };
-    let rows = all.iter().filter(|one| has_losses(one)).map(|one| {
-        let (wasted, share) = one.wasted();
+    let rows = all.iter().filter(|one| has_lost_updates(one)).map(|one| {
+        let (wasted, fraction) = one.wasted_examples();
         let late = one.runs().iter().map(|run| run.pushes_late).sum();
         let mut cells = vec![
-            grouped(late),
-            grouped(wasted),
-            share.map_or("–".into(), |share| single(Unit::Share, share)),
+            with_commas(late),
+            with_commas(wasted),
+            fraction.map_or("–".into(), |fraction| format_value(Unit::Fraction, fraction)),
         ];
         if is_federated {
-            cells.extend(clients(one));
+            cells.extend(client_cells(one));
         }
         row(one, cells)
     });
@@ -326,7 +337,7 @@ fn lost(comparison: &Comparison, all: &[Series]) -> Option<Table> {
                 .to_owned(),
         );
     }
-    if all.iter().any(|one| accuracy_of(&one.worst_served().0).is_some()) {
+    if all.iter().any(|one| mean_client_accuracy(&one.split_least_aggregated().0).is_some()) {
         notes.push(
             "Worst 10% are the clients with the smallest fraction of aggregated updates. Their accuracy is that of \
              the final model on their own held-out data."
@@ -341,31 +352,33 @@ fn lost(comparison: &Comparison, all: &[Series]) -> Option<Table> {
     })
 }
 
-fn clients(one: &Series) -> Vec<String> {
-    let fates = one.fates();
-    if fates.is_empty() {
+fn client_cells(one: &Series) -> Vec<String> {
+    let client_totals = one.client_totals();
+    if client_totals.is_empty() {
         return vec![String::new(); 9];
     }
-    let asked: u64 = fates.iter().map(|fate| fate.asked).sum();
-    let share =
-        |count: u64| single(Unit::Share, if asked == 0 { f64::NAN } else { count as f64 / asked as f64 });
+    let requested: u64 = client_totals.iter().map(|totals| totals.requested).sum();
+    let fraction = |count: u64| {
+        format_value(Unit::Fraction, if requested == 0 { f64::NAN } else { count as f64 / requested as f64 })
+    };
     let total = |count: fn(&RunResult) -> u64| one.runs().iter().map(count).sum::<u64>();
     let abandoned = match total(|run| run.rounds) {
         0 => String::new(),
-        rounds => format!("{} of {}", grouped(total(|run| run.rounds_abandoned)), grouped(rounds)),
+        rounds => format!("{} of {}", with_commas(total(|run| run.rounds_abandoned)), with_commas(rounds)),
     };
-    let (worst, others) = one.worst_served();
-    let accuracy = |fates: &[Fate]| {
-        accuracy_of(fates).map_or_else(String::new, |mean| measured(Unit::Share, Some(mean)))
+    let (worst, others) = one.split_least_aggregated();
+    let accuracy = |client_totals: &[ClientTotals]| {
+        mean_client_accuracy(client_totals)
+            .map_or_else(String::new, |mean| format_mean(Unit::Fraction, Some(mean)))
     };
     vec![
         abandoned,
-        grouped(asked),
-        share(fates.iter().map(|fate| fate.aggregated).sum()),
-        share(fates.iter().map(|fate| fate.late).sum()),
-        share(fates.iter().map(|fate| fate.dropped).sum()),
-        share(fates.iter().map(Fate::unfinished).sum()),
-        format!("{} of {}", one.never_aggregated(), fates.len()),
+        with_commas(requested),
+        fraction(client_totals.iter().map(|totals| totals.aggregated).sum()),
+        fraction(client_totals.iter().map(|totals| totals.late).sum()),
+        fraction(client_totals.iter().map(|totals| totals.dropped).sum()),
+        fraction(client_totals.iter().map(ClientTotals::unfinished).sum()),
+        format!("{} of {}", one.never_aggregated_count(), client_totals.len()),
         accuracy(&worst),
         accuracy(&others),
     ]
@@ -377,7 +390,7 @@ mod tests {
     use crate::sample;
 
     #[test]
-    fn what_did_not_complete_has_rows() {
+    fn incomplete_runs_are_listed() {
         let mut comparison = sample::comparison(2, 3);
         let count = |comparison: &Comparison, title: &str| {
             let all = tables(comparison);

@@ -2,35 +2,40 @@
 
 use crate::conclusion::conclusion;
 use crate::data::Comparison;
-use crate::table::folded;
+use crate::narrative::{findings, setup_facts};
+use crate::table::wrap_text;
 use crate::tables::{overview, tables};
-use crate::words::{facts, findings};
 
 /// The details, followed by the answer, which stays on the screen. Lines have at most `width` characters.
 ///
 /// Below about 60 columns even folded cells may stick out.
 pub fn terminal(comparison: &Comparison, width: usize) -> String {
-    let mut parts = Vec::from_iter(tables(comparison).iter().map(|table| table.text(width)));
-    parts.push(findings(comparison).iter().map(|finding| hanging("- ", finding, width)).collect());
-    let facts = facts(comparison);
+    let mut parts = Vec::from_iter(tables(comparison).iter().map(|table| table.render_text(width)));
+    parts.push(findings(comparison).iter().map(|finding| hanging_indent("- ", finding, width)).collect());
+    let facts = setup_facts(comparison);
     let longest = facts.iter().map(|(name, _)| name.len()).max().unwrap_or(0);
     parts.push(
-        facts.iter().map(|(name, value)| hanging(&format!("{name:longest$}  "), value, width)).collect(),
+        facts
+            .iter()
+            .map(|(name, value)| hanging_indent(&format!("{name:longest$}  "), value, width))
+            .collect(),
     );
     parts.push(format!("Command:  {}\n", comparison.command));
-    parts.push(folded(&comparison.title, width).join("\n") + "\n");
-    parts.extend(overview(comparison).map(|table| table.text(width)));
-    parts.push(conclusion(comparison).iter().map(|sentence| hanging("- ", sentence, width)).collect());
+    parts.push(wrap_text(&comparison.title, width).join("\n") + "\n");
+    parts.extend(overview(comparison).map(|table| table.render_text(width)));
+    parts.push(conclusion(comparison).iter().map(|sentence| hanging_indent("- ", sentence, width)).collect());
     if !comparison.warnings.is_empty() {
-        parts.push(comparison.warnings.iter().map(|warning| hanging("warning: ", warning, width)).collect());
+        parts.push(
+            comparison.warnings.iter().map(|warning| hanging_indent("warning: ", warning, width)).collect(),
+        );
     }
     parts.join("\n")
 }
 
 /// Text behind a label, with the lines after the first set in under its beginning.
-fn hanging(label: &str, text: &str, width: usize) -> String {
+fn hanging_indent(label: &str, text: &str, width: usize) -> String {
     let indent = label.chars().count();
-    let lines = folded(text, width.saturating_sub(indent));
+    let lines = wrap_text(text, width.saturating_sub(indent));
     format!("{label}{}\n", lines.join(&format!("\n{}", " ".repeat(indent))))
 }
 

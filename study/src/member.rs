@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tokio::time::{sleep, timeout};
 use windlass_common::plan::Plan;
-use windlass_common::wire::{Body, HEADER_BYTES_MAX, Registry, SiteActivity};
+use windlass_common::wire::{Body, HEADER_BYTES_MAX, RegistryMessage, SiteActivity};
 use windlass_transport::tunnel::SCHEME;
 use windlass_transport::{FrameReceiver, Identity, Priority, PrivateKey};
 
@@ -123,8 +123,8 @@ impl Member {
     /// If the server rejects this member, or its files cannot be written.
     pub async fn enroll(&mut self) -> Result<Plan, StudyError> {
         let (public_key, validates_only) = (self.key.public().as_bytes().to_vec(), self.validates_only);
-        let (Registry::Enrolled { certificate, lifetime_s, plan }, _) =
-            self.request(Registry::Enroll { public_key, validates_only }).await?
+        let (RegistryMessage::Enrolled { certificate, lifetime_s, plan }, _) =
+            self.request(RegistryMessage::Enroll { public_key, validates_only }).await?
         else {
             return Err(unexpected());
         };
@@ -146,8 +146,8 @@ impl Member {
         if now_s() >= self.renew_at_s {
             self.enroll().await?;
         }
-        match self.request(Registry::Poll { activity }).await? {
-            (Registry::State { is_complete }, _) => Ok(is_complete),
+        match self.request(RegistryMessage::Poll { activity }).await? {
+            (RegistryMessage::State { is_complete }, _) => Ok(is_complete),
             _ => Err(unexpected()),
         }
     }
@@ -163,8 +163,8 @@ impl Member {
     ) -> Result<(), StudyError> {
         loop {
             if self.poll(activity()).await?
-                && let (Registry::Model { payload_bytes }, mut receiver) =
-                    self.request(Registry::FetchModel).await?
+                && let (RegistryMessage::Model { payload_bytes }, mut receiver) =
+                    self.request(RegistryMessage::FetchModel).await?
                 && save(&mut receiver, payload_bytes, path).await.map_err(StudyError::writing(path))?
             {
                 return Ok(());
@@ -175,7 +175,7 @@ impl Member {
     /// Tells the server that this member has the final model. The server may exit before its response arrives, so this
     /// gives up after a while.
     pub async fn confirm(&mut self) {
-        let _ = timeout(PATIENCE, self.request(Registry::HasModel)).await;
+        let _ = timeout(PATIENCE, self.request(RegistryMessage::HasModel)).await;
         self.disconnect().await;
     }
 
@@ -199,7 +199,10 @@ impl Member {
         }
     }
 
-    async fn request(&mut self, request: Registry) -> Result<(Registry, FrameReceiver), StudyError> {
+    async fn request(
+        &mut self,
+        request: RegistryMessage,
+    ) -> Result<(RegistryMessage, FrameReceiver), StudyError> {
         loop {
             match self.try_request(request.clone()).await {
                 Err(StudyError::Unreachable(reason)) => self.wait_after(&reason).await,
@@ -208,17 +211,20 @@ impl Member {
         }
     }
 
-    async fn try_request(&mut self, request: Registry) -> Result<(Registry, FrameReceiver), StudyError> {
+    async fn try_request(
+        &mut self,
+        request: RegistryMessage,
+    ) -> Result<(RegistryMessage, FrameReceiver), StudyError> {
         let connection = self.connect().await?.connection.clone();
         let exchange = async {
             let (mut sender, mut receiver) = connection.open_stream(Priority::Normal).await.ok()?;
             sender.send(&encode(Body::Registry(request)), []).await.and_then(|()| sender.finish()).ok()?;
-            receiver.set_patience(PATIENCE);
+            receiver.set_stall_timeout(PATIENCE);
             Some((receive(&mut receiver, HEADER_BYTES_MAX).await?, receiver))
         };
         match timeout(PATIENCE, exchange).await {
             Ok(Some((Body::Registry(response), receiver))) => Ok((response, receiver)),
-            Ok(Some((Body::Refused(reason), _))) => {
+            Ok(Some((Body::ControlRejected(reason), _))) => {
                 Err(StudyError::Rejected(reason.to_string().replace(char::is_control, " ")))
             }
             Ok(Some(_)) => Err(unexpected()),

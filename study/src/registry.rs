@@ -7,7 +7,7 @@ use bytes::Bytes;
 use rkyv::util::AlignedVec;
 use tokio::io::AsyncReadExt;
 use tokio::time::timeout;
-use windlass_common::wire::{Body, Envelope, Header, Registry, Reject};
+use windlass_common::wire::{Body, Envelope, Header, RegistryMessage, Reject};
 use windlass_transport::{Connection, FrameError, FrameReceiver, FrameSender, PublicKey, Role};
 
 use crate::error::StudyError;
@@ -27,7 +27,7 @@ pub(crate) const PIECE_BYTES: usize = 1 << 20;
 /// Serves one request after another, until the connection ends.
 pub(crate) async fn serve(connection: &Connection, shared: &Arc<Shared>) {
     while let Ok((mut sender, mut receiver)) = connection.accept_stream().await {
-        sender.set_patience(PATIENCE);
+        sender.set_stall_timeout(PATIENCE);
         let Ok(Some(request)) = timeout(PATIENCE, receive(&mut receiver, REQUEST_BYTES_MAX)).await else {
             return connection.close(0, "no valid request");
         };
@@ -43,7 +43,7 @@ pub(crate) async fn receive(receiver: &mut FrameReceiver, limit: usize) -> Optio
     let bytes = receiver.header(limit, &mut buffer).await.ok()??;
     Some(match Header::decode(bytes) {
         Ok(header) => header.body,
-        Err(error) => Body::Refused(Reject::Malformed { reason: error.to_string() }),
+        Err(error) => Body::ControlRejected(Reject::Malformed { reason: error.to_string() }),
     })
 }
 
@@ -62,40 +62,40 @@ async fn respond(
     let (peer, model) = (connection.peer(), shared.model.borrow().clone());
     let response = match (request, peer, model) {
         (
-            Body::Registry(Registry::Enroll { public_key, validates_only }),
+            Body::Registry(RegistryMessage::Enroll { public_key, validates_only }),
             Role::Invite(_) | Role::Worker(_),
             _,
         ) => enroll(connection, shared, &public_key, validates_only).await,
-        (Body::Registry(Registry::Poll { activity }), Role::Worker(worker), _) => {
+        (Body::Registry(RegistryMessage::Poll { activity }), Role::Worker(worker), _) => {
             shared.set_activity(worker, activity);
             let mut model = shared.model.subscribe();
-            Ok(Registry::State {
+            Ok(RegistryMessage::State {
                 is_complete: timeout(POLL_WAIT, model.wait_for(Option::is_some)).await.is_ok(),
             })
         }
-        (Body::Registry(Registry::FetchModel), Role::Worker(_), Some(model)) => {
+        (Body::Registry(RegistryMessage::FetchModel), Role::Worker(_), Some(model)) => {
             return send_model(&model, sender).await;
         }
-        (Body::Registry(Registry::HasModel), Role::Worker(_), Some(model)) => {
+        (Body::Registry(RegistryMessage::HasModel), Role::Worker(_), Some(model)) => {
             delivered(connection, shared, model).await
         }
-        (Body::Registry(Registry::FetchModel | Registry::HasModel), Role::Worker(_), None) => {
-            Ok(Registry::State { is_complete: false })
+        (Body::Registry(RegistryMessage::FetchModel | RegistryMessage::HasModel), Role::Worker(_), None) => {
+            Ok(RegistryMessage::State { is_complete: false })
         }
         // The peer's version differs.
-        (Body::Refused(malformed @ Reject::Malformed { .. }), ..) => {
-            return send(Body::Refused(malformed), sender).await;
+        (Body::ControlRejected(malformed @ Reject::Malformed { .. }), ..) => {
+            return send(Body::ControlRejected(malformed), sender).await;
         }
         (other, ..) => {
             tracing::warn!(%peer, kind = other.name(), "rejected a message that this role may not send");
-            return send(Body::Refused(Reject::NotAllowed { role: peer.to_string() }), sender).await;
+            return send(Body::ControlRejected(Reject::NotAllowed { role: peer.to_string() }), sender).await;
         }
     };
     match response {
         Ok(response) => send(Body::Registry(response), sender).await,
         Err(StudyError::Rejected(reason)) => {
             tracing::warn!(%peer, reason, "rejected an enrollment");
-            send(Body::Refused(Reject::InvalidCall { reason }), sender).await
+            send(Body::ControlRejected(Reject::InvalidCall { reason }), sender).await
         }
         Err(error) => {
             // The fault is the server's, so the site gets no response and asks again.
@@ -115,7 +115,7 @@ async fn enroll(
     shared: &Arc<Shared>,
     public_key: &[u8],
     validates_only: bool,
-) -> Result<Registry, StudyError> {
+) -> Result<RegistryMessage, StudyError> {
     let number = shared.invitation_of(connection).map_err(StudyError::Rejected)?;
     if validates_only && !shared.allows_validators {
         return Err(StudyError::Rejected("`--validate-only` requires a study with `--mode fedavg`".into()));
@@ -145,14 +145,14 @@ async fn enroll(
     let lifetime_s = invitee.expires().saturating_sub(now_s());
     let certificate =
         shared.study.authority.certify(Role::Worker(slot), &public_key, Duration::from_secs(lifetime_s))?;
-    Ok(Registry::Enrolled { certificate, lifetime_s, plan: shared.plan.borrow().clone() })
+    Ok(RegistryMessage::Enrolled { certificate, lifetime_s, plan: shared.plan.borrow().clone() })
 }
 
 async fn delivered(
     connection: &Connection,
     shared: &Arc<Shared>,
     model: FinalModel,
-) -> Result<Registry, StudyError> {
+) -> Result<RegistryMessage, StudyError> {
     let (number, notify) = (shared.invitation_of(connection).map_err(StudyError::Rejected)?, shared.notify);
     let decide = move |roster: &Roster| {
         let invitee = roster.invitee_numbered(number)?;
@@ -162,7 +162,7 @@ async fn delivered(
         notify(&format!("{} has the final model", invitee.name));
         Ok(vec![Line::Delivered { number, model: model.digest }])
     };
-    shared.change(decide).await.map(|_| Registry::State { is_complete: true })
+    shared.change(decide).await.map(|_| RegistryMessage::State { is_complete: true })
 }
 
 async fn send_model(model: &FinalModel, sender: &mut FrameSender) -> Result<(), FrameError> {
@@ -173,7 +173,7 @@ async fn send_model(model: &FinalModel, sender: &mut FrameSender) -> Result<(), 
         Ok::<_, std::io::Error>((file.metadata().await?.len(), file))
     };
     let Ok((payload_bytes, mut file)) = opened.await.map_err(unreadable) else { return Ok(()) };
-    sender.begin(&encode(Body::Registry(Registry::Model { payload_bytes })), []).await?;
+    sender.begin(&encode(Body::Registry(RegistryMessage::Model { payload_bytes })), []).await?;
     for start in (0..payload_bytes).step_by(PIECE_BYTES) {
         let mut piece = vec![0; PIECE_BYTES.min((payload_bytes - start) as usize)];
         if file.read_exact(&mut piece).await.map_err(unreadable).is_err() {

@@ -142,13 +142,13 @@ impl Roster {
                 _ => SiteKind::Trainer,
             };
             let (worker, name) = (invitee.slot?, invitee.name.clone());
-            let SiteActivity { is_training, below } = activity_of(worker);
+            let SiteActivity { is_training, child_sites } = activity_of(worker);
             let presence = match invitee.enrollment {
                 None => Presence::Invited,
                 Some(_) if is_training => Presence::Training,
                 Some(_) => Presence::Enrolled,
             };
-            Some(Site { worker, name, kind, is_revoked: invitee.is_revoked, presence, below })
+            Some(Site { worker, name, kind, is_revoked: invitee.is_revoked, presence, below: child_sites })
         };
         self.0.iter().filter_map(site).collect()
     }

@@ -5,19 +5,19 @@ use std::sync::mpsc::{self, Receiver, Sender};
 use windlass_worker_core::collective::Piece;
 
 /// A tensor that returns to its lender when the call drops it.
-struct Lent {
+struct LentTensor {
     index: usize,
     elements: Vec<f32>,
     lender: Sender<(usize, Vec<f32>)>,
 }
 
-impl AsMut<[f32]> for Lent {
+impl AsMut<[f32]> for LentTensor {
     fn as_mut(&mut self) -> &mut [f32] {
         &mut self.elements
     }
 }
 
-impl Drop for Lent {
+impl Drop for LentTensor {
     fn drop(&mut self) {
         // The lender is gone if its call has failed.
         let _ = self.lender.send((self.index, std::mem::take(&mut self.elements)));
@@ -26,9 +26,9 @@ impl Drop for Lent {
 
 /// The tensors that calls have released.
 #[derive(Debug)]
-pub struct Returned(Receiver<(usize, Vec<f32>)>);
+pub struct ReturnedTensors(Receiver<(usize, Vec<f32>)>);
 
-impl Returned {
+impl ReturnedTensors {
     /// Their elements, end to end and in the order in which they were lent.
     pub fn concat(self) -> Vec<f32> {
         let mut tensors = Vec::from_iter(self.0.try_iter());
@@ -38,10 +38,10 @@ impl Returned {
 }
 
 /// Copies tensors into pieces that a call can own.
-pub fn lend(tensors: &[&[f32]]) -> (Vec<Piece>, Returned) {
+pub fn lend(tensors: &[&[f32]]) -> (Vec<Piece>, ReturnedTensors) {
     let (lender, returned) = mpsc::channel();
     let piece = |(index, tensor): (usize, &&[f32])| -> Piece {
-        Box::new(Lent { index, elements: tensor.to_vec(), lender: lender.clone() })
+        Box::new(LentTensor { index, elements: tensor.to_vec(), lender: lender.clone() })
     };
-    (tensors.iter().enumerate().map(piece).collect(), Returned(returned))
+    (tensors.iter().enumerate().map(piece).collect(), ReturnedTensors(returned))
 }

@@ -2,10 +2,10 @@
 //!
 //! A problem has a gradient for each worker, step and set of values, and for each client's local steps.
 
-mod bowls;
+mod client_optima;
 mod local;
-mod network;
-mod points;
+mod mlp;
+mod noisy_quadratic;
 mod quadratic;
 mod rows;
 
@@ -14,10 +14,10 @@ use std::fmt::Debug;
 use windlass_common::ids::{ClientId, Step, WorkerId};
 use windlass_common::layout::Variable;
 
-pub use bowls::Bowls;
-pub use local::{Trained, train};
-pub use network::Network;
-pub use points::{Point, Points};
+pub use client_optima::{ClientOptima, ClientOptimum};
+pub use local::{LocalUpdate, train};
+pub use mlp::MlpProblem;
+pub use noisy_quadratic::NoisyQuadratic;
 pub use quadratic::Quadratic;
 pub use rows::RowBatch;
 
@@ -35,9 +35,9 @@ pub trait Problem: Debug {
 
     /// The data of a client, and its work in a round. By default it makes one step on the batch of the worker
     /// with its number.
-    fn client(&self, client: ClientId) -> Client {
+    fn client(&self, client: ClientId) -> ClientWorkload {
         let examples = self.examples(WorkerId(client.0), Step(0));
-        Client { examples, steps: 1, batch: examples }
+        ClientWorkload { examples, steps: 1, batch: examples }
     }
 
     /// As [`gradient`](Self::gradient), for one local step of a client in a round.
@@ -46,16 +46,16 @@ pub trait Problem: Debug {
         client: ClientId,
         round: Step,
         _step: u64,
-        values: &[f32],
+        parameters: &[f32],
         gradient: &mut [f32],
     ) -> f32 {
-        self.gradient(WorkerId(client.0), round, values, gradient)
+        self.gradient(WorkerId(client.0), round, parameters, gradient)
     }
 }
 
 /// The data of a client, and its work in a round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Client {
+pub struct ClientWorkload {
     /// Number of its examples, which is its weight in a mean.
     pub examples: u32,
     /// Local steps in each round.

@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use windlass_common::embedding::{Columns, RecordKind, Table, Tables};
+use windlass_common::embedding::{RecordKind, Table, TableColumns, Tables};
 
 use crate::audit::bits;
 
 /// Everything that determines how a table, or a shard's part of it, continues to train.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Contents {
+pub struct TableContents {
     /// The seed of the initial rows.
     pub seed: u64,
     /// The number of updates.
@@ -30,20 +30,20 @@ pub struct RowContents {
     pub last_step: Option<u64>,
 }
 
-impl Contents {
+impl TableContents {
     /// What a checkpoint would hold of a table.
     ///
     /// # Panics
     /// If the table counts other records than it yields.
-    pub fn of(table: &Table) -> Self {
-        let (layout, mut columns) = (table.spec().layout(), Columns::default());
+    pub fn from_table(table: &Table) -> Self {
+        let (layout, mut columns) = (table.spec().layout(), TableColumns::default());
         let kinds = [RecordKind::Row, RecordKind::Candidate];
         for kind in kinds {
             table.records(kind).for_each(|words| columns.extend(layout, kind, &words));
         }
         let row = |index: usize| RowContents {
             weights: bits(&columns.weight[index * layout.dim..][..layout.dim]),
-            state: bits(&columns.optimizer_state[index * layout.state..][..layout.state]),
+            state: bits(&columns.optimizer_state[index * layout.state_len..][..layout.state_len]),
             last_step: columns.last_step.get(index).copied(),
         };
         let rows = BTreeMap::from_iter(columns.ids.iter().enumerate().map(|(index, &id)| (id, row(index))));
@@ -59,8 +59,8 @@ impl Contents {
     }
 
     /// The contents of each table.
-    pub fn all_of(tables: &Tables) -> Vec<Self> {
-        tables.iter().map(|(_, table)| Self::of(table)).collect()
+    pub fn from_tables(tables: &Tables) -> Vec<Self> {
+        tables.iter().map(|(_, table)| Self::from_table(table)).collect()
     }
 
     /// Joins the shards' parts of each table.

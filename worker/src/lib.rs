@@ -2,7 +2,6 @@
 //!
 //! [`client::Client`] stands on its own. The data and the training loops are one way to use it.
 
-mod ahead;
 pub mod client;
 pub mod data;
 pub mod emulation;
@@ -10,8 +9,13 @@ pub mod federated;
 pub mod loading;
 pub mod observer;
 mod overlap;
+mod pipelined;
 mod recommender;
 pub mod training;
 
-pub use overlap::is_in_parts;
+pub use overlap::should_stream_push;
 pub use windlass_models as models;
+
+// Earlier names, which released programs may use.
+#[doc(hidden)]
+pub use self::should_stream_push as is_in_parts;

@@ -8,13 +8,17 @@ use tokio::sync::watch;
 use windlass_common::embedding::Lookup;
 use windlass_common::ids::{Examples, ServerId, ShardId, Step, WorkerId};
 use windlass_common::plan::{Codecs, Plan, PlanError};
-use windlass_common::slice_map::{SliceMap, SliceValues};
-use windlass_common::wire::{Body, Envelope, Profile, Status, Stop, Values};
+use windlass_common::slice_map::{SliceBuffer, SliceMap};
+use windlass_common::wire::{Body, Envelope, Profile, PullReply, Status, StopReason};
 use windlass_transport::{Connection, Endpoint, Identity, Limits, Role};
 
-use crate::client::control_stream::{COORDINATOR, ControlStream, CoordinatorMessage, brief};
+use crate::client::control_stream::{COORDINATOR, ControlStream, CoordinatorMessage, summarize};
 use crate::client::shard_stream::ShardStream;
-use crate::client::{ClientError, Patience};
+use crate::client::{ClientError, Timeouts};
+
+// Earlier names, which released programs may use.
+#[doc(hidden)]
+pub use self::{SnapshotResult as SnapshotSeen, StatusEvent as Seen};
 
 /// Observes a run without taking part in it.
 #[derive(Debug)]
@@ -29,27 +33,27 @@ pub struct StatusStream {
 
 /// What an observer is told of a run.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Seen {
+pub enum StatusEvent {
     /// The present status.
     Status(Box<Status>),
     /// The run has ended. Nothing comes after this.
-    Stopped(Stop),
+    Stopped(StopReason),
 }
 
 /// Fetches the values at evaluation points.
 #[derive(Debug)]
 pub struct SnapshotReader {
     envelope: Envelope,
-    total: usize,
-    cuts: SliceMap,
-    links: Vec<ShardStream>,
-    told: watch::Receiver<CoordinatorMessage>,
+    parameter_count: usize,
+    slice_map: SliceMap,
+    shard_streams: Vec<ShardStream>,
+    coordinator_messages: watch::Receiver<CoordinatorMessage>,
     _connections: Vec<Connection>,
 }
 
 /// The result of asking for an evaluation point.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum SnapshotSeen {
+pub enum SnapshotResult {
     /// The values were fetched. In sync all shards had applied the same examples, and the two counts are
     /// equal. In async and ssp each shard's values are the newest that it had when it passed the point.
     Values {
@@ -81,9 +85,9 @@ impl Observer {
     pub async fn connect(
         coordinator: &str,
         identity: &Identity,
-        within: Duration,
+        timeout: Duration,
     ) -> Result<(StatusStream, SnapshotReader), ClientError> {
-        Self::connect_with(coordinator, identity, within, Patience::default()).await
+        Self::connect_with(coordinator, identity, timeout, Timeouts::default()).await
     }
 
     /// As [`connect`](Self::connect), with other limits on how long a connected process may be silent.
@@ -93,24 +97,31 @@ impl Observer {
     pub async fn connect_with(
         coordinator: &str,
         identity: &Identity,
-        within: Duration,
-        patience: Patience,
+        timeout: Duration,
+        timeouts: Timeouts,
     ) -> Result<(StatusStream, SnapshotReader), ClientError> {
-        let (endpoint, session) = join(coordinator, identity, Body::Observe, within, patience).await?;
+        let (endpoint, session) = join(coordinator, identity, Body::Observe, timeout, timeouts).await?;
         let layout = session.plan.layout().map_err(PlanError::from)?;
         let placement = session.plan.placement()?;
         let shards = placement.shards();
-        let (connections, of_shards) = session.connect_to_servers(&endpoint, shards, within).await?;
-        let links = (0..).map(ShardId).zip(&of_shards);
-        let links = links.map(|(shard, connection)| {
-            ShardStream::open(connection, shard, session.envelope, Codecs::default(), patience.silence)
+        let (connections, shard_connections) = session.connect_to_servers(&endpoint, shards, timeout).await?;
+        let shard_streams = (0..).map(ShardId).zip(&shard_connections);
+        let shard_streams = shard_streams.map(|(shard, connection)| {
+            ShardStream::open(connection, shard, session.envelope, Codecs::default(), timeouts.silence)
         });
-        let links = try_join_all(links).await?;
+        let shard_streams = try_join_all(shard_streams).await?;
         let envelope = session.envelope;
-        let cuts = SliceMap::new(&layout, &placement);
-        let total = layout.total() as usize;
-        let told = session.told.clone();
-        let snapshots = SnapshotReader { envelope, total, cuts, links, told, _connections: connections };
+        let slice_map = SliceMap::new(&layout, &placement);
+        let parameter_count = layout.total() as usize;
+        let coordinator_messages = session.latest_message.clone();
+        let snapshots = SnapshotReader {
+            envelope,
+            parameter_count,
+            slice_map,
+            shard_streams,
+            coordinator_messages,
+            _connections: connections,
+        };
         Ok((StatusStream { session, _endpoint: endpoint }, snapshots))
     }
 
@@ -123,9 +134,9 @@ impl Observer {
     pub async fn watch(
         coordinator: &str,
         identity: &Identity,
-        within: Duration,
+        timeout: Duration,
     ) -> Result<StatusStream, ClientError> {
-        Self::watch_by(Body::Watch, coordinator, identity, within).await
+        Self::watch_with_request(Body::Watch, coordinator, identity, timeout).await
     }
 
     /// As [`watch`](Self::watch), and has workers and servers report [profiles](StatusStream::profiles) meanwhile.
@@ -135,22 +146,22 @@ impl Observer {
     pub async fn watch_profiles(
         coordinator: &str,
         identity: &Identity,
-        within: Duration,
+        timeout: Duration,
     ) -> Result<StatusStream, ClientError> {
-        Self::watch_by(Body::WatchProfiles, coordinator, identity, within).await
+        Self::watch_with_request(Body::WatchProfiles, coordinator, identity, timeout).await
     }
 
-    async fn watch_by(
+    async fn watch_with_request(
         request: Body,
         coordinator: &str,
         identity: &Identity,
-        within: Duration,
+        timeout: Duration,
     ) -> Result<StatusStream, ClientError> {
         // Connecting has the same limit, and its error says more. So this one comes a second later.
-        let longer = within.saturating_add(Duration::from_secs(1));
-        let joining = join(coordinator, identity, request, within, Patience::default());
-        let joined = tokio::time::timeout(longer, joining).await;
-        let (endpoint, session) = joined.map_err(|_| ClientError::silent(COORDINATOR, within))??;
+        let join_timeout = timeout.saturating_add(Duration::from_secs(1));
+        let joining = join(coordinator, identity, request, timeout, Timeouts::default());
+        let joined = tokio::time::timeout(join_timeout, joining).await;
+        let (endpoint, session) = joined.map_err(|_| ClientError::silent(COORDINATOR, timeout))??;
         Ok(StatusStream { session, _endpoint: endpoint })
     }
 }
@@ -162,7 +173,7 @@ impl StatusStream {
     /// # Errors
     /// If the coordinator is gone, or takes nothing for too long.
     pub async fn conclude(&mut self) -> Result<(), ClientError> {
-        self.session.say(Body::Conclude).await
+        self.session.notify(Body::Conclude).await
     }
 
     /// Asks for a checkpoint now. The outcome is in the status: a newer checkpoint, or one more that failed.
@@ -170,7 +181,7 @@ impl StatusStream {
     /// # Errors
     /// If the coordinator is gone, or takes nothing for too long.
     pub async fn checkpoint(&mut self) -> Result<(), ClientError> {
-        self.session.say(Body::Checkpoint).await
+        self.session.notify(Body::Checkpoint).await
     }
 
     /// Asks that all shards be moved off a server. The outcome is in the status.
@@ -178,7 +189,7 @@ impl StatusStream {
     /// # Errors
     /// If the coordinator is gone, or takes nothing for too long.
     pub async fn drain(&mut self, server: ServerId) -> Result<(), ClientError> {
-        self.session.say(Body::Drain { server }).await
+        self.session.notify(Body::Drain { server }).await
     }
 
     /// Reports that the process of a worker has ended, and how, so that the run need not wait for the
@@ -186,8 +197,13 @@ impl StatusStream {
     ///
     /// # Errors
     /// If the coordinator is gone, or takes nothing for too long.
-    pub async fn exited(&mut self, worker: WorkerId, process: u32, how: String) -> Result<(), ClientError> {
-        self.session.say(Body::Exited { worker, process, how }).await
+    pub async fn exited(
+        &mut self,
+        worker: WorkerId,
+        process: u32,
+        exit_status: String,
+    ) -> Result<(), ClientError> {
+        self.session.notify(Body::Exited { worker, process, exit_status }).await
     }
 
     /// The run's configuration.
@@ -203,16 +219,16 @@ impl StatusStream {
     /// Waits for the next status. They come about five times a second. Cancel safe.
     ///
     /// # Errors
-    /// If the coordinator is gone, or is connected and has said nothing for [`Patience::status`].
-    pub async fn next(&mut self) -> Result<Seen, ClientError> {
+    /// If the coordinator is gone, or is connected and has said nothing for [`Timeouts::status`].
+    pub async fn next(&mut self) -> Result<StatusEvent, ClientError> {
         loop {
-            let changed = self.session.told.changed().await;
-            let told = self.session.told.borrow_and_update().clone();
-            match told {
-                CoordinatorMessage::Status(status) => return Ok(Seen::Status(status)),
-                CoordinatorMessage::Stop(stop) => return Ok(Seen::Stopped(stop)),
-                CoordinatorMessage::GivenUp(reason) => return Err(ClientError::GivenUp(reason)),
-                CoordinatorMessage::Silent(after) => return Err(ClientError::silent(COORDINATOR, after)),
+            let changed = self.session.latest_message.changed().await;
+            let message = self.session.latest_message.borrow_and_update().clone();
+            match message {
+                CoordinatorMessage::Status(status) => return Ok(StatusEvent::Status(status)),
+                CoordinatorMessage::Stop(stop) => return Ok(StatusEvent::Stopped(stop)),
+                CoordinatorMessage::Evicted(reason) => return Err(ClientError::GivenUp(reason)),
+                CoordinatorMessage::TimedOut(after) => return Err(ClientError::silent(COORDINATOR, after)),
                 CoordinatorMessage::Lost(why) => return Err(ClientError::Gone(why)),
                 CoordinatorMessage::Nothing if changed.is_err() => {
                     return Err(ClientError::Gone("it closed the stream".into()));
@@ -230,33 +246,38 @@ impl SnapshotReader {
     /// the reader cannot be used any more.
     ///
     /// # Errors
-    /// If a server is gone or has said nothing for [`Patience::silence`], or the coordinator for
-    /// [`Patience::status`].
-    pub async fn pull(&mut self, point: u64, values: &mut Vec<f32>) -> Result<SnapshotSeen, ClientError> {
-        values.resize(self.total, 0.0);
-        let places = self.cuts.split(values);
+    /// If a server is gone or has said nothing for [`Timeouts::silence`], or the coordinator for
+    /// [`Timeouts::status`].
+    pub async fn pull(
+        &mut self,
+        point: u64,
+        parameters: &mut Vec<f32>,
+    ) -> Result<SnapshotResult, ClientError> {
+        parameters.resize(self.parameter_count, 0.0);
+        let destinations = self.slice_map.split(parameters);
         let envelope = self.envelope;
-        let pulls = self.links.iter_mut().zip(places).map(|(link, mut places)| async move {
-            link.send(envelope, Body::PullSnapshot { point }).await?;
-            pulled(link, &mut places).await
-        });
+        let pulls =
+            self.shard_streams.iter_mut().zip(destinations).map(|(link, mut destinations)| async move {
+                link.send(envelope, Body::PullSnapshot { point }).await?;
+                receive_snapshot(link, &mut destinations).await
+            });
         let pulled = tokio::select! {
             pulled = try_join_all(pulls) => pulled?,
             // Shards may still answer when the coordinator, which closes their steps, does not.
-            error = silent(&mut self.told) => return Err(error),
+            error = wait_for_coordinator_timeout(&mut self.coordinator_messages) => return Err(error),
         };
-        let mut seen: Option<SnapshotSeen> = None;
+        let mut merged: Option<SnapshotResult> = None;
         let mut skipped: Option<Option<u64>> = None;
-        for one in pulled {
-            match one {
-                Ok(one) => seen = Some(both(seen, one)),
+        for reply in pulled {
+            match reply {
+                Ok(reply) => merged = Some(merge_shard_result(merged, reply)),
                 // The shard that has dropped the most points decides where to go on.
                 Err(next) => skipped = Some(skipped.flatten().max(next)),
             }
         }
-        Ok(match (skipped, seen) {
-            (None, Some(seen)) => seen,
-            (next, _) => SnapshotSeen::Skipped { next: next.flatten() },
+        Ok(match (skipped, merged) {
+            (None, Some(merged)) => merged,
+            (next, _) => SnapshotResult::Skipped { next: next.flatten() },
         })
     }
 
@@ -264,14 +285,14 @@ impl SnapshotReader {
     /// that point since. Only the tables of built-in models are retained. Not cancel safe.
     ///
     /// # Errors
-    /// If a server is gone or has said nothing for [`Patience::silence`].
+    /// If a server is gone or has said nothing for [`Timeouts::silence`].
     pub async fn lookup(
         &mut self,
         point: u64,
         lookup: &Lookup,
     ) -> Result<Option<Vec<Vec<f32>>>, ClientError> {
         let envelope = self.envelope;
-        let of_shards = (0..).map(ShardId).zip(&mut self.links).map(|(shard, link)| async move {
+        let shard_lookups = (0..).map(ShardId).zip(&mut self.shard_streams).map(|(shard, link)| async move {
             let mut rows = Vec::new();
             for (request, floats) in lookup.requests(shard) {
                 link.send(envelope, Body::LookupSnapshot { point, request: request.clone() }).await?;
@@ -279,7 +300,7 @@ impl SnapshotReader {
                     Body::Rows { payload_bytes } if payload_bytes == 4 * *floats as u64 => {}
                     Body::NoSnapshot { .. } => return Ok(None),
                     Body::Rejected { reason, .. } => return Err(ClientError::Rejected(reason)),
-                    other => return Err(ClientError::protocol(shard, brief(&other))),
+                    other => return Err(ClientError::protocol(shard, summarize(&other))),
                 }
                 let start = rows.len();
                 rows.resize(start + floats, 0.0);
@@ -287,7 +308,7 @@ impl SnapshotReader {
             }
             Ok(Some(rows))
         });
-        let replies: Option<Vec<_>> = try_join_all(of_shards).await?.into_iter().collect();
+        let replies: Option<Vec<_>> = try_join_all(shard_lookups).await?.into_iter().collect();
         Ok(replies.map(|replies| lookup.assemble(&replies)))
     }
 }
@@ -296,57 +317,63 @@ async fn join(
     coordinator: &str,
     identity: &Identity,
     joining: Body,
-    within: Duration,
-    patience: Patience,
+    timeout: Duration,
+    timeouts: Timeouts,
 ) -> Result<(Endpoint, ControlStream), ClientError> {
     if !matches!(identity.role(), Role::Observer | Role::Viewer(_)) {
         return Err(ClientError::WrongRole { expected: "an observer", found: identity.role() });
     }
     let endpoint = Endpoint::client(identity, &Limits::default())?;
     let watch = Arc::default();
-    let session = ControlStream::join(&endpoint, coordinator, joining, within, patience, &watch).await?;
+    let session = ControlStream::join(&endpoint, coordinator, joining, timeout, timeouts, &watch).await?;
     Ok((endpoint, session))
 }
 
 /// Combines the values of one more shard with those of the shards before it.
-fn both(seen: Option<SnapshotSeen>, one: Values) -> SnapshotSeen {
-    let (mut most, mut least) = ((one.step, one.examples, one.at_us), (one.examples, one.pushes));
-    if let Some(SnapshotSeen::Values { step, examples_min, examples_max, pushes_min, at_us }) = seen {
+fn merge_shard_result(merged: Option<SnapshotResult>, reply: PullReply) -> SnapshotResult {
+    let (mut most, mut least) =
+        ((reply.step, reply.examples, reply.updated_at_us), (reply.examples, reply.pushes));
+    if let Some(SnapshotResult::Values { step, examples_min, examples_max, pushes_min, at_us }) = merged {
         most = (most.0.max(step), most.1.max(examples_max), most.2.max(at_us));
         least = (least.0.min(examples_min), least.1.min(pushes_min));
     }
     let ((step, examples_max, at_us), (examples_min, pushes_min)) = (most, least);
-    SnapshotSeen::Values { step, examples_min, examples_max, pushes_min, at_us }
+    SnapshotResult::Values { step, examples_min, examples_max, pushes_min, at_us }
 }
 
 /// Resolves when the coordinator is connected and has been silent for too long.
-async fn silent(told: &mut watch::Receiver<CoordinatorMessage>) -> ClientError {
-    let last =
-        told.wait_for(|told| matches!(told, CoordinatorMessage::Silent(_))).await.map(|told| told.clone());
+async fn wait_for_coordinator_timeout(messages: &mut watch::Receiver<CoordinatorMessage>) -> ClientError {
+    let last = messages
+        .wait_for(|messages| matches!(messages, CoordinatorMessage::TimedOut(_)))
+        .await
+        .map(|messages| messages.clone());
     match last {
-        Ok(CoordinatorMessage::Silent(after)) => ClientError::silent(COORDINATOR, after),
+        Ok(CoordinatorMessage::TimedOut(after)) => ClientError::silent(COORDINATOR, after),
         // The coordinator has ended in another way, and the servers end with it.
         _ => std::future::pending().await,
     }
 }
 
-type Pulled = Result<Values, Option<u64>>;
+type ShardSnapshotReply = Result<PullReply, Option<u64>>;
 
-async fn pulled(link: &mut ShardStream, places: &mut [SliceValues<'_>]) -> Result<Pulled, ClientError> {
+async fn receive_snapshot(
+    link: &mut ShardStream,
+    destinations: &mut [SliceBuffer<'_>],
+) -> Result<ShardSnapshotReply, ClientError> {
     loop {
         match link.next().await? {
-            Body::Values(values) => {
-                link.receive(&values, places, true).await?;
+            Body::Parameters(values) => {
+                link.receive(&values, destinations, true).await?;
                 return Ok(Ok(values));
             }
             Body::NoSnapshot { next } => return Ok(Err(next)),
             Body::NotReached { point, position } => {
                 tracing::debug!(point, position, "waiting for an evaluation point");
             }
-            Body::Rejected { reason, .. } | Body::Refused(reason) => {
+            Body::Rejected { reason, .. } | Body::ControlRejected(reason) => {
                 return Err(ClientError::Rejected(reason));
             }
-            other => return Err(ClientError::protocol("a shard", brief(&other))),
+            other => return Err(ClientError::protocol("a shard", summarize(&other))),
         }
     }
 }

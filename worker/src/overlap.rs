@@ -15,70 +15,70 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::mpsc::UnboundedSender;
 use windlass_common::codec::Codec;
-use windlass_common::codec::factors::Product;
+use windlass_common::codec::factors::FactoredGradient;
 use windlass_common::ids::{ClientId, Step};
-use windlass_common::kernels::floats::Floats;
+use windlass_common::kernels::floats::AlignedFloats;
 use windlass_common::plan::Plan;
 use windlass_transport::Pool;
 use windlass_worker_core::Encoder;
 
-use crate::client::streaming::{GradientChunk, StreamedValues};
-use crate::client::{BlockingClient, ClientError, Gradient, Next, POOLED_MODELS, SILENCE_MAX};
-use crate::emulation::Begun;
-use crate::models::Passes;
+use crate::client::streaming::{GradientChunk, StreamedParameters};
+use crate::client::{BlockingClient, ClientError, Gradient, IDLE_TIMEOUT, Next, POOLED_MODEL_COPIES};
+use crate::emulation::StepTimer;
+use crate::models::LayerHooks;
 
 /// A gradient that takes less time is pushed whole when it is done, without a copy: there is little to hide
 /// behind it. On one busy machine, where all processes share the cores, gradients of 6 ms made steps of 12.7
 /// ms when pushed in parts, and of 8.9 ms when pushed whole.
-const COMPUTED_MIN: Duration = Duration::from_millis(10);
+const COMPUTE_TIME_MIN: Duration = Duration::from_millis(10);
 /// A gradient that takes more time is pushed whole too. A peer gives up a push that stands still for three
 /// times as long.
-const COMPUTED_MAX: Duration = Duration::from_secs(SILENCE_MAX.as_secs() / 3);
+const COMPUTE_TIME_MAX: Duration = Duration::from_secs(IDLE_TIMEOUT.as_secs() / 3);
 
 /// Whether gradients of a plan that take this long are pushed in parts. The values that are pulled with them
 /// then come whole, also those that have not changed.
-pub fn is_in_parts(plan: &Plan, took: Duration) -> bool {
-    is_allowed(plan) && pays(took)
+pub fn should_stream_push(plan: &Plan, compute_time: Duration) -> bool {
+    plan_allows_overlap(plan) && benefits_from_streaming(compute_time)
 }
 
-fn pays(took: Duration) -> bool {
-    (COMPUTED_MIN..=COMPUTED_MAX).contains(&took)
+fn benefits_from_streaming(compute_time: Duration) -> bool {
+    (COMPUTE_TIME_MIN..=COMPUTE_TIME_MAX).contains(&compute_time)
 }
 
 /// Several threads compute a gradient in one piece. Sufficient factors are far fewer bytes than the values
 /// that they would overlap with.
-fn is_allowed(plan: &Plan) -> bool {
+fn plan_allows_overlap(plan: &Plan) -> bool {
     plan.training.overlap && plan.training.compute_threads == 1 && plan.codecs.push != Codec::Factors
 }
 
 /// What one worker needs to overlap computing with exchanging, and how long its thread did anything but
 /// compute.
 #[derive(Debug)]
-pub(crate) struct Overlap {
+pub(crate) struct OverlapState {
     is_allowed: bool,
     /// Whether the push codec can encode a part of a gradient before the others are known.
-    goes_in_parts: bool,
+    can_stream_parts: bool,
     /// Where the variables begin in the flat buffer.
-    starts: Vec<usize>,
+    variable_offsets: Vec<usize>,
     pool: Pool,
     /// Whether it can encode a part as soon as it is made. Then a gradient never lies in memory as a whole.
-    takes_parts: bool,
+    can_encode_incrementally: bool,
     /// Memory for a part until it is encoded.
-    part: Floats,
+    part_buffer: AlignedFloats,
     /// How long the last gradient took.
-    computed: Option<Duration>,
-    times: Times,
+    last_compute_time: Option<Duration>,
+    times: OverheadTimes,
     /// When the last gradient that was pushed in parts was complete.
-    pushed: Option<Instant>,
+    last_pushed_at: Option<Instant>,
     /// Gradients that were pushed in parts.
-    in_parts: u64,
+    streamed_gradients: u64,
     /// Gradients that were begun while their values were still coming, and then given up.
-    given_up: u64,
+    abandoned_gradients: u64,
 }
 
 /// Time of the computing thread that is no computation.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Times {
+pub(crate) struct OverheadTimes {
     /// Waiting for shards.
     pub(crate) exchange: Duration,
     /// The part of it in which shards held a request back.
@@ -87,59 +87,60 @@ pub(crate) struct Times {
     pub(crate) copying: Duration,
 }
 
-impl Overlap {
+impl OverlapState {
     /// Nothing has been computed yet.
     pub(crate) fn new(plan: &Plan, values: usize) -> Self {
         let layout = plan.layout().expect("a checked plan has a layout");
         Self {
-            is_allowed: is_allowed(plan),
-            goes_in_parts: plan.codecs.push.is_elementwise(),
-            starts: layout.ranges().map(|variable| variable.start).collect(),
-            pool: Pool::new(POOLED_MODELS * 4 * values),
-            takes_parts: Encoder::takes_parts(plan.codecs.push),
-            part: Floats::default(),
-            computed: None,
-            times: Times::default(),
-            pushed: None,
-            in_parts: 0,
-            given_up: 0,
+            is_allowed: plan_allows_overlap(plan),
+            can_stream_parts: plan.codecs.push.is_elementwise(),
+            variable_offsets: layout.ranges().map(|variable| variable.start).collect(),
+            pool: Pool::new(POOLED_MODEL_COPIES * 4 * values),
+            can_encode_incrementally: Encoder::supports_parts(plan.codecs.push),
+            part_buffer: AlignedFloats::default(),
+            last_compute_time: None,
+            times: OverheadTimes::default(),
+            last_pushed_at: None,
+            streamed_gradients: 0,
+            abandoned_gradients: 0,
         }
     }
 
     /// Notes how long a gradient took.
-    pub(crate) fn computed(&mut self, took: Duration) {
-        self.computed = Some(took);
+    pub(crate) fn record_compute_time(&mut self, compute_time: Duration) {
+        self.last_compute_time = Some(compute_time);
     }
 
     /// Time of the computing thread that exchanges in parts have taken so far.
-    pub(crate) fn times(&self) -> Times {
+    pub(crate) fn times(&self) -> OverheadTimes {
         self.times
     }
 
     /// The numbers of gradients that were pushed in parts, and of those that were given up since their values
     /// changed.
-    pub(crate) fn counts(&self) -> (u64, u64) {
-        (self.in_parts, self.given_up)
+    pub(crate) fn gradient_counts(&self) -> (u64, u64) {
+        (self.streamed_gradients, self.abandoned_gradients)
     }
 
     /// Whether it pays to push the next gradient in parts.
-    fn is_worth_it(&self) -> bool {
-        self.is_allowed && self.computed.is_some_and(pays)
+    fn should_stream(&self) -> bool {
+        self.is_allowed && self.last_compute_time.is_some_and(benefits_from_streaming)
     }
 
     /// Waits until an exchange in parts has ended. Returns how the run goes on, and whether the values are
     /// those that were shown first.
-    fn finish(
+    fn finish_exchange(
         &mut self,
-        coming: StreamedValues,
+        incoming: StreamedParameters,
         client: &mut BlockingClient,
-        values: &mut [f32],
+        parameters: &mut [f32],
     ) -> (Result<Next, ClientError>, bool) {
-        match coming.finish(values) {
-            Ok((done, is_sound)) => {
-                self.times.exchange = self.times.exchange.saturating_sub(done.encoding);
-                self.times.held += self.pushed.map_or(Duration::ZERO, |pushed| done.hold.since(pushed));
-                (client.done(done), is_sound)
+        match incoming.finish(parameters) {
+            Ok((done, is_valid)) => {
+                self.times.exchange = self.times.exchange.saturating_sub(done.encode_time);
+                self.times.held +=
+                    self.last_pushed_at.map_or(Duration::ZERO, |pushed| done.held_time.since(pushed));
+                (client.finish_streamed(done), is_valid)
             }
             Err(error) => (Err(error), false),
         }
@@ -149,23 +150,23 @@ impl Overlap {
     /// values for that step may still be on their way.
     pub(crate) fn push(
         &mut self,
-        pushing: Pushing,
+        pushing: StreamingPush,
         gradient: Gradient,
         client: &mut BlockingClient,
-        values: &mut [f32],
-    ) -> Result<(Next, Option<StreamedValues>), ClientError> {
-        let waiting = Instant::now();
-        self.pushed = Some(waiting);
-        client.timeline().catches_up(waiting);
-        self.in_parts += 1;
-        let Pushing { tell, mut coming, .. } = pushing;
+        parameters: &mut [f32],
+    ) -> Result<(Next, Option<StreamedParameters>), ClientError> {
+        let wait_started = Instant::now();
+        self.last_pushed_at = Some(wait_started);
+        client.timeline().catches_up(wait_started);
+        self.streamed_gradients += 1;
+        let StreamingPush { chunk_sender, mut incoming, .. } = pushing;
         // If the client has stopped, the end of the exchange says why.
-        let _ = tell.send(GradientChunk::Whole(gradient));
-        let next = match coming.step(values) {
-            Some(step) => Ok((Next::Step(step), Some(coming))),
-            None => self.finish(coming, client, values).0.map(|next| (next, None)),
+        let _ = chunk_sender.send(GradientChunk::Whole(gradient));
+        let next = match incoming.wait_for_step(parameters) {
+            Some(step) => Ok((Next::Step(step), Some(incoming))),
+            None => self.finish_exchange(incoming, client, parameters).0.map(|next| (next, None)),
         };
-        self.times.exchange += waiting.elapsed();
+        self.times.exchange += wait_started.elapsed();
         next
     }
 }
@@ -173,183 +174,187 @@ impl Overlap {
 /// The passes of one step. The forward pass waits for values that are on their way, and the backward pass
 /// sends what it makes.
 #[derive(Debug)]
-pub(crate) struct Passing<'a> {
-    pub(crate) overlap: &'a mut Overlap,
+pub(crate) struct OverlappedStep<'a> {
+    pub(crate) overlap: &'a mut OverlapState,
     pub(crate) client: &'a mut BlockingClient,
-    pub(crate) values: &'a mut [f32],
-    begun: Begun,
+    pub(crate) parameters: &'a mut [f32],
+    timer: StepTimer,
     step: Step,
     assigned: Arc<[ClientId]>,
     examples: u32,
     /// The values, if they are still on their way.
-    coming: Option<StreamedValues>,
+    incoming: Option<StreamedParameters>,
     /// The values that were asked for last.
-    shown: Range<usize>,
-    is_in_parts: bool,
+    requested_range: Range<usize>,
+    is_streaming: bool,
     /// The whole gradient, unless it is encoded part by part.
     gradient: Option<Gradient>,
-    /// The place in `Overlap::part` of what is made next.
-    room: Range<usize>,
+    /// The place in `OverlapState::part_buffer` of what is made next.
+    part_range: Range<usize>,
     /// The gradient is final from here on.
-    from: usize,
+    ready_from: usize,
     /// Whether each layer takes its share of the time, if a step's time is emulated.
-    is_layered: bool,
-    pushing: Option<Pushing>,
+    is_paced_per_layer: bool,
+    active_push: Option<StreamingPush>,
     /// How the run goes on, if the gradient is of no use.
-    ended: Option<Result<Next, ClientError>>,
+    early_result: Option<Result<Next, ClientError>>,
 }
 
 /// A gradient that has been computed.
 #[derive(Debug)]
 #[allow(clippy::large_enum_variant, reason = "there is one at a time")]
-pub(crate) enum Computed {
+pub(crate) enum StepGradient {
     Whole(Gradient),
     /// It has been encoded part by part.
     Encoded,
     /// Parts of it may be on their way already.
-    Pushing(Pushing, Gradient),
+    Streaming(StreamingPush, Gradient),
 }
 
 /// A push that has begun.
 #[derive(Debug)]
-pub(crate) struct Pushing {
-    tell: UnboundedSender<GradientChunk>,
+pub(crate) struct StreamingPush {
+    chunk_sender: UnboundedSender<GradientChunk>,
     /// The values that come in return.
-    coming: StreamedValues,
+    incoming: StreamedParameters,
     /// The gradient has been handed over from here on.
-    from: usize,
+    sent_from: usize,
 }
 
-impl<'a> Passing<'a> {
+impl<'a> OverlappedStep<'a> {
     /// Begins a step, with values at hand or on their way.
     pub(crate) fn new(
-        overlap: &'a mut Overlap,
+        overlap: &'a mut OverlapState,
         client: &'a mut BlockingClient,
-        values: &'a mut [f32],
-        (step, begun, examples): (Step, Begun, u32),
-        coming: Option<StreamedValues>,
+        parameters: &'a mut [f32],
+        (step, timer, examples): (Step, StepTimer, u32),
+        incoming: Option<StreamedParameters>,
     ) -> Self {
-        let is_in_parts = overlap.is_worth_it();
-        let is_layered = is_in_parts || coming.is_some();
+        let is_streaming = overlap.should_stream();
+        let is_paced_per_layer = is_streaming || incoming.is_some();
         let assigned = Arc::clone(client.assigned());
-        let (pushing, ended, from) = (None, None, values.len());
-        let gradient = (is_in_parts || !overlap.takes_parts).then(|| client.gradient());
+        let (active_push, early_result, ready_from) = (None, None, parameters.len());
+        let gradient = (is_streaming || !overlap.can_encode_incrementally).then(|| client.gradient());
         Self {
             overlap,
             client,
-            values,
-            begun,
+            parameters,
+            timer,
             step,
             assigned,
             examples,
-            coming,
-            shown: 0..0,
-            is_in_parts,
+            incoming,
+            requested_range: 0..0,
+            is_streaming,
             gradient,
-            room: 0..0,
-            from,
-            is_layered,
-            pushing,
-            ended,
+            part_range: 0..0,
+            ready_from,
+            is_paced_per_layer,
+            active_push,
+            early_result,
         }
     }
 
     /// Gives the gradient up. Returns how the run goes on: with whole values, unless it has ended.
-    pub(crate) fn give_up(mut self) -> Result<Next, ClientError> {
-        self.overlap.given_up += 1;
-        if let Some(ended) = self.ended {
+    pub(crate) fn abandon(mut self) -> Result<Next, ClientError> {
+        self.overlap.abandoned_gradients += 1;
+        if let Some(ended) = self.early_result {
             return ended;
         }
-        let coming = self.coming.take().expect("a gradient is given up for want of values that were to come");
-        let waiting = Instant::now();
-        let (next, _) = self.overlap.finish(coming, self.client, self.values);
-        self.overlap.times.exchange += waiting.elapsed();
+        let incoming =
+            self.incoming.take().expect("a gradient is given up for want of values that were to come");
+        let wait_started = Instant::now();
+        let (next, _) = self.overlap.finish_exchange(incoming, self.client, self.parameters);
+        self.overlap.times.exchange += wait_started.elapsed();
         next
     }
 
     /// Returns the step, which the caller has to end, and the gradient.
-    pub(crate) fn done(self) -> (Begun, Computed) {
-        assert_eq!(self.from, 0, "every part of the gradient was told");
-        let computed = match (self.gradient, self.pushing) {
-            (Some(gradient), Some(pushing)) => Computed::Pushing(pushing, gradient),
-            (Some(gradient), None) => Computed::Whole(gradient),
-            (None, _) => Computed::Encoded,
+    pub(crate) fn finish(self) -> (StepTimer, StepGradient) {
+        assert_eq!(self.ready_from, 0, "every part of the gradient was told");
+        let computed = match (self.gradient, self.active_push) {
+            (Some(gradient), Some(pushing)) => StepGradient::Streaming(pushing, gradient),
+            (Some(gradient), None) => StepGradient::Whole(gradient),
+            (None, _) => StepGradient::Encoded,
         };
-        (self.begun, computed)
+        (self.timer, computed)
     }
 
-    fn reach(&mut self, done: f64) {
-        if self.is_layered {
-            self.begun.reach(done);
+    fn pace_to(&mut self, progress: f64) {
+        if self.is_paced_per_layer {
+            self.timer.reach(progress);
         }
     }
 
-    fn waited_since(&mut self, waiting: Instant) {
-        let waited = waiting.elapsed();
-        self.begun.set_aside(waited);
+    fn record_wait(&mut self, wait_started: Instant) {
+        let waited = wait_started.elapsed();
+        self.timer.set_aside(waited);
         self.overlap.times.exchange += waited;
     }
 
     /// Hands over what is final and has not been handed over, from the first variable on that begins at
     /// `from` or later.
-    fn hand_over(&mut self, from: usize) {
-        let Some(pushing) = self.pushing.as_mut().filter(|_| self.overlap.goes_in_parts) else { return };
+    fn send_ready_variables(&mut self, from: usize) {
+        let Some(pushing) = self.active_push.as_mut().filter(|_| self.overlap.can_stream_parts) else {
+            return;
+        };
         let Some(gradient) = &self.gradient else { return };
-        let starts = &self.overlap.starts;
+        let starts = &self.overlap.variable_offsets;
         let from = starts.get(starts.partition_point(|&start| start < from)).copied();
-        let Some(from) = from.filter(|&from| from < pushing.from) else { return };
+        let Some(from) = from.filter(|&from| from < pushing.sent_from) else { return };
         let copying = Instant::now();
-        let until = std::mem::replace(&mut pushing.from, from);
+        let until = std::mem::replace(&mut pushing.sent_from, from);
         let mut values = self.overlap.pool.take(until - from);
         values.copy_from_slice(&gradient[from..until]);
-        let _ = pushing.tell.send(GradientChunk::Part { from, values });
+        let _ = pushing.chunk_sender.send(GradientChunk::Part { from, values });
         let copied = copying.elapsed();
-        self.begun.set_aside(copied);
+        self.timer.set_aside(copied);
         self.overlap.times.copying += copied;
     }
 }
 
-impl Passes for Passing<'_> {
+impl LayerHooks for OverlappedStep<'_> {
     fn total(&self) -> usize {
-        self.values.len()
+        self.parameters.len()
     }
 
-    fn values(&mut self, range: Range<usize>, done: f64) -> Option<&[f32]> {
-        self.reach(done);
-        if let Some(coming) = &mut self.coming {
-            let waiting = Instant::now();
-            let is_there = coming.wait_for(range.end, self.values);
-            self.waited_since(waiting);
-            if !is_there {
+    fn values(&mut self, range: Range<usize>, progress: f64) -> Option<&[f32]> {
+        self.pace_to(progress);
+        if let Some(incoming) = &mut self.incoming {
+            let wait_started = Instant::now();
+            let has_arrived = incoming.wait_for(range.end, self.parameters);
+            self.record_wait(wait_started);
+            if !has_arrived {
                 return None;
             }
         }
-        self.shown = range.clone();
-        Some(&self.values[range])
+        self.requested_range = range.clone();
+        Some(&self.parameters[range])
     }
 
-    fn loss(&mut self, loss: f32, done: f64) -> Option<()> {
-        self.reach(done);
-        if let Some(coming) = self.coming.take() {
+    fn loss(&mut self, loss: f32, progress: f64) -> Option<()> {
+        self.pace_to(progress);
+        if let Some(incoming) = self.incoming.take() {
             // All values are there. Only now is it known how the exchange has ended.
-            let waiting = Instant::now();
-            let (next, is_sound) = self.overlap.finish(coming, self.client, self.values);
-            self.waited_since(waiting);
-            let is_as_begun = matches!(next, Ok(Next::Step(step)) if step == self.step);
-            if !is_sound || !is_as_begun || *self.client.assigned() != self.assigned {
-                self.ended = Some(next);
+            let wait_started = Instant::now();
+            let (next, is_valid) = self.overlap.finish_exchange(incoming, self.client, self.parameters);
+            self.record_wait(wait_started);
+            let is_same_step = matches!(next, Ok(Next::Step(step)) if step == self.step);
+            if !is_valid || !is_same_step || *self.client.assigned() != self.assigned {
+                self.early_result = Some(next);
                 return None;
             }
         }
         // A run that has diverged ends without this push.
-        if self.is_in_parts && loss.is_finite() {
+        if self.is_streaming && loss.is_finite() {
             let work = self.client.batch(self.examples, loss);
-            match self.client.push_pull_in_parts(work, true) {
-                Ok((tell, coming)) => {
-                    self.pushing = Some(Pushing { tell, coming, from: self.values.len() });
+            match self.client.push_pull_streamed(work, true) {
+                Ok((chunk_sender, incoming)) => {
+                    self.active_push =
+                        Some(StreamingPush { chunk_sender, incoming, sent_from: self.parameters.len() });
                 }
                 Err(error) => {
-                    self.ended = Some(Err(error));
+                    self.early_result = Some(Err(error));
                     return None;
                 }
             }
@@ -357,46 +362,47 @@ impl Passes for Passing<'_> {
         Some(())
     }
 
-    fn room(&mut self, range: Range<usize>, is_cut: bool) -> (&[f32], &mut [f32]) {
+    fn room(&mut self, range: Range<usize>, is_batch_split: bool) -> (&[f32], &mut [f32]) {
         let room = match &mut self.gradient {
             Some(gradient) => &mut gradient[range],
             None => {
-                let (len, room) = match is_cut {
-                    true => (self.values.len(), range),
+                let (len, room) = match is_batch_split {
+                    true => (self.parameters.len(), range),
                     false => (range.len(), 0..range.len()),
                 };
-                self.overlap.part.make(len);
-                self.room = room.clone();
-                &mut self.overlap.part[room]
+                self.overlap.part_buffer.make(len);
+                self.part_range = room.clone();
+                &mut self.overlap.part_buffer[room]
             }
         };
-        (&self.values[self.shown.clone()], room)
+        (&self.parameters[self.requested_range.clone()], room)
     }
 
-    fn made(&mut self, from: usize, done: f64) {
-        self.reach(done);
-        let until = std::mem::replace(&mut self.from, from);
+    fn made(&mut self, from: usize, progress: f64) {
+        self.pace_to(progress);
+        let until = std::mem::replace(&mut self.ready_from, from);
         if self.gradient.is_some() {
-            return self.hand_over(from);
+            return self.send_ready_variables(from);
         }
         let encoding = Instant::now();
-        let (is_first, part) = (until == self.values.len(), &mut self.overlap.part[self.room.clone()]);
+        let (is_first, part) =
+            (until == self.parameters.len(), &mut self.overlap.part_buffer[self.part_range.clone()]);
         assert_eq!(part.len(), until - from, "what there was room for has been made");
         // If the client has stopped, the next push says so.
         let _ = self.client.encode_part(is_first, from, part);
-        self.begun.set_aside(encoding.elapsed());
+        self.timer.set_aside(encoding.elapsed());
     }
 
     fn takes_product(&self, range: Range<usize>, terms: usize, columns: usize) -> bool {
-        self.gradient.is_none() && self.client.takes_product(range, terms, columns)
+        self.gradient.is_none() && self.client.accepts_product(range, terms, columns)
     }
 
-    fn product(&mut self, range: Range<usize>, product: &Product<'_>, done: f64) {
-        self.reach(done);
-        assert_eq!(range.end, self.from, "what is behind it has been made");
-        self.from = range.start;
+    fn product(&mut self, range: Range<usize>, product: &FactoredGradient<'_>, progress: f64) {
+        self.pace_to(progress);
+        assert_eq!(range.end, self.ready_from, "what is behind it has been made");
+        self.ready_from = range.start;
         let encoding = Instant::now();
         let _ = self.client.encode_product(range, product);
-        self.begun.set_aside(encoding.elapsed());
+        self.timer.set_aside(encoding.elapsed());
     }
 }

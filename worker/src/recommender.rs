@@ -16,7 +16,7 @@ use crate::data::ExampleStream;
 use crate::data::ratings::{RatingData, Ratings};
 use crate::emulation::Emulation;
 use crate::models::MatrixFactorization as Mf;
-use crate::training::{check_loss, failure, microseconds};
+use crate::training::{check_loss, client_failure, microseconds};
 
 /// Trains until the run is complete. `path` is this node's copy of the data, if it is not where the plan has it.
 pub(crate) fn train(
@@ -33,35 +33,35 @@ pub(crate) fn train(
         [&data.train.users, &data.train.items].map(|ids| RowPenalty::new(schema.row_penalty, ids));
     let mut batches = RatingBatches::new(&plan, data.train)?;
     let (mut bias, mut report) = (client.values(), WorkerReport::default());
-    let mut next = client.pull(&mut bias).map_err(failure)?;
+    let mut next = client.pull(&mut bias).map_err(client_failure)?;
     let first = if let Next::Step(step) = next { step } else { Step(0) };
     let mut emulation = Emulation::new(&plan, client.worker(), first).reporting_to(client.timeline());
-    let began = Instant::now();
+    let started = Instant::now();
     while let Next::Step(step) = next {
-        let Ratings { users, items, values } = batches.of(step, client.assigned())?;
-        let rows = client.lookup(&[(Mf::USERS, &users), (Mf::ITEMS, &items)]).map_err(failure)?;
-        let begun = emulation.begin();
+        let Ratings { users, items, values } = batches.batch_for_step(step, client.assigned())?;
+        let rows = client.lookup(&[(Mf::USERS, &users), (Mf::ITEMS, &items)]).map_err(client_failure)?;
+        let timer = emulation.begin();
         let targets = Vec::from_iter(values.iter().map(|&rating| schema.scale.score(rating)));
         let mut gradients = model.gradients(bias[0], &rows[0], &rows[1], &targets);
         user_penalty.add_gradients(&users, &rows[0], &mut gradients.users, model.dim());
         item_penalty.add_gradients(&items, &rows[1], &mut gradients.items, model.dim());
-        emulation.finish(begun);
+        emulation.finish(timer);
         let loss = gradients.squared_error * schema.scale.deviation.powi(2) as f32;
         check_loss(loss, step)?;
         let row_gradients = vec![
-            RowGradients { table: Mf::USERS, rate: None, ids: users, gradients: gradients.users },
-            RowGradients { table: Mf::ITEMS, rate: None, ids: items, gradients: gradients.items },
+            RowGradients { table: Mf::USERS, learning_rate: None, ids: users, gradients: gradients.users },
+            RowGradients { table: Mf::ITEMS, learning_rate: None, ids: items, gradients: gradients.items },
         ];
-        client.attach_rows(row_gradients).map_err(failure)?;
+        client.attach_rows(row_gradients).map_err(client_failure)?;
         let (mut dense, work) = (client.gradient(), client.batch(targets.len() as u32, loss));
         dense[0] = gradients.bias;
         report.steps += 1;
         report.work += targets.len() as u64;
-        next = client.push_pull(dense, work, &mut bias).map_err(failure)?;
+        next = client.push_pull(dense, work, &mut bias).map_err(client_failure)?;
     }
     report.finished = true;
     report.compute_us = microseconds(emulation.computing());
-    report.active_us = microseconds(began.elapsed());
+    report.active_us = microseconds(started.elapsed());
     tracing::info!(steps = report.steps, "finished");
     Ok(report)
 }
@@ -98,7 +98,7 @@ struct RatingBatches {
     ratings: Ratings,
     stream: ExampleStream,
     clients: u64,
-    size: usize,
+    batch_size: usize,
     indices: Vec<u32>,
 }
 
@@ -106,19 +106,19 @@ impl RatingBatches {
     fn new(plan: &Plan, ratings: Ratings) -> Result<Self, Failure> {
         let (count, clients) = (ratings.values.len() as u32, plan.clients.count);
         let stream = ExampleStream::new(plan.seed, WorkerId(0), (0..count).collect()).or_exit(Exit::Input)?;
-        let size = plan.training.batch.min(count.div_ceil(clients)) as usize;
-        Ok(Self { ratings, stream, clients: clients.into(), size, indices: Vec::new() })
+        let batch_size = plan.training.batch.min(count.div_ceil(clients)) as usize;
+        Ok(Self { ratings, stream, clients: clients.into(), batch_size, indices: Vec::new() })
     }
 
     /// The batch of a step, for a worker with these clients.
-    fn of(&mut self, step: Step, assigned: &[ClientId]) -> Result<Ratings, Failure> {
+    fn batch_for_step(&mut self, step: Step, assigned: &[ClientId]) -> Result<Ratings, Failure> {
         let count = assigned.len() as u64;
         let turn = step
             .0
             .checked_div(count)
             .ok_or_else(|| Failure::new(Exit::Run, "this worker was assigned no ratings"))?;
         let client = assigned[(step.0 % count) as usize];
-        self.stream.batch(turn * self.clients + u64::from(client.0), self.size, &mut self.indices);
+        self.stream.batch(turn * self.clients + u64::from(client.0), self.batch_size, &mut self.indices);
         Ok(self.ratings.subset(&self.indices))
     }
 }

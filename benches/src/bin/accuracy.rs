@@ -3,7 +3,7 @@
 use anyhow::{Context, ensure};
 use clap::Parser;
 use windlass_benches::training::{CodecPair, Program, UNEVALUATED};
-use windlass_report::interval;
+use windlass_report::confidence_interval;
 
 /// Sets the accuracy of trainings with codecs beside the same ones with the first pair of codecs, seed by
 /// seed.
@@ -48,8 +48,9 @@ fn main() -> anyhow::Result<()> {
     println!("push/pull              accuracy, %  points beside {}, mean and 95 % interval", flags.codecs[0]);
     for (codecs, row) in flags.codecs.iter().zip(&rows) {
         let differences: Vec<f64> = row.iter().zip(&rows[0]).map(|(own, first)| own - first).collect();
-        let (accuracy, _) = interval(row).context("two seeds at least make an interval")?;
-        let (mean, half) = interval(&differences).context("two seeds at least make an interval")?;
+        let (accuracy, _) = confidence_interval(row).context("two seeds at least make an interval")?;
+        let (mean, half) =
+            confidence_interval(&differences).context("two seeds at least make an interval")?;
         println!(
             "{:<21} {accuracy:>12.3}  {mean:+.3} ({:+.3} to {:+.3})",
             codecs.to_string(),

@@ -11,10 +11,10 @@
 
 use anyhow::{Context, ensure};
 use clap::Parser;
-use windlass_benches::machine::{Ticks, median, print_steal_since, spread};
+use windlass_benches::machine::{CpuTicks, median, print_steal_since, spread};
 use windlass_benches::setting::plan;
 use windlass_benches::training::{CodecPair, Program, UNEVALUATED};
-use windlass_limit::{Costs, measure, together, whole_wire_s};
+use windlass_limit::{PushCpuCosts, dense_wire_s, measure, measure_combined_throughput};
 use windlass_worker::data::LABEL_COLUMN;
 
 /// Measures async training with one server beside cores / (c + q + a), everything in turn.
@@ -46,10 +46,10 @@ struct Flags {
 }
 
 fn main() -> anyhow::Result<()> {
-    windlass_process::settle();
+    windlass_process::configure_process();
     let flags = Flags::parse();
     let cores = flags.cores.unwrap_or(std::thread::available_parallelism()?.get());
-    let before = Ticks::now();
+    let before = CpuTicks::now();
     let mut rows: Vec<Vec<[f64; 8]>> = flags.codecs.iter().map(|_| Vec::new()).collect();
     for round in 0..flags.rounds {
         for (codecs, rows) in flags.codecs.iter().zip(&mut rows) {
@@ -60,8 +60,8 @@ fn main() -> anyhow::Result<()> {
                 flags.program.data.to_str().context("a path of another kind than text")?.to_owned();
             plan.data.label_column = LABEL_COLUMN.into();
             let travelling = measure(&plan, cores)?;
-            let costs = Costs { wire_s: whole_wire_s(&plan)?, ..travelling };
-            let in_turn = together(&plan, cores)?;
+            let costs = PushCpuCosts { wire_s: dense_wire_s(&plan)?, ..travelling };
+            let in_turn = measure_combined_throughput(&plan, cores)?;
             let (steps, launch) = train(&flags, codecs)?;
             let [bound, travels] = [costs, travelling].map(|costs| costs.pushes_per_s(cores));
             println!(

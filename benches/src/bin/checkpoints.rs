@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use anyhow::ensure;
 use clap::Parser;
-use windlass_benches::machine::{Ticks, print_steal_since, spread};
+use windlass_benches::machine::{CpuTicks, print_steal_since, spread};
 use windlass_benches::training::{Program, UNEVALUATED, compare_pairs};
 
 /// Measures async training with one server, with checkpoints and without, in turn.
@@ -40,7 +40,7 @@ fn main() -> anyhow::Result<()> {
     let cluster = format!("--mode async --servers 1 --workers {workers}");
     let line = format!("{cluster} --model {model} --optimizer {optimizer} --epochs {passes}");
     println!("a checkpoint every {every}: {line}");
-    let (before, mut intervals) = (Ticks::now(), Vec::new());
+    let (before, mut intervals) = (CpuTicks::now(), Vec::new());
     compare_pairs(pairs, |saves| {
         let directory = checkpoints.as_ref().map(tempfile::tempdir_in).transpose()?;
         let location = directory.as_ref().map(|dir| format!("--checkpoints={}", dir.path().display()));

@@ -2,7 +2,7 @@
 
 use anyhow::{Context, ensure};
 use clap::Parser;
-use windlass_benches::machine::{Ticks, median, print_steal_since, spread};
+use windlass_benches::machine::{CpuTicks, median, print_steal_since, spread};
 use windlass_benches::training::{CodecPair, Program, Trained};
 
 /// Measures the time to an accuracy over emulated links, for pairs of codecs. The first pair is what others
@@ -58,7 +58,7 @@ struct Row {
 fn main() -> anyhow::Result<()> {
     let flags = Flags::parse();
     ensure!(!flags.codecs.is_empty() && flags.rounds > 0, "there is nothing to measure");
-    let before = Ticks::now();
+    let before = CpuTicks::now();
     let mut rows: Vec<Vec<Row>> = flags.codecs.iter().map(|_| Vec::new()).collect();
     for round in 0..flags.rounds {
         for (codecs, rows) in flags.codecs.iter().zip(&mut rows) {

@@ -12,7 +12,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use clap::Parser;
-use windlass_common::rng::{Purpose, Rng};
+use windlass_common::rng::{Rng, RngPurpose};
 
 const MTU: usize = 1500;
 const REPORT_INTERVAL: Duration = Duration::from_millis(500);
@@ -60,7 +60,7 @@ fn main() -> anyhow::Result<()> {
     let devices = [io::stdin().as_fd().try_clone_to_owned()?, io::stdout().as_fd().try_clone_to_owned()?];
     for direction in 0..2 {
         let (from, to) = (devices[direction].try_clone()?, devices[1 - direction].try_clone()?);
-        let rng = Rng::new(std::process::id().into(), Purpose::Link { link: direction as u64 });
+        let rng = Rng::new(std::process::id().into(), RngPurpose::Link { link: direction as u64 });
         let (sender, receiver) = mpsc::channel();
         thread::spawn(move || link.carry(from.into(), rng, &sender));
         thread::spawn(move || deliver(receiver, to.into()));

@@ -5,10 +5,10 @@ use std::ops::Range;
 
 use anyhow::{Context, ensure};
 use clap::Parser;
-use windlass_benches::machine::{Ticks, median, print_steal_since, spread};
+use windlass_benches::machine::{CpuTicks, median, print_steal_since, spread};
 use windlass_benches::training::{Program, UNEVALUATED};
 use windlass_common::layout::Layout;
-use windlass_worker::models::{Batch, Model, Passes, by_name};
+use windlass_worker::models::{Batch, LayerHooks, Model, by_name};
 
 /// Sets trainings with overlap beside trainings without, in turn, and beside what arithmetic allows.
 #[derive(Debug, Parser)]
@@ -61,7 +61,7 @@ struct Schedule {
     made: Vec<(usize, f64)>,
 }
 
-impl Passes for Schedule {
+impl LayerHooks for Schedule {
     fn total(&self) -> usize {
         self.values.len()
     }
@@ -116,7 +116,7 @@ impl Schedule {
 fn main() -> anyhow::Result<()> {
     let flags = Flags::parse();
     ensure!(flags.models.len() == flags.step_ms.len(), "each model takes a time of its own");
-    let before = Ticks::now();
+    let before = CpuTicks::now();
     let mut table = Vec::new();
     for (name, &step_ms) in flags.models.iter().zip(&flags.step_ms) {
         let mut model = by_name(name)?;

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use clap::Parser;
-use windlass_benches::machine::{Ticks, median, print_steal_since, spread};
+use windlass_benches::machine::{CpuTicks, median, print_steal_since, spread};
 use windlass_benches::setting::{Identities, fill, plan, serve};
-use windlass_limit::bare::{self, Payload, Took};
-use windlass_worker::client::{BlockingClient, JoinOptions, Patience};
+use windlass_limit::bare::{self, ExchangeTimes, PayloadSizes};
+use windlass_worker::client::{BlockingClient, JoinOptions, Timeouts};
 
 /// Measures push-pull over QUIC beside bare quinn, interleaved.
 #[derive(Debug, Parser)]
@@ -26,7 +26,7 @@ struct Flags {
 }
 
 fn main() -> anyhow::Result<()> {
-    windlass_process::settle();
+    windlass_process::configure_process();
     let flags = Flags::parse();
     let values = usize::try_from(plan(&flags.model, 1, 1)?.layout()?.total())?;
     println!(
@@ -34,22 +34,23 @@ fn main() -> anyhow::Result<()> {
         flags.exchanges, flags.pairs
     );
     for &clients in &flags.clients {
-        let before = Ticks::now();
+        let before = CpuTicks::now();
         let (mut ours, mut bares) = (Vec::new(), Vec::new());
         for _ in 0..flags.pairs {
             let identities = Identities::new(clients)?;
-            let payload = Payload { up: 4 * values, down: 4 * values };
+            let payload = PayloadSizes { up: 4 * values, down: 4 * values };
             let limits = windlass_ps::limits();
             let servers = bare::serve(&identities.server, &limits, payload, identities.workers.len())?;
             bares.push(bare::exchange(&servers, &identities.workers, payload, flags.exchanges)?);
             ours.push(windlass(&flags, clients)?);
         }
-        let of = |took: &[Took], f: fn(&Took) -> f64| took.iter().map(f).collect::<Vec<f64>>();
+        let of =
+            |took: &[ExchangeTimes], f: fn(&ExchangeTimes) -> f64| took.iter().map(f).collect::<Vec<f64>>();
         let ratios: Vec<f64> =
             ours.iter().zip(&bares).map(|(o, b)| o.per_second() / b.per_second()).collect();
         println!("\n{clients} client(s)                 median (min to max)");
-        println!("  bare quinn, exchanges/s     {}", spread(&of(&bares, Took::per_second)));
-        println!("  windlass, exchanges/s       {}", spread(&of(&ours, Took::per_second)));
+        println!("  bare quinn, exchanges/s     {}", spread(&of(&bares, ExchangeTimes::per_second)));
+        println!("  windlass, exchanges/s       {}", spread(&of(&ours, ExchangeTimes::per_second)));
         println!("  bare quinn, core-ms each    {}", spread(&of(&bares, |t| t.core_seconds() * 1e3)));
         println!("  windlass, core-ms each      {}", spread(&of(&ours, |t| t.core_seconds() * 1e3)));
         println!("  windlass / bare, exchanges  {}", spread(&ratios));
@@ -60,13 +61,13 @@ fn main() -> anyhow::Result<()> {
     Ok(())
 }
 
-fn windlass(flags: &Flags, clients: u32) -> anyhow::Result<Took> {
+fn windlass(flags: &Flags, clients: u32) -> anyhow::Result<ExchangeTimes> {
     let identities = Identities::new(clients)?;
     let directory = tempfile::tempdir()?;
     let pushes = u64::from(clients) * (flags.exchanges + 10_000);
     let address = serve(plan(&flags.model, clients, pushes)?, identities.server, directory.path())?;
     let identities: Vec<_> = identities.workers.into_iter().map(|i| std::sync::Mutex::new(Some(i))).collect();
-    bare::at_once(clients as usize, flags.exchanges, |client| {
+    bare::measure_concurrently(clients as usize, flags.exchanges, |client| {
         let identity = identities[client].lock().ok().and_then(|mut i| i.take());
         let identity = identity.ok_or_else(|| anyhow::anyhow!("each client is prepared once"))?;
         let coordinator = address.to_string();
@@ -74,7 +75,7 @@ fn windlass(flags: &Flags, clients: u32) -> anyhow::Result<Took> {
             coordinator,
             identity,
             connect_deadline: Duration::from_secs(10),
-            patience: Patience::default(),
+            patience: Timeouts::default(),
         };
         let mut client = BlockingClient::join(join, std::future::pending())?;
         let mut values = client.values();

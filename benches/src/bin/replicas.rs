@@ -1,7 +1,7 @@
 //! Compares a training whose shards have standbys with the same one without.
 
 use clap::Parser;
-use windlass_benches::machine::{Ticks, print_steal_since};
+use windlass_benches::machine::{CpuTicks, print_steal_since};
 use windlass_benches::training::{Program, UNEVALUATED, compare_pairs};
 
 /// Measures sync with 4 workers and async with 2, on two servers, with standbys and without, in turn.
@@ -25,7 +25,7 @@ struct Flags {
 
 fn main() -> anyhow::Result<()> {
     let Flags { model, passes, pairs, push_codec, program } = Flags::parse();
-    let before = Ticks::now();
+    let before = CpuTicks::now();
     for (mode, workers) in [("sync", 4), ("async", 2)] {
         let cluster = format!("--mode {mode} --servers 2 --workers {workers} --push-codec {push_codec}");
         let line = format!("{cluster} --model {model} --batch 64 --epochs {passes} --checkpoint-every never");

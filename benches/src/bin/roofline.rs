@@ -7,17 +7,17 @@ use std::time::{Duration, Instant};
 use anyhow::Context;
 use clap::Parser;
 use multiversion::multiversion;
-use windlass_benches::machine::{Ticks, last_cache_bytes, median, print_steal_since, spread};
+use windlass_benches::machine::{CpuTicks, last_cache_bytes, median, print_steal_since, spread};
 use windlass_benches::setting::plan;
 use windlass_common::ids::ShardId;
 use windlass_common::kernels::reduce::Contribution;
-use windlass_common::layout::{Initial, Layout, Variable};
+use windlass_common::layout::{Initializer, Layout, Variable};
 use windlass_common::optimizer::Optimizer;
 use windlass_common::placement::Placement;
-use windlass_common::plan::Every;
-use windlass_limit::processor_time;
+use windlass_common::plan::Cadence;
+use windlass_limit::cpu_time;
 use windlass_ps::UpdatePool;
-use windlass_ps_core::store::{Combined, ForkJoin, Store};
+use windlass_ps_core::store::{ForkJoin, ParameterStore, StepGradient};
 
 /// Number of values in a Ki.
 const KI: u64 = 1 << 10;
@@ -59,9 +59,9 @@ fn best(bytes: u64, crew: Option<&UpdatePool>, millis: u64, mut run: impl FnMut(
         if runs > 4 && begun.elapsed() > Duration::from_millis(millis) {
             break;
         }
-        let (processor, wall) = (processor_time(), Instant::now());
+        let (processor, wall) = (cpu_time(), Instant::now());
         run();
-        let took = if crew.is_some() { wall.elapsed() } else { processor_time() - processor };
+        let took = if crew.is_some() { wall.elapsed() } else { cpu_time() - processor };
         best = best.min(took);
     }
     bytes as f64 / best.as_secs_f64() / 1e9
@@ -139,7 +139,7 @@ impl Setting {
     fn new(values: Option<u64>, pushes: usize) -> anyhow::Result<Self> {
         let mut plan = plan("2nn", 1, 1)?;
         if let Some(values) = values {
-            plan.model.variables = vec![Variable::new("large", &[values], Initial::Zeros)];
+            plan.model.variables = vec![Variable::new("large", &[values], Initializer::Zeros)];
         }
         let (layout, placement) = (plan.layout()?, plan.placement()?);
         let gradients = (0..pushes).map(|_| vec![1e-3; layout.total() as usize]).collect();
@@ -149,13 +149,13 @@ impl Setting {
     /// GB/s of a store that has all its buffers.
     fn run(&self, case: Case, crew: Option<&Arc<UpdatePool>>, millis: u64) -> f64 {
         let Self { layout, placement, gradients } = self;
-        let mut store = Store::new(layout, placement, ShardId(0), case.optimizer, 1, Every::Never);
-        crew.into_iter().for_each(|crew| store.lend(crew.clone()));
+        let mut store = ParameterStore::new(layout, placement, ShardId(0), case.optimizer, 1, Cadence::Never);
+        crew.into_iter().for_each(|crew| store.set_thread_pool(crew.clone()));
         let push = |values| Contribution { values, count: 64 };
         let pushes: Vec<_> = gradients[..case.pushes].iter().map(|gradient| push(gradient)).collect();
         // One run has several updates if one would be too short for the clock.
         let repeats = (1 << 20) / layout.total() + 1;
-        let mut run = || (0..repeats).for_each(|_| store.apply(Combined::Mean(&pushes), 1e-6));
+        let mut run = || (0..repeats).for_each(|_| store.apply(StepGradient::Mean(&pushes), 1e-6));
         // Memory is there only once it has been written to. The two buffers for the values are, after two
         // updates.
         (0..3).for_each(|_| run());
@@ -206,7 +206,7 @@ fn main() -> anyhow::Result<()> {
     if flags.optimizers.is_empty() {
         flags.optimizers = Optimizer::all().to_vec();
     }
-    let before = Ticks::now();
+    let before = CpuTicks::now();
     let cases: Vec<Case> = (flags.pushes.iter())
         .flat_map(|&pushes| flags.optimizers.iter().map(move |&optimizer| Case { optimizer, pushes }))
         .collect();

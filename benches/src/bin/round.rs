@@ -2,13 +2,13 @@
 
 use anyhow::ensure;
 use clap::Parser;
-use windlass_benches::machine::{Ticks, median, print_steal_since, spread};
+use windlass_benches::machine::{CpuTicks, median, print_steal_since, spread};
 use windlass_benches::training::Program;
 use windlass_common::ids::ClientId;
 use windlass_common::layout::Layout;
 use windlass_common::plan::LocalWork;
-use windlass_limit::bare::at_once;
-use windlass_worker::data::{Owned, deal_iid, load, score};
+use windlass_limit::bare::measure_concurrently;
+use windlass_worker::data::{PartitionedDataset, evaluate_model, load, partition_iid};
 use windlass_worker::emulation::Emulation;
 use windlass_worker::federated::LocalTraining;
 use windlass_worker::models;
@@ -43,10 +43,10 @@ struct Flags {
 }
 
 fn main() -> anyhow::Result<()> {
-    windlass_process::settle();
+    windlass_process::configure_process();
     let flags = Flags::parse();
     let cores = flags.cores.unwrap_or(std::thread::available_parallelism()?.get());
-    let before = Ticks::now();
+    let before = CpuTicks::now();
     let mut rows = Vec::new();
     for number in 0..flags.measurements {
         let (local, evaluation) = bare(&flags, cores)?;
@@ -78,10 +78,10 @@ fn main() -> anyhow::Result<()> {
 fn bare(flags: &Flags, cores: usize) -> anyhow::Result<(f64, f64)> {
     let data = load(&flags.program.data)?;
     let start = Layout::new(models::by_name(&flags.model)?.variables())?.initial_values(1);
-    let dealt = deal_iid(1, data.train.len(), flags.clients as usize);
-    let owned = Owned::new(data.train, dealt, 1, 0.0);
+    let dealt = partition_iid(1, data.train.len(), flags.clients as usize);
+    let owned = PartitionedDataset::new(data.train, dealt, 1, 0.0);
     let (work, cohort) = (LocalWork::default(), (flags.clients / 10).max(1));
-    let local = at_once(cores, 1, |_| {
+    let local = measure_concurrently(cores, 1, |_| {
         let mut model = models::by_name(&flags.model)?;
         let (mut training, mut push) = (LocalTraining::default(), vec![0.0; start.len()]);
         let (owned, work, start) = (&owned, &work, &start);
@@ -95,11 +95,11 @@ fn bare(flags: &Flags, cores: usize) -> anyhow::Result<(f64, f64)> {
             Ok(())
         })
     })?;
-    let evaluation = at_once(cores, 1, |_| {
+    let evaluation = measure_concurrently(cores, 1, |_| {
         let mut model = models::by_name(&flags.model)?;
         let (start, test) = (&start, &data.test);
         Ok(move || {
-            score(&mut *model, start, test, 250);
+            evaluate_model(&mut *model, start, test, 250);
             Ok(())
         })
     })?;

@@ -5,7 +5,7 @@ use std::str::FromStr;
 
 use anyhow::{Context, ensure};
 use clap::Parser;
-use windlass_benches::machine::{Ticks, print_steal_since, spread};
+use windlass_benches::machine::{CpuTicks, print_steal_since, spread};
 use windlass_benches::training::{Program, UNEVALUATED};
 
 /// Measures whole trainings in each mode with each number of workers and servers. In each round each of them
@@ -88,7 +88,7 @@ fn main() -> anyhow::Result<()> {
         }
     }
     ensure!(!cells.is_empty() && flags.rounds > 0, "there is nothing to measure");
-    let before = Ticks::now();
+    let before = CpuTicks::now();
     for round in 0..flags.rounds {
         for cell in &mut cells {
             train(&flags, cell).with_context(|| {

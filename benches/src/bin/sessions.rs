@@ -9,12 +9,12 @@ use anyhow::{Context, ensure};
 use clap::{Parser, value_parser};
 use tokio::runtime::Runtime;
 use tokio::task::JoinHandle;
-use windlass_benches::machine::{Ticks, print_steal_since, spread};
+use windlass_benches::machine::{CpuTicks, print_steal_since, spread};
 use windlass_benches::server::{Memory, Server};
 use windlass_benches::setting::{Identities, fill, plan};
-use windlass_common::kernels::floats::Floats;
+use windlass_common::kernels::floats::AlignedFloats;
 use windlass_common::plan::WORKERS_MAX;
-use windlass_worker::client::{Client, JoinOptions, Next, Patience};
+use windlass_worker::client::{Client, JoinOptions, Next, Timeouts};
 
 /// More pushes than any of these runs makes.
 const ENDLESS: u64 = u32::MAX as u64;
@@ -64,9 +64,9 @@ struct Served {
 }
 
 fn main() -> anyhow::Result<()> {
-    windlass_process::settle();
+    windlass_process::configure_process();
     let flags = Flags::parse();
-    let before = Ticks::now();
+    let before = CpuTicks::now();
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
     println!(
         "{} sessions of one process, a socket and an endpoint each, one runtime with {} threads",
@@ -115,7 +115,7 @@ fn main() -> anyhow::Result<()> {
 /// A worker of the run, with its values.
 struct Session {
     client: Client,
-    values: Floats,
+    values: AlignedFloats,
 }
 
 impl Session {
@@ -156,7 +156,7 @@ fn join(
     let server = Server::start(&program, &plan(model, sessions, ENDLESS)?, &identities.server)?;
     let joining = identities.workers.into_iter().map(|identity| {
         let (coordinator, connect_deadline) = (server.address().to_string(), Duration::from_secs(30));
-        let options = JoinOptions { coordinator, identity, connect_deadline, patience: Patience::default() };
+        let options = JoinOptions { coordinator, identity, connect_deadline, patience: Timeouts::default() };
         runtime.spawn(Session::join(options))
     });
     let joining = joining.collect();

@@ -8,15 +8,15 @@
 use std::hint::black_box;
 use std::time::Instant;
 
-use windlass_benches::machine::{Ticks, median, print_steal_since, spread};
+use windlass_benches::machine::{CpuTicks, median, print_steal_since, spread};
 use windlass_benches::setting::plan;
 use windlass_common::ids::ShardId;
 use windlass_common::kernels::reduce::Contribution;
-use windlass_common::layout::{Initial, Layout, Variable};
+use windlass_common::layout::{Initializer, Layout, Variable};
 use windlass_common::optimizer::Optimizer;
 use windlass_common::placement::Placement;
-use windlass_common::plan::Every;
-use windlass_ps_core::store::{Combined, Store};
+use windlass_common::plan::Cadence;
+use windlass_ps_core::store::{ParameterStore, StepGradient};
 
 /// Values of the model.
 const VALUES: u64 = 64 << 20;
@@ -43,29 +43,32 @@ struct Round {
 }
 
 impl Bench {
-    fn store(&self, every: Every) -> Store {
-        let mut store = Store::new(&self.layout, &self.placement, ShardId(0), self.optimizer, 1, every);
+    fn store(&self, every: Cadence) -> ParameterStore {
+        let mut store =
+            ParameterStore::new(&self.layout, &self.placement, ShardId(0), self.optimizer, 1, every);
         self.updates(&mut store, 3);
         store
     }
 
     /// Milliseconds of this many updates.
-    fn updates(&self, store: &mut Store, count: usize) -> f64 {
+    fn updates(&self, store: &mut ParameterStore, count: usize) -> f64 {
         let begun = Instant::now();
         for _ in 0..count {
-            store.apply(Combined::Mean(&[Contribution { values: &self.gradient, count: 64 }]), 1e-6);
+            store.apply(StepGradient::Mean(&[Contribution { values: &self.gradient, count: 64 }]), 1e-6);
         }
         begun.elapsed().as_secs_f64() * 1e3
     }
 
-    fn round(&mut self, store: &mut Store) -> Round {
+    fn round(&mut self, store: &mut ParameterStore) -> Round {
         let before = self.updates(store, UPDATES);
         let begun = Instant::now();
         let slices = store.slices();
         let handing_out = begun.elapsed().as_secs_f64() * 1e3;
         let with = self.updates(store, UPDATES);
         let begun = Instant::now();
-        for (copy, state) in self.copies.iter_mut().zip(slices.iter().flat_map(|s| &s.state.vectors)) {
+        for (copy, state) in
+            self.copies.iter_mut().zip(slices.iter().flat_map(|s| &s.optimizer_state.vectors))
+        {
             copy.copy_from_slice(black_box(state));
         }
         let copy = begun.elapsed().as_secs_f64() * 1e3;
@@ -88,7 +91,7 @@ fn print(name: &str, rounds: &[Round]) {
 
 fn main() -> anyhow::Result<()> {
     let mut plan = plan("2nn", 1, 1)?;
-    plan.model.variables = vec![Variable::new("large", &[VALUES], Initial::Zeros)];
+    plan.model.variables = vec![Variable::new("large", &[VALUES], Initializer::Zeros)];
     let optimizer: Optimizer = "adam".parse()?;
     let mut bench = Bench {
         layout: plan.layout()?,
@@ -97,14 +100,14 @@ fn main() -> anyhow::Result<()> {
         gradient: vec![1e-3; VALUES as usize],
         copies: vec![vec![1.0; VALUES as usize]; optimizer.state_vectors()],
     };
-    let before = Ticks::now();
+    let before = CpuTicks::now();
     let (mut first, mut later, mut fresh) = (Vec::new(), Vec::new(), Vec::new());
     for _ in 0..ROUNDS {
-        let mut store = bench.store(Every::Seconds(60));
+        let mut store = bench.store(Cadence::Seconds(60));
         first.push(bench.round(&mut store));
         later.push(bench.round(&mut store));
         drop(store);
-        let mut store = bench.store(Every::Never);
+        let mut store = bench.store(Cadence::Never);
         fresh.push(bench.round(&mut store));
     }
     println!("64 Mi values with Adam, {ROUNDS} rounds in turn");

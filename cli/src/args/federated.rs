@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 use windlass_common::duration;
-use windlass_common::plan::{Aggregate, LinkLatency, LinkRate, Partition, Sampler, SlowPattern, StepTime};
+use windlass_common::plan::{
+    AggregationRule, LinkLatency, LinkRate, Partition, Sampler, SlowPattern, StepTime,
+};
 
 use super::values;
 
@@ -73,8 +75,8 @@ pub(crate) struct FederatedFlags {
     ///
     /// median and trimmed:K are unweighted, and work on each parameter separately. trimmed:K omits the K largest and
     /// the K smallest values. They tolerate faulty clients, but lose much accuracy if the clients' data differ.
-    #[arg(long, value_name = "RULE", default_value_t = Aggregate::Mean)]
-    pub(crate) aggregate: Aggregate,
+    #[arg(long, value_name = "RULE", default_value_t = AggregationRule::Mean)]
+    pub(crate) aggregate: AggregationRule,
     /// Most examples that one update counts for in the mean [default: no limit]
     #[arg(long, value_name = "N")]
     pub(crate) weight_max: Option<u32>,

@@ -4,7 +4,7 @@ use std::fmt;
 use std::str::FromStr;
 
 use clap::ValueEnum;
-use windlass_common::plan::{Mode, Stale};
+use windlass_common::plan::{Mode, StaleGradientPolicy};
 
 /// A training mode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -27,8 +27,8 @@ impl ModeName {
             Mode::Sync { .. } => Self::Sync,
             Mode::Async { .. } => Self::Async,
             Mode::Ssp { .. } => Self::Ssp,
-            Mode::Softsync { stale: Stale::Kept, .. } => Self::Softsync,
-            Mode::Softsync { stale: Stale::Late, .. } => Self::Batchsync,
+            Mode::Softsync { stale: StaleGradientPolicy::Kept, .. } => Self::Softsync,
+            Mode::Softsync { stale: StaleGradientPolicy::Late, .. } => Self::Batchsync,
             Mode::Fedavg(_) => Self::Fedavg,
             Mode::Fedbuff { .. } => Self::Fedbuff,
             Mode::Fedasync { .. } => Self::Fedasync,

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand, ValueEnum};
 use windlass_common::duration;
-use windlass_common::plan::{Checkpoints, Every, SERVERS_MAX};
+use windlass_common::plan::{Cadence, Checkpoints, SERVERS_MAX};
 use windlass_transport::CongestionControl;
 
 use super::hosts::HostFlags;
@@ -24,8 +24,8 @@ pub(crate) struct SourceFlags {
     /// How often to save a checkpoint: 30s, 10min, 500steps (rounds in fedavg) or never
     ///
     /// Without this flag, the interval grows if checkpoints would take more than 5% of the time.
-    #[arg(long, value_name = "INTERVAL", default_value_t = Every::Seconds(60), help_heading = "Checkpoints")]
-    pub(crate) checkpoint_every: Every,
+    #[arg(long, value_name = "INTERVAL", default_value_t = Cadence::Seconds(60), help_heading = "Checkpoints")]
+    pub(crate) checkpoint_every: Cadence,
     /// Number of checkpoints to retain, or all
     ///
     /// With all, the model at each round or evaluation is also saved in the run's models/ directory.

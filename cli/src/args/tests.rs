@@ -1,6 +1,6 @@
 //! Tests the names of flags and the help.
 
-use windlass_common::plan::{LEASE_S, STALL_DEADLINE_S};
+use windlass_common::plan::{LEASE_S, STALL_TIMEOUT_S};
 
 use super::*;
 
@@ -73,7 +73,7 @@ fn timeouts_take_units_or_bare_seconds_and_are_longer_across_nodes() {
 fn the_default_timeouts_equal_those_of_a_plan_file() {
     let Command::Train(train) = parse_line("windlass train").unwrap().0 else { panic!() };
     let cluster = train.source.training.cluster;
-    assert_eq!((cluster.lease, cluster.stall_timeout), (LEASE_S, STALL_DEADLINE_S));
+    assert_eq!((cluster.lease, cluster.stall_timeout), (LEASE_S, STALL_TIMEOUT_S));
 }
 
 #[test]

@@ -6,8 +6,8 @@ use clap::{Args, ValueEnum};
 use windlass_common::codec::Codec;
 use windlass_common::duration;
 use windlass_common::optimizer::Optimizer;
-use windlass_common::plan::{Every, StalenessScaling};
-use windlass_common::schedule::Shape;
+use windlass_common::plan::{Cadence, StalenessScaling};
+use windlass_common::schedule::ScheduleShape;
 
 use super::data::{CustomModelFlags, DataFlags, RatingFlags};
 use super::federated::{EmulationFlags, FederatedFlags};
@@ -95,7 +95,7 @@ pub(crate) struct ModeFlags {
     /// Workers push the change in their parameters, and the servers apply it with --optimizer and --lr as the
     /// outer optimizer. In federated modes, the default is one epoch.
     #[arg(long, alias = "every", value_name = "STEPS|TIME", value_parser = values::sync_interval)]
-    pub(crate) sync_every: Option<Every>,
+    pub(crate) sync_every: Option<Cadence>,
 }
 
 /// The processes of a run.
@@ -208,7 +208,7 @@ pub(crate) struct OptimizationFlags {
     /// One of constant, cosine (to 1% of the peak), cosine:FRACTION, step (a tenth at 50% and 75% of the run)
     /// or step:AT,AT:FACTOR.
     #[arg(long, value_name = "SHAPE")]
-    pub(crate) schedule: Option<Shape>,
+    pub(crate) schedule: Option<ScheduleShape>,
     /// Fraction of the run over which the learning rate rises to its peak [default: 0.03; federated: 0]
     #[arg(long, alias = "warm-up", allow_negative_numbers = true, value_name = "FRACTION")]
     pub(crate) warmup: Option<f64>,

@@ -3,8 +3,8 @@
 use std::str::FromStr;
 
 use windlass_common::duration;
-use windlass_common::layout::{Initial, Variable};
-use windlass_common::plan::{Every, KEEP_ALL, KEEP_MAX, Sampler};
+use windlass_common::layout::{Initializer, Variable};
+use windlass_common::plan::{Cadence, KEEP_ALL, KEEP_MAX, Sampler};
 
 /// Parses `COLUMN=VALUE,...`, where the values are one CSV row.
 pub(crate) fn categories(text: &str) -> Result<(String, Vec<String>), &'static str> {
@@ -56,12 +56,12 @@ impl<T: FromStr> FromStr for OrInf<T> {
 }
 
 /// Parses `--sync-every`. A bare number counts steps.
-pub(super) fn sync_interval(text: &str) -> Result<Every, String> {
+pub(super) fn sync_interval(text: &str) -> Result<Cadence, String> {
     match text.strip_suffix("steps").unwrap_or(text).parse() {
         Ok(0) => Err("expected at least one step".into()),
-        Ok(steps) => Ok(Every::Steps(steps)),
+        Ok(steps) => Ok(Cadence::Steps(steps)),
         Err(_) => match duration::parse(text).map_err(|error| error.to_string())? {
-            time if time.subsec_nanos() == 0 => Ok(Every::Seconds(time.as_secs())),
+            time if time.subsec_nanos() == 0 => Ok(Cadence::Seconds(time.as_secs())),
             _ => {
                 Err("expected a number of steps or a whole number of seconds, such as `100` or `60s`".into())
             }
@@ -105,15 +105,15 @@ pub(super) fn variable(text: &str) -> Result<Variable, String> {
     let shape =
         shape.map_err(|_| format!("invalid shape `{sizes}`; hint: use `8x1`, or `10` for a vector"))?;
     let initial = match init.split_once('=') {
-        None if init == "zeros" => Initial::Zeros,
+        None if init == "zeros" => Initializer::Zeros,
         None if init == "he-normal" => {
             let fan_in =
                 shape[..shape.len() - 1].iter().try_fold(1_u64, |product, &d| product.checked_mul(d));
-            Initial::HeNormal { fan_in: fan_in.ok_or("the shape has too many elements")? }
+            Initializer::HeNormal { fan_in: fan_in.ok_or("the shape has too many elements")? }
         }
-        Some(("he-normal", fan_in)) => {
-            Initial::HeNormal { fan_in: fan_in.parse().map_err(|_| format!("invalid fan-in `{fan_in}`"))? }
-        }
+        Some(("he-normal", fan_in)) => Initializer::HeNormal {
+            fan_in: fan_in.parse().map_err(|_| format!("invalid fan-in `{fan_in}`"))?,
+        },
         _ => {
             return Err(format!(
                 "unknown initializer `{init}`; hint: use zeros, he-normal or he-normal=FAN_IN"
@@ -140,9 +140,9 @@ mod tests {
 
     #[test]
     fn variables_are_parsed() {
-        assert_eq!(variable("weight:8x1:zeros"), Ok(Variable::new("weight", &[8, 1], Initial::Zeros)));
-        assert_eq!(variable("bias:1"), Ok(Variable::new("bias", &[1], Initial::Zeros)));
-        let he = |fan_in| Initial::HeNormal { fan_in };
+        assert_eq!(variable("weight:8x1:zeros"), Ok(Variable::new("weight", &[8, 1], Initializer::Zeros)));
+        assert_eq!(variable("bias:1"), Ok(Variable::new("bias", &[1], Initializer::Zeros)));
+        let he = |fan_in| Initializer::HeNormal { fan_in };
         assert_eq!(variable("a/w:5x5x3x8:he-normal"), Ok(Variable::new("a/w", &[5, 5, 3, 8], he(75))));
         assert_eq!(variable("w:10:he-normal"), Ok(Variable::new("w", &[10], he(1))));
         assert_eq!(variable("w:10:he-normal=7"), Ok(Variable::new("w", &[10], he(7))));
@@ -162,7 +162,10 @@ mod tests {
     #[test]
     fn sync_intervals_are_steps_or_time() {
         let parsed = ["100", "100steps", "60s", "1h"].map(|text| sync_interval(text).unwrap());
-        assert_eq!(parsed, [Every::Steps(100), Every::Steps(100), Every::Seconds(60), Every::Seconds(3600)]);
+        assert_eq!(
+            parsed,
+            [Cadence::Steps(100), Cadence::Steps(100), Cadence::Seconds(60), Cadence::Seconds(3600)]
+        );
         for text in ["0", "0s", "500ms", "1.5s", "never"] {
             assert!(sync_interval(text).is_err(), "{text}");
         }

@@ -12,8 +12,8 @@ use windlass_common::duration;
 use windlass_common::exit::{self, Exit, FailureKind};
 use windlass_common::ids::ServerId;
 use windlass_common::plan::Plan;
-use windlass_process::{Failure, OrExit, interrupted, log_to_stderr, report, settle};
-use windlass_ps::{MODEL_FILE, Options, ServerRole, has_begun, serve};
+use windlass_process::{Failure, OrExit, configure_process, interrupted, log_to_stderr, report};
+use windlass_ps::{MODEL_FILE, ServerOptions, ServerRole, has_run_started, serve};
 use windlass_transport::{Identity, Role, TransportError};
 
 /// Run one parameter server, which holds a part of the model and applies the workers' pushes
@@ -86,18 +86,18 @@ enum ResumeWhen {
 }
 
 fn main() -> ExitCode {
-    settle();
+    configure_process();
     let flags = Flags::parse();
     log_to_stderr();
     report(run(flags))
 }
 
 fn run(flags: Flags) -> Result<(), Failure> {
-    let identity = Identity::given(flags.identity.as_deref());
+    let identity = Identity::from_file_or_env(flags.identity.as_deref());
     let identity = identity.map_err(|error| Failure::of(error.exit(), error))?;
     let is_first = identity.role() == Role::Server(ServerId(0));
     let mut advertise = flags.advertise;
-    let part = match (flags.plan, flags.coordinator) {
+    let role = match (flags.plan, flags.coordinator) {
         // With both, the identity decides which server coordinates the run.
         (Some(_), Some(coordinator)) if !is_first => ServerRole::Shards { coordinator },
         (Some(path), coordinator) => {
@@ -112,7 +112,7 @@ fn run(flags: Flags) -> Result<(), Failure> {
             }
             let resume = match flags.resume {
                 Some(ResumeWhen::Begun) => true,
-                Some(ResumeWhen::Auto) => has_begun(&run_directory),
+                Some(ResumeWhen::Auto) => has_run_started(&run_directory),
                 None => false,
             };
             let checkpoints = flags.checkpoints;
@@ -121,12 +121,12 @@ fn run(flags: Flags) -> Result<(), Failure> {
         (None, Some(coordinator)) => ServerRole::Shards { coordinator },
         (None, None) => unreachable!("one of --plan and --coordinator is required"),
     };
-    let mut options = Options {
+    let mut options = ServerOptions {
         identity,
         listen: flags.listen,
         advertise,
-        part,
-        connect_deadline: Duration::from_secs(flags.connect_timeout),
+        role,
+        connect_timeout: Duration::from_secs(flags.connect_timeout),
         apply_threads: flags.apply_threads as usize,
     };
     let runtime = tokio::runtime::Builder::new_multi_thread()

@@ -11,9 +11,9 @@ use clap::Parser;
 use windlass_checkpoint::write_model;
 use windlass_common::duration;
 use windlass_common::exit::{self, Exit};
-use windlass_process::{Failure, OrExit, interrupted, log_to_stderr, report, settle};
+use windlass_process::{Failure, OrExit, configure_process, interrupted, log_to_stderr, report};
 use windlass_transport::Identity;
-use windlass_worker::client::{JoinOptions, Patience};
+use windlass_worker::client::{JoinOptions, Timeouts};
 use windlass_worker::training::{TrainingOptions, train, train_and_fetch};
 
 /// Run one worker, which trains a built-in model on its partition of the data
@@ -45,7 +45,7 @@ struct Flags {
 }
 
 fn main() -> ExitCode {
-    settle();
+    configure_process();
     let flags = Flags::parse();
     log_to_stderr();
     mnist::provide();
@@ -53,14 +53,14 @@ fn main() -> ExitCode {
 }
 
 fn run(flags: Flags) -> Result<(), Failure> {
-    let identity = Identity::given(flags.identity.as_deref());
+    let identity = Identity::from_file_or_env(flags.identity.as_deref());
     let identity = identity.map_err(|error| Failure::of(error.exit(), error))?;
     let connect_deadline = Duration::from_secs(flags.connect_timeout);
     let join = JoinOptions {
         coordinator: flags.coordinator,
         identity,
         connect_deadline,
-        patience: Patience::default(),
+        patience: Timeouts::default(),
     };
     let (options, interrupted) =
         (TrainingOptions { join, data: flags.data }, interrupted(flags.exit_with_stdin));

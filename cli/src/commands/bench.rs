@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use windlass_common::exit::Exit;
-use windlass_limit::{Kept, keep, location, measure};
+use windlass_limit::{CachedCosts, cache_path, measure, save_costs};
 use windlass_process::unix_us;
 
 use crate::args::{Given, SourceFlags};
@@ -11,13 +11,13 @@ use crate::config::RunConfig;
 use crate::error::{Failure, OrExit, Outcome};
 use crate::evaluation::scorer::all_cores;
 use crate::launcher::limit;
-use crate::ui::format::counted;
+use crate::ui::format::pluralize;
 use crate::ui::{print, remark};
 
 /// Runs `windlass bench machine`: measures the minimum CPU time of a push, and caches it for later runs.
 pub(super) fn run(flags: &SourceFlags, given: Given) -> Outcome<()> {
     // Measure with the memory and scheduling settings of servers and workers.
-    windlass_process::settle();
+    windlass_process::configure_process();
     let config = RunConfig::new(flags, given)?;
     let unsupported = || {
         Failure::usage("`bench machine` cannot measure a limit for these settings")
@@ -30,13 +30,13 @@ pub(super) fn run(flags: &SourceFlags, given: Given) -> Outcome<()> {
     if !limit::is_measurable(&plan) {
         return Err(unsupported());
     }
-    let (cores, in_words) = (all_cores(), counted(all_cores() as u32, "core"));
+    let (cores, in_words) = (all_cores(), pluralize(all_cores() as u32, "core"));
     remark(&format!("measuring on {in_words}; this takes a few seconds"));
     let costs = measure(&plan, cores).or_exit(Exit::System)?;
-    let cached = match location() {
+    let cached = match cache_path() {
         Some(file) => {
-            let measurement = Kept { costs, cores, at_us: unix_us(Instant::now()) };
-            keep(&file, &plan, measurement)
+            let measurement = CachedCosts { costs, cores, at_us: unix_us(Instant::now()) };
+            save_costs(&file, &plan, measurement)
                 .or_fail(Exit::System, format!("could not write {}", file.display()))?;
             format!(
                 "cached in {}; runs with these settings now report their throughput against it",
@@ -50,7 +50,7 @@ pub(super) fn run(flags: &SourceFlags, given: Given) -> Outcome<()> {
          network           {:.3} ms\n  codecs and update {:.3} ms\nat most {:.1} pushes/s on {in_words}\n{cached}\n",
         plan.model.name,
         plan.training.batch,
-        counted(plan.cluster.workers, "worker"),
+        pluralize(plan.cluster.workers, "worker"),
         plan.codecs.push,
         plan.codecs.pull,
         costs.gradient_s * 1e3,

@@ -9,7 +9,7 @@ use crate::dashboard;
 use crate::error::{Failure, OrExit, Outcome};
 use crate::launcher::signals::Interrupts;
 use crate::run_dir::RUNS;
-use crate::ui::format::counted;
+use crate::ui::format::pluralize;
 use crate::ui::{print, shell};
 
 /// Serves the dashboard until interrupted, or exports TensorBoard files or a trace and returns.
@@ -32,7 +32,7 @@ pub(crate) async fn run(flags: DashboardFlags) -> Outcome<()> {
     }
     if flags.export {
         let written = dashboard::export_tensorboard(&root)?;
-        return print(&format!("wrote {}\n", counted(written, "missing TensorBoard event file")));
+        return print(&format!("wrote {}\n", pluralize(written, "missing TensorBoard event file")));
     }
     if let Some(file) = flags.trace {
         let shown = shell::path(&file);

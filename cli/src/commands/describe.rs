@@ -9,7 +9,7 @@ use crate::launcher::script;
 use crate::launcher::signals::Interrupts;
 use crate::launcher::study::description;
 use crate::run_dir::script_result::STATE_DICT_FILE;
-use crate::ui::format::counted;
+use crate::ui::format::pluralize;
 use crate::ui::{print, shell};
 
 /// Runs a script until it joins, and saves its model.
@@ -29,6 +29,6 @@ pub(super) async fn run(flags: DescribeFlags) -> Outcome<()> {
     let declared =
         script::describe(&flags.command, &draft, directory.path(), &mut Interrupts::listen()?).await?;
     description::write(&flags.out, &declared, &directory.path().join(STATE_DICT_FILE))?;
-    let parameters = counted(declared.spec.parameter_count().unwrap_or_default(), "parameter");
+    let parameters = pluralize(declared.spec.parameter_count().unwrap_or_default(), "parameter");
     print(&format!("wrote a model of {parameters} to {out}\n"))
 }

@@ -5,9 +5,9 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use windlass_common::exit::Exit;
 use windlass_common::ids::ServerId;
-use windlass_common::wire::{Phase, Status, Stop};
+use windlass_common::wire::{Phase, Status, StopReason};
 use windlass_worker::client::ClientError;
-use windlass_worker::observer::{Observer, Seen, StatusStream};
+use windlass_worker::observer::{Observer, StatusEvent, StatusStream};
 
 use crate::args::DrainFlags;
 use crate::error::{Failure, OrExit, Outcome, interrupted};
@@ -93,9 +93,11 @@ async fn drain(run: &str, address: &RunAddress, server: ServerId) -> Outcome<Str
 /// The next status; `None` when the run starts a new lineage, which makes every process reconnect.
 async fn next_status(run: &str, statuses: &mut StatusStream) -> Outcome<Option<Box<Status>>> {
     let message = match statuses.next().await {
-        Ok(Seen::Status(status)) => return Ok(Some(status).filter(|status| status.phase != Phase::Failed)),
-        Ok(Seen::Stopped(Stop::Completed)) => format!("run {run} has already completed"),
-        Ok(Seen::Stopped(Stop::Failed { reason, .. })) => format!("run {run} failed: {reason}"),
+        Ok(StatusEvent::Status(status)) => {
+            return Ok(Some(status).filter(|status| status.phase != Phase::Failed));
+        }
+        Ok(StatusEvent::Stopped(StopReason::Completed)) => format!("run {run} has already completed"),
+        Ok(StatusEvent::Stopped(StopReason::Failed { reason, .. })) => format!("run {run} failed: {reason}"),
         Err(ClientError::Rejected(reason)) => reason.to_string(),
         Err(_) => return Ok(None),
     };

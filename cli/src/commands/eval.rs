@@ -6,7 +6,7 @@ use windlass_common::exit::Exit;
 use windlass_common::plan::{Plan, RatingSchema};
 use windlass_worker::data::ratings::{RatingData, RatingFiles, RatingReader, Ratings, TestRatings};
 use windlass_worker::data::{self, DataError};
-use windlass_worker::models::Score;
+use windlass_worker::models::EvalMetrics;
 
 use crate::args::EvalFlags;
 use crate::config::{columns_in, note_columns};
@@ -15,7 +15,7 @@ use crate::evaluation::dataset;
 use crate::evaluation::recommender::Recommender;
 use crate::evaluation::scorer::{self, Scorer};
 use crate::run_dir::model_file;
-use crate::ui::format::{counted, grouped, percent, rating};
+use crate::ui::format::{percent, pluralize, rating, with_commas};
 
 const OTHER_DATA: &str = "note: the model is evaluated on the given data, not on the run's own test set";
 const TRAINING_DATA: &str = "warning: this file includes the training rows, so this is not a test result\n\
@@ -37,7 +37,7 @@ pub(crate) fn run(flags: &EvalFlags) -> Outcome<()> {
     if !same_data && !plan.data.fingerprint.is_empty() {
         let is_training_file = flags.data.as_deref().is_some_and(|path| {
             path.is_file()
-                && data::load_for(&plan, path)
+                && data::load_for_plan(&plan, path)
                     .is_ok_and(|data| dataset::fingerprint(&data) == plan.data.fingerprint)
         });
         crate::ui::remark(if is_training_file { TRAINING_DATA } else { OTHER_DATA });
@@ -55,7 +55,7 @@ pub(crate) fn run(flags: &EvalFlags) -> Outcome<()> {
             "same_data": same_data,
         });
         if flags.by_class {
-            let to_json = |(name, score): &(String, Score)| serde_json::json!({ "class": name, "examples": score.examples, "correct": score.correct });
+            let to_json = |(name, score): &(String, EvalMetrics)| serde_json::json!({ "class": name, "examples": score.examples, "correct": score.correct });
             result["classes"] = classes.iter().map(to_json).collect();
         }
         return crate::ui::print(&format!("{result:#}\n"));
@@ -76,7 +76,7 @@ pub(crate) fn run(flags: &EvalFlags) -> Outcome<()> {
 }
 
 /// The name and the evaluation result of each class.
-fn by_class(plan: &Plan, scorer: &Scorer, parameters: &[f32]) -> Outcome<Vec<(String, Score)>> {
+fn by_class(plan: &Plan, scorer: &Scorer, parameters: &[f32]) -> Outcome<Vec<(String, EvalMetrics)>> {
     let scores = scorer.score_classes(parameters).or_exit(Exit::System)?;
     let name =
         |class: usize| plan.data.schema.classes.get(class).cloned().unwrap_or_else(|| class.to_string());
@@ -117,8 +117,8 @@ fn evaluate_recommender(
     crate::ui::print(&format!(
         "test RMSE {} ({}, {} with an unknown user or item)\n",
         rating(loss.sqrt()),
-        counted(count, "rating"),
-        grouped(unknown as u64)
+        pluralize(count, "rating"),
+        with_commas(unknown as u64)
     ))
 }
 

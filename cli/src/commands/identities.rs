@@ -9,7 +9,7 @@ use windlass_transport::{Role, RunAuthority};
 use crate::args::IdentitiesFlags;
 use crate::error::{Failure, OrExit, Outcome};
 use crate::launcher::identities::{file, make_private, roles};
-use crate::ui::format::counted;
+use crate::ui::format::pluralize;
 
 /// Writes one identity file for each server and worker, and one for observers.
 ///
@@ -37,8 +37,8 @@ pub(crate) fn run(flags: &IdentitiesFlags) -> Outcome<()> {
          The files contain private keys. Give each process only its own file. The signing key is not saved, so you \
          cannot add identities later.\n",
         all().count(),
-        counted(flags.servers, "server"),
-        counted(flags.workers, "worker")
+        pluralize(flags.servers, "server"),
+        pluralize(flags.workers, "worker")
     ))
 }
 

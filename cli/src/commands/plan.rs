@@ -15,7 +15,7 @@ use crate::config::{Memory, Planned, RunConfig};
 use crate::error::{Failure, OrExit, Outcome};
 use crate::launcher::script;
 use crate::launcher::signals::Interrupts;
-use crate::ui::format::{counted, grouped};
+use crate::ui::format::{pluralize, with_commas};
 
 /// Runs `windlass plan`, which checks the flags as `windlass train` does.
 pub(super) async fn run(flags: &PlanFlags, given: Given) -> Outcome<()> {
@@ -49,7 +49,7 @@ pub(super) async fn run(flags: &PlanFlags, given: Given) -> Outcome<()> {
         let _ = write!(
             table,
             "\n{}, {}:\n{}",
-            counted(plan.clients.count, "client"),
+            pluralize(plan.clients.count, "client"),
             plan.clients.partition,
             split.table
         );
@@ -90,7 +90,7 @@ fn table(plan: &Plan) -> Outcome<String> {
         for slice in placement.of_shard(shard) {
             let name = &layout.variables()[slice.variable.index()].name;
             let range = format!("{}..{}", slice.start, slice.start + slice.len);
-            let parameters = grouped(slice.len);
+            let parameters = with_commas(slice.len);
             let _ =
                 writeln!(text, "{:>5}  {server:>6}  {name:<widest$}  {range:>27}  {parameters:>13}", shard.0);
         }
@@ -102,14 +102,14 @@ fn table(plan: &Plan) -> Outcome<String> {
             shard.0,
             "all",
             "",
-            grouped(parameters)
+            with_commas(parameters)
         );
     }
     let _ = writeln!(
         text,
         "{} on {}; largest shard / mean shard: {:.4}",
-        counted(layout.total(), "parameter"),
-        counted(placement.shards(), "shard"),
+        pluralize(layout.total(), "parameter"),
+        pluralize(placement.shards(), "shard"),
         placement.imbalance()
     );
     Ok(text)

@@ -4,7 +4,7 @@ use windlass_common::exit::Exit;
 use windlass_common::plan::RatingColumns;
 use windlass_report::csv_row;
 use windlass_worker::data::ratings::{RatingReader, key_of};
-use windlass_worker::data::{self, Gathered};
+use windlass_worker::data::{self, BatchBuffer};
 use windlass_worker::models::by_name;
 
 use crate::args::PredictFlags;
@@ -12,7 +12,7 @@ use crate::config::{columns_in, note_columns};
 use crate::error::{Failure, OrExit, Outcome};
 use crate::evaluation::recommender::Recommender;
 use crate::run_dir::model_file;
-use crate::ui::format::{counted, rating};
+use crate::ui::format::{pluralize, rating};
 
 /// The number of rows that are classified and written at once.
 const BATCH_SIZE: u32 = 1000;
@@ -36,9 +36,9 @@ pub(crate) fn run(flags: &PredictFlags) -> Outcome<()> {
             .with_hint("use `windlass eval` to evaluate it on labeled data"));
     }
     let mut model = by_name(&plan.model.name).or_exit(Exit::Input)?;
-    let rows = data::unlabelled(&plan, &flags.data).or_exit(Exit::Input)?;
+    let rows = data::load_unlabeled(&plan, &flags.data).or_exit(Exit::Input)?;
     crate::ui::warn_about([&rows]);
-    let (mut batch, mut probabilities) = (Gathered::default(), Vec::new());
+    let (mut batch, mut probabilities) = (BatchBuffer::default(), Vec::new());
     crate::ui::print(&csv_row(&["class", "probability"]))?;
     let count = u32::try_from(rows.len()).expect("row indices fit in 32 bits");
     for start in (0..count).step_by(BATCH_SIZE as usize) {
@@ -69,7 +69,7 @@ fn predict_ratings(flags: &PredictFlags, columns: &RatingColumns, model: &Recomm
     if unknown > 0 {
         crate::ui::remark(&format!(
             "note: in {}, the user or the item is unknown, so only biases are used",
-            counted(unknown, "row")
+            pluralize(unknown, "row")
         ));
     }
     crate::ui::print(&text)

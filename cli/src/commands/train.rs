@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use windlass_common::optimizer::{Momentum, Optimizer};
-use windlass_common::plan::{Goal, Mode, Plan, Share};
+use windlass_common::plan::{Goal, Mode, Plan, ShareStrategy};
 use windlass_common::records::Summary;
 
 use crate::args::TrainFlags;
@@ -18,7 +18,7 @@ use crate::hosts::Cluster;
 use crate::launcher::signals::Interrupts;
 use crate::launcher::{self, LaunchOptions, Start, limit};
 use crate::run_dir::{BEST_FILE, PLAN_FILE, RunLocation};
-use crate::ui::format::{counted, percent, time};
+use crate::ui::format::{percent, pluralize, time};
 use crate::ui::summary::{format_summary, overrun_warning};
 use crate::ui::{print, remark, shell};
 
@@ -95,7 +95,7 @@ pub(super) async fn launch(
     }
     let name = if is_built_in(&plan.model.name) { &plan.model.name } else { &plan.name };
     let (servers, workers) =
-        (counted(plan.cluster.servers, "server"), counted(plan.cluster.workers, "worker"));
+        (pluralize(plan.cluster.servers, "server"), pluralize(plan.cluster.workers, "worker"));
     let elapsed = time(started.elapsed().unwrap_or_default().as_secs_f64());
     let repeat = match config.workload.script() {
         // A plan does not contain a script's initial parameters.
@@ -116,23 +116,25 @@ fn describe_strategy(plan: &Plan) -> Option<String> {
     let share = plan.training.share?;
     if plan.is_process_group() {
         let description = match share {
-            Share::Average => "the script's collectives run on the servers",
+            ShareStrategy::Average => "the script's collectives run on the servers",
             _ => "DDP keeps its gradients local, and workers push the change in their parameters",
         };
         return Some(format!("strategy: process group ({description})"));
     }
     let is_sync = matches!(plan.mode, Mode::Sync { .. }) && plan.training.interval.is_none();
     let description = match (share, is_sync) {
-        (Share::Average, _) => "workers average their gradients, and each runs the script's optimizer",
-        (Share::Updates, false) => {
+        (ShareStrategy::Average, _) => {
+            "workers average their gradients, and each runs the script's optimizer"
+        }
+        (ShareStrategy::Updates, false) => {
             "workers run the script's optimizer and push the change in their parameters"
         }
-        (Share::Updates, true) => {
+        (ShareStrategy::Updates, true) => {
             "workers run the script's optimizer and average the changes; with an adaptive optimizer, the result \
              differs from that of one process with the joined batch"
         }
-        (Share::Gradients, false) => "workers push gradients, and the servers run the optimizer",
-        (Share::Gradients, true) => {
+        (ShareStrategy::Gradients, false) => "workers push gradients, and the servers run the optimizer",
+        (ShareStrategy::Gradients, true) => {
             "workers push gradients, and the servers run the optimizer; clipping applies to each worker's gradient"
         }
     };

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use windlass_common::exit::Exit;
 use windlass_common::plan::Plan;
-use windlass_common::wire::Stop;
-use windlass_worker::observer::{Observer, Seen};
+use windlass_common::wire::StopReason;
+use windlass_worker::observer::{Observer, StatusEvent};
 
 use crate::args::WatchFlags;
 use crate::error::{Failure, OrExit, Outcome, interrupted};
@@ -69,8 +69,8 @@ async fn watch(flags: &WatchFlags, address: &RunAddress) -> Outcome<()> {
     let stop = loop {
         tokio::select! {
             seen = statuses.next() => match seen.or_fail(Exit::Network, "lost the connection to the run")? {
-                Seen::Status(status) => progress.show_status(&status),
-                Seen::Stopped(stop) => break stop,
+                StatusEvent::Status(status) => progress.show_status(&status),
+                StatusEvent::Stopped(stop) => break stop,
             },
             event = next_or_pending(&mut evaluator) => match event {
                 Some(event) => {
@@ -90,8 +90,8 @@ async fn watch(flags: &WatchFlags, address: &RunAddress) -> Outcome<()> {
     }
     progress.clear();
     match stop {
-        Stop::Completed => crate::ui::print(&format!("run {} completed\n", plan.name)),
-        Stop::Failed { reason, .. } => {
+        StopReason::Completed => crate::ui::print(&format!("run {} completed\n", plan.name)),
+        StopReason::Failed { reason, .. } => {
             Err(Failure::new(Exit::Run, format!("run {} failed: {reason}", plan.name)))
         }
     }

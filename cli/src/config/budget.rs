@@ -5,7 +5,7 @@ use windlass_common::ids::ClientId;
 use windlass_common::plan::{Fedavg, Goal, LocalWork, Mode, Plan};
 use windlass_worker::federated::{drops_out, planned_work};
 
-use crate::ui::format::counted;
+use crate::ui::format::pluralize;
 use crate::ui::remark_once;
 
 /// The rounds whose examples are counted exactly. Later ones are assumed to have the same mean.
@@ -129,7 +129,8 @@ pub(super) fn examples_per_update(plan: &Plan) -> u64 {
 /// The examples that the clients of a round train on. Of clients that are asked in excess, only a cohort counts.
 fn examples_in_round(plan: &Plan, fedavg: &Fedavg, round: u64) -> f64 {
     let (seed, clients, local) = (plan.seed, &plan.clients, &fedavg.local);
-    let mut asked = cohort::choose(&fedavg.sampler, seed, round, clients.count, &clients.sizes, fedavg.asked);
+    let mut asked =
+        cohort::sample_cohort(&fedavg.sampler, seed, round, clients.count, &clients.sizes, fedavg.asked);
     asked.retain(|&client| !drops_out(local, plan.heterogeneity.dropout, (seed, client, round)));
     let work =
         |&client: &ClientId| planned_work(local, clients.sizes[client.index()].into(), (seed, client, round));
@@ -163,7 +164,7 @@ pub(crate) fn warn_if_never_evaluated(evaluate_every: Option<u64>, length: Goal)
         remark_once(&format!(
             "warning: `--evaluate-every {every}` counts {unit}s, and the run has only {}, so no model is evaluated during \
              training\nhint: pass a smaller number of {unit}s",
-            counted(length.total(), unit)
+            pluralize(length.total(), unit)
         ));
     }
 }

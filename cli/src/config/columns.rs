@@ -24,10 +24,10 @@ pub(super) fn load(plan: &mut Plan, path: &Path, may_choose_label: bool) -> Outc
     // With `--init-from`, the model has already fixed the columns.
     let may_infer = plan.data.schema.features.is_empty();
     // Trying first saves numeric files a second read. A file with a text column fails on its first row.
-    let loaded = match data::load_for(plan, path) {
+    let loaded = match data::load_for_plan(plan, path) {
         Err(DataError::Cell { .. } | DataError::NoValue { .. }) if may_infer => {
             infer(plan, path)?;
-            data::load_for(plan, path)
+            data::load_for_plan(plan, path)
         }
         loaded => loaded,
     };

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 use windlass_common::plan::{LocalWork, Partition, Plan};
-use windlass_report::format::short;
+use windlass_report::format::compact_number;
 use windlass_worker::models::MatrixFactorization;
 
 use super::budget::{Budget, EvaluateEvery, examples_in_epochs, examples_per_update};
@@ -13,7 +13,7 @@ use super::run_config::{RunConfig, Workload, workload};
 use super::settings::BATCH_SIZE;
 use crate::args::{self, CompareFlags, Given, LearningRate, ModeName, ModeSetting, ModeSpec, TrainingFlags};
 use crate::error::{Failure, Outcome};
-use crate::ui::format::grouped;
+use crate::ui::format::with_commas;
 
 /// The default number of clients, if any mode is federated.
 const CLIENTS: u32 = 100;
@@ -240,8 +240,8 @@ impl Conditions {
                 _ => (budget.examples, budget.examples.div_ceil(update).saturating_mul(update)),
             };
             if wanted.max(trained) as f64 > wanted.min(trained) as f64 * ROUNDING_MAX {
-                let epochs = short(update as f64 / plan.data.train_examples as f64);
-                let (wanted, update) = (grouped(wanted), grouped(update));
+                let epochs = compact_number(update as f64 / plan.data.train_examples as f64);
+                let (wanted, update) = (with_commas(wanted), with_commas(update));
                 let message = format!(
                     "the modes cannot share a budget of {wanted} examples, because one update of {mode} has {update}"
                 );

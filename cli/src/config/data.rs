@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use windlass_common::exit::Exit;
 use windlass_common::plan::{
-    EVALUATE_AT_ENDS, EVALUATE_NEVER, Fedavg, Goal, KEEP_ALL, Mode, Model, OWN_MODEL, Partition, Plan, Scale,
-    Schema,
+    CUSTOM_MODEL, EVALUATE_AT_ENDS, EVALUATE_NEVER, FeatureScale, Fedavg, Goal, KEEP_ALL, Mode, Model,
+    Partition, Plan, Schema,
 };
 use windlass_worker::data::{self, Dataset, Scaling};
 use windlass_worker::models::by_name;
@@ -220,7 +220,7 @@ impl RunConfig {
             updates: model.updates.clone(),
             untrained: model.untrained.clone(),
             tables: model.tables.clone(),
-            ..Model::new(OWN_MODEL, model.variables.clone())
+            ..Model::new(CUSTOM_MODEL, model.variables.clone())
         };
         Ok(())
     }
@@ -263,7 +263,7 @@ impl RunConfig {
     }
 
     /// The scale that the flags give to the features of a built-in model.
-    pub(super) fn scale_of(&self, schema: &Schema, model: &Model, train: &Dataset) -> Option<Scale> {
+    pub(super) fn scale_of(&self, schema: &Schema, model: &Model, train: &Dataset) -> Option<FeatureScale> {
         // A convolution mixes neighboring features, so they must all have the same scale.
         let is_shared = model.variables.first().is_some_and(|first| first.shape.len() > 2);
         let scaling = match self.scaling(ScaleFlag::Auto)? {
@@ -302,7 +302,7 @@ pub(super) fn needs_its_workload(plan: &Plan) -> Failure {
 }
 
 /// The scale for a model whose inputs can be scaled independently.
-fn column_scale(schema: &Schema, train: &Dataset, scaling: Scaling) -> Option<Scale> {
+fn column_scale(schema: &Schema, train: &Dataset, scaling: Scaling) -> Option<FeatureScale> {
     if !schema.has_encoded_columns() || scaling == Scaling::Pixels {
         return train.scale(scaling, false);
     }
@@ -315,7 +315,7 @@ fn column_scale(schema: &Schema, train: &Dataset, scaling: Scaling) -> Option<Sc
 
 /// The plan's schema with the names in the loaded data.
 fn schema(plan: &Plan, loaded: &data::Data) -> Schema {
-    let data::Names { classes, features, missing } = loaded.names.clone();
+    let data::DataNames { classes, features, missing } = loaded.names.clone();
     let missing = plan.data.schema.missing.as_ref().map(|_| missing);
     let schema = Schema { classes, features, missing, ..plan.data.schema.clone() };
     if let Some(column) =

@@ -1,7 +1,7 @@
 //! Checks the flags whose validity depends on what a script declares when it joins.
 
 use windlass_common::plan::Plan;
-use windlass_common::schedule::Shape;
+use windlass_common::schedule::ScheduleShape;
 
 use super::model_spec::ModelSpec;
 use super::run_config::RunConfig;
@@ -30,7 +30,7 @@ impl RunConfig {
             return Err(Failure::usage("`--hosting balanced` cannot be used with this script")
                 .with_hint("a client's data or state exists only on its worker, so use `--hosting fixed`"));
         }
-        let is_constant = plan.schedule.shape == Shape::Constant && plan.schedule.warm_up == 0.0;
+        let is_constant = plan.schedule.shape == ScheduleShape::Constant && plan.schedule.warm_up == 0.0;
         if plan.mode.local().is_some() && plan.is_open() && !is_constant {
             let message =
                 "`--schedule` and `--warmup` require the length of the run, which only the script knows";

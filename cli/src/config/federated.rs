@@ -1,8 +1,8 @@
 //! Builds the federated and emulated parts of a plan.
 
 use windlass_common::plan::{
-    Aggregation, Clients, Fedavg, Heterogeneity, Hosting, LocalWork, Partition, Plan, ROUNDS_MAX, Sampler,
-    StragglerWork, Weights,
+    Aggregation, ClientWeighting, Clients, Fedavg, Heterogeneity, Hosting, LocalWork, Partition, Plan,
+    ROUNDS_MAX, Sampler, StragglerWork,
 };
 
 use super::model_spec::ModelSpec;
@@ -125,15 +125,15 @@ pub(super) fn cohort_of(fraction: f64, clients: u32) -> u32 {
     ((fraction * f64::from(clients) + 0.5).floor() as u32).max(1)
 }
 
-pub(super) fn weights(config: &RunConfig, script: Option<&ModelSpec>) -> Weights {
+pub(super) fn weights(config: &RunConfig, script: Option<&ModelSpec>) -> ClientWeighting {
     let flags = &config.settings.federated;
     let lacks_sizes = script.is_some_and(|script| script.share.is_some() && script.examples == 0);
     match flags.client_weighting {
-        None if lacks_sizes && config.settings.mode.sync_every.is_some() => Weights::Uniform,
+        None if lacks_sizes && config.settings.mode.sync_every.is_some() => ClientWeighting::Uniform,
         // Large clients are already selected more often, and would otherwise count twice.
-        None if flags.sampler == Sampler::BySize => Weights::Uniform,
-        None | Some(WeightingFlag::Examples) => Weights::Examples,
-        Some(WeightingFlag::Uniform) => Weights::Uniform,
+        None if flags.sampler == Sampler::BySize => ClientWeighting::Uniform,
+        None | Some(WeightingFlag::Examples) => ClientWeighting::Examples,
+        Some(WeightingFlag::Uniform) => ClientWeighting::Uniform,
     }
 }
 

@@ -5,8 +5,8 @@ use std::fmt;
 use windlass_common::codec::Codec;
 use windlass_common::exit::Exit;
 use windlass_common::ids::ShardId;
-use windlass_common::plan::{Every, Mode, Plan, Share};
-use windlass_ps::{SNAPSHOT_BYTES, SNAPSHOTS_MAX, SNAPSHOTS_MIN};
+use windlass_common::plan::{Cadence, Mode, Plan, ShareStrategy};
+use windlass_ps::{SNAPSHOT_BUDGET_BYTES, SNAPSHOTS_MAX, SNAPSHOTS_MIN};
 
 use super::ModelSpec;
 use crate::error::{OrExit, Outcome};
@@ -91,13 +91,13 @@ impl MemoryFloor {
             _ => stored + 1,
         };
         let buffers = match plan.training.share {
-            Some(Share::Average) => 0,
-            Some(Share::Updates) => 2,
-            Some(Share::Gradients) | None => 1,
+            Some(ShareStrategy::Average) => 0,
+            Some(ShareStrategy::Updates) => 2,
+            Some(ShareStrategy::Gradients) | None => 1,
         };
         let host = script.map(|script| script.host_bytes).unwrap_or_default();
         let saved =
-            if plan.is_averaging() && plan.checkpoints.every != Every::Never { host.saved } else { 0 };
+            if plan.is_averaging() && plan.checkpoints.every != Cadence::Never { host.saved } else { 0 };
         Ok(Self {
             server: (copies * model).saturating_add(saved) / u64::from(cluster.servers),
             worker: (buffers * model).saturating_add(host.now).saturating_add(host.added),
@@ -108,7 +108,7 @@ impl MemoryFloor {
 /// How many times a server may hold its share of the model.
 fn on_server(plan: &Plan, model: u64) -> u64 {
     let state = plan.optimizer.state_vectors() as u64;
-    let has_checkpoints = plan.checkpoints.every != Every::Never;
+    let has_checkpoints = plan.checkpoints.every != Cadence::Never;
     let parameters = if has_checkpoints { 3 + 2 * state } else { 2 + state };
     let residuals = if has_checkpoints { plan.residuals_max() } else { 0 };
     // Each worker may be sending a push.
@@ -129,7 +129,7 @@ fn on_server(plan: &Plan, model: u64) -> u64 {
 
 /// How many evaluation points a server may hold.
 fn snapshots(plan: &Plan, model: u64) -> u64 {
-    let room = (SNAPSHOT_BYTES / model.max(1)).clamp(SNAPSHOTS_MIN, SNAPSHOTS_MAX);
+    let room = (SNAPSHOT_BUDGET_BYTES / model.max(1)).clamp(SNAPSHOTS_MIN, SNAPSHOTS_MAX);
     let points = (plan.goal().total() / plan.training.evaluate_every.max(1)).saturating_add(1);
     if plan.has_snapshots() { points.min(room) } else { 0 }
 }
@@ -189,9 +189,9 @@ mod tests {
         };
         let adam = "adam".parse::<Optimizer>().unwrap();
         assert_eq!(more(&|plan| plan.optimizer = adam), 2.0);
-        assert_eq!(more(&|plan| plan.checkpoints.every = Every::Steps(9)), 1.0);
+        assert_eq!(more(&|plan| plan.checkpoints.every = Cadence::Steps(9)), 1.0);
         assert_eq!(
-            more(&|plan| (plan.optimizer, plan.checkpoints.every) = (adam, Every::Steps(9))),
+            more(&|plan| (plan.optimizer, plan.checkpoints.every) = (adam, Cadence::Steps(9))),
             5.0,
             "the state is copied with the parameters"
         );

@@ -2,11 +2,11 @@
 
 use windlass_common::exit::Exit;
 use windlass_common::plan::{Model, Plan};
-use windlass_worker::data::{Data, check_fit};
+use windlass_worker::data::{Data, check_input_shape};
 use windlass_worker::models::by_name;
 
 use crate::error::{Failure, OrExit, Outcome};
-use crate::ui::format::counted;
+use crate::ui::format::pluralize;
 use crate::ui::{remark_once, shell};
 
 /// The model for data with the shape of MNIST, and the placeholder until the data is loaded.
@@ -32,12 +32,12 @@ pub(super) fn choose(requested: Option<&str>, plan: &Plan, data: &Data) -> Outco
     if !is_confirmed && !data.names.features.is_empty() {
         check_labels(&plan.data.label_column, data, &fitting)?;
     }
-    check_fit(name, model.input(), data).map_err(|error| {
+    check_input_shape(name, model.input(), data).map_err(|error| {
         Failure::of(Exit::Input, error)
             .with_hint(format!("try `--model {fitting}`; the hidden layers are up to you"))
     })?;
     if requested.is_none() && (name != DEFAULT_MODEL || !data.names.features.is_empty()) {
-        let inputs = counted(features as u64, "input");
+        let inputs = pluralize(features as u64, "input");
         remark_once(&format!("note: using `--model {name}` for {inputs} and {classes} classes"));
     }
     Ok(Model::new(name, model.variables()))

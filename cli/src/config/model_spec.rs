@@ -6,8 +6,8 @@ use std::path::PathBuf;
 use serde::{Deserialize, Deserializer};
 use windlass_common::embedding::TableSpec;
 use windlass_common::exit::Exit;
-use windlass_common::layout::{Initial, VALUES_MAX, Variable};
-use windlass_common::plan::{Plan, Share, UpdateRule};
+use windlass_common::layout::{Initializer, PARAMETERS_MAX, Variable};
+use windlass_common::plan::{Plan, ShareStrategy, UpdateRule};
 
 use crate::error::{Failure, Outcome};
 
@@ -31,7 +31,7 @@ pub(crate) struct ModelSpec {
     /// A digest of the frozen parameters.
     pub(crate) untrained: String,
     /// The strategy of a script that trains in its own loop; `None` for `train_clients`.
-    pub(crate) share: Option<Share>,
+    pub(crate) share: Option<ShareStrategy>,
     /// The length of the opaque state that follows the initial parameters.
     pub(crate) state_bytes: u64,
     /// The host memory of each worker, as far as the script knows it.
@@ -73,7 +73,7 @@ impl ModelSpec {
     /// Stands in for a model that is not known yet, so that flags can be checked early. It is large enough for
     /// any number of shards, and small enough for any cohort.
     pub(super) fn placeholder() -> Self {
-        let variables = vec![Variable::new("any", &[1 << 20], Initial::Zeros)];
+        let variables = vec![Variable::new("any", &[1 << 20], Initializer::Zeros)];
         Self { variables, examples: 1, rounds: Some(1), ..Self::default() }
     }
 
@@ -131,12 +131,12 @@ impl ModelSpec {
         let elements =
             |shape: &[u64]| shape.iter().try_fold(1_u64, |product, &size| product.checked_mul(size));
         let total = self.variables.iter().try_fold(0_u64, |sum, v| sum.checked_add(elements(&v.shape)?));
-        total.filter(|&total| total <= VALUES_MAX)
+        total.filter(|&total| total <= PARAMETERS_MAX)
     }
 }
 
 fn names_and_shapes<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Variable>, D::Error> {
     let pairs = Vec::<(String, Vec<u64>)>::deserialize(deserializer)?;
     // The script sends its initial parameters separately.
-    Ok(pairs.into_iter().map(|(name, shape)| Variable { name, shape, initial: Initial::Zeros }).collect())
+    Ok(pairs.into_iter().map(|(name, shape)| Variable { name, shape, initial: Initializer::Zeros }).collect())
 }

@@ -1,6 +1,6 @@
 //! Adjusts or points out settings that may not suit a run.
 
-use windlass_common::plan::{Mode, Partition, Plan, Scale};
+use windlass_common::plan::{FeatureScale, Mode, Partition, Plan};
 
 use super::model_choice::DEFAULT_MODEL;
 use super::run_config::RunConfig;
@@ -63,7 +63,7 @@ impl RunConfig {
 
     /// Points out that a wide table of small integers is treated as images.
     pub(super) fn note_pixel_scaling(&self, plan: &Plan) {
-        let is_pixels = |scale: &Scale| scale.deviations.iter().all(|&deviation| deviation == 255.0);
+        let is_pixels = |scale: &FeatureScale| scale.deviations.iter().all(|&deviation| deviation == 255.0);
         let is_undivided =
             self.has_sample && plan.data.schema.scale.is_none() && !plan.data.schema.features.is_empty();
         if self.settings.data.scale.is_none() && is_undivided {

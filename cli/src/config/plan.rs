@@ -3,10 +3,10 @@
 use windlass_common::exit::Exit;
 use windlass_common::optimizer::Optimizer;
 use windlass_common::plan::{
-    Aggregation, Cluster, Codecs, Data, FORMAT, Interval, LocalWork, Membership, Mode, Model, OWN_MODEL,
-    Partition, Plan, Sampler, Stale, Training,
+    Aggregation, CUSTOM_MODEL, Cluster, Codecs, Data, FORMAT, LocalWork, Membership, Mode, Model, Partition,
+    Plan, Sampler, StaleGradientPolicy, SyncInterval, Training,
 };
-use windlass_common::schedule::{Schedule, Shape};
+use windlass_common::schedule::{Schedule, ScheduleShape};
 
 use super::model_choice::DEFAULT_MODEL;
 use super::model_spec::ModelSpec;
@@ -109,9 +109,9 @@ impl RunConfig {
             rate: self.lr()?.unwrap_or(default_lr),
             warm_up: flags.warmup.unwrap_or(if is_constant { 0.0 } else { Schedule::default().warm_up }),
             shape: flags.schedule.clone().unwrap_or(if is_constant {
-                Shape::Constant
+                ScheduleShape::Constant
             } else {
-                Shape::default()
+                ScheduleShape::default()
             }),
         };
         let is_open_ended = script.is_some_and(|script| {
@@ -124,12 +124,12 @@ impl RunConfig {
             compute_threads: settings.cluster.compute_threads,
             evaluate_every: flags.evaluate_every.unwrap_or(1),
             overlap: !settings.compression.no_overlap,
-            interval: settings.mode.sync_every.map(|every| Interval { every, in_flight }),
+            interval: settings.mode.sync_every.map(|every| SyncInterval { every, in_flight }),
             share: script.and_then(|script| script.share),
             process_group: None,
         };
         let built_in = settings.data.model.as_deref().unwrap_or(DEFAULT_MODEL);
-        let model_name = if self.workload.has_custom_model() { OWN_MODEL } else { built_in };
+        let model_name = if self.workload.has_custom_model() { CUSTOM_MODEL } else { built_in };
         let model = Model::new(model_name, ModelSpec::placeholder().variables);
         let mut plan = Plan {
             format: FORMAT,
@@ -198,8 +198,8 @@ impl RunConfig {
                 let staleness = flags.staleness.map_or(Some(STALENESS), |OrInf(bound)| bound);
                 Mode::Ssp { staleness, scaling, compensation, in_flight }
             }
-            ModeName::Softsync => Mode::Softsync { buffer, scaling, stale: Stale::Kept },
-            ModeName::Batchsync => Mode::Softsync { buffer, scaling, stale: Stale::Late },
+            ModeName::Softsync => Mode::Softsync { buffer, scaling, stale: StaleGradientPolicy::Kept },
+            ModeName::Batchsync => Mode::Softsync { buffer, scaling, stale: StaleGradientPolicy::Late },
             ModeName::Fedavg => Mode::Fedavg(federated::fedavg(self, script)),
             ModeName::Fedbuff => Mode::Fedbuff { buffer, scaling, local: federated::local_work(self) },
             ModeName::Fedasync => Mode::Fedasync { scaling, local: federated::local_work(self) },

@@ -1,6 +1,6 @@
 //! Adapts a run's plan to a script that has opened a `torch.distributed` process group.
 
-use windlass_common::plan::{Every, Membership, Model, OWN_MODEL, Plan, ProcessGroup};
+use windlass_common::plan::{CUSTOM_MODEL, Cadence, Membership, Model, Plan, ProcessGroup};
 
 use super::model_spec::ModelSpec;
 use super::run_config::RunConfig;
@@ -28,7 +28,7 @@ impl RunConfig {
             plan.cluster.membership = Membership::Fixed;
         }
         if !self.given.has("checkpoint-every") {
-            (plan.checkpoints.every, plan.checkpoints.adaptive) = (Every::Never, false);
+            (plan.checkpoints.every, plan.checkpoints.adaptive) = (Cadence::Never, false);
         }
     }
 
@@ -39,7 +39,7 @@ impl RunConfig {
     pub(crate) fn adapt_to_process_group(&self, script: &ModelSpec, plan: &mut Plan) -> Outcome<()> {
         let Some(timeout_s) = script.process_group_timeout_s else { return Ok(()) };
         plan.training.process_group = Some(ProcessGroup::default());
-        plan.model = Model::new(OWN_MODEL, script.variables.clone());
+        plan.model = Model::new(CUSTOM_MODEL, script.variables.clone());
         self.apply_process_group_defaults(plan);
         if !self.given.has("stall-timeout") {
             let stall_s = &mut plan.cluster.stall_deadline_s;

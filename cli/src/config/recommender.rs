@@ -14,7 +14,7 @@ use super::run_config::{LR_FACTOR_MAX, RunConfig, utf8};
 use crate::error::{Failure, OrExit, Outcome};
 use crate::evaluation::ratings::RatingScorer;
 use crate::run_dir::{PLAN_FILE, read_plan};
-use crate::ui::format::counted;
+use crate::ui::format::pluralize;
 use crate::ui::remark_once;
 
 /// The default batch size. A rating is so cheap that smaller batches would spend their time on round trips.
@@ -133,9 +133,9 @@ impl RunConfig {
         check_partitions(plan)?;
         remark_once(&format!(
             "note: the training set has {} by {} for {} (columns: {described})",
-            counted(count, "rating"),
-            counted(users, "user"),
-            counted(items, "item"),
+            pluralize(count, "rating"),
+            pluralize(users, "user"),
+            pluralize(items, "item"),
         ));
         if files.test.is_none() {
             self.warn_if_split_differs(plan, "pass `--test-data` with ratings that neither run trains on");
@@ -193,7 +193,7 @@ pub(super) fn check_partitions(plan: &Plan) -> Outcome<()> {
     if u64::from(workers) > count {
         return Err(Failure::usage(format!(
             "{workers} workers cannot share {}",
-            counted(count, "training rating")
+            pluralize(count, "training rating")
         ))
         .with_hint("lower `--workers`"));
     }

@@ -1,7 +1,7 @@
 //! Applies the flags to the plan of a run that resumes.
 
 use windlass_common::exit::Exit;
-use windlass_common::plan::{Fedavg, Membership, Mode, OWN_MODEL, Partition, Plan};
+use windlass_common::plan::{CUSTOM_MODEL, Fedavg, Membership, Mode, Partition, Plan};
 
 use super::data::{Planned, needs_its_workload};
 use super::rules::{self, OnResume, RULES, Rule, Scope};
@@ -83,7 +83,7 @@ impl RunConfig {
     }
 
     fn check_workload(&self, plan: &Plan) -> Outcome<()> {
-        match (&self.workload, plan.model.name == OWN_MODEL) {
+        match (&self.workload, plan.model.name == CUSTOM_MODEL) {
             (Workload::BuiltIn, true) => {
                 Err(needs_its_workload(plan).with_hint("add `-- python train.py`, or `--worker-program`"))
             }

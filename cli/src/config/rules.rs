@@ -1,6 +1,6 @@
 //! Defines, in one table, which workloads and modes each flag applies to, and what it means when a run resumes.
 
-use windlass_common::plan::{Fedavg, LocalWork, Membership, Mode, OWN_MODEL, Plan};
+use windlass_common::plan::{CUSTOM_MODEL, Fedavg, LocalWork, Membership, Mode, Plan};
 use windlass_worker::data::OTHER_LABEL_COLUMNS;
 
 use super::federated::{cohort_of, hosting, local_work, weights};
@@ -95,7 +95,7 @@ pub(super) const RULES: &[Rule] = &[
     rule("decimal",            NoScript,        ANY,       Keeps(|c, p| c.schema().decimal == p.data.schema.decimal)).not_for_ratings(),
     rule("categories",         NoScript,        ANY,       Keeps(|c, p| c.agrees_with_categories(&p.data.schema.categories))).not_for_ratings(),
     rule("classes",            All,             ANY,       Keeps(|c, p| c.settings.data.classes.is_empty() || c.settings.data.classes == p.data.schema.classes)).not_for_ratings(),
-    rule("validation",         NoScript,        ANY,       Keeps(|c, p| p.model.name == OWN_MODEL || c.settings.data.validation == p.data.validation)),
+    rule("validation",         NoScript,        ANY,       Keeps(|c, p| p.model.name == CUSTOM_MODEL || c.settings.data.validation == p.data.validation)),
     rule("test-data",          Recommender,     ANY,       Changes),
     rule("user-column",        Recommender,     ANY,       Keeps(|c, p| p.ratings().is_some_and(|r| is_inherited(c, "user-column") || c.settings.ratings.user_column == r.columns.user))),
     rule("item-column",        Recommender,     ANY,       Keeps(|c, p| p.ratings().is_some_and(|r| is_inherited(c, "item-column") || c.settings.ratings.item_column == r.columns.item))),
@@ -203,7 +203,7 @@ impl Scope {
     pub(super) fn resuming(config: &RunConfig, plan: &Plan) -> Self {
         Self {
             mode: ModeName::of(&plan.mode),
-            has_custom_model: plan.model.name == OWN_MODEL,
+            has_custom_model: plan.model.name == CUSTOM_MODEL,
             is_recommender: plan.ratings().is_some(),
             has_interval: plan.training.interval.is_some(),
             ..Self::of(config)
@@ -340,7 +340,7 @@ fn same_scaling(config: &RunConfig, plan: &Plan) -> bool {
 
 fn same_model(config: &RunConfig, plan: &Plan) -> bool {
     match config.workload.has_custom_model() {
-        true => plan.model.name == OWN_MODEL,
+        true => plan.model.name == CUSTOM_MODEL,
         false if is_inherited(config, "model") => true,
         false => match &config.settings.data.model {
             Some(name) => *name == plan.model.name,

@@ -4,7 +4,7 @@ use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};
 
 use windlass_common::codec::Codec;
-use windlass_common::plan::{Checkpoints, Every, LogKeeps, OWN_MODEL, Plan};
+use windlass_common::plan::{CUSTOM_MODEL, Cadence, Checkpoints, LogRetention, Plan};
 use windlass_worker::data::built_in::MNIST;
 use windlass_worker::data::is_table;
 
@@ -82,7 +82,7 @@ pub(crate) struct RunConfig {
     /// Whether the mode was given as the `diloco` preset.
     pub(super) is_diloco: bool,
     pub(super) checkpoints: Checkpoints,
-    pub(super) log: LogKeeps,
+    pub(super) log: LogRetention,
     /// The plan of `--plan`, which takes the place of `settings`.
     pub(crate) stored_plan: Option<Plan>,
     /// The model of `--init-from`.
@@ -141,8 +141,8 @@ impl RunConfig {
                 keep: flags.keep,
             },
             log: match flags.log {
-                LogFlag::Newest => LogKeeps::Newest,
-                LogFlag::All => LogKeeps::All,
+                LogFlag::Newest => LogRetention::Newest,
+                LogFlag::All => LogRetention::All,
             },
             stored_plan: flags.plan.as_deref().map(read_plan).transpose()?,
             ..Self::without_checkpoints(workload, flags.training.clone(), given)
@@ -165,7 +165,7 @@ impl RunConfig {
             given,
             is_diloco,
             checkpoints: Checkpoints::default(),
-            log: LogKeeps::Newest,
+            log: LogRetention::Newest,
             stored_plan: None,
             init_from: None,
             ranks: None,
@@ -247,7 +247,7 @@ impl RunConfig {
         }
         let model = match &self.workload {
             Workload::Script { command } => script_name(command),
-            Workload::Executable { model: Some(_), .. } => OWN_MODEL.to_owned(),
+            Workload::Executable { model: Some(_), .. } => CUSTOM_MODEL.to_owned(),
             _ => built_in_name(&self.settings),
         };
         format!("{model}-{}", self.settings.mode.name)
@@ -288,7 +288,7 @@ pub(super) fn workload(flags: &TrainingFlags, program: Option<&Path>) -> Outcome
 /// Replaces `--mode diloco` with the settings that it stands for, except those that the user typed.
 fn expand_diloco(settings: &mut TrainingFlags, given: &Given) {
     settings.mode.name = ModeName::Sync;
-    settings.mode.sync_every.get_or_insert(Every::Steps(100));
+    settings.mode.sync_every.get_or_insert(Cadence::Steps(100));
     settings.optimization.lr.get_or_insert(LearningRate::Value(0.7));
     if !given.has("membership") {
         settings.cluster.membership = MembershipFlag::Elastic;

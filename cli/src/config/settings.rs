@@ -3,9 +3,9 @@
 use windlass_common::exit::Exit;
 use windlass_common::layout::{Layout, Variable};
 use windlass_common::optimizer::Optimizer;
-use windlass_common::placement::{BUCKET_SHARD_MIN, Placement, SHARDS_MAX};
+use windlass_common::placement::{BUCKET_SHARD_PARAMETERS_MIN, Placement, SHARDS_MAX};
 use windlass_common::plan::{
-    Decimal, POLYNOMIAL_EXPONENT, Partition, Plan, SERVERS_MAX, Schema, StalenessScaling, Topology,
+    DecimalSeparator, POLYNOMIAL_EXPONENT, Partition, Plan, SERVERS_MAX, Schema, StalenessScaling, Topology,
 };
 
 use super::recommender;
@@ -80,8 +80,8 @@ impl RunConfig {
             categories: flags.categories.iter().cloned().collect(),
             dropped: flags.drop_column.clone(),
             decimal: flags.decimal.map(|flag| match flag {
-                DecimalFlag::Point => Decimal::Point,
-                DecimalFlag::Comma => Decimal::Comma,
+                DecimalFlag::Point => DecimalSeparator::Point,
+                DecimalFlag::Comma => DecimalSeparator::Comma,
             }),
             missing: (flags.missing == MissingFlag::Mean).then(Vec::new),
             ..Schema::default()
@@ -147,5 +147,5 @@ pub(crate) fn default_shards_per_server(plan: &Plan) -> u32 {
     }
     let servers = plan.cluster.shard_servers().max(1);
     let per_server = plan.layout().map_or(0, |layout| layout.total()) / u64::from(servers);
-    (per_server / BUCKET_SHARD_MIN).min(BUCKETS.min(SHARDS_MAX / servers).into()).max(1) as u32
+    (per_server / BUCKET_SHARD_PARAMETERS_MIN).min(BUCKETS.min(SHARDS_MAX / servers).into()).max(1) as u32
 }

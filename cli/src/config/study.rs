@@ -2,10 +2,10 @@
 
 use windlass_common::exit::Exit;
 use windlass_common::plan::{
-    Aggregation, Checkpoints, EVALUATE_NEVER, Every, Heterogeneity, Hosting, KEEP_ALL, Membership, Mode,
-    OWN_MODEL, Partition, Plan, ROUNDS_MAX, SITES_MAX, Sampler, Scale, Study,
+    Aggregation, CUSTOM_MODEL, Cadence, Checkpoints, EVALUATE_NEVER, FeatureScale, Heterogeneity, Hosting,
+    KEEP_ALL, Membership, Mode, Partition, Plan, ROUNDS_MAX, SITES_MAX, Sampler, Study,
 };
-use windlass_common::schedule::Shape;
+use windlass_common::schedule::ScheduleShape;
 
 use super::model_spec::ModelSpec;
 use super::run_config::{RunConfig, Workload};
@@ -97,7 +97,7 @@ pub(crate) fn new_plan(
 
 /// Takes over a plan of `windlass plan`.
 fn adopt(mut plan: Plan, given: &Given) -> Outcome<Plan> {
-    let is_plain = plan.model.name != OWN_MODEL && plan.heterogeneity == Heterogeneity::default();
+    let is_plain = plan.model.name != CUSTOM_MODEL && plan.heterogeneity == Heterogeneity::default();
     if !is_plain || plan.clients.partition != Partition::Own || given.has("data") {
         return Err(Failure::usage("`--plan` requires a built-in model, no emulation and no `--data`")
             .with_hint("write the plan with `windlass plan --mode fedavg --partition own`"));
@@ -131,7 +131,7 @@ fn make_study(plan: &mut Plan) -> Outcome<()> {
     if let Mode::Fedavg(fedavg) = &mut plan.mode {
         (fedavg.cohort, fedavg.asked, fedavg.quorum) = (SITES_MAX, SITES_MAX, 1);
         (fedavg.sampler, fedavg.hosting) = (Sampler::Uniform, Hosting::Fixed);
-    } else if plan.schedule.shape != Shape::Constant || plan.schedule.warm_up > 0.0 {
+    } else if plan.schedule.shape != ScheduleShape::Constant || plan.schedule.warm_up > 0.0 {
         return Err(Failure::usage("`--schedule` and `--warmup` require `--mode fedavg` in a study"));
     } else {
         plan.training.passes = f64::INFINITY;
@@ -147,7 +147,7 @@ fn make_study(plan: &mut Plan) -> Outcome<()> {
 }
 
 /// Whether a scale depends on the data that it was computed from. Only the divisor of pixels does not.
-pub(crate) fn is_fitted(scale: &Scale) -> bool {
+pub(crate) fn is_fitted(scale: &FeatureScale) -> bool {
     scale.means.iter().any(|&mean| mean != 0.0)
         || scale.deviations.iter().any(|&deviation| deviation != 255.0)
 }
@@ -190,7 +190,7 @@ pub(crate) fn with_settings(mut plan: Plan, flags: &ServeFlags, given: &Given) -
         study.steps =
             Some(federated.rounds.ok_or_else(|| Failure::usage("a new study requires `--rounds`"))?);
     }
-    let every = if study.is_combiner { Every::Never } else { Every::Steps(1) };
+    let every = if study.is_combiner { Cadence::Never } else { Cadence::Steps(1) };
     plan.checkpoints = Checkpoints { every, adaptive: false, keep: source.keep };
     plan.training.evaluate_every = if source.keep == KEEP_ALL { 1 } else { EVALUATE_NEVER };
     plan.aggregation.norm_max = Some(flags.norm_max).filter(|&factor| factor != f64::INFINITY);

@@ -4,12 +4,13 @@ use std::collections::BTreeSet;
 
 use clap::Args;
 use windlass_common::exit::Exit;
-use windlass_common::layout::{Initial, Variable};
+use windlass_common::layout::{Initializer, Variable};
 use windlass_common::optimizer::Optimizer;
 use windlass_common::plan::{
-    Every, Fedavg, Hosting, LogKeeps, Membership, Mode, Plan, ROUNDS_MAX, Share, StalenessScaling, Weights,
+    Cadence, ClientWeighting, Fedavg, Hosting, LogRetention, Membership, Mode, Plan, ROUNDS_MAX,
+    ShareStrategy, StalenessScaling,
 };
-use windlass_common::schedule::{Schedule, Shape};
+use windlass_common::schedule::{Schedule, ScheduleShape};
 
 use super::rules::{OnResume, RULES};
 use super::*;
@@ -45,7 +46,7 @@ fn fedavg(plan: Plan) -> Fedavg {
 }
 
 fn script(elements: u64) -> ModelSpec {
-    ModelSpec { variables: vec![Variable::new("w", &[elements], Initial::Zeros)], ..ModelSpec::default() }
+    ModelSpec { variables: vec![Variable::new("w", &[elements], Initializer::Zeros)], ..ModelSpec::default() }
 }
 
 #[test]
@@ -61,12 +62,12 @@ fn a_server_has_a_shard_for_each_mebibyte_by_default_unless_the_script_averages(
         let spec = ModelSpec { share: Some(share), ..script(elements) };
         config(&format!("{flags} -- script")).plan("run", Some(&spec)).unwrap().plan.cluster.shards_per_server
     };
-    assert_eq!(shards("", Share::Gradients, (4 << 18) - 1), 1);
-    assert_eq!(shards("", Share::Gradients, 4 << 18), 2);
-    assert_eq!(shards("--servers 1 --mode diloco", Share::Updates, 4 << 18), 4);
-    assert_eq!(shards("--mode async", Share::Gradients, 1 << 30), 8);
-    assert_eq!(shards("--shards-per-server 1", Share::Gradients, 1 << 30), 1);
-    assert_eq!(shards("", Share::Average, 1 << 30), 1);
+    assert_eq!(shards("", ShareStrategy::Gradients, (4 << 18) - 1), 1);
+    assert_eq!(shards("", ShareStrategy::Gradients, 4 << 18), 2);
+    assert_eq!(shards("--servers 1 --mode diloco", ShareStrategy::Updates, 4 << 18), 4);
+    assert_eq!(shards("--mode async", ShareStrategy::Gradients, 1 << 30), 8);
+    assert_eq!(shards("--shards-per-server 1", ShareStrategy::Gradients, 1 << 30), 1);
+    assert_eq!(shards("", ShareStrategy::Average, 1 << 30), 1);
 }
 
 #[test]
@@ -79,7 +80,7 @@ fn the_defaults_are_the_documented_ones() {
         (plan.schedule, plan.optimizer),
         (Schedule { rate: 0.3, ..Schedule::default() }, Optimizer::default())
     );
-    assert_eq!((plan.checkpoints.every, plan.checkpoints.keep), (Every::Seconds(60), 2));
+    assert_eq!((plan.checkpoints.every, plan.checkpoints.keep), (Cadence::Seconds(60), 2));
     assert_eq!(config("").base_name(), "2nn-sync");
     assert_eq!(config("--model mlp:784-30-10 --mode ssp").base_name(), "mlp-784-30-10-ssp");
 }
@@ -156,9 +157,12 @@ fn fedavg_has_the_documented_defaults() {
     assert_eq!(with("--batch-size inf").local.batch, None);
     let weights = ["", "--sampler by-size", "--sampler by-size --client-weighting examples"]
         .map(|flags| with(flags).weights);
-    assert_eq!(weights, [Weights::Examples, Weights::Uniform, Weights::Examples]);
+    assert_eq!(weights, [ClientWeighting::Examples, ClientWeighting::Uniform, ClientWeighting::Examples]);
     assert_eq!(fedavg(draft("--mode fedavg --clients 100000 --cohort 16384 --servers 1")).asked, 16_384);
-    assert_eq!(draft("--mode fedavg").schedule, Schedule { rate: 1.0, warm_up: 0.0, shape: Shape::Constant });
+    assert_eq!(
+        draft("--mode fedavg").schedule,
+        Schedule { rate: 1.0, warm_up: 0.0, shape: ScheduleShape::Constant }
+    );
 }
 
 #[test]
@@ -183,7 +187,7 @@ fn diloco_is_a_preset_that_flags_override() {
     let interval = plan.training.interval.unwrap();
     assert_eq!(
         (plan.mode, interval.every, interval.in_flight),
-        (Mode::Sync { backup: 0 }, Every::Steps(100), 2)
+        (Mode::Sync { backup: 0 }, Cadence::Steps(100), 2)
     );
     assert_eq!(
         (plan.optimizer.name(), plan.cluster.membership),
@@ -310,7 +314,7 @@ fn a_resumed_run_takes_the_flags_that_may_change() {
     );
     assert_eq!(
         (plan.checkpoints.every, plan.checkpoints.keep, plan.log),
-        (Every::Steps(9), 7, LogKeeps::All)
+        (Cadence::Steps(9), 7, LogRetention::All)
     );
     assert_eq!(before.differs_in_training(&plan), None);
     let elastic = draft("--workers 2 --membership elastic");
@@ -468,18 +472,21 @@ fn in_fedavg_each_worker_of_a_script_is_a_client_until_it_ends() {
     assert!(plan.is_open());
     assert_eq!(
         (plan.clients.count, plan.training.evaluate_every, plan.training.share),
-        (4, 1, Some(Share::Updates))
+        (4, 1, Some(ShareStrategy::Updates))
     );
     let rounds = fedavg(plan);
     assert_eq!((rounds.rounds, rounds.cohort, rounds.quorum), (ROUNDS_MAX, 4, 4));
-    assert_eq!((rounds.hosting, rounds.weights), (Hosting::Fixed, Weights::Examples));
+    assert_eq!((rounds.hosting, rounds.weights), (Hosting::Fixed, ClientWeighting::Examples));
     assert_eq!(script_plan("--mode fedbuff", "updates").training.evaluate_every, 600);
 
     let unknown_size = ModelSpec { examples: 0, ..script_spec("updates") };
     let weights = |flags| {
         fedavg(planned(&format!("--mode fedavg --sync-every 5 {flags}"), &unknown_size).unwrap()).weights
     };
-    assert_eq!(["", "--client-weighting examples"].map(weights), [Weights::Uniform, Weights::Examples]);
+    assert_eq!(
+        ["", "--client-weighting examples"].map(weights),
+        [ClientWeighting::Uniform, ClientWeighting::Examples]
+    );
 }
 
 #[test]

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use windlass_common::wire::{Phase, Profile, Status, WorkerStatus};
-use windlass_worker::observer::{Observer, Seen};
+use windlass_worker::observer::{Observer, StatusEvent};
 
 use crate::run_dir::COORDINATOR_FILE;
 use crate::run_dir::discovery::RunAddress;
@@ -91,7 +91,7 @@ impl StatusFeed {
         let Ok(mut statuses) = connecting.await else { return };
         let connected_at = Instant::now();
         while self.is_in_use()
-            && let Ok(Seen::Status(status)) = statuses.next().await
+            && let Ok(StatusEvent::Status(status)) = statuses.next().await
         {
             let (mut state, at_s) = (self.state.lock(), connected_at.elapsed().as_secs_f64());
             if status.phase == Phase::Training {

@@ -6,7 +6,7 @@ use std::path::Path;
 use windlass_common::ids::ShardId;
 use windlass_common::plan::{Mode, Plan};
 use windlass_common::records::{COMPLETED, CurvePoint, Evaluation, Event, EventLine, PushRecord, Summary};
-use windlass_report::live::{LivePoint, Mark, Position};
+use windlass_report::live::{EventMarker, LivePoint, RunPosition};
 
 use super::files::JsonFile;
 use super::rounds::Rounds;
@@ -90,24 +90,24 @@ struct PushSums {
 
 impl History {
     /// The run's progress at this time, interpolated between the surrounding points.
-    pub(super) fn position(&self, at_us: u64) -> Position {
+    pub(super) fn position(&self, at_us: u64) -> RunPosition {
         let at_s = self.elapsed_s(at_us);
         let next = self.curve.partition_point(|point| point.position.at_s <= at_s);
-        let origin = Position { wire_bytes: self.progress.map(|_| 0), ..Position::default() };
+        let origin = RunPosition { wire_bytes: self.progress.map(|_| 0), ..RunPosition::default() };
         let before = next.checked_sub(1).map_or(origin, |last| self.curve[last].position);
         let Some(after) = self.curve.get(next).map(|point| point.position) else {
-            return Position { at_s, ..before };
+            return RunPosition { at_s, ..before };
         };
         let fraction = (at_s - before.at_s) / (after.at_s - before.at_s);
         let interpolate =
             |(from, to): (u64, u64)| (from as f64 + fraction * (to as f64 - from as f64)) as u64;
         let wire_bytes = before.wire_bytes.zip(after.wire_bytes).map(interpolate);
-        Position { at_s, examples: interpolate((before.examples, after.examples)), wire_bytes }
+        RunPosition { at_s, examples: interpolate((before.examples, after.examples)), wire_bytes }
     }
 
-    pub(super) fn marks(&self) -> Vec<Mark> {
+    pub(super) fn marks(&self) -> Vec<EventMarker> {
         let marks = self.marks.iter().cloned();
-        marks.map(|(at_us, kind, what)| Mark { position: self.position(at_us), kind, what }).collect()
+        marks.map(|(at_us, kind, what)| EventMarker { position: self.position(at_us), kind, what }).collect()
     }
 
     /// Seconds since the start of the run, excluding pauses.
@@ -157,7 +157,7 @@ impl History {
         let previous_count = self.progress.replace(point).map_or(0, |previous| previous.wire_bytes);
         let total = self.curve.last().and_then(|last| last.position.wire_bytes).unwrap_or(0);
         let wire_bytes = Some(total + point.wire_bytes.saturating_sub(previous_count));
-        let position = Position { at_s: self.elapsed_s(at_us), examples: point.examples, wire_bytes };
+        let position = RunPosition { at_s: self.elapsed_s(at_us), examples: point.examples, wire_bytes };
         let CurvePoint { steps, loss, staleness, rate, .. } = point;
         self.add_point(LivePoint {
             position,
@@ -182,7 +182,7 @@ impl History {
                 [loss, staleness].map(|sum| Some(sum / count).filter(|mean| mean.is_finite()));
             // Traffic before the first push is negligible.
             let wire_bytes = self.curve.is_empty().then_some(0);
-            let position = Position { at_s, examples: push.examples_applied.0, wire_bytes };
+            let position = RunPosition { at_s, examples: push.examples_applied.0, wire_bytes };
             let steps = push.version.map_or(0, |version| version.0);
             self.add_point(LivePoint { position, steps, loss, staleness, ..LivePoint::default() });
         }
@@ -247,7 +247,7 @@ mod tests {
         ]);
         assert_eq!(
             history.position(901_000_000),
-            Position { at_s: 11.0, examples: 150, wire_bytes: Some(5500) }
+            RunPosition { at_s: 11.0, examples: 150, wire_bytes: Some(5500) }
         );
         assert_eq!(history.curve[2].steps_per_s, Some(5.0));
         assert_eq!(Vec::from_iter(history.marks().iter().map(|mark| mark.kind)), ["failure", "recovery"]);

@@ -4,12 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use windlass_common::ids::{ShardId, WorkerId};
 use windlass_common::plan::Plan;
-use windlass_common::recorder::WORKER_SPANS;
-use windlass_common::wire::{Profile, Source, Span, Status, Times, Wait, WorkerStatus};
-use windlass_report::live::{Breakdown, LiveShard, LiveSlice, LiveSpan, LiveWorker};
+use windlass_common::recorder::WORKER_SPANS_MAX;
+use windlass_common::wire::{ActivityTimes, Profile, ProfileSource, Span, Status, WaitReason, WorkerStatus};
+use windlass_report::live::{LiveShard, LiveSlice, LiveSpan, LiveWorker, TimeBreakdown};
 
 use super::feed::Sample;
-use crate::ui::format::counted;
+use crate::ui::format::pluralize;
 
 /// About this many slices are listed, starting with the first variables.
 const SLICES_MAX: usize = 1000;
@@ -20,8 +20,8 @@ fn seconds(us: u64) -> f64 {
     us as f64 / 1e6
 }
 
-pub(super) fn breakdown(times: &Times) -> Breakdown {
-    Breakdown {
+pub(super) fn breakdown(times: &ActivityTimes) -> TimeBreakdown {
+    TimeBreakdown {
         pushes: times.pushes,
         pull_s: seconds(times.pull_us),
         compute_s: seconds(times.compute_us),
@@ -33,7 +33,7 @@ pub(super) fn breakdown(times: &Times) -> Breakdown {
 }
 
 /// Finds a profile. The coordinator sorts profiles by source.
-fn profile(profiles: &[Profile], source: Source) -> Option<&Profile> {
+fn profile(profiles: &[Profile], source: ProfileSource) -> Option<&Profile> {
     profiles.get(profiles.binary_search_by_key(&source, |profile| profile.source).ok()?)
 }
 
@@ -70,7 +70,7 @@ pub(super) fn update_shards(shards: &mut [LiveShard], status: &Status, profiles:
         [shard.queue, shard.held, shard.parked] = [report.queue, report.held, report.parked].map(Some);
         (shard.version, shard.bytes) = (Some(report.version.0), Some(report.bytes));
         shard.silent_s = Some(seconds(report.silent_us));
-        let total = profile(profiles, Source::Shard(report.shard)).map(|profile| profile.total);
+        let total = profile(profiles, ProfileSource::Shard(report.shard)).map(|profile| profile.total);
         shard.update_s =
             total.filter(|total| total.pushes > 0).map(|t| seconds(t.update_us) / t.pushes as f64);
     }
@@ -82,7 +82,7 @@ pub(super) fn workers(
     profiles: &[Profile],
     window: Option<(&Sample, &Sample)>,
 ) -> Vec<LiveWorker> {
-    let waits: BTreeMap<WorkerId, &Wait> = status.blocked.iter().map(|b| (b.worker, &b.wait)).collect();
+    let waits: BTreeMap<WorkerId, &WaitReason> = status.blocked.iter().map(|b| (b.worker, &b.wait)).collect();
     let mut waiters = BTreeMap::<WorkerId, BTreeSet<WorkerId>>::new();
     for blocked in &status.blocked {
         for &other in blocked.wait.workers() {
@@ -91,7 +91,7 @@ pub(super) fn workers(
     }
     let start_us = timeline_start(profiles);
     let worker = |worker: &WorkerStatus| {
-        let profile = profile(profiles, Source::Worker(worker.worker));
+        let profile = profile(profiles, ProfileSource::Worker(worker.worker));
         let times = profile.map(|profile| breakdown(&profile.total)).unwrap_or_default();
         let all = (times.pushes, worker.bytes_up + worker.bytes_down, times.total_s());
         let (pushes, bytes, elapsed_s) =
@@ -131,9 +131,10 @@ fn spans(profile: &Profile) -> impl Iterator<Item = &Span> {
 
 /// The earliest time from which every worker still has all its spans, so that the timeline has no gaps.
 fn timeline_start(profiles: &[Profile]) -> u64 {
-    let workers = || profiles.iter().filter(|profile| matches!(profile.source, Source::Worker(_)));
+    let workers = || profiles.iter().filter(|profile| matches!(profile.source, ProfileSource::Worker(_)));
     let first = |profile| spans(profile).next().map(|span| span.start_us);
-    let of_full_buffers = workers().filter(|profile| profile.spans.len() >= WORKER_SPANS).filter_map(first);
+    let of_full_buffers =
+        workers().filter(|profile| profile.spans.len() >= WORKER_SPANS_MAX).filter_map(first);
     of_full_buffers.max().or_else(|| workers().filter_map(first).min()).unwrap_or(0)
 }
 
@@ -142,7 +143,7 @@ fn deltas(worker: WorkerId, (first, last): (&Sample, &Sample)) -> Option<(u64, u
     let counts = |sample: &Sample| {
         let status = sample.workers[sample.workers.binary_search_by_key(&worker, |w| w.worker).ok()?];
         Some((
-            profile(&sample.profiles, Source::Worker(worker))?.total.pushes,
+            profile(&sample.profiles, ProfileSource::Worker(worker))?.total.pushes,
             status.bytes_up + status.bytes_down,
         ))
     };
@@ -150,19 +151,19 @@ fn deltas(worker: WorkerId, (first, last): (&Sample, &Sample)) -> Option<(u64, u
     (elapsed_s > 0.0).then_some((now.0.checked_sub(before.0)?, now.1.checked_sub(before.1)?, elapsed_s))
 }
 
-fn describe(wait: &Wait) -> String {
+fn describe(wait: &WaitReason) -> String {
     let more = wait.workers().len().saturating_sub(NAMED_MAX);
     let named = wait.workers().iter().take(NAMED_MAX).map(ToString::to_string);
     let named = Vec::from_iter(named.chain((more > 0).then(|| format!("{more} more")))).join(", ");
     match wait {
-        Wait::Start => "all processes to join".into(),
-        Wait::Pushes { .. } => named,
-        Wait::Close { .. } => "the coordinator to close the step".into(),
-        Wait::Cohort { .. } => "a round that selects one of its clients".into(),
-        Wait::Slowest { clock, needed, .. } => {
-            format!("{named}, {} behind", counted(needed.0.saturating_sub(clock.0), "step"))
+        WaitReason::Start => "all processes to join".into(),
+        WaitReason::Pushes { .. } => named,
+        WaitReason::Close { .. } => "the coordinator to close the step".into(),
+        WaitReason::Cohort { .. } => "a round that selects one of its clients".into(),
+        WaitReason::Slowest { clock, needed, .. } => {
+            format!("{named}, {} behind", pluralize(needed.0.saturating_sub(clock.0), "step"))
         }
-        Wait::Call { tag, .. } => format!("{named}, while {tag}"),
-        Wait::Result { .. } => format!("{named} to finish"),
+        WaitReason::Call { tag, .. } => format!("{named}, while {tag}"),
+        WaitReason::Result { .. } => format!("{named} to finish"),
     }
 }

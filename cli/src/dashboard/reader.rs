@@ -4,13 +4,13 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use windlass_common::ids::{Examples, Step};
-use windlass_common::plan::{OWN_MODEL, Plan};
+use windlass_common::plan::{CUSTOM_MODEL, Plan};
 use windlass_common::records::{Evaluation, Summary};
-use windlass_common::schedule::Shape;
+use windlass_common::schedule::ScheduleShape;
 use windlass_common::wire::{Profile, Status, TableStatus, WorkerState};
 use windlass_ps::{LastStatus, STATUS_FILE};
 use windlass_report::live::{
-    KeptModel, LiveClient, LiveEvaluation, LiveRun, LiveTable, LiveWorker, Position,
+    LiveClient, LiveEvaluation, LiveRun, LiveTable, LiveWorker, RunPosition, SavedModel,
 };
 
 use super::feed::{LiveState, Sample, StatusFeed};
@@ -140,7 +140,7 @@ impl RunSnapshot {
     fn add_log(&mut self, plan: &Plan, history: &History, evaluations: &[Evaluation]) {
         let run = &mut self.run;
         (run.model, run.mode) = (plan.model.name.clone(), plan.mode_label());
-        run.is_custom_model = plan.model.name == OWN_MODEL;
+        run.is_custom_model = plan.model.name == CUSTOM_MODEL;
         (run.is_federated, run.shards) = (plan.mode.local().is_some(), processes::planned_shards(plan));
         (run.curve, run.marks, run.rounds) =
             (history.curve.clone(), history.marks(), history.rounds.recent());
@@ -151,7 +151,7 @@ impl RunSnapshot {
         (run.steps, run.examples) = (last.steps, last.position.examples);
         run.examples_wasted = history.progress.map_or(0, |point| point.examples_wasted);
         run.evaluations.extend(evaluations.iter().map(|evaluation| LiveEvaluation {
-            position: Position { examples: evaluation.examples, ..history.position(evaluation.at_us) },
+            position: RunPosition { examples: evaluation.examples, ..history.position(evaluation.at_us) },
             accuracy: evaluation.metrics.accuracy,
             loss: evaluation.metrics.loss,
         }));
@@ -242,11 +242,12 @@ fn live_table(table: &TableStatus) -> LiveTable {
 /// scaled. Its plan holds a constant 1, which the log repeats until a push brings another learning rate.
 fn placeholder_lr(plan: &Plan) -> Option<f64> {
     let schedule = &plan.schedule;
-    let is_identity = schedule.rate == 1.0 && schedule.shape == Shape::Constant && schedule.warm_up == 0.0;
-    (plan.model.name == OWN_MODEL && is_identity).then_some(schedule.rate)
+    let is_identity =
+        schedule.rate == 1.0 && schedule.shape == ScheduleShape::Constant && schedule.warm_up == 0.0;
+    (plan.model.name == CUSTOM_MODEL && is_identity).then_some(schedule.rate)
 }
 
-fn saved_models(directory: &Path, plan: &Plan, evaluations: &[Evaluation]) -> Vec<KeptModel> {
+fn saved_models(directory: &Path, plan: &Plan, evaluations: &[Evaluation]) -> Vec<SavedModel> {
     let position = |e: &Evaluation| plan.goal().position(Step(e.step.unwrap_or(0)), Examples(e.examples));
     let describe = |model: model_history::ModelFile| {
         let evaluation = match model.position {
@@ -257,7 +258,7 @@ fn saved_models(directory: &Path, plan: &Plan, evaluations: &[Evaluation]) -> Ve
             }
         };
         let accuracy = evaluation.and_then(|evaluation| evaluation.metrics.accuracy);
-        Some(KeptModel { bytes: model.path.metadata().ok()?.len(), file: model.name, accuracy })
+        Some(SavedModel { bytes: model.path.metadata().ok()?.len(), file: model.name, accuracy })
     };
     model_history::list(directory).into_iter().take(MODELS_MAX).filter_map(describe).collect()
 }
@@ -277,7 +278,8 @@ mod tests {
             let directory = tempfile::tempdir().unwrap();
             let mut plan = plan_of_model("softmax", 1, 1);
             plan.model.name = model.into();
-            (plan.schedule.rate, plan.schedule.shape, plan.schedule.warm_up) = (1.0, Shape::Constant, 0.0);
+            (plan.schedule.rate, plan.schedule.shape, plan.schedule.warm_up) =
+                (1.0, ScheduleShape::Constant, 0.0);
             fs::write(directory.path().join(PLAN_FILE), plan.to_text()).unwrap();
             let lines = [1.0, 0.5].map(|lr| {
                 let event = Event::Progress(CurvePoint { rate: Some(lr), ..CurvePoint::default() });
@@ -287,7 +289,7 @@ mod tests {
             let snapshot = RunFiles::new(directory.path()).snapshot(&LiveState::default());
             Vec::from_iter(snapshot.run.curve.iter().map(|point| point.rate))
         };
-        assert_eq!(learning_rates(OWN_MODEL), [None, Some(0.5)]);
+        assert_eq!(learning_rates(CUSTOM_MODEL), [None, Some(0.5)]);
         assert_eq!(learning_rates("softmax"), [Some(1.0), Some(0.5)]);
     }
 }

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use windlass_common::ids::ClientId;
-use windlass_common::plan::{Mode, Weights};
+use windlass_common::plan::{ClientWeighting, Mode};
 use windlass_common::records::{Event, EventLine, PushRecord, RoundRecord};
-use windlass_common::wire::Source;
+use windlass_common::wire::ProfileSource;
 use windlass_report::live::{CohortMember, LiveClient, LiveRound};
 
 use super::processes::breakdown;
@@ -58,7 +58,8 @@ impl Rounds {
             (Event::Closed(record) | Event::Abandoned(record), Mode::Fedavg(_)) => self.close(at_us, record),
             (Event::Applied(push), Mode::Fedavg(fedavg)) => {
                 self.client(push.client).loss = push.loss.map(f64::from);
-                let weight = if fedavg.weights == Weights::Uniform { 1.0 } else { push.examples.into() };
+                let weight =
+                    if fedavg.weights == ClientWeighting::Uniform { 1.0 } else { push.examples.into() };
                 self.rounds.entry(push.step.0).and_modify(|round| {
                     round.total_weight += weight;
                     round.set_outcome(push.client, "used", Some(weight));
@@ -94,7 +95,7 @@ impl Rounds {
             (Event::Times { source, rounds }, _) => {
                 for (step, times) in rounds {
                     self.rounds.entry(step.0).and_modify(|round| match source {
-                        Source::Worker(_) => round.data.client_times += breakdown(times),
+                        ProfileSource::Worker(_) => round.data.client_times += breakdown(times),
                         _ => round.data.server_times += breakdown(times),
                     });
                 }

@@ -86,7 +86,7 @@ async fn page(
     headers: HeaderMap,
     sections: impl FnOnce(&View) -> Option<Vec<Section>> + Clone + Send + 'static,
 ) -> HttpResult {
-    let view = View::of_fields(|name| fields.get(name).map(String::as_str));
+    let view = View::from_query(|name| fields.get(name).map(String::as_str));
     let render = move || sections(&view);
     if headers.get(header::ACCEPT).is_none_or(|accept| accept != "text/event-stream") {
         return Ok(Html(live::page(&title, &blocking(render).await?)).into_response());

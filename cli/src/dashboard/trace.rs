@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 use windlass_common::exit::Exit;
 use windlass_common::ids::ShardId;
-use windlass_common::wire::{Activity, Source, Span};
+use windlass_common::wire::{Activity, ProfileSource, Span};
 use windlass_report::live::LiveRun;
 
 use super::reader::{RunReader, RunSnapshot};
@@ -50,7 +50,7 @@ pub(super) fn to_json(RunSnapshot { run, profiles }: &RunSnapshot) -> Value {
     let spans =
         || profiles.iter().flat_map(|profile| profile.spans.iter().map(|span| (profile.source, span)));
     let origin_us = spans().map(|(_, span)| span.start_us).min().unwrap_or(0);
-    let tracks: BTreeMap<Source, Track> =
+    let tracks: BTreeMap<ProfileSource, Track> =
         profiles.iter().map(|p| (p.source, Track::new(p.source, run))).collect();
     let mut events = Vec::new();
     for Track { pid, tid, process, thread } in tracks.values() {
@@ -85,18 +85,18 @@ pub(super) fn to_json(RunSnapshot { run, profiles }: &RunSnapshot) -> Value {
 }
 
 /// Connects the computation of each push to its update on each shard, and that update to the standby.
-fn arrows<'a>(spans: &[(Source, &'a Span)]) -> Vec<[(Source, &'a Span); 2]> {
+fn arrows<'a>(spans: &[(ProfileSource, &'a Span)]) -> Vec<[(ProfileSource, &'a Span); 2]> {
     let ends = spans.iter().filter(|(_, span)| matches!(span.activity, Activity::Compute | Activity::Update));
     let ends: HashMap<_, _> =
         ends.map(|&(source, span)| ((source, span.step, span.push), (source, span))).collect();
     let mut arrows = Vec::new();
     for &update in spans {
-        let (Source::Shard(shard), &Span { step, push, .. }) = update else { continue };
-        let computed = push.and_then(|(worker, _)| ends.get(&(Source::Worker(worker), step, push)));
+        let (ProfileSource::Shard(shard), &Span { step, push, .. }) = update else { continue };
+        let computed = push.and_then(|(worker, _)| ends.get(&(ProfileSource::Worker(worker), step, push)));
         arrows.extend(computed.map(|&computed| [computed, update]));
         // In sync mode a standby receives the mean of a step instead of the individual pushes.
         let copied =
-            [push, None].into_iter().find_map(|push| ends.get(&(Source::Standby(shard), step, push)));
+            [push, None].into_iter().find_map(|push| ends.get(&(ProfileSource::Standby(shard), step, push)));
         arrows.extend(copied.map(|&copied| [update, copied]));
     }
     arrows
@@ -111,10 +111,10 @@ struct Track {
 }
 
 impl Track {
-    fn new(source: Source, run: &LiveRun) -> Self {
+    fn new(source: ProfileSource, run: &LiveRun) -> Self {
         let shard_info = |shard: ShardId| run.shards.get(shard.index());
         let (server, tid, thread) = match source {
-            Source::Worker(worker) => {
+            ProfileSource::Worker(worker) => {
                 // Trace viewers reserve ID 0 for the kernel's idle task.
                 return Self {
                     pid: worker.0 + 1,
@@ -123,8 +123,10 @@ impl Track {
                     thread: worker.to_string(),
                 };
             }
-            Source::Shard(shard) => (shard_info(shard).map(|s| s.server), 2 * shard.0, shard.to_string()),
-            Source::Standby(shard) => {
+            ProfileSource::Shard(shard) => {
+                (shard_info(shard).map(|s| s.server), 2 * shard.0, shard.to_string())
+            }
+            ProfileSource::Standby(shard) => {
                 (shard_info(shard).and_then(|s| s.standby), 2 * shard.0 + 1, format!("standby {}", shard.0))
             }
         };

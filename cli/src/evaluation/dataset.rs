@@ -5,7 +5,7 @@ use std::path::Path;
 use windlass_common::exit::Exit;
 use windlass_common::plan::{Partition, Plan};
 use windlass_worker::data::partition::ClassTable;
-use windlass_worker::data::{self, Data, built_in, check_fit};
+use windlass_worker::data::{self, Data, built_in, check_input_shape};
 use windlass_worker::models::{MatrixFactorization, by_name};
 
 use super::scorer::{ClientSplit, Scorer};
@@ -29,7 +29,7 @@ pub(crate) fn split(plan: &Plan, data: &Data) -> Outcome<Option<ClientSplit>> {
     if plan.clients.partition == Partition::Own {
         return Ok(None);
     }
-    let (partitioned, held_out) = data::dealt(plan, data).or_exit(Exit::Usage)?;
+    let (partitioned, held_out) = data::partition_for_plan(plan, data).or_exit(Exit::Usage)?;
     let table = ClassTable::new(&partitioned, data.train.labels(), data.train.classes());
     Ok(Some(ClientSplit { table, held_out, clients: partitioned.clients }))
 }
@@ -56,10 +56,11 @@ pub(crate) fn of_plan(plan: &Plan, path: Option<&Path>) -> Outcome<Scorer> {
 /// If the data does not fit, or the plan's model differs from the built-in one of that name.
 pub(crate) fn of_plan_on_any(plan: &Plan, path: Option<&Path>) -> Outcome<(Scorer, bool)> {
     if let Some(path) = path.filter(|_| !plan.data.schema.classes.is_empty())
-        && (path.is_file() || data::load_for(plan, path).is_err())
+        && (path.is_file() || data::load_for_plan(plan, path).is_err())
     {
-        let test = data::test_examples(plan, path).or_exit(Exit::Input)?;
-        let data = Data { train: test.clone(), test, source: path.to_owned(), names: data::Names::default() };
+        let test = data::load_test_examples(plan, path).or_exit(Exit::Input)?;
+        let data =
+            Data { train: test.clone(), test, source: path.to_owned(), names: data::DataNames::default() };
         return Ok((scorer(plan, data, false)?, false));
     }
     let data = load(plan, path)?;
@@ -80,13 +81,13 @@ fn scorer(plan: &Plan, data: Data, is_original: bool) -> Outcome<Scorer> {
             format!("the plan's model {name} has different tensors from the built-in model of that name");
         return Err(Failure::new(Exit::Input, message));
     }
-    check_fit(name, model.input(), &data).or_exit(Exit::Input)?;
+    check_input_shape(name, model.input(), &data).or_exit(Exit::Input)?;
     let split = if is_original { split(plan, &data)? } else { None };
     Ok(Scorer::new(name.clone(), data, split))
 }
 
 fn load(plan: &Plan, path: Option<&Path>) -> Outcome<Data> {
-    data::load_for(plan, locate(plan, path)?).or_exit(Exit::Input)
+    data::load_for_plan(plan, locate(plan, path)?).or_exit(Exit::Input)
 }
 
 /// The `path` of `--data`, or else that of the plan.

@@ -12,8 +12,8 @@ use windlass_common::ids::TableId;
 use windlass_common::plan::Plan;
 use windlass_common::records::{Evaluation, Metrics};
 use windlass_worker::client::ClientError;
-use windlass_worker::models::Score;
-use windlass_worker::observer::{SnapshotReader, SnapshotSeen};
+use windlass_worker::models::EvalMetrics;
+use windlass_worker::observer::{SnapshotReader, SnapshotResult};
 
 use super::scorer::{Scorer, all_cores};
 use crate::error::{Failure, OrExit, Outcome};
@@ -72,7 +72,7 @@ impl EvalBackend for OnAllCores {
 }
 
 /// The metrics of a built-in model.
-pub(crate) fn metrics_of(score: &Score) -> Metrics {
+pub(crate) fn metrics_of(score: &EvalMetrics) -> Metrics {
     Metrics { accuracy: Some(score.accuracy()), loss: Some(score.loss()), ..Metrics::default() }
 }
 
@@ -183,8 +183,8 @@ fn fetch(
             }
         });
         let (event, next) = match pulled {
-            None | Some(Ok(SnapshotSeen::Skipped { next: None })) => return,
-            Some(Ok(SnapshotSeen::Values { step, examples_min, pushes_min, at_us, .. })) => {
+            None | Some(Ok(SnapshotResult::Skipped { next: None })) => return,
+            Some(Ok(SnapshotResult::Values { step, examples_min, pushes_min, at_us, .. })) => {
                 // Converted like the final model, so that equal parameters get equal metrics.
                 plan.result_schema().finish(&plan.model.variables, &mut parameters);
                 let evaluation = Evaluation::new(plan, examples_min.0, step.0, Metrics::default());
@@ -197,11 +197,11 @@ fn fetch(
                 )
             }
             // A resumed run may not have the first point, which is not worth reporting.
-            Some(Ok(SnapshotSeen::Skipped { next: Some(next) })) if point == first && first > 0 => {
+            Some(Ok(SnapshotResult::Skipped { next: Some(next) })) if point == first && first > 0 => {
                 point = next.max(point + 1);
                 continue;
             }
-            Some(Ok(SnapshotSeen::Skipped { next: Some(next) })) => {
+            Some(Ok(SnapshotResult::Skipped { next: Some(next) })) => {
                 let examples = point.saturating_mul(plan.training.evaluate_every);
                 (EvalEvent::Skipped { examples }, Some(next.max(point + 1)))
             }
@@ -219,11 +219,11 @@ async fn pull_with_rows(
     lookup: &Lookup,
     point: u64,
     parameters: &mut Vec<f32>,
-) -> Result<SnapshotSeen, ClientError> {
+) -> Result<SnapshotResult, ClientError> {
     let seen = reader.pull(point, parameters).await?;
-    if let SnapshotSeen::Values { .. } = seen {
+    if let SnapshotResult::Values { .. } = seen {
         let Some(rows) = reader.lookup(point, lookup).await? else {
-            return Ok(SnapshotSeen::Skipped { next: Some(point + 1) });
+            return Ok(SnapshotResult::Skipped { next: Some(point + 1) });
         };
         parameters.extend(rows.into_iter().flatten());
     }

@@ -4,8 +4,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::{fmt, thread};
 
 use windlass_worker::data::partition::ClassTable;
-use windlass_worker::data::{Data, Dataset, Gathered};
-use windlass_worker::models::{ModelError, Score, by_name};
+use windlass_worker::data::{BatchBuffer, Data, Dataset};
+use windlass_worker::models::{EvalMetrics, ModelError, by_name};
 
 /// Examples per forward pass. Their scores are summed in order, whichever thread computed them.
 const CHUNK: usize = 250;
@@ -81,9 +81,9 @@ impl Scorer {
     ///
     /// # Errors
     /// If the model cannot be built.
-    pub(crate) fn score_clients(&self, parameters: &[f32]) -> Result<Vec<Option<Score>>, ModelError> {
+    pub(crate) fn score_clients(&self, parameters: &[f32]) -> Result<Vec<Option<EvalMetrics>>, ModelError> {
         let mut model = by_name(&self.model)?;
-        let mut gathered = Gathered::default();
+        let mut gathered = BatchBuffer::default();
         // If no client holds examples out, the result is empty.
         let scored = self.split.iter().filter(|split| split.held_out.iter().any(|held| !held.is_empty()));
         let held = scored.flat_map(|split| &split.held_out);
@@ -99,9 +99,10 @@ impl Scorer {
     ///
     /// # Errors
     /// If the model cannot be built.
-    pub(crate) fn score_classes(&self, parameters: &[f32]) -> Result<Vec<Score>, ModelError> {
+    pub(crate) fn score_classes(&self, parameters: &[f32]) -> Result<Vec<EvalMetrics>, ModelError> {
         let mut model = by_name(&self.model)?;
-        let (mut gathered, mut scores) = (Gathered::default(), vec![Score::default(); self.test.classes()]);
+        let (mut gathered, mut scores) =
+            (BatchBuffer::default(), vec![EvalMetrics::default(); self.test.classes()]);
         for (example, &class) in (0..).zip(self.test.labels()) {
             self.test.gather(&[example], &mut gathered);
             scores[class as usize] += model.score(parameters, gathered.batch());
@@ -113,9 +114,9 @@ impl Scorer {
     ///
     /// # Errors
     /// If the model cannot be built.
-    pub(crate) fn score(&self, parameters: &[f32], threads: usize) -> Result<Score, ModelError> {
+    pub(crate) fn score(&self, parameters: &[f32], threads: usize) -> Result<EvalMetrics, ModelError> {
         let chunks = self.test.len().div_ceil(CHUNK);
-        let state = || by_name(&self.model).map(|model| (model, Vec::new(), Gathered::default()));
+        let state = || by_name(&self.model).map(|model| (model, Vec::new(), BatchBuffer::default()));
         let parts = in_parallel(threads, chunks, state, |(model, indices, gathered), chunk| {
             let start = chunk * CHUNK;
             indices.clear();
@@ -124,7 +125,7 @@ impl Scorer {
             self.test.gather(indices, gathered);
             Ok(model.score(parameters, gathered.batch()))
         })?;
-        let mut sum = Score::default();
+        let mut sum = EvalMetrics::default();
         for part in parts {
             sum += part;
         }

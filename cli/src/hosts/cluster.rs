@@ -21,7 +21,7 @@ use super::files::relative;
 use super::hardware::Hardware;
 use super::message::{AGENT_VARIABLE, Command, Control, Event, FIRST_PORT, Host, Message, PORTS, ProcessId};
 use crate::error::{Failure, OrExit, Outcome};
-use crate::ui::format::counted;
+use crate::ui::format::pluralize;
 
 /// The hosts of `--hosts`, as the leader on the first of them sees them.
 #[derive(Debug)]
@@ -118,7 +118,7 @@ impl Cluster {
         let slots: u32 = self.slots().iter().sum();
         if workers > slots {
             let problem =
-                format!("the run has {workers} workers, but the hosts have {}", counted(slots, "slot"));
+                format!("the run has {workers} workers, but the hosts have {}", pluralize(slots, "slot"));
             return Err(Failure::usage(problem)
                 .with_hint("add hosts, or give one more slots, as in `--hosts vm0:2,vm1`"));
         }

@@ -6,7 +6,7 @@ use std::time::SystemTime;
 use ignore::{DirEntry, WalkBuilder};
 
 use super::message::FileEntry;
-use crate::run_dir::{CHECKPOINTS, COORDINATOR_FILE, LOGS, OBSERVER_FILE, PLAN_FILE, RUNS};
+use crate::run_dir::{CHECKPOINTS_DIRECTORY, COORDINATOR_FILE, LOGS, OBSERVER_FILE, PLAN_FILE, RUNS};
 use crate::ui::remark_once;
 
 /// Has the syntax of `.gitignore`, and takes precedence over it.
@@ -32,7 +32,7 @@ pub(super) fn written_since(time: SystemTime) -> impl Iterator<Item = FileEntry>
 pub(super) fn contents(path: &Path) -> impl Iterator<Item = FileEntry> + use<> {
     let stays = |entry: &DirEntry| {
         let name = entry.file_name().to_string_lossy();
-        let is_state = [CHECKPOINTS, COORDINATOR_FILE, OBSERVER_FILE].contains(&&*name)
+        let is_state = [CHECKPOINTS_DIRECTORY, COORDINATOR_FILE, OBSERVER_FILE].contains(&&*name)
             || name.starts_with("worker-") && name.ends_with(".state");
         is_state && entry.path().with_file_name(PLAN_FILE).exists()
     };

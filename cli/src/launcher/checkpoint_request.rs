@@ -1,8 +1,8 @@
 //! Tracks a requested checkpoint until it is complete or has failed.
 
-use windlass_common::wire::{CheckpointStatus, Checkpointed};
+use windlass_common::wire::{CheckpointStatus, CompletedCheckpoint};
 
-use crate::ui::format::{counted, grouped};
+use crate::ui::format::{pluralize, with_commas};
 
 /// The latest checkpoint and the number of failures at the time of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -18,7 +18,7 @@ impl CheckpointRequest {
     }
 
     /// The checkpoint that was written, or why it failed. `None` while neither is known.
-    pub(crate) fn outcome(self, status: &CheckpointStatus) -> Option<Result<Checkpointed, String>> {
+    pub(crate) fn outcome(self, status: &CheckpointStatus) -> Option<Result<CompletedCheckpoint, String>> {
         if let Some(newest) = status.newest.filter(|c| Some(c.number) > self.newest) {
             return Some(Ok(newest));
         }
@@ -27,10 +27,10 @@ impl CheckpointRequest {
 }
 
 /// The number of a checkpoint and its progress.
-pub(crate) fn describe(checkpoint: &Checkpointed) -> String {
-    let Checkpointed { number, examples, rounds, .. } = checkpoint;
-    let rounds = if *rounds > 0 { format!(", {}", counted(*rounds, "round")) } else { String::new() };
-    format!("checkpoint {number}: {} examples{rounds}", grouped(examples.0))
+pub(crate) fn describe(checkpoint: &CompletedCheckpoint) -> String {
+    let CompletedCheckpoint { number, examples, rounds, .. } = checkpoint;
+    let rounds = if *rounds > 0 { format!(", {}", pluralize(*rounds, "round")) } else { String::new() };
+    format!("checkpoint {number}: {} examples{rounds}", with_commas(examples.0))
 }
 
 #[cfg(test)]
@@ -56,7 +56,7 @@ mod tests {
     #[test]
     fn a_checkpoint_is_described_by_its_progress() {
         assert_eq!(describe(&kept(3, 76_800)), "checkpoint 3: 76,800 examples");
-        let rounds = Checkpointed { rounds: 12, ..kept(3, 76_800) };
+        let rounds = CompletedCheckpoint { rounds: 12, ..kept(3, 76_800) };
         assert_eq!(describe(&rounds), "checkpoint 3: 76,800 examples, 12 rounds");
     }
 }

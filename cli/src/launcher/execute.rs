@@ -10,7 +10,7 @@ use windlass_common::exit::{Exit, FailureKind};
 use windlass_common::ids::ServerId;
 use windlass_common::plan::Plan;
 use windlass_common::records::{LauncherSummary, Summary};
-use windlass_process::Ticks;
+use windlass_process::CpuTicks;
 use windlass_transport::{Identity, Role};
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -35,7 +35,7 @@ impl PreparedRun {
     /// If the run fails or is interrupted. The hint says how to resume it, if that is possible.
     pub(crate) async fn execute(self, interrupts: &mut Interrupts) -> Outcome<Summary> {
         let Self { planned, directory, config, options, programs, script, checkpoints, resumed, .. } = self;
-        let (plan, ticks) = (&planned.plan, Ticks::now());
+        let (plan, ticks) = (&planned.plan, CpuTicks::now());
         let script_hash = config.workload.script().and_then(hash_sources);
         finish::write_clients_file(&planned, &directory);
         let hosts = Vec::from_iter(options.cluster.iter().flat_map(|cluster| cluster.hardware()));
@@ -67,7 +67,7 @@ impl PreparedRun {
             node.announce_target(&directory)?;
         }
         supervisor.shut_down(interrupts).await;
-        let stolen_cpu_share = ticks.and_then(|before| Ticks::now()?.stolen_fraction_since(before));
+        let stolen_cpu_share = ticks.and_then(|before| CpuTicks::now()?.stolen_fraction_since(before));
         let result = match result {
             Err(failure) if failure.exit == Exit::Interrupted => Err(failure),
             result => supervisor.evaluate_deferred(interrupts).await.and(result),

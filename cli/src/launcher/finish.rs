@@ -6,8 +6,8 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use windlass_common::exit::Exit;
 use windlass_common::plan::Plan;
-use windlass_common::records::{Evaluation, LauncherSummary, Metrics, Spread, Summary};
-use windlass_worker::models::Score;
+use windlass_common::records::{AccuracySpread, Evaluation, LauncherSummary, Metrics, Summary};
+use windlass_worker::models::EvalMetrics;
 
 use super::options::LaunchOptions;
 use super::supervisor::RunOutcome;
@@ -18,7 +18,9 @@ use crate::evaluation::evaluator::{LastEvaluation, metrics_of};
 use crate::evaluation::scorer::all_cores;
 use crate::run_dir::clients_file::{self, ClientsFile, LISTED_MAX};
 use crate::run_dir::metrics::MetricsWriter;
-use crate::run_dir::{BEST_FILE, CHECKPOINTS, LOGS, MODEL_FILE, model_file, script_result, summary};
+use crate::run_dir::{
+    BEST_FILE, CHECKPOINTS_DIRECTORY, LOGS, MODEL_FILE, model_file, script_result, summary,
+};
 use crate::ui::{remark, shell};
 
 /// Describes the clients of a federated run for the dashboard, which does not load the data.
@@ -78,9 +80,9 @@ pub(super) fn record_success(
         if let Some(scorer) = &planned.scorer {
             let scores = scorer.score_clients(&parameters).or_exit(Exit::System)?;
             launcher.client_accuracy =
-                scores.iter().map(|score| score.as_ref().map(Score::accuracy)).collect();
+                scores.iter().map(|score| score.as_ref().map(EvalMetrics::accuracy)).collect();
             launcher.client_accuracy_spread =
-                Spread::of(launcher.client_accuracy.iter().flatten().copied().collect());
+                AccuracySpread::from_accuracies(launcher.client_accuracy.iter().flatten().copied().collect());
         }
         let best_file = directory.join(BEST_FILE);
         match (launcher.evaluations.iter().any(|earlier| earlier.is_better_than(&result)), outcome.best) {
@@ -173,10 +175,10 @@ fn final_metrics(
 
 /// Makes the latest checkpoint the final model of a run that stopped at its target.
 fn export_latest_checkpoint(directory: &Path, plan: &Plan) -> Outcome<()> {
-    let default = || directory.join(CHECKPOINTS).display().to_string();
+    let default = || directory.join(CHECKPOINTS_DIRECTORY).display().to_string();
     let location = windlass_ps::checkpoint_location(directory).unwrap_or_else(default);
     let store = windlass_checkpoint::open(&location).or_exit(Exit::Input)?;
-    let (latest, _) = windlass_checkpoint::newest(&store).or_exit(Exit::Input)?;
+    let (latest, _) = windlass_checkpoint::latest_valid(&store).or_exit(Exit::Input)?;
     let latest =
         latest.ok_or_else(|| Failure::new(Exit::Input, format!("{location} has no valid checkpoint")))?;
     let shapes =

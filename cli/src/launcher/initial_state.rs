@@ -2,17 +2,17 @@
 
 use std::path::{Path, PathBuf};
 
-use windlass_checkpoint::{Content, TablesReader, tables_path};
+use windlass_checkpoint::{ByteSource, TablesReader, tables_path};
 use windlass_common::exit::Exit;
 use windlass_common::ids::{Examples, Step};
 use windlass_common::plan::Plan;
 use windlass_common::records::Summary;
-use windlass_ps::{Progress, begin_with};
+use windlass_ps::{InitialProgress, write_initial_checkpoint};
 
 use super::script::Spool;
 use crate::error::{Failure, OrExit, Outcome};
-use crate::run_dir::{CHECKPOINTS, MODEL_FILE, model_file};
-use crate::ui::format::grouped;
+use crate::run_dir::{CHECKPOINTS_DIRECTORY, MODEL_FILE, model_file};
+use crate::ui::format::with_commas;
 
 /// The earlier result of a finished run that has been extended.
 pub(super) const PREVIOUS_MODEL_FILE: &str = "model-before.safetensors";
@@ -34,9 +34,9 @@ impl InitialState {
     }
 
     /// The parameters and the state.
-    fn contents(&self) -> std::io::Result<[Content<'_>; 2]> {
+    fn contents(&self) -> std::io::Result<[ByteSource<'_>; 2]> {
         match self {
-            Self::Saved(parameters, _) => Ok([Content::floats(parameters), Content::Memory(&[])]),
+            Self::Saved(parameters, _) => Ok([ByteSource::from_floats(parameters), ByteSource::Memory(&[])]),
             Self::Declared(spool, _) => spool.contents(),
         }
     }
@@ -54,7 +54,7 @@ pub(super) fn start_with(
     checkpoints: Option<&str>,
     plan: &Plan,
 ) -> Outcome<()> {
-    write(initial, directory, checkpoints, plan, Progress::default())
+    write(initial, directory, checkpoints, plan, InitialProgress::default())
 }
 
 /// Makes a finished run continue from its result, which is preserved under another name. `loaded` is that
@@ -73,7 +73,7 @@ pub(super) fn extend_finished_run(
     if plan.goal().position(Step(rounds), Examples(examples)) >= plan.goal().total() {
         let (done, unit) =
             if rounds > 0 { (rounds as f64, "rounds") } else { (plan.training.passes, "epochs") };
-        let (run, examples) = (directory.display(), grouped(examples));
+        let (run, examples) = (directory.display(), with_commas(examples));
         return Err(Failure::usage(format!(
             "the run in {run} has already finished {done} {unit} ({examples} examples)"
         ))
@@ -84,7 +84,7 @@ pub(super) fn extend_finished_run(
         Some(loaded) => loaded,
         None => InitialState::of_saved(model_file::load_trained(&result, plan)?, &result, plan),
     };
-    write(&initial, directory, checkpoints, plan, Progress { examples, steps, abandoned, rounds })?;
+    write(&initial, directory, checkpoints, plan, InitialProgress { examples, steps, abandoned, rounds })?;
     std::fs::rename(&result, &previous)
         .and_then(|()| match plan.has_tables() {
             true => std::fs::rename(tables_path(&result), tables_path(&previous)),
@@ -99,9 +99,9 @@ fn write(
     directory: &Path,
     checkpoints: Option<&str>,
     plan: &Plan,
-    progress: Progress,
+    progress: InitialProgress,
 ) -> Outcome<()> {
-    let default = directory.join(CHECKPOINTS).display().to_string();
+    let default = directory.join(CHECKPOINTS_DIRECTORY).display().to_string();
     let problem = "could not write the initial parameters for the servers";
     let [parameters, state] = initial.contents().or_fail(Exit::System, problem)?;
     let (InitialState::Saved(_, tables_file) | InitialState::Declared(_, tables_file)) = initial;
@@ -115,6 +115,14 @@ fn write(
         }
         None => Vec::new(),
     };
-    begin_with(directory, checkpoints.unwrap_or(&default), plan, parameters, state, tables, progress)
-        .or_fail(Exit::System, problem)
+    write_initial_checkpoint(
+        directory,
+        checkpoints.unwrap_or(&default),
+        plan,
+        parameters,
+        state,
+        tables,
+        progress,
+    )
+    .or_fail(Exit::System, problem)
 }

@@ -1,8 +1,8 @@
 //! Compares a run's throughput with the limit that its CPUs or emulated links set.
 
 use windlass_common::plan::Plan;
-use windlass_common::records::{Limit, Summary};
-use windlass_limit::{Kept, has_limit, kept, links_pushes_per_s, location};
+use windlass_common::records::{Summary, ThroughputLimit};
+use windlass_limit::{CachedCosts, cache_path, has_limit, links_pushes_per_s, load_costs};
 
 use crate::evaluation::dataset::is_built_in;
 use crate::evaluation::scorer::all_cores;
@@ -13,8 +13,8 @@ pub(crate) fn is_measurable(plan: &Plan) -> bool {
 }
 
 /// The lower of the two limits of a finished run, as far as they are known.
-pub(super) fn of_run(plan: &Plan, summary: &Summary) -> Option<Limit> {
-    let limit = |pushes_per_s| Limit {
+pub(super) fn of_run(plan: &Plan, summary: &Summary) -> Option<ThroughputLimit> {
+    let limit = |pushes_per_s| ThroughputLimit {
         pushes_per_s,
         share: summary.pushes_per_s / pushes_per_s,
         cores: None,
@@ -24,10 +24,10 @@ pub(super) fn of_run(plan: &Plan, summary: &Summary) -> Option<Limit> {
     let per_push = |bytes: u64| bytes as f64 / summary.pushes as f64;
     let of_links =
         links_pushes_per_s(plan, per_push(summary.wire_bytes_up), per_push(summary.wire_bytes_down));
-    let of_cpus = location()
+    let of_cpus = cache_path()
         .filter(|_| summary.launcher.hosts.is_empty())
-        .and_then(|file| kept(&file, plan, all_cores()))
-        .map(|Kept { costs, cores, at_us }| Limit {
+        .and_then(|file| load_costs(&file, plan, all_cores()))
+        .map(|CachedCosts { costs, cores, at_us }| ThroughputLimit {
             cores: Some(cores),
             costs: Some(costs),
             measured_us: Some(at_us),

@@ -8,7 +8,7 @@ use windlass_common::plan::Plan;
 
 use crate::config::{MemoryFloor, ModelSpec};
 use crate::error::{Failure, Outcome};
-use crate::ui::format::{bytes, counted};
+use crate::ui::format::{bytes, pluralize};
 use crate::ui::remark;
 
 /// The memory of this node in bytes, including swap space.
@@ -52,7 +52,7 @@ fn check_with(
     let parts = [(servers, "server", floor.server), (workers, "worker", floor.worker)];
     let parts = parts.iter().filter(|(count, ..)| *count > 0);
     let parts =
-        parts.map(|&(count, role, each)| format!("{} of {}", counted(count, role), bytes(each as f64)));
+        parts.map(|&(count, role, each)| format!("{} of {}", pluralize(count, role), bytes(each as f64)));
     let need = format!(
         "the run needs at least {} of memory on this node ({})",
         bytes(needed as f64),

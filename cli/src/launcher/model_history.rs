@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio::task::{JoinHandle, block_in_place};
 use windlass_common::plan::{Goal, Plan};
 use windlass_transport::Identity;
-use windlass_worker::observer::{Observer, SnapshotReader, SnapshotSeen};
+use windlass_worker::observer::{Observer, SnapshotReader, SnapshotResult};
 
 use crate::error::Outcome;
 use crate::run_dir::model_file;
@@ -83,7 +83,7 @@ async fn follow(mut reader: SnapshotReader, plan: &Plan, models: &Path) -> bool 
     let (mut point, mut parameters, mut has_failed) = (0, Vec::new(), false);
     loop {
         match reader.pull(point, &mut parameters).await {
-            Ok(SnapshotSeen::Values { step, examples_min, .. }) => {
+            Ok(SnapshotResult::Values { step, examples_min, .. }) => {
                 let name = match plan.goal() {
                     Goal::Rounds(_) => format!("round-{:06}.safetensors", step.0),
                     Goal::Examples(_) => format!("examples-{:010}.safetensors", examples_min.0),
@@ -94,7 +94,7 @@ async fn follow(mut reader: SnapshotReader, plan: &Plan, models: &Path) -> bool 
                 }
                 (point, has_failed) = (point + 1, written.is_err());
             }
-            Ok(SnapshotSeen::Skipped { next: Some(next) }) => {
+            Ok(SnapshotResult::Skipped { next: Some(next) }) => {
                 if point > 0 && matches!(plan.goal(), Goal::Rounds(_)) {
                     tracing::warn!(
                         "the models of some rounds were not saved, because rounds are faster than the disk"
@@ -102,7 +102,7 @@ async fn follow(mut reader: SnapshotReader, plan: &Plan, models: &Path) -> bool 
                 }
                 point = next.max(point + 1);
             }
-            Ok(SnapshotSeen::Skipped { next: None }) => return point > 0,
+            Ok(SnapshotResult::Skipped { next: None }) => return point > 0,
             Err(_) => return false,
         }
     }

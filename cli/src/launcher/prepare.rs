@@ -16,8 +16,8 @@ use super::signals::Interrupts;
 use crate::config::{ModelSpec, Planned, RunConfig};
 use crate::error::{Failure, OrExit, Outcome, interrupted};
 use crate::run_dir::{
-    self, CHECKPOINTS, DECISIONS_FILE, MODEL_FILE, PLAN_FILE, RunLocation, aborted_start, discovery,
-    script_result, summary,
+    self, CHECKPOINTS_DIRECTORY, DECISIONS_FILE, MODEL_FILE, PLAN_FILE, RunLocation, aborted_start,
+    discovery, script_result, summary,
 };
 
 /// A run that is ready for its servers. The workers of a script are already running.
@@ -271,9 +271,9 @@ async fn check_resumable(directory: &Path) -> Outcome<()> {
         return Err(cannot("it ended before its initial parameters were saved")
             .with_hint("run the command that started it again"));
     }
-    let has_checkpoints =
-        directory.join(CHECKPOINTS).exists() || windlass_ps::checkpoint_location(directory).is_some();
-    if has_checkpoints && !windlass_ps::has_begun(directory) {
+    let has_checkpoints = directory.join(CHECKPOINTS_DIRECTORY).exists()
+        || windlass_ps::checkpoint_location(directory).is_some();
+    if has_checkpoints && !windlass_ps::has_run_started(directory) {
         return Err(cannot(&format!("it has checkpoints but no {DECISIONS_FILE}"))
             .with_hint("copy the whole run directory"));
     }
@@ -301,7 +301,7 @@ mod tests {
         assert!(exit == Exit::Input && message.ends_with("nowhere: it has no plan.toml"), "{message}");
         std::fs::write(run.join(PLAN_FILE), "").unwrap();
         check_resumable(run).await.expect("a run without checkpoints starts over");
-        std::fs::create_dir(run.join(CHECKPOINTS)).unwrap();
+        std::fs::create_dir(run.join(CHECKPOINTS_DIRECTORY)).unwrap();
         let (exit, message) = rejection(run).await;
         assert!(exit == Exit::Input && message.contains("checkpoints but no decisions.jsonl"), "{message}");
 

@@ -11,9 +11,9 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 use windlass_common::exit::Exit;
 use windlass_common::ids::{ServerId, WorkerId};
-use windlass_process::memory_variables;
+use windlass_process::allocator_env_vars;
 use windlass_transport::{Identity, Role};
-use windlass_worker::client::{JoinOptions, Patience};
+use windlass_worker::client::{JoinOptions, Timeouts};
 
 use super::children::{Children, Exited, Program};
 use super::options::LaunchOptions;
@@ -169,7 +169,7 @@ impl Processes {
                 coordinator: self.node.coordinator.clone(),
                 identity,
                 connect_deadline: Duration::from_secs(self.connect_timeout_s),
-                patience: Patience::default(),
+                patience: Timeouts::default(),
             });
             let admission = Admission { coordinator, identity, connect_timeout_s: self.connect_timeout_s };
             script.admit(worker, admission, own, self.children.exit_of(role));
@@ -289,13 +289,14 @@ impl Processes {
             add("--connect-timeout", self.connect_timeout_s.to_string().into());
             arguments.push("--exit-with-stdin".into());
         }
-        if role == COORDINATOR && windlass_ps::has_begun(&self.directory) {
+        if role == COORDINATOR && windlass_ps::has_run_started(&self.directory) {
             arguments.push("--resume".into());
         }
         let file = if is_server { &self.programs.server } else { &self.programs.worker };
         // Without these variables, the process would set them and re-execute itself.
-        let environment =
-            memory_variables(self.programs.is_script).iter().map(|(name, value)| (name.into(), value.into()));
+        let environment = allocator_env_vars(self.programs.is_script)
+            .iter()
+            .map(|(name, value)| (name.into(), value.into()));
         Ok(Program {
             file: match &host {
                 None => file.clone(),

@@ -1,13 +1,13 @@
 //! Lets commands wait for Ctrl-C and other requests to stop.
 
 use windlass_common::exit::Exit;
-use windlass_process::EndRequests;
+use windlass_process::ShutdownSignals;
 
 use crate::error::{OrExit, Outcome, interrupted};
 
 /// The signals that ask the program to stop.
 pub(crate) struct Interrupts {
-    requests: EndRequests,
+    requests: ShutdownSignals,
     has_arrived: bool,
 }
 
@@ -17,7 +17,7 @@ impl Interrupts {
     /// # Errors
     /// If the handlers cannot be installed.
     pub(crate) fn listen() -> Outcome<Self> {
-        let requests = EndRequests::listen().or_fail(Exit::System, "could not listen for Ctrl-C")?;
+        let requests = ShutdownSignals::listen().or_fail(Exit::System, "could not listen for Ctrl-C")?;
         Ok(Self { requests, has_arrived: false })
     }
 

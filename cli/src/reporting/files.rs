@@ -33,7 +33,7 @@ pub(crate) fn write(comparison: &Comparison, out: &Path) -> Outcome<()> {
     }
     let size = std::io::stdout().is_terminal().then(crossterm::terminal::size).and_then(Result::ok);
     let width = size.map_or(WIDTH, |(columns, _)| usize::from(columns).max(60));
-    print(&windlass_process::readable(&windlass_report::terminal(comparison, width)))?;
+    print(&windlass_process::sanitize_for_terminal(&windlass_report::terminal(comparison, width)))?;
     print(&format!(
         "\nReport: {} (the same directory has CSV and JSON files)\n",
         shell::path(&out.join(files[0].0))

@@ -13,10 +13,10 @@ use std::path::{Path, PathBuf};
 
 use windlass_common::plan::{Mode, Partition, Plan};
 use windlass_common::records::Summary;
-use windlass_report::format::listed;
+use windlass_report::format::join_list;
 use windlass_report::{
-    Baseline, Comparison, EvaluationSet, ModeResult, Outcome as RunStatus, RateChoice, RunResult, Setting,
-    Sweep, Tuning, caveats,
+    Baseline, Comparison, EvaluationSet, LearningRateChoice, LearningRateSearch, ModeResult,
+    Outcome as RunStatus, RunResult, Setting, Sweep, caveats,
 };
 
 use crate::config::script_name;
@@ -54,7 +54,7 @@ pub(crate) struct Study {
     pub(crate) target: Option<f64>,
     pub(crate) sweep: Option<Sweep>,
     /// The search for learning rates, if there was one.
-    pub(crate) search: Option<RateChoice>,
+    pub(crate) search: Option<LearningRateChoice>,
     pub(crate) baselines: Vec<Baseline>,
     pub(crate) warnings: Vec<String>,
     /// A local copy of the data.
@@ -68,7 +68,7 @@ pub(crate) struct Row {
     pub(crate) sweep_value: Option<String>,
     /// Whether the learning rate was chosen for this mode, by hand or by `tuning`.
     pub(crate) has_own_lr: bool,
-    pub(crate) tuning: Option<Tuning>,
+    pub(crate) tuning: Option<LearningRateSearch>,
     /// Whether this is the single worker that a script's modes are measured against.
     pub(crate) is_baseline: bool,
     pub(crate) runs: Vec<Run>,
@@ -249,12 +249,12 @@ fn shared<'a>(modes: &'a [ModeResult], name: &str) -> Option<&'a str> {
     values.all(|value| value == Some(first)).then_some(first)
 }
 
-fn untuned_choice(modes: &[ModeResult]) -> RateChoice {
+fn untuned_choice(modes: &[ModeResult]) -> LearningRateChoice {
     let mut rates = modes.iter().filter(|mode| !mode.rate.is_nan()).map(|mode| mode.rate);
     match rates.next() {
-        None => RateChoice::Script,
-        Some(rate) if rates.all(|other| other == rate) => RateChoice::Common { rate },
-        Some(_) => RateChoice::PerMode,
+        None => LearningRateChoice::Script,
+        Some(rate) if rates.all(|other| other == rate) => LearningRateChoice::Common { rate },
+        Some(_) => LearningRateChoice::PerMode,
     }
 }
 
@@ -314,7 +314,7 @@ fn timing_warnings(study: &Study) -> Vec<String> {
         let ((name, seed, text), others) = found.split_first()?;
         let others = match Vec::from_iter(others.iter().map(|(name, ..)| name)) {
             names if names.is_empty() => String::new(),
-            names => format!(" This also happened in {}.", listed(&names)),
+            names => format!(" This also happened in {}.", join_list(&names)),
         };
         Some(format!("{name}, seed {seed}: {text}.{others}"))
     };

@@ -6,7 +6,10 @@ use windlass_common::codec::{Codec, Patch};
 use windlass_common::exit::{Exit, FailureKind};
 use windlass_common::plan::{Mode, Plan, Sampler};
 use windlass_common::records::{Evaluation, EvaluationPoint, Metrics, Summary};
-use windlass_report::{ClientContribution, Cost, Outcome as RunStatus, Point, RunResult, Tuning, crossing};
+use windlass_report::{
+    ClientContribution, Cost, LearningCurvePoint, LearningRateSearch, Outcome as RunStatus, RunResult,
+    find_crossing,
+};
 
 use super::logged;
 use super::timeline::Timeline;
@@ -61,7 +64,7 @@ impl RunRecord {
     }
 
     /// The search that chose the run's learning rate, if there was one.
-    pub(crate) fn tuning(&self) -> Option<Tuning> {
+    pub(crate) fn tuning(&self) -> Option<LearningRateSearch> {
         serde_json::from_slice(&std::fs::read(self.directory.join(TUNING_FILE)).ok()?).ok()
     }
 
@@ -69,7 +72,7 @@ impl RunRecord {
     ///
     /// # Errors
     /// If the file cannot be written.
-    pub(crate) fn save_tuning(&self, tuning: &Tuning) -> Outcome<()> {
+    pub(crate) fn save_tuning(&self, tuning: &LearningRateSearch) -> Outcome<()> {
         write_whole(&self.directory, TUNING_FILE, &serde_json::to_string(tuning).or_exit(Exit::System)?)
     }
 
@@ -127,7 +130,7 @@ impl RunRecord {
         let empty = Summary::default();
         let summary = self.summary.as_ref().unwrap_or(&empty);
         let (curve, end) = (self.curve(), self.end());
-        let crossing = target.and_then(|target| crossing(&curve, target));
+        let crossing = target.and_then(|target| find_crossing(&curve, target));
         let absent = (0..self.plan.cluster.workers)
             .filter(|&worker| summary.worker_pushes.get(worker as usize) == Some(&0));
         RunResult {
@@ -156,7 +159,7 @@ impl RunRecord {
         }
     }
 
-    fn curve(&self) -> Vec<Point> {
+    fn curve(&self) -> Vec<LearningCurvePoint> {
         let point = |evaluation: &Evaluation| {
             let recorded = evaluation.point.and_then(|point| self.timeline.point(point));
             let steps = evaluation.step.unwrap_or(evaluation.pushes);
@@ -173,7 +176,7 @@ impl RunRecord {
     }
 
     /// The totals of a completed run, with the metrics of its final model if they are known.
-    fn end(&self) -> Option<Point> {
+    fn end(&self) -> Option<LearningCurvePoint> {
         let summary = self.completed()?;
         let cost = EvaluationPoint {
             point: 0,
@@ -198,7 +201,7 @@ impl RunRecord {
         (steps, pushes, examples): (u64, u64, u64),
         cost: Option<EvaluationPoint>,
         metrics: &Metrics,
-    ) -> Point {
+    ) -> LearningCurvePoint {
         let started_us =
             self.summary.as_ref().and_then(|summary| summary.started_us).or(self.timeline.started_us);
         let bytes = cost.filter(|_| !self.timeline.has_pauses());
@@ -212,7 +215,7 @@ impl RunRecord {
         let separate = |bytes: EvaluationPoint| {
             Some(bytes.payload_bytes_up + downloads * separate_download(&self.plan)?)
         };
-        Point {
+        LearningCurvePoint {
             seconds: started_us.map_or(f64::NAN, |started_us| self.timeline.seconds(started_us, at_us)),
             steps,
             pushes,
@@ -252,7 +255,7 @@ impl RunRecord {
     }
 
     /// What the run did not record, and why.
-    fn missing(&self, curve: &[Point]) -> Vec<String> {
+    fn missing(&self, curve: &[LearningCurvePoint]) -> Vec<String> {
         let is_earlier = self.is_of_earlier_version();
         let has_rounds = matches!(self.plan.mode, Mode::Fedavg(_));
         let has_dropouts = self
@@ -342,6 +345,6 @@ fn recorded_evaluations(directory: &Path) -> Vec<Evaluation> {
 /// Such a client has no earlier version that a patch could refer to.
 fn separate_download(plan: &Plan) -> Option<u64> {
     plan.mode.local().filter(|_| plan.clients.count > plan.cluster.workers)?;
-    let codec = if Patch::of(plan.codecs.pull).is_some() { Codec::F32 } else { plan.codecs.pull };
+    let codec = if Patch::for_codec(plan.codecs.pull).is_some() { Codec::F32 } else { plan.codecs.pull };
     Some(plan.model.variables.iter().map(|variable| codec.bytes_max(variable.shape.iter().product())).sum())
 }

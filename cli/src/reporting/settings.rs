@@ -6,12 +6,12 @@ use std::fmt::Display;
 
 use windlass_common::optimizer::Optimizer;
 use windlass_common::plan::{
-    Aggregate, Checkpoints, Clients, Cluster, Codecs, Data, EVALUATE_AT_ENDS, Every, Fedavg, Heterogeneity,
-    Interval, KEEP_ALL, LEASE_S, LocalWork, LogKeeps, Membership, Mode, Model, OWN_MODEL, Partition, Plan,
-    RatingSchema, STALL_DEADLINE_S, Sampler, StalenessScaling, StragglerWork, Training,
+    AggregationRule, CUSTOM_MODEL, Cadence, Checkpoints, Clients, Cluster, Codecs, Data, EVALUATE_AT_ENDS,
+    Fedavg, Heterogeneity, KEEP_ALL, LEASE_S, LocalWork, LogRetention, Membership, Mode, Model, Partition,
+    Plan, RatingSchema, STALL_TIMEOUT_S, Sampler, StalenessScaling, StragglerWork, SyncInterval, Training,
 };
 use windlass_common::records::{Machine, Summary};
-use windlass_common::schedule::{Schedule, Shape};
+use windlass_common::schedule::{Schedule, ScheduleShape};
 use windlass_report::{BUDGET_TOLERANCE, Setting, SettingKind};
 use windlass_worker::data::LABEL_COLUMN;
 use xxhash_rust::xxh3::xxh3_64;
@@ -19,7 +19,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use crate::config::budget::{batch_size, examples_in_epochs, planned_examples, pushes_per_update};
 use crate::config::default_shards_per_server;
 use crate::run_dir::is_script_plan;
-use crate::ui::format::{counted, grouped};
+use crate::ui::format::{pluralize, with_commas};
 use crate::ui::shell;
 
 /// The batch size and the effective batch size. A script's are means that follow from its summary.
@@ -75,7 +75,7 @@ pub(crate) fn of_run(plan: &Plan, summary: &Summary) -> Vec<Setting> {
         list.of(SettingKind::Derived).add("effective batch size", effective);
     }
     list.of(SettingKind::Training).optimizers(plan, optimizer, schedule);
-    if aggregation.rule != Aggregate::Mean {
+    if aggregation.rule != AggregationRule::Mean {
         list.add("aggregate", aggregation.rule);
     }
     aggregation.norm_max.into_iter().for_each(|factor| list.add("norm-max", factor));
@@ -156,7 +156,7 @@ impl List {
         };
         self.add(names[0], rate);
         self.add(names[1], optimizer);
-        self.add_unless(names[2], shape, &Shape::Constant);
+        self.add_unless(names[2], shape, &ScheduleShape::Constant);
         self.add_unless(names[3], *warm_up, 0.0);
     }
 
@@ -200,7 +200,11 @@ impl List {
             Sampler::RoundRobin => self.add("sampler", "round-robin"),
             Sampler::List { rounds } => self.add("sampler", format!("list {}", digest(rounds))),
         }
-        self.add_unless("client-weighting", word(weights), word(&windlass_common::plan::Weights::default()));
+        self.add_unless(
+            "client-weighting",
+            word(weights),
+            word(&windlass_common::plan::ClientWeighting::default()),
+        );
         self.add_unless("hosting", word(hosting), word(&windlass_common::plan::Hosting::default()));
     }
 
@@ -244,7 +248,7 @@ impl List {
         } = training;
         self.add_some("share", share);
         self.add_unless("process group", process_group.is_some(), false);
-        if let Some(Interval { every, in_flight }) = interval {
+        if let Some(SyncInterval { every, in_flight }) = interval {
             self.add("sync-every", every);
             self.add_unless("in-flight", in_flight, 1);
         }
@@ -257,28 +261,28 @@ impl List {
                 _ if evaluate_every > plan.goal().total() || evaluate_every >= EVALUATE_AT_ENDS => {
                     "only at the end".to_owned()
                 }
-                Mode::Fedavg(_) => counted(evaluate_every, "round"),
-                _ => counted(evaluate_every, "example"),
+                Mode::Fedavg(_) => pluralize(evaluate_every, "round"),
+                _ => pluralize(evaluate_every, "example"),
             },
         );
         self.of(SettingKind::Budget)
-            .add_some("budget", budget(plan).map(|examples| counted(examples, "example")));
+            .add_some("budget", budget(plan).map(|examples| pluralize(examples, "example")));
         self.of(SettingKind::Cluster).add_unless("compute-threads", compute_threads, 1);
     }
 
     fn model(&mut self, Model { name, variables, updates: _, untrained, tables }: &Model, summary: &Summary) {
-        if name == OWN_MODEL {
+        if name == CUSTOM_MODEL {
             // A script names its arrays differently in federated modes, so only their shapes count.
             let shapes = Vec::from_iter(variables.iter().map(|variable| &variable.shape));
             let parameters: u64 = shapes.iter().map(|shape| shape.iter().product::<u64>()).sum();
             self.add(
                 "model",
-                format!("{} parameters ({})", grouped(parameters), digest(&(shapes, untrained))),
+                format!("{} parameters ({})", with_commas(parameters), digest(&(shapes, untrained))),
             );
         } else {
             self.add("model", name);
         }
-        let tables = (name == OWN_MODEL && !tables.is_empty())
+        let tables = (name == CUSTOM_MODEL && !tables.is_empty())
             .then(|| format!("{} ({})", tables.len(), digest(tables)));
         self.add_some("embedding tables", tables);
         let command = Vec::from_iter(summary.launcher.command.iter().map(|word| shell::word(word))).join(" ");
@@ -343,7 +347,7 @@ impl List {
         );
         self.of(SettingKind::Cluster);
         self.add_unless("replicas", cluster.replicas, 0);
-        let describe = |it: &Machine| format!("{}, {}", it.cpu, counted(it.cores, "core"));
+        let describe = |it: &Machine| format!("{}, {}", it.cpu, pluralize(it.cores, "core"));
         let hosts =
             summary.launcher.hosts.iter().map(|(name, machine)| format!("{name}: {}", describe(machine)));
         let machines =
@@ -374,7 +378,7 @@ impl List {
         self.add_some("link-latency", link_latency);
     }
 
-    fn operations(&mut self, cluster: &Cluster, checkpoints: &Checkpoints, log: LogKeeps) {
+    fn operations(&mut self, cluster: &Cluster, checkpoints: &Checkpoints, log: LogRetention) {
         let &Checkpoints { every, adaptive, keep } = checkpoints;
         let &Cluster {
             servers: _,
@@ -397,13 +401,13 @@ impl List {
             ("join-timeout", join_deadline_s, defaults.join_timeout),
             ("rejoin-timeout", rejoin_deadline_s, defaults.rejoin_timeout),
             ("lease", lease_s, LEASE_S),
-            ("stall-timeout", stall_deadline_s, STALL_DEADLINE_S),
+            ("stall-timeout", stall_deadline_s, STALL_TIMEOUT_S),
         ] {
             self.add_some(name, (seconds != default).then(|| format!("{seconds}s")));
         }
-        self.add_some("checkpoint-every", (every != Every::Never && !adaptive).then_some(every));
+        self.add_some("checkpoint-every", (every != Cadence::Never && !adaptive).then_some(every));
         self.add_some("keep", (keep == KEEP_ALL).then_some("all"));
-        self.add_some("log", (log == LogKeeps::All).then_some("all"));
+        self.add_some("log", (log == LogRetention::All).then_some("all"));
     }
 }
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use windlass_common::records::{EvaluationPoint, Event, EventLine};
-use windlass_ps::is_about_push;
+use windlass_ps::is_push_event;
 
 use super::logged::Logged;
 use crate::run_dir::EVENTS_FILE;
@@ -36,7 +36,7 @@ impl Timeline {
 
     fn add(&mut self, text: &str) {
         // Nearly all lines are about pushes, so they are parsed only if a pause follows.
-        if is_about_push(text.as_bytes()) {
+        if is_push_event(text.as_bytes()) {
             return text.clone_into(&mut self.last_push);
         }
         let Some(EventLine { at_us, event }) = EventLine::parse(text) else { return };

@@ -9,7 +9,7 @@ use std::path::Path;
 use windlass_common::exit::Exit;
 use windlass_ps::CHECKPOINT_LOCATION_FILE;
 
-use super::{CHECKPOINTS, DECISIONS_FILE, EVENTS_FILE, PLAN_FILE, write_whole};
+use super::{CHECKPOINTS_DIRECTORY, DECISIONS_FILE, EVENTS_FILE, PLAN_FILE, write_whole};
 use crate::error::{OrExit, Outcome};
 
 const MARKER_FILE: &str = "starting";
@@ -32,7 +32,7 @@ pub(super) fn discard(run: &Path) -> Outcome<()> {
         return Ok(());
     }
     // The directory may hold other files, such as the checkpoints that a script saves by itself.
-    remove(run, &format!("{CHECKPOINTS}/{}", windlass_checkpoint::manifest_file(1)))?;
+    remove(run, &format!("{CHECKPOINTS_DIRECTORY}/{}", windlass_checkpoint::manifest_file(1)))?;
     let files = [CHECKPOINT_LOCATION_FILE, DECISIONS_FILE, PLAN_FILE, MARKER_FILE];
     files.into_iter().try_for_each(|name| remove(run, name))
 }

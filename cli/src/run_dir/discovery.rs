@@ -111,7 +111,7 @@ impl RunAddress {
 }
 
 fn observer(file: Option<&Path>) -> Outcome<Identity> {
-    let identity = Identity::given(file);
+    let identity = Identity::from_file_or_env(file);
     let identity = identity.map_err(|error| Failure::of(error.exit(), error))?;
     if !matches!(identity.role(), Role::Observer | Role::Viewer(_)) {
         let given = file.map_or(IDENTITY_VARIABLE.into(), |file| format!("--identity {}", file.display()));

@@ -17,8 +17,10 @@ use std::fs;
 use std::path::Path;
 
 use windlass_common::exit::Exit;
-use windlass_common::plan::{OWN_MODEL, Plan, TEXT_BYTES_MAX};
-pub(crate) use windlass_ps::{CHECKPOINTS, DECISIONS_FILE, EVENTS_FILE, MODEL_FILE, PLAN_FILE, SUMMARY_FILE};
+use windlass_common::plan::{CUSTOM_MODEL, Plan, TEXT_BYTES_MAX};
+pub(crate) use windlass_ps::{
+    CHECKPOINTS_DIRECTORY, DECISIONS_FILE, EVENTS_FILE, MODEL_FILE, PLAN_FILE, SUMMARY_FILE,
+};
 
 use crate::error::{Failure, OrExit, Outcome};
 pub(crate) use location::RunLocation;
@@ -59,7 +61,7 @@ pub(crate) fn read_plan(file: &Path) -> Outcome<Plan> {
 /// Whether the workers decide their own batch size and learning rate, so that the plan holds only placeholders for
 /// them. A plan does not name its workload, so this includes custom worker programs in federated modes.
 pub(crate) fn is_script_plan(plan: &Plan) -> bool {
-    plan.model.name == OWN_MODEL && (plan.is_open() || plan.mode.local().is_some())
+    plan.model.name == CUSTOM_MODEL && (plan.is_open() || plan.mode.local().is_some())
 }
 
 /// Creates a directory and its ancestors, so that they survive a power failure.

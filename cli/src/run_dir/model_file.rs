@@ -9,7 +9,7 @@ use bytemuck::cast_slice_mut;
 use safetensors::Dtype;
 use safetensors::tensor::Metadata;
 use serde::Deserialize;
-use windlass_checkpoint::{Header, HeaderError, NAMES, write_model};
+use windlass_checkpoint::{HeaderError, SCHEMA_METADATA_KEY, SafetensorsHeader, write_model};
 use windlass_common::exit::Exit;
 use windlass_common::layout::Layout;
 use windlass_common::plan::{Plan, Schema};
@@ -50,12 +50,12 @@ fn load_with(
     Ok(parameters)
 }
 
-fn open(path: &Path) -> Outcome<(File, Header)> {
+fn open(path: &Path) -> Outcome<(File, SafetensorsHeader)> {
     let opened = File::open(path).and_then(|file| Ok((file.metadata()?.len(), file)));
     let (bytes, file) = opened.or_fail(Exit::Input, unread(path))?;
-    match Header::read(&file, bytes) {
+    match SafetensorsHeader::read(&file, bytes) {
         Ok(header) => Ok((file, header)),
-        Err(HeaderError::Unread(error)) => Err(error).or_fail(Exit::Input, unread(path)),
+        Err(HeaderError::Unreadable(error)) => Err(error).or_fail(Exit::Input, unread(path)),
         Err(problem) => Err(invalid(path, &problem.to_string())),
     }
 }
@@ -121,7 +121,7 @@ pub(crate) struct ModelNames {
 /// If the file cannot be read, or is not a safetensors file.
 pub(crate) fn names(file: &Path) -> Outcome<ModelNames> {
     let invalid = || format!("{} is not a valid model file", file.display());
-    let names = metadata(file, NAMES)?
+    let names = metadata(file, SCHEMA_METADATA_KEY)?
         .map(|text| serde_json::from_str(&text))
         .transpose()
         .or_fail(Exit::Input, invalid())?;
@@ -133,7 +133,7 @@ pub(crate) fn names(file: &Path) -> Outcome<ModelNames> {
 /// # Errors
 /// If the file cannot be read, or is not a safetensors file.
 pub(crate) fn metadata(file: &Path, key: &str) -> Outcome<Option<String>> {
-    let (_, Header { metadata, .. }) = open(file)?;
+    let (_, SafetensorsHeader { metadata, .. }) = open(file)?;
     Ok(metadata.metadata().as_ref().and_then(|entries| entries.get(key)).cloned())
 }
 
@@ -182,7 +182,7 @@ fn locate(tensors: &Metadata, layout: &Layout) -> Result<Vec<u64>, String> {
 #[cfg(test)]
 mod tests {
     use safetensors::tensor::TensorView;
-    use windlass_common::layout::{Initial, Variable};
+    use windlass_common::layout::{Initializer, Variable};
 
     use super::*;
     use crate::testing::plan_of_model;
@@ -190,8 +190,10 @@ mod tests {
     fn plan() -> Plan {
         let mut plan = plan_of_model("softmax", 1, 1);
         plan.model.name = "own".into();
-        plan.model.variables =
-            vec![Variable::new("w", &[2, 2], Initial::Zeros), Variable::new("b", &[1], Initial::Zeros)];
+        plan.model.variables = vec![
+            Variable::new("w", &[2, 2], Initializer::Zeros),
+            Variable::new("b", &[1], Initializer::Zeros),
+        ];
         plan
     }
 

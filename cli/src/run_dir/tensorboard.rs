@@ -178,7 +178,7 @@ fn setting(out: &mut Vec<u8>, name: &str, value: impl FnOnce(&mut Vec<u8>)) {
 
 #[cfg(test)]
 mod tests {
-    use windlass_common::plan::{LocalWork, Mode, OWN_MODEL, StalenessScaling};
+    use windlass_common::plan::{CUSTOM_MODEL, LocalWork, Mode, StalenessScaling};
 
     use super::*;
     use crate::testing::plan_of_model;
@@ -193,7 +193,7 @@ mod tests {
         let local = LocalWork { batch: Some(10), ..LocalWork::default() };
         plan.mode = Mode::Fedasync { scaling: StalenessScaling::None, local };
         assert_eq!((number(&plan, "batch"), number(&plan, "local_rate")), (Some(10.0), Some(0.1)));
-        plan.model.name = OWN_MODEL.into();
+        plan.model.name = CUSTOM_MODEL.into();
         assert_eq!(["batch", "rate", "local_rate"].map(|name| number(&plan, name)), [None; 3]);
     }
 }

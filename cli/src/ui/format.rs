@@ -1,7 +1,9 @@
 //! Formats numbers and timestamps for display. The number formats are shared with reports and the dashboard.
 
 use ::time::{Duration, UtcDateTime};
-pub(crate) use windlass_report::format::{bytes, counted, duration as time, grouped, percent, table_name};
+pub(crate) use windlass_report::format::{
+    bytes, duration as time, percent, pluralize, table_name, with_commas,
+};
 
 /// Formats a rating or its error with four decimals, or in scientific notation if that would lose its digits.
 pub(crate) fn rating(value: f64) -> String {

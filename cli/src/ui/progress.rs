@@ -9,7 +9,7 @@ use windlass_common::records::{Evaluation, Metrics};
 use windlass_common::wire::{CheckpointStatus, Phase, Status};
 use windlass_process::unix_us;
 
-use super::format::{bytes, grouped, percent, rating, time};
+use super::format::{bytes, percent, rating, time, with_commas};
 use super::pace::Pace;
 use super::remark;
 use super::summary::format_metrics;
@@ -129,7 +129,7 @@ impl ProgressReporter {
             }
             EvalEvent::Skipped { examples } => self.notice(&format!(
                 "skipped the evaluation at {} examples, because evaluation is slower than training",
-                grouped(*examples)
+                with_commas(*examples)
             )),
             EvalEvent::Lost(reason) | EvalEvent::Failed(reason) => {
                 self.notice(&format!("evaluation has stopped: {reason}"))
@@ -195,8 +195,8 @@ impl ProgressReporter {
     fn position(&self, status: &Status) -> String {
         let epochs = |examples: u64| format!("{:.2}", examples as f64 / self.examples_per_epoch as f64);
         let position = match (status.rounds_target, status.examples_target.0) {
-            (0, 0) if status.rounds > 0 => format!("round {}", grouped(status.rounds)),
-            (0, 0) => format!("{} examples", grouped(status.examples.0)),
+            (0, 0) if status.rounds > 0 => format!("round {}", with_commas(status.rounds)),
+            (0, 0) => format!("{} examples", with_commas(status.examples.0)),
             (0, total) => {
                 format!(
                     "epoch {} of {}",
@@ -204,7 +204,7 @@ impl ProgressReporter {
                     epochs(total).trim_end_matches('0').trim_end_matches('.')
                 )
             }
-            (total, _) => format!("round {} of {}", grouped(status.rounds), grouped(total)),
+            (total, _) => format!("round {} of {}", with_commas(status.rounds), with_commas(total)),
         };
         match self.pace.left_s(status) {
             Some(left) => format!("{position} | {} left", time(left)),
@@ -233,10 +233,10 @@ pub(crate) fn latest_checkpoint(status: &CheckpointStatus, now_us: u64) -> Optio
 }
 
 fn format_evaluation(evaluation: &Evaluation) -> String {
-    let step = evaluation.step.map_or_else(String::new, |step| format!(" (step {})", grouped(step)));
+    let step = evaluation.step.map_or_else(String::new, |step| format!(" (step {})", with_commas(step)));
     format!(
         "evaluation at {} examples{step}: {}",
-        grouped(evaluation.examples),
+        with_commas(evaluation.examples),
         format_metrics(&evaluation.metrics)
     )
 }

@@ -1,9 +1,9 @@
 //! Formats the metrics of evaluations and of finished runs.
 
-use windlass_common::records::{Limit, Metrics, Summary};
+use windlass_common::records::{Metrics, Summary, ThroughputLimit};
 use windlass_common::wire::TableStatus;
 
-use super::format::{bytes, counted, grouped, percent, rating, table_name};
+use super::format::{bytes, percent, pluralize, rating, table_name, with_commas};
 
 /// With more workers than this, idle time is shown as a range.
 const IDLE_LIST_MAX: usize = 16;
@@ -24,7 +24,7 @@ pub(crate) fn overrun_warning(summary: &Summary) -> Option<String> {
     let overruns = summary.step_time_distortion()?;
     let count = match overruns.overruns {
         0 => String::new(),
-        count => format!(" ({} of {} overran it)", grouped(count), grouped(overruns.steps)),
+        count => format!(" ({} of {} overran it)", with_commas(count), with_commas(overruns.steps)),
     };
     Some(format!(
         "steps took {:.0}% longer than --step-time specifies{count}, so the timings reflect this machine; \
@@ -48,7 +48,7 @@ fn table_lines(tables: &[TableStatus]) -> Vec<String> {
     let line = |label: String, tables: &[TableStatus]| {
         let rows: u64 = tables.iter().map(|table| table.rows).sum();
         let memory = bytes(tables.iter().map(|table| table.bytes as f64).sum());
-        format!("  {label:<22} {}, {memory}\n", counted(rows, "row"))
+        format!("  {label:<22} {}, {memory}\n", pluralize(rows, "row"))
     };
     let mut listed = tables.to_vec();
     if listed.len() > TABLE_LIST_MAX {
@@ -93,10 +93,10 @@ fn quality(summary: &Summary, is_validated: bool) -> Rows {
 }
 
 fn work(summary: &Summary) -> Rows {
-    let if_any = |count: u64| (count > 0).then(|| grouped(count));
+    let if_any = |count: u64| (count > 0).then(|| with_commas(count));
     // The clock runs from the first update to the last, so a run with one update has no rate.
     let with_rate = |count: u64, per_s: f64| {
-        Some(if per_s > 0.0 { format!("{} ({per_s:.1}/s)", grouped(count)) } else { grouped(count) })
+        Some(if per_s > 0.0 { format!("{} ({per_s:.1}/s)", with_commas(count)) } else { with_commas(count) })
     };
     let abandoned =
         if_any(summary.rounds_abandoned).map(|count| format!(", {count} abandoned without a quorum"));
@@ -148,7 +148,7 @@ fn efficiency(summary: &Summary) -> Rows {
     };
     let step_time = summary.step_time;
     let overruns = (step_time.overruns > 0)
-        .then(|| format!("{} of {} steps", grouped(step_time.overruns), grouped(step_time.steps)));
+        .then(|| format!("{} of {} steps", with_commas(step_time.overruns), with_commas(step_time.steps)));
     vec![
         ("throughput", launcher.limit.as_ref().map(format_limit)),
         ("staleness", summary.staleness_mean.map(|mean| format!("mean {mean:.2}, 95th percentile {p95}"))),
@@ -161,7 +161,7 @@ fn efficiency(summary: &Summary) -> Rows {
     ]
 }
 
-fn format_limit(limit: &Limit) -> String {
+fn format_limit(limit: &ThroughputLimit) -> String {
     let cause = match (limit.cores, limit.costs) {
         (Some(cores), Some(costs)) => {
             let [gradient, network, update] =
@@ -189,7 +189,7 @@ fn format_idle(idle: &[Option<f64>]) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use windlass_common::records::Overruns;
+    use windlass_common::records::StepTimeOverruns;
 
     use super::*;
 
@@ -240,7 +240,7 @@ mod tests {
     #[test]
     fn overruns_are_always_counted_but_warned_about_only_if_they_distort() {
         let with = |lost_us| Summary {
-            step_time: Overruns { steps: 50, overruns: 1, emulated_us: 1_000_000, lost_us },
+            step_time: StepTimeOverruns { steps: 50, overruns: 1, emulated_us: 1_000_000, lost_us },
             ..Summary::default()
         };
         assert!(

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytemuck::cast_slice_mut;
 
-use crate::error::Damage;
+use crate::error::CheckpointError;
 use crate::manifest::Manifest;
 use crate::name;
 use crate::shard_file::{ShardFile, SliceEntry};
@@ -14,20 +14,20 @@ use crate::store::Store;
 
 /// The floats of a variable: its values, or a vector of the optimizer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub enum Kind<'a> {
+pub enum TensorKind<'a> {
     /// Its values.
-    Values,
+    Parameters,
     /// The optimizer's state of this name.
-    State(&'a str),
+    OptimizerState(&'a str),
 }
 
 /// A part of a variable that is to be read.
 #[derive(Debug)]
-pub struct Request<'a> {
+pub struct ReadRequest<'a> {
     /// The variable.
     pub variable: &'a str,
     /// Which floats of it.
-    pub kind: Kind<'a>,
+    pub kind: TensorKind<'a>,
     /// The first value, counted from the start of the variable.
     pub start: u64,
     /// Where the floats are written. Its length is their number.
@@ -40,39 +40,39 @@ pub struct Request<'a> {
 
 /// A slice of a variable whose residuals are wanted.
 #[derive(Clone, Copy, Debug)]
-pub struct Cut<'a> {
+pub struct VariableRange<'a> {
     /// The variable.
     pub variable: &'a str,
     /// The first value, counted from the start of the variable.
     pub start: u64,
     /// Number of values.
-    pub values: u64,
+    pub len: u64,
 }
 
 /// A range of floats that two vectors of concatenated slices have in common: where it begins in each, and its
 /// length.
-struct Overlap {
-    from: usize,
-    to: usize,
+struct SliceOverlap {
+    source_offset: usize,
+    target_offset: usize,
     len: usize,
 }
 
 /// The ranges that the slices of a file and these slices have in common.
-fn overlaps(file: &ShardFile, slices: &[Cut<'_>]) -> Vec<Overlap> {
+fn overlaps(file: &ShardFile, slices: &[VariableRange<'_>]) -> Vec<SliceOverlap> {
     let (mut from, mut overlaps) = (0, Vec::new());
     for stored in &file.slices {
         let mut to = 0;
         for wanted in slices {
             let start = wanted.start.max(stored.start);
-            let end = (wanted.start + wanted.values).min(stored.start + stored.values);
+            let end = (wanted.start + wanted.len).min(stored.start + stored.values);
             if wanted.variable == stored.variable && start < end {
-                overlaps.push(Overlap {
-                    from: from + (start - stored.start) as usize,
-                    to: to + (start - wanted.start) as usize,
+                overlaps.push(SliceOverlap {
+                    source_offset: from + (start - stored.start) as usize,
+                    target_offset: to + (start - wanted.start) as usize,
                     len: (end - start) as usize,
                 });
             }
-            to += wanted.values as usize;
+            to += wanted.len as usize;
         }
         from += stored.values as usize;
     }
@@ -87,11 +87,11 @@ pub struct Checkpoint {
 }
 
 /// The part of a request that one file can answer.
-struct Piece<'a> {
+struct FileRead<'a> {
     slice: &'a SliceEntry,
-    kind: Kind<'a>,
+    kind: TensorKind<'a>,
     /// The first value, counted from the start of the slice.
-    skipped: usize,
+    slice_offset: usize,
     out: &'a mut [f32],
 }
 
@@ -100,7 +100,7 @@ impl Checkpoint {
     ///
     /// # Errors
     /// If there is no manifest or it is damaged.
-    pub fn open(store: &Arc<dyn Store>, number: u64) -> Result<Self, Damage> {
+    pub fn open(store: &Arc<dyn Store>, number: u64) -> Result<Self, CheckpointError> {
         let manifest = Manifest::read(&**store, number)?;
         Ok(Self { store: Arc::clone(store), manifest })
     }
@@ -114,15 +114,15 @@ impl Checkpoint {
     ///
     /// # Errors
     /// If a file is damaged, or the checkpoint does not hold these floats. The requests may then be partly filled.
-    pub fn read_all(&self, requests: &mut [Request<'_>]) -> Result<(), Damage> {
-        for (file, pieces) in self.pieces(requests)? {
+    pub fn read_all(&self, requests: &mut [ReadRequest<'_>]) -> Result<(), CheckpointError> {
+        for (file, pieces) in self.split_by_file(requests)? {
             let mut reader = self.reader(&self.manifest.files[file])?;
-            let targets = pieces.into_iter().map(|Piece { slice, kind, skipped, out }| {
-                Ok((reader.floats(&kind, slice)? + 4 * skipped, cast_slice_mut(out)))
+            let targets = pieces.into_iter().map(|FileRead { slice, kind, slice_offset, out }| {
+                Ok((reader.tensor_offset(&kind, slice)? + 4 * slice_offset, cast_slice_mut(out)))
             });
             let targets = targets.collect();
-            let targets = reader.confirm(targets)?;
-            reader.copy(targets)?;
+            let targets = reader.prefer_checksum_error(targets)?;
+            reader.read_into(targets)?;
         }
         Ok(())
     }
@@ -132,21 +132,29 @@ impl Checkpoint {
     ///
     /// # Errors
     /// If a file is damaged.
-    pub fn left(&self, slices: &[Cut<'_>]) -> Result<BTreeMap<String, Vec<f32>>, Damage> {
-        let all: usize = slices.iter().map(|slice| slice.values as usize).sum();
+    pub fn read_residuals(
+        &self,
+        slices: &[VariableRange<'_>],
+    ) -> Result<BTreeMap<String, Vec<f32>>, CheckpointError> {
+        let total_len: usize = slices.iter().map(|slice| slice.len as usize).sum();
         let mut found = BTreeMap::new();
         for file in &self.manifest.files {
             let (mut reader, overlaps) = (self.reader(file)?, overlaps(file, slices));
-            let (names, mut ranges) = (reader.left(), Vec::new());
+            let (names, mut ranges) = (reader.residual_names(), Vec::new());
             for name in &names {
-                let start = reader.confirm(reader.floats_left(name))?;
-                found.entry(name.clone()).or_insert_with(|| vec![0.0; all]);
-                ranges.extend(overlaps.iter().map(|at| start + 4 * at.from..start + 4 * (at.from + at.len)));
+                let start = reader.prefer_checksum_error(reader.residual_offset(name))?;
+                found.entry(name.clone()).or_insert_with(|| vec![0.0; total_len]);
+                ranges.extend(
+                    overlaps
+                        .iter()
+                        .map(|at| start + 4 * at.source_offset..start + 4 * (at.source_offset + at.len)),
+                );
             }
             if !ranges.is_empty() {
                 reader.scan(ranges, |index, offset, piece| {
                     let residual = found.get_mut(&names[index / overlaps.len()]).expect("it was inserted");
-                    let out: &mut [u8] = cast_slice_mut(&mut residual[overlaps[index % overlaps.len()].to..]);
+                    let out: &mut [u8] =
+                        cast_slice_mut(&mut residual[overlaps[index % overlaps.len()].target_offset..]);
                     out[offset..][..piece.len()].copy_from_slice(piece);
                 })?;
             }
@@ -161,7 +169,7 @@ impl Checkpoint {
     ///
     /// # Panics
     /// If the state ends before `out` is full. [`Manifest::script_bytes`] is its length.
-    pub fn read_script_state(&self, start: usize, out: &mut [u8]) -> Result<(), Damage> {
+    pub fn read_script_state(&self, start: usize, out: &mut [u8]) -> Result<(), CheckpointError> {
         let (end, mut file_start) = (start + out.len(), 0);
         assert!(end as u64 <= self.manifest.script_bytes(), "the script's state has {end} bytes");
         for file in &self.manifest.files {
@@ -169,8 +177,8 @@ impl Checkpoint {
             let (from, to) = (start.max(file_start), end.min(file_end));
             if from < to {
                 let mut reader = self.reader(file)?;
-                let offset = reader.confirm(reader.script_state())? + from - file_start;
-                reader.copy(vec![(offset, &mut out[from - start..to - start])])?;
+                let offset = reader.prefer_checksum_error(reader.script_state_offset())? + from - file_start;
+                reader.read_into(vec![(offset, &mut out[from - start..to - start])])?;
             }
             file_start = file_end;
         }
@@ -181,11 +189,11 @@ impl Checkpoint {
     /// manifest names, each with the same states as the others of its variable.
     ///
     /// That the slices cover each variable without gap or overlap was checked when the checkpoint was opened.
-    /// Only the model knows how long the variables are, see [`Manifest::fits`].
+    /// Only the model knows how long the variables are, see [`Manifest::check_variables`].
     ///
     /// # Errors
     /// With the first damage that is found.
-    pub fn verify(&self) -> Result<(), Damage> {
+    pub fn verify(&self) -> Result<(), CheckpointError> {
         let mut states = BTreeMap::new();
         for file in &self.manifest.files {
             let reader = self.reader(file)?;
@@ -200,19 +208,19 @@ impl Checkpoint {
     }
 
     /// Opens one of the manifest's files.
-    pub(crate) fn reader<'a>(&'a self, file: &'a ShardFile) -> Result<ShardReader<'a>, Damage> {
+    pub(crate) fn reader<'a>(&'a self, file: &'a ShardFile) -> Result<ShardReader<'a>, CheckpointError> {
         ShardReader::open(&*self.store, file)
     }
 
     /// Divides the requests among the files, and sets their numbers of updates.
-    fn pieces<'a>(
+    fn split_by_file<'a>(
         &'a self,
-        requests: &'a mut [Request<'_>],
-    ) -> Result<BTreeMap<usize, Vec<Piece<'a>>>, Damage> {
-        let mut by_file: BTreeMap<usize, Vec<Piece<'_>>> = BTreeMap::new();
-        let slices = self.manifest.slices();
-        for &mut Request { variable, kind, start, ref mut out, ref mut updates } in requests {
-            let gap = |start, end| Damage::Gap {
+        requests: &'a mut [ReadRequest<'_>],
+    ) -> Result<BTreeMap<usize, Vec<FileRead<'a>>>, CheckpointError> {
+        let mut by_file: BTreeMap<usize, Vec<FileRead<'_>>> = BTreeMap::new();
+        let slices = self.manifest.slices_by_variable();
+        for &mut ReadRequest { variable, kind, start, ref mut out, ref mut updates } in requests {
+            let gap = |start, end| CheckpointError::Gap {
                 file: name::manifest_file(self.manifest.number),
                 variable: variable.to_owned(),
                 start,
@@ -227,10 +235,10 @@ impl Checkpoint {
                 let upto = end.min(slice.start + slice.values);
                 *updates = if next == start { slice.updates } else { slice.updates.min(*updates) };
                 let out = rest.split_off_mut(..(upto - next) as usize).expect("it ends within the request");
-                by_file.entry(file).or_default().push(Piece {
+                by_file.entry(file).or_default().push(FileRead {
                     slice,
                     kind,
-                    skipped: (next - slice.start) as usize,
+                    slice_offset: (next - slice.start) as usize,
                     out,
                 });
                 next = upto;

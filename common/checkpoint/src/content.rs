@@ -7,14 +7,14 @@ use std::ops::Range;
 use std::os::unix::fs::FileExt;
 
 /// The most bytes of a file that are in memory at a time while it is copied.
-pub(crate) const PIECE_BYTES: u64 = 8 << 20;
+pub(crate) const CHUNK_BYTES: u64 = 8 << 20;
 
 /// Consecutive pieces of a file.
-pub type Pieces<'a> = dyn Iterator<Item = io::Result<Cow<'a, [u8]>>> + Send + 'a;
+pub type ByteChunks<'a> = dyn Iterator<Item = io::Result<Cow<'a, [u8]>>> + Send + 'a;
 
 /// Bytes that are written to a checkpoint.
 #[derive(Clone, Copy, Debug)]
-pub enum Content<'a> {
+pub enum ByteSource<'a> {
     /// Bytes in memory, which are not copied.
     Memory(&'a [u8]),
     /// A part of a file.
@@ -35,9 +35,9 @@ pub enum Content<'a> {
     },
 }
 
-impl<'a> Content<'a> {
+impl<'a> ByteSource<'a> {
     /// The bytes of these floats.
-    pub fn floats(floats: &'a [f32]) -> Self {
+    pub fn from_floats(floats: &'a [f32]) -> Self {
         Self::Memory(bytemuck::cast_slice(floats))
     }
 
@@ -67,9 +67,9 @@ impl<'a> Content<'a> {
     }
 
     /// Produces the bytes piece by piece.
-    pub(crate) fn pieces(self) -> impl Iterator<Item = io::Result<Cow<'a, [u8]>>> + Send {
-        let starts = (0..self.bytes()).step_by(PIECE_BYTES as usize);
-        starts.map(move |start| self.slice(start..self.bytes().min(start + PIECE_BYTES)).load())
+    pub(crate) fn chunks(self) -> impl Iterator<Item = io::Result<Cow<'a, [u8]>>> + Send {
+        let starts = (0..self.bytes()).step_by(CHUNK_BYTES as usize);
+        starts.map(move |start| self.slice(start..self.bytes().min(start + CHUNK_BYTES)).load())
     }
 
     /// Reads all of the bytes into memory.

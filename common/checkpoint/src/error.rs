@@ -6,10 +6,10 @@ use std::io;
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum StoreError {
     /// The file is not there.
-    #[error("{place} has no file {name}")]
+    #[error("{location} has no file {name}")]
     Missing {
         /// The store.
-        place: String,
+        location: String,
         /// The file asked for.
         name: String,
     },
@@ -18,52 +18,52 @@ pub enum StoreError {
         "invalid file name {name:?}; expected DIRECTORY/FILE, each made of letters, digits, '-', '_' and \
          '.', and not starting with '.'"
     )]
-    Name {
+    InvalidName {
         /// What was given.
         name: String,
     },
     /// The disk or the service refused.
-    #[error("could not {doing} {what}: {why}")]
+    #[error("could not {operation} {target}: {reason}")]
     Failed {
         /// What was tried, such as `write`.
-        doing: &'static str,
+        operation: &'static str,
         /// The file or place.
-        what: String,
+        target: String,
         /// What kind of failure it is, so that a full disk can be told apart.
         kind: io::ErrorKind,
         /// The words of the system.
-        why: String,
+        reason: String,
     },
     /// The location cannot be opened.
-    #[error("{location} cannot hold checkpoints: {why}")]
-    Location {
+    #[error("{location} cannot hold checkpoints: {reason}")]
+    InvalidLocation {
         /// What was given.
         location: String,
         /// What is wrong with it, and what would be right.
-        why: String,
+        reason: String,
     },
     /// The file was not written, because it could not be read back.
-    #[error("{name} was not written: {why}")]
-    Unsound {
+    #[error("{name} was not written: {reason}")]
+    InvalidContent {
         /// The file.
         name: String,
         /// What is wrong with it.
-        why: String,
+        reason: String,
     },
 }
 
 impl StoreError {
-    pub(crate) fn failed(doing: &'static str, what: impl Into<String>, error: &io::Error) -> Self {
-        Self::Failed { doing, what: what.into(), kind: error.kind(), why: error.to_string() }
+    pub(crate) fn failed(operation: &'static str, target: impl Into<String>, error: &io::Error) -> Self {
+        Self::Failed { operation, target: target.into(), kind: error.kind(), reason: error.to_string() }
     }
 }
 
 /// Why a checkpoint must not be used.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Damage {
+pub enum CheckpointError {
     /// A file could not be read, so that nothing is known of it.
     #[error(transparent)]
-    Unread(StoreError),
+    Unreadable(StoreError),
     /// A file is not there.
     #[error("{file} is missing")]
     Missing {
@@ -71,32 +71,32 @@ pub enum Damage {
         file: String,
     },
     /// A file was cut or has grown.
-    #[error("{file} has {found} bytes, expected {right}")]
+    #[error("{file} has {found} bytes, expected {expected}")]
     Length {
         /// The file.
         file: String,
         /// Its bytes.
         found: u64,
         /// The bytes it was written with.
-        right: u64,
+        expected: u64,
     },
     /// A file's bytes have changed.
-    #[error("{file} has checksum {found}, expected {right}")]
+    #[error("{file} has checksum {found}, expected {expected}")]
     Checksum {
         /// The file.
         file: String,
         /// XXH3 of its bytes, 128 bits in hexadecimal.
         found: String,
         /// That of the bytes it was written with.
-        right: String,
+        expected: String,
     },
     /// A file is whole, but not what it should be.
-    #[error("{file}: {why}")]
+    #[error("{file}: {reason}")]
     Malformed {
         /// The file.
         file: String,
         /// What was found and what would be right.
-        why: String,
+        reason: String,
     },
     /// No slice holds these values.
     #[error("{file}: elements {start}..{end} of variable {variable} are missing")]
@@ -124,16 +124,16 @@ pub enum Damage {
     },
 }
 
-impl Damage {
+impl CheckpointError {
     /// The damage that an error in reading this file means.
-    pub(crate) fn of_read(file: &str, error: StoreError) -> Self {
+    pub(crate) fn from_read_error(file: &str, error: StoreError) -> Self {
         match error {
             StoreError::Missing { .. } => Self::Missing { file: file.to_owned() },
-            other => Self::Unread(other),
+            other => Self::Unreadable(other),
         }
     }
 
-    pub(crate) fn malformed(file: &str, why: impl Into<String>) -> Self {
-        Self::Malformed { file: file.to_owned(), why: why.into() }
+    pub(crate) fn malformed(file: &str, reason: impl Into<String>) -> Self {
+        Self::Malformed { file: file.to_owned(), reason: reason.into() }
     }
 }

@@ -6,8 +6,8 @@ use std::path::Path;
 
 use windlass_common::plan::Schema;
 
-use crate::checkpoint::{Checkpoint, Kind};
-use crate::error::Damage;
+use crate::checkpoint::{Checkpoint, TensorKind};
+use crate::error::CheckpointError;
 use crate::model_writer::ModelWriter;
 use crate::name;
 use crate::shard_file::SliceEntry;
@@ -17,7 +17,7 @@ use crate::shard_file::SliceEntry;
 pub enum ExportError {
     /// The checkpoint cannot be read, or does not hold these variables.
     #[error(transparent)]
-    Damage(#[from] Damage),
+    Checkpoint(#[from] CheckpointError),
     /// The file cannot be written.
     #[error("could not write {path}")]
     Write {
@@ -45,28 +45,33 @@ pub fn export<'a>(
         let count =
             shape.iter().try_fold(1_u64, |product, &side| product.checked_mul(side)).ok_or_else(|| {
                 let file = name::manifest_file(manifest.number);
-                Damage::malformed(&file, format!("variable {variable} cannot have the shape {shape:?}"))
+                CheckpointError::malformed(
+                    &file,
+                    format!("variable {variable} cannot have the shape {shape:?}"),
+                )
             })?;
         counts.push((variable, count));
     }
-    manifest.fits(counts)?;
-    let unwritten = |source| ExportError::Write { path: path.display().to_string(), source };
+    manifest.check_variables(counts)?;
+    let write_error = |source| ExportError::Write { path: path.display().to_string(), source };
     let indices: HashMap<&str, usize> = variables.iter().map(|&(variable, _)| variable).zip(0..).collect();
-    let mut writer = ModelWriter::new(path, &variables, schema).map_err(unwritten)?;
+    let mut writer = ModelWriter::new(path, &variables, schema).map_err(write_error)?;
     for file in &manifest.files {
         let mut reader = checkpoint.reader(file)?;
         let range = |slice: &SliceEntry| {
-            reader.floats(&Kind::Values, slice).map(|start| start..start + 4 * slice.values as usize)
+            reader
+                .tensor_offset(&TensorKind::Parameters, slice)
+                .map(|start| start..start + 4 * slice.values as usize)
         };
         let ranges: Result<Vec<_>, _> = file.slices.iter().map(range).collect();
-        let (ranges, mut written) = (reader.confirm(ranges)?, Ok(()));
+        let (ranges, mut written) = (reader.prefer_checksum_error(ranges)?, Ok(()));
         reader.scan(ranges, |index, offset, piece| {
             let SliceEntry { variable, start, .. } = &file.slices[index];
             if written.is_ok() {
                 written = writer.write(indices[variable.as_str()], 4 * start + offset as u64, piece);
             }
         })?;
-        written.map_err(unwritten)?;
+        written.map_err(write_error)?;
     }
-    writer.finish().map_err(unwritten)
+    writer.finish().map_err(write_error)
 }

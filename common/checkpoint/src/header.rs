@@ -12,7 +12,7 @@ const PREFIX_BYTES: u64 = 8;
 
 /// The header of a safetensors file.
 #[derive(Debug)]
-pub struct Header {
+pub struct SafetensorsHeader {
     /// The tensors, whose offsets count from `data_start`.
     pub metadata: Metadata,
     /// The offset of the first tensor in the file.
@@ -24,19 +24,19 @@ pub struct Header {
 pub enum HeaderError {
     /// The file could not be read.
     #[error(transparent)]
-    Unread(#[from] io::Error),
+    Unreadable(#[from] io::Error),
     /// The file has another format, or is incomplete.
     #[error("not a valid safetensors file: {0}")]
     Invalid(String),
 }
 
-impl Header {
+impl SafetensorsHeader {
     /// Reads the header of a file of this length, and no more.
     ///
     /// # Errors
     /// If the file cannot be read, or its header is invalid or describes a file of another length.
     pub fn read(mut file: impl Read, file_bytes: u64) -> Result<Self, HeaderError> {
-        let invalid = |why: &str| HeaderError::Invalid(why.to_owned());
+        let invalid = |reason: &str| HeaderError::Invalid(reason.to_owned());
         let rest = file_bytes.checked_sub(PREFIX_BYTES).ok_or_else(|| invalid("it has no header"))?;
         let mut prefix = [0; PREFIX_BYTES as usize];
         file.read_exact(&mut prefix)?;

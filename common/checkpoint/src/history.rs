@@ -4,36 +4,36 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use crate::checkpoint::Checkpoint;
-use crate::error::{Damage, StoreError};
+use crate::error::{CheckpointError, StoreError};
 use crate::manifest::Manifest;
 use crate::name;
 use crate::store::Store;
 
 /// A checkpoint that must not be used.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Skipped {
+pub struct SkippedCheckpoint {
     /// Its number.
     pub number: u64,
     /// What is wrong with it.
-    pub why: Damage,
+    pub reason: CheckpointError,
 }
 
 /// A folder of a store that is a checkpoint, or was to become one.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Listed {
+pub struct ListedCheckpoint {
     /// Its number.
     pub number: u64,
     /// What is known of it.
-    pub contents: Contents,
+    pub condition: CheckpointCondition,
 }
 
 /// What is known of a checkpoint from its manifest.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Contents {
+pub enum CheckpointCondition {
     /// Its manifest is sound and its files are there. The content of the files was not checked.
-    Complete(Summary),
+    Complete(CheckpointSummary),
     /// Its manifest is damaged or a file is missing.
-    Damaged(Damage),
+    Damaged(CheckpointError),
     /// It has no manifest: it is being written, or its writer died.
     Unfinished {
         /// The files that are there.
@@ -43,13 +43,13 @@ pub enum Contents {
 
 /// The figures of a checkpoint.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Summary {
+pub struct CheckpointSummary {
     /// Files of shards.
     pub files: usize,
     /// Their bytes.
     pub bytes: u64,
     /// When it was written, in microseconds since 1970.
-    pub at_us: u64,
+    pub written_at_us: u64,
     /// The lineage of its values.
     pub lineage: u64,
     /// Examples applied.
@@ -66,17 +66,19 @@ pub struct Summary {
 ///
 /// # Errors
 /// If the store cannot be read. Then no older checkpoint is looked for, since a newer one may be sound.
-pub fn newest(store: &Arc<dyn Store>) -> Result<(Option<Checkpoint>, Vec<Skipped>), StoreError> {
+pub fn latest_valid(
+    store: &Arc<dyn Store>,
+) -> Result<(Option<Checkpoint>, Vec<SkippedCheckpoint>), StoreError> {
     let mut skipped = Vec::new();
-    for (number, files) in folders(&**store)?.into_iter().rev() {
+    for (number, files) in files_by_checkpoint(&**store)?.into_iter().rev() {
         if !files.contains(&name::manifest_file(number)) {
             continue;
         }
-        let sound = Checkpoint::open(store, number).and_then(|found| found.verify().map(|()| found));
-        match sound {
+        let verification = Checkpoint::open(store, number).and_then(|found| found.verify().map(|()| found));
+        match verification {
             Ok(checkpoint) => return Ok((Some(checkpoint), skipped)),
-            Err(Damage::Unread(error)) => return Err(error),
-            Err(why) => skipped.push(Skipped { number, why }),
+            Err(CheckpointError::Unreadable(error)) => return Err(error),
+            Err(reason) => skipped.push(SkippedCheckpoint { number, reason }),
         }
     }
     Ok((None, skipped))
@@ -86,30 +88,33 @@ pub fn newest(store: &Arc<dyn Store>) -> Result<(Option<Checkpoint>, Vec<Skipped
 ///
 /// # Errors
 /// If the store cannot be read.
-pub fn list(store: &dyn Store) -> Result<Vec<Listed>, StoreError> {
+pub fn list(store: &dyn Store) -> Result<Vec<ListedCheckpoint>, StoreError> {
     let listed = |(number, files): (u64, BTreeSet<String>)| {
-        let contents = if files.contains(&name::manifest_file(number)) {
+        let condition = if files.contains(&name::manifest_file(number)) {
             match Manifest::read(store, number).and_then(|manifest| summary(&manifest, &files)) {
-                Ok(summary) => Contents::Complete(summary),
-                Err(Damage::Unread(error)) => return Err(error),
-                Err(damage) => Contents::Damaged(damage),
+                Ok(summary) => CheckpointCondition::Complete(summary),
+                Err(CheckpointError::Unreadable(error)) => return Err(error),
+                Err(damage) => CheckpointCondition::Damaged(damage),
             }
         } else {
-            Contents::Unfinished { files: files.len() }
+            CheckpointCondition::Unfinished { files: files.len() }
         };
-        Ok(Listed { number, contents })
+        Ok(ListedCheckpoint { number, condition })
     };
-    folders(store)?.into_iter().map(listed).collect()
+    files_by_checkpoint(store)?.into_iter().map(listed).collect()
 }
 
-fn summary(manifest: &Manifest, there: &BTreeSet<String>) -> Result<Summary, Damage> {
-    if let Some(name) = manifest.file_names().find(|&name| !there.contains(name)) {
-        return Err(Damage::Missing { file: name.to_owned() });
+fn summary(
+    manifest: &Manifest,
+    existing_files: &BTreeSet<String>,
+) -> Result<CheckpointSummary, CheckpointError> {
+    if let Some(name) = manifest.file_names().find(|&name| !existing_files.contains(name)) {
+        return Err(CheckpointError::Missing { file: name.to_owned() });
     }
-    Ok(Summary {
+    Ok(CheckpointSummary {
         files: manifest.files.len(),
         bytes: manifest.bytes(),
-        at_us: manifest.at_us,
+        written_at_us: manifest.at_us,
         lineage: manifest.lineage,
         examples: manifest.examples,
         steps: manifest.steps,
@@ -121,13 +126,13 @@ fn summary(manifest: &Manifest, there: &BTreeSet<String>) -> Result<Summary, Dam
 /// call.
 #[derive(Clone, Debug, Default)]
 pub struct Pruner {
-    sound: BTreeSet<u64>,
+    verified: BTreeSet<u64>,
 }
 
 impl Pruner {
     /// Notes a checkpoint that this process has just written, every file and the manifest.
-    pub fn written(&mut self, number: u64) {
-        self.sound.insert(number);
+    pub fn record_written(&mut self, number: u64) {
+        self.verified.insert(number);
     }
 
     /// Removes all checkpoints that are older than the newest `keep` sound ones (at least one), and
@@ -143,68 +148,70 @@ impl Pruner {
         &mut self,
         store: &Arc<dyn Store>,
         keep: usize,
-        running: Option<u64>,
+        in_progress: Option<u64>,
     ) -> Result<Vec<u64>, StoreError> {
-        let folders = folders(&**store)?;
-        let mut kept = 0;
-        let mut gone = Vec::new();
-        for (&number, files) in folders.iter().rev() {
-            if running.is_some_and(|running| number >= running) {
+        let directories = files_by_checkpoint(&**store)?;
+        let mut retained = 0;
+        let mut removed = Vec::new();
+        for (&number, files) in directories.iter().rev() {
+            if in_progress.is_some_and(|in_progress| number >= in_progress) {
                 continue;
             }
             if !files.contains(&name::manifest_file(number)) {
-                gone.push(number);
+                removed.push(number);
                 continue;
             }
-            match self.damage(store, number, files)? {
-                None if kept < keep.max(1) => kept += 1,
+            match self.find_damage(store, number, files)? {
+                None if retained < keep.max(1) => retained += 1,
                 // A removal that was cut short leaves a manifest without its files.
-                None | Some(Damage::Missing { .. }) if kept >= keep.max(1) => gone.push(number),
+                None | Some(CheckpointError::Missing { .. }) if retained >= keep.max(1) => {
+                    removed.push(number)
+                }
                 _ => {}
             }
         }
-        gone.reverse();
-        for &number in &gone {
-            self.sound.remove(&number);
+        removed.reverse();
+        for &number in &removed {
+            self.verified.remove(&number);
             let manifest = name::manifest_file(number);
             store.delete(&manifest)?;
-            for file in folders[&number].iter().filter(|file| **file != manifest) {
+            for file in directories[&number].iter().filter(|file| **file != manifest) {
                 store.delete(file)?;
             }
         }
-        store.sweep(running.map(name::folder).as_deref())?;
-        Ok(gone)
+        store.sweep(in_progress.map(name::directory_name).as_deref())?;
+        Ok(removed)
     }
 
     /// What is wrong with a checkpoint.
-    fn damage(
+    fn find_damage(
         &mut self,
         store: &Arc<dyn Store>,
         number: u64,
         files: &BTreeSet<String>,
-    ) -> Result<Option<Damage>, StoreError> {
-        let sound = Checkpoint::open(store, number).and_then(|checkpoint| {
+    ) -> Result<Option<CheckpointError>, StoreError> {
+        let verification = Checkpoint::open(store, number).and_then(|checkpoint| {
             summary(checkpoint.manifest(), files)?;
-            if self.sound.contains(&number) { Ok(()) } else { checkpoint.verify() }
+            if self.verified.contains(&number) { Ok(()) } else { checkpoint.verify() }
         });
-        match sound {
+        match verification {
             Ok(()) => {
-                self.sound.insert(number);
+                self.verified.insert(number);
                 Ok(None)
             }
-            Err(Damage::Unread(error)) => Err(error),
+            Err(CheckpointError::Unreadable(error)) => Err(error),
             Err(damage) => Ok(Some(damage)),
         }
     }
 }
 
 /// The files of each checkpoint's folder. Files with other names are ignored.
-fn folders(store: &dyn Store) -> Result<BTreeMap<u64, BTreeSet<String>>, StoreError> {
-    let mut folders: BTreeMap<u64, BTreeSet<String>> = BTreeMap::new();
+fn files_by_checkpoint(store: &dyn Store) -> Result<BTreeMap<u64, BTreeSet<String>>, StoreError> {
+    let mut directories: BTreeMap<u64, BTreeSet<String>> = BTreeMap::new();
     for file in store.list()? {
-        if let Some(number) = name::number_of(&file) {
-            folders.entry(number).or_default().insert(file);
+        if let Some(number) = name::checkpoint_number(&file) {
+            directories.entry(number).or_default().insert(file);
         }
     }
-    Ok(folders)
+    Ok(directories)
 }

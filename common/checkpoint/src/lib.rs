@@ -35,21 +35,23 @@ mod tables_reader;
 mod tables_writer;
 mod trained_rows;
 
-pub use checkpoint::{Checkpoint, Cut, Kind, Request};
-pub use content::{Content, Pieces};
+pub use checkpoint::{Checkpoint, ReadRequest, TensorKind, VariableRange};
+pub use content::{ByteChunks, ByteSource};
 pub use directory::{create_directory, sync_parent};
-pub use error::{Damage, StoreError};
+pub use error::{CheckpointError, StoreError};
 pub use export::{ExportError, export};
-pub use header::{Header, HeaderError};
-pub use history::{Contents, Listed, Pruner, Skipped, Summary, list, newest};
+pub use header::{HeaderError, SafetensorsHeader};
+pub use history::{
+    CheckpointCondition, CheckpointSummary, ListedCheckpoint, Pruner, SkippedCheckpoint, latest_valid, list,
+};
 pub use local::{LocalStore, file_digest, write_file};
 pub use manifest::{Manifest, write_manifest};
-pub use model_writer::{ModelWriter, NAMES, write_model};
-pub use name::{folder, manifest_file, parts, shard_file};
+pub use model_writer::{ModelWriter, SCHEMA_METADATA_KEY, write_model};
+pub use name::{directory_name, manifest_file, shard_file, split_name};
 #[cfg(feature = "object-store")]
 pub use remote::ObjectStore;
 pub use row_file::{RowFile, TableEntry, TablePart, write_rows};
-pub use shard_file::{LeftPart, ShardFile, SliceEntry, SlicePart, write_shard};
+pub use shard_file::{ResidualPart, ShardFile, SliceEntry, SlicePart, write_shard};
 pub use store::{Store, StoredFile, open};
 pub use tables_reader::TablesReader;
 pub use tables_writer::{ExportedTable, TablesWriter, tables_path};

@@ -7,16 +7,16 @@ use std::path::{Path, PathBuf};
 
 use xxhash_rust::xxh3::Xxh3;
 
-use crate::content::Pieces;
+use crate::content::ByteChunks;
 use crate::directory::{create_directory, parent_of, sync_directory};
 use crate::error::StoreError;
 use crate::name;
 use crate::store::{Store, StoredFile};
 
 /// The end of a file's name until the file is whole. The name also begins with a point.
-const TEMPORARY: &str = ".new";
+const TEMPORARY_SUFFIX: &str = ".new";
 /// Small parts are collected to this many bytes before they are written.
-const GATHERED_BYTES: usize = 1 << 16;
+const WRITE_BUFFER_BYTES: usize = 1 << 16;
 
 /// Returns a hash of the contents of a file, in hexadecimal.
 ///
@@ -43,32 +43,32 @@ impl LocalStore {
         Self(path.into())
     }
 
-    fn write(&self, folder: &str, file: &str, pieces: &mut Pieces<'_>) -> io::Result<()> {
-        let folder = self.0.join(folder);
-        create_directory(&folder)?;
-        write_pieces(&folder.join(file), pieces)?;
+    fn write(&self, directory: &str, file: &str, pieces: &mut ByteChunks<'_>) -> io::Result<()> {
+        let directory = self.0.join(directory);
+        create_directory(&directory)?;
+        write_chunks(&directory.join(file), pieces)?;
         // The folder may have been made by a process that died before it synced the folder above.
         sync_directory(&self.0)
     }
 
     /// The folders of the store, with their names.
-    fn folders(&self) -> io::Result<Vec<(String, PathBuf)>> {
-        let mut folders = Vec::new();
-        for name in names(&self.0)? {
+    fn directories(&self) -> io::Result<Vec<(String, PathBuf)>> {
+        let mut directories = Vec::new();
+        for name in list_entries(&self.0)? {
             let path = self.0.join(&name);
-            if name::is_plain(&name) && path.is_dir() {
-                folders.push((name, path));
+            if name::is_valid_component(&name) && path.is_dir() {
+                directories.push((name, path));
             }
         }
-        Ok(folders)
+        Ok(directories)
     }
 
     fn files(&self) -> io::Result<Vec<String>> {
         let mut files = Vec::new();
-        for (folder, path) in self.folders()? {
-            for file in names(&path)? {
-                if name::is_plain(&file) && path.join(&file).is_file() {
-                    files.push(format!("{folder}/{file}"));
+        for (directory, path) in self.directories()? {
+            for file in list_entries(&path)? {
+                if name::is_valid_component(&file) && path.join(&file).is_file() {
+                    files.push(format!("{directory}/{file}"));
                 }
             }
         }
@@ -76,23 +76,23 @@ impl LocalStore {
         Ok(files)
     }
 
-    fn remove(&self, folder: &str, file: &str) -> io::Result<()> {
-        let path = self.0.join(folder);
-        if !present(fs::remove_file(path.join(file)))? {
+    fn remove(&self, directory: &str, file: &str) -> io::Result<()> {
+        let path = self.0.join(directory);
+        if !was_present(fs::remove_file(path.join(file)))? {
             return Ok(());
         }
         sync_directory(&path)?;
         remove_if_empty(&path)
     }
 
-    fn remove_temporaries(&self, but: Option<&str>) -> io::Result<()> {
-        for (folder, path) in self.folders()? {
-            if Some(folder.as_str()) == but {
+    fn remove_temporaries(&self, except: Option<&str>) -> io::Result<()> {
+        for (directory, path) in self.directories()? {
+            if Some(directory.as_str()) == except {
                 continue;
             }
-            for file in names(&path)? {
-                if file.starts_with('.') && file.ends_with(TEMPORARY) {
-                    present(fs::remove_file(path.join(file)))?;
+            for file in list_entries(&path)? {
+                if file.starts_with('.') && file.ends_with(TEMPORARY_SUFFIX) {
+                    was_present(fs::remove_file(path.join(file)))?;
                 }
             }
             remove_if_empty(&path)?;
@@ -101,9 +101,9 @@ impl LocalStore {
     }
 
     /// Writes a file and removes it. Only the folder has to last, since checkpoints will be written to it.
-    fn write_nothing(&self) -> io::Result<()> {
+    fn check_writable(&self) -> io::Result<()> {
         create_directory(&self.0)?;
-        let (file, _) = claim(&self.0, OsStr::new("try-out"))?;
+        let (file, _) = create_unique_temporary(&self.0, OsStr::new("try-out"))?;
         let written = fs::write(&file, "x");
         fs::remove_file(file)?;
         written
@@ -115,16 +115,17 @@ impl LocalStore {
 }
 
 impl Store for LocalStore {
-    fn put_pieces(&self, name: &str, _: u64, pieces: &mut Pieces<'_>) -> Result<(), StoreError> {
-        let (folder, file) = name::parts(name)?;
-        self.write(folder, file, pieces).map_err(|error| StoreError::failed("write", self.path(name), &error))
+    fn put_pieces(&self, name: &str, _: u64, pieces: &mut ByteChunks<'_>) -> Result<(), StoreError> {
+        let (directory, file) = name::split_name(name)?;
+        self.write(directory, file, pieces)
+            .map_err(|error| StoreError::failed("write", self.path(name), &error))
     }
 
     fn open(&self, name: &str) -> Result<StoredFile<'_>, StoreError> {
-        name::parts(name)?;
+        name::split_name(name)?;
         let opened = File::open(self.0.join(name)).and_then(|file| Ok((file.metadata()?.len(), file)));
         let (bytes, file) = opened.map_err(|error| match error.kind() {
-            ErrorKind::NotFound => StoreError::Missing { place: self.place(), name: name.to_owned() },
+            ErrorKind::NotFound => StoreError::Missing { location: self.place(), name: name.to_owned() },
             _ => StoreError::failed("read", self.path(name), &error),
         })?;
         Ok(StoredFile { location: self.path(name), bytes, reader: Box::new(file) })
@@ -135,20 +136,20 @@ impl Store for LocalStore {
     }
 
     fn delete(&self, name: &str) -> Result<(), StoreError> {
-        let (folder, file) = name::parts(name)?;
-        self.remove(folder, file).map_err(|error| StoreError::failed("delete", self.path(name), &error))
+        let (directory, file) = name::split_name(name)?;
+        self.remove(directory, file).map_err(|error| StoreError::failed("delete", self.path(name), &error))
     }
 
     fn try_out(&self) -> Result<(), StoreError> {
-        self.write_nothing().map_err(|error| StoreError::failed("write to", self.place(), &error))
+        self.check_writable().map_err(|error| StoreError::failed("write to", self.place(), &error))
     }
 
     fn place(&self) -> String {
         self.0.display().to_string()
     }
 
-    fn sweep(&self, but: Option<&str>) -> Result<(), StoreError> {
-        self.remove_temporaries(but).map_err(|error| StoreError::failed("clean up", self.place(), &error))
+    fn sweep(&self, except: Option<&str>) -> Result<(), StoreError> {
+        self.remove_temporaries(except).map_err(|error| StoreError::failed("clean up", self.place(), &error))
     }
 }
 
@@ -157,12 +158,12 @@ impl Store for LocalStore {
 /// # Errors
 /// If it cannot be written. An earlier file of this name then stays as it was.
 pub fn write_file(path: &Path, parts: &[&[u8]]) -> io::Result<()> {
-    write_pieces(path, &mut parts.iter().map(|&part| Ok(part.into())))
+    write_chunks(path, &mut parts.iter().map(|&part| Ok(part.into())))
 }
 
-fn write_pieces(path: &Path, pieces: &mut Pieces<'_>) -> io::Result<()> {
+fn write_chunks(path: &Path, pieces: &mut ByteChunks<'_>) -> io::Result<()> {
     let mut temporary = TemporaryFile::create(path)?;
-    let mut writer = BufWriter::with_capacity(GATHERED_BYTES, temporary.file());
+    let mut writer = BufWriter::with_capacity(WRITE_BUFFER_BYTES, temporary.file());
     for piece in pieces {
         writer.write_all(&piece?)?;
     }
@@ -184,7 +185,7 @@ impl TemporaryFile {
         let name = target
             .file_name()
             .ok_or_else(|| io::Error::new(ErrorKind::InvalidInput, "the path has no file name"))?;
-        let (path, file) = claim(parent_of(target), name)?;
+        let (path, file) = create_unique_temporary(parent_of(target), name)?;
         Ok(Self { file, path: Some(path), target: target.to_owned() })
     }
 
@@ -213,10 +214,10 @@ impl Drop for TemporaryFile {
 }
 
 /// Makes a temporary file that no other writer uses, not even one that writes the same file.
-fn claim(folder: &Path, file: &OsStr) -> io::Result<(PathBuf, File)> {
+fn create_unique_temporary(directory: &Path, file: &OsStr) -> io::Result<(PathBuf, File)> {
     let process = std::process::id();
     for attempt in 0_u64.. {
-        let path = folder.join(format!(".{}.{process}-{attempt}{TEMPORARY}", file.display()));
+        let path = directory.join(format!(".{}.{process}-{attempt}{TEMPORARY_SUFFIX}", file.display()));
         match File::create_new(&path) {
             Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
             Err(error) => return Err(error),
@@ -227,8 +228,8 @@ fn claim(folder: &Path, file: &OsStr) -> io::Result<(PathBuf, File)> {
 }
 
 /// The names in a folder that are valid UTF-8, as all of ours are. A folder that does not exist has none.
-fn names(folder: &Path) -> io::Result<Vec<String>> {
-    let entries = match fs::read_dir(folder) {
+fn list_entries(directory: &Path) -> io::Result<Vec<String>> {
+    let entries = match fs::read_dir(directory) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
         entries => entries?,
     };
@@ -240,15 +241,15 @@ fn names(folder: &Path) -> io::Result<Vec<String>> {
 }
 
 /// Removes a folder, unless something is in it or it is gone already.
-fn remove_if_empty(folder: &Path) -> io::Result<()> {
-    match fs::remove_dir(folder) {
+fn remove_if_empty(directory: &Path) -> io::Result<()> {
+    match fs::remove_dir(directory) {
         Err(error) if error.kind() == ErrorKind::DirectoryNotEmpty => Ok(()),
-        result => present(result).map(|_| ()),
+        result => was_present(result).map(|_| ()),
     }
 }
 
 /// Whether the file or folder was there to be removed.
-fn present(result: io::Result<()>) -> io::Result<bool> {
+fn was_present(result: io::Result<()>) -> io::Result<bool> {
     match result {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
         result => result.map(|()| true),

@@ -7,10 +7,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::error::{Damage, StoreError};
+use crate::error::{CheckpointError, StoreError};
 use crate::name;
 use crate::row_file::RowFile;
-use crate::shard_file::{ShardFile, SliceEntry, hex};
+use crate::shard_file::{ShardFile, SliceEntry, checksum_hex};
 use crate::store::Store;
 
 const MAGIC: &str = "windlass checkpoint ";
@@ -49,11 +49,11 @@ pub struct Manifest {
 }
 
 /// A slice, and the position of its file in the manifest.
-pub(crate) type Placed<'a> = (usize, &'a SliceEntry);
+pub(crate) type IndexedSlice<'a> = (usize, &'a SliceEntry);
 
 impl Manifest {
     /// How many values each variable has.
-    pub fn lengths(&self) -> BTreeMap<&str, u64> {
+    pub fn variable_lengths(&self) -> BTreeMap<&str, u64> {
         let mut lengths = BTreeMap::new();
         for slice in self.files.iter().flat_map(|file| &file.slices) {
             *lengths.entry(slice.variable.as_str()).or_default() += slice.values;
@@ -87,22 +87,25 @@ impl Manifest {
     ///
     /// # Errors
     /// If a variable is missing, too many, or of another length.
-    pub fn fits<'a>(&self, variables: impl IntoIterator<Item = (&'a str, u64)>) -> Result<(), Damage> {
+    pub fn check_variables<'a>(
+        &self,
+        variables: impl IntoIterator<Item = (&'a str, u64)>,
+    ) -> Result<(), CheckpointError> {
         let file = name::manifest_file(self.number);
-        let mut found = self.lengths();
-        for (variable, right) in variables {
+        let mut found = self.variable_lengths();
+        for (variable, expected) in variables {
             match found.remove(variable).unwrap_or(0) {
-                values if values < right => {
-                    return Err(Damage::Gap {
+                values if values < expected => {
+                    return Err(CheckpointError::Gap {
                         file,
                         variable: variable.to_owned(),
                         start: values,
-                        end: right,
+                        end: expected,
                     });
                 }
-                values if values > right => {
-                    let why = format!("variable {variable} has {values} elements, expected {right}");
-                    return Err(Damage::Malformed { file, why });
+                values if values > expected => {
+                    let reason = format!("variable {variable} has {values} elements, expected {expected}");
+                    return Err(CheckpointError::Malformed { file, reason });
                 }
                 _ => {}
             }
@@ -110,49 +113,52 @@ impl Manifest {
         match found.first_key_value() {
             None => Ok(()),
             Some((variable, _)) => {
-                let why = format!("the checkpoint has a variable {variable} that the model does not have");
-                Err(Damage::Malformed { file, why })
+                let reason = format!("the checkpoint has a variable {variable} that the model does not have");
+                Err(CheckpointError::Malformed { file, reason })
             }
         }
     }
 
     /// Checks that the files have the right names, and that the slices cover each variable once.
-    pub(crate) fn check(&self) -> Result<(), Damage> {
+    pub(crate) fn check(&self) -> Result<(), CheckpointError> {
         let manifest = name::manifest_file(self.number);
         let mut shards = BTreeSet::new();
         for file in &self.files {
-            let right = name::shard_file(self.number, file.shard);
-            if file.name != right {
-                let why =
-                    format!("the file of shard {} is named {:?}, expected {right}", file.shard, file.name);
-                return Err(Damage::malformed(&manifest, why));
+            let expected = name::shard_file(self.number, file.shard);
+            if file.name != expected {
+                let reason =
+                    format!("the file of shard {} is named {:?}, expected {expected}", file.shard, file.name);
+                return Err(CheckpointError::malformed(&manifest, reason));
             }
             if let Some(rows) =
                 file.rows.as_ref().filter(|rows| rows.name != name::row_file(self.number, file.shard))
             {
-                let why = format!("the rows of shard {} cannot be in {:?}", file.shard, rows.name);
-                return Err(Damage::malformed(&manifest, why));
+                let reason = format!("the rows of shard {} cannot be in {:?}", file.shard, rows.name);
+                return Err(CheckpointError::malformed(&manifest, reason));
             }
             if !shards.insert(file.shard) {
-                return Err(Damage::malformed(&manifest, format!("shard {} has two files", file.shard)));
+                return Err(CheckpointError::malformed(
+                    &manifest,
+                    format!("shard {} has two files", file.shard),
+                ));
             }
         }
-        for (variable, slices) in self.slices() {
+        for (variable, slices) in self.slices_by_variable() {
             let mut covered = 0_u64;
             for (_, slice) in slices {
                 let (file, variable) = (manifest.clone(), variable.to_owned());
                 let Some(end) = slice.start.checked_add(slice.values).filter(|&end| end > slice.start) else {
-                    let why = format!(
+                    let reason = format!(
                         "a slice of {variable} has {} elements starting at {}",
                         slice.values, slice.start
                     );
-                    return Err(Damage::Malformed { file, why });
+                    return Err(CheckpointError::Malformed { file, reason });
                 };
                 if slice.start > covered {
-                    return Err(Damage::Gap { file, variable, start: covered, end: slice.start });
+                    return Err(CheckpointError::Gap { file, variable, start: covered, end: slice.start });
                 }
                 if slice.start < covered {
-                    return Err(Damage::Overlap {
+                    return Err(CheckpointError::Overlap {
                         file,
                         variable,
                         start: slice.start,
@@ -166,11 +172,11 @@ impl Manifest {
     }
 
     /// The slices of each variable, in order.
-    pub(crate) fn slices(&self) -> BTreeMap<&str, Vec<Placed<'_>>> {
-        let mut slices: BTreeMap<&str, Vec<Placed<'_>>> = BTreeMap::new();
-        for (place, file) in self.files.iter().enumerate() {
+    pub(crate) fn slices_by_variable(&self) -> BTreeMap<&str, Vec<IndexedSlice<'_>>> {
+        let mut slices: BTreeMap<&str, Vec<IndexedSlice<'_>>> = BTreeMap::new();
+        for (file_index, file) in self.files.iter().enumerate() {
             for slice in &file.slices {
-                slices.entry(&slice.variable).or_default().push((place, slice));
+                slices.entry(&slice.variable).or_default().push((file_index, slice));
             }
         }
         for slices in slices.values_mut() {
@@ -180,32 +186,33 @@ impl Manifest {
     }
 
     /// Reads the manifest of this number and checks it. The shards' files are not read.
-    pub(crate) fn read(store: &dyn Store, number: u64) -> Result<Self, Damage> {
+    pub(crate) fn read(store: &dyn Store, number: u64) -> Result<Self, CheckpointError> {
         let file = name::manifest_file(number);
-        let bytes = store.read(&file).map_err(|error| Damage::of_read(&file, error))?;
+        let bytes = store.read(&file).map_err(|error| CheckpointError::from_read_error(&file, error))?;
         let manifest = Self::parse(&file, &bytes)?;
         if manifest.number != number {
-            let why = format!(
+            let reason = format!(
                 "the manifest is for checkpoint {}, but its directory is for checkpoint {number}",
                 manifest.number
             );
-            return Err(Damage::Malformed { file, why });
+            return Err(CheckpointError::Malformed { file, reason });
         }
         manifest.check()?;
         Ok(manifest)
     }
 
-    fn parse(file: &str, bytes: &[u8]) -> Result<Self, Damage> {
-        let malformed = |why: String| Damage::malformed(file, why);
-        let shape = || malformed(format!("the first line is not \"{MAGIC}{FORMAT} BYTES CHECKSUM\""));
-        let line = bytes.iter().position(|&byte| byte == b'\n').ok_or_else(shape)?;
+    fn parse(file: &str, bytes: &[u8]) -> Result<Self, CheckpointError> {
+        let malformed = |reason: String| CheckpointError::malformed(file, reason);
+        let invalid_first_line =
+            || malformed(format!("the first line is not \"{MAGIC}{FORMAT} BYTES CHECKSUM\""));
+        let line = bytes.iter().position(|&byte| byte == b'\n').ok_or_else(invalid_first_line)?;
         let (head, body) = bytes.split_at(line + 1);
-        let text = str::from_utf8(&head[..line]).map_err(|_| shape())?;
-        let mut words = text.strip_prefix(MAGIC).ok_or_else(shape)?.split(' ');
+        let text = str::from_utf8(&head[..line]).map_err(|_| invalid_first_line())?;
+        let mut words = text.strip_prefix(MAGIC).ok_or_else(invalid_first_line)?.split(' ');
         let (Some(format), Some(length), Some(hash), None) =
             (words.next(), words.next(), words.next(), words.next())
         else {
-            return Err(shape());
+            return Err(invalid_first_line());
         };
         let Some(format) = (FORMAT_MIN..=FORMAT).find(|known| known.to_string() == format) else {
             return Err(malformed(format!(
@@ -213,18 +220,22 @@ impl Manifest {
                  to {FORMAT}"
             )));
         };
-        let right: u64 = length.parse().map_err(|_| shape())?;
+        let right: u64 = length.parse().map_err(|_| invalid_first_line())?;
         if body.len() as u64 != right {
             let line = head.len() as u64;
             let (found, right) = (bytes.len() as u64, right.saturating_add(line));
-            return Err(Damage::Length { file: file.to_owned(), found, right });
+            return Err(CheckpointError::Length { file: file.to_owned(), found, expected: right });
         }
-        let found = hex(xxhash_rust::xxh3::xxh3_128(body));
+        let found = checksum_hex(xxhash_rust::xxh3::xxh3_128(body));
         if found != hash {
-            return Err(Damage::Checksum { file: file.to_owned(), found, right: hash.to_owned() });
+            return Err(CheckpointError::Checksum {
+                file: file.to_owned(),
+                found,
+                expected: hash.to_owned(),
+            });
         }
         if head != header(format, body).as_bytes() {
-            return Err(shape());
+            return Err(invalid_first_line());
         }
         let manifest: Self = serde_json::from_slice(body)
             .map_err(|error| malformed(format!("the manifest cannot be parsed: {error}")))?;
@@ -241,7 +252,7 @@ impl Manifest {
 }
 
 fn header(format: u64, body: &[u8]) -> String {
-    format!("{MAGIC}{format} {} {}\n", body.len(), hex(xxhash_rust::xxh3::xxh3_128(body)))
+    format!("{MAGIC}{format} {} {}\n", body.len(), checksum_hex(xxhash_rust::xxh3::xxh3_128(body)))
 }
 
 /// Writes the manifest, and with it the checkpoint. All files must have been written before.
@@ -251,8 +262,8 @@ fn header(format: u64, body: &[u8]) -> String {
 /// together.
 pub fn write_manifest(store: &dyn Store, manifest: &Manifest) -> Result<(), StoreError> {
     let name = name::manifest_file(manifest.number);
-    let unsound = |why: String| StoreError::Unsound { name: name.clone(), why };
-    manifest.check().map_err(|damage| unsound(damage.to_string()))?;
-    let body = serde_json::to_vec(manifest).map_err(|error| unsound(error.to_string()))?;
+    let invalid = |reason: String| StoreError::InvalidContent { name: name.clone(), reason };
+    manifest.check().map_err(|damage| invalid(damage.to_string()))?;
+    let body = serde_json::to_vec(manifest).map_err(|error| invalid(error.to_string()))?;
     store.put(&name, &[header(manifest.format(), &body).as_bytes(), &body])
 }

@@ -8,13 +8,13 @@ use std::path::{Path, PathBuf};
 use safetensors::tensor::{Dtype, TensorInfo};
 use serde::Serialize;
 use windlass_common::layout::Layout;
-use windlass_common::plan::{Scale, Schema};
+use windlass_common::plan::{FeatureScale, Schema};
 
 use crate::header;
 use crate::local::TemporaryFile;
 
 /// The key under which a model's file has the names of its classes and features.
-pub const NAMES: &str = "windlass";
+pub const SCHEMA_METADATA_KEY: &str = "windlass";
 
 /// A model file that is being written. It appears under its name only when it is finished, and has the same bytes as
 /// if the `safetensors` crate had written it.
@@ -32,7 +32,7 @@ pub struct ModelWriter {
 /// A first layer that takes scaled features. It stays in memory until it is complete and can be converted.
 #[derive(Debug)]
 struct FirstLayer {
-    scale: Scale,
+    scale: FeatureScale,
     shape: Vec<u64>,
     /// The weights and the biases.
     tensors: [Vec<f32>; 2],
@@ -71,7 +71,7 @@ impl ModelWriter {
                 TensorInfo { dtype: Dtype::F32, shape, data_offsets: (starts[index], end) },
             ));
         }
-        let header = header::encode(names(schema), tensors).map_err(io::Error::other)?;
+        let header = header::encode(schema_metadata(schema), tensors).map_err(io::Error::other)?;
         let offsets = starts.iter().map(|start| (header.len() + start) as u64).collect();
         let first_layer = match (&schema.scale, variables) {
             (Some(scale), &[(_, weights), (_, biases), ..]) => Some(FirstLayer {
@@ -93,7 +93,9 @@ impl ModelWriter {
             bytemuck::cast_slice_mut(tensor)[offset as usize..][..bytes.len()].copy_from_slice(bytes);
             return Ok(());
         }
-        opened(&mut self.file, &self.path)?.file().write_all_at(bytes, self.offsets[variable] + offset)
+        get_or_create_file(&mut self.file, &self.path)?
+            .file()
+            .write_all_at(bytes, self.offsets[variable] + offset)
     }
 
     /// Makes the writes so far durable.
@@ -109,7 +111,7 @@ impl ModelWriter {
     /// # Errors
     /// If the file cannot be written. This can be repeated, after repeating the writes since the last [`Self::sync`].
     pub fn finish(&mut self) -> io::Result<()> {
-        let temporary = opened(&mut self.file, &self.path)?;
+        let temporary = get_or_create_file(&mut self.file, &self.path)?;
         temporary.file().write_all_at(&self.header, 0)?;
         if let Some(FirstLayer { scale, shape, tensors }) = &self.first_layer {
             let [mut weights, mut biases] = tensors.clone();
@@ -122,7 +124,10 @@ impl ModelWriter {
     }
 }
 
-fn opened<'a>(file: &'a mut Option<TemporaryFile>, path: &Path) -> io::Result<&'a mut TemporaryFile> {
+fn get_or_create_file<'a>(
+    file: &'a mut Option<TemporaryFile>,
+    path: &Path,
+) -> io::Result<&'a mut TemporaryFile> {
     match file {
         Some(file) => Ok(file),
         None => Ok(file.insert(TemporaryFile::create(path)?)),
@@ -131,7 +136,7 @@ fn opened<'a>(file: &'a mut Option<TemporaryFile>, path: &Path) -> io::Result<&'
 
 /// The classes, the feature columns and their encoding, as JSON. They form one entry,
 /// since several would be written in the order of a hash map, and equal models must give equal files.
-fn names(schema: &Schema) -> Option<HashMap<String, String>> {
+fn schema_metadata(schema: &Schema) -> Option<HashMap<String, String>> {
     #[derive(Serialize)]
     struct Names<'a> {
         classes: &'a [String],
@@ -148,5 +153,5 @@ fn names(schema: &Schema) -> Option<HashMap<String, String>> {
     let missing = fill_values.filter(|(column, _)| !categories.contains_key(column)).collect();
     let names = serde_json::to_string(&Names { classes, features, booleans, categories, missing })
         .expect("names are text");
-    (!classes.is_empty()).then(|| HashMap::from([(NAMES.to_owned(), names)]))
+    (!classes.is_empty()).then(|| HashMap::from([(SCHEMA_METADATA_KEY.to_owned(), names)]))
 }

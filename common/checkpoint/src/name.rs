@@ -2,50 +2,52 @@
 
 use crate::error::StoreError;
 
-const FOLDER: &str = "checkpoint-";
+const DIRECTORY_PREFIX: &str = "checkpoint-";
 const MANIFEST: &str = "manifest";
 
 /// The folder of the checkpoint of this number.
-pub fn folder(number: u64) -> String {
-    format!("{FOLDER}{number:08}")
+pub fn directory_name(number: u64) -> String {
+    format!("{DIRECTORY_PREFIX}{number:08}")
 }
 
 /// The file of a shard in it.
 pub fn shard_file(number: u64, shard: u32) -> String {
-    format!("{}/shard-{shard:03}.safetensors", folder(number))
+    format!("{}/shard-{shard:03}.safetensors", directory_name(number))
 }
 
 /// The file with the rows of a shard in it.
 pub(crate) fn row_file(number: u64, shard: u32) -> String {
-    format!("{}/shard-{shard:03}.rows", folder(number))
+    format!("{}/shard-{shard:03}.rows", directory_name(number))
 }
 
 /// The file that makes a folder a checkpoint.
 pub fn manifest_file(number: u64) -> String {
-    format!("{}/{MANIFEST}", folder(number))
+    format!("{}/{MANIFEST}", directory_name(number))
 }
 
 /// The number of the checkpoint that a file belongs to.
-pub(crate) fn number_of(name: &str) -> Option<u64> {
+pub(crate) fn checkpoint_number(name: &str) -> Option<u64> {
     let (found, _) = name.split_once('/')?;
-    let number = found.strip_prefix(FOLDER)?.parse().ok()?;
-    (folder(number) == found).then_some(number)
+    let number = found.strip_prefix(DIRECTORY_PREFIX)?.parse().ok()?;
+    (directory_name(number) == found).then_some(number)
 }
 
 /// Folder and file of a name, which a store checks first.
 ///
 /// # Errors
 /// If the name could lead out of the store.
-pub fn parts(name: &str) -> Result<(&str, &str), StoreError> {
+pub fn split_name(name: &str) -> Result<(&str, &str), StoreError> {
     match name.split_once('/') {
-        Some((folder, file)) if is_plain(folder) && is_plain(file) => Ok((folder, file)),
-        _ => Err(StoreError::Name { name: name.to_owned() }),
+        Some((directory, file)) if is_valid_component(directory) && is_valid_component(file) => {
+            Ok((directory, file))
+        }
+        _ => Err(StoreError::InvalidName { name: name.to_owned() }),
     }
 }
 
 /// Whether this can be the name of a folder or file in every store. Names that begin with a point are left to
 /// the stores themselves.
-pub(crate) fn is_plain(part: &str) -> bool {
+pub(crate) fn is_valid_component(part: &str) -> bool {
     !part.is_empty()
         && part.len() <= 200
         && !part.starts_with('.')
@@ -57,24 +59,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn folders_tell_their_number() {
+    fn checkpoint_number_is_parsed_from_directory() {
         for number in [0, 12, 99_999_999, 100_000_000, u64::MAX] {
-            assert_eq!(number_of(&manifest_file(number)), Some(number));
+            assert_eq!(checkpoint_number(&manifest_file(number)), Some(number));
         }
         assert_eq!(shard_file(12, 0), "checkpoint-00000012/shard-000.safetensors");
         for other in
             ["checkpoint-12/manifest", "checkpoint-+0000012/manifest", "checkpoint-00000012", "x/manifest"]
         {
-            assert_eq!(number_of(other), None, "{other}");
+            assert_eq!(checkpoint_number(other), None, "{other}");
         }
     }
 
     #[test]
-    fn names_stay_in_their_place() {
-        assert_eq!(parts("a-1/b_2.c"), Ok(("a-1", "b_2.c")));
+    fn names_cannot_escape_the_store() {
+        assert_eq!(split_name("a-1/b_2.c"), Ok(("a-1", "b_2.c")));
         for wrong in ["", "a", "a/", "/b", "a/b/c", "../b", "a/..", "a/.b", "a b/c", "ä/b", "a\\b/c", "a/b\n"]
         {
-            assert_eq!(parts(wrong), Err(StoreError::Name { name: wrong.into() }));
+            assert_eq!(split_name(wrong), Err(StoreError::InvalidName { name: wrong.into() }));
         }
     }
 }

@@ -19,18 +19,18 @@ use object_store::path::Path;
 use object_store::{Error, ObjectStoreExt, PutPayload, RetryConfig, WriteMultipart};
 use tokio::runtime::{Builder, Runtime};
 
-use crate::content::{PIECE_BYTES, Pieces};
+use crate::content::{CHUNK_BYTES, Pieces};
 use crate::error::StoreError;
 use crate::name;
 use crate::store::{Store, StoredFile};
 
 /// Most parts of one upload. S3 allows 10,000; some room is left.
-const PIECES_MAX: u64 = 9_000;
+const UPLOAD_PARTS_MAX: u64 = 9_000;
 /// Parts under way at once. Each is a copy of that part of the floats.
-const PIECES_AT_ONCE: usize = 2;
+const CONCURRENT_PARTS_MAX: usize = 2;
 /// How often and how long a request is repeated that the service could not answer.
 const RETRIES: usize = 5;
-const RETRY_FOR: Duration = Duration::from_secs(60);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A bucket, and a prefix in it.
 #[derive(Debug)]
@@ -50,18 +50,21 @@ impl ObjectStore {
     /// # Errors
     /// If the location or the environment is wrong.
     pub fn open(location: &str) -> Result<Self, StoreError> {
-        let wrong =
-            |why: &dyn Display| StoreError::Location { location: location.to_owned(), why: why.to_string() };
+        let invalid_location = |reason: &dyn Display| StoreError::InvalidLocation {
+            location: location.to_owned(),
+            reason: reason.to_string(),
+        };
         let form = "expected s3://BUCKET/PREFIX, gs://BUCKET/PREFIX or az://CONTAINER/PREFIX";
-        let (scheme, rest) = location.split_once("://").ok_or_else(|| wrong(&form))?;
+        let (scheme, rest) = location.split_once("://").ok_or_else(|| invalid_location(&form))?;
         let (bucket, prefix) = rest.split_once('/').unwrap_or((rest, ""));
         if bucket.is_empty() {
-            return Err(wrong(&form));
+            return Err(invalid_location(&form));
         }
-        let prefix = Path::parse(prefix.trim_end_matches('/')).map_err(|error| wrong(&error))?;
+        let prefix = Path::parse(prefix.trim_end_matches('/')).map_err(|error| invalid_location(&error))?;
         // The HTTP client uses the process's default provider. This fails only if there already is one.
         let _ = rustls::crypto::ring::default_provider().install_default();
-        let retry = RetryConfig { max_retries: RETRIES, retry_timeout: RETRY_FOR, ..RetryConfig::default() };
+        let retry =
+            RetryConfig { max_retries: RETRIES, retry_timeout: RETRY_TIMEOUT, ..RetryConfig::default() };
         let service: Result<Arc<dyn object_store::ObjectStore>, Error> = match scheme {
             "s3" => AmazonS3Builder::from_env()
                 .with_bucket_name(bucket)
@@ -78,10 +81,11 @@ impl ObjectStore {
                 .with_retry(retry)
                 .build()
                 .map(|service| Arc::new(service) as _),
-            _ => return Err(wrong(&form)),
+            _ => return Err(invalid_location(&form)),
         };
-        let service = service.map_err(|error| wrong(&error))?;
-        let runtime = Builder::new_current_thread().enable_all().build().map_err(|error| wrong(&error))?;
+        let service = service.map_err(|error| invalid_location(&error))?;
+        let runtime =
+            Builder::new_current_thread().enable_all().build().map_err(|error| invalid_location(&error))?;
         Ok(Self {
             service,
             location: location.trim_end_matches('/').to_owned(),
@@ -92,7 +96,7 @@ impl ObjectStore {
     }
 
     /// Waits for a request on a thread of its own, since the caller's thread may belong to another runtime.
-    fn wait<T: Send>(&self, request: impl Future<Output = T> + Send) -> T {
+    fn block_on<T: Send>(&self, request: impl Future<Output = T> + Send) -> T {
         let runtime = self.runtime.as_ref().expect("the runtime is there until the store is dropped");
         thread::scope(|scope| match scope.spawn(|| runtime.block_on(request)).join() {
             Ok(result) => result,
@@ -101,25 +105,25 @@ impl ObjectStore {
     }
 
     fn path(&self, name: &str) -> Result<Path, StoreError> {
-        let (folder, file) = name::parts(name)?;
-        Ok(self.prefix.clone().join(folder).join(file))
+        let (directory, file) = name::parts(name)?;
+        Ok(self.prefix.clone().join(directory).join(file))
     }
 
-    /// Uploads parts of [`PIECE_BYTES`], or larger ones if there would be too many.
+    /// Uploads parts of [`CHUNK_BYTES`], or larger ones if there would be too many.
     async fn upload(&self, path: &Path, bytes: u64, pieces: &mut Pieces<'_>) -> Result<(), Error> {
-        let unread = |error: io::Error| Error::Generic { store: "source", source: error.into() };
-        if bytes <= PIECE_BYTES {
-            let whole = pieces.collect::<io::Result<Vec<_>>>().map_err(unread)?.concat();
+        let read_error = |error: io::Error| Error::Generic { store: "source", source: error.into() };
+        if bytes <= CHUNK_BYTES {
+            let whole = pieces.collect::<io::Result<Vec<_>>>().map_err(read_error)?.concat();
             self.service.put(path, PutPayload::from(whole)).await?;
             return Ok(());
         }
-        let part_bytes = bytes.div_ceil(PIECES_MAX).max(PIECE_BYTES) as usize;
+        let part_bytes = bytes.div_ceil(UPLOAD_PARTS_MAX).max(CHUNK_BYTES) as usize;
         let upload = self.service.put_multipart(path).await?;
         let mut upload = WriteMultipart::new_with_chunk_size(upload, part_bytes);
         let written = async {
             for piece in pieces {
-                for part in piece.map_err(unread)?.chunks(part_bytes) {
-                    upload.wait_for_capacity(PIECES_AT_ONCE).await?;
+                for part in piece.map_err(read_error)?.chunks(part_bytes) {
+                    upload.wait_for_capacity(CONCURRENT_PARTS_MAX).await?;
                     upload.write(part);
                 }
             }
@@ -139,10 +143,10 @@ impl ObjectStore {
         self.service.list(Some(&self.prefix)).try_next().await.map(|_| ())
     }
 
-    fn failed(&self, doing: &'static str, name: &str, error: &Error) -> StoreError {
-        let what = if name.is_empty() { self.place() } else { format!("{}/{name}", self.location) };
+    fn store_error(&self, operation: &'static str, name: &str, error: &Error) -> StoreError {
+        let target = if name.is_empty() { self.place() } else { format!("{}/{name}", self.location) };
         let text = error.to_string();
-        let (kind, why) = match error {
+        let (kind, reason) = match error {
             Error::NotFound { .. } => (ErrorKind::NotFound, format!("bucket {} does not exist", self.bucket)),
             // For a listing, `object_store` returns a generic error that quotes S3's XML response.
             _ if text.contains("<Code>NoSuchBucket</Code>") => {
@@ -153,25 +157,26 @@ impl ObjectStore {
             }
             _ => (ErrorKind::Other, text),
         };
-        StoreError::failed(doing, what, &io::Error::new(kind, why))
+        StoreError::failed(operation, target, &io::Error::new(kind, reason))
     }
 }
 
 impl Store for ObjectStore {
     fn put_pieces(&self, name: &str, bytes: u64, pieces: &mut Pieces<'_>) -> Result<(), StoreError> {
         let path = self.path(name)?;
-        self.wait(self.upload(&path, bytes, pieces)).map_err(|error| self.failed("write", name, &error))
+        self.block_on(self.upload(&path, bytes, pieces))
+            .map_err(|error| self.store_error("write", name, &error))
     }
 
     fn open(&self, name: &str) -> Result<StoredFile<'_>, StoreError> {
         let path = self.path(name)?;
-        let object = self.wait(async {
+        let object = self.block_on(async {
             match self.service.head(&path).await {
                 Err(Error::NotFound { .. }) => match self.probe().await {
-                    Ok(()) => Err(StoreError::Missing { place: self.place(), name: name.to_owned() }),
-                    Err(error) => Err(self.failed("read", name, &error)),
+                    Ok(()) => Err(StoreError::Missing { location: self.place(), name: name.to_owned() }),
+                    Err(error) => Err(self.store_error("read", name, &error)),
                 },
-                result => result.map_err(|error| self.failed("read", name, &error)),
+                result => result.map_err(|error| self.store_error("read", name, &error)),
             }
         })?;
         let reader = Box::new(Download { store: self, path, rest: 0..object.size });
@@ -179,8 +184,8 @@ impl Store for ObjectStore {
     }
 
     fn list(&self) -> Result<Vec<String>, StoreError> {
-        let found: Result<Vec<_>, Error> = self.wait(self.service.list(Some(&self.prefix)).try_collect());
-        let found = found.map_err(|error| self.failed("list", "", &error))?;
+        let found: Result<Vec<_>, Error> = self.block_on(self.service.list(Some(&self.prefix)).try_collect());
+        let found = found.map_err(|error| self.store_error("list", "", &error))?;
         let mut files = Vec::new();
         for object in found {
             let Some(rest) = object.location.prefix_match(&self.prefix) else { continue };
@@ -195,13 +200,13 @@ impl Store for ObjectStore {
 
     fn delete(&self, name: &str) -> Result<(), StoreError> {
         let path = self.path(name)?;
-        let result = self.wait(async {
+        let result = self.block_on(async {
             match self.service.delete(&path).await {
                 Err(Error::NotFound { .. }) => self.probe().await,
                 result => result,
             }
         });
-        result.map_err(|error| self.failed("delete", name, &error))
+        result.map_err(|error| self.store_error("delete", name, &error))
     }
 
     fn place(&self) -> String {
@@ -219,11 +224,11 @@ struct Download<'a> {
 impl Read for Download<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let range =
-            self.rest.start..self.rest.end.min(self.rest.start + PIECE_BYTES.min(buffer.len() as u64));
+            self.rest.start..self.rest.end.min(self.rest.start + CHUNK_BYTES.min(buffer.len() as u64));
         if range.is_empty() {
             return Ok(0);
         }
-        let piece = self.store.wait(self.store.service.get_range(&self.path, range))?;
+        let piece = self.store.block_on(self.store.service.get_range(&self.path, range))?;
         let count = (&piece[..]).read(buffer)?;
         self.rest.start += count as u64;
         Ok(count)

@@ -10,10 +10,10 @@ use serde::{Deserialize, Serialize};
 use windlass_common::embedding::{RecordKind, Table, TableSpec};
 use xxhash_rust::xxh3::Xxh3;
 
-use crate::content::PIECE_BYTES;
-use crate::error::{Damage, StoreError};
+use crate::content::CHUNK_BYTES;
+use crate::error::{CheckpointError, StoreError};
 use crate::name;
-use crate::shard_file::hex;
+use crate::shard_file::checksum_hex;
 use crate::store::{Store, StoredFile};
 
 /// A shard's rows, as the manifest describes them.
@@ -108,16 +108,19 @@ pub fn write_rows(
         Ok(piece.into())
     });
     store.put_pieces(&name, bytes, &mut pieces)?;
-    Ok(Some(RowFile { name, bytes, xxh3: hex(hash.digest128()), tables }))
+    Ok(Some(RowFile { name, bytes, xxh3: checksum_hex(hash.digest128()), tables }))
 }
 
 impl RowFile {
     /// Checks that the file has the length that these tables give it.
-    pub(crate) fn check_fits(&self, specs: &[TableSpec]) -> Result<(), Damage> {
+    pub(crate) fn check_specs(&self, specs: &[TableSpec]) -> Result<(), CheckpointError> {
         let bytes: u128 = self.tables.iter().zip(specs).map(|(entry, spec)| entry.bytes(spec)).sum();
         match self.tables.len() == specs.len() && bytes == u128::from(self.bytes) {
             true => Ok(()),
-            false => Err(Damage::malformed(&self.name, "it does not hold the embedding tables of the plan")),
+            false => Err(CheckpointError::malformed(
+                &self.name,
+                "it does not hold the embedding tables of the plan",
+            )),
         }
     }
 
@@ -126,61 +129,73 @@ impl RowFile {
         &self,
         store: &dyn Store,
         specs: &[TableSpec],
-        mut each: impl FnMut(usize, RecordKind, &[u32]),
-    ) -> Result<(), Damage> {
-        let mut reader = Reader::open(store, self)?;
+        mut visit: impl FnMut(usize, RecordKind, &[u32]),
+    ) -> Result<(), CheckpointError> {
+        let mut reader = RowFileReader::open(store, self)?;
         for (index, (entry, spec)) in self.tables.iter().zip(specs).enumerate() {
             for (kind, count) in entry.counts() {
                 let (words, block) = (spec.layout().words(kind), spec.layout().block_records(kind));
-                reader.read(count as usize * words, block * words, |records| each(index, kind, records))?;
+                reader.read(count as usize * words, block * words, |records| visit(index, kind, records))?;
             }
         }
         reader.finish()
     }
 
     /// Checks the file's length and checksum.
-    pub(crate) fn verify(&self, store: &dyn Store) -> Result<(), Damage> {
-        let mut reader = Reader::open(store, self)?;
-        reader.read(self.bytes as usize / 4, PIECE_BYTES as usize / 4, |_| {})?;
+    pub(crate) fn verify(&self, store: &dyn Store) -> Result<(), CheckpointError> {
+        let mut reader = RowFileReader::open(store, self)?;
+        reader.read(self.bytes as usize / 4, CHUNK_BYTES as usize / 4, |_| {})?;
         reader.finish()
     }
 }
 
-struct Reader<'a> {
+struct RowFileReader<'a> {
     file: &'a RowFile,
     stored: StoredFile<'a>,
     hash: Xxh3,
 }
 
-impl<'a> Reader<'a> {
-    fn open(store: &'a dyn Store, file: &'a RowFile) -> Result<Self, Damage> {
-        let stored = store.open(&file.name).map_err(|error| Damage::of_read(&file.name, error))?;
+impl<'a> RowFileReader<'a> {
+    fn open(store: &'a dyn Store, file: &'a RowFile) -> Result<Self, CheckpointError> {
+        let stored =
+            store.open(&file.name).map_err(|error| CheckpointError::from_read_error(&file.name, error))?;
         if stored.bytes != file.bytes {
-            return Err(Damage::Length { file: file.name.clone(), found: stored.bytes, right: file.bytes });
+            return Err(CheckpointError::Length {
+                file: file.name.clone(),
+                found: stored.bytes,
+                expected: file.bytes,
+            });
         }
         Ok(Self { file, stored, hash: Xxh3::new() })
     }
 
-    fn read(&mut self, words: usize, block_words: usize, mut each: impl FnMut(&[u32])) -> Result<(), Damage> {
+    fn read(
+        &mut self,
+        words: usize,
+        block_words: usize,
+        mut visit: impl FnMut(&[u32]),
+    ) -> Result<(), CheckpointError> {
         let mut buffer = vec![0_u32; words.min(block_words)];
         for done in (0..words).step_by(block_words) {
             let block = &mut buffer[..block_words.min(words - done)];
             let read = self.stored.reader.read_exact(cast_slice_mut(block));
             read.map_err(|error| {
-                Damage::Unread(StoreError::failed("read", self.stored.location.clone(), &error))
+                CheckpointError::Unreadable(StoreError::failed("read", self.stored.location.clone(), &error))
             })?;
             self.hash.update(cast_slice(block));
-            each(block);
+            visit(block);
         }
         Ok(())
     }
 
-    fn finish(self) -> Result<(), Damage> {
-        match hex(self.hash.digest128()) {
+    fn finish(self) -> Result<(), CheckpointError> {
+        match checksum_hex(self.hash.digest128()) {
             found if found == self.file.xxh3 => Ok(()),
-            found => {
-                Err(Damage::Checksum { file: self.file.name.clone(), found, right: self.file.xxh3.clone() })
-            }
+            found => Err(CheckpointError::Checksum {
+                file: self.file.name.clone(),
+                found,
+                expected: self.file.xxh3.clone(),
+            }),
         }
     }
 }

@@ -11,15 +11,15 @@ use safetensors::tensor::{Dtype, TensorInfo};
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::Xxh3;
 
-use crate::checkpoint::Kind;
-use crate::content::Content;
+use crate::checkpoint::TensorKind;
+use crate::content::ByteSource;
 use crate::error::StoreError;
 use crate::row_file::RowFile;
 use crate::store::Store;
 use crate::{header, name};
 
 /// The names of residuals' tensors begin with this.
-pub(crate) const LEFT: &str = "left/";
+pub(crate) const RESIDUAL_PREFIX: &str = "left/";
 /// The name of the tensor with the file's part of the script's state.
 pub(crate) const SCRIPT_STATE: &str = "script-state";
 
@@ -31,16 +31,16 @@ pub struct SlicePart<'a> {
     /// Where in the variable it starts, in values.
     pub start: u64,
     /// Its values, as f32.
-    pub values: Content<'a>,
+    pub parameters: ByteSource<'a>,
     /// The optimizer's state by name, a value for each value of the slice.
-    pub states: Vec<(&'a str, Content<'a>)>,
+    pub states: Vec<(&'a str, ByteSource<'a>)>,
     /// How often the optimizer has changed it.
     pub updates: u64,
 }
 
 /// A residual.
 #[derive(Clone, Debug)]
-pub struct LeftPart<'a> {
+pub struct ResidualPart<'a> {
     /// Its name, which says whose it is.
     pub name: String,
     /// A value for each of all the slices, end to end.
@@ -104,28 +104,28 @@ pub fn write_shard(
     number: u64,
     shard: u32,
     slices: &[SlicePart<'_>],
-    left: &[LeftPart<'_>],
-    script_state: Content<'_>,
+    residuals: &[ResidualPart<'_>],
+    script_state: ByteSource<'_>,
 ) -> Result<ShardFile, StoreError> {
     let name = name::shard_file(number, shard);
     let mut floats = Vec::new();
-    for &SlicePart { variable, start, values, ref states, .. } in slices {
-        assert!(values.bytes() > 0, "the slice of {variable} at {start} is empty");
-        floats.push((tensor(&Kind::Values, start, variable), values));
+    for &SlicePart { variable, start, parameters, ref states, .. } in slices {
+        assert!(parameters.bytes() > 0, "the slice of {variable} at {start} is empty");
+        floats.push((tensor_name(&TensorKind::Parameters, start, variable), parameters));
         for &(state, content) in states {
             assert!(
                 !state.contains('/'),
                 "the state {state} has a name that cannot be told from a variable's"
             );
-            assert_eq!(content.bytes(), values.bytes(), "the state {state} of {variable} at {start}");
-            floats.push((tensor(&Kind::State(state), start, variable), content));
+            assert_eq!(content.bytes(), parameters.bytes(), "the state {state} of {variable} at {start}");
+            floats.push((tensor_name(&TensorKind::OptimizerState(state), start, variable), content));
         }
     }
-    let all: u64 = slices.iter().map(|slice| slice.values.bytes()).sum();
-    for LeftPart { name, values } in left {
+    let total_bytes: u64 = slices.iter().map(|slice| slice.parameters.bytes()).sum();
+    for ResidualPart { name, values: parameters } in residuals {
         assert!(!name.contains('/'), "what is left out has the name {name}");
-        assert_eq!(size_of_val(*values) as u64, all, "what is left out under the name {name}");
-        floats.push((format!("{LEFT}{name}"), Content::floats(values)));
+        assert_eq!(size_of_val(*parameters) as u64, total_bytes, "what is left out under the name {name}");
+        floats.push((format!("{RESIDUAL_PREFIX}{name}"), ByteSource::from_floats(parameters)));
     }
     let mut tensors = Vec::from_iter(floats.into_iter().map(|(name, content)| (name, Dtype::F32, content)));
     if script_state.bytes() > 0 {
@@ -135,7 +135,7 @@ pub fn write_shard(
     let entry = |slice: &SlicePart<'_>| SliceEntry {
         variable: slice.variable.to_owned(),
         start: slice.start,
-        values: slice.values.bytes() / 4,
+        values: slice.parameters.bytes() / 4,
         updates: slice.updates,
     };
     let slices = slices.iter().map(entry).collect();
@@ -146,7 +146,7 @@ pub fn write_shard(
 fn put_tensors(
     store: &dyn Store,
     name: &str,
-    tensors: &[(String, Dtype, Content<'_>)],
+    tensors: &[(String, Dtype, ByteSource<'_>)],
 ) -> Result<(u64, String), StoreError> {
     let distinct: BTreeSet<&str> = tensors.iter().map(|(name, ..)| name.as_str()).collect();
     assert_eq!(distinct.len(), tensors.len(), "a slice or state is there twice");
@@ -160,32 +160,33 @@ fn put_tensors(
         )
     });
     let header = header::encode(None, infos.collect());
-    let header = header.map_err(|why| StoreError::Unsound { name: name.to_owned(), why })?;
+    let header = header.map_err(|reason| StoreError::InvalidContent { name: name.to_owned(), reason })?;
     let (bytes, mut hash) = ((header.len() + end) as u64, Xxh3::new());
-    let contents = [Content::Memory(&header)].into_iter().chain(tensors.iter().map(|&(.., content)| content));
-    let pieces = contents.flat_map(Content::pieces);
+    let contents =
+        [ByteSource::Memory(&header)].into_iter().chain(tensors.iter().map(|&(.., content)| content));
+    let pieces = contents.flat_map(ByteSource::chunks);
     store.put_pieces(
         name,
         bytes,
         &mut pieces.inspect(|piece| piece.iter().for_each(|bytes| hash.update(bytes))),
     )?;
-    Ok((bytes, hex(hash.digest128())))
+    Ok((bytes, checksum_hex(hash.digest128())))
 }
 
-pub(crate) fn tensor(kind: &Kind<'_>, start: u64, variable: &str) -> String {
+pub(crate) fn tensor_name(kind: &TensorKind<'_>, start: u64, variable: &str) -> String {
     match kind {
-        Kind::Values => format!("values/{start}/{variable}"),
-        Kind::State(state) => format!("state/{state}/{start}/{variable}"),
+        TensorKind::Parameters => format!("values/{start}/{variable}"),
+        TensorKind::OptimizerState(state) => format!("state/{state}/{start}/{variable}"),
     }
 }
 
 /// A checksum in hexadecimal.
-pub(crate) fn hex(hash: u128) -> String {
+pub(crate) fn checksum_hex(hash: u128) -> String {
     format!("{hash:032x}")
 }
 
 /// State, start and variable of a tensor's name.
-pub(crate) fn parse(tensor: &str) -> Option<(Option<&str>, u64, &str)> {
+pub(crate) fn parse_tensor_name(tensor: &str) -> Option<(Option<&str>, u64, &str)> {
     let (state, slice) = match tensor.split_once('/')? {
         ("values", slice) => (None, slice),
         ("state", rest) => rest.split_once('/').map(|(state, slice)| (Some(state), slice))?,

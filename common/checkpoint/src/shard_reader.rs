@@ -7,39 +7,49 @@ use std::ops::Range;
 use safetensors::tensor::{Dtype, Metadata};
 use xxhash_rust::xxh3::Xxh3;
 
-use crate::checkpoint::Kind;
-use crate::content::PIECE_BYTES;
-use crate::error::{Damage, StoreError};
-use crate::header::{Header, HeaderError};
-use crate::shard_file::{LEFT, SCRIPT_STATE, ShardFile, SliceEntry, hex, parse, tensor};
+use crate::checkpoint::TensorKind;
+use crate::content::CHUNK_BYTES;
+use crate::error::{CheckpointError, StoreError};
+use crate::header::{HeaderError, SafetensorsHeader};
+use crate::shard_file::{
+    RESIDUAL_PREFIX, SCRIPT_STATE, ShardFile, SliceEntry, checksum_hex, parse_tensor_name, tensor_name,
+};
 use crate::store::{Store, StoredFile};
 
 /// A shard's file whose header has been read. Nothing in it is verified until it has been read to its end.
 pub(crate) struct ShardReader<'a> {
     file: &'a ShardFile,
     metadata: Metadata,
-    source: Hashed<'a>,
+    source: HashingReader<'a>,
 }
 
 impl<'a> ShardReader<'a> {
     /// Checks the length of a file, and reads its header.
-    pub(crate) fn open(store: &'a dyn Store, file: &'a ShardFile) -> Result<Self, Damage> {
-        let stored = store.open(&file.name).map_err(|error| Damage::of_read(&file.name, error))?;
+    pub(crate) fn open(store: &'a dyn Store, file: &'a ShardFile) -> Result<Self, CheckpointError> {
+        let stored =
+            store.open(&file.name).map_err(|error| CheckpointError::from_read_error(&file.name, error))?;
         if stored.bytes != file.bytes {
-            return Err(Damage::Length { file: file.name.clone(), found: stored.bytes, right: file.bytes });
+            return Err(CheckpointError::Length {
+                file: file.name.clone(),
+                found: stored.bytes,
+                expected: file.bytes,
+            });
         }
-        let mut source = Hashed { stored, hash: Xxh3::new(), position: 0 };
-        match Header::read(&mut source, file.bytes) {
-            Ok(Header { metadata, .. }) => Ok(Self { file, metadata, source }),
-            Err(HeaderError::Unread(error)) => Err(source.unread(&error)),
-            Err(invalid) => {
-                source.verify(file, |_, _| {}).and(Err(Damage::malformed(&file.name, invalid.to_string())))
-            }
+        let mut source = HashingReader { stored, hash: Xxh3::new(), position: 0 };
+        match SafetensorsHeader::read(&mut source, file.bytes) {
+            Ok(SafetensorsHeader { metadata, .. }) => Ok(Self { file, metadata, source }),
+            Err(HeaderError::Unreadable(error)) => Err(source.read_error(&error)),
+            Err(invalid) => source
+                .verify(file, |_, _| {})
+                .and(Err(CheckpointError::malformed(&file.name, invalid.to_string()))),
         }
     }
 
     /// Passes on what was found in the header. If that is a fault, a wrong checksum is the better explanation.
-    pub(crate) fn confirm<T>(&mut self, found: Result<T, Damage>) -> Result<T, Damage> {
+    pub(crate) fn prefer_checksum_error<T>(
+        &mut self,
+        found: Result<T, CheckpointError>,
+    ) -> Result<T, CheckpointError> {
         found.or_else(|damage| self.source.verify(self.file, |_, _| {}).and(Err(damage)))
     }
 
@@ -48,8 +58,8 @@ impl<'a> ShardReader<'a> {
     pub(crate) fn scan(
         mut self,
         ranges: impl IntoIterator<Item = Range<usize>>,
-        mut each: impl FnMut(usize, usize, &[u8]),
-    ) -> Result<(), Damage> {
+        mut visit: impl FnMut(usize, usize, &[u8]),
+    ) -> Result<(), CheckpointError> {
         let mut ranges = Vec::from_iter(ranges.into_iter().enumerate());
         ranges.sort_unstable_by_key(|(_, range)| range.start);
         let mut open = &ranges[..];
@@ -58,7 +68,7 @@ impl<'a> ShardReader<'a> {
             for (index, range) in open.iter().take_while(|(_, range)| range.start < end) {
                 let (from, to) = (range.start.max(start), range.end.min(end));
                 if from < to {
-                    each(*index, from - range.start, &piece[from - start..to - start]);
+                    visit(*index, from - range.start, &piece[from - start..to - start]);
                 }
             }
             open = &open[open.iter().take_while(|(_, range)| range.end <= end).count()..];
@@ -66,7 +76,7 @@ impl<'a> ShardReader<'a> {
     }
 
     /// Fills each buffer with the tensors' bytes from its offset on. If the file is damaged, the buffers are zeroed.
-    pub(crate) fn copy(self, mut targets: Vec<(usize, &mut [u8])>) -> Result<(), Damage> {
+    pub(crate) fn read_into(self, mut targets: Vec<(usize, &mut [u8])>) -> Result<(), CheckpointError> {
         let ranges = Vec::from_iter(targets.iter().map(|(start, out)| *start..start + out.len()));
         self.scan(ranges, |index, offset, piece| {
             targets[index].1[offset..][..piece.len()].copy_from_slice(piece)
@@ -75,11 +85,18 @@ impl<'a> ShardReader<'a> {
     }
 
     /// The offset of the floats of one slice.
-    pub(crate) fn floats(&self, kind: &Kind<'_>, slice: &SliceEntry) -> Result<usize, Damage> {
-        let tensor = tensor(kind, slice.start, &slice.variable);
+    pub(crate) fn tensor_offset(
+        &self,
+        kind: &TensorKind<'_>,
+        slice: &SliceEntry,
+    ) -> Result<usize, CheckpointError> {
+        let tensor = tensor_name(kind, slice.start, &slice.variable);
         let damage = |found: String| {
-            let right = format!("{} F32 elements", slice.values);
-            Damage::malformed(&self.file.name, format!("tensor {tensor} {found}, expected {right}"))
+            let expected = format!("{} F32 elements", slice.values);
+            CheckpointError::malformed(
+                &self.file.name,
+                format!("tensor {tensor} {found}, expected {expected}"),
+            )
         };
         let info = self.metadata.info(&tensor).ok_or_else(|| damage("is missing".to_owned()))?;
         if info.dtype != Dtype::F32 || info.shape != [slice.values as usize] {
@@ -89,70 +106,73 @@ impl<'a> ShardReader<'a> {
     }
 
     /// The names of the file's residuals.
-    pub(crate) fn left(&self) -> Vec<String> {
+    pub(crate) fn residual_names(&self) -> Vec<String> {
         let names = self.metadata.offset_keys();
-        names.iter().filter_map(|name| name.strip_prefix(LEFT)).map(str::to_owned).collect()
+        names.iter().filter_map(|name| name.strip_prefix(RESIDUAL_PREFIX)).map(str::to_owned).collect()
     }
 
     /// The offset of the residual of this name. It has as many floats as the file's slices.
-    pub(crate) fn floats_left(&self, name: &str) -> Result<usize, Damage> {
-        let all: u64 = self.file.slices.iter().map(|slice| slice.values).sum();
-        let info = self.metadata.info(&format!("{LEFT}{name}"));
-        let info = info.filter(|info| info.dtype == Dtype::F32 && info.shape == [all as usize]);
+    pub(crate) fn residual_offset(&self, name: &str) -> Result<usize, CheckpointError> {
+        let total_len: u64 = self.file.slices.iter().map(|slice| slice.values).sum();
+        let info = self.metadata.info(&format!("{RESIDUAL_PREFIX}{name}"));
+        let info = info.filter(|info| info.dtype == Dtype::F32 && info.shape == [total_len as usize]);
         let info = info.ok_or_else(|| {
-            Damage::malformed(
+            CheckpointError::malformed(
                 &self.file.name,
-                format!("tensor {LEFT}{name} does not have {all} F32 elements"),
+                format!("tensor {RESIDUAL_PREFIX}{name} does not have {total_len} F32 elements"),
             )
         })?;
         Ok(info.data_offsets.0)
     }
 
     /// The offset of the file's part of the script's state.
-    pub(crate) fn script_state(&self) -> Result<usize, Damage> {
+    pub(crate) fn script_state_offset(&self) -> Result<usize, CheckpointError> {
         let offsets = self.metadata.info(SCRIPT_STATE).map(|info| info.data_offsets);
         let (start, end) = offsets.unwrap_or_default();
         if (end - start) as u64 != self.file.script_bytes {
-            let why = format!("tensor {SCRIPT_STATE} does not have {} bytes", self.file.script_bytes);
-            return Err(Damage::malformed(&self.file.name, why));
+            let reason = format!("tensor {SCRIPT_STATE} does not have {} bytes", self.file.script_bytes);
+            return Err(CheckpointError::malformed(&self.file.name, reason));
         }
         Ok(start)
     }
 
     /// Checks that the file holds these slices, residuals, the script's state and nothing else. Adds each
     /// variable's states to `states`, since all slices of a variable must have the same ones.
-    pub(crate) fn check(&self, states: &mut BTreeMap<String, BTreeSet<String>>) -> Result<(), Damage> {
-        let malformed = |why: String| Err(Damage::malformed(&self.file.name, why));
+    pub(crate) fn check(
+        &self,
+        states: &mut BTreeMap<String, BTreeSet<String>>,
+    ) -> Result<(), CheckpointError> {
+        let malformed = |reason: String| Err(CheckpointError::malformed(&self.file.name, reason));
         let mut slices: BTreeMap<(u64, &str), (&SliceEntry, BTreeSet<String>)> = BTreeMap::new();
         for slice in &self.file.slices {
-            self.floats(&Kind::Values, slice)?;
+            self.tensor_offset(&TensorKind::Parameters, slice)?;
             slices.insert((slice.start, &slice.variable), (slice, BTreeSet::new()));
         }
-        self.script_state()?;
+        self.script_state_offset()?;
         let names = self.metadata.offset_keys();
         for name in names.iter().filter(|name| *name != SCRIPT_STATE) {
-            if let Some(left) = name.strip_prefix(LEFT) {
-                self.floats_left(left)?;
+            if let Some(residual) = name.strip_prefix(RESIDUAL_PREFIX) {
+                self.residual_offset(residual)?;
                 continue;
             }
-            let Some((state, start, variable)) = parse(name) else {
+            let Some((state, start, variable)) = parse_tensor_name(name) else {
                 return malformed(format!("tensor {name} is not a slice"));
             };
             let Some((slice, found)) = slices.get_mut(&(start, variable)) else {
                 return malformed(format!("tensor {name} belongs to a slice that is not in the manifest"));
             };
             if let Some(state) = state {
-                self.floats(&Kind::State(state), slice)?;
+                self.tensor_offset(&TensorKind::OptimizerState(state), slice)?;
                 found.insert(state.to_owned());
             }
         }
         for (slice, found) in slices.into_values() {
-            let right = states.entry(slice.variable.clone()).or_insert_with(|| found.clone());
-            if *right != found {
+            let expected = states.entry(slice.variable.clone()).or_insert_with(|| found.clone());
+            if *expected != found {
                 let (variable, start) = (&slice.variable, slice.start);
                 return malformed(format!(
                     "the slice of {variable} at {start} has the optimizer states {found:?}, but its other \
-                     slices have {right:?}"
+                     slices have {expected:?}"
                 ));
             }
         }
@@ -161,35 +181,43 @@ impl<'a> ShardReader<'a> {
 }
 
 /// A stored file, and the checksum of what has been read of it.
-struct Hashed<'a> {
+struct HashingReader<'a> {
     stored: StoredFile<'a>,
     hash: Xxh3,
     position: u64,
 }
 
-impl Hashed<'_> {
+impl HashingReader<'_> {
     /// Reads the rest of the file, and compares the checksum. `each` gets every piece, with its offset in that rest.
-    fn verify(&mut self, file: &ShardFile, mut each: impl FnMut(usize, &[u8])) -> Result<(), Damage> {
+    fn verify(
+        &mut self,
+        file: &ShardFile,
+        mut visit: impl FnMut(usize, &[u8]),
+    ) -> Result<(), CheckpointError> {
         let rest = (file.bytes - self.position) as usize;
-        let mut buffer = vec![0; rest.min(PIECE_BYTES as usize)];
-        for start in (0..rest).step_by(PIECE_BYTES as usize) {
-            let piece = &mut buffer[..(rest - start).min(PIECE_BYTES as usize)];
-            self.read_exact(piece).map_err(|error| self.unread(&error))?;
-            each(start, piece);
+        let mut buffer = vec![0; rest.min(CHUNK_BYTES as usize)];
+        for start in (0..rest).step_by(CHUNK_BYTES as usize) {
+            let piece = &mut buffer[..(rest - start).min(CHUNK_BYTES as usize)];
+            self.read_exact(piece).map_err(|error| self.read_error(&error))?;
+            visit(start, piece);
         }
-        let found = hex(self.hash.digest128());
+        let found = checksum_hex(self.hash.digest128());
         if found != file.xxh3 {
-            return Err(Damage::Checksum { file: file.name.clone(), found, right: file.xxh3.clone() });
+            return Err(CheckpointError::Checksum {
+                file: file.name.clone(),
+                found,
+                expected: file.xxh3.clone(),
+            });
         }
         Ok(())
     }
 
-    fn unread(&self, error: &io::Error) -> Damage {
-        Damage::Unread(StoreError::failed("read", &self.stored.location, error))
+    fn read_error(&self, error: &io::Error) -> CheckpointError {
+        CheckpointError::Unreadable(StoreError::failed("read", &self.stored.location, error))
     }
 }
 
-impl Read for Hashed<'_> {
+impl Read for HashingReader<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let count = self.stored.reader.read(buffer)?;
         self.hash.update(&buffer[..count]);

@@ -4,7 +4,7 @@ use std::fmt::Debug;
 use std::io::Read;
 use std::sync::Arc;
 
-use crate::content::Pieces;
+use crate::content::ByteChunks;
 use crate::error::StoreError;
 use crate::local::LocalStore;
 
@@ -26,7 +26,7 @@ pub trait Store: Send + Sync + Debug {
     ///
     /// # Errors
     /// If it could not be written, a piece is an error, or the name is not valid. The old file then stays as it was.
-    fn put_pieces(&self, name: &str, bytes: u64, pieces: &mut Pieces<'_>) -> Result<(), StoreError>;
+    fn put_pieces(&self, name: &str, bytes: u64, pieces: &mut ByteChunks<'_>) -> Result<(), StoreError>;
 
     /// Opens a file for reading.
     ///
@@ -83,8 +83,8 @@ pub trait Store: Send + Sync + Debug {
     ///
     /// # Errors
     /// If it could not be removed.
-    fn sweep(&self, but: Option<&str>) -> Result<(), StoreError> {
-        let _ = but;
+    fn sweep(&self, except: Option<&str>) -> Result<(), StoreError> {
+        let _ = except;
         Ok(())
     }
 }
@@ -95,7 +95,10 @@ pub trait Store: Send + Sync + Debug {
 /// # Errors
 /// If the location is of another kind.
 pub fn open(location: &str) -> Result<Arc<dyn Store>, StoreError> {
-    let error = |why: &str| StoreError::Location { location: location.to_owned(), why: why.to_owned() };
+    let error = |reason: &str| StoreError::InvalidLocation {
+        location: location.to_owned(),
+        reason: reason.to_owned(),
+    };
     match location.split_once("://") {
         None if location.is_empty() => Err(error("the location is empty; hint: use the path of a directory")),
         None => Ok(Arc::new(LocalStore::new(location))),
@@ -114,9 +117,9 @@ fn remote(location: &str) -> Result<Arc<dyn Store>, StoreError> {
 
 #[cfg(not(feature = "object-store"))]
 fn remote(location: &str) -> Result<Arc<dyn Store>, StoreError> {
-    let why = "this build has no object store support; hint: install the wheel, or build with `--features \
+    let reason = "this build has no object store support; hint: install the wheel, or build with `--features \
          object-store`";
-    Err(StoreError::Location { location: location.to_owned(), why: why.to_owned() })
+    Err(StoreError::InvalidLocation { location: location.to_owned(), reason: reason.to_owned() })
 }
 
 #[cfg(test)]
@@ -124,16 +127,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn locations_are_told_apart() {
+    fn location_scheme_selects_the_store() {
         assert_eq!(open("some/folder").unwrap().place(), "some/folder");
         for wrong in ["", "http://host/x", "ftp://x", "S3://bucket"] {
-            assert!(matches!(open(wrong), Err(StoreError::Location { .. })), "{wrong}");
+            assert!(matches!(open(wrong), Err(StoreError::InvalidLocation { .. })), "{wrong}");
         }
     }
 
     #[cfg(not(feature = "object-store"))]
     #[test]
-    fn a_build_without_object_stores_says_how_to_get_one() {
+    fn build_without_object_stores_names_the_feature() {
         for location in ["s3://bucket/x", "gs://bucket", "az://container/x"] {
             let error = open(location).unwrap_err().to_string();
             assert!(error.starts_with(location) && error.contains("--features object-store"), "{error}");

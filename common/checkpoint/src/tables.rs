@@ -6,7 +6,7 @@ use windlass_common::embedding::{RecordKind, Table, TableSpec, Tables};
 use windlass_common::ids::{ShardId, TableId};
 
 use crate::checkpoint::Checkpoint;
-use crate::error::Damage;
+use crate::error::CheckpointError;
 use crate::export::ExportError;
 use crate::manifest::Manifest;
 use crate::name;
@@ -18,8 +18,8 @@ impl Manifest {
     ///
     /// # Errors
     /// If the files do not hold every bucket of these tables exactly once.
-    pub fn whole_tables(&self, specs: &[TableSpec]) -> Result<Vec<TableEntry>, Damage> {
-        self.row_files().try_for_each(|file| file.check_fits(specs))?;
+    pub fn merged_table_entries(&self, specs: &[TableSpec]) -> Result<Vec<TableEntry>, CheckpointError> {
+        self.row_files().try_for_each(|file| file.check_specs(specs))?;
         let join = |whole: TableEntry, part: &TableEntry| {
             (whole.buckets.end == part.buckets.start).then(|| TableEntry {
                 buckets: 0..part.buckets.end,
@@ -34,8 +34,8 @@ impl Manifest {
             let empty = TableEntry { buckets: 0..0, seed: 0, step: 0, rows: 0, candidates: 0 };
             let whole = self.row_files().map(|file| &file.tables[index]).try_fold(empty, join);
             whole.filter(|whole| whole.buckets.end == spec.bucket_count()).ok_or_else(|| {
-                let why = format!("the files do not cover the embedding table {}", spec.name);
-                Damage::malformed(&name::manifest_file(self.number), why)
+                let reason = format!("the files do not cover the embedding table {}", spec.name);
+                CheckpointError::malformed(&name::manifest_file(self.number), reason)
             })
         };
         specs.iter().enumerate().map(whole).collect()
@@ -47,10 +47,15 @@ impl Checkpoint {
     ///
     /// # Errors
     /// If a file is damaged, or the checkpoint has other tables.
-    pub fn read_tables(&self, specs: &[TableSpec], shard: ShardId, shards: u32) -> Result<Tables, Damage> {
+    pub fn read_tables(
+        &self,
+        specs: &[TableSpec],
+        shard: ShardId,
+        shards: u32,
+    ) -> Result<Tables, CheckpointError> {
         let (manifest, mut tables) = (self.manifest(), Vec::new());
         let own = manifest.files.get(shard.index()).filter(|_| manifest.files.len() == shards as usize);
-        for (index, (spec, whole)) in specs.iter().zip(manifest.whole_tables(specs)?).enumerate() {
+        for (index, (spec, whole)) in specs.iter().zip(manifest.merged_table_entries(specs)?).enumerate() {
             let step = own.and_then(|own| own.rows.as_ref()).map_or(whole.step, |own| own.tables[index].step);
             tables.push(Table::new(spec.clone(), spec.buckets_of(shard, shards), whole.seed, step));
         }
@@ -70,10 +75,10 @@ impl Checkpoint {
     /// # Errors
     /// As [`read_tables`](Self::read_tables), or if the file cannot be written.
     pub fn export_tables(&self, specs: &[TableSpec], path: &Path) -> Result<(), ExportError> {
-        let unwritten = |source| ExportError::Write { path: path.display().to_string(), source };
-        let whole = specs.iter().zip(self.manifest().whole_tables(specs)?);
+        let write_error = |source| ExportError::Write { path: path.display().to_string(), source };
+        let whole = specs.iter().zip(self.manifest().merged_table_entries(specs)?);
         let tables = whole.map(|(spec, TableEntry { seed, rows, .. })| ExportedTable { spec, seed, rows });
-        let mut writer = TablesWriter::create(path, &Vec::from_iter(tables)).map_err(unwritten)?;
+        let mut writer = TablesWriter::create(path, &Vec::from_iter(tables)).map_err(write_error)?;
         for file in self.manifest().row_files() {
             let mut written = Ok(());
             file.scan(self.store(), specs, |index, kind, records| {
@@ -81,8 +86,8 @@ impl Checkpoint {
                     written = writer.append(index, records);
                 }
             })?;
-            written.map_err(unwritten)?;
+            written.map_err(write_error)?;
         }
-        writer.finish().map_err(unwritten)
+        writer.finish().map_err(write_error)
     }
 }

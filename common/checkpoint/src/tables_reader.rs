@@ -10,16 +10,16 @@ use std::path::Path;
 
 use bytemuck::{Pod, cast_slice_mut};
 use safetensors::tensor::Dtype;
-use windlass_common::embedding::{Columns, RecordKind, Table, TableSpec};
+use windlass_common::embedding::{RecordKind, Table, TableColumns, TableSpec};
 
-use crate::header::Header;
+use crate::header::SafetensorsHeader;
 use crate::row_file::{TableEntry, TablePart};
 
 /// An open file of tables.
 #[derive(Debug)]
 pub struct TablesReader {
     file: File,
-    header: Header,
+    header: SafetensorsHeader,
 }
 
 impl TablesReader {
@@ -29,7 +29,7 @@ impl TablesReader {
     /// If it cannot be read, or is not a safetensors file.
     pub fn open(path: &Path) -> io::Result<Self> {
         let file = File::open(path)?;
-        let header = Header::read(&file, file.metadata()?.len()).map_err(io::Error::other)?;
+        let header = SafetensorsHeader::read(&file, file.metadata()?.len()).map_err(io::Error::other)?;
         Ok(Self { file, header })
     }
 
@@ -39,7 +39,7 @@ impl TablesReader {
     /// As [`part`](Self::part).
     pub fn load(&self, spec: &TableSpec) -> io::Result<Table> {
         let TablePart { entry, blocks, .. } = self.part(spec)?;
-        let mut table = Table::whole(spec.clone(), entry.seed, entry.step);
+        let mut table = Table::unsharded(spec.clone(), entry.seed, entry.step);
         let row_blocks = (entry.rows as usize).div_ceil(spec.layout().block_records(RecordKind::Row));
         for (index, block) in blocks.enumerate() {
             table.insert(if index < row_blocks { RecordKind::Row } else { RecordKind::Candidate }, &block?);
@@ -53,8 +53,8 @@ impl TablesReader {
     /// If the file lacks the table, or a tensor has the wrong type or shape.
     pub fn part<'a>(&'a self, spec: &'a TableSpec) -> io::Result<TablePart<'a>> {
         let (layout, find) =
-            (spec.layout(), |name, dtype, shape: &[usize]| self.find(spec, name, dtype, shape));
-        let [rows, waiting] = ["weight", "candidates"].map(|name| {
+            (spec.layout(), |name, dtype, shape: &[usize]| self.tensor_offset(spec, name, dtype, shape));
+        let [rows, candidate_count] = ["weight", "candidates"].map(|name| {
             self.header
                 .metadata
                 .info(&spec.tensor_name(name))
@@ -75,25 +75,25 @@ impl TablesReader {
                 |problem| io::Error::other(format!("in {}, {problem}", spec.tensor_name("weight")));
             spec.check_room(&read_ids(&(0..rows))?).map_err(too_many)?;
         }
-        let state = find("optimizer_state", Dtype::F32, &[rows, layout.state])?;
-        let candidates = find("candidates", Dtype::I64, &[waiting, 3])?;
+        let state = find("optimizer_state", Dtype::F32, &[rows, layout.state_len])?;
+        let candidates = find("candidates", Dtype::I64, &[candidate_count, 3])?;
         let scalar =
             |name| io::Result::Ok(self.read(find(name, Dtype::I64, &[])?, &(0..1), 1)?.pop().unwrap_or(0));
         let (seed, step) = (scalar("seed")?, scalar("step")?);
 
-        let row_blocks = blocks(rows, layout.block_records(RecordKind::Row)).map(move |range| {
-            let columns = Columns {
+        let row_blocks = block_ranges(rows, layout.block_records(RecordKind::Row)).map(move |range| {
+            let columns = TableColumns {
                 ids: read_ids(&range)?,
                 weight: self.read(weight, &range, layout.dim)?,
-                optimizer_state: self.read(state, &range, layout.state)?,
+                optimizer_state: self.read(state, &range, layout.state_len)?,
                 last_step: self.read(last_step, &range, 1)?,
                 candidates: Vec::new(),
             };
             Ok(columns.row_records(layout, step))
         });
-        let candidate_blocks =
-            blocks(waiting, layout.block_records(RecordKind::Candidate)).map(move |range| {
-                Ok(Columns { candidates: self.read(candidates, &range, 1)?, ..Columns::default() }
+        let candidate_blocks = block_ranges(candidate_count, layout.block_records(RecordKind::Candidate))
+            .map(move |range| {
+                Ok(TableColumns { candidates: self.read(candidates, &range, 1)?, ..TableColumns::default() }
                     .candidate_records(layout))
             });
         let entry = TableEntry {
@@ -101,13 +101,19 @@ impl TablesReader {
             seed,
             step,
             rows: rows as u64,
-            candidates: waiting as u64,
+            candidates: candidate_count as u64,
         };
         Ok(TablePart { spec, entry, blocks: Box::new(row_blocks.chain(candidate_blocks)) })
     }
 
     /// The offset of one of a table's tensors, if the file has it.
-    fn find(&self, spec: &TableSpec, tensor: &str, dtype: Dtype, shape: &[usize]) -> io::Result<Option<u64>> {
+    fn tensor_offset(
+        &self,
+        spec: &TableSpec,
+        tensor: &str,
+        dtype: Dtype,
+        shape: &[usize],
+    ) -> io::Result<Option<u64>> {
         let name = spec.tensor_name(tensor);
         match self.header.metadata.info(&name) {
             Some(info) if info.dtype != dtype || info.shape != shape => Err(io::Error::other(format!(
@@ -130,6 +136,6 @@ impl TablesReader {
     }
 }
 
-fn blocks(total: usize, each: usize) -> impl Iterator<Item = Range<usize>> {
-    (0..total).step_by(each).map(move |start| start..total.min(start + each))
+fn block_ranges(total: usize, block_len: usize) -> impl Iterator<Item = Range<usize>> {
+    (0..total).step_by(block_len).map(move |start| start..total.min(start + block_len))
 }

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use bytemuck::cast_slice;
 use safetensors::tensor::{Dtype, TensorInfo};
-use windlass_common::embedding::{Columns, RecordKind, RecordLayout, TableSpec};
+use windlass_common::embedding::{RecordKind, RecordLayout, TableColumns, TableSpec};
 
 use crate::header;
 use crate::local::TemporaryFile;
@@ -33,15 +33,15 @@ pub struct ExportedTable<'a> {
 #[derive(Debug)]
 pub struct TablesWriter {
     file: TemporaryFile,
-    cursors: Vec<Cursor>,
+    cursors: Vec<TableCursor>,
 }
 
 /// Where the next ids and rows of a table go.
 #[derive(Debug)]
-struct Cursor {
+struct TableCursor {
     layout: RecordLayout,
-    ids: u64,
-    weight: u64,
+    ids_offset: u64,
+    weight_offset: u64,
 }
 
 impl TablesWriter {
@@ -76,10 +76,10 @@ impl TablesWriter {
         let file = TemporaryFile::create(path)?;
         file.file().write_all_at(&start, 0)?;
         let cursors = tables.iter().zip(ids).zip(weights);
-        let cursors = cursors.map(|((table, ids), weight)| Cursor {
+        let cursors = cursors.map(|((table, ids), weight)| TableCursor {
             layout: table.spec.layout(),
-            ids: data + ids,
-            weight: data + weight,
+            ids_offset: data + ids,
+            weight_offset: data + weight,
         });
         Ok(Self { file, cursors: cursors.collect() })
     }
@@ -89,11 +89,12 @@ impl TablesWriter {
     /// # Errors
     /// If the file cannot be written.
     pub fn append(&mut self, table: usize, records: &[u32]) -> io::Result<()> {
-        let (cursor, mut columns) = (&mut self.cursors[table], Columns::default());
+        let (cursor, mut columns) = (&mut self.cursors[table], TableColumns::default());
         columns.extend(cursor.layout, RecordKind::Row, records);
-        for (offset, bytes) in
-            [(&mut cursor.ids, cast_slice(&columns.ids)), (&mut cursor.weight, cast_slice(&columns.weight))]
-        {
+        for (offset, bytes) in [
+            (&mut cursor.ids_offset, cast_slice(&columns.ids)),
+            (&mut cursor.weight_offset, cast_slice(&columns.weight)),
+        ] {
             self.file.file().write_all_at(bytes, *offset)?;
             *offset += bytes.len() as u64;
         }

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::io;
 use std::path::Path;
 
-use windlass_common::embedding::{Columns, RecordKind, TableSpec};
+use windlass_common::embedding::{RecordKind, TableColumns, TableSpec};
 
 use crate::TablesReader;
 
@@ -32,7 +32,7 @@ impl TrainedRows {
     /// # Errors
     /// If the file is unreadable, or does not match `spec`.
     pub fn read(path: &Path, spec: &TableSpec) -> io::Result<Self> {
-        let (table, mut columns) = (TablesReader::open(path)?.load(spec)?, Columns::default());
+        let (table, mut columns) = (TablesReader::open(path)?.load(spec)?, TableColumns::default());
         for records in table.records(RecordKind::Row) {
             columns.extend(spec.layout(), RecordKind::Row, &records);
             columns.optimizer_state.clear();

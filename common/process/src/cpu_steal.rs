@@ -2,12 +2,12 @@
 
 /// CPU time of the whole machine, in ticks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Ticks {
+pub struct CpuTicks {
     stolen: u64,
-    all: u64,
+    total: u64,
 }
 
-impl Ticks {
+impl CpuTicks {
     /// The ticks so far; `None` on systems without /proc/stat.
     pub fn now() -> Option<Self> {
         Self::parse(&std::fs::read_to_string("/proc/stat").ok()?)
@@ -21,12 +21,12 @@ impl Ticks {
             return None;
         }
         let ticks: Vec<u64> = words.take(8).map(|word| word.parse().ok()).collect::<Option<_>>()?;
-        Some(Self { stolen: *ticks.get(7)?, all: ticks.iter().sum() })
+        Some(Self { stolen: *ticks.get(7)?, total: ticks.iter().sum() })
     }
 
     /// The fraction of the time since `earlier` that was stolen, 0 to 1; `None` if no time has passed.
     pub fn stolen_fraction_since(self, earlier: Self) -> Option<f64> {
-        let all = self.all.checked_sub(earlier.all).filter(|&all| all > 0)?;
+        let all = self.total.checked_sub(earlier.total).filter(|&all| all > 0)?;
         let stolen = self.stolen.checked_sub(earlier.stolen)?;
         Some(stolen as f64 / all as f64)
     }
@@ -39,15 +39,15 @@ mod tests {
     #[test]
     fn only_the_first_line_is_parsed() {
         let text = "cpu  100 1 20 300 4 0 5 70 9 9\ncpu0 1 2 3 4 5 6 7 8 9 10\nintr 5\n";
-        assert_eq!(Ticks::parse(text), Some(Ticks { stolen: 70, all: 500 }));
+        assert_eq!(CpuTicks::parse(text), Some(CpuTicks { stolen: 70, total: 500 }));
         for text in ["", "cpu0 1 2 3 4 5 6 7 8\n", "cpu 1 2 3\n", "cpu 1 2 3 4 5 6 7 x\n"] {
-            assert_eq!(Ticks::parse(text), None, "{text:?}");
+            assert_eq!(CpuTicks::parse(text), None, "{text:?}");
         }
     }
 
     #[test]
     fn the_fraction_covers_the_time_between_two_readings() {
-        let (before, after) = (Ticks { stolen: 70, all: 500 }, Ticks { stolen: 80, all: 700 });
+        let (before, after) = (CpuTicks { stolen: 70, total: 500 }, CpuTicks { stolen: 80, total: 700 });
         assert_eq!(after.stolen_fraction_since(before), Some(0.05));
         assert_eq!(after.stolen_fraction_since(after), None);
         assert_eq!(before.stolen_fraction_since(after), None);

@@ -5,7 +5,7 @@ use std::fmt::{self, Display, Write};
 use windlass_common::exit::{Exit, FailureKind};
 
 use crate::files::open_files_hint;
-use crate::message::readable;
+use crate::message::sanitize_for_terminal;
 
 /// Why a program failed.
 #[derive(Debug)]
@@ -71,7 +71,7 @@ impl Failure {
 
     /// The text for standard error: the problem, the details, then the hint.
     pub fn render(&self) -> String {
-        let mut text = format!("error: {}\n", with_hint_lines(&readable(&self.message())));
+        let mut text = format!("error: {}\n", with_hint_lines(&sanitize_for_terminal(&self.message())));
         for line in &self.details {
             let _ = writeln!(text, "    {line}");
         }

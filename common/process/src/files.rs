@@ -9,7 +9,7 @@ const OPEN_MAX: u64 = 10_240;
 /// Raises the limit of open files to the highest that this process may set itself. Most systems begin with
 /// 1,024, and `windlass train` has five files for each process that it starts. Processes that are started
 /// later inherit the limit.
-pub fn allow_open_files() {
+pub fn raise_open_files_limit() {
     let limit = getrlimit(Resource::Nofile);
     let wanted = limit.maximum.unwrap_or(OPEN_MAX);
     if limit.current.is_some_and(|current| current < wanted) {
@@ -20,12 +20,14 @@ pub fn allow_open_files() {
 
 /// A hint if the error is that too many files are open.
 pub(crate) fn open_files_hint(error: &anyhow::Error) -> Option<String> {
-    let is_it = |cause: &std::io::Error| Errno::from_io_error(cause) == Some(Errno::MFILE);
+    let is_emfile = |cause: &std::io::Error| Errno::from_io_error(cause) == Some(Errno::MFILE);
     match getrlimit(Resource::Nofile).current {
-        Some(most) if error.chain().filter_map(|cause| cause.downcast_ref()).any(is_it) => Some(format!(
-            "a process may have {most} open files here; ask an administrator to raise the limit (`nofile` in \
+        Some(limit) if error.chain().filter_map(|cause| cause.downcast_ref()).any(is_emfile) => {
+            Some(format!(
+                "a process may have {limit} open files here; ask an administrator to raise the limit (`nofile` in \
              /etc/security/limits.conf, `LimitNOFILE=` of a systemd unit, `--ulimit nofile=` of a container)"
-        )),
+            ))
+        }
         _ => None,
     }
 }
@@ -37,8 +39,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_has_too_many_files_open_learns_what_to_do() {
-        allow_open_files();
+    fn too_many_open_files_error_gets_a_hint() {
+        raise_open_files_limit();
         let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
         assert!(current.unwrap() >= maximum.unwrap_or(OPEN_MAX));
         let failed = |errno: Errno| {

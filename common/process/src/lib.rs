@@ -3,13 +3,13 @@
 
 mod clock;
 mod cpu_steal;
-mod end_requests;
 mod failure;
 mod files;
 mod listen;
 mod memory;
 mod message;
 mod scheduling;
+mod shutdown_signals;
 
 use std::io::{IsTerminal, Read, Write};
 use std::process::ExitCode;
@@ -20,21 +20,21 @@ use tracing_subscriber::util::SubscriberInitExt;
 use windlass_common::exit::Exit;
 
 pub use clock::unix_us;
-pub use cpu_steal::Ticks;
-pub use end_requests::EndRequests;
+pub use cpu_steal::CpuTicks;
 pub use failure::{Failure, OrExit, with_hint_lines};
-pub use files::allow_open_files;
+pub use files::raise_open_files_limit;
 pub use listen::listen_address;
-pub use memory::memory_variables;
-pub use message::readable;
+pub use memory::allocator_env_vars;
+pub use message::sanitize_for_terminal;
+pub use shutdown_signals::ShutdownSignals;
 
 /// Sets up open files, memory and scheduling. Programs that train or measure call this first, since it may
 /// start the program anew: freed memory is kept for reuse, and a thread that wakes up does not preempt a
 /// running one.
-pub fn settle() {
-    memory::keep_memory();
-    allow_open_files();
-    scheduling::put_nobody_off();
+pub fn configure_process() {
+    memory::reexec_with_allocator_settings();
+    raise_open_files_limit();
+    scheduling::enable_batch_scheduling();
 }
 
 /// The environment variable that sets what is logged, such as `debug` or `windlass_ps=debug,info`.
@@ -56,9 +56,9 @@ pub fn log_to_stderr() {
 ///
 /// # Panics
 /// If `usual` cannot be read, or a log has been started before.
-pub fn start_log(usual: &str) {
-    let asked = std::env::var(LOG_VARIABLE).ok().and_then(|text| text.parse::<Targets>().ok());
-    let targets = asked.unwrap_or_else(|| usual.parse().expect("the usual targets can be read"));
+pub fn start_log(default_filter: &str) {
+    let requested = std::env::var(LOG_VARIABLE).ok().and_then(|text| text.parse::<Targets>().ok());
+    let targets = requested.unwrap_or_else(|| default_filter.parse().expect("the usual targets can be read"));
     tracing_subscriber::fmt()
         .with_max_level(LevelFilter::TRACE)
         .with_writer(std::io::stderr)
@@ -81,36 +81,36 @@ pub fn report(result: Result<(), Failure>) -> ExitCode {
     }
 }
 
-/// Resolves when the process is asked to end: by a signal of [`EndRequests`], or, `with_stdin`, by the end of
+/// Resolves when the process is asked to end: by a signal of [`ShutdownSignals`], or, `with_stdin`, by the end of
 /// its standard input, which comes when the process that started it has ended. Otherwise it never resolves. A
 /// second signal ends the process at once.
 pub async fn interrupted(with_stdin: bool) {
-    let (told, mut stdin_ended) = tokio::sync::oneshot::channel();
+    let (eof_sender, mut stdin_ended) = tokio::sync::oneshot::channel();
     if with_stdin {
         // Reading standard input cannot be cancelled. On a thread of its own it does not hold up the end of
         // the runtime.
         std::thread::spawn(move || {
             let mut bytes = [0; 64];
             while matches!(std::io::stdin().read(&mut bytes), Ok(1..)) {}
-            let _ = told.send(());
+            let _ = eof_sender.send(());
         });
     }
-    let Ok(mut requests) = EndRequests::listen() else {
+    let Ok(mut requests) = ShutdownSignals::listen() else {
         tracing::warn!(
             "could not install signal handlers, so this process cannot shut down cleanly on a signal"
         );
         return std::future::pending().await;
     };
-    let (tell, asked) = tokio::sync::oneshot::channel();
+    let (signal_sender, signaled) = tokio::sync::oneshot::channel();
     // A task of its own notices the second signal, whatever the first one has led to.
     tokio::spawn(async move {
         requests.next().await;
-        let _ = tell.send(());
+        let _ = signal_sender.send(());
         requests.next().await;
         std::process::exit(Exit::Interrupted.code().into());
     });
     tokio::select! {
-        _ = asked => {}
+        _ = signaled => {}
         _ = &mut stdin_ended, if with_stdin => {}
     }
 }

@@ -8,49 +8,50 @@
 /// often they are pooled. When that began at 512 KiB, holes between other buffers came to 140 KiB for each
 /// idle session.
 #[cfg(all(target_os = "linux", target_env = "gnu"))]
-const KEPT: [(&str, &str); 2] =
+const ALLOCATOR_SETTINGS: [(&str, &str); 2] =
     [("MALLOC_TRIM_THRESHOLD_", "67108864"), ("MALLOC_MMAP_THRESHOLD_", "131072")];
 
 /// The same for a server of collective calls, whose chunks of up to 512 KiB would otherwise each be fresh pages.
 #[cfg(all(target_os = "linux", target_env = "gnu"))]
-const KEPT_WITH_CHUNKS: [(&str, &str); 2] = [KEPT[0], ("MALLOC_MMAP_THRESHOLD_", "1048576")];
+const COLLECTIVE_ALLOCATOR_SETTINGS: [(&str, &str); 2] =
+    [ALLOCATOR_SETTINGS[0], ("MALLOC_MMAP_THRESHOLD_", "1048576")];
 
 /// The variables with these settings, for the environment of a program that is started. Empty if this
 /// program's own environment already configures the allocator.
 #[cfg(all(target_os = "linux", target_env = "gnu"))]
-pub fn memory_variables(serves_chunks: bool) -> &'static [(&'static str, &'static str)] {
+pub fn allocator_env_vars(serves_chunks: bool) -> &'static [(&'static str, &'static str)] {
     let is_set = |name: &str| std::env::var_os(name).is_some();
-    match is_set("GLIBC_TUNABLES") || KEPT.iter().any(|(name, _)| is_set(name)) {
+    match is_set("GLIBC_TUNABLES") || ALLOCATOR_SETTINGS.iter().any(|(name, _)| is_set(name)) {
         true => &[],
-        false if serves_chunks => &KEPT_WITH_CHUNKS,
-        false => &KEPT,
+        false if serves_chunks => &COLLECTIVE_ALLOCATOR_SETTINGS,
+        false => &ALLOCATOR_SETTINGS,
     }
 }
 
 /// The allocator of this system has no such settings.
 #[cfg(not(all(target_os = "linux", target_env = "gnu")))]
-pub fn memory_variables(_serves_chunks: bool) -> &'static [(&'static str, &'static str)] {
+pub fn allocator_env_vars(_serves_chunks: bool) -> &'static [(&'static str, &'static str)] {
     &[]
 }
 
 /// Starts this program anew, in the same process, with an allocator that keeps up to 64 MiB of free memory at
 /// the end of each heap. Must be called first. Does nothing if the environment already configures the
 /// allocator, if that is not glibc's, or if the system refuses: then the program is only slower.
-pub(crate) fn keep_memory() {
+pub(crate) fn reexec_with_allocator_settings() {
     #[cfg(all(target_os = "linux", target_env = "gnu"))]
     {
         use std::os::unix::process::CommandExt;
 
-        if memory_variables(false).is_empty() {
+        if allocator_env_vars(false).is_empty() {
             return;
         }
         let Ok(program) = std::env::current_exe() else { return };
         let mut arguments = std::env::args_os();
-        let mut anew = std::process::Command::new(program);
+        let mut command = std::process::Command::new(program);
         if let Some(name) = arguments.next() {
-            anew.arg0(name);
+            command.arg0(name);
         }
         // `exec` returns only with an error.
-        let _ = anew.args(arguments).envs(KEPT).exec();
+        let _ = command.args(arguments).envs(ALLOCATOR_SETTINGS).exec();
     }
 }

@@ -3,24 +3,26 @@
 use std::borrow::Cow;
 
 /// Longer words are cut in their middle, so that the rest of the sentence stays in sight.
-const WORD_MAX: usize = 300;
+const WORD_CHARS_MAX: usize = 300;
 /// Characters that are left of the beginning and of the end of such a word.
-const LEFT: (usize, usize) = (80, 40);
+const HEAD_AND_TAIL_CHARS: (usize, usize) = (80, 40);
 
 /// The message without control characters, which could steer the terminal, and with long words cut.
-pub fn readable(message: &str) -> String {
+pub fn sanitize_for_terminal(message: &str) -> String {
     let plain = |c: char| if c.is_control() && c != '\n' { char::REPLACEMENT_CHARACTER } else { c };
     let text: String = message.chars().map(plain).collect();
-    text.split_inclusive([' ', '\n']).map(cut).collect()
+    text.split_inclusive([' ', '\n']).map(shorten_word).collect()
 }
 
-fn cut(word: &str) -> Cow<'_, str> {
+fn shorten_word(word: &str) -> Cow<'_, str> {
     let length = word.chars().count();
-    if length <= WORD_MAX {
+    if length <= WORD_CHARS_MAX {
         return word.into();
     }
-    let (beginning, end): (String, String) =
-        (word.chars().take(LEFT.0).collect(), word.chars().skip(length - LEFT.1).collect());
+    let (beginning, end): (String, String) = (
+        word.chars().take(HEAD_AND_TAIL_CHARS.0).collect(),
+        word.chars().skip(length - HEAD_AND_TAIL_CHARS.1).collect(),
+    );
     format!("{beginning}...{end}").into()
 }
 
@@ -29,13 +31,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_message_quotes_neither_floods_nor_steers_a_terminal() {
+    fn long_words_and_control_characters_are_sanitized() {
         let plain = "could not read runs/été: no such file\n  tip: look there";
-        assert_eq!(readable(plain), plain);
+        assert_eq!(sanitize_for_terminal(plain), plain);
         let long = format!("unknown model {}; try mlp", "é".repeat(5000));
-        let cut = readable(&long);
+        let cut = sanitize_for_terminal(&long);
         assert!(cut.starts_with("unknown model éé") && cut.ends_with("é; try mlp"), "{cut}");
         assert!(cut.chars().count() < 200, "{cut}");
-        assert_eq!(readable("a\u{1b}[2Jb"), "a\u{fffd}[2Jb");
+        assert_eq!(sanitize_for_terminal("a\u{1b}[2Jb"), "a\u{fffd}[2Jb");
     }
 }

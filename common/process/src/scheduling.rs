@@ -5,7 +5,7 @@
 /// datagrams before the receiver reads them together, instead of one after the other. Threads that are
 /// started later inherit this. Does nothing if the process was given another policy than the default, or if
 /// the system has none of this kind.
-pub(crate) fn put_nobody_off() {
+pub(crate) fn enable_batch_scheduling() {
     #[cfg(target_os = "linux")]
     {
         use preempt_rt::sched::{Pid, Scheduler, SchedulerParams, get_scheduler, set_scheduler};
@@ -24,10 +24,10 @@ mod tests {
     use preempt_rt::sched::{Pid, Scheduler, get_scheduler};
 
     #[test]
-    fn threads_that_are_started_later_put_nobody_off_either() {
+    fn later_threads_inherit_batch_scheduling() {
         let policy = || get_scheduler(Pid::current_thread()).unwrap();
         let found = std::thread::spawn(move || {
-            super::put_nobody_off();
+            super::enable_batch_scheduling();
             (policy(), std::thread::spawn(policy).join().unwrap())
         });
         assert_eq!(found.join().unwrap(), (Scheduler::SCHED_BATCH, Scheduler::SCHED_BATCH));

@@ -27,7 +27,7 @@ pub fn widen(word: u16) -> f32 {
 
 /// Appends two bytes for each value.
 pub fn encode(values: &[f32], out: &mut Vec<u8>) {
-    narrow_all(values, words::room(values, out));
+    narrow_all(values, words::append_zeroed(values, out));
 }
 
 /// As [`encode`], and writes into `residual` what is lost of each value.
@@ -36,9 +36,9 @@ pub fn encode(values: &[f32], out: &mut Vec<u8>) {
 /// If `residual` is not as long as `values`.
 pub fn encode_with_residual(values: &[f32], residual: &mut [f32], out: &mut Vec<u8>) {
     assert_eq!(values.len(), residual.len(), "values and their residuals");
-    let words = words::room(values, out);
+    let words = words::append_zeroed(values, out);
     narrow_all(values, words);
-    lost(values, words, residual);
+    compute_residual(values, words, residual);
 }
 
 /// Writes each value's two bytes.
@@ -57,7 +57,7 @@ fn widen_all(words: &[[u8; BYTES]], out: &mut [f32]) {
 }
 
 #[multiversion(targets("x86_64+avx2"))]
-fn lost(values: &[f32], words: &[[u8; BYTES]], residual: &mut [f32]) {
+fn compute_residual(values: &[f32], words: &[[u8; BYTES]], residual: &mut [f32]) {
     for ((residual, &value), &word) in residual.iter_mut().zip(values).zip(words) {
         *residual = value - widen(u16::from_le_bytes(word));
     }
@@ -77,22 +77,22 @@ pub fn check(bytes: &[u8], values: usize) -> Result<(), CodecError> {
 /// As [`check`]; then `out` is as it was.
 pub fn decode(bytes: &[u8], out: &mut [f32]) -> Result<(), CodecError> {
     check(bytes, out.len())?;
-    part(bytes, 0, out);
+    decode_part(bytes, 0, out);
     Ok(())
 }
 
 /// Writes the values from number `start` into `out`, of bytes that have passed [`check`].
-pub(super) fn part(bytes: &[u8], start: usize, out: &mut [f32]) {
-    widen_all(words::from(bytes, start), out);
+pub(super) fn decode_part(bytes: &[u8], start: usize, out: &mut [f32]) {
+    widen_all(words::starting_at(bytes, start), out);
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::rng::{Purpose, Rng};
+    use crate::rng::{Rng, RngPurpose};
 
     #[test]
-    fn every_word_survives_the_way_there_and_back() {
+    fn every_bit_pattern_round_trips() {
         for word in 0..=u16::MAX {
             let value = widen(word);
             let expected = if value.is_nan() { word | 0x40 } else { word };
@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn ties_go_to_the_even_word() {
+    fn ties_round_to_even() {
         // Between neighbours, the middle goes to the even one and anything off it to the nearer one.
         for word in 0..0x7f80_u16 {
             let middle = f32::from_bits(u32::from(word) << 16 | 0x8000);
@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_finite_stays_so() {
+    fn non_finite_values_stay_non_finite() {
         assert_eq!(narrow(f32::INFINITY), 0x7f80);
         assert_eq!(narrow(f32::NEG_INFINITY), 0xff80);
         assert_eq!(narrow(f32::MAX), 0x7f80);
@@ -125,7 +125,7 @@ mod tests {
 
     #[test]
     fn the_error_is_at_most_2_to_the_minus_8_of_a_normal_value() {
-        let mut rng = Rng::new(1, Purpose::Delivery);
+        let mut rng = Rng::new(1, RngPurpose::Delivery);
         let mut largest = 0_f64;
         for _ in 0..200_000 {
             let value = f32::from_bits(rng.bits() as u32);

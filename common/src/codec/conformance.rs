@@ -5,20 +5,20 @@ use proptest::prelude::*;
 use super::*;
 use crate::rng::{self, Rng};
 
-const PURPOSE: Purpose<'static> = Purpose::PushRounding { source: 1, variable: 2, step: 3 };
+const PURPOSE: RngPurpose<'static> = RngPurpose::PushRounding { source: 1, variable: 2, step: 3 };
 
 /// Each codec, and top-k from nearly nothing to everything.
-pub(super) fn cases() -> Vec<Codec> {
+pub(super) fn test_codecs() -> Vec<Codec> {
     let shares = [1, 1_000, 100_000, 500_000, 900_000, 1_000_000];
-    let top_k = shares.map(|share| Codec::TopK { share: Share::millionths(share).unwrap() });
+    let top_k = shares.map(|share| Codec::TopK { share: TopKFraction::from_millionths(share).unwrap() });
     Codec::all().into_iter().chain(top_k).collect()
 }
 
 /// Normal numbers of very different sizes, zeros and equal ones among them.
-pub(super) fn numbers(seed: u64, len: usize) -> Vec<f32> {
+pub(super) fn sample_values(seed: u64, len: usize) -> Vec<f32> {
     let mut values = vec![0.0; len];
-    rng::normal(seed, Purpose::InitialValues("codec"), 0, 1e-3, &mut values);
-    let mut rng = Rng::new(seed, Purpose::Delivery);
+    rng::normal(seed, RngPurpose::InitialValues("codec"), 0, 1e-3, &mut values);
+    let mut rng = Rng::new(seed, RngPurpose::Delivery);
     for value in &mut values {
         match rng.below(16) {
             0 => *value = 0.0,
@@ -36,8 +36,8 @@ pub(super) fn bits(values: &[f32]) -> Vec<u32> {
     values.iter().map(|value| value.to_bits()).collect()
 }
 
-fn prepare(codec: Codec, variable: &[f32]) -> Chosen {
-    codec.prepare(variable, 7, PURPOSE, &mut Scratch::default())
+fn prepare(codec: Codec, variable: &[f32]) -> PreparedCodec {
+    codec.prepare(variable, 7, PURPOSE, &mut CodecScratch::default())
 }
 
 fn encoded(codec: Codec, variable: &[f32]) -> Vec<u8> {
@@ -58,10 +58,10 @@ fn decoded(codec: Codec, bytes: &[u8], values: usize) -> Result<Vec<f32>, CodecE
 }
 
 #[test]
-fn encodings_are_appended_and_as_long_as_they_say() {
-    for codec in cases() {
+fn encodings_are_appended_and_match_declared_length() {
+    for codec in test_codecs() {
         for len in [0, 1, 7, 8, 63, 64, 65, 255, 256, 257, 511, 512, 513, 4_096, 4_099] {
-            let variable = numbers(len as u64, len);
+            let variable = sample_values(len as u64, len);
             let mut bytes = vec![1, 2, 3];
             prepare(codec, &variable).encode(0, &variable, &mut bytes);
             assert_eq!(bytes[..3], [1, 2, 3], "{codec}");
@@ -75,10 +75,10 @@ fn encodings_are_appended_and_as_long_as_they_say() {
 }
 
 #[test]
-fn a_residual_is_what_is_lost_and_costs_no_bytes() {
-    for codec in cases() {
+fn residual_equals_encoding_error_and_leaves_bytes_unchanged() {
+    for codec in test_codecs() {
         for len in [0, 1, 65, 256, 1_000, 4_099] {
-            let variable = numbers(len as u64, len);
+            let variable = sample_values(len as u64, len);
             let (mut bytes, mut residual) = (Vec::new(), vec![f32::NAN; len]);
             prepare(codec, &variable).encode_with_residual(0, &variable, &mut residual, &mut bytes);
             assert_eq!(bytes, encoded(codec, &variable), "{codec}");
@@ -90,10 +90,10 @@ fn a_residual_is_what_is_lost_and_costs_no_bytes() {
 }
 
 #[test]
-fn parts_have_the_bits_of_a_whole_decoding() {
-    for codec in cases().into_iter().filter(|codec| codec.pieces(0).is_some()) {
+fn partial_decoding_matches_full_decoding() {
+    for codec in test_codecs().into_iter().filter(|codec| codec.pieces(0).is_some()) {
         for len in [1, 64, 511, 512, 513, 2_000] {
-            let bytes = encoded(codec, &numbers(len as u64 + 1, len));
+            let bytes = encoded(codec, &sample_values(len as u64 + 1, len));
             let expected = decoded(codec, &bytes, len).unwrap();
             for start in (0..len).step_by(192) {
                 for end in [start + 1, len.min(start + 500), len] {
@@ -111,11 +111,11 @@ fn parts_have_the_bits_of_a_whole_decoding() {
 }
 
 #[test]
-fn what_is_not_finite_is_seen() {
-    for codec in cases() {
+fn non_finite_values_stay_non_finite() {
+    for codec in test_codecs() {
         for wrong in [f32::NAN, f32::INFINITY, f32::NEG_INFINITY, f32::from_bits(0xff80_0001)] {
             for at in [0, 63, 64, 700, 999] {
-                let mut variable = numbers(3, 1_000);
+                let mut variable = sample_values(3, 1_000);
                 variable[at] = wrong;
                 let (mut bytes, mut residual) = (Vec::new(), vec![0.0; 1_000]);
                 prepare(codec, &variable).encode_with_residual(0, &variable, &mut residual, &mut bytes);
@@ -127,9 +127,9 @@ fn what_is_not_finite_is_seen() {
 }
 
 #[test]
-fn what_is_finite_stays_so() {
+fn finite_values_stay_finite() {
     // But in 16 bits, whose numbers end before those of f32.
-    for codec in cases().into_iter().filter(|codec| !matches!(codec, Codec::F16 | Codec::Bf16)) {
+    for codec in test_codecs().into_iter().filter(|codec| !matches!(codec, Codec::F16 | Codec::Bf16)) {
         for most in [f32::MAX, f32::MAX / 3.0, f32::MIN_POSITIVE, f32::from_bits(1), 0.0] {
             let variable: Vec<f32> = (0..200).map(|i| if i % 3 == 0 { most } else { -most }).collect();
             let decoded = decoded(codec, &encoded(codec, &variable), 200).unwrap();
@@ -139,10 +139,10 @@ fn what_is_finite_stays_so() {
 }
 
 #[test]
-fn no_part_of_an_encoding_is_accepted_and_nothing_after_it() {
-    for codec in cases() {
+fn truncated_or_extended_encoding_is_rejected() {
+    for codec in test_codecs() {
         for len in [1, 9, 64, 130] {
-            let bytes = encoded(codec, &numbers(len as u64 + 2, len));
+            let bytes = encoded(codec, &sample_values(len as u64 + 2, len));
             for cut in 0..bytes.len() {
                 assert!(
                     decoded(codec, &bytes[..cut], len).is_err(),
@@ -163,58 +163,59 @@ fn no_part_of_an_encoding_is_accepted_and_nothing_after_it() {
 
 /// Adds error feedback over rounds: all that was sent, the last residual, and all that was to be sent, in
 /// f64.
-fn fed_back(codec: Codec, rounds: u64, gradient: impl Fn(u64) -> Vec<f32>) -> [Vec<f64>; 3] {
+fn simulate_error_feedback(codec: Codec, rounds: u64, gradient: impl Fn(u64) -> Vec<f32>) -> [Vec<f64>; 3] {
     let len = gradient(0).len();
-    let (mut sent, mut meant) = (vec![0.0; len], vec![0.0; len]);
+    let (mut sent, mut intended) = (vec![0.0; len], vec![0.0; len]);
     let (mut residual, mut out) = (vec![0.0_f32; len], vec![0.0; len]);
     for round in 0..rounds {
         let mut p = gradient(round);
-        for ((p, meant), residual) in p.iter_mut().zip(&mut meant).zip(&residual) {
-            *meant += f64::from(*p);
+        for ((p, intended), residual) in p.iter_mut().zip(&mut intended).zip(&residual) {
+            *intended += f64::from(*p);
             *p += residual;
         }
-        let purpose = Purpose::PushRounding { source: 0, variable: 0, step: round };
-        let chosen = codec.prepare(&p, 1, purpose, &mut Scratch::default());
+        let purpose = RngPurpose::PushRounding { source: 0, variable: 0, step: round };
+        let prepared = codec.prepare(&p, 1, purpose, &mut CodecScratch::default());
         let mut bytes = Vec::new();
-        chosen.encode_with_residual(0, &p, &mut residual, &mut bytes);
+        prepared.encode_with_residual(0, &p, &mut residual, &mut bytes);
         codec.decode(&bytes, &mut out).unwrap();
         sent.iter_mut().zip(&out).for_each(|(sent, &value)| *sent += f64::from(value));
     }
-    [sent, residual.iter().map(|&value| f64::from(value)).collect(), meant]
+    [sent, residual.iter().map(|&value| f64::from(value)).collect(), intended]
 }
 
 #[test]
-fn with_error_feedback_nothing_is_lost_of_dyadic_numbers() {
-    for codec in cases() {
+fn error_feedback_is_exact_for_dyadic_numbers() {
+    for codec in test_codecs() {
         // A block of 64, so that the mean magnitude is dyadic (it has six digits more each time), with a
         // largest value of 127 in it, so that the scale of the bytes is 1.
         let rounds = if codec == Codec::Sign { 2 } else { 30 };
-        let [sent, residual, meant] = fed_back(codec, rounds, |round| {
-            let mut rng = Rng::new(round, Purpose::Delivery);
+        let [sent, residual, intended] = simulate_error_feedback(codec, rounds, |round| {
+            let mut rng = Rng::new(round, RngPurpose::Delivery);
             let mut values: Vec<f32> = (0..64).map(|_| rng.below(2_001) as f32 / 64.0 - 15.625).collect();
             values[0] = 127.0;
             values
         });
         let lossy = residual.iter().any(|&value| value != 0.0);
-        assert_eq!(lossy, decodes_otherwise(codec), "{codec}: the test has something to feed back");
+        assert_eq!(lossy, is_lossy_on_dyadic_input(codec), "{codec}: the test has something to feed back");
         for i in 0..64 {
-            assert_eq!(sent[i] + residual[i], meant[i], "{codec}, value {i}");
+            assert_eq!(sent[i] + residual[i], intended[i], "{codec}, value {i}");
         }
     }
 }
 
-fn decodes_otherwise(codec: Codec) -> bool {
+fn is_lossy_on_dyadic_input(codec: Codec) -> bool {
     // A numerator of 11 digits at most fits into binary16, and so do its sums with residuals of 0.
     !matches!(codec, Codec::F32 | Codec::F16 | Codec::Factors) && codec.to_string() != "topk:100%"
 }
 
 #[test]
-fn with_error_feedback_next_to_nothing_is_lost_of_others() {
-    for codec in cases() {
+fn error_feedback_loses_only_rounding_error() {
+    for codec in test_codecs() {
         let rounds = 50;
-        let [sent, residual, meant] = fed_back(codec, rounds, |round| numbers(round, 300));
+        let [sent, residual, intended] =
+            simulate_error_feedback(codec, rounds, |round| sample_values(round, 300));
         for i in 0..300 {
-            let lost = sent[i] + residual[i] - meant[i];
+            let lost = sent[i] + residual[i] - intended[i];
             // Two roundings a round, of numbers as large as what is sent at once.
             let size = residual[i].abs() + sent[i].abs() + 10.0;
             assert!(lost.abs() <= 2.0 * rounds as f64 * size / f64::from(1 << 24), "{codec}: {lost:e}");
@@ -224,15 +225,15 @@ fn with_error_feedback_next_to_nothing_is_lost_of_others() {
 
 proptest! {
     #[test]
-    fn any_cutting_gives_the_same_bits(
+    fn any_slicing_is_bitwise_identical(
         seed: u64, len in 1_usize..3_000, cuts in prop::collection::vec(0_usize..50, 0..6),
     ) {
-        let variable = numbers(seed, len);
+        let variable = sample_values(seed, len);
         let mut cuts: Vec<usize> = cuts.iter().map(|cut| cut * 64).filter(|&cut| cut < len).collect();
         cuts.extend([0, len]);
         cuts.sort_unstable();
         cuts.dedup();
-        for codec in cases() {
+        for codec in test_codecs() {
             let chosen = prepare(codec, &variable);
             let whole = decoded(codec, &encoded(codec, &variable), len).unwrap();
             let (mut pieces, mut residuals) = (Vec::new(), vec![f32::NAN; len]);
@@ -250,10 +251,10 @@ proptest! {
     }
 
     #[test]
-    fn any_bytes_are_decoded_or_refused(
+    fn arbitrary_bytes_are_decoded_or_rejected(
         bytes in prop::collection::vec(any::<u8>(), 0..600), values in 0_usize..300, sparse in 0_u64..20,
     ) {
-        for codec in cases() {
+        for codec in test_codecs() {
             let _ = decoded(codec, &bytes, values);
             // Of the right length, and with the head of a sparse slice, they come further.
             let mut right = bytes.clone();
@@ -265,11 +266,11 @@ proptest! {
     }
 
     #[test]
-    fn a_damaged_encoding_is_decoded_or_refused(
+    fn damaged_encoding_is_decoded_or_rejected(
         seed: u64, len in 1_usize..300, damage in prop::collection::vec((any::<usize>(), any::<u8>()), 1..4),
     ) {
-        let variable = numbers(seed, len);
-        for codec in cases() {
+        let variable = sample_values(seed, len);
+        for codec in test_codecs() {
             let mut bytes = encoded(codec, &variable);
             for (at, byte) in &damage {
                 let at = at % bytes.len();

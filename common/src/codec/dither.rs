@@ -11,7 +11,7 @@
 //! 32 bits and all 64 bits of the last one encoding would be 7 % faster, but the numbers of a block are then
 //! correlated: the tests below notice.)
 
-use crate::rng::{Purpose, Rng};
+use crate::rng::{Rng, RngPurpose};
 
 /// Values for which numbers are drawn at once.
 pub(super) const BLOCK: usize = crate::placement::BLOCK as usize;
@@ -24,14 +24,14 @@ pub struct Dither {
 
 impl Dither {
     /// The numbers for this purpose, which names the variable.
-    pub fn new(seed: u64, purpose: Purpose<'_>) -> Self {
+    pub fn new(seed: u64, purpose: RngPurpose<'_>) -> Self {
         Self { key: Rng::new(seed, purpose).bits() }
     }
 
     /// One number for each value of a block, the one from value `64 number` on: an odd multiple of 2^-17
     /// between -1/2 and 1/2.
     pub fn block(self, number: u64) -> [f32; BLOCK] {
-        let keys = finalise(self.key.wrapping_add(number.wrapping_mul(GOLDEN)));
+        let keys = mix64(self.key.wrapping_add(number.wrapping_mul(GOLDEN_GAMMA)));
         let (first, second) = (keys as u32, (keys >> 32) as u32);
         let mut words = [[0; 4]; BLOCK / 2];
         for (i, word) in words.iter_mut().enumerate() {
@@ -42,22 +42,22 @@ impl Dither {
         }
         let mut numbers = [0.0; BLOCK];
         for (number, bits) in numbers.iter_mut().zip(words.as_flattened().as_chunks().0) {
-            *number = unit(u16::from_le_bytes(*bits));
+            *number = centered_uniform(u16::from_le_bytes(*bits));
         }
         numbers
     }
 }
 
-const GOLDEN: u64 = 0x9e37_79b9_7f4a_7c15;
+const GOLDEN_GAMMA: u64 = 0x9e37_79b9_7f4a_7c15;
 
-fn finalise(mut bits: u64) -> u64 {
+fn mix64(mut bits: u64) -> u64 {
     bits = (bits ^ bits >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     bits = (bits ^ bits >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
     bits ^ bits >> 31
 }
 
 /// The middles of 65,536 equal parts of (-1/2, 1/2), exact in f32.
-fn unit(bits: u16) -> f32 {
+fn centered_uniform(bits: u16) -> f32 {
     f32::from(bits) * (1.0 / 65_536.0) + (1.0 / 131_072.0 - 0.5)
 }
 
@@ -66,7 +66,7 @@ mod tests {
     use super::*;
 
     fn dither(step: u64) -> Dither {
-        Dither::new(1, Purpose::PushRounding { source: 0, variable: 0, step })
+        Dither::new(1, RngPurpose::PushRounding { source: 0, variable: 0, step })
     }
 
     /// The blocks of one variable, and the first block at many steps: as they are used.
@@ -94,16 +94,16 @@ mod tests {
     }
 
     #[test]
-    fn every_place_of_a_block_is_uniform() {
+    fn every_block_position_is_uniform() {
         for blocks in blocks() {
             let n = blocks.len() as f64;
             let mut worst = 0.0_f64;
-            for place in 0..BLOCK {
+            for position in 0..BLOCK {
                 // Pearson's test on 64 equal parts, once of the high bits and once of the low ones.
                 for shift in [10, 0] {
                     let mut counts = [0_f64; 64];
                     for block in &blocks {
-                        let bits = ((block[place] + 0.5) * 65_536.0) as usize;
+                        let bits = ((block[position] + 0.5) * 65_536.0) as usize;
                         counts[bits >> shift & 63] += 1.0;
                     }
                     let squares: f64 =
@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn no_two_places_of_a_block_go_together() {
+    fn positions_within_a_block_are_uncorrelated() {
         for blocks in blocks() {
             let mut worst = 0.0_f64;
             for a in 0..BLOCK {
@@ -131,13 +131,13 @@ mod tests {
     }
 
     #[test]
-    fn blocks_go_together_with_none_nearby_nor_with_the_next_step() {
+    fn nearby_blocks_and_steps_are_uncorrelated() {
         for blocks in blocks() {
             let mut worst = 0.0_f64;
             for distance in [1, 2, 3, 4, 5, 7, 8, 16, 32, 64, 256, 1024] {
                 for offset in [0, 1, 2, 16, 32] {
                     let pairs = blocks.iter().zip(&blocks[distance..]).flat_map(|(one, other)| {
-                        (0..BLOCK).map(move |place| (one[place], other[(place + offset) % BLOCK]))
+                        (0..BLOCK).map(move |position| (one[position], other[(position + offset) % BLOCK]))
                     });
                     worst = worst.max(correlation(pairs).abs());
                 }
@@ -158,8 +158,8 @@ mod tests {
     }
 
     #[test]
-    fn numbers_depend_on_seed_purpose_and_place_alone() {
-        let purpose = |variable, step| Purpose::PushRounding { source: 0, variable, step };
+    fn numbers_depend_only_on_seed_purpose_and_position() {
+        let purpose = |variable, step| RngPurpose::PushRounding { source: 0, variable, step };
         let block = |seed, variable, step, number| Dither::new(seed, purpose(variable, step)).block(number);
         let first = block(1, 0, 0, 5);
         assert_eq!(first, block(1, 0, 0, 5));

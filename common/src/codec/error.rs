@@ -5,30 +5,30 @@
 #[allow(missing_docs)]
 pub enum CodecError {
     #[error("expected {expected} bytes for {values} elements in {codec}, found {found}")]
-    Length { codec: &'static str, values: usize, expected: u64, found: usize },
+    LengthMismatch { codec: &'static str, values: usize, expected: u64, found: usize },
     #[error(
         "scale {index} has the bits {bits:#010x}; expected a finite, non-negative number, or 0x7fc00000 for \
          non-finite elements"
     )]
-    Scale { index: usize, bits: u32 },
+    InvalidScale { index: usize, bits: u32 },
     #[error("element {index} is encoded as -128; expected -127 to 127")]
-    Code { index: usize },
+    InvalidCode { index: usize },
     #[error("the padding bits of the last byte are not zero")]
-    Padding,
+    NonZeroPadding,
     #[error("a top-k slice starts with the byte {found}; expected 0 (sparse) or 1 (dense)")]
-    Form { found: u8 },
+    InvalidFormatTag { found: u8 },
     #[error("the slice claims to hold {found} of {values} elements")]
-    Count { found: u64, values: usize },
+    InvalidCount { found: u64, values: usize },
     #[error("the payload ends inside sparse entry {number} of {count}")]
-    Short { number: u64, count: u64 },
+    TruncatedEntry { number: u64, count: u64 },
     #[error("the index of sparse entry {number} is out of range for {values} elements")]
-    Index { number: u64, values: usize },
+    IndexOutOfRange { number: u64, values: usize },
     #[error("the indices of the block at element {start} are not increasing")]
-    Order { start: usize },
+    UnsortedIndices { start: usize },
     #[error("the next slice of the payload needs {expected} bytes, but only {found} remain")]
-    Payload { expected: u64, found: usize },
+    TruncatedPayload { expected: u64, found: usize },
     #[error("{found} bytes match neither {values} elements nor their factors")]
-    Factors { found: usize, values: usize },
+    InvalidFactors { found: usize, values: usize },
     #[error("{found} extra bytes follow the last index")]
-    Trailing { found: usize },
+    TrailingBytes { found: usize },
 }

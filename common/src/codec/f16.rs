@@ -13,16 +13,16 @@ use super::words;
 pub const BYTES: usize = 2;
 
 /// Values that are converted together: their words stay in the nearest cache.
-const TOGETHER: usize = 256;
+const CHUNK_ELEMENTS: usize = 256;
 
 /// Appends two bytes for each value.
 pub fn encode(values: &[f32], out: &mut Vec<u8>) {
-    write(values, words::room(values, out));
+    write(values, words::append_zeroed(values, out));
 }
 
 /// Writes each value's two bytes.
 pub(super) fn write(values: &[f32], words: &mut [[u8; BYTES]]) {
-    run(values, words, |_, _| ());
+    encode_chunks(values, words, |_, _| ());
 }
 
 /// As [`encode`], and writes into `residual` what is lost of each value.
@@ -31,7 +31,7 @@ pub(super) fn write(values: &[f32], words: &mut [[u8; BYTES]]) {
 /// If `residual` is not as long as `values`.
 pub fn encode_with_residual(values: &[f32], residual: &mut [f32], out: &mut Vec<u8>) {
     assert_eq!(values.len(), residual.len(), "values and their residuals");
-    run(values, words::room(values, out), |at, words| {
+    encode_chunks(values, words::append_zeroed(values, out), |at, words| {
         let range = at..at + words.len();
         let residual = &mut residual[range.clone()];
         words.convert_to_f32_slice(residual);
@@ -42,13 +42,13 @@ pub fn encode_with_residual(values: &[f32], residual: &mut [f32], out: &mut Vec<
 }
 
 /// `after` is given the index of the first of some values, and their words.
-fn run(values: &[f32], out: &mut [[u8; BYTES]], mut after: impl FnMut(usize, &[half::f16])) {
-    let mut words = [half::f16::ZERO; TOGETHER];
-    for (i, (values, out)) in values.chunks(TOGETHER).zip(out.chunks_mut(TOGETHER)).enumerate() {
+fn encode_chunks(values: &[f32], out: &mut [[u8; BYTES]], mut on_chunk: impl FnMut(usize, &[half::f16])) {
+    let mut words = [half::f16::ZERO; CHUNK_ELEMENTS];
+    for (i, (values, out)) in values.chunks(CHUNK_ELEMENTS).zip(out.chunks_mut(CHUNK_ELEMENTS)).enumerate() {
         let words = &mut words[..values.len()];
         words.convert_from_f32_slice(values);
         out.iter_mut().zip(&*words).for_each(|(bytes, word)| *bytes = word.to_le_bytes());
-        after(i * TOGETHER, words);
+        on_chunk(i * CHUNK_ELEMENTS, words);
     }
 }
 
@@ -66,15 +66,15 @@ pub fn check(bytes: &[u8], values: usize) -> Result<(), CodecError> {
 /// As [`check`]; then `out` is as it was.
 pub fn decode(bytes: &[u8], out: &mut [f32]) -> Result<(), CodecError> {
     check(bytes, out.len())?;
-    part(bytes, 0, out);
+    decode_part(bytes, 0, out);
     Ok(())
 }
 
 /// Writes the values from number `start` into `out`, of bytes that have passed [`check`].
-pub(super) fn part(bytes: &[u8], start: usize, out: &mut [f32]) {
-    let mut words = [half::f16::ZERO; TOGETHER];
+pub(super) fn decode_part(bytes: &[u8], start: usize, out: &mut [f32]) {
+    let mut words = [half::f16::ZERO; CHUNK_ELEMENTS];
     let bytes = bytes[start * BYTES..].as_chunks().0;
-    for (out, bytes) in out.chunks_mut(TOGETHER).zip(bytes.chunks(TOGETHER)) {
+    for (out, bytes) in out.chunks_mut(CHUNK_ELEMENTS).zip(bytes.chunks(CHUNK_ELEMENTS)) {
         let words = &mut words[..out.len()];
         words.iter_mut().zip(bytes).for_each(|(word, bytes)| *word = half::f16::from_le_bytes(*bytes));
         words.convert_to_f32_slice(out);
@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn every_word_has_the_value_of_the_standard_and_comes_back() {
+    fn every_bit_pattern_matches_ieee_754_and_round_trips() {
         for word in 0..=u16::MAX {
             let (found, expected) = (widen(word), oracle(word));
             if expected.is_nan() {
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_goes_to_the_nearest_word_and_ties_to_the_even_one() {
+    fn rounds_to_nearest_with_ties_to_even() {
         for word in 0..0x7c00_u16 {
             // The largest is followed by what would be 2^16.
             let next = if word == 0x7bff { 65_536.0 } else { oracle(word + 1) };
@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_finite_stays_so_and_what_is_too_large_becomes_infinite() {
+    fn non_finite_values_are_preserved_and_overflow_is_infinite() {
         for value in [65_520.0, 65_536.0, 1e6, f32::MAX, f32::INFINITY] {
             assert_eq!((narrow(value), narrow(-value)), (0x7c00, 0xfc00), "{value}");
         }
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_too_small_becomes_a_zero_of_its_sign() {
+    fn underflow_gives_signed_zero() {
         for bits in [0, 1, 0x0080_0000, 0x3300_0000] {
             let value = f32::from_bits(bits); // up to 2^-25, the middle between 0 and the smallest
             assert_eq!((narrow(value), narrow(-value)), (0, 0x8000), "{value:e}");

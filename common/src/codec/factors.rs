@@ -30,97 +30,102 @@ use multiversion::target::match_target;
 
 use super::error::CodecError;
 use super::{plain, words};
-use crate::kernels::multiply_add::{Apart, Fused, InLines, MultiplyAdd, add_row};
-use crate::kernels::sparse::{Sparse, Value, Values, WORD};
+use crate::kernels::multiply_add::{AlignedRows, Fused, MultiplyAdd, Unfused, add_row};
+use crate::kernels::sparse::{MatrixElement, MatrixElements, SparseMatrix, WORD_BITS};
 
 /// Bytes before values.
-const HEAD: usize = 4;
+const DENSE_HEADER_BYTES: usize = 4;
 /// Bytes before factors.
-const HEADS: usize = 12;
+const FACTOR_HEADER_BYTES: usize = 12;
 /// Terms that are added before others: as many as a word has bits, and few enough for the nearest cache.
-const TERMS: usize = WORD;
+const TERMS_PER_GROUP: usize = WORD_BITS;
 
 /// Most terms of a sum.
 pub const TERMS_MAX: usize = 256;
 
 /// A product that has not been made: the sums of `left[term][row] * right[term][column]`.
 #[derive(Clone, Copy, Debug)]
-pub struct Product<'a> {
-    /// X, [terms, rows], whose pattern has been [turned](crate::kernels::sparse::Pattern::turn).
-    pub left: Sparse<'a>,
+pub struct FactoredGradient<'a> {
+    /// X, [terms, rows], whose pattern has been [turned](crate::kernels::sparse::SparsityPattern::index_columns).
+    pub left: SparseMatrix<'a>,
     /// D, [terms, columns].
-    pub right: Sparse<'a, &'a [f32]>,
+    pub right: SparseMatrix<'a, &'a [f32]>,
 }
 
 /// Most bytes of a slice of this many values.
 pub fn bytes_max(values: u64) -> u64 {
-    values.saturating_mul(4).saturating_add(HEAD as u64)
+    values.saturating_mul(4).saturating_add(DENSE_HEADER_BYTES as u64)
 }
 
 /// Whether the factors of a slice of this many values, which begins at number `start` of a product, never
 /// take more bytes than the values, and have few enough terms.
-pub fn fit(start: u64, values: usize, terms: usize, columns: usize) -> bool {
+pub fn fits_as_factors(start: u64, values: usize, terms: usize, columns: usize) -> bool {
     if terms > TERMS_MAX {
         return false;
     }
-    let rows = rows(start as usize % columns, values, columns);
-    let of_row = |values: usize| values.div_ceil(8) + 4 * values;
-    let groups = terms / TERMS * of_row(TERMS) + of_row(terms % TERMS);
-    let most = HEADS + terms * of_row(columns) + rows * groups;
-    most as u64 <= bytes_max(values as u64)
+    let rows = rows_spanned(start as usize % columns, values, columns);
+    let row_bytes = |values: usize| values.div_ceil(8) + 4 * values;
+    let groups = terms / TERMS_PER_GROUP * row_bytes(TERMS_PER_GROUP) + row_bytes(terms % TERMS_PER_GROUP);
+    let worst_case_bytes = FACTOR_HEADER_BYTES + terms * row_bytes(columns) + rows * groups;
+    worst_case_bytes as u64 <= bytes_max(values as u64)
 }
 
-fn rows(skipped: usize, values: usize, columns: usize) -> usize {
+fn rows_spanned(skipped: usize, values: usize, columns: usize) -> usize {
     (skipped + values).div_ceil(columns)
 }
 
 /// Appends the encoding of a slice by its values.
 pub fn encode(values: &[f32], out: &mut Vec<u8>) {
-    out.extend([0; HEAD]);
+    out.extend([0; DENSE_HEADER_BYTES]);
     plain::encode(values, out);
 }
 
 /// Writes values from number `at` on to their place in a slice of `of` values. `out` is that slice, or
 /// becomes it.
-pub fn write(values: &[f32], at: usize, of: usize, out: &mut Vec<u8>) {
-    out.resize(HEAD + 4 * of, 0);
-    plain::write(values, words::place(&mut out[HEAD..], at, values.len()));
+pub fn write(values: &[f32], at: usize, len: usize, out: &mut Vec<u8>) {
+    out.resize(DENSE_HEADER_BYTES + 4 * len, 0);
+    plain::write(values, words::range_mut(&mut out[DENSE_HEADER_BYTES..], at, values.len()));
 }
 
-impl Product<'_> {
+impl FactoredGradient<'_> {
     /// Appends the encoding of the slice of this many values that begins at number `start` of the product.
-    pub fn encode(&self, start: u64, values_of_slice: usize, out: &mut Vec<u8>) {
+    pub fn encode(&self, start: u64, slice_len: usize, out: &mut Vec<u8>) {
         let columns = self.right.pattern.columns();
         let (first, skipped) = (start as usize / columns, start as usize % columns);
-        let slice = first..first + rows(skipped, values_of_slice, columns);
+        let slice = first..first + rows_spanned(skipped, slice_len, columns);
         out.extend((columns as u32).to_le_bytes());
         out.extend((self.right.pattern.rows() as u16).to_le_bytes());
-        out.extend(u16::from(matches!(self.left.values, Values::Pixels(_))).to_le_bytes());
+        out.extend(u16::from(matches!(self.left.values, MatrixElements::Pixels(_))).to_le_bytes());
         out.extend((skipped as u32).to_le_bytes());
         append(self, slice, out);
     }
 
     /// Appends these rows of the left factor, whose values are these, and the right one.
     #[inline(always)]
-    fn append_with<T: Value>(&self, left: &[T], rows: Range<usize>, out: &mut Vec<u8>) {
-        let Self { left: Sparse { pattern: of_left, .. }, right } = self;
-        let (terms, inputs, columns) = (of_left.rows(), of_left.columns(), right.pattern.columns());
-        let (of_terms, of_term) = right.pattern.by_row();
-        let (of_rows, of_row) = of_left.by_column();
-        let of_rows = &of_rows[rows.start * of_row..rows.end * of_row];
+    fn append_with<T: MatrixElement>(&self, left: &[T], rows: Range<usize>, out: &mut Vec<u8>) {
+        let Self { left: SparseMatrix { pattern: left_pattern, .. }, right } = self;
+        let (terms, inputs, columns) = (left_pattern.rows(), left_pattern.columns(), right.pattern.columns());
+        let (term_masks, words_per_term) = right.pattern.by_row();
+        let (row_masks, words_per_row) = left_pattern.by_column();
+        let row_masks = &row_masks[rows.start * words_per_row..rows.end * words_per_row];
         let ones = |words: &[u64]| words.iter().map(|word| word.count_ones() as usize).sum::<usize>();
-        let masks = |rows: usize, values: usize| rows * (values / WORD * 8 + (values % WORD).div_ceil(8));
+        let masks =
+            |rows: usize, values: usize| rows * (values / WORD_BITS * 8 + (values % WORD_BITS).div_ceil(8));
         let bytes = masks(terms, columns) + masks(rows.len(), terms);
-        let begins = out.len();
-        out.resize(begins + bytes + f32::BYTES * ones(of_terms) + T::BYTES * ones(of_rows), 0);
-        let mut rest = &mut out[begins..];
-        for from in (0..terms).step_by(TERMS) {
-            let until = terms.min(from + TERMS);
-            for (term, words) in (from..until).zip(of_terms[from * of_term..].chunks_exact(of_term)) {
-                put(words, columns, &right.values[term * columns..], 1, &mut rest);
+        let start = out.len();
+        out.resize(start + bytes + f32::BYTES * ones(term_masks) + T::BYTES * ones(row_masks), 0);
+        let mut rest = &mut out[start..];
+        for from in (0..terms).step_by(TERMS_PER_GROUP) {
+            let until = terms.min(from + TERMS_PER_GROUP);
+            for (term, words) in
+                (from..until).zip(term_masks[from * words_per_term..].chunks_exact(words_per_term))
+            {
+                write_sparse_row(words, columns, &right.values[term * columns..], 1, &mut rest);
             }
-            for (row, word) in rows.clone().zip(of_rows[from / TERMS..].iter().step_by(of_row)) {
-                put(&[*word], until - from, &left[from * inputs + row..], inputs, &mut rest);
+            for (row, word) in
+                rows.clone().zip(row_masks[from / TERMS_PER_GROUP..].iter().step_by(words_per_row))
+            {
+                write_sparse_row(&[*word], until - from, &left[from * inputs + row..], inputs, &mut rest);
             }
         }
     }
@@ -128,27 +133,33 @@ impl Product<'_> {
 
 /// Appends these rows of the left factor, and the right one.
 #[multiversion(targets("x86_64+popcnt+bmi1"))]
-fn append(product: &Product<'_>, rows: Range<usize>, out: &mut Vec<u8>) {
+fn append(product: &FactoredGradient<'_>, rows: Range<usize>, out: &mut Vec<u8>) {
     match product.left.values {
-        Values::Floats(values) => product.append_with(values, rows, out),
-        Values::Pixels(values) => product.append_with(values, rows, out),
+        MatrixElements::Floats(values) => product.append_with(values, rows, out),
+        MatrixElements::Pixels(values) => product.append_with(values, rows, out),
     }
 }
 
 /// Writes a row of `of` values, which lie `apart` from each other, to the beginning of `to`, and leaves the
 /// rest of it there. `words` say which of the values are not 0.
 #[inline(always)]
-fn put<T: Value>(words: &[u64], of: usize, values: &[T], apart: usize, to: &mut &mut [u8]) {
-    let (mask, mut rest) = std::mem::take(to).split_at_mut(of.div_ceil(8));
+fn write_sparse_row<T: MatrixElement>(
+    words: &[u64],
+    len: usize,
+    values: &[T],
+    stride: usize,
+    to: &mut &mut [u8],
+) {
+    let (mask, mut rest) = std::mem::take(to).split_at_mut(len.div_ceil(8));
     for (mask, word) in mask.chunks_mut(8).zip(words) {
         mask.copy_from_slice(&word.to_le_bytes()[..mask.len()]);
     }
-    for (from, &word) in (0..).step_by(WORD).zip(words) {
+    for (from, &word) in (0..).step_by(WORD_BITS).zip(words) {
         let written;
         (written, rest) = rest.split_at_mut(T::BYTES * word.count_ones() as usize);
         let mut bits = word;
         for value in written.chunks_exact_mut(T::BYTES) {
-            values[(from + bits.trailing_zeros() as usize) * apart].write(value);
+            values[(from + bits.trailing_zeros() as usize) * stride].write(value);
             bits &= bits - 1;
         }
     }
@@ -160,10 +171,12 @@ fn put<T: Value>(words: &[u64], of: usize, values: &[T], apart: usize, to: &mut 
 /// # Errors
 /// If they are not.
 pub fn check(bytes: &[u8], values: usize) -> Result<(), CodecError> {
-    let wrong = || CodecError::Factors { found: bytes.len(), values };
-    match Factors::read(bytes, values) {
-        None => plain::check(bytes.get(HEAD..).ok_or_else(wrong)?, values),
-        Some(factors) if are_whole(factors, values) && bytes.len() as u64 <= bytes_max(values as u64) => {
+    let wrong = || CodecError::InvalidFactors { found: bytes.len(), values };
+    match EncodedFactors::read(bytes, values) {
+        None => plain::check(bytes.get(DENSE_HEADER_BYTES..).ok_or_else(wrong)?, values),
+        Some(factors)
+            if are_well_formed(factors, values) && bytes.len() as u64 <= bytes_max(values as u64) =>
+        {
             Ok(())
         }
         Some(_) => Err(wrong()),
@@ -176,8 +189,8 @@ pub fn check(bytes: &[u8], values: usize) -> Result<(), CodecError> {
 /// As [`check`]; then `out` is as it was.
 pub fn decode(bytes: &[u8], out: &mut [f32]) -> Result<(), CodecError> {
     check(bytes, out.len())?;
-    match Factors::read(bytes, out.len()) {
-        None => plain::part(&bytes[HEAD..], 0, out),
+    match EncodedFactors::read(bytes, out.len()) {
+        None => plain::decode_part(&bytes[DENSE_HEADER_BYTES..], 0, out),
         Some(factors) => multiply(factors, out),
     }
     Ok(())
@@ -185,29 +198,29 @@ pub fn decode(bytes: &[u8], out: &mut [f32]) -> Result<(), CodecError> {
 
 /// The factors of a slice.
 #[derive(Clone, Copy, Debug)]
-struct Factors<'a> {
+struct EncodedFactors<'a> {
     columns: usize,
     terms: usize,
     /// Whether the values of the left factor are pixels; `None` if they are of an unknown kind.
-    are_pixels: Option<bool>,
-    skipped: usize,
+    has_pixel_inputs: Option<bool>,
+    first_column: usize,
     rows: usize,
     groups: &'a [u8],
 }
 
-impl<'a> Factors<'a> {
+impl<'a> EncodedFactors<'a> {
     /// `None` if these bytes begin as values do, or with too little.
     fn read(bytes: &'a [u8], values: usize) -> Option<Self> {
-        let (heads, groups) = bytes.split_first_chunk::<HEADS>()?;
-        let heads = heads.as_chunks().0;
-        let [columns, terms, skipped] = [0, 1, 2].map(|i: usize| u32::from_le_bytes(heads[i]) as usize);
-        let are_pixels = [Some(false), Some(true)].get(terms >> 16).copied().flatten();
+        let (header, groups) = bytes.split_first_chunk::<FACTOR_HEADER_BYTES>()?;
+        let header = header.as_chunks().0;
+        let [columns, terms, first_column] = [0, 1, 2].map(|i: usize| u32::from_le_bytes(header[i]) as usize);
+        let has_pixel_inputs = [Some(false), Some(true)].get(terms >> 16).copied().flatten();
         (columns > 0).then(|| Self {
             columns,
             terms: terms & 0xffff,
-            are_pixels,
-            skipped,
-            rows: rows(skipped, values, columns),
+            has_pixel_inputs,
+            first_column,
+            rows: rows_spanned(first_column, values, columns),
             groups,
         })
     }
@@ -216,16 +229,21 @@ impl<'a> Factors<'a> {
     #[inline(always)]
     fn check(self, values: usize) -> Option<()> {
         // A whole row of more columns than values would take more bytes than those.
-        if !(1..=TERMS_MAX).contains(&self.terms) || self.skipped >= self.columns || self.columns > values {
+        if !(1..=TERMS_MAX).contains(&self.terms)
+            || self.first_column >= self.columns
+            || self.columns > values
+        {
             return None;
         }
         let mut rest = self.groups;
-        let of_left = if self.are_pixels? { u8::BYTES } else { f32::BYTES };
-        for from in (0..self.terms).step_by(TERMS) {
-            let terms = TERMS.min(self.terms - from);
-            for (rows, values, bytes) in [(terms, self.columns, f32::BYTES), (self.rows, terms, of_left)] {
+        let left_value_bytes = if self.has_pixel_inputs? { u8::BYTES } else { f32::BYTES };
+        for from in (0..self.terms).step_by(TERMS_PER_GROUP) {
+            let terms = TERMS_PER_GROUP.min(self.terms - from);
+            for (rows, values, bytes) in
+                [(terms, self.columns, f32::BYTES), (self.rows, terms, left_value_bytes)]
+            {
                 for _ in 0..rows {
-                    let Row { mask, .. } = Row::take(&mut rest, values, bytes)?;
+                    let SparseRow { mask, .. } = SparseRow::take(&mut rest, values, bytes)?;
                     let used = values % 8;
                     if used > 0 && mask.last().is_some_and(|last| last >> used != 0) {
                         return None;
@@ -239,13 +257,13 @@ impl<'a> Factors<'a> {
 
 /// Whether all rows of this many values are there, and nothing else.
 #[multiversion(targets("x86_64+popcnt"))]
-fn are_whole(factors: Factors<'_>, values: usize) -> bool {
+fn are_well_formed(factors: EncodedFactors<'_>, values: usize) -> bool {
     factors.check(values).is_some()
 }
 
 /// Up to 8 bytes as one word.
 #[inline(always)]
-fn word(bytes: &[u8]) -> u64 {
+fn read_mask_word(bytes: &[u8]) -> u64 {
     match bytes.first_chunk() {
         Some(word) => u64::from_le_bytes(*word),
         None => bytes.iter().rev().fold(0, |word, &byte| word << 8 | u64::from(byte)),
@@ -254,26 +272,26 @@ fn word(bytes: &[u8]) -> u64 {
 
 /// Which values of a row are not 0, and the bytes of those.
 #[derive(Clone, Copy, Debug, Default)]
-struct Row<'a> {
+struct SparseRow<'a> {
     mask: &'a [u8],
     values: &'a [u8],
 }
 
-impl<'a> Row<'a> {
+impl<'a> SparseRow<'a> {
     /// Takes the row that `bytes` begin with, and leaves the bytes behind it. Each value has `of_value`
     /// bytes.
     #[inline(always)]
-    fn take(bytes: &mut &'a [u8], values: usize, of_value: usize) -> Option<Self> {
+    fn take(bytes: &mut &'a [u8], values: usize, value_bytes: usize) -> Option<Self> {
         let (mask, rest) = bytes.split_at_checked(values.div_ceil(8))?;
-        let ones: u32 = mask.chunks(8).map(|bytes| word(bytes).count_ones()).sum();
-        let (values, rest) = rest.split_at_checked(of_value * ones as usize)?;
+        let ones: u32 = mask.chunks(8).map(|bytes| read_mask_word(bytes).count_ones()).sum();
+        let (values, rest) = rest.split_at_checked(value_bytes * ones as usize)?;
         *bytes = rest;
         Some(Self { mask, values })
     }
 
     /// Writes the values from number `from` on, a multiple of 8, over zeros. Those before have been taken.
     #[inline(always)]
-    fn spread(&mut self, from: usize, out: &mut [f32]) {
+    fn scatter(&mut self, from: usize, out: &mut [f32]) {
         let mask = self.mask.get(from / 8..).unwrap_or_default();
         for (out, &byte) in out.chunks_exact_mut(8).zip(mask) {
             let (values, rest) = self.values.split_at(f32::BYTES * byte.count_ones() as usize);
@@ -288,32 +306,32 @@ impl<'a> Row<'a> {
 }
 
 #[multiversion(targets("x86_64+avx512f+avx2+fma+popcnt+bmi1", "x86_64+avx2+fma+popcnt+bmi1"))]
-fn multiply(factors: Factors<'_>, out: &mut [f32]) {
+fn multiply(factors: EncodedFactors<'_>, out: &mut [f32]) {
     match_target! {
-        "x86_64+avx512f" => multiply_in::<Fused>(factors, out),
-        "x86_64+avx2+fma" => multiply_in::<Fused>(factors, out),
-        "aarch64+neon" => multiply_in::<Fused>(factors, out),
-        _ => multiply_in::<Apart>(factors, out),
+        "x86_64+avx512f" => multiply_with::<Fused>(factors, out),
+        "x86_64+avx2+fma" => multiply_with::<Fused>(factors, out),
+        "aarch64+neon" => multiply_with::<Fused>(factors, out),
+        _ => multiply_with::<Unfused>(factors, out),
     }
 }
 
 #[inline(always)]
-fn multiply_in<M: MultiplyAdd>(factors: Factors<'_>, out: &mut [f32]) {
-    match factors.are_pixels {
-        Some(true) => in_blocks::<M, u8>(factors, out),
-        _ => in_blocks::<M, f32>(factors, out),
+fn multiply_with<M: MultiplyAdd>(factors: EncodedFactors<'_>, out: &mut [f32]) {
+    match factors.has_pixel_inputs {
+        Some(true) => multiply_blocks::<M, u8>(factors, out),
+        _ => multiply_blocks::<M, f32>(factors, out),
     }
 }
 
 /// Cuts the product into blocks of columns whose sums stay in registers.
 #[inline(always)]
-fn in_blocks<M: MultiplyAdd, T: Value>(factors: Factors<'_>, out: &mut [f32]) {
+fn multiply_blocks<M: MultiplyAdd, T: MatrixElement>(factors: EncodedFactors<'_>, out: &mut [f32]) {
     let mut rest = factors.groups;
-    for from in (0..factors.terms).step_by(TERMS) {
-        let terms = TERMS.min(factors.terms - from);
-        let mut right = [Row::default(); TERMS];
+    for from in (0..factors.terms).step_by(TERMS_PER_GROUP) {
+        let terms = TERMS_PER_GROUP.min(factors.terms - from);
+        let mut right = [SparseRow::default(); TERMS_PER_GROUP];
         for row in &mut right[..terms] {
-            *row = Row::take(&mut rest, factors.columns, f32::BYTES).expect(CHECKED);
+            *row = SparseRow::take(&mut rest, factors.columns, f32::BYTES).expect(CHECKED);
         }
         let (left, right, is_first) = (rest, &mut right[..terms], from == 0);
         let mut column = 0;
@@ -322,10 +340,10 @@ fn in_blocks<M: MultiplyAdd, T: Value>(factors: Factors<'_>, out: &mut [f32]) {
             let at = (column, is_first);
             column += match factors.columns - column {
                 // The two halves of the paper's hidden layers.
-                97.. => block::<M, T, 96, 8, 104, 112>(factors, at, right, &mut rest, out),
-                33.. => block::<M, T, 96, 0, 96, 96>(factors, at, right, &mut rest, out),
-                9.. => block::<M, T, 32, 0, 32, 32>(factors, at, right, &mut rest, out),
-                _ => block::<M, T, 8, 0, 8, 16>(factors, at, right, &mut rest, out),
+                97.. => multiply_block::<M, T, 96, 8, 104, 112>(factors, at, right, &mut rest, out),
+                33.. => multiply_block::<M, T, 96, 0, 96, 96>(factors, at, right, &mut rest, out),
+                9.. => multiply_block::<M, T, 32, 0, 32, 32>(factors, at, right, &mut rest, out),
+                _ => multiply_block::<M, T, 8, 0, 8, 16>(factors, at, right, &mut rest, out),
             };
         }
     }
@@ -335,31 +353,38 @@ const CHECKED: &str = "the bytes have been checked";
 
 /// Computes all rows of B = W + V columns, some of which may lie beyond the product. Returns their number.
 #[inline(always)]
-fn block<M: MultiplyAdd, T: Value, const W: usize, const V: usize, const B: usize, const P: usize>(
-    factors: Factors<'_>,
+fn multiply_block<
+    M: MultiplyAdd,
+    T: MatrixElement,
+    const W: usize,
+    const V: usize,
+    const B: usize,
+    const P: usize,
+>(
+    factors: EncodedFactors<'_>,
     (column, is_first): (usize, bool),
-    right: &mut [Row<'_>],
+    right: &mut [SparseRow<'_>],
     left: &mut &[u8],
     out: &mut [f32],
 ) -> usize {
-    let mut memory = InLines([[0.0; P]; TERMS]);
+    let mut memory = AlignedRows([[0.0; P]; TERMS_PER_GROUP]);
     for (row, to) in right.iter_mut().zip(&mut memory.0) {
-        row.spread(column, &mut to[..B]);
+        row.scatter(column, &mut to[..B]);
     }
     // Rows are found by references: to compute the place of a row for each term takes longer.
     let terms = memory.0.each_ref().map(|row| row.first_chunk::<B>().expect("it is longer"));
     // All places are numbered from the beginning of the first row on.
-    let first = factors.skipped;
+    let first = factors.first_column;
     let columns = B.min(factors.columns - column);
     for row in 0..factors.rows {
-        let Row { mask, values } = Row::take(left, right.len(), T::BYTES).expect(CHECKED);
-        let begins = row * factors.columns + column;
-        let place = begins.max(first)..(begins + columns).min(first + out.len());
-        if place.is_empty() {
+        let SparseRow { mask, values } = SparseRow::take(left, right.len(), T::BYTES).expect(CHECKED);
+        let start = row * factors.columns + column;
+        let range = start.max(first)..(start + columns).min(first + out.len());
+        if range.is_empty() {
             continue;
         }
-        let results = &mut out[place.start - first..place.end - first];
-        let skipped = place.start - begins;
+        let results = &mut out[range.start - first..range.end - first];
+        let skipped = range.start - start;
         let mut sums = match is_first {
             true => ([0.0; W], [0.0; V]),
             false => {
@@ -369,9 +394,9 @@ fn block<M: MultiplyAdd, T: Value, const W: usize, const V: usize, const B: usiz
                 before
             }
         };
-        let mut bits = word(mask);
+        let mut bits = read_mask_word(mask);
         for value in values.chunks_exact(T::BYTES) {
-            let row = terms[bits.trailing_zeros() as usize % TERMS];
+            let row = terms[bits.trailing_zeros() as usize % TERMS_PER_GROUP];
             add_row::<M, W, V, B>(&mut sums, T::read(value).value(), row);
             bits &= bits - 1;
         }

@@ -7,19 +7,19 @@
 //! ceil(n / 64) scales as f32, then ceil(n / 2) bytes: the first value of each in its lower half
 //! ```
 //!
-//! A block whose scale would be no normal f32 has scale 0. One with a value that is not finite has [`NOT_FINITE`]
+//! A block whose scale would be no normal f32 has scale 0. One with a value that is not finite has [`NON_FINITE_SCALE`]
 //! for its scale; it is decoded to NaN throughout.
 
 use multiversion::multiversion;
 
 use super::error::CodecError;
-use super::{NOT_FINITE, WHOLE, is_scale};
+use super::{NON_FINITE_SCALE, ROUNDING_BIAS, is_valid_scale};
 
 const BLOCK: usize = 64;
 /// The largest whole number.
-const MOST: f32 = 7.0;
+const CODE_MAX: f32 = 7.0;
 /// 7 times a larger scale may be infinite.
-const SCALE_MAX: f32 = f32::from_bits((f32::MAX / MOST).to_bits() - 1);
+const SCALE_MAX: f32 = f32::from_bits((f32::MAX / CODE_MAX).to_bits() - 1);
 
 /// Bytes of the scales of this many values.
 fn scale_bytes(values: usize) -> usize {
@@ -27,7 +27,7 @@ fn scale_bytes(values: usize) -> usize {
 }
 
 /// Bytes of this many values.
-pub(super) fn bytes(values: u64) -> u64 {
+pub(super) fn encoded_bytes(values: u64) -> u64 {
     values.div_ceil(BLOCK as u64).saturating_mul(4).saturating_add(values.div_ceil(2))
 }
 
@@ -43,40 +43,40 @@ pub(super) fn encode(values: &[f32], out: &mut Vec<u8>) {
 pub(super) fn encode_with_residual(values: &[f32], residual: &mut [f32], out: &mut Vec<u8>) {
     assert_eq!(values.len(), residual.len(), "values and their residuals");
     let before = out.len();
-    out.resize(before + bytes(values.len() as u64) as usize, 0);
+    out.resize(before + encoded_bytes(values.len() as u64) as usize, 0);
     let (scales, codes) = out[before..].split_at_mut(scale_bytes(values.len()));
-    blocks(values, residual, scales.as_chunks_mut().0, codes);
+    quantize_blocks(values, residual, scales.as_chunks_mut().0, codes);
 }
 
 /// Writes the scale and the halves of bytes of each block, and what is lost of its values.
 #[multiversion(targets("x86_64+avx512f+avx512bw+avx512dq+avx512vl", "x86_64+avx2"))]
-fn blocks(values: &[f32], residual: &mut [f32], scales: &mut [[u8; 4]], codes: &mut [u8]) {
+fn quantize_blocks(values: &[f32], residual: &mut [f32], scales: &mut [[u8; 4]], codes: &mut [u8]) {
     let blocks = values.chunks(BLOCK).zip(residual.chunks_mut(BLOCK));
     for ((values, residual), (scale_bytes, codes)) in
         blocks.zip(scales.iter_mut().zip(codes.chunks_mut(BLOCK / 2)))
     {
-        let scale = scale_of(values);
+        let scale = block_scale(values);
         *scale_bytes = scale.to_le_bytes();
-        let mut whole = [WHOLE; BLOCK];
+        let mut rounded = [ROUNDING_BIAS; BLOCK];
         if scale > 0.0 {
-            for (whole, value) in whole.iter_mut().zip(values) {
-                *whole = (value / scale).clamp(-MOST, MOST) + WHOLE;
+            for (rounded, value) in rounded.iter_mut().zip(values) {
+                *rounded = (value / scale).clamp(-CODE_MAX, CODE_MAX) + ROUNDING_BIAS;
             }
         }
-        for ((residual, value), whole) in residual.iter_mut().zip(values).zip(&whole) {
-            *residual = value - (whole - WHOLE) * scale;
+        for ((residual, value), rounded) in residual.iter_mut().zip(values).zip(&rounded) {
+            *residual = value - (rounded - ROUNDING_BIAS) * scale;
         }
-        for (code, [low, high]) in codes.iter_mut().zip(whole.as_chunks().0) {
+        for (code, [low, high]) in codes.iter_mut().zip(rounded.as_chunks().0) {
             *code = (low.to_bits() as u8 & 0xf) | (high.to_bits() as u8) << 4;
         }
     }
 }
 
-fn scale_of(values: &[f32]) -> f32 {
+fn block_scale(values: &[f32]) -> f32 {
     let largest = values.iter().fold(0, |most, value| value.abs().to_bits().max(most));
-    let scale = (f32::from_bits(largest) / MOST).min(SCALE_MAX);
+    let scale = (f32::from_bits(largest) / CODE_MAX).min(SCALE_MAX);
     match f32::from_bits(largest).is_finite() {
-        false => NOT_FINITE,
+        false => NON_FINITE_SCALE,
         true if scale < f32::MIN_POSITIVE => 0.0,
         true => scale,
     }
@@ -87,21 +87,21 @@ fn scale_of(values: &[f32]) -> f32 {
 /// # Errors
 /// If there are more or fewer bytes, or if [`encode`] never writes one of the scales or bytes.
 pub(super) fn check(bytes: &[u8], values: usize) -> Result<(), CodecError> {
-    let (found, expected) = (bytes.len(), self::bytes(values as u64));
+    let (found, expected) = (bytes.len(), self::encoded_bytes(values as u64));
     if found as u64 != expected {
-        return Err(CodecError::Length { codec: "int4", values, expected, found });
+        return Err(CodecError::LengthMismatch { codec: "int4", values, expected, found });
     }
     let (scales, codes) = bytes.split_at(scale_bytes(values));
     let scales = scales.as_chunks().0.iter().map(|scale| f32::from_le_bytes(*scale)).enumerate();
     for (index, scale) in scales {
-        if !is_scale(scale, SCALE_MAX) {
-            return Err(CodecError::Scale { index, bits: scale.to_bits() });
+        if !is_valid_scale(scale, SCALE_MAX) {
+            return Err(CodecError::InvalidScale { index, bits: scale.to_bits() });
         }
     }
-    let is_foreign = |code: u8| code & 0xf == 8 || code >> 4 == 8;
-    let has_more = !values.is_multiple_of(2) && codes.last().is_some_and(|code| code >> 4 != 0);
-    match codes.iter().position(|&code| is_foreign(code)).or(has_more.then(|| codes.len() - 1)) {
-        Some(index) => Err(CodecError::Code { index }),
+    let is_invalid = |code: u8| code & 0xf == 8 || code >> 4 == 8;
+    let has_nonzero_padding = !values.is_multiple_of(2) && codes.last().is_some_and(|code| code >> 4 != 0);
+    match codes.iter().position(|&code| is_invalid(code)).or(has_nonzero_padding.then(|| codes.len() - 1)) {
+        Some(index) => Err(CodecError::InvalidCode { index }),
         None => Ok(()),
     }
 }
@@ -128,17 +128,17 @@ pub(super) fn decode(bytes: &[u8], out: &mut [f32]) -> Result<(), CodecError> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::conformance::numbers;
+    use super::super::conformance::sample_values;
     use super::*;
 
     #[test]
-    fn scales_come_first_then_halves_of_bytes() {
+    fn scales_precede_packed_nibbles() {
         let mut values = [0.0; 67];
         values[..4].copy_from_slice(&[7.0, -2.5, 1.4, -7.0]);
         values[64..].copy_from_slice(&[-14.0, 3.0, 4.0]);
         let mut bytes = Vec::new();
         encode(&values, &mut bytes);
-        assert_eq!(bytes.len() as u64, self::bytes(67));
+        assert_eq!(bytes.len() as u64, self::encoded_bytes(67));
         assert_eq!(bytes[..8], [1.0_f32.to_le_bytes(), 2.0_f32.to_le_bytes()].concat());
         // -2.5 goes to the even -2, and 1.5 to the even 2.
         assert_eq!((&bytes[8..10], &bytes[40..]), (&[0xe7, 0x91][..], &[0x29, 0x02][..]));
@@ -146,23 +146,24 @@ mod tests {
 
     #[test]
     fn an_error_is_at_most_half_a_scale() {
-        let values = numbers(3, 1_000);
+        let values = sample_values(3, 1_000);
         let (mut bytes, mut decoded) = (Vec::new(), vec![0.0; values.len()]);
         encode(&values, &mut bytes);
         decode(&bytes, &mut decoded).unwrap();
         for (values, decoded) in values.chunks(BLOCK).zip(decoded.chunks(BLOCK)) {
-            let half = f64::from(scale_of(values)) / 2.0;
+            let half = f64::from(block_scale(values)) / 2.0;
             if half.is_finite() {
                 let errors = values.iter().zip(decoded).map(|(a, b)| (f64::from(*a) - f64::from(*b)).abs());
                 assert!(
-                    errors.fold(0.0, f64::max) <= half.max(f64::from(MOST * f32::MIN_POSITIVE)) * 1.000_001
+                    errors.fold(0.0, f64::max)
+                        <= half.max(f64::from(CODE_MAX * f32::MIN_POSITIVE)) * 1.000_001
                 );
             }
         }
     }
 
     #[test]
-    fn what_is_never_written_is_refused() {
+    fn invalid_encodings_are_rejected() {
         let mut bytes = Vec::new();
         encode(&[1.0, 2.0, 3.0], &mut bytes);
         check(&bytes, 3).unwrap();

@@ -10,7 +10,7 @@
 //! ```
 //!
 //! A block whose magnitudes are all below 127 times the smallest normal f32, about 1.5e-36, has scale 0 and
-//! bytes 0. One with a value that is not finite has [`NOT_FINITE`] for its scale and bytes 0; it is decoded
+//! bytes 0. One with a value that is not finite has [`NON_FINITE_SCALE`] for its scale and bytes 0; it is decoded
 //! to NaN throughout.
 
 use std::slice::from_mut;
@@ -19,13 +19,13 @@ use multiversion::multiversion;
 
 use super::dither::{BLOCK, Dither};
 use super::error::CodecError;
-use super::{NOT_FINITE, WHOLE, is_scale};
+use super::{NON_FINITE_SCALE, ROUNDING_BIAS, is_valid_scale};
 
 /// The largest scale: 127 times the next one is infinite.
 const SCALE_MAX: f32 = f32::from_bits(0x7c01_0203);
 
 /// Blocks whose scales are computed before any of them is written.
-const TOGETHER: usize = 8;
+const BLOCKS_PER_GROUP: usize = 8;
 
 type Block = [f32; BLOCK];
 
@@ -35,7 +35,7 @@ pub(super) fn scale_bytes(values: usize) -> usize {
 }
 
 /// Bytes of this many values.
-pub fn bytes(values: u64) -> u64 {
+pub fn encoded_bytes(values: u64) -> u64 {
     values.div_ceil(BLOCK as u64).saturating_mul(4).saturating_add(values)
 }
 
@@ -45,7 +45,7 @@ pub fn bytes(values: u64) -> u64 {
 /// # Panics
 /// If `start` is not a multiple of 64.
 pub fn encode(values: &[f32], start: u64, dither: Option<Dither>, out: &mut Vec<u8>) {
-    write(values, (start, values.len()), 0, dither, None, room(values, out));
+    write(values, (start, values.len()), 0, dither, None, append_zeroed(values, out));
 }
 
 /// As [`encode`], and writes what is lost of each value into `residual`.
@@ -59,13 +59,13 @@ pub fn encode_with_residual(
     residual: &mut [f32],
     out: &mut Vec<u8>,
 ) {
-    write(values, (start, values.len()), 0, dither, Some(residual), room(values, out));
+    write(values, (start, values.len()), 0, dither, Some(residual), append_zeroed(values, out));
 }
 
 /// Appends room for the bytes of these values.
-fn room<'a>(values: &[f32], out: &'a mut Vec<u8>) -> &'a mut [u8] {
+fn append_zeroed<'a>(values: &[f32], out: &'a mut Vec<u8>) -> &'a mut [u8] {
     let before = out.len();
-    out.resize(before + bytes(values.len() as u64) as usize, 0);
+    out.resize(before + encoded_bytes(values.len() as u64) as usize, 0);
     &mut out[before..]
 }
 
@@ -77,7 +77,7 @@ fn room<'a>(values: &[f32], out: &'a mut Vec<u8>) -> &'a mut [u8] {
 /// as the slice's bytes.
 pub(super) fn write(
     values: &[f32],
-    (start, of): (u64, usize),
+    (start, slice_len): (u64, usize),
     at: usize,
     dither: Option<Dither>,
     residual: Option<&mut [f32]>,
@@ -86,7 +86,7 @@ pub(super) fn write(
     assert!(start.is_multiple_of(BLOCK as u64), "slices start at multiples of {BLOCK}");
     assert!(at.is_multiple_of(BLOCK), "parts of a slice start at multiples of {BLOCK}");
     assert!(residual.as_ref().is_none_or(|r| r.len() == values.len()), "a residual of each value");
-    let (scales, codes) = out.split_at_mut(scale_bytes(of));
+    let (scales, codes) = out.split_at_mut(scale_bytes(slice_len));
     let scales = &mut scales.as_chunks_mut().0[at / BLOCK..][..values.len().div_ceil(BLOCK)];
     let (whole, rest) = values.as_chunks();
     let (whole_codes, rest_codes) = codes[at..at + values.len()].as_chunks_mut();
@@ -94,12 +94,12 @@ pub(super) fn write(
     let (whole_residual, rest_residual) = residual.map(<[f32]>::as_chunks_mut).unzip();
     let first = start / BLOCK as u64 + (at / BLOCK) as u64;
     let dither_from = |block| dither.map(|dither| (dither, block));
-    blocks(whole, dither_from(first), whole_scales, whole_codes, whole_residual);
+    quantize_blocks(whole, dither_from(first), whole_scales, whole_codes, whole_residual);
     if !rest.is_empty() {
         let (mut block, mut codes, mut residual) = ([0.0; BLOCK], [0; BLOCK], [0.0; BLOCK]);
         block[..rest.len()].copy_from_slice(rest);
         let dither = dither_from(first + whole.len() as u64);
-        blocks(&[block], dither, rest_scale, from_mut(&mut codes), Some(from_mut(&mut residual)));
+        quantize_blocks(&[block], dither, rest_scale, from_mut(&mut codes), Some(from_mut(&mut residual)));
         rest_codes.copy_from_slice(&codes[..rest.len()]);
         if let Some(rest_residual) = rest_residual {
             rest_residual.copy_from_slice(&residual[..rest.len()]);
@@ -110,7 +110,7 @@ pub(super) fn write(
 /// Writes the scale and the bytes of each block, and what is lost of its values into `residual`. `dither`
 /// comes with the number of the first block.
 #[multiversion(targets("x86_64+avx512f+avx512bw+avx512dq+avx512vl", "x86_64+avx2"))]
-fn blocks(
+fn quantize_blocks(
     values: &[Block],
     dither: Option<(Dither, u64)>,
     scales: &mut [[u8; 4]],
@@ -118,31 +118,34 @@ fn blocks(
     mut residual: Option<&mut [Block]>,
 ) {
     assert!(values.len() == scales.len() && values.len() == codes.len(), "a scale and bytes for each block");
-    let groups = values.chunks(TOGETHER).zip(scales.chunks_mut(TOGETHER)).zip(codes.chunks_mut(TOGETHER));
+    let groups = values
+        .chunks(BLOCKS_PER_GROUP)
+        .zip(scales.chunks_mut(BLOCKS_PER_GROUP))
+        .zip(codes.chunks_mut(BLOCKS_PER_GROUP));
     for (group, ((values, scale_bytes), codes)) in groups.enumerate() {
         // A scale is known long after its block has been read, so the next blocks are read meanwhile. That
         // took 17 us where one block after the other took 27.
-        let mut largest = [0; TOGETHER];
+        let mut largest = [0; BLOCKS_PER_GROUP];
         for (largest, values) in largest.iter_mut().zip(values) {
-            *largest = largest_of(values);
+            *largest = max_abs_bits(values);
         }
-        let (of, inverses) = scales_of(&largest);
+        let (block_scales, inverses) = group_scales(&largest);
         for (i, ((values, scale_bytes), codes)) in values.iter().zip(scale_bytes).zip(codes).enumerate() {
-            let (scale, inverse) = (of[i], inverses[i]);
+            let (scale, inverse) = (block_scales[i], inverses[i]);
             *scale_bytes = scale.to_le_bytes();
-            let number = group * TOGETHER + i;
+            let number = group * BLOCKS_PER_GROUP + i;
             let dither = dither.map(|(dither, first)| dither.block(first + number as u64));
-            let whole = match (scale.is_finite(), dither) {
-                (false, _) => [WHOLE; BLOCK],
-                (true, None) => nearest(values, inverse),
-                (true, Some(dither)) => by_chance(values, inverse, &dither),
+            let rounded = match (scale.is_finite(), dither) {
+                (false, _) => [ROUNDING_BIAS; BLOCK],
+                (true, None) => round_nearest(values, inverse),
+                (true, Some(dither)) => round_stochastic(values, inverse, &dither),
             };
-            for (code, whole) in codes.iter_mut().zip(&whole) {
-                *code = whole.to_bits() as u8;
+            for (code, rounded) in codes.iter_mut().zip(&rounded) {
+                *code = rounded.to_bits() as u8;
             }
             if let Some(residual) = &mut residual {
-                for ((residual, value), whole) in residual[number].iter_mut().zip(values).zip(&whole) {
-                    *residual = value - (whole - WHOLE) * scale;
+                for ((residual, value), rounded) in residual[number].iter_mut().zip(values).zip(&rounded) {
+                    *residual = value - (rounded - ROUNDING_BIAS) * scale;
                 }
             }
         }
@@ -151,7 +154,7 @@ fn blocks(
 
 /// The bits of the largest magnitude.
 #[inline(always)]
-fn largest_of(block: &Block) -> u32 {
+fn max_abs_bits(block: &Block) -> u32 {
     // The bits of magnitudes are in the order of the magnitudes. Those of infinity follow, and then those of
     // NaN.
     let mut largest = 0;
@@ -164,10 +167,10 @@ fn largest_of(block: &Block) -> u32 {
 /// The scale for a largest magnitude with these bits, and its inverse or a number just below it: no magnitude
 /// times that is above 127.
 #[inline(always)]
-fn scale(largest: u32) -> (f32, f32) {
+fn scale_and_inverse(largest: u32) -> (f32, f32) {
     let largest = f32::from_bits(largest);
     if !largest.is_finite() {
-        return (NOT_FINITE, 0.0);
+        return (NON_FINITE_SCALE, 0.0);
     }
     let scale = (largest / 127.0).min(SCALE_MAX);
     if scale < f32::MIN_POSITIVE {
@@ -185,48 +188,48 @@ fn scale(largest: u32) -> (f32, f32) {
 /// The scales for blocks with these largest magnitudes, and their inverses. They are computed together,
 /// unless one of them is unusual.
 #[inline(always)]
-fn scales_of(largest: &[u32; TOGETHER]) -> ([f32; TOGETHER], [f32; TOGETHER]) {
-    let (mut scales, mut inverses) = ([0.0; TOGETHER], [0.0; TOGETHER]);
+fn group_scales(largest: &[u32; BLOCKS_PER_GROUP]) -> ([f32; BLOCKS_PER_GROUP], [f32; BLOCKS_PER_GROUP]) {
+    let (mut scales, mut inverses) = ([0.0; BLOCKS_PER_GROUP], [0.0; BLOCKS_PER_GROUP]);
     let mut are_usual = true;
     for ((scale, inverse), &largest) in scales.iter_mut().zip(&mut inverses).zip(largest) {
         let largest = f32::from_bits(largest);
-        let of = largest / 127.0;
-        let mut by = 1.0 / of;
+        let raw_scale = largest / 127.0;
+        let mut raw_inverse = 1.0 / raw_scale;
         for _ in 0..2 {
-            by = f32::from_bits(by.to_bits() - u32::from(largest * by > 127.0));
+            raw_inverse = f32::from_bits(raw_inverse.to_bits() - u32::from(largest * raw_inverse > 127.0));
         }
-        let is_small = of < f32::MIN_POSITIVE;
-        (*scale, *inverse) = if is_small { (0.0, 0.0) } else { (of, by) };
-        are_usual &= is_small | ((of <= SCALE_MAX) & (largest * by <= 127.0));
+        let is_small = raw_scale < f32::MIN_POSITIVE;
+        (*scale, *inverse) = if is_small { (0.0, 0.0) } else { (raw_scale, raw_inverse) };
+        are_usual &= is_small | ((raw_scale <= SCALE_MAX) & (largest * raw_inverse <= 127.0));
     }
     if !are_usual {
         for ((scale, inverse), &largest) in scales.iter_mut().zip(&mut inverses).zip(largest) {
-            (*scale, *inverse) = self::scale(largest);
+            (*scale, *inverse) = self::scale_and_inverse(largest);
         }
     }
     (scales, inverses)
 }
 
-/// Rounds values to the nearest whole numbers, each with [`WHOLE`] added.
+/// Rounds values to the nearest whole numbers, each with [`ROUNDING_BIAS`] added.
 #[inline(always)]
-fn nearest(block: &Block, inverse: f32) -> Block {
-    let mut whole = [0.0; BLOCK];
-    for (whole, &value) in whole.iter_mut().zip(block) {
-        *whole = value * inverse + WHOLE;
+fn round_nearest(block: &Block, inverse: f32) -> Block {
+    let mut rounded = [0.0; BLOCK];
+    for (rounded, &value) in rounded.iter_mut().zip(block) {
+        *rounded = value * inverse + ROUNDING_BIAS;
     }
-    whole
+    rounded
 }
 
-/// Rounds values to whole numbers by chance, each with [`WHOLE`] added. A whole number stays what it is,
+/// Rounds values to whole numbers by chance, each with [`ROUNDING_BIAS`] added. A whole number stays what it is,
 /// since the numbers added to it are below 1/2 and the sum is exact. So 127 does not become 128, which is no
 /// signed byte.
 #[inline(always)]
-fn by_chance(block: &Block, inverse: f32, dither: &Block) -> Block {
-    let mut whole = [0.0; BLOCK];
-    for ((whole, &value), &dither) in whole.iter_mut().zip(block).zip(dither) {
-        *whole = value * inverse + dither + WHOLE;
+fn round_stochastic(block: &Block, inverse: f32, dither: &Block) -> Block {
+    let mut rounded = [0.0; BLOCK];
+    for ((rounded, &value), &dither) in rounded.iter_mut().zip(block).zip(dither) {
+        *rounded = value * inverse + dither + ROUNDING_BIAS;
     }
-    whole
+    rounded
 }
 
 /// Checks that `bytes` are an encoding of this many values.
@@ -234,22 +237,22 @@ fn by_chance(block: &Block, inverse: f32, dither: &Block) -> Block {
 /// # Errors
 /// If there are more or fewer bytes, or if [`encode`] never writes one of the scales or bytes.
 pub fn check(bytes: &[u8], values: usize) -> Result<(), CodecError> {
-    let (found, expected) = (bytes.len(), self::bytes(values as u64));
+    let (found, expected) = (bytes.len(), self::encoded_bytes(values as u64));
     if found as u64 != expected {
-        return Err(CodecError::Length { codec: "int8", values, expected, found });
+        return Err(CodecError::LengthMismatch { codec: "int8", values, expected, found });
     }
     let (scales, codes) = bytes.split_at(scale_bytes(values));
     let scales = scales.as_chunks().0;
-    if !are_scales(scales) {
-        let mut foreign = scales.iter().map(|scale| f32::from_le_bytes(*scale)).enumerate();
-        let foreign = foreign.find(|(_, scale)| !is_scale(*scale, SCALE_MAX));
-        return Err(foreign
-            .map(|(index, scale)| CodecError::Scale { index, bits: scale.to_bits() })
+    if !are_valid_scales(scales) {
+        let mut invalid = scales.iter().map(|scale| f32::from_le_bytes(*scale)).enumerate();
+        let invalid = invalid.find(|(_, scale)| !is_valid_scale(*scale, SCALE_MAX));
+        return Err(invalid
+            .map(|(index, scale)| CodecError::InvalidScale { index, bits: scale.to_bits() })
             .expect("one is none"));
     }
-    if has_a_foreign_byte(codes) {
+    if has_invalid_code(codes) {
         let index = codes.iter().position(|&code| code == 0x80).unwrap_or_default();
-        return Err(CodecError::Code { index });
+        return Err(CodecError::InvalidCode { index });
     }
     Ok(())
 }
@@ -257,13 +260,13 @@ pub fn check(bytes: &[u8], values: usize) -> Result<(), CodecError> {
 /// Whether all of these can be scales. The loop looks at all of them, since one that may end early is not
 /// vectorised.
 #[multiversion(targets("x86_64+avx512f", "x86_64+avx2"))]
-fn are_scales(scales: &[[u8; 4]]) -> bool {
-    scales.iter().fold(true, |all, scale| all & is_scale(f32::from_le_bytes(*scale), SCALE_MAX))
+fn are_valid_scales(scales: &[[u8; 4]]) -> bool {
+    scales.iter().fold(true, |all, scale| all & is_valid_scale(f32::from_le_bytes(*scale), SCALE_MAX))
 }
 
 /// Whether one of these bytes is never written. The loop looks at all of them, for the same reason.
 #[multiversion(targets("x86_64+avx512f+avx512bw", "x86_64+avx2"))]
-fn has_a_foreign_byte(codes: &[u8]) -> bool {
+fn has_invalid_code(codes: &[u8]) -> bool {
     codes.iter().fold(0, |found, &code| found | u8::from(code == 0x80)) != 0
 }
 
@@ -273,19 +276,19 @@ fn has_a_foreign_byte(codes: &[u8]) -> bool {
 /// As [`check`]. Then `out` is unchanged.
 pub fn decode(bytes: &[u8], out: &mut [f32]) -> Result<(), CodecError> {
     check(bytes, out.len())?;
-    part(bytes, out.len(), 0, out);
+    decode_part(bytes, out.len(), 0, out);
     Ok(())
 }
 
 /// Decodes the values from number `start`, a multiple of 64, into `out`. The bytes are those of `values`
 /// values, and have passed [`check`].
-pub(super) fn part(bytes: &[u8], values: usize, start: usize, out: &mut [f32]) {
+pub(super) fn decode_part(bytes: &[u8], values: usize, start: usize, out: &mut [f32]) {
     let (scales, codes) = bytes.split_at(scale_bytes(values));
-    values_of(&scales.as_chunks().0[start / BLOCK..], &codes[start..], out);
+    dequantize_blocks(&scales.as_chunks().0[start / BLOCK..], &codes[start..], out);
 }
 
 #[multiversion(targets("x86_64+avx512f+avx512bw+avx512dq+avx512vl", "x86_64+avx2"))]
-fn values_of(scales: &[[u8; 4]], codes: &[u8], out: &mut [f32]) {
+fn dequantize_blocks(scales: &[[u8; 4]], codes: &[u8], out: &mut [f32]) {
     #[inline(always)]
     fn one(scale: [u8; 4], codes: &[u8], out: &mut [f32]) {
         let scale = f32::from_le_bytes(scale);

@@ -26,7 +26,7 @@ pub enum Codec {
     Int8 { rounding: Rounding },
     /// Only the largest values of each variable, exactly; the others are decoded to 0. Of pulled values, only
     /// those of each block that have changed most ([`Patch`](super::Patch)).
-    TopK { share: Share },
+    TopK { share: TopKFraction },
     /// A bit for each value and a scale for each variable.
     Sign,
     /// The sufficient factors of the gradient of a layer's weight, if they are smaller; other values as they
@@ -50,35 +50,35 @@ pub enum Rounding {
 /// The share of a variable's values that is kept, in millionths: 1 to 1,000,000.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Archive, rkyv::Serialize, rkyv::Deserialize)]
 #[rkyv(derive(Debug))]
-pub struct Share(u32);
+pub struct TopKFraction(u32);
 
-impl Share {
+impl TopKFraction {
     /// The whole.
     const ALL: u32 = 1_000_000;
 
     /// A share in millionths, if it is more than nothing and no more than all.
-    pub fn millionths(millionths: u32) -> Option<Self> {
+    pub fn from_millionths(millionths: u32) -> Option<Self> {
         (1..=Self::ALL).contains(&millionths).then_some(Self(millionths))
     }
 
     /// In millionths, 1 to 1,000,000 even if a peer has sent another number.
-    pub fn in_millionths(self) -> u32 {
+    pub fn as_millionths(self) -> u32 {
         self.0.clamp(1, Self::ALL)
     }
 
     /// The number of values that are kept of this many: the nearest number, at least 1, and no more than
     /// there are.
-    pub fn of(self, values: u64) -> u64 {
-        let share = u128::from(values) * u128::from(self.in_millionths());
-        let nearest = (share + u128::from(Self::ALL / 2)) / u128::from(Self::ALL);
-        (nearest as u64).max(1).min(values)
+    pub fn selected_count(self, len: u64) -> u64 {
+        let fraction = u128::from(len) * u128::from(self.as_millionths());
+        let nearest = (fraction + u128::from(Self::ALL / 2)) / u128::from(Self::ALL);
+        (nearest as u64).max(1).min(len)
     }
 }
 
 impl Codec {
     /// Each codec once; top-k with a share of 1 %.
     pub fn all() -> [Self; 9] {
-        let share = Share(Share::ALL / 100);
+        let fraction = TopKFraction(TopKFraction::ALL / 100);
         let int8 = |rounding| Self::Int8 { rounding };
         [
             Self::F32,
@@ -86,7 +86,7 @@ impl Codec {
             Self::F16,
             int8(Rounding::Nearest),
             int8(Rounding::Stochastic),
-            Self::TopK { share },
+            Self::TopK { share: fraction },
             Self::Sign,
             Self::Factors,
             Self::Int4,
@@ -115,7 +115,7 @@ impl Codec {
 
 /// Why a text names no codec.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum UnknownCodec {
+pub enum ParseCodecError {
     #[error(
         "unknown codec {found:?}; hint: use f32, bf16, f16, int8, int8-stochastic, int4, sign, factors, or \
          topk with a fraction, such as topk:1%"
@@ -125,45 +125,45 @@ pub enum UnknownCodec {
         "invalid topk fraction {found:?}; hint: use 0.0001% to 100% in steps of 0.0001%, such as topk:1%, \
          or a number below 1, such as topk:0.01"
     )]
-    Share { found: String },
+    Fraction { found: String },
 }
 
 impl FromStr for Codec {
-    type Err = UnknownCodec;
+    type Err = ParseCodecError;
 
-    fn from_str(text: &str) -> Result<Self, UnknownCodec> {
-        if let Some(share) = text.strip_prefix("topk:") {
-            return Ok(Self::TopK { share: share.parse()? });
+    fn from_str(text: &str) -> Result<Self, ParseCodecError> {
+        if let Some(fraction) = text.strip_prefix("topk:") {
+            return Ok(Self::TopK { share: fraction.parse()? });
         }
         if text == "topk" {
-            return Err(UnknownCodec::Share { found: String::new() });
+            return Err(ParseCodecError::Fraction { found: String::new() });
         }
         let codec = Self::all().into_iter().find(|codec| codec.to_string() == text);
-        codec.ok_or_else(|| UnknownCodec::Name { found: text.to_owned() })
+        codec.ok_or_else(|| ParseCodecError::Name { found: text.to_owned() })
     }
 }
 
-impl FromStr for Share {
-    type Err = UnknownCodec;
+impl FromStr for TopKFraction {
+    type Err = ParseCodecError;
 
     /// Reads `1%` or `0.01`. A plain 1 is refused: it could be meant as a percentage.
-    fn from_str(text: &str) -> Result<Self, UnknownCodec> {
-        let error = || UnknownCodec::Share { found: text.to_owned() };
-        let (number, one) = match text.strip_suffix('%') {
+    fn from_str(text: &str) -> Result<Self, ParseCodecError> {
+        let error = || ParseCodecError::Fraction { found: text.to_owned() };
+        let (number, millionths_per_unit) = match text.strip_suffix('%') {
             Some(number) => (number, f64::from(Self::ALL) / 100.0),
             None => (text, f64::from(Self::ALL)),
         };
         if !number.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.') {
             return Err(error());
         }
-        let millionths = number.parse::<f64>().map_err(|_| error())? * one;
-        let most = if text.ends_with('%') { Self::ALL } else { Self::ALL - 1 };
+        let millionths = number.parse::<f64>().map_err(|_| error())? * millionths_per_unit;
+        let max = if text.ends_with('%') { Self::ALL } else { Self::ALL - 1 };
         let nearest = millionths.round();
         // A decimal number has an f64 near it: what is left over must be explained by that.
-        if (millionths - nearest).abs() > 1e-6 || nearest > f64::from(most) {
+        if (millionths - nearest).abs() > 1e-6 || nearest > f64::from(max) {
             return Err(error());
         }
-        Self::millionths(nearest as u32).ok_or_else(error)
+        Self::from_millionths(nearest as u32).ok_or_else(error)
     }
 }
 
@@ -176,7 +176,7 @@ impl fmt::Display for Codec {
             Self::F16 => f.write_str("f16"),
             Self::Int8 { rounding: Rounding::Nearest } => f.write_str("int8"),
             Self::Int8 { rounding: Rounding::Stochastic } => f.write_str("int8-stochastic"),
-            Self::TopK { share } => write!(f, "topk:{share}"),
+            Self::TopK { share: fraction } => write!(f, "topk:{fraction}"),
             Self::Sign => f.write_str("sign"),
             Self::Factors => f.write_str("factors"),
             Self::Int4 => f.write_str("int4"),
@@ -184,11 +184,11 @@ impl fmt::Display for Codec {
     }
 }
 
-impl fmt::Display for Share {
+impl fmt::Display for TopKFraction {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         // The shortest decimal number that is read back as this f64, which has at most four digits after the
         // point.
-        write!(f, "{}%", f64::from(self.in_millionths()) / 1e4)
+        write!(f, "{}%", f64::from(self.as_millionths()) / 1e4)
     }
 }
 
@@ -199,11 +199,11 @@ mod tests {
     use super::*;
 
     fn top_k(millionths: u32) -> Codec {
-        Codec::TopK { share: Share::millionths(millionths).unwrap() }
+        Codec::TopK { share: TopKFraction::from_millionths(millionths).unwrap() }
     }
 
     #[test]
-    fn texts_are_read_and_written() {
+    fn codecs_round_trip_through_text() {
         let texts = Codec::all().map(|codec| codec.to_string());
         assert_eq!(
             texts,
@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wrong_text_is_told_what_is_possible() {
+    fn parse_errors_list_the_valid_choices() {
         let error = |text: &str| text.parse::<Codec>().unwrap_err().to_string();
         let unknown = error("int3");
         assert!(unknown.starts_with("unknown codec \"int3\""), "{unknown}");
@@ -240,7 +240,7 @@ mod tests {
         for text in ["", "F32", "int8:stochastic", "sign ", "top-k:1%"] {
             assert!(error(text).starts_with("unknown codec"), "{text}");
         }
-        for share in [
+        for fraction in [
             "",
             "0",
             "0%",
@@ -260,9 +260,10 @@ mod tests {
             "0.0000015",
             "1.00005%",
         ] {
-            let error = error(&format!("topk:{share}"));
+            let error = error(&format!("topk:{fraction}"));
             assert!(
-                error.starts_with(&format!("invalid topk fraction {share:?}")) && error.contains("topk:1%"),
+                error.starts_with(&format!("invalid topk fraction {fraction:?}"))
+                    && error.contains("topk:1%"),
                 "{error}"
             );
         }
@@ -270,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn plans_hold_the_text() {
+    fn codecs_round_trip_through_toml() {
         #[derive(Debug, PartialEq, serde::Serialize, serde::Deserialize)]
         struct Table {
             codec: Codec,
@@ -285,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn messages_hold_the_codec() {
+    fn codecs_round_trip_through_rkyv() {
         for codec in Codec::all() {
             let bytes = rkyv::to_bytes::<rkyv::rancor::Error>(&codec).unwrap();
             assert_eq!(rkyv::from_bytes::<Codec, rkyv::rancor::Error>(&bytes).unwrap(), codec);
@@ -293,12 +294,18 @@ mod tests {
     }
 
     #[test]
-    fn a_share_keeps_the_nearest_number_and_at_least_one() {
-        let share = |millionths| Share::millionths(millionths).unwrap();
-        assert_eq!([0, 1, 49, 50, 149, 150, 199_210].map(|n| share(10_000).of(n)), [0, 1, 1, 1, 1, 2, 1992]);
-        assert_eq!(share(1_000_000).of(u64::MAX), u64::MAX);
-        assert_eq!(share(1).of(1_499_999), 1);
-        assert_eq!(share(1).of(1_500_000), 2);
-        assert_eq!((Share::millionths(0), Share::millionths(1_000_001)), (None, None));
+    fn selected_count_is_rounded_and_at_least_one() {
+        let fraction = |millionths| TopKFraction::from_millionths(millionths).unwrap();
+        assert_eq!(
+            [0, 1, 49, 50, 149, 150, 199_210].map(|n| fraction(10_000).selected_count(n)),
+            [0, 1, 1, 1, 1, 2, 1992]
+        );
+        assert_eq!(fraction(1_000_000).selected_count(u64::MAX), u64::MAX);
+        assert_eq!(fraction(1).selected_count(1_499_999), 1);
+        assert_eq!(fraction(1).selected_count(1_500_000), 2);
+        assert_eq!(
+            (TopKFraction::from_millionths(0), TopKFraction::from_millionths(1_000_001)),
+            (None, None)
+        );
     }
 }

@@ -60,32 +60,32 @@ mod feedback;
 
 pub use dither::Dither;
 pub use error::CodecError;
-pub use kind::{Codec, Rounding, Share, UnknownCodec};
+pub use kind::{Codec, ParseCodecError, Rounding, TopKFraction};
 pub use patch::Patch;
-pub use payload::Pieces;
-pub use select::{Kept, select};
+pub use payload::FixedWidthLayout;
+pub use select::{TopKSelection, select};
 
-use crate::kernels::bits::packed;
+use crate::kernels::bits::pack_bits;
 use crate::placement::BLOCK;
-use crate::rng::Purpose;
+use crate::rng::RngPurpose;
 
 /// Replaces a scale if a value was not finite. It is the one NaN that decoders accept as a scale.
-pub const NOT_FINITE: f32 = f32::from_bits(0x7fc0_0000);
+pub const NON_FINITE_SCALE: f32 = f32::from_bits(0x7fc0_0000);
 
 /// 1.5 * 2^23. In a sum with it the last digit stands for 1, so the sum is rounded to a whole number. Its
 /// last byte is 0.
-const WHOLE: f32 = 12_582_912.0;
+const ROUNDING_BIAS: f32 = 12_582_912.0;
 
 /// Memory for [`Codec::prepare`], to be used again.
 #[derive(Clone, Debug, Default)]
-pub struct Scratch {
+pub struct CodecScratch {
     magnitudes: Vec<u32>,
 }
 
 /// What must be known of a variable to encode slices of it.
 #[derive(Clone, Copy, Debug, PartialEq)]
 #[expect(missing_docs, reason = "each variant is the codec of that name")]
-pub enum Chosen {
+pub enum PreparedCodec {
     F32,
     Bf16,
     F16,
@@ -95,9 +95,9 @@ pub enum Chosen {
     },
     TopK {
         /// The values that are kept.
-        kept: Kept,
+        selection: TopKSelection,
         /// Their share, which determines the code of their indices.
-        share: Share,
+        fraction: TopKFraction,
     },
     Sign {
         /// The mean magnitude.
@@ -114,39 +114,47 @@ impl Codec {
     /// the variable. An elementwise codec ([`Codec::is_elementwise`]) does not look at the values, so that
     /// any part of them will do. Nothing is allocated for a variable that is no larger than those for which
     /// `scratch` was used before.
-    pub fn prepare(self, variable: &[f32], seed: u64, purpose: Purpose<'_>, scratch: &mut Scratch) -> Chosen {
+    pub fn prepare(
+        self,
+        variable: &[f32],
+        seed: u64,
+        purpose: RngPurpose<'_>,
+        scratch: &mut CodecScratch,
+    ) -> PreparedCodec {
         match self {
-            Self::F32 => Chosen::F32,
-            Self::Bf16 => Chosen::Bf16,
-            Self::F16 => Chosen::F16,
-            Self::Int8 { rounding: Rounding::Nearest } => Chosen::Int8 { dither: None },
+            Self::F32 => PreparedCodec::F32,
+            Self::Bf16 => PreparedCodec::Bf16,
+            Self::F16 => PreparedCodec::F16,
+            Self::Int8 { rounding: Rounding::Nearest } => PreparedCodec::Int8 { dither: None },
             Self::Int8 { rounding: Rounding::Stochastic } => {
-                Chosen::Int8 { dither: Some(Dither::new(seed, purpose)) }
+                PreparedCodec::Int8 { dither: Some(Dither::new(seed, purpose)) }
             }
-            Self::TopK { share } => Chosen::TopK { kept: select(variable, share, scratch), share },
-            Self::Sign => Chosen::Sign { scale: sign::scale(variable) },
-            Self::Factors => Chosen::Factors,
-            Self::Int4 => Chosen::Int4,
+            Self::TopK { share: fraction } => {
+                PreparedCodec::TopK { selection: select(variable, fraction, scratch), fraction }
+            }
+            Self::Sign => PreparedCodec::Sign { scale: sign::scale(variable) },
+            Self::Factors => PreparedCodec::Factors,
+            Self::Int4 => PreparedCodec::Int4,
         }
     }
 
     /// Bytes of this many values, if that follows from their number.
-    pub fn fixed_bytes(self, values: u64) -> Option<u64> {
+    pub fn fixed_bytes(self, len: u64) -> Option<u64> {
         match self {
-            Self::F32 => Some(values.saturating_mul(4)),
-            Self::Bf16 | Self::F16 => Some(values.saturating_mul(2)),
-            Self::Int8 { .. } => Some(int8::bytes(values)),
+            Self::F32 => Some(len.saturating_mul(4)),
+            Self::Bf16 | Self::F16 => Some(len.saturating_mul(2)),
+            Self::Int8 { .. } => Some(int8::encoded_bytes(len)),
             Self::TopK { .. } | Self::Factors => None,
-            Self::Sign => Some(sign::bytes(values)),
-            Self::Int4 => Some(int4::bytes(values)),
+            Self::Sign => Some(sign::bytes(len)),
+            Self::Int4 => Some(int4::encoded_bytes(len)),
         }
     }
 
     /// Most bytes of one slice of this many values.
-    pub fn bytes_max(self, values: u64) -> u64 {
+    pub fn bytes_max(self, len: u64) -> u64 {
         match self {
-            Self::Factors => factors::bytes_max(values),
-            _ => self.fixed_bytes(values).unwrap_or_else(|| top_k::bytes_max(values)),
+            Self::Factors => factors::bytes_max(len),
+            _ => self.fixed_bytes(len).unwrap_or_else(|| top_k::bytes_max(len)),
         }
     }
 
@@ -154,16 +162,16 @@ impl Codec {
     ///
     /// # Errors
     /// Says what is wrong with them.
-    pub fn check(self, bytes: &[u8], values: usize) -> Result<(), CodecError> {
+    pub fn check(self, bytes: &[u8], len: usize) -> Result<(), CodecError> {
         match self {
-            Self::F32 => plain::check(bytes, values),
-            Self::Bf16 => bf16::check(bytes, values),
-            Self::F16 => f16::check(bytes, values),
-            Self::Int8 { .. } => int8::check(bytes, values),
-            Self::TopK { share } => top_k::check(bytes, values, share),
-            Self::Sign => sign::check(bytes, values),
-            Self::Factors => factors::check(bytes, values),
-            Self::Int4 => int4::check(bytes, values),
+            Self::F32 => plain::check(bytes, len),
+            Self::Bf16 => bf16::check(bytes, len),
+            Self::F16 => f16::check(bytes, len),
+            Self::Int8 { .. } => int8::check(bytes, len),
+            Self::TopK { share: fraction } => top_k::check(bytes, len, fraction),
+            Self::Sign => sign::check(bytes, len),
+            Self::Factors => factors::check(bytes, len),
+            Self::Int4 => int4::check(bytes, len),
         }
     }
 
@@ -177,7 +185,7 @@ impl Codec {
             Self::Bf16 => bf16::decode(bytes, out),
             Self::F16 => f16::decode(bytes, out),
             Self::Int8 { .. } => int8::decode(bytes, out),
-            Self::TopK { share } => top_k::decode(bytes, share, out),
+            Self::TopK { share: fraction } => top_k::decode(bytes, fraction, out),
             Self::Sign => sign::decode(bytes, out),
             Self::Factors => factors::decode(bytes, out),
             Self::Int4 => int4::decode(bytes, out),
@@ -190,14 +198,14 @@ impl Codec {
     /// # Panics
     /// If slices in this codec have no [`pieces`](Self::pieces), `start` is not a multiple of 64, or there
     /// are not as many values.
-    pub fn decode_part(self, bytes: &[u8], values: usize, start: usize, out: &mut [f32]) {
+    pub fn decode_part(self, bytes: &[u8], len: usize, start: usize, out: &mut [f32]) {
         assert!(start.is_multiple_of(BLOCK as usize), "parts of a slice start at multiples of {BLOCK}");
-        assert!(start + out.len() <= values, "a part of {values} values");
+        assert!(start + out.len() <= len, "a part of {len} values");
         match self {
-            Self::F32 => plain::part(bytes, start, out),
-            Self::Bf16 => bf16::part(bytes, start, out),
-            Self::F16 => f16::part(bytes, start, out),
-            Self::Int8 { .. } => int8::part(bytes, values, start, out),
+            Self::F32 => plain::decode_part(bytes, start, out),
+            Self::Bf16 => bf16::decode_part(bytes, start, out),
+            Self::F16 => f16::decode_part(bytes, start, out),
+            Self::Int8 { .. } => int8::decode_part(bytes, len, start, out),
             Self::TopK { .. } | Self::Sign | Self::Factors | Self::Int4 => {
                 unreachable!("slices in {self} have no pieces")
             }
@@ -205,7 +213,7 @@ impl Codec {
     }
 }
 
-impl Chosen {
+impl PreparedCodec {
     /// Appends the encoding of the slice that begins at value `start` of its variable.
     ///
     /// # Panics
@@ -217,7 +225,7 @@ impl Chosen {
             Self::Bf16 => bf16::encode(values, out),
             Self::F16 => f16::encode(values, out),
             Self::Int8 { dither } => int8::encode(values, start, dither, out),
-            Self::TopK { kept, share } => top_k::encode(values, start, kept, share, out),
+            Self::TopK { selection, fraction } => top_k::encode(values, start, selection, fraction, out),
             Self::Sign { scale } => sign::encode(values, scale, out),
             Self::Factors => factors::encode(values, out),
             Self::Int4 => int4::encode(values, out),
@@ -239,8 +247,8 @@ impl Chosen {
             Self::Bf16 => bf16::encode_with_residual(values, residual, out),
             Self::F16 => f16::encode_with_residual(values, residual, out),
             Self::Int8 { dither } => int8::encode_with_residual(values, start, dither, residual, out),
-            Self::TopK { kept, share } => {
-                top_k::encode_with_residual(values, start, kept, share, residual, out);
+            Self::TopK { selection, fraction } => {
+                top_k::encode_with_residual(values, start, selection, fraction, residual, out);
             }
             Self::Sign { scale } => sign::encode_with_residual(values, scale, residual, out),
             Self::Factors => {
@@ -252,16 +260,16 @@ impl Chosen {
     }
 }
 
-/// Whether this can be a scale: a number from 0 to `most`, or [`NOT_FINITE`].
+/// Whether this can be a scale: a number from 0 to `most`, or [`NON_FINITE_SCALE`].
 #[inline(always)]
-fn is_scale(scale: f32, most: f32) -> bool {
+fn is_valid_scale(scale: f32, max: f32) -> bool {
     // The bits of positive numbers are in the order of the numbers, and those of negative ones are above all
     // of them.
-    (scale.to_bits() <= most.to_bits()) | (scale.to_bits() == NOT_FINITE.to_bits())
+    (scale.to_bits() <= max.to_bits()) | (scale.to_bits() == NON_FINITE_SCALE.to_bits())
 }
 
 /// A bit for each value, the first lowest: whether `is` says yes.
 #[inline]
-fn mask<T: Copy>(group: &[T; 64], is: impl Fn(T) -> bool) -> u64 {
-    packed(&group.map(|value| u8::from(is(value))))
+fn mask<T: Copy>(group: &[T; 64], predicate: impl Fn(T) -> bool) -> u64 {
+    pack_bits(&group.map(|value| u8::from(predicate(value))))
 }

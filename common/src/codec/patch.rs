@@ -12,38 +12,38 @@ mod sparse;
 
 use super::error::CodecError;
 use super::kind::Codec;
-use sparse::Sparse;
+use sparse::SparsePatch;
 
 /// The least share of the values that there are patches for, in millionths: one of each block.
-pub const SHARE_MIN: u32 = 15_625;
+pub const MILLIONTHS_MIN: u32 = 15_625;
 
 /// How patches are written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Patch(Kind);
+pub struct Patch(PatchKind);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Kind {
-    Sparse(Sparse),
+enum PatchKind {
+    Sparse(SparsePatch),
     Quantized,
 }
 
 impl Patch {
     /// The patches for values in this codec, if it has any: int4, and top-k with at least one value of each block.
-    pub fn of(codec: Codec) -> Option<Self> {
+    pub fn for_codec(codec: Codec) -> Option<Self> {
         match codec {
-            Codec::TopK { share } if share.in_millionths() >= SHARE_MIN => {
-                Some(Self(Kind::Sparse(Sparse { share })))
+            Codec::TopK { share: fraction } if fraction.as_millionths() >= MILLIONTHS_MIN => {
+                Some(Self(PatchKind::Sparse(SparsePatch { fraction })))
             }
-            Codec::Int4 => Some(Self(Kind::Quantized)),
+            Codec::Int4 => Some(Self(PatchKind::Quantized)),
             _ => None,
         }
     }
 
     /// Bytes of the patch of a slice of this many values.
-    pub fn bytes(self, values: u64) -> u64 {
+    pub fn bytes(self, len: u64) -> u64 {
         match self.0 {
-            Kind::Sparse(sparse) => sparse.bytes(values),
-            Kind::Quantized => super::int4::bytes(values),
+            PatchKind::Sparse(sparse) => sparse.bytes(len),
+            PatchKind::Quantized => super::int4::encoded_bytes(len),
         }
     }
 
@@ -55,8 +55,8 @@ impl Patch {
     pub fn write(self, values: &[f32], reference: &mut [f32], out: &mut Vec<u8>) {
         assert_eq!(values.len(), reference.len(), "values and their reference");
         match self.0 {
-            Kind::Sparse(sparse) => sparse.write(values, reference, out),
-            Kind::Quantized => quantized::write(values, reference, out),
+            PatchKind::Sparse(sparse) => sparse.write(values, reference, out),
+            PatchKind::Quantized => quantized::write(values, reference, out),
         }
     }
 
@@ -67,11 +67,16 @@ impl Patch {
     pub fn check(self, bytes: &[u8], values: usize) -> Result<(), CodecError> {
         let expected = self.bytes(values as u64);
         if bytes.len() as u64 != expected {
-            return Err(CodecError::Length { codec: "a patch", values, expected, found: bytes.len() });
+            return Err(CodecError::LengthMismatch {
+                codec: "a patch",
+                values,
+                expected,
+                found: bytes.len(),
+            });
         }
         match self.0 {
-            Kind::Sparse(sparse) => sparse.check(bytes, values),
-            Kind::Quantized => quantized::check(bytes, values),
+            PatchKind::Sparse(sparse) => sparse.check(bytes, values),
+            PatchKind::Quantized => quantized::check(bytes, values),
         }
     }
 
@@ -82,8 +87,8 @@ impl Patch {
     pub fn apply(self, bytes: &[u8], slice: &mut [f32]) -> Result<(), CodecError> {
         self.check(bytes, slice.len())?;
         match self.0 {
-            Kind::Sparse(sparse) => sparse.apply(bytes, slice),
-            Kind::Quantized => quantized::apply(bytes, slice),
+            PatchKind::Sparse(sparse) => sparse.apply(bytes, slice),
+            PatchKind::Quantized => quantized::apply(bytes, slice),
         }
     }
 }

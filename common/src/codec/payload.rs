@@ -5,20 +5,20 @@
 
 use std::ops::Range;
 
-use super::{Chosen, Codec, CodecError, Rounding, bf16, f16, int8, plain, words};
+use super::{Codec, CodecError, PreparedCodec, Rounding, bf16, f16, int8, plain, words};
 use crate::placement::BLOCK;
 
 /// Bytes that precede a slice whose length does not follow from its number of values.
 const LENGTH_BYTES: usize = size_of::<u64>();
-const ALONE: &str = "a plan has no codec for values that needs more than those";
+const STATELESS_CODEC_REQUIRED: &str = "a plan has no codec for values that needs more than those";
 
 /// The layout of a slice in which each value has bytes of its own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Pieces {
+pub struct FixedWidthLayout {
     /// Bytes that precede those of all values.
-    pub head: usize,
+    pub header_bytes: usize,
     /// Bytes of each value.
-    pub value: usize,
+    pub element_bytes: usize,
 }
 
 impl Codec {
@@ -40,7 +40,7 @@ impl Codec {
     /// # Panics
     /// If this codec cannot encode values by themselves.
     pub fn encode_alone(self, values: &[f32], out: &mut Vec<u8>) {
-        let bytes = self.fixed_bytes(values.len() as u64).expect(ALONE);
+        let bytes = self.fixed_bytes(values.len() as u64).expect(STATELESS_CODEC_REQUIRED);
         out.resize(usize::try_from(bytes).expect("an encoded slice is in memory"), 0);
         self.encode_piece(values, 0, values.len(), out);
     }
@@ -51,22 +51,26 @@ impl Codec {
     /// # Panics
     /// If this codec cannot encode values by themselves, `at` is not a multiple of 64, or `out` is not as
     /// long as the slice's bytes.
-    pub fn encode_piece(self, values: &[f32], at: usize, of: usize, out: &mut [u8]) {
-        assert_eq!(Some(out.len() as u64), self.fixed_bytes(of as u64), "bytes of {of} values in {self}");
-        let chosen = match self {
-            Self::F32 => Chosen::F32,
-            Self::Bf16 => Chosen::Bf16,
-            Self::F16 => Chosen::F16,
-            Self::Int8 { rounding: Rounding::Nearest } => Chosen::Int8 { dither: None },
+    pub fn encode_piece(self, values: &[f32], offset: usize, slice_len: usize, out: &mut [u8]) {
+        assert_eq!(
+            Some(out.len() as u64),
+            self.fixed_bytes(slice_len as u64),
+            "bytes of {slice_len} values in {self}"
+        );
+        let prepared = match self {
+            Self::F32 => PreparedCodec::F32,
+            Self::Bf16 => PreparedCodec::Bf16,
+            Self::F16 => PreparedCodec::F16,
+            Self::Int8 { rounding: Rounding::Nearest } => PreparedCodec::Int8 { dither: None },
             Self::Int8 { rounding: Rounding::Stochastic }
             | Self::TopK { .. }
             | Self::Sign
             | Self::Factors
             | Self::Int4 => {
-                unreachable!("{ALONE}")
+                unreachable!("{STATELESS_CODEC_REQUIRED}")
             }
         };
-        chosen.encode_piece((0, of), at, values, None, out);
+        prepared.encode_part((0, slice_len), offset, values, None, out);
     }
 
     /// Appends to a payload a slice that has been encoded already.
@@ -79,7 +83,7 @@ impl Codec {
 
     /// Bytes of a payload of slices with this many values each: the fewest and the most.
     pub fn payload_bytes(self, slices: impl IntoIterator<Item = u64>) -> (u64, u64) {
-        let (mut least, mut most) = (0_u64, 0_u64);
+        let (mut min, mut max) = (0_u64, 0_u64);
         for values in slices {
             let (shortest, longest) = match self.fixed_bytes(values) {
                 Some(bytes) => (bytes, bytes),
@@ -88,9 +92,9 @@ impl Codec {
                     (length, length.saturating_add(self.bytes_max(values)))
                 }
             };
-            (least, most) = (least.saturating_add(shortest), most.saturating_add(longest));
+            (min, max) = (min.saturating_add(shortest), max.saturating_add(longest));
         }
-        (least, most)
+        (min, max)
     }
 
     /// Decodes a payload of slices with this many values each into `out`, end to end.
@@ -107,11 +111,11 @@ impl Codec {
         out: &mut [f32],
     ) -> Result<(), CodecError> {
         let mut end = 0;
-        let places = slices.into_iter().map(|values| {
+        let ranges = slices.into_iter().map(|values| {
             end += values;
             end - values..end
         });
-        self.decode_places(places, bytes, out)?;
+        self.decode_places(ranges, bytes, out)?;
         assert_eq!(end, out.len(), "every value has its place in a slice");
         Ok(())
     }
@@ -123,15 +127,15 @@ impl Codec {
     }
 
     /// The layout of a slice of this many values, if each value has bytes of its own.
-    pub fn pieces(self, values: usize) -> Option<Pieces> {
-        let (head, value) = match self {
+    pub fn pieces(self, values: usize) -> Option<FixedWidthLayout> {
+        let (header_bytes, element_bytes) = match self {
             Self::F32 => (0, plain::BYTES),
             Self::Bf16 => (0, bf16::BYTES),
             Self::F16 => (0, f16::BYTES),
             Self::Int8 { .. } => (int8::scale_bytes(values), 1),
             Self::TopK { .. } | Self::Sign | Self::Factors | Self::Int4 => return None,
         };
-        Some(Pieces { head, value })
+        Some(FixedWidthLayout { header_bytes, element_bytes })
     }
 
     /// Decodes a payload of slices that belong in these places of `out`.
@@ -143,59 +147,60 @@ impl Codec {
     /// If a place is not in `out`.
     pub fn decode_places(
         self,
-        places: impl IntoIterator<Item = Range<usize>>,
+        ranges: impl IntoIterator<Item = Range<usize>>,
         mut bytes: &[u8],
         out: &mut [f32],
     ) -> Result<(), CodecError> {
-        for place in places {
-            let (slice, rest) = self.first_slice(place.len(), bytes)?;
-            self.decode(slice, &mut out[place])?;
+        for range in ranges {
+            let (slice, rest) = self.split_first_slice(range.len(), bytes)?;
+            self.decode(slice, &mut out[range])?;
             bytes = rest;
         }
         match bytes.is_empty() {
             true => Ok(()),
-            false => Err(CodecError::Payload { expected: 0, found: bytes.len() }),
+            false => Err(CodecError::TruncatedPayload { expected: 0, found: bytes.len() }),
         }
     }
 
     /// The bytes of the first slice, which has this many values, and those after it.
-    fn first_slice(self, values: usize, bytes: &[u8]) -> Result<(&[u8], &[u8]), CodecError> {
+    fn split_first_slice(self, values: usize, bytes: &[u8]) -> Result<(&[u8], &[u8]), CodecError> {
         let (expected, bytes) = match self.fixed_bytes(values as u64) {
             Some(expected) => (expected, bytes),
             None => {
-                let short = CodecError::Payload { expected: LENGTH_BYTES as u64, found: bytes.len() };
+                let short =
+                    CodecError::TruncatedPayload { expected: LENGTH_BYTES as u64, found: bytes.len() };
                 let (length, rest) = bytes.split_first_chunk().ok_or(short)?;
                 (u64::from_le_bytes(*length), rest)
             }
         };
         let split = usize::try_from(expected).ok().and_then(|expected| bytes.split_at_checked(expected));
-        split.ok_or(CodecError::Payload { expected, found: bytes.len() })
+        split.ok_or(CodecError::TruncatedPayload { expected, found: bytes.len() })
     }
 }
 
-impl Chosen {
+impl PreparedCodec {
     /// Writes the values from number `at` of a slice to their places among its bytes. The slice has `of`
     /// values and begins at value `start` of its variable. What is lost of each value goes into `residual`.
     ///
     /// # Panics
     /// If slices in this codec have no [`pieces`](Codec::pieces), `start` or `at` is not a multiple of 64,
     /// the values have no room in `out`, or `residual` is not as long as they are or the codec has no bias.
-    pub fn encode_piece(
+    pub fn encode_part(
         &self,
-        (start, of): (u64, usize),
-        at: usize,
+        (start, slice_len): (u64, usize),
+        offset: usize,
         values: &[f32],
         residual: Option<&mut [f32]>,
         out: &mut [u8],
     ) {
         assert!(start.is_multiple_of(BLOCK), "slices start at multiples of {BLOCK}");
-        assert!(at.is_multiple_of(BLOCK as usize), "parts of a slice start at multiples of {BLOCK}");
+        assert!(offset.is_multiple_of(BLOCK as usize), "parts of a slice start at multiples of {BLOCK}");
         match *self {
-            Self::Int8 { dither } => int8::write(values, (start, of), at, dither, residual, out),
+            Self::Int8 { dither } => int8::write(values, (start, slice_len), offset, dither, residual, out),
             _ if residual.is_some() => unreachable!("this codec has no bias"),
-            Self::F32 => plain::write(values, words::place(out, at, values.len())),
-            Self::Bf16 => bf16::narrow_all(values, words::place(out, at, values.len())),
-            Self::F16 => f16::write(values, words::place(out, at, values.len())),
+            Self::F32 => plain::write(values, words::range_mut(out, offset, values.len())),
+            Self::Bf16 => bf16::narrow_all(values, words::range_mut(out, offset, values.len())),
+            Self::F16 => f16::write(values, words::range_mut(out, offset, values.len())),
             Self::TopK { .. } | Self::Sign { .. } | Self::Factors | Self::Int4 => {
                 unreachable!("slices in this codec have no pieces")
             }
@@ -206,7 +211,7 @@ impl Chosen {
     /// there each value minus what is decoded of it. `codec` is the one that this was chosen for.
     ///
     /// # Panics
-    /// As [`Chosen::encode_with_residual`].
+    /// As [`PreparedCodec::encode_with_residual`].
     pub fn append(
         &self,
         codec: Codec,
@@ -214,7 +219,7 @@ impl Chosen {
         residual: Option<&mut [f32]>,
         out: &mut Vec<u8>,
     ) {
-        let begins = out.len();
+        let header_offset = out.len();
         let has_length = codec.fixed_bytes(values.len() as u64).is_none();
         if has_length {
             out.extend_from_slice(&[0; LENGTH_BYTES]);
@@ -224,26 +229,26 @@ impl Chosen {
             None => self.encode(start, values, out),
         }
         if has_length {
-            let length = (out.len() - begins - LENGTH_BYTES) as u64;
-            out[begins..][..LENGTH_BYTES].copy_from_slice(&length.to_le_bytes());
+            let length = (out.len() - header_offset - LENGTH_BYTES) as u64;
+            out[header_offset..][..LENGTH_BYTES].copy_from_slice(&length.to_le_bytes());
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::Scratch;
+    use super::super::CodecScratch;
     use super::*;
-    use crate::rng::Purpose;
+    use crate::rng::RngPurpose;
 
     /// Three slices of one variable, encoded with their residuals.
     fn payload(codec: Codec, values: &[f32], residual: &mut [f32]) -> Vec<u8> {
-        let purpose = Purpose::PushRounding { source: 0, variable: 0, step: 0 };
-        let chosen = codec.prepare(values, 1, purpose, &mut Scratch::default());
+        let purpose = RngPurpose::PushRounding { source: 0, variable: 0, step: 0 };
+        let prepared = codec.prepare(values, 1, purpose, &mut CodecScratch::default());
         let mut bytes = Vec::new();
         for range in [0..64, 64..320, 320..values.len()] {
             let slice = (range.start as u64, &values[range.clone()]);
-            chosen.append(codec, slice, Some(&mut residual[range]), &mut bytes);
+            prepared.append(codec, slice, Some(&mut residual[range]), &mut bytes);
         }
         bytes
     }
@@ -253,13 +258,13 @@ mod tests {
     }
 
     #[test]
-    fn what_is_decoded_and_the_residual_are_what_was_encoded() {
+    fn decoded_plus_residual_equals_the_input() {
         let values = values();
         for codec in Codec::all() {
             let mut residual = vec![f32::NAN; values.len()];
             let bytes = payload(codec, &values, &mut residual);
-            let (least, most) = codec.payload_bytes([64, 256, 80]);
-            assert!((least..=most).contains(&(bytes.len() as u64)), "{codec}");
+            let (min, max) = codec.payload_bytes([64, 256, 80]);
+            assert!((min..=max).contains(&(bytes.len() as u64)), "{codec}");
             let mut decoded = vec![0.0; values.len()];
             codec.decode_payload([64, 256, 80], &bytes, &mut decoded).unwrap();
             for ((value, decoded), residual) in values.iter().zip(&decoded).zip(&residual) {
@@ -269,11 +274,11 @@ mod tests {
     }
 
     #[test]
-    fn pieces_of_a_slice_that_is_written_by_itself_are_the_bytes_of_the_whole() {
+    fn encoding_in_parts_matches_encoding_the_whole_slice() {
         let values = values();
         for codec in Codec::all().into_iter().filter(|codec| codec.is_for_values_alone()) {
             let mut expected = Vec::new();
-            codec.prepare(&values, 1, Purpose::Delivery, &mut Scratch::default()).encode(
+            codec.prepare(&values, 1, RngPurpose::Delivery, &mut CodecScratch::default()).encode(
                 0,
                 &values,
                 &mut expected,
@@ -292,14 +297,14 @@ mod tests {
     }
 
     #[test]
-    fn slices_in_another_order_are_decoded_into_their_places() {
+    fn reordered_slices_decode_into_their_ranges() {
         let values = values();
         for codec in Codec::all() {
-            let purpose = Purpose::PushRounding { source: 0, variable: 0, step: 0 };
-            let chosen = codec.prepare(&values, 1, purpose, &mut Scratch::default());
+            let purpose = RngPurpose::PushRounding { source: 0, variable: 0, step: 0 };
+            let prepared = codec.prepare(&values, 1, purpose, &mut CodecScratch::default());
             let (ranges, mut bytes) = ([320..400, 0..64, 64..320], Vec::new());
             for range in ranges.clone() {
-                chosen.append(codec, (range.start as u64, &values[range]), None, &mut bytes);
+                prepared.append(codec, (range.start as u64, &values[range]), None, &mut bytes);
             }
             let mut expected = vec![0.0; values.len()];
             let in_order = payload(codec, &values, &mut vec![0.0; values.len()]);
@@ -311,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn a_payload_that_is_too_short_or_too_long_is_refused() {
+    fn payload_of_wrong_length_is_rejected() {
         let values = values();
         for codec in Codec::all() {
             let mut bytes = payload(codec, &values, &mut vec![0.0; values.len()]);

@@ -8,7 +8,7 @@ pub const BYTES: usize = 4;
 
 /// Appends the values to `out`.
 pub fn encode(values: &[f32], out: &mut Vec<u8>) {
-    write(values, words::room(values, out));
+    write(values, words::append_zeroed(values, out));
 }
 
 /// Writes each value's bytes.
@@ -22,8 +22,8 @@ pub(super) fn write(values: &[f32], words: &mut [[u8; BYTES]]) {
 ///
 /// # Errors
 /// If their number is another one.
-pub fn check(bytes: &[u8], values: usize) -> Result<(), CodecError> {
-    words::check::<BYTES>("f32", bytes, values)
+pub fn check(bytes: &[u8], len: usize) -> Result<(), CodecError> {
+    words::check::<BYTES>("f32", bytes, len)
 }
 
 /// Writes all values into `out`.
@@ -32,13 +32,13 @@ pub fn check(bytes: &[u8], values: usize) -> Result<(), CodecError> {
 /// As [`check`]; then `out` is as it was.
 pub fn decode(bytes: &[u8], out: &mut [f32]) -> Result<(), CodecError> {
     check(bytes, out.len())?;
-    part(bytes, 0, out);
+    decode_part(bytes, 0, out);
     Ok(())
 }
 
 /// Writes the values from number `start` into `out`, of bytes that have passed [`check`].
-pub(super) fn part(bytes: &[u8], start: usize, out: &mut [f32]) {
-    for (value, &word) in out.iter_mut().zip(words::from::<BYTES>(bytes, start)) {
+pub(super) fn decode_part(bytes: &[u8], start: usize, out: &mut [f32]) {
+    for (value, &word) in out.iter_mut().zip(words::starting_at::<BYTES>(bytes, start)) {
         *value = f32::from_le_bytes(word);
     }
 }
@@ -48,7 +48,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_bit_is_kept() {
+    fn round_trip_is_bitwise_identical() {
         let values = [0.0, -0.0, 1.5, f32::MIN_POSITIVE / 8.0, f32::INFINITY, f32::from_bits(0xffc1_2345)];
         let (mut bytes, mut decoded) = (vec![7], [1.0; 6]);
         encode(&values, &mut bytes);

@@ -8,7 +8,7 @@
 
 /// Bits of a number that are written as they are, for gaps of what is kept with probability `millionths /
 /// 1,000,000`.
-pub(super) fn parameter(millionths: u32) -> u32 {
+pub(super) fn optimal_parameter(millionths: u32) -> u32 {
     let (mut power, mut bits) = (1.0 - f64::from(millionths.max(1)) / 1e6, 0);
     while power > 0.618_033_988_749_894_9 {
         (power, bits) = (power * power, bits + 1);
@@ -18,7 +18,7 @@ pub(super) fn parameter(millionths: u32) -> u32 {
 
 /// Appends numbers to bytes.
 #[derive(Debug)]
-pub(super) struct Writer<'a> {
+pub(super) struct RiceWriter<'a> {
     out: &'a mut Vec<u8>,
     /// Fewer than 32 bits that have not been appended, the first lowest.
     bits: u64,
@@ -26,23 +26,23 @@ pub(super) struct Writer<'a> {
     parameter: u32,
 }
 
-impl<'a> Writer<'a> {
+impl<'a> RiceWriter<'a> {
     pub(super) fn new(out: &'a mut Vec<u8>, parameter: u32) -> Self {
         Self { out, bits: 0, count: 0, parameter }
     }
 
-    pub(super) fn number(&mut self, number: u64) {
+    pub(super) fn write_number(&mut self, number: u64) {
         let mut ones = number >> self.parameter;
         while ones > 31 {
-            self.put(u64::from(u32::MAX), 32);
+            self.write_bits(u64::from(u32::MAX), 32);
             ones -= 32;
         }
-        self.put((1 << ones) - 1, ones as u32 + 1);
-        self.put(number & ((1 << self.parameter) - 1), self.parameter);
+        self.write_bits((1 << ones) - 1, ones as u32 + 1);
+        self.write_bits(number & ((1 << self.parameter) - 1), self.parameter);
     }
 
     /// At most 32 bits.
-    fn put(&mut self, bits: u64, count: u32) {
+    fn write_bits(&mut self, bits: u64, count: u32) {
         self.bits |= bits << self.count;
         self.count += count;
         if self.count >= 32 {
@@ -60,50 +60,50 @@ impl<'a> Writer<'a> {
 
 /// Takes numbers from bytes.
 #[derive(Clone, Debug)]
-pub(super) struct Reader<'a> {
+pub(super) struct RiceReader<'a> {
     bytes: &'a [u8],
     /// Bits taken of the first byte; fewer than 8.
-    taken: u32,
+    bit_offset: u32,
     parameter: u32,
 }
 
-impl<'a> Reader<'a> {
+impl<'a> RiceReader<'a> {
     pub(super) fn new(bytes: &'a [u8], parameter: u32) -> Self {
-        Self { bytes, taken: 0, parameter }
+        Self { bytes, bit_offset: 0, parameter }
     }
 
     /// The next number, if the bytes hold one. What is too large for u64 is its largest.
-    pub(super) fn number(&mut self) -> Option<u64> {
+    pub(super) fn read_number(&mut self) -> Option<u64> {
         let (bits, count) = self.peek();
         let ones = bits.trailing_ones();
         // Most numbers are looked at once.
         if ones + 1 + self.parameter <= count.min(57) {
-            self.take(ones + 1 + self.parameter);
+            self.consume_bits(ones + 1 + self.parameter);
             return Some(self.join(u64::from(ones), bits >> (ones + 1)));
         }
-        self.long_number()
+        self.read_long_number()
     }
 
-    fn long_number(&mut self) -> Option<u64> {
+    fn read_long_number(&mut self) -> Option<u64> {
         let mut ones = 0_u64;
         loop {
             let (bits, count) = self.peek();
             let found = bits.trailing_ones().min(count);
             ones += u64::from(found);
             if found < count {
-                self.take(found + 1);
+                self.consume_bits(found + 1);
                 break;
             }
             if count == 0 {
                 return None;
             }
-            self.take(count);
+            self.consume_bits(count);
         }
         let (bits, count) = self.peek();
         if count < self.parameter {
             return None;
         }
-        self.take(self.parameter);
+        self.consume_bits(self.parameter);
         Some(self.join(ones, bits))
     }
 
@@ -119,19 +119,19 @@ impl<'a> Reader<'a> {
             Some(word) => u64::from_le_bytes(*word),
             None => self.bytes.iter().rev().fold(0, |word, &byte| word << 8 | u64::from(byte)),
         };
-        (word >> self.taken, 8 * self.bytes.len().min(8) as u32 - self.taken)
+        (word >> self.bit_offset, 8 * self.bytes.len().min(8) as u32 - self.bit_offset)
     }
 
-    fn take(&mut self, count: u32) {
-        let taken = self.taken + count;
+    fn consume_bits(&mut self, count: u32) {
+        let taken = self.bit_offset + count;
         self.bytes = &self.bytes[(taken / 8) as usize..];
-        self.taken = taken % 8;
+        self.bit_offset = taken % 8;
     }
 
     /// What is left: the bits that fill a byte that was begun, and the bytes after it.
-    pub(super) fn rest(&self) -> (u8, &'a [u8]) {
+    pub(super) fn remaining(&self) -> (u8, &'a [u8]) {
         match self.bytes {
-            [begun, rest @ ..] if self.taken > 0 => (begun >> self.taken, rest),
+            [partial_byte, rest @ ..] if self.bit_offset > 0 => (partial_byte >> self.bit_offset, rest),
             rest => (0, rest),
         }
     }
@@ -144,17 +144,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bits_are_where_the_format_says() {
+    fn bit_layout_matches_the_format() {
         let mut bytes = vec![9];
-        let mut writer = Writer::new(&mut bytes, 2);
-        [5, 0, 3].into_iter().for_each(|number| writer.number(number));
+        let mut writer = RiceWriter::new(&mut bytes, 2);
+        [5, 0, 3].into_iter().for_each(|number| writer.write_number(number));
         writer.finish();
         // From the lowest bit: 5 = 1 0 1 0, 0 = 0 0 0, 3 = 0 1 1.
         assert_eq!(bytes, [9, 0b0000_0101, 0b0000_0011]);
     }
 
     #[test]
-    fn parameters_are_the_cheapest() {
+    fn parameter_minimizes_the_expected_length() {
         for millionths in [1, 10, 100, 1_000, 10_000, 30_000, 100_000, 250_000, 500_000, 900_000, 1_000_000] {
             let p = f64::from(millionths) / 1e6;
             // The mean of 1 + b + (gap >> b) over a geometric distribution.
@@ -163,40 +163,40 @@ mod tests {
                 1.0 + f64::from(b) + still / (1.0 - still)
             };
             let best = (0..40).min_by(|&a, &b| cost(a).total_cmp(&cost(b))).unwrap();
-            assert_eq!(parameter(millionths), best, "{millionths} millionths");
+            assert_eq!(optimal_parameter(millionths), best, "{millionths} millionths");
         }
-        assert!(parameter(0) == parameter(1) && parameter(1) <= 20);
+        assert!(optimal_parameter(0) == optimal_parameter(1) && optimal_parameter(1) <= 20);
     }
 
     proptest! {
         #[test]
-        fn numbers_come_back(numbers in prop::collection::vec((0_u64..1 << 30, 0_u32..30), 0..100), parameter in 0_u32..=20) {
+        fn numbers_round_trip(numbers in prop::collection::vec((0_u64..1 << 30, 0_u32..30), 0..100), parameter in 0_u32..=20) {
             // Of all sizes; but none is so large that it takes more than a few hundred ones.
             let numbers: Vec<u64> =
                 numbers.iter().map(|&(x, shift)| (x >> shift).min(500 << parameter)).collect();
             let mut bytes = Vec::new();
-            let mut writer = Writer::new(&mut bytes, parameter);
-            numbers.iter().for_each(|&number| writer.number(number));
+            let mut writer = RiceWriter::new(&mut bytes, parameter);
+            numbers.iter().for_each(|&number| writer.write_number(number));
             writer.finish();
             let bits: u64 = numbers.iter().map(|x| (x >> parameter) + 1 + u64::from(parameter)).sum();
             prop_assert_eq!(bytes.len() as u64, bits.div_ceil(8));
-            let mut reader = Reader::new(&bytes, parameter);
+            let mut reader = RiceReader::new(&bytes, parameter);
             for number in &numbers {
-                prop_assert_eq!(reader.number(), Some(*number));
+                prop_assert_eq!(reader.read_number(), Some(*number));
             }
-            prop_assert_eq!(reader.rest(), (0, &[][..]));
+            prop_assert_eq!(reader.remaining(), (0, &[][..]));
             if let Some((_, cut)) = bytes.split_last() {
-                let mut reader = Reader::new(&bytes[..cut.len()], parameter);
-                let found = numbers.iter().take_while(|_| reader.number().is_some()).count();
+                let mut reader = RiceReader::new(&bytes[..cut.len()], parameter);
+                let found = numbers.iter().take_while(|_| reader.read_number().is_some()).count();
                 prop_assert!(found < numbers.len());
             }
         }
 
         #[test]
-        fn any_bytes_end(bytes in prop::collection::vec(any::<u8>(), 0..200), ones: bool, parameter in 0_u32..=20) {
+        fn reading_arbitrary_bytes_terminates(bytes in prop::collection::vec(any::<u8>(), 0..200), ones: bool, parameter in 0_u32..=20) {
             let bytes = if ones { vec![0xff; bytes.len()] } else { bytes };
-            let mut reader = Reader::new(&bytes, parameter);
-            let found = std::iter::from_fn(|| reader.number()).count();
+            let mut reader = RiceReader::new(&bytes, parameter);
+            let found = std::iter::from_fn(|| reader.read_number()).count();
             prop_assert!(found <= 8 * bytes.len());
         }
     }

@@ -2,98 +2,98 @@
 //!
 //! Of equal ones those of lower index are kept.
 
-use super::Scratch;
-use super::kind::Share;
+use super::CodecScratch;
+use super::kind::TopKFraction;
 
 /// Samples that a variable's magnitudes are guessed from, and how many times as many values a variable must
 /// have for that to pay.
 const SAMPLES: usize = 1024;
-const PAYS: usize = 4;
+const ELEMENTS_PER_SAMPLE_MIN: usize = 4;
 
 /// Which values of a variable are kept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Kept {
+pub struct TopKSelection {
     /// The least magnitude that is kept, as the bits of an f32: their order is that of the magnitudes, with
     /// NaN last.
-    least: u32,
+    threshold: u32,
     /// Values of exactly that magnitude are kept before this index.
     ties_end: u64,
 }
 
-impl Kept {
+impl TopKSelection {
     /// Every value.
-    pub const ALL: Self = Self { least: 0, ties_end: u64::MAX };
+    pub const ALL: Self = Self { threshold: 0, ties_end: u64::MAX };
 
-    /// Calls `each` with the index within the slice of every value that is kept, in order. The slice begins
+    /// Calls `for_each_index` with the index within the slice of every value that is kept, in order. The slice begins
     /// at value `start` of its variable.
-    pub(super) fn each(self, values: &[f32], start: u64, mut each: impl FnMut(usize)) {
-        large(values, self.least, |index| {
-            if start + (index as u64) < self.ties_end || magnitude(values[index]) > self.least {
-                each(index);
+    pub(super) fn for_each_index(self, values: &[f32], start: u64, mut visit: impl FnMut(usize)) {
+        for_each_at_least(values, self.threshold, |index| {
+            if start + (index as u64) < self.ties_end || magnitude(values[index]) > self.threshold {
+                visit(index);
             }
         });
     }
 }
 
 /// Chooses the share of the variable's values to be kept, and keeps a value that is not finite first of all.
-pub fn select(variable: &[f32], share: Share, scratch: &mut Scratch) -> Kept {
-    let keep = share.of(variable.len() as u64) as usize;
-    if keep == variable.len() {
-        return Kept::ALL;
+pub fn select(variable: &[f32], fraction: TopKFraction, scratch: &mut CodecScratch) -> TopKSelection {
+    let selected_count = fraction.selected_count(variable.len() as u64) as usize;
+    if selected_count == variable.len() {
+        return TopKSelection::ALL;
     }
     let magnitudes = &mut scratch.magnitudes;
     // This is reserved at once, so that a variable of this size allocates no more, however many candidates it
     // has.
     magnitudes.clear();
     magnitudes.reserve(variable.len());
-    let mut floor = guess(variable, keep, magnitudes);
-    gather(variable, floor, magnitudes);
-    if magnitudes.len() < keep {
+    let mut floor = estimate_threshold(variable, selected_count, magnitudes);
+    gather_candidates(variable, floor, magnitudes);
+    if magnitudes.len() < selected_count {
         floor = 0;
-        gather(variable, floor, magnitudes);
+        gather_candidates(variable, floor, magnitudes);
     }
-    let place = magnitudes.len() - keep;
-    let (_, &mut least, above) = magnitudes.select_nth_unstable(place);
-    let above = above.iter().filter(|&&magnitude| magnitude > least).count();
+    let pivot = magnitudes.len() - selected_count;
+    let (_, &mut threshold, above) = magnitudes.select_nth_unstable(pivot);
+    let above = above.iter().filter(|&&magnitude| magnitude > threshold).count();
     let (mut ties, found) =
-        (keep - above, magnitudes.iter().filter(|&&magnitude| magnitude == least).count());
+        (selected_count - above, magnitudes.iter().filter(|&&magnitude| magnitude == threshold).count());
     if ties == found {
-        return Kept { least, ties_end: u64::MAX };
+        return TopKSelection { threshold, ties_end: u64::MAX };
     }
     let mut ties_end = 0;
-    large(variable, least, |index| {
-        if ties > 0 && magnitude(variable[index]) == least {
+    for_each_at_least(variable, threshold, |index| {
+        if ties > 0 && magnitude(variable[index]) == threshold {
             (ties, ties_end) = (ties - 1, index as u64 + 1);
         }
     });
-    Kept { least, ties_end }
+    TopKSelection { threshold, ties_end }
 }
 
 /// A magnitude that probably at least `keep` values reach, and few others. It is the sample whose rank is
 /// three standard deviations below the one that it would have if the samples were a picture of the whole. A
 /// wrong guess costs time and nothing else.
-fn guess(variable: &[f32], keep: usize, scratch: &mut Vec<u32>) -> u32 {
-    if variable.len() < PAYS * SAMPLES {
+fn estimate_threshold(variable: &[f32], selected_count: usize, scratch: &mut Vec<u32>) -> u32 {
+    if variable.len() < ELEMENTS_PER_SAMPLE_MIN * SAMPLES {
         return 0;
     }
     // One sample from each part, at a changing place, since variables have rows and columns.
     let part = variable.len() / SAMPLES;
     scratch.clear();
     scratch.extend((0..SAMPLES).map(|i| {
-        let within = (i as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
-        magnitude(variable[i * part + (within as usize) % part])
+        let offset = (i as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
+        magnitude(variable[i * part + (offset as usize) % part])
     }));
-    let rank = keep as f64 * SAMPLES as f64 / variable.len() as f64;
+    let rank = selected_count as f64 * SAMPLES as f64 / variable.len() as f64;
     let rank = (rank + 3.0 * rank.sqrt() + 4.0) as usize;
     if rank >= SAMPLES { 0 } else { *scratch.select_nth_unstable(SAMPLES - 1 - rank).1 }
 }
 
-fn gather(variable: &[f32], floor: u32, magnitudes: &mut Vec<u32>) {
+fn gather_candidates(variable: &[f32], floor: u32, magnitudes: &mut Vec<u32>) {
     magnitudes.clear();
     if floor == 0 {
         magnitudes.extend(variable.iter().map(|&value| magnitude(value)));
     } else {
-        large(variable, floor, |index| magnitudes.push(magnitude(variable[index])));
+        for_each_at_least(variable, floor, |index| magnitudes.push(magnitude(variable[index])));
     }
 }
 
@@ -101,21 +101,21 @@ fn magnitude(value: f32) -> u32 {
     value.abs().to_bits()
 }
 
-/// Calls `each` with the index of every value of at least this magnitude, in order.
-fn large(values: &[f32], least: u32, mut each: impl FnMut(usize)) {
+/// Calls `for_each_index` with the index of every value of at least this magnitude, in order.
+fn for_each_at_least(values: &[f32], threshold: u32, mut visit: impl FnMut(usize)) {
     let (groups, rest) = values.as_chunks::<64>();
     // As signed numbers, which SSE2 can compare; without the sign they are in the same order.
-    let below = least as i32 - 1;
+    let below = threshold as i32 - 1;
     for (i, group) in groups.iter().enumerate() {
         let mut mask = super::mask(group, |value| magnitude(value) as i32 > below);
         while mask != 0 {
-            each(i * 64 + mask.trailing_zeros() as usize);
+            visit(i * 64 + mask.trailing_zeros() as usize);
             mask &= mask - 1;
         }
     }
     for (i, &value) in rest.iter().enumerate() {
-        if magnitude(value) >= least {
-            each(groups.len() * 64 + i);
+        if magnitude(value) >= threshold {
+            visit(groups.len() * 64 + i);
         }
     }
 }
@@ -124,37 +124,37 @@ fn large(values: &[f32], least: u32, mut each: impl FnMut(usize)) {
 mod tests {
     use proptest::prelude::*;
 
-    use super::super::conformance::numbers;
+    use super::super::conformance::sample_values;
     use super::*;
 
-    fn share(millionths: u32) -> Share {
-        Share::millionths(millionths).unwrap()
+    fn fraction(millionths: u32) -> TopKFraction {
+        TopKFraction::from_millionths(millionths).unwrap()
     }
 
-    fn kept(variable: &[f32], share: Share, scratch: &mut Scratch) -> Vec<usize> {
+    fn selected_indices(variable: &[f32], fraction: TopKFraction, scratch: &mut CodecScratch) -> Vec<usize> {
         let mut indices = Vec::new();
-        select(variable, share, scratch).each(variable, 0, |index| indices.push(index));
+        select(variable, fraction, scratch).for_each_index(variable, 0, |index| indices.push(index));
         indices
     }
 
     /// All of them in order, NaN first, equal ones by their index.
-    fn oracle(variable: &[f32], share: Share) -> Vec<usize> {
+    fn oracle(variable: &[f32], fraction: TopKFraction) -> Vec<usize> {
         let mut order: Vec<usize> = (0..variable.len()).collect();
         let size = |i: usize| if variable[i].is_nan() { f64::INFINITY } else { f64::from(variable[i].abs()) };
         order.sort_by(|&a, &b| {
             let nan = variable[b].is_nan().cmp(&variable[a].is_nan());
             nan.then(size(b).total_cmp(&size(a))).then(a.cmp(&b))
         });
-        order.truncate(share.of(variable.len() as u64) as usize);
+        order.truncate(fraction.selected_count(variable.len() as u64) as usize);
         order.sort_unstable();
         order
     }
 
     #[test]
-    fn the_largest_are_kept_whatever_the_variable_looks_like() {
-        let mut scratch = Scratch::default();
+    fn largest_magnitudes_are_selected_for_any_distribution() {
+        let mut scratch = CodecScratch::default();
         for len in [1, 2, 63, 64, 65, 1_000, 5_000, 40_000] {
-            let normal = numbers(len as u64, len);
+            let normal = sample_values(len as u64, len);
             let mut sorted = normal.clone();
             sorted.sort_by(f32::total_cmp);
             // Those at the end are large: a guess from few samples is wrong.
@@ -164,8 +164,8 @@ mod tests {
             let nan = (0..len).map(|i| if i % 50 == 7 { f32::NAN } else { i as f32 }).collect();
             for variable in [normal, sorted, jump, rows, few, nan, vec![0.0; len], vec![-3.0; len]] {
                 for millionths in [1, 1_000, 10_000, 100_000, 500_000, 999_000, 1_000_000] {
-                    let found = kept(&variable, share(millionths), &mut scratch);
-                    let expected = oracle(&variable, share(millionths));
+                    let found = selected_indices(&variable, fraction(millionths), &mut scratch);
+                    let expected = oracle(&variable, fraction(millionths));
                     assert!(
                         found == expected,
                         "{millionths} millionths of {len}: {found:?}, not {expected:?}"
@@ -176,22 +176,28 @@ mod tests {
     }
 
     #[test]
-    fn of_equal_magnitudes_the_first_are_kept() {
+    fn ties_go_to_the_lowest_index() {
         let variable = [1.0, -2.0, 2.0, 0.5, -2.0, 3.0, 2.0, 0.0, 0.0, 0.0];
-        assert_eq!(kept(&variable, share(100_000), &mut Scratch::default()), [5]);
-        assert_eq!(kept(&variable, share(300_000), &mut Scratch::default()), [1, 2, 5]);
-        assert_eq!(kept(&variable, share(700_000), &mut Scratch::default()), [0, 1, 2, 3, 4, 5, 6]);
-        assert_eq!(kept(&variable, share(800_000), &mut Scratch::default()), [0, 1, 2, 3, 4, 5, 6, 7]);
+        assert_eq!(selected_indices(&variable, fraction(100_000), &mut CodecScratch::default()), [5]);
+        assert_eq!(selected_indices(&variable, fraction(300_000), &mut CodecScratch::default()), [1, 2, 5]);
+        assert_eq!(
+            selected_indices(&variable, fraction(700_000), &mut CodecScratch::default()),
+            [0, 1, 2, 3, 4, 5, 6]
+        );
+        assert_eq!(
+            selected_indices(&variable, fraction(800_000), &mut CodecScratch::default()),
+            [0, 1, 2, 3, 4, 5, 6, 7]
+        );
     }
 
     #[test]
-    fn memory_is_taken_once() {
-        let mut scratch = Scratch::default();
-        kept(&numbers(1, 20_000), share(10_000), &mut scratch);
+    fn scratch_is_allocated_once() {
+        let mut scratch = CodecScratch::default();
+        selected_indices(&sample_values(1, 20_000), fraction(10_000), &mut scratch);
         let (memory, size) = (scratch.magnitudes.as_ptr(), scratch.magnitudes.capacity());
         for (seed, len) in [(2, 20_000), (3, 100), (4, 20_000)] {
             for millionths in [1, 10_000, 900_000] {
-                kept(&numbers(seed, len), share(millionths), &mut scratch);
+                selected_indices(&sample_values(seed, len), fraction(millionths), &mut scratch);
             }
         }
         assert_eq!((scratch.magnitudes.as_ptr(), scratch.magnitudes.capacity()), (memory, size));
@@ -199,10 +205,10 @@ mod tests {
 
     proptest! {
         #[test]
-        fn as_many_are_kept_as_the_share_says(seed: u64, len in 1_usize..10_000, millionths in 1_u32..=1_000_000) {
-            let variable = numbers(seed, len);
-            let found = kept(&variable, share(millionths), &mut Scratch::default());
-            prop_assert_eq!(found, oracle(&variable, share(millionths)));
+        fn selection_matches_the_oracle_for_any_fraction(seed: u64, len in 1_usize..10_000, millionths in 1_u32..=1_000_000) {
+            let variable = sample_values(seed, len);
+            let found = selected_indices(&variable, fraction(millionths), &mut CodecScratch::default());
+            prop_assert_eq!(found, oracle(&variable, fraction(millionths)));
         }
     }
 }

@@ -8,13 +8,13 @@
 //! the scale as f32, then ceil(n / 8) bytes: a bit for each value, the lowest first, 1 for negative; 0 to fill the last
 //! ```
 //!
-//! A variable with a value that is not finite has [`NOT_FINITE`] for its scale, and is decoded to NaN
+//! A variable with a value that is not finite has [`NON_FINITE_SCALE`] for its scale, and is decoded to NaN
 //! throughout.
 
 use multiversion::multiversion;
 
 use super::error::CodecError;
-use super::{NOT_FINITE, is_scale};
+use super::{NON_FINITE_SCALE, is_valid_scale};
 
 /// Bytes of this many values.
 pub fn bytes(values: u64) -> u64 {
@@ -36,7 +36,7 @@ pub fn scale(variable: &[f32]) -> f32 {
     }
     // The maximum is for a variable without values.
     let mean = sums.iter().sum::<f64>() / variable.len().max(1) as f64;
-    if mean.is_finite() { mean as f32 } else { NOT_FINITE }
+    if mean.is_finite() { mean as f32 } else { NON_FINITE_SCALE }
 }
 
 /// Appends the encoding of a slice, given the [`scale`] of its variable.
@@ -45,16 +45,16 @@ pub fn encode(values: &[f32], scale: f32, out: &mut Vec<u8>) {
     out.extend_from_slice(&scale.to_le_bytes());
     let (groups, rest) = values.as_chunks::<64>();
     for group in groups {
-        out.extend_from_slice(&bits_of(group).to_le_bytes());
+        out.extend_from_slice(&pack_signs(group).to_le_bytes());
     }
     if !rest.is_empty() {
         let mut group = [0.0; 64];
         group[..rest.len()].copy_from_slice(rest);
-        out.extend_from_slice(&bits_of(&group).to_le_bytes()[..rest.len().div_ceil(8)]);
+        out.extend_from_slice(&pack_signs(&group).to_le_bytes()[..rest.len().div_ceil(8)]);
     }
 }
 
-fn bits_of(group: &[f32; 64]) -> u64 {
+fn pack_signs(group: &[f32; 64]) -> u64 {
     super::mask(group, |value| value < 0.0)
 }
 
@@ -77,15 +77,16 @@ pub fn encode_with_residual(values: &[f32], scale: f32, residual: &mut [f32], ou
 /// with 0.
 pub fn check(bytes: &[u8], values: usize) -> Result<(), CodecError> {
     let (found, expected) = (bytes.len(), self::bytes(values as u64));
-    let wrong = || CodecError::Length { codec: "sign", values, expected, found };
-    let (scale, signs) = bytes.split_first_chunk().filter(|_| found as u64 == expected).ok_or_else(wrong)?;
+    let invalid = || CodecError::LengthMismatch { codec: "sign", values, expected, found };
+    let (scale, signs) =
+        bytes.split_first_chunk().filter(|_| found as u64 == expected).ok_or_else(invalid)?;
     let scale = f32::from_le_bytes(*scale);
-    if !is_scale(scale, f32::MAX) {
-        return Err(CodecError::Scale { index: 0, bits: scale.to_bits() });
+    if !is_valid_scale(scale, f32::MAX) {
+        return Err(CodecError::InvalidScale { index: 0, bits: scale.to_bits() });
     }
     let used = values % 8;
     match signs.last() {
-        Some(last) if used > 0 && last >> used != 0 => Err(CodecError::Padding),
+        Some(last) if used > 0 && last >> used != 0 => Err(CodecError::NonZeroPadding),
         _ => Ok(()),
     }
 }
@@ -97,14 +98,14 @@ pub fn check(bytes: &[u8], values: usize) -> Result<(), CodecError> {
 pub fn decode(bytes: &[u8], out: &mut [f32]) -> Result<(), CodecError> {
     check(bytes, out.len())?;
     let (scale, signs) = bytes.split_first_chunk().expect("the bytes have been checked");
-    values_of(u32::from_le_bytes(*scale), signs, out);
+    unpack_signs(u32::from_le_bytes(*scale), signs, out);
     Ok(())
 }
 
 #[multiversion(targets("x86_64+avx512f", "x86_64+avx2"))]
-fn values_of(scale: u32, signs: &[u8], out: &mut [f32]) {
+fn unpack_signs(scale: u32, signs: &[u8], out: &mut [f32]) {
     #[inline(always)]
-    fn one(scale: u32, signs: u8, out: &mut [f32]) {
+    fn unpack_byte(scale: u32, signs: u8, out: &mut [f32]) {
         for (i, value) in out.iter_mut().enumerate() {
             *value = f32::from_bits(scale ^ (u32::from(signs) << (31 - i) & 0x8000_0000));
         }
@@ -112,20 +113,20 @@ fn values_of(scale: u32, signs: &[u8], out: &mut [f32]) {
     let (whole, rest) = out.as_chunks_mut::<8>();
     let last = signs.get(whole.len());
     for (out, &signs) in whole.iter_mut().zip(signs) {
-        one(scale, signs, out);
+        unpack_byte(scale, signs, out);
     }
     if let (false, Some(&signs)) = (rest.is_empty(), last) {
-        one(scale, signs, rest);
+        unpack_byte(scale, signs, rest);
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::conformance::numbers;
+    use super::super::conformance::sample_values;
     use super::*;
 
     #[test]
-    fn the_scale_and_a_bit_for_each_value() {
+    fn encoding_is_a_scale_and_one_bit_per_element() {
         let variable = [1.0, -2.0, 0.0, -0.0, 3.0, -4.0, 0.0, 0.0, 6.0, -8.0];
         let scale = scale(&variable);
         assert_eq!(scale, 2.4);
@@ -138,8 +139,8 @@ mod tests {
     }
 
     #[test]
-    fn signs_are_those_of_the_values() {
-        let values = numbers(1, 1_003);
+    fn round_trip_preserves_signs() {
+        let values = sample_values(1, 1_003);
         let (mut bytes, mut decoded) = (Vec::new(), [0.0; 1_003]);
         encode(&values, 0.5, &mut bytes);
         decode(&bytes, &mut decoded).unwrap();
@@ -152,29 +153,33 @@ mod tests {
     fn the_scale_is_the_mean_magnitude() {
         assert_eq!(scale(&[]), 0.0);
         assert_eq!(scale(&[f32::MAX, -f32::MAX, f32::MAX]), f32::MAX);
-        assert_eq!(scale(&[1.0, f32::NAN]).to_bits(), NOT_FINITE.to_bits());
-        assert_eq!(scale(&[f32::NEG_INFINITY; 20]).to_bits(), NOT_FINITE.to_bits());
+        assert_eq!(scale(&[1.0, f32::NAN]).to_bits(), NON_FINITE_SCALE.to_bits());
+        assert_eq!(scale(&[f32::NEG_INFINITY; 20]).to_bits(), NON_FINITE_SCALE.to_bits());
         for len in [1, 7, 8, 9, 1_000] {
-            let values = numbers(len as u64, len);
+            let values = sample_values(len as u64, len);
             let mean = values.iter().map(|&value| f64::from(value).abs()).sum::<f64>() / len as f64;
             assert!((f64::from(scale(&values)) - mean).abs() <= mean / f64::from(1 << 23), "{len}");
         }
     }
 
     #[test]
-    fn a_scale_or_filling_that_nobody_writes_is_an_error() {
+    fn invalid_scale_or_padding_is_rejected() {
         let (mut bytes, mut out) = (Vec::new(), [0.0; 11]);
         encode(&[1.0; 11], 1.0, &mut bytes);
-        for wrong in [-0.0, -1.0, f32::INFINITY, f32::NEG_INFINITY, -NOT_FINITE, f32::from_bits(0x7f80_0001)]
+        for invalid in
+            [-0.0, -1.0, f32::INFINITY, f32::NEG_INFINITY, -NON_FINITE_SCALE, f32::from_bits(0x7f80_0001)]
         {
             let mut bytes = bytes.clone();
-            bytes[..4].copy_from_slice(&wrong.to_le_bytes());
-            assert_eq!(decode(&bytes, &mut out), Err(CodecError::Scale { index: 0, bits: wrong.to_bits() }));
+            bytes[..4].copy_from_slice(&invalid.to_le_bytes());
+            assert_eq!(
+                decode(&bytes, &mut out),
+                Err(CodecError::InvalidScale { index: 0, bits: invalid.to_bits() })
+            );
         }
         for bit in 3..8 {
             let mut bytes = bytes.clone();
             bytes[5] |= 1 << bit;
-            assert_eq!(decode(&bytes, &mut out), Err(CodecError::Padding));
+            assert_eq!(decode(&bytes, &mut out), Err(CodecError::NonZeroPadding));
         }
         let error = decode(&bytes, &mut [0.0; 17]).unwrap_err().to_string();
         assert_eq!(error, "expected 7 bytes for 17 elements in sign, found 6");

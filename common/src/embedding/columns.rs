@@ -1,10 +1,10 @@
 //! Converts between a table's records and the separate tensors that users save and load.
 
-use super::record::{self, COUNT, RecordKind, RecordLayout};
+use super::record::{self, COUNT_OFFSET, RecordKind, RecordLayout};
 
 /// Rows and candidates as one flat array per field.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Columns {
+pub struct TableColumns {
     /// The id of each row.
     pub ids: Vec<u64>,
     /// The rows.
@@ -17,7 +17,7 @@ pub struct Columns {
     pub candidates: Vec<[u64; 3]>,
 }
 
-impl Columns {
+impl TableColumns {
     /// Appends these records.
     pub fn extend(&mut self, layout: RecordLayout, kind: RecordKind, words: &[u32]) {
         for stored in words.chunks_exact(layout.words(kind)) {
@@ -31,7 +31,7 @@ impl Columns {
                 RecordKind::Candidate => {
                     self.candidates.push([
                         record::id(stored),
-                        stored[COUNT].into(),
+                        stored[COUNT_OFFSET].into(),
                         record::last_step(stored),
                     ]);
                 }
@@ -51,7 +51,9 @@ impl Columns {
             record::set_id(row, self.ids[index]);
             let (weights, state) = layout.floats_mut(row);
             weights.copy_from_slice(&self.weight[index * layout.dim..][..layout.dim]);
-            if let Some(saved) = self.optimizer_state.get(index * layout.state..(index + 1) * layout.state) {
+            if let Some(saved) =
+                self.optimizer_state.get(index * layout.state_len..(index + 1) * layout.state_len)
+            {
                 state.copy_from_slice(saved);
             }
             if layout.has_step {
@@ -67,7 +69,7 @@ impl Columns {
         let mut words = vec![0; self.candidates.len() * len];
         for (candidate, &[id, count, last_step]) in words.chunks_exact_mut(len).zip(&self.candidates) {
             record::set_id(candidate, id);
-            candidate[COUNT] = count.try_into().unwrap_or(u32::MAX);
+            candidate[COUNT_OFFSET] = count.try_into().unwrap_or(u32::MAX);
             record::set_last_step(candidate, last_step);
         }
         words

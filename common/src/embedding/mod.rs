@@ -18,11 +18,11 @@ mod tables;
 #[cfg(test)]
 mod tests;
 
-pub use columns::Columns;
+pub use columns::TableColumns;
 pub use gradients::{route_gradients, sum_duplicates};
 pub use lookup::Lookup;
 pub use optimizer::RowOptimizer;
 pub use record::{RecordKind, RecordLayout};
 pub use spec::{BUCKETS_MAX, DIM_MAX, TABLES_MAX, TableSpec};
 pub use table::Table;
-pub use tables::{TableCopies, Tables};
+pub use tables::{TableAssembler, Tables};

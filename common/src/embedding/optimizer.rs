@@ -45,25 +45,27 @@ impl RowOptimizer {
         next: &mut [f32],
         state: &mut [f32],
         gradient: &[f32],
-        rate: f32,
+        learning_rate: f32,
     ) {
         match self {
-            Self::Sgd(Sgd { weight_decay }) => sgd(current, next, gradient, rate, *weight_decay as f32),
+            Self::Sgd(Sgd { weight_decay }) => {
+                sgd(current, next, gradient, learning_rate, *weight_decay as f32)
+            }
             Self::Adagrad(Adagrad { epsilon, weight_decay }) => {
-                adagrad(current, next, gradient, state, rate, *epsilon as f32, *weight_decay as f32);
+                adagrad(current, next, gradient, state, learning_rate, *epsilon as f32, *weight_decay as f32);
             }
             Self::RowAdagrad(Adagrad { epsilon, weight_decay }) => {
                 let decay = *weight_decay as f32;
                 let decayed = gradient.iter().zip(current).map(|(g, w)| g + decay * w);
                 state[0] += decayed.map(|g| g * g).sum::<f32>() / current.len() as f32;
-                sgd(current, next, gradient, rate / (state[0].sqrt() + *epsilon as f32), decay);
+                sgd(current, next, gradient, learning_rate / (state[0].sqrt() + *epsilon as f32), decay);
             }
             Self::Adam(settings) => {
                 let (moments, steps) = state.split_at_mut(2 * current.len());
                 let (first, second) = moments.split_at_mut(current.len());
                 // The count stops at 2^24, long after the bias has vanished. A loaded count may be anything.
                 steps[0] = (steps[0] + 1.0).max(1.0);
-                let factors = AdamFactors::new(settings, rate, steps[0] as u64);
+                let factors = AdamFactors::new(settings, learning_rate, steps[0] as u64);
                 adam(current, next, gradient, first, second, factors, settings.weight_decay as f32);
             }
         }

@@ -14,7 +14,7 @@ use bytemuck::{cast_slice, cast_slice_mut};
 const ID_WORDS: usize = 2;
 const STEP_WORDS: usize = 2;
 /// The position of a candidate's count. It is 0 once the id has been admitted.
-pub(super) const COUNT: usize = ID_WORDS;
+pub(super) const COUNT_OFFSET: usize = ID_WORDS;
 /// The size of the blocks in which records are copied: 1 MiB.
 const BLOCK_WORDS: usize = 1 << 18;
 
@@ -35,7 +35,7 @@ pub struct RecordLayout {
     /// The number of weights.
     pub dim: usize,
     /// The number of floats of optimizer state.
-    pub state: usize,
+    pub state_len: usize,
     /// Whether a row stores the step of its last update.
     pub has_step: bool,
 }
@@ -44,7 +44,7 @@ impl RecordLayout {
     /// The length of a record.
     pub fn words(self, kind: RecordKind) -> usize {
         match kind {
-            RecordKind::Row => ID_WORDS + self.dim + self.state + STEP_WORDS * usize::from(self.has_step),
+            RecordKind::Row => ID_WORDS + self.dim + self.state_len + STEP_WORDS * usize::from(self.has_step),
             RecordKind::Candidate => ID_WORDS + 1 + STEP_WORDS,
             RecordKind::Previous => ID_WORDS + self.dim,
         }
@@ -60,12 +60,12 @@ impl RecordLayout {
     }
 
     pub(super) fn optimizer_state(self, row: &[u32]) -> &[f32] {
-        cast_slice(&row[ID_WORDS + self.dim..][..self.state])
+        cast_slice(&row[ID_WORDS + self.dim..][..self.state_len])
     }
 
     /// The weights and the optimizer state of a row.
     pub(super) fn floats_mut(self, row: &mut [u32]) -> (&mut [f32], &mut [f32]) {
-        cast_slice_mut(&mut row[ID_WORDS..][..self.dim + self.state]).split_at_mut(self.dim)
+        cast_slice_mut(&mut row[ID_WORDS..][..self.dim + self.state_len]).split_at_mut(self.dim)
     }
 }
 

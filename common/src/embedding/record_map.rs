@@ -13,21 +13,21 @@ use super::{hash, record};
 pub(super) const PREFETCH_IDS: usize = 64;
 /// Records are allocated this many at a time. Pages of one size never move and do not fragment the heap.
 const PAGE_RECORDS: usize = 32;
-/// The index is rebuilt when it is this full, in percent, and is then `LOAD_MIN` full.
-const LOAD_MAX: usize = 80;
-const LOAD_MIN: usize = 55;
+/// The index is rebuilt when it is this full, in percent, and is then `LOAD_PERCENT_MIN` full.
+const LOAD_PERCENT_MAX: usize = 80;
+const LOAD_PERCENT_MIN: usize = 55;
 
 /// A map from ids to records of one length.
 #[derive(Clone, Debug)]
 pub(super) struct RecordMap {
-    base: Arc<Layer>,
-    changes: Option<Arc<Layer>>,
+    base: Arc<RecordLayer>,
+    changes: Option<Arc<RecordLayer>>,
     len: usize,
 }
 
 impl RecordMap {
     pub(super) fn new(record_words: usize) -> Self {
-        Self { base: Arc::new(Layer::new(record_words)), changes: None, len: 0 }
+        Self { base: Arc::new(RecordLayer::new(record_words)), changes: None, len: 0 }
     }
 
     pub(super) fn len(&self) -> usize {
@@ -36,7 +36,7 @@ impl RecordMap {
 
     /// The memory that is allocated for the records and their index.
     pub(super) fn bytes(&self) -> usize {
-        self.base.bytes() + self.changes.as_deref().map_or(0, Layer::bytes)
+        self.base.bytes() + self.changes.as_deref().map_or(0, RecordLayer::bytes)
     }
 
     /// Whether a snapshot still uses this map's memory.
@@ -45,10 +45,10 @@ impl RecordMap {
     }
 
     pub(super) fn get(&self, id: u64) -> Option<&[u32]> {
-        self.changed(id).or_else(|| self.base.get(id))
+        self.get_changed(id).or_else(|| self.base.get(id))
     }
 
-    fn changed(&self, id: u64) -> Option<&[u32]> {
+    fn get_changed(&self, id: u64) -> Option<&[u32]> {
         self.changes.as_ref()?.get(id)
     }
 
@@ -57,7 +57,8 @@ impl RecordMap {
         // Once half of the records have changed, a second layer saves little.
         let changed = self.changes.as_ref().map_or(0, |changes| changes.len);
         let (entry, is_new) = if self.is_shared() && 2 * changed < self.base.len {
-            let changes = self.changes.get_or_insert_with(|| Arc::new(Layer::new(self.base.record_words)));
+            let changes =
+                self.changes.get_or_insert_with(|| Arc::new(RecordLayer::new(self.base.record_words)));
             let (entry, is_first_change) = Arc::make_mut(changes).entry(id);
             let unchanged = is_first_change.then(|| self.base.get(id)).flatten();
             unchanged.inspect(|unchanged| entry.copy_from_slice(unchanged));
@@ -71,16 +72,16 @@ impl RecordMap {
 
     /// All records, in an order that depends on the map's history.
     pub(super) fn iter(&self) -> impl Iterator<Item = &[u32]> {
-        let unchanged = self.base.iter().filter(|stored| self.changed(record::id(stored)).is_none());
+        let unchanged = self.base.iter().filter(|stored| self.get_changed(record::id(stored)).is_none());
         unchanged.chain(self.changes.iter().flat_map(|changes| changes.iter()))
     }
 
     /// Removes the records that `keep` rejects, and frees their memory.
     pub(super) fn retain(&mut self, mut keep: impl FnMut(&[u32]) -> bool) {
-        let mut kept = Layer::new(self.base.record_words);
-        self.iter().filter(|stored| keep(stored)).for_each(|stored| kept.push().copy_from_slice(stored));
-        kept.rebuild_index();
-        *self = Self { len: kept.len, base: Arc::new(kept), changes: None };
+        let mut retained = RecordLayer::new(self.base.record_words);
+        self.iter().filter(|stored| keep(stored)).for_each(|stored| retained.push().copy_from_slice(stored));
+        retained.rebuild_index();
+        *self = Self { len: retained.len, base: Arc::new(retained), changes: None };
     }
 }
 
@@ -92,23 +93,23 @@ pub(super) fn prefetch<'a>(ids: &[u64], map_of: impl Fn(u64) -> &'a RecordMap) {
     let mut layers = [&*map_of(first).base; PREFETCH_IDS];
     let (mut slots, mut positions) = ([&0; PREFETCH_IDS], [None; PREFETCH_IDS]);
     let mut records: [&[u32]; PREFETCH_IDS] = [&[]; PREFETCH_IDS];
-    let each = || 0..ids.len().min(PREFETCH_IDS);
-    each().for_each(|i| layers[i] = &map_of(ids[i]).base);
+    let indices = || 0..ids.len().min(PREFETCH_IDS);
+    indices().for_each(|i| layers[i] = &map_of(ids[i]).base);
     black_box(
-        each()
+        indices()
             .fold(0, |bits, i| bits ^ layers[i].index.len() ^ layers[i].pages.len() ^ layers[i].record_words),
     );
-    each().for_each(|i| slots[i] = &layers[i].index[layers[i].home(ids[i]).0]);
-    black_box(each().fold(0, |bits, i| bits ^ slots[i]));
+    indices().for_each(|i| slots[i] = &layers[i].index[layers[i].home_slot_and_tag(ids[i]).0]);
+    black_box(indices().fold(0, |bits, i| bits ^ slots[i]));
     // The first record with the id's tag is almost always the right one.
-    each().for_each(|i| positions[i] = layers[i].probe(ids[i], |_| true).ok());
-    each().for_each(|i| records[i] = positions[i].map_or(&[0], |position| layers[i].record(position)));
+    indices().for_each(|i| positions[i] = layers[i].probe(ids[i], |_| true).ok());
+    indices().for_each(|i| records[i] = positions[i].map_or(&[0], |position| layers[i].record(position)));
     // The CPU loads the rest of a long record by itself.
     let touch = |words: &[u32]| words[0] ^ words[words.len() / 2] ^ words[words.len() - 1];
-    black_box(each().fold(0, |bits, i| bits ^ touch(records[i])));
+    black_box(indices().fold(0, |bits, i| bits ^ touch(records[i])));
 }
 
-fn merge(base: &mut Arc<Layer>, changes: Option<Arc<Layer>>) -> &mut Layer {
+fn merge(base: &mut Arc<RecordLayer>, changes: Option<Arc<RecordLayer>>) -> &mut RecordLayer {
     let base = Arc::make_mut(base);
     for changed in changes.iter().flat_map(|changes| changes.iter()) {
         base.entry(record::id(changed)).0.copy_from_slice(changed);
@@ -120,7 +121,7 @@ fn merge(base: &mut Arc<Layer>, changes: Option<Arc<Layer>>) -> &mut Layer {
 ///
 /// A general hash table takes up to 11 bytes per record even for bare positions, and this one takes 5 to 7.
 #[derive(Clone, Debug)]
-struct Layer {
+struct RecordLayer {
     record_words: usize,
     len: usize,
     pages: Vec<Vec<u32>>,
@@ -130,7 +131,7 @@ struct Layer {
     position_mask: u32,
 }
 
-impl Layer {
+impl RecordLayer {
     fn new(record_words: usize) -> Self {
         Self { record_words, len: 0, pages: Vec::new(), index: vec![0], position_mask: 0 }
     }
@@ -156,7 +157,7 @@ impl Layer {
     }
 
     /// The slot at which the search for an id starts, and the id's tag.
-    fn home(&self, id: u64) -> (usize, u32) {
+    fn home_slot_and_tag(&self, id: u64) -> (usize, u32) {
         let hash = hash::mix(id);
         let slot = (u64::from(hash as u32) * self.index.len() as u64) >> 32;
         (slot as usize, ((hash >> 32) as u32).swap_bytes() & !self.position_mask)
@@ -164,7 +165,7 @@ impl Layer {
 
     /// The first position that has the id's tag and satisfies `is_match`, or else the empty slot where the search ends.
     fn probe(&self, id: u64, is_match: impl Fn(usize) -> bool) -> Result<usize, usize> {
-        let (mut slot, tag) = self.home(id);
+        let (mut slot, tag) = self.home_slot_and_tag(id);
         while self.index[slot] != 0 {
             let position = (self.index[slot] & self.position_mask) as usize - 1;
             if self.index[slot] & !self.position_mask == tag && is_match(position) {
@@ -189,7 +190,7 @@ impl Layer {
         }
         let position = self.len;
         record::set_id(self.push(), id);
-        if 100 * self.len > LOAD_MAX * self.index.len() {
+        if 100 * self.len > LOAD_PERCENT_MAX * self.index.len() {
             self.rebuild_index();
         } else {
             self.add_to_index(id, position);
@@ -214,14 +215,14 @@ impl Layer {
 
     fn add_to_index(&mut self, id: u64, position: usize) {
         if let Err(slot) = self.probe(id, |_| false) {
-            self.index[slot] = self.home(id).1 | (position as u32 + 1);
+            self.index[slot] = self.home_slot_and_tag(id).1 | (position as u32 + 1);
         }
     }
 
     fn rebuild_index(&mut self) {
         // Reading the ids first lets their cache misses overlap.
         let ids = Vec::from_iter(self.iter().map(record::id));
-        self.index = vec![0; 100 * self.len / LOAD_MIN + 4];
+        self.index = vec![0; 100 * self.len / LOAD_PERCENT_MIN + 4];
         let mask = self.index.len().next_power_of_two() - 1;
         self.position_mask = mask.try_into().expect("a bucket has fewer than 2^31 records");
         ids.into_iter().enumerate().for_each(|(position, id)| self.add_to_index(id, position));

@@ -92,7 +92,7 @@ impl TableSpec {
     pub fn layout(&self) -> RecordLayout {
         let dim = self.dim as usize;
         let has_step = self.expire_after.is_some() || self.max_rows.is_some();
-        RecordLayout { dim, state: self.optimizer.state_len(dim), has_step }
+        RecordLayout { dim, state_len: self.optimizer.state_len(dim), has_step }
     }
 
     /// The name of one of the table's tensors in a file, which is also its key in a PyTorch `state_dict`.

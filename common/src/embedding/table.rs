@@ -7,10 +7,10 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
-use super::record::{self, COUNT, RecordKind, RecordLayout};
+use super::record::{self, COUNT_OFFSET, RecordKind, RecordLayout};
 use super::record_map::{PREFETCH_IDS, RecordMap, prefetch};
 use super::spec::TableSpec;
-use eviction::{Liveness, Sweep};
+use eviction::{Liveness, SweepCursor};
 
 /// An embedding table, or one shard's part of it. A clone shares the rows, and does not see later updates.
 #[derive(Clone, Debug)]
@@ -23,13 +23,13 @@ pub struct Table {
     buckets: Range<u32>,
     rows: Vec<RecordMap>,
     candidates: Vec<RecordMap>,
-    previous: Option<Previous>,
-    sweep: Sweep,
+    previous: Option<PreviousRows>,
+    sweep: SweepCursor,
 }
 
 /// What is needed to look up rows as they were at an earlier step.
 #[derive(Clone, Debug, Default)]
-struct Previous {
+struct PreviousRows {
     step: u64,
     /// The rows that have been changed or evicted since. If an id occurs twice, its first record counts.
     records: Vec<u32>,
@@ -50,12 +50,12 @@ impl Table {
             rows,
             candidates,
             previous: None,
-            sweep: Sweep::default(),
+            sweep: SweepCursor::default(),
         }
     }
 
     /// An empty table with all of its buckets.
-    pub fn whole(spec: TableSpec, seed: u64, step: u64) -> Self {
+    pub fn unsharded(spec: TableSpec, seed: u64, step: u64) -> Self {
         let buckets = 0..spec.bucket_count();
         Self::new(spec, buckets, seed, step)
     }
@@ -105,7 +105,7 @@ impl Table {
 
     /// As [`lookup`](Self::lookup), without the update since [`retain_previous`](Self::retain_previous).
     pub fn lookup_previous(&self, ids: &[u64]) -> Vec<f32> {
-        let Some(Previous { step, records }) = &self.previous else { return self.lookup(ids) };
+        let Some(PreviousRows { step, records }) = &self.previous else { return self.lookup(ids) };
         let mut changed = BTreeMap::new();
         for old in records.chunks_exact(self.layout.words(RecordKind::Previous)) {
             changed.entry(record::id(old)).or_insert(self.layout.weights(old));
@@ -123,7 +123,7 @@ impl Table {
         for (ids, rows) in ids.chunks(PREFETCH_IDS).zip(rows.chunks_mut(PREFETCH_IDS * dim)) {
             self.prefetch(ids);
             for (&id, row) in ids.iter().zip(rows.chunks_exact_mut(dim)) {
-                match self.rows[self.place(id)].get(id).filter(|stored| liveness.holds(stored)) {
+                match self.rows[self.bucket_index(id)].get(id).filter(|stored| liveness.is_live(stored)) {
                     Some(stored) => row.copy_from_slice(self.layout.weights(stored)),
                     None => self.spec.fill_initial(self.seed, id, row),
                 }
@@ -143,7 +143,7 @@ impl Table {
     ///
     /// # Panics
     /// If an id does not belong to this part.
-    pub fn update(&mut self, ids: &[u64], gradients: &[f32], rate: f32) {
+    pub fn update(&mut self, ids: &[u64], gradients: &[f32], learning_rate: f32) {
         self.sweep(ids.len());
         let dim = self.layout.dim;
         let mut scratch = vec![0.0; dim];
@@ -151,7 +151,7 @@ impl Table {
             self.prefetch(ids);
             for (&id, gradient) in ids.iter().zip(gradients.chunks_exact(dim)) {
                 if self.admit(id) {
-                    self.update_row(id, gradient, rate, &mut scratch);
+                    self.update_row(id, gradient, learning_rate, &mut scratch);
                 }
             }
         }
@@ -161,24 +161,27 @@ impl Table {
 
     /// Counts a step that contains this id. Returns whether the id has a row or now gets one.
     fn admit(&mut self, id: u64) -> bool {
-        let place = self.place(id);
-        let [of_row, of_candidate] =
+        let bucket_index = self.bucket_index(id);
+        let [row_liveness, candidate_liveness] =
             [RecordKind::Row, RecordKind::Candidate].map(|kind| self.liveness(kind, self.step));
-        if self.spec.admit_after == 1 || self.rows[place].get(id).is_some_and(|row| of_row.holds(row)) {
+        if self.spec.admit_after == 1
+            || self.rows[bucket_index].get(id).is_some_and(|row| row_liveness.is_live(row))
+        {
             return true;
         }
-        let (candidate, _) = self.candidates[place].entry(id);
-        let count = if of_candidate.holds(candidate) { candidate[COUNT].saturating_add(1) } else { 1 };
+        let (candidate, _) = self.candidates[bucket_index].entry(id);
+        let count =
+            if candidate_liveness.is_live(candidate) { candidate[COUNT_OFFSET].saturating_add(1) } else { 1 };
         let is_admitted = count >= self.spec.admit_after;
-        candidate[COUNT] = if is_admitted { 0 } else { count };
+        candidate[COUNT_OFFSET] = if is_admitted { 0 } else { count };
         record::set_last_step(candidate, self.step + 1);
         is_admitted
     }
 
-    fn update_row(&mut self, id: u64, gradient: &[f32], rate: f32, scratch: &mut [f32]) {
-        let (place, liveness) = (self.place(id), self.liveness(RecordKind::Row, self.step));
-        let (row, is_new) = self.rows[place].entry(id);
-        if is_new || !liveness.holds(row) {
+    fn update_row(&mut self, id: u64, gradient: &[f32], learning_rate: f32, scratch: &mut [f32]) {
+        let (bucket_index, liveness) = (self.bucket_index(id), self.liveness(RecordKind::Row, self.step));
+        let (row, is_new) = self.rows[bucket_index].entry(id);
+        if is_new || !liveness.is_live(row) {
             let (weights, state) = self.layout.floats_mut(row);
             self.spec.fill_initial(self.seed, id, weights);
             state.fill(0.0);
@@ -188,14 +191,14 @@ impl Table {
         }
         let (weights, state) = self.layout.floats_mut(row);
         scratch.copy_from_slice(weights);
-        self.spec.optimizer.step(scratch, weights, state, gradient, rate);
+        self.spec.optimizer.step(scratch, weights, state, gradient, learning_rate);
         if self.layout.has_step {
             record::set_last_step(row, self.step + 1);
         }
     }
 
     /// The position of an id's bucket among those of this part.
-    fn place(&self, id: u64) -> usize {
+    fn bucket_index(&self, id: u64) -> usize {
         (self.spec.bucket_of(id) - self.buckets.start) as usize
     }
 
@@ -204,6 +207,6 @@ impl Table {
     }
 
     fn prefetch(&self, ids: &[u64]) {
-        prefetch(ids, |id| &self.rows[self.place(id)]);
+        prefetch(ids, |id| &self.rows[self.bucket_index(id)]);
     }
 }

@@ -120,7 +120,7 @@ impl Tables {
         &mut self,
         members: &[(&[RowGradients], f32)],
         divisor: f32,
-        rate: impl Fn(Option<f32>) -> f32,
+        learning_rate: impl Fn(Option<f32>) -> f32,
     ) {
         for (id, table) in &mut self.0 {
             let parts = members.iter().filter_map(|&(gradients, weight)| {
@@ -128,7 +128,7 @@ impl Tables {
             });
             let Some((first, _)) = parts.clone().next() else { continue };
             if members.len() == 1 {
-                table.update(&first.ids, &first.gradients, rate(first.rate));
+                table.update(&first.ids, &first.gradients, learning_rate(first.learning_rate));
                 continue;
             }
             let dim = table.spec().dim as usize;
@@ -137,7 +137,7 @@ impl Tables {
             });
             let (ids, mut mean) = weighted_sum(terms.collect(), dim);
             mean.iter_mut().for_each(|sum| *sum /= divisor);
-            table.update(&ids, &mean, rate(first.rate));
+            table.update(&ids, &mean, learning_rate(first.learning_rate));
         }
     }
 }
@@ -150,14 +150,14 @@ impl FromIterator<(TableId, Table)> for Tables {
 
 /// Rebuilds a shard's part of tables from their [blocks](Tables::blocks).
 #[derive(Clone, Debug)]
-pub struct TableCopies {
+pub struct TableAssembler {
     specs: Arc<[TableSpec]>,
     shard: ShardId,
     shards: u32,
     received: Tables,
 }
 
-impl TableCopies {
+impl TableAssembler {
     /// Prepares for tables of this plan and shard.
     pub fn new(plan: &Plan, shard: ShardId) -> Self {
         Self {

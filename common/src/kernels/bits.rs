@@ -2,9 +2,9 @@
 
 /// A word with a bit for each of these bytes, which are 0 or 1. The first byte gives the lowest bit.
 #[inline(always)]
-pub fn packed(answers: &[u8; 64]) -> u64 {
+pub fn pack_bits(flags: &[u8; 64]) -> u64 {
     let mut word = 0;
-    for (i, eight) in answers.as_chunks().0.iter().enumerate() {
+    for (i, eight) in flags.as_chunks().0.iter().enumerate() {
         // The product's highest byte has bit i from byte i: the factor moves each by 7 bits less than the one
         // before it.
         let byte = u64::from_le_bytes(*eight).wrapping_mul(0x0102_0408_1020_4080) >> 56;
@@ -18,7 +18,7 @@ pub fn packed(answers: &[u8; 64]) -> u64 {
 /// Opposite blocks are swapped, first of half of the rows and columns, then of a quarter and so on (Warren,
 /// "Hacker's Delight", 7-3).
 #[inline(always)]
-pub fn turned(mut rows: [u64; 64]) -> [u64; 64] {
+pub fn transpose_bits(mut rows: [u64; 64]) -> [u64; 64] {
     let (mut size, mut low) = (32, u64::from(u32::MAX));
     while size > 0 {
         for block in rows.chunks_exact_mut(2 * size) {
@@ -37,29 +37,29 @@ pub fn turned(mut rows: [u64; 64]) -> [u64; 64] {
 
 #[cfg(test)]
 mod tests {
-    use super::{packed, turned};
+    use super::{pack_bits, transpose_bits};
 
     #[test]
     fn rows_become_columns() {
         let rows = std::array::from_fn(|row: usize| (row as u64 + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15));
-        let columns = turned(rows);
+        let columns = transpose_bits(rows);
         for (i, column) in columns.iter().enumerate() {
             assert!(rows.iter().enumerate().all(|(k, row)| row >> i & 1 == column >> k & 1), "column {i}");
         }
-        assert_eq!(turned(columns), rows);
+        assert_eq!(transpose_bits(columns), rows);
     }
 
     #[test]
-    fn each_byte_has_its_bit() {
-        assert_eq!((packed(&[0; 64]), packed(&[1; 64])), (0, u64::MAX));
+    fn each_byte_packs_into_one_bit() {
+        assert_eq!((pack_bits(&[0; 64]), pack_bits(&[1; 64])), (0, u64::MAX));
         for i in 0..64 {
-            let mut answers = [0; 64];
-            answers[i] = 1;
-            assert_eq!(packed(&answers), 1 << i);
-            answers = answers.map(|answer| 1 - answer);
-            assert_eq!(packed(&answers), !(1 << i));
+            let mut flags = [0; 64];
+            flags[i] = 1;
+            assert_eq!(pack_bits(&flags), 1 << i);
+            flags = flags.map(|flag| 1 - flag);
+            assert_eq!(pack_bits(&flags), !(1 << i));
         }
         let thirds = std::array::from_fn(|i| u8::from(i % 3 == 0));
-        assert_eq!(packed(&thirds), (0..64).filter(|i| i % 3 == 0).map(|i| 1_u64 << i).sum::<u64>());
+        assert_eq!(pack_bits(&thirds), (0..64).filter(|i| i % 3 == 0).map(|i| 1_u64 << i).sum::<u64>());
     }
 }

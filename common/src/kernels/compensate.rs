@@ -19,8 +19,8 @@ use multiversion::multiversion;
 pub fn compensate(gradient: &[f32], current: &[f32], pulled: &[f32], lambda: f32, compensated: &mut [f32]) {
     let lengths = [gradient.len(), current.len(), pulled.len()];
     assert!(lengths.iter().all(|&len| len == compensated.len()), "they are equally long: {lengths:?}");
-    for (((made, &g), &w), &pulled) in compensated.iter_mut().zip(gradient).zip(current).zip(pulled) {
-        *made = g + ((lambda * g) * g) * (w - pulled);
+    for (((result, &g), &w), &pulled) in compensated.iter_mut().zip(gradient).zip(current).zip(pulled) {
+        *result = g + ((lambda * g) * g) * (w - pulled);
     }
 }
 
@@ -31,13 +31,13 @@ mod tests {
     use super::*;
 
     fn compensated(gradient: &[f32], current: &[f32], pulled: &[f32], lambda: f32) -> Vec<f32> {
-        let mut made = vec![f32::NAN; gradient.len()];
-        compensate(gradient, current, pulled, lambda, &mut made);
-        made
+        let mut result = vec![f32::NAN; gradient.len()];
+        compensate(gradient, current, pulled, lambda, &mut result);
+        result
     }
 
     #[test]
-    fn values_by_hand() {
+    fn matches_hand_computed_values() {
         // The values have gone from 5 to 3 meanwhile: 4 + 0.5 * 16 * -2.
         assert_eq!(compensated(&[4.0], &[3.0], &[5.0], 0.5), [-12.0]);
         assert_eq!(compensated(&[-4.0], &[3.0], &[5.0], 0.5), [-20.0]);
@@ -47,17 +47,17 @@ mod tests {
     }
 
     #[test]
-    fn of_a_loss_whose_hessian_is_its_gradients_square_it_is_the_gradient_now() {
+    fn recovers_current_gradient_when_hessian_is_squared_gradient() {
         // g = -1 / w has g' = 1 / w^2, which is g g; a small step away the rest is of second order.
         let (pulled, current) = (2.0, 2.001);
-        let made = compensated(&[-1.0 / pulled], &[current], &[pulled], 1.0)[0];
+        let result = compensated(&[-1.0 / pulled], &[current], &[pulled], 1.0)[0];
         let (stale, now) = (-1.0 / pulled, -1.0 / current);
-        assert!((made - now).abs() < (stale - now).abs() / 100.0, "{made} is not {now}");
+        assert!((result - now).abs() < (stale - now).abs() / 100.0, "{result} is not {now}");
     }
 
     proptest! {
         #[test]
-        fn whole_vectors_and_remainders_have_the_bits_of_one_value_at_a_time(
+        fn vectorized_kernel_matches_scalar_loop_bitwise(
             values in prop::collection::vec((-1e3_f32..1e3, -1e3_f32..1e3, -1e3_f32..1e3), 0..300),
             lambda in 0.0_f32..10.0,
         ) {

@@ -16,7 +16,7 @@ const BLOCK: usize = 512;
 
 /// The type of a tensor's elements.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub enum Element {
+pub enum ElementType {
     F16,
     Bf16,
     F32,
@@ -28,7 +28,7 @@ pub enum Element {
     I64,
 }
 
-impl Element {
+impl ElementType {
     /// The size of one element.
     pub fn bytes(self) -> usize {
         match self {
@@ -65,30 +65,34 @@ pub enum Reduction {
 /// Writes the reduction of the tensors to `out`.
 ///
 /// # Panics
-/// If there is no tensor, one is shorter than `out`, or the type does not [support](Element::supports) the reduction.
-pub fn reduce(element: Element, reduction: Reduction, tensors: &[&[u8]], out: &mut [u8]) {
-    let job = Job { reduction, tensors, out };
+/// If there is no tensor, one is shorter than `out`, or the type does not [support](ElementType::supports) the reduction.
+pub fn reduce(element: ElementType, reduction: Reduction, tensors: &[&[u8]], out: &mut [u8]) {
+    let job = ReduceJob { reduction, tensors, out };
     match element {
-        Element::F16 => job.floats(|b| f16::from_le_bytes(b).to_f32(), |x| f16::from_f32(x).to_le_bytes()),
-        Element::Bf16 => job.floats(|b| bf16::from_le_bytes(b).to_f32(), |x| bf16::from_f32(x).to_le_bytes()),
-        Element::F32 => job.floats(f32::from_le_bytes, f32::to_le_bytes),
-        Element::F64 => job.floats(f64::from_le_bytes, f64::to_le_bytes),
-        Element::U8 => job.integers(|b| u8::from_le_bytes(b).into()),
-        Element::I8 => job.integers(|b| i8::from_le_bytes(b).into()),
-        Element::I16 => job.integers(|b| i16::from_le_bytes(b).into()),
-        Element::I32 => job.integers(|b| i32::from_le_bytes(b).into()),
-        Element::I64 => job.integers(i64::from_le_bytes),
+        ElementType::F16 => {
+            job.reduce_floats(|b| f16::from_le_bytes(b).to_f32(), |x| f16::from_f32(x).to_le_bytes())
+        }
+        ElementType::Bf16 => {
+            job.reduce_floats(|b| bf16::from_le_bytes(b).to_f32(), |x| bf16::from_f32(x).to_le_bytes())
+        }
+        ElementType::F32 => job.reduce_floats(f32::from_le_bytes, f32::to_le_bytes),
+        ElementType::F64 => job.reduce_floats(f64::from_le_bytes, f64::to_le_bytes),
+        ElementType::U8 => job.reduce_integers(|b| u8::from_le_bytes(b).into()),
+        ElementType::I8 => job.reduce_integers(|b| i8::from_le_bytes(b).into()),
+        ElementType::I16 => job.reduce_integers(|b| i16::from_le_bytes(b).into()),
+        ElementType::I32 => job.reduce_integers(|b| i32::from_le_bytes(b).into()),
+        ElementType::I64 => job.reduce_integers(i64::from_le_bytes),
     }
 }
 
-struct Job<'a> {
+struct ReduceJob<'a> {
     reduction: Reduction,
     tensors: &'a [&'a [u8]],
     out: &'a mut [u8],
 }
 
-impl Job<'_> {
-    fn floats<const N: usize, F>(self, load: impl Fn([u8; N]) -> F, store: impl Fn(F) -> [u8; N])
+impl ReduceJob<'_> {
+    fn reduce_floats<const N: usize, F>(self, load: impl Fn([u8; N]) -> F, store: impl Fn(F) -> [u8; N])
     where
         F: Copy + Default + PartialOrd + From<f32> + Add<Output = F> + Mul<Output = F> + Div<Output = F>,
     {
@@ -104,7 +108,7 @@ impl Job<'_> {
         }
     }
 
-    fn integers<const N: usize>(self, load: impl Fn([u8; N]) -> i64) {
+    fn reduce_integers<const N: usize>(self, load: impl Fn([u8; N]) -> i64) {
         let count = self.tensors.len() as i64;
         let store = |x: i64| std::array::from_fn(|byte| x.to_le_bytes()[byte]);
         match self.reduction {
@@ -146,7 +150,7 @@ mod tests {
 
     use super::*;
 
-    fn reduced<T: Pod>(element: Element, reduction: Reduction, tensors: &[Vec<T>]) -> Vec<T> {
+    fn reduced<T: Pod>(element: ElementType, reduction: Reduction, tensors: &[Vec<T>]) -> Vec<T> {
         let mut out = tensors[0].clone();
         let bytes = Vec::from_iter(tensors.iter().map(|tensor| cast_slice(tensor)));
         reduce(element, reduction, &bytes, cast_slice_mut(&mut out));
@@ -160,7 +164,7 @@ mod tests {
             let tensors = [0, 1, 2].map(|rank| Vec::from_iter(columns.iter().map(|column| column[rank])));
             let check = |reduction, oracle: fn(i16, i16) -> i16| {
                 let expected = Vec::from_iter(columns.iter().map(|&[a, b, c]| oracle(oracle(a, b), c)));
-                assert_eq!(reduced(Element::I16, reduction, &tensors), expected, "{reduction:?}");
+                assert_eq!(reduced(ElementType::I16, reduction, &tensors), expected, "{reduction:?}");
             };
             check(Reduction::Sum, i16::wrapping_add);
             check(Reduction::Product, i16::wrapping_mul);
@@ -174,22 +178,22 @@ mod tests {
 
     #[test]
     fn floats_are_summed_in_order_and_rounded_once() {
-        assert_eq!(reduced(Element::F32, Reduction::Sum, &[vec![1e8_f32], vec![1.0], vec![-1e8]]), [0.0]);
+        assert_eq!(reduced(ElementType::F32, Reduction::Sum, &[vec![1e8_f32], vec![1.0], vec![-1e8]]), [0.0]);
         // 257 is no bf16, so rounding after each addition would give 256.
         let halves = [256.0, 1.0, 1.0].map(|x| vec![bf16::from_f32(x).to_bits()]);
-        assert_eq!(reduced(Element::Bf16, Reduction::Sum, &halves), [bf16::from_f32(258.0).to_bits()]);
+        assert_eq!(reduced(ElementType::Bf16, Reduction::Sum, &halves), [bf16::from_f32(258.0).to_bits()]);
     }
 
     #[test]
     fn a_mean_does_not_overflow_a_narrow_type() {
-        assert_eq!(reduced(Element::I8, Reduction::Mean, &[vec![100_i8, -3], vec![120, 0]]), [110, -1]);
+        assert_eq!(reduced(ElementType::I8, Reduction::Mean, &[vec![100_i8, -3], vec![120, 0]]), [110, -1]);
     }
 
     #[test]
     fn extremes_propagate_nan_from_any_rank() {
         let tensors = [vec![f64::NAN, 1.0, 1.0], vec![2.0, f64::NAN, 2.0]];
         for (reduction, last) in [(Reduction::Min, 1.0), (Reduction::Max, 2.0)] {
-            let out = reduced(Element::F64, reduction, &tensors);
+            let out = reduced(ElementType::F64, reduction, &tensors);
             assert!(out[0].is_nan() && out[1].is_nan() && out[2] == last, "{out:?}");
         }
     }

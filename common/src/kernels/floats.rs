@@ -6,38 +6,38 @@ use std::ops::{Deref, DerefMut};
 use multiversion::multiversion;
 
 /// Floats in a cache line. The widest vector has as many, and one that lies across two lines is read as two.
-const LINE: usize = 16;
+const CACHE_LINE_FLOATS: usize = 16;
 
 /// A buffer of floats, the first of which is at the start of a cache line.
 #[derive(Default)]
-pub struct Floats {
+pub struct AlignedFloats {
     memory: Vec<f32>,
     start: usize,
     len: usize,
 }
 
-impl Floats {
+impl AlignedFloats {
     /// A buffer of zeros. The system provides the memory only when it is first written.
     pub fn zeros(len: usize) -> Self {
         if len == 0 {
             return Self::default();
         }
-        let memory = vec![0.0; len + LINE - 1];
-        let start = memory.as_ptr().align_offset(LINE * size_of::<f32>());
+        let memory = vec![0.0; len + CACHE_LINE_FLOATS - 1];
+        let start = memory.as_ptr().align_offset(CACHE_LINE_FLOATS * size_of::<f32>());
         // If the alignment cannot be found out, access is only slower.
-        Self { start: if start < LINE { start } else { 0 }, memory, len }
+        Self { start: if start < CACHE_LINE_FLOATS { start } else { 0 }, memory, len }
     }
 
     /// Changes the length. The values are then to be written anew. Memory that is long enough is kept.
     pub fn make(&mut self, len: usize) {
-        match len <= self.memory.len().saturating_sub(LINE - 1) {
+        match len <= self.memory.len().saturating_sub(CACHE_LINE_FLOATS - 1) {
             true => self.len = len,
             false => *self = Self::zeros(len),
         }
     }
 }
 
-impl Deref for Floats {
+impl Deref for AlignedFloats {
     type Target = [f32];
 
     fn deref(&self) -> &[f32] {
@@ -45,19 +45,19 @@ impl Deref for Floats {
     }
 }
 
-impl DerefMut for Floats {
+impl DerefMut for AlignedFloats {
     fn deref_mut(&mut self) -> &mut [f32] {
         &mut self.memory[self.start..self.start + self.len]
     }
 }
 
-impl AsRef<[f32]> for Floats {
+impl AsRef<[f32]> for AlignedFloats {
     fn as_ref(&self) -> &[f32] {
         self
     }
 }
 
-impl<'a> IntoIterator for &'a Floats {
+impl<'a> IntoIterator for &'a AlignedFloats {
     type Item = &'a f32;
     type IntoIter = std::slice::Iter<'a, f32>;
 
@@ -66,7 +66,7 @@ impl<'a> IntoIterator for &'a Floats {
     }
 }
 
-impl From<&[f32]> for Floats {
+impl From<&[f32]> for AlignedFloats {
     fn from(values: &[f32]) -> Self {
         let mut floats = Self::zeros(values.len());
         floats.copy_from_slice(values);
@@ -74,13 +74,13 @@ impl From<&[f32]> for Floats {
     }
 }
 
-impl Clone for Floats {
+impl Clone for AlignedFloats {
     fn clone(&self) -> Self {
         Self::from(&**self)
     }
 }
 
-impl fmt::Debug for Floats {
+impl fmt::Debug for AlignedFloats {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Floats({})", self.len)
     }
@@ -103,10 +103,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn they_begin_where_a_cache_line_does_however_many_they_are() {
-        let mut reused = Floats::default();
+    fn buffers_of_any_length_are_cache_line_aligned() {
+        let mut reused = AlignedFloats::default();
         for len in [1, 15, 16, 17, 1000, 200_000, 3, 0, 40] {
-            let mut floats = Floats::zeros(len);
+            let mut floats = AlignedFloats::zeros(len);
             assert!(floats.len() == len && floats.iter().all(|value| value.to_bits() == 0));
             floats.iter_mut().enumerate().for_each(|(i, value)| *value = i as f32 + 1.0);
             let other = floats.clone();

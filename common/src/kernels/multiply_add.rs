@@ -1,6 +1,6 @@
 //! Adds a product to a sum, rounded once where the processor can do that, and twice elsewhere.
 
-use crate::kernels::sparse::WORD;
+use crate::kernels::sparse::WORD_BITS;
 
 /// Adds a product to a sum. Kernels are compiled for both ways, and the processor decides which is used.
 pub trait MultiplyAdd {
@@ -14,7 +14,7 @@ pub struct Fused;
 
 /// Two operations, each of which rounds.
 #[derive(Clone, Copy, Debug)]
-pub struct Apart;
+pub struct Unfused;
 
 impl MultiplyAdd for Fused {
     #[inline(always)]
@@ -23,7 +23,7 @@ impl MultiplyAdd for Fused {
     }
 }
 
-impl MultiplyAdd for Apart {
+impl MultiplyAdd for Unfused {
     #[inline(always)]
     fn add(sum: f32, a: f32, b: f32) -> f32 {
         sum + a * b
@@ -44,7 +44,7 @@ fn add_terms<M: MultiplyAdd, const W: usize>(sums: &mut [f32; W], value: f32, te
 /// no vector lies across two.
 #[derive(Debug)]
 #[repr(align(64))]
-pub struct InLines<const P: usize>(pub [[f32; P]; WORD]);
+pub struct AlignedRows<const P: usize>(pub [[f32; P]; WORD_BITS]);
 
 /// Adds `value` times each value of a row to the sum at its place. The first W and the other V sums are
 /// arrays of their own, because the compiler keeps each of them in registers, but not one array of both.

@@ -24,7 +24,7 @@ mod scaled;
 
 use multiversion::multiversion;
 
-pub use scaled::{Scaled, scaled_mean};
+pub use scaled::{ScaledContribution, scaled_mean};
 
 /// Values of the accumulator that are finished before the next ones are begun, so that they stay in the
 /// nearest cache.
@@ -81,7 +81,7 @@ where
         mean.copy_from_slice(only.values);
         return Ok(());
     }
-    combine(contributions.map(|c| Term { values: c.values, factor: c.count as f32 }), total, mean);
+    combine(contributions.map(|c| ScaledTerm { values: c.values, factor: c.count as f32 }), total, mean);
     Ok(())
 }
 
@@ -97,8 +97,8 @@ pub fn accumulate(sum: &mut [f32], factor: f32, terms: &[(&[f32], f32)], divisor
             sum.iter_mut().for_each(|element| *element *= factor);
         }
         for (index, &(elements, factor)) in terms.iter().enumerate() {
-            let term = Term { values: &elements[range.clone()], factor };
-            add(sum, &[term], false, divisor.filter(|_| index + 1 == terms.len()));
+            let term = ScaledTerm { values: &elements[range.clone()], factor };
+            add_group(sum, &[term], false, divisor.filter(|_| index + 1 == terms.len()));
         }
         if let (Some(divisor), []) = (divisor, terms) {
             sum.iter_mut().for_each(|element| *element /= divisor);
@@ -129,56 +129,60 @@ fn check<'a>(
 
 /// A product of the sum: values times a factor.
 #[derive(Clone, Copy, Default)]
-struct Term<'a> {
+struct ScaledTerm<'a> {
     values: &'a [f32],
     factor: f32,
 }
 
 /// Adds up the terms in this order, for each value by itself, and divides. All terms are as long as `mean`.
-fn combine<'a>(terms: impl Iterator<Item = Term<'a>> + Clone, divisor: f32, mean: &mut [f32]) {
+fn combine<'a>(terms: impl Iterator<Item = ScaledTerm<'a>> + Clone, divisor: f32, mean: &mut [f32]) {
     for (block, sum) in mean.chunks_mut(BLOCK).enumerate() {
         let range = block * BLOCK..block * BLOCK + sum.len();
-        let mut rest = terms.clone().map(|t| Term { values: &t.values[range.clone()], ..t }).peekable();
-        let mut begins = true;
+        let mut rest = terms.clone().map(|t| ScaledTerm { values: &t.values[range.clone()], ..t }).peekable();
+        let mut is_first_group = true;
         while rest.peek().is_some() {
-            let (mut group, mut len) = ([Term::default(); GROUP], 0);
-            for (place, term) in group.iter_mut().zip(rest.by_ref()) {
-                *place = term;
+            let (mut group, mut len) = ([ScaledTerm::default(); GROUP], 0);
+            for (slot, term) in group.iter_mut().zip(rest.by_ref()) {
+                *slot = term;
                 len += 1;
             }
-            add(sum, &group[..len], begins, rest.peek().is_none().then_some(divisor));
-            begins = false;
+            add_group(sum, &group[..len], is_first_group, rest.peek().is_none().then_some(divisor));
+            is_first_group = false;
         }
     }
 }
 
 /// Adds a group of terms to `sum`. The first group overwrites `sum`, and the last one divides it.
 #[multiversion(targets("x86_64+avx2"))]
-fn add(sum: &mut [f32], group: &[Term<'_>], begins: bool, divisor: Option<f32>) {
+fn add_group(sum: &mut [f32], group: &[ScaledTerm<'_>], is_first_group: bool, divisor: Option<f32>) {
     match *group {
-        [Term { values: a, factor: fa }] => {
+        [ScaledTerm { values: a, factor: fa }] => {
             let terms = a.iter();
-            add_up(sum, terms, |a| fa * a, |sum, _| sum, begins, divisor);
+            add_group_with(sum, terms, |a| fa * a, |sum, _| sum, is_first_group, divisor);
         }
-        [Term { values: a, factor: fa }, Term { values: b, factor: fb }] => {
+        [ScaledTerm { values: a, factor: fa }, ScaledTerm { values: b, factor: fb }] => {
             let terms = a.iter().zip(b);
-            add_up(sum, terms, |(a, _)| fa * a, |sum, (_, b)| sum + fb * b, begins, divisor);
-        }
-        [Term { values: a, factor: fa }, Term { values: b, factor: fb }, Term { values: c, factor: fc }] => {
-            let terms = a.iter().zip(b).zip(c);
-            let rest = |sum, ((_, b), c): ((&f32, &f32), &f32)| (sum + fb * b) + fc * c;
-            add_up(sum, terms, |((a, _), _)| fa * a, rest, begins, divisor);
+            add_group_with(sum, terms, |(a, _)| fa * a, |sum, (_, b)| sum + fb * b, is_first_group, divisor);
         }
         [
-            Term { values: a, factor: fa },
-            Term { values: b, factor: fb },
-            Term { values: c, factor: fc },
-            Term { values: d, factor: fd },
+            ScaledTerm { values: a, factor: fa },
+            ScaledTerm { values: b, factor: fb },
+            ScaledTerm { values: c, factor: fc },
+        ] => {
+            let terms = a.iter().zip(b).zip(c);
+            let rest = |sum, ((_, b), c): ((&f32, &f32), &f32)| (sum + fb * b) + fc * c;
+            add_group_with(sum, terms, |((a, _), _)| fa * a, rest, is_first_group, divisor);
+        }
+        [
+            ScaledTerm { values: a, factor: fa },
+            ScaledTerm { values: b, factor: fb },
+            ScaledTerm { values: c, factor: fc },
+            ScaledTerm { values: d, factor: fd },
         ] => {
             let terms = a.iter().zip(b).zip(c).zip(d);
             let rest =
                 |sum, (((_, b), c), d): (((&f32, &f32), &f32), &f32)| ((sum + fb * b) + fc * c) + fd * d;
-            add_up(sum, terms, |(((a, _), _), _)| fa * a, rest, begins, divisor);
+            add_group_with(sum, terms, |(((a, _), _), _)| fa * a, rest, is_first_group, divisor);
         }
         _ => unreachable!("a group has 1 to {GROUP} terms"),
     }
@@ -187,16 +191,16 @@ fn add(sum: &mut [f32], group: &[Term<'_>], begins: bool, divisor: Option<f32>) 
 /// For each value `first` gives the first product of the group, and `rest` adds the others to a sum. The
 /// compiler vectorizes zipped iterators, but not a loop over an array of slices.
 #[inline(always)]
-fn add_up<T: Copy>(
+fn add_group_with<T: Copy>(
     sum: &mut [f32],
     terms: impl Iterator<Item = T>,
     first: impl Fn(T) -> f32,
     rest: impl Fn(f32, T) -> f32,
-    begins: bool,
+    is_first_group: bool,
     divisor: Option<f32>,
 ) {
     let all = sum.iter_mut().zip(terms);
-    match (begins, divisor) {
+    match (is_first_group, divisor) {
         (true, None) => all.for_each(|(sum, term)| *sum = rest(first(term), term)),
         (true, Some(divisor)) => all.for_each(|(sum, term)| *sum = rest(first(term), term) / divisor),
         (false, None) => all.for_each(|(sum, term)| *sum = rest(*sum + first(term), term)),
@@ -211,26 +215,29 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::rng::{self, Purpose, Rng};
+    use crate::rng::{self, Rng, RngPurpose};
 
-    type Given = Vec<(Vec<f32>, u64)>;
+    type Inputs = Vec<(Vec<f32>, u64)>;
 
-    fn mean(given: &[(Vec<f32>, u64)]) -> Result<Vec<f32>, ReduceError> {
-        let mut mean = vec![f32::NAN; given.first().map_or(0, |(values, _)| values.len())];
-        weighted_mean(given.iter().map(|(values, count)| Contribution { values, count: *count }), &mut mean)?;
+    fn mean(inputs: &[(Vec<f32>, u64)]) -> Result<Vec<f32>, ReduceError> {
+        let mut mean = vec![f32::NAN; inputs.first().map_or(0, |(values, _)| values.len())];
+        weighted_mean(
+            inputs.iter().map(|(values, count)| Contribution { values, count: *count }),
+            &mut mean,
+        )?;
         Ok(mean)
     }
 
     /// The definition, one value at a time.
-    fn oracle(given: &[(Vec<f32>, u64)]) -> Vec<f32> {
-        if let [(only, _)] = given {
+    fn oracle(inputs: &[(Vec<f32>, u64)]) -> Vec<f32> {
+        if let [(only, _)] = inputs {
             return only.clone();
         }
-        let total = given.iter().map(|&(_, count)| count).sum::<u64>() as f32;
+        let total = inputs.iter().map(|&(_, count)| count).sum::<u64>() as f32;
         let mut means = Vec::new();
-        for i in 0..given[0].0.len() {
-            let mut sum = given[0].1 as f32 * given[0].0[i];
-            for (values, count) in &given[1..] {
+        for i in 0..inputs[0].0.len() {
+            let mut sum = inputs[0].1 as f32 * inputs[0].0[i];
+            for (values, count) in &inputs[1..] {
                 sum += *count as f32 * values[i];
             }
             means.push(sum / total);
@@ -238,11 +245,11 @@ mod tests {
         means
     }
 
-    fn random(seed: u64, contributions: usize, len: usize) -> Given {
-        let mut counts = Rng::new(seed, Purpose::Delivery);
+    fn random_inputs(seed: u64, contributions: usize, len: usize) -> Inputs {
+        let mut counts = Rng::new(seed, RngPurpose::Delivery);
         let contribution = |i: usize| {
             let mut values = vec![0.0; len];
-            rng::normal(seed, Purpose::InitialValues(&i.to_string()), 0, 1.0, &mut values);
+            rng::normal(seed, RngPurpose::InitialValues(&i.to_string()), 0, 1.0, &mut values);
             (values, 1 + counts.below(1000))
         };
         (0..contributions).map(contribution).collect()
@@ -253,17 +260,17 @@ mod tests {
     }
 
     #[test]
-    fn a_mean_by_hand() {
-        let given = vec![(vec![1.0, -2.0], 1), (vec![4.0, 8.0], 2), (vec![-1.0, 0.5], 4)];
-        assert_eq!(mean(&given), Ok(vec![5.0 / 7.0, 16.0 / 7.0]));
+    fn matches_hand_computed_mean() {
+        let inputs = vec![(vec![1.0, -2.0], 1), (vec![4.0, 8.0], 2), (vec![-1.0, 0.5], 4)];
+        assert_eq!(mean(&inputs), Ok(vec![5.0 / 7.0, 16.0 / 7.0]));
     }
 
     #[test]
-    fn whole_blocks_and_remainders_have_the_bits_of_a_scalar_loop() {
+    fn blocked_kernel_matches_scalar_loop_bitwise() {
         for len in [0, 1, 63, 64, BLOCK - 1, BLOCK, BLOCK + 1, 3 * BLOCK + 17] {
             for contributions in [1, 2, 3, 4, 5, 8, 11] {
-                let given = random(len as u64, contributions, len);
-                assert_eq!(bits(&mean(&given).unwrap()), bits(&oracle(&given)), "{contributions} of {len}");
+                let inputs = random_inputs(len as u64, contributions, len);
+                assert_eq!(bits(&mean(&inputs).unwrap()), bits(&oracle(&inputs)), "{contributions} of {len}");
             }
         }
     }
@@ -282,38 +289,38 @@ mod tests {
     }
 
     #[test]
-    fn the_order_is_kept() {
-        let given = vec![(vec![1e8], 1), (vec![-1e8], 1), (vec![1.0], 1)];
-        let reversed: Given = given.iter().rev().cloned().collect();
-        assert_eq!(mean(&given), Ok(vec![1.0 / 3.0])); // (1e8 - 1e8) + 1
+    fn contributions_are_summed_in_order() {
+        let inputs = vec![(vec![1e8], 1), (vec![-1e8], 1), (vec![1.0], 1)];
+        let reversed: Inputs = inputs.iter().rev().cloned().collect();
+        assert_eq!(mean(&inputs), Ok(vec![1.0 / 3.0])); // (1e8 - 1e8) + 1
         assert_eq!(mean(&reversed), Ok(vec![0.0])); // (1 - 1e8) + 1e8, where 1 is lost
         // The order matters among ordinary numbers too.
-        let given = random(1, 5, 1000);
-        let reversed: Given = given.iter().rev().cloned().collect();
-        let (one, other) = (mean(&given).unwrap(), mean(&reversed).unwrap());
+        let inputs = random_inputs(1, 5, 1000);
+        let reversed: Inputs = inputs.iter().rev().cloned().collect();
+        let (one, other) = (mean(&inputs).unwrap(), mean(&reversed).unwrap());
         assert!(one.iter().zip(&other).filter(|(a, b)| a != b).count() > 100);
     }
 
     #[test]
     fn dyadic_means_are_exact() {
         // Small whole numbers and a total that is a power of two: nothing rounds, in any order.
-        let given = vec![
+        let inputs = vec![
             (vec![3.0, -5.0, 7.0], 8),
             (vec![1.0, 1.0, -1.0], 16),
             (vec![-4.0, 2.0, 6.0], 32),
             (vec![2.0, 9.0, 0.5], 8),
         ];
-        let exact = |i: usize| given.iter().map(|(x, c)| *c as f64 * f64::from(x[i])).sum::<f64>() / 64.0;
+        let exact = |i: usize| inputs.iter().map(|(x, c)| *c as f64 * f64::from(x[i])).sum::<f64>() / 64.0;
         let expected: Vec<f32> = (0..3).map(|i| exact(i) as f32).collect();
         assert_eq!(expected, [-1.125, 1.75, 3.6875]);
-        assert_eq!(mean(&given), Ok(expected.clone()));
-        assert_eq!(mean(&given.into_iter().rev().collect::<Given>()), Ok(expected));
+        assert_eq!(mean(&inputs), Ok(expected.clone()));
+        assert_eq!(mean(&inputs.into_iter().rev().collect::<Inputs>()), Ok(expected));
     }
 
     #[test]
     fn equal_contributions_of_equal_counts_keep_a_dyadic_mean() {
-        let given = vec![(vec![0.375, -6.0], 64); 4];
-        assert_eq!(mean(&given), Ok(vec![0.375, -6.0]));
+        let inputs = vec![(vec![0.375, -6.0], 64); 4];
+        assert_eq!(mean(&inputs), Ok(vec![0.375, -6.0]));
     }
 
     #[test]
@@ -328,12 +335,12 @@ mod tests {
     }
 
     #[test]
-    fn a_contribution_of_no_examples_weighs_nothing() {
+    fn contribution_without_examples_has_zero_weight() {
         assert_eq!(mean(&[(vec![7.0], 0), (vec![2.0], 4)]), Ok(vec![2.0]));
     }
 
     #[test]
-    fn what_has_no_mean_is_an_error() {
+    fn invalid_contributions_are_rejected() {
         assert_eq!(mean(&[]), Err(ReduceError::Empty));
         assert_eq!(mean(&[(vec![1.0], 0)]), Err(ReduceError::NoExamples));
         assert_eq!(mean(&[(vec![1.0], 0), (vec![1.0], 0)]), Err(ReduceError::NoExamples));
@@ -347,12 +354,12 @@ mod tests {
 
     proptest! {
         #[test]
-        fn cutting_into_slices_changes_no_bits(
+        fn sliced_mean_is_bitwise_identical(
             seed: u64, contributions in 1_usize..6, len in 1_usize..2_000, cut in 0_usize..2_000,
         ) {
             let cut = cut.min(len);
-            let given = random(seed, contributions, len);
-            let part = |range: std::ops::Range<usize>| -> Given {
+            let given = random_inputs(seed, contributions, len);
+            let part = |range: std::ops::Range<usize>| -> Inputs {
                 given.iter().map(|(values, count)| (values[range.clone()].to_vec(), *count)).collect()
             };
             let mut pieces = mean(&part(0..cut)).unwrap();
@@ -361,8 +368,8 @@ mod tests {
         }
 
         #[test]
-        fn a_mean_is_near_the_exact_one(seed: u64, contributions in 1_usize..20) {
-            let given = random(seed, contributions, 50);
+        fn rounding_error_is_bounded(seed: u64, contributions in 1_usize..20) {
+            let given = random_inputs(seed, contributions, 50);
             let total = given.iter().map(|&(_, count)| count as f64).sum::<f64>();
             for (i, &found) in mean(&given).unwrap().iter().enumerate() {
                 let exact = given.iter().map(|(x, c)| *c as f64 * f64::from(x[i])).sum::<f64>() / total;

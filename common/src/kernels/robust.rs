@@ -33,7 +33,7 @@ pub fn trimmed_mean(updates: &[&[f32]], trim: usize, mean: &mut [f32]) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::rng::{Purpose, Rng};
+    use crate::rng::{Rng, RngPurpose};
 
     fn combined(updates: &[&[f32]], trim: usize) -> [f32; 2] {
         let mut mean = [0.0; 2];
@@ -42,7 +42,7 @@ mod tests {
     }
 
     #[test]
-    fn each_coordinate_is_trimmed_by_itself() {
+    fn coordinates_are_trimmed_independently() {
         let updates: [&[f32]; 5] = [&[1.0, 9.0], &[1e30, 2.0], &[2.0, -1e30], &[6.0, 4.0], &[-7.0, 3.0]];
         assert_eq!(combined(&updates, 1), [3.0, 3.0]);
         assert_eq!(combined(&updates, usize::MAX), [2.0, 3.0]);
@@ -51,7 +51,7 @@ mod tests {
     }
 
     /// Whole numbers of very different sizes, with ties. Their sums and the sums of their squares are exact in f64.
-    fn whole_numbers(rng: &mut Rng, len: usize) -> Vec<i64> {
+    fn random_integers(rng: &mut Rng, len: usize) -> Vec<i64> {
         let number = |_| (rng.below(9) as i64 - 4) << (4 * rng.below(5));
         (0..len).map(number).collect()
     }
@@ -59,13 +59,13 @@ mod tests {
     #[test]
     fn both_kernels_match_integer_arithmetic() {
         for seed in 0..500 {
-            let rng = &mut Rng::new(seed, Purpose::Simulation(0));
+            let rng = &mut Rng::new(seed, RngPurpose::Simulation(0));
             let [count, len, trim] = [1 + rng.below(9), rng.below(40), rng.below(6)].map(|n| n as usize);
-            let whole = Vec::from_iter((0..count).map(|_| whole_numbers(rng, len)));
+            let integers = Vec::from_iter((0..count).map(|_| random_integers(rng, len)));
             let updates =
-                Vec::from_iter(whole.iter().map(|row| Vec::from_iter(row.iter().map(|&n| n as f32))));
+                Vec::from_iter(integers.iter().map(|row| Vec::from_iter(row.iter().map(|&n| n as f32))));
             let expected = (0..len).map(|index| {
-                let mut column = Vec::from_iter(whole.iter().map(|row| row[index]));
+                let mut column = Vec::from_iter(integers.iter().map(|row| row[index]));
                 column.sort_unstable();
                 for _ in 0..trim {
                     if let [_, middle @ .., _] = &column[..]
@@ -79,7 +79,7 @@ mod tests {
             let mut mean = vec![f32::NAN; len];
             trimmed_mean(&Vec::from_iter(updates.iter().map(Vec::as_slice)), trim, &mut mean);
             assert_eq!(mean, Vec::from_iter(expected), "seed {seed}");
-            let squares: i64 = whole[0].iter().map(|n| n * n).sum();
+            let squares: i64 = integers[0].iter().map(|n| n * n).sum();
             assert_eq!(sum_of_squares(&updates[0]), squares as f64, "seed {seed}");
         }
     }

@@ -4,13 +4,13 @@ use std::fmt;
 
 use multiversion::multiversion;
 
-use crate::kernels::bits::{packed, turned};
+use crate::kernels::bits::{pack_bits, transpose_bits};
 
 /// Values whose bits share a word.
-pub const WORD: usize = u64::BITS as usize;
+pub const WORD_BITS: usize = u64::BITS as usize;
 
 /// A value of a matrix.
-pub trait Value: Copy + fmt::Debug {
+pub trait MatrixElement: Copy + fmt::Debug {
     /// Number of bytes that it is written in.
     const BYTES: usize;
 
@@ -27,7 +27,7 @@ pub trait Value: Copy + fmt::Debug {
     fn read(bytes: &[u8]) -> Self;
 }
 
-impl Value for f32 {
+impl MatrixElement for f32 {
     const BYTES: usize = size_of::<Self>();
 
     #[inline(always)]
@@ -52,7 +52,7 @@ impl Value for f32 {
 }
 
 /// The number that each pixel stands for: pixel / 255.
-static PIXELS: [f32; 256] = {
+static PIXEL_TO_FLOAT: [f32; 256] = {
     let mut values = [0.0; 256];
     let mut pixel = 0;
     while pixel < values.len() {
@@ -63,7 +63,7 @@ static PIXELS: [f32; 256] = {
 };
 
 /// A pixel, which stands for value / 255.
-impl Value for u8 {
+impl MatrixElement for u8 {
     const BYTES: usize = 1;
 
     #[inline(always)]
@@ -73,7 +73,7 @@ impl Value for u8 {
 
     #[inline(always)]
     fn value(self) -> f32 {
-        PIXELS[usize::from(self)]
+        PIXEL_TO_FLOAT[usize::from(self)]
     }
 
     #[inline(always)]
@@ -89,7 +89,7 @@ impl Value for u8 {
 
 /// The values of a matrix, row by row.
 #[derive(Clone, Copy, Debug)]
-pub enum Values<'a> {
+pub enum MatrixElements<'a> {
     /// They stand for themselves.
     Floats(&'a [f32]),
     /// They stand for value / 255.
@@ -98,52 +98,52 @@ pub enum Values<'a> {
 
 /// A matrix, and which of its values are not 0.
 #[derive(Clone, Copy, Debug)]
-pub struct Sparse<'a, V = Values<'a>> {
+pub struct SparseMatrix<'a, V = MatrixElements<'a>> {
     /// All values, row by row.
     pub values: V,
     /// The pattern of these values.
-    pub pattern: &'a Pattern,
+    pub pattern: &'a SparsityPattern,
 }
 
-/// Which values of a matrix are not 0: a bit for each, in words of [`WORD`] bits. Each row or column begins a
+/// Which values of a matrix are not 0: a bit for each, in words of [`WORD_BITS`] bits. Each row or column begins a
 /// new word.
 #[derive(Clone, Debug, Default)]
-pub struct Pattern {
+pub struct SparsityPattern {
     columns: usize,
     /// [rows, words of a row]
     by_row: Vec<u64>,
     /// [columns, words of a column]
     by_column: Vec<u64>,
-    count: usize,
+    nonzero_count: usize,
 }
 
-impl Pattern {
+impl SparsityPattern {
     /// Finds the pattern of these values, by row only.
-    pub fn find(&mut self, values: Values<'_>, columns: usize) {
+    pub fn index_rows(&mut self, values: MatrixElements<'_>, columns: usize) {
         self.columns = columns;
         self.by_row.clear();
         self.by_column.clear();
-        self.count = match values {
-            Values::Floats(values) => find_floats(values, columns, &mut self.by_row),
-            Values::Pixels(values) => find_pixels(values, columns, &mut self.by_row),
+        self.nonzero_count = match values {
+            MatrixElements::Floats(values) => find_nonzero_floats(values, columns, &mut self.by_row),
+            MatrixElements::Pixels(values) => find_nonzero_pixels(values, columns, &mut self.by_row),
         };
     }
 
     /// Computes the pattern by column from that by row.
-    pub fn turn(&mut self) {
-        let words = self.rows().div_ceil(WORD);
+    pub fn index_columns(&mut self) {
+        let words = self.rows().div_ceil(WORD_BITS);
         self.by_column.resize(self.columns * words, 0);
-        turn(&self.by_row, &mut self.by_column, (self.columns, words));
+        transpose_pattern(&self.by_row, &mut self.by_column, (self.columns, words));
     }
 
     /// How many values are not 0.
-    pub fn count(&self) -> usize {
-        self.count
+    pub fn nonzero_count(&self) -> usize {
+        self.nonzero_count
     }
 
     /// Rows of the matrix.
     pub fn rows(&self) -> usize {
-        self.by_row.len().checked_div(self.columns.div_ceil(WORD)).unwrap_or(0)
+        self.by_row.len().checked_div(self.columns.div_ceil(WORD_BITS)).unwrap_or(0)
     }
 
     /// Columns of the matrix.
@@ -153,34 +153,36 @@ impl Pattern {
 
     /// The words of all rows, and how many each has.
     pub fn by_row(&self) -> (&[u64], usize) {
-        (&self.by_row, self.columns.div_ceil(WORD))
+        (&self.by_row, self.columns.div_ceil(WORD_BITS))
     }
 
     /// The words of all columns, and how many each has. Valid after [`turn`](Self::turn).
     pub fn by_column(&self) -> (&[u64], usize) {
-        (&self.by_column, self.rows().div_ceil(WORD))
+        (&self.by_column, self.rows().div_ceil(WORD_BITS))
     }
 }
 
 #[multiversion(targets("x86_64+avx2+popcnt"))]
-fn find_floats(values: &[f32], columns: usize, words: &mut Vec<u64>) -> usize {
-    find(values, columns, words)
+fn find_nonzero_floats(values: &[f32], columns: usize, words: &mut Vec<u64>) -> usize {
+    find_nonzeros(values, columns, words)
 }
 
 #[multiversion(targets("x86_64+avx2+popcnt"))]
-fn find_pixels(values: &[u8], columns: usize, words: &mut Vec<u64>) -> usize {
-    find(values, columns, words)
+fn find_nonzero_pixels(values: &[u8], columns: usize, words: &mut Vec<u64>) -> usize {
+    find_nonzeros(values, columns, words)
 }
 
 /// Appends the words of each row. Returns how many values are not 0.
 #[inline(always)]
-fn find<T: Value>(values: &[T], columns: usize, words: &mut Vec<u64>) -> usize {
+fn find_nonzeros<T: MatrixElement>(values: &[T], columns: usize, words: &mut Vec<u64>) -> usize {
     let mut count = 0;
     for row in values.chunks_exact(columns.max(1)) {
-        for some in row.chunks(WORD) {
-            let bits = match some.first_chunk::<WORD>() {
-                Some(all) => packed(&all.map(|value| u8::from(value.is_not_0()))),
-                None => (0..).zip(some).fold(0, |bits, (at, value)| bits | u64::from(value.is_not_0()) << at),
+        for chunk in row.chunks(WORD_BITS) {
+            let bits = match chunk.first_chunk::<WORD_BITS>() {
+                Some(all) => pack_bits(&all.map(|value| u8::from(value.is_not_0()))),
+                None => {
+                    (0..).zip(chunk).fold(0, |bits, (at, value)| bits | u64::from(value.is_not_0()) << at)
+                }
             };
             count += bits.count_ones() as usize;
             words.push(bits);
@@ -190,14 +192,19 @@ fn find<T: Value>(values: &[T], columns: usize, words: &mut Vec<u64>) -> usize {
 }
 
 #[multiversion(targets("x86_64+avx512f+avx2", "x86_64+avx2"))]
-fn turn(by_row: &[u64], by_column: &mut [u64], (columns, words_of_column): (usize, usize)) {
-    let words_of_row = columns.div_ceil(WORD);
-    for (group, rows) in by_row.chunks(WORD * words_of_row.max(1)).enumerate() {
-        for word in 0..words_of_row {
-            let mut bits = [0; WORD];
-            bits.iter_mut().zip(rows[word..].iter().step_by(words_of_row)).for_each(|(to, &word)| *to = word);
-            let of_columns = by_column[word * WORD * words_of_column..].iter_mut().skip(group);
-            of_columns.step_by(words_of_column).zip(turned(bits)).for_each(|(to, column)| *to = column);
+fn transpose_pattern(by_row: &[u64], by_column: &mut [u64], (columns, words_per_column): (usize, usize)) {
+    let words_per_row = columns.div_ceil(WORD_BITS);
+    for (group, rows) in by_row.chunks(WORD_BITS * words_per_row.max(1)).enumerate() {
+        for word in 0..words_per_row {
+            let mut bits = [0; WORD_BITS];
+            bits.iter_mut()
+                .zip(rows[word..].iter().step_by(words_per_row))
+                .for_each(|(to, &word)| *to = word);
+            let column_words = by_column[word * WORD_BITS * words_per_column..].iter_mut().skip(group);
+            column_words
+                .step_by(words_per_column)
+                .zip(transpose_bits(bits))
+                .for_each(|(to, column)| *to = column);
         }
     }
 }
@@ -205,25 +212,25 @@ fn turn(by_row: &[u64], by_column: &mut [u64], (columns, words_of_column): (usiz
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::rng::{Purpose, Rng};
+    use crate::rng::{Rng, RngPurpose};
 
     #[test]
-    fn every_value_that_is_not_0_is_found_by_row_and_by_column() {
-        let mut pattern = Pattern::default();
+    fn nonzeros_are_indexed_by_row_and_by_column() {
+        let mut pattern = SparsityPattern::default();
         for (rows, columns) in [(1, 1), (1, 300), (300, 1), (5, 64), (64, 7), (64, 64), (65, 63), (150, 129)]
         {
-            let mut rng = Rng::new(9, Purpose::Delivery);
+            let mut rng = Rng::new(9, RngPurpose::Delivery);
             let bytes: Vec<u8> = (0..rows * columns)
                 .map(|_| if rng.below(3) == 0 { rng.below(256) as u8 } else { 0 })
                 .collect();
             let floats: Vec<f32> = bytes.iter().map(|&byte| f32::from(byte) - 0.0).collect();
-            for values in [Values::Pixels(&bytes), Values::Floats(&floats)] {
-                pattern.find(values, columns);
-                pattern.turn();
+            for values in [MatrixElements::Pixels(&bytes), MatrixElements::Floats(&floats)] {
+                pattern.index_rows(values, columns);
+                pattern.index_columns();
                 assert_eq!((pattern.rows(), pattern.columns()), (rows, columns));
-                assert_eq!(pattern.count(), bytes.iter().filter(|&&byte| byte != 0).count());
-                let bit = |(words, of_each): (&[u64], usize), at: usize, of: usize| {
-                    words[at * of_each + of / WORD] >> (of % WORD) & 1 == 1
+                assert_eq!(pattern.nonzero_count(), bytes.iter().filter(|&&byte| byte != 0).count());
+                let bit = |(words, stride): (&[u64], usize), at: usize, bit_index: usize| {
+                    words[at * stride + bit_index / WORD_BITS] >> (bit_index % WORD_BITS) & 1 == 1
                 };
                 for (at, &byte) in bytes.iter().enumerate() {
                     let (row, column) = (at / columns, at % columns);
@@ -231,22 +238,22 @@ mod tests {
                     assert_eq!(bit(pattern.by_column(), column, row), byte != 0, "{row}, {column}");
                 }
                 let ones = |words: &[u64]| words.iter().map(|word| word.count_ones() as usize).sum::<usize>();
-                assert_eq!(ones(pattern.by_row().0), pattern.count(), "the rest of a word is 0");
-                assert_eq!(ones(pattern.by_column().0), pattern.count(), "the rest of a word is 0");
+                assert_eq!(ones(pattern.by_row().0), pattern.nonzero_count(), "the rest of a word is 0");
+                assert_eq!(ones(pattern.by_column().0), pattern.nonzero_count(), "the rest of a word is 0");
             }
         }
     }
 
     #[test]
-    fn neither_zero_counts_and_what_is_no_number_does() {
+    fn negative_zero_is_zero_and_nan_is_not() {
         let values = [0.0, -0.0, f32::NAN, 0.0, f32::MIN_POSITIVE / 2.0, 0.0, f32::INFINITY, 0.0, 0.0];
-        let mut pattern = Pattern::default();
-        pattern.find(Values::Floats(&values), 9);
+        let mut pattern = SparsityPattern::default();
+        pattern.index_rows(MatrixElements::Floats(&values), 9);
         assert_eq!(pattern.by_row(), (&[0b101_0100][..], 1));
     }
 
     #[test]
-    fn values_are_read_as_they_were_written() {
+    fn elements_round_trip_through_bytes() {
         for byte in 0..=255 {
             let mut bytes = [7];
             u8::write(byte, &mut bytes);

@@ -3,7 +3,7 @@
 use multiversion::multiversion;
 use serde::{Deserialize, Serialize};
 
-use super::{Pass, Setting, assert_lengths};
+use super::{Hyperparameter, UpdatePass, assert_lengths};
 
 /// Adagrad with a diagonal matrix (Duchi, Hazan and Singer 2011, "Adaptive Subgradient Methods for Online
 /// Learning and Stochastic Optimization", figure 1, without projection or regulariser).
@@ -28,14 +28,15 @@ impl Default for Adagrad {
 }
 
 impl Adagrad {
-    pub(super) fn settings(&mut self) -> Vec<Setting<'_>> {
-        vec![Setting::epsilon(&mut self.epsilon), Setting::weight_decay(&mut self.weight_decay)]
+    pub(super) fn hyperparameters(&mut self) -> Vec<Hyperparameter<'_>> {
+        vec![Hyperparameter::epsilon(&mut self.epsilon), Hyperparameter::weight_decay(&mut self.weight_decay)]
     }
 
-    pub(super) fn apply(&self, pass: Pass<'_>) {
-        let (rate, epsilon, decay) = (pass.rate, self.epsilon as f32, self.weight_decay as f32);
+    pub(super) fn apply(&self, pass: UpdatePass<'_>) {
+        let (learning_rate, epsilon, decay) =
+            (pass.learning_rate, self.epsilon as f32, self.weight_decay as f32);
         pass.run(|current, next, gradient, [sum]| {
-            adagrad(current, next, gradient, sum, rate, epsilon, decay);
+            adagrad(current, next, gradient, sum, learning_rate, epsilon, decay);
         });
     }
 }
@@ -50,32 +51,32 @@ pub fn adagrad(
     next: &mut [f32],
     gradient: &[f32],
     sum: &mut [f32],
-    rate: f32,
+    learning_rate: f32,
     epsilon: f32,
     decay: f32,
 ) {
     if decay == 0.0 {
-        each(current, next, gradient, sum, rate, epsilon, |_, g| g);
+        update_elements(current, next, gradient, sum, learning_rate, epsilon, |_, g| g);
     } else {
-        each(current, next, gradient, sum, rate, epsilon, |w, g| g + decay * w);
+        update_elements(current, next, gradient, sum, learning_rate, epsilon, |w, g| g + decay * w);
     }
 }
 
 #[inline(always)]
-fn each(
+fn update_elements(
     current: &[f32],
     next: &mut [f32],
     gradient: &[f32],
     sum: &mut [f32],
-    rate: f32,
+    learning_rate: f32,
     epsilon: f32,
-    slope: impl Fn(f32, f32) -> f32,
+    decayed_gradient: impl Fn(f32, f32) -> f32,
 ) {
     assert_lengths(current.len(), [next.len(), gradient.len(), sum.len()]);
     for (((next, &w), &g), s) in next.iter_mut().zip(current).zip(gradient).zip(sum) {
-        let g = slope(w, g);
+        let g = decayed_gradient(w, g);
         *s += g * g;
-        *next = w - rate * g / (s.sqrt() + epsilon);
+        *next = w - learning_rate * g / (s.sqrt() + epsilon);
     }
 }
 
@@ -84,7 +85,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn two_steps_by_hand() {
+    fn two_steps_match_hand_computed_values() {
         let (mut one, mut two, mut sum) = ([0.0], [0.0], [0.0]);
         adagrad(&[1.0], &mut one, &[3.0], &mut sum, 0.5, 1.0, 0.0);
         assert_eq!((one, sum), ([0.625], [9.0])); // 1 - 0.5 * 3 / (3 + 1)

@@ -3,7 +3,7 @@
 use multiversion::multiversion;
 use serde::{Deserialize, Serialize};
 
-use super::{Pass, Setting, assert_lengths};
+use super::{Hyperparameter, UpdatePass, assert_lengths};
 
 /// Adam (Kingma and Ba 2015, "Adam: A Method for Stochastic Optimization", algorithm 1).
 ///
@@ -36,17 +36,17 @@ impl Default for Adam {
 }
 
 impl Adam {
-    pub(super) fn settings(&mut self) -> Vec<Setting<'_>> {
+    pub(super) fn hyperparameters(&mut self) -> Vec<Hyperparameter<'_>> {
         vec![
-            Setting::share("beta1", &mut self.beta1),
-            Setting::share("beta2", &mut self.beta2),
-            Setting::epsilon(&mut self.epsilon),
-            Setting::weight_decay(&mut self.weight_decay),
+            Hyperparameter::decay_factor("beta1", &mut self.beta1),
+            Hyperparameter::decay_factor("beta2", &mut self.beta2),
+            Hyperparameter::epsilon(&mut self.epsilon),
+            Hyperparameter::weight_decay(&mut self.weight_decay),
         ]
     }
 
-    pub(super) fn apply(&self, pass: Pass<'_>) {
-        let factors = AdamFactors::new(self, pass.rate, pass.updates());
+    pub(super) fn apply(&self, pass: UpdatePass<'_>) {
+        let factors = AdamFactors::new(self, pass.learning_rate, pass.update_number());
         let decay = self.weight_decay as f32;
         pass.run(|current, next, gradient, [first, second]| {
             adam(current, next, gradient, first, second, factors, decay);
@@ -58,17 +58,17 @@ impl Adam {
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct AdamFactors {
     /// rate / (1 - beta1^t).
-    pub step: f32,
+    pub step_size: f32,
     /// 1 / sqrt(1 - beta2^t).
-    pub root: f32,
+    pub denominator_correction: f32,
     /// What remains of the first moment.
     pub beta1: f32,
     /// 1 - beta1, computed in f64.
-    pub beta1_rest: f32,
+    pub one_minus_beta1: f32,
     /// What remains of the second moment.
     pub beta2: f32,
     /// 1 - beta2, computed in f64.
-    pub beta2_rest: f32,
+    pub one_minus_beta2: f32,
     /// Keeps the denominator from 0.
     pub epsilon: f32,
 }
@@ -78,16 +78,16 @@ impl AdamFactors {
     ///
     /// # Panics
     /// If `updates` is 0: before the first update there is no bias to correct.
-    pub fn new(optimizer: &Adam, rate: f32, updates: u64) -> Self {
+    pub fn new(optimizer: &Adam, learning_rate: f32, updates: u64) -> Self {
         assert!(updates > 0, "the first update is number 1");
         let &Adam { beta1, beta2, epsilon, weight_decay: _ } = optimizer;
         Self {
-            step: (f64::from(rate) / (1.0 - power(beta1, updates))) as f32,
-            root: (1.0 / (1.0 - power(beta2, updates)).sqrt()) as f32,
+            step_size: (f64::from(learning_rate) / (1.0 - power(beta1, updates))) as f32,
+            denominator_correction: (1.0 / (1.0 - power(beta2, updates)).sqrt()) as f32,
             beta1: beta1 as f32,
-            beta1_rest: (1.0 - beta1) as f32,
+            one_minus_beta1: (1.0 - beta1) as f32,
             beta2: beta2 as f32,
-            beta2_rest: (1.0 - beta2) as f32,
+            one_minus_beta2: (1.0 - beta2) as f32,
             epsilon: epsilon as f32,
         }
     }
@@ -122,16 +122,16 @@ pub fn adam(
     decay: f32,
 ) {
     if decay == 0.0 {
-        each(current, next, gradient, first, second, factors, |w, g| (w, g));
+        update_elements(current, next, gradient, first, second, factors, |w, g| (w, g));
     } else {
-        each(current, next, gradient, first, second, factors, |w, g| (w, g + decay * w));
+        update_elements(current, next, gradient, first, second, factors, |w, g| (w, g + decay * w));
     }
 }
 
 /// What [`adam`] and [`adamw`](super::adamw()) share. `decayed` gives the value and the gradient to go on
 /// with.
 #[inline(always)]
-pub(super) fn each(
+pub(super) fn update_elements(
     current: &[f32],
     next: &mut [f32],
     gradient: &[f32],
@@ -141,12 +141,20 @@ pub(super) fn each(
     decayed: impl Fn(f32, f32) -> (f32, f32),
 ) {
     assert_lengths(current.len(), [next.len(), gradient.len(), first.len(), second.len()]);
-    let AdamFactors { step, root, beta1, beta1_rest, beta2, beta2_rest, epsilon } = factors;
+    let AdamFactors {
+        step_size,
+        denominator_correction,
+        beta1,
+        one_minus_beta1,
+        beta2,
+        one_minus_beta2,
+        epsilon,
+    } = factors;
     for ((((next, &w), &g), m), v) in next.iter_mut().zip(current).zip(gradient).zip(first).zip(second) {
         let (w, g) = decayed(w, g);
-        *m = beta1 * *m + beta1_rest * g;
-        *v = beta2 * *v + beta2_rest * (g * g);
-        *next = w - step * *m / (v.sqrt() * root + epsilon);
+        *m = beta1 * *m + one_minus_beta1 * g;
+        *v = beta2 * *v + one_minus_beta2 * (g * g);
+        *next = w - step_size * *m / (v.sqrt() * denominator_correction + epsilon);
     }
 }
 
@@ -155,7 +163,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn two_steps_by_hand() {
+    fn two_steps_match_hand_computed_values() {
         let (mut one, mut two, mut first, mut second) = ([0.0], [0.0], [0.0], [0.0]);
         let factors = |t| AdamFactors::new(&Adam::default(), 0.1, t);
         adam(&[1.0], &mut one, &[1.0], &mut first, &mut second, factors(1), 0.0);
@@ -169,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn powers_are_right_and_fade() {
+    fn powers_are_accurate_and_decay_to_zero() {
         assert_eq!(power(0.5, 10), 1.0 / 1024.0);
         assert_eq!(power(0.9, 1), 0.9);
         assert_eq!(power(0.0, 3), 0.0);
@@ -178,8 +186,8 @@ mod tests {
     }
 
     #[test]
-    fn after_many_updates_no_correction_remains() {
+    fn bias_correction_vanishes_after_many_updates() {
         let factors = AdamFactors::new(&Adam::default(), 0.1, 1_000_000);
-        assert_eq!((factors.step, factors.root), (0.1, 1.0));
+        assert_eq!((factors.step_size, factors.denominator_correction), (0.1, 1.0));
     }
 }

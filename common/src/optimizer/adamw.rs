@@ -4,7 +4,7 @@ use multiversion::multiversion;
 use serde::{Deserialize, Serialize};
 
 use super::adam::{self, Adam, AdamFactors};
-use super::{Pass, Setting};
+use super::{Hyperparameter, UpdatePass};
 
 /// Adam with decoupled weight decay (Loshchilov and Hutter 2019, "Decoupled Weight Decay Regularization",
 /// algorithm 2).
@@ -39,20 +39,20 @@ impl Default for Adamw {
 }
 
 impl Adamw {
-    pub(super) fn settings(&mut self) -> Vec<Setting<'_>> {
+    pub(super) fn hyperparameters(&mut self) -> Vec<Hyperparameter<'_>> {
         vec![
-            Setting::share("beta1", &mut self.beta1),
-            Setting::share("beta2", &mut self.beta2),
-            Setting::epsilon(&mut self.epsilon),
-            Setting::weight_decay(&mut self.weight_decay),
+            Hyperparameter::decay_factor("beta1", &mut self.beta1),
+            Hyperparameter::decay_factor("beta2", &mut self.beta2),
+            Hyperparameter::epsilon(&mut self.epsilon),
+            Hyperparameter::weight_decay(&mut self.weight_decay),
         ]
     }
 
-    pub(super) fn apply(&self, pass: Pass<'_>) {
+    pub(super) fn apply(&self, pass: UpdatePass<'_>) {
         let &Self { beta1, beta2, epsilon, weight_decay } = self;
         let plain = Adam { beta1, beta2, epsilon, weight_decay: 0.0 };
-        let factors = AdamFactors::new(&plain, pass.rate, pass.updates());
-        let shrink = (f64::from(pass.rate) * weight_decay) as f32;
+        let factors = AdamFactors::new(&plain, pass.learning_rate, pass.update_number());
+        let shrink = (f64::from(pass.learning_rate) * weight_decay) as f32;
         pass.run(|current, next, gradient, [first, second]| {
             adamw(current, next, gradient, first, second, factors, shrink);
         });
@@ -74,9 +74,9 @@ pub fn adamw(
     shrink: f32,
 ) {
     if shrink == 0.0 {
-        adam::each(current, next, gradient, first, second, factors, |w, g| (w, g));
+        adam::update_elements(current, next, gradient, first, second, factors, |w, g| (w, g));
     } else {
-        adam::each(current, next, gradient, first, second, factors, |w, g| (w - shrink * w, g));
+        adam::update_elements(current, next, gradient, first, second, factors, |w, g| (w - shrink * w, g));
     }
 }
 
@@ -85,7 +85,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn two_steps_by_hand() {
+    fn two_steps_match_hand_computed_values() {
         let (mut one, mut two, mut first, mut second) = ([0.0], [0.0], [0.0], [0.0]);
         let factors = |t| AdamFactors::new(&Adam::default(), 0.1, t);
         adamw(&[1.0], &mut one, &[1.0], &mut first, &mut second, factors(1), 0.05);

@@ -3,7 +3,7 @@
 use multiversion::multiversion;
 use serde::{Deserialize, Serialize};
 
-use super::{Pass, Setting, assert_lengths};
+use super::{Hyperparameter, UpdatePass, assert_lengths};
 
 /// Delayed Nesterov (Liu et al. 2024, "Asynchronous Local-SGD Training for Language Modeling"),
 /// for workers that train by themselves and are waited for by nobody:
@@ -16,57 +16,57 @@ use super::{Pass, Setting, assert_lengths};
 /// With momentum in each update, stale changes would build up a velocity that swings. `n` is the number of workers.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub struct Delayed {
+pub struct DelayedNesterov {
     /// What remains of the velocity.
     pub mu: f64,
     /// Updates that share one step of the velocity.
     pub n: f64,
 }
 
-impl Default for Delayed {
+impl Default for DelayedNesterov {
     fn default() -> Self {
         Self { mu: 0.9, n: 2.0 }
     }
 }
 
-impl Delayed {
-    pub(super) fn settings(&mut self) -> Vec<Setting<'_>> {
-        let n = Setting { name: "n", value: &mut self.n, range: 1.0..=1e6 };
-        vec![Setting::share("mu", &mut self.mu), n]
+impl DelayedNesterov {
+    pub(super) fn hyperparameters(&mut self) -> Vec<Hyperparameter<'_>> {
+        let n = Hyperparameter { name: "n", value: &mut self.n, range: 1.0..=1e6 };
+        vec![Hyperparameter::decay_factor("mu", &mut self.mu), n]
     }
 
-    pub(super) fn apply(&self, pass: Pass<'_>) {
+    pub(super) fn apply(&self, pass: UpdatePass<'_>) {
         let n = self.n.round();
-        let is_last = pass.updates().is_multiple_of(n as u64);
-        let factors = (pass.rate, self.mu as f32, n as f32);
+        let is_momentum_step = pass.update_number().is_multiple_of(n as u64);
+        let factors = (pass.learning_rate, self.mu as f32, n as f32);
         pass.run(|current, next, gradient, [velocity, sum]| {
-            delayed(current, next, gradient, velocity, sum, factors, is_last);
+            delayed_nesterov(current, next, gradient, velocity, sum, factors, is_momentum_step);
         });
     }
 }
 
-/// The kernel of [`Delayed`], with its rate, mu and n.
+/// The kernel of [`DelayedNesterov`], with its rate, mu and n.
 ///
 /// # Panics
 /// If the slices differ in length.
 #[multiversion(targets("x86_64+avx2"))]
-pub fn delayed(
+pub fn delayed_nesterov(
     current: &[f32],
     next: &mut [f32],
     gradient: &[f32],
     velocity: &mut [f32],
     sum: &mut [f32],
-    (rate, mu, n): (f32, f32, f32),
-    is_last: bool,
+    (learning_rate, mu, n): (f32, f32, f32),
+    is_momentum_step: bool,
 ) {
     assert_lengths(current.len(), [next.len(), gradient.len(), velocity.len(), sum.len()]);
     let values = next.iter_mut().zip(current).zip(gradient).zip(velocity).zip(sum);
     for ((((next, &w), &g), v), s) in values {
         *s += g;
-        *next = w - rate * (g / n);
-        if is_last {
+        *next = w - learning_rate * (g / n);
+        if is_momentum_step {
             *v = mu * *v + *s / n;
-            *next -= rate * (mu * *v);
+            *next -= learning_rate * (mu * *v);
             *s = 0.0;
         }
     }

@@ -4,7 +4,7 @@ use multiversion::multiversion;
 use serde::{Deserialize, Serialize};
 
 use super::fedadam::{self, FedFactors};
-use super::{Pass, Setting};
+use super::{Hyperparameter, UpdatePass};
 
 /// FedAdagrad (Reddi et al. 2021, "Adaptive Federated Optimization", algorithm 2).
 ///
@@ -37,15 +37,15 @@ impl Default for FedAdagrad {
 }
 
 impl FedAdagrad {
-    pub(super) fn settings(&mut self) -> Vec<Setting<'_>> {
-        [Setting::share("beta1", &mut self.beta1), Setting::tau(&mut self.tau)]
+    pub(super) fn hyperparameters(&mut self) -> Vec<Hyperparameter<'_>> {
+        [Hyperparameter::decay_factor("beta1", &mut self.beta1), Hyperparameter::tau(&mut self.tau)]
             .into_iter()
-            .chain(self.v0.as_mut().map(Setting::v0))
+            .chain(self.v0.as_mut().map(Hyperparameter::v0))
             .collect()
     }
 
-    pub(super) fn apply(&self, pass: Pass<'_>) {
-        let factors = FedFactors::new(pass.rate, self.beta1, 1.0, self.tau);
+    pub(super) fn apply(&self, pass: UpdatePass<'_>) {
+        let factors = FedFactors::new(pass.learning_rate, self.beta1, 1.0, self.tau);
         pass.run(|current, next, gradient, [first, sum]| {
             fedadagrad(current, next, gradient, first, sum, factors);
         });
@@ -66,7 +66,7 @@ pub fn fedadagrad(
     sum: &mut [f32],
     factors: FedFactors,
 ) {
-    fedadam::each(current, next, gradient, first, sum, factors, |v, square| v + square);
+    fedadam::update_elements(current, next, gradient, first, sum, factors, |v, square| v + square);
 }
 
 #[cfg(test)]
@@ -76,13 +76,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn three_rounds_give_the_values_of_the_paper() {
+    fn three_rounds_match_the_paper() {
         let optimizer = Optimizer::FedAdagrad(FedAdagrad::default());
         assert_three_rounds(optimizer, [0.099_900_0, 0.144_581_4, 0.122_778_7]);
     }
 
     #[test]
-    fn two_rounds_by_hand() {
+    fn two_rounds_match_hand_computed_values() {
         let (mut one, mut two, mut first, mut sum) = ([0.0], [0.0], [0.0], [0.0]);
         let factors = FedFactors::new(1.0, 0.5, 1.0, 1.0);
         fedadagrad(&[1.0], &mut one, &[3.0], &mut first, &mut sum, factors);

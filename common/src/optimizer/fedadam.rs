@@ -3,7 +3,7 @@
 use multiversion::multiversion;
 use serde::{Deserialize, Serialize};
 
-use super::{Pass, Setting, assert_lengths};
+use super::{Hyperparameter, UpdatePass, assert_lengths};
 
 /// FedAdam (Reddi et al. 2021, "Adaptive Federated Optimization", algorithm 2).
 ///
@@ -38,19 +38,19 @@ impl Default for FedAdam {
 }
 
 impl FedAdam {
-    pub(super) fn settings(&mut self) -> Vec<Setting<'_>> {
+    pub(super) fn hyperparameters(&mut self) -> Vec<Hyperparameter<'_>> {
         [
-            Setting::share("beta1", &mut self.beta1),
-            Setting::share("beta2", &mut self.beta2),
-            Setting::tau(&mut self.tau),
+            Hyperparameter::decay_factor("beta1", &mut self.beta1),
+            Hyperparameter::decay_factor("beta2", &mut self.beta2),
+            Hyperparameter::tau(&mut self.tau),
         ]
         .into_iter()
-        .chain(self.v0.as_mut().map(Setting::v0))
+        .chain(self.v0.as_mut().map(Hyperparameter::v0))
         .collect()
     }
 
-    pub(super) fn apply(&self, pass: Pass<'_>) {
-        let factors = FedFactors::new(pass.rate, self.beta1, self.beta2, self.tau);
+    pub(super) fn apply(&self, pass: UpdatePass<'_>) {
+        let factors = FedFactors::new(pass.learning_rate, self.beta1, self.beta2, self.tau);
         pass.run(|current, next, gradient, [first, second]| {
             fedadam(current, next, gradient, first, second, factors);
         });
@@ -62,35 +62,35 @@ impl FedAdam {
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct FedFactors {
     /// The server's learning rate.
-    pub rate: f32,
+    pub learning_rate: f32,
     /// What remains of the first moment.
     pub beta1: f32,
     /// 1 - beta1, computed in f64.
-    pub beta1_rest: f32,
+    pub one_minus_beta1: f32,
     /// What remains of the second moment.
     pub beta2: f32,
     /// 1 - beta2, computed in f64.
-    pub beta2_rest: f32,
+    pub one_minus_beta2: f32,
     /// Keeps the denominator from 0.
     pub tau: f32,
 }
 
 impl FedFactors {
     /// Rounds each number once.
-    pub fn new(rate: f32, beta1: f64, beta2: f64, tau: f64) -> Self {
+    pub fn new(learning_rate: f32, beta1: f64, beta2: f64, tau: f64) -> Self {
         Self {
-            rate,
+            learning_rate,
             beta1: beta1 as f32,
-            beta1_rest: (1.0 - beta1) as f32,
+            one_minus_beta1: (1.0 - beta1) as f32,
             beta2: beta2 as f32,
-            beta2_rest: (1.0 - beta2) as f32,
+            one_minus_beta2: (1.0 - beta2) as f32,
             tau: tau as f32,
         }
     }
 }
 
 /// The second moment before the first round, tau^2.
-pub(super) fn initial_second(tau: f64) -> f32 {
+pub(super) fn initial_second_moment(tau: f64) -> f32 {
     (tau * tau) as f32
 }
 
@@ -107,49 +107,51 @@ pub fn fedadam(
     second: &mut [f32],
     factors: FedFactors,
 ) {
-    let FedFactors { beta2, beta2_rest, .. } = factors;
-    each(current, next, gradient, first, second, factors, |v, square| beta2 * v + beta2_rest * square);
+    let FedFactors { beta2, one_minus_beta2, .. } = factors;
+    update_elements(current, next, gradient, first, second, factors, |v, square| {
+        beta2 * v + one_minus_beta2 * square
+    });
 }
 
 /// What the three kernels of Reddi et al. share. `sized` gives the second moment that follows from the one
 /// before and the square of the gradient.
 #[inline(always)]
-pub(super) fn each(
+pub(super) fn update_elements(
     current: &[f32],
     next: &mut [f32],
     gradient: &[f32],
     first: &mut [f32],
     second: &mut [f32],
     factors: FedFactors,
-    sized: impl Fn(f32, f32) -> f32,
+    next_second_moment: impl Fn(f32, f32) -> f32,
 ) {
     assert_lengths(current.len(), [next.len(), gradient.len(), first.len(), second.len()]);
-    let FedFactors { rate, beta1, beta1_rest, tau, .. } = factors;
+    let FedFactors { learning_rate, beta1, one_minus_beta1, tau, .. } = factors;
     for ((((next, &w), &g), m), v) in next.iter_mut().zip(current).zip(gradient).zip(first).zip(second) {
-        *m = beta1 * *m + beta1_rest * g;
-        *v = sized(*v, g * g);
-        *next = w - rate * *m / (v.sqrt() + tau);
+        *m = beta1 * *m + one_minus_beta1 * g;
+        *v = next_second_moment(*v, g * g);
+        *next = w - learning_rate * *m / (v.sqrt() + tau);
     }
 }
 
 #[cfg(test)]
 pub(super) mod tests {
-    use super::super::{Gradient, Optimizer, State, Update};
+    use super::super::{Optimizer, OptimizerState, SliceUpdate, UpdateGradient};
     use super::*;
 
     /// Holds an optimizer against three rounds of mean differences 1, 0.5 and -0.25 from the value 0 at rate
     /// 0.1.
     pub(in super::super) fn assert_three_rounds(optimizer: Optimizer, expected: [f64; 3]) {
-        let (mut w, mut state) = ([0.0], State::new(&optimizer, 1));
+        let (mut w, mut state) = ([0.0], OptimizerState::new(&optimizer, 1));
         for (difference, expected) in [1.0, 0.5, -0.25].into_iter().zip(expected) {
             let before = w;
             let gradient = [-difference];
-            optimizer.update(Update {
+            optimizer.update(SliceUpdate {
                 current: Some(&before),
                 next: &mut w,
-                gradient: Gradient::Whole(&gradient),
+                gradient: UpdateGradient::Materialized(&gradient),
                 state: &mut state,
-                rate: 0.1,
+                learning_rate: 0.1,
             });
             let error = (f64::from(w[0]) - expected).abs();
             assert!(error < 1e-6, "{optimizer}: {} is not {expected}", w[0]);
@@ -157,23 +159,23 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn three_rounds_give_the_values_of_the_paper() {
+    fn three_rounds_match_the_paper() {
         // w = 0.1 * 0.1 / (sqrt(0.01 + 0.99 * 1e-6) + 1e-3) after the first.
         assert_three_rounds(Optimizer::FedAdam(FedAdam::default()), [0.099_005_0, 0.223_604_9, 0.311_747_7]);
     }
 
     #[test]
-    fn it_is_not_adam_fed_with_differences() {
+    fn differs_from_adam_on_pseudo_gradients() {
         let (mut next, optimizer) = ([0.0], Optimizer::FedAdam(FedAdam::default()));
-        let mut state = State::new(&optimizer, 1);
+        let mut state = OptimizerState::new(&optimizer, 1);
         assert_eq!(state.vectors, [vec![0.0].into(), vec![1e-6].into()]);
         let (current, gradient) = ([0.0], [-1e-3]);
-        optimizer.update(Update {
+        optimizer.update(SliceUpdate {
             current: Some(&current),
             next: &mut next,
-            gradient: Gradient::Whole(&gradient),
+            gradient: UpdateGradient::Materialized(&gradient),
             state: &mut state,
-            rate: 0.1,
+            learning_rate: 0.1,
         });
         // Adam's first step is the rate, here 0.1, whatever the gradient's size; a small one counts for
         // little here.

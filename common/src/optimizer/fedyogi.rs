@@ -4,7 +4,7 @@ use multiversion::multiversion;
 use serde::{Deserialize, Serialize};
 
 use super::fedadam::{self, FedAdam, FedFactors};
-use super::{Pass, Setting};
+use super::{Hyperparameter, UpdatePass};
 
 /// FedYogi (Reddi et al. 2021, "Adaptive Federated Optimization", algorithm 2, after Zaheer et al. 2018,
 /// "Adaptive Methods for Nonconvex Optimization").
@@ -41,19 +41,19 @@ impl Default for FedYogi {
 }
 
 impl FedYogi {
-    pub(super) fn settings(&mut self) -> Vec<Setting<'_>> {
+    pub(super) fn hyperparameters(&mut self) -> Vec<Hyperparameter<'_>> {
         [
-            Setting::share("beta1", &mut self.beta1),
-            Setting::share("beta2", &mut self.beta2),
-            Setting::tau(&mut self.tau),
+            Hyperparameter::decay_factor("beta1", &mut self.beta1),
+            Hyperparameter::decay_factor("beta2", &mut self.beta2),
+            Hyperparameter::tau(&mut self.tau),
         ]
         .into_iter()
-        .chain(self.v0.as_mut().map(Setting::v0))
+        .chain(self.v0.as_mut().map(Hyperparameter::v0))
         .collect()
     }
 
-    pub(super) fn apply(&self, pass: Pass<'_>) {
-        let factors = FedFactors::new(pass.rate, self.beta1, self.beta2, self.tau);
+    pub(super) fn apply(&self, pass: UpdatePass<'_>) {
+        let factors = FedFactors::new(pass.learning_rate, self.beta1, self.beta2, self.tau);
         pass.run(|current, next, gradient, [first, second]| {
             fedyogi(current, next, gradient, first, second, factors);
         });
@@ -73,9 +73,9 @@ pub fn fedyogi(
     second: &mut [f32],
     factors: FedFactors,
 ) {
-    let rest = factors.beta2_rest;
-    fedadam::each(current, next, gradient, first, second, factors, |v, square| {
-        let change = rest * square;
+    let one_minus_beta2 = factors.one_minus_beta2;
+    fedadam::update_elements(current, next, gradient, first, second, factors, |v, square| {
+        let change = one_minus_beta2 * square;
         // Two comparisons and not f32::signum, whose sign of 0 is 1.
         if v > square {
             v - change
@@ -94,12 +94,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn three_rounds_give_the_values_of_the_paper() {
+    fn three_rounds_match_the_paper() {
         assert_three_rounds(Optimizer::FedYogi(FedYogi::default()), [0.099_005_0, 0.223_109_8, 0.310_503_7]);
     }
 
     #[test]
-    fn the_second_moment_rises_falls_and_rests() {
+    fn second_moment_moves_toward_the_squared_gradient() {
         let factors = FedFactors::new(1.0, 0.0, 0.75, 1.0);
         let after = |v: f32, g: f32| {
             let (mut next, mut first, mut second) = ([0.0], [0.0], [v]);

@@ -56,12 +56,12 @@ use serde::{Deserialize, Serialize};
 pub use adagrad::{Adagrad, adagrad};
 pub use adam::{Adam, AdamFactors, adam};
 pub use adamw::{Adamw, adamw};
-pub use delayed::{Delayed, delayed};
+pub use delayed::{DelayedNesterov, delayed_nesterov};
 pub use fedadagrad::{FedAdagrad, fedadagrad};
 pub use fedadam::{FedAdam, FedFactors, fedadam};
 pub use fedyogi::{FedYogi, fedyogi};
 pub use momentum::{Momentum, momentum, nesterov};
-pub use pass::{Gradient, Make, Pass, Together, Unchanged};
+pub use pass::{GradientBlockSize, GradientFn, UnchangedMask, UpdateGradient, UpdatePass};
 pub use rmsprop::{Rmsprop, RmspropFactors, rmsprop};
 pub use sgd::{Sgd, sgd};
 pub use text::OptimizerError;
@@ -85,7 +85,7 @@ pub enum Optimizer {
     FedAdagrad(FedAdagrad),
     FedAdam(FedAdam),
     FedYogi(FedYogi),
-    Delayed(Delayed),
+    Delayed(DelayedNesterov),
 }
 
 impl Default for Optimizer {
@@ -96,30 +96,30 @@ impl Default for Optimizer {
 
 /// One application of a gradient to one slice of a variable. All slices are equally long.
 #[derive(Debug)]
-pub struct Update<'a> {
+pub struct SliceUpdate<'a> {
     /// The present values, if they must be kept. Otherwise `next` holds them.
     pub current: Option<&'a [f32]>,
     /// The place of the new values. Its content is overwritten.
     pub next: &'a mut [f32],
     /// The gradient of the loss at (or near) `current`.
-    pub gradient: Gradient<'a>,
+    pub gradient: UpdateGradient<'a>,
     /// What the optimizer remembers of this slice. The update changes it.
-    pub state: &'a mut State,
+    pub state: &'a mut OptimizerState,
     /// The learning rate of this update.
-    pub rate: f32,
+    pub learning_rate: f32,
 }
 
 /// What an optimizer remembers of one slice between updates. A clone shares its vectors, and an update of
 /// either leaves the other as it is.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct State {
+pub struct OptimizerState {
     /// One value per value of the slice and per name in [`Optimizer::state_names`], in that order.
     pub vectors: Vec<Arc<Vec<f32>>>,
     /// Updates of this slice so far; Adam's bias correction needs it.
     pub updates: u64,
 }
 
-impl State {
+impl OptimizerState {
     /// The state of a slice of `len` values before its first update: what [`Optimizer::initial_state`] says.
     pub fn new(optimizer: &Optimizer, len: usize) -> Self {
         let vectors = optimizer.initial_state().into_iter().map(|value| Arc::new(vec![value; len])).collect();
@@ -147,7 +147,7 @@ impl Optimizer {
             Self::FedAdagrad(FedAdagrad::default()),
             Self::FedAdam(FedAdam::default()),
             Self::FedYogi(FedYogi::default()),
-            Self::Delayed(Delayed::default()),
+            Self::Delayed(DelayedNesterov::default()),
         ]
     }
 
@@ -195,7 +195,7 @@ impl Optimizer {
             Self::FedAdagrad(FedAdagrad { tau, v0, .. })
             | Self::FedAdam(FedAdam { tau, v0, .. })
             | Self::FedYogi(FedYogi { tau, v0, .. }) => {
-                vec![0.0, v0.map_or(fedadam::initial_second(*tau), |v0| v0 as f32)]
+                vec![0.0, v0.map_or(fedadam::initial_second_moment(*tau), |v0| v0 as f32)]
             }
             _ => vec![0.0; self.state_vectors()],
         }
@@ -206,7 +206,7 @@ impl Optimizer {
     ///
     /// # Panics
     /// If the slices or the state's vectors differ in length, or the state is another optimizer's.
-    pub fn update(&self, update: Update<'_>) {
+    pub fn update(&self, update: SliceUpdate<'_>) {
         self.begin(None, update).apply();
     }
 
@@ -216,19 +216,23 @@ impl Optimizer {
     ///
     /// # Panics
     /// As [`update`](Self::update), and if there are not as many vectors in `before` as in the state.
-    pub fn begin<'a>(&self, before: Option<&'a [Arc<Vec<f32>>]>, update: Update<'a>) -> Pass<'a> {
-        Pass::new(self, before, update)
+    pub fn begin<'a>(
+        &self,
+        previous_state: Option<&'a [Arc<Vec<f32>>]>,
+        update: SliceUpdate<'a>,
+    ) -> UpdatePass<'a> {
+        UpdatePass::new(self, previous_state, update)
     }
 
     /// Its weight decay, if it has one.
     pub fn weight_decay_mut(&mut self) -> Option<&mut f64> {
-        self.settings()
+        self.hyperparameters()
             .into_iter()
             .find(|setting| setting.name == "weight_decay")
             .map(|setting| setting.value)
     }
 
-    /// Its optional setting `v0`, if it has one. That is among its [`settings`](Self::settings) only while it is set.
+    /// Its optional setting `v0`, if it has one. That is among its [`hyperparameters`](Self::hyperparameters) only while it is set.
     fn v0_mut(&mut self) -> Option<&mut Option<f64>> {
         match self {
             Self::FedAdagrad(FedAdagrad { v0, .. })
@@ -238,18 +242,18 @@ impl Optimizer {
         }
     }
 
-    fn settings(&mut self) -> Vec<Setting<'_>> {
+    fn hyperparameters(&mut self) -> Vec<Hyperparameter<'_>> {
         match self {
-            Self::Sgd(sgd) => sgd.settings(),
-            Self::Momentum(momentum) | Self::Nesterov(momentum) => momentum.settings(),
-            Self::Adagrad(adagrad) => adagrad.settings(),
-            Self::Rmsprop(rmsprop) => rmsprop.settings(),
-            Self::Adam(adam) => adam.settings(),
-            Self::Adamw(adamw) => adamw.settings(),
-            Self::FedAdagrad(fedadagrad) => fedadagrad.settings(),
-            Self::FedAdam(fedadam) => fedadam.settings(),
-            Self::FedYogi(fedyogi) => fedyogi.settings(),
-            Self::Delayed(delayed) => delayed.settings(),
+            Self::Sgd(sgd) => sgd.hyperparameters(),
+            Self::Momentum(momentum) | Self::Nesterov(momentum) => momentum.hyperparameters(),
+            Self::Adagrad(adagrad) => adagrad.hyperparameters(),
+            Self::Rmsprop(rmsprop) => rmsprop.hyperparameters(),
+            Self::Adam(adam) => adam.hyperparameters(),
+            Self::Adamw(adamw) => adamw.hyperparameters(),
+            Self::FedAdagrad(fedadagrad) => fedadagrad.hyperparameters(),
+            Self::FedAdam(fedadam) => fedadam.hyperparameters(),
+            Self::FedYogi(fedyogi) => fedyogi.hyperparameters(),
+            Self::Delayed(delayed) => delayed.hyperparameters(),
         }
     }
 }
@@ -257,15 +261,15 @@ impl Optimizer {
 /// A hyper-parameter under the name of its field.
 ///
 /// Hyper-parameters are f64, so that 1 - beta and beta^t lose nothing before the kernel's f32.
-struct Setting<'a> {
+struct Hyperparameter<'a> {
     name: &'static str,
     value: &'a mut f64,
     range: RangeInclusive<f64>,
 }
 
-impl<'a> Setting<'a> {
+impl<'a> Hyperparameter<'a> {
     /// A factor of a fading average. As f32 the largest is still below 1.
-    fn share(name: &'static str, value: &'a mut f64) -> Self {
+    fn decay_factor(name: &'static str, value: &'a mut f64) -> Self {
         Self { name, value, range: 0.0..=0.999_999 }
     }
 

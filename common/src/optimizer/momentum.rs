@@ -3,7 +3,7 @@
 use multiversion::multiversion;
 use serde::{Deserialize, Serialize};
 
-use super::{Pass, Setting, assert_lengths};
+use super::{Hyperparameter, UpdatePass, assert_lengths};
 
 /// The settings of both kinds of momentum. The rate stands outside the velocity, so that a new rate holds for
 /// all of it at once, as in most libraries. The papers keep it within. At a constant rate that is the same.
@@ -43,21 +43,24 @@ impl Default for Momentum {
 }
 
 impl Momentum {
-    pub(super) fn settings(&mut self) -> Vec<Setting<'_>> {
-        vec![Setting::share("mu", &mut self.mu), Setting::weight_decay(&mut self.weight_decay)]
+    pub(super) fn hyperparameters(&mut self) -> Vec<Hyperparameter<'_>> {
+        vec![
+            Hyperparameter::decay_factor("mu", &mut self.mu),
+            Hyperparameter::weight_decay(&mut self.weight_decay),
+        ]
     }
 
-    pub(super) fn heavy_ball(&self, pass: Pass<'_>) {
-        let (rate, mu, decay) = (pass.rate, self.mu as f32, self.weight_decay as f32);
+    pub(super) fn apply_heavy_ball(&self, pass: UpdatePass<'_>) {
+        let (learning_rate, mu, decay) = (pass.learning_rate, self.mu as f32, self.weight_decay as f32);
         pass.run(|current, next, gradient, [velocity]| {
-            momentum(current, next, gradient, velocity, rate, mu, decay);
+            momentum(current, next, gradient, velocity, learning_rate, mu, decay);
         });
     }
 
-    pub(super) fn nesterov(&self, pass: Pass<'_>) {
-        let (rate, mu, decay) = (pass.rate, self.mu as f32, self.weight_decay as f32);
+    pub(super) fn apply_nesterov(&self, pass: UpdatePass<'_>) {
+        let (learning_rate, mu, decay) = (pass.learning_rate, self.mu as f32, self.weight_decay as f32);
         pass.run(|current, next, gradient, [velocity]| {
-            nesterov(current, next, gradient, velocity, rate, mu, decay);
+            nesterov(current, next, gradient, velocity, learning_rate, mu, decay);
         });
     }
 }
@@ -72,11 +75,11 @@ pub fn momentum(
     next: &mut [f32],
     gradient: &[f32],
     velocity: &mut [f32],
-    rate: f32,
+    learning_rate: f32,
     mu: f32,
     decay: f32,
 ) {
-    each(current, next, gradient, velocity, (rate, mu, decay), |_, v| v);
+    update_elements(current, next, gradient, velocity, (learning_rate, mu, decay), |_, v| v);
 }
 
 /// The kernel of Nesterov's momentum.
@@ -89,28 +92,28 @@ pub fn nesterov(
     next: &mut [f32],
     gradient: &[f32],
     velocity: &mut [f32],
-    rate: f32,
+    learning_rate: f32,
     mu: f32,
     decay: f32,
 ) {
-    each(current, next, gradient, velocity, (rate, mu, decay), |g, v| g + mu * v);
+    update_elements(current, next, gradient, velocity, (learning_rate, mu, decay), |g, v| g + mu * v);
 }
 
 /// Steps along what `direction` makes of the gradient and the new velocity.
 #[inline(always)]
-fn each(
+fn update_elements(
     current: &[f32],
     next: &mut [f32],
     gradient: &[f32],
     velocity: &mut [f32],
-    (rate, mu, decay): (f32, f32, f32),
+    (learning_rate, mu, decay): (f32, f32, f32),
     direction: impl Fn(f32, f32) -> f32,
 ) {
     assert_lengths(current.len(), [next.len(), gradient.len(), velocity.len()]);
     let values = next.iter_mut().zip(current).zip(gradient).zip(velocity);
     let update = |next: &mut f32, w: f32, g: f32, v: &mut f32| {
         *v = mu * *v + g;
-        *next = w - rate * direction(g, *v);
+        *next = w - learning_rate * direction(g, *v);
     };
     if decay == 0.0 {
         values.for_each(|(((next, &w), &g), v)| update(next, w, g, v));
@@ -126,7 +129,7 @@ mod tests {
     type Kernel = fn(&[f32], &mut [f32], &[f32], &mut [f32], f32, f32, f32);
 
     #[test]
-    fn two_steps_by_hand() {
+    fn two_steps_match_hand_computed_values() {
         for (kernel, after) in [(momentum as Kernel, [0.5, 0.0]), (nesterov, [0.25, -0.25])] {
             let (mut one, mut two, mut velocity) = ([0.0], [0.0], [0.0]);
             kernel(&[1.0], &mut one, &[2.0], &mut velocity, 0.25, 0.5, 0.0);
@@ -137,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn as_server_optimizers_they_are_fedavgm() {
+    fn server_momentum_matches_fedavgm() {
         // Hsu et al. 2019: momentum 0.9, server rate 1, pseudo-gradient minus the mean delta.
         for (kernel, after) in [(momentum as Kernel, [1.0, 2.4, 3.41]), (nesterov, [1.9, 3.66, 4.319])] {
             let (mut w, mut velocity) = ([0.0], [0.0]);
@@ -150,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn it_is_the_look_ahead_update_of_the_paper() {
+    fn nesterov_matches_the_look_ahead_update_of_the_paper() {
         // Sutskever et al., equations 3 and 4, on the loss w^2: gradient at theta + mu v, then theta += v.
         let (mut theta, mut v) = (1.0_f64, 0.0_f64);
         let (mut w, mut velocity) = ([1.0], [0.0]);

@@ -3,7 +3,7 @@
 use multiversion::multiversion;
 use serde::{Deserialize, Serialize};
 
-use super::{Pass, Setting, assert_lengths};
+use super::{Hyperparameter, UpdatePass, assert_lengths};
 
 /// RMSProp (Tieleman and Hinton 2012, "Neural Networks for Machine Learning", lecture 6e).
 ///
@@ -31,16 +31,16 @@ impl Default for Rmsprop {
 }
 
 impl Rmsprop {
-    pub(super) fn settings(&mut self) -> Vec<Setting<'_>> {
+    pub(super) fn hyperparameters(&mut self) -> Vec<Hyperparameter<'_>> {
         vec![
-            Setting::share("rho", &mut self.rho),
-            Setting::epsilon(&mut self.epsilon),
-            Setting::weight_decay(&mut self.weight_decay),
+            Hyperparameter::decay_factor("rho", &mut self.rho),
+            Hyperparameter::epsilon(&mut self.epsilon),
+            Hyperparameter::weight_decay(&mut self.weight_decay),
         ]
     }
 
-    pub(super) fn apply(&self, pass: Pass<'_>) {
-        let (factors, decay) = (RmspropFactors::new(self, pass.rate), self.weight_decay as f32);
+    pub(super) fn apply(&self, pass: UpdatePass<'_>) {
+        let (factors, decay) = (RmspropFactors::new(self, pass.learning_rate), self.weight_decay as f32);
         pass.run(|current, next, gradient, [mean]| rmsprop(current, next, gradient, mean, factors, decay));
     }
 }
@@ -49,22 +49,22 @@ impl Rmsprop {
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct RmspropFactors {
     /// The learning rate.
-    pub rate: f32,
+    pub learning_rate: f32,
     /// What remains of the mean.
     pub rho: f32,
     /// 1 - rho, computed in f64.
-    pub rho_rest: f32,
+    pub one_minus_rho: f32,
     /// Keeps the denominator from 0.
     pub epsilon: f32,
 }
 
 impl RmspropFactors {
     /// The factors of this optimizer at this rate.
-    pub fn new(optimizer: &Rmsprop, rate: f32) -> Self {
+    pub fn new(optimizer: &Rmsprop, learning_rate: f32) -> Self {
         Self {
-            rate,
+            learning_rate,
             rho: optimizer.rho as f32,
-            rho_rest: (1.0 - optimizer.rho) as f32,
+            one_minus_rho: (1.0 - optimizer.rho) as f32,
             epsilon: optimizer.epsilon as f32,
         }
     }
@@ -84,27 +84,27 @@ pub fn rmsprop(
     decay: f32,
 ) {
     if decay == 0.0 {
-        each(current, next, gradient, mean, factors, |_, g| g);
+        update_elements(current, next, gradient, mean, factors, |_, g| g);
     } else {
-        each(current, next, gradient, mean, factors, |w, g| g + decay * w);
+        update_elements(current, next, gradient, mean, factors, |w, g| g + decay * w);
     }
 }
 
 #[inline(always)]
-fn each(
+fn update_elements(
     current: &[f32],
     next: &mut [f32],
     gradient: &[f32],
     mean: &mut [f32],
     factors: RmspropFactors,
-    slope: impl Fn(f32, f32) -> f32,
+    decayed_gradient: impl Fn(f32, f32) -> f32,
 ) {
     assert_lengths(current.len(), [next.len(), gradient.len(), mean.len()]);
-    let RmspropFactors { rate, rho, rho_rest, epsilon } = factors;
+    let RmspropFactors { learning_rate, rho, one_minus_rho, epsilon } = factors;
     for (((next, &w), &g), s) in next.iter_mut().zip(current).zip(gradient).zip(mean) {
-        let g = slope(w, g);
-        *s = rho * *s + rho_rest * (g * g);
-        *next = w - rate * g / (s.sqrt() + epsilon);
+        let g = decayed_gradient(w, g);
+        *s = rho * *s + one_minus_rho * (g * g);
+        *next = w - learning_rate * g / (s.sqrt() + epsilon);
     }
 }
 
@@ -113,8 +113,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn two_steps_by_hand() {
-        let factors = RmspropFactors { rate: 0.5, rho: 0.75, rho_rest: 0.25, epsilon: 1.0 };
+    fn two_steps_match_hand_computed_values() {
+        let factors = RmspropFactors { learning_rate: 0.5, rho: 0.75, one_minus_rho: 0.25, epsilon: 1.0 };
         let (mut one, mut two, mut mean) = ([0.0], [0.0], [0.0]);
         rmsprop(&[1.0], &mut one, &[6.0], &mut mean, factors, 0.0);
         assert_eq!((one, mean), ([0.25], [9.0])); // s = 36 / 4; 1 - 0.5 * 6 / (3 + 1)

@@ -3,8 +3,8 @@
 use multiversion::multiversion;
 use serde::{Deserialize, Serialize};
 
-use super::pass::{TOLD, Unchanged};
-use super::{Pass, Setting, assert_lengths};
+use super::pass::{CHANGE_TRACKING_BLOCK, UnchangedMask};
+use super::{Hyperparameter, UpdatePass, assert_lengths};
 
 /// Stochastic gradient descent (Robbins and Monro 1951, "A Stochastic Approximation Method"; over
 /// mini-batches, Goyal et al. 2017, "Accurate, Large Minibatch SGD: Training ImageNet in 1 Hour", equation
@@ -21,19 +21,19 @@ pub struct Sgd {
 }
 
 impl Sgd {
-    pub(super) fn settings(&mut self) -> Vec<Setting<'_>> {
-        vec![Setting::weight_decay(&mut self.weight_decay)]
+    pub(super) fn hyperparameters(&mut self) -> Vec<Hyperparameter<'_>> {
+        vec![Hyperparameter::weight_decay(&mut self.weight_decay)]
     }
 
-    pub(super) fn apply(&self, pass: Pass<'_>) {
-        let (rate, decay) = (pass.rate, self.weight_decay as f32);
-        if pass.tells_changes() {
+    pub(super) fn apply(&self, pass: UpdatePass<'_>) {
+        let (learning_rate, decay) = (pass.learning_rate, self.weight_decay as f32);
+        if pass.is_tracking_changes() {
             pass.run_without_state(
-                |values, gradient| sgd_in_place(values, gradient, rate, decay),
-                |current, next, gradient| sgd_telling(current, next, gradient, rate, decay),
+                |values, gradient| sgd_in_place(values, gradient, learning_rate, decay),
+                |current, next, gradient| sgd_tracking_changes(current, next, gradient, learning_rate, decay),
             );
         } else {
-            pass.run(|current, next, gradient, []| sgd(current, next, gradient, rate, decay));
+            pass.run(|current, next, gradient, []| sgd(current, next, gradient, learning_rate, decay));
         }
     }
 }
@@ -43,13 +43,13 @@ impl Sgd {
 /// # Panics
 /// If the slices differ in length.
 #[multiversion(targets("x86_64+avx2"))]
-pub fn sgd(current: &[f32], next: &mut [f32], gradient: &[f32], rate: f32, decay: f32) {
+pub fn sgd(current: &[f32], next: &mut [f32], gradient: &[f32], learning_rate: f32, decay: f32) {
     assert_lengths(current.len(), [next.len(), gradient.len()]);
     let values = next.iter_mut().zip(current).zip(gradient);
     if decay == 0.0 {
-        values.for_each(|((next, &w), &g)| *next = w - rate * g);
+        values.for_each(|((next, &w), &g)| *next = w - learning_rate * g);
     } else {
-        values.for_each(|((next, &w), &g)| *next = w - rate * (g + decay * w));
+        values.for_each(|((next, &w), &g)| *next = w - learning_rate * (g + decay * w));
     }
 }
 
@@ -59,11 +59,17 @@ pub fn sgd(current: &[f32], next: &mut [f32], gradient: &[f32], rate: f32, decay
 /// # Panics
 /// If the slices differ in length.
 #[multiversion(targets("x86_64+avx2"))]
-fn sgd_telling(current: &[f32], next: &mut [f32], gradient: &[f32], rate: f32, decay: f32) -> Unchanged {
+fn sgd_tracking_changes(
+    current: &[f32],
+    next: &mut [f32],
+    gradient: &[f32],
+    learning_rate: f32,
+    decay: f32,
+) -> UnchangedMask {
     if decay == 0.0 {
-        each(current, next, gradient, is_0, |w, g| w - rate * g)
+        update_elements(current, next, gradient, is_all_zero, |w, g| w - learning_rate * g)
     } else {
-        each(current, next, gradient, |_| false, |w, g| w - rate * (g + decay * w))
+        update_elements(current, next, gradient, |_| false, |w, g| w - learning_rate * (g + decay * w))
     }
 }
 
@@ -72,34 +78,34 @@ fn sgd_telling(current: &[f32], next: &mut [f32], gradient: &[f32], rate: f32, d
 /// # Panics
 /// If the slices differ in length.
 #[multiversion(targets("x86_64+avx2"))]
-fn sgd_in_place(values: &mut [f32], gradient: &[f32], rate: f32, decay: f32) -> Unchanged {
+fn sgd_in_place(values: &mut [f32], gradient: &[f32], learning_rate: f32, decay: f32) -> UnchangedMask {
     if decay == 0.0 {
-        each_in_place(values, gradient, is_0, |w, g| w - rate * g)
+        update_elements_in_place(values, gradient, is_all_zero, |w, g| w - learning_rate * g)
     } else {
-        each_in_place(values, gradient, |_| false, |w, g| w - rate * (g + decay * w))
+        update_elements_in_place(values, gradient, |_| false, |w, g| w - learning_rate * (g + decay * w))
     }
 }
 
 /// Whether the gradient is 0, as for the weights of pixels that are 0 in the whole batch. Such weights stay
 /// as they are.
 #[inline(always)]
-fn is_0(gradient: &[f32]) -> bool {
+fn is_all_zero(gradient: &[f32]) -> bool {
     gradient.first().is_some_and(|g| g.to_bits() == 0)
         && gradient.iter().fold(0, |all, g| all | g.to_bits()) == 0
 }
 
 /// Leaves values as they are if `stay` says that their gradient does not change them.
 #[inline(always)]
-fn each(
+fn update_elements(
     current: &[f32],
     next: &mut [f32],
     gradient: &[f32],
-    stay: impl Fn(&[f32]) -> bool,
+    can_skip: impl Fn(&[f32]) -> bool,
     step: impl Fn(f32, f32) -> f32,
-) -> Unchanged {
+) -> UnchangedMask {
     assert_lengths(current.len(), [next.len(), gradient.len()]);
-    let change = |current: &[f32], next: &mut [f32], gradient: &[f32]| {
-        if stay(gradient) {
+    let update_block = |current: &[f32], next: &mut [f32], gradient: &[f32]| {
+        if can_skip(gradient) {
             next.copy_from_slice(current);
             return 1;
         }
@@ -108,43 +114,45 @@ fn each(
             *next = step(w, g);
             changed | (next.to_bits() ^ w.to_bits())
         });
-        Unchanged::from(changed == 0)
+        UnchangedMask::from(changed == 0)
     };
-    let (blocks, rest) = next.as_chunks_mut::<TOLD>();
+    let (blocks, rest) = next.as_chunks_mut::<CHANGE_TRACKING_BLOCK>();
     let ((values, value), (gradients, gradient)) =
-        (current.as_chunks::<TOLD>(), gradient.as_chunks::<TOLD>());
-    let whole = blocks.len();
-    let same = blocks.iter_mut().zip(values).zip(gradients).enumerate();
-    let same =
-        same.fold(0, |same, (i, ((next, values), gradient))| same | change(values, next, gradient) << i);
-    if rest.is_empty() { same } else { same | change(value, rest, gradient) << whole }
+        (current.as_chunks::<CHANGE_TRACKING_BLOCK>(), gradient.as_chunks::<CHANGE_TRACKING_BLOCK>());
+    let full_blocks = blocks.len();
+    let unchanged = blocks.iter_mut().zip(values).zip(gradients).enumerate();
+    let unchanged = unchanged.fold(0, |unchanged, (i, ((next, values), gradient))| {
+        unchanged | update_block(values, next, gradient) << i
+    });
+    if rest.is_empty() { unchanged } else { unchanged | update_block(value, rest, gradient) << full_blocks }
 }
 
 /// The same in place.
 #[inline(always)]
-fn each_in_place(
+fn update_elements_in_place(
     values: &mut [f32],
     gradient: &[f32],
-    stay: impl Fn(&[f32]) -> bool,
+    can_skip: impl Fn(&[f32]) -> bool,
     step: impl Fn(f32, f32) -> f32,
-) -> Unchanged {
+) -> UnchangedMask {
     assert_lengths(values.len(), [gradient.len()]);
-    let change = |values: &mut [f32], gradient: &[f32]| {
-        if stay(gradient) {
+    let update_block = |values: &mut [f32], gradient: &[f32]| {
+        if can_skip(gradient) {
             return 1;
         }
         let changed = values.iter_mut().zip(gradient).fold(0, |changed, (w, &g)| {
             let before = std::mem::replace(w, step(*w, g));
             changed | (before.to_bits() ^ w.to_bits())
         });
-        Unchanged::from(changed == 0)
+        UnchangedMask::from(changed == 0)
     };
-    let (blocks, rest) = values.as_chunks_mut::<TOLD>();
-    let (gradients, gradient) = gradient.as_chunks::<TOLD>();
-    let whole = blocks.len();
-    let same = blocks.iter_mut().zip(gradients).enumerate();
-    let same = same.fold(0, |same, (i, (values, gradient))| same | change(values, gradient) << i);
-    if rest.is_empty() { same } else { same | change(rest, gradient) << whole }
+    let (blocks, rest) = values.as_chunks_mut::<CHANGE_TRACKING_BLOCK>();
+    let (gradients, gradient) = gradient.as_chunks::<CHANGE_TRACKING_BLOCK>();
+    let full_blocks = blocks.len();
+    let unchanged = blocks.iter_mut().zip(gradients).enumerate();
+    let unchanged = unchanged
+        .fold(0, |unchanged, (i, (values, gradient))| unchanged | update_block(values, gradient) << i);
+    if rest.is_empty() { unchanged } else { unchanged | update_block(rest, gradient) << full_blocks }
 }
 
 #[cfg(test)]
@@ -152,7 +160,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn two_steps_by_hand() {
+    fn two_steps_match_hand_computed_values() {
         let (mut one, mut two) = ([0.0; 2], [0.0; 2]);
         sgd(&[1.0, -2.0], &mut one, &[4.0, 8.0], 0.25, 0.0);
         assert_eq!(one, [0.0, -4.0]);

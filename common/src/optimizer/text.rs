@@ -12,9 +12,9 @@ pub enum OptimizerError {
     #[error("unknown optimizer {name:?}; hint: use one of {}", names())]
     Unknown { name: String },
     #[error("optimizer {optimizer} has no setting {setting:?}; hint: its settings are {known}")]
-    Setting { optimizer: &'static str, setting: String, known: String },
+    UnknownSetting { optimizer: &'static str, setting: String, known: String },
     #[error("{setting} is specified twice for optimizer {optimizer}")]
-    Twice { optimizer: &'static str, setting: &'static str },
+    DuplicateSetting { optimizer: &'static str, setting: &'static str },
     #[error(
         "invalid setting {text:?} for optimizer {optimizer}; hint: use a name and a number, such as \
          weight_decay=0.01"
@@ -39,7 +39,7 @@ impl Optimizer {
     pub fn check(&self) -> Result<(), OptimizerError> {
         let optimizer = self.name();
         let mut copy = *self;
-        for setting in copy.settings() {
+        for setting in copy.hyperparameters() {
             if !setting.range.contains(setting.value) {
                 let (least, most) = setting.range.into_inner();
                 let (setting, found) = (setting.name, *setting.value);
@@ -55,45 +55,45 @@ impl FromStr for Optimizer {
 
     /// Reads `adam` or `adam:beta1=0.9,epsilon=1e-8`. What is not given has its default; ranges are checked.
     fn from_str(text: &str) -> Result<Self, OptimizerError> {
-        let (name, given) = match text.split_once(':') {
-            Some((name, given)) => (name.trim(), Some(given)),
+        let (name, assignments) = match text.split_once(':') {
+            Some((name, assignments)) => (name.trim(), Some(assignments)),
             None => (text.trim(), None),
         };
         let mut optimizer = Self::all()
             .into_iter()
             .find(|known| known.name() == name)
             .ok_or_else(|| OptimizerError::Unknown { name: name.to_owned() })?;
-        if let Some(given) = given {
-            set(&mut optimizer, given)?;
+        if let Some(assignments) = assignments {
+            parse_hyperparameters(&mut optimizer, assignments)?;
         }
         optimizer.check()?;
         Ok(optimizer)
     }
 }
 
-fn set(optimizer: &mut Optimizer, given: &str) -> Result<(), OptimizerError> {
+fn parse_hyperparameters(optimizer: &mut Optimizer, assignments: &str) -> Result<(), OptimizerError> {
     let name = optimizer.name();
-    let names_v0 = given.split(',').any(|text| text.split('=').next().map(str::trim) == Some("v0"));
+    let has_v0 = assignments.split(',').any(|text| text.split('=').next().map(str::trim) == Some("v0"));
     let unset = optimizer.v0_mut().and_then(|v0| {
-        *v0 = names_v0.then_some(0.0);
-        (!names_v0).then_some("v0")
+        *v0 = has_v0.then_some(0.0);
+        (!has_v0).then_some("v0")
     });
-    let mut settings = optimizer.settings();
+    let mut settings = optimizer.hyperparameters();
     let mut seen = Vec::new();
-    for text in given.split(',') {
+    for text in assignments.split(',') {
         let malformed = || OptimizerError::Malformed { optimizer: name, text: text.trim().to_owned() };
         let (key, number) = text.split_once('=').ok_or_else(malformed)?;
         let (key, number) = (key.trim(), number.trim());
-        let Some(at) = settings.iter().position(|setting| setting.name == key) else {
+        let Some(index) = settings.iter().position(|setting| setting.name == key) else {
             let known: Vec<_> = settings.iter().map(|setting| setting.name).chain(unset).collect();
             let (setting, known) = (key.to_owned(), known.join(", "));
-            return Err(OptimizerError::Setting { optimizer: name, setting, known });
+            return Err(OptimizerError::UnknownSetting { optimizer: name, setting, known });
         };
-        let setting = &mut settings[at];
-        if seen.contains(&at) {
-            return Err(OptimizerError::Twice { optimizer: name, setting: setting.name });
+        let setting = &mut settings[index];
+        if seen.contains(&index) {
+            return Err(OptimizerError::DuplicateSetting { optimizer: name, setting: setting.name });
         }
-        seen.push(at);
+        seen.push(index);
         *setting.value = number.parse().map_err(|_| malformed())?;
     }
     Ok(())
@@ -105,7 +105,7 @@ impl fmt::Display for Optimizer {
         f.write_str(self.name())?;
         let mut separator = ':';
         let mut copy = *self;
-        for setting in copy.settings() {
+        for setting in copy.hyperparameters() {
             write!(f, "{separator}{}={:?}", setting.name, setting.value)?;
             separator = ',';
         }
@@ -119,7 +119,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn flags_are_read_and_written() {
+    fn optimizers_round_trip_through_text() {
         let adam = Adam { beta1: 0.5, epsilon: 1e-6, ..Adam::default() };
         assert_eq!("adam:beta1=0.5, epsilon=1e-6".parse(), Ok(Optimizer::Adam(adam)));
         assert_eq!("sgd".parse(), Ok(Optimizer::Sgd(Sgd::default())));
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn files_are_read_and_written() {
+    fn optimizers_round_trip_through_toml() {
         let read = |text: &str| toml::from_str::<Optimizer>(text);
         let adam = Adam { beta1: 0.5, weight_decay: 1.0, ..Adam::default() };
         assert_eq!(read("name = \"adam\"\nbeta1 = 0.5\nweight_decay = 1"), Ok(Optimizer::Adam(adam)));
@@ -155,14 +155,14 @@ mod tests {
         for mut optimizer in Optimizer::all() {
             let written = toml::to_string(&optimizer).unwrap();
             assert_eq!(read(&written), Ok(optimizer), "{written}");
-            for setting in optimizer.settings() {
+            for setting in optimizer.hyperparameters() {
                 assert!(written.contains(&format!("{} = ", setting.name)), "{written}");
             }
         }
     }
 
     #[test]
-    fn a_flag_that_cannot_be_meant_gets_a_sentence() {
+    fn invalid_flags_have_descriptive_errors() {
         let error = |text: &str| text.parse::<Optimizer>().unwrap_err().to_string();
         assert_eq!(
             error("adm"),
@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_cannot_be_meant_gets_a_sentence() {
+    fn invalid_toml_has_descriptive_errors() {
         let error = |text: &str| toml::from_str::<Optimizer>(text).unwrap_err().to_string();
         let unknown = error("name = \"adm\"");
         assert!(
@@ -211,10 +211,10 @@ mod tests {
     fn every_hyper_parameter_has_a_range() {
         for mut optimizer in Optimizer::all() {
             assert_eq!(optimizer.check(), Ok(()));
-            for index in 0..optimizer.settings().len() {
+            for index in 0..optimizer.hyperparameters().len() {
                 for wrong in [-0.1, f64::NAN, f64::INFINITY, f64::NEG_INFINITY, 1e9] {
                     let mut other = optimizer;
-                    let setting = other.settings().swap_remove(index);
+                    let setting = other.hyperparameters().swap_remove(index);
                     let name = setting.name;
                     *setting.value = wrong;
                     let sentence = other.check().unwrap_err().to_string();
@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn a_range_ends_where_f32_would_change_the_meaning() {
+    fn ranges_exclude_values_that_degenerate_in_f32() {
         assert!("adam:epsilon=0".parse::<Optimizer>().is_err());
         assert!("adam:epsilon=1e-46".parse::<Optimizer>().is_err());
         assert!("fedadam:tau=1e-19".parse::<Optimizer>().is_err());

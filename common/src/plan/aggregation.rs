@@ -5,15 +5,15 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use super::federated::{number, whole};
-use super::{BATCH_MAX, Mode, Plan, PlanError, Weights};
+use super::federated::{check_float, check_integer};
+use super::{BATCH_MAX, ClientWeighting, Mode, Plan, PlanError};
 
 /// The settings that protect a model from faulty clients.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Aggregation {
     /// How the updates of a round are combined.
-    pub rule: Aggregate,
+    pub rule: AggregationRule,
     /// An update is rejected if its norm exceeds this many times the median norm.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub norm_max: Option<f64>,
@@ -26,7 +26,7 @@ pub struct Aggregation {
 /// "Byzantine-Robust Distributed Learning", definitions 1 and 2).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
-pub enum Aggregate {
+pub enum AggregationRule {
     /// The weighted mean.
     #[default]
     Mean,
@@ -42,14 +42,14 @@ impl Aggregation {
     }
 }
 
-impl Aggregate {
+impl AggregationRule {
     /// The fewest updates that the rule needs.
     pub fn updates_min(self) -> u32 {
         if let Self::Trimmed(count) = self { count.saturating_mul(2).saturating_add(1) } else { 1 }
     }
 }
 
-impl fmt::Display for Aggregate {
+impl fmt::Display for AggregationRule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Mean => f.write_str("mean"),
@@ -59,7 +59,7 @@ impl fmt::Display for Aggregate {
     }
 }
 
-impl FromStr for Aggregate {
+impl FromStr for AggregationRule {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -74,7 +74,7 @@ impl FromStr for Aggregate {
     }
 }
 
-impl TryFrom<String> for Aggregate {
+impl TryFrom<String> for AggregationRule {
     type Error = String;
 
     fn try_from(text: String) -> Result<Self, String> {
@@ -82,8 +82,8 @@ impl TryFrom<String> for Aggregate {
     }
 }
 
-impl From<Aggregate> for String {
-    fn from(rule: Aggregate) -> Self {
+impl From<AggregationRule> for String {
+    fn from(rule: AggregationRule) -> Self {
         rule.to_string()
     }
 }
@@ -92,21 +92,23 @@ impl Plan {
     pub(super) fn check_aggregation(&self) -> Result<(), PlanError> {
         let Aggregation { rule, norm_max, weight_max } = self.aggregation;
         if let Some(factor) = norm_max {
-            number("--norm-max", factor, 1.0..=1e30)?;
+            check_float("--norm-max", factor, 1.0..=1e30)?;
             if self.study.is_none() {
                 return PlanError::range("--norm-max", factor, "only `windlass serve` limits the norm");
             }
         }
         let fedavg = if let Mode::Fedavg(fedavg) = &self.mode { Some(fedavg) } else { None };
         if let Some(examples) = weight_max {
-            whole("--weight-max", examples.into(), 1, BATCH_MAX.into())?;
-            if rule != Aggregate::Mean || fedavg.is_none_or(|fedavg| fedavg.weights != Weights::Examples) {
+            check_integer("--weight-max", examples.into(), 1, BATCH_MAX.into())?;
+            if rule != AggregationRule::Mean
+                || fedavg.is_none_or(|fedavg| fedavg.weights != ClientWeighting::Examples)
+            {
                 let hint = "it only applies to fedavg with a mean that is weighted by examples";
                 return PlanError::range("--weight-max", examples, hint);
             }
         }
         let quorum = match (fedavg, self.study) {
-            _ if rule == Aggregate::Mean => return Ok(()),
+            _ if rule == AggregationRule::Mean => return Ok(()),
             (None, _) => return PlanError::range("--aggregate", rule, "it requires `--mode fedavg`"),
             (Some(fedavg), None) => fedavg.quorum,
             (Some(_), Some(study)) => study.quorum.unwrap_or(self.cluster.workers),

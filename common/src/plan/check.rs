@@ -1,9 +1,9 @@
 //! Checks a plan: each value against its limits, and values that depend on each other together.
 
-use super::federated::{number, whole};
+use super::federated::{check_float, check_integer};
 use super::{
-    BATCH_MAX, CLIENTS_MAX, COHORT_MAX, COMPENSATED_MAX, Clients, HELD_BYTES_MAX, Hosting, KEEP_ALL,
-    KEEP_MAX, LEFT_OUT_BYTES_MAX, Membership, Mode, Model, OWN_MODEL, Partition, Plan, PlanError,
+    BATCH_MAX, CLIENTS_MAX, COHORT_MAX, COMPENSATED_WORKERS_MAX, CUSTOM_MODEL, Clients, HELD_BYTES_MAX,
+    Hosting, KEEP_ALL, KEEP_MAX, Membership, Mode, Model, Partition, Plan, PlanError, RESIDUAL_BYTES_MAX,
     SERVERS_MAX, SHARDS_PER_SERVER_MAX, Sampler, UpdateRule, WORKERS_MAX,
 };
 use crate::codec::Codec;
@@ -15,8 +15,9 @@ impl Plan {
     /// # Errors
     /// Names the first value that is not possible, what was found and what would be right.
     pub fn check(&self) -> Result<(), PlanError> {
-        let named = !self.name.is_empty() && self.name.len() <= 128 && self.name != "." && self.name != "..";
-        if !named || self.name.contains(['/', '\\', '\0', '\n']) {
+        let is_valid_name =
+            !self.name.is_empty() && self.name.len() <= 128 && self.name != "." && self.name != "..";
+        if !is_valid_name || self.name.contains(['/', '\\', '\0', '\n']) {
             return PlanError::range(
                 "--name",
                 format!("{:?}", self.name),
@@ -25,27 +26,37 @@ impl Plan {
         }
         let (cluster, training) = (&self.cluster, &self.training);
         self.codecs.check()?;
-        whole("--seed", self.seed, 0, i64::MAX as u64)?;
-        whole("--servers", cluster.servers.into(), 1 + u64::from(cluster.dedicated), SERVERS_MAX.into())?;
-        whole("--shards-per-server", cluster.shards_per_server.into(), 1, SHARDS_PER_SERVER_MAX.into())?;
-        whole("--workers", cluster.workers.into(), 1, WORKERS_MAX.into())?;
-        whole("--join-timeout", cluster.join_deadline_s, 1, 86_400)?;
-        whole("--rejoin-timeout", cluster.rejoin_deadline_s, 1, 86_400)?;
-        whole("--lease", cluster.lease_s, 3, 3600)?;
-        whole("--stall-timeout", cluster.stall_deadline_s, 1, 86_400)?;
+        check_integer("--seed", self.seed, 0, i64::MAX as u64)?;
+        check_integer(
+            "--servers",
+            cluster.servers.into(),
+            1 + u64::from(cluster.dedicated),
+            SERVERS_MAX.into(),
+        )?;
+        check_integer(
+            "--shards-per-server",
+            cluster.shards_per_server.into(),
+            1,
+            SHARDS_PER_SERVER_MAX.into(),
+        )?;
+        check_integer("--workers", cluster.workers.into(), 1, WORKERS_MAX.into())?;
+        check_integer("--join-timeout", cluster.join_deadline_s, 1, 86_400)?;
+        check_integer("--rejoin-timeout", cluster.rejoin_deadline_s, 1, 86_400)?;
+        check_integer("--lease", cluster.lease_s, 3, 3600)?;
+        check_integer("--stall-timeout", cluster.stall_deadline_s, 1, 86_400)?;
         if let Membership::Elastic { workers_max } = cluster.membership {
-            whole("--workers-max", workers_max.into(), cluster.workers.into(), WORKERS_MAX.into())?;
+            check_integer("--workers-max", workers_max.into(), cluster.workers.into(), WORKERS_MAX.into())?;
         }
         if self.checkpoints.keep != KEEP_ALL {
-            whole("--keep", self.checkpoints.keep.into(), 1, KEEP_MAX.into())?;
+            check_integer("--keep", self.checkpoints.keep.into(), 1, KEEP_MAX.into())?;
         }
-        whole("--batch-size", training.batch.into(), 1, BATCH_MAX.into())?;
-        whole("--compute-threads", training.compute_threads.into(), 1, 1024)?;
-        whole("--evaluate-every", training.evaluate_every, 1, i64::MAX as u64)?;
-        whole("the number of training examples", self.data.train_examples, 1, u32::MAX.into())?;
+        check_integer("--batch-size", training.batch.into(), 1, BATCH_MAX.into())?;
+        check_integer("--compute-threads", training.compute_threads.into(), 1, 1024)?;
+        check_integer("--evaluate-every", training.evaluate_every, 1, i64::MAX as u64)?;
+        check_integer("the number of training examples", self.data.train_examples, 1, u32::MAX.into())?;
         self.data.schema.check()?;
         let is_open =
-            training.passes == f64::INFINITY && (self.model.name == OWN_MODEL || self.study.is_some());
+            training.passes == f64::INFINITY && (self.model.name == CUSTOM_MODEL || self.study.is_some());
         if !(training.passes > 0.0 && training.passes <= 1e6 || is_open) {
             return PlanError::range("--epochs", training.passes, "use a value above 0 and at most 1000000");
         }
@@ -68,14 +79,14 @@ impl Plan {
                 format!("with {} workers, use at most {}", cluster.workers, cluster.workers - 1),
             );
         }
-        let sentence = |flag, e: &dyn std::fmt::Display| PlanError::Range {
+        let to_plan_error = |flag, e: &dyn std::fmt::Display| PlanError::Range {
             flag,
             found: String::new(),
             possible: e.to_string(),
         };
-        self.optimizer.check().map_err(|e| sentence("--optimizer", &e))?;
+        self.optimizer.check().map_err(|e| to_plan_error("--optimizer", &e))?;
         self.check_updates()?;
-        self.schedule.check().map_err(|e| sentence("learning rate schedule", &e))?;
+        self.schedule.check().map_err(|e| to_plan_error("learning rate schedule", &e))?;
         self.placement()?;
         self.check_memory()
     }
@@ -88,8 +99,8 @@ impl Plan {
         }
         for rule in updates {
             if let UpdateRule::Optimizer { rate, weight_decay } = *rule {
-                number("the learning rate multiplier of a variable", rate, 0.0..=1e6)?;
-                number("the weight decay of a variable", weight_decay.unwrap_or(0.0), 0.0..=1e6)?;
+                check_float("the learning rate multiplier of a variable", rate, 0.0..=1e6)?;
+                check_float("the weight decay of a variable", weight_decay.unwrap_or(0.0), 0.0..=1e6)?;
             }
         }
         Ok(())
@@ -112,7 +123,7 @@ impl Plan {
     /// fit into a server's memory.
     fn check_memory(&self) -> Result<(), PlanError> {
         let bytes = self.layout()?.total().saturating_mul(4) / u64::from(self.cluster.shard_servers());
-        let (residuals, most) = (self.residuals_max(), LEFT_OUT_BYTES_MAX / bytes.max(1));
+        let (residuals, most) = (self.residuals_max(), RESIDUAL_BYTES_MAX / bytes.max(1));
         if residuals > most {
             return PlanError::range(
                 "--push-codec",
@@ -156,8 +167,8 @@ impl Plan {
 
     fn check_clients(&self) -> Result<(), PlanError> {
         let Clients { count, partition, held_out, feature_noise, sizes, shared_state: _ } = &self.clients;
-        number("--client-holdout", *held_out, 0.0..=0.99)?;
-        number("--feature-noise", *feature_noise, 0.0..=1e6)?;
+        check_float("--client-holdout", *held_out, 0.0..=0.99)?;
+        check_float("--feature-noise", *feature_noise, 0.0..=1e6)?;
         let workers = self.cluster.workers_max();
         if *partition == Partition::Own && *count != workers {
             return PlanError::range(
@@ -175,7 +186,7 @@ impl Plan {
             );
         }
         self.heterogeneity.check(workers)?;
-        whole("--clients", (*count).into(), workers.into(), CLIENTS_MAX.into())?;
+        check_integer("--clients", (*count).into(), workers.into(), CLIENTS_MAX.into())?;
         if !sizes.is_empty() && sizes.len() != *count as usize {
             return PlanError::range(
                 "the number of client sizes",
@@ -197,22 +208,22 @@ impl Plan {
     /// alone.
     fn check_replicas(&self) -> Result<(), PlanError> {
         let cluster = &self.cluster;
-        let refused = |possible: &str| {
+        let reject = |possible: &str| {
             let found = cluster.replicas.to_string();
             PlanError::range("--replicas", found, possible)
         };
         match (&self.mode, cluster.membership) {
             _ if cluster.replicas == 0 => Ok(()),
-            _ if cluster.replicas > 1 => refused("use 0 or 1"),
+            _ if cluster.replicas > 1 => reject("use 0 or 1"),
             _ if cluster.dedicated && cluster.shard_servers() < 2 => {
-                refused("a standby runs on another server, so use `--server-nodes 2` or more")
+                reject("a standby runs on another server, so use `--server-nodes 2` or more")
             }
             _ if cluster.servers < 2 => {
-                refused("a standby runs on another server, so use `--servers 2` or more")
+                reject("a standby runs on another server, so use `--servers 2` or more")
             }
             (Mode::Sync { backup: 0 }, Membership::Fixed)
             | (Mode::Async { .. } | Mode::Ssp { .. } | Mode::Fedavg(_), _) => Ok(()),
-            _ => refused(
+            _ => reject(
                 "standbys require async, ssp, fedavg, or sync with fixed membership and no backup workers",
             ),
         }
@@ -225,7 +236,9 @@ impl Plan {
                 self.check_compensation(*compensation)?;
                 self.mode.check_in_flight()
             }
-            Mode::Softsync { buffer, .. } => whole("--buffer", (*buffer).into(), 1, COHORT_MAX.into()),
+            Mode::Softsync { buffer, .. } => {
+                check_integer("--buffer", (*buffer).into(), 1, COHORT_MAX.into())
+            }
             Mode::Fedavg(fedavg) => {
                 fedavg.check(self.clients.count)?;
                 if fedavg.hosting == Hosting::Balanced && self.clients.partition == Partition::Own {
@@ -246,7 +259,7 @@ impl Plan {
                 Ok(())
             }
             Mode::Fedbuff { buffer, local, .. } => {
-                whole("--buffer", (*buffer).into(), 1, COHORT_MAX.into())?;
+                check_integer("--buffer", (*buffer).into(), 1, COHORT_MAX.into())?;
                 local.check()
             }
             Mode::Fedasync { local, .. } => {
@@ -267,13 +280,13 @@ impl Plan {
             return PlanError::range("--compensate", lambda, "use a finite, non-negative number");
         }
         let workers = self.cluster.workers_max();
-        if self.mode.compensation().is_some() && workers > COMPENSATED_MAX {
+        if self.mode.compensation().is_some() && workers > COMPENSATED_WORKERS_MAX {
             return PlanError::range(
                 "the number of workers",
                 workers,
                 format!(
                     "`--compensate` stores a parameter version per worker on each shard, so use at most \
-                     {COMPENSATED_MAX} workers"
+                     {COMPENSATED_WORKERS_MAX} workers"
                 ),
             );
         }

@@ -13,14 +13,14 @@ pub const KEEP_MAX: u32 = 1000;
 /// In place of a number: every checkpoint stays, and the model at every evaluation point. A plan writes `"all"`.
 pub const KEEP_ALL: u32 = u32::MAX;
 /// Longest time between two checkpoints, in seconds.
-pub const EVERY_SECONDS_MAX: u64 = 7 * 86_400;
+pub const CADENCE_SECONDS_MAX: u64 = 7 * 86_400;
 
 /// How often a run writes a checkpoint, and how many are kept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Checkpoints {
     /// How often.
-    pub every: Every,
+    pub every: Cadence,
     /// Whether an interval in seconds grows when checkpoints are slow, so that they take under 5% of the time.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub adaptive: bool,
@@ -32,21 +32,21 @@ pub struct Checkpoints {
 /// How many checkpoints are kept, as a plan writes it.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "lowercase", expecting = "keep must be a number of checkpoints or \"all\"")]
-enum Keep {
+enum CheckpointRetention {
     All,
     #[serde(untagged)]
     Newest(u32),
 }
 
 fn write_keep<S: serde::Serializer>(keep: &u32, serializer: S) -> Result<S::Ok, S::Error> {
-    let keep = if *keep == KEEP_ALL { Keep::All } else { Keep::Newest(*keep) };
+    let keep = if *keep == KEEP_ALL { CheckpointRetention::All } else { CheckpointRetention::Newest(*keep) };
     keep.serialize(serializer)
 }
 
 fn read_keep<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<u32, D::Error> {
-    Ok(match Keep::deserialize(deserializer)? {
-        Keep::All => KEEP_ALL,
-        Keep::Newest(count) => count,
+    Ok(match CheckpointRetention::deserialize(deserializer)? {
+        CheckpointRetention::All => KEEP_ALL,
+        CheckpointRetention::Newest(count) => count,
     })
 }
 
@@ -58,13 +58,13 @@ pub fn final_checkpoint_timeout_s(parameters: u64, has_tables: bool) -> u64 {
 
 impl Default for Checkpoints {
     fn default() -> Self {
-        Self { every: Every::Never, adaptive: false, keep: 2 }
+        Self { every: Cadence::Never, adaptive: false, keep: 2 }
     }
 }
 
 /// How often something is done. As a text it is `never`, `500steps` or a duration such as `30s`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Every {
+pub enum Cadence {
     /// Only on request.
     #[default]
     Never,
@@ -74,7 +74,7 @@ pub enum Every {
     Steps(u64),
 }
 
-impl fmt::Display for Every {
+impl fmt::Display for Cadence {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Never => f.write_str("never"),
@@ -90,15 +90,15 @@ impl fmt::Display for Every {
     "invalid interval `{found}`; hint: use `never`, a number of steps such as `500steps`, or a whole number of \
      seconds from `1s` to `168h`, such as `30s` or `10min`"
 )]
-pub struct EveryError {
+pub struct ParseCadenceError {
     found: String,
 }
 
-impl FromStr for Every {
-    type Err = EveryError;
+impl FromStr for Cadence {
+    type Err = ParseCadenceError;
 
-    fn from_str(text: &str) -> Result<Self, EveryError> {
-        let error = || EveryError { found: text.to_owned() };
+    fn from_str(text: &str) -> Result<Self, ParseCadenceError> {
+        let error = || ParseCadenceError { found: text.to_owned() };
         if text == "never" {
             return Ok(Self::Never);
         }
@@ -108,31 +108,31 @@ impl FromStr for Every {
             }
             None => duration::parse(text)
                 .ok()
-                .filter(|time| time.subsec_nanos() == 0 && time.as_secs() <= EVERY_SECONDS_MAX)
+                .filter(|time| time.subsec_nanos() == 0 && time.as_secs() <= CADENCE_SECONDS_MAX)
                 .map(|time| Self::Seconds(time.as_secs())),
         };
         every.ok_or_else(error)
     }
 }
 
-written_as_text!(Every);
+written_as_text!(Cadence);
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn texts_say_how_often() {
+    fn cadences_round_trip_through_text() {
         for (text, every) in
-            [("never", Every::Never), ("30s", Every::Seconds(30)), ("500steps", Every::Steps(500))]
+            [("never", Cadence::Never), ("30s", Cadence::Seconds(30)), ("500steps", Cadence::Steps(500))]
         {
             assert_eq!((text.parse(), every.to_string()), (Ok(every), text.to_owned()));
         }
         for (text, stored) in [("10min", "600s"), ("1.5h", "5400s"), ("2000ms", "2s"), ("168h", "604800s")] {
-            assert_eq!(text.parse::<Every>().unwrap().to_string(), stored);
+            assert_eq!(text.parse::<Cadence>().unwrap().to_string(), stored);
         }
         for wrong in ["", "30", "s", "0s", "0steps", "-1s", "1.5s", "700000s", "5 steps", "steps"] {
-            assert!(wrong.parse::<Every>().is_err(), "{wrong:?}");
+            assert!(wrong.parse::<Cadence>().is_err(), "{wrong:?}");
         }
     }
 }

@@ -40,7 +40,7 @@ pub struct Cluster {
 /// The default of [`Cluster::lease_s`].
 pub const LEASE_S: u64 = 10;
 /// The default of [`Cluster::stall_deadline_s`].
-pub const STALL_DEADLINE_S: u64 = 600;
+pub const STALL_TIMEOUT_S: u64 = 600;
 
 /// The fewest streams that a peer may open to a server.
 const STREAMS_MIN: u32 = 512;
@@ -54,7 +54,7 @@ fn lease_s() -> u64 {
 }
 
 fn stall_deadline_s() -> u64 {
-    STALL_DEADLINE_S
+    STALL_TIMEOUT_S
 }
 
 impl Cluster {

@@ -102,7 +102,7 @@ pub struct Fedavg {
     pub sampler: Sampler,
     /// The weight of a client's push in the mean.
     #[serde(default)]
-    pub weights: Weights,
+    pub weights: ClientWeighting,
     /// The client assignment: which worker trains a client.
     #[serde(default)]
     pub hosting: Hosting,
@@ -133,7 +133,7 @@ pub enum Sampler {
 /// The weight of a client's push in the mean.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Weights {
+pub enum ClientWeighting {
     /// The number of its examples.
     #[default]
     Examples,
@@ -161,20 +161,20 @@ impl LocalWork {
     pub fn check(&self) -> Result<(), PlanError> {
         let most = u64::from(super::BATCH_MAX);
         match self.steps {
-            Some(steps) => whole("--local-steps", steps, 1, most)?,
-            None => whole("--local-epochs", self.passes.into(), 1, 100_000)?,
+            Some(steps) => check_integer("--local-steps", steps, 1, most)?,
+            None => check_integer("--local-epochs", self.passes.into(), 1, 100_000)?,
         }
         if let Some(batch) = self.batch {
-            whole("--batch-size", batch.into(), 1, most)?;
+            check_integer("--batch-size", batch.into(), 1, most)?;
         }
-        number("--local-lr", self.rate, 1e-30..=1e6)?;
-        number("--local-lr-decay", self.rate_decay, 1e-6..=1.0)?;
-        number("--local-momentum", self.momentum, 0.0..=0.999_999)?;
-        number("--local-weight-decay", self.weight_decay, 0.0..=1e6)?;
-        number("--proximal", self.proximal, 0.0..=1e6)?;
-        number("--stragglers", self.stragglers, 0.0..=1.0)?;
+        check_float("--local-lr", self.rate, 1e-30..=1e6)?;
+        check_float("--local-lr-decay", self.rate_decay, 1e-6..=1.0)?;
+        check_float("--local-momentum", self.momentum, 0.0..=0.999_999)?;
+        check_float("--local-weight-decay", self.weight_decay, 0.0..=1e6)?;
+        check_float("--proximal", self.proximal, 0.0..=1e6)?;
+        check_float("--stragglers", self.stragglers, 0.0..=1.0)?;
         if let Some(norm) = self.clip_norm {
-            number("--clip-norm", norm, 1e-30..=1e30)?;
+            check_float("--clip-norm", norm, 1e-30..=1e30)?;
         }
         if self.stragglers > 0.0 && (self.steps.is_some() || self.passes < 2) {
             return PlanError::range(
@@ -200,15 +200,15 @@ impl Fedavg {
     /// # Errors
     /// Names the flag at fault, what was found and what would be right.
     pub fn check(&self, clients: u32) -> Result<(), PlanError> {
-        whole("--rounds", self.rounds, 1, ROUNDS_MAX)?;
-        whole("--cohort", self.cohort.into(), 1, clients.min(COHORT_MAX).into())?;
-        whole("--ask", self.asked.into(), self.cohort.into(), clients.min(COHORT_MAX).into())?;
-        whole("--quorum", self.quorum.into(), 1, self.cohort.into())?;
+        check_integer("--rounds", self.rounds, 1, ROUNDS_MAX)?;
+        check_integer("--cohort", self.cohort.into(), 1, clients.min(COHORT_MAX).into())?;
+        check_integer("--ask", self.asked.into(), self.cohort.into(), clients.min(COHORT_MAX).into())?;
+        check_integer("--quorum", self.quorum.into(), 1, self.cohort.into())?;
         if let Some(ms) = self.deadline_ms {
-            whole("--round-deadline", ms, 1, 86_400_000)?;
+            check_integer("--round-deadline", ms, 1, 86_400_000)?;
         }
         if let Sampler::List { rounds } = &self.sampler {
-            let sound = |list: &Vec<u32>| {
+            let is_valid = |list: &Vec<u32>| {
                 let mut sorted = list.clone();
                 sorted.sort_unstable();
                 sorted.dedup();
@@ -216,7 +216,7 @@ impl Fedavg {
                     && list.len() == self.asked as usize
                     && sorted.last().is_some_and(|&last| last < clients)
             };
-            if rounds.is_empty() || !rounds.iter().all(sound) {
+            if rounds.is_empty() || !rounds.iter().all(is_valid) {
                 return PlanError::range(
                     "--sampler",
                     "this list",
@@ -228,15 +228,15 @@ impl Fedavg {
     }
 }
 
-pub(super) fn whole(flag: &'static str, found: u64, min: u64, max: u64) -> Result<(), PlanError> {
+pub(super) fn check_integer(flag: &'static str, found: u64, min: u64, max: u64) -> Result<(), PlanError> {
     if (min..=max).contains(&found) {
         return Ok(());
     }
-    let possible = format!("use a value from {min} to {max}");
-    PlanError::range(flag, found, possible)
+    let hint = format!("use a value from {min} to {max}");
+    PlanError::range(flag, found, hint)
 }
 
-pub(super) fn number(
+pub(super) fn check_float(
     flag: &'static str,
     found: f64,
     range: std::ops::RangeInclusive<f64>,
@@ -244,8 +244,8 @@ pub(super) fn number(
     if range.contains(&found) {
         return Ok(());
     }
-    let possible = format!("use a value from {} to {}", range.start(), range.end());
-    PlanError::range(flag, found, possible)
+    let hint = format!("use a value from {} to {}", range.start(), range.end());
+    PlanError::range(flag, found, hint)
 }
 
 #[cfg(test)]
@@ -260,31 +260,31 @@ mod tests {
             quorum: 5,
             deadline_ms: None,
             sampler: Sampler::Uniform,
-            weights: Weights::Examples,
+            weights: ClientWeighting::Examples,
             hosting: Hosting::Balanced,
             local: LocalWork::default(),
         }
     }
 
     #[test]
-    fn what_is_not_possible_is_named() {
+    fn invalid_settings_have_descriptive_errors() {
         assert_eq!(fedavg().check(100), Ok(()));
-        let sentence = |fedavg: Fedavg, clients| fedavg.check(clients).unwrap_err().to_string();
+        let error_message = |fedavg: Fedavg, clients| fedavg.check(clients).unwrap_err().to_string();
         assert_eq!(
-            sentence(Fedavg { quorum: 11, ..fedavg() }, 100),
+            error_message(Fedavg { quorum: 11, ..fedavg() }, 100),
             "`--quorum` cannot be 11; hint: use a value from 1 to 10"
         );
-        assert_eq!(sentence(fedavg(), 11), "`--ask` cannot be 12; hint: use a value from 10 to 11");
-        assert_eq!(sentence(fedavg(), 9), "`--cohort` cannot be 10; hint: use a value from 1 to 9");
+        assert_eq!(error_message(fedavg(), 11), "`--ask` cannot be 12; hint: use a value from 10 to 11");
+        assert_eq!(error_message(fedavg(), 9), "`--cohort` cannot be 10; hint: use a value from 1 to 9");
         let rounds = vec![vec![0; 12]];
-        let twice = sentence(Fedavg { sampler: Sampler::List { rounds }, ..fedavg() }, 100);
+        let twice = error_message(Fedavg { sampler: Sampler::List { rounds }, ..fedavg() }, 100);
         assert!(twice.contains("12 distinct clients from 0 to 99"), "{twice}");
         let local = LocalWork { stragglers: 0.5, ..LocalWork::default() };
-        assert!(sentence(Fedavg { local, ..fedavg() }, 100).contains("`--local-epochs 2` or more"));
+        assert!(error_message(Fedavg { local, ..fedavg() }, 100).contains("`--local-epochs 2` or more"));
     }
 
     #[test]
-    fn a_text_without_a_batch_means_all_examples() {
+    fn missing_batch_size_means_full_batch() {
         for batch in [None, Some(10), Some(600)] {
             let local = LocalWork { batch, ..LocalWork::default() };
             let text = toml::to_string(&local).unwrap();
@@ -293,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rate_decays_by_round() {
+    fn learning_rate_decays_each_round() {
         let local = LocalWork { rate: 0.5, rate_decay: 0.5, ..LocalWork::default() };
         assert_eq!([local.rate_in(0), local.rate_in(1), local.rate_in(3)], [0.5, 0.25, 0.0625]);
         assert_eq!(LocalWork::default().rate_in(u64::MAX), 0.1);

@@ -15,11 +15,11 @@ use std::ops::RangeInclusive;
 
 use serde::{Deserialize, Serialize};
 
-use self::text::Time;
+use self::text::Microseconds;
 use super::PlanError;
-use super::federated::number;
+use super::federated::check_float;
 use crate::ids::{Step, WorkerId};
-use crate::rng::{Purpose, Rng};
+use crate::rng::{Rng, RngPurpose};
 
 /// Longest mean of an emulated step, in microseconds: ten minutes.
 pub const STEP_TIME_MAX_US: u64 = 600_000_000;
@@ -129,30 +129,30 @@ impl Heterogeneity {
     /// # Errors
     /// Names the first flag that is not, what was found and what would be right.
     pub fn check(&self, workers: u32) -> Result<(), PlanError> {
-        if let Some(Err(possible)) = self.step_time.map(StepTime::check) {
-            return PlanError::range("--step-time", "", possible);
+        if let Some(Err(hint)) = self.step_time.map(StepTime::check) {
+            return PlanError::range("--step-time", "", hint);
         }
         if self.slow_workers > workers {
-            let possible = format!("use at most {workers}, the number of workers");
-            return PlanError::range("--slow-workers", self.slow_workers, possible);
+            let hint = format!("use at most {workers}, the number of workers");
+            return PlanError::range("--slow-workers", self.slow_workers, hint);
         }
         if self.slow_workers > 0 && self.step_time.is_none() {
-            let possible = "slow workers multiply the emulated step time, so add `--step-time`";
-            return PlanError::range("--slow-workers", self.slow_workers, possible);
+            let hint = "slow workers multiply the emulated step time, so add `--step-time`";
+            return PlanError::range("--slow-workers", self.slow_workers, hint);
         }
-        number("--slow-factor", self.slow_factor, 1.0..=SLOW_FACTOR_MAX)?;
-        if let Err(possible) = self.slow_pattern.check() {
-            return PlanError::range("--slow-pattern", self.slow_pattern, possible);
+        check_float("--slow-factor", self.slow_factor, 1.0..=SLOW_FACTOR_MAX)?;
+        if let Err(hint) = self.slow_pattern.check() {
+            return PlanError::range("--slow-pattern", self.slow_pattern, hint);
         }
         if !(0.0..1.0).contains(&self.dropout) {
-            let possible = "use a fraction of at least 0 and below 1";
-            return PlanError::range("--client-dropout", self.dropout, possible);
+            let hint = "use a fraction of at least 0 and below 1";
+            return PlanError::range("--client-dropout", self.dropout, hint);
         }
-        if let Some(Err(possible)) = self.link_rate.map(LinkRate::check) {
-            return PlanError::range("--link-rate", "", possible);
+        if let Some(Err(hint)) = self.link_rate.map(LinkRate::check) {
+            return PlanError::range("--link-rate", "", hint);
         }
-        if let Some(Err(possible)) = self.server_link_rate.map(LinkRate::check) {
-            return PlanError::range("--server-link-rate", "", possible);
+        if let Some(Err(hint)) = self.server_link_rate.map(LinkRate::check) {
+            return PlanError::range("--server-link-rate", "", hint);
         }
         if let Some(latency) = self.link_latency.filter(|latency| !LINK_LATENCY_RANGE.contains(&latency.0)) {
             return PlanError::range("--link-latency", latency, "use a round-trip time from 1ms to 1s");
@@ -163,10 +163,10 @@ impl Heterogeneity {
     /// How long this step of the worker lasts, in microseconds; `None` if no time is emulated. It depends on
     /// nothing but the arguments.
     pub fn step_time_us(&self, seed: u64, worker: WorkerId, workers: u32, step: Step) -> Option<u64> {
-        let drawn = self.step_time?.draw(seed, worker, step);
+        let sampled_us = self.step_time?.sample_us(seed, worker, step);
         let factor = if self.is_slow(worker, workers, step) { self.slow_factor } else { 1.0 };
         // The conversion cuts off times beyond u64, which are more than 500,000 years.
-        Some(libm::round(drawn * factor) as u64)
+        Some(libm::round(sampled_us * factor) as u64)
     }
 
     /// The mean time of this worker's steps at this point, in microseconds; `None` if no time is emulated.
@@ -197,8 +197,8 @@ impl StepTime {
         }
     }
 
-    fn draw(self, seed: u64, worker: WorkerId, step: Step) -> f64 {
-        let mut rng = Rng::new(seed, Purpose::StepTime { worker: worker.0, step: step.0 });
+    fn sample_us(self, seed: u64, worker: WorkerId, step: Step) -> f64 {
+        let mut rng = Rng::new(seed, RngPurpose::StepTime { worker: worker.0, step: step.0 });
         let mean = self.mean_us() as f64;
         match self {
             Self::Const { .. } => mean,
@@ -215,7 +215,7 @@ impl StepTime {
 
     fn check(self) -> Result<(), String> {
         if !(1..=STEP_TIME_MAX_US).contains(&self.mean_us()) {
-            return Err(format!("use a mean step time from 1us to {}", Time(STEP_TIME_MAX_US)));
+            return Err(format!("use a mean step time from 1us to {}", Microseconds(STEP_TIME_MAX_US)));
         }
         match self {
             Self::Lognormal { sigma, .. } if !(0.0..=SIGMA_MAX).contains(&sigma) => {

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 /// Which lines about pushes stay in the log of a run. All other lines always do.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum LogKeeps {
+pub enum LogRetention {
     /// The newest 100 MB.
     #[default]
     Newest,
@@ -13,7 +13,7 @@ pub enum LogKeeps {
     All,
 }
 
-impl LogKeeps {
+impl LogRetention {
     pub(super) fn is_newest(&self) -> bool {
         *self == Self::Newest
     }

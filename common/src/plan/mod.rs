@@ -19,25 +19,28 @@ mod topology;
 
 use serde::{Deserialize, Serialize};
 
-pub use aggregation::{Aggregate, Aggregation};
+pub use aggregation::{Aggregation, AggregationRule};
 pub use checkpoints::{
-    Checkpoints, EVERY_SECONDS_MAX, Every, EveryError, KEEP_ALL, KEEP_MAX, final_checkpoint_timeout_s,
+    CADENCE_SECONDS_MAX, Cadence, Checkpoints, KEEP_ALL, KEEP_MAX, ParseCadenceError,
+    final_checkpoint_timeout_s,
 };
-pub use cluster::{Cluster, LEASE_S, STALL_DEADLINE_S};
+pub use cluster::{Cluster, LEASE_S, STALL_TIMEOUT_S};
 pub use federated::{
-    CLIENTS_MAX, COHORT_MAX, Fedavg, Hosting, LocalWork, ROUNDS_MAX, Sampler, StragglerWork, Weights,
+    CLIENTS_MAX, COHORT_MAX, ClientWeighting, Fedavg, Hosting, LocalWork, ROUNDS_MAX, Sampler, StragglerWork,
 };
 pub use heterogeneity::{
     Heterogeneity, LINK_RATE_RANGE, LinkLatency, LinkRate, SIGMA_MAX, SLOW_FACTOR_MAX, STEP_TIME_MAX_US,
     SlowPattern, StepTime,
 };
-pub use log::LogKeeps;
-pub use mode::{COMPENSATED_MAX, Membership, Mode, POLYNOMIAL_EXPONENT, Stale, StalenessScaling};
+pub use log::LogRetention;
+pub use mode::{
+    COMPENSATED_WORKERS_MAX, Membership, Mode, POLYNOMIAL_EXPONENT, StaleGradientPolicy, StalenessScaling,
+};
 pub use partition::{DIRICHLET_CLASS_DRAWS_MAX, DIRICHLET_CLASS_EXAMPLES_MIN, Partition, PartitionError};
 pub use process_group::ProcessGroup;
 pub use ratings::{RatingColumns, RatingScale, RatingSchema};
-pub use schema::{Decimal, Scale, Schema};
-pub use share::Share;
+pub use schema::{DecimalSeparator, FeatureScale, Schema};
+pub use share::ShareStrategy;
 pub use study::{SITES_MAX, Study};
 pub use topology::Topology;
 
@@ -50,13 +53,24 @@ use crate::optimizer::Optimizer;
 use crate::placement::{Placement, PlacementError};
 use crate::schedule::Schedule;
 
+// Earlier names, which released programs may use.
+#[doc(hidden)]
+pub use self::{
+    AggregationRule as Aggregate, CADENCE_SECONDS_MAX as EVERY_SECONDS_MAX,
+    COMPENSATED_WORKERS_MAX as COMPENSATED_MAX, CUSTOM_MODEL as OWN_MODEL, Cadence as Every,
+    ClientWeighting as Weights, DecimalSeparator as Decimal, FeatureScale as Scale, LogRetention as LogKeeps,
+    ParseCadenceError as EveryError, RESIDUAL_BYTES_MAX as LEFT_OUT_BYTES_MAX,
+    STALL_TIMEOUT_S as STALL_DEADLINE_S, ShareStrategy as Share, StaleGradientPolicy as Stale,
+    SyncInterval as Interval,
+};
+
 /// The version of the plan's text.
 pub const FORMAT: u32 = 8;
 /// The oldest version that is read. A plan keeps its version: one without a schema has none, and its data are
 /// read as they were when it was made.
 pub const FORMAT_MIN: u32 = 2;
 /// The name of a model that only a user's own worker program knows.
-pub const OWN_MODEL: &str = "own";
+pub const CUSTOM_MODEL: &str = "own";
 /// As [`Training::evaluate_every`]: only the final model is evaluated.
 pub const EVALUATE_NEVER: u64 = i64::MAX as u64;
 /// As [`Training::evaluate_every`]: only the initial and the final model are evaluated.
@@ -79,7 +93,7 @@ pub const HELD_BYTES_MAX: u64 = 64 << 30;
 
 /// Most bytes of residuals that one server keeps for checkpoints. It counts a residual for every client, with
 /// balanced client assignment for every client of each worker. A larger plan is refused.
-pub const LEFT_OUT_BYTES_MAX: u64 = 64 << 30;
+pub const RESIDUAL_BYTES_MAX: u64 = 64 << 30;
 
 /// The checked, complete configuration of a run.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -92,8 +106,8 @@ pub struct Plan {
     /// All random numbers of the run follow from it. At most 2^63 - 1, the largest integer of TOML.
     pub seed: u64,
     /// Which lines about pushes stay in the log of the run.
-    #[serde(default, skip_serializing_if = "LogKeeps::is_newest")]
-    pub log: LogKeeps,
+    #[serde(default, skip_serializing_if = "LogRetention::is_newest")]
+    pub log: LogRetention,
     /// The way of training.
     pub mode: Mode,
     /// Which federated updates count, and how they are combined.
@@ -208,10 +222,10 @@ pub struct Training {
     pub overlap: bool,
     /// How long the script of a worker trains by itself before it pushes what has changed; without this, one step.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub interval: Option<Interval>,
+    pub interval: Option<SyncInterval>,
     /// The strategy of a user's script. `None` for built-in models, `train_clients` and plans before format 4.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub share: Option<Share>,
+    pub share: Option<ShareStrategy>,
     /// Present if the script has opened a `torch.distributed` process group over the servers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub process_group: Option<ProcessGroup>,
@@ -220,9 +234,9 @@ pub struct Training {
 /// The time between two pushes of a worker that trains by itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Interval {
+pub struct SyncInterval {
     /// The steps, or seconds, of local training.
-    pub every: Every,
+    pub every: Cadence,
     /// With 2 a worker trains on while its last push is answered, and mixes the answer with what it has learned
     /// meanwhile.
     pub in_flight: u32,
@@ -258,11 +272,11 @@ impl Codecs {
     }
 
     fn check(self) -> Result<(), PlanError> {
-        if self.pull.is_for_values_alone() || Patch::of(self.pull).is_some() {
+        if self.pull.is_for_values_alone() || Patch::for_codec(self.pull).is_some() {
             return Ok(());
         }
-        let possible = "use f32, bf16, f16, int8, int4, or topk with at least 1.5625% (1 in 64 parameters)";
-        PlanError::range("--pull-codec", self.pull, possible)
+        let hint = "use f32, bf16, f16, int8, int4, or topk with at least 1.5625% (1 in 64 parameters)";
+        PlanError::range("--pull-codec", self.pull, hint)
     }
 }
 
@@ -390,8 +404,8 @@ fn range_message(flag: &str, found: &str, possible: &str) -> String {
 
 impl PlanError {
     /// A value of a flag that is not possible, and what would be.
-    fn range<T>(flag: &'static str, found: impl ToString, possible: impl Into<String>) -> Result<T, Self> {
-        Err(Self::Range { flag, found: found.to_string(), possible: possible.into() })
+    fn range<T>(flag: &'static str, found: impl ToString, hint: impl Into<String>) -> Result<T, Self> {
+        Err(Self::Range { flag, found: found.to_string(), possible: hint.into() })
     }
 }
 

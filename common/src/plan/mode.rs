@@ -63,7 +63,7 @@ pub enum Mode {
         scaling: StalenessScaling,
         /// What becomes of a gradient that was computed on values that are no longer the newest.
         #[serde(default)]
-        stale: Stale,
+        stale: StaleGradientPolicy,
     },
     /// Federated averaging: in each round some clients train on their own data. The weighted mean of how
     /// their values have changed is a pseudo-gradient (McMahan et al. 2017; Reddi et al. 2021).
@@ -102,7 +102,7 @@ fn is_one(number: &u32) -> bool {
 /// several gradients make one step.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Stale {
+pub enum StaleGradientPolicy {
     /// It counts like any other.
     #[default]
     Kept,
@@ -192,7 +192,7 @@ impl fmt::Display for StalenessScaling {
 written_as_text!(StalenessScaling);
 
 /// Most workers of a run with compensation. Each shard keeps the version that it sent last to each of them.
-pub const COMPENSATED_MAX: u32 = 256;
+pub const COMPENSATED_WORKERS_MAX: u32 = 256;
 
 impl Mode {
     /// The lambda of delay compensation; `None` if the mode does not compensate, or it is 0.
@@ -215,7 +215,7 @@ impl Mode {
 
     /// Checks the number of gradients in flight.
     pub(super) fn check_in_flight(&self) -> Result<(), PlanError> {
-        let possible = match (self, self.in_flight()) {
+        let hint = match (self, self.in_flight()) {
             // The gradient computed ahead is for a further step. With a bound of 0 the worker would wait for
             // itself.
             (Self::Ssp { staleness: Some(0), .. }, 2) => {
@@ -225,7 +225,7 @@ impl Mode {
             _ => "use 1 or 2",
         };
         let found = self.in_flight().to_string();
-        PlanError::range("--in-flight", found, possible)
+        PlanError::range("--in-flight", found, hint)
     }
 
     /// The mode's name without its parameters.
@@ -282,8 +282,10 @@ impl fmt::Display for Mode {
             Self::Sync { backup } => write!(f, "sync with {backup} backup workers"),
             Self::Ssp { staleness: Some(bound), .. } => write!(f, "ssp:{bound}"),
             Self::Ssp { staleness: None, .. } => f.write_str("ssp without bound"),
-            Self::Softsync { buffer, stale: Stale::Kept, .. } => write!(f, "softsync:{buffer}"),
-            Self::Softsync { buffer, stale: Stale::Late, .. } => write!(f, "batchsync:{buffer}"),
+            Self::Softsync { buffer, stale: StaleGradientPolicy::Kept, .. } => write!(f, "softsync:{buffer}"),
+            Self::Softsync { buffer, stale: StaleGradientPolicy::Late, .. } => {
+                write!(f, "batchsync:{buffer}")
+            }
             Self::Fedavg(_) | Self::Fedasync { .. } => f.write_str(self.name()),
             Self::Fedbuff { buffer, .. } => write!(f, "fedbuff:{buffer}"),
         }

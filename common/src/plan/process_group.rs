@@ -5,9 +5,9 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{Every, Hosting, Membership, Mode, Model, Plan, PlanError, UpdateRule};
+use super::{Cadence, Hosting, Membership, Mode, Model, Plan, PlanError, UpdateRule};
 use crate::codec::Patch;
-use crate::layout::{Initial, Variable};
+use crate::layout::{Initializer, Variable};
 use crate::wire::ModelVariable;
 
 /// The state of a run whose script has opened a process group.
@@ -46,7 +46,8 @@ impl Plan {
         };
         let has_statistics = variables.iter().any(|variable| variable.is_statistic);
         let updates = if has_statistics { variables.iter().map(rule).collect() } else { Vec::new() };
-        let variable = |ModelVariable { name, shape, .. }| Variable { name, shape, initial: Initial::Zeros };
+        let variable =
+            |ModelVariable { name, shape, .. }| Variable { name, shape, initial: Initializer::Zeros };
         let variables = variables.into_iter().map(variable).collect();
         plan.model = Model { updates, ..Model::new(&self.model.name, variables) };
         plan.check().map(|()| plan)
@@ -62,7 +63,7 @@ impl Plan {
         let obstacles = [
             (!is_supported, "this `--mode`", "use sync, async, ssp, diloco or fedavg"),
             (
-                interval.is_some_and(|interval| matches!(interval.every, Every::Seconds(_))),
+                interval.is_some_and(|interval| matches!(interval.every, Cadence::Seconds(_))),
                 "a time in `--sync-every`",
                 "workers would synchronize at different steps and could deadlock against the script's collectives, \
                  so pass a number of steps",
@@ -78,22 +79,24 @@ impl Plan {
             (rounds.is_some_and(|round| round.hosting != Hosting::Fixed), "`--hosting balanced`", needs_all),
             (self.cluster.replicas > 0, "`--replicas`", "all workers restart when a server is lost"),
             (
-                self.checkpoints.every != Every::Never,
+                self.checkpoints.every != Cadence::Never,
                 "`--checkpoint-every`",
                 "the script saves and loads its own checkpoints",
             ),
             (
-                self.is_averaging() && Patch::of(self.codecs.pull).is_some(),
+                self.is_averaging() && Patch::for_codec(self.codecs.pull).is_some(),
                 "this `--pull-codec`",
                 "in sync, use f32, bf16, f16 or int8",
             ),
         ];
-        obstacles.into_iter().find(|&(is_set, ..)| is_set).map(|(_, flag, why)| (flag, why))
+        obstacles.into_iter().find(|&(is_set, ..)| is_set).map(|(_, flag, reason)| (flag, reason))
     }
 
     pub(super) fn check_process_group(&self) -> Result<(), PlanError> {
         match self.process_group_obstacle().filter(|_| self.is_process_group()) {
-            Some((flag, why)) => PlanError::range("the run", format!("a process group with {flag}"), why),
+            Some((flag, reason)) => {
+                PlanError::range("the run", format!("a process group with {flag}"), reason)
+            }
             None => Ok(()),
         }
     }

@@ -5,7 +5,7 @@ use std::iter::repeat_n;
 
 use serde::{Deserialize, Serialize};
 
-use super::{OWN_MODEL, Plan, PlanError, RatingSchema};
+use super::{CUSTOM_MODEL, Plan, PlanError, RatingSchema};
 use crate::layout::Variable;
 
 /// What the data of a run look like. Each file is matched to it by name.
@@ -29,14 +29,14 @@ pub struct Schema {
     pub dropped: Vec<String>,
     /// How numbers are written in files that do not show it.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub decimal: Option<Decimal>,
+    pub decimal: Option<DecimalSeparator>,
     /// What missing features are taken for, one value for each input; none for a mean that is still to be
     /// taken from the training data. `None`: no feature may be missing.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub missing: Option<Vec<f32>>,
     /// How features are scaled before the model sees them. `None`: not at all.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub scale: Option<Scale>,
+    pub scale: Option<FeatureScale>,
     /// Whether the scale is that of the planner's data alone. It is taken from the data of all owners before the
     /// run begins.
     #[serde(skip_serializing_if = "is_no")]
@@ -53,14 +53,14 @@ fn is_no(is: &bool) -> bool {
 /// What separates the decimals of a number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Decimal {
+pub enum DecimalSeparator {
     /// A point, as in 1,500.25.
     Point,
     /// A comma, as in 1.500,25.
     Comma,
 }
 
-impl Decimal {
+impl DecimalSeparator {
     /// The character that separates decimals.
     pub fn character(self) -> char {
         match self {
@@ -82,7 +82,7 @@ impl Decimal {
 /// A feature x becomes (x - mean) / deviation.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Scale {
+pub struct FeatureScale {
     /// The mean of each feature.
     pub means: Vec<f32>,
     /// The standard deviation of each feature. One of 0 belongs to a feature that has always the same value;
@@ -95,7 +95,7 @@ impl Plan {
     /// features, so that its values stay as they were trained.
     pub fn result_schema(&self) -> Schema {
         let schema = self.data.schema.clone();
-        if self.model.name == OWN_MODEL { Schema { scale: None, ..schema } } else { schema }
+        if self.model.name == CUSTOM_MODEL { Schema { scale: None, ..schema } } else { schema }
     }
 }
 
@@ -160,23 +160,23 @@ impl Schema {
         self.to_be_pooled = false;
         let indicators = self.indicators();
         let Some(scale) = &mut self.scale else { return };
-        let Scale { means, deviations } = scale;
-        let (mut all, mut totals) = (0.0, vec![(0.0, 0.0); means.len()]);
+        let FeatureScale { means, deviations } = scale;
+        let (mut total_examples, mut totals) = (0.0, vec![(0.0, 0.0); means.len()]);
         for (examples, sums, squares) in owners {
             if sums.len() == means.len() && squares.len() == means.len() {
-                all += examples as f64;
+                total_examples += examples as f64;
                 for ((total, sum), square) in totals.iter_mut().zip(sums).zip(squares) {
                     (total.0, total.1) = (total.0 + sum, total.1 + square);
                 }
             }
         }
-        if all == 0.0 {
+        if total_examples == 0.0 {
             return;
         }
         for ((mean, deviation), (sum, squares)) in means.iter_mut().zip(deviations).zip(totals) {
-            let shift = sum / all;
+            let shift = sum / total_examples;
             *mean = (f64::from(*mean) + shift) as f32;
-            *deviation = libm::sqrt((squares / all - shift * shift).max(0.0)) as f32;
+            *deviation = libm::sqrt((squares / total_examples - shift * shift).max(0.0)) as f32;
         }
         scale.exempt(&indicators);
     }
@@ -233,21 +233,21 @@ impl Schema {
                 possible,
             });
         }
-        let Some(Scale { means, deviations }) = &self.scale else { return Ok(()) };
-        let refused = |found: String, possible: &str| {
+        let Some(FeatureScale { means, deviations }) = &self.scale else { return Ok(()) };
+        let reject = |found: String, possible: &str| {
             Err(PlanError::Range { flag: "the feature scale", found, possible: possible.into() })
         };
         if means.len() != deviations.len() || (!self.features.is_empty() && means.len() != inputs) {
-            return refused(
+            return reject(
                 format!("a list of {} means", means.len()),
                 "specify one mean and one standard deviation per feature",
             );
         }
-        let is_sound = |&(mean, deviation): &(&f32, &f32)| {
+        let is_valid = |&(mean, deviation): &(&f32, &f32)| {
             mean.is_finite() && deviation.is_finite() && *deviation >= 0.0
         };
-        match means.iter().zip(deviations).find(|pair| !is_sound(pair)) {
-            Some((mean, deviation)) => refused(
+        match means.iter().zip(deviations).find(|pair| !is_valid(pair)) {
+            Some((mean, deviation)) => reject(
                 format!("mean {mean} with standard deviation {deviation}"),
                 "use finite means and finite, non-negative standard deviations",
             ),
@@ -256,7 +256,7 @@ impl Schema {
     }
 }
 
-impl Scale {
+impl FeatureScale {
     /// Leaves these inputs unscaled.
     pub fn exempt(&mut self, inputs: &[usize]) {
         for &input in inputs {
@@ -323,13 +323,15 @@ impl Scale {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::layout::Initial;
+    use crate::layout::Initializer;
 
     #[test]
-    fn a_folded_layer_answers_the_same_to_features_as_they_are() {
-        let scale = Scale { means: vec![1000.0, -2.0, 5.0], deviations: vec![50.0, 0.1, 0.0] };
-        let variables =
-            [Variable::new("weight", &[3, 2], Initial::Zeros), Variable::new("bias", &[2], Initial::Zeros)];
+    fn folded_layer_gives_the_same_outputs_on_raw_features() {
+        let scale = FeatureScale { means: vec![1000.0, -2.0, 5.0], deviations: vec![50.0, 0.1, 0.0] };
+        let variables = [
+            Variable::new("weight", &[3, 2], Initializer::Zeros),
+            Variable::new("bias", &[2], Initializer::Zeros),
+        ];
         let outputs = |values: &[f32], example: &[f32]| {
             let output = |class: usize| {
                 let products = example.iter().enumerate().map(|(i, x)| x * values[2 * i + class]);
@@ -355,23 +357,23 @@ mod tests {
     }
 
     #[test]
-    fn owners_have_one_scale_together() {
-        let scale = Scale { means: vec![10.0], deviations: vec![9.0] };
+    fn pooling_combines_the_statistics_of_all_owners() {
+        let scale = FeatureScale { means: vec![10.0], deviations: vec![9.0] };
         let mut schema = Schema { scale: Some(scale), to_be_pooled: true, ..Schema::default() };
         // One owner has 8 and 12, the other 14 and 18, and the third cannot read its data.
         let owners = [(2, vec![0.0], vec![8.0]), (2, vec![12.0], vec![80.0]), (0, vec![], vec![])];
         schema.pool(owners);
-        let Scale { means, deviations } = schema.scale.unwrap();
+        let FeatureScale { means, deviations } = schema.scale.unwrap();
         assert_eq!((means[0], schema.to_be_pooled), (13.0, false));
         assert!((deviations[0] - 13.0_f32.sqrt()).abs() < 1e-6, "{deviations:?}");
     }
 
     #[test]
-    fn a_convolution_takes_one_factor() {
-        let scale = Scale { means: vec![0.0; 4], deviations: vec![255.0; 4] };
+    fn convolution_folds_a_single_scale_factor() {
+        let scale = FeatureScale { means: vec![0.0; 4], deviations: vec![255.0; 4] };
         let variables = [
-            Variable::new("weight", &[1, 1, 1, 2], Initial::Zeros),
-            Variable::new("bias", &[2], Initial::Zeros),
+            Variable::new("weight", &[1, 1, 1, 2], Initializer::Zeros),
+            Variable::new("bias", &[2], Initializer::Zeros),
         ];
         let mut values = [255.0, 510.0, 1.0, 2.0];
         let schema = Schema { scale: Some(scale), ..Schema::default() };

@@ -10,7 +10,7 @@ use crate::codec::Patch;
 /// What the workers of a script share with each other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Share {
+pub enum ShareStrategy {
     /// Workers average their gradients with collectives and run their own optimizers. The servers' parameters
     /// change only when a worker publishes its own.
     Average,
@@ -20,7 +20,7 @@ pub enum Share {
     Gradients,
 }
 
-impl fmt::Display for Share {
+impl fmt::Display for ShareStrategy {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.serialize(f)
     }
@@ -29,10 +29,10 @@ impl fmt::Display for Share {
 impl Plan {
     /// Whether this is an averaging run, in which workers reduce their gradients instead of pushing them.
     pub fn is_averaging(&self) -> bool {
-        self.training.share == Some(Share::Average)
+        self.training.share == Some(ShareStrategy::Average)
     }
 
-    /// The flag that rules out [`Share::Average`], whatever the plan's own strategy is.
+    /// The flag that rules out [`ShareStrategy::Average`], whatever the plan's own strategy is.
     pub fn averaging_obstacle(&self) -> Option<&'static str> {
         let obstacles = [
             ("--mode", !matches!(self.mode, Mode::Sync { .. })),
@@ -40,7 +40,7 @@ impl Plan {
             ("--membership elastic", self.cluster.membership != Membership::Fixed),
             ("--replicas", self.cluster.replicas > 0),
             ("--sync-every", self.training.interval.is_some()),
-            ("--pull-codec", Patch::of(self.codecs.pull).is_some()),
+            ("--pull-codec", Patch::for_codec(self.codecs.pull).is_some()),
         ];
         obstacles.into_iter().find(|&(_, is_set)| is_set).map(|(flag, _)| flag)
     }

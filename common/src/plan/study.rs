@@ -2,8 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::federated::{number, whole};
-use super::{Aggregate, Membership, Mode, Partition, Plan, PlanError, ROUNDS_MAX, Weights};
+use super::federated::{check_float, check_integer};
+use super::{AggregationRule, ClientWeighting, Membership, Mode, Partition, Plan, PlanError, ROUNDS_MAX};
 
 /// The number of worker slots in a study. A slot is never used twice.
 pub const SITES_MAX: u32 = 64;
@@ -50,8 +50,10 @@ impl Plan {
     /// The setting that rules out combiners below this plan's server, if there is one.
     pub fn combiner_obstacle(&self) -> Option<String> {
         match (&self.mode, self.aggregation.rule) {
-            (Mode::Fedavg(fedavg), Aggregate::Mean) if fedavg.weights == Weights::Examples => None,
-            (Mode::Fedavg(_), Aggregate::Mean) => Some("--client-weighting uniform".into()),
+            (Mode::Fedavg(fedavg), AggregationRule::Mean) if fedavg.weights == ClientWeighting::Examples => {
+                None
+            }
+            (Mode::Fedavg(_), AggregationRule::Mean) => Some("--client-weighting uniform".into()),
             (Mode::Fedavg(_), rule) => Some(format!("--aggregate {rule}")),
             _ => Some("--mode fedbuff".into()),
         }
@@ -60,22 +62,22 @@ impl Plan {
     pub(super) fn check_study(&self) -> Result<(), PlanError> {
         let Some(study) = self.study else { return Ok(()) };
         let cluster = &self.cluster;
-        let is_shaped = cluster.servers == 1
+        let is_valid_setup = cluster.servers == 1
             && cluster.membership != Membership::Fixed
             && self.clients.partition == Partition::Own;
-        if !is_shaped {
+        if !is_valid_setup {
             let problem = "it needs one server, elastic membership and `--partition own`";
             return PlanError::range("study", "", problem);
         }
         match (&self.mode, study.steps) {
             (Mode::Fedavg(fedavg), None) if fedavg.cohort == self.clients.count => {}
-            (Mode::Fedbuff { .. }, Some(steps)) => whole("--rounds", steps, 1, ROUNDS_MAX)?,
+            (Mode::Fedbuff { .. }, Some(steps)) => check_integer("--rounds", steps, 1, ROUNDS_MAX)?,
             _ => return PlanError::range("--mode", &self.mode, "a study uses fedavg or fedbuff"),
         }
         if let Some(quorum) = study.quorum {
-            whole("--quorum", quorum.into(), 1, cluster.workers.into())?;
+            check_integer("--quorum", quorum.into(), 1, cluster.workers.into())?;
         }
-        study.target.map_or(Ok(()), |target| number("--target", target, 0.0..=1.0))?;
+        study.target.map_or(Ok(()), |target| check_float("--target", target, 0.0..=1.0))?;
         match self.combiner_obstacle().filter(|_| study.is_combiner) {
             Some(setting) => PlanError::range("combiner", "", format!("it cannot be used with `{setting}`")),
             None => Ok(()),

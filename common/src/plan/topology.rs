@@ -34,7 +34,7 @@ impl Topology {
             |rank: usize| self.nodes[..rank].iter().filter(|&&node| node == self.nodes[rank]).count();
         let mut ranks = Vec::from_iter(0..self.nodes.len());
         ranks.sort_by_cached_key(|&rank| (earlier_on_node(rank), self.nodes[rank]));
-        ServerId(ranks.iter().position(|&rank| rank == worker.index()).map_or(worker.0, |place| place as u32))
+        ServerId(ranks.iter().position(|&rank| rank == worker.index()).map_or(worker.0, |index| index as u32))
     }
 }
 

@@ -24,7 +24,7 @@ pub enum Decision {
         given: bool,
     },
     /// The replica placement changes.
-    Placed { at_us: u64, placed: Placed },
+    Placed { at_us: u64, placed: LineagePlacement },
     /// The set of workers changes.
     Term {
         at_us: u64,
@@ -36,7 +36,7 @@ pub enum Decision {
 
 /// The replica placement of a lineage.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Placed {
+pub struct LineagePlacement {
     /// The lineage.
     pub lineage: Lineage,
     /// The servers of each shard.

@@ -9,7 +9,7 @@ use crate::ids::{
     ClientId, Examples, Incarnation, Lineage, MembershipVersion, Sequence, ServerId, ShardId, Step, Version,
     WorkerId,
 };
-use crate::wire::{Outcome, Record, Site, Source, Times, Validation};
+use crate::wire::{ActivityTimes, Outcome, ProfileSource, SettledPushRecord, Site, Validation};
 
 /// A line of the event log.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -71,7 +71,7 @@ pub enum Event {
     #[serde(rename = "evaluation point")]
     EvaluationPoint(EvaluationPoint),
     /// The time that a worker or shard 0 spent on these federated rounds since its last such line.
-    Times { source: Source, rounds: Vec<(Step, Times)> },
+    Times { source: ProfileSource, rounds: Vec<(Step, ActivityTimes)> },
     /// A worker joined, left or was lost. `what` is for people to read.
     Membership { worker: WorkerId, what: String },
     /// Metrics that the script of a worker logged.
@@ -218,9 +218,11 @@ impl RoundRecord {
 
 impl EventLine {
     /// The line for what a shard reported about a push.
-    pub fn of_push(shard: ShardId, record: &Record) -> Self {
-        let &Record { number, at_us, membership, worker, incarnation, sequence, step, base, .. } = record;
-        let &Record { client, examples, work, examples_applied, loss, outcome, .. } = record;
+    pub fn from_push(shard: ShardId, record: &SettledPushRecord) -> Self {
+        let &SettledPushRecord {
+            number, at_us, membership, worker, incarnation, sequence, step, base, ..
+        } = record;
+        let &SettledPushRecord { client, examples, work, examples_applied, loss, outcome, .. } = record;
         let (event, version, staleness): (fn(PushRecord) -> Event, _, _) = match outcome {
             Outcome::Applied { version, staleness } => (Event::Applied, Some(version), Some(staleness)),
             Outcome::Late { .. } => (Event::Late, None, None),

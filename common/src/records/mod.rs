@@ -16,10 +16,11 @@ mod event;
 mod overruns;
 mod summary;
 
-pub use decision::{Decision, Placed};
+pub use decision::{Decision, LineagePlacement};
 pub use evaluation::{Consistency, Evaluation, Metrics};
 pub use event::{CurvePoint, EvaluationPoint, Event, EventLine, PushRecord, RoundRecord};
-pub use overruns::Overruns;
+pub use overruns::StepTimeOverruns;
 pub use summary::{
-    COMPLETED, ClientTally, Costs, LauncherSummary, Limit, Machine, Spread, Summary, TimeShares,
+    AccuracySpread, COMPLETED, ClientTally, LauncherSummary, Machine, PushCpuCosts, Summary, ThroughputLimit,
+    TimeFractions,
 };

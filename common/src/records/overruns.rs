@@ -11,7 +11,7 @@ const EXTRA_FRACTION_MAX: f64 = 0.05;
 /// Sums over emulated steps.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[derive(rkyv::Archive, rkyv::Serialize, rkyv::Deserialize, serde::Serialize, serde::Deserialize)]
-pub struct Overruns {
+pub struct StepTimeOverruns {
     /// Emulated steps. In federated modes these are local steps.
     pub steps: u64,
     /// Steps whose computation took longer than their emulated time.
@@ -22,7 +22,7 @@ pub struct Overruns {
     pub lost_us: u64,
 }
 
-impl Overruns {
+impl StepTimeOverruns {
     /// Whether no step was emulated.
     pub fn is_empty(&self) -> bool {
         self.steps == 0
@@ -39,7 +39,7 @@ impl Overruns {
     }
 }
 
-impl AddAssign for Overruns {
+impl AddAssign for StepTimeOverruns {
     fn add_assign(&mut self, other: Self) {
         self.steps = self.steps.saturating_add(other.steps);
         self.overruns = self.overruns.saturating_add(other.overruns);

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::evaluation::Evaluation;
-use super::overruns::Overruns;
+use super::overruns::StepTimeOverruns;
 use crate::exit::FailureKind;
 
 /// The `reason` of a run that reached its goal, in the summary and in the event `ended`.
@@ -110,18 +110,18 @@ pub struct Summary {
     /// For each worker, the fraction of its time in which it did not compute; `None` if it did not report.
     pub idle_share: Vec<Option<f64>>,
     /// How workers and shards spent their time.
-    pub time_shares: Option<TimeShares>,
+    pub time_shares: Option<TimeFractions>,
     /// How closely workers kept to `--step-time`, summed over all workers.
-    #[serde(skip_serializing_if = "Overruns::is_empty")]
-    pub step_time: Overruns,
+    #[serde(skip_serializing_if = "StepTimeOverruns::is_empty")]
+    pub step_time: StepTimeOverruns,
     /// The fields that the launcher adds. A summary that only server 0 wrote has none of their keys.
     #[serde(flatten, skip_serializing_if = "LauncherSummary::is_empty")]
     pub launcher: LauncherSummary,
 }
 
 impl Summary {
-    /// The overruns of `--step-time`, if they [distort the timings](Overruns::distort_timings) of this run.
-    pub fn step_time_distortion(&self) -> Option<Overruns> {
+    /// The overruns of `--step-time`, if they [distort the timings](StepTimeOverruns::distort_timings) of this run.
+    pub fn step_time_distortion(&self) -> Option<StepTimeOverruns> {
         self.step_time.distort_timings().then_some(self.step_time)
     }
 }
@@ -150,10 +150,10 @@ pub struct LauncherSummary {
     pub client_accuracy: Vec<Option<f64>>,
     /// The spread of these accuracies.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub client_accuracy_spread: Option<Spread>,
+    pub client_accuracy_spread: Option<AccuracySpread>,
     /// The peak throughput of the machine or its emulated links, if it is known.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub limit: Option<Limit>,
+    pub limit: Option<ThroughputLimit>,
     /// The machine, if all processes ran on one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub machine: Option<Machine>,
@@ -209,7 +209,7 @@ pub struct ClientTally {
 
 /// Fractions of the combined time of all workers, and of all shards.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct TimeShares {
+pub struct TimeFractions {
     /// Computing gradients.
     pub compute: f64,
     /// Encoding pushes.
@@ -224,7 +224,7 @@ pub struct TimeShares {
 
 /// The spread of the clients' accuracies.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Spread {
+pub struct AccuracySpread {
     /// The mean over all clients.
     pub mean: f64,
     /// The population variance.
@@ -235,18 +235,18 @@ pub struct Spread {
     pub best_tenth: f64,
 }
 
-impl Spread {
+impl AccuracySpread {
     /// The spread of these values; `None` if there are none.
-    pub fn of(mut values: Vec<f64>) -> Option<Self> {
+    pub fn from_accuracies(mut values: Vec<f64>) -> Option<Self> {
         if values.is_empty() {
             return None;
         }
         values.sort_by(f64::total_cmp);
         let mean = |values: &[f64]| values.iter().sum::<f64>() / values.len() as f64;
-        let (tenth, all) = ((values.len() / 10).max(1), mean(&values));
+        let (tenth, overall_mean) = ((values.len() / 10).max(1), mean(&values));
         Some(Self {
-            mean: all,
-            variance: values.iter().map(|v| (v - all).powi(2)).sum::<f64>() / values.len() as f64,
+            mean: overall_mean,
+            variance: values.iter().map(|v| (v - overall_mean).powi(2)).sum::<f64>() / values.len() as f64,
             worst_tenth: mean(&values[..tenth]),
             best_tenth: mean(&values[values.len() - tenth..]),
         })
@@ -255,7 +255,7 @@ impl Spread {
 
 /// The peak throughput that CPUs or emulated links allow, and how close a run came to it.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Limit {
+pub struct ThroughputLimit {
     /// The limit, in pushes per second.
     pub pushes_per_s: f64,
     /// The fraction of the limit that the run reached.
@@ -265,7 +265,7 @@ pub struct Limit {
     pub cores: Option<usize>,
     /// If CPUs are the limit: the minimum CPU time of a push.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub costs: Option<Costs>,
+    pub costs: Option<PushCpuCosts>,
     /// If CPUs are the limit: when the costs were measured, in microseconds since 1970.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub measured_us: Option<u64>,
@@ -274,7 +274,7 @@ pub struct Limit {
 /// CPU seconds of one push, summed over all processes. Each part is measured while every core does the same
 /// work, as in a run, because two hardware threads of one core slow each other down.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Costs {
+pub struct PushCpuCosts {
     /// Computing the gradient, with examples of the plan's data.
     pub gradient_s: f64,
     /// Exchanging the push and the pulled parameters over bare QUIC, with the endpoints of a run. Bytes that
@@ -284,7 +284,7 @@ pub struct Costs {
     pub apply_s: f64,
 }
 
-impl Costs {
+impl PushCpuCosts {
     /// The most pushes per second on this many cores, shared by workers and servers.
     pub fn pushes_per_s(&self, cores: usize) -> f64 {
         cores as f64 / (self.gradient_s + self.wire_s + self.apply_s)
@@ -305,7 +305,7 @@ mod tests {
         assert_eq!(keys.map(|key| written.get(key)), [None; 4]);
 
         summary.failure_kind = Some(FailureKind::Diverged);
-        summary.step_time = Overruns { steps: 4, overruns: 1, emulated_us: 80, lost_us: 2 };
+        summary.step_time = StepTimeOverruns { steps: 4, overruns: 1, emulated_us: 80, lost_us: 2 };
         summary.launcher.restarts = vec![0];
         let written = serde_json::to_value(&summary).unwrap();
         let step_time = json!({"steps": 4, "overruns": 1, "emulated_us": 80, "lost_us": 2});
@@ -317,7 +317,7 @@ mod tests {
     #[test]
     fn overruns_distort_a_run_beyond_five_percent() {
         let distortion = |lost_us| {
-            let step_time = Overruns { steps: 50, overruns: 1, emulated_us: 1_000_000, lost_us };
+            let step_time = StepTimeOverruns { steps: 50, overruns: 1, emulated_us: 1_000_000, lost_us };
             Summary { step_time, ..Summary::default() }.step_time_distortion().map(|o| o.extra_fraction())
         };
         assert_eq!([980, 50_000, 60_000].map(distortion), [None, None, Some(0.06)]);
@@ -325,11 +325,11 @@ mod tests {
     }
 
     #[test]
-    fn clients_spread_around_their_mean() {
-        let spread = Spread::of((0..20).map(|i| f64::from(i) / 20.0).collect()).unwrap();
+    fn accuracy_spread_has_mean_variance_and_deciles() {
+        let spread = AccuracySpread::from_accuracies((0..20).map(|i| f64::from(i) / 20.0).collect()).unwrap();
         assert!((spread.mean - 0.475).abs() < 1e-12 && (spread.variance - 0.083_125).abs() < 1e-12);
         assert_eq!((spread.worst_tenth, spread.best_tenth), (0.025, 0.925));
-        assert_eq!(Spread::of(vec![0.5]).unwrap().worst_tenth, 0.5);
-        assert_eq!(Spread::of(Vec::new()), None);
+        assert_eq!(AccuracySpread::from_accuracies(vec![0.5]).unwrap().worst_tenth, 0.5);
+        assert_eq!(AccuracySpread::from_accuracies(Vec::new()), None);
     }
 }

@@ -11,7 +11,7 @@ fn schedule(warm_up: f64, shape: &str) -> Schedule {
 }
 
 #[test]
-fn the_rate_rises_to_its_peak_without_a_jump() {
+fn warm_up_rises_smoothly_to_peak() {
     for shape in ["constant", "cosine:0.25", "step:0.5,0.75:0.5"] {
         let schedule = schedule(0.125, shape);
         assert_eq!(schedule.rate(0, 8000), 0.05, "{shape}");
@@ -23,13 +23,13 @@ fn the_rate_rises_to_its_peak_without_a_jump() {
 }
 
 #[test]
-fn a_constant_rate_stays() {
+fn constant_schedule_keeps_learning_rate() {
     let schedule = schedule(0.0, "constant");
     assert!([0, 1, 500, 1000, 5000].iter().all(|&applied| schedule.rate(applied, 1000) == 0.5));
 }
 
 #[test]
-fn a_cosine_ends_at_its_final_share() {
+fn cosine_ends_at_final_fraction() {
     let schedule = schedule(0.5, "cosine:0.25");
     let rate = |applied| schedule.rate(applied, 1000);
     assert_eq!(rate(500), 0.5);
@@ -41,7 +41,7 @@ fn a_cosine_ends_at_its_final_share() {
 }
 
 #[test]
-fn steps_drop_at_their_shares() {
+fn step_schedule_decays_at_milestones() {
     let schedule = schedule(0.03125, "step:0.5,0.75:0.5");
     let rate = |applied| schedule.rate(applied, 1000);
     assert_eq!((rate(100), rate(499), rate(500), rate(749)), (0.5, 0.5, 0.25, 0.25));
@@ -49,27 +49,27 @@ fn steps_drop_at_their_shares() {
 }
 
 #[test]
-fn a_run_of_no_examples_is_at_its_end() {
+fn empty_run_uses_final_learning_rate() {
     assert_eq!(schedule(0.03, "cosine:0.25").rate(0, 0), 0.125);
     assert_eq!(schedule(0.03, "constant").rate(0, 0), 0.5);
 }
 
 #[test]
-fn flags_are_read_and_written() {
-    let step = |at: &[f64], factor| Ok(Shape::Step { at: at.to_vec(), factor });
-    assert_eq!("constant".parse(), Ok(Shape::Constant));
-    assert_eq!("cosine".parse(), Ok(Shape::default()));
-    assert_eq!("cosine:0.5".parse(), Ok(Shape::Cosine { final_share: 0.5 }));
+fn flags_parse_and_display() {
+    let step = |at: &[f64], factor| Ok(ScheduleShape::Step { at: at.to_vec(), factor });
+    assert_eq!("constant".parse(), Ok(ScheduleShape::Constant));
+    assert_eq!("cosine".parse(), Ok(ScheduleShape::default()));
+    assert_eq!("cosine:0.5".parse(), Ok(ScheduleShape::Cosine { final_share: 0.5 }));
     assert_eq!("step".parse(), step(&[0.5, 0.75], 0.1));
     assert_eq!("step:0.25".parse(), step(&[0.25], 0.1));
     assert_eq!("step:0.25, 0.5:0.5".parse(), step(&[0.25, 0.5], 0.5));
     for text in ["constant", "cosine:0.01", "step:0.5,0.75:0.1", "cosine:1e-9"] {
-        assert_eq!(text.parse::<Shape>().unwrap().to_string(), text);
+        assert_eq!(text.parse::<ScheduleShape>().unwrap().to_string(), text);
     }
 }
 
 #[test]
-fn files_are_read_and_written() {
+fn toml_round_trips() {
     for shape in ["constant", "cosine:0.125", "step:0.5,0.75:0.1"] {
         let schedule = schedule(0.25, shape);
         let written = toml::to_string(&schedule).unwrap();
@@ -77,25 +77,25 @@ fn files_are_read_and_written() {
     }
     assert_eq!(toml::from_str(""), Ok(Schedule::default()));
     let text = "rate = 1\nshape = { name = \"step\", at = [0.25] }";
-    let shape = Shape::Step { at: vec![0.25], factor: 0.1 };
+    let shape = ScheduleShape::Step { at: vec![0.25], factor: 0.1 };
     assert_eq!(toml::from_str(text), Ok(Schedule { rate: 1.0, warm_up: 0.03, shape }));
 }
 
 #[test]
-fn a_file_that_cannot_be_meant_is_refused() {
+fn invalid_toml_is_rejected() {
     let error = |text: &str| toml::from_str::<Schedule>(text).unwrap_err().to_string();
     assert!(error("peak = 0.1").contains("peak"));
     assert!(error("[shape]\nname = \"linear\"").contains("linear"));
     assert!(error("[shape]\nfinal_share = 0.1").contains("name"));
     for name in ["constant", "cosine", "step"] {
-        let sentence = error(&format!("[shape]\nname = \"{name}\"\nslope = 1.0"));
-        assert!(sentence.contains("slope"), "{name}: {sentence}");
+        let message = error(&format!("[shape]\nname = \"{name}\"\nslope = 1.0"));
+        assert!(message.contains("slope"), "{name}: {message}");
     }
 }
 
 #[test]
-fn a_flag_that_cannot_be_meant_gets_a_sentence() {
-    let error = |text: &str| text.parse::<Shape>().unwrap_err().to_string();
+fn invalid_flag_has_descriptive_error() {
+    let error = |text: &str| text.parse::<ScheduleShape>().unwrap_err().to_string();
     for text in ["", "linear", "constant:1", "cosine:0.1:0.1", "step:0.5:0.1:1", "Cosine"] {
         assert!(error(text).starts_with(&format!("unknown schedule {text:?}; hint: use constant")), "{text}");
     }
@@ -117,32 +117,32 @@ fn a_flag_that_cannot_be_meant_gets_a_sentence() {
 }
 
 #[test]
-fn numbers_out_of_range_get_a_sentence() {
+fn out_of_range_numbers_have_descriptive_errors() {
     let error = |schedule: Schedule| schedule.check().unwrap_err().to_string();
     for rate in [0.0, -0.1, f64::NAN, f64::INFINITY] {
-        let sentence = error(Schedule { rate, ..Schedule::default() });
-        assert!(sentence.starts_with(&format!("the learning rate cannot be {rate:?}")), "{sentence}");
+        let message = error(Schedule { rate, ..Schedule::default() });
+        assert!(message.starts_with(&format!("the learning rate cannot be {rate:?}")), "{message}");
     }
     for warm_up in [-0.1, 1.0, f64::NAN] {
-        let sentence = error(Schedule { warm_up, ..Schedule::default() });
-        assert!(sentence.starts_with(&format!("the warmup cannot be {warm_up:?}")), "{sentence}");
+        let message = error(Schedule { warm_up, ..Schedule::default() });
+        assert!(message.starts_with(&format!("the warmup cannot be {warm_up:?}")), "{message}");
     }
-    let shape = Shape::Step { at: vec![0.25], factor: 0.1 };
+    let shape = ScheduleShape::Step { at: vec![0.25], factor: 0.1 };
     assert!(error(Schedule { warm_up: 0.25, shape, ..Schedule::default() }).contains("after 0.25"));
-    let shape = Shape::Step { at: vec![], factor: 0.1 };
+    let shape = ScheduleShape::Step { at: vec![], factor: 0.1 };
     assert!(error(Schedule { shape, ..Schedule::default() }).contains("0 milestones"));
     assert_eq!(Schedule::default().check(), Ok(()));
 }
 
-fn shapes() -> impl Strategy<Value = Shape> {
+fn shapes() -> impl Strategy<Value = ScheduleShape> {
     let step = |(mut at, factor): (Vec<f64>, f64)| {
         at.sort_by(f64::total_cmp);
         at.dedup();
-        Shape::Step { at, factor }
+        ScheduleShape::Step { at, factor }
     };
     prop_oneof![
-        Just(Shape::Constant),
-        (0.0..=1.0).prop_map(|final_share| Shape::Cosine { final_share }),
+        Just(ScheduleShape::Constant),
+        (0.0..=1.0).prop_map(|final_share| ScheduleShape::Cosine { final_share }),
         (prop::collection::vec(0.5..1.0, 1..8), 0.01..=1.0).prop_map(step),
     ]
 }
@@ -182,7 +182,7 @@ proptest! {
         // The largest difference: the steepest slope of warm-up and cosine, and the rounding of both rates to
         // f32.
         let slope = f64::max(0.9 / warm_up, PI / 2.0 / (1.0 - warm_up)) / total as f64;
-        for shape in [Shape::Constant, Shape::Cosine { final_share }] {
+        for shape in [ScheduleShape::Constant, ScheduleShape::Cosine { final_share }] {
             let schedule = Schedule { rate: 1.0, warm_up, shape };
             let (one, other) = (schedule.rate(applied, total), schedule.rate(applied + 1, total));
             prop_assert!(f64::from((one - other).abs()) <= slope + 1.3e-7, "{} then {}", one, other);

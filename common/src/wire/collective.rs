@@ -8,7 +8,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 use super::rows::RowGradients;
 use crate::codec::{Codec, Patch};
 use crate::ids::{GroupId, Incarnation, ShardId, Stage, Step, WorkerId};
-use crate::kernels::elementwise::{Element, Reduction};
+use crate::kernels::elementwise::{ElementType, Reduction};
 use crate::plan::{Codecs, WORKERS_MAX};
 
 /// Most elements of a reduce in one chunk: 512 KiB in f32.
@@ -63,7 +63,7 @@ pub enum OnFinished {
 
 /// What a call computes.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub enum Operation {
+pub enum CollectiveOp {
     /// The weighted mean of f32 elements. With `tensors`, which is a hash of the tensors' lengths, the plan's
     /// codecs apply. Otherwise the call is exact.
     Mean { elements: u64, tensors: Option<u64> },
@@ -71,7 +71,7 @@ pub enum Operation {
     /// point-to-point message, and without any it is a barrier.
     Gather { receivers: Option<Vec<WorkerId>> },
     /// Every member sends a tensor of this many opaque bytes, and the receivers get their exact reduction.
-    Combine { bytes: u64, element: Element, reduction: Reduction, receivers: Option<Vec<WorkerId>> },
+    Combine { bytes: u64, element: ElementType, reduction: Reduction, receivers: Option<Vec<WorkerId>> },
     /// As `Gather`, but every member knows that `senders` of them send this many bytes each. The call therefore takes
     /// one round trip less, and a sender does not get its own bytes back.
     Copy { bytes: u64, senders: u32, receivers: Option<Vec<WorkerId>> },
@@ -79,15 +79,15 @@ pub enum Operation {
     UpdateRows,
 }
 
-impl Operation {
+impl CollectiveOp {
     /// The codecs of contributions and of the mean.
-    pub fn codecs(&self, of_plan: Codecs) -> Codecs {
+    pub fn codecs(&self, plan_codecs: Codecs) -> Codecs {
         match self {
             // Patches refer to stored parameters, which a call does not have.
-            Self::Mean { tensors: Some(_), .. } if Patch::of(of_plan.pull).is_some() => {
-                Codecs { pull: Codec::F32, ..of_plan }
+            Self::Mean { tensors: Some(_), .. } if Patch::for_codec(plan_codecs.pull).is_some() => {
+                Codecs { pull: Codec::F32, ..plan_codecs }
             }
-            Self::Mean { tensors: Some(_), .. } => of_plan,
+            Self::Mean { tensors: Some(_), .. } => plan_codecs,
             _ => Codecs::default(),
         }
     }
@@ -98,7 +98,7 @@ impl Operation {
             Self::Mean { elements, tensors: None } => Some(elements),
             Self::Combine {
                 bytes,
-                element: Element::F32,
+                element: ElementType::F32,
                 reduction: Reduction::Sum | Reduction::Mean,
                 receivers: None,
             } => Some(bytes / 4),
@@ -133,7 +133,7 @@ pub struct Call {
     pub id: CallId,
     /// What the caller is doing, as a phrase that completes "worker 1 is ...".
     pub tag: String,
-    pub operation: Operation,
+    pub operation: CollectiveOp,
 }
 
 /// Consecutive elements that are encoded together.
@@ -169,8 +169,8 @@ pub struct Chunk {
     /// False if a codec has met an element of the call that is not finite. Then the chunk carries no elements.
     pub is_finite: bool,
     pub segments: Vec<Segment>,
-    pub opaque: Opaque,
-    /// Only in [`Operation::UpdateRows`].
+    pub opaque: OpaqueSize,
+    /// Only in [`CollectiveOp::UpdateRows`].
     pub rows: Vec<RowGradients>,
     /// Only in chunk 0.
     pub work: Option<CallWork>,
@@ -184,7 +184,7 @@ pub struct Chunk {
 
 /// A worker's opaque bytes in a chunk: the note of a mean, or a part of what it contributes to another call.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub struct Opaque {
+pub struct OpaqueSize {
     /// The bytes in this chunk.
     pub bytes: u32,
     /// The bytes in all chunks of the call.
@@ -210,16 +210,16 @@ impl Chunk {
 
     /// The bytes at the end of the payload that are not summed, if the operation is summable.
     pub fn note_bytes(&self) -> usize {
-        if let Operation::Combine { .. } = self.call.operation { 0 } else { self.opaque.bytes as usize }
+        if let CollectiveOp::Combine { .. } = self.call.operation { 0 } else { self.opaque.bytes as usize }
     }
 
     /// Checks a chunk from this worker against the limits, before its payload is read.
     ///
     /// # Errors
     /// Describes the first problem.
-    pub fn check(&self, worker: WorkerId, of_plan: Codecs) -> Result<(), String> {
+    pub fn check(&self, worker: WorkerId, plan_codecs: Codecs) -> Result<(), String> {
         let Call { group: Group { members, .. }, tag, operation, .. } = &self.call;
-        let codec = operation.codecs(of_plan).push;
+        let codec = operation.codecs(plan_codecs).push;
         let is_sized = |segment: &Segment| match (self.has_elements(), u64::from(segment.elements)) {
             (false, _) => segment.bytes == 0,
             (true, elements) => match codec.fixed_bytes(elements) {
@@ -235,9 +235,9 @@ impl Chunk {
             format!("the tag has {} bytes, over the limit of {TAG_BYTES_MAX}", tag.len())
         } else if self.weight != 0.0 && !WEIGHT_RANGE.contains(&self.weight) {
             format!("the weight is {}, but it must be 0 or from 1e-30 to 1e30", self.weight)
-        } else if !self.rows.is_empty() && (*operation != Operation::UpdateRows || self.window > 1) {
+        } else if !self.rows.is_empty() && (*operation != CollectiveOp::UpdateRows || self.window > 1) {
             "only the single chunk of a row update may have row gradients".to_owned()
-        } else if !self.segments.is_empty() && !matches!(operation, Operation::Mean { .. }) {
+        } else if !self.segments.is_empty() && !matches!(operation, CollectiveOp::Mean { .. }) {
             "only the chunks of a mean may have segments".to_owned()
         } else if self.window > WINDOW_MAX {
             format!("the window has {} chunks, over the limit of {WINDOW_MAX}", self.window)
@@ -252,7 +252,7 @@ impl Chunk {
             format!("a window of {} such chunks is over the limit of {WINDOW_BYTES_MAX} bytes", self.window)
         } else if !self.segments.iter().all(|segment| segment.elements > 0 && is_sized(segment)) {
             format!("a segment has the wrong length for {codec}")
-        } else if let &Operation::Combine { element, reduction, .. } = operation
+        } else if let &CollectiveOp::Combine { element, reduction, .. } = operation
             && !(element.supports(reduction) && (self.opaque.bytes as usize).is_multiple_of(element.bytes()))
         {
             format!("{} bytes of {element:?} cannot be reduced with {reduction:?}", self.opaque.bytes)
@@ -286,8 +286,8 @@ impl NodeSum {
     ///
     /// # Errors
     /// Describes the first problem.
-    pub fn check(&self, of_plan: Codecs) -> Result<(), String> {
-        self.chunks.iter().try_for_each(|(worker, _, chunk)| chunk.check(*worker, of_plan))?;
+    pub fn check(&self, plan_codecs: Codecs) -> Result<(), String> {
+        self.chunks.iter().try_for_each(|(worker, _, chunk)| chunk.check(*worker, plan_codecs))?;
         let (.., first) = self.chunks.first().ok_or("a sum has no chunks")?;
         let shape =
             |chunk: &Chunk| (chunk.index, chunk.elements(), chunk.opaque.bytes as usize - chunk.note_bytes());
@@ -327,7 +327,7 @@ pub struct ChunkResult {
     pub is_finite: bool,
     pub mean_bytes: u32,
     /// The members that took part, in order. A member that is no receiver gets 0 bytes of each.
-    pub opaque: Vec<(WorkerId, Opaque)>,
+    pub opaque: Vec<(WorkerId, OpaqueSize)>,
     /// Only in chunk 0.
     pub signals: Signals,
     /// Only in chunk 0: the members that have set [`Chunk::can_sum`].
@@ -355,7 +355,7 @@ mod tests {
         let is_accepted = |(window, elements, opaque_bytes): (u32, u32, u32)| {
             let group =
                 Group { id: GroupId::WORLD, members: vec![WorkerId(0)], on_finished: OnFinished::Skip };
-            let operation = Operation::Mean { elements: elements.into(), tensors: None };
+            let operation = CollectiveOp::Mean { elements: elements.into(), tensors: None };
             let chunk = Chunk {
                 call: Call { group, id: CallId::default(), tag: String::new(), operation },
                 index: 0,
@@ -364,7 +364,7 @@ mod tests {
                 weight: 1.0,
                 is_finite: true,
                 segments: vec![Segment { elements, bytes: 4 * elements }],
-                opaque: Opaque { bytes: opaque_bytes, total: opaque_bytes.into() },
+                opaque: OpaqueSize { bytes: opaque_bytes, total: opaque_bytes.into() },
                 work: None,
                 can_sum: false,
                 step: Step(0),

@@ -11,7 +11,7 @@ use super::profile::Profile;
 use super::reject::Reject;
 use super::replica::{LogEntry, Replicas};
 use super::rows::{RowGradients, RowRequest, TableBlock, TableStatus};
-use super::script::{Answer, PublicationId, Question, StageInfo, WorkCounts};
+use super::script::{ControlRequest, ControlResponse, PublicationId, StageInfo, WorkCounts};
 use super::status::{Status, Traffic};
 use crate::codec::Codec;
 use crate::exit::FailureKind;
@@ -19,7 +19,7 @@ use crate::ids::{
     ClientId, Examples, GroupId, Incarnation, Lineage, MembershipVersion, RunId, Sequence, ServerId, ShardId,
     Stage, Step, TableId, Version, WorkerId,
 };
-use crate::records::Overruns;
+use crate::records::StepTimeOverruns;
 
 /// The header of a frame: a message, with the run and the worker that it belongs to. A payload follows if the
 /// message announces one.
@@ -71,7 +71,13 @@ pub enum Body {
     /// A worker is alive, is at this step, has made so many by itself between pushes, and has measured this
     /// traffic. Sent four times in each lease, at least every 2 s, and in answer to
     /// [`Body::Sample`]. `overruns` covers the emulated steps since the previous heartbeat.
-    Heartbeat { step: Step, local_steps: u64, traffic: Traffic, profile: Box<Profile>, overruns: Overruns },
+    Heartbeat {
+        step: Step,
+        local_steps: u64,
+        traffic: Traffic,
+        profile: Box<Profile>,
+        overruns: StepTimeOverruns,
+    },
     /// What the script of a worker measures: numbers by name. Later ones replace those of the same name.
     Metrics { metrics: Vec<(String, f64)> },
     /// A notice from a rank of a process group.
@@ -92,7 +98,7 @@ pub enum Body {
     /// As [`Body::Dropped`], because the client's update contains NaN or infinity.
     NonFinite { client: ClientId, step: Step },
     /// A worker's request. The coordinator replies with a [`Body::Answer`] of the same number.
-    Ask { number: u64, question: Question },
+    Ask { number: u64, question: ControlRequest },
     /// An observer wants training to end early: the open round is the last, or the workers are told to stop.
     Conclude,
     /// An observer asks for a checkpoint. Its outcome is in the status.
@@ -101,11 +107,11 @@ pub enum Body {
     Drain { server: ServerId },
     /// An observer that started a worker's process reports that the process has ended, and how. The worker
     /// counts as dead at once, if this is the process that joined last.
-    Exited { worker: WorkerId, process: u32, how: String },
+    Exited { worker: WorkerId, process: u32, exit_status: String },
     /// A shard of another server reports to the coordinator.
     Report { shard: ShardId, report: Report },
     /// The counts of a server since its start.
-    ServerReport(Meter),
+    ServerReport(ServerMeter),
     /// The profiles of a server's shards and standbys. From the coordinator to an observer: those of the whole run.
     Profiles(Vec<Profile>),
 
@@ -118,9 +124,9 @@ pub enum Body {
     /// data, and joins again when the connection ends.
     DescribeData { plan: String },
     /// The run cannot begin yet, because something is missing.
-    NotYet { missing: String },
+    NotReady { missing: String },
     /// An order of the coordinator for a shard of another server.
-    Order { shard: ShardId, order: Order },
+    Order { shard: ShardId, order: ShardCommand },
     /// The coordinator is alive. Sent every other second to servers and workers that take part, since there
     /// may be no other message for them for long.
     Alive,
@@ -129,19 +135,19 @@ pub enum Body {
     /// The run is about to end, after a last checkpoint. Workers that are told to end stay until then.
     Ending,
     /// The answer to a worker's [`Body::Ask`].
-    Answer { number: u64, answer: Result<Answer, Reject> },
+    Answer { number: u64, answer: Result<ControlResponse, Reject> },
     /// An observer has asked the workers to stop training and finish normally.
     Stopping,
     /// The run has ended, and every process leaves.
-    Stop(Stop),
+    Stop(StopReason),
     /// The status of the run.
     Status(Box<Status>),
     /// The request is refused.
-    Refused(Reject),
+    ControlRejected(Reject),
 
     // Between a site and the registry of its study.
     /// A request, or its response.
-    Registry(super::Registry),
+    Registry(super::RegistryMessage),
 
     // To a shard, on a stream of its own.
     /// The first frame of the stream. It names the shard that the stream is for.
@@ -157,9 +163,9 @@ pub enum Body {
     /// The residual of a client, for a checkpoint. The payload holds every slice of the shard in order, as
     /// f32.
     Residual { checkpoint: u64, client: ClientId, payload_bytes: u64 },
-    /// All residuals for this checkpoint have been sent. With `has_gone_on` the worker no longer has them,
+    /// All residuals for this checkpoint have been sent. With `has_advanced` the worker no longer has them,
     /// since a later push has counted.
-    ResidualsSent { checkpoint: u64, has_gone_on: bool },
+    ResidualsSent { checkpoint: u64, has_advanced: bool },
 
     // Between a worker and a shard, on a stream for collectives, publications and fetches.
     /// The first frame of the stream. It names the shard that the stream is for.
@@ -217,18 +223,18 @@ pub enum Body {
     /// An acknowledgement, with the outcome of the push. The worker may free the gradient.
     Settled { sequence: Sequence, outcome: Outcome },
     /// Values; their payload follows.
-    Values(Values),
+    Parameters(PullReply),
     /// Asks for residuals: the checkpoint holds this worker's pushes before `next`, and none of a round from
     /// its step on. The worker sends its residuals as they were then, with `all` also those that it has sent
     /// before.
-    CollectResiduals { checkpoint: u64, next: Resume, all: bool },
+    CollectResiduals { checkpoint: u64, next: ResumePoint, all: bool },
     /// Gives the residual of a client back to an incarnation of a worker that may not know it. The payload
     /// holds every slice of the shard in order, as f32.
     RestoreResidual { client: ClientId, payload_bytes: u64 },
     /// The training has reached its goal, and there is nothing more to do. `held_us` is as in [`Values`].
     Finished { examples: Examples, held_us: u64 },
     /// The pull is parked. `wait` says what it waits for.
-    Waiting { step: Step, wait: Wait },
+    Waiting { step: Step, wait: WaitReason },
     /// The evaluation point has not been reached. `position` is that of the shard, in examples or rounds.
     NotReached { point: u64, position: u64 },
     /// The request has been refused and has had no effect.
@@ -257,9 +263,9 @@ pub fn check_metrics(metrics: &[(String, f64)]) -> Result<(), String> {
 
 /// A slice in a payload: its number in the run's placement, and how many values of it follow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub struct Part {
+pub struct PayloadSlice {
     pub slice: u32,
-    pub values: u64,
+    pub elements: u64,
 }
 
 /// The mean gradient of a batch, or a client's pseudo-gradient (start minus end of its local training). Each
@@ -273,7 +279,7 @@ pub struct Push {
     pub step: Step,
     /// The version of this shard's values that it was computed on. In fedasync it must be the one that this
     /// shard sent the worker last.
-    pub base: Version,
+    pub base_version: Version,
     /// The client whose data it was computed on. A worker that trains on the union of its clients' data gives
     /// its own number.
     pub client: ClientId,
@@ -284,10 +290,10 @@ pub struct Push {
     /// Mean loss over that work, for the log.
     pub loss: f32,
     /// The learning rate with which it is applied, if not that of the plan. A step takes that of its first push.
-    pub rate: Option<f32>,
+    pub learning_rate: Option<f32>,
     pub codec: Codec,
     /// The slices in the payload, in this order. Each slice of the shard is there once.
-    pub parts: Vec<Part>,
+    pub parts: Vec<PayloadSlice>,
     /// The gradients for the shard's rows, in the order of their tables.
     pub rows: Vec<RowGradients>,
     /// Length of the payload.
@@ -301,7 +307,7 @@ pub struct Pull {
     /// push for step k names k + 2, and a worker's first pull the step after its first.
     pub step: Step,
     /// The version that the worker has. Slices that are unchanged since then are not sent.
-    pub have: Option<Version>,
+    pub cached_version: Option<Version>,
     /// The slices asked for; empty means every slice of the shard.
     pub slices: Vec<u32>,
     pub codec: Codec,
@@ -317,7 +323,7 @@ impl Pull {
 
 /// Values of a shard.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub struct Values {
+pub struct PullReply {
     /// The step that they are for. It may be later than the one asked for, if the worker was left behind. In
     /// a snapshot it is the open step, and 0 in modes in which shards have no common steps.
     pub step: Step,
@@ -328,7 +334,7 @@ pub struct Values {
     /// Pushes settled before them.
     pub pushes: u64,
     /// When they were made, in microseconds since 1970 by the clock of the shard's server.
-    pub at_us: u64,
+    pub updated_at_us: u64,
     /// Microseconds from the arrival of the worker's request to this answer: the update, and waiting for
     /// others.
     pub held_us: u64,
@@ -337,7 +343,7 @@ pub struct Values {
     /// The codec of the payload. It is f32 for an observer.
     pub codec: Codec,
     /// The slices in the payload, in this order.
-    pub parts: Vec<Part>,
+    pub parts: Vec<PayloadSlice>,
     /// Length of the payload.
     pub payload_bytes: u64,
 }
@@ -361,7 +367,7 @@ pub enum Outcome {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[derive(Archive, Serialize, Deserialize, serde::Serialize, serde::Deserialize)]
 #[serde(tag = "for", rename_all = "lowercase")]
-pub enum Wait {
+pub enum WaitReason {
     /// The planned servers and workers have not all joined.
     Start,
     /// The step before has not been applied, because the pushes of these workers are missing.
@@ -378,7 +384,7 @@ pub enum Wait {
     Call { tag: String, missing: Vec<WorkerId> },
 }
 
-impl Wait {
+impl WaitReason {
     /// The workers that are waited for.
     pub fn workers(&self) -> &[WorkerId] {
         match self {
@@ -393,26 +399,26 @@ impl Wait {
 
 /// An order of the coordinator for a shard.
 #[derive(Clone, Debug, PartialEq, Archive, Serialize, Deserialize)]
-pub enum Order {
+pub enum ShardCommand {
     /// The workers that take part from now on, by rank, and those that have left. Pushes of earlier
     /// incarnations are refused.
     Membership { membership: MembershipVersion, members: Vec<Member>, departed: Vec<Member> },
     /// A worker that came back continues at `next`, or one that has left had come as far. With `void_missing`
     /// the shard records as void what it lacks below `next`, and takes `next.step` for the worker's clock if
     /// that is larger.
-    Settle { worker: WorkerId, incarnation: Incarnation, next: Resume, void_missing: bool },
+    Settle { worker: WorkerId, incarnation: Incarnation, next: ResumePoint, void_missing: bool },
     /// A worker makes no further push, in this incarnation or a later one, so that nobody waits for it.
     Done { worker: WorkerId },
     /// All planned processes are there: step 0 may begin.
     Start,
     /// A federated round is open for these clients. Sent again when they are assigned to other workers.
-    Open { step: Step, tasks: Vec<Task> },
+    Open { step: Step, tasks: Vec<ClientTask> },
     /// The step is closed with these pushes, the same on every shard. With none it is abandoned, and the
     /// values stay. Other held pushes are late; in softsync and fedbuff they stay held for a later step.
     /// Ignored unless the step is open.
-    Close { step: Step, cohort: Vec<Entry> },
+    Close { step: Step, cohort: Vec<CohortEntry> },
     /// A held push is settled as [`Outcome::Rejected`].
-    Reject { entry: Entry },
+    Reject { entry: CohortEntry },
     /// In a study: the shard passes its parameters to the program that hosts it.
     Export,
     /// In a combiner: this round is next, and starts from these slices. `state` is the script's whole state.
@@ -430,25 +436,25 @@ pub enum Order {
     /// Of a worker that is not named it holds the pushes that have been settled.
     Cut { checkpoint: u64, before: Vec<(WorkerId, Sequence)> },
     /// The checkpoint is not taken, and the shard goes on.
-    GoOn { checkpoint: u64 },
+    CancelCheckpoint { checkpoint: u64 },
     /// As [`Order::Done`], for a worker that waits at a barrier. Checkpoints no longer need its residuals.
     Finished { worker: WorkerId },
     /// A worker makes no further call in a group that needs all its members.
     LeftGroups { worker: WorkerId },
     /// To shard 0 of an averaging run: a rank of a process group has taken a step.
-    Count { worker: WorkerId, work: super::CallWork },
+    CountWork { worker: WorkerId, work: super::CallWork },
     /// The run enters this stage, in which no worker is done yet.
-    Enter { stage: Stage },
+    EnterStage { stage: Stage },
     /// A worker's upload replaces the parameters, and the script's state if it has one.
     Assign { worker: WorkerId, upload: u64, publication: PublicationId, counts: WorkCounts },
     /// Asks for [`Report::Flushed`].
     Flush { number: u64 },
     /// To shard 0 of an averaging run: a checkpoint is wanted. It reports [`Report::RestartPoint`].
-    WantCheckpoint,
+    RequestCheckpoint,
     /// In an averaging run: training has continued past the restart point, so no further checkpoint will hold it.
     DropRestartPoint,
     /// To shard 0 of an averaging run: training is to stop.
-    WantStop,
+    RequestStop,
 }
 
 /// A worker that takes part.
@@ -460,7 +466,7 @@ pub struct Member {
 
 /// A client that takes part in a round, and the worker that it is assigned to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Archive, Serialize, Deserialize)]
-pub struct Task {
+pub struct ClientTask {
     pub client: ClientId,
     pub worker: WorkerId,
 }
@@ -468,7 +474,7 @@ pub struct Task {
 /// A push that is held. Every reduction follows this order: by client, whichever worker computed the push.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[derive(Archive, Serialize, Deserialize, serde::Serialize, serde::Deserialize)]
-pub struct Entry {
+pub struct CohortEntry {
     pub client: ClientId,
     pub worker: WorkerId,
     pub sequence: Sequence,
@@ -476,7 +482,7 @@ pub struct Entry {
 
 /// The point at which a worker continues.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Archive, Serialize, Deserialize)]
-pub struct Resume {
+pub struct ResumePoint {
     /// The number of its next push.
     pub sequence: Sequence,
     /// The step of its next push.
@@ -488,35 +494,35 @@ pub struct Resume {
 pub enum Report {
     /// The shard knows this incarnation. `next` would be the worker's next push to it, and `slowest` is the
     /// lowest clock of the other members.
-    Admitted { worker: WorkerId, incarnation: Incarnation, next: Resume, slowest: Option<Step> },
+    Admitted { worker: WorkerId, incarnation: Incarnation, next: ResumePoint, slowest: Option<Step> },
     /// The worker that came back or has left is settled here. This many of its pushes became void by that.
     Settled { worker: WorkerId, incarnation: Incarnation, void: u64 },
-    /// A push for the open step has arrived here in full. In federated modes, `squares` is this shard's part of its
+    /// A push for the open step has arrived here in full. In federated modes, `squared_norm` is this shard's part of its
     /// squared norm, without running statistics. It is finite only if every element is.
-    Arrived { entry: Entry, incarnation: Incarnation, step: Step, squares: f64 },
+    Arrived { entry: CohortEntry, incarnation: Incarnation, step: Step, squared_norm: f64 },
     /// The records of pushes since the last such report, in order.
-    Records(Vec<Record>),
+    Records(Vec<SettledPushRecord>),
     /// The state of the shard, sent about once a second.
     Shard(ShardReport),
     /// The shard reached an evaluation point at this time, when its server had exchanged these bytes.
-    EvaluationPoint { point: u64, at_us: u64, meter: Meter },
+    EvaluationPoint { point: u64, at_us: u64, meter: ServerMeter },
     /// No further push is applied. `next` has for each worker the first push that has not been settled here.
     Paused { checkpoint: u64, next: Vec<(WorkerId, Sequence)> },
     /// The checkpoint has been taken, and the shard goes on.
-    Taken { checkpoint: u64 },
+    CheckpointTaken { checkpoint: u64 },
     /// The shard's part of the checkpoint is in the store and described in JSON, or the reason why it is not.
-    Kept { checkpoint: u64, part: Result<String, String> },
+    CheckpointSaved { checkpoint: u64, part: Result<String, String> },
     /// The shard has executed every order before this [`Order::Flush`], and has sent its reports until then.
     Flushed { number: u64 },
     /// Shard 0 of an averaging run has a new publication with state, or a checkpoint is wanted and the last one is
-    /// still current. With `is_wanted` it is to become a checkpoint.
-    RestartPoint { is_wanted: bool },
+    /// still current. With `is_requested` it is to become a checkpoint.
+    RestartPoint { is_requested: bool },
     /// The standby of the shard is complete from now on.
     Replicated,
     /// The standby of the shard could not be filled, which is tried again.
-    NotReplicated { why: String },
-    /// The standby of the shard was complete and is lost, or its state differs. `why` says which.
-    StandbyLost { why: String },
+    ReplicationFailed { reason: String },
+    /// The standby of the shard was complete and is lost, or its state differs. `reason` says which.
+    StandbyLost { reason: String },
     /// The result; its payload follows, every slice of the shard in order.
     Final { version: Version, examples: Examples, partial: u64, payload_bytes: u64 },
 }
@@ -527,9 +533,9 @@ pub struct ShardReport {
     /// The newest version of its values.
     pub version: Version,
     /// The first step that has not been applied.
-    pub open: Step,
+    pub open_step: Step,
     /// Requests that wait for the shard's thread.
-    pub queue: u32,
+    pub queue_length: u32,
     /// Pushes held for a step.
     pub held: u32,
     /// Bytes of its values, optimizer state, embedding tables, held pushes and dense snapshots.
@@ -539,7 +545,7 @@ pub struct ShardReport {
     /// Pulls that are parked.
     pub parked: u32,
     /// The first of the parked pulls: the worker, the step, and what it waits for.
-    pub blocked: Vec<(WorkerId, Step, Wait)>,
+    pub blocked: Vec<(WorkerId, Step, WaitReason)>,
 }
 
 /// The outcome of one push on one shard.
@@ -547,7 +553,7 @@ pub struct ShardReport {
 /// In the record of a push that is void because the shard never had it, `client` is the worker's number, and
 /// counts and loss are 0.
 #[derive(Clone, Copy, Debug, PartialEq, Archive, Serialize, Deserialize)]
-pub struct Record {
+pub struct SettledPushRecord {
     /// The number of this record on its shard; the first is 1.
     pub number: u64,
     /// Microseconds since 1970, by the clock of the shard's server.
@@ -585,13 +591,13 @@ pub struct Welcome {
     /// The replica placement: the servers of each shard.
     pub placement: Vec<Replicas>,
     /// The point at which a worker continues; for others the beginning.
-    pub next: Resume,
+    pub next: ResumePoint,
     /// The clients that are assigned to the worker; empty for others.
     pub clients: Vec<ClientId>,
     /// For a server, the location of the checkpoints; empty if there are none.
     pub checkpoints: String,
     /// For a server, the state that its shards begin with.
-    pub begins: Begins,
+    pub initial_state: InitialState,
     /// The stage of the run.
     pub stage: StageInfo,
     /// Whether the worker is a site that only evaluates the global model.
@@ -600,10 +606,10 @@ pub struct Welcome {
 
 /// The state that shards begin with, when a run begins or goes on in a new lineage.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub enum Begins {
+pub enum InitialState {
     /// The initial values.
     #[default]
-    Anew,
+    Fresh,
     /// The values of this checkpoint.
     Checkpoint(u64),
     /// The copies that servers have. `logged` says of each shard how many of its records are in the log of
@@ -637,7 +643,7 @@ pub struct WorkerReport {
 /// Bytes that a server has exchanged with workers and observers, and the time that its shards have worked.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[derive(Archive, Serialize, Deserialize, serde::Serialize, serde::Deserialize)]
-pub struct Meter {
+pub struct ServerMeter {
     /// Gradient bytes received, after the codec.
     pub payload_up: u64,
     /// Value bytes sent, after the codec.
@@ -660,7 +666,7 @@ pub struct Meter {
     pub node_sums: u64,
 }
 
-impl Meter {
+impl ServerMeter {
     /// The UDP payload bytes received, without the published ones.
     pub fn training_wire_up(&self) -> u64 {
         self.wire_up.saturating_sub(self.published)
@@ -669,14 +675,14 @@ impl Meter {
 
 /// Why a run ended.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub enum Stop {
+pub enum StopReason {
     /// It has reached its goal, and the result is written.
     Completed,
     /// It could not go on. `reason` is for people to read; programs look at `kind`.
     Failed { reason: String, kind: Option<FailureKind> },
 }
 
-impl Stop {
+impl StopReason {
     /// A failure of no particular kind.
     pub fn failed(reason: impl Into<String>) -> Self {
         Self::Failed { reason: reason.into(), kind: None }

@@ -18,32 +18,34 @@ use crate::ids::{Incarnation, Lineage, MembershipVersion, RunId, WorkerId};
 
 pub use crate::codec::Codec;
 pub use collective::{
-    CHUNK_BYTES_MAX, CHUNK_ELEMENTS_MAX, Call, CallId, CallWork, Chunk, ChunkResult, Group, NOTE_BYTES_MAX,
-    NodeSum, OnFinished, Opaque, Operation, SEGMENTS_MAX, Segment, Signals, TAG_BYTES_MAX, WEIGHT_RANGE,
-    WINDOW_BYTES_MAX, WINDOW_MAX,
+    CHUNK_BYTES_MAX, CHUNK_ELEMENTS_MAX, Call, CallId, CallWork, Chunk, ChunkResult, CollectiveOp, Group,
+    NOTE_BYTES_MAX, NodeSum, OnFinished, OpaqueSize, SEGMENTS_MAX, Segment, Signals, TAG_BYTES_MAX,
+    WEIGHT_RANGE, WINDOW_BYTES_MAX, WINDOW_MAX,
 };
 pub use message::{
-    Begins, Body, Entry, Header, METRICS_MAX, Member, Meter, Order, Outcome, Part, Pull, Push, Record,
-    Report, Resume, ShardReport, Stop, Task, Values, Wait, Welcome, WorkerReport, check_metrics,
+    Body, ClientTask, CohortEntry, Header, InitialState, METRICS_MAX, Member, Outcome, PayloadSlice, Pull,
+    PullReply, Push, Report, ResumePoint, ServerMeter, SettledPushRecord, ShardCommand, ShardReport,
+    StopReason, WaitReason, Welcome, WorkerReport, check_metrics,
 };
 pub use moments::Moments;
-pub use profile::{Activity, Profile, Source, Span, Times};
+pub use profile::{Activity, ActivityTimes, Profile, ProfileSource, Span};
 pub use reject::Reject;
-pub use replica::{Clock, LogEntry, LoggedPush, Previous, Replicas, ShardCopy, StateSize};
+pub use replica::{LogEntry, LoggedPush, PreviousSnapshot, Replicas, ShardCopy, StateSize, WorkerClock};
 pub use rows::{
     LOOKUP_FLOATS_MAX, PUSH_ROW_BYTES_MAX, RowGradients, RowRequest, STEP_ROW_BYTES_MAX, TableBlock,
     TableStatus,
 };
 pub use script::{
-    Answer, Fetch, ModelVariable, POST_KEY_BYTES_MAX, POST_KEYS_MAX, POST_VALUE_BYTES_MAX, POSTS_BYTES_MAX,
-    PublicationId, Question, RankNotice, STATE_BYTES_MAX, StageInfo, WorkCounts,
+    ControlRequest, ControlResponse, Fetch, ModelVariable, POST_KEY_BYTES_MAX, POST_KEYS_MAX,
+    POST_VALUE_BYTES_MAX, POSTS_BYTES_MAX, PublicationId, RankNotice, STATE_BYTES_MAX, StageInfo, WorkCounts,
 };
 pub use status::{
-    Blocked, CheckpointStatus, Checkpointed, Phase, ReplicaStatus, ShardStatus, Status, Traffic, WorkerState,
-    WorkerStatus,
+    BlockedPull, CheckpointStatus, CompletedCheckpoint, Phase, ReplicaStatus, ShardStatus, Status, Traffic,
+    WorkerState, WorkerStatus,
 };
 pub use study::{
-    Presence, Registry, STUDY_COMPLETE, Site, SiteActivity, SiteCounts, SiteKind, SiteStatus, Validation,
+    Presence, RegistryMessage, STUDY_COMPLETE, Site, SiteActivity, SiteCounts, SiteKind, SiteStatus,
+    Validation,
 };
 
 /// The version of the messages. A program of another version is refused for that.
@@ -167,7 +169,7 @@ impl Body {
     pub fn payload_bytes(&self) -> u64 {
         match self {
             Self::Push { push, .. } => push.payload_bytes,
-            Self::Values(values) => values.payload_bytes,
+            Self::Parameters(values) => values.payload_bytes,
             Self::Chunk(chunk) | Self::Summand { chunk, .. } => chunk.payload_bytes(),
             Self::NodeSum(sum) => sum.payload_bytes(),
             Self::ChunkResult(result) => result.payload_bytes(),
@@ -175,7 +177,7 @@ impl Body {
             Self::Residual { payload_bytes, .. } | Self::RestoreResidual { payload_bytes, .. } => {
                 *payload_bytes
             }
-            Self::Rows { payload_bytes } | Self::Registry(Registry::Model { payload_bytes }) => {
+            Self::Rows { payload_bytes } | Self::Registry(RegistryMessage::Model { payload_bytes }) => {
                 *payload_bytes
             }
             Self::LogEntry { log_entry, .. } => log_entry.payload_bytes(),
@@ -208,20 +210,20 @@ mod tests {
         let push = Push {
             sequence: Sequence(9),
             step: Step(9),
-            base: Version(9),
+            base_version: Version(9),
             client: ClientId(3),
             examples: 64,
             work: 64,
             loss: 0.25,
-            rate: None,
+            learning_rate: None,
             codec: Codec::F32,
-            parts: vec![Part { slice: 0, values: 640 }, Part { slice: 1, values: 10 }],
+            parts: vec![PayloadSlice { slice: 0, elements: 640 }, PayloadSlice { slice: 1, elements: 10 }],
             payload_bytes: 2600,
             rows: Vec::new(),
         };
         let pull = Pull {
             step: Step(10),
-            have: Some(Version(9)),
+            cached_version: Some(Version(9)),
             slices: vec![],
             codec: Codec::F32,
             in_place: true,
@@ -236,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn a_standby_is_sent_a_push_as_it_was_written_but_for_one_that_is_compensated() {
+    fn standby_receives_encoded_push_unless_compensated() {
         let Body::Push { push, .. } = push() else { unreachable!() };
         let push = Push { codec: Codec::Bf16, payload_bytes: 1300, ..push };
         let logged = LoggedPush {
@@ -245,43 +247,43 @@ mod tests {
             incarnation: Incarnation(4),
             push,
         };
-        let told = |is_compensated| LogEntry::Push { at_us: 5, logged: logged.clone(), is_compensated };
-        for (mut log_entry, bytes, is_written) in [
+        let push_entry = |is_compensated| LogEntry::Push { at_us: 5, logged: logged.clone(), is_compensated };
+        for (mut log_entry, bytes, is_encoded) in [
             (LogEntry::Held(logged.clone()), 1300, true),
-            (told(false), 1300, true),
-            (told(true), 2600, false),
+            (push_entry(false), 1300, true),
+            (push_entry(true), 2600, false),
         ] {
             assert_eq!(
-                (log_entry.payload_bytes(), log_entry.written().is_some()),
-                (bytes, is_written),
+                (log_entry.payload_bytes(), log_entry.encoded_push_mut().is_some()),
+                (bytes, is_encoded),
                 "{log_entry:?}"
             );
         }
     }
 
     #[test]
-    fn what_is_written_is_read() {
+    fn headers_round_trip() {
         let missing = vec![WorkerId(1), WorkerId(2)];
         for body in [
             push(),
             Body::JoinWorker { process: 9, is_loading: false },
             Body::JoinServer { address: Some("ps1:7171".into()), port: 7171, copies: Vec::new() },
-            Body::Waiting { step: Step(3), wait: Wait::Pushes { step: Step(2), missing } },
+            Body::Waiting { step: Step(3), wait: WaitReason::Pushes { step: Step(2), missing } },
             Body::Rejected { sequence: Some(Sequence(1)), reason: Reject::NoExamples },
             Body::CollectResiduals {
                 checkpoint: 5,
-                next: Resume { sequence: Sequence(7), step: Step(3) },
+                next: ResumePoint { sequence: Sequence(7), step: Step(3) },
                 all: true,
             },
             Body::Residual { checkpoint: 5, client: ClientId(9), payload_bytes: 2600 },
-            Body::ResidualsSent { checkpoint: 5, has_gone_on: false },
+            Body::ResidualsSent { checkpoint: 5, has_advanced: false },
             Body::RestoreResidual { client: ClientId(9), payload_bytes: 2600 },
-            Body::Stop(Stop::failed("worker 1 is gone")),
+            Body::Stop(StopReason::failed("worker 1 is gone")),
             Body::Order {
                 shard: ShardId(1),
-                order: Order::Open {
+                order: ShardCommand::Open {
                     step: Step(4),
-                    tasks: vec![Task { client: ClientId(9), worker: WorkerId(1) }],
+                    tasks: vec![ClientTask { client: ClientId(9), worker: WorkerId(1) }],
                 },
             },
         ] {
@@ -291,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn another_protocol_is_refused_by_name() {
+    fn other_protocol_version_is_rejected() {
         let mut other = header(Body::JoinWorker { process: 9, is_loading: false });
         other.protocol = 1;
         let error = Header::decode(&encoded(&other)).unwrap_err().to_string();
@@ -301,7 +303,7 @@ mod tests {
     /// The root of an archive is at its end, so that a part of the bytes may be another valid message. Frames
     /// therefore carry the length.
     #[test]
-    fn a_truncated_header_is_never_taken_for_the_whole() {
+    fn truncated_header_never_decodes_as_original() {
         let whole = header(push());
         let bytes = encoded(&whole);
         for len in 0..bytes.len() {

@@ -5,7 +5,7 @@
 
 use rkyv::{Archive, Deserialize, Serialize};
 
-use crate::plan::{Scale, Schema};
+use crate::plan::{FeatureScale, Schema};
 
 /// The mean and the variance of each feature over some training examples.
 ///
@@ -51,8 +51,8 @@ impl Moments {
     }
 
     /// The scale that gives each feature a mean of 0 and, unless it is constant, a standard deviation of 1.
-    pub fn scale(&self) -> Scale {
-        Scale {
+    pub fn scale(&self) -> FeatureScale {
+        FeatureScale {
             means: self.means.iter().map(|&mean| mean as f32).collect(),
             deviations: self.variances.iter().map(|variance| libm::sqrt(variance.max(0.0)) as f32).collect(),
         }

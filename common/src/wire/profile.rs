@@ -12,13 +12,13 @@ use crate::ids::{ClientId, ShardId, Step, WorkerId};
 /// The measurements of one worker, shard or standby. No decision of a run depends on them.
 #[derive(Clone, Debug, PartialEq, Archive, Serialize, Deserialize, serde::Serialize, serde::Deserialize)]
 pub struct Profile {
-    pub source: Source,
+    pub source: ProfileSource,
     /// All time since a worker's process began, or a shard's lineage.
-    pub total: Times,
+    pub total: ActivityTimes,
     /// The learning rate of the last push that brought one of its own.
     pub rate: Option<f32>,
     /// The time since the last profile, by federated round.
-    pub rounds: Vec<(Step, Times)>,
+    pub rounds: Vec<(Step, ActivityTimes)>,
     /// Its newest spans, in order, if a sample was asked for. Each is reported once.
     pub spans: Vec<Span>,
     /// What it was in the middle of at that sample.
@@ -29,7 +29,7 @@ pub struct Profile {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[derive(Archive, Serialize, Deserialize, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Source {
+pub enum ProfileSource {
     Worker(WorkerId),
     Shard(ShardId),
     Standby(ShardId),
@@ -70,7 +70,7 @@ pub struct Span {
 /// Microseconds by activity, and the pushes made or taken in meanwhile.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[derive(Archive, Serialize, Deserialize, serde::Serialize, serde::Deserialize)]
-pub struct Times {
+pub struct ActivityTimes {
     pub pushes: u64,
     pub pull_us: u64,
     pub compute_us: u64,
@@ -80,9 +80,9 @@ pub struct Times {
     pub update_us: u64,
 }
 
-impl Times {
+impl ActivityTimes {
     /// The microseconds of an activity.
-    pub fn of_mut(&mut self, activity: Activity) -> &mut u64 {
+    pub fn activity_us_mut(&mut self, activity: Activity) -> &mut u64 {
         match activity {
             Activity::Pull => &mut self.pull_us,
             Activity::Compute => &mut self.compute_us,

@@ -45,8 +45,8 @@ pub enum Reject {
     #[error("{worker} was evicted after {silent_s} s without a heartbeat")]
     LeaseExpired { worker: WorkerId, silent_s: u64 },
     /// Others waited for the worker, and it made no step. Join again.
-    #[error("{worker} was evicted after blocking other workers for {still_s} s without completing a step")]
-    Stalled { worker: WorkerId, still_s: u64 },
+    #[error("{worker} was evicted after blocking other workers for {stalled_s} s without completing a step")]
+    Stalled { worker: WorkerId, stalled_s: u64 },
     /// A later incarnation of the worker has joined. Give up.
     #[error("incarnation {found} of {worker} has been replaced by incarnation {current}")]
     StaleIncarnation { worker: WorkerId, found: Incarnation, current: Incarnation },
@@ -56,18 +56,18 @@ pub enum Reject {
     /// The push is older than the outcomes that are remembered. It was settled long ago, so nothing is to be
     /// done.
     #[error("the outcome of push {found} has expired: the oldest stored outcome is for push {oldest}")]
-    Forgotten { found: Sequence, oldest: Sequence },
+    OutcomeExpired { found: Sequence, oldest: Sequence },
     /// In sync and fedavg the push is for a later step than the open one. Otherwise it is not for the
     /// worker's next step. Pull, and push for the step of the answer.
     #[error("the push is for step {found}, but step {open} is open")]
     StepNotOpen { open: Step, found: Step },
     /// The push was computed on a version that this shard has not made. Pull again.
-    #[error("the push was computed on version {found}, but the latest version is {newest}")]
-    UnknownVersion { newest: u64, found: u64 },
+    #[error("the push was computed on version {found}, but the latest version is {latest}")]
+    UnknownVersion { latest: u64, found: u64 },
     /// In fedasync, the push was computed on another version than this shard sent the worker last. Pull
     /// again.
-    #[error("the push was computed on version {found}, but this worker last pulled version {given}")]
-    OtherBase { given: u64, found: u64 },
+    #[error("the push was computed on version {found}, but this worker last pulled version {last_pulled}")]
+    WrongBaseVersion { last_pulled: u64, found: u64 },
     /// The shard does not own this slice. Compare the plans.
     #[error("slice {slice} is not on {shard}")]
     UnknownSlice { shard: ShardId, slice: u32 },
@@ -90,8 +90,8 @@ pub enum Reject {
     #[error("the payload has {found} bytes, expected {expected}")]
     WrongPayload { expected: u64, found: u64 },
     /// The same, for codecs that leave the length open. Compare the plans.
-    #[error("the payload has {found} bytes, expected {least} to {most}")]
-    PayloadRange { least: u64, most: u64, found: u64 },
+    #[error("the payload has {found} bytes, expected {min} to {max}")]
+    PayloadRange { min: u64, max: u64, found: u64 },
     /// The plan has another codec. Compare the plans. After a pull the stream ends.
     #[error("the message uses codec {found}, but this run uses {expected}")]
     WrongCodec { expected: String, found: String },
@@ -102,11 +102,11 @@ pub enum Reject {
     #[error("the push has no examples")]
     NoExamples,
     /// A push counts at most 2^24 examples, since larger numbers are not exact in f32.
-    #[error("the push has {found} examples, over the limit of {most}")]
-    TooManyExamples { found: u32, most: u32 },
+    #[error("the push has {found} examples, over the limit of {limit}")]
+    TooManyExamples { found: u32, limit: u32 },
     /// The push reports too many computed examples.
-    #[error("the push reports {found} computed examples, over the limit of {most}")]
-    WrongWork { found: u64, most: u64 },
+    #[error("the push reports {found} computed examples, over the limit of {limit}")]
+    WrongWork { found: u64, limit: u64 },
     /// The push came before all planned processes had joined. Pull first.
     #[error("step 0 cannot start until all processes have joined")]
     NotStarted,
@@ -115,11 +115,11 @@ pub enum Reject {
     AlreadyPushed { worker: WorkerId, step: Step },
     /// A push came while one that many numbers before it is still held. Pull between pushes: values come when
     /// there is room.
-    #[error("{worker} cannot push again until the oldest of its last {most} pushes is settled")]
-    TooManyHeld { worker: WorkerId, most: u64 },
+    #[error("{worker} cannot push again until the oldest of its last {limit} pushes is settled")]
+    TooManyHeld { worker: WorkerId, limit: u64 },
     /// Try again later.
-    #[error("the limit of {most} connected observers is reached")]
-    TooManyObservers { most: u32 },
+    #[error("the limit of {limit} connected observers is reached")]
+    TooManyObservers { limit: u32 },
     /// The server cannot be left without shards now, or never.
     #[error("{server} cannot be drained: {reason}")]
     CannotDrain { server: ServerId, reason: String },

@@ -23,7 +23,7 @@ pub const STEP_ROW_BYTES_MAX: usize = 1 << 30;
 pub struct RowGradients {
     pub table: TableId,
     /// The table's learning rate, if not that of the dense parameters.
-    pub rate: Option<f32>,
+    pub learning_rate: Option<f32>,
     pub ids: Vec<u64>,
     /// A row for each id.
     pub gradients: Vec<f32>,

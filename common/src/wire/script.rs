@@ -21,7 +21,7 @@ pub const POSTS_BYTES_MAX: usize = 24 << 20;
 
 /// A worker's request to the coordinator.
 #[derive(Clone, Debug, PartialEq, Archive, Serialize, Deserialize)]
-pub enum Question {
+pub enum ControlRequest {
     /// The worker has reached the end of this stage, and waits for the others. The report stands in for that of
     /// `Leave` if the worker exits while it is idle.
     Barrier { stage: Stage, report: WorkerReport },
@@ -46,7 +46,7 @@ pub struct Fetch {
     pub state: bool,
 }
 
-/// A tensor of [`Question::DefineModel`].
+/// A tensor of [`ControlRequest::DefineModel`].
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct ModelVariable {
     pub name: String,
@@ -64,11 +64,11 @@ pub enum RankNotice {
     Exiting,
 }
 
-/// The coordinator's answer to a [`Question`].
+/// The coordinator's answer to a [`ControlRequest`].
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub enum Answer {
+pub enum ControlResponse {
     /// The barrier is passed, and the run is at this stage.
-    Passed(StageInfo),
+    BarrierPassed(StageInfo),
     /// Every shard has the published parameters.
     Published,
     /// The validation result is recorded.

@@ -8,7 +8,7 @@ use std::fmt;
 
 use rkyv::{Archive, Deserialize, Serialize};
 
-use super::message::{Meter, Wait};
+use super::message::{ServerMeter, WaitReason};
 use super::rows::TableStatus;
 use super::study::SiteStatus;
 use crate::ids::{
@@ -40,7 +40,7 @@ pub struct Status {
     pub metrics: Vec<(String, f64)>,
     /// Microseconds since 1970 at which the first push was applied.
     pub first_applied_us: Option<u64>,
-    pub meter: Meter,
+    pub meter: ServerMeter,
     /// Ordered by worker.
     pub workers: Vec<WorkerStatus>,
     /// The sites that have enrolled in a study, ordered by worker.
@@ -52,7 +52,7 @@ pub struct Status {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub tables: Vec<TableStatus>,
     /// Requests that have waited for others for a second or more, ordered by shard and worker.
-    pub blocked: Vec<Blocked>,
+    pub blocked: Vec<BlockedPull>,
     pub checkpoints: CheckpointStatus,
     /// The servers of each shard, ordered by shard; empty if there are no standbys.
     #[serde(rename = "seats")]
@@ -101,7 +101,7 @@ pub struct CheckpointStatus {
     /// Whether the last restore went on from the copies of servers, and lost nothing.
     pub is_kept: bool,
     /// The newest complete checkpoint.
-    pub newest: Option<Checkpointed>,
+    pub newest: Option<CompletedCheckpoint>,
     /// Checkpoints that were begun since the coordinator's process was started, and how many of them failed.
     pub begun: u64,
     pub failed: u64,
@@ -112,7 +112,7 @@ pub struct CheckpointStatus {
 /// A checkpoint that is complete.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[derive(Archive, Serialize, Deserialize, serde::Serialize, serde::Deserialize)]
-pub struct Checkpointed {
+pub struct CompletedCheckpoint {
     pub number: u64,
     /// Microseconds since 1970.
     pub at_us: u64,
@@ -197,13 +197,13 @@ pub struct ShardStatus {
 /// A pull that waits for others.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[derive(Archive, Serialize, Deserialize, serde::Serialize, serde::Deserialize)]
-pub struct Blocked {
+pub struct BlockedPull {
     pub shard: ShardId,
     pub worker: WorkerId,
     /// The step that it asks values for.
     pub step: Step,
     /// What it waits for.
-    pub wait: Wait,
+    pub wait: WaitReason,
     /// Microseconds since it was first seen waiting for this.
     pub since_us: u64,
 }

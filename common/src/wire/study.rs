@@ -47,7 +47,7 @@ pub struct SiteActivity {
     /// Whether it will send a further request to the coordinator. It notices a restart of the server only then.
     pub is_training: bool,
     /// The sites of a combiner.
-    pub below: SiteCounts,
+    pub child_sites: SiteCounts,
 }
 
 /// What a member of a study does.
@@ -90,7 +90,7 @@ pub struct SiteStatus {
 
 /// A request to the registry of a study, or its response. Each request has a stream of its own.
 #[derive(Clone, Debug, PartialEq, Archive, Serialize, Deserialize)]
-pub enum Registry {
+pub enum RegistryMessage {
     /// Asks for a certificate for this P-256 public key: with an invitation for the first, and later for a renewal.
     Enroll { public_key: Vec<u8>, validates_only: bool },
     /// The certificate as PEM, the seconds for which it is valid, and the study's plan.
@@ -103,7 +103,7 @@ pub enum Registry {
     FetchModel,
     /// The contents of the model file follow.
     Model { payload_bytes: u64 },
-    /// The site has stored the final model. The response is [`Registry::State`].
+    /// The site has stored the final model. The response is [`RegistryMessage::State`].
     HasModel,
 }
 
@@ -117,13 +117,17 @@ impl Site {
 impl Status {
     /// The sites that are connected to this server, without its combiners.
     pub fn site_counts(&self) -> SiteCounts {
-        let is_active = |id| self.workers.iter().any(|of| of.worker == id && of.state == WorkerState::Active);
-        let active =
-            || self.sites.iter().filter(|of| of.site.kind != SiteKind::Combiner && is_active(of.site.worker));
+        let is_active =
+            |id| self.workers.iter().any(|status| status.worker == id && status.state == WorkerState::Active);
+        let active = || {
+            self.sites
+                .iter()
+                .filter(|status| status.site.kind != SiteKind::Combiner && is_active(status.site.worker))
+        };
         SiteCounts {
-            trainers: active().filter(|of| of.site.kind == SiteKind::Trainer).count() as u32,
+            trainers: active().filter(|status| status.site.kind == SiteKind::Trainer).count() as u32,
             validators: active()
-                .filter(|of| of.site.kind == SiteKind::Validator || of.validation.is_some())
+                .filter(|status| status.site.kind == SiteKind::Validator || status.validation.is_some())
                 .count() as u32,
         }
     }

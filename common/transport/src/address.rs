@@ -9,9 +9,9 @@ use crate::error::TransportError;
 use crate::tunnel::SCHEME;
 
 /// The pause between two lookups of a name.
-const LOOK_UP_AGAIN: Duration = Duration::from_millis(500);
+const LOOKUP_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a name from a file is looked up before the file is read again.
-const LOOK_UP: Duration = Duration::from_secs(5);
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Whether a peer at this address is on this machine.
 pub fn is_local(address: SocketAddr) -> bool {
@@ -39,9 +39,9 @@ pub(crate) fn canonical(address: SocketAddr) -> SocketAddr {
 ///
 /// # Errors
 /// At once when the text has no port; at the deadline when the name cannot be resolved.
-pub async fn resolve(text: &str, within: Duration) -> Result<SocketAddr, TransportError> {
+pub async fn resolve(text: &str, time_limit: Duration) -> Result<SocketAddr, TransportError> {
     if text.contains('/') {
-        return resolve_written(text, within).await;
+        return resolve_from_file(text, time_limit).await;
     }
     if let Ok(address) = text.parse() {
         return Ok(address);
@@ -52,7 +52,7 @@ pub async fn resolve(text: &str, within: Duration) -> Result<SocketAddr, Transpo
     if !well_formed {
         return Err(TransportError::Address { text: text.to_owned() });
     }
-    let mut last = "the resolver did not respond".to_owned();
+    let mut last_error = "the resolver did not respond".to_owned();
     let attempts = async {
         loop {
             match tokio::net::lookup_host(text).await {
@@ -61,46 +61,47 @@ pub async fn resolve(text: &str, within: Duration) -> Result<SocketAddr, Transpo
                     if let Some(address) = found.iter().find(|a| a.is_ipv4()).or_else(|| found.first()) {
                         return *address;
                     }
-                    last = "the name resolves to no address".to_owned();
+                    last_error = "the name resolves to no address".to_owned();
                 }
-                Err(error) => last = error.to_string(),
+                Err(error) => last_error = error.to_string(),
             }
-            sleep(LOOK_UP_AGAIN).await;
+            sleep(LOOKUP_RETRY_INTERVAL).await;
         }
     };
-    match timeout(within, attempts).await {
+    match timeout(time_limit, attempts).await {
         Ok(address) => Ok(address),
-        Err(_) => Err(TransportError::Resolve { text: text.to_owned(), within, reason: last }),
+        Err(_) => Err(TransportError::Resolve { text: text.to_owned(), time_limit, reason: last_error }),
     }
 }
 
 /// The `host:port` of an address that is reached through a tunnel, or of a file that holds such an address.
-pub(crate) async fn tunneled(text: &str) -> Option<String> {
-    if let Some(place) = text.strip_prefix(SCHEME) {
-        return Some(place.to_owned());
+pub(crate) async fn tunnel_target(text: &str) -> Option<String> {
+    if let Some(host_port) = text.strip_prefix(SCHEME) {
+        return Some(host_port.to_owned());
     }
-    let written = if text.contains('/') { tokio::fs::read_to_string(text).await.ok()? } else { return None };
-    written.trim().strip_prefix(SCHEME).map(str::to_owned)
+    let contents =
+        if text.contains('/') { tokio::fs::read_to_string(text).await.ok()? } else { return None };
+    contents.trim().strip_prefix(SCHEME).map(str::to_owned)
 }
 
 /// Resolves the address that a file holds. What it says may be out of date until the peer has come back
 /// elsewhere.
-async fn resolve_written(file: &str, within: Duration) -> Result<SocketAddr, TransportError> {
-    let deadline = Instant::now() + within;
+async fn resolve_from_file(file: &str, time_limit: Duration) -> Result<SocketAddr, TransportError> {
+    let deadline = Instant::now() + time_limit;
     loop {
         let path = file.to_owned();
         let read = tokio::task::spawn_blocking(move || std::fs::read_to_string(path)).await;
         let reason = match read.unwrap_or_else(|error| Err(std::io::Error::other(error))) {
             Ok(text) if text.trim().is_empty() => "the file is empty".to_owned(),
-            Ok(text) => match Box::pin(resolve(text.trim(), LOOK_UP.min(within))).await {
+            Ok(text) => match Box::pin(resolve(text.trim(), LOOKUP_TIMEOUT.min(time_limit))).await {
                 Ok(address) => return Ok(address),
                 Err(error) => error.to_string(),
             },
             Err(error) => error.to_string(),
         };
-        if Instant::now() + LOOK_UP_AGAIN >= deadline {
-            return Err(TransportError::Resolve { text: file.to_owned(), within, reason });
+        if Instant::now() + LOOKUP_RETRY_INTERVAL >= deadline {
+            return Err(TransportError::Resolve { text: file.to_owned(), time_limit, reason });
         }
-        sleep(LOOK_UP_AGAIN).await;
+        sleep(LOOKUP_RETRY_INTERVAL).await;
     }
 }

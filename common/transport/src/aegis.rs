@@ -19,26 +19,26 @@ use rustls::{CipherSuite, Error, SupportedCipherSuite, Tls13CipherSuite};
 use ::aegis::aegis128l::Aegis128L;
 
 /// In bytes.
-const KEY: usize = 16;
-const TAG: usize = 16;
+const KEY_BYTES: usize = 16;
+const TAG_BYTES: usize = 16;
 
 /// The environment variable that turns AEGIS off for a process, by `off`. Its packets are then protected by
 /// AES-GCM.
-const SWITCH: &str = "WINDLASS_AEGIS";
+const AEGIS_VARIABLE: &str = "WINDLASS_AEGIS";
 
 /// The suite, unless it is turned off or this processor lacks instructions for AES. Without them AEGIS is
 /// slow, and its timing could leak the key.
 pub(crate) fn suite() -> Option<SupportedCipherSuite> {
-    if std::env::var_os(SWITCH).is_some_and(|value| value == "off") {
+    if std::env::var_os(AEGIS_VARIABLE).is_some_and(|value| value == "off") {
         return None;
     }
     #[cfg(target_arch = "x86_64")]
-    let suits = is_x86_feature_detected!("aes") && is_x86_feature_detected!("avx");
+    let is_supported = is_x86_feature_detected!("aes") && is_x86_feature_detected!("avx");
     #[cfg(target_arch = "aarch64")]
     let suits = std::arch::is_aarch64_feature_detected!("aes");
     #[cfg(not(any(target_arch = "x86_64", target_arch = "aarch64")))]
     let suits = false;
-    suits.then(|| SupportedCipherSuite::Tls13(&SUITE))
+    is_supported.then(|| SupportedCipherSuite::Tls13(&SUITE))
 }
 
 static SUITE: LazyLock<Tls13CipherSuite> = LazyLock::new(|| Tls13CipherSuite {
@@ -46,18 +46,18 @@ static SUITE: LazyLock<Tls13CipherSuite> = LazyLock::new(|| Tls13CipherSuite {
     hkdf_provider: aes().hkdf_provider,
     // This one is for TLS records over TCP, of which there are none here.
     aead_alg: aes().aead_alg,
-    quic: Some(&Packets),
+    quic: Some(&AegisAlgorithm),
 });
 
 fn aes() -> &'static Tls13CipherSuite {
     TLS13_AES_128_GCM_SHA256.tls13().expect("the suite is one of TLS 1.3")
 }
 
-struct Packets;
+struct AegisAlgorithm;
 
-impl Algorithm for Packets {
+impl Algorithm for AegisAlgorithm {
     fn packet_key(&self, key: AeadKey, iv: Iv) -> Box<dyn PacketKey> {
-        Box::new(Key { key, iv })
+        Box::new(AegisPacketKey { key, iv })
     }
 
     fn header_protection_key(&self, key: AeadKey) -> Box<dyn HeaderProtectionKey> {
@@ -65,26 +65,26 @@ impl Algorithm for Packets {
     }
 
     fn aead_key_len(&self) -> usize {
-        KEY
+        KEY_BYTES
     }
 }
 
 /// The key that protects the packets of one direction, until the next key update.
-struct Key {
+struct AegisPacketKey {
     /// rustls erases it when it is dropped.
     key: AeadKey,
     iv: Iv,
 }
 
-impl Key {
-    fn cipher(&self, packet: u64) -> Aegis128L<TAG> {
+impl AegisPacketKey {
+    fn cipher(&self, packet: u64) -> Aegis128L<TAG_BYTES> {
         let mut nonce = [0; 16];
         nonce[..12].copy_from_slice(&Nonce::new(&self.iv, packet).0);
         Aegis128L::new(self.key.as_ref().first_chunk().expect("keys are as long as was asked for"), &nonce)
     }
 }
 
-impl PacketKey for Key {
+impl PacketKey for AegisPacketKey {
     fn encrypt_in_place(&self, packet: u64, header: &[u8], payload: &mut [u8]) -> Result<Tag, Error> {
         Ok(Tag::from(&self.cipher(packet).encrypt_in_place(payload, header)[..]))
     }
@@ -95,13 +95,13 @@ impl PacketKey for Key {
         header: &[u8],
         payload: &'a mut [u8],
     ) -> Result<&'a [u8], Error> {
-        let (content, tag) = payload.split_last_chunk_mut::<TAG>().ok_or(Error::DecryptError)?;
+        let (content, tag) = payload.split_last_chunk_mut::<TAG_BYTES>().ok_or(Error::DecryptError)?;
         self.cipher(packet).decrypt_in_place(content, tag, header).map_err(|_| Error::DecryptError)?;
         Ok(content)
     }
 
     fn tag_len(&self) -> usize {
-        TAG
+        TAG_BYTES
     }
 
     /// The limit for random nonces (RFC 10032, Security Considerations). Nonces here are made from packet
@@ -130,11 +130,11 @@ mod tests {
         let mut key = [0; 32];
         key[..2].copy_from_slice(&[0x10, 0x01]);
         let iv = [0x10, 0, 2, 0, 0, 0, 0, 0, 0, 0, 0, 0];
-        Packets.packet_key(AeadKey::from(key), Iv::from(iv))
+        AegisAlgorithm.packet_key(AeadKey::from(key), Iv::from(iv))
     }
 
     /// Header, content, and the protected packet: test vectors 1, 3 and 5 of RFC 10032, appendix A.
-    const PROTECTED: [[&str; 3]; 3] = [
+    const TEST_VECTORS: [[&str; 3]; 3] = [
         [
             "",
             "00000000000000000000000000000000",
@@ -153,8 +153,8 @@ mod tests {
     ];
 
     #[test]
-    fn packets_are_protected_as_the_standard_says() {
-        for [header, content, protected] in PROTECTED.map(|texts| texts.map(bytes)) {
+    fn encryption_matches_rfc_test_vectors() {
+        for [header, content, protected] in TEST_VECTORS.map(|texts| texts.map(bytes)) {
             let mut packet = content.clone();
             let tag = key().encrypt_in_place(0, &header, &mut packet).unwrap();
             packet.extend(tag.as_ref());
@@ -164,19 +164,19 @@ mod tests {
     }
 
     #[test]
-    fn a_packet_that_was_changed_is_refused() {
-        let [header, _, protected] = PROTECTED[1].map(bytes);
-        let taken = |packet: u64, header: &[u8], mut bytes: Vec<u8>| {
+    fn tampered_packet_is_rejected() {
+        let [header, _, protected] = TEST_VECTORS[1].map(bytes);
+        let is_accepted = |packet: u64, header: &[u8], mut bytes: Vec<u8>| {
             key().decrypt_in_place(packet, header, &mut bytes).is_ok()
         };
-        assert!(taken(0, &header, protected.clone()));
-        assert!(!taken(1, &header, protected.clone()), "another number");
-        assert!(!taken(0, &header[1..], protected.clone()), "another header");
+        assert!(is_accepted(0, &header, protected.clone()));
+        assert!(!is_accepted(1, &header, protected.clone()), "another number");
+        assert!(!is_accepted(0, &header[1..], protected.clone()), "another header");
         for at in 0..protected.len() {
             let mut changed = protected.clone();
             changed[at] ^= 1;
-            assert!(!taken(0, &header, changed), "byte {at}");
+            assert!(!is_accepted(0, &header, changed), "byte {at}");
         }
-        assert!(!taken(0, &header, protected[..TAG - 1].to_vec()), "shorter than a tag");
+        assert!(!is_accepted(0, &header, protected[..TAG_BYTES - 1].to_vec()), "shorter than a tag");
     }
 }

@@ -36,7 +36,7 @@ impl RunAuthority {
     /// # Errors
     /// When the operating system gives no randomness, or the name cannot stand in a certificate.
     pub fn new(run_name: &str) -> Result<Self, IdentityError> {
-        Self::with(run_name, KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?)
+        Self::from_key_pair(run_name, KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?)
     }
 
     /// The authority of this name and key again. What it issues fits what it has issued before, since peers
@@ -45,7 +45,7 @@ impl RunAuthority {
     /// # Errors
     /// When the text is not the key of an authority.
     pub fn from_key(run_name: &str, key_pem: &str) -> Result<Self, IdentityError> {
-        Self::with(run_name, KeyPair::from_pem(key_pem)?)
+        Self::from_key_pair(run_name, KeyPair::from_pem(key_pem)?)
     }
 
     /// The private key as PEM. Whoever has it can take part in the run in any role.
@@ -53,8 +53,8 @@ impl RunAuthority {
         self.issuer.key().serialize_pem()
     }
 
-    fn with(run_name: &str, key: KeyPair) -> Result<Self, IdentityError> {
-        let mut params = dated(CertificateParams::default(), VALIDITY);
+    fn from_key_pair(run_name: &str, key: KeyPair) -> Result<Self, IdentityError> {
+        let mut params = with_validity(CertificateParams::default(), VALIDITY);
         params.distinguished_name = common_name(&format!("windlass run {run_name}"));
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
@@ -75,7 +75,7 @@ impl RunAuthority {
     /// # Errors
     /// When the operating system gives no randomness.
     pub fn certify(&self, role: Role, key: &PublicKey, lifetime: Duration) -> Result<String, IdentityError> {
-        Ok([self.sign(params_of(role, lifetime)?, key)?, self.issuer.pem()].concat())
+        Ok([self.sign(certificate_params(role, lifetime)?, key)?, self.issuer.pem()].concat())
     }
 
     fn sign(&self, mut params: CertificateParams, key: &PublicKey) -> Result<String, IdentityError> {
@@ -85,8 +85,8 @@ impl RunAuthority {
     }
 }
 
-fn params_of(role: Role, lifetime: Duration) -> Result<CertificateParams, IdentityError> {
-    let mut params = dated(CertificateParams::new(vec![role.dns_name()])?, lifetime);
+fn certificate_params(role: Role, lifetime: Duration) -> Result<CertificateParams, IdentityError> {
+    let mut params = with_validity(CertificateParams::new(vec![role.dns_name()])?, lifetime);
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
     if matches!(role, Role::Server(_)) {
         params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
@@ -95,7 +95,7 @@ fn params_of(role: Role, lifetime: Duration) -> Result<CertificateParams, Identi
     Ok(params)
 }
 
-fn dated(mut params: CertificateParams, lifetime: Duration) -> CertificateParams {
+fn with_validity(mut params: CertificateParams, lifetime: Duration) -> CertificateParams {
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     let epoch = rcgen::date_time_ymd(1970, 1, 1);
     params.not_before = epoch + now.saturating_sub(CLOCK_SKEW);
@@ -115,9 +115,9 @@ mod tests {
 
     const DAY: Duration = Duration::from_secs(24 * 3600);
 
-    fn refusal(change: impl FnOnce(&mut CertificateParams)) -> String {
+    fn rejection_message(change: impl FnOnce(&mut CertificateParams)) -> String {
         let mut params =
-            dated(CertificateParams::new(vec!["server-0.windlass".to_owned()]).unwrap(), VALIDITY);
+            with_validity(CertificateParams::new(vec!["server-0.windlass".to_owned()]).unwrap(), VALIDITY);
         change(&mut params);
         let (authority, key) = (RunAuthority::new("run").unwrap(), PrivateKey::generate().unwrap());
         let certificates = [authority.sign(params, &key.public()).unwrap(), authority.issuer.pem()].concat();
@@ -125,24 +125,24 @@ mod tests {
     }
 
     #[test]
-    fn certificates_out_of_their_time_are_refused_with_the_distance() {
-        let long_gone = refusal(|params| {
+    fn expired_and_future_certificates_are_rejected() {
+        let expired = rejection_message(|params| {
             params.not_before -= 400 * DAY;
             params.not_after -= 368 * DAY;
         });
         assert_eq!(
-            long_gone,
+            expired,
             "its certificate expired 3 days ago; hint: issue a new one with `windlass identities`"
         );
-        let to_come = refusal(|params| params.not_before += DAY + Duration::from_secs(330));
-        assert!(to_come.starts_with("its certificate only becomes valid in 5 min"), "{to_come}");
+        let not_yet_valid = rejection_message(|params| params.not_before += DAY + Duration::from_secs(330));
+        assert!(not_yet_valid.starts_with("its certificate only becomes valid in 5 min"), "{not_yet_valid}");
     }
 
     #[test]
-    fn certificates_that_name_no_single_role_are_refused() {
+    fn certificates_without_exactly_one_role_are_rejected() {
         let names = |names: &[&str]| {
             let names: Vec<String> = names.iter().map(|name| (*name).to_owned()).collect();
-            refusal(|params| {
+            rejection_message(|params| {
                 params.subject_alt_names = CertificateParams::new(names).unwrap().subject_alt_names
             })
         };

@@ -13,15 +13,15 @@ use tokio::time::timeout;
 use crate::address::{canonical, is_local};
 use crate::error::{ConnectionLost, DENIED};
 use crate::frame::{FrameReceiver, FrameSender, OrderedStream};
-use crate::identity::{IdentityError, key_of, role_of};
+use crate::identity::{IdentityError, key_fingerprint, role_of};
 use crate::limits::Limits;
-use crate::meter::{Counters, Meter};
-use crate::pacing::Link;
+use crate::meter::{ConnectionStats, FrameCounters};
+use crate::pacing::EmulatedLink;
 use crate::priority::Priority;
 use crate::role::Role;
 use crate::shared_memory::{self, WindowSlot};
 use crate::tls::Service;
-use crate::turns::Turns;
+use crate::write_queue::WriteQueue;
 
 /// How long a worker waits for the shared memory that a server offers.
 const SHARED_MEMORY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -33,21 +33,21 @@ pub struct Connection {
     inner: quinn::Connection,
     peer: Role,
     peer_key: Arc<str>,
-    counters: Arc<Counters>,
-    link: Arc<Link>,
-    turns: Arc<Turns>,
+    counters: Arc<FrameCounters>,
+    link: Arc<EmulatedLink>,
+    write_queue: Arc<WriteQueue>,
     window: WindowSlot,
     has_answered_offer: Arc<AtomicBool>,
     /// Bytes that its socket holds until they are read.
-    held: u32,
+    socket_buffer_bytes: u32,
     /// Whether its peer has a socket and a thread of its own here.
-    has_lane: bool,
+    has_peer_socket: bool,
     is_local: bool,
 }
 
 impl Connection {
     /// Translates an address that the peer has announced. A loopback address there means the peer's own node.
-    pub fn relocate(&self, announced: &str) -> String {
+    pub fn translate_address(&self, announced: &str) -> String {
         match announced.parse::<SocketAddr>() {
             Ok(address) if address.ip().is_loopback() && !self.is_local => {
                 SocketAddr::new(self.remote_address().ip(), address.port()).to_string()
@@ -59,35 +59,35 @@ impl Connection {
     /// `limits` are those of the socket: its `socket_buffer` is what the kernel has granted.
     pub(crate) fn new(
         inner: quinn::Connection,
-        link: Arc<Link>,
+        link: Arc<EmulatedLink>,
         limits: &Limits,
     ) -> Result<Self, IdentityError> {
         let certificates =
             inner.peer_identity().and_then(|any| any.downcast::<Vec<CertificateDer<'static>>>().ok());
         let certificate = certificates.as_deref().and_then(|chain| chain.first());
         let certificate = certificate.ok_or(IdentityError::NoCertificate)?;
-        let (peer, peer_key) = (role_of(certificate)?, key_of(certificate)?.into());
-        let held = u32::try_from(limits.socket_buffer).unwrap_or(u32::MAX);
-        let (counters, turns, window, has_answered_offer) = Default::default();
-        let (is_local, link) = (is_local(inner.remote_address()), link.toward(peer));
+        let (peer, peer_key) = (role_of(certificate)?, key_fingerprint(certificate)?.into());
+        let socket_buffer_bytes = u32::try_from(limits.socket_buffer).unwrap_or(u32::MAX);
+        let (counters, write_queue, window, has_answered_offer) = Default::default();
+        let (is_local, link) = (is_local(inner.remote_address()), link.for_peer(peer));
         Ok(Self {
             inner,
             peer,
             peer_key,
             counters,
             link,
-            turns,
+            write_queue,
             window,
             has_answered_offer,
-            held,
-            has_lane: false,
+            socket_buffer_bytes,
+            has_peer_socket: false,
             is_local,
         })
     }
 
     /// Notes whether the peer has a socket and a thread of its own here.
-    pub(crate) fn on_lane(self, has_lane: bool) -> Self {
-        Self { has_lane, ..self }
+    pub(crate) fn with_peer_socket(self, has_peer_socket: bool) -> Self {
+        Self { has_peer_socket, ..self }
     }
 
     /// Tells the connecting side that its certificate has been accepted, and waits until it knows. Otherwise
@@ -161,14 +161,14 @@ impl Connection {
     /// Bytes that the socket of this connection holds until they are read: what the kernel has granted of
     /// [`Limits::socket_buffer`](crate::Limits::socket_buffer). Other connections of this endpoint may share
     /// the socket. What does not fit is lost and sent again.
-    pub fn held(&self) -> u32 {
-        self.held
+    pub fn socket_buffer_bytes(&self) -> u32 {
+        self.socket_buffer_bytes
     }
 
     /// Whether the peer has a socket and a thread of its own here
-    /// ([`Endpoint::set_lanes`](crate::Endpoint::set_lanes)).
-    pub fn has_lane(&self) -> bool {
-        self.has_lane
+    /// ([`Endpoint::set_peer_sockets_max`](crate::Endpoint::set_peer_sockets_max)).
+    pub fn has_peer_socket(&self) -> bool {
+        self.has_peer_socket
     }
 
     /// Sets how many bytes the peer may send ahead of this connection's readers. It may still send what it
@@ -208,7 +208,7 @@ impl Connection {
     /// The next stream that the peer has opened and sent something on. What is sent back has normal priority.
     ///
     /// This waits until there is one or the connection ends, which takes
-    /// [`Limits::idle`](crate::Limits::idle) if the peer is gone. The future may be dropped, and the method
+    /// [`Limits::idle_timeout`](crate::Limits::idle_timeout) if the peer is gone. The future may be dropped, and the method
     /// called again.
     ///
     /// # Errors
@@ -219,7 +219,7 @@ impl Connection {
     }
 
     fn framed(&self, send: quinn::SendStream, receive: quinn::RecvStream) -> (FrameSender, FrameReceiver) {
-        let turns = Arc::clone(&self.turns);
+        let turns = Arc::clone(&self.write_queue);
         let sender =
             FrameSender::new(send, Arc::clone(&self.counters), Arc::clone(&self.link), turns, &self.window);
         let receive = OrderedStream::new(receive, self.is_local, &self.window);
@@ -232,7 +232,7 @@ impl Connection {
     }
 
     /// Waits for the connection's end, however long the peer lives, and says why it ended. That the peer is
-    /// gone is noticed after [`Limits::idle`](crate::Limits::idle) at the latest. The future may be dropped,
+    /// gone is noticed after [`Limits::idle_timeout`](crate::Limits::idle_timeout) at the latest. The future may be dropped,
     /// and the method called again.
     pub async fn closed(&self) -> ConnectionLost {
         self.inner.closed().await.into()
@@ -246,12 +246,12 @@ impl Connection {
     }
 
     /// What the connection has carried so far. It can be read after its end, too.
-    pub fn stats(&self) -> Meter {
+    pub fn stats(&self) -> ConnectionStats {
         let stats = self.inner.stats();
         let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         let (shared_sent, shared_received) =
             self.window.get().map(|window| window.traffic()).unwrap_or_default();
-        Meter {
+        ConnectionStats {
             wire_sent: stats.udp_tx.bytes + shared_sent,
             wire_received: stats.udp_rx.bytes + shared_received,
             shared_memory: shared_sent + shared_received,

@@ -20,9 +20,9 @@ use crate::error::TransportError;
 use crate::identity::Identity;
 use crate::incoming::{Handshake, Incoming};
 use crate::limits::Limits;
-use crate::local::peer_sockets::{PeerSockets, Template};
-use crate::pacing::Link;
-use crate::quic_config::{self, Path};
+use crate::local::peer_sockets::{PeerSocketConfig, PeerSockets};
+use crate::pacing::EmulatedLink;
+use crate::quic_config::{self, PathKind};
 use crate::resets::ResetKeys;
 use crate::role::Role;
 use crate::tls::Service;
@@ -31,20 +31,20 @@ use crate::tunnel::Dialer;
 /// With this many connections open, or more than half of the limit, a new peer must first show that it receives
 /// packets at its address. That costs it one round trip, and forged packets then cause no key exchange and hold no
 /// connection (RFC 9000, section 8.1.2).
-const VALIDATE_ADDRESSES_FROM: usize = 64;
+const ADDRESS_VALIDATION_THRESHOLD: usize = 64;
 
 /// A UDP socket on which a process accepts and opens connections. Clones share it.
 ///
 /// One task of the tokio runtime that an endpoint was made in drives it, and one task drives each connection.
-/// Peers on this machine may be given a socket and a thread each: see [`set_lanes`](Self::set_lanes).
+/// Peers on this machine may be given a socket and a thread each: see [`set_peer_sockets_max`](Self::set_peer_sockets_max).
 #[derive(Clone, Debug)]
 pub struct Endpoint {
     inner: quinn::Endpoint,
     limits: Limits,
     role: Role,
-    link: Arc<Link>,
+    link: Arc<EmulatedLink>,
     /// The configurations for peers on other machines. Quinn's endpoint has those for peers on this one.
-    far: (ClientConfig, Arc<ServerConfig>),
+    remote_configs: (ClientConfig, Arc<ServerConfig>),
     peer_sockets: Option<Arc<PeerSockets>>,
     /// Opens connections once there may be peer sockets. If the endpoint's own socket did, the answers of a
     /// peer that has a socket here would arrive at that one.
@@ -64,18 +64,18 @@ impl Endpoint {
     /// # Errors
     /// When the limits contradict each other, the address cannot be bound, or there is no tokio runtime.
     pub fn bind(address: SocketAddr, identity: &Identity, limits: &Limits) -> Result<Self, TransportError> {
-        let (socket, limits) = quic_config::bound(address, limits)?;
+        let (socket, limits) = quic_config::bind_socket(address, limits)?;
         let own = socket.try_clone().map_err(TransportError::Socket)?;
         let keys = ResetKeys::new(identity, socket.local_addr().map_err(TransportError::Socket)?.port());
         let config = quic_config::endpoint_config(&limits)?;
-        let first = limits.receive_window.min(limits.first_window);
+        let first = limits.receive_window.min(limits.initial_receive_window);
         let accepted = Limits { receive_window: first, ..limits.clone() };
-        let server = quic_config::server_config(identity, &accepted, Path::Local)?;
+        let server = quic_config::server_config(identity, &accepted, PathKind::Local)?;
         let own_config = keys.configure(config.clone());
         let inner = quic_config::with_socket(socket, address, own_config, server.clone(), identity, &limits)?;
         let mut endpoint = Self::from_quinn(inner, identity, &limits)?;
         let link = Arc::clone(&endpoint.link);
-        let template = Template { socket: own, config, keys, server, limits, link };
+        let template = PeerSocketConfig { socket: own, config, keys, server, limits, link };
         endpoint.peer_sockets = Some(Arc::new(PeerSockets::new(template)));
         Ok(endpoint)
     }
@@ -86,7 +86,7 @@ impl Endpoint {
     /// # Errors
     /// When the limits contradict each other, no port can be had, or there is no tokio runtime.
     pub fn client(identity: &Identity, limits: &Limits) -> Result<Self, TransportError> {
-        let (inner, limits) = quic_config::anywhere(identity, limits)?;
+        let (inner, limits) = quic_config::bind_ephemeral_endpoint(identity, limits)?;
         Self::from_quinn(inner, identity, &limits)
     }
 
@@ -95,8 +95,8 @@ impl Endpoint {
     ///
     /// # Errors
     /// When no port can be had, or there is no tokio runtime.
-    pub fn apart(&self) -> Result<Self, TransportError> {
-        let (inner, _) = quic_config::anywhere(&self.identity, &self.limits)?;
+    pub fn separate_client(&self) -> Result<Self, TransportError> {
+        let (inner, _) = quic_config::bind_ephemeral_endpoint(&self.identity, &self.limits)?;
         Ok(Self {
             inner,
             peer_sockets: None,
@@ -116,16 +116,16 @@ impl Endpoint {
         identity: &Identity,
         limits: &Limits,
     ) -> Result<Self, TransportError> {
-        let far = (
-            quic_config::client_config(identity, limits, Path::Far, Service::Training)?,
-            Arc::new(quic_config::server_config(identity, limits, Path::Far)?),
+        let remote_configs = (
+            quic_config::client_config(identity, limits, PathKind::Remote, Service::Training)?,
+            Arc::new(quic_config::server_config(identity, limits, PathKind::Remote)?),
         );
         Ok(Self {
             inner,
             limits: limits.clone(),
             role: identity.role(),
-            link: Link::shared(identity.role()),
-            far,
+            link: EmulatedLink::shared(identity.role()),
+            remote_configs,
             peer_sockets: None,
             outgoing: Arc::default(),
             identity: identity.clone(),
@@ -142,7 +142,7 @@ impl Endpoint {
         limits: &Limits,
     ) -> Result<Self, TransportError> {
         let mut endpoint = Self::from_quinn(inner, identity, limits)?;
-        endpoint.far.1 = Arc::new(quic_config::server_config(identity, limits, Path::Tunnel)?);
+        endpoint.remote_configs.1 = Arc::new(quic_config::server_config(identity, limits, PathKind::Tunnel)?);
         Ok(endpoint)
     }
 
@@ -193,11 +193,11 @@ impl Endpoint {
     ///
     /// An endpoint over a socket of another kind gives none. Nor does any system but Linux: quinn names the
     /// destination of every datagram, which macOS and the BSDs reject on a connected socket (`EISCONN`).
-    pub fn set_lanes(&self, most: usize) {
+    pub fn set_peer_sockets_max(&self, limit: usize) {
         if cfg!(target_os = "linux")
             && let Some(peer_sockets) = &self.peer_sockets
         {
-            peer_sockets.set(most);
+            peer_sockets.set_limit(limit);
         }
     }
 
@@ -228,38 +228,39 @@ impl Endpoint {
                 },
             };
             let (address, limit) = (canonical(incoming.remote_address()), self.limits.connections);
-            let on_lanes = self.peer_sockets.as_ref().map_or(0, |peer_sockets| peer_sockets.connections());
-            let open = self.inner.open_connections() + on_lanes;
+            let on_peer_sockets =
+                self.peer_sockets.as_ref().map_or(0, |peer_sockets| peer_sockets.connections());
+            let open = self.inner.open_connections() + on_peer_sockets;
             if open >= limit {
                 tracing::warn!(%address, limit, "rejected a connection: the connection limit is reached");
                 incoming.refuse();
                 continue;
             }
-            if open >= VALIDATE_ADDRESSES_FROM.min(limit / 2 + 1) && incoming.may_retry() {
+            if open >= ADDRESS_VALIDATION_THRESHOLD.min(limit / 2 + 1) && incoming.may_retry() {
                 // A real peer comes back by itself, with a token.
                 let _ = incoming.retry();
                 continue;
             }
-            if is_local(address) && incoming.may_retry() && self.open_lane(&incoming) {
+            if is_local(address) && incoming.may_retry() && self.open_peer_socket(&incoming) {
                 let _ = incoming.retry();
                 continue;
             }
-            self.keep_off_lanes(address);
+            self.pin_to_main_socket(address);
             // It counts as an open connection from here on. If it has failed already, finishing it says so.
             let inner = match is_local(address) {
                 true => incoming.accept(),
-                false => incoming.accept_with(Arc::clone(&self.far.1)),
+                false => incoming.accept_with(Arc::clone(&self.remote_configs.1)),
             };
-            return Some(self.incoming(address, Handshake::Begun(inner)));
+            return Some(self.incoming(address, Handshake::Started(inner)));
         }
     }
 
     fn incoming(&self, address: SocketAddr, inner: Handshake) -> Incoming {
         let (limits, link) = (self.limits.clone(), Arc::clone(&self.link));
-        Incoming { inner, address, limits, link, place: Handle::current(), has_lane: false }
+        Incoming { inner, address, limits, link, runtime: Handle::current(), has_peer_socket: false }
     }
 
-    fn open_lane(&self, incoming: &quinn::Incoming) -> bool {
+    fn open_peer_socket(&self, incoming: &quinn::Incoming) -> bool {
         let Some(peer_sockets) = &self.peer_sockets else { return false };
         let Ok(mut own) = self.inner.local_addr() else { return false };
         // A peer socket is bound to the one address of this machine that the peer sends to.
@@ -270,9 +271,9 @@ impl Endpoint {
     }
 
     /// Notes that this peer has a connection on the endpoint's own socket.
-    fn keep_off_lanes(&self, peer: SocketAddr) {
+    fn pin_to_main_socket(&self, peer: SocketAddr) {
         if let Some(peer_sockets) = self.peer_sockets.as_ref().filter(|_| is_local(peer)) {
-            peer_sockets.keep_off(peer);
+            peer_sockets.pin_to_main_socket(peer);
         }
     }
 
@@ -282,13 +283,13 @@ impl Endpoint {
         if let Some(outgoing) = self.outgoing.get() {
             return Ok(outgoing);
         }
-        if !self.peer_sockets.as_ref().is_some_and(|peer_sockets| peer_sockets.are_used()) {
-            self.keep_off_lanes(address);
+        if !self.peer_sockets.as_ref().is_some_and(|peer_sockets| peer_sockets.is_enabled()) {
+            self.pin_to_main_socket(address);
             return Ok(&self.inner);
         }
-        let (made, _) = quic_config::anywhere(&self.identity, &self.limits)?;
+        let (endpoint, _) = quic_config::bind_ephemeral_endpoint(&self.identity, &self.limits)?;
         // If another thread has made one meanwhile, that one is used.
-        Ok(self.outgoing.get_or_init(|| made))
+        Ok(self.outgoing.get_or_init(|| endpoint))
     }
 
     /// Closes every connection and waits until the peers have been told, but no longer than `within`.
@@ -332,7 +333,7 @@ mod tests {
     /// The connecting side alone cannot know it: in TLS 1.3 its handshake ends before its certificate is
     /// checked.
     #[tokio::test]
-    async fn a_worker_whose_own_certificate_is_of_another_run_learns_it_when_connecting() {
+    async fn certificate_from_another_run_is_rejected_on_connect() {
         let (run, other) = (RunAuthority::new("run").unwrap(), RunAuthority::new("other").unwrap());
         let limits = Limits::default();
         let identity = run.issue(SERVER).unwrap();

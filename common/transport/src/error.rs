@@ -41,31 +41,31 @@ pub enum TransportError {
         text: String,
     },
     /// A name could not be resolved.
-    #[error("could not resolve \"{text}\" within {} s: {reason}", within.as_secs_f64())]
+    #[error("could not resolve \"{text}\" within {} s: {reason}", time_limit.as_secs_f64())]
     Resolve {
         /// The text.
         text: String,
         /// The deadline that passed.
-        within: Duration,
+        time_limit: Duration,
         /// What the resolver says.
         reason: String,
     },
     /// No connection was made in time.
-    #[error("could not reach {expected} at {address} within {} s: {reason}", within.as_secs_f64())]
+    #[error("could not reach {expected} at {address} within {} s: {reason}", time_limit.as_secs_f64())]
     Unreachable {
         /// The role that was expected.
         expected: Role,
         /// Where.
         address: SocketAddr,
         /// The deadline that passed.
-        within: Duration,
+        time_limit: Duration,
         /// What the last attempt met.
         reason: String,
     },
     /// The answering peer is not the one expected, or it does not accept this process. Trying again does not
     /// help.
     #[error("{expected} at {address}: {reason}")]
-    Refused {
+    Rejected {
         /// The role that was expected.
         expected: Role,
         /// Where.
@@ -74,18 +74,18 @@ pub enum TransportError {
         reason: String,
     },
     /// No connection was made through a tunnel in time.
-    #[error("could not reach {place} through a tunnel: {reason}")]
+    #[error("could not reach {host_port} through a tunnel: {reason}")]
     Tunnel {
         /// The server's `host:port`.
-        place: String,
+        host_port: String,
         /// What the last attempt met.
         reason: String,
     },
-    /// As [`Self::Refused`], through a tunnel.
-    #[error("the server at {place}: {reason}")]
-    RefusedInTunnel {
+    /// As [`Self::Rejected`], through a tunnel.
+    #[error("the server at {host_port}: {reason}")]
+    RejectedInTunnel {
         /// The server's `host:port`.
-        place: String,
+        host_port: String,
         /// Which side refused the other, and why.
         reason: String,
     },
@@ -140,16 +140,16 @@ pub enum ConnectionLost {
     },
     /// This process closed it.
     #[error("this process closed the connection")]
-    ClosedHere,
+    ClosedLocally,
     /// Nothing came from the peer for the idle timeout.
     #[error("the connection timed out: the peer's process or the network is down")]
-    Silent,
+    TimedOut,
     /// The peer does not know the connection.
     #[error("the peer has restarted and reset the connection")]
     Restarted,
     /// The peer refused this process's certificate.
     #[error("the peer rejected this process: {0}")]
-    Refused(String),
+    Rejected(String),
     /// The QUIC protocol was violated or could not go on.
     #[error("the connection failed: {0}")]
     Failed(String),
@@ -162,11 +162,11 @@ impl From<quinn::ConnectionError> for ConnectionLost {
             E::ApplicationClosed(close) => {
                 Self::ClosedByPeer { code: close.error_code.into_inner(), reason: printable(&close.reason) }
             }
-            E::LocallyClosed => Self::ClosedHere,
-            E::TimedOut => Self::Silent,
+            E::LocallyClosed => Self::ClosedLocally,
+            E::TimedOut => Self::TimedOut,
             E::Reset => Self::Restarted,
             E::ConnectionClosed(close) => match alert(close.error_code) {
-                Some(number) => Self::Refused(objection(number, "this process's certificate")),
+                Some(number) => Self::Rejected(describe_alert(number, "this process's certificate")),
                 None => Self::Failed(close.to_string()),
             },
             other => Self::Failed(other.to_string()),
@@ -185,16 +185,16 @@ pub(crate) fn alert(code: quinn::TransportErrorCode) -> Option<u8> {
 }
 
 /// What a TLS alert (RFC 8446, section 6.2) says about a certificate; `whose` names it.
-pub(crate) fn objection(alert: u8, whose: &str) -> String {
+pub(crate) fn describe_alert(alert: u8, subject: &str) -> String {
     match alert {
         48 | 51 => {
             format!(
-                "{whose} was issued by another run's certificate authority; check that both identities \
+                "{subject} was issued by another run's certificate authority; check that both identities \
                  belong to the same run"
             )
         }
-        45 => format!("{whose} has expired or is not valid yet; check the clocks of both nodes"),
-        42 | 43 | 46 => format!("{whose} is not valid for this peer and purpose"),
+        45 => format!("{subject} has expired or is not valid yet; check the clocks of both nodes"),
+        42 | 43 | 46 => format!("{subject} is not valid for this peer and purpose"),
         116 => "no certificate was presented".to_owned(),
         120 => {
             "the peer uses a different protocol version; install the same version of Windlass on all nodes"

@@ -14,14 +14,14 @@
 mod delay;
 mod error;
 mod gaps;
-mod patience;
 mod prefix;
 mod reassembly;
 mod receiver;
 mod sender;
+mod stall_timeout;
 
 pub use error::{FrameError, FramePart};
-pub use gaps::{GAP_MIN, SparsePayload, travelling};
+pub use gaps::{GAP_BYTES_MIN, SparsePayload, sparse_wire_bytes};
 pub use prefix::{FRAME_VERSION, PREFIX_BYTES};
 pub(crate) use reassembly::OrderedStream;
 pub use receiver::FrameReceiver;

@@ -108,13 +108,13 @@ pub enum IdentityError {
     )]
     OtherAuthority,
     /// The certificate has expired.
-    #[error("its certificate expired {} ago; hint: issue a new one with `windlass identities`", ago(*seconds))]
+    #[error("its certificate expired {} ago; hint: issue a new one with `windlass identities`", format_duration(*seconds))]
     Expired {
         /// For how many seconds it has been expired.
         seconds: u64,
     },
     /// The certificate is not valid yet.
-    #[error("its certificate only becomes valid in {}; hint: check this machine's clock", ago(*seconds))]
+    #[error("its certificate only becomes valid in {}; hint: check this machine's clock", format_duration(*seconds))]
     NotYetValid {
         /// In how many seconds it begins to be valid.
         seconds: u64,
@@ -156,7 +156,7 @@ impl IdentityError {
 }
 
 /// A length of time in the unit a person would use.
-fn ago(seconds: u64) -> String {
+fn format_duration(seconds: u64) -> String {
     match seconds {
         0..120 => format!("{seconds} s"),
         120..7_200 => format!("{} min", seconds / 60),
@@ -244,7 +244,7 @@ impl Identity {
             if metadata.len() > IDENTITY_BYTES_MAX {
                 return Err(IdentityError::TooLarge { found: metadata.len() });
             }
-            warn_if_open(path, &metadata);
+            warn_if_readable_by_others(path, &metadata);
             Self::from_pem(&std::fs::read_to_string(path).map_err(IdentityError::Read)?)
         };
         let identity = read().map_err(|problem| problem.in_file(path))?;
@@ -262,7 +262,7 @@ impl Identity {
     ///
     /// # Errors
     /// Names the file or the variable, and what is missing or does not fit.
-    pub fn given(file: Option<&Path>) -> Result<Self, IdentityError> {
+    pub fn from_file_or_env(file: Option<&Path>) -> Result<Self, IdentityError> {
         match (file, std::env::var(IDENTITY_VARIABLE)) {
             (Some(file), _) => Self::load(file),
             (None, Ok(text)) => {
@@ -316,7 +316,7 @@ pub(crate) fn role_of(certificate: &CertificateDer<'_>) -> Result<Role, Identity
     let parsed = EndEntityCert::try_from(certificate).map_err(|error| malformed("own", error))?;
     let names: Vec<&str> = parsed.valid_dns_names().collect();
     match names.as_slice() {
-        [name] => Role::of_dns_name(name),
+        [name] => Role::from_dns_name(name),
         _ => None,
     }
     .ok_or_else(|| IdentityError::NoRole {
@@ -325,7 +325,7 @@ pub(crate) fn role_of(certificate: &CertificateDer<'_>) -> Result<Role, Identity
 }
 
 /// The fingerprint of the key in a certificate.
-pub(crate) fn key_of(certificate: &CertificateDer<'_>) -> Result<String, IdentityError> {
+pub(crate) fn key_fingerprint(certificate: &CertificateDer<'_>) -> Result<String, IdentityError> {
     let parsed = EndEntityCert::try_from(certificate).map_err(|error| malformed("own", error))?;
     Ok(crate::key::fingerprint(&parsed.subject_public_key_info()))
 }
@@ -401,7 +401,7 @@ fn malformed(which: &'static str, reason: impl fmt::Display) -> IdentityError {
     IdentityError::Malformed { which, reason: reason.to_string() }
 }
 
-fn warn_if_open(path: &Path, metadata: &std::fs::Metadata) {
+fn warn_if_readable_by_others(path: &Path, metadata: &std::fs::Metadata) {
     use std::os::unix::fs::PermissionsExt;
     let mode = metadata.permissions().mode() & 0o777;
     if mode & 0o077 != 0 {
@@ -437,12 +437,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_is_made_only_once_also_where_there_are_no_links() {
-        let folder = tempfile::tempdir().unwrap();
+    fn file_is_created_exclusively_even_without_hard_links() {
+        let directory = tempfile::tempdir().unwrap();
         let with: fn(&Path, &Path) -> io::Result<()> = |from, to| std::fs::hard_link(from, to);
         let without: fn(&Path, &Path) -> io::Result<()> = |_, _| Err(io::ErrorKind::PermissionDenied.into());
         for (name, link) in [("linked", with), ("written", without)] {
-            let path = folder.path().join(name);
+            let path = directory.path().join(name);
             create_exclusive(&path, b"first", link).unwrap();
             let again = create_exclusive(&path, b"second", link).unwrap_err();
             assert_eq!(
@@ -450,6 +450,6 @@ mod tests {
                 (io::ErrorKind::AlreadyExists, b"first".into())
             );
         }
-        assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 2, "nothing else is left");
+        assert_eq!(std::fs::read_dir(directory.path()).unwrap().count(), 2, "nothing else is left");
     }
 }

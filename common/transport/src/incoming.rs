@@ -9,9 +9,9 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
 use crate::connection::Connection;
-use crate::error::{ConnectionLost, TransportError, alert, objection};
+use crate::error::{ConnectionLost, TransportError, alert, describe_alert};
 use crate::limits::Limits;
-use crate::pacing::Link;
+use crate::pacing::EmulatedLink;
 
 /// The code with which a connection is closed, in place of its welcome, if the peer is to try again.
 pub(crate) const DEFERRED: quinn::VarInt = quinn::VarInt::from_u32(503);
@@ -22,17 +22,17 @@ pub struct Incoming {
     pub(crate) inner: Handshake,
     pub(crate) address: SocketAddr,
     pub(crate) limits: Limits,
-    pub(crate) link: Arc<Link>,
+    pub(crate) link: Arc<EmulatedLink>,
     /// The runtime that drives its socket.
-    pub(crate) place: Handle,
+    pub(crate) runtime: Handle,
     /// Whether the peer has this socket alone.
-    pub(crate) has_lane: bool,
+    pub(crate) has_peer_socket: bool,
 }
 
 /// How far a handshake has come.
 #[derive(Debug)]
 pub(crate) enum Handshake {
-    Begun(Result<quinn::Connecting, quinn::ConnectionError>),
+    Started(Result<quinn::Connecting, quinn::ConnectionError>),
     /// A [gate](crate::Endpoint::gated) has finished it.
     Done(Connection),
 }
@@ -43,11 +43,11 @@ impl Incoming {
     where
         F: Future<Output: Send> + Send + 'static,
     {
-        let place = self.place.clone();
-        place.spawn(serve(self))
+        let runtime = self.runtime.clone();
+        runtime.spawn(serve(self))
     }
 
-    /// Finishes the handshake within [`Limits::handshake`]. The peer is then known by its certificate. The
+    /// Finishes the handshake within [`Limits::handshake_timeout`]. The peer is then known by its certificate. The
     /// future may be dropped, which ends the attempt.
     ///
     /// # Errors
@@ -65,15 +65,15 @@ impl Incoming {
         self,
         admit: impl FnOnce(&Connection) -> Result<(), String>,
     ) -> Result<Connection, TransportError> {
-        let Self { inner, address, limits, link, has_lane, .. } = self;
+        let Self { inner, address, limits, link, has_peer_socket, .. } = self;
         let inner = match inner {
-            Handshake::Begun(begun) => begun,
+            Handshake::Started(connecting) => connecting,
             Handshake::Done(connection) => return Ok(connection),
         };
-        let within = limits.handshake;
-        let done = match timeout(within, Self::handshake(inner, link, &limits, admit)).await {
-            Ok(done) => done.map(|connection| connection.on_lane(has_lane)),
-            Err(_) => Err(format!("it did not finish within {} s", within.as_secs_f64())),
+        let time_limit = limits.handshake_timeout;
+        let done = match timeout(time_limit, Self::handshake(inner, link, &limits, admit)).await {
+            Ok(done) => done.map(|connection| connection.with_peer_socket(has_peer_socket)),
+            Err(_) => Err(format!("it did not finish within {} s", time_limit.as_secs_f64())),
         };
         done.map_err(|reason| {
             tracing::debug!(%address, reason, "a handshake failed");
@@ -85,8 +85,10 @@ impl Incoming {
     /// handshake comes first, so only a process of this run can prolong the wait.
     pub async fn defer(self) {
         match self.inner {
-            Handshake::Begun(begun) => {
-                if let Ok(Ok(connection)) = timeout(self.limits.handshake, async { begun?.await }).await {
+            Handshake::Started(connecting) => {
+                if let Ok(Ok(connection)) =
+                    timeout(self.limits.handshake_timeout, async { connecting?.await }).await
+                {
                     connection.close(DEFERRED, b"not ready");
                 }
             }
@@ -95,14 +97,16 @@ impl Incoming {
     }
 
     async fn handshake(
-        begun: Result<quinn::Connecting, quinn::ConnectionError>,
-        link: Arc<Link>,
+        connecting: Result<quinn::Connecting, quinn::ConnectionError>,
+        link: Arc<EmulatedLink>,
         limits: &Limits,
         admit: impl FnOnce(&Connection) -> Result<(), String>,
     ) -> Result<Connection, String> {
-        let connection = async { begun?.await }.await.map_err(|error| match error {
+        let connection = async { connecting?.await }.await.map_err(|error| match error {
             quinn::ConnectionError::TransportError(error) => match alert(error.code) {
-                Some(number) => format!("{} ({})", objection(number, "the peer's certificate"), error.reason),
+                Some(number) => {
+                    format!("{} ({})", describe_alert(number, "the peer's certificate"), error.reason)
+                }
                 None => error.to_string(),
             },
             other => ConnectionLost::from(other).to_string(),

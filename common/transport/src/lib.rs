@@ -7,10 +7,10 @@
 //!
 //! Nothing here waits for ever. Connecting, resolving, finishing a handshake and shutting down take a
 //! deadline or a limit. Waiting on a stream, or for one, ends with the connection, and a connection whose
-//! peer has vanished ends after [`Limits::idle`].
+//! peer has vanished ends after [`Limits::idle_timeout`].
 //!
 //! A peer that is alive but silent keeps its connection open by keep-alives. The patience of a stream
-//! ([`FrameSender::set_patience`], [`FrameReceiver::set_patience`]) bounds how long a frame may make no
+//! ([`FrameSender::set_stall_timeout`], [`FrameReceiver::set_stall_timeout`]) bounds how long a frame may make no
 //! progress then. A caller that awaits an *answer*, or a stream, must put its own deadline around the wait.
 //! Each method says whether its future may be dropped.
 //!
@@ -49,7 +49,7 @@ mod role;
 mod shared_memory;
 mod tls;
 pub mod tunnel;
-mod turns;
+mod write_queue;
 
 pub use address::{is_local, resolve};
 pub use authority::RunAuthority;
@@ -58,15 +58,15 @@ pub use connection::Connection;
 pub use endpoint::Endpoint;
 pub use error::{ConnectionLost, TransportError};
 pub use frame::{
-    FRAME_VERSION, FrameError, FramePart, FrameReceiver, FrameSender, GAP_MIN, PREFIX_BYTES, SparsePayload,
-    travelling,
+    FRAME_VERSION, FrameError, FramePart, FrameReceiver, FrameSender, GAP_BYTES_MIN, PREFIX_BYTES,
+    SparsePayload, sparse_wire_bytes,
 };
 pub use identity::{IDENTITY_VARIABLE, Identity, IdentityError};
 pub use incoming::Incoming;
 pub use key::{PrivateKey, PublicKey};
 pub use limits::{Limits, LimitsError};
 pub use local::runtime_thread::RuntimeThread;
-pub use meter::Meter;
+pub use meter::ConnectionStats;
 pub use pool::{Pool, PooledFloats, bytes_of};
 pub use priority::Priority;
 pub use role::{Role, RoleError};

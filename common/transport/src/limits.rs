@@ -35,7 +35,7 @@ pub struct Limits {
     pub receive_window: u64,
     /// The receive window of a new connection from a peer on this machine, if it is smaller. It holds until
     /// [`Connection::set_receive_window`](crate::Connection::set_receive_window) is called. Default 64 MiB.
-    pub first_window: u64,
+    pub initial_receive_window: u64,
     /// Bytes written to a connection that the peer has not acknowledged yet. Default 40 MiB, which is two round
     /// trips of 150 ms at 1 Gbit/s. A peer grants credit in eighths of its windows, which on a slow link can be a minute
     /// apart. With less than seven eighths of those, a writer never waits for credit unless the peer stops reading.
@@ -56,9 +56,9 @@ pub struct Limits {
     pub local_mtu: u16,
     /// A connection ends when nothing has come from the peer for this long. Keep-alives are sent at a third
     /// of it. Default 10 s.
-    pub idle: Duration,
+    pub idle_timeout: Duration,
     /// Time for a peer to finish a handshake that it has begun. Default 10 s.
-    pub handshake: Duration,
+    pub handshake_timeout: Duration,
     /// The congestion controller for peers on other machines.
     pub congestion_control: CongestionControl,
 }
@@ -72,15 +72,15 @@ impl Default for Limits {
             stream_window: 48 * MIB,
             local_stream_window: 16 * MIB,
             receive_window: 64 * MIB,
-            first_window: 64 * MIB,
+            initial_receive_window: 64 * MIB,
             send_window: 40 * MIB,
             window_when_full: None,
             window_memory: 16 * 1024 * MIB,
             socket_buffer: 4 * 1024 * 1024,
             mtu: 6_500,
             local_mtu: 65_400,
-            idle: Duration::from_secs(10),
-            handshake: Duration::from_secs(10),
+            idle_timeout: Duration::from_secs(10),
+            handshake_timeout: Duration::from_secs(10),
             congestion_control: CongestionControl::default(),
         }
     }
@@ -114,16 +114,16 @@ pub enum LimitsError {
         connection: u64,
     },
     /// A value is out of its range.
-    #[error("{name} is {found}, but must be from {least} to {most}")]
+    #[error("{name} is {found}, but must be from {min} to {max}")]
     Range {
         /// The field.
         name: &'static str,
         /// What it is.
         found: u64,
         /// The least it may be.
-        least: u64,
+        min: u64,
         /// The most it may be.
-        most: u64,
+        max: u64,
     },
 }
 
@@ -144,8 +144,8 @@ impl Limits {
         in_range("send_window", self.send_window, WINDOW_MIN, VARINT_MAX)?;
         in_range("mtu", self.mtu.into(), MTU_MIN.into(), MTU_MAX.into())?;
         in_range("local_mtu", self.local_mtu.into(), MTU_MIN.into(), LOCAL_MTU_MAX.into())?;
-        in_range("idle in milliseconds", milliseconds(self.idle), 100, 3_600_000)?;
-        in_range("handshake in milliseconds", milliseconds(self.handshake), 100, 3_600_000)?;
+        in_range("idle in milliseconds", milliseconds(self.idle_timeout), 100, 3_600_000)?;
+        in_range("handshake in milliseconds", milliseconds(self.handshake_timeout), 100, 3_600_000)?;
         if self.stream_window > self.receive_window {
             return Err(LimitsError::StreamWindow {
                 stream: self.stream_window,
@@ -167,11 +167,11 @@ impl Limits {
     }
 }
 
-fn in_range(name: &'static str, found: u64, least: u64, most: u64) -> Result<(), LimitsError> {
-    if (least..=most).contains(&found) {
+fn in_range(name: &'static str, found: u64, min: u64, max: u64) -> Result<(), LimitsError> {
+    if (min..=max).contains(&found) {
         return Ok(());
     }
-    Err(LimitsError::Range { name, found, least, most })
+    Err(LimitsError::Range { name, found, min, max })
 }
 
 #[cfg(test)]
@@ -179,7 +179,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_default_holds_and_each_contradiction_is_named() {
+    fn default_is_valid_and_invalid_limits_are_reported() {
         Limits::default().check().unwrap();
         let cases = [
             (Limits { connections: 0, ..Limits::default() }, "connections is 0, but must be from 1"),
@@ -199,7 +199,7 @@ mod tests {
             (Limits { stream_window: 128 * MIB, ..Limits::default() }, "larger than receive_window"),
             (Limits { send_window: 0, ..Limits::default() }, "send_window is 0"),
             (Limits { receive_window: u64::MAX, ..Limits::default() }, "receive_window is"),
-            (Limits { idle: Duration::ZERO, ..Limits::default() }, "idle in milliseconds is 0"),
+            (Limits { idle_timeout: Duration::ZERO, ..Limits::default() }, "idle in milliseconds is 0"),
         ];
         for (limits, expected) in cases {
             let text = limits.check().unwrap_err().to_string();

@@ -6,7 +6,7 @@ use std::time::Duration;
 /// What a connection has carried so far.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Meter {
+pub struct ConnectionStats {
     /// Bytes of UDP payload sent: everything, with headers, acknowledgements, retransmissions and the
     /// handshake. What goes through shared memory instead counts too.
     pub wire_sent: u64,
@@ -36,7 +36,7 @@ pub struct Meter {
 
 /// What the streams of a connection count.
 #[derive(Debug, Default)]
-pub(crate) struct Counters {
+pub(crate) struct FrameCounters {
     pub(crate) payload_sent: AtomicU64,
     pub(crate) payload_received: AtomicU64,
     /// Bytes of payload that have arrived, counted while a frame is still being read.

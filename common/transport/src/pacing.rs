@@ -1,6 +1,6 @@
 //! Lets a process send and receive no faster than a link of a given rate would.
 //!
-//! All connections of an endpoint share one [`Link`], which has one [`Pacer`] per direction. So the rate is
+//! All connections of an endpoint share one [`EmulatedLink`], which has one [`Pacer`] per direction. So the rate is
 //! that of the process and not of a peer. A sender hands quinn each piece of a frame when the link would have
 //! carried it. A reader gets each piece when the link would have delivered it. The bytes are unchanged, only
 //! later.
@@ -18,15 +18,15 @@ use crate::role::Role;
 pub(crate) const PIECE_BYTES: usize = 16 * 1024;
 /// A sender hands over a piece in slices that take this long, but of at least a packet. The receiver's link then carries
 /// the start of a piece while the sender's carries its end, as on a real network.
-const SLICE: Duration = Duration::from_millis(1);
+const SLICE_DURATION: Duration = Duration::from_millis(1);
 const SLICE_BYTES_MIN: usize = 1200;
 /// How much time an idle link may make up for. Timers are up to 1 ms late, or more on a busy machine. Without
 /// this, that time would be lost at every piece, and a fast link would be slower than its rate.
-const BURST: Duration = Duration::from_millis(2);
+const BURST_DURATION: Duration = Duration::from_millis(2);
 
 /// The emulated link of one endpoint.
 #[derive(Debug, Default)]
-pub(crate) struct Link {
+pub(crate) struct EmulatedLink {
     /// What the process sends.
     pub(crate) up: Pacer,
     /// What it receives.
@@ -36,14 +36,14 @@ pub(crate) struct Link {
     is_server: bool,
 }
 
-impl Link {
+impl EmulatedLink {
     pub(crate) fn shared(own: Role) -> Arc<Self> {
         Arc::new(Self { is_server: matches!(own, Role::Server(_)), ..Self::default() })
     }
 
     /// The link to this peer. That of a server carries only the workers' traffic, so that evaluation does not slow
     /// training down.
-    pub(crate) fn toward(self: Arc<Self>, peer: Role) -> Arc<Self> {
+    pub(crate) fn for_peer(self: Arc<Self>, peer: Role) -> Arc<Self> {
         if self.is_server && !matches!(peer, Role::Worker(_)) { Arc::default() } else { self }
     }
 
@@ -61,7 +61,7 @@ impl Link {
     }
 }
 
-/// One direction of a link: a token bucket that fills at the rate up to [`BURST`], and from which bytes are
+/// One direction of a link: a token bucket that fills at the rate up to [`BURST_DURATION`], and from which bytes are
 /// taken in advance.
 ///
 /// It is kept as the time at which the link will have carried all that was taken. Each taker moves that time
@@ -71,13 +71,13 @@ pub(crate) struct Pacer {
     /// 0 is no rate.
     bits_per_s: AtomicU64,
     /// Nanoseconds since `origin`.
-    free_at: AtomicU64,
+    free_at_ns: AtomicU64,
     origin: Instant,
 }
 
 impl Default for Pacer {
     fn default() -> Self {
-        Self { bits_per_s: AtomicU64::new(0), free_at: AtomicU64::new(0), origin: Instant::now() }
+        Self { bits_per_s: AtomicU64::new(0), free_at_ns: AtomicU64::new(0), origin: Instant::now() }
     }
 }
 
@@ -93,13 +93,13 @@ impl Pacer {
     }
 
     /// How many of `bytes` may pass at a time: all, if there is no rate.
-    pub(crate) fn piece(&self, bytes: usize) -> usize {
+    pub(crate) fn piece_bytes(&self, bytes: usize) -> usize {
         if self.has_rate() { bytes.min(PIECE_BYTES) } else { bytes }
     }
 
-    /// The bytes in a [`SLICE`].
+    /// The bytes in a [`SLICE_DURATION`].
     pub(crate) fn slice_bytes(&self) -> usize {
-        let bits = self.bits_per_s.load(Ordering::Relaxed) as f64 * SLICE.as_secs_f64();
+        let bits = self.bits_per_s.load(Ordering::Relaxed) as f64 * SLICE_DURATION.as_secs_f64();
         (bits as usize / 8).max(SLICE_BYTES_MIN)
     }
 
@@ -111,24 +111,24 @@ impl Pacer {
 
     /// Takes these bytes, and returns until when the taker must wait; `None` is not at all. If a wait is
     /// given up, the bytes stay taken, and the next taker waits for them.
-    pub(crate) fn take(&self, bytes: usize) -> Option<Instant> {
+    pub(crate) fn reserve(&self, bytes: usize) -> Option<Instant> {
         let bits_per_s = self.bits_per_s.load(Ordering::Relaxed);
         if bits_per_s == 0 {
             return None;
         }
         let now = nanoseconds(self.origin.elapsed());
-        let carried = self.carry(now, bytes, bits_per_s);
-        (carried > now).then(|| self.origin + Duration::from_nanos(carried))
+        let done_at_ns = self.reserve_at(now, bytes, bits_per_s);
+        (done_at_ns > now).then(|| self.origin + Duration::from_nanos(done_at_ns))
     }
 
     /// Takes these bytes, and returns when the link will have carried all that was taken.
-    fn carry(&self, now: u64, bytes: usize, bits_per_s: u64) -> u64 {
-        let takes = u128::from(bytes as u64) * 8 * 1_000_000_000 / u128::from(bits_per_s);
-        let takes = u64::try_from(takes).unwrap_or(u64::MAX);
-        let since = now.saturating_sub(nanoseconds(BURST));
-        let after = |free_at: u64| free_at.max(since).saturating_add(takes);
+    fn reserve_at(&self, now: u64, bytes: usize, bits_per_s: u64) -> u64 {
+        let duration_ns = u128::from(bytes as u64) * 8 * 1_000_000_000 / u128::from(bits_per_s);
+        let duration_ns = u64::try_from(duration_ns).unwrap_or(u64::MAX);
+        let since = now.saturating_sub(nanoseconds(BURST_DURATION));
+        let after = |free_at: u64| free_at.max(since).saturating_add(duration_ns);
         // Nothing else is read through this number, so relaxed ordering is enough.
-        let before = self.free_at.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |at| Some(after(at)));
+        let before = self.free_at_ns.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |at| Some(after(at)));
         before.map_or(now, after)
     }
 }
@@ -146,50 +146,50 @@ mod tests {
     const RATE: u64 = 100_000_000;
 
     #[test]
-    fn without_a_rate_nothing_waits_and_nothing_is_cut() {
+    fn unlimited_link_neither_waits_nor_splits() {
         let pacer = Pacer::default();
         assert!(!pacer.has_rate());
-        assert_eq!((pacer.take(1 << 30), pacer.piece(1 << 30)), (None, 1 << 30));
+        assert_eq!((pacer.reserve(1 << 30), pacer.piece_bytes(1 << 30)), (None, 1 << 30));
         pacer.set_rate(Some(LinkRate(RATE)));
-        assert_eq!((pacer.piece(1 << 30), pacer.piece(10)), (PIECE_BYTES, 10));
-        assert!(pacer.take(1 << 20).is_some());
+        assert_eq!((pacer.piece_bytes(1 << 30), pacer.piece_bytes(10)), (PIECE_BYTES, 10));
+        assert!(pacer.reserve(1 << 20).is_some());
         pacer.set_rate(None);
-        assert_eq!(pacer.take(1 << 30), None);
+        assert_eq!(pacer.reserve(1 << 30), None);
     }
 
     #[test]
-    fn bytes_take_their_time_in_any_pieces() {
+    fn transfer_time_is_independent_of_piece_size() {
         for piece in [1, 1_000, 12_500, 1_250_000] {
             let pacer = Pacer::default();
-            let last = (0..1_250_000 / piece).map(|_| pacer.carry(0, piece, RATE)).last();
+            let last = (0..1_250_000 / piece).map(|_| pacer.reserve_at(0, piece, RATE)).last();
             assert_eq!(last, Some(100 * MS), "in pieces of {piece}");
         }
     }
 
     #[test]
-    fn takers_wait_in_the_order_in_which_they_came() {
+    fn reservations_are_served_in_order() {
         let pacer = Pacer::default();
-        let taken: Vec<u64> = (0..4).map(|_| pacer.carry(0, 12_500, RATE)).collect();
+        let taken: Vec<u64> = (0..4).map(|_| pacer.reserve_at(0, 12_500, RATE)).collect();
         assert_eq!(taken, [MS, 2 * MS, 3 * MS, 4 * MS]);
     }
 
     #[test]
-    fn an_idle_link_makes_up_for_two_milliseconds_and_no_more() {
+    fn idle_link_bursts_at_most_two_milliseconds() {
         let pacer = Pacer::default();
-        assert_eq!(pacer.carry(50 * MS, 12_500, RATE), 49 * MS); // no wait
-        assert_eq!(pacer.carry(50 * MS, 12_500, RATE), 50 * MS);
-        assert_eq!(pacer.carry(50 * MS, 12_500, RATE), 51 * MS); // the burst is used up
+        assert_eq!(pacer.reserve_at(50 * MS, 12_500, RATE), 49 * MS); // no wait
+        assert_eq!(pacer.reserve_at(50 * MS, 12_500, RATE), 50 * MS);
+        assert_eq!(pacer.reserve_at(50 * MS, 12_500, RATE), 51 * MS); // the burst is used up
         // A taker that woke 1.5 ms late finds that the link has gone on meanwhile.
-        assert_eq!(pacer.carry(52 * MS + MS / 2, 12_500, RATE), 52 * MS);
-        assert_eq!(pacer.carry(1_000 * MS, 25_000, RATE), 1_000 * MS);
+        assert_eq!(pacer.reserve_at(52 * MS + MS / 2, 12_500, RATE), 52 * MS);
+        assert_eq!(pacer.reserve_at(1_000 * MS, 25_000, RATE), 1_000 * MS);
     }
 
     #[test]
-    fn absurd_numbers_do_not_wrap() {
+    fn extreme_values_do_not_overflow() {
         let pacer = Pacer::default();
         pacer.set_rate(Some(LinkRate(0)));
         assert!(pacer.has_rate());
-        assert_eq!(pacer.carry(0, usize::MAX, 1), u64::MAX);
-        assert_eq!(pacer.carry(0, usize::MAX, 1), u64::MAX);
+        assert_eq!(pacer.reserve_at(0, usize::MAX, 1), u64::MAX);
+        assert_eq!(pacer.reserve_at(0, usize::MAX, 1), u64::MAX);
     }
 }

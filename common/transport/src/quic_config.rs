@@ -31,11 +31,11 @@ const INITIAL_RTT: Duration = Duration::from_millis(33);
 /// A connecting process that has heard nothing for this long sends a packet. A peer that has been restarted
 /// answers then that it does not know the connection. With a quarter of this time a thousand workers that wait
 /// on one machine kept its cores busy.
-const SIGN_OF_LIFE: Duration = Duration::from_secs(1);
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(1);
 /// Packets within this machine that are acknowledged together. Within [`LOCAL_ACK_DELAY`] there mostly is an
 /// answer that acknowledges them by the way, and nobody is woken for nothing. One packet more than this may
 /// be sent at once from the beginning, so that no sender waits for that delay.
-const LOCAL_UNACKNOWLEDGED: u32 = 20;
+const LOCAL_ACK_THRESHOLD: u32 = 20;
 /// How long an acknowledgement within this machine may be late. QUIC's default is the same (RFC 9000, section
 /// 18.2). 2 ms set a timer and woke a thread in each step, and took 2 % more processor time.
 const LOCAL_ACK_DELAY: Duration = Duration::from_millis(25);
@@ -49,11 +49,11 @@ pub(crate) const SHUTTING_DOWN: &[u8] = b"the process is shutting down";
 
 /// Where a peer is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Path {
+pub(crate) enum PathKind {
     /// On this machine.
     Local,
     /// Anywhere else.
-    Far,
+    Remote,
     /// At the other end of a tunnel.
     Tunnel,
 }
@@ -68,39 +68,44 @@ pub fn endpoint(
     identity: &Identity,
     limits: &Limits,
 ) -> Result<quinn::Endpoint, TransportError> {
-    at(address, identity, limits).map(|(endpoint, _)| endpoint)
+    bind_endpoint(address, identity, limits).map(|(endpoint, _)| endpoint)
 }
 
 /// As [`endpoint`]. Also returns the limits with the socket buffer that the kernel has granted.
-fn at(
+fn bind_endpoint(
     address: SocketAddr,
     identity: &Identity,
     limits: &Limits,
 ) -> Result<(quinn::Endpoint, Limits), TransportError> {
-    let (socket, limits) = bound(address, limits)?;
-    let (config, server) = (endpoint_config(&limits)?, server_config(identity, &limits, Path::Local)?);
-    let socket = one_datagram::of_few(&*runtime()?, socket)
+    let (socket, limits) = bind_socket(address, limits)?;
+    let (config, server) = (endpoint_config(&limits)?, server_config(identity, &limits, PathKind::Local)?);
+    let socket = one_datagram::wrap_socket(&*runtime()?, socket)
         .map_err(|source| TransportError::Bind { address, source })?;
     Ok((assemble(socket, config, server, identity, &limits)?, limits))
 }
 
 /// As [`endpoint`], at any free port, with the limits that were granted. It reaches peers over IPv4 and, if
 /// this machine has it, IPv6.
-pub(crate) fn anywhere(
+pub(crate) fn bind_ephemeral_endpoint(
     identity: &Identity,
     limits: &Limits,
 ) -> Result<(quinn::Endpoint, Limits), TransportError> {
-    match at((Ipv6Addr::UNSPECIFIED, 0).into(), identity, limits) {
-        Err(TransportError::Bind { .. }) => at((Ipv4Addr::UNSPECIFIED, 0).into(), identity, limits),
+    match bind_endpoint((Ipv6Addr::UNSPECIFIED, 0).into(), identity, limits) {
+        Err(TransportError::Bind { .. }) => {
+            bind_endpoint((Ipv4Addr::UNSPECIFIED, 0).into(), identity, limits)
+        }
         done => done,
     }
 }
 
 /// Binds a socket to this address. Returns it with the limits, in which the socket buffer is what the kernel
 /// has granted.
-pub(crate) fn bound(address: SocketAddr, limits: &Limits) -> Result<(UdpSocket, Limits), TransportError> {
+pub(crate) fn bind_socket(
+    address: SocketAddr,
+    limits: &Limits,
+) -> Result<(UdpSocket, Limits), TransportError> {
     let bind = || -> io::Result<(UdpSocket, Limits)> {
-        let (socket, socket_buffer) = unbound(address, limits)?;
+        let (socket, socket_buffer) = new_socket(address, limits)?;
         socket.bind(&SockAddr::from(address))?;
         Ok((socket.into(), Limits { socket_buffer, ..limits.clone() }))
     };
@@ -127,14 +132,14 @@ pub(crate) fn with_socket(
 ///
 /// # Errors
 /// When the limits contradict each other, the socket has no address, or there is no tokio runtime.
-pub fn over(
+pub fn with_abstract_socket(
     socket: Arc<dyn AsyncUdpSocket>,
     config: EndpointConfig,
     identity: &Identity,
     limits: &Limits,
 ) -> Result<quinn::Endpoint, TransportError> {
     limits.check()?;
-    assemble(socket, config, server_config(identity, limits, Path::Local)?, identity, limits)
+    assemble(socket, config, server_config(identity, limits, PathKind::Local)?, identity, limits)
 }
 
 fn assemble(
@@ -146,7 +151,7 @@ fn assemble(
 ) -> Result<quinn::Endpoint, TransportError> {
     let mut endpoint = quinn::Endpoint::new_with_abstract_socket(config, Some(server), socket, runtime()?)
         .map_err(TransportError::Socket)?;
-    endpoint.set_default_client_config(client_config(identity, limits, Path::Local, Service::Training)?);
+    endpoint.set_default_client_config(client_config(identity, limits, PathKind::Local, Service::Training)?);
     Ok(endpoint)
 }
 
@@ -179,11 +184,11 @@ pub(crate) fn resetting_config(
 pub(crate) fn server_config(
     identity: &Identity,
     limits: &Limits,
-    path: Path,
+    path: PathKind,
 ) -> Result<ServerConfig, TransportError> {
     let mut config = ServerConfig::with_crypto(Arc::new(tls::server(identity)?));
     config
-        .transport_config(Arc::new(transport_config(limits, limits.idle / 3, path)?))
+        .transport_config(Arc::new(transport_config(limits, limits.idle_timeout / 3, path)?))
         .max_incoming(limits.incoming)
         .incoming_buffer_size(INCOMING_BUFFER)
         .incoming_buffer_size_total(INCOMING_BUFFER.saturating_mul(limits.incoming as u64));
@@ -194,11 +199,11 @@ pub(crate) fn server_config(
 pub(crate) fn client_config(
     identity: &Identity,
     limits: &Limits,
-    path: Path,
+    path: PathKind,
     service: Service,
 ) -> Result<ClientConfig, TransportError> {
     let mut config = ClientConfig::new(Arc::new(tls::client(identity, service)?));
-    let keep_alive = SIGN_OF_LIFE.min(limits.idle / 3);
+    let keep_alive = KEEP_ALIVE_INTERVAL.min(limits.idle_timeout / 3);
     config.transport_config(Arc::new(transport_config(limits, keep_alive, path)?));
     Ok(config)
 }
@@ -206,7 +211,7 @@ pub(crate) fn client_config(
 fn transport_config(
     limits: &Limits,
     keep_alive: Duration,
-    path: Path,
+    path: PathKind,
 ) -> Result<TransportConfig, TransportError> {
     // Quinn sends batches of 10 datagrams, and 10 times the MTU must stay below 65,507 bytes (`Limits` checks
     // it). Within a machine one datagram may be as large as such a batch, and each is sent by itself. That is
@@ -217,41 +222,45 @@ fn transport_config(
         // Within a machine the largest datagrams hardly ever fail, so they are tried first. Quinn does so if
         // half of the range that is left is below the minimum change. Otherwise it would search in a dozen
         // steps, each with tens of thousands of bytes of padding, which the peer reads one by one.
-        Path::Local => mtu.upper_bound(limits.local_mtu).minimum_change((limits.local_mtu - MTU_MIN) / 2 + 1),
-        Path::Far | Path::Tunnel => mtu.upper_bound(limits.mtu),
+        PathKind::Local => {
+            mtu.upper_bound(limits.local_mtu).minimum_change((limits.local_mtu - MTU_MIN) / 2 + 1)
+        }
+        PathKind::Remote | PathKind::Tunnel => mtu.upper_bound(limits.mtu),
     };
     // Within a machine packets are lost only if a socket's buffer is full. So no window is larger than that.
-    let (held, stream_window) = match path {
-        Path::Local => (
+    let (window_max, stream_window) = match path {
+        PathKind::Local => (
             (limits.socket_buffer as u64).max(WINDOW_MIN),
             limits.stream_window.min(limits.local_stream_window),
         ),
-        Path::Far | Path::Tunnel => (u64::MAX, limits.stream_window),
+        PathKind::Remote | PathKind::Tunnel => (u64::MAX, limits.stream_window),
     };
     let mut config = TransportConfig::default();
     config
-        .enable_segmentation_offload(path == Path::Far)
+        .enable_segmentation_offload(path == PathKind::Remote)
         .mtu_discovery_config(Some(mtu))
-        .stream_receive_window(varint(stream_window.min(held))?)
-        .receive_window(varint(limits.receive_window.min(held))?)
+        .stream_receive_window(varint(stream_window.min(window_max))?)
+        .receive_window(varint(limits.receive_window.min(window_max))?)
         .send_window(limits.send_window)
         .max_concurrent_bidi_streams(limits.streams.into())
         .max_concurrent_uni_streams(ONE_WAY_STREAMS.into())
         .datagram_receive_buffer_size(None)
-        .max_idle_timeout(Some(IdleTimeout::try_from(limits.idle).map_err(TransportError::tls)?))
+        .max_idle_timeout(Some(IdleTimeout::try_from(limits.idle_timeout).map_err(TransportError::tls)?))
         .keep_alive_interval(Some(keep_alive))
         .initial_rtt(INITIAL_RTT);
     config.congestion_controller_factory(limits.congestion_control.factory());
-    if path == Path::Tunnel {
+    if path == PathKind::Tunnel {
         // A tunnel carries datagrams of any size.
         config.initial_mtu(limits.mtu).min_mtu(limits.mtu).mtu_discovery_config(None);
     }
-    if path == Path::Local {
+    if path == PathKind::Local {
         let mut cubic = CubicConfig::default();
-        cubic.initial_window(u64::from(limits.local_mtu) * u64::from(LOCAL_UNACKNOWLEDGED + 1));
-        let mut seldom = AckFrequencyConfig::default();
-        seldom.ack_eliciting_threshold(LOCAL_UNACKNOWLEDGED.into()).max_ack_delay(Some(LOCAL_ACK_DELAY));
-        config.ack_frequency_config(Some(seldom)).congestion_controller_factory(Arc::new(cubic));
+        cubic.initial_window(u64::from(limits.local_mtu) * u64::from(LOCAL_ACK_THRESHOLD + 1));
+        let mut ack_frequency = AckFrequencyConfig::default();
+        ack_frequency
+            .ack_eliciting_threshold(LOCAL_ACK_THRESHOLD.into())
+            .max_ack_delay(Some(LOCAL_ACK_DELAY));
+        config.ack_frequency_config(Some(ack_frequency)).congestion_controller_factory(Arc::new(cubic));
     }
     Ok(config)
 }
@@ -262,16 +271,16 @@ fn varint(value: u64) -> Result<VarInt, TransportError> {
 
 /// Makes a second socket at an address of this process, which gets what this peer sends. The kernel allows
 /// that only if both sockets ask for it. The first one asks only while this runs, for some microseconds.
-pub(crate) fn connected(
-    beside: &UdpSocket,
+pub(crate) fn connect_peer_socket(
+    main_socket: &UdpSocket,
     own: SocketAddr,
     peer: SocketAddr,
     limits: &Limits,
 ) -> io::Result<UdpSocket> {
-    let ((socket, _), beside) = (unbound(own, limits)?, SockRef::from(beside));
-    beside.set_reuse_address(true)?;
+    let ((socket, _), main_socket) = (new_socket(own, limits)?, SockRef::from(main_socket));
+    main_socket.set_reuse_address(true)?;
     let bound = socket.set_reuse_address(true).and_then(|()| socket.bind(&SockAddr::from(own)));
-    beside.set_reuse_address(false)?;
+    main_socket.set_reuse_address(false)?;
     bound?;
     socket.connect(&SockAddr::from(peer))?;
     let socket = UdpSocket::from(socket);
@@ -281,15 +290,15 @@ pub(crate) fn connected(
     Ok(socket)
 }
 
-/// From now on a socket from [`connected`] gets nothing, and the endpoint's own gets what this peer sends.
+/// From now on a socket from [`connect_peer_socket`] gets nothing, and the endpoint's own gets what this peer sends.
 /// The socket is connected to its own address, from which nobody sends.
-pub(crate) fn turn_away(socket: &UdpSocket) -> io::Result<()> {
+pub(crate) fn disconnect_peer_socket(socket: &UdpSocket) -> io::Result<()> {
     socket.connect(socket.local_addr()?)
 }
 
 /// Makes a UDP socket for addresses like this one. Also returns how many bytes of received datagrams it
 /// holds: the kernel may grant only a part of the buffers asked for.
-fn unbound(address: SocketAddr, limits: &Limits) -> io::Result<(Socket, usize)> {
+fn new_socket(address: SocketAddr, limits: &Limits) -> io::Result<(Socket, usize)> {
     let socket = Socket::new(Domain::for_address(address), Type::DGRAM, Some(Protocol::UDP))?;
     if address.is_ipv6() && (address.ip().is_unspecified() || address.ip().to_canonical().is_ipv4()) {
         // [::] means every address of the machine, also those of IPv4.
@@ -299,8 +308,8 @@ fn unbound(address: SocketAddr, limits: &Limits) -> io::Result<(Socket, usize)> 
     let buffers = socket.set_recv_buffer_size(asked).and_then(|()| socket.set_send_buffer_size(asked));
     // Linux reports twice as many bytes as it grants. The other half is for its own notes on each datagram
     // (socket(7)).
-    let said = if cfg!(target_os = "linux") { 2 } else { 1 };
-    let granted = |size: io::Result<usize>| size.map_or(asked, |size| size / said);
+    let report_factor = if cfg!(target_os = "linux") { 2 } else { 1 };
+    let granted = |size: io::Result<usize>| size.map_or(asked, |size| size / report_factor);
     let (receive, send) = (granted(socket.recv_buffer_size()), granted(socket.send_buffer_size()));
     if buffers.is_err() || receive.min(send) < asked {
         tracing::debug!(%address, asked, receive, send, "the kernel gave smaller socket buffers than asked for");

@@ -21,8 +21,8 @@ use crate::identity::Identity;
 /// The keys of all endpoints that listen at one port.
 #[derive(Debug)]
 pub(crate) struct ResetKeys {
-    tokens: Arc<hmac::Key>,
-    ids: u64,
+    token_key: Arc<hmac::Key>,
+    connection_id_key: u64,
     /// Tells this process from an earlier one.
     process: u16,
     endpoints: AtomicU16,
@@ -34,8 +34,10 @@ impl ResetKeys {
         let derived = |label: &str| hmac::sign(&secret, format!("windlass {label} {port}").as_bytes());
         let ids = derived("connection ids");
         Self {
-            tokens: Arc::new(hmac::Key::new(hmac::HMAC_SHA256, derived("stateless reset").as_ref())),
-            ids: u64::from_le_bytes(ids.as_ref()[..8].try_into().expect("a hash of 32 bytes has 8")),
+            token_key: Arc::new(hmac::Key::new(hmac::HMAC_SHA256, derived("stateless reset").as_ref())),
+            connection_id_key: u64::from_le_bytes(
+                ids.as_ref()[..8].try_into().expect("a hash of 32 bytes has 8"),
+            ),
             process: RandomState::new().hash_one(port) as u16,
             endpoints: AtomicU16::new(0),
         }
@@ -43,39 +45,41 @@ impl ResetKeys {
 
     /// Configures one more endpoint.
     pub(crate) fn configure(&self, mut config: EndpointConfig) -> EndpointConfig {
-        let (key, mark) = (self.ids, self.next_mark());
-        config.reset_key(self.tokens.clone()).cid_generator(move || Box::new(MarkedIds::new(key, mark)));
+        let (key, mark) = (self.connection_id_key, self.next_mark());
+        config
+            .reset_key(self.token_key.clone())
+            .cid_generator(move || Box::new(MarkedIdGenerator::new(key, mark)));
         config
     }
 
-    fn next_mark(&self) -> Mark {
+    fn next_mark(&self) -> EndpointMark {
         [self.process, self.endpoints.fetch_add(1, Ordering::Relaxed)].map(u16::to_le_bytes)
     }
 }
 
 /// The process, and the endpoint within it.
-type Mark = [[u8; 2]; 2];
+type EndpointMark = [[u8; 2]; 2];
 
 /// Connection ids that begin with the mark of their endpoint.
-struct MarkedIds {
-    mark: Mark,
+struct MarkedIdGenerator {
+    mark: EndpointMark,
     rest: HashedConnectionIdGenerator,
 }
 
-impl MarkedIds {
-    fn new(key: u64, mark: Mark) -> Self {
+impl MarkedIdGenerator {
+    fn new(key: u64, mark: EndpointMark) -> Self {
         Self { mark, rest: HashedConnectionIdGenerator::from_key(key) }
     }
 }
 
-impl ConnectionIdGenerator for MarkedIds {
+impl ConnectionIdGenerator for MarkedIdGenerator {
     fn generate_cid(&mut self) -> ConnectionId {
         ConnectionId::new(&[self.mark.as_flattened(), &self.rest.generate_cid()].concat())
     }
 
     /// Quinn resets an unknown connection only if this accepts its id.
     fn validate(&self, id: &ConnectionId) -> Result<(), InvalidCid> {
-        let (mark, rest) = id.split_at(size_of::<Mark>().min(id.len()));
+        let (mark, rest) = id.split_at(size_of::<EndpointMark>().min(id.len()));
         let is_of_sibling = mark.starts_with(&self.mark[0]) && mark != self.mark.as_flattened();
         if is_of_sibling || id.len() != self.cid_len() {
             return Err(InvalidCid);
@@ -84,7 +88,7 @@ impl ConnectionIdGenerator for MarkedIds {
     }
 
     fn cid_len(&self) -> usize {
-        size_of::<Mark>() + self.rest.cid_len()
+        size_of::<EndpointMark>() + self.rest.cid_len()
     }
 
     fn cid_lifetime(&self) -> Option<Duration> {
@@ -103,14 +107,14 @@ mod tests {
     fn an_endpoint_resets_the_connections_of_an_earlier_process_but_not_those_of_its_siblings() {
         let identity = RunAuthority::new("run").unwrap().issue(Role::Server(ServerId(0))).unwrap();
         let process = |process, port| ResetKeys { process, ..ResetKeys::new(&identity, port) };
-        let endpoint = |keys: &ResetKeys| MarkedIds::new(keys.ids, keys.next_mark());
+        let endpoint = |keys: &ResetKeys| MarkedIdGenerator::new(keys.connection_id_key, keys.next_mark());
         let (first, restarted, elsewhere) = (process(1, 7171), process(2, 7171), process(3, 7172));
         let (mut own, sibling) = (endpoint(&first), endpoint(&first));
         let id = own.generate_cid();
         let resets =
             [own, sibling, endpoint(&restarted), endpoint(&elsewhere)].map(|ids| ids.validate(&id).is_ok());
         assert_eq!(resets, [true, false, true, false]);
-        let token = |keys: &ResetKeys| hmac::sign(&keys.tokens, &id).as_ref().to_vec();
+        let token = |keys: &ResetKeys| hmac::sign(&keys.token_key, &id).as_ref().to_vec();
         assert!(token(&first) == token(&restarted) && token(&first) != token(&elsewhere));
     }
 }

@@ -34,7 +34,7 @@ impl Role {
     }
 
     /// The role that a certificate's DNS name stands for, or none.
-    pub(crate) fn of_dns_name(name: &str) -> Option<Self> {
+    pub(crate) fn from_dns_name(name: &str) -> Option<Self> {
         name.strip_suffix(DOMAIN)?.parse().ok()
     }
 }
@@ -74,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_role_has_one_text_and_one_name() {
+    fn role_round_trips_through_text_and_dns_name() {
         for (role, text) in [
             (Role::Server(ServerId(0)), "server-0"),
             (Role::Worker(WorkerId(4_294_967_295)), "worker-4294967295"),
@@ -82,7 +82,7 @@ mod tests {
         ] {
             assert_eq!(role.to_string(), text);
             assert_eq!(text.parse(), Ok(role));
-            assert_eq!(Role::of_dns_name(&role.dns_name()), Some(role));
+            assert_eq!(Role::from_dns_name(&role.dns_name()), Some(role));
         }
         for text in
             ["", "server", "server-", "server-01", "server-+1", "worker-4294967296", "worker--1", "Observer"]
@@ -90,7 +90,7 @@ mod tests {
             let error = text.parse::<Role>().unwrap_err();
             assert!(error.to_string().contains("use server-N, worker-N or observer"), "{error}");
         }
-        assert_eq!(Role::of_dns_name("server-0.example"), None);
-        assert_eq!(Role::of_dns_name("server-0"), None);
+        assert_eq!(Role::from_dns_name("server-0.example"), None);
+        assert_eq!(Role::from_dns_name("server-0"), None);
     }
 }

@@ -51,10 +51,10 @@ impl ResolvesClientCert for CurrentCertificate {
 /// The accepting side. Sessions are never resumed, since a connection lasts for the run, and each is verified
 /// in full.
 pub(crate) fn server(identity: &Identity) -> Result<QuicServerConfig, TransportError> {
-    QuicServerConfig::try_from(accepting(identity, provider())?).map_err(TransportError::tls)
+    QuicServerConfig::try_from(rustls_server_config(identity, provider())?).map_err(TransportError::tls)
 }
 
-fn accepting(
+fn rustls_server_config(
     identity: &Identity,
     provider: Arc<CryptoProvider>,
 ) -> Result<rustls::ServerConfig, TransportError> {
@@ -75,10 +75,11 @@ fn accepting(
 
 /// The connecting side.
 pub(crate) fn client(identity: &Identity, service: Service) -> Result<QuicClientConfig, TransportError> {
-    QuicClientConfig::try_from(connecting(identity, service, provider())?).map_err(TransportError::tls)
+    QuicClientConfig::try_from(rustls_client_config(identity, service, provider())?)
+        .map_err(TransportError::tls)
 }
 
-fn connecting(
+fn rustls_client_config(
     identity: &Identity,
     service: Service,
     provider: Arc<CryptoProvider>,
@@ -114,7 +115,7 @@ mod tests {
     use crate::{Role, RunAuthority};
 
     /// Passes on what one side has to say, up to its next keys, until it has no more.
-    fn tell(from: &mut Connection, to: &mut Connection) {
+    fn forward_handshake(from: &mut Connection, to: &mut Connection) {
         loop {
             let mut bytes = Vec::new();
             let has_new_keys = from.write_hs(&mut bytes).is_some();
@@ -126,30 +127,31 @@ mod tests {
     }
 
     /// The cipher suite that a server and a worker agree on when they offer these.
-    fn agreed(server: Arc<CryptoProvider>, worker: Arc<CryptoProvider>) -> Option<CipherSuite> {
+    fn negotiated_suite(server: Arc<CryptoProvider>, worker: Arc<CryptoProvider>) -> Option<CipherSuite> {
         let authority = RunAuthority::new("agreed").unwrap();
         let identity = |role| authority.issue(role).unwrap();
-        let server = accepting(&identity(Role::Server(ServerId(0))), server).unwrap();
-        let worker = connecting(&identity(Role::Worker(WorkerId(0))), Service::Training, worker).unwrap();
+        let server = rustls_server_config(&identity(Role::Server(ServerId(0))), server).unwrap();
+        let worker =
+            rustls_client_config(&identity(Role::Worker(WorkerId(0))), Service::Training, worker).unwrap();
         let name = Role::Server(ServerId(0)).dns_name().try_into().unwrap();
         let mut server: Connection =
             ServerConnection::new(Arc::new(server), Version::V1, vec![]).unwrap().into();
         let mut worker: Connection =
             ClientConnection::new(Arc::new(worker), Version::V1, name, vec![]).unwrap().into();
         while worker.is_handshaking() || server.is_handshaking() {
-            tell(&mut worker, &mut server);
-            tell(&mut server, &mut worker);
+            forward_handshake(&mut worker, &mut server);
+            forward_handshake(&mut server, &mut worker);
         }
         worker.negotiated_cipher_suite().map(|suite| suite.suite())
     }
 
     #[test]
-    fn the_quickest_cipher_that_both_have_is_used() {
+    fn fastest_common_cipher_is_negotiated() {
         let common = || Arc::new(CryptoProvider { cipher_suites: SUITES.into(), ..(*provider()).clone() });
         let quickest = provider().cipher_suites[0].suite();
-        assert_eq!(agreed(provider(), provider()), Some(quickest));
+        assert_eq!(negotiated_suite(provider(), provider()), Some(quickest));
         let aes = Some(CipherSuite::TLS13_AES_128_GCM_SHA256);
-        assert_eq!(agreed(common(), provider()), aes, "a server without instructions for AES");
-        assert_eq!(agreed(provider(), common()), aes, "a worker without them");
+        assert_eq!(negotiated_suite(common(), provider()), aes, "a server without instructions for AES");
+        assert_eq!(negotiated_suite(provider(), common()), aes, "a worker without them");
     }
 }

@@ -38,28 +38,28 @@ const QUEUE_MAX: usize = 512;
 /// A datagram that has waited this long is dropped too, so that a slow link does not delay heartbeats.
 const QUEUE_DELAY_MAX: Duration = Duration::from_millis(500);
 /// The longest pause in a tunnel. QUIC sends a keep-alive well within it.
-const SILENCE_MAX: Duration = Duration::from_secs(8);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// A datagram to be sent, and since when it has waited.
-type Queued = (Instant, Bytes);
+type QueuedDatagram = (Instant, Bytes);
 /// A datagram that has arrived, and its sender.
-type Received = (SocketAddr, Bytes);
+type ReceivedDatagram = (SocketAddr, Bytes);
 
 /// The peer address that stands for a tunnel. It is a unique local IPv6 address (RFC 4193), and is never routed.
-fn address_of(token: u128) -> SocketAddr {
+fn synthetic_address(token: u128) -> SocketAddr {
     (Ipv6Addr::from(0xfd << 120 | token >> 8), 1).into()
 }
 
 fn websocket_config() -> WebSocketConfig {
-    let most = Some(MESSAGE_BYTES_MAX);
-    WebSocketConfig::default().read_buffer_size(32 << 10).max_message_size(most).max_frame_size(most)
+    let limit = Some(MESSAGE_BYTES_MAX);
+    WebSocketConfig::default().read_buffer_size(32 << 10).max_message_size(limit).max_frame_size(limit)
 }
 
 /// Moves datagrams in both directions, until the WebSocket ends or is silent, or `outgoing` is closed.
 async fn relay(
     stream: WebSocketStream<impl AsyncRead + AsyncWrite + Unpin>,
-    outgoing: &mut mpsc::Receiver<Queued>,
-    (peer, incoming): (SocketAddr, &mpsc::Sender<Received>),
+    outgoing: &mut mpsc::Receiver<QueuedDatagram>,
+    (peer, incoming): (SocketAddr, &mpsc::Sender<ReceivedDatagram>),
 ) -> Result<(), Error> {
     let (mut sink, mut messages) = stream.split();
     let sending = async {
@@ -74,7 +74,7 @@ async fn relay(
         Ok(())
     };
     let receiving = async {
-        while let Ok(Some(message)) = tokio::time::timeout(SILENCE_MAX, messages.next()).await {
+        while let Ok(Some(message)) = tokio::time::timeout(IDLE_TIMEOUT, messages.next()).await {
             if let Message::Binary(datagram) = message?
                 && incoming.send((peer, datagram)).await.is_err()
             {

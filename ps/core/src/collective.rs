@@ -16,7 +16,7 @@ use windlass_common::blob::Blob;
 use windlass_common::ids::{Step, WorkerId};
 use windlass_common::plan::Codecs;
 use windlass_common::wire::{
-    CallId, CallWork, Chunk, ChunkResult, OnFinished, Operation, Reject, RowGradients, Signals, Wait,
+    CallId, CallWork, Chunk, ChunkResult, CollectiveOp, OnFinished, Reject, RowGradients, Signals, WaitReason,
 };
 
 pub(crate) use combine::decode;
@@ -30,7 +30,7 @@ const SESSIONS_MAX: usize = 8;
 
 /// Whether a member can still take part in calls.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Presence {
+pub(crate) enum MemberState {
     Present,
     /// It has finished the current training.
     Finished,
@@ -42,7 +42,7 @@ pub(crate) enum Presence {
 
 /// One member's part of a chunk.
 #[derive(Debug)]
-pub(crate) struct Contribution {
+pub(crate) struct ChunkContribution {
     pub(crate) chunk: Chunk,
     /// The decoded elements, possibly followed by other data. Empty if the chunk has none.
     pub(crate) elements: Arc<Vec<f32>>,
@@ -50,10 +50,10 @@ pub(crate) struct Contribution {
     /// The sum that contains its elements, if they came through its node's server.
     pub(crate) partial_sum: Option<PartialSum>,
     pub(crate) sessions: Vec<SessionId>,
-    pub(crate) arrived: Time,
+    pub(crate) arrived_at: Time,
 }
 
-impl Contribution {
+impl ChunkContribution {
     fn bytes(&self) -> usize {
         let summed = self.partial_sum.as_ref().map_or(0, |sum| sum.elements.len() / sum.members.len());
         4 * (self.elements.len() + summed) + self.opaque.len() + RowGradients::bytes(&self.chunk.rows)
@@ -62,12 +62,12 @@ impl Contribution {
 
 /// A chunk that all members have sent, and that is yet to be answered.
 #[derive(Debug)]
-pub(crate) struct Complete(BTreeMap<WorkerId, Contribution>);
+pub(crate) struct CompleteChunk(BTreeMap<WorkerId, ChunkContribution>);
 
-impl Complete {
+impl CompleteChunk {
     /// The work that each member reports, with the call's sequence number.
     pub(crate) fn work(&self) -> impl Iterator<Item = (WorkerId, u64, CallWork)> {
-        let work = |(&worker, own): (&WorkerId, &Contribution)| {
+        let work = |(&worker, own): (&WorkerId, &ChunkContribution)| {
             Some((worker, own.chunk.call.id.sequence, own.chunk.work?))
         };
         self.0.iter().filter_map(work)
@@ -75,23 +75,23 @@ impl Complete {
 
     /// The members' row gradients in order of rank, if the call updates rows.
     pub(crate) fn row_gradients(&self) -> Option<impl Iterator<Item = &[RowGradients]>> {
-        let is_update = self.0.values().next()?.chunk.call.operation == Operation::UpdateRows;
+        let is_update = self.0.values().next()?.chunk.call.operation == CollectiveOp::UpdateRows;
         is_update.then(|| self.0.values().map(|own| &own.chunk.rows[..]))
     }
 }
 
 /// A position in a member's stream of chunks: the call's sequence number and the chunk's index.
-type Position = (u64, u32);
+type ChunkPosition = (u64, u32);
 
 /// The result of a chunk, for all members.
 #[derive(Debug)]
-struct Outcome {
+struct ChunkOutcome {
     result: ChunkResult,
     mean: Blob,
     opaque: Vec<(WorkerId, Blob)>,
 }
 
-impl Outcome {
+impl ChunkOutcome {
     fn bytes(&self) -> u64 {
         (self.mean.len() + self.opaque.iter().map(|(_, bytes)| bytes.len()).sum::<usize>()) as u64
     }
@@ -101,20 +101,20 @@ impl Outcome {
 #[derive(Debug, Default)]
 pub(crate) struct GroupCalls {
     /// The node of each worker, or nothing if contributions are added in order of rank.
-    nodes: Arc<[u32]>,
+    worker_nodes: Arc<[u32]>,
     /// Each member has the results of all its chunks before this position.
-    acknowledged: BTreeMap<WorkerId, Position>,
+    acknowledged: BTreeMap<WorkerId, ChunkPosition>,
     /// The chunks that wait for members, by index.
-    open: BTreeMap<u32, BTreeMap<WorkerId, Contribution>>,
+    open_chunks: BTreeMap<u32, BTreeMap<WorkerId, ChunkContribution>>,
     /// The results that each member has not acknowledged.
-    retained: BTreeMap<WorkerId, BTreeMap<Position, Result<Arc<Outcome>, Reject>>>,
+    retained_results: BTreeMap<WorkerId, BTreeMap<ChunkPosition, Result<Arc<ChunkOutcome>, Reject>>>,
     /// A member that has rejoined since it first took part. No further call can succeed.
-    out_of_step: Option<WorkerId>,
+    desynced_worker: Option<WorkerId>,
 }
 
 impl GroupCalls {
     pub(crate) fn new(nodes: &Arc<[u32]>) -> Self {
-        Self { nodes: Arc::clone(nodes), ..Self::default() }
+        Self { worker_nodes: Arc::clone(nodes), ..Self::default() }
     }
 
     /// Accepts a contribution. A retry of a chunk that is already complete is answered at once.
@@ -124,7 +124,7 @@ impl GroupCalls {
     pub(crate) fn add(
         &mut self,
         worker: WorkerId,
-        contribution: Contribution,
+        contribution: ChunkContribution,
         out: &mut Vec<Effect>,
     ) -> Result<(), Reject> {
         let Chunk { call, index, answered_below, .. } = &contribution.chunk;
@@ -132,68 +132,68 @@ impl GroupCalls {
         if position < self.acknowledge(worker, (call.id.sequence, *answered_below)) {
             return Ok(());
         }
-        let retained = self.retained.entry(worker).or_default();
+        let retained = self.retained_results.entry(worker).or_default();
         if let Some(outcome) = retained.get(&position) {
-            reply(worker, &contribution, outcome, 0, out);
+            send_outcome(worker, &contribution, outcome, 0, out);
             return Ok(());
         }
-        if let Some(first) = self.open.get_mut(index).and_then(|open| open.get_mut(&worker)) {
+        if let Some(first) = self.open_chunks.get_mut(index).and_then(|open| open.get_mut(&worker)) {
             first.sessions.retain(|session| !contribution.sessions.contains(session));
             first.sessions.extend(contribution.sessions);
             first.sessions.drain(..first.sessions.len().saturating_sub(SESSIONS_MAX));
             return Ok(());
         }
-        let held = self.open.values().filter(|open| open.contains_key(&worker)).count();
+        let held = self.open_chunks.values().filter(|open| open.contains_key(&worker)).count();
         let window = contribution.chunk.window;
         if held + retained.len() >= window as usize {
             let reason = format!("{worker} has more than {window} chunks of a call in flight");
             return Err(Reject::InvalidCall { reason });
         }
-        self.open.entry(*index).or_default().insert(worker, contribution);
+        self.open_chunks.entry(*index).or_default().insert(worker, contribution);
         Ok(())
     }
 
     /// Frees what a member no longer needs. Returns the furthest position that it has acknowledged.
-    fn acknowledge(&mut self, worker: WorkerId, position: Position) -> Position {
+    fn acknowledge(&mut self, worker: WorkerId, position: ChunkPosition) -> ChunkPosition {
         let furthest = self.acknowledged.entry(worker).or_default();
         let is_new_call = position.0 > furthest.0;
         *furthest = position.max(*furthest);
         let furthest = *furthest;
-        self.retained.entry(worker).or_default().retain(|retained, _| *retained >= furthest);
+        self.retained_results.entry(worker).or_default().retain(|retained, _| *retained >= furthest);
         if is_new_call {
             // A call that has failed on another shard leaves chunks behind here.
-            self.drop_open(|of, own| of == worker && own.chunk.call.id.sequence < furthest.0);
+            self.drop_open(|sender, own| sender == worker && own.chunk.call.id.sequence < furthest.0);
         }
         furthest
     }
 
-    fn drop_open(&mut self, is_dropped: impl Fn(WorkerId, &Contribution) -> bool) {
-        self.open.values_mut().for_each(|open| open.retain(|&worker, own| !is_dropped(worker, own)));
-        self.open.retain(|_, open| !open.is_empty());
+    fn drop_open(&mut self, is_dropped: impl Fn(WorkerId, &ChunkContribution) -> bool) {
+        self.open_chunks.values_mut().for_each(|open| open.retain(|&worker, own| !is_dropped(worker, own)));
+        self.open_chunks.retain(|_, open| !open.is_empty());
     }
 
     /// The indices of the chunks that wait for members.
     pub(crate) fn open_indices(&self) -> Vec<u32> {
-        self.open.keys().copied().collect()
+        self.open_chunks.keys().copied().collect()
     }
 
     /// Removes and returns a chunk if it is complete. A chunk that can never succeed is failed for its senders.
     pub(crate) fn take_if_complete(
         &mut self,
         index: u32,
-        presence: impl Fn(WorkerId) -> Presence,
+        presence: impl Fn(WorkerId) -> MemberState,
         out: &mut Vec<Effect>,
-    ) -> Option<Complete> {
+    ) -> Option<CompleteChunk> {
         // A worker that has finished has completed all its calls, so what remains of it is left over from a failed one.
-        let open = self.open.get_mut(&index)?;
-        open.retain(|&worker, _| presence(worker) != Presence::Finished);
+        let open = self.open_chunks.get_mut(&index)?;
+        open.retain(|&worker, _| presence(worker) != MemberState::Finished);
         if open.is_empty() {
-            self.open.remove(&index);
+            self.open_chunks.remove(&index);
         }
-        let verdict = self.verdict(index, self.open.get(&index)?, presence)?;
-        let contributions = self.open.remove(&index)?;
+        let verdict = self.verdict(index, self.open_chunks.get(&index)?, presence)?;
+        let contributions = self.open_chunks.remove(&index)?;
         match verdict {
-            Ok(()) => Some(Complete(contributions)),
+            Ok(()) => Some(CompleteChunk(contributions)),
             Err(reason) => {
                 self.deliver(Time(0), contributions, &Err(reason), out);
                 None
@@ -205,22 +205,22 @@ impl GroupCalls {
     fn verdict(
         &self,
         index: u32,
-        open: &BTreeMap<WorkerId, Contribution>,
-        presence: impl Fn(WorkerId) -> Presence,
+        open: &BTreeMap<WorkerId, ChunkContribution>,
+        presence: impl Fn(WorkerId) -> MemberState,
     ) -> Option<Result<(), Reject>> {
         let call = &open.values().next()?.chunk.call;
         let is_absent = |&worker: &WorkerId| match presence(worker) {
-            Presence::Present => false,
-            Presence::Finished | Presence::Exiting => call.group.on_finished == OnFinished::Fail,
-            Presence::Gone => !open.contains_key(&worker),
+            MemberState::Present => false,
+            MemberState::Finished | MemberState::Exiting => call.group.on_finished == OnFinished::Fail,
+            MemberState::Gone => !open.contains_key(&worker),
         };
         if let Some(worker) = call.group.members.iter().copied().find(is_absent) {
             return Some(Err(Reject::Absent { worker, waiting: format!("and are {}", call.tag) }));
         }
-        if let Some(worker) = self.out_of_step {
+        if let Some(worker) = self.desynced_worker {
             return Some(Err(Reject::OutOfStep { worker, tag: call.tag.clone() }));
         }
-        if missing(open, &presence).next().is_some() {
+        if missing_members(open, &presence).next().is_some() {
             return None;
         }
         // Only chunk 0 fails calls that differ. A member that heard of it from another shard first would move on, and
@@ -232,22 +232,22 @@ impl GroupCalls {
         if open.values().any(|own| own.chunk.call.id != earliest.chunk.call.id) {
             return Some(Err(Reject::OutOfStep { worker: behind, tag: call.tag.clone() }));
         }
-        if let Some(worker) = sum::find_outdated(open, &self.nodes) {
+        if let Some(worker) = sum::find_outdated(open, &self.worker_nodes) {
             return Some(Err(Reject::OutOfStep { worker, tag: call.tag.clone() }));
         }
         Some(mismatch::find(open).map_or(Ok(()), Err))
     }
 
     /// Computes the result of a complete chunk, and sends it to its members.
-    pub(crate) fn answer(
+    pub(crate) fn reduce_and_reply(
         &mut self,
         now: Time,
-        Complete(mut contributions): Complete,
+        CompleteChunk(mut contributions): CompleteChunk,
         codecs: Codecs,
         (signals, steps): (Signals, Option<Step>),
         out: &mut Vec<Effect>,
     ) {
-        let mean = combine::reduce(&mut contributions, &self.nodes, codecs);
+        let mean = combine::reduce(&mut contributions, &self.worker_nodes, codecs);
         let Some(first) = contributions.values().next() else { return };
         let result = ChunkResult {
             call: first.chunk.call.id,
@@ -264,18 +264,18 @@ impl GroupCalls {
             steps,
             held_us: 0,
         };
-        let is_reduced = matches!(first.chunk.call.operation, Operation::Combine { .. });
+        let is_reduced = matches!(first.chunk.call.operation, CollectiveOp::Combine { .. });
         let senders = contributions.iter().filter(|(_, own)| !is_reduced && !own.opaque.is_empty());
         let opaque = senders.map(|(&worker, own)| (worker, own.opaque.clone())).collect();
-        let outcome = Outcome { result, mean: mean.unwrap_or_default(), opaque };
+        let outcome = ChunkOutcome { result, mean: mean.unwrap_or_default(), opaque };
         self.deliver(now, contributions, &Ok(Arc::new(outcome)), out);
     }
 
     fn deliver(
         &mut self,
         now: Time,
-        contributions: BTreeMap<WorkerId, Contribution>,
-        outcome: &Result<Arc<Outcome>, Reject>,
+        contributions: BTreeMap<WorkerId, ChunkContribution>,
+        outcome: &Result<Arc<ChunkOutcome>, Reject>,
         out: &mut Vec<Effect>,
     ) {
         let mut answered = BTreeSet::new();
@@ -283,8 +283,8 @@ impl GroupCalls {
             // A node's server needs only one result for all its workers.
             own.sessions.retain(|&session| answered.insert(session));
             let position = (own.chunk.call.id.sequence, own.chunk.index);
-            self.retained.entry(worker).or_default().insert(position, outcome.clone());
-            reply(worker, &own, outcome, now.0.saturating_sub(own.arrived.0), out);
+            self.retained_results.entry(worker).or_default().insert(position, outcome.clone());
+            send_outcome(worker, &own, outcome, now.0.saturating_sub(own.arrived_at.0), out);
         }
     }
 
@@ -292,19 +292,19 @@ impl GroupCalls {
     pub(crate) fn expire(
         &mut self,
         now: Time,
-        presence: impl Fn(WorkerId) -> Presence,
+        presence: impl Fn(WorkerId) -> MemberState,
         out: &mut Vec<Effect>,
     ) {
-        let timeout = |own: &Contribution| {
-            let after_us = own.chunk.timeout_us.filter(|&us| now.0.saturating_sub(own.arrived.0) >= us)?;
+        let timeout = |own: &ChunkContribution| {
+            let after_us = own.chunk.timeout_us.filter(|&us| now.0.saturating_sub(own.arrived_at.0) >= us)?;
             Some((own.chunk.call.tag.clone(), after_us))
         };
         for index in self.open_indices() {
-            let Some((tag, after_us)) = self.open[&index].values().find_map(timeout) else { continue };
-            let missing = Vec::from_iter(missing(&self.open[&index], &presence));
+            let Some((tag, after_us)) = self.open_chunks[&index].values().find_map(timeout) else { continue };
+            let missing = Vec::from_iter(missing_members(&self.open_chunks[&index], &presence));
             // With no member missing, the chunk waits for the verdict on chunk 0.
             if !missing.is_empty()
-                && let Some(contributions) = self.open.remove(&index)
+                && let Some(contributions) = self.open_chunks.remove(&index)
             {
                 self.deliver(now, contributions, &Err(Reject::TimedOut { missing, tag, after_us }), out);
             }
@@ -313,37 +313,37 @@ impl GroupCalls {
 
     /// Forgets the earlier incarnation of a worker. If that took part and `is_needed` is set, no further call of this
     /// group can succeed: the worker may count its calls from 0 again.
-    pub(crate) fn rejoined(&mut self, worker: WorkerId, is_needed: bool) {
+    pub(crate) fn on_worker_rejoined(&mut self, worker: WorkerId, is_needed: bool) {
         if self.acknowledged.remove(&worker).is_some() && is_needed {
-            self.out_of_step.get_or_insert(worker);
+            self.desynced_worker.get_or_insert(worker);
         }
-        self.retained.remove(&worker);
-        self.drop_open(|of, _| of == worker);
+        self.retained_results.remove(&worker);
+        self.drop_open(|sender, _| sender == worker);
     }
 
     /// Notes that a stream has ended. Its contributions still count.
-    pub(crate) fn closed(&mut self, session: SessionId) {
-        for own in self.open.values_mut().flat_map(BTreeMap::values_mut) {
+    pub(crate) fn on_session_closed(&mut self, session: SessionId) {
+        for own in self.open_chunks.values_mut().flat_map(BTreeMap::values_mut) {
             own.sessions.retain(|known| *known != session);
         }
     }
 
     /// The streams on which chunks wait for their results.
     pub(crate) fn sessions(&self) -> impl Iterator<Item = SessionId> {
-        self.open.values().flat_map(BTreeMap::values).flat_map(|own| own.sessions.iter().copied())
+        self.open_chunks.values().flat_map(BTreeMap::values).flat_map(|own| own.sessions.iter().copied())
     }
 
     /// The members that wait for others, each with its first open chunk and what that waits for.
-    pub(crate) fn waiting(
+    pub(crate) fn waiting_members(
         &self,
-        presence: impl Fn(WorkerId) -> Presence,
-    ) -> BTreeMap<WorkerId, (&Contribution, Wait)> {
+        presence: impl Fn(WorkerId) -> MemberState,
+    ) -> BTreeMap<WorkerId, (&ChunkContribution, WaitReason)> {
         let mut waiting = BTreeMap::new();
-        for open in self.open.values() {
-            let missing: Vec<WorkerId> = missing(open, &presence).collect();
+        for open in self.open_chunks.values() {
+            let missing: Vec<WorkerId> = missing_members(open, &presence).collect();
             // A worker closes its streams when a call fails, and then no longer waits for its other chunks.
             for (&worker, own) in open.iter().filter(|(_, own)| !own.sessions.is_empty()) {
-                let wait = || Wait::Call { tag: own.chunk.call.tag.clone(), missing: missing.clone() };
+                let wait = || WaitReason::Call { tag: own.chunk.call.tag.clone(), missing: missing.clone() };
                 waiting.entry(worker).or_insert_with(|| (own, wait()));
             }
         }
@@ -352,9 +352,9 @@ impl GroupCalls {
 
     /// The bytes of contributions and results that are held.
     pub(crate) fn bytes(&self) -> u64 {
-        let open = self.open.values().flat_map(BTreeMap::values);
-        let open: usize = open.map(Contribution::bytes).sum();
-        let outcomes = self.retained.values().flatten();
+        let open = self.open_chunks.values().flat_map(BTreeMap::values);
+        let open: usize = open.map(ChunkContribution::bytes).sum();
+        let outcomes = self.retained_results.values().flatten();
         let outcomes = outcomes.filter_map(|(position, outcome)| Some((position, outcome.as_ref().ok()?)));
         let outcomes: BTreeMap<_, _> = outcomes.collect();
         open as u64 + outcomes.values().map(|outcome| outcome.bytes()).sum::<u64>()
@@ -362,20 +362,20 @@ impl GroupCalls {
 }
 
 /// The members that a chunk waits for.
-fn missing<'a>(
-    open: &'a BTreeMap<WorkerId, Contribution>,
-    presence: &'a impl Fn(WorkerId) -> Presence,
+fn missing_members<'a>(
+    open: &'a BTreeMap<WorkerId, ChunkContribution>,
+    presence: &'a impl Fn(WorkerId) -> MemberState,
 ) -> impl Iterator<Item = WorkerId> + 'a {
     let members = open.values().next().into_iter().flat_map(|first| &first.chunk.call.group.members);
-    let is_awaited = |worker| matches!(presence(worker), Presence::Present | Presence::Exiting);
+    let is_awaited = |worker| matches!(presence(worker), MemberState::Present | MemberState::Exiting);
     members.copied().filter(move |worker| !open.contains_key(worker) && is_awaited(*worker))
 }
 
 /// Sends an outcome to every stream on which a contribution has arrived.
-fn reply(
+fn send_outcome(
     worker: WorkerId,
-    own: &Contribution,
-    outcome: &Result<Arc<Outcome>, Reject>,
+    own: &ChunkContribution,
+    outcome: &Result<Arc<ChunkOutcome>, Reject>,
     held_us: u64,
     out: &mut Vec<Effect>,
 ) {

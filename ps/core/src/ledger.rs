@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use serde::{Deserialize, Serialize};
 use windlass_common::ids::{Incarnation, MembershipVersion, Sequence, Step, WorkerId};
-use windlass_common::wire::{Clock, Member, Outcome, Reject, Resume};
+use windlass_common::wire::{Member, Outcome, Reject, ResumePoint, WorkerClock};
 
 /// Outcomes remembered per worker beyond those of pushes that may be held at once. A worker repeats only
 /// pushes without an acknowledgement, and it has fewer than this many of those.
@@ -16,7 +16,7 @@ pub const OUTCOMES_MAX: usize = 8;
 
 /// What a checkpoint remembers of one worker. Held pushes belong to no checkpoint.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Row {
+pub struct LedgerRow {
     /// The worker.
     pub worker: WorkerId,
     /// Whether it took part.
@@ -43,7 +43,7 @@ pub enum Admission {
     /// It has been taken before, with this outcome.
     Settled(Outcome),
     /// It is refused.
-    Refused(Reject),
+    Rejected(Reject),
 }
 
 /// The progress of each worker.
@@ -52,36 +52,40 @@ pub struct Ledger {
     /// Outcomes remembered per worker.
     outcomes_max: usize,
     membership: MembershipVersion,
-    entries: BTreeMap<WorkerId, Clock>,
+    entries: BTreeMap<WorkerId, WorkerClock>,
     /// Number of members that are yet to push.
-    training: usize,
+    training_count: usize,
 }
 
 impl Ledger {
     /// A ledger without members. It remembers this many outcomes per worker, which must be more than the
     /// pushes that the worker may have held at once.
     pub fn new(outcomes_max: usize) -> Self {
-        Self::with(outcomes_max, MembershipVersion(0), BTreeMap::new())
+        Self::from_entries(outcomes_max, MembershipVersion(0), BTreeMap::new())
     }
 
     /// The ledger of a checkpoint. Its workers take part again once they have joined again.
-    pub fn restored(outcomes_max: usize, rows: &[Row]) -> Self {
-        let entry = |row: &Row| Clock {
+    pub fn restored(outcomes_max: usize, rows: &[LedgerRow]) -> Self {
+        let entry = |row: &LedgerRow| WorkerClock {
             worker: row.worker,
-            member: false,
+            is_member: false,
             incarnation: row.incarnation,
-            next: Resume { sequence: row.sequence, step: row.step },
+            next: ResumePoint { sequence: row.sequence, step: row.step },
             clock: row.clock,
-            done: false,
+            is_done: false,
             outcomes: row.outcomes.iter().copied().map(Some).collect(),
         };
         let entries = rows.iter().map(|row| (row.worker, entry(row))).collect();
-        Self::with(outcomes_max, MembershipVersion(0), entries)
+        Self::from_entries(outcomes_max, MembershipVersion(0), entries)
     }
 
-    fn with(outcomes_max: usize, membership: MembershipVersion, entries: BTreeMap<WorkerId, Clock>) -> Self {
-        let mut ledger = Self { outcomes_max, membership, entries, training: 0 };
-        ledger.count();
+    fn from_entries(
+        outcomes_max: usize,
+        membership: MembershipVersion,
+        entries: BTreeMap<WorkerId, WorkerClock>,
+    ) -> Self {
+        let mut ledger = Self { outcomes_max, membership, entries, training_count: 0 };
+        ledger.recount_training();
         ledger
     }
 
@@ -93,16 +97,16 @@ impl Ledger {
     /// What a checkpoint remembers. If the last pushes of a worker are held, they count as not taken, and its
     /// next push is for the step in `held`: how many of them have arrived may differ from shard to shard. A
     /// push that is held while a later one is settled is void.
-    pub fn rows(&self, held: impl Fn(WorkerId) -> Option<Step>) -> Vec<Row> {
-        let row = |(&worker, entry): (&WorkerId, &Clock)| {
-            let taken_back = entry.outcomes.iter().rev().take_while(|o| o.is_none()).count();
-            let kept = entry.outcomes.len() - taken_back;
-            let outcomes = entry.outcomes.iter().take(kept).map(|o| o.unwrap_or(Outcome::Void)).collect();
-            Row {
+    pub fn rows(&self, held: impl Fn(WorkerId) -> Option<Step>) -> Vec<LedgerRow> {
+        let row = |(&worker, entry): (&WorkerId, &WorkerClock)| {
+            let trailing_held = entry.outcomes.iter().rev().take_while(|o| o.is_none()).count();
+            let retained = entry.outcomes.len() - trailing_held;
+            let outcomes = entry.outcomes.iter().take(retained).map(|o| o.unwrap_or(Outcome::Void)).collect();
+            LedgerRow {
                 worker,
-                member: entry.member,
+                member: entry.is_member,
                 incarnation: entry.incarnation,
-                sequence: Sequence(entry.next.sequence.0 - taken_back as u64),
+                sequence: Sequence(entry.next.sequence.0 - trailing_held as u64),
                 step: held(worker).unwrap_or(entry.next.step),
                 clock: entry.clock,
                 outcomes,
@@ -112,34 +116,38 @@ impl Ledger {
     }
 
     /// The state of each worker.
-    pub fn clocks(&self) -> Vec<Clock> {
+    pub fn clocks(&self) -> Vec<WorkerClock> {
         self.entries.values().cloned().collect()
     }
 
     /// A ledger with the state that another one has of each worker.
-    pub fn copied(outcomes_max: usize, membership: MembershipVersion, clocks: Vec<Clock>) -> Self {
-        Self::with(outcomes_max, membership, clocks.into_iter().map(|clock| (clock.worker, clock)).collect())
+    pub fn from_clocks(outcomes_max: usize, membership: MembershipVersion, clocks: Vec<WorkerClock>) -> Self {
+        Self::from_entries(
+            outcomes_max,
+            membership,
+            clocks.into_iter().map(|clock| (clock.worker, clock)).collect(),
+        )
     }
 
     /// Notes that no worker takes part until it has joined again.
-    pub fn nobody_takes_part(&mut self) {
-        self.entries.values_mut().for_each(|entry| entry.member = false);
-        self.count();
+    pub fn clear_membership(&mut self) {
+        self.entries.values_mut().for_each(|entry| entry.is_member = false);
+        self.recount_training();
     }
 
     /// Takes back the last push of a worker, if it is held. The worker's next push is for `step` again.
     ///
     /// # Panics
     /// If the worker has never been a member.
-    pub fn take_back(&mut self, worker: WorkerId, step: Step) {
+    pub fn undo_held_push(&mut self, worker: WorkerId, step: Step) {
         let entry = self.entry_mut(worker);
         if entry.outcomes.pop_back_if(|outcome| outcome.is_none()).is_some() {
-            entry.next = Resume { sequence: Sequence(entry.next.sequence.0 - 1), step };
+            entry.next = ResumePoint { sequence: Sequence(entry.next.sequence.0 - 1), step };
         }
     }
 
     /// For each worker the first push that has not been settled.
-    pub fn unsettled(&self) -> impl Iterator<Item = (WorkerId, Sequence)> + '_ {
+    pub fn first_unsettled(&self) -> impl Iterator<Item = (WorkerId, Sequence)> + '_ {
         self.entries.iter().map(|(&worker, entry)| {
             let open = entry.outcomes.iter().rev().take_while(|o| o.is_none()).count() as u64;
             (worker, Sequence(entry.next.sequence.0 - open))
@@ -155,31 +163,31 @@ impl Ledger {
         departed: &[Member],
     ) -> Vec<Member> {
         self.membership = membership;
-        self.entries.values_mut().for_each(|entry| entry.member = false);
+        self.entries.values_mut().for_each(|entry| entry.is_member = false);
         let mut changed = Vec::new();
         let all = members.iter().map(|m| (m, true)).chain(departed.iter().map(|m| (m, false)));
         for (&member, is_member) in all {
-            let entry = self.entries.entry(member.worker).or_insert_with(|| Clock {
+            let entry = self.entries.entry(member.worker).or_insert_with(|| WorkerClock {
                 worker: member.worker,
-                member: is_member,
+                is_member,
                 incarnation: Incarnation(0),
-                next: Resume::default(),
+                next: ResumePoint::default(),
                 clock: Step(0),
-                done: false,
+                is_done: false,
                 outcomes: VecDeque::new(),
             });
-            entry.member = is_member;
+            entry.is_member = is_member;
             if entry.incarnation < member.incarnation {
                 entry.incarnation = member.incarnation;
                 changed.push(member);
             }
         }
-        self.count();
+        self.recount_training();
         changed
     }
 
-    fn count(&mut self) {
-        self.training = self.training().count();
+    fn recount_training(&mut self) {
+        self.training_count = self.training_members().count();
     }
 
     /// The membership version known here.
@@ -189,22 +197,22 @@ impl Ledger {
 
     /// The members in order of rank.
     pub fn members(&self) -> impl Iterator<Item = WorkerId> + '_ {
-        self.present().map(|(worker, _)| worker)
+        self.member_entries().map(|(worker, _)| worker)
     }
 
     /// Notes that a worker has done its part. It stays so in every incarnation: shards would otherwise hear at
     /// different times that it trains again, and close steps with different pushes.
-    pub fn done(&mut self, worker: WorkerId) {
+    pub fn mark_done(&mut self, worker: WorkerId) {
         if let Some(entry) = self.entries.get_mut(&worker) {
-            entry.done = true;
-            self.count();
+            entry.is_done = true;
+            self.recount_training();
         }
     }
 
     /// Starts a stage, in which every worker takes part again.
-    pub fn none_is_done(&mut self) {
-        self.entries.values_mut().for_each(|entry| entry.done = false);
-        self.count();
+    pub fn clear_done(&mut self) {
+        self.entries.values_mut().for_each(|entry| entry.is_done = false);
+        self.recount_training();
     }
 
     /// Advances every worker to the furthest clock, so that none starts a training behind the others.
@@ -217,26 +225,26 @@ impl Ledger {
 
     /// Whether a worker has done its part.
     pub fn is_done(&self, worker: WorkerId) -> bool {
-        self.entries.get(&worker).is_some_and(|entry| entry.done)
+        self.entries.get(&worker).is_some_and(|entry| entry.is_done)
     }
 
     /// The members that are yet to push, in order of rank.
-    pub fn training(&self) -> impl Iterator<Item = WorkerId> + '_ {
-        self.present().filter(|(_, entry)| !entry.done).map(|(worker, _)| worker)
+    pub fn training_members(&self) -> impl Iterator<Item = WorkerId> + '_ {
+        self.member_entries().filter(|(_, entry)| !entry.is_done).map(|(worker, _)| worker)
     }
 
     /// Number of members that are yet to push.
     pub fn training_count(&self) -> usize {
-        self.training
+        self.training_count
     }
 
     /// Whether this worker takes part now.
     pub fn is_member(&self, worker: WorkerId) -> bool {
-        self.entries.get(&worker).is_some_and(|e| e.member)
+        self.entries.get(&worker).is_some_and(|e| e.is_member)
     }
 
-    fn present(&self) -> impl Iterator<Item = (WorkerId, &Clock)> {
-        self.entries.iter().filter(|(_, entry)| entry.member).map(|(worker, entry)| (*worker, entry))
+    fn member_entries(&self) -> impl Iterator<Item = (WorkerId, &WorkerClock)> {
+        self.entries.iter().filter(|(_, entry)| entry.is_member).map(|(worker, entry)| (*worker, entry))
     }
 
     /// The incarnation in which a worker is known.
@@ -250,28 +258,28 @@ impl Ledger {
     }
 
     /// The push that a worker would make next.
-    pub fn next(&self, worker: WorkerId) -> Option<Resume> {
+    pub fn next_push(&self, worker: WorkerId) -> Option<ResumePoint> {
         self.entries.get(&worker).map(|e| e.next)
     }
 
     /// The member with the lowest clock among those that are yet to push; of several the first by rank.
     pub fn slowest(&self) -> Option<(WorkerId, Step)> {
-        let training = self.present().filter(|(_, entry)| !entry.done);
+        let training = self.member_entries().filter(|(_, entry)| !entry.is_done);
         training.map(|(w, e)| (w, e.clock)).min_by_key(|&(w, clock)| (clock, w))
     }
 
     /// The lowest clock of all members but this one.
-    pub fn slowest_beside(&self, worker: WorkerId) -> Option<Step> {
-        self.present().filter(|(w, _)| *w != worker).map(|(_, e)| e.clock).min()
+    pub fn slowest_clock_excluding(&self, worker: WorkerId) -> Option<Step> {
+        self.member_entries().filter(|(w, _)| *w != worker).map(|(_, e)| e.clock).min()
     }
 
     /// Whether requests of this worker in this incarnation are accepted.
     ///
     /// # Errors
     /// Says why it is not.
-    pub fn hear(&self, worker: WorkerId, incarnation: Incarnation) -> Result<(), Reject> {
+    pub fn check_incarnation(&self, worker: WorkerId, incarnation: Incarnation) -> Result<(), Reject> {
         match self.entries.get(&worker) {
-            Some(entry) if entry.incarnation == incarnation && entry.member => Ok(()),
+            Some(entry) if entry.incarnation == incarnation && entry.is_member => Ok(()),
             Some(entry) if incarnation < entry.incarnation => {
                 Err(Reject::StaleIncarnation { worker, found: incarnation, current: entry.incarnation })
             }
@@ -283,17 +291,17 @@ impl Ledger {
     ///
     /// # Panics
     /// If the worker has never been a member.
-    pub fn admit(&self, worker: WorkerId, sequence: Sequence) -> Admission {
+    pub fn classify_push(&self, worker: WorkerId, sequence: Sequence) -> Admission {
         let entry = self.entry(worker);
         let expected = entry.next.sequence;
         if sequence > expected {
-            return Admission::Refused(Reject::SequenceGap { expected, found: sequence });
+            return Admission::Rejected(Reject::SequenceGap { expected, found: sequence });
         }
         if sequence == expected {
             // A new push displaces the oldest outcome, which has to be known by then.
             if entry.outcomes.len() == self.outcomes_max && entry.outcomes.front() == Some(&None) {
-                let most = self.outcomes_max as u64;
-                return Admission::Refused(Reject::TooManyHeld { worker, most });
+                let limit = self.outcomes_max as u64;
+                return Admission::Rejected(Reject::TooManyHeld { worker, limit });
             }
             return Admission::New;
         }
@@ -303,7 +311,7 @@ impl Ledger {
             Some(None) => Admission::Held,
             None => {
                 let oldest = Sequence(expected.0 - entry.outcomes.len() as u64);
-                Admission::Refused(Reject::Forgotten { found: sequence, oldest })
+                Admission::Rejected(Reject::OutcomeExpired { found: sequence, oldest })
             }
         }
     }
@@ -312,14 +320,14 @@ impl Ledger {
     ///
     /// # Panics
     /// If the worker has never been a member.
-    pub fn take(&mut self, worker: WorkerId, next: Step) {
-        let most = self.outcomes_max;
+    pub fn accept_push(&mut self, worker: WorkerId, next: Step) {
+        let capacity = self.outcomes_max;
         let entry = self.entry_mut(worker);
-        if entry.outcomes.len() == most {
+        if entry.outcomes.len() == capacity {
             entry.outcomes.pop_front();
         }
         entry.outcomes.push_back(None);
-        entry.next = Resume { sequence: entry.next.sequence.next(), step: next };
+        entry.next = ResumePoint { sequence: entry.next.sequence.next(), step: next };
     }
 
     /// Records the outcome of a push that was taken. The worker's clock is now `clock`.
@@ -341,7 +349,7 @@ impl Ledger {
     ///
     /// # Panics
     /// If the worker has never been a member.
-    pub fn go_back(&mut self, worker: WorkerId, step: Step) {
+    pub fn rewind_step(&mut self, worker: WorkerId, step: Step) {
         self.entry_mut(worker).next.step = step;
     }
 
@@ -350,11 +358,11 @@ impl Ledger {
     ///
     /// # Panics
     /// If the worker has never been a member.
-    pub fn void_up_to(&mut self, worker: WorkerId, next: Resume) -> Vec<Resume> {
+    pub fn void_up_to(&mut self, worker: WorkerId, next: ResumePoint) -> Vec<ResumePoint> {
         let mut missing = Vec::new();
         while self.entry(worker).next.sequence < next.sequence {
-            let lacking @ Resume { sequence, step } = self.entry(worker).next;
-            self.take(worker, step.next());
+            let lacking @ ResumePoint { sequence, step } = self.entry(worker).next;
+            self.accept_push(worker, step.next());
             self.settle(worker, sequence, Outcome::Void, step.next());
             missing.push(lacking);
         }
@@ -366,11 +374,11 @@ impl Ledger {
         missing
     }
 
-    fn entry(&self, worker: WorkerId) -> &Clock {
+    fn entry(&self, worker: WorkerId) -> &WorkerClock {
         self.entries.get(&worker).expect("only members are asked about")
     }
 
-    fn entry_mut(&mut self, worker: WorkerId) -> &mut Clock {
+    fn entry_mut(&mut self, worker: WorkerId) -> &mut WorkerClock {
         self.entries.get_mut(&worker).expect("only members are asked about")
     }
 }

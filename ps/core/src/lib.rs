@@ -5,17 +5,17 @@
 
 mod collective;
 pub mod coordinator;
+#[cfg(test)]
+mod fixtures;
 pub mod ledger;
 pub mod replica;
 pub mod residuals;
 pub mod rules;
-#[cfg(test)]
-mod sample;
 pub mod shard;
 // It reads the CPU time of a thread from /proc.
 #[cfg(test)]
 #[cfg(target_os = "linux")]
-mod sizes;
+mod scaling_tests;
 pub mod store;
 
 pub use collective::node_sums;

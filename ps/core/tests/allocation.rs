@@ -11,117 +11,128 @@ use std::collections::VecDeque;
 
 use windlass_common::codec::{Codec, Patch};
 use windlass_common::ids::{ShardId, Step};
-use windlass_common::kernels::reduce::{Contribution, Scaled};
-use windlass_common::layout::{Initial, Layout, Variable};
+use windlass_common::kernels::reduce::{Contribution, ScaledContribution};
+use windlass_common::layout::{Initializer, Layout, Variable};
 use windlass_common::optimizer::Optimizer;
 use windlass_common::placement::Placement;
-use windlass_common::plan::Every;
-use windlass_ps_core::store::{Combined, Compensated, Made, PATCHES_MAX, Snapshot, Store};
+use windlass_common::plan::Cadence;
+use windlass_ps_core::store::{
+    CompensatedPush, PATCHES_MAX, ParameterStore, Snapshot, StepGradient, UpdateCounters,
+};
 
 /// Bytes that only values take.
-const LARGE: usize = 100_000;
+const LARGE_ALLOCATION_BYTES: usize = 100_000;
 
-struct Counting;
+struct CountingAllocator;
 
 thread_local! {
     /// Requests of this thread: other tests run beside it.
-    static REQUESTS: Cell<usize> = const { Cell::new(0) };
-    /// Those for at least [`LARGE`].
-    static LARGE_REQUESTS: Cell<usize> = const { Cell::new(0) };
+    static ALLOCATIONS: Cell<usize> = const { Cell::new(0) };
+    /// Those for at least [`LARGE_ALLOCATION_BYTES`].
+    static LARGE_ALLOCATIONS: Cell<usize> = const { Cell::new(0) };
 }
 
 // SAFETY: every request goes to the system's allocator as it came; counting touches nothing but a number of
 // the thread.
-unsafe impl GlobalAlloc for Counting {
+unsafe impl GlobalAlloc for CountingAllocator {
     unsafe fn alloc(&self, request: Request) -> *mut u8 {
-        REQUESTS.set(REQUESTS.get() + 1);
-        LARGE_REQUESTS.set(LARGE_REQUESTS.get() + usize::from(request.size() >= LARGE));
+        ALLOCATIONS.set(ALLOCATIONS.get() + 1);
+        LARGE_ALLOCATIONS
+            .set(LARGE_ALLOCATIONS.get() + usize::from(request.size() >= LARGE_ALLOCATION_BYTES));
         // SAFETY: the caller keeps the same promises to us.
         unsafe { System.alloc(request) }
     }
 
-    unsafe fn dealloc(&self, place: *mut u8, request: Request) {
+    unsafe fn dealloc(&self, pointer: *mut u8, request: Request) {
         // SAFETY: as above.
-        unsafe { System.dealloc(place, request) }
+        unsafe { System.dealloc(pointer, request) }
     }
 }
 
 #[global_allocator]
-static ALLOCATOR: Counting = Counting;
+static ALLOCATOR: CountingAllocator = CountingAllocator;
 
-fn requests(work: impl FnOnce()) -> usize {
-    let before = REQUESTS.get();
+fn count_allocations(work: impl FnOnce()) -> usize {
+    let before = ALLOCATIONS.get();
     work();
-    REQUESTS.get() - before
+    ALLOCATIONS.get() - before
 }
 
-fn large(work: impl FnOnce()) -> usize {
-    let before = LARGE_REQUESTS.get();
+fn count_large_allocations(work: impl FnOnce()) -> usize {
+    let before = LARGE_ALLOCATIONS.get();
     work();
-    LARGE_REQUESTS.get() - before
+    LARGE_ALLOCATIONS.get() - before
 }
 
 #[test]
-fn what_is_allocated_is_counted() {
-    assert_eq!(requests(|| drop(std::hint::black_box(vec![0_u8; 100]))), 1);
-    assert_eq!(requests(|| ()), 0);
-    assert_eq!(large(|| drop(std::hint::black_box(vec![0_u8; LARGE]))), 1);
-    assert_eq!(large(|| drop(std::hint::black_box(vec![1_u8; LARGE - 1]))), 0);
+fn allocator_counts_allocations() {
+    assert_eq!(count_allocations(|| drop(std::hint::black_box(vec![0_u8; 100]))), 1);
+    assert_eq!(count_allocations(|| ()), 0);
+    assert_eq!(count_large_allocations(|| drop(std::hint::black_box(vec![0_u8; LARGE_ALLOCATION_BYTES]))), 1);
+    assert_eq!(
+        count_large_allocations(|| drop(std::hint::black_box(vec![1_u8; LARGE_ALLOCATION_BYTES - 1]))),
+        0
+    );
 }
 
 #[test]
 fn applying_allocates_nothing() {
-    let variable = |(name, len)| Variable::new(name, &[len], Initial::Zeros);
+    let variable = |(name, len)| Variable::new(name, &[len], Initializer::Zeros);
     let layout = Layout::new([("a", 200_000), ("b", 70)].into_iter().map(variable).collect()).unwrap();
     let placement = Placement::new(&layout, 1).unwrap();
     let gradients = vec![vec![0.5; layout.total() as usize]; 5];
     let mean: Vec<_> = gradients.iter().map(|values| Contribution { values, count: 3 }).collect();
-    let sum: Vec<_> = gradients.iter().map(|values| Scaled { values, scale: 0.5 }).collect();
+    let sum: Vec<_> = gradients.iter().map(|values| ScaledContribution { values, scale: 0.5 }).collect();
     for optimizer in Optimizer::all() {
-        let mut store = Store::new(&layout, &placement, ShardId(0), optimizer, 1, Every::Never);
-        let pulled = store.snapshot(Step(0), Made::default());
+        let mut store = ParameterStore::new(&layout, &placement, ShardId(0), optimizer, 1, Cadence::Never);
+        let pulled = store.snapshot(Step(0), UpdateCounters::default());
         let mut apply = || {
             for pushes in [&mean[..1], &mean] {
-                store.apply(Combined::Mean(pushes), 0.01);
+                store.apply(StepGradient::Mean(pushes), 0.01);
             }
-            store.apply(Combined::Sum(&sum, 5.0), 0.01);
-            let push = Compensated { gradient: &gradients[0], pulled: &pulled, lambda: 0.5 };
-            store.apply(Combined::Compensated(push), 0.01);
+            store.apply(StepGradient::ScaledSum(&sum, 5.0), 0.01);
+            let push = CompensatedPush { gradient: &gradients[0], base_snapshot: &pulled, lambda: 0.5 };
+            store.apply(StepGradient::Compensated(push), 0.01);
         };
-        assert!(requests(&mut apply) > 0, "{optimizer}: the first takes a second buffer for the values");
-        assert_eq!(requests(|| (0..10).for_each(|_| apply())), 0, "{optimizer}");
+        assert!(
+            count_allocations(&mut apply) > 0,
+            "{optimizer}: the first takes a second buffer for the values"
+        );
+        assert_eq!(count_allocations(|| (0..10).for_each(|_| apply())), 0, "{optimizer}");
     }
 }
 
 #[test]
-fn writing_values_as_they_are_made_allocates_nothing() {
-    const ON_THEIR_WAY: usize = 12;
-    const KEPT: usize = 60;
-    let variable = |(name, len)| Variable::new(name, &[len], Initial::Zeros);
+fn eager_encoding_allocates_nothing() {
+    const VERSIONS_IN_FLIGHT: usize = 12;
+    const VERSIONS_RETAINED: usize = 60;
+    let variable = |(name, len)| Variable::new(name, &[len], Initializer::Zeros);
     let layout = Layout::new([("a", 200_000), ("b", 70)].into_iter().map(variable).collect()).unwrap();
     let placement = Placement::new(&layout, 1).unwrap();
     let gradient = vec![0.5; layout.total() as usize];
     for codec in ["f32", "bf16", "f16", "int8"] {
         let codec: Codec = codec.parse().unwrap();
         let optimizer = Optimizer::default();
-        let mut store = Store::new(&layout, &placement, ShardId(0), optimizer, 1, Every::Never);
-        store.send_in(codec);
+        let mut store = ParameterStore::new(&layout, &placement, ShardId(0), optimizer, 1, Cadence::Never);
+        store.set_pull_codec(codec);
         // Of so many versions what is sent is still on its way when the next is made, and others are kept for
         // observers.
-        let (mut sent, mut kept) = (VecDeque::new(), VecDeque::new());
+        let (mut sent, mut retained) = (VecDeque::new(), VecDeque::new());
         let mut step = |update: usize| {
-            let shown = store.snapshot(Step(0), Made::default());
-            sent.push_back(shown.on_wire_since(None, &[], codec).collect::<Vec<_>>());
-            sent.drain(..sent.len().saturating_sub(ON_THEIR_WAY));
-            let values = shown.values_alone();
+            let snapshot = store.snapshot(Step(0), UpdateCounters::default());
+            sent.push_back(snapshot.encoded_since(None, &[], codec).collect::<Vec<_>>());
+            sent.drain(..sent.len().saturating_sub(VERSIONS_IN_FLIGHT));
+            let values = snapshot.parameters_only();
             if update.is_multiple_of(3) {
-                kept.push_back(values);
-                kept.drain(..kept.len().saturating_sub(KEPT));
+                retained.push_back(values);
+                retained.drain(..retained.len().saturating_sub(VERSIONS_RETAINED));
             }
-            requests(|| store.apply(Combined::Mean(&[Contribution { values: &gradient, count: 1 }]), 0.01))
+            count_allocations(|| {
+                store.apply(StepGradient::Mean(&[Contribution { values: &gradient, count: 1 }]), 0.01)
+            })
         };
-        let begun: Vec<usize> = (0..3 * KEPT).map(&mut step).collect();
-        assert!(begun[0] > 0, "{codec}: memory for what is sent");
+        let warmup_allocations: Vec<usize> = (0..3 * VERSIONS_RETAINED).map(&mut step).collect();
+        assert!(warmup_allocations[0] > 0, "{codec}: memory for what is sent");
         let more: usize = (0..30).map(&mut step).sum();
         // A buffer and a reference to it for each slice of a version that is kept. What was kept long ago
         // does not come back.
@@ -130,41 +141,45 @@ fn writing_values_as_they_are_made_allocates_nothing() {
 }
 
 #[test]
-fn following_with_a_reference_allocates_nothing_once_its_patches_are_there() {
-    let variable = |(name, len)| Variable::new(name, &[len], Initial::Zeros);
+fn advancing_reference_allocates_nothing_after_warmup() {
+    let variable = |(name, len)| Variable::new(name, &[len], Initializer::Zeros);
     let layout = Layout::new([("a", 200_000), ("b", 70)].into_iter().map(variable).collect()).unwrap();
     let placement = Placement::new(&layout, 1).unwrap();
     let gradient = vec![0.5; layout.total() as usize];
     let optimizer = Optimizer::all()[0];
-    let mut store = Store::new(&layout, &placement, ShardId(0), optimizer, 1, Every::Never);
-    store.refer(Patch::of("topk:2%".parse().unwrap()).unwrap(), None);
-    let mut apply = || store.apply(Combined::Mean(&[Contribution { values: &gradient, count: 1 }]), 0.01);
-    assert!(requests(|| (0..PATCHES_MAX + 2).for_each(|_| apply())) >= PATCHES_MAX / 2);
-    assert_eq!(requests(|| (0..10).for_each(|_| apply())), 0);
+    let mut store = ParameterStore::new(&layout, &placement, ShardId(0), optimizer, 1, Cadence::Never);
+    store.enable_patches(Patch::for_codec("topk:2%".parse().unwrap()).unwrap(), None);
+    let mut apply = || store.apply(StepGradient::Mean(&[Contribution { values: &gradient, count: 1 }]), 0.01);
+    assert!(count_allocations(|| (0..PATCHES_MAX + 2).for_each(|_| apply())) >= PATCHES_MAX / 2);
+    assert_eq!(count_allocations(|| (0..10).for_each(|_| apply())), 0);
 }
 
 #[test]
-fn versions_kept_for_compensation_take_a_buffer_each_and_no_more() {
+fn delay_compensation_allocates_one_buffer_per_version() {
     const WORKERS: usize = 20;
-    const VALUES: u64 = 50_000;
-    let variable = Variable::new("a", &[VALUES], Initial::Zeros);
+    const PARAMETER_COUNT: u64 = 50_000;
+    let variable = Variable::new("a", &[PARAMETER_COUNT], Initializer::Zeros);
     let layout = Layout::new(vec![variable]).unwrap();
     let placement = Placement::new(&layout, 1).unwrap();
-    let gradient = vec![0.5; VALUES as usize];
+    let gradient = vec![0.5; PARAMETER_COUNT as usize];
     for optimizer in Optimizer::all() {
-        let mut store = Store::new(&layout, &placement, ShardId(0), optimizer, 1, Every::Never);
-        store.expect_kept(WORKERS);
-        let mut kept: Vec<Snapshot> =
-            (0..WORKERS).map(|_| store.snapshot(Step(0), Made::default())).collect();
+        let mut store = ParameterStore::new(&layout, &placement, ShardId(0), optimizer, 1, Cadence::Never);
+        store.set_retained_versions_max(WORKERS);
+        let mut retained: Vec<Snapshot> =
+            (0..WORKERS).map(|_| store.snapshot(Step(0), UpdateCounters::default())).collect();
         let mut rounds = |rounds: usize| {
             for worker in (0..WORKERS).cycle().take(rounds * WORKERS) {
-                let push = Compensated { gradient: &gradient, pulled: &kept[worker], lambda: 0.5 };
-                store.apply(Combined::Compensated(push), 0.01);
-                kept[worker] = store.snapshot(Step(0), Made::default());
+                let push =
+                    CompensatedPush { gradient: &gradient, base_snapshot: &retained[worker], lambda: 0.5 };
+                store.apply(StepGradient::Compensated(push), 0.01);
+                retained[worker] = store.snapshot(Step(0), UpdateCounters::default());
             }
         };
-        let begun = large(|| rounds(2));
-        assert!((1..=WORKERS + 1).contains(&begun), "{optimizer}: {begun} buffers for {WORKERS} versions");
-        assert_eq!(large(|| rounds(10)), 0, "{optimizer}");
+        let warmup_allocations = count_large_allocations(|| rounds(2));
+        assert!(
+            (1..=WORKERS + 1).contains(&warmup_allocations),
+            "{optimizer}: {warmup_allocations} buffers for {WORKERS} versions"
+        );
+        assert_eq!(count_large_allocations(|| rounds(10)), 0, "{optimizer}");
     }
 }

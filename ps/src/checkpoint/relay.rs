@@ -1,6 +1,6 @@
 //! Lets a server read and write checkpoint files through server 0, if it does not share that server's storage.
 //!
-//! Each operation has a stream of its own. After [`Body::OpenStore`], the frame headers are a [`Message`] as JSON.
+//! Each operation has a stream of its own. After [`Body::OpenStore`], the frame headers are a [`RelayMessage`] as JSON.
 //! Stores block, so both ends run outside the runtime's tasks.
 
 use std::borrow::Cow;
@@ -12,7 +12,7 @@ use bytes::Bytes;
 use rkyv::util::AlignedVec;
 use serde::{Deserialize, Serialize};
 use tokio::runtime::{Handle, RuntimeFlavor};
-use windlass_checkpoint::{Pieces, Store, StoreError, StoredFile};
+use windlass_checkpoint::{ByteChunks, Store, StoreError, StoredFile};
 use windlass_common::ids::ServerId;
 use windlass_common::wire::{Body, Envelope, HEADER_BYTES_MAX};
 use windlass_process::unix_us;
@@ -22,7 +22,7 @@ use windlass_transport::{Connection, FrameReceiver, FrameSender, Priority};
 const CHUNK_BYTES: usize = 8 << 20;
 
 #[derive(Debug, Serialize, Deserialize)]
-enum Message {
+enum RelayMessage {
     /// Chunks with this many bytes in total follow.
     Put {
         name: String,
@@ -49,13 +49,13 @@ enum Message {
 }
 
 /// Either end of a stream.
-struct Stream {
+struct RelayStream {
     runtime: Handle,
     sender: FrameSender,
     receiver: FrameReceiver,
 }
 
-impl Stream {
+impl RelayStream {
     fn new(
         runtime: Handle,
         (mut sender, mut receiver): (FrameSender, FrameReceiver),
@@ -63,34 +63,34 @@ impl Stream {
     ) -> Self {
         sender.set_metered(false);
         receiver.set_metered(false);
-        sender.set_patience(timeout);
-        receiver.set_patience(timeout);
+        sender.set_stall_timeout(timeout);
+        receiver.set_stall_timeout(timeout);
         Self { runtime, sender, receiver }
     }
 
-    fn send(&mut self, message: &Message, payload: Option<Bytes>) -> io::Result<()> {
+    fn send(&mut self, message: &RelayMessage, payload: Option<Bytes>) -> io::Result<()> {
         self.runtime
             .block_on(self.sender.send(&serde_json::to_vec(message)?, payload))
             .map_err(io::Error::other)
     }
 
     fn send_chunk(&mut self, chunk: Vec<u8>) -> io::Result<()> {
-        self.send(&Message::Chunk(chunk.len()), Some(chunk.into()))
+        self.send(&RelayMessage::Chunk(chunk.len()), Some(chunk.into()))
     }
 
     /// Returns the peer's failures as errors.
-    fn receive(&mut self) -> io::Result<Message> {
+    fn receive(&mut self) -> io::Result<RelayMessage> {
         let mut buffer = AlignedVec::new();
         let header = self.runtime.block_on(self.receiver.header(HEADER_BYTES_MAX, &mut buffer));
         match serde_json::from_slice(header.map_err(io::Error::other)?.ok_or(io::ErrorKind::BrokenPipe)?)? {
-            Message::Missing => Err(io::ErrorKind::NotFound.into()),
-            Message::Failed(reason) => Err(io::Error::other(reason)),
+            RelayMessage::Missing => Err(io::ErrorKind::NotFound.into()),
+            RelayMessage::Failed(reason) => Err(io::Error::other(reason)),
             message => Ok(message),
         }
     }
 
     fn receive_chunk(&mut self) -> io::Result<Vec<u8>> {
-        let Message::Chunk(bytes @ ..=CHUNK_BYTES) = self.receive()? else { return Err(unexpected()) };
+        let RelayMessage::Chunk(bytes @ ..=CHUNK_BYTES) = self.receive()? else { return Err(unexpected()) };
         let mut chunk = vec![0; bytes];
         self.runtime.block_on(self.receiver.payload(&mut chunk)).map_err(io::Error::other)?;
         Ok(chunk)
@@ -103,11 +103,11 @@ fn unexpected() -> io::Error {
 
 /// Carries out one operation of another server on the store of server 0.
 pub(crate) fn serve(store: Arc<dyn Store>, stream: (FrameSender, FrameReceiver), timeout: Duration) {
-    let mut stream = Stream::new(Handle::current(), stream, timeout);
+    let mut stream = RelayStream::new(Handle::current(), stream, timeout);
     tokio::task::spawn_blocking(move || {
-        let reply = carry_out(&*store, &mut stream).unwrap_or_else(|error| match error.downcast_ref() {
-            Some(StoreError::Missing { .. }) => Message::Missing,
-            _ => Message::Failed(error.to_string()),
+        let reply = handle_request(&*store, &mut stream).unwrap_or_else(|error| match error.downcast_ref() {
+            Some(StoreError::Missing { .. }) => RelayMessage::Missing,
+            _ => RelayMessage::Failed(error.to_string()),
         });
         // This fails if the peer has closed its file, or is gone.
         let _ = stream.send(&reply, None);
@@ -115,31 +115,31 @@ pub(crate) fn serve(store: Arc<dyn Store>, stream: (FrameSender, FrameReceiver),
     });
 }
 
-fn carry_out(store: &dyn Store, stream: &mut Stream) -> anyhow::Result<Message> {
+fn handle_request(store: &dyn Store, stream: &mut RelayStream) -> anyhow::Result<RelayMessage> {
     match stream.receive()? {
-        Message::Put { name, bytes } => {
-            let mut left = bytes;
+        RelayMessage::Put { name, bytes } => {
+            let mut remaining = bytes;
             let mut chunks = std::iter::from_fn(|| {
-                let chunk = (left > 0).then(|| stream.receive_chunk())?;
-                left = chunk.as_ref().map_or(0, |chunk| left.saturating_sub(chunk.len() as u64));
+                let chunk = (remaining > 0).then(|| stream.receive_chunk())?;
+                remaining = chunk.as_ref().map_or(0, |chunk| remaining.saturating_sub(chunk.len() as u64));
                 Some(chunk.map(Cow::Owned))
             });
             store.put_pieces(&name, bytes, &mut chunks)?;
         }
-        Message::Open { name } => {
+        RelayMessage::Open { name } => {
             let mut file = store.open(&name)?;
-            stream.send(&Message::Opened { bytes: file.bytes }, None)?;
-            while let Message::Read(bytes) = stream.receive()? {
+            stream.send(&RelayMessage::Opened { bytes: file.bytes }, None)?;
+            while let RelayMessage::Read(bytes) = stream.receive()? {
                 let mut chunk = Vec::new();
                 (&mut file.reader).take(bytes.min(CHUNK_BYTES) as u64).read_to_end(&mut chunk)?;
                 stream.send_chunk(chunk)?;
             }
         }
-        Message::List => return Ok(Message::Listed(store.list()?)),
-        Message::Delete { name } => store.delete(&name)?,
+        RelayMessage::List => return Ok(RelayMessage::Listed(store.list()?)),
+        RelayMessage::Delete { name } => store.delete(&name)?,
         _ => return Err(unexpected().into()),
     }
-    Ok(Message::Done)
+    Ok(RelayMessage::Done)
 }
 
 /// The store of server 0, as another server reaches it.
@@ -152,7 +152,7 @@ struct RelayedStore {
 }
 
 impl RelayedStore {
-    fn request(&self, message: &Message) -> io::Result<Stream> {
+    fn request(&self, message: &RelayMessage) -> io::Result<RelayStream> {
         let opened = self.runtime.block_on(async {
             let (mut stream, mut first) =
                 (self.coordinator.open_stream(Priority::Normal).await?, AlignedVec::new());
@@ -160,59 +160,62 @@ impl RelayedStore {
             stream.0.send(&first, []).await?;
             anyhow::Ok(stream)
         });
-        let mut stream = Stream::new(self.runtime.clone(), opened.map_err(io::Error::other)?, self.timeout);
+        let mut stream =
+            RelayStream::new(self.runtime.clone(), opened.map_err(io::Error::other)?, self.timeout);
         stream.send(message, None)?;
         Ok(stream)
     }
 
-    fn error(&self, doing: &'static str, name: &str, error: &io::Error) -> StoreError {
+    fn error(&self, operation: &'static str, name: &str, error: &io::Error) -> StoreError {
         match error.kind() {
-            io::ErrorKind::NotFound => StoreError::Missing { place: self.place(), name: name.to_owned() },
+            io::ErrorKind::NotFound => StoreError::Missing { location: self.place(), name: name.to_owned() },
             kind => StoreError::Failed {
-                doing,
-                what: format!("{name} through server 0"),
+                operation,
+                target: format!("{name} through server 0"),
                 kind,
-                why: error.to_string(),
+                reason: error.to_string(),
             },
         }
     }
 }
 
 impl Store for RelayedStore {
-    fn put_pieces(&self, name: &str, bytes: u64, pieces: &mut Pieces<'_>) -> Result<(), StoreError> {
-        let written = self.request(&Message::Put { name: name.to_owned(), bytes }).and_then(|mut stream| {
-            for piece in pieces {
-                if piece?.chunks(CHUNK_BYTES).any(|chunk| stream.send_chunk(chunk.to_vec()).is_err()) {
-                    // The reply gives the reason, such as a full disk.
-                    break;
+    fn put_pieces(&self, name: &str, bytes: u64, pieces: &mut ByteChunks<'_>) -> Result<(), StoreError> {
+        let written =
+            self.request(&RelayMessage::Put { name: name.to_owned(), bytes }).and_then(|mut stream| {
+                for piece in pieces {
+                    if piece?.chunks(CHUNK_BYTES).any(|chunk| stream.send_chunk(chunk.to_vec()).is_err()) {
+                        // The reply gives the reason, such as a full disk.
+                        break;
+                    }
                 }
-            }
-            let _ = stream.sender.finish();
-            stream.receive()
-        });
+                let _ = stream.sender.finish();
+                stream.receive()
+            });
         written.map(drop).map_err(|error| self.error("write", name, &error))
     }
 
     fn open(&self, name: &str) -> Result<StoredFile<'_>, StoreError> {
-        let opened = self.request(&Message::Open { name: name.to_owned() }).and_then(|mut stream| {
-            let Message::Opened { bytes } = stream.receive()? else { return Err(unexpected()) };
+        let opened = self.request(&RelayMessage::Open { name: name.to_owned() }).and_then(|mut stream| {
+            let RelayMessage::Opened { bytes } = stream.receive()? else { return Err(unexpected()) };
             let reader =
-                Box::new(Download { stream, chunk: Cursor::default(), next_bytes: CHUNK_BYTES / 64 });
+                Box::new(Download { stream, chunk: Cursor::default(), next_chunk_bytes: CHUNK_BYTES / 64 });
             Ok(StoredFile { location: format!("{name} in {}", self.place()), bytes, reader })
         });
         opened.map_err(|error| self.error("read", name, &error))
     }
 
     fn list(&self) -> Result<Vec<String>, StoreError> {
-        match self.request(&Message::List).and_then(|mut stream| stream.receive()) {
-            Ok(Message::Listed(names)) => Ok(names),
+        match self.request(&RelayMessage::List).and_then(|mut stream| stream.receive()) {
+            Ok(RelayMessage::Listed(names)) => Ok(names),
             other => Err(self.error("list", &self.location, &other.err().unwrap_or_else(unexpected))),
         }
     }
 
     fn delete(&self, name: &str) -> Result<(), StoreError> {
-        let deleted =
-            self.request(&Message::Delete { name: name.to_owned() }).and_then(|mut stream| stream.receive());
+        let deleted = self
+            .request(&RelayMessage::Delete { name: name.to_owned() })
+            .and_then(|mut stream| stream.receive());
         deleted.map(drop).map_err(|error| self.error("delete", name, &error))
     }
 
@@ -223,17 +226,17 @@ impl Store for RelayedStore {
 
 /// An open file. The chunks grow, because some readers want only the header.
 struct Download {
-    stream: Stream,
+    stream: RelayStream,
     chunk: Cursor<Vec<u8>>,
-    next_bytes: usize,
+    next_chunk_bytes: usize,
 }
 
 impl Read for Download {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         if self.chunk.position() == self.chunk.get_ref().len() as u64 {
-            self.stream.send(&Message::Read(self.next_bytes), None)?;
+            self.stream.send(&RelayMessage::Read(self.next_chunk_bytes), None)?;
             self.chunk = Cursor::new(self.stream.receive_chunk()?);
-            self.next_bytes = CHUNK_BYTES.min(4 * self.next_bytes);
+            self.next_chunk_bytes = CHUNK_BYTES.min(4 * self.next_chunk_bytes);
         }
         self.chunk.read(buffer)
     }
@@ -256,19 +259,19 @@ pub(crate) fn open(
     }
     let relayed =
         RelayedStore { runtime, coordinator: coordinator.clone(), location: location.to_owned(), timeout };
-    Ok(Arc::new(NearestStore { direct, relayed, server, is_shared: OnceLock::new() }))
+    Ok(Arc::new(DirectOrRelayedStore { direct, relayed, server, is_shared: OnceLock::new() }))
 }
 
 /// Uses the directory itself if it is the same one as on server 0, because all servers can then write at once.
 #[derive(Debug)]
-struct NearestStore {
+struct DirectOrRelayedStore {
     direct: Arc<dyn Store>,
     relayed: RelayedStore,
     server: ServerId,
     is_shared: OnceLock<bool>,
 }
 
-impl NearestStore {
+impl DirectOrRelayedStore {
     /// The relay always works, so it is used until the test has a result.
     fn choose(&self) -> &dyn Store {
         let is_shared = self.is_shared.get().copied().or_else(|| {
@@ -286,8 +289,8 @@ impl NearestStore {
     }
 }
 
-impl Store for NearestStore {
-    fn put_pieces(&self, name: &str, bytes: u64, pieces: &mut Pieces<'_>) -> Result<(), StoreError> {
+impl Store for DirectOrRelayedStore {
+    fn put_pieces(&self, name: &str, bytes: u64, pieces: &mut ByteChunks<'_>) -> Result<(), StoreError> {
         self.choose().put_pieces(name, bytes, pieces)
     }
 

@@ -9,8 +9,8 @@ use std::thread;
 use crossbeam::channel::{self, Receiver, Sender, TrySendError};
 use serde::{Deserialize, Serialize};
 use windlass_checkpoint::{
-    Content, LeftPart, Manifest, Pruner, ShardFile, SlicePart, Store, StoreError, write_manifest, write_rows,
-    write_shard,
+    ByteSource, Manifest, Pruner, ResidualPart, ShardFile, SlicePart, Store, StoreError, write_manifest,
+    write_rows, write_shard,
 };
 use windlass_common::ids::{ClientId, ShardId, WorkerId};
 use windlass_common::layout::Layout;
@@ -18,16 +18,17 @@ use windlass_common::placement::Placement;
 use windlass_common::plan::Plan;
 use windlass_common::wire::Report;
 use windlass_ps_core::coordinator::RunState;
-use windlass_ps_core::shard::{Image, ShardState};
+use windlass_ps_core::shard::{ShardImage, ShardState};
 
 /// Checkpoints that may wait for the thread, per shard of the process. One more is not written, and fails.
-const WAITING_MAX: usize = 2;
+const QUEUED_PER_SHARD_MAX: usize = 2;
 
 /// The remedy for servers that do not see each other's files.
-pub(crate) const SHARE_HINT: &str = "hint: pass `--checkpoints` with a location that all servers share";
+pub(crate) const SHARED_STORAGE_HINT: &str =
+    "hint: pass `--checkpoints` with a location that all servers share";
 
 /// In a checkpoint's file the reference of pulled patches has this name, beside the optimizer's state.
-pub(crate) const REFERENCE: &str = "pull-reference";
+pub(crate) const REFERENCE_STATE_NAME: &str = "pull-reference";
 
 /// A shard's description of its part, for the coordinator.
 #[derive(Debug, Serialize, Deserialize)]
@@ -47,34 +48,34 @@ pub(crate) struct ManifestState {
 }
 
 /// The name of a residual in a file: its client, and the worker that sent it.
-fn name_of(client: ClientId, worker: WorkerId) -> String {
+fn residual_name(client: ClientId, worker: WorkerId) -> String {
     format!("{}-{}", client.0, worker.0)
 }
 
 /// The client and worker of a residual's name.
-pub(crate) fn whose(name: &str) -> Option<(ClientId, WorkerId)> {
+pub(crate) fn parse_residual_name(name: &str) -> Option<(ClientId, WorkerId)> {
     let (client, worker) = name.split_once('-')?;
     Some((ClientId(client.parse().ok()?), WorkerId(worker.parse().ok()?)))
 }
 
 /// Is called with the report for the coordinator when a part is stored, or could not be.
-pub(crate) type PartDone = Box<dyn FnOnce(Report) + Send>;
+pub(crate) type PartCallback = Box<dyn FnOnce(Report) + Send>;
 
 /// Is called when a checkpoint is complete, or with the reason why it is not.
-pub(crate) type ManifestDone = Box<dyn FnOnce(Result<(), String>) + Send>;
+pub(crate) type ManifestCallback = Box<dyn FnOnce(Result<(), String>) + Send>;
 
-enum Job {
-    Part { checkpoint: u64, shard: ShardId, image: Box<Image>, done: PartDone },
-    Manifest { manifest: Box<Manifest>, keep: usize, log: Option<File>, done: ManifestDone },
+enum WriteJob {
+    Part { checkpoint: u64, shard: ShardId, image: Box<ShardImage>, done: PartCallback },
+    Manifest { manifest: Box<Manifest>, keep: usize, log: Option<File>, done: ManifestCallback },
 }
 
 /// The reason when too many jobs are waiting.
-const BUSY: &str = "earlier checkpoints are still being written";
+const QUEUE_FULL_REASON: &str = "earlier checkpoints are still being written";
 
 /// Hands checkpoints to the thread that writes them.
 #[derive(Clone)]
 pub(crate) struct CheckpointWriter {
-    jobs: Sender<Job>,
+    jobs: Sender<WriteJob>,
 }
 
 impl CheckpointWriter {
@@ -83,21 +84,27 @@ impl CheckpointWriter {
     /// # Errors
     /// If the system gives no thread.
     pub(crate) fn start(store: Arc<dyn Store>, plan: &Plan, shards: usize) -> anyhow::Result<Self> {
-        let (jobs, receiver) = channel::bounded(WAITING_MAX * shards.max(1) + 1);
+        let (jobs, receiver) = channel::bounded(QUEUED_PER_SHARD_MAX * shards.max(1) + 1);
         let (layout, placement) = (plan.layout()?, plan.placement()?);
-        let names = plan.optimizer.state_names();
-        let work = Work { store, layout, placement, names, pruner: Pruner::default() };
-        thread::Builder::new().name("checkpoint_writer".into()).spawn(move || work.run(&receiver))?;
+        let state_names = plan.optimizer.state_names();
+        let writer = WriterThread { store, layout, placement, state_names, pruner: Pruner::default() };
+        thread::Builder::new().name("checkpoint_writer".into()).spawn(move || writer.run(&receiver))?;
         Ok(Self { jobs })
     }
 
     /// Writes a shard's part of a checkpoint.
-    pub(crate) fn part(&self, checkpoint: u64, shard: ShardId, image: Box<Image>, done: PartDone) {
-        match self.jobs.try_send(Job::Part { checkpoint, shard, image, done }) {
+    pub(crate) fn queue_part(
+        &self,
+        checkpoint: u64,
+        shard: ShardId,
+        image: Box<ShardImage>,
+        done: PartCallback,
+    ) {
+        match self.jobs.try_send(WriteJob::Part { checkpoint, shard, image, done }) {
             Ok(()) => {}
             Err(TrySendError::Full(job) | TrySendError::Disconnected(job)) => {
-                if let Job::Part { done, .. } = job {
-                    done(Report::Kept { checkpoint, part: Err(BUSY.into()) });
+                if let WriteJob::Part { done, .. } = job {
+                    done(Report::CheckpointSaved { checkpoint, part: Err(QUEUE_FULL_REASON.into()) });
                 }
             }
         }
@@ -105,74 +112,81 @@ impl CheckpointWriter {
 
     /// Writes the manifest of a checkpoint whose parts are all stored, and removes checkpoints that are too
     /// old.
-    pub(crate) fn manifest(&self, manifest: Manifest, keep: u32, log: Option<File>, done: ManifestDone) {
-        let job = Job::Manifest { manifest: Box::new(manifest), keep: keep as usize, log, done };
+    pub(crate) fn queue_manifest(
+        &self,
+        manifest: Manifest,
+        keep: u32,
+        log: Option<File>,
+        done: ManifestCallback,
+    ) {
+        let job = WriteJob::Manifest { manifest: Box::new(manifest), keep: keep as usize, log, done };
         if let Err(TrySendError::Full(job) | TrySendError::Disconnected(job)) = self.jobs.try_send(job)
-            && let Job::Manifest { done, .. } = job
+            && let WriteJob::Manifest { done, .. } = job
         {
-            done(Err(BUSY.into()));
+            done(Err(QUEUE_FULL_REASON.into()));
         }
     }
 }
 
 /// Whether a training can go on from these values. If not, an earlier checkpoint is of more use.
-fn is_finite(image: &Image) -> bool {
-    image.slices.iter().all(|slice| slice.values.iter().all(|value| value.is_finite()))
+fn is_finite(image: &ShardImage) -> bool {
+    image.slices.iter().all(|slice| slice.parameters.iter().all(|value| value.is_finite()))
         && image.tables.iter().all(|(_, table)| table.is_finite())
 }
 
-struct Work {
+struct WriterThread {
     store: Arc<dyn Store>,
     layout: Layout,
     placement: Placement,
-    names: &'static [&'static str],
+    state_names: &'static [&'static str],
     pruner: Pruner,
 }
 
-impl Work {
-    fn run(mut self, jobs: &Receiver<Job>) {
+impl WriterThread {
+    fn run(mut self, jobs: &Receiver<WriteJob>) {
         for job in jobs {
             match job {
-                Job::Part { checkpoint, shard, image, done } => {
+                WriteJob::Part { checkpoint, shard, image, done } => {
                     let part = match is_finite(&image) {
-                        true => self.part(checkpoint, shard, &image).map_err(|e| e.to_string()),
+                        true => self.write_part(checkpoint, shard, &image).map_err(|e| e.to_string()),
                         false => Err("training diverged: some parameters are not finite".into()),
                     };
                     drop(image);
-                    done(Report::Kept { checkpoint, part });
+                    done(Report::CheckpointSaved { checkpoint, part });
                 }
-                Job::Manifest { manifest, keep, log, done } => {
-                    done(self.manifest(&manifest, keep, log.as_ref()));
+                WriteJob::Manifest { manifest, keep, log, done } => {
+                    done(self.commit_manifest(&manifest, keep, log.as_ref()));
                 }
             }
         }
     }
 
-    fn part(&self, checkpoint: u64, shard: ShardId, image: &Image) -> Result<String, StoreError> {
+    fn write_part(&self, checkpoint: u64, shard: ShardId, image: &ShardImage) -> Result<String, StoreError> {
         let mut slices = Vec::with_capacity(image.slices.len());
-        for (slice, kept) in self.placement.of_shard(shard).iter().zip(&image.slices) {
-            let states = self.names.iter().copied().zip(&kept.state.vectors);
-            let states = states.chain(kept.reference.iter().map(|reference| (REFERENCE, reference)));
+        for (slice, slice_state) in self.placement.of_shard(shard).iter().zip(&image.slices) {
+            let states = self.state_names.iter().copied().zip(&slice_state.optimizer_state.vectors);
+            let states =
+                states.chain(slice_state.reference.iter().map(|reference| (REFERENCE_STATE_NAME, reference)));
             slices.push(SlicePart {
                 variable: &self.layout.variables()[slice.variable.index()].name,
                 start: slice.start,
-                values: Content::floats(&kept.values),
-                states: states.map(|(name, vector)| (name, Content::floats(vector))).collect(),
-                updates: kept.state.updates,
+                parameters: ByteSource::from_floats(&slice_state.parameters),
+                states: states.map(|(name, vector)| (name, ByteSource::from_floats(vector))).collect(),
+                updates: slice_state.optimizer_state.updates,
             });
         }
-        let left: Vec<LeftPart<'_>> = image
+        let residuals: Vec<ResidualPart<'_>> = image
             .residuals
             .iter()
-            .map(|(&(client, worker), values)| LeftPart { name: name_of(client, worker), values })
+            .map(|(&(client, worker), values)| ResidualPart { name: residual_name(client, worker), values })
             .collect();
         let file = write_shard(
             &*self.store,
             checkpoint,
             shard.0,
             &slices,
-            &left,
-            Content::Memory(&image.script.part),
+            &residuals,
+            ByteSource::Memory(&image.script.part),
         )?;
         let rows = write_rows(
             &*self.store,
@@ -184,7 +198,12 @@ impl Work {
         Ok(serde_json::to_string(&part).expect("what a shard knows can be written as JSON"))
     }
 
-    fn manifest(&mut self, manifest: &Manifest, keep: usize, log: Option<&File>) -> Result<(), String> {
+    fn commit_manifest(
+        &mut self,
+        manifest: &Manifest,
+        keep: usize,
+        log: Option<&File>,
+    ) -> Result<(), String> {
         // The log of the run must hold at least the pushes of the checkpoint.
         if let Some(log) = log {
             log.sync_data().map_err(|e| format!("could not sync the event log: {e}"))?;
@@ -192,9 +211,9 @@ impl Work {
         write_manifest(&*self.store, manifest).map_err(|e| e.to_string())?;
         let names = manifest.file_names();
         if let Some(name) = discard_if_incomplete(&*self.store, names).map_err(|error| error.to_string())? {
-            return Err(format!("server 0 cannot see {name}; {SHARE_HINT}"));
+            return Err(format!("server 0 cannot see {name}; {SHARED_STORAGE_HINT}"));
         }
-        self.pruner.written(manifest.number);
+        self.pruner.record_written(manifest.number);
         // The checkpoint is complete all the same. Removing old ones is tried again with the next.
         if let Err(error) = self.pruner.prune(&self.store, keep, Some(manifest.number + 1)) {
             tracing::warn!(%error, "could not delete old checkpoints");
@@ -221,7 +240,7 @@ fn discard_if_incomplete<'a>(
 
 #[cfg(test)]
 mod tests {
-    use windlass_checkpoint::{LocalStore, Pieces, StoredFile};
+    use windlass_checkpoint::{ByteChunks, LocalStore, StoredFile};
 
     use super::*;
 
@@ -230,7 +249,7 @@ mod tests {
     struct StaleListing(LocalStore);
 
     impl Store for StaleListing {
-        fn put_pieces(&self, name: &str, bytes: u64, pieces: &mut Pieces<'_>) -> Result<(), StoreError> {
+        fn put_pieces(&self, name: &str, bytes: u64, pieces: &mut ByteChunks<'_>) -> Result<(), StoreError> {
             self.0.put_pieces(name, bytes, pieces)
         }
 

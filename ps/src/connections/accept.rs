@@ -18,21 +18,21 @@ use crate::connections::meter::Meters;
 use crate::connections::node_sums::SumTasks;
 use crate::connections::permissions::forbidden;
 use crate::connections::{call_stream, shard_stream};
-use crate::coordinator::control::{self, Control};
+use crate::coordinator::control::{self, ControlContext};
 use crate::replication::standby::{self, StandbyHandle};
 use crate::run::local_shards::ServedShards;
-use crate::runtime::FAREWELL;
+use crate::runtime::SHUTDOWN_TIMEOUT;
 use crate::shard::ShardHandle;
 
 /// How long the first frame of a stream may take.
-const FIRST_FRAME: Duration = Duration::from_secs(10);
+const FIRST_FRAME_TIMEOUT: Duration = Duration::from_secs(10);
 /// Longest first frame of a stream, except from a server.
-const FIRST_BYTES_MAX: usize = 64 << 10;
+const FIRST_FRAME_BYTES_MAX: usize = 64 << 10;
 
 /// The state that all connection tasks of a lineage share.
-pub(crate) struct Shared {
+pub(crate) struct ConnectionContext {
     /// How long a peer may pause in the middle of a frame.
-    pub(crate) silence: Duration,
+    pub(crate) idle_timeout: Duration,
     pub(crate) envelope: Envelope,
     pub(crate) is_study: bool,
     /// The shards of this server, once they are known.
@@ -42,13 +42,13 @@ pub(crate) struct Shared {
     pub(crate) connections: ConnectionTable,
     /// `None` unless the plan has sums per node.
     pub(crate) sums: Option<Arc<SumTasks>>,
-    pub(crate) sessions: Arc<AtomicU64>,
-    pub(crate) control: Option<Arc<Control>>,
+    pub(crate) next_session_id: Arc<AtomicU64>,
+    pub(crate) control: Option<Arc<ControlContext>>,
     /// Each stream on which an observer fetches values holds a read lock.
-    pub(crate) observed: RwLock<()>,
+    pub(crate) observer_lock: RwLock<()>,
 }
 
-impl Shared {
+impl ConnectionContext {
     /// The shards that this server is the primary of.
     pub(crate) fn shards(&self) -> &[(ShardId, ShardHandle)] {
         self.served.get().map(|served| served.shards.as_slice()).unwrap_or_default()
@@ -56,8 +56,8 @@ impl Shared {
 
     /// Waits until observers have fetched the values that are kept for them. A run may be complete within
     /// milliseconds.
-    pub(crate) async fn let_observers_finish(&self) {
-        let _ = timeout(FAREWELL, self.observed.write()).await;
+    pub(crate) async fn wait_for_observers(&self) {
+        let _ = timeout(SHUTDOWN_TIMEOUT, self.observer_lock.write()).await;
     }
 
     /// The standby of a shard, if this peer is the shard's primary.
@@ -74,20 +74,20 @@ impl Shared {
             return Err(Reject::NotAllowed { role: peer.to_string() });
         }
         let standby = served.standbys.iter().find(|(id, _)| *id == shard);
-        standby.map(|(_, link)| link.clone()).ok_or(Reject::UnknownShard { shard })
+        standby.map(|(_, handle)| handle.clone()).ok_or(Reject::UnknownShard { shard })
     }
 }
 
 /// Serves all streams of one connection.
-pub(crate) async fn connection(incoming: Incoming, shared: Arc<Shared>) {
+pub(crate) async fn serve_connection(incoming: Incoming, shared: Arc<ConnectionContext>) {
     let Ok(connection) = incoming.finish().await else { return };
     tracing::debug!(peer = %connection.peer(), address = %connection.remote_address(), "connected");
-    shared.meters.watch(&connection);
+    shared.meters.track(&connection);
     shared.connections.add(&connection);
     loop {
         match connection.accept_stream().await {
             Ok(stream) => {
-                tokio::spawn(stream_task(connection.clone(), stream, Arc::clone(&shared)));
+                tokio::spawn(serve_stream(connection.clone(), stream, Arc::clone(&shared)));
             }
             Err(lost) => {
                 tracing::debug!(peer = %connection.peer(), %lost, "disconnected");
@@ -108,14 +108,18 @@ fn may_open(peer: Role, first: &Body, has_sums: bool) -> bool {
     }
 }
 
-async fn stream_task(connection: Connection, mut stream: (FrameSender, FrameReceiver), shared: Arc<Shared>) {
+async fn serve_stream(
+    connection: Connection,
+    mut stream: (FrameSender, FrameReceiver),
+    shared: Arc<ConnectionContext>,
+) {
     let mut buffer = AlignedVec::new();
     let peer = connection.peer();
-    stream.0.set_patience(shared.silence);
-    stream.1.set_patience(shared.silence);
+    stream.0.set_stall_timeout(shared.idle_timeout);
+    stream.1.set_stall_timeout(shared.idle_timeout);
     // A server describes its copies of shards in this frame, with a line for each worker.
-    let limit = if let Role::Server(_) = peer { HEADER_BYTES_MAX } else { FIRST_BYTES_MAX };
-    let first = match timeout(FIRST_FRAME, stream.1.header(limit, &mut buffer)).await {
+    let limit = if let Role::Server(_) = peer { HEADER_BYTES_MAX } else { FIRST_FRAME_BYTES_MAX };
+    let first = match timeout(FIRST_FRAME_TIMEOUT, stream.1.header(limit, &mut buffer)).await {
         Ok(Ok(Some(bytes))) => Header::decode(bytes),
         Ok(Ok(None)) | Err(_) => return,
         Ok(Err(error)) => {
@@ -128,16 +132,16 @@ async fn stream_task(connection: Connection, mut stream: (FrameSender, FrameRece
         Ok(Header { body, .. }) if !may_open(peer, &body, shared.sums.is_some()) => forbidden(peer, &body),
         Ok(Header { run, lineage, membership, worker, incarnation, body: Body::Open { shard }, .. }) => {
             match shared.shards().iter().find(|(id, _)| *id == shard) {
-                Some((_, link)) => {
+                Some((_, handle)) => {
                     let envelope = Envelope { run, lineage, membership, worker, incarnation };
-                    let session = SessionId(shared.sessions.fetch_add(1, Ordering::Relaxed));
-                    let (link, pool) = (link.clone(), Arc::clone(&shared.pool));
-                    let _fetches = match peer {
-                        Role::Observer => Some(shared.observed.read().await),
+                    let session = SessionId(shared.next_session_id.fetch_add(1, Ordering::Relaxed));
+                    let (handle, pool) = (handle.clone(), Arc::clone(&shared.pool));
+                    let _observer_guard = match peer {
+                        Role::Observer => Some(shared.observer_lock.read().await),
                         _ => None,
                     };
                     if let Err(error) =
-                        shard_stream::serve(session, envelope, connection, stream, link, pool).await
+                        shard_stream::serve(session, envelope, connection, stream, handle, pool).await
                     {
                         tracing::debug!(%peer, %error, "a session has ended");
                     }
@@ -148,16 +152,16 @@ async fn stream_task(connection: Connection, mut stream: (FrameSender, FrameRece
         }
         Ok(header @ Header { body: Body::OpenCalls { shard }, .. }) => {
             match shared.shards().iter().find(|(id, _)| *id == shard) {
-                Some((_, link)) => {
-                    let session = SessionId(shared.sessions.fetch_add(1, Ordering::Relaxed));
+                Some((_, handle)) => {
+                    let session = SessionId(shared.next_session_id.fetch_add(1, Ordering::Relaxed));
                     let shards = shared.served.get().map_or(0, |served| served.placement.len() as u32);
-                    let link = (link.clone(), shards);
+                    let handle = (handle.clone(), shards);
                     if let Err(error) = call_stream::serve(
                         session,
                         header.envelope(),
                         (connection, shared.is_study, Arc::clone(&shared.meters)),
                         stream,
-                        link,
+                        handle,
                     )
                     .await
                     {
@@ -171,7 +175,7 @@ async fn stream_task(connection: Connection, mut stream: (FrameSender, FrameRece
         Ok(ref header @ Header { body: Body::OpenSums { shard, group, ref address }, .. })
             if let Some(sums) = &shared.sums =>
         {
-            let session = SessionId(shared.sessions.fetch_add(1, Ordering::Relaxed));
+            let session = SessionId(shared.next_session_id.fetch_add(1, Ordering::Relaxed));
             if let Err(error) =
                 sums.serve(session, (peer, header.envelope()), (shard, group), address, stream).await
             {
@@ -182,9 +186,9 @@ async fn stream_task(connection: Connection, mut stream: (FrameSender, FrameRece
         Ok(Header { run, lineage, body: Body::Replicate { shard, stream: number }, .. }) => {
             let from = Envelope { run, lineage, ..shared.envelope };
             match shared.standby_of(shard, peer, from) {
-                Ok(link) => {
+                Ok(handle) => {
                     let pool = Arc::clone(&shared.pool);
-                    if let Err(error) = standby::serve(shared.envelope, stream, number, link, pool).await {
+                    if let Err(error) = standby::serve(shared.envelope, stream, number, handle, pool).await {
                         tracing::debug!(%peer, %shard, %error, "a standby gets no more of the replication log");
                     }
                     return;
@@ -208,8 +212,8 @@ async fn stream_task(connection: Connection, mut stream: (FrameSender, FrameRece
             None => forbidden(peer, &header.body),
         },
     };
-    let refused = shared.envelope.header(Body::Refused(reason));
-    if refused.encode(&mut buffer).is_ok() && stream.0.send(&buffer, []).await.is_ok() {
+    let rejection = shared.envelope.header(Body::ControlRejected(reason));
+    if rejection.encode(&mut buffer).is_ok() && stream.0.send(&buffer, []).await.is_ok() {
         let _ = stream.0.finish();
     }
 }

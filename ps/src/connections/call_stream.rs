@@ -26,7 +26,7 @@ use crate::shard::message::PendingReply;
 pub(super) const HEADER_BYTES_MAX: usize = 32 << 10;
 /// Replies that may wait for the stream. A window of chunks has far fewer, and the rest are notices that queue up
 /// behind a slow transfer.
-pub(super) const REPLIES_MAX: usize = 4096;
+pub(super) const QUEUED_REPLIES_MAX: usize = 4096;
 
 /// Serves a stream until it ends. Its first frame, which names the shard, has been read.
 pub(crate) async fn serve(
@@ -36,20 +36,20 @@ pub(crate) async fn serve(
     (sender, receiver): (FrameSender, FrameReceiver),
     (shard, shards): (ShardHandle, u32),
 ) -> Result<(), SessionError> {
-    let (replies, outgoing) = mpsc::channel(REPLIES_MAX);
+    let (replies, outgoing) = mpsc::channel(QUEUED_REPLIES_MAX);
     let peer = connection.peer();
     shard.attach(session, replies.clone(), connection);
-    let writing = write((envelope, shard.intake.shape.shard), sender, outgoing);
-    let mut reader = Reader { session, peer, is_study, receiver, shard, shards, meters };
+    let writing = write_replies((envelope, shard.push_reader.shape.shard), sender, outgoing);
+    let mut reader = CallReader { session, peer, is_study, receiver, shard, shards, meters };
     let result = read_while_writing(reader.run(), writing).await;
-    if let Err(SessionError::Refused(reason)) = &result {
+    if let Err(SessionError::Rejected(reason)) = &result {
         let _ = replies.try_send(Reply::Rejected { sequence: None, reason: reason.clone() }.into());
     }
-    reader.shard.closed(session);
+    reader.shard.detach(session);
     result
 }
 
-struct Reader {
+struct CallReader {
     session: SessionId,
     peer: Role,
     is_study: bool,
@@ -59,7 +59,7 @@ struct Reader {
     meters: Arc<Meters>,
 }
 
-impl Reader {
+impl CallReader {
     async fn run(&mut self) -> Result<(), SessionError> {
         let mut buffer = AlignedVec::new();
         // A server sends only the sums of its node, with a chunk for each worker.
@@ -68,28 +68,28 @@ impl Reader {
             if is_server { wire::HEADER_BYTES_MAX } else { HEADER_BYTES_MAX + self.shard.row_bytes_max };
         while let Some(bytes) = self.receiver.header(limit, &mut buffer).await? {
             let header = Header::decode_with_rows(bytes)
-                .map_err(|error| SessionError::Refused(Reject::Malformed { reason: error.to_string() }))?;
+                .map_err(|error| SessionError::Rejected(Reject::Malformed { reason: error.to_string() }))?;
             if self.is_study {
-                check_site(self.peer, &header.body).map_err(SessionError::Refused)?;
+                check_site(self.peer, &header.body).map_err(SessionError::Rejected)?;
             }
             let from = header.envelope();
             if is_server != matches!(header.body, Body::NodeSum(_)) {
-                return Err(SessionError::Refused(forbidden(self.peer, &header.body)));
+                return Err(SessionError::Rejected(forbidden(self.peer, &header.body)));
             }
             if !is_server && Role::Worker(from.worker) != self.peer {
                 let (certified, claimed) = (self.peer.to_string(), from.worker.to_string());
-                return Err(SessionError::Refused(Reject::WrongIdentity { certified, claimed }));
+                return Err(SessionError::Rejected(Reject::WrongIdentity { certified, claimed }));
             }
             self.receiver.set_metered(matches!(header.body, Body::Chunk(_) | Body::Lookup { .. }));
             self.receiver.meter_as_payload(header.body.row_bytes());
             let kind = match header.body {
                 Body::Chunk(chunk) => {
-                    chunk.check(from.worker, self.shard.intake.shape.codecs).map_err(invalid)?;
+                    chunk.check(from.worker, self.shard.push_reader.shape.codecs).map_err(invalid_call)?;
                     let payload = read_blob(&mut self.receiver, chunk.payload_bytes()).await?;
                     ScriptRequestKind::Chunk(chunk, payload)
                 }
                 Body::NodeSum(sum) => {
-                    sum.check(self.shard.intake.shape.codecs).map_err(invalid)?;
+                    sum.check(self.shard.push_reader.shape.codecs).map_err(invalid_call)?;
                     let payload = read_blob(&mut self.receiver, sum.payload_bytes()).await?;
                     ScriptRequestKind::NodeSum(sum, payload)
                 }
@@ -100,10 +100,10 @@ impl Reader {
                 Body::Lookup { step, request } => ScriptRequestKind::Lookup(step, request),
                 Body::FetchTable { table } => ScriptRequestKind::FetchTable(table),
                 Body::TableBlock { table, block, .. } => {
-                    self.shard.table_copies.add(table, block).map_err(invalid)?;
+                    self.shard.table_copies.add(table, block).map_err(invalid_call)?;
                     continue;
                 }
-                other => return Err(SessionError::Refused(forbidden(self.peer, &other))),
+                other => return Err(SessionError::Rejected(forbidden(self.peer, &other))),
             };
             self.shard.request(Event::Script(ScriptRequest { session: self.session, from, kind })).await;
         }
@@ -116,18 +116,20 @@ impl Reader {
         state_bytes: Option<u64>,
         found: u64,
     ) -> Result<Upload, SessionError> {
-        let (shape, total) = (Arc::clone(&self.shard.intake.shape), state_bytes.unwrap_or(0));
+        let (shape, total) = (Arc::clone(&self.shard.push_reader.shape), state_bytes.unwrap_or(0));
         if total > STATE_BYTES_MAX {
-            return Err(invalid(format!("the state has {total} bytes, over the limit of {STATE_BYTES_MAX}")));
+            return Err(invalid_call(format!(
+                "the state has {total} bytes, over the limit of {STATE_BYTES_MAX}"
+            )));
         }
         let part_bytes = even_part(total, self.shards, shape.shard.0).len();
-        let expected = 4 * shape.values() + part_bytes as u64;
+        let expected = 4 * shape.parameter_count() + part_bytes as u64;
         if expected != found {
-            return Err(SessionError::Refused(Reject::WrongPayload { expected, found }));
+            return Err(SessionError::Rejected(Reject::WrongPayload { expected, found }));
         }
         let mut slices = Vec::with_capacity(shape.parts.len());
         for part in &shape.parts {
-            let mut values = vec![0.0_f32; part.values as usize];
+            let mut values = vec![0.0_f32; part.elements as usize];
             self.receiver.payload(cast_slice_mut(&mut values)).await?;
             slices.push(Arc::new(values));
         }
@@ -144,18 +146,18 @@ impl Reader {
 
 /// Reads a payload into new memory, which a header alone cannot make the server touch.
 pub(super) async fn read_blob(receiver: &mut FrameReceiver, len: u64) -> Result<Blob, SessionError> {
-    let no_memory = |_| invalid(format!("the server has no memory for {len} more bytes"));
+    let no_memory = |_| invalid_call(format!("the server has no memory for {len} more bytes"));
     let mut blob = BlobBuilder::with_capacity(len as usize).map_err(no_memory)?;
     receiver.payload_pieces(len as usize, |piece| blob.append(piece)).await?;
     Ok(blob.finish())
 }
 
-pub(super) fn invalid(reason: String) -> SessionError {
-    SessionError::Refused(Reject::InvalidCall { reason })
+pub(super) fn invalid_call(reason: String) -> SessionError {
+    SessionError::Rejected(Reject::InvalidCall { reason })
 }
 
 /// Writes replies in the order in which the shard gave them.
-pub(super) async fn write(
+pub(super) async fn write_replies(
     (envelope, shard): (Envelope, ShardId),
     mut sender: FrameSender,
     mut outgoing: mpsc::Receiver<PendingReply>,
@@ -168,7 +170,7 @@ pub(super) async fn write(
             tracing::debug!(%error, "a session's stream has ended");
             return;
         }
-        let Some((body, payload)) = encode(reply) else { continue };
+        let Some((body, payload)) = encode_reply(reply) else { continue };
         sender.set_metered(matches!(body, Body::ChunkResult(_) | Body::Rows { .. }));
         if let Err(error) = envelope.header(body).encode(&mut header) {
             tracing::error!(%error, "could not encode a response");
@@ -183,7 +185,7 @@ pub(super) async fn write(
 }
 
 /// The frame of a reply, whose payload is not copied; `None` for replies that only pushes and pulls get.
-fn encode(reply: Reply) -> Option<(Body, Vec<Bytes>)> {
+fn encode_reply(reply: Reply) -> Option<(Body, Vec<Bytes>)> {
     Some(match reply {
         Reply::ChunkResult { result, payload } => {
             (Body::ChunkResult(result), payload.into_iter().map(Bytes::from_owner).collect())
@@ -199,7 +201,7 @@ fn encode(reply: Reply) -> Option<(Body, Vec<Bytes>)> {
         Reply::Rejected { sequence, reason } => (Body::Rejected { sequence, reason }, Vec::new()),
         Reply::Rows(rows) => encode_rows(rows),
         Reply::Table(_) => (Body::TableSent, Vec::new()),
-        Reply::Alive => (Body::Alive, Vec::new()),
+        Reply::KeepAlive => (Body::Alive, Vec::new()),
         _ => return None,
     })
 }

@@ -9,13 +9,13 @@ pub(crate) enum SessionError {
     #[error(transparent)]
     Frame(#[from] FrameError),
     #[error("{0}")]
-    Refused(Reject),
+    Rejected(Reject),
 }
 
 impl SessionError {
     /// Whether it ended because nothing was heard of the peer.
-    pub(crate) fn is_silence(&self) -> bool {
-        matches!(self, Self::Frame(FrameError::Lost(ConnectionLost::Silent)))
+    pub(crate) fn is_idle_timeout(&self) -> bool {
+        matches!(self, Self::Frame(FrameError::Lost(ConnectionLost::TimedOut)))
     }
 
     /// Whether the peer closed the connection because it cannot continue. An orderly close has code 0.

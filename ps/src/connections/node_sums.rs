@@ -16,10 +16,10 @@ use windlass_common::ids::{GroupId, ShardId};
 use windlass_common::plan::{Cluster, Codecs, Plan};
 use windlass_common::wire::{Body, Envelope, Header, NodeSum};
 use windlass_ps_core::SessionId;
-use windlass_ps_core::node_sums::{Effect, Event, NodeSums, Summand};
+use windlass_ps_core::node_sums::{Effect, Event, NodeSums, WorkerChunk};
 use windlass_transport::{Connection, Endpoint, FrameReceiver, FrameSender, Priority, Role};
 
-use super::call_stream::{self, HEADER_BYTES_MAX, REPLIES_MAX, invalid, read_blob};
+use super::call_stream::{self, HEADER_BYTES_MAX, QUEUED_REPLIES_MAX, invalid_call, read_blob};
 use super::error::SessionError;
 use super::meter::Meters;
 use super::permissions::forbidden;
@@ -27,21 +27,21 @@ use super::read_while_writing;
 use crate::clock;
 use crate::shard::message::PendingReply;
 
-const TICK: Duration = Duration::from_millis(500);
+const TICK_INTERVAL: Duration = Duration::from_millis(500);
 /// A task without streams ends after this long. Groups open new streams for every call.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The workers have already reached the other server, so it should answer at once.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The most tasks, and the most inputs that wait for one of them.
 const TASKS_MAX: usize = 1 << 14;
-const INPUTS_MAX: usize = 64;
+const QUEUED_INPUTS_MAX: usize = 64;
 /// The most sums that wait to be sent to one shard.
-const FORWARDS_MAX: usize = windlass_common::wire::WINDOW_MAX as usize;
+const QUEUED_SUMS_MAX: usize = windlass_common::wire::WINDOW_MAX as usize;
 
-type Key = (ShardId, GroupId);
-type Forward = (NodeSum, Vec<Blob>);
+type TaskKey = (ShardId, GroupId);
+type OutgoingSum = (NodeSum, Vec<Blob>);
 
-enum Input {
+enum SumTaskInput {
     Opened(SessionId, mpsc::Sender<PendingReply>),
     Closed(SessionId),
     Event(Event),
@@ -53,7 +53,7 @@ pub(crate) struct SumTasks {
     endpoint: Endpoint,
     envelope: Envelope,
     meters: Arc<Meters>,
-    tasks: Mutex<BTreeMap<Key, mpsc::Sender<Input>>>,
+    tasks: Mutex<BTreeMap<TaskKey, mpsc::Sender<SumTaskInput>>>,
     /// The connection to each server, once it has been needed.
     connections: Vec<tokio::sync::Mutex<Option<Connection>>>,
 }
@@ -82,34 +82,39 @@ impl SumTasks {
         self: &Arc<Self>,
         session: SessionId,
         (peer, from): (Role, Envelope),
-        key @ (shard, _): Key,
+        key @ (shard, _): TaskKey,
         address: &str,
         (sender, receiver): (FrameSender, FrameReceiver),
     ) -> Result<(), SessionError> {
         let is_current = (from.run, from.lineage) == (self.envelope.run, self.envelope.lineage);
         if !is_current || peer != Role::Worker(from.worker) || shard.0 >= self.cluster.shards() {
-            return Err(invalid("the stream is for another lineage, worker or shard".into()));
+            return Err(invalid_call("the stream is for another lineage, worker or shard".into()));
         }
-        let (task, (replies, outgoing)) = (self.task(key, address)?, mpsc::channel(REPLIES_MAX));
+        let (task, (replies, outgoing)) =
+            (self.get_or_spawn_task(key, address)?, mpsc::channel(QUEUED_REPLIES_MAX));
         // A task does not end while a stream has its sender, so sending cannot fail.
-        let _ = task.send(Input::Opened(session, replies)).await;
-        let writing = call_stream::write((from, shard), sender, outgoing);
+        let _ = task.send(SumTaskInput::Opened(session, replies)).await;
+        let writing = call_stream::write_replies((from, shard), sender, outgoing);
         let result = read_while_writing(read_summands(session, from, receiver, &task), writing).await;
-        let _ = task.send(Input::Closed(session)).await;
+        let _ = task.send(SumTaskInput::Closed(session)).await;
         result
     }
 
-    fn task(self: &Arc<Self>, key: Key, address: &str) -> Result<mpsc::Sender<Input>, SessionError> {
+    fn get_or_spawn_task(
+        self: &Arc<Self>,
+        key: TaskKey,
+        address: &str,
+    ) -> Result<mpsc::Sender<SumTaskInput>, SessionError> {
         let mut tasks = self.tasks.lock();
         if tasks.len() >= TASKS_MAX {
-            return Err(invalid(format!("the limit of {TASKS_MAX} sums in progress is reached")));
+            return Err(invalid_call(format!("the limit of {TASKS_MAX} sums in progress is reached")));
         }
         let start = || {
-            let (task, inputs) = mpsc::channel(INPUTS_MAX);
+            let (task, inputs) = mpsc::channel(QUEUED_INPUTS_MAX);
             let (tasks, address) = (Arc::clone(self), address.to_owned());
             tokio::spawn(async move {
                 let ((forward, sums), (report, reports)) =
-                    (mpsc::channel(FORWARDS_MAX), mpsc::channel(INPUTS_MAX));
+                    (mpsc::channel(QUEUED_SUMS_MAX), mpsc::channel(QUEUED_INPUTS_MAX));
                 tokio::select! {
                     () = tasks.run_core(key, inputs, reports, forward) => {}
                     () = tasks.forward_sums(key.0, &address, sums, report) => {}
@@ -123,26 +128,26 @@ impl SumTasks {
     /// Passes events to the core and carries out its effects, until the task is no longer used.
     async fn run_core(
         &self,
-        key: Key,
-        mut inputs: mpsc::Receiver<Input>,
+        key: TaskKey,
+        mut inputs: mpsc::Receiver<SumTaskInput>,
         mut reports: mpsc::Receiver<Event>,
-        forward: mpsc::Sender<Forward>,
+        forward: mpsc::Sender<OutgoingSum>,
     ) {
         let (mut core, mut sessions, mut effects) = (NodeSums::default(), BTreeMap::new(), Vec::new());
-        let (mut ticks, mut last_closed) = (interval(TICK), Instant::now());
+        let (mut ticks, mut last_closed) = (interval(TICK_INTERVAL), Instant::now());
         while !(sessions.is_empty() && last_closed.elapsed() > IDLE_TIMEOUT && self.retire(key)) {
             let input = tokio::select! {
                 Some(input) = inputs.recv() => input,
-                Some(event) = reports.recv() => Input::Event(event),
-                _ = ticks.tick() => Input::Event(Event::Tick),
+                Some(event) = reports.recv() => SumTaskInput::Event(event),
+                _ = ticks.tick() => SumTaskInput::Event(Event::Tick),
             };
             match input {
-                Input::Opened(session, replies) => drop(sessions.insert(session, replies)),
-                Input::Closed(session) => {
+                SumTaskInput::Opened(session, replies) => drop(sessions.insert(session, replies)),
+                SumTaskInput::Closed(session) => {
                     sessions.remove(&session);
                     last_closed = Instant::now();
                 }
-                Input::Event(event) => core.handle(clock::now(), event, &mut effects),
+                SumTaskInput::Event(event) => core.handle(clock::now(), event, &mut effects),
             }
             // If a queue is full, ending the workers' streams makes them send directly.
             for effect in effects.drain(..) {
@@ -160,7 +165,7 @@ impl SumTasks {
     }
 
     /// Forgets a task, unless a new stream is about to use it.
-    fn retire(&self, key: Key) -> bool {
+    fn retire(&self, key: TaskKey) -> bool {
         let mut tasks = self.tasks.lock();
         tasks.get(&key).is_some_and(|task| task.strong_count() == 1) && tasks.remove(&key).is_some()
     }
@@ -170,7 +175,7 @@ impl SumTasks {
         &self,
         shard: ShardId,
         address: &str,
-        mut sums: mpsc::Receiver<Forward>,
+        mut sums: mpsc::Receiver<OutgoingSum>,
         report: mpsc::Sender<Event>,
     ) {
         while let Some(first) = sums.recv().await {
@@ -209,8 +214,8 @@ impl SumTasks {
         &self,
         shard: ShardId,
         mut sender: FrameSender,
-        mut next: Forward,
-        later: &mut mpsc::Receiver<Forward>,
+        mut next: OutgoingSum,
+        later: &mut mpsc::Receiver<OutgoingSum>,
     ) -> anyhow::Result<Infallible> {
         let mut header = AlignedVec::new();
         self.envelope.header(Body::OpenCalls { shard }).encode(&mut header)?;
@@ -253,19 +258,19 @@ async fn read_summands(
     session: SessionId,
     Envelope { worker, incarnation, .. }: Envelope,
     mut receiver: FrameReceiver,
-    task: &mpsc::Sender<Input>,
+    task: &mpsc::Sender<SumTaskInput>,
 ) -> Result<(), SessionError> {
     let mut buffer = AlignedVec::new();
     while let Some(header) = receiver.header(HEADER_BYTES_MAX, &mut buffer).await? {
-        let (chunk, members) = match Header::decode(header).map_err(|error| invalid(error.to_string()))?.body
-        {
-            Body::Summand { chunk, members } => (*chunk, members),
-            other => return Err(SessionError::Refused(forbidden(Role::Worker(worker), &other))),
-        };
-        chunk.check(worker, Codecs::default()).map_err(invalid)?;
+        let (chunk, members) =
+            match Header::decode(header).map_err(|error| invalid_call(error.to_string()))?.body {
+                Body::Summand { chunk, members } => (*chunk, members),
+                other => return Err(SessionError::Rejected(forbidden(Role::Worker(worker), &other))),
+            };
+        chunk.check(worker, Codecs::default()).map_err(invalid_call)?;
         let payload = read_blob(&mut receiver, chunk.payload_bytes()).await?;
-        let summand = Summand { session, worker, incarnation, members, chunk, payload };
-        let _ = task.send(Input::Event(Event::Summand(Box::new(summand)))).await;
+        let summand = WorkerChunk { session, worker, incarnation, members, chunk, payload };
+        let _ = task.send(SumTaskInput::Event(Event::WorkerChunk(Box::new(summand)))).await;
     }
     Ok(())
 }

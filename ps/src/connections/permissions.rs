@@ -1,6 +1,6 @@
 //! Rejects and logs messages that a peer's role may not send.
 
-use windlass_common::wire::{Body, Question, Reject};
+use windlass_common::wire::{Body, ControlRequest, Reject};
 use windlass_transport::Role;
 
 /// Logs a forbidden message, and returns the response to it.
@@ -13,7 +13,7 @@ pub(crate) fn forbidden(peer: Role, body: &Body) -> Reject {
 /// can replace the model, exchange data with another, or delay the start.
 pub(crate) fn check_site(peer: Role, body: &Body) -> Result<(), Reject> {
     match body {
-        Body::Ask { question: Question::Validated { .. }, .. } => Ok(()),
+        Body::Ask { question: ControlRequest::Validated { .. }, .. } => Ok(()),
         Body::Ask { .. }
         | Body::Starting
         | Body::Rank(_)

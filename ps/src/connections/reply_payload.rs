@@ -6,23 +6,23 @@ use std::time::Duration;
 use bytes::Bytes;
 use windlass_common::codec::Patch;
 use windlass_common::ids::ClientId;
-use windlass_common::wire::{Body, Codec, Values};
+use windlass_common::wire::{Body, Codec, PullReply};
 use windlass_ps_core::residuals::Residual;
 use windlass_ps_core::shard::Reply;
-use windlass_ps_core::store::{Encoded, Encoding, SentSlice, WireValues};
-use windlass_transport::{GAP_MIN, SparsePayload, bytes_of};
+use windlass_ps_core::store::{EncodedBytes, PulledSlice, SliceEncoding, WireSlice};
+use windlass_transport::{GAP_BYTES_MIN, SparsePayload, bytes_of};
 
 /// The payload of an answer.
-pub(crate) enum Payload {
+pub(crate) enum ReplyPayload {
     Whole(Vec<Bytes>),
     /// Values without those that the worker has already.
     Changes(SparsePayload),
 }
 
 /// Encodes the residual of a client for a worker. Its values are not copied.
-pub(crate) fn recall((client, residual): (ClientId, Residual)) -> (Body, Payload) {
+pub(crate) fn encode_residual((client, residual): (ClientId, Residual)) -> (Body, ReplyPayload) {
     let payload_bytes = 4 * residual.len() as u64;
-    (Body::RestoreResidual { client, payload_bytes }, Payload::Whole(vec![bytes_of(residual)]))
+    (Body::RestoreResidual { client, payload_bytes }, ReplyPayload::Whole(vec![bytes_of(residual)]))
 }
 
 /// Encodes the answer to a lookup.
@@ -34,7 +34,12 @@ pub(crate) fn encode_rows(rows: Vec<f32>) -> (Body, Vec<Bytes>) {
 /// buffers, or to bytes that were encoded with the update or for the first worker that asked. If
 /// `may_have_gaps` is set, values that the worker has already may be left out. `held` is how long the request
 /// has waited at this server.
-pub(crate) fn encode(reply: Reply, codec: Codec, may_have_gaps: bool, held: Duration) -> (Body, Payload) {
+pub(crate) fn encode(
+    reply: Reply,
+    codec: Codec,
+    may_have_gaps: bool,
+    held: Duration,
+) -> (Body, ReplyPayload) {
     let held_us = u64::try_from(held.as_micros()).unwrap_or(u64::MAX);
     let body = match reply {
         Reply::Held { sequence, step } => Body::Held { sequence, step },
@@ -50,82 +55,88 @@ pub(crate) fn encode(reply: Reply, codec: Codec, may_have_gaps: bool, held: Dura
         }
         Reply::Rows(rows) => {
             let (body, payload) = encode_rows(rows);
-            return (body, Payload::Whole(payload));
+            return (body, ReplyPayload::Whole(payload));
         }
         Reply::Finished { examples } => Body::Finished { examples, held_us },
-        Reply::Alive => Body::Alive,
+        Reply::KeepAlive => Body::Alive,
         Reply::Waiting { step, wait } => Body::Waiting { step, wait },
         Reply::Rejected { sequence, reason } => Body::Rejected { sequence, reason },
-        Reply::NotReached { point, position } => Body::NotReached { point, position },
+        Reply::SnapshotPending { point, position } => Body::NotReached { point, position },
         Reply::NoSnapshot { next } => Body::NoSnapshot { next },
-        Reply::Values { step, snapshot, have, slices, clients, in_place } => {
+        Reply::Parameters { step, snapshot, have, slices, clients, in_place } => {
             let (mut parts, mut payload) = (Vec::new(), Vec::new());
-            let mut same: Vec<Vec<_>> = Vec::new();
-            if Patch::of(codec).is_some() {
+            let mut unchanged: Vec<Vec<_>> = Vec::new();
+            if Patch::for_codec(codec).is_some() {
                 let mut shared: Vec<Bytes> = Vec::new();
-                for (part, sent) in snapshot.sent_since(have, &slices) {
+                for (part, sent) in snapshot.pulled_slices_since(have, &slices) {
                     parts.push(part);
                     match sent {
-                        SentSlice::Whole(values) => payload.push(bytes_of(values)),
-                        SentSlice::Patches(patches, place) => {
+                        PulledSlice::Whole(values) => payload.push(bytes_of(values)),
+                        PulledSlice::Patches(patches, range) => {
                             if shared.is_empty() {
-                                let bytes = |patch: &Encoded| Bytes::from_owner(Shared(Arc::clone(patch)));
+                                let bytes =
+                                    |patch: &EncodedBytes| Bytes::from_owner(PatchOwner(Arc::clone(patch)));
                                 shared.extend(patches.iter().map(bytes));
                             }
-                            payload.extend(shared.iter().map(|patch| patch.slice(place.clone())));
+                            payload.extend(shared.iter().map(|patch| patch.slice(range.clone())));
                         }
                     }
                 }
             } else {
-                let has = snapshot.known(have).filter(|_| in_place && may_have_gaps);
-                for (part, values) in snapshot.on_wire_since(have, &slices, codec) {
+                let cached_base = snapshot.known_version(have).filter(|_| in_place && may_have_gaps);
+                for (part, values) in snapshot.encoded_since(have, &slices, codec) {
                     parts.push(part);
-                    same.push(
-                        has.into_iter().flat_map(|has| values.same_since(has, codec, GAP_MIN)).collect(),
+                    unchanged.push(
+                        cached_base
+                            .into_iter()
+                            .flat_map(|cached_base| {
+                                values.unchanged_ranges(cached_base, codec, GAP_BYTES_MIN)
+                            })
+                            .collect(),
                     );
                     payload.push(match values {
-                        WireValues::Values(values, _) => bytes_of(values),
-                        WireValues::Bytes(encoding) => Bytes::from_owner(Written(encoding)),
+                        WireSlice::Raw(values, _) => bytes_of(values),
+                        WireSlice::Encoded(encoding) => Bytes::from_owner(EncodingOwner(encoding)),
                     });
                 }
             }
             let payload_bytes = payload.iter().map(|b: &Bytes| b.len() as u64).sum();
-            let values = Values {
+            let values = PullReply {
                 step,
                 version: snapshot.version,
                 examples: snapshot.examples,
                 pushes: snapshot.pushes,
-                at_us: snapshot.made.0,
+                updated_at_us: snapshot.updated_at.0,
                 held_us,
                 clients,
                 codec,
                 parts,
                 payload_bytes,
             };
-            if same.iter().all(Vec::is_empty) {
-                return (Body::Values(values), Payload::Whole(payload));
+            if unchanged.iter().all(Vec::is_empty) {
+                return (Body::Parameters(values), ReplyPayload::Whole(payload));
             }
             let mut changes = SparsePayload::default();
-            payload.iter().zip(same).for_each(|(bytes, same)| changes.push(bytes, same));
-            return (Body::Values(values), Payload::Changes(changes));
+            payload.iter().zip(unchanged).for_each(|(bytes, unchanged)| changes.push(bytes, unchanged));
+            return (Body::Parameters(values), ReplyPayload::Changes(changes));
         }
     };
-    (body, Payload::Whole(Vec::new()))
+    (body, ReplyPayload::Whole(Vec::new()))
 }
 
 /// Owns encoded values while they are sent. They may outlive their version.
-struct Written(Arc<Encoding>);
+struct EncodingOwner(Arc<SliceEncoding>);
 
-impl AsRef<[u8]> for Written {
+impl AsRef<[u8]> for EncodingOwner {
     fn as_ref(&self) -> &[u8] {
         &self.0.bytes
     }
 }
 
 /// Owns a patch while it is sent. It may outlive its version.
-struct Shared(Encoded);
+struct PatchOwner(EncodedBytes);
 
-impl AsRef<[u8]> for Shared {
+impl AsRef<[u8]> for PatchOwner {
     fn as_ref(&self) -> &[u8] {
         &self.0
     }

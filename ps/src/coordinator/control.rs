@@ -14,7 +14,7 @@ use windlass_common::ids::ShardId;
 use windlass_common::plan::Plan;
 use windlass_common::recorder::spans_max;
 use windlass_common::wire::{
-    Body, HEADER_BYTES_MAX, Header, Profile, Question, Reject, Report, Source, check_metrics,
+    Body, ControlRequest, HEADER_BYTES_MAX, Header, Profile, ProfileSource, Reject, Report, check_metrics,
 };
 use windlass_ps_core::SessionId;
 use windlass_ps_core::coordinator::{Event, ReplicaInfo};
@@ -22,9 +22,11 @@ use windlass_transport::{Connection, FrameReceiver, FrameSender, Priority, Role}
 
 use crate::connections::error::SessionError;
 use crate::connections::permissions::{check_site, forbidden};
-use crate::coordinator::final_model::{FinalModel, Piece};
-use crate::coordinator::message::{Input, OUTGOING_MAX, Outgoing, PlacementOnce, tell};
-use crate::runtime::at_length;
+use crate::coordinator::final_model::{FinalModel, ModelPiece};
+use crate::coordinator::message::{
+    CoordinatorInput, OutgoingMessage, QUEUED_OUTGOING_MAX, SharedPlacement, send_input,
+};
+use crate::runtime::run_blocking;
 
 /// Longest message to the coordinator, except from a server, which also sends the blocks of its embedding tables.
 const CONTROL_BYTES_MAX: usize = 1 << 20;
@@ -33,13 +35,13 @@ const CONTROL_BYTES_MAX: usize = 1 << 20;
 const RESULT_PIECE_FLOATS: u64 = 1 << 18;
 
 /// The state that all control sessions share.
-pub(crate) struct Control {
+pub(crate) struct ControlContext {
     pub(crate) plan: Plan,
-    pub(crate) inputs: Sender<Input>,
+    pub(crate) inputs: Sender<CoordinatorInput>,
     /// Each control stream that still has something to write holds a copy. Taken when the run has ended.
-    pub(crate) alive: Mutex<Option<mpsc::Sender<()>>>,
-    pub(crate) sessions: Arc<AtomicU64>,
-    pub(crate) placement: PlacementOnce,
+    pub(crate) flush_guard: Mutex<Option<mpsc::Sender<()>>>,
+    pub(crate) next_session_id: Arc<AtomicU64>,
+    pub(crate) placement: SharedPlacement,
     pub(crate) final_model: Arc<FinalModel>,
     /// The checkpoints, which other servers may read and write through this one.
     pub(crate) store: Arc<dyn windlass_checkpoint::Store>,
@@ -47,37 +49,50 @@ pub(crate) struct Control {
 
 /// Serves a control stream until it ends. `first` is its first frame, which has been read.
 pub(crate) async fn serve(
-    control: Arc<Control>,
+    control: Arc<ControlContext>,
     connection: Connection,
     (sender, receiver): (FrameSender, FrameReceiver),
     first: Header,
 ) -> Result<(), SessionError> {
-    let session = SessionId(control.sessions.fetch_add(1, Ordering::Relaxed));
-    let (outgoing, queue) = mpsc::channel(OUTGOING_MAX);
+    let session = SessionId(control.next_session_id.fetch_add(1, Ordering::Relaxed));
+    let (outgoing, queue) = mpsc::channel(QUEUED_OUTGOING_MAX);
     sender.set_priority(Priority::High);
-    tokio::spawn(write(sender, queue, control.alive.lock().clone()));
+    tokio::spawn(write_messages(sender, queue, control.flush_guard.lock().clone()));
     let peer = connection.peer();
-    tell(&control.inputs, Input::Attach { session, outgoing, connection: connection.clone() }).await;
-    let mut reader = Reader { control, session, peer, connection, receiver, header: AlignedVec::new() };
+    send_input(
+        &control.inputs,
+        CoordinatorInput::Attach { session, outgoing, connection: connection.clone() },
+    )
+    .await;
+    let mut reader =
+        ControlReader { control, session, peer, connection, receiver, header: AlignedVec::new() };
     let result = reader.run(first).await;
     let why = match &result {
         Ok(()) => "it closed its control stream".to_owned(),
         Err(error) => error.to_string(),
     };
-    if let Err(SessionError::Refused(reason)) = &result {
-        let body = Body::Refused(reason.clone());
-        tell(&reader.control.inputs, Input::Send { session, body }).await;
+    if let Err(SessionError::Rejected(reason)) = &result {
+        let body = Body::ControlRejected(reason.clone());
+        send_input(&reader.control.inputs, CoordinatorInput::Send { session, body }).await;
     }
     if result.as_ref().is_err_and(SessionError::is_withdrawal) {
-        tell(&reader.control.inputs, Input::Event(Event::Withdrew { session, why: why.clone() })).await;
+        send_input(
+            &reader.control.inputs,
+            CoordinatorInput::Event(Event::WorkerWithdrew { session, reason: why.clone() }),
+        )
+        .await;
     }
-    let silent = result.as_ref().is_err_and(SessionError::is_silence);
-    tell(&reader.control.inputs, Input::Event(Event::Lost { session, why, silent })).await;
+    let is_timeout = result.as_ref().is_err_and(SessionError::is_idle_timeout);
+    send_input(
+        &reader.control.inputs,
+        CoordinatorInput::Event(Event::SessionLost { session, reason: why, is_timeout }),
+    )
+    .await;
     result
 }
 
-struct Reader {
-    control: Arc<Control>,
+struct ControlReader {
+    control: Arc<ControlContext>,
     session: SessionId,
     peer: Role,
     connection: Connection,
@@ -85,29 +100,29 @@ struct Reader {
     header: AlignedVec<16>,
 }
 
-impl Reader {
+impl ControlReader {
     async fn run(&mut self, first: Header) -> Result<(), SessionError> {
-        self.take(first.body).await?;
+        self.handle_message(first.body).await?;
         let limit =
             if let Role::Server(_) = self.connection.peer() { HEADER_BYTES_MAX } else { CONTROL_BYTES_MAX };
         while let Some(bytes) = self.receiver.header(limit, &mut self.header).await? {
             let header = Header::decode(bytes)
-                .map_err(|e| SessionError::Refused(Reject::Malformed { reason: e.to_string() }))?;
-            self.take(header.body).await?;
+                .map_err(|e| SessionError::Rejected(Reject::Malformed { reason: e.to_string() }))?;
+            self.handle_message(header.body).await?;
         }
         Ok(())
     }
 
     /// Handles a message, if the peer's certificate allows it.
-    async fn take(&mut self, body: Body) -> Result<(), SessionError> {
+    async fn handle_message(&mut self, body: Body) -> Result<(), SessionError> {
         let session = self.session;
         if self.control.plan.study.is_some() {
-            check_site(self.peer, &body).map_err(SessionError::Refused)?;
+            check_site(self.peer, &body).map_err(SessionError::Rejected)?;
         }
-        if let Body::Metrics { metrics } | Body::Ask { question: Question::Validated { metrics, .. }, .. } =
-            &body
+        if let Body::Metrics { metrics }
+        | Body::Ask { question: ControlRequest::Validated { metrics, .. }, .. } = &body
         {
-            check_metrics(metrics).map_err(|reason| SessionError::Refused(Reject::Malformed { reason }))?;
+            check_metrics(metrics).map_err(|reason| SessionError::Rejected(Reject::Malformed { reason }))?;
         }
         let event = match (body, self.peer) {
             (Body::JoinWorker { process, is_loading }, Role::Worker(worker)) => {
@@ -117,45 +132,51 @@ impl Reader {
             (Body::Starting, Role::Server(_)) => Event::ServerLoading,
             (Body::Loaded, Role::Worker(_)) => Event::WorkerLoaded { session },
             (Body::Heartbeat { step, local_steps, traffic, profile, overruns }, Role::Worker(_)) => {
-                self.profiles(vec![*profile]).await?;
+                self.forward_profiles(vec![*profile]).await?;
                 if !overruns.is_empty() {
-                    tell(&self.control.inputs, Input::Overruns(overruns)).await;
+                    send_input(&self.control.inputs, CoordinatorInput::Overruns(overruns)).await;
                 }
                 Event::Heartbeat { session, step, local_steps, traffic }
             }
             (Body::Metrics { metrics }, Role::Worker(_)) => Event::Metrics { session, metrics },
-            (Body::Exited { worker, process, how }, Role::Observer) => {
-                Event::Exited { session, worker, process, how }
+            (Body::Exited { worker, process, exit_status: exit_reason }, Role::Observer) => {
+                Event::WorkerExited { session, worker, process, exit_reason }
             }
-            (Body::Ask { number, question }, Role::Worker(_)) => Event::Asked { session, number, question },
-            (Body::Rank(notice), Role::Worker(_)) => Event::Rank { session, notice },
+            (Body::Ask { number, question }, Role::Worker(_)) => {
+                Event::WorkerRequest { session, number, question }
+            }
+            (Body::Rank(notice), Role::Worker(_)) => Event::RankNotice { session, notice },
             (Body::Done, Role::Worker(_)) => Event::WorkerDone { session },
             (Body::Leave(report), Role::Worker(_)) => Event::WorkerLeft { session, report },
-            (Body::Dropped { client, step }, Role::Worker(_)) => Event::Dropped { session, client, step },
-            (Body::NonFinite { client, step }, Role::Worker(_)) => Event::NonFinite { session, client, step },
-            (Body::Checkpoint, Role::Observer) => Event::Checkpoint { session },
+            (Body::Dropped { client, step }, Role::Worker(_)) => {
+                Event::ClientDropped { session, client, step }
+            }
+            (Body::NonFinite { client, step }, Role::Worker(_)) => {
+                Event::NonFiniteUpdate { session, client, step }
+            }
+            (Body::Checkpoint, Role::Observer) => Event::CheckpointRequested { session },
             (Body::Drain { server }, Role::Observer) => Event::Drain { session, server },
-            (Body::Conclude, Role::Observer) => Event::Conclude { session },
+            (Body::Conclude, Role::Observer) => Event::EarlyStopRequested { session },
             (Body::Observe, Role::Observer) => Event::ObserverJoined { session },
             (Body::Watch, Role::Observer | Role::Viewer(_)) => Event::WatcherJoined { session },
             (Body::WatchProfiles, Role::Observer | Role::Viewer(_)) => {
-                tell(&self.control.inputs, Input::WantsProfiles(session)).await;
+                send_input(&self.control.inputs, CoordinatorInput::SubscribeProfiles(session)).await;
                 Event::WatcherJoined { session }
             }
-            (Body::Profiles(profiles), Role::Server(_)) => return self.profiles(profiles).await,
+            (Body::Profiles(profiles), Role::Server(_)) => return self.forward_profiles(profiles).await,
             (Body::JoinServer { address, port, copies }, Role::Server(server)) => {
-                return self.server_joined(server, address, port, &copies).await;
+                return self.handle_server_join(server, address, port, &copies).await;
             }
             (Body::Report { shard, report }, Role::Server(server)) => {
-                return self.report(server, shard, report).await;
+                return self.handle_report(server, shard, report).await;
             }
             (Body::TableBlock { shard, table, block }, Role::Server(server)) => {
                 self.check_primary(server, shard)?;
-                let added = at_length(|| self.control.final_model.tables.lock().add(shard, table, block));
-                added.map_err(|reason| SessionError::Refused(Reject::InvalidRows { reason }))?;
+                let added = run_blocking(|| self.control.final_model.tables.lock().add(shard, table, block));
+                added.map_err(|reason| SessionError::Rejected(Reject::InvalidRows { reason }))?;
                 Event::ResultArriving
             }
-            (Body::ServerReport(meter), Role::Server(server)) => Event::Measured { server, meter },
+            (Body::ServerReport(meter), Role::Server(server)) => Event::ServerMetrics { server, meter },
             (Body::Abort { reason, kind }, Role::Worker(worker)) => {
                 Event::Abort { session: Some(session), reason: format!("{worker}: {reason}"), kind }
             }
@@ -163,29 +184,29 @@ impl Reader {
                 Event::Abort { session: Some(session), reason, kind }
             }
             (Body::ShutDown, Role::Server(server)) => Event::ServerShutDown { session, server },
-            (body, peer) => return Err(SessionError::Refused(forbidden(peer, &body))),
+            (body, peer) => return Err(SessionError::Rejected(forbidden(peer, &body))),
         };
-        tell(&self.control.inputs, Input::Event(event)).await;
+        send_input(&self.control.inputs, CoordinatorInput::Event(event)).await;
         Ok(())
     }
 
     /// Passes on profiles, if they are the peer's to report and within their limit.
-    async fn profiles(&self, profiles: Vec<Profile>) -> Result<(), SessionError> {
+    async fn forward_profiles(&self, profiles: Vec<Profile>) -> Result<(), SessionError> {
         let is_own = |source| match (source, self.peer) {
-            (Source::Worker(worker), Role::Worker(peer)) => worker == peer,
-            (Source::Shard(shard) | Source::Standby(shard), Role::Server(_)) => {
+            (ProfileSource::Worker(worker), Role::Worker(peer)) => worker == peer,
+            (ProfileSource::Shard(shard) | ProfileSource::Standby(shard), Role::Server(_)) => {
                 shard.0 < self.control.plan.cluster.shards()
             }
             _ => false,
         };
         if !profiles.iter().all(|p| is_own(p.source) && p.spans.len() <= spans_max(p.source)) {
-            return Err(SessionError::Refused(Reject::NotAllowed { role: self.peer.to_string() }));
+            return Err(SessionError::Rejected(Reject::NotAllowed { role: self.peer.to_string() }));
         }
-        tell(&self.control.inputs, Input::Profiles(profiles)).await;
+        send_input(&self.control.inputs, CoordinatorInput::Profiles(profiles)).await;
         Ok(())
     }
 
-    async fn server_joined(
+    async fn handle_server_join(
         &self,
         server: ServerId,
         address: Option<String>,
@@ -196,14 +217,17 @@ impl Reader {
         let copies: Result<Vec<ReplicaInfo>, _> =
             copies.iter().map(|copy| serde_json::from_str(copy)).collect();
         let copies = copies.map_err(|error| {
-            SessionError::Refused(Reject::Malformed {
+            SessionError::Rejected(Reject::Malformed {
                 reason: format!("invalid description of a shard copy: {error}"),
             })
         })?;
-        let seen = std::net::SocketAddr::new(self.connection.remote_address().ip(), port);
-        let address = address.unwrap_or_else(|| seen.to_string());
-        tell(&self.control.inputs, Input::Event(Event::ServerJoined { session, server, address, copies }))
-            .await;
+        let observed_address = std::net::SocketAddr::new(self.connection.remote_address().ip(), port);
+        let address = address.unwrap_or_else(|| observed_address.to_string());
+        send_input(
+            &self.control.inputs,
+            CoordinatorInput::Event(Event::ServerJoined { session, server, address, copies }),
+        )
+        .await;
         Ok(())
     }
 
@@ -214,47 +238,59 @@ impl Reader {
             None => Some(plan.cluster.server_of(shard)),
         };
         if shard.0 >= plan.cluster.shards() || primary != Some(server) {
-            return Err(SessionError::Refused(Reject::UnknownShard { shard }));
+            return Err(SessionError::Rejected(Reject::UnknownShard { shard }));
         }
         Ok(())
     }
 
-    async fn report(&mut self, server: ServerId, shard: ShardId, report: Report) -> Result<(), SessionError> {
+    async fn handle_report(
+        &mut self,
+        server: ServerId,
+        shard: ShardId,
+        report: Report,
+    ) -> Result<(), SessionError> {
         self.check_primary(server, shard)?;
         let input = match report {
             Report::Final { payload_bytes, .. } => {
                 self.receive_result(shard, payload_bytes).await?;
-                Input::Result { shard, report, values: Vec::new(), tables: Tables::default() }
+                CoordinatorInput::FinalParameters {
+                    shard,
+                    report,
+                    values: Vec::new(),
+                    tables: Tables::default(),
+                }
             }
-            report => Input::Event(Event::Report { shard, report }),
+            report => CoordinatorInput::Event(Event::Report { shard, report }),
         };
-        tell(&self.control.inputs, input).await;
+        send_input(&self.control.inputs, input).await;
         Ok(())
     }
 
     async fn receive_result(&mut self, shard: ShardId, payload_bytes: u64) -> Result<(), SessionError> {
-        let Control { final_model, inputs, .. } = &*self.control;
+        let ControlContext { final_model, inputs, .. } = &*self.control;
         let slices = final_model.slices_of(shard);
         let expected = slices.iter().map(|slice| 4 * slice.len).sum();
         if payload_bytes != expected {
-            return Err(SessionError::Refused(Reject::WrongPayload { expected, found: payload_bytes }));
+            return Err(SessionError::Rejected(Reject::WrongPayload { expected, found: payload_bytes }));
         }
         for slice in slices {
             for done in (0..slice.len).step_by(RESULT_PIECE_FLOATS as usize) {
                 let mut values = vec![0.0; RESULT_PIECE_FLOATS.min(slice.len - done) as usize];
                 self.receiver.payload(cast_slice_mut(&mut values)).await?;
-                final_model.add(Piece { variable: slice.variable, start: slice.start + done, values }).await;
-                tell(inputs, Input::Event(Event::ResultArriving)).await;
+                final_model
+                    .add(ModelPiece { variable: slice.variable, start: slice.start + done, values })
+                    .await;
+                send_input(inputs, CoordinatorInput::Event(Event::ResultArriving)).await;
             }
         }
         Ok(())
     }
 }
 
-async fn write(
+async fn write_messages(
     mut sender: FrameSender,
-    mut queue: mpsc::Receiver<Outgoing>,
-    _alive: Option<mpsc::Sender<()>>,
+    mut queue: mpsc::Receiver<OutgoingMessage>,
+    _flush_guard: Option<mpsc::Sender<()>>,
 ) {
     let mut header = AlignedVec::new();
     while let Some((envelope, body)) = queue.recv().await {

@@ -3,49 +3,49 @@
 use windlass_common::ids::Step;
 use windlass_common::plan::Plan;
 use windlass_common::records::CurvePoint;
-use windlass_common::wire::{Outcome, Record, Status};
+use windlass_common::wire::{Outcome, SettledPushRecord, Status};
 use windlass_ps_core::Time;
 
 /// Two points are at least this part of the time so far apart. A day then has 1,700 of them, and a year 2,900.
-const PARTS: u64 = 200;
+const POINT_SPACING_DIVISOR: u64 = 200;
 
 /// Sums over the pushes that shard 0 has applied since the last point.
 #[derive(Debug, Default)]
-pub(super) struct Curve {
+pub(super) struct CurveAccumulator {
     /// When the first point was made, and when the next may be.
     times: Option<(Time, Time)>,
     pushes: u64,
     /// Scripts report NaN for a push whose loss is unknown.
     pushes_with_loss: u64,
-    loss: f64,
-    staleness: f64,
+    loss_sum: f64,
+    staleness_sum: f64,
 }
 
-impl Curve {
-    pub(super) fn add(&mut self, record: &Record) {
+impl CurveAccumulator {
+    pub(super) fn add(&mut self, record: &SettledPushRecord) {
         if let (Outcome::Applied { staleness, .. }, 1..) = (record.outcome, record.examples) {
             self.pushes += 1;
             if !record.loss.is_nan() {
                 self.pushes_with_loss += 1;
-                self.loss += f64::from(record.loss);
+                self.loss_sum += f64::from(record.loss);
             }
-            self.staleness += staleness as f64;
+            self.staleness_sum += staleness as f64;
         }
     }
 
     /// Whether anything was applied since the last point.
-    pub(super) fn has_moved(&self) -> bool {
+    pub(super) fn has_new_pushes(&self) -> bool {
         self.pushes > 0
     }
 
     pub(super) fn is_due(&self, now: Time) -> bool {
-        self.has_moved() && self.times.is_none_or(|(_, next)| next.0 <= now.0)
+        self.has_new_pushes() && self.times.is_none_or(|(_, next)| next.0 <= now.0)
     }
 
     /// Makes a point, with the plan's learning rate and without wasted work, and begins the next.
-    pub(super) fn point(&mut self, now: Time, plan: &Plan, status: &Status) -> CurvePoint {
+    pub(super) fn take_point(&mut self, now: Time, plan: &Plan, status: &Status) -> CurvePoint {
         let first = self.times.map_or(now, |(first, _)| first);
-        let times = Some((first, Time(now.0 + (now.0 - first.0) / PARTS)));
+        let times = Some((first, Time(now.0 + (now.0 - first.0) / POINT_SPACING_DIVISOR)));
         let sums = std::mem::replace(self, Self { times, ..Self::default() });
         let mean = |sum: f64, count: u64| Some(sum / count as f64).filter(|mean| mean.is_finite());
         let goal = plan.goal();
@@ -54,8 +54,8 @@ impl Curve {
             examples: status.examples.0,
             examples_wasted: 0,
             wire_bytes: status.meter.wire_up + status.meter.wire_down,
-            loss: mean(sums.loss, sums.pushes_with_loss),
-            staleness: mean(sums.staleness, sums.pushes),
+            loss: mean(sums.loss_sum, sums.pushes_with_loss),
+            staleness: mean(sums.staleness_sum, sums.pushes),
             rate: Some(plan.schedule.rate(goal.position(Step(status.rounds), status.examples), goal.total())),
         }
     }

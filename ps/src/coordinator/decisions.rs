@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use windlass_checkpoint::sync_parent;
 use windlass_common::ids::{Lineage, MembershipVersion, RunId};
-use windlass_common::records::{Decision, Placed};
+use windlass_common::records::{Decision, LineagePlacement};
 use windlass_common::wire::Member;
 use windlass_ps_core::Time;
 use windlass_ps_core::coordinator::RunState;
@@ -19,36 +19,36 @@ use windlass_ps_core::coordinator::RunState;
 pub const DECISIONS_FILE: &str = "decisions.jsonl";
 
 /// How long another coordinator that is just ending may hold the log.
-const IN_USE: Duration = Duration::from_secs(2);
+const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The decisions so far.
 #[derive(Debug, Default)]
-pub(crate) struct Decided {
+pub(crate) struct DecisionHistory {
     /// The run, once it has begun.
     pub(crate) run: Option<RunId>,
     pub(crate) lineage: Lineage,
     /// The last membership version, and the last incarnation of each worker.
-    pub(crate) lives: RunState,
+    pub(crate) membership_state: RunState,
     /// The last replica placement, unless the run has begun from a checkpoint since.
-    pub(crate) placed: Option<Placed>,
+    pub(crate) placed: Option<LineagePlacement>,
     /// Whether the initial parameters were given, and do not follow from the plan.
-    pub(crate) is_given: bool,
+    pub(crate) has_external_parameters: bool,
 }
 
 /// The log of decisions of a run.
 #[derive(Debug)]
-pub(crate) struct Decisions {
+pub(crate) struct DecisionLog {
     file: File,
     /// The length of the whole lines. If a write failed, the next one removes what it left behind this.
-    sound: u64,
+    valid_bytes: u64,
 }
 
-impl Decisions {
+impl DecisionLog {
     /// Opens the log in a run directory, and reads its decisions.
     ///
     /// # Errors
     /// If it cannot be read or made, or a line before the last is damaged.
-    pub(crate) fn open(directory: &Path) -> io::Result<(Self, Decided)> {
+    pub(crate) fn open(directory: &Path) -> io::Result<(Self, DecisionHistory)> {
         let path = directory.join(DECISIONS_FILE);
         let is_new = !path.exists();
         let mut file = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(&path)?;
@@ -58,23 +58,23 @@ impl Decisions {
         }
         let mut bytes = Vec::new();
         file.read_to_end(&mut bytes)?;
-        let mut decided = Decided::default();
-        let mut sound = 0;
-        while let Some(length) = bytes[sound..].iter().position(|&b| b == b'\n') {
-            let line = &bytes[sound..sound + length];
+        let mut history = DecisionHistory::default();
+        let mut valid_bytes = 0;
+        while let Some(length) = bytes[valid_bytes..].iter().position(|&b| b == b'\n') {
+            let line = &bytes[valid_bytes..valid_bytes + length];
             match serde_json::from_slice(line) {
-                Ok(line) => decided.take(line),
+                Ok(line) => history.replay(line),
                 Err(error) => {
-                    let what = format!("{DECISIONS_FILE} is corrupt at byte {sound}: {error}");
-                    return Err(io::Error::new(ErrorKind::InvalidData, what));
+                    let message = format!("{DECISIONS_FILE} is corrupt at byte {valid_bytes}: {error}");
+                    return Err(io::Error::new(ErrorKind::InvalidData, message));
                 }
             }
-            sound += length + 1;
+            valid_bytes += length + 1;
         }
-        Ok((Self { file, sound: sound as u64 }, decided))
+        Ok((Self { file, valid_bytes: valid_bytes as u64 }, history))
     }
 
-    pub(crate) fn lineage(
+    pub(crate) fn record_lineage(
         &mut self,
         now: Time,
         run: RunId,
@@ -82,7 +82,7 @@ impl Decisions {
         checkpoint: Option<u64>,
         copies: bool,
     ) -> io::Result<()> {
-        self.write(&Decision::Lineage {
+        self.append(&Decision::Lineage {
             at_us: now.0,
             run: run.to_string(),
             lineage,
@@ -93,9 +93,9 @@ impl Decisions {
     }
 
     /// Begins a run whose initial parameters are given to it as a checkpoint.
-    pub(crate) fn begin_with_given(&mut self, now: Time, run: RunId) -> io::Result<()> {
+    pub(crate) fn record_external_start(&mut self, now: Time, run: RunId) -> io::Result<()> {
         let (run, lineage) = (run.to_string(), Lineage(0));
-        self.write(&Decision::Lineage {
+        self.append(&Decision::Lineage {
             at_us: now.0,
             run,
             lineage,
@@ -105,28 +105,28 @@ impl Decisions {
         })
     }
 
-    pub(crate) fn placed(&mut self, now: Time, placed: &Placed) -> io::Result<()> {
-        self.write(&Decision::Placed { at_us: now.0, placed: placed.clone() })
+    pub(crate) fn record_placement(&mut self, now: Time, placed: &LineagePlacement) -> io::Result<()> {
+        self.append(&Decision::Placed { at_us: now.0, placed: placed.clone() })
     }
 
-    pub(crate) fn membership(
+    pub(crate) fn record_membership(
         &mut self,
         now: Time,
         membership: MembershipVersion,
         members: &[Member],
     ) -> io::Result<()> {
         let members = members.iter().map(|m| (m.worker, m.incarnation)).collect();
-        self.write(&Decision::Term { at_us: now.0, membership, members })
+        self.append(&Decision::Term { at_us: now.0, membership, members })
     }
 
-    fn write(&mut self, line: &Decision) -> io::Result<()> {
+    fn append(&mut self, line: &Decision) -> io::Result<()> {
         let mut text = serde_json::to_vec(line)?;
         text.push(b'\n');
-        self.file.set_len(self.sound)?;
-        self.file.seek(SeekFrom::Start(self.sound))?;
+        self.file.set_len(self.valid_bytes)?;
+        self.file.seek(SeekFrom::Start(self.valid_bytes))?;
         self.file.write_all(&text)?;
         self.file.sync_data()?;
-        self.sound += text.len() as u64;
+        self.valid_bytes += text.len() as u64;
         Ok(())
     }
 }
@@ -134,14 +134,16 @@ impl Decisions {
 /// Locks the log, since two coordinators would contradict each other. One that has just ended in this process
 /// may still hold it for a moment.
 fn lock(file: &File) -> io::Result<()> {
-    let begun = Instant::now();
+    let started = Instant::now();
     loop {
         match file.try_lock() {
             Ok(()) => return Ok(()),
-            Err(TryLockError::WouldBlock) if begun.elapsed() < IN_USE => thread::sleep(IN_USE / 40),
+            Err(TryLockError::WouldBlock) if started.elapsed() < LOCK_TIMEOUT => {
+                thread::sleep(LOCK_TIMEOUT / 40)
+            }
             Err(TryLockError::WouldBlock) => {
-                let what = format!("{DECISIONS_FILE} is in use by another server 0");
-                return Err(io::Error::new(ErrorKind::ResourceBusy, what));
+                let message = format!("{DECISIONS_FILE} is in use by another server 0");
+                return Err(io::Error::new(ErrorKind::ResourceBusy, message));
             }
             Err(TryLockError::Error(error)) => {
                 tracing::warn!(%error, "this file system does not support locks; make sure that only one server 0 is running");
@@ -151,12 +153,12 @@ fn lock(file: &File) -> io::Result<()> {
     }
 }
 
-impl Decided {
-    fn take(&mut self, line: Decision) {
+impl DecisionHistory {
+    fn replay(&mut self, line: Decision) {
         match line {
             Decision::Placed { placed, .. } => self.placed = Some(placed),
             Decision::Lineage { run, lineage, copies, given, .. } => {
-                self.is_given |= given;
+                self.has_external_parameters |= given;
                 if !copies {
                     self.placed = None;
                 }
@@ -164,9 +166,9 @@ impl Decided {
                 self.lineage = self.lineage.max(lineage);
             }
             Decision::Term { membership, members, .. } => {
-                self.lives.membership = self.lives.membership.max(membership);
+                self.membership_state.membership = self.membership_state.membership.max(membership);
                 for (worker, incarnation) in members {
-                    let last = self.lives.incarnations.entry(worker).or_default();
+                    let last = self.membership_state.incarnations.entry(worker).or_default();
                     *last = incarnation.max(*last);
                 }
             }
@@ -175,7 +177,7 @@ impl Decided {
 }
 
 /// Whether a run has begun in this directory. It can only be gone on with.
-pub fn has_begun(directory: &Path) -> bool {
+pub fn has_run_started(directory: &Path) -> bool {
     directory.join(DECISIONS_FILE).metadata().is_ok_and(|file| file.len() > 0)
 }
 
@@ -186,49 +188,52 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_decision_is_whole_after_one_that_could_not_be_written() {
-        let folder = tempfile::tempdir().unwrap();
-        let (mut log, _) = Decisions::open(folder.path()).unwrap();
-        log.lineage(Time(1), RunId(7), Lineage(0), None, false).unwrap();
+    fn append_overwrites_a_torn_line() {
+        let directory = tempfile::tempdir().unwrap();
+        let (mut log, _) = DecisionLog::open(directory.path()).unwrap();
+        log.record_lineage(Time(1), RunId(7), Lineage(0), None, false).unwrap();
         // The beginning of a line that a full disk cut off, longer than the next line.
-        let path = folder.path().join(DECISIONS_FILE);
+        let path = directory.path().join(DECISIONS_FILE);
         let torn = format!("{{\"decision\":\"{}", "x".repeat(1000));
         OpenOptions::new().append(true).open(&path).unwrap().write_all(torn.as_bytes()).unwrap();
-        log.lineage(Time(2), RunId(7), Lineage(1), None, false).unwrap();
+        log.record_lineage(Time(2), RunId(7), Lineage(1), None, false).unwrap();
         drop(log);
-        assert_eq!(Decisions::open(folder.path()).unwrap().1.lineage, Lineage(1));
+        assert_eq!(DecisionLog::open(directory.path()).unwrap().1.lineage, Lineage(1));
         assert_eq!(std::fs::read_to_string(path).unwrap().lines().count(), 2);
     }
 
     #[test]
-    fn what_was_decided_is_known_after_a_restart() {
-        let folder = tempfile::tempdir().unwrap();
-        assert!(!has_begun(folder.path()));
-        let (mut log, decided) = Decisions::open(folder.path()).unwrap();
-        assert_eq!(decided.run, None);
-        log.lineage(Time(1), RunId(7), Lineage(0), None, false).unwrap();
+    fn decisions_survive_restart() {
+        let directory = tempfile::tempdir().unwrap();
+        assert!(!has_run_started(directory.path()));
+        let (mut log, history) = DecisionLog::open(directory.path()).unwrap();
+        assert_eq!(history.run, None);
+        log.record_lineage(Time(1), RunId(7), Lineage(0), None, false).unwrap();
         let member =
             |worker, incarnation| Member { worker: WorkerId(worker), incarnation: Incarnation(incarnation) };
-        log.membership(Time(2), MembershipVersion(1), &[member(0, 1), member(1, 1)]).unwrap();
-        log.membership(Time(3), MembershipVersion(2), &[member(0, 2)]).unwrap();
-        log.lineage(Time(4), RunId(7), Lineage(1), Some(3), false).unwrap();
+        log.record_membership(Time(2), MembershipVersion(1), &[member(0, 1), member(1, 1)]).unwrap();
+        log.record_membership(Time(3), MembershipVersion(2), &[member(0, 2)]).unwrap();
+        log.record_lineage(Time(4), RunId(7), Lineage(1), Some(3), false).unwrap();
         drop(log);
-        assert!(has_begun(folder.path()));
+        assert!(has_run_started(directory.path()));
         // The last line was being written.
-        let path = folder.path().join(DECISIONS_FILE);
+        let path = directory.path().join(DECISIONS_FILE);
         let whole = std::fs::read(&path).unwrap();
         std::fs::write(&path, [&whole[..], b"{\"decision\":\"lin"].concat()).unwrap();
-        let (mut log, decided) = Decisions::open(folder.path()).unwrap();
-        let error = Decisions::open(folder.path()).unwrap_err().to_string();
+        let (mut log, history) = DecisionLog::open(directory.path()).unwrap();
+        let error = DecisionLog::open(directory.path()).unwrap_err().to_string();
         assert!(error.contains("in use by another server 0"), "{error}");
-        assert_eq!((decided.run, decided.lineage), (Some(RunId(7)), Lineage(1)));
-        let lives = [(WorkerId(0), Incarnation(2)), (WorkerId(1), Incarnation(1))].into();
-        assert_eq!((decided.lives.membership, decided.lives.incarnations), (MembershipVersion(2), lives));
-        log.lineage(Time(5), RunId(7), Lineage(2), None, false).unwrap();
+        assert_eq!((history.run, history.lineage), (Some(RunId(7)), Lineage(1)));
+        let incarnations = [(WorkerId(0), Incarnation(2)), (WorkerId(1), Incarnation(1))].into();
+        assert_eq!(
+            (history.membership_state.membership, history.membership_state.incarnations),
+            (MembershipVersion(2), incarnations)
+        );
+        log.record_lineage(Time(5), RunId(7), Lineage(2), None, false).unwrap();
         drop(log);
-        assert_eq!(Decisions::open(folder.path()).unwrap().1.lineage, Lineage(2));
+        assert_eq!(DecisionLog::open(directory.path()).unwrap().1.lineage, Lineage(2));
         std::fs::write(&path, [b"{\"decision\":\n", &whole[..]].concat()).unwrap();
-        let error = Decisions::open(folder.path()).unwrap_err().to_string();
+        let error = DecisionLog::open(directory.path()).unwrap_err().to_string();
         assert!(error.contains("decisions.jsonl is corrupt at byte 0"), "{error}");
     }
 }

@@ -4,69 +4,69 @@ use std::collections::BTreeMap;
 
 use windlass_common::ids::{ServerId, ShardId};
 use windlass_common::records::{EvaluationPoint, Event, EventLine};
-use windlass_common::wire::Meter;
+use windlass_common::wire::ServerMeter;
 use windlass_ps_core::shard::SNAPSHOTS_MAX;
 
 /// The points that only some shards have reached.
 #[derive(Debug, Default)]
-pub(super) struct EvaluationPoints(BTreeMap<u64, Partial>);
+pub(super) struct EvaluationPoints(BTreeMap<u64, PendingPoint>);
 
 #[derive(Debug, Default)]
-struct Partial {
-    shards: u32,
+struct PendingPoint {
+    shards_arrived: u32,
     /// The time and the wasted examples on shard 0.
     at_us: u64,
     examples_wasted: u64,
     /// Each server's bytes when its last shard reached the point.
-    meters: BTreeMap<ServerId, Meter>,
+    meters: BTreeMap<ServerId, ServerMeter>,
 }
 
 /// One shard's arrival at an evaluation point.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Arrival {
+pub(super) struct ShardArrival {
     pub(super) point: u64,
     pub(super) shard: ShardId,
     pub(super) server: ServerId,
     pub(super) at_us: u64,
-    pub(super) meter: Meter,
+    pub(super) meter: ServerMeter,
     pub(super) examples_wasted: u64,
 }
 
 impl EvaluationPoints {
     /// Returns the line for the event log once all `shards` have reached the point.
-    pub(super) fn add(&mut self, arrival: Arrival, shards: u32) -> Option<EventLine> {
+    pub(super) fn add(&mut self, arrival: ShardArrival, shards: u32) -> Option<EventLine> {
         // An update can take a shard past a point, which is then never complete.
         if self.0.len() as u64 > SNAPSHOTS_MAX {
             self.0.pop_first();
         }
         let partial = self.0.entry(arrival.point).or_default();
-        partial.shards += 1;
+        partial.shards_arrived += 1;
         if arrival.shard == ShardId(0) {
             (partial.at_us, partial.examples_wasted) = (arrival.at_us, arrival.examples_wasted);
         }
         // Reports may arrive out of order, but the counters only grow.
         let meter = partial.meters.entry(arrival.server).or_default();
-        if total(&arrival.meter) > total(meter) {
+        if total_bytes(&arrival.meter) > total_bytes(meter) {
             *meter = arrival.meter;
         }
-        if partial.shards < shards {
+        if partial.shards_arrived < shards {
             return None;
         }
-        let Partial { at_us, examples_wasted, meters, .. } = self.0.remove(&arrival.point)?;
-        let sum = |part: fn(&Meter) -> u64| meters.values().map(part).sum();
+        let PendingPoint { at_us, examples_wasted, meters, .. } = self.0.remove(&arrival.point)?;
+        let sum = |part: fn(&ServerMeter) -> u64| meters.values().map(part).sum();
         let point = EvaluationPoint {
             point: arrival.point,
             examples_wasted,
             payload_bytes_up: sum(|meter| meter.payload_up),
             payload_bytes_down: sum(|meter| meter.payload_down),
-            wire_bytes_up: sum(Meter::training_wire_up),
+            wire_bytes_up: sum(ServerMeter::training_wire_up),
             wire_bytes_down: sum(|meter| meter.wire_down),
         };
         Some(EventLine { at_us, event: Event::EvaluationPoint(point) })
     }
 }
 
-fn total(meter: &Meter) -> u64 {
+fn total_bytes(meter: &ServerMeter) -> u64 {
     meter.payload_up + meter.payload_down + meter.wire_up + meter.wire_down
 }
 
@@ -78,9 +78,10 @@ mod tests {
     fn each_server_counts_once_with_its_latest_bytes() {
         let mut points = EvaluationPoints::default();
         let mut add = |point, shard: u32, wire_up| {
-            let (meter, server) = (Meter { wire_up, ..Meter::default() }, ServerId(shard / 2));
+            let (meter, server) = (ServerMeter { wire_up, ..ServerMeter::default() }, ServerId(shard / 2));
             let (at_us, examples_wasted) = (70 + u64::from(shard), 5 + u64::from(shard));
-            points.add(Arrival { point, shard: ShardId(shard), server, at_us, meter, examples_wasted }, 3)
+            points
+                .add(ShardArrival { point, shard: ShardId(shard), server, at_us, meter, examples_wasted }, 3)
         };
         assert_eq!([add(1, 1, 120), add(1, 0, 100), add(2, 0, 900)], [None, None, None]);
         let point =

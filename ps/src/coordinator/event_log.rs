@@ -1,23 +1,23 @@
 //! Writes the log of a run: what happens to pushes, members, rounds and checkpoints, as lines of JSON.
 
-pub(crate) mod shorten;
+pub(crate) mod compaction;
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, BufWriter, Read, Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
 
 use windlass_checkpoint::sync_parent;
-use windlass_common::plan::LogKeeps;
+use windlass_common::plan::LogRetention;
 use windlass_common::records::EventLine;
 
-use self::shorten::Shortening;
+use self::compaction::Compaction;
 use crate::run::directory::RunDirectory;
 
 /// The file's name in the run directory.
 pub const EVENTS_FILE: &str = "events.jsonl";
 
 /// This many bytes of the newest lines about pushes stay, unless all do.
-const PUSHES_KEPT: u64 = 100_000_000;
+const RETAINED_PUSH_BYTES: u64 = 100_000_000;
 
 /// The log of a run. Training goes on without it while it cannot be written.
 pub(crate) struct EventLog {
@@ -25,18 +25,18 @@ pub(crate) struct EventLog {
     file: BufWriter<File>,
     line: Vec<u8>,
     /// Whether lines may be missing.
-    failed: bool,
+    is_incomplete: bool,
     /// Why it cannot be written; empty while it can.
     failure: String,
     /// How many bytes of lines about pushes there are, how many may be, and how many stay then.
-    pushes: u64,
-    pushes_max: u64,
-    pushes_kept: u64,
-    shortening: Option<Shortening>,
+    push_bytes: u64,
+    push_bytes_max: u64,
+    retained_push_bytes: u64,
+    compaction: Option<Compaction>,
 }
 
 /// Opens a log to append to it. A last line that is not whole is removed, since its writer died.
-fn open_whole(path: &Path) -> io::Result<File> {
+fn open_for_append(path: &Path) -> io::Result<File> {
     let mut file = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path)?;
     let mut end = file.seek(SeekFrom::End(0))?;
     let mut byte = [0];
@@ -55,31 +55,37 @@ fn open_whole(path: &Path) -> io::Result<File> {
 
 impl EventLog {
     /// Opens the log of a run, which is new unless the run `goes_on`.
-    pub(crate) fn open(directory: &RunDirectory, keeps: LogKeeps, goes_on: bool) -> io::Result<Self> {
+    pub(crate) fn open(
+        directory: &RunDirectory,
+        retention: LogRetention,
+        is_resuming: bool,
+    ) -> io::Result<Self> {
         let path = directory.path().join(EVENTS_FILE);
-        let file = match goes_on {
-            true => open_whole(&path)?,
+        let file = match is_resuming {
+            true => open_for_append(&path)?,
             false => File::create(&path)?,
         };
         sync_parent(&path)?;
-        let (pushes, pushes_max) = match keeps {
-            LogKeeps::All => (0, u64::MAX),
-            LogKeeps::Newest => (shorten::pushes(&path)?, shorten::most(PUSHES_KEPT)),
+        let (push_bytes, push_bytes_max) = match retention {
+            LogRetention::All => (0, u64::MAX),
+            LogRetention::Newest => {
+                (compaction::count_push_bytes(&path)?, compaction::threshold_bytes(RETAINED_PUSH_BYTES))
+            }
         };
-        Ok(Self { pushes, pushes_max, ..Self::on(path, file) })
+        Ok(Self { push_bytes, push_bytes_max, ..Self::from_file(path, file) })
     }
 
-    fn on(path: PathBuf, file: File) -> Self {
+    fn from_file(path: PathBuf, file: File) -> Self {
         Self {
             path,
             file: buffered(file),
             line: Vec::new(),
-            failed: false,
+            is_incomplete: false,
             failure: String::new(),
-            pushes: 0,
-            pushes_max: u64::MAX,
-            pushes_kept: PUSHES_KEPT,
-            shortening: None,
+            push_bytes: 0,
+            push_bytes_max: u64::MAX,
+            retained_push_bytes: RETAINED_PUSH_BYTES,
+            compaction: None,
         }
     }
 
@@ -89,7 +95,7 @@ impl EventLog {
     }
 
     /// The file, after writing everything to it. To sync it makes all lines so far durable.
-    pub(crate) fn for_sync(&mut self) -> Option<File> {
+    pub(crate) fn flush_and_clone_file(&mut self) -> Option<File> {
         self.flush();
         self.file.get_ref().try_clone().ok()
     }
@@ -98,8 +104,8 @@ impl EventLog {
     pub(crate) fn sync(&mut self) -> bool {
         self.flush();
         let result = self.file.get_ref().sync_data();
-        self.check(result);
-        !self.failed
+        self.record_failure(result);
+        !self.is_incomplete
     }
 
     pub(crate) fn flush(&mut self) {
@@ -107,7 +113,7 @@ impl EventLog {
         if result.is_ok() {
             self.failure.clear();
         }
-        self.check(result);
+        self.record_failure(result);
     }
 
     pub(crate) fn write(&mut self, line: &EventLine) {
@@ -117,61 +123,66 @@ impl EventLog {
         // At once: where there is no room for all of a line, there must be nothing of it, or nobody can read
         // the log.
         let result = written.and_then(|()| self.file.write_all(&self.line));
-        if shorten::is_about_push(&self.line) {
-            self.pushes += self.line.len() as u64;
+        if compaction::is_push_event(&self.line) {
+            self.push_bytes += self.line.len() as u64;
         }
-        self.check(result);
+        self.record_failure(result);
     }
 
     /// Whether the log is to be shortened now. The counts of the run must be its last line then, since they
     /// can no longer be made from the lines alone.
-    pub(crate) fn is_long(&self) -> bool {
-        self.shortening.is_none() && self.pushes > self.pushes_max
+    pub(crate) fn needs_compaction(&self) -> bool {
+        self.compaction.is_none() && self.push_bytes > self.push_bytes_max
     }
 
     /// Begins to remove the oldest lines about pushes.
-    pub(crate) fn shorten(&mut self) {
+    pub(crate) fn start_compaction(&mut self) {
         self.flush();
-        match Shortening::begin(&self.path, self.pushes.saturating_sub(self.pushes_kept)) {
-            Ok(shortening) => self.shortening = Some(shortening),
-            Err(error) => self.stay_long(&error),
+        match Compaction::start(&self.path, self.push_bytes.saturating_sub(self.retained_push_bytes)) {
+            Ok(compaction) => self.compaction = Some(compaction),
+            Err(error) => self.postpone_compaction(&error),
         }
     }
 
     /// Goes on with the shortened log if it is ready, or once it is if this is the `last` chance.
-    pub(crate) fn take_shortened(&mut self, last: bool) {
-        self.take_shortened_with(last, sync_parent);
+    pub(crate) fn finish_compaction(&mut self, should_wait: bool) {
+        self.finish_compaction_with(should_wait, sync_parent);
     }
 
-    fn take_shortened_with(&mut self, last: bool, sync_name: impl FnOnce(&Path) -> io::Result<()>) {
-        let Some(shortening) = self.shortening.take_if(|shortening| last || shortening.is_ready()) else {
+    fn finish_compaction_with(
+        &mut self,
+        should_wait: bool,
+        sync_directory: impl FnOnce(&Path) -> io::Result<()>,
+    ) {
+        let Some(compaction) = self.compaction.take_if(|compaction| should_wait || compaction.is_ready())
+        else {
             return;
         };
-        match self.file.flush().and_then(|()| shortening.end(&self.path)) {
-            Ok((file, gone)) => {
+        match self.file.flush().and_then(|()| compaction.finish(&self.path)) {
+            Ok((file, removed_bytes)) => {
                 self.file = buffered(file);
-                self.pushes = self.pushes.saturating_sub(gone);
-                self.pushes_max = shorten::most(self.pushes_kept);
+                self.push_bytes = self.push_bytes.saturating_sub(removed_bytes);
+                self.push_bytes_max = compaction::threshold_bytes(self.retained_push_bytes);
                 // Until the rename is durable, a power failure brings back the old file without later lines.
-                let synced = sync_name(&self.path);
-                self.check(synced);
+                let synced = sync_directory(&self.path);
+                self.record_failure(synced);
             }
-            Err(error) => self.stay_long(&error),
+            Err(error) => self.postpone_compaction(&error),
         }
     }
 
     /// Waits with the next attempt until there are as many lines more, since there may be no room for a copy.
-    fn stay_long(&mut self, error: &io::Error) {
+    fn postpone_compaction(&mut self, error: &io::Error) {
         tracing::warn!(%error, "could not shorten the event log");
-        self.pushes_max = shorten::most(self.pushes);
+        self.push_bytes_max = compaction::threshold_bytes(self.push_bytes);
     }
 
-    fn check(&mut self, result: io::Result<()>) {
+    fn record_failure(&mut self, result: io::Result<()>) {
         let Err(error) = result else { return };
         if self.failure.is_empty() {
             tracing::error!(%error, file = EVENTS_FILE, "the event log is incomplete");
         }
-        self.failed = true;
+        self.is_incomplete = true;
         self.failure = format!("{EVENTS_FILE} cannot be written: {error}");
     }
 }
@@ -189,15 +200,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_full_disk_leaves_of_the_log_are_whole_lines() {
+    fn full_disk_leaves_only_complete_lines() {
         let full = OpenOptions::new().write(true).open("/dev/full").unwrap();
-        let mut log = EventLog::on("/dev/full".into(), full);
+        let mut log = EventLog::from_file("/dev/full".into(), full);
         let event = || Event::Interrupted { reason: "nothing of this finds room".into() };
         (0..2000).for_each(|at_us| log.write(&EventLine { at_us, event: event() }));
-        assert!(log.failed && log.failure().starts_with("events.jsonl cannot be written: No space left"));
-        let kept = log.file.buffer();
-        assert!(kept.len() > 1000 && kept.ends_with(b"\n"));
-        for line in kept.split_inclusive(|&b| b == b'\n') {
+        assert!(
+            log.is_incomplete && log.failure().starts_with("events.jsonl cannot be written: No space left")
+        );
+        let pending = log.file.buffer();
+        assert!(pending.len() > 1000 && pending.ends_with(b"\n"));
+        for line in pending.split_inclusive(|&b| b == b'\n') {
             serde_json::from_slice::<serde_json::Value>(line).unwrap();
         }
     }

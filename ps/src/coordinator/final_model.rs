@@ -14,18 +14,18 @@ use windlass_common::embedding::TableSpec;
 use windlass_common::ids::{ShardId, VariableId};
 use windlass_common::placement::{Placement, Slice};
 use windlass_common::plan::Plan;
-use windlass_ps_core::store::SliceValues;
+use windlass_ps_core::store::SharedSlice;
 
 use crate::coordinator::final_tables::FinalTables;
 use crate::run::directory::{MODEL_FILE, RunDirectory};
 
 /// Received parameters are written to the file whenever there are this many bytes of them.
-const BATCH_BYTES: usize = 16 << 20;
+const WRITE_BATCH_BYTES: usize = 16 << 20;
 /// How long a sender waits for the disk. After that, more is held in memory, so that the sender does not time out.
-const WRITE_WAIT: Duration = Duration::from_secs(5);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Consecutive parameters of one variable.
-pub(crate) struct Piece {
+pub(crate) struct ModelPiece {
     pub(crate) variable: VariableId,
     /// The index of the first one within the variable.
     pub(crate) start: u64,
@@ -37,14 +37,14 @@ pub(crate) struct FinalModel {
     path: PathBuf,
     placement: Placement,
     writer: Mutex<ModelWriter>,
-    received: Mutex<Received>,
+    received: Mutex<PendingPieces>,
     pub(crate) tables: Mutex<FinalTables>,
 }
 
 /// What has arrived from other servers and is not durable yet. A full disk therefore loses nothing.
 #[derive(Default)]
-struct Received {
-    pieces: Vec<Piece>,
+struct PendingPieces {
+    pieces: Vec<ModelPiece>,
     bytes_since_write: usize,
 }
 
@@ -67,7 +67,7 @@ impl FinalModel {
     }
 
     /// Takes parameters that another server has sent.
-    pub(crate) async fn add(self: &Arc<Self>, piece: Piece) {
+    pub(crate) async fn add(self: &Arc<Self>, piece: ModelPiece) {
         if self.received.lock().add(piece) {
             let model = Arc::clone(self);
             let writing = tokio::task::spawn_blocking(move || {
@@ -78,12 +78,12 @@ impl FinalModel {
                     let _ = model.write_received(&mut writer, |writer| writer.sync());
                 }
             });
-            let _ = tokio::time::timeout(WRITE_WAIT, writing).await;
+            let _ = tokio::time::timeout(WRITE_TIMEOUT, writing).await;
         }
     }
 
     /// Adds the shards of this server, and completes the file. This can be repeated after an error.
-    pub(crate) fn finish(&self, local: &BTreeMap<ShardId, Vec<SliceValues>>) -> anyhow::Result<()> {
+    pub(crate) fn finish(&self, local: &BTreeMap<ShardId, Vec<SharedSlice>>) -> anyhow::Result<()> {
         // The tables come first, since a run that has a model file is complete.
         self.tables.lock().finish()?;
         let finished = self.write_received(&mut self.writer.lock(), |writer| {
@@ -103,9 +103,10 @@ impl FinalModel {
         writer: &mut ModelWriter,
         make_durable: impl FnOnce(&mut ModelWriter) -> io::Result<()>,
     ) -> io::Result<()> {
-        let Received { pieces, .. } = std::mem::take(&mut *self.received.lock());
-        let write =
-            |piece: &Piece| writer.write(piece.variable.index(), 4 * piece.start, cast_slice(&piece.values));
+        let PendingPieces { pieces, .. } = std::mem::take(&mut *self.received.lock());
+        let write = |piece: &ModelPiece| {
+            writer.write(piece.variable.index(), 4 * piece.start, cast_slice(&piece.values))
+        };
         let written = pieces.iter().try_for_each(write).and_then(|()| make_durable(writer));
         if written.is_err() {
             self.received.lock().pieces.splice(..0, pieces);
@@ -114,16 +115,16 @@ impl FinalModel {
     }
 }
 
-impl Received {
+impl PendingPieces {
     /// Returns whether a batch is due.
-    fn add(&mut self, piece: Piece) -> bool {
+    fn add(&mut self, piece: ModelPiece) -> bool {
         self.bytes_since_write += size_of_val(&piece.values[..]);
         self.pieces.push(piece);
         self.is_due()
     }
 
     fn is_due(&self) -> bool {
-        self.bytes_since_write >= BATCH_BYTES
+        self.bytes_since_write >= WRITE_BATCH_BYTES
     }
 }
 
@@ -132,14 +133,14 @@ mod tests {
     use std::fs;
 
     use safetensors::SafeTensors;
-    use windlass_common::layout::{Initial, Layout, Variable};
+    use windlass_common::layout::{Initializer, Layout, Variable};
 
     use super::*;
 
-    const FLOATS: usize = BATCH_BYTES / 4;
+    const FLOATS: usize = WRITE_BATCH_BYTES / 4;
 
-    fn piece(number: usize) -> Piece {
-        Piece {
+    fn piece(number: usize) -> ModelPiece {
+        ModelPiece {
             variable: VariableId(0),
             start: (number * FLOATS) as u64,
             values: vec![number as f32; FLOATS],
@@ -149,7 +150,7 @@ mod tests {
     #[tokio::test]
     async fn pieces_stay_in_memory_only_while_they_cannot_be_written() {
         let shape = [3 * FLOATS as u64];
-        let layout = Layout::new(vec![Variable::new("w", &shape, Initial::Zeros)]).unwrap();
+        let layout = Layout::new(vec![Variable::new("w", &shape, Initializer::Zeros)]).unwrap();
         let parent = tempfile::tempdir().unwrap();
         // The directory does not exist at first.
         let run = parent.path().join("run");

@@ -17,23 +17,23 @@ use windlass_common::wire::TableBlock;
 pub(crate) struct FinalTables {
     path: PathBuf,
     specs: Vec<TableSpec>,
-    parts: BTreeMap<(TableId, ShardId), Part>,
+    parts: BTreeMap<(TableId, ShardId), ShardTable>,
     /// A nameless file for the blocks of other servers, and its length.
     spool: Option<(File, u64)>,
 }
 
-enum Part {
+enum ShardTable {
     Local(Table),
-    Received { seed: u64, rows: u64, blocks: Vec<Block> },
+    Received { seed: u64, rows: u64, blocks: Vec<ReceivedBlock> },
 }
 
-enum Block {
+enum ReceivedBlock {
     Spooled {
         offset: u64,
         words: usize,
     },
     /// A full disk loses nothing.
-    Unwritten(Vec<u32>),
+    InMemory(Vec<u32>),
 }
 
 impl FinalTables {
@@ -43,7 +43,7 @@ impl FinalTables {
 
     /// Takes the tables of a shard of this server.
     pub(crate) fn add_local(&mut self, shard: ShardId, tables: &Tables) {
-        self.parts.extend(tables.iter().map(|(id, table)| ((id, shard), Part::Local(table.clone()))));
+        self.parts.extend(tables.iter().map(|(id, table)| ((id, shard), ShardTable::Local(table.clone()))));
     }
 
     /// Takes a block that another server has sent.
@@ -51,22 +51,23 @@ impl FinalTables {
         let row_words = block.check(&self.specs, table)?.layout().words(RecordKind::Row);
         match block {
             TableBlock::Begin { seed, .. } => {
-                self.parts.insert((table, shard), Part::Received { seed, rows: 0, blocks: Vec::new() });
+                self.parts.insert((table, shard), ShardTable::Received { seed, rows: 0, blocks: Vec::new() });
             }
             TableBlock::Records { kind: RecordKind::Row, words } => {
                 let spooled = self.spool(&words);
-                let Some(Part::Received { rows, blocks, .. }) = self.parts.get_mut(&(table, shard)) else {
+                let Some(ShardTable::Received { rows, blocks, .. }) = self.parts.get_mut(&(table, shard))
+                else {
                     return Err(format!("the first block of {table} is missing"));
                 };
                 *rows += (words.len() / row_words) as u64;
-                blocks.push(spooled.unwrap_or(Block::Unwritten(words)));
+                blocks.push(spooled.unwrap_or(ReceivedBlock::InMemory(words)));
             }
             TableBlock::Records { .. } => {}
         }
         Ok(())
     }
 
-    fn spool(&mut self, words: &[u32]) -> io::Result<Block> {
+    fn spool(&mut self, words: &[u32]) -> io::Result<ReceivedBlock> {
         let (file, end) = match &mut self.spool {
             Some(spool) => spool,
             None => {
@@ -76,7 +77,7 @@ impl FinalTables {
         let offset = *end;
         file.write_all_at(cast_slice(words), offset)?;
         *end += size_of_val(words) as u64;
-        Ok(Block::Spooled { offset, words: words.len() })
+        Ok(ReceivedBlock::Spooled { offset, words: words.len() })
     }
 
     /// Writes the file, if the model has tables. This can be repeated after an error.
@@ -93,16 +94,16 @@ impl FinalTables {
         for ((id, _), part) in &self.parts {
             let whole = &mut tables[id.index()];
             (whole.seed, whole.rows) = match part {
-                Part::Local(table) => (table.seed(), whole.rows + table.count(RecordKind::Row)),
-                Part::Received { seed, rows, .. } => (*seed, whole.rows + rows),
+                ShardTable::Local(table) => (table.seed(), whole.rows + table.count(RecordKind::Row)),
+                ShardTable::Received { seed, rows, .. } => (*seed, whole.rows + rows),
             };
         }
         let mut writer = TablesWriter::create(&self.path, &tables)?;
         for ((id, _), part) in &self.parts {
             let mut append = |records: Vec<u32>| writer.append(id.index(), &records);
             match part {
-                Part::Local(table) => table.records(RecordKind::Row).try_for_each(append)?,
-                Part::Received { blocks, .. } => {
+                ShardTable::Local(table) => table.records(RecordKind::Row).try_for_each(append)?,
+                ShardTable::Received { blocks, .. } => {
                     blocks.iter().try_for_each(|block| append(self.read(block)?))?
                 }
             }
@@ -110,10 +111,10 @@ impl FinalTables {
         writer.finish()
     }
 
-    fn read(&self, block: &Block) -> io::Result<Vec<u32>> {
+    fn read(&self, block: &ReceivedBlock) -> io::Result<Vec<u32>> {
         match *block {
-            Block::Unwritten(ref records) => Ok(records.clone()),
-            Block::Spooled { offset, words } => {
+            ReceivedBlock::InMemory(ref records) => Ok(records.clone()),
+            ReceivedBlock::Spooled { offset, words } => {
                 let ((file, _), mut records) =
                     (self.spool.as_ref().expect("a block was spooled"), vec![0; words]);
                 file.read_exact_at(cast_slice_mut(&mut records), offset)?;

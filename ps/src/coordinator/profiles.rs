@@ -5,10 +5,10 @@ use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 use windlass_common::recorder::merge;
-use windlass_common::wire::{Profile, Source, Status};
+use windlass_common::wire::{Profile, ProfileSource, Status};
 
 /// How long answers to a sample are waited for. Servers report five times a second.
-const ANSWERED_WITHIN: Duration = Duration::from_millis(300);
+const SAMPLE_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// The content of [`STATUS_FILE`](crate::STATUS_FILE): the state in which a run has ended.
 #[derive(Debug, Serialize, Deserialize)]
@@ -21,36 +21,36 @@ pub struct LastStatus {
 
 /// The newest profile of each source, with its newest spans.
 #[derive(Debug, Default)]
-pub(super) struct Profiles {
-    newest: BTreeMap<Source, Profile>,
+pub(super) struct ProfileCollector {
+    latest: BTreeMap<ProfileSource, Profile>,
     /// When the answers to the last sample go to those who watch.
-    due: Option<Instant>,
+    publish_at: Option<Instant>,
 }
 
-impl Profiles {
+impl ProfileCollector {
     pub(super) fn add(&mut self, profile: Profile) {
-        match self.newest.get_mut(&profile.source) {
+        match self.latest.get_mut(&profile.source) {
             Some(known) => merge(known, profile),
-            None => drop(self.newest.insert(profile.source, profile)),
+            None => drop(self.latest.insert(profile.source, profile)),
         }
     }
 
     /// Notes that all were asked for a sample.
-    pub(super) fn asked(&mut self, now: Instant) {
-        self.due.get_or_insert(now + ANSWERED_WITHIN);
+    pub(super) fn on_sample_requested(&mut self, now: Instant) {
+        self.publish_at.get_or_insert(now + SAMPLE_TIMEOUT);
     }
 
     /// All profiles, once after each sample.
     pub(super) fn take_due(&mut self, now: Instant) -> Option<Vec<Profile>> {
-        self.due.take_if(|due| *due <= now).map(|_| self.all())
+        self.publish_at.take_if(|due| *due <= now).map(|_| self.all())
     }
 
     pub(super) fn all(&self) -> Vec<Profile> {
-        self.newest.values().cloned().collect()
+        self.latest.values().cloned().collect()
     }
 
     /// The learning rate that pushes bring, if they do.
-    pub(super) fn rate(&self) -> Option<f32> {
-        self.newest.values().find_map(|profile| profile.rate)
+    pub(super) fn learning_rate(&self) -> Option<f32> {
+        self.latest.values().find_map(|profile| profile.rate)
     }
 }

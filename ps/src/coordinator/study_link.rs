@@ -8,17 +8,17 @@ use windlass_common::plan::Plan;
 use windlass_common::records::EventLine;
 use windlass_common::slice_map::SliceMap;
 use windlass_common::wire::Site;
-use windlass_ps_core::coordinator::{Event, GlobalModel, Readiness};
-use windlass_ps_core::shard::Exported;
-use windlass_ps_core::store::SliceValues;
+use windlass_ps_core::coordinator::{CombinerReadiness, Event, GlobalModel};
+use windlass_ps_core::shard::ExportKind;
+use windlass_ps_core::store::SharedSlice;
 
 /// The channels between the server of a study and the program that hosts it.
 #[derive(Debug)]
 pub struct StudyLink {
     /// The sites that have been invited.
     pub sites: watch::Receiver<Vec<Site>>,
-    /// The number of sites that took part in [`pool_sites`](crate::study::pool_sites), if that has just happened.
-    pub pooled: Option<usize>,
+    /// The number of sites that took part in [`pool_site_statistics`](crate::study::pool_site_statistics), if that has just happened.
+    pub pooled_site_count: Option<usize>,
     /// For a combiner, the models from the server above.
     pub models: mpsc::Receiver<GlobalModel>,
     /// Where the server reports.
@@ -38,40 +38,40 @@ pub enum StudyReport {
     /// A model that may be the best one, or a combiner's mean update.
     Exported {
         /// Which of the two it is.
-        what: Exported,
+        what: ExportKind,
         /// All variables, end to end.
         elements: Vec<f32>,
     },
     /// A combiner's readiness has changed.
-    Readiness(Readiness),
+    Readiness(CombinerReadiness),
 }
 
 impl StudyLink {
     /// What the coordinator must know before any site joins.
-    pub(crate) fn first_events(&mut self) -> impl Iterator<Item = Event> + use<> {
-        let pooled = self.pooled.take().map(|sites| Event::Pooled { sites });
+    pub(crate) fn initial_events(&mut self) -> impl Iterator<Item = Event> + use<> {
+        let pooled = self.pooled_site_count.take().map(|sites| Event::StatisticsPooled { sites });
         [Event::Roster(self.sites.borrow_and_update().clone())].into_iter().chain(pooled)
     }
 
     /// Waits for the next event from the host, or forever without one. Cancel safe.
-    pub(crate) async fn next(link: &mut Option<Self>) -> Event {
+    pub(crate) async fn next_event(link: &mut Option<Self>) -> Event {
         let Some(Self { sites, models, .. }) = link else { return std::future::pending().await };
         tokio::select! {
             Ok(()) = sites.changed() => Event::Roster(sites.borrow_and_update().clone()),
-            Some(model) = models.recv() => Event::Install(Box::new(model)),
+            Some(model) = models.recv() => Event::InstallModel(Box::new(model)),
             else => std::future::pending().await,
         }
     }
 }
 
 /// The coordinator thread's end of a [`StudyLink`].
-pub(crate) struct Reporter {
+pub(crate) struct StudyReporter {
     reports: mpsc::UnboundedSender<StudyReport>,
     /// The parts of exports that some shard has yet to make. All shards export in the same order.
-    parts: BTreeMap<ShardId, VecDeque<Vec<SliceValues>>>,
+    parts: BTreeMap<ShardId, VecDeque<Vec<SharedSlice>>>,
 }
 
-impl Reporter {
+impl StudyReporter {
     pub(crate) fn new(link: &StudyLink) -> Self {
         Self { reports: link.reports.clone(), parts: BTreeMap::new() }
     }
@@ -82,7 +82,13 @@ impl Reporter {
     }
 
     /// Takes one shard's part of an export, and reports the whole once it is complete.
-    pub(crate) fn add_part(&mut self, plan: &Plan, shard: ShardId, what: Exported, pieces: Vec<SliceValues>) {
+    pub(crate) fn add_part(
+        &mut self,
+        plan: &Plan,
+        shard: ShardId,
+        what: ExportKind,
+        pieces: Vec<SharedSlice>,
+    ) {
         self.parts.entry(shard).or_default().push_back(pieces);
         if self.parts.values().filter(|queue| !queue.is_empty()).count() < plan.cluster.shards() as usize {
             return;
@@ -91,9 +97,9 @@ impl Reporter {
         let (slices, mut elements) = (SliceMap::new(&layout, &placement), vec![0.0; layout.total() as usize]);
         for (shard, queue) in &mut self.parts {
             let pieces = queue.pop_front().unwrap_or_default();
-            let places = slices.of(shard.index()).iter().flat_map(|slice| slice.flat.clone());
-            for (place, &element) in places.zip(pieces.iter().flat_map(|piece| piece.iter())) {
-                elements[place] = element;
+            let indices = slices.shard_slices(shard.index()).iter().flat_map(|slice| slice.flat.clone());
+            for (index, &element) in indices.zip(pieces.iter().flat_map(|piece| piece.iter())) {
+                elements[index] = element;
             }
         }
         self.send(StudyReport::Exported { what, elements });

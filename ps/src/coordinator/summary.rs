@@ -6,14 +6,15 @@ use serde::{Deserialize, Serialize};
 use windlass_common::ids::{ClientId, RunId, ShardId, WorkerId};
 use windlass_common::plan::{Mode, Plan};
 use windlass_common::records::{
-    COMPLETED, ClientTally, Event, EventLine, LauncherSummary, Overruns, RoundRecord, Summary, TimeShares,
+    COMPLETED, ClientTally, Event, EventLine, LauncherSummary, RoundRecord, StepTimeOverruns, Summary,
+    TimeFractions,
 };
-use windlass_common::wire::{Status, Stop, WorkerReport};
+use windlass_common::wire::{Status, StopReason, WorkerReport};
 
 /// The counts of a run. Pushes, steps and examples are those of shard 0; staleness is counted over all
 /// shards.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(crate) struct Tally {
+pub(crate) struct RunTally {
     pushes: u64,
     late: u64,
     void: u64,
@@ -42,32 +43,36 @@ pub(crate) struct Tally {
     workers: BTreeMap<u32, u64>,
     /// The clients that the open round asked, and those that dropped out. Checkpoints do not hold them, since
     /// the round is opened again.
-    #[serde(default, skip_serializing_if = "Open::is_none")]
-    open: Open,
+    #[serde(default, skip_serializing_if = "OpenRoundClients::is_none")]
+    open: OpenRoundClients,
     /// The emulated steps that workers have reported. The log does not have them, so a recount omits them.
-    #[serde(default, skip_serializing_if = "Overruns::is_empty")]
-    step_time: Overruns,
+    #[serde(default, skip_serializing_if = "StepTimeOverruns::is_empty")]
+    step_time: StepTimeOverruns,
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-struct Open {
+struct OpenRoundClients {
     asked: Vec<ClientId>,
     dropped: Vec<ClientId>,
 }
 
-impl Open {
+impl OpenRoundClients {
     fn is_none(&self) -> bool {
         self.asked.is_empty()
     }
 }
 
 /// How workers and shards spent their time; `None` if no worker has measured its time.
-fn time_shares(workers: &[(WorkerId, WorkerReport)], shards: u32, shards_us: u64) -> Option<TimeShares> {
+fn time_fractions(
+    workers: &[(WorkerId, WorkerReport)],
+    shards: u32,
+    shards_us: u64,
+) -> Option<TimeFractions> {
     let measured = || workers.iter().map(|(_, r)| r).filter(|r| r.active_us > 0);
     let sum = |part: fn(&WorkerReport) -> u64| measured().map(|r| part(r) as f64).sum::<f64>();
     let all = sum(|r| r.active_us);
     let longest = workers.iter().map(|(_, r)| r.active_us).max().unwrap_or(0);
-    (all > 0.0).then(|| TimeShares {
+    (all > 0.0).then(|| TimeFractions {
         compute: sum(|r| r.compute_us) / all,
         encode: sum(|r| r.encode_us) / all,
         wire: sum(|r| r.exchange_us.saturating_sub(r.held_us)) / all,
@@ -76,7 +81,7 @@ fn time_shares(workers: &[(WorkerId, WorkerReport)], shards: u32, shards_us: u64
     })
 }
 
-impl Tally {
+impl RunTally {
     pub(crate) fn new(plan: &Plan) -> Self {
         Self { mode: plan.mode_label(), by_client: plan.mode.local().is_some(), ..Self::default() }
     }
@@ -86,11 +91,11 @@ impl Tally {
     }
 
     /// Examples whose gradients were computed for pushes that changed nothing.
-    pub(crate) fn wasted(&self) -> u64 {
+    pub(crate) fn wasted_examples(&self) -> u64 {
         self.wasted
     }
 
-    fn client(&mut self, client: ClientId) -> &mut ClientTally {
+    fn client_mut(&mut self, client: ClientId) -> &mut ClientTally {
         self.clients.entry(client.0).or_insert(ClientTally { client: client.0, ..ClientTally::default() })
     }
 
@@ -99,29 +104,29 @@ impl Tally {
     pub(crate) fn with_decisions_of(mut self, decided: &Self) -> Self {
         self.abandoned = decided.abandoned;
         self.clients.values_mut().for_each(|client| (client.asked, client.dropped) = (0, 0));
-        for then in decided.clients.values() {
-            let client = self.client(ClientId(then.client));
-            (client.asked, client.dropped) = (then.asked, then.dropped);
+        for decided_client in decided.clients.values() {
+            let client = self.client_mut(ClientId(decided_client.client));
+            (client.asked, client.dropped) = (decided_client.asked, decided_client.dropped);
         }
         for &client in &decided.open.asked {
-            self.client(client).asked -= 1;
+            self.client_mut(client).asked -= 1;
         }
         for &client in &decided.open.dropped {
-            self.client(client).dropped -= 1;
+            self.client_mut(client).dropped -= 1;
         }
-        self.open = Open::default();
+        self.open = OpenRoundClients::default();
         self
     }
 
     /// The open round will be opened again, so its clients are not counted as asked yet.
-    pub(crate) fn open_again(&mut self) {
+    pub(crate) fn reset_open_round(&mut self) {
         let now = std::mem::take(self);
         let decided = now.clone();
         *self = now.with_decisions_of(&decided);
     }
 
     /// Counts a line of the log.
-    pub(crate) fn take(&mut self, line: &EventLine) {
+    pub(crate) fn record(&mut self, line: &EventLine) {
         match &line.event {
             Event::Started => {
                 // A run that goes on from a checkpoint has begun before.
@@ -129,32 +134,32 @@ impl Tally {
                 self.started_us.get_or_insert(line.at_us);
             }
             Event::Opened(RoundRecord { clients, .. }) => {
-                clients.iter().for_each(|&client| self.client(client).asked += 1);
-                self.open = Open { asked: clients.clone(), dropped: Vec::new() };
+                clients.iter().for_each(|&client| self.client_mut(client).asked += 1);
+                self.open = OpenRoundClients { asked: clients.clone(), dropped: Vec::new() };
             }
             Event::Dealt(RoundRecord { clients, .. }) => {
                 // The clients of a worker that has finished training are withdrawn from the round.
                 let is_withdrawn = |client: &mut ClientId| clients.binary_search(client).is_err();
                 for client in Vec::from_iter(self.open.asked.extract_if(.., is_withdrawn)) {
-                    self.client(client).asked -= 1;
+                    self.client_mut(client).asked -= 1;
                 }
                 // A study adds the sites that arrive.
                 let asked: BTreeSet<ClientId> = self.open.asked.iter().copied().collect();
                 for &client in clients.iter().filter(|client| !asked.contains(client)) {
-                    self.client(client).asked += 1;
+                    self.client_mut(client).asked += 1;
                     self.open.asked.push(client);
                 }
             }
             Event::Dropped { client, .. } => {
-                self.client(*client).dropped += 1;
+                self.client_mut(*client).dropped += 1;
                 if !self.open.is_none() {
                     self.open.dropped.push(*client);
                 }
             }
-            Event::Closed(_) => self.open = Open::default(),
+            Event::Closed(_) => self.open = OpenRoundClients::default(),
             Event::Abandoned(_) => {
                 self.abandoned += 1;
-                self.open = Open::default();
+                self.open = OpenRoundClients::default();
             }
             Event::Applied(push) => {
                 *self.staleness.entry(push.staleness.unwrap_or_default()).or_default() += 1;
@@ -169,7 +174,7 @@ impl Tally {
                     }
                     self.last_us = line.at_us;
                     if self.by_client {
-                        self.client(push.client).aggregated += 1;
+                        self.client_mut(push.client).aggregated += 1;
                     }
                 }
             }
@@ -178,14 +183,14 @@ impl Tally {
                 self.late += 1;
                 self.wasted += push.work;
                 if self.by_client {
-                    self.client(push.client).late += 1;
+                    self.client_mut(push.client).late += 1;
                 }
             }
             Event::Rejected(push) if push.shard == ShardId(0) => {
                 self.pushes += 1;
                 self.void += 1;
                 self.wasted += push.work;
-                self.client(push.client).dropped += 1;
+                self.client_mut(push.client).dropped += 1;
                 if self.open.asked.contains(&push.client) {
                     self.open.dropped.push(push.client);
                 }
@@ -200,11 +205,11 @@ impl Tally {
         }
     }
 
-    pub(crate) fn partial(&mut self, pushes: u64) {
+    pub(crate) fn add_partial_pushes(&mut self, pushes: u64) {
         self.partial += pushes;
     }
 
-    pub(crate) fn add_overruns(&mut self, overruns: Overruns) {
+    pub(crate) fn add_overruns(&mut self, overruns: StepTimeOverruns) {
         self.step_time += overruns;
     }
 
@@ -212,14 +217,14 @@ impl Tally {
         &self,
         plan: &Plan,
         run: RunId,
-        stop: &Stop,
+        stop: &StopReason,
         status: &Status,
         workers: &[(WorkerId, WorkerReport)],
     ) -> Summary {
         let trained_us = |first| self.last_us.saturating_sub(first).saturating_sub(self.paused_us);
         let seconds = self.first_us.map_or(0.0, |first| trained_us(first) as f64 / 1e6);
         // The first update marks the beginning of the measured time, and does not count.
-        let rate = |count: u64, first: u64| match seconds > 0.0 {
+        let per_second = |count: u64, first: u64| match seconds > 0.0 {
             true => count.saturating_sub(first) as f64 / seconds,
             false => 0.0,
         };
@@ -235,8 +240,8 @@ impl Tally {
         };
         let pushes_of = |worker: WorkerId| self.workers.get(&worker.0).copied().unwrap_or(0);
         let (completed, reason, failure_kind) = match stop {
-            Stop::Completed => (true, COMPLETED.to_owned(), None),
-            Stop::Failed { reason, kind } => (false, reason.clone(), *kind),
+            StopReason::Completed => (true, COMPLETED.to_owned(), None),
+            StopReason::Failed { reason, kind } => (false, reason.clone(), *kind),
         };
         Summary {
             name: plan.name.clone(),
@@ -272,9 +277,9 @@ impl Tally {
             first_step_us: self.first_us,
             last_step_us: self.last_us,
             training_s: seconds,
-            pushes_per_s: rate(self.pushes, first_pushes),
-            steps_per_s: rate(self.steps, 1),
-            examples_per_s: rate(self.examples, first_examples),
+            pushes_per_s: per_second(self.pushes, first_pushes),
+            steps_per_s: per_second(self.steps, 1),
+            examples_per_s: per_second(self.examples, first_examples),
             train_loss: status.loss,
             payload_bytes_up: status.meter.payload_up,
             payload_bytes_down: status.meter.payload_down,
@@ -285,7 +290,7 @@ impl Tally {
             staleness_mean: self.staleness_mean(),
             staleness_p95: self.staleness_p95(),
             idle_share: workers.iter().map(|(_, r)| idle(r)).collect(),
-            time_shares: time_shares(workers, plan.cluster.shards(), status.meter.shards_us),
+            time_shares: time_fractions(workers, plan.cluster.shards(), status.meter.shards_us),
             step_time: self.step_time,
             launcher: LauncherSummary::default(),
         }
@@ -316,7 +321,7 @@ mod tests {
 
     #[test]
     fn the_95th_percentile_covers_95_percent() {
-        let mut tally = Tally::default();
+        let mut tally = RunTally::default();
         assert_eq!((tally.staleness_mean(), tally.staleness_p95()), (None, None));
         tally.staleness = BTreeMap::from([(0, 94), (3, 1), (7, 5)]);
         assert_eq!(tally.staleness_p95(), Some(3));
@@ -324,11 +329,11 @@ mod tests {
     }
 
     #[test]
-    fn a_checkpoint_does_not_count_a_client_that_is_first_asked_after_its_cut() {
-        let log = |tally: &mut Tally, event| tally.take(&EventLine { at_us: 0, event });
+    fn checkpoint_omits_clients_selected_after_its_cut() {
+        let log = |tally: &mut RunTally, event| tally.record(&EventLine { at_us: 0, event });
         let round =
             |step, client| RoundRecord::new(Step(step), [(ClientId(client), WorkerId(0))].into_iter());
-        let mut tally = Tally::default();
+        let mut tally = RunTally::default();
         log(&mut tally, Event::Opened(round(0, 3)));
         log(&mut tally, Event::Closed(round(0, 3)));
         let at_cut = tally.clone();
@@ -341,11 +346,11 @@ mod tests {
     }
 
     #[test]
-    fn the_time_between_two_lives_of_a_run_is_no_training() {
-        let mut tally = Tally::default();
+    fn downtime_is_excluded_from_training_time() {
+        let mut tally = RunTally::default();
         let mut at = |at_us: u64, event: &str| {
             let text = format!(r#"{{"at_us": {at_us}, {event}}}"#);
-            tally.take(&serde_json::from_str(&text).unwrap());
+            tally.record(&serde_json::from_str(&text).unwrap());
             tally.last_us - tally.first_us.unwrap_or(tally.last_us) - tally.paused_us
         };
         let push = r#""event": "applied", "shard": 0, "number": 1, "worker": 0, "incarnation": 1, "sequence": 1, "term": 1,

@@ -12,41 +12,45 @@ use windlass_checkpoint::Manifest;
 use windlass_common::ids::{RunId, ServerId, ShardId, Step, WorkerId};
 use windlass_common::plan::Plan;
 use windlass_common::records::{COMPLETED, Event as LoggedEvent, EventLine, RoundRecord};
-use windlass_common::wire::{Begins, Body, Envelope, Order, Record, Report, Stop, Task};
+use windlass_common::wire::{
+    Body, ClientTask, Envelope, InitialState, Report, SettledPushRecord, ShardCommand, StopReason,
+};
 use windlass_ps_core::SessionId;
-use windlass_ps_core::coordinator::{Complete, Coordinator, Effect, Event, Placed};
-use windlass_ps_core::store::SliceValues;
+use windlass_ps_core::coordinator::{CheckpointParts, Coordinator, Effect, Event, LineagePlacement};
+use windlass_ps_core::store::SharedSlice;
 use windlass_transport::{Connection, Role};
 
 use crate::checkpoint::writer::{CheckpointWriter, ManifestState, WrittenPart};
 use crate::clock;
 use crate::connections::meter::Meters;
-use crate::coordinator::counted::Counted;
-use crate::coordinator::curve::Curve;
-use crate::coordinator::decisions::{DECISIONS_FILE, Decisions};
+use crate::coordinator::curve::CurveAccumulator;
+use crate::coordinator::decisions::{DECISIONS_FILE, DecisionLog};
 use crate::coordinator::evaluation_points::EvaluationPoints;
 use crate::coordinator::event_log::EventLog;
 use crate::coordinator::final_model::FinalModel;
-use crate::coordinator::message::{Input, LineageEnd, Outgoing, PlacedShards, PlacementOnce};
-use crate::coordinator::profiles::Profiles;
+use crate::coordinator::message::{
+    CoordinatorInput, LineageEnd, OutgoingMessage, PlacedShards, SharedPlacement,
+};
+use crate::coordinator::profiles::ProfileCollector;
+use crate::coordinator::run_counters::RunCounters;
 use crate::coordinator::start::LineageStart;
-use crate::coordinator::study_link::{Reporter, StudyReport};
-use crate::coordinator::summary::Tally;
+use crate::coordinator::study_link::{StudyReport, StudyReporter};
+use crate::coordinator::summary::RunTally;
 use crate::run::directory::RunDirectory;
 use crate::shard::ShardHandle;
 
-const TICK: Duration = Duration::from_millis(200);
+const TICK_INTERVAL: Duration = Duration::from_millis(200);
 /// Time between two syncs of the log in a run with standbys. Shards are then told which records it holds.
-const LOGGED_EVERY: Duration = Duration::from_secs(1);
+const LOG_SYNC_INTERVAL: Duration = Duration::from_secs(1);
 /// Time between two messages that tell servers and workers that the coordinator is alive.
-const ALIVE_EVERY: Duration = Duration::from_secs(2);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// A control stream.
-struct Session {
-    outgoing: mpsc::Sender<Outgoing>,
+struct ControlSession {
+    outgoing: mpsc::Sender<OutgoingMessage>,
     connection: Connection,
     /// Whether its peer takes part.
-    is_welcome: bool,
+    is_admitted: bool,
     wants_profiles: bool,
 }
 
@@ -66,21 +70,25 @@ pub(crate) fn spawn(
     start: LineageStart,
     (directory, final_model): (RunDirectory, Arc<FinalModel>),
     checkpoints: CheckpointTarget,
-    (meters, study): (Arc<Meters>, Option<Reporter>),
-    (to_itself, inputs): (Sender<Input>, Receiver<Input>),
-    (settle, placement, ended): (mpsc::Sender<PlacedShards>, PlacementOnce, oneshot::Sender<LineageEnd>),
+    (meters, study): (Arc<Meters>, Option<StudyReporter>),
+    (input_sender, inputs): (Sender<CoordinatorInput>, Receiver<CoordinatorInput>),
+    (placement_sender, placement, ended): (
+        mpsc::Sender<PlacedShards>,
+        SharedPlacement,
+        oneshot::Sender<LineageEnd>,
+    ),
 ) -> std::io::Result<()> {
-    let LineageStart { run, lineage, restore, counted, decisions } = start;
+    let LineageStart { run, lineage, restore, counters, decisions } = start;
     let now = clock::now();
     let mut log = EventLog::open(&directory, plan.log, restore.is_some())?;
     let core = match restore {
         Some(restore) => {
-            if restore.placed.is_none() {
+            if restore.previous_placement.is_none() {
                 let checkpoint = restore.checkpoint;
                 log.write(&EventLine { at_us: now.0, event: LoggedEvent::Restored { lineage, checkpoint } });
                 if plan.cluster.replicas > 0 {
                     // After a failover, the run counts on from here, and the checkpoint may be deleted by then.
-                    log.write(&EventLine { at_us: now.0, event: counted.event() });
+                    log.write(&EventLine { at_us: now.0, event: counters.to_event() });
                 }
             }
             // Shards are about to be told which records the log holds, and a restarted coordinator counts by
@@ -90,19 +98,19 @@ pub(crate) fn spawn(
         }
         None => Coordinator::new(plan.clone(), now),
     };
-    let Counted { mut tally, logged } = counted;
-    tally.open_again();
-    let thread = Thread {
+    let RunCounters { mut tally, logged } = counters;
+    tally.reset_open_round();
+    let thread = CoordinatorThread {
         at_restart_point: tally.clone(),
         tally,
-        told: logged.clone(),
-        told_at: Instant::now(),
+        acknowledged_records: logged.clone(),
+        last_log_sync: Instant::now(),
         logged,
-        settle,
+        placement_sender,
         placement,
-        links: BTreeMap::new(),
-        early: Vec::new(),
-        at_cut: AtCut::default(),
+        local_shards: BTreeMap::new(),
+        pending_orders: Vec::new(),
+        at_cut: TalliesAtCut::default(),
         plan,
         run,
         core,
@@ -110,20 +118,20 @@ pub(crate) fn spawn(
         log,
         decisions,
         checkpoints,
-        to_itself,
+        input_sender,
         sessions: HashMap::new(),
         final_model,
-        results: BTreeMap::new(),
+        final_parameters: BTreeMap::new(),
         effects: Vec::new(),
-        undecided: String::new(),
-        unwritten: String::new(),
+        decision_log_error: String::new(),
+        reported_log_error: String::new(),
         meters,
         study,
-        profiles: Profiles::default(),
-        curve: Curve::default(),
+        profiles: ProfileCollector::default(),
+        curve: CurveAccumulator::default(),
         evaluation_points: EvaluationPoints::default(),
-        next_alive: Instant::now() + ALIVE_EVERY,
-        ended: Some(ended),
+        next_keepalive: Instant::now() + KEEPALIVE_INTERVAL,
+        end_sender: Some(ended),
     };
     std::thread::Builder::new().name("coordinator".into()).spawn(move || thread.run(&inputs))?;
     Ok(())
@@ -132,126 +140,127 @@ pub(crate) fn spawn(
 /// The counts of the run at the cut of the checkpoint that is being taken: the coordinator's decisions until
 /// then, and the pushes settled on shard 0.
 #[derive(Default)]
-struct AtCut {
-    decided: Tally,
-    settled: Tally,
+struct TalliesAtCut {
+    decided: RunTally,
+    settled: RunTally,
 }
 
-struct Thread {
+struct CoordinatorThread {
     plan: Plan,
     run: RunId,
     core: Coordinator,
     directory: RunDirectory,
     log: EventLog,
-    decisions: Decisions,
+    decisions: DecisionLog,
     checkpoints: CheckpointTarget,
     /// For messages of the checkpoint writer.
-    to_itself: Sender<Input>,
-    tally: Tally,
-    at_cut: AtCut,
+    input_sender: Sender<CoordinatorInput>,
+    tally: RunTally,
+    at_cut: TalliesAtCut,
     /// The counts at the last restart point of an averaging run, which is what its checkpoints hold.
-    at_restart_point: Tally,
-    sessions: HashMap<SessionId, Session>,
+    at_restart_point: RunTally,
+    sessions: HashMap<SessionId, ControlSession>,
     /// The shards of this process, and orders for them that came before they were started.
-    links: BTreeMap<ShardId, ShardHandle>,
-    early: Vec<(ShardId, Order)>,
+    local_shards: BTreeMap<ShardId, ShardHandle>,
+    pending_orders: Vec<(ShardId, ShardCommand)>,
     /// Sends the replica placement to the task that starts the shards.
-    settle: mpsc::Sender<PlacedShards>,
-    placement: PlacementOnce,
+    placement_sender: mpsc::Sender<PlacedShards>,
+    placement: SharedPlacement,
     /// For each shard the last record that is in the log, and the last one that the shard was told is there.
     logged: BTreeMap<ShardId, u64>,
-    told: BTreeMap<ShardId, u64>,
-    told_at: Instant,
+    acknowledged_records: BTreeMap<ShardId, u64>,
+    last_log_sync: Instant,
     final_model: Arc<FinalModel>,
     /// The final parameters of the shards of this process.
-    results: BTreeMap<ShardId, Vec<SliceValues>>,
+    final_parameters: BTreeMap<ShardId, Vec<SharedSlice>>,
     effects: Vec<Effect>,
     /// Why the last decision is not written down; empty if it is.
-    undecided: String,
+    decision_log_error: String,
     /// What those who watch the run were told of logs that cannot be written.
-    unwritten: String,
+    reported_log_error: String,
     /// What the shards of this process measure.
     meters: Arc<Meters>,
-    study: Option<Reporter>,
-    profiles: Profiles,
-    curve: Curve,
+    study: Option<StudyReporter>,
+    profiles: ProfileCollector,
+    curve: CurveAccumulator,
     evaluation_points: EvaluationPoints,
-    next_alive: Instant,
+    next_keepalive: Instant,
     /// Taken when this lineage of the run ends.
-    ended: Option<oneshot::Sender<LineageEnd>>,
+    end_sender: Option<oneshot::Sender<LineageEnd>>,
 }
 
-impl Thread {
-    fn run(mut self, inputs: &Receiver<Input>) {
-        let mut next_tick = Instant::now() + TICK;
-        while self.ended.is_some() {
+impl CoordinatorThread {
+    fn run(mut self, inputs: &Receiver<CoordinatorInput>) {
+        let mut next_tick = Instant::now() + TICK_INTERVAL;
+        while self.end_sender.is_some() {
             match inputs.recv_deadline(next_tick.min(self.deadline(next_tick))) {
-                Ok(input) => self.take(input),
+                Ok(input) => self.handle_input(input),
                 Err(RecvTimeoutError::Timeout) => {}
                 Err(RecvTimeoutError::Disconnected) => return,
             }
             let now = Instant::now();
             if now >= next_tick || now >= self.deadline(next_tick) {
-                next_tick = now + TICK;
-                self.handle(Event::Tick);
-                if self.ended.is_some() {
+                next_tick = now + TICK_INTERVAL;
+                self.handle_event(Event::Tick);
+                if self.end_sender.is_some() {
                     self.tick_telemetry();
                 }
                 self.log.flush();
-                self.shorten_log();
-                self.tell_unwritten();
-                self.tell_logged();
+                self.compact_log();
+                self.report_log_errors();
+                self.acknowledge_logged_records();
             }
-            if now >= self.next_alive {
-                self.next_alive = now + ALIVE_EVERY;
-                self.tell_alive();
+            if now >= self.next_keepalive {
+                self.next_keepalive = now + KEEPALIVE_INTERVAL;
+                self.send_keepalive();
             }
         }
     }
 
     /// When the core wants to be told the time; `usual` if it has no wish.
-    fn deadline(&self, usual: Instant) -> Instant {
-        let Some(deadline) = self.core.deadline() else { return usual };
+    fn deadline(&self, fallback: Instant) -> Instant {
+        let Some(deadline) = self.core.deadline() else { return fallback };
         Instant::now() + Duration::from_micros(deadline.0.saturating_sub(clock::now().0))
     }
 
     /// Ends this lineage, and makes every process join the next.
-    fn hand_over(&mut self, end: LineageEnd) {
+    fn end_lineage(&mut self, end: LineageEnd) {
         self.log.flush();
-        self.log.take_shortened(true);
+        self.log.finish_compaction(true);
         for (_, session) in self.sessions.drain() {
             session.connection.close(0, end.reason());
         }
-        if let Some(ended) = self.ended.take() {
+        if let Some(ended) = self.end_sender.take() {
             let _ = ended.send(end);
         }
     }
 
-    fn take(&mut self, input: Input) {
+    fn handle_input(&mut self, input: CoordinatorInput) {
         match input {
-            Input::Attach { session, outgoing, connection } => {
-                let attached = Session { outgoing, connection, is_welcome: false, wants_profiles: false };
+            CoordinatorInput::Attach { session, outgoing, connection } => {
+                let attached =
+                    ControlSession { outgoing, connection, is_admitted: false, wants_profiles: false };
                 self.sessions.insert(session, attached);
             }
-            Input::Send { session, body } => self.send(session, body),
-            Input::WantsProfiles(session) => {
+            CoordinatorInput::Send { session, body } => self.send(session, body),
+            CoordinatorInput::SubscribeProfiles(session) => {
                 self.sessions.entry(session).and_modify(|session| session.wants_profiles = true);
-                self.next_alive = Instant::now();
+                self.next_keepalive = Instant::now();
             }
-            Input::Profiles(profiles) => self.take_profiles(profiles),
-            Input::Overruns(overruns) => self.tally.add_overruns(overruns),
-            Input::Event(Event::Report {
+            CoordinatorInput::Profiles(profiles) => self.record_profiles(profiles),
+            CoordinatorInput::Overruns(overruns) => self.tally.add_overruns(overruns),
+            CoordinatorInput::Event(Event::Report {
                 shard,
                 report: Report::EvaluationPoint { point, at_us, meter },
             }) => {
                 self.log_evaluation_point(shard, point, at_us, meter);
             }
-            Input::Event(event) => {
+            CoordinatorInput::Event(event) => {
                 if let Event::Report { shard, report: Report::Records(records) } = &event {
-                    self.note(*shard, records);
+                    self.log_push_records(*shard, records);
                 }
                 match &event {
-                    Event::Report { shard: ShardId(0), report: Report::Taken { .. } }
+                    Event::Report { shard: ShardId(0), report: Report::CheckpointTaken { .. } }
                         if !self.plan.is_averaging() =>
                     {
                         self.at_cut.settled = self.tally.clone();
@@ -261,35 +270,36 @@ impl Thread {
                     }
                     _ => {}
                 }
-                let lost = if let Event::Lost { session, .. } = &event { Some(*session) } else { None };
-                self.handle(event);
+                let lost =
+                    if let Event::SessionLost { session, .. } = &event { Some(*session) } else { None };
+                self.handle_event(event);
                 if let Some(session) = lost {
                     self.sessions.remove(&session);
                 }
             }
-            Input::Result { shard, report, values, tables } => {
+            CoordinatorInput::FinalParameters { shard, report, values, tables } => {
                 self.final_model.tables.lock().add_local(shard, &tables);
                 if let Report::Final { partial, .. } = report {
-                    self.tally.partial(partial);
+                    self.tally.add_partial_pushes(partial);
                 }
-                self.results.insert(shard, values);
-                self.handle(Event::Report { shard, report });
+                self.final_parameters.insert(shard, values);
+                self.handle_event(Event::Report { shard, report });
             }
-            Input::Export { shard, what, pieces } => {
+            CoordinatorInput::Export { shard, what, pieces } => {
                 if let Some(study) = &mut self.study {
                     study.add_part(&self.plan, shard, what, pieces);
                 }
             }
-            Input::LocalShard { shard, link } => {
-                for (_, order) in self.early.extract_if(.., |(of, _)| *of == shard) {
-                    link.order(order);
+            CoordinatorInput::LocalShard { shard, handle } => {
+                for (_, order) in self.pending_orders.extract_if(.., |(target, _)| *target == shard) {
+                    handle.send_order(order);
                 }
-                self.links.insert(shard, link);
+                self.local_shards.insert(shard, handle);
             }
         }
     }
 
-    fn note(&mut self, shard: ShardId, records: &[Record]) {
+    fn log_push_records(&mut self, shard: ShardId, records: &[SettledPushRecord]) {
         for record in records {
             // A record that is sent again after a process died may be in the log already.
             let last = self.logged.entry(shard).or_default();
@@ -300,8 +310,8 @@ impl Thread {
             if shard == ShardId(0) {
                 self.curve.add(record);
             }
-            let line = EventLine::of_push(shard, record);
-            self.tally.take(&line);
+            let line = EventLine::from_push(shard, record);
+            self.tally.record(&line);
             self.log.write(&line);
         }
     }
@@ -309,64 +319,64 @@ impl Thread {
     /// Logs and counts what has happened.
     fn log_event(&mut self, event: LoggedEvent) {
         let line = EventLine { at_us: clock::now().0, event };
-        self.tally.take(&line);
+        self.tally.record(&line);
         self.log.write(&line);
-        self.report(StudyReport::Event { line, examples: self.tally.examples() });
+        self.report_to_study(StudyReport::Event { line, examples: self.tally.examples() });
     }
 
-    fn report(&self, report: StudyReport) {
+    fn report_to_study(&self, report: StudyReport) {
         if let Some(study) = &self.study {
             study.send(report);
         }
     }
 
-    fn handle(&mut self, event: Event) {
+    fn handle_event(&mut self, event: Event) {
         let mut effects = std::mem::take(&mut self.effects);
         self.core.handle(clock::now(), event, &mut effects);
-        effects.drain(..).for_each(|effect| self.act(effect));
+        effects.drain(..).for_each(|effect| self.execute_effect(effect));
         self.effects = effects;
     }
 
-    fn act(&mut self, effect: Effect) {
+    fn execute_effect(&mut self, effect: Effect) {
         match effect {
-            Effect::Order { shard, order } => self.order(shard, order),
-            Effect::Placed(placed) => {
-                let written = self.place(&placed);
-                self.handle(Event::Placed(written.map(|()| placed)));
+            Effect::Order { shard, order } => self.send_order(shard, order),
+            Effect::SavePlacement(placed) => {
+                let written = self.commit_placement(&placed);
+                self.handle_event(Event::PlacementSaved(written.map(|()| placed)));
             }
-            Effect::Replicated { shard, standby } => {
+            Effect::StandbySynced { shard, standby } => {
                 tracing::info!(%shard, %standby, "the standby is in sync");
                 self.log_event(LoggedEvent::Replicated { shard, server: standby });
             }
             Effect::Send { session, body } => self.send(session, body),
-            Effect::Membership { worker, what } => {
-                tracing::info!(%worker, what, membership = self.core.membership().0, "membership");
-                self.log_event(LoggedEvent::Membership { worker, what });
+            Effect::WorkerEvent { worker, description } => {
+                tracing::info!(%worker, description, membership = self.core.membership().0, "membership");
+                self.log_event(LoggedEvent::Membership { worker, what: description });
             }
             Effect::Metrics { worker, step, metrics } => {
                 let metrics = metrics.into_iter().collect();
                 self.log_event(LoggedEvent::Metrics { worker, step, metrics });
             }
-            Effect::Rejection { worker, client, step, why } => {
+            Effect::UpdateRejected { worker, client, step, reason: why } => {
                 tracing::info!(%worker, %client, %step, why, "rejected an update");
                 self.log_event(LoggedEvent::Rejection { worker, client, step, why });
             }
-            Effect::Sites(sites) => self.log_event(LoggedEvent::Sites { sites }),
-            Effect::Validation { worker, validation } => {
+            Effect::SitesChanged(sites) => self.log_event(LoggedEvent::Sites { sites }),
+            Effect::SiteValidation { worker, validation } => {
                 self.log_event(LoggedEvent::Validation { worker, validation })
             }
-            Effect::Validated { mean, sites, has_quorum } => {
+            Effect::ValidationSummary { mean, sites, has_quorum } => {
                 self.log_event(LoggedEvent::Validated { sites, has_quorum, mean })
             }
-            Effect::Readiness(readiness) => self.report(StudyReport::Readiness(readiness)),
+            Effect::Readiness(readiness) => self.report_to_study(StudyReport::Readiness(readiness)),
             Effect::Started => self.log_event(LoggedEvent::Started),
-            Effect::Members { membership, members, moved } => {
+            Effect::MembersChanged { membership, members, moved } => {
                 // The decision must be durable before the shards are told, whose orders come after this
                 // effect.
-                self.undecided.clear();
-                if let Err(error) = self.decisions.membership(clock::now(), membership, &members) {
+                self.decision_log_error.clear();
+                if let Err(error) = self.decisions.record_membership(clock::now(), membership, &members) {
                     tracing::error!(%error, "could not record a membership change");
-                    self.undecided = format!("{DECISIONS_FILE} cannot be written: {error}");
+                    self.decision_log_error = format!("{DECISIONS_FILE} cannot be written: {error}");
                 }
                 let (members, incarnations) = members.iter().map(|m| (m.worker, m.incarnation)).unzip();
                 let (moved_clients, moved_to) = moved.iter().map(|t| (t.client, t.worker)).unzip();
@@ -379,9 +389,10 @@ impl Thread {
                 });
             }
             Effect::CheckpointCut { .. } => {
-                self.at_cut = AtCut { decided: self.tally.clone(), settled: self.at_restart_point.clone() };
+                self.at_cut =
+                    TalliesAtCut { decided: self.tally.clone(), settled: self.at_restart_point.clone() };
             }
-            Effect::KeepCheckpoint(complete) => self.keep(*complete),
+            Effect::WriteManifest(complete) => self.commit_checkpoint(*complete),
             Effect::Checkpointed { number, failure } => {
                 self.log_event(match failure {
                     None => {
@@ -394,8 +405,8 @@ impl Thread {
                     }
                 });
             }
-            Effect::RollBack { why, keeps } => {
-                match keeps {
+            Effect::RollBack { reason: why, is_failover } => {
+                match is_failover {
                     true => {
                         tracing::warn!(why, "failing over to the remaining replicas");
                         self.log_event(LoggedEvent::Interrupted { reason: why });
@@ -405,14 +416,18 @@ impl Thread {
                         self.log_event(LoggedEvent::RolledBack { reason: why });
                     }
                 }
-                let counted = || Counted { tally: self.tally.clone(), logged: self.logged.clone() };
-                self.hand_over(LineageEnd::RollBack(keeps.then(|| Box::new(counted()))));
+                let counters = || RunCounters { tally: self.tally.clone(), logged: self.logged.clone() };
+                self.end_lineage(LineageEnd::RollBack(is_failover.then(|| Box::new(counters()))));
             }
-            Effect::Redefine(plan) => self.hand_over(LineageEnd::Redefine(plan)),
-            Effect::Dealt { step, tasks } => self.log_event(LoggedEvent::Dealt(round_of(step, &tasks))),
-            Effect::Opened { step, tasks } => self.log_event(LoggedEvent::Opened(round_of(step, &tasks))),
-            Effect::Dropped { step, client } => self.log_event(LoggedEvent::Dropped { step, client }),
-            Effect::Closed { step, cohort } => {
+            Effect::RestartWithPlan(plan) => self.end_lineage(LineageEnd::Redefine(plan)),
+            Effect::TasksReassigned { step, tasks } => {
+                self.log_event(LoggedEvent::Dealt(round_record(step, &tasks)))
+            }
+            Effect::RoundOpened { step, tasks } => {
+                self.log_event(LoggedEvent::Opened(round_record(step, &tasks)))
+            }
+            Effect::ClientDropped { step, client } => self.log_event(LoggedEvent::Dropped { step, client }),
+            Effect::StepClosed { step, cohort } => {
                 let round = RoundRecord::new(step, cohort.iter().map(|entry| (entry.client, entry.worker)));
                 let is_abandoned = cohort.is_empty();
                 self.log_event(if is_abandoned {
@@ -425,39 +440,39 @@ impl Thread {
                     self.log.flush();
                 }
             }
-            Effect::Store => {
-                let result = self.store();
-                self.handle(Event::Stored(result));
+            Effect::SaveResult => {
+                let result = self.save_result();
+                self.handle_event(Event::ResultSaved(result));
             }
             Effect::End(stop) => {
                 let reason = match &stop {
-                    Stop::Completed => COMPLETED.to_owned(),
-                    Stop::Failed { reason, .. } => reason.clone(),
+                    StopReason::Completed => COMPLETED.to_owned(),
+                    StopReason::Failed { reason, .. } => reason.clone(),
                 };
                 self.end_telemetry();
                 self.log_event(LoggedEvent::Ended { reason });
                 // That of a complete run is written with its result.
-                if stop != Stop::Completed
+                if stop != StopReason::Completed
                     && let Err(error) = self.write_summary(&stop)
                 {
                     tracing::error!(%error, "could not write the summary");
                 }
                 self.log.flush();
-                self.log.take_shortened(true);
+                self.log.finish_compaction(true);
                 // Sessions end when their senders are dropped, after their last message.
                 self.sessions.clear();
-                if let Some(ended) = self.ended.take() {
+                if let Some(ended) = self.end_sender.take() {
                     let _ = ended.send(LineageEnd::Stop(stop));
                 }
             }
         }
     }
 
-    fn order(&mut self, shard: ShardId, order: Order) {
+    fn send_order(&mut self, shard: ShardId, order: ShardCommand) {
         match self.core.primary(shard) {
-            ServerId(0) => match self.links.get(&shard) {
-                Some(link) => link.order(order),
-                None => self.early.push((shard, order)),
+            ServerId(0) => match self.local_shards.get(&shard) {
+                Some(handle) => handle.send_order(order),
+                None => self.pending_orders.push((shard, order)),
             },
             server => match self.core.session_of(server) {
                 Some(session) => self.send(session, Body::Order { shard, order }),
@@ -469,8 +484,8 @@ impl Thread {
     }
 
     /// Writes down the replica placement, before any server is told.
-    fn place(&mut self, placed: &Placed) -> Result<(), String> {
-        if let Err(error) = self.decisions.placed(clock::now(), placed) {
+    fn commit_placement(&mut self, placed: &LineagePlacement) -> Result<(), String> {
+        if let Err(error) = self.decisions.record_placement(clock::now(), placed) {
             let why = format!("{DECISIONS_FILE} cannot be written: {error}");
             tracing::warn!("the shard placement is on hold: {why}");
             return Err(why);
@@ -485,69 +500,75 @@ impl Thread {
             // Servers are told of this placement in the next lineage.
             return Ok(());
         }
-        let begins = with_logged(self.core.begins(), &self.told, &self.plan);
+        let initial_state =
+            with_logged_records(self.core.initial_state(), &self.acknowledged_records, &self.plan);
         let addresses = self.core.addresses();
-        let _ = self.settle.try_send(PlacedShards { placement: placed.placement.clone(), begins, addresses });
+        let _ = self.placement_sender.try_send(PlacedShards {
+            placement: placed.placement.clone(),
+            initial_state,
+            addresses,
+        });
         Ok(())
     }
 
-    fn shorten_log(&mut self) {
-        self.log.take_shortened(false);
-        if self.log.is_long() {
-            let counted = Counted { tally: self.tally.clone(), logged: self.logged.clone() };
-            self.log_event(counted.event());
-            self.log.shorten();
+    fn compact_log(&mut self) {
+        self.log.finish_compaction(false);
+        if self.log.needs_compaction() {
+            let counters = RunCounters { tally: self.tally.clone(), logged: self.logged.clone() };
+            self.log_event(counters.to_event());
+            self.log.start_compaction();
         }
     }
 
     /// Tells those who watch the run which of its logs cannot be written.
-    fn tell_unwritten(&mut self) {
-        let unwritten = if self.undecided.is_empty() { self.log.failure() } else { &self.undecided };
-        if *unwritten != self.unwritten {
-            self.unwritten = unwritten.to_owned();
-            self.handle(Event::Unwritten(self.unwritten.clone()));
+    fn report_log_errors(&mut self) {
+        let error =
+            if self.decision_log_error.is_empty() { self.log.failure() } else { &self.decision_log_error };
+        if *error != self.reported_log_error {
+            self.reported_log_error = error.to_owned();
+            self.handle_event(Event::LogWriteError(self.reported_log_error.clone()));
         }
     }
 
     /// Tells shards which of their records are durable in the log, so that they can forget them.
-    fn tell_logged(&mut self) {
-        let is_due = self.plan.cluster.replicas > 0 && self.told_at.elapsed() >= LOGGED_EVERY;
-        if !is_due || self.told == self.logged || self.ended.is_none() {
+    fn acknowledge_logged_records(&mut self) {
+        let is_due = self.plan.cluster.replicas > 0 && self.last_log_sync.elapsed() >= LOG_SYNC_INTERVAL;
+        if !is_due || self.acknowledged_records == self.logged || self.end_sender.is_none() {
             return;
         }
-        self.told_at = Instant::now();
+        self.last_log_sync = Instant::now();
         if !self.log.sync() {
             return;
         }
         for (&shard, &records) in &self.logged.clone() {
-            if self.told.insert(shard, records) != Some(records) {
-                self.order(shard, Order::Logged { records });
+            if self.acknowledged_records.insert(shard, records) != Some(records) {
+                self.send_order(shard, ShardCommand::Logged { records });
             }
         }
     }
 
     /// Writes the manifest of a checkpoint, since every shard's part is stored.
-    fn keep(&mut self, Complete { number, parts, state }: Complete) {
+    fn commit_checkpoint(&mut self, CheckpointParts { number, parts, state }: CheckpointParts) {
         let parts: Result<Vec<WrittenPart>, _> =
             parts.iter().map(|part| serde_json::from_str(part)).collect();
-        let to_itself = self.to_itself.clone();
-        let done = Box::new(move |kept| {
-            let _ = to_itself.send(Input::Event(Event::CheckpointKept { number, kept }));
+        let input_sender = self.input_sender.clone();
+        let done = Box::new(move |result| {
+            let _ = input_sender.send(CoordinatorInput::Event(Event::CheckpointSaved { number, result }));
         });
         let parts = match parts {
             Ok(parts) => parts,
             Err(error) => {
                 let why = format!("could not parse a shard's description of its checkpoint file: {error}");
-                self.handle(Event::CheckpointKept { number, kept: Err(why) });
+                self.handle_event(Event::CheckpointSaved { number, result: Err(why) });
                 return;
             }
         };
         let (files, shards): (Vec<_>, Vec<_>) = parts.into_iter().map(|p| (p.file, p.state)).unzip();
         let first = shards.first().cloned().unwrap_or_default();
-        let AtCut { decided, settled } = std::mem::take(&mut self.at_cut);
+        let TalliesAtCut { decided, settled } = std::mem::take(&mut self.at_cut);
         let tally = serde_json::to_value(settled.with_decisions_of(&decided)).unwrap_or_default();
         let rounds = state.rounds;
-        let remembered = ManifestState { run: state, shards, tally };
+        let manifest_state = ManifestState { run: state, shards, tally };
         let manifest = Manifest {
             number,
             run: self.run.to_string(),
@@ -558,24 +579,26 @@ impl Thread {
             steps: first.steps(),
             rounds,
             files,
-            state: serde_json::to_value(remembered).expect("what is remembered can be written as JSON"),
+            state: serde_json::to_value(manifest_state).expect("what is remembered can be written as JSON"),
         };
-        self.checkpoints.checkpoint_writer.manifest(
+        self.checkpoints.checkpoint_writer.queue_manifest(
             manifest,
             self.plan.checkpoints.keep,
-            self.log.for_sync(),
+            self.log.flush_and_clone_file(),
             done,
         );
     }
 
     fn send(&mut self, session: SessionId, mut body: Body) {
-        let Some(Session { outgoing, connection, is_welcome, .. }) = self.sessions.get_mut(&session) else {
+        let Some(ControlSession { outgoing, connection, is_admitted, .. }) = self.sessions.get_mut(&session)
+        else {
             return;
         };
-        *is_welcome |= matches!(body, Body::Welcome(_));
+        *is_admitted |= matches!(body, Body::Welcome(_));
         if let (Body::Welcome(welcome), Role::Server(_)) = (&mut body, connection.peer()) {
             welcome.checkpoints.clone_from(&self.checkpoints.location);
-            welcome.begins = with_logged(welcome.begins.clone(), &self.told, &self.plan);
+            welcome.initial_state =
+                with_logged_records(welcome.initial_state.clone(), &self.acknowledged_records, &self.plan);
         }
         let worker = if let Role::Worker(worker) = connection.peer() { worker } else { WorkerId(0) };
         let envelope = Envelope {
@@ -593,14 +616,14 @@ impl Thread {
     }
 
     /// Writes the result. The model comes last, since a run that has one is complete.
-    fn store(&mut self) -> Result<(), String> {
-        self.write_summary(&Stop::Completed).map_err(|error| error.to_string())?;
-        let (model, results) = (Arc::clone(&self.final_model), self.results.clone());
+    fn save_result(&mut self) -> Result<(), String> {
+        self.write_summary(&StopReason::Completed).map_err(|error| error.to_string())?;
+        let (model, results) = (Arc::clone(&self.final_model), self.final_parameters.clone());
         let (done, written) = crossbeam::channel::bounded(1);
         std::thread::spawn(move || done.send(model.finish(&results)));
         // A large model takes longer to write than the other processes wait for a silent coordinator.
         loop {
-            match written.recv_timeout(ALIVE_EVERY) {
+            match written.recv_timeout(KEEPALIVE_INTERVAL) {
                 Ok(written) => break written.map_err(|error| format!("{error:#}"))?,
                 Err(RecvTimeoutError::Timeout) => self.broadcast(&Body::Alive, |_| true),
                 Err(RecvTimeoutError::Disconnected) => {
@@ -608,25 +631,27 @@ impl Thread {
                 }
             }
         }
-        self.results.clear();
+        self.final_parameters.clear();
         Ok(())
     }
 
-    fn write_summary(&self, stop: &Stop) -> std::io::Result<()> {
+    fn write_summary(&self, stop: &StopReason) -> std::io::Result<()> {
         let reports: Vec<_> = self.core.worker_reports().collect();
         let summary = self.tally.summary(&self.plan, self.run, stop, &self.core.status(), &reports);
         self.directory.write_summary(&summary)
     }
 }
 
-fn round_of(step: Step, tasks: &[Task]) -> RoundRecord {
+fn round_record(step: Step, tasks: &[ClientTask]) -> RoundRecord {
     RoundRecord::new(step, tasks.iter().map(|task| (task.client, task.worker)))
 }
 
-fn with_logged(begins: Begins, logged: &BTreeMap<ShardId, u64>, plan: &Plan) -> Begins {
-    let of = |shard| logged.get(&ShardId(shard)).copied().unwrap_or_default();
+fn with_logged_records(begins: InitialState, logged: &BTreeMap<ShardId, u64>, plan: &Plan) -> InitialState {
+    let last_logged = |shard| logged.get(&ShardId(shard)).copied().unwrap_or_default();
     match begins {
-        Begins::Copies { .. } => Begins::Copies { logged: (0..plan.cluster.shards()).map(of).collect() },
+        InitialState::Copies { .. } => {
+            InitialState::Copies { logged: (0..plan.cluster.shards()).map(last_logged).collect() }
+        }
         begins => begins,
     }
 }

@@ -19,30 +19,30 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use windlass_common::ids::{ServerId, ShardId};
 use windlass_common::wire::{Body, Envelope, HEADER_BYTES_MAX, Header};
-use windlass_ps_core::shard::LoggedFloats;
+use windlass_ps_core::shard::LogPayload;
 use windlass_transport::{
     Connection, Endpoint, FrameReceiver, FrameSender, Priority, Role, RuntimeThread, bytes_of,
 };
 
 use crate::connections::table_blocks::send_tables;
-use crate::runtime::FAREWELL;
+use crate::runtime::SHUTDOWN_TIMEOUT;
 use crate::shard::ShardHandle;
 use crate::shard::replica_log::NumberedEntry;
 
 /// Pause before connecting to a standby again.
-const AGAIN: Duration = Duration::from_millis(100);
+const RECONNECT_DELAY: Duration = Duration::from_millis(100);
 /// Time limit for each step of connecting to a standby.
-const CONNECT: Duration = Duration::from_secs(5);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A shard, and where its standby is.
 #[derive(Clone)]
-pub(crate) struct Route {
+pub(crate) struct StandbyRoute {
     pub(crate) envelope: Envelope,
     pub(crate) shard: ShardId,
     pub(crate) standby: ServerId,
     pub(crate) address: String,
     /// How long the standby may pause in the middle of a frame.
-    pub(crate) silence: Duration,
+    pub(crate) idle_timeout: Duration,
 }
 
 /// The connection to a server with standbys.
@@ -52,62 +52,67 @@ struct StandbyServer {
 }
 
 impl StandbyServer {
-    async fn connection(&self, route: &Route) -> anyhow::Result<Connection> {
-        let mut kept = self.connection.lock().await;
-        if let Some(connection) = kept.as_ref().filter(|connection| !connection.is_closed()) {
+    async fn connection(&self, route: &StandbyRoute) -> anyhow::Result<Connection> {
+        let mut cached = self.connection.lock().await;
+        if let Some(connection) = cached.as_ref().filter(|connection| !connection.is_closed()) {
             return Ok(connection.clone());
         }
         let connection =
-            self.endpoint.connect_to(&route.address, Role::Server(route.standby), CONNECT).await?;
-        Ok(kept.insert(connection).clone())
+            self.endpoint.connect_to(&route.address, Role::Server(route.standby), CONNECT_TIMEOUT).await?;
+        Ok(cached.insert(connection).clone())
     }
 }
 
 /// Replicates a shard to its standby until the shard's thread has ended. A lost connection is made again.
-async fn replicate(server: Arc<StandbyServer>, route: Route, link: ShardHandle) {
+async fn replicate(server: Arc<StandbyServer>, route: StandbyRoute, handle: ShardHandle) {
     for stream in 1.. {
-        let why = match once(&server, &route, stream, &link).await {
+        let why = match run_stream(&server, &route, stream, &handle).await {
             Ok(()) => return,
             Err(why) => format!("{why:#}"),
         };
         tracing::debug!(shard = %route.shard, standby = %route.standby, why, "the standby gets no replication log");
-        if !link.standby_gone(why) {
+        if !handle.notify_standby_lost(why) {
             return;
         }
-        sleep(AGAIN).await;
+        sleep(RECONNECT_DELAY).await;
     }
 }
 
-async fn once(server: &StandbyServer, route: &Route, stream: u64, link: &ShardHandle) -> anyhow::Result<()> {
-    let at = || format!("{} at {}", route.standby, route.address);
-    let (mut sender, receiver) = open(server, route, stream).await.with_context(at)?;
-    let (tell, told) = mpsc::unbounded_channel();
-    if !link.replicate(tell) {
+async fn run_stream(
+    server: &StandbyServer,
+    route: &StandbyRoute,
+    stream: u64,
+    handle: &ShardHandle,
+) -> anyhow::Result<()> {
+    let error_context = || format!("{} at {}", route.standby, route.address);
+    let (mut sender, receiver) = open_stream(server, route, stream).await.with_context(error_context)?;
+    let (entry_sender, entries) = mpsc::unbounded_channel();
+    if !handle.start_replication(entry_sender) {
         return Ok(());
     }
     tokio::select! {
-        done = write(route, &mut sender, told) => {
-            done.and_then(|()| bail!("the shard has stopped replicating")).with_context(at)
+        done = write_entries(route, &mut sender, entries) => {
+            done.and_then(|()| bail!("the shard has stopped replicating")).with_context(error_context)
         }
-        gone = confirmations(receiver, link) => {
-            gone.and_then(|()| bail!("it closed the stream")).with_context(at)
+        result = read_confirmations(receiver, handle) => {
+            result.and_then(|()| bail!("it closed the stream")).with_context(error_context)
         }
     }
 }
 
 /// Connects to the standby, and opens the replication stream with the number `stream`.
-async fn open(
+async fn open_stream(
     server: &StandbyServer,
-    route: &Route,
+    route: &StandbyRoute,
     stream: u64,
 ) -> anyhow::Result<(FrameSender, FrameReceiver)> {
-    let Route { envelope, shard, silence, .. } = route;
+    let StandbyRoute { envelope, shard, idle_timeout, .. } = route;
     let connection = server.connection(route).await?;
-    let opened = timeout(CONNECT, connection.open_stream(Priority::Normal)).await;
+    let opened = timeout(CONNECT_TIMEOUT, connection.open_stream(Priority::Normal)).await;
     let (mut sender, mut receiver) = opened.map_err(|_| anyhow!("it did not accept a stream"))??;
-    sender.set_patience(*silence);
-    sender.leave_out_zeros();
-    receiver.set_patience(*silence);
+    sender.set_stall_timeout(*idle_timeout);
+    sender.omit_zeros();
+    receiver.set_stall_timeout(*idle_timeout);
     let mut buffer = AlignedVec::new();
     envelope.header(Body::Replicate { shard: *shard, stream }).encode(&mut buffer)?;
     sender.send(&buffer, []).await?;
@@ -115,18 +120,18 @@ async fn open(
 }
 
 /// Writes log entries until the shard sends no more.
-async fn write(
-    &Route { envelope, shard, .. }: &Route,
+async fn write_entries(
+    &StandbyRoute { envelope, shard, .. }: &StandbyRoute,
     sender: &mut FrameSender,
-    mut told: mpsc::UnboundedReceiver<NumberedEntry>,
+    mut entries: mpsc::UnboundedReceiver<NumberedEntry>,
 ) -> anyhow::Result<()> {
     let mut buffer = AlignedVec::new();
-    while let Some(NumberedEntry { number, log_entry, floats }) = told.recv().await {
+    while let Some(NumberedEntry { number, log_entry, floats }) = entries.recv().await {
         let payload: Vec<Bytes> = match floats {
-            LoggedFloats::None => Vec::new(),
-            LoggedFloats::Gradient(gradient) => vec![gradient.into_written()],
-            LoggedFloats::Pieces(pieces) => pieces.into_iter().map(bytes_of).collect(),
-            LoggedFloats::WithTables(pieces, tables) => {
+            LogPayload::None => Vec::new(),
+            LogPayload::Gradient(gradient) => vec![gradient.into_payload()],
+            LogPayload::Pieces(pieces) => pieces.into_iter().map(bytes_of).collect(),
+            LogPayload::WithTables(pieces, tables) => {
                 send_tables(sender, envelope, shard, &tables).await?;
                 pieces.into_iter().map(bytes_of).collect()
             }
@@ -141,12 +146,12 @@ async fn write(
 }
 
 /// Passes the standby's confirmations to the shard, until the standby ends the stream.
-async fn confirmations(mut receiver: FrameReceiver, link: &ShardHandle) -> anyhow::Result<()> {
+async fn read_confirmations(mut receiver: FrameReceiver, handle: &ShardHandle) -> anyhow::Result<()> {
     let mut buffer = AlignedVec::new();
     while let Some(bytes) = receiver.header(HEADER_BYTES_MAX, &mut buffer).await? {
         match Header::decode(bytes)?.body {
-            Body::Confirmed { number } => link.confirmed(number),
-            Body::Refused(reason) => bail!("it rejected the replication log: {reason}"),
+            Body::Confirmed { number } => handle.notify_confirmed(number),
+            Body::ControlRejected(reason) => bail!("it rejected the replication log: {reason}"),
             _ => bail!("it sent an unexpected message"),
         }
     }
@@ -158,20 +163,23 @@ async fn confirmations(mut receiver: FrameReceiver, link: &ShardHandle) -> anyho
 ///
 /// # Errors
 /// If the system gives no thread or no socket.
-pub(crate) fn start(endpoint: &Endpoint, routes: Vec<(Route, ShardHandle)>) -> anyhow::Result<RuntimeThread> {
-    let beside = endpoint.clone();
+pub(crate) fn start(
+    endpoint: &Endpoint,
+    routes: Vec<(StandbyRoute, ShardHandle)>,
+) -> anyhow::Result<RuntimeThread> {
+    let main_endpoint = endpoint.clone();
     let ((), thread) = RuntimeThread::start("replicate", move || async move {
-        let endpoint = beside.apart()?;
+        let endpoint = main_endpoint.separate_client()?;
         let (mut streams, mut servers) = (JoinSet::new(), BTreeMap::new());
-        for (route, link) in routes {
+        for (route, handle) in routes {
             let new = || Arc::new(StandbyServer { endpoint: endpoint.clone(), connection: Mutex::default() });
             let server = servers.entry(route.standby).or_insert_with(new);
-            streams.spawn(replicate(Arc::clone(server), route, link));
+            streams.spawn(replicate(Arc::clone(server), route, handle));
         }
         let end = async move {
             // First, so that no task reports that its standby is lost.
             streams.shutdown().await;
-            endpoint.shutdown(FAREWELL).await;
+            endpoint.shutdown(SHUTDOWN_TIMEOUT).await;
         };
         anyhow::Ok(((), end))
     })?;

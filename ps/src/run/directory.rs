@@ -10,7 +10,7 @@ use windlass_common::plan::Plan;
 use windlass_common::records::Summary;
 
 /// The folder for checkpoints in the run directory, unless another location is given.
-pub const CHECKPOINTS: &str = "checkpoints";
+pub const CHECKPOINTS_DIRECTORY: &str = "checkpoints";
 /// The plan's file in the run directory.
 pub const PLAN_FILE: &str = "plan.toml";
 /// The result's file in the run directory.
@@ -24,7 +24,7 @@ pub const STATUS_FILE: &str = "last-status.json";
 ///
 /// # Errors
 /// If it cannot be read.
-pub(crate) fn plan(run_directory: &Path) -> anyhow::Result<Plan> {
+pub(crate) fn read_plan(run_directory: &Path) -> anyhow::Result<Plan> {
     let path = run_directory.join(PLAN_FILE);
     let text = fs::read_to_string(&path).with_context(|| format!("could not read {}", path.display()))?;
     Ok(Plan::parse(&text)?)

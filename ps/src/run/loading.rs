@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep, timeout};
 use windlass_common::plan::Plan;
 use windlass_transport::{Endpoint, Incoming};
 
-use crate::runtime::at_length;
+use crate::runtime::run_blocking;
 
 /// The time between two reports. Peers do not notice loading that takes less.
 const REPORT_INTERVAL: Duration = Duration::from_millis(500);
@@ -40,7 +40,7 @@ pub(crate) fn while_loading<T>(
             }
         });
     };
-    at_length(|| {
+    run_blocking(|| {
         thread::scope(|scope| {
             let _loading = loading;
             scope.spawn(keep_waiting);

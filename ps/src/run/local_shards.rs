@@ -8,7 +8,7 @@ use windlass_checkpoint::Store;
 use windlass_common::exit::Exit;
 use windlass_common::ids::{ServerId, ShardId};
 use windlass_common::plan::{Mode, Plan};
-use windlass_common::wire::{Begins, Envelope, Replicas, Report, Source};
+use windlass_common::wire::{Envelope, InitialState, ProfileSource, Replicas, Report};
 use windlass_process::{Failure, OrExit};
 use windlass_ps_core::coordinator::ReplicaInfo;
 use windlass_ps_core::replica::Standby;
@@ -19,7 +19,7 @@ use windlass_transport::{Endpoint, RuntimeThread};
 use crate::checkpoint::reader;
 use crate::connections::meter::Meters;
 use crate::connections::push_payload::Gradient;
-use crate::replication::primary::{self, Route};
+use crate::replication::primary::{self, StandbyRoute};
 use crate::replication::standby::StandbyHandle;
 use crate::shard::message::ShardMessage;
 use crate::shard::profiler::Profiler;
@@ -34,10 +34,10 @@ enum IdleShard {
 
 impl IdleShard {
     /// The shard, if it holds everything that its primary has shown, and whether it was the primary.
-    fn sound(&self) -> Option<(&Shard<Gradient>, bool)> {
+    fn valid_replica(&self) -> Option<(&Shard<Gradient>, bool)> {
         match self {
             Self::Primary(shard) => Some((shard, true)),
-            Self::Standby(standby) => standby.full().map(|shard| (shard, false)),
+            Self::Standby(standby) => standby.synced_shard().map(|shard| (shard, false)),
         }
     }
 }
@@ -45,7 +45,7 @@ impl IdleShard {
 /// The shards of a server, over all lineages.
 pub(crate) struct LocalShards {
     id: ServerId,
-    kept: BTreeMap<ShardId, IdleShard>,
+    idle: BTreeMap<ShardId, IdleShard>,
     primaries: Vec<(ShardId, JoinHandle<Shard<Gradient>>)>,
     replication: Option<RuntimeThread>,
     /// Threads that help every shard of which this server is the primary to apply large slices.
@@ -61,7 +61,7 @@ pub(crate) struct ServedShards {
 }
 
 /// A shard's part of the result, slice by slice in order.
-pub(crate) fn result(snapshot: &Snapshot, partial: u64) -> (Report, Vec<Arc<Vec<f32>>>) {
+pub(crate) fn final_report(snapshot: &Snapshot, partial: u64) -> (Report, Vec<Arc<Vec<f32>>>) {
     let values: Vec<_> = snapshot.changed_since(None, &[]).map(|(_, values)| values).collect();
     let payload_bytes = values.iter().map(|v| v.len() as u64 * 4).sum();
     let (version, examples) = (snapshot.version, snapshot.examples);
@@ -69,17 +69,17 @@ pub(crate) fn result(snapshot: &Snapshot, partial: u64) -> (Report, Vec<Arc<Vec<
 }
 
 /// The beginning of a lineage, as the coordinator has sent it.
-pub(crate) struct LineageShards<'a> {
+pub(crate) struct LineageSetup<'a> {
     pub(crate) plan: &'a Plan,
     pub(crate) envelope: Envelope,
     pub(crate) placement: Vec<Replicas>,
-    pub(crate) begins: &'a Begins,
+    pub(crate) initial_state: &'a InitialState,
     pub(crate) store: &'a Arc<dyn Store>,
 }
 
-impl LineageShards<'_> {
+impl LineageSetup<'_> {
     /// The shards that this server is the primary of.
-    pub(crate) fn of(&self, server: ServerId) -> Vec<ShardId> {
+    pub(crate) fn primaries_on(&self, server: ServerId) -> Vec<ShardId> {
         let all = (0..).map(ShardId).zip(&self.placement);
         all.filter(|(_, replicas)| replicas.primary == server).map(|(shard, _)| shard).collect()
     }
@@ -87,24 +87,24 @@ impl LineageShards<'_> {
 
 impl LocalShards {
     pub(crate) fn new(id: ServerId, update_pool: Option<Arc<UpdatePool>>) -> Self {
-        let (kept, primaries, replication) = Default::default();
-        Self { id, kept, primaries, replication, update_pool, meters: Arc::default() }
+        let (idle, primaries, replication) = Default::default();
+        Self { id, idle, primaries, replication, update_pool, meters: Arc::default() }
     }
 
     /// The copies of shards that the run could go on from.
-    pub(crate) fn copies(&self) -> Vec<ReplicaInfo> {
-        let copy = |(&shard, kept): (&ShardId, &IdleShard)| {
-            let (of, is_primary) = kept.sound()?;
+    pub(crate) fn replicas(&self) -> Vec<ReplicaInfo> {
+        let copy = |(&shard, idle): (&ShardId, &IdleShard)| {
+            let (replica, is_primary) = idle.valid_replica()?;
             Some(ReplicaInfo {
                 shard,
-                lineage: of.lineage(),
+                lineage: replica.lineage(),
                 is_primary,
-                state: of.state(),
-                concluded: of.is_concluded(),
-                closed: of.closed().to_vec(),
+                state: replica.state(),
+                concluded: replica.is_concluded(),
+                closed: replica.last_cohort().to_vec(),
             })
         };
-        self.kept.iter().filter_map(copy).collect()
+        self.idle.iter().filter_map(copy).collect()
     }
 
     /// Starts the shards of a lineage from the copies that are here, from a checkpoint, or from the initial
@@ -116,58 +116,65 @@ impl LocalShards {
     /// not here.
     pub(crate) fn start<T: FnMut(ShardMessage) + Send + 'static>(
         &mut self,
-        life: &LineageShards<'_>,
-        mut tell: impl FnMut(ShardId) -> T,
+        setup: &LineageSetup<'_>,
+        mut reporter_for: impl FnMut(ShardId) -> T,
     ) -> Result<ServedShards, Failure> {
-        let mut kept = std::mem::take(&mut self.kept);
-        if !matches!(life.begins, Begins::Copies { .. }) {
+        let mut idle = std::mem::take(&mut self.idle);
+        if !matches!(setup.initial_state, InitialState::Copies { .. }) {
             // There may be no room for both the old shards and those of a checkpoint.
-            kept.clear();
+            idle.clear();
         }
         let mut shards = Vec::new();
-        for id in life.of(self.id) {
-            let mut early = Vec::new();
-            let mut shard = shard_of(life, id, kept.remove(&id), &mut early)?;
-            self.update_pool.iter().for_each(|update_pool| shard.lend(update_pool.clone()));
-            let of = (Arc::clone(&self.meters), life.plan.heterogeneity.has_links());
+        for id in setup.primaries_on(self.id) {
+            let mut initial_effects = Vec::new();
+            let mut shard = load_shard(setup, id, idle.remove(&id), &mut initial_effects)?;
+            self.update_pool.iter().for_each(|update_pool| shard.set_thread_pool(update_pool.clone()));
+            let environment = (Arc::clone(&self.meters), setup.plan.heterogeneity.has_links());
             // Every shard has the same rounds, so that the times of one stand for all.
-            let has_rounds = id == ShardId(0) && matches!(life.plan.mode, Mode::Fedavg(_));
-            let profiler = Profiler::new(self.meters.recorder(Source::Shard(id), has_rounds));
-            let (link, thread) =
-                shard::spawn((id, life.plan), shard, early, of, profiler, tell(id)).or_exit(Exit::System)?;
+            let has_rounds = id == ShardId(0) && matches!(setup.plan.mode, Mode::Fedavg(_));
+            let profiler = Profiler::new(self.meters.recorder(ProfileSource::Shard(id), has_rounds));
+            let (handle, thread) = shard::spawn(
+                (id, setup.plan),
+                shard,
+                initial_effects,
+                environment,
+                profiler,
+                reporter_for(id),
+            )
+            .or_exit(Exit::System)?;
             self.primaries.push((id, thread));
-            shards.push((id, link));
+            shards.push((id, handle));
         }
-        drop(kept);
+        drop(idle);
         let mut standbys = Vec::new();
-        let plan = Arc::new(life.plan.clone());
-        for (id, replicas) in (0..).map(ShardId).zip(&life.placement) {
+        let plan = Arc::new(setup.plan.clone());
+        for (id, replicas) in (0..).map(ShardId).zip(&setup.placement) {
             if replicas.standby == Some(self.id) {
-                let standby = Standby::new(life.envelope.run, life.envelope.lineage, id);
-                let profiler = Profiler::new(self.meters.recorder(Source::Standby(id), false));
-                let link = StandbyHandle::new(Arc::clone(&plan), id, standby, profiler);
-                standbys.push((id, link.or_exit(Exit::Input)?));
+                let standby = Standby::new(setup.envelope.run, setup.envelope.lineage, id);
+                let profiler = Profiler::new(self.meters.recorder(ProfileSource::Standby(id), false));
+                let handle = StandbyHandle::new(Arc::clone(&plan), id, standby, profiler);
+                standbys.push((id, handle.or_exit(Exit::Input)?));
             }
         }
-        Ok(ServedShards { placement: life.placement.clone(), shards, standbys })
+        Ok(ServedShards { placement: setup.placement.clone(), shards, standbys })
     }
 
     /// Starts the replication of this server's shards to their standbys.
     ///
     /// # Errors
     /// If the system does not give what that needs.
-    pub(crate) fn replicate(
+    pub(crate) fn start_replication(
         &mut self,
         served: &ServedShards,
         addresses: &[String],
         (endpoint, envelope): (&Endpoint, Envelope),
-        silence: std::time::Duration,
+        idle_timeout: std::time::Duration,
     ) -> Result<(), Failure> {
-        let route = |(shard, link): &(ShardId, ShardHandle)| {
+        let route = |(shard, handle): &(ShardId, ShardHandle)| {
             let standby = served.placement.get(shard.index())?.standby?;
             let address = addresses.get(standby.index())?.clone();
-            let route = Route { envelope, shard: *shard, standby, address, silence };
-            Some((route, link.clone()))
+            let route = StandbyRoute { envelope, shard: *shard, standby, address, idle_timeout };
+            Some((route, handle.clone()))
         };
         let routes: Vec<_> = served.shards.iter().filter_map(route).collect();
         if !routes.is_empty() {
@@ -179,38 +186,38 @@ impl LocalShards {
     /// Ends the threads of a lineage, and keeps the state of their shards for the next one.
     pub(crate) fn stop(&mut self, served: &ServedShards) {
         self.replication = None;
-        self.meters.forget_recorders();
-        served.shards.iter().for_each(|(_, link)| link.stop());
-        for (id, link) in &served.standbys {
-            if let Some(standby) = link.stop() {
-                self.kept.insert(*id, IdleShard::Standby(Box::new(standby)));
+        self.meters.clear_recorders();
+        served.shards.iter().for_each(|(_, handle)| handle.stop());
+        for (id, handle) in &served.standbys {
+            if let Some(standby) = handle.stop() {
+                self.idle.insert(*id, IdleShard::Standby(Box::new(standby)));
             }
         }
         for (id, thread) in self.primaries.drain(..) {
             if let Ok(shard) = thread.join() {
-                self.kept.insert(id, IdleShard::Primary(Box::new(shard)));
+                self.idle.insert(id, IdleShard::Primary(Box::new(shard)));
             }
         }
     }
 }
 
-fn shard_of(
-    life: &LineageShards<'_>,
+fn load_shard(
+    setup: &LineageSetup<'_>,
     id: ShardId,
-    kept: Option<IdleShard>,
-    early: &mut Vec<Effect>,
+    idle: Option<IdleShard>,
+    initial_effects: &mut Vec<Effect>,
 ) -> Result<Shard<Gradient>, Failure> {
-    let (plan, Envelope { run, lineage, .. }) = (life.plan, life.envelope);
-    match life.begins {
-        Begins::Anew => Shard::new(plan, run, lineage, id).or_exit(Exit::Input),
-        Begins::Checkpoint(number) => {
-            let image = reader::image(life.store, *number, plan, id).or_exit(Exit::Input)?;
+    let (plan, Envelope { run, lineage, .. }) = (setup.plan, setup.envelope);
+    match setup.initial_state {
+        InitialState::Fresh => Shard::new(plan, run, lineage, id).or_exit(Exit::Input),
+        InitialState::Checkpoint(number) => {
+            let image = reader::read_shard_image(setup.store, *number, plan, id).or_exit(Exit::Input)?;
             Shard::restored(plan, run, lineage, id, image).or_exit(Exit::Input)
         }
-        Begins::Copies { logged } => {
-            let shard = match kept {
+        InitialState::Copies { logged } => {
+            let shard = match idle {
                 Some(IdleShard::Primary(shard)) => Some(*shard),
-                Some(IdleShard::Standby(standby)) => standby.into_full(),
+                Some(IdleShard::Standby(standby)) => standby.into_synced_shard(),
                 None => None,
             };
             let missing = || {
@@ -220,7 +227,7 @@ fn shard_of(
             };
             let shard = shard.ok_or_else(missing).or_exit(Exit::Run)?;
             let logged = logged.get(id.index()).copied().unwrap_or_default();
-            Ok(shard.into_lineage(lineage, logged, early))
+            Ok(shard.into_lineage(lineage, logged, initial_effects))
         }
     }
 }

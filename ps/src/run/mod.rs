@@ -2,8 +2,8 @@
 
 pub(crate) mod coordinator_server;
 pub(crate) mod directory;
+pub(crate) mod feature_statistics;
 mod loading;
 pub(crate) mod local_shards;
-pub(crate) mod pooled_scale;
 pub(crate) mod process;
 pub(crate) mod shard_server;

@@ -9,67 +9,67 @@ use windlass_common::plan::Plan;
 use windlass_common::wire::Envelope;
 use windlass_transport::Endpoint;
 
-use crate::connections::accept::Shared;
+use crate::connections::accept::ConnectionContext;
 use crate::connections::flow_control::ConnectionTable;
 use crate::connections::node_sums::SumTasks;
-use crate::coordinator::control::Control;
+use crate::coordinator::control::ControlContext;
 use crate::run::local_shards::LocalShards;
-use crate::runtime::{Interrupted, at_length, pool};
+use crate::runtime::{InterruptSignal, new_gradient_pool, run_blocking};
 
 /// The state of a server process that outlasts a lineage.
-pub(crate) struct Lasting<'a> {
+pub(crate) struct ProcessState<'a> {
     pub(crate) endpoint: &'a Endpoint,
-    pub(crate) host: LocalShards,
+    pub(crate) local_shards: LocalShards,
     /// Numbers the sessions of all lineages.
-    pub(crate) sessions: Arc<AtomicU64>,
+    pub(crate) next_session_id: Arc<AtomicU64>,
     /// How long a peer may pause in the middle of a frame.
-    pub(crate) silence: Duration,
-    pub(crate) interrupted: Interrupted<'a>,
+    pub(crate) idle_timeout: Duration,
+    pub(crate) interrupted: InterruptSignal<'a>,
     pub(crate) is_interrupted: bool,
 }
 
-impl<'a> Lasting<'a> {
+impl<'a> ProcessState<'a> {
     pub(crate) fn new(
         endpoint: &'a Endpoint,
-        host: LocalShards,
-        silence: Duration,
-        interrupted: Interrupted<'a>,
+        local_shards: LocalShards,
+        idle_timeout: Duration,
+        interrupted: InterruptSignal<'a>,
     ) -> Self {
-        let sessions = Arc::new(AtomicU64::new(1));
-        Self { endpoint, host, sessions, silence, interrupted, is_interrupted: false }
+        let next_session_id = Arc::new(AtomicU64::new(1));
+        Self { endpoint, local_shards, next_session_id, idle_timeout, interrupted, is_interrupted: false }
     }
 
     /// The state that the connections of a new lineage share. Its shards are set once they are known.
-    pub(crate) fn shared(
+    pub(crate) fn connection_context(
         &self,
         plan: &Plan,
         envelope: Envelope,
-        control: Option<Arc<Control>>,
-    ) -> Arc<Shared> {
+        control: Option<Arc<ControlContext>>,
+    ) -> Arc<ConnectionContext> {
         self.endpoint.set_link_rate(plan.heterogeneity.server_link_rate);
-        Arc::new(Shared {
-            silence: self.silence,
+        Arc::new(ConnectionContext {
+            idle_timeout: self.idle_timeout,
             envelope,
             is_study: plan.study.is_some(),
             served: OnceLock::new(),
-            pool: pool(),
-            meters: Arc::clone(&self.host.meters),
+            pool: new_gradient_pool(),
+            meters: Arc::clone(&self.local_shards.meters),
             connections: ConnectionTable::new(plan),
-            sums: SumTasks::new(plan, self.endpoint, envelope, &self.host.meters),
-            sessions: Arc::clone(&self.sessions),
+            sums: SumTasks::new(plan, self.endpoint, envelope, &self.local_shards.meters),
+            next_session_id: Arc::clone(&self.next_session_id),
             control,
-            observed: RwLock::default(),
+            observer_lock: RwLock::default(),
         })
     }
 
     /// Stops the shards of a lineage. If the run is complete, observers may first fetch the values that are
     /// kept for them.
-    pub(crate) async fn stop(&mut self, shared: &Shared, is_complete: bool) {
+    pub(crate) async fn stop_shards(&mut self, shared: &ConnectionContext, is_complete: bool) {
         if is_complete {
-            shared.let_observers_finish().await;
+            shared.wait_for_observers().await;
         }
         if let Some(served) = shared.served.get() {
-            at_length(|| self.host.stop(served));
+            run_blocking(|| self.local_shards.stop(served));
         }
     }
 }

@@ -8,141 +8,154 @@ use bytes::Bytes;
 use rkyv::util::AlignedVec;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep, timeout};
-use windlass_checkpoint::{Checkpoint, Damage};
+use windlass_checkpoint::{Checkpoint, CheckpointError};
 use windlass_common::exit::Exit;
 use windlass_common::ids::{ServerId, ShardId};
-use windlass_common::plan::{Every, Plan};
-use windlass_common::wire::{Begins, Body, Envelope, HEADER_BYTES_MAX, Header, Replicas, Stop, Welcome};
+use windlass_common::plan::{Cadence, Plan};
+use windlass_common::wire::{
+    Body, Envelope, HEADER_BYTES_MAX, Header, InitialState, Replicas, StopReason, Welcome,
+};
 use windlass_process::{Failure, OrExit};
 use windlass_transport::{
     Connection, Endpoint, FrameError, FrameReceiver, FrameSender, Priority, Role, bytes_of,
 };
 
 use crate::checkpoint::relay;
-use crate::checkpoint::writer::{CheckpointWriter, SHARE_HINT};
-use crate::connections::accept::{Shared, connection};
+use crate::checkpoint::writer::{CheckpointWriter, SHARED_STORAGE_HINT};
+use crate::connections::accept::{ConnectionContext, serve_connection};
 use crate::connections::flow_control::open_peer_sockets;
 use crate::connections::table_blocks::send_tables;
-use crate::coordinator::message::OUTGOING_MAX;
+use crate::coordinator::message::QUEUED_OUTGOING_MAX;
 use crate::run::loading::while_loading;
-use crate::run::local_shards::{LineageShards as Beginning, LocalShards, result};
-use crate::run::process::Lasting;
-use crate::runtime::{FAREWELL, Interrupted, METER_EVERY, at_length};
+use crate::run::local_shards::{LineageSetup, LocalShards, final_report};
+use crate::run::process::ProcessState;
+use crate::runtime::{InterruptSignal, METER_REPORT_INTERVAL, SHUTDOWN_TIMEOUT, run_blocking};
 use crate::shard::message::ShardMessage;
 
 /// Pause before joining again.
-const AGAIN: Duration = Duration::from_millis(100);
+const REJOIN_DELAY: Duration = Duration::from_millis(100);
 
 /// How long a server tries to reach the coordinator, and how long it waits for its next message.
 #[derive(Clone, Copy)]
-pub(crate) struct Waits {
-    pub(crate) connect: Duration,
-    pub(crate) silence: Duration,
+pub(crate) struct CoordinatorTimeouts {
+    pub(crate) connect_timeout: Duration,
+    pub(crate) idle_timeout: Duration,
 }
 
 /// Others reach this server at `address`, or else at this port of the address that it connects from.
 #[derive(Clone, Debug)]
-pub(crate) struct Joining {
+pub(crate) struct AdvertisedAddress {
     pub(crate) address: Option<String>,
     pub(crate) port: u16,
 }
 
 /// How a lineage ended for this server.
-enum End {
-    Stop(Stop),
+enum LineageOutcome {
+    Stop(StopReason),
     /// The coordinator is gone for this reason. It may come back, since the run has checkpoints or standbys,
     /// or was restored before. The server tries to join again for this long.
-    Lost(Failure, Duration),
+    CoordinatorLost(Failure, Duration),
     /// The connection was lost before the coordinator answered. The run may just be changing its lineage.
-    NotAnswered(Failure),
+    JoinUnanswered(Failure),
 }
 
 /// A server that holds shards and joins the coordinator.
 struct ShardServer<'a> {
-    process: Lasting<'a>,
+    process: ProcessState<'a>,
     id: ServerId,
     coordinator: &'a str,
-    joining: Joining,
+    advertised: AdvertisedAddress,
 }
 
 /// Serves until the run has ended.
 ///
 /// # Errors
 /// Says why it could not begin or go on.
-pub(crate) async fn hold_shards(
+pub(crate) async fn run_shard_server(
     endpoint: &Endpoint,
-    (id, host): (ServerId, LocalShards),
+    (id, local_shards): (ServerId, LocalShards),
     coordinator: &str,
-    joining: Joining,
-    Waits { connect, silence }: Waits,
-    interrupted: Interrupted<'_>,
-) -> Result<Stop, Failure> {
-    let process = Lasting::new(endpoint, host, silence, interrupted);
-    let mut server = ShardServer { process, id, coordinator, joining };
-    let mut within = connect;
+    advertised: AdvertisedAddress,
+    CoordinatorTimeouts { connect_timeout, idle_timeout }: CoordinatorTimeouts,
+    interrupted: InterruptSignal<'_>,
+) -> Result<StopReason, Failure> {
+    let process = ProcessState::new(endpoint, local_shards, idle_timeout, interrupted);
+    let mut server = ShardServer { process, id, coordinator, advertised };
+    let mut join_timeout = connect_timeout;
     // When the coordinator was lost, and why.
     let mut lost: Option<(Instant, Failure)> = None;
     loop {
-        match (lineage(&mut server, within).await, &mut lost) {
-            (Ok(End::Stop(stop)), _) => return Ok(stop),
-            (Ok(End::Lost(why, wait)), _) => {
+        match (run_lineage(&mut server, join_timeout).await, &mut lost) {
+            (Ok(LineageOutcome::Stop(stop)), _) => return Ok(stop),
+            (Ok(LineageOutcome::CoordinatorLost(why, wait)), _) => {
                 tracing::warn!(%why, "rejoining");
-                within = wait.max(connect);
+                join_timeout = wait.max(connect_timeout);
                 lost = Some((Instant::now(), why));
             }
-            (Ok(End::NotAnswered(why)), None) => lost = Some((Instant::now(), why)),
-            (Ok(End::NotAnswered(why)), Some((since, _))) if since.elapsed() >= within => return Err(why),
-            (Ok(End::NotAnswered(_)), Some(_)) => {}
+            (Ok(LineageOutcome::JoinUnanswered(why)), None) => lost = Some((Instant::now(), why)),
+            (Ok(LineageOutcome::JoinUnanswered(why)), Some((since, _)))
+                if since.elapsed() >= join_timeout =>
+            {
+                return Err(why);
+            }
+            (Ok(LineageOutcome::JoinUnanswered(_)), Some(_)) => {}
             (Err(failure), None) => return Err(failure),
             // A coordinator that is being restarted may answer once and be gone again.
-            (Err(failure), Some((since, _))) if since.elapsed() < within => {
+            (Err(failure), Some((since, _))) if since.elapsed() < join_timeout => {
                 tracing::debug!(%failure, "the coordinator is not back");
             }
             (Err(failure), Some(_)) => return Err(failure),
         }
-        sleep(AGAIN).await;
+        sleep(REJOIN_DELAY).await;
     }
 }
 
 impl ShardServer<'_> {
     /// The message with which this server joins.
-    fn introduction(&self) -> Body {
-        let Joining { address, port } = self.joining.clone();
+    fn join_request(&self) -> Body {
+        let AdvertisedAddress { address, port } = self.advertised.clone();
         let json =
             |copy| serde_json::to_string(&copy).expect("what is known of a shard can be written as JSON");
-        Body::JoinServer { address, port, copies: self.process.host.copies().into_iter().map(json).collect() }
+        Body::JoinServer {
+            address,
+            port,
+            copies: self.process.local_shards.replicas().into_iter().map(json).collect(),
+        }
     }
 }
 
 /// Takes part in one lineage, to its end.
-async fn lineage(server: &mut ShardServer<'_>, within: Duration) -> Result<End, Failure> {
+async fn run_lineage(
+    server: &mut ShardServer<'_>,
+    join_timeout: Duration,
+) -> Result<LineageOutcome, Failure> {
     let address = server.coordinator;
-    let introduction = server.introduction();
+    let join_request = server.join_request();
     let (process, id) = (&mut server.process, server.id);
-    let silence = process.silence;
-    let connecting = process.endpoint.connect_to(address, Role::Server(ServerId(0)), within);
+    let idle_timeout = process.idle_timeout;
+    let connecting = process.endpoint.connect_to(address, Role::Server(ServerId(0)), join_timeout);
     let connection = tokio::select! {
         connection = connecting => connection.or_exit(Exit::Network)?,
         () = &mut process.interrupted => {
-            return Ok(End::Stop(Stop::failed(format!("{id} was interrupted"))));
+            return Ok(LineageOutcome::Stop(StopReason::failed(format!("{id} was interrupted"))));
         }
     };
-    let silent = || {
-        let silence = silence.as_secs_f64();
-        anyhow::anyhow!("the coordinator at {address} has not responded for {silence} s")
+    let timeout_error = || {
+        let idle_timeout = idle_timeout.as_secs_f64();
+        anyhow::anyhow!("the coordinator at {address} has not responded for {idle_timeout} s")
     };
     // If the run is changing its lineage, the coordinator closes the connection, and the server joins again.
     // If the coordinator is silent, the server gives up.
-    let introduced = tokio::select! {
-        introduced = introduce(&connection, introduction, silence) => introduced,
+    let joined = tokio::select! {
+        joined = join_coordinator(&connection, join_request, idle_timeout) => joined,
         () = &mut process.interrupted => {
-            return Ok(End::Stop(Stop::failed(format!("{id} was interrupted"))));
+            return Ok(LineageOutcome::Stop(StopReason::failed(format!("{id} was interrupted"))));
         }
     };
-    let Some(introduced) = introduced else { return Err(silent()).or_exit(Exit::Network) };
-    let (mut sender, mut receiver, answer) = match introduced {
-        Ok(introduced) => introduced,
-        Err(lost) => return Ok(End::NotAnswered(lost)),
+    let Some(joined) = joined else { return Err(timeout_error()).or_exit(Exit::Network) };
+    let (mut sender, mut receiver, answer) = match joined {
+        Ok(joined) => joined,
+        Err(lost) => return Ok(LineageOutcome::JoinUnanswered(lost)),
     };
     let mut buffer = AlignedVec::new();
     let (envelope, plan, welcome) = match answer {
@@ -157,42 +170,43 @@ async fn lineage(server: &mut ShardServer<'_>, within: Duration) -> Result<End, 
             }
             (Envelope { run, lineage, membership, worker, incarnation }, plan, welcome)
         }
-        Header { body: Body::Refused(reason), .. } => return Err(reason).or_exit(Exit::Run),
-        Header { body: Body::Stop(stop), .. } => return Ok(End::Stop(stop)),
+        Header { body: Body::ControlRejected(reason), .. } => return Err(reason).or_exit(Exit::Run),
+        Header { body: Body::Stop(stop), .. } => return Ok(LineageOutcome::Stop(stop)),
         other => return Err(unexpected(&other)).or_exit(Exit::Run),
     };
 
-    let goes_back = plan.checkpoints.every != Every::Never
+    let is_recoverable = plan.checkpoints.every != Cadence::Never
         || plan.cluster.replicas > 0
         || plan.restarts_together()
-        || welcome.begins != Begins::Anew;
+        || welcome.initial_state != InitialState::Fresh;
     let stall_timeout = Duration::from_secs(plan.cluster.stall_deadline_s);
     let store = relay::open(&welcome.checkpoints, id, &connection, stall_timeout).or_exit(Exit::Input)?;
-    if let Begins::Checkpoint(number) = welcome.begins
-        && let Err(Damage::Missing { .. }) = at_length(|| Checkpoint::open(&store, number))
+    if let InitialState::Checkpoint(number) = welcome.initial_state
+        && let Err(CheckpointError::Missing { .. }) = run_blocking(|| Checkpoint::open(&store, number))
     {
         // Server 0 has read it, so a restart would not help, and the others would wait for this server in vain.
-        let reason = format!("{id} cannot see checkpoint {number} in {}; {SHARE_HINT}", store.place());
+        let reason =
+            format!("{id} cannot see checkpoint {number} in {}; {SHARED_STORAGE_HINT}", store.place());
         let abort = Body::Abort { reason: reason.clone(), kind: Default::default() };
         if send(&mut sender, envelope, &mut buffer, abort, Vec::new()).await.is_ok()
             && sender.finish().is_ok()
         {
-            let _ = sender.received(FAREWELL).await;
+            let _ = sender.received(SHUTDOWN_TIMEOUT).await;
         }
         return Err(Failure::new(Exit::Input, reason));
     }
-    let begins = Beginning {
+    let setup = LineageSetup {
         plan: &plan,
         envelope,
         placement: placement(&plan, &welcome),
-        begins: &welcome.begins,
+        initial_state: &welcome.initial_state,
         store: &store,
     };
     open_peer_sockets(process.endpoint, &plan);
-    let checkpoint_writer =
-        CheckpointWriter::start(Arc::clone(&store), &plan, begins.of(id).len()).or_exit(Exit::System)?;
-    let (outgoing, queue) = mpsc::channel(OUTGOING_MAX);
-    let tell = |shard: ShardId| {
+    let checkpoint_writer = CheckpointWriter::start(Arc::clone(&store), &plan, setup.primaries_on(id).len())
+        .or_exit(Exit::System)?;
+    let (outgoing, queue) = mpsc::channel(QUEUED_OUTGOING_MAX);
+    let reporter_for = |shard: ShardId| {
         let (outgoing, checkpoint_writer) = (outgoing.clone(), checkpoint_writer.clone());
         // The threads of shards and of the checkpoint writer are no tasks of the runtime, so they may block.
         move |message| match message {
@@ -201,7 +215,7 @@ async fn lineage(server: &mut ShardServer<'_>, within: Duration) -> Result<End, 
                 let done = Box::new(move |report| {
                     let _ = outgoing.blocking_send((shard, ShardMessage::Report(report)));
                 });
-                checkpoint_writer.part(checkpoint, shard, image, done);
+                checkpoint_writer.queue_part(checkpoint, shard, image, done);
             }
             message => {
                 let _ = outgoing.blocking_send((shard, message));
@@ -211,96 +225,106 @@ async fn lineage(server: &mut ShardServer<'_>, within: Duration) -> Result<End, 
     // If the coordinator is gone, the loop below finds out.
     let report_loading =
         async || drop(send(&mut sender, envelope, &mut buffer, Body::Starting, Vec::new()).await);
-    let served =
-        match while_loading(process.endpoint, &plan, report_loading, || process.host.start(&begins, tell)) {
-            // The checkpoint may have been on its way from server 0.
-            Err(failure) if connection.is_closed() => {
-                return Ok(End::Lost(failure, Duration::from_secs(plan.cluster.rejoin_deadline_s)));
-            }
-            served => served?,
-        };
-    let mut addresses = Vec::from_iter(welcome.servers.iter().map(|address| connection.relocate(address)));
+    let served = match while_loading(process.endpoint, &plan, report_loading, || {
+        process.local_shards.start(&setup, reporter_for)
+    }) {
+        // The checkpoint may have been on its way from server 0.
+        Err(failure) if connection.is_closed() => {
+            return Ok(LineageOutcome::CoordinatorLost(
+                failure,
+                Duration::from_secs(plan.cluster.rejoin_deadline_s),
+            ));
+        }
+        served => served?,
+    };
+    let mut addresses =
+        Vec::from_iter(welcome.servers.iter().map(|address| connection.translate_address(address)));
     if let Some(first) = addresses.first_mut().filter(|first| first.is_empty()) {
         // Server 0 may listen on all addresses, and knows none by which others reach it. This server does.
         address.clone_into(first);
     }
-    process.host.replicate(&served, &addresses, (process.endpoint, envelope), silence)?;
-    let shared = process.shared(&plan, envelope, None);
+    process.local_shards.start_replication(
+        &served,
+        &addresses,
+        (process.endpoint, envelope),
+        idle_timeout,
+    )?;
+    let shared = process.connection_context(&plan, envelope, None);
     let _ = shared.served.set(served);
     let (shut_down, shutting_down) = oneshot::channel();
-    let mut writer = tokio::spawn(report(sender, queue, Arc::clone(&shared), shutting_down));
+    let mut writer = tokio::spawn(send_reports(sender, queue, Arc::clone(&shared), shutting_down));
     // Taken when this server is told to end.
     let mut shut_down = Some(shut_down);
-    let mut is_written = true;
+    let mut is_writer_running = true;
     // Each message of the coordinator resets this.
-    let mut heard = std::pin::pin!(sleep(silence));
+    let mut idle_timer = std::pin::pin!(sleep(idle_timeout));
     // After this server was told to end, the coordinator has this long to end the run.
-    let mut ending = std::pin::pin!(sleep(Duration::MAX));
+    let mut shutdown_timer = std::pin::pin!(sleep(Duration::MAX));
 
-    let failed = |reason: String| End::Stop(Stop::failed(reason));
+    let failed = |reason: String| LineageOutcome::Stop(StopReason::failed(reason));
     // A coordinator that is gone may come back.
-    let lost = |reason: String| match goes_back {
+    let lost = |reason: String| match is_recoverable {
         true => {
             let why = Failure::of(Exit::Run, anyhow::anyhow!(reason));
-            End::Lost(why, Duration::from_secs(plan.cluster.rejoin_deadline_s))
+            LineageOutcome::CoordinatorLost(why, Duration::from_secs(plan.cluster.rejoin_deadline_s))
         }
         false => failed(reason),
     };
     let end = loop {
         tokio::select! {
             () = &mut process.interrupted, if shut_down.is_some() => {
-                ending.as_mut().reset(Instant::now() + Duration::from_secs(plan.final_checkpoint_timeout_s()));
+                shutdown_timer.as_mut().reset(Instant::now() + Duration::from_secs(plan.final_checkpoint_timeout_s()));
                 if let Some(shut_down) = shut_down.take() {
                     let _ = shut_down.send(());
                 }
             }
             incoming = process.endpoint.accept() => match incoming {
                 Some(incoming) => {
-                    incoming.spawn(|incoming| self::connection(incoming, Arc::clone(&shared)));
+                    incoming.spawn(|incoming| self::serve_connection(incoming, Arc::clone(&shared)));
                 }
                 None => break failed(format!("the socket of {id} was closed")),
             },
-            () = &mut ending, if shut_down.is_none() => {
+            () = &mut shutdown_timer, if shut_down.is_none() => {
                 break failed(format!("{id} was interrupted"));
             }
-            () = &mut heard => break lost(silent().to_string()),
-            written = &mut writer, if is_written => {
-                is_written = false;
-                if let Ok(Some(not_taken)) = written {
-                    break lost(format!("the coordinator at {address}: {not_taken}"));
+            () = &mut idle_timer => break lost(timeout_error().to_string()),
+            written = &mut writer, if is_writer_running => {
+                is_writer_running = false;
+                if let Ok(Some(write_error)) = written {
+                    break lost(format!("the coordinator at {address}: {write_error}"));
                 }
             }
-            message = next(&mut receiver, &mut buffer) => match message {
-                Ok(Header { body: Body::Alive, .. }) => heard.as_mut().reset(Instant::now() + silence),
+            message = read_header(&mut receiver, &mut buffer) => match message {
+                Ok(Header { body: Body::Alive, .. }) => idle_timer.as_mut().reset(Instant::now() + idle_timeout),
                 Ok(Header { body: Body::Sample, .. }) => {
-                    heard.as_mut().reset(Instant::now() + silence);
+                    idle_timer.as_mut().reset(Instant::now() + idle_timeout);
                     shared.meters.sample();
                 }
                 Ok(Header { body: Body::Order { shard, order }, .. }) => {
-                    heard.as_mut().reset(Instant::now() + silence);
+                    idle_timer.as_mut().reset(Instant::now() + idle_timeout);
                     if let Some((_, link)) = shared.shards().iter().find(|(id, _)| *id == shard) {
-                        link.order(order);
+                        link.send_order(order);
                     }
                 }
-                Ok(Header { body: Body::Stop(stop), .. }) => break End::Stop(stop),
-                Ok(Header { body: Body::Refused(reason), .. }) => break failed(reason.to_string()),
+                Ok(Header { body: Body::Stop(stop), .. }) => break LineageOutcome::Stop(stop),
+                Ok(Header { body: Body::ControlRejected(reason), .. }) => break failed(reason.to_string()),
                 Ok(other) => return Err(unexpected(&other)).or_exit(Exit::Run),
                 Err(gone) => break lost(format!("lost the connection to the coordinator at {address}: {}", gone.error)),
             },
         }
     };
     let end = match end {
-        End::Lost(why, _) if shut_down.is_none() => failed(why.to_string()),
+        LineageOutcome::CoordinatorLost(why, _) if shut_down.is_none() => failed(why.to_string()),
         end => end,
     };
     writer.abort();
-    if is_written {
+    if is_writer_running {
         // A shard's thread that wants to report something finds the channel closed, and ends.
         let _ = writer.await;
     }
     drop(outgoing);
-    process.stop(&shared, matches!(end, End::Stop(Stop::Completed))).await;
-    if let End::Lost(..) = end {
+    process.stop_shards(&shared, matches!(end, LineageOutcome::Stop(StopReason::Completed))).await;
+    if let LineageOutcome::CoordinatorLost(..) = end {
         shared.connections.close("lost the connection to the coordinator");
     }
     Ok(end)
@@ -315,28 +339,28 @@ fn placement(plan: &Plan, welcome: &Welcome) -> Vec<Replicas> {
 }
 
 /// Asks to join, and waits for the answer; `None` if there is none in time.
-async fn introduce(
+async fn join_coordinator(
     connection: &Connection,
-    joining: Body,
-    silence: Duration,
+    join_request: Body,
+    idle_timeout: Duration,
 ) -> Option<Result<(FrameSender, FrameReceiver, Header), Failure>> {
-    let asked = async {
+    let requested = async {
         let (mut sender, mut receiver) =
             connection.open_stream(Priority::High).await.or_exit(Exit::Network)?;
-        sender.set_patience(silence);
-        receiver.set_patience(silence);
+        sender.set_stall_timeout(idle_timeout);
+        receiver.set_stall_timeout(idle_timeout);
         let mut buffer = AlignedVec::new();
-        Envelope::default().header(joining).encode(&mut buffer).or_exit(Exit::Run)?;
+        Envelope::default().header(join_request).encode(&mut buffer).or_exit(Exit::Run)?;
         sender.send(&buffer, []).await.or_exit(Exit::Network)?;
         Ok((sender, receiver, buffer))
     };
-    let (sender, mut receiver, mut buffer) = match timeout(silence, asked).await.ok()? {
-        Ok(asked) => asked,
+    let (sender, mut receiver, mut buffer) = match timeout(idle_timeout, requested).await.ok()? {
+        Ok(requested) => requested,
         Err(lost) => return Some(Err(lost)),
     };
     loop {
-        match timeout(silence, next(&mut receiver, &mut buffer)).await.ok()? {
-            Ok(Header { body: Body::NotYet { missing }, .. }) => {
+        match timeout(idle_timeout, read_header(&mut receiver, &mut buffer)).await.ok()? {
+            Ok(Header { body: Body::NotReady { missing }, .. }) => {
                 tracing::info!(missing, "waiting for the run to start");
             }
             Ok(answer) => return Some(Ok((sender, receiver, answer))),
@@ -353,7 +377,7 @@ fn unexpected(header: &Header) -> anyhow::Error {
     )
 }
 
-async fn next(receiver: &mut FrameReceiver, buffer: &mut AlignedVec<16>) -> Result<Header, Failure> {
+async fn read_header(receiver: &mut FrameReceiver, buffer: &mut AlignedVec<16>) -> Result<Header, Failure> {
     let bytes = receiver.header(HEADER_BYTES_MAX, buffer).await.or_exit(Exit::Run)?;
     let bytes = bytes.context("it closed the control stream").or_exit(Exit::Run)?;
     Header::decode(bytes).or_exit(Exit::Run)
@@ -361,14 +385,14 @@ async fn next(receiver: &mut FrameReceiver, buffer: &mut AlignedVec<16>) -> Resu
 
 /// Sends the reports of this server's shards to the coordinator, until the stream ends. Returns an error only
 /// if the coordinator is connected and takes no messages. The reading side reports all others.
-async fn report(
+async fn send_reports(
     mut sender: FrameSender,
     mut queue: mpsc::Receiver<(ShardId, ShardMessage)>,
-    shared: Arc<Shared>,
+    shared: Arc<ConnectionContext>,
     mut shutting_down: oneshot::Receiver<()>,
 ) -> Option<FrameError> {
     let mut buffer = AlignedVec::new();
-    let mut every = tokio::time::interval(METER_EVERY);
+    let mut meter_interval = tokio::time::interval(METER_REPORT_INTERVAL);
     let mut may_shut_down = true;
     loop {
         let message = tokio::select! {
@@ -376,15 +400,15 @@ async fn report(
                 Some(message) => Some(message),
                 None => return None,
             },
-            _ = every.tick() => None,
-            told = &mut shutting_down, if may_shut_down => {
+            _ = meter_interval.tick() => None,
+            notified = &mut shutting_down, if may_shut_down => {
                 may_shut_down = false;
-                if told.is_err() {
+                if notified.is_err() {
                     continue;
                 }
-                let told = send(&mut sender, shared.envelope, &mut buffer, Body::ShutDown, Vec::new());
-                if let Err(error) = told.await {
-                    return not_taken(error);
+                let notified = send(&mut sender, shared.envelope, &mut buffer, Body::ShutDown, Vec::new());
+                if let Err(error) = notified.await {
+                    return as_write_timeout(error);
                 }
                 continue;
             }
@@ -405,9 +429,9 @@ async fn report(
             }
             Some((shard, ShardMessage::Final { snapshot, tables, partial })) => {
                 if let Err(error) = send_tables(&mut sender, shared.envelope, shard, &tables).await {
-                    return not_taken(error);
+                    return as_write_timeout(error);
                 }
-                let (report, values) = result(&snapshot, partial);
+                let (report, values) = final_report(&snapshot, partial);
                 bodies.push((Body::Report { shard, report }, values.into_iter().map(bytes_of).collect()));
             }
             // The checkpoint writer has taken the images, and only server 0 exports.
@@ -416,14 +440,14 @@ async fn report(
         for (body, payload) in bodies {
             if let Err(error) = send(&mut sender, shared.envelope, &mut buffer, body, payload).await {
                 tracing::debug!(%error, "the control stream has ended");
-                return not_taken(error);
+                return as_write_timeout(error);
             }
         }
     }
 }
 
-fn not_taken(error: anyhow::Error) -> Option<FrameError> {
-    error.downcast().ok().filter(|error| matches!(error, FrameError::NotTaken { .. }))
+fn as_write_timeout(error: anyhow::Error) -> Option<FrameError> {
+    error.downcast().ok().filter(|error| matches!(error, FrameError::WriteStalled { .. }))
 }
 
 async fn send(

@@ -6,52 +6,52 @@ use std::time::Instant;
 
 use crossbeam::channel::Receiver;
 use tokio::sync::{mpsc, oneshot};
-use windlass_common::wire::{Record, Report, ShardReport};
+use windlass_common::wire::{Report, SettledPushRecord, ShardReport};
 use windlass_ps_core::SessionId;
-use windlass_ps_core::replica::{Gate, Passed, Released};
+use windlass_ps_core::replica::{DeferredOutput, GateDecision, ReplicationGate};
 use windlass_ps_core::shard::{Effect, Event, Reply, Shard};
 use windlass_transport::Connection;
 
 use crate::clock;
 use crate::connections::meter::Meters;
 use crate::connections::push_payload::Gradient;
-use crate::shard::message::{Input, PendingReply, ShardMessage};
-use crate::shard::profiler::{Profiled, Profiler};
+use crate::shard::message::{PendingReply, ShardInput, ShardMessage};
+use crate::shard::profiler::{ProfiledWork, Profiler};
 use crate::shard::replica_log::NumberedEntry;
 
 /// Records go to the coordinator when there are this many, or at the next tick.
-const RECORDS_MAX: usize = 256;
+const RECORD_BATCH_MAX: usize = 256;
 /// Entries that a standby may be behind while it is being filled. Beyond that, workers that push wait for it.
-const UNCONFIRMED_MAX: u64 = 64;
+const UNCONFIRMED_ENTRIES_MAX: u64 = 64;
 
 /// A session that the shard can answer.
 struct ReplyQueue {
-    answers: mpsc::Sender<PendingReply>,
+    replies: mpsc::Sender<PendingReply>,
     connection: Connection,
     /// Whether answers travel over a network or an emulated link, and so take time.
-    is_far: bool,
+    is_remote: bool,
     /// Releases the end of the values that the session is sent before their standby has confirmed them.
-    end: Option<oneshot::Sender<()>>,
+    release_tail: Option<oneshot::Sender<()>>,
 }
 
 /// A shard, and what its process knows beside it.
 pub(super) struct ShardExecutor {
     pub(super) shard: Shard<Gradient>,
     /// The queue of inputs, of which only the length is read here.
-    queue: Receiver<Input>,
+    queue: Receiver<ShardInput>,
     sessions: HashMap<SessionId, ReplyQueue>,
-    records: Vec<Record>,
+    records: Vec<SettledPushRecord>,
     effects: Vec<Effect>,
     /// Holds effects back until the standby has confirmed what they show.
-    gate: Gate,
+    gate: ReplicationGate,
     standby: Option<mpsc::UnboundedSender<NumberedEntry>>,
     /// Whether links to all workers are emulated.
-    has_links: bool,
+    has_emulated_links: bool,
     /// Whether workers are sent receipts. Where these do not matter, each would wake a worker for nothing.
     sends_receipts: bool,
     /// The standby is complete when it has confirmed the entry with this number. `u64::MAX` once that is
     /// reported.
-    full_at: Option<u64>,
+    in_sync_at_entry: Option<u64>,
     /// The last evaluation point that has been reported.
     evaluation_point: u64,
     meters: Arc<Meters>,
@@ -64,56 +64,56 @@ impl ShardExecutor {
     /// An executor that first carries out the effects in `early`.
     pub(super) fn new(
         shard: Shard<Gradient>,
-        early: Vec<Effect>,
-        queue: Receiver<Input>,
-        (meters, has_links): (Arc<Meters>, bool),
+        initial_effects: Vec<Effect>,
+        queue: Receiver<ShardInput>,
+        (meters, has_emulated_links): (Arc<Meters>, bool),
         profiler: Profiler,
     ) -> Self {
-        let sends_receipts = shard.receipts_matter();
+        let sends_receipts = shard.needs_receipts();
         let evaluation_point = shard.evaluation_points_after(0).next().map_or(0, |(point, _)| point);
-        let mut desk = Self {
+        let mut executor = Self {
             shard,
             queue,
             sessions: HashMap::new(),
             records: Vec::new(),
-            effects: early,
-            gate: Gate::default(),
+            effects: initial_effects,
+            gate: ReplicationGate::default(),
             standby: None,
-            has_links,
+            has_emulated_links,
             sends_receipts,
-            full_at: None,
+            in_sync_at_entry: None,
             evaluation_point,
             meters,
             profiler,
             outbox: Vec::new(),
         };
-        desk.act();
-        desk
+        executor.drain_effects();
+        executor
     }
 
     /// Handles one event.
-    pub(super) fn handle(&mut self, event: Event<Gradient>) {
-        let begun = Instant::now();
-        if let Event::Closed { session } = event {
+    pub(super) fn handle_event(&mut self, event: Event<Gradient>) {
+        let started = Instant::now();
+        if let Event::SessionClosed { session } = event {
             self.sessions.remove(&session);
         }
-        let (now, work) = (clock::now(), Profiled::event(&event));
+        let (now, work) = (clock::now(), ProfiledWork::from_event(&event));
         self.shard.handle(now, event, &mut self.effects);
         if let Some(work) = work {
             self.profiler.record(work, now, clock::now());
         }
         // The bytes are read first, because the replies belong to the next step.
         let reached = self.new_evaluation_points();
-        self.act();
+        self.drain_effects();
         if !reached.is_empty() {
-            self.tell_records();
+            self.flush_records();
             self.outbox.extend(reached.into_iter().rev().map(ShardMessage::Report));
         }
-        let is_far_behind = self.gate.unconfirmed() > UNCONFIRMED_MAX;
-        if is_far_behind && self.standby.is_some() && !self.gate.is_shut() {
-            self.shut();
+        let is_far_behind = self.gate.unconfirmed_count() > UNCONFIRMED_ENTRIES_MAX;
+        if is_far_behind && self.standby.is_some() && !self.gate.is_closed() {
+            self.close_gate();
         }
-        self.meters.worked(begun.elapsed());
+        self.meters.add_busy_time(started.elapsed());
     }
 
     /// Reports of the evaluation points that the shard has just reached, newest first.
@@ -130,114 +130,118 @@ impl ShardExecutor {
     pub(super) fn tick(&mut self) {
         self.shard.handle(clock::now(), Event::Tick, &mut self.effects);
         self.gate.tick(clock::now(), &mut self.effects);
-        self.act();
-        self.tell_records();
+        self.drain_effects();
+        self.flush_records();
     }
 
     /// Takes an input; false if it is the last.
-    pub(super) fn take(&mut self, input: Input) -> bool {
+    pub(super) fn handle_input(&mut self, input: ShardInput) -> bool {
         match input {
-            Input::Attach { session, answers, connection } => {
-                let is_far = self.has_links || !connection.is_local();
-                self.sessions.insert(session, ReplyQueue { answers, connection, is_far, end: None });
+            ShardInput::Attach { session, replies, connection } => {
+                let is_remote = self.has_emulated_links || !connection.is_local();
+                self.sessions
+                    .insert(session, ReplyQueue { replies, connection, is_remote, release_tail: None });
             }
-            Input::Event(event, _place) => self.handle(event),
+            ShardInput::Event(event, _permit) => self.handle_event(event),
             // A shard that has lost a complete standby waits for the coordinator's decision.
-            Input::Replicate(..) if self.gate.is_shut() => {}
-            Input::Replicate(tell) => {
-                self.gate = Gate::default();
-                self.standby = Some(tell);
+            ShardInput::Replicate(..) if self.gate.is_closed() => {}
+            ShardInput::Replicate(entry_sender) => {
+                self.gate = ReplicationGate::default();
+                self.standby = Some(entry_sender);
                 self.shard.begin_replication(&mut self.effects);
-                self.act();
+                self.drain_effects();
             }
-            Input::Confirmed(number) => self.confirmed(number),
-            Input::StandbyGone(why) => self.standby_gone(why),
-            Input::Wake => {}
-            Input::Stop => return false,
+            ShardInput::Confirmed(number) => self.handle_confirmation(number),
+            ShardInput::StandbyLost(why) => self.handle_standby_lost(why),
+            ShardInput::Wake => {}
+            ShardInput::Stop => return false,
         }
         true
     }
 
-    fn act(&mut self) {
+    fn drain_effects(&mut self) {
         let mut effects = std::mem::take(&mut self.effects);
         for effect in effects.drain(..) {
             let sessions = &self.sessions;
-            let is_far = |to| sessions.get(&to).is_some_and(|addressee: &ReplyQueue| addressee.is_far);
-            match self.gate.pass(effect, is_far) {
-                Passed::Now(effect) => self.carry_out(effect),
-                Passed::Begun(session, reply) => {
-                    let (end, ends) = oneshot::channel();
-                    self.answer(session, PendingReply { reply, ends: Some(ends) });
-                    if let Some(addressee) = self.sessions.get_mut(&session) {
-                        addressee.end = Some(end);
+            let is_remote = |to| sessions.get(&to).is_some_and(|queue: &ReplyQueue| queue.is_remote);
+            match self.gate.submit(effect, is_remote) {
+                GateDecision::Proceed(effect) => self.execute_effect(effect),
+                GateDecision::SendAllButTail(session, reply) => {
+                    let (release_tail, ends) = oneshot::channel();
+                    self.send_reply(session, PendingReply { reply, tail_released: Some(ends) });
+                    if let Some(queue) = self.sessions.get_mut(&session) {
+                        queue.release_tail = Some(release_tail);
                     }
                 }
-                Passed::Waits => {}
+                GateDecision::Defer => {}
             }
         }
         self.effects = effects;
     }
 
-    fn carry_out(&mut self, effect: Effect) {
+    fn execute_effect(&mut self, effect: Effect) {
         match effect {
-            Effect::Replicate => self.replicate(),
+            Effect::Replicate => self.send_log_entry(),
             Effect::Reply { reply: Reply::Held { .. }, .. } if !self.sends_receipts => {}
-            Effect::Reply { session, reply } => self.answer(session, reply.into()),
+            Effect::Reply { session, reply } => self.send_reply(session, reply.into()),
             Effect::Record(record) => {
                 self.records.push(record);
-                if self.records.len() >= RECORDS_MAX {
-                    self.tell_records();
+                if self.records.len() >= RECORD_BATCH_MAX {
+                    self.flush_records();
                 }
             }
             Effect::Report(Report::Shard(report)) => {
-                let queue = u32::try_from(self.queue.len()).unwrap_or(u32::MAX);
-                self.outbox.push(ShardMessage::Report(Report::Shard(ShardReport { queue, ..report })));
+                let queue_length = u32::try_from(self.queue.len()).unwrap_or(u32::MAX);
+                self.outbox.push(ShardMessage::Report(Report::Shard(ShardReport { queue_length, ..report })));
             }
             Effect::Report(report) => {
                 // These reports cover every record so far, so the records go first.
-                if let Report::Taken { .. } | Report::Flushed { .. } | Report::RestartPoint { .. } = report {
-                    self.tell_records();
+                if let Report::CheckpointTaken { .. } | Report::Flushed { .. } | Report::RestartPoint { .. } =
+                    report
+                {
+                    self.flush_records();
                 }
                 self.outbox.push(ShardMessage::Report(report));
             }
-            Effect::Image { checkpoint, image } => {
+            Effect::SaveImage { checkpoint, image } => {
                 self.outbox.push(ShardMessage::Image { checkpoint, image });
             }
-            Effect::Export { what, pieces } => self.outbox.push(ShardMessage::Export { what, pieces }),
-            Effect::Final { snapshot, tables, partial } => {
-                self.tell_records();
+            Effect::Export { kind, pieces } => self.outbox.push(ShardMessage::Export { what: kind, pieces }),
+            Effect::FinalResult { snapshot, tables, partial } => {
+                self.flush_records();
                 self.outbox.push(ShardMessage::Final { snapshot, tables, partial });
             }
         }
     }
 
-    fn replicate(&mut self) {
-        let number = self.gate.number();
-        let Some((log_entry, floats)) = self.shard.next_entry() else { return };
+    fn send_log_entry(&mut self) {
+        let number = self.gate.next_entry_number();
+        let Some((log_entry, floats)) = self.shard.next_log_entry() else { return };
         if let Some(standby) = &self.standby {
             // If the receiver is gone, the task that had it reports the loss.
             let _ = standby.send(NumberedEntry { number, log_entry, floats });
         }
     }
 
-    fn confirmed(&mut self, number: u64) {
-        let mut shown = Vec::new();
-        self.gate.confirmed(number, &mut shown);
-        for released in shown {
+    fn handle_confirmation(&mut self, number: u64) {
+        let mut releases = Vec::new();
+        self.gate.confirm(number, &mut releases);
+        for released in releases {
             match released {
-                Released::Effect(effect) => self.carry_out(effect),
-                Released::End(session) => {
-                    let end = self.sessions.get_mut(&session).and_then(|addressee| addressee.end.take());
+                DeferredOutput::Effect(effect) => self.execute_effect(effect),
+                DeferredOutput::ReplyTail(session) => {
+                    let release_tail =
+                        self.sessions.get_mut(&session).and_then(|queue| queue.release_tail.take());
                     // If the stream has ended, nothing waits for this.
-                    let _ = end.map(|end| end.send(()));
+                    let _ = release_tail.map(|release_tail| release_tail.send(()));
                 }
             }
         }
-        match self.full_at {
+        match self.in_sync_at_entry {
             // The whole state came first and took long. The entries on their way will not.
-            None if self.standby.is_some() => self.shut(),
-            Some(full) if number >= full => {
-                self.full_at = Some(u64::MAX);
+            None if self.standby.is_some() => self.close_gate(),
+            Some(in_sync_at) if number >= in_sync_at => {
+                self.in_sync_at_entry = Some(u64::MAX);
                 self.outbox.push(ShardMessage::Report(Report::Replicated));
             }
             _ => {}
@@ -245,27 +249,27 @@ impl ShardExecutor {
     }
 
     /// From here on, effects wait until the standby has confirmed what they show.
-    fn shut(&mut self) {
-        self.shard.all_logged(&mut self.effects);
-        self.act();
-        self.gate.shut();
-        self.full_at = Some(self.gate.told());
+    fn close_gate(&mut self) {
+        self.shard.log_sync_complete(&mut self.effects);
+        self.drain_effects();
+        self.gate.close();
+        self.in_sync_at_entry = Some(self.gate.last_sent());
     }
 
-    fn standby_gone(&mut self, why: String) {
-        let was_fed = self.standby.take().is_some();
-        if !self.gate.is_shut() {
+    fn handle_standby_lost(&mut self, reason: String) {
+        let had_standby = self.standby.take().is_some();
+        if !self.gate.is_closed() {
             self.shard.end_replication();
-            self.outbox.push(ShardMessage::Report(Report::NotReplicated { why }));
-        } else if was_fed {
+            self.outbox.push(ShardMessage::Report(Report::ReplicationFailed { reason }));
+        } else if had_standby {
             // Nothing is shown any more until the coordinator has decided.
-            self.outbox.push(ShardMessage::Report(Report::StandbyLost { why }));
+            self.outbox.push(ShardMessage::Report(Report::StandbyLost { reason }));
         }
     }
 
-    fn answer(&mut self, session: SessionId, answer: PendingReply) {
-        let Some(ReplyQueue { answers, connection, .. }) = self.sessions.get(&session) else { return };
-        if let Err(error) = answers.try_send(answer) {
+    fn send_reply(&mut self, session: SessionId, reply: PendingReply) {
+        let Some(ReplyQueue { replies, connection, .. }) = self.sessions.get(&session) else { return };
+        if let Err(error) = replies.try_send(reply) {
             // A peer that does not read its answers is cut off, not waited for. It can connect and ask again.
             tracing::warn!(peer = %connection.peer(), %error, "closing a connection whose peer is not reading responses");
             connection.close(1, "responses were not read");
@@ -273,7 +277,7 @@ impl ShardExecutor {
         }
     }
 
-    fn tell_records(&mut self) {
+    fn flush_records(&mut self) {
         if !self.records.is_empty() {
             // About as many will gather until the next tick.
             let next = Vec::with_capacity(self.records.len());

@@ -1,7 +1,7 @@
 //! Defines the entries of the replication log that a shard sends to its standby.
 
 use windlass_common::wire::LogEntry;
-use windlass_ps_core::shard::LoggedFloats;
+use windlass_ps_core::shard::LogPayload;
 
 use crate::connections::push_payload::Gradient;
 
@@ -9,5 +9,5 @@ use crate::connections::push_payload::Gradient;
 pub(crate) struct NumberedEntry {
     pub(crate) number: u64,
     pub(crate) log_entry: LogEntry,
-    pub(crate) floats: LoggedFloats<Gradient>,
+    pub(crate) floats: LogPayload<Gradient>,
 }

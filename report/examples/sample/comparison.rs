@@ -1,47 +1,47 @@
 //! Makes up a comparison with the shape of a real one, for the example and for tests.
 
 use super::{
-    Baseline, ClientContribution, Comparison, Cost, ModeResult, Outcome, Point, RateChoice, RunResult,
-    Setting, SettingKind, Sweep, crossing,
+    Baseline, ClientContribution, Comparison, Cost, LearningCurvePoint, LearningRateChoice, ModeResult,
+    Outcome, RunResult, Setting, SettingKind, Sweep, find_crossing,
 };
 
 /// How a made-up mode behaves.
-struct Manner {
+struct ModeProfile {
     name: &'static str,
-    rate: f64,
-    rate_was_chosen: bool,
+    learning_rate: f64,
+    has_own_learning_rate: bool,
     /// Gradient evaluations in which the error falls by a factor e.
-    pace: f64,
+    error_decay_examples: f64,
     /// Accuracy that it approaches.
-    ceiling: f64,
+    final_accuracy: f64,
     examples_per_second: f64,
     examples_per_push: u64,
     staleness: f64,
-    idle: f64,
+    idle_fraction: f64,
     /// Share of the pushes that come late.
-    late: f64,
+    late_fraction: f64,
     is_federated: bool,
 }
 
 #[rustfmt::skip]
-const MANNERS: [Manner; 12] = [
-    Manner { name: "sync", rate: 0.1, rate_was_chosen: false, pace: 52e3, ceiling: 0.979, examples_per_second: 9e3, examples_per_push: 64, staleness: 0.0, idle: 0.58, late: 0.0, is_federated: false },
-    Manner { name: "sync:backup=1", rate: 0.1, rate_was_chosen: false, pace: 55e3, ceiling: 0.978, examples_per_second: 14e3, examples_per_push: 64, staleness: 0.0, idle: 0.31, late: 0.24, is_federated: false },
-    Manner { name: "ssp:4", rate: 0.1, rate_was_chosen: false, pace: 48e3, ceiling: 0.977, examples_per_second: 13e3, examples_per_push: 64, staleness: 3.1, idle: 0.35, late: 0.0, is_federated: false },
-    Manner { name: "ssp:4", rate: 0.03162, rate_was_chosen: true, pace: 66e3, ceiling: 0.979, examples_per_second: 13e3, examples_per_push: 64, staleness: 3.2, idle: 0.34, late: 0.0, is_federated: false },
-    Manner { name: "async", rate: 0.1, rate_was_chosen: false, pace: 45e3, ceiling: 0.974, examples_per_second: 19e3, examples_per_push: 64, staleness: 4.8, idle: 0.09, late: 0.0, is_federated: false },
-    Manner { name: "async", rate: 0.03162, rate_was_chosen: true, pace: 60e3, ceiling: 0.978, examples_per_second: 19e3, examples_per_push: 64, staleness: 4.9, idle: 0.08, late: 0.0, is_federated: false },
-    Manner { name: "fedavg", rate: 0.1, rate_was_chosen: false, pace: 95e3, ceiling: 0.976, examples_per_second: 10e3, examples_per_push: 3000, staleness: 0.0, idle: 0.44, late: 0.0, is_federated: true },
-    Manner { name: "fedavg:deadline=2", rate: 0.1, rate_was_chosen: false, pace: 99e3, ceiling: 0.972, examples_per_second: 16e3, examples_per_push: 3000, staleness: 0.0, idle: 0.17, late: 0.14, is_federated: true },
-    Manner { name: "fedbuff:10", rate: 0.1, rate_was_chosen: false, pace: 110e3, ceiling: 0.974, examples_per_second: 17e3, examples_per_push: 3000, staleness: 1.8, idle: 0.06, late: 0.03, is_federated: true },
-    Manner { name: "ssp:16", rate: 0.1, rate_was_chosen: false, pace: 47e3, ceiling: 0.976, examples_per_second: 16e3, examples_per_push: 64, staleness: 4.4, idle: 0.2, late: 0.0, is_federated: false },
-    Manner { name: "sync:backup=2", rate: 0.1, rate_was_chosen: false, pace: 61e3, ceiling: 0.975, examples_per_second: 17e3, examples_per_push: 64, staleness: 0.0, idle: 0.2, late: 0.45, is_federated: false },
-    Manner { name: "ssp:0", rate: 0.1, rate_was_chosen: false, pace: 51e3, ceiling: 0.978, examples_per_second: 9e3, examples_per_push: 64, staleness: 1.4, idle: 0.57, late: 0.0, is_federated: false },
+const MODE_PROFILES: [ModeProfile; 12] = [
+    ModeProfile { name: "sync", learning_rate: 0.1, has_own_learning_rate: false, error_decay_examples: 52e3, final_accuracy: 0.979, examples_per_second: 9e3, examples_per_push: 64, staleness: 0.0, idle_fraction: 0.58, late_fraction: 0.0, is_federated: false },
+    ModeProfile { name: "sync:backup=1", learning_rate: 0.1, has_own_learning_rate: false, error_decay_examples: 55e3, final_accuracy: 0.978, examples_per_second: 14e3, examples_per_push: 64, staleness: 0.0, idle_fraction: 0.31, late_fraction: 0.24, is_federated: false },
+    ModeProfile { name: "ssp:4", learning_rate: 0.1, has_own_learning_rate: false, error_decay_examples: 48e3, final_accuracy: 0.977, examples_per_second: 13e3, examples_per_push: 64, staleness: 3.1, idle_fraction: 0.35, late_fraction: 0.0, is_federated: false },
+    ModeProfile { name: "ssp:4", learning_rate: 0.03162, has_own_learning_rate: true, error_decay_examples: 66e3, final_accuracy: 0.979, examples_per_second: 13e3, examples_per_push: 64, staleness: 3.2, idle_fraction: 0.34, late_fraction: 0.0, is_federated: false },
+    ModeProfile { name: "async", learning_rate: 0.1, has_own_learning_rate: false, error_decay_examples: 45e3, final_accuracy: 0.974, examples_per_second: 19e3, examples_per_push: 64, staleness: 4.8, idle_fraction: 0.09, late_fraction: 0.0, is_federated: false },
+    ModeProfile { name: "async", learning_rate: 0.03162, has_own_learning_rate: true, error_decay_examples: 60e3, final_accuracy: 0.978, examples_per_second: 19e3, examples_per_push: 64, staleness: 4.9, idle_fraction: 0.08, late_fraction: 0.0, is_federated: false },
+    ModeProfile { name: "fedavg", learning_rate: 0.1, has_own_learning_rate: false, error_decay_examples: 95e3, final_accuracy: 0.976, examples_per_second: 10e3, examples_per_push: 3000, staleness: 0.0, idle_fraction: 0.44, late_fraction: 0.0, is_federated: true },
+    ModeProfile { name: "fedavg:deadline=2", learning_rate: 0.1, has_own_learning_rate: false, error_decay_examples: 99e3, final_accuracy: 0.972, examples_per_second: 16e3, examples_per_push: 3000, staleness: 0.0, idle_fraction: 0.17, late_fraction: 0.14, is_federated: true },
+    ModeProfile { name: "fedbuff:10", learning_rate: 0.1, has_own_learning_rate: false, error_decay_examples: 110e3, final_accuracy: 0.974, examples_per_second: 17e3, examples_per_push: 3000, staleness: 1.8, idle_fraction: 0.06, late_fraction: 0.03, is_federated: true },
+    ModeProfile { name: "ssp:16", learning_rate: 0.1, has_own_learning_rate: false, error_decay_examples: 47e3, final_accuracy: 0.976, examples_per_second: 16e3, examples_per_push: 64, staleness: 4.4, idle_fraction: 0.2, late_fraction: 0.0, is_federated: false },
+    ModeProfile { name: "sync:backup=2", learning_rate: 0.1, has_own_learning_rate: false, error_decay_examples: 61e3, final_accuracy: 0.975, examples_per_second: 17e3, examples_per_push: 64, staleness: 0.0, idle_fraction: 0.2, late_fraction: 0.45, is_federated: false },
+    ModeProfile { name: "ssp:0", learning_rate: 0.1, has_own_learning_rate: false, error_decay_examples: 51e3, final_accuracy: 0.978, examples_per_second: 9e3, examples_per_push: 64, staleness: 1.4, idle_fraction: 0.57, late_fraction: 0.0, is_federated: false },
 ];
 
-const TARGET: f64 = 0.97;
+const TARGET_ACCURACY: f64 = 0.97;
 const CLIENTS: u64 = 100;
-const BUDGET_PASSES: f64 = 8.0;
+const BUDGET_EPOCHS: f64 = 8.0;
 const TRAIN_EXAMPLES: u64 = 60_000;
 /// Bytes of the values of 2NN, one way.
 const PAYLOAD_BYTES: u64 = 199_210 * 4;
@@ -49,17 +49,17 @@ const PAYLOAD_BYTES: u64 = 199_210 * 4;
 /// A comparison of up to twelve modes, each with this many seeds. Every run completes.
 pub(crate) fn comparison(modes: usize, seeds: u64) -> Comparison {
     let seeds: Vec<u64> = (1..=seeds).collect();
-    let run_all = |manner: &Manner| ModeResult {
-        name: manner.name.to_owned(),
-        rate: manner.rate,
-        rate_was_chosen: manner.rate_was_chosen,
+    let run_all = |profile: &ModeProfile| ModeResult {
+        name: profile.name.to_owned(),
+        rate: profile.learning_rate,
+        rate_was_chosen: profile.has_own_learning_rate,
         batch_size: Some(64),
         workers: 4,
         servers: 2,
         settings: [("workers", "4", SettingKind::Cluster), ("batch-size", "64", SettingKind::Training)]
             .map(|(name, value, kind)| Setting { name: name.into(), value: value.into(), kind })
             .into(),
-        runs: seeds.iter().map(|seed| run(manner, *seed)).collect(),
+        runs: seeds.iter().map(|seed| run(profile, *seed)).collect(),
         ..ModeResult::default()
     };
     Comparison {
@@ -75,20 +75,20 @@ pub(crate) fn comparison(modes: usize, seeds: u64) -> Comparison {
         clients: CLIENTS,
         workers: 4,
         servers: 2,
-        target: Some(TARGET),
-        budget_passes: BUDGET_PASSES,
+        target: Some(TARGET_ACCURACY),
+        budget_passes: BUDGET_EPOCHS,
         seeds: seeds.clone(),
         heterogeneity:
             "worker 3 is three times as slow as the others; clients differ log-normally, sigma 0.5".to_owned(),
         machine: "2 cores of a shared virtual machine (AMD EPYC), loopback".to_owned(),
-        rate_choice: RateChoice::Auto {
+        rate_choice: LearningRateChoice::Auto {
             script_metric: None,
             grid: vec![0.01, 0.03162, 0.1, 0.3162],
             validation_examples: 5000,
             gradient_evaluations: 1_920_000,
             seconds: 184.2,
         },
-        modes: MANNERS.iter().take(modes).map(run_all).collect(),
+        modes: MODE_PROFILES.iter().take(modes).map(run_all).collect(),
         baselines: baselines(),
         class_counts: class_counts(),
         unused_examples: 37,
@@ -106,7 +106,7 @@ pub(crate) fn sweep(workers: &[u64], seeds: u64) -> Comparison {
     {
         let mut mode =
             ModeResult { workers: count, sweep_value: Some(count.to_string()), ..all.modes[index].clone() };
-        set(&mut mode, "workers", &count.to_string(), SettingKind::Cluster);
+        set_setting(&mut mode, "workers", &count.to_string(), SettingKind::Cluster);
         mode.runs.iter_mut().for_each(|run| run.examples_per_s = 1000.0 * (count as f64).powf(exponent));
         modes.push(mode);
     }
@@ -115,69 +115,70 @@ pub(crate) fn sweep(workers: &[u64], seeds: u64) -> Comparison {
 }
 
 /// Adds a setting to a row, or replaces it.
-pub(crate) fn set(mode: &mut ModeResult, name: &str, value: &str, kind: SettingKind) {
+pub(crate) fn set_setting(mode: &mut ModeResult, name: &str, value: &str, kind: SettingKind) {
     mode.settings.retain(|setting| setting.name != name);
     mode.settings.push(Setting { name: name.into(), value: value.into(), kind });
 }
 
-fn run(manner: &Manner, seed: u64) -> RunResult {
-    let mut noise = Noise(seed * 1000 + manner.name.len() as u64 * 77 + (manner.rate * 1e4) as u64);
-    let speed = manner.examples_per_second * (1.0 + 0.06 * noise.centred());
-    let pace = manner.pace * (1.0 + 0.05 * noise.centred());
-    let ceiling = manner.ceiling + 0.001 * noise.centred();
-    let budget = TRAIN_EXAMPLES as f64 * BUDGET_PASSES;
-    let point = |i: u64, wobble: f64| {
+fn run(profile: &ModeProfile, seed: u64) -> RunResult {
+    let mut noise =
+        Noise(seed * 1000 + profile.name.len() as u64 * 77 + (profile.learning_rate * 1e4) as u64);
+    let speed = profile.examples_per_second * (1.0 + 0.06 * noise.sample());
+    let pace = profile.error_decay_examples * (1.0 + 0.05 * noise.sample());
+    let ceiling = profile.final_accuracy + 0.001 * noise.sample();
+    let budget = TRAIN_EXAMPLES as f64 * BUDGET_EPOCHS;
+    let point = |i: u64, jitter: f64| {
         let examples = (budget * i as f64 / 48.0) as u64;
-        let pushes = examples / manner.examples_per_push;
-        let fallen =
+        let pushes = examples / profile.examples_per_push;
+        let accuracy_gap =
             0.75 * (-(examples as f64) / (0.3 * pace)).exp() + 0.13 * (-(examples as f64) / pace).exp();
-        let accuracy = ceiling - fallen + 0.0015 * wobble * (1.0 + 30.0 * fallen);
+        let accuracy = ceiling - accuracy_gap + 0.0015 * jitter * (1.0 + 30.0 * accuracy_gap);
         let payload = pushes * PAYLOAD_BYTES;
-        Point {
+        LearningCurvePoint {
             seconds: examples as f64 / speed,
-            steps: if manner.staleness == 0.0 { pushes / 4 } else { pushes },
+            steps: if profile.staleness == 0.0 { pushes / 4 } else { pushes },
             pushes,
             gradient_evaluations: examples,
             payload_bytes_up: Some(payload),
             payload_bytes_down: Some(payload + PAYLOAD_BYTES * 4),
             wire_bytes_up: Some(payload / 100 * 104 + 9000),
             wire_bytes_down: Some(payload / 100 * 105 + PAYLOAD_BYTES * 4),
-            separate_client_bytes: manner.is_federated.then_some(2 * payload),
+            separate_client_bytes: profile.is_federated.then_some(2 * payload),
             accuracy,
             loss: 2.0 * (1.0 - accuracy),
         }
     };
-    let curve: Vec<Point> = (0..=48).map(|i| point(i, noise.centred())).collect();
+    let curve: Vec<LearningCurvePoint> = (0..=48).map(|i| point(i, noise.sample())).collect();
     let pushes = curve.last().map_or(0, |point| point.pushes);
-    let pushes_late = (pushes as f64 * manner.late) as u64;
-    let clients = if manner.is_federated { CLIENTS } else { 0 };
+    let pushes_late = (pushes as f64 * profile.late_fraction) as u64;
+    let clients = if profile.is_federated { CLIENTS } else { 0 };
     RunResult {
         seed,
         outcome: Outcome::Completed,
-        at_target: crossing(&curve, TARGET).map(|crossing| crossing.cost),
+        at_target: find_crossing(&curve, TARGET_ACCURACY).map(|crossing| crossing.cost),
         examples_per_s: speed,
         at_end: curve.last().map(Cost::from),
         best_accuracy: curve.iter().map(|point| point.accuracy).fold(0.0, f64::max),
-        staleness_mean: manner.staleness * (1.0 + 0.1 * noise.centred()),
-        staleness_p95: (manner.staleness * 2.0).round(),
+        staleness_mean: profile.staleness * (1.0 + 0.1 * noise.sample()),
+        staleness_p95: (profile.staleness * 2.0).round(),
         idle_share: (0..4)
-            .map(|w| manner.idle * (if w == 3 { 0.3 } else { 1.2 + 0.1 * noise.centred() }))
+            .map(|w| profile.idle_fraction * (if w == 3 { 0.3 } else { 1.2 + 0.1 * noise.sample() }))
             .collect(),
         pushes_late,
-        examples_late: pushes_late * manner.examples_per_push,
-        client_contributions: (0..clients).map(|client| contribution(manner, client, &mut noise)).collect(),
+        examples_late: pushes_late * profile.examples_per_push,
+        client_contributions: (0..clients).map(|client| contribution(profile, client, &mut noise)).collect(),
         curve,
         ..RunResult::default()
     }
 }
 
 /// Every seventh client is slow, and its updates are the ones that come late.
-fn contribution(manner: &Manner, client: u64, noise: &mut Noise) -> ClientContribution {
+fn contribution(profile: &ModeProfile, client: u64, noise: &mut Noise) -> ClientContribution {
     let is_slow = client % 7 == 3;
-    let asked = 12 + (noise.centred() * 4.0) as u64;
-    let lost = if is_slow { (manner.late * 7.0).min(1.0) } else { manner.late * 0.1 };
-    let late = (asked as f64 * lost * (0.5 + 0.5 * noise.centred().abs())).round() as u64;
-    let dropped = u64::from(noise.centred() > 0.85).min(asked - late);
+    let asked = 12 + (noise.sample() * 4.0) as u64;
+    let lost = if is_slow { (profile.late_fraction * 7.0).min(1.0) } else { profile.late_fraction * 0.1 };
+    let late = (asked as f64 * lost * (0.5 + 0.5 * noise.sample().abs())).round() as u64;
+    let dropped = u64::from(noise.sample() > 0.85).min(asked - late);
     let aggregated = asked - late - dropped;
     let served = aggregated as f64 / asked.max(1) as f64;
     ClientContribution {
@@ -187,7 +188,7 @@ fn contribution(manner: &Manner, client: u64, noise: &mut Noise) -> ClientContri
         late,
         dropped,
         examples: 600,
-        accuracy: Some((0.93 + 0.05 * served + 0.025 * noise.centred()).min(1.0)),
+        accuracy: Some((0.93 + 0.05 * served + 0.025 * noise.sample()).min(1.0)),
     }
 }
 
@@ -215,7 +216,7 @@ fn baselines() -> Vec<Baseline> {
 
 fn class_counts() -> Vec<Vec<u64>> {
     let mut noise = Noise(5);
-    let share = |noise: &mut Noise| (noise.centred() + 1.0).powi(9);
+    let share = |noise: &mut Noise| (noise.sample() + 1.0).powi(9);
     let row = |noise: &mut Noise| {
         let shares: Vec<f64> = (0..10).map(|_| share(noise)).collect();
         let sum: f64 = shares.iter().sum();
@@ -229,7 +230,7 @@ struct Noise(u64);
 
 impl Noise {
     /// Uniform between -1 and 1 (SplitMix64).
-    fn centred(&mut self) -> f64 {
+    fn sample(&mut self) -> f64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.0;
         z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);

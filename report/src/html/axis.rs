@@ -18,16 +18,16 @@ pub(crate) enum Scale {
     Log,
 }
 
-const LARGEST: f64 = 1e18;
+const MAGNITUDE_MAX: f64 = 1e18;
 
 impl Axis {
     /// An axis that covers both values; widened where they are equal, and usable whatever they are.
     pub(crate) fn new(scale: Scale, low: f64, high: f64, from_px: f64, to_px: f64) -> Self {
         let (low, high) = match scale {
             // Nothing that is measured here is as large, and the arithmetic of ticks would end.
-            _ if !(low.abs() <= LARGEST && high.abs() <= LARGEST && low <= high) => (1.0, 10.0),
+            _ if !(low.abs() <= MAGNITUDE_MAX && high.abs() <= MAGNITUDE_MAX && low <= high) => (1.0, 10.0),
             Scale::Linear if high - low <= 1e-9 * high.abs().max(1e-3) => (low - 0.5, high + 0.5),
-            Scale::Log if low <= 1.0 / LARGEST => (1.0, 10.0),
+            Scale::Log if low <= 1.0 / MAGNITUDE_MAX => (1.0, 10.0),
             Scale::Log if high / low < 1.01 => (low / 2.0, high * 2.0),
             _ => (low, high),
         };
@@ -35,9 +35,9 @@ impl Axis {
     }
 
     /// A linear axis whose ends are ticks.
-    pub(crate) fn round(low: f64, high: f64, most_ticks: usize, from_px: f64, to_px: f64) -> Self {
+    pub(crate) fn with_round_bounds(low: f64, high: f64, ticks_max: usize, from_px: f64, to_px: f64) -> Self {
         let exact = Self::new(Scale::Linear, low, high, from_px, to_px);
-        let step = exact.step(most_ticks);
+        let step = exact.tick_step(ticks_max);
         let (low, high) =
             ((exact.low / step + 1e-9).floor() * step, (exact.high / step - 1e-9).ceil() * step);
         Self::new(Scale::Linear, low, high, from_px, to_px)
@@ -52,27 +52,27 @@ impl Axis {
     }
 
     /// Where a value lies; outside the axis for values outside it.
-    pub(crate) fn place(&self, value: f64) -> f64 {
-        let share = match self.scale {
+    pub(crate) fn position_px(&self, value: f64) -> f64 {
+        let fraction = match self.scale {
             Scale::Linear => (value - self.low) / (self.high - self.low),
             Scale::Log => (value / self.low).ln() / (self.high / self.low).ln(),
         };
-        self.from_px + share * (self.to_px - self.from_px)
+        self.from_px + fraction * (self.to_px - self.from_px)
     }
 
     /// Round numbers on the axis, about as many as `most`.
-    pub(crate) fn ticks(&self, most: usize) -> Vec<f64> {
+    pub(crate) fn ticks(&self, ticks_max: usize) -> Vec<f64> {
         match self.scale {
             Scale::Linear => {
-                let step = self.step(most);
+                let step = self.tick_step(ticks_max);
                 let (first, last) = ((self.low / step - 1e-6).ceil(), (self.high / step + 1e-6).floor());
                 (0..=(last - first).clamp(0.0, 100.0) as usize).map(|i| (first + i as f64) * step).collect()
             }
-            Scale::Log => self.log_ticks(most),
+            Scale::Log => self.log_ticks(ticks_max),
         }
     }
 
-    fn log_ticks(&self, most: usize) -> Vec<f64> {
+    fn log_ticks(&self, ticks_max: usize) -> Vec<f64> {
         let (first, last) = (self.low.log10().floor() as i32, self.high.log10().ceil() as i32);
         let within = |multiples: &[f64], stride: i32| {
             let decades = (first..=last).filter(|decade| decade.rem_euclid(stride) == 0);
@@ -82,16 +82,18 @@ impl Axis {
         let finest_first: [(&[f64], i32); 6] =
             [(&[1.0, 2.0, 5.0], 1), (&[1.0, 3.0], 1), (&[1.0], 1), (&[1.0], 2), (&[1.0], 3), (&[1.0], 6)];
         let candidates = finest_first.map(|(multiples, stride)| within(multiples, stride));
-        if let Some(ticks) = candidates.into_iter().find(|ticks| (2..=most.max(2)).contains(&ticks.len())) {
+        if let Some(ticks) =
+            candidates.into_iter().find(|ticks| (2..=ticks_max.max(2)).contains(&ticks.len()))
+        {
             return ticks;
         }
         // Less than a factor of two or so: round numbers as on a linear axis.
-        Self { scale: Scale::Linear, ..*self }.ticks(most)
+        Self { scale: Scale::Linear, ..*self }.ticks(ticks_max)
     }
 
     /// 1, 2 or 5 times a power of ten.
-    fn step(&self, most: usize) -> f64 {
-        let raw = (self.high - self.low) / most.max(1) as f64;
+    fn tick_step(&self, ticks_max: usize) -> f64 {
+        let raw = (self.high - self.low) / ticks_max.max(1) as f64;
         let decade = 10_f64.powf(raw.log10().floor());
         let multiple = [1.0, 2.0, 5.0].into_iter().find(|multiple| multiple * decade >= raw * 0.999);
         multiple.unwrap_or(10.0) * decade
@@ -106,7 +108,7 @@ mod tests {
     fn ticks_are_round() {
         let axis = Axis::new(Scale::Linear, 3.0, 97.0, 0.0, 100.0);
         assert_eq!(axis.ticks(5), [20.0, 40.0, 60.0, 80.0]);
-        let axis = Axis::round(91.3, 98.2, 5, 0.0, 100.0);
+        let axis = Axis::with_round_bounds(91.3, 98.2, 5, 0.0, 100.0);
         assert_eq!((axis.low(), axis.high()), (90.0, 100.0));
         assert_eq!(Axis::new(Scale::Log, 3e5, 4e8, 0.0, 1.0).ticks(5), [1e6, 1e7, 1e8]);
         assert_eq!(Axis::new(Scale::Log, 9e5, 2.1e7, 0.0, 1.0).ticks(6), [1e6, 2e6, 5e6, 1e7, 2e7]);
@@ -120,15 +122,15 @@ mod tests {
             for (low, high) in edges.iter().flat_map(|low| edges.iter().map(move |high| (*low, *high))) {
                 let axis = Axis::new(scale, low, high, 10.0, 90.0);
                 let ticks = axis.ticks(5);
-                assert!(ticks.len() <= 101 && ticks.iter().all(|tick| axis.place(*tick).is_finite()));
-                assert!((axis.place(axis.low()) - 10.0).abs() < 1e-6, "{scale:?} {low} {high}");
+                assert!(ticks.len() <= 101 && ticks.iter().all(|tick| axis.position_px(*tick).is_finite()));
+                assert!((axis.position_px(axis.low()) - 10.0).abs() < 1e-6, "{scale:?} {low} {high}");
             }
         }
     }
 
     #[test]
-    fn values_are_placed() {
-        assert_eq!(Axis::new(Scale::Linear, 0.0, 10.0, 100.0, 0.0).place(2.5), 75.0);
-        assert!((Axis::new(Scale::Log, 1.0, 100.0, 0.0, 100.0).place(10.0) - 50.0).abs() < 1e-9);
+    fn values_map_to_pixels() {
+        assert_eq!(Axis::new(Scale::Linear, 0.0, 10.0, 100.0, 0.0).position_px(2.5), 75.0);
+        assert!((Axis::new(Scale::Log, 1.0, 100.0, 0.0, 100.0).position_px(10.0) - 50.0).abs() < 1e-9);
     }
 }

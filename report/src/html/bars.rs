@@ -1,18 +1,18 @@
 //! Draws what workers waited and how stale pushes were, as horizontal bars.
 
 use super::axis::Axis;
-use super::canvas::{Anchor, Canvas, Drawing, Figure, axis_below, line, rectangle, text};
-use super::escape::cut;
-use super::key::colour;
-use crate::format::{Unit, short, single};
-use crate::series::{Series, missing};
+use super::canvas::{Canvas, Drawing, Figure, TextAnchor, axis_below, line, rectangle, text};
+use super::escape::ellipsize;
+use super::legend::series_color;
+use crate::format::{Unit, compact_number, format_value};
+use crate::series::{Series, missing_rows_note};
 use crate::statistics::mean;
 
-const NOTHING: &str = "no completed run measured it";
+const NO_DATA_REASON: &str = "no completed run measured it";
 
 /// The bars of one row of the comparison.
-struct Group<'a> {
-    one: &'a Series<'a>,
+struct BarGroup<'a> {
+    row: &'a Series<'a>,
     bars: Vec<Bar>,
 }
 
@@ -20,137 +20,161 @@ struct Group<'a> {
 struct Bar {
     value: f64,
     /// The least and the greatest of the seeds.
-    ends: Option<(f64, f64)>,
+    min_max: Option<(f64, f64)>,
     /// A lighter bar behind this one.
-    behind: Option<f64>,
+    background_value: Option<f64>,
     /// What it is, where there is room to the left.
     name: String,
     /// Its value in words, right of it.
-    words: String,
+    value_label: String,
 }
 
 impl Bar {
     /// The mean of the finite values, if there are any.
-    fn over(values: &[f64]) -> Option<Self> {
+    fn from_values(values: &[f64]) -> Option<Self> {
         let value = mean(values)?.value;
         let finite = || values.iter().copied().filter(|value| value.is_finite());
         let ends = (finite().fold(f64::INFINITY, f64::min), finite().fold(f64::NEG_INFINITY, f64::max));
-        Some(Self { value, ends: (values.len() > 1).then_some(ends), ..Self::default() })
+        Some(Self { value, min_max: (values.len() > 1).then_some(ends), ..Self::default() })
     }
 }
 
 /// Idle share by worker, if any run has measured it.
-pub(crate) fn idle(all: &[Series]) -> Option<Figure> {
-    let group = |one| Group { one, bars: workers(one) };
-    let groups: Vec<Group> = all.iter().map(group).filter(|group| !group.bars.is_empty()).collect();
+pub(crate) fn idle_figure(all: &[Series]) -> Option<Figure> {
+    let group = |row| BarGroup { row, bars: idle_bars(row) };
+    let groups: Vec<BarGroup> = all.iter().map(group).filter(|group| !group.bars.is_empty()).collect();
     if groups.is_empty() {
         return None;
     }
     let caption = "Each bar is one worker, with worker 0 at the top. It shows the fraction of time spent waiting for \
                    servers or other workers, averaged over seeds; the whisker spans the minimum and maximum. Shorter \
                    is better. A short bar among long ones is a straggler that the other workers wait for.";
-    let caption = format!("{caption}{}", missing(NOTHING, all.iter().filter(|one| workers(one).is_empty())));
-    let draw = |canvas: &Canvas| drawing(canvas, &groups, "idle time (%)", 100.0);
+    let caption = format!(
+        "{caption}{}",
+        missing_rows_note(NO_DATA_REASON, all.iter().filter(|row| idle_bars(row).is_empty()))
+    );
+    let draw = |canvas: &Canvas| draw_groups(canvas, &groups, "idle time (%)", 100.0);
     Some(Figure::new("Idle time per worker", String::new(), caption, draw))
 }
 
-fn workers(one: &Series) -> Vec<Bar> {
-    let runs = one.completed();
+fn idle_bars(row: &Series) -> Vec<Bar> {
+    let runs = row.completed_runs();
     let count = runs.iter().map(|run| run.idle_share.len()).max().unwrap_or(0);
-    let of = |worker: usize| {
-        let shares: Vec<f64> =
+    let worker_bar = |worker: usize| {
+        let percentages: Vec<f64> =
             runs.iter().filter_map(|run| run.idle_share.get(worker)).map(|share| share * 100.0).collect();
-        Bar { name: worker.to_string(), ..Bar::over(&shares).unwrap_or_default() }
+        Bar { name: worker.to_string(), ..Bar::from_values(&percentages).unwrap_or_default() }
     };
-    (0..count).map(of).collect()
+    (0..count).map(worker_bar).collect()
 }
 
 /// Staleness of the applied pushes, if any run completed.
-pub(crate) fn staleness(all: &[Series]) -> Option<Figure> {
-    let group = |one| Group { one, bars: stale(one).into_iter().collect() };
-    let groups: Vec<Group> = all.iter().map(group).filter(|group| !group.bars.is_empty()).collect();
+pub(crate) fn staleness_figure(all: &[Series]) -> Option<Figure> {
+    let group = |row| BarGroup { row, bars: staleness_bar(row).into_iter().collect() };
+    let groups: Vec<BarGroup> = all.iter().map(group).filter(|group| !group.bars.is_empty()).collect();
     if groups.is_empty() {
         return None;
     }
-    let longest = |bar: &Bar| bar.behind.unwrap_or(0.0).max(bar.ends.map_or(bar.value, |ends| ends.1));
+    let longest =
+        |bar: &Bar| bar.background_value.unwrap_or(0.0).max(bar.min_max.map_or(bar.value, |ends| ends.1));
     let high = groups.iter().flat_map(|group| &group.bars).map(longest).fold(1.0, f64::max);
     let caption = "Staleness is the number of model updates between the parameters that a gradient was computed on and \
                    the parameters that it was applied to. The dark bar and the first number are the mean; the light \
                    bar and the second number are the 95th percentile. Both are averaged over seeds.";
-    let caption = format!("{caption}{}", missing(NOTHING, all.iter().filter(|one| stale(one).is_none())));
-    let draw = |canvas: &Canvas| drawing(canvas, &groups, "staleness (versions)", high);
+    let caption = format!(
+        "{caption}{}",
+        missing_rows_note(NO_DATA_REASON, all.iter().filter(|row| staleness_bar(row).is_none()))
+    );
+    let draw = |canvas: &Canvas| draw_groups(canvas, &groups, "staleness (versions)", high);
     Some(Figure::new("Staleness of applied pushes", String::new(), caption, draw))
 }
 
-fn stale(one: &Series) -> Option<Bar> {
-    let runs = one.completed();
+fn staleness_bar(row: &Series) -> Option<Bar> {
+    let runs = row.completed_runs();
     let means: Vec<f64> = runs.iter().map(|run| run.staleness_mean).collect();
     let high: Vec<f64> = runs.iter().map(|run| run.staleness_p95).collect();
-    let behind = mean(&high).map(|mean| mean.value);
-    let bar = Bar::over(&means)?;
-    let words = format!(
+    let background_value = mean(&high).map(|mean| mean.value);
+    let bar = Bar::from_values(&means)?;
+    let value_label = format!(
         "{}, {}",
-        single(Unit::Plain, bar.value),
-        behind.map_or("–".into(), |behind| single(Unit::Plain, behind))
+        format_value(Unit::Plain, bar.value),
+        background_value.map_or("–".into(), |background_value| format_value(Unit::Plain, background_value))
     );
-    Some(Bar { behind, words, ..bar })
+    Some(Bar { background_value, value_label, ..bar })
 }
 
-fn drawing(canvas: &Canvas, groups: &[Group], name: &str, high: f64) -> Drawing {
-    let most = groups.iter().map(|group| group.bars.len()).max().unwrap_or(1);
-    let has_words = groups.iter().any(|group| group.bars.iter().any(|bar| !bar.words.is_empty()));
-    let thickness = if most == 1 { 16.0 } else { (72.0 / most as f64).clamp(2.0, 13.0) };
+fn draw_groups(canvas: &Canvas, groups: &[BarGroup], name: &str, high: f64) -> Drawing {
+    let bars_max = groups.iter().map(|group| group.bars.len()).max().unwrap_or(1);
+    let has_value_labels =
+        groups.iter().any(|group| group.bars.iter().any(|bar| !bar.value_label.is_empty()));
+    let thickness = if bars_max == 1 { 16.0 } else { (72.0 / bars_max as f64).clamp(2.0, 13.0) };
     // Numbers of workers need bars that are as thick as the numbers are high.
-    let has_names = most > 1 && thickness >= 12.0;
-    let label = groups.iter().map(|group| group.one.label.chars().count()).max().unwrap_or(0).min(26);
-    let labels_width = canvas.pick(label as f64 * canvas.character + 14.0, 0.0);
+    let has_names = bars_max > 1 && thickness >= 12.0;
+    let label = groups.iter().map(|group| group.row.label.chars().count()).max().unwrap_or(0).min(26);
+    let labels_width = canvas.wide_or_narrow(label as f64 * canvas.character_width + 14.0, 0.0);
     let left = labels_width + if has_names { 18.0 } else { 6.0 };
-    let right = canvas.width - if has_words { 82.0 } else { 24.0 };
-    let axis = Axis::round(0.0, high, canvas.pick(6, 4), left, right);
-    let above = canvas.pick(0.0, 18.0);
+    let right = canvas.width - if has_value_labels { 82.0 } else { 24.0 };
+    let axis = Axis::with_round_bounds(0.0, high, canvas.wide_or_narrow(6, 4), left, right);
+    let above = canvas.wide_or_narrow(0.0, 18.0);
     let gap = 10.0;
     let top = 6.0;
     let height = groups.iter().map(|group| above + group.bars.len() as f64 * thickness + gap).sum::<f64>();
     let bottom = top + height;
-    let mut body = axis_below(&axis, canvas.pick(6, 4), short, top, bottom, name);
+    let mut body = axis_below(&axis, canvas.wide_or_narrow(6, 4), compact_number, top, bottom, name);
     let mut y = top;
     for group in groups {
-        let tall = group.bars.len() as f64 * thickness;
-        let words = cut(&group.one.label, canvas.pick(26, 40));
+        let group_height = group.bars.len() as f64 * thickness;
+        let words = ellipsize(&group.row.label, canvas.wide_or_narrow(26, 40));
         body.push_str(&match canvas.is_narrow {
-            true => text(2.0, y + 13.0, Anchor::Start, "halo", &words),
-            false => text(labels_width - 8.0, y + tall / 2.0 + 9.0, Anchor::End, "", &words),
+            true => text(2.0, y + 13.0, TextAnchor::Start, "halo", &words),
+            false => text(labels_width - 8.0, y + group_height / 2.0 + 9.0, TextAnchor::End, "", &words),
         });
         y += above + gap / 2.0;
-        body.push_str(&format!("<g class=\"{}\">\n", colour(group.one)));
+        body.push_str(&format!("<g class=\"{}\">\n", series_color(group.row)));
         for (i, bar) in group.bars.iter().enumerate() {
             body.push_str(&draw_bar(bar, &axis, y + i as f64 * thickness, thickness, has_names));
         }
         body.push_str("</g>\n");
-        y += tall + gap / 2.0;
+        y += group_height + gap / 2.0;
     }
     Drawing { height: bottom + 46.0, body }
 }
 
 fn draw_bar(bar: &Bar, axis: &Axis, top: f64, thickness: f64, has_name: bool) -> String {
-    let from = axis.place(0.0);
+    let from = axis.position_px(0.0);
     let (middle, inner) = (top + thickness / 2.0, (thickness - 1.5).max(1.0));
     let mut body = String::new();
-    if let Some(behind) = bar.behind {
-        body.push_str(&rectangle("faint", from, top, axis.place(behind) - from, inner));
+    if let Some(behind) = bar.background_value {
+        body.push_str(&rectangle("faint", from, top, axis.position_px(behind) - from, inner));
     }
-    let inset = if bar.behind.is_some() { 4.0 } else { 0.0 };
-    body.push_str(&rectangle("fill", from, top + inset, axis.place(bar.value) - from, inner - 2.0 * inset));
+    let inset = if bar.background_value.is_some() { 4.0 } else { 0.0 };
+    body.push_str(&rectangle(
+        "fill",
+        from,
+        top + inset,
+        axis.position_px(bar.value) - from,
+        inner - 2.0 * inset,
+    ));
     let middle_of_bar = top + inner / 2.0;
-    if let Some((low, high)) = bar.ends.filter(|(low, high)| high > low) {
-        body.push_str(&line("whisker", (axis.place(low), middle_of_bar), (axis.place(high), middle_of_bar)));
+    if let Some((low, high)) = bar.min_max.filter(|(low, high)| high > low) {
+        body.push_str(&line(
+            "whisker",
+            (axis.position_px(low), middle_of_bar),
+            (axis.position_px(high), middle_of_bar),
+        ));
     }
     if has_name {
-        body.push_str(&text(from - 4.0, middle + 3.5, Anchor::End, "tiny", &bar.name));
+        body.push_str(&text(from - 4.0, middle + 3.5, TextAnchor::End, "tiny", &bar.name));
     }
-    if !bar.words.is_empty() {
-        let end = bar.behind.unwrap_or(0.0).max(bar.ends.map_or(bar.value, |ends| ends.1));
-        body.push_str(&text(axis.place(end) + 6.0, middle + 4.0, Anchor::Start, "", &bar.words));
+    if !bar.value_label.is_empty() {
+        let end = bar.background_value.unwrap_or(0.0).max(bar.min_max.map_or(bar.value, |ends| ends.1));
+        body.push_str(&text(
+            axis.position_px(end) + 6.0,
+            middle + 4.0,
+            TextAnchor::Start,
+            "",
+            &bar.value_label,
+        ));
     }
     body
 }

@@ -8,19 +8,19 @@ use super::escape::{escape, px};
 pub(crate) struct Canvas {
     pub(crate) width: f64,
     /// Width of a character, roughly, at the size of the labels.
-    pub(crate) character: f64,
+    pub(crate) character_width: f64,
     pub(crate) is_narrow: bool,
 }
 
 /// For pages from 720 px on, and for print. At its smallest it is shown at 0.9 of its size.
-pub(crate) const WIDE: Canvas = Canvas { width: 680.0, character: 7.0, is_narrow: false };
+pub(crate) const WIDE: Canvas = Canvas { width: 680.0, character_width: 7.0, is_narrow: false };
 
 /// For narrower pages: as wide as a page of 360 px less its margins.
-pub(crate) const NARROW: Canvas = Canvas { width: 336.0, character: 6.4, is_narrow: true };
+pub(crate) const NARROW: Canvas = Canvas { width: 336.0, character_width: 6.4, is_narrow: true };
 
 impl Canvas {
     /// One of two values.
-    pub(crate) fn pick<T>(&self, wide: T, narrow: T) -> T {
+    pub(crate) fn wide_or_narrow<T>(&self, wide: T, narrow: T) -> T {
         if self.is_narrow { narrow } else { wide }
     }
 }
@@ -62,7 +62,7 @@ impl Figure {
         let svg = |canvas: &Canvas, drawing: &Drawing| {
             format!(
                 "<svg class=\"{}\" viewBox=\"0 0 {} {}\" role=\"img\" aria-label=\"{title}\">\n{}</svg>\n",
-                canvas.pick("wide", "narrow"),
+                canvas.wide_or_narrow("wide", "narrow"),
                 px(canvas.width),
                 px(drawing.height),
                 drawing.body
@@ -83,21 +83,21 @@ impl Figure {
 
 /// Where the letters of a text stand.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Anchor {
+pub(crate) enum TextAnchor {
     Start,
     Middle,
     End,
 }
 
 /// A piece of text at a place.
-pub(crate) fn text(x: f64, y: f64, anchor: Anchor, class: &str, words: &str) -> String {
+pub(crate) fn text(x: f64, y: f64, anchor: TextAnchor, class: &str, content: &str) -> String {
     let anchor = match anchor {
-        Anchor::Start => "",
-        Anchor::Middle => " text-anchor=\"middle\"",
-        Anchor::End => " text-anchor=\"end\"",
+        TextAnchor::Start => "",
+        TextAnchor::Middle => " text-anchor=\"middle\"",
+        TextAnchor::End => " text-anchor=\"end\"",
     };
     let class = if class.is_empty() { String::new() } else { format!(" class=\"{class}\"") };
-    format!("<text x=\"{}\" y=\"{}\"{anchor}{class}>{}</text>\n", px(x), px(y), escape(words))
+    format!("<text x=\"{}\" y=\"{}\"{anchor}{class}>{}</text>\n", px(x), px(y), escape(content))
 }
 
 /// A straight line.
@@ -116,7 +116,7 @@ pub(crate) fn rectangle(class: &str, x: f64, y: f64, width: f64, height: f64) ->
 }
 
 /// A rectangle as a piece of a path; many of them are much shorter than as many elements.
-pub(crate) fn cell(x: f64, y: f64, width: f64, height: f64) -> String {
+pub(crate) fn rectangle_path(x: f64, y: f64, width: f64, height: f64) -> String {
     if width <= 0.0 || height <= 0.0 {
         return String::new();
     }
@@ -127,20 +127,20 @@ pub(crate) fn cell(x: f64, y: f64, width: f64, height: f64) -> String {
 pub(crate) fn axis_below(
     axis: &Axis,
     ticks: usize,
-    write: fn(f64) -> String,
+    format_tick: fn(f64) -> String,
     top: f64,
     bottom: f64,
     name: &str,
 ) -> String {
     let mut body = String::new();
     for tick in axis.ticks(ticks) {
-        let x = axis.place(tick);
+        let x = axis.position_px(tick);
         body.push_str(&line("grid", (x, top), (x, bottom)));
-        body.push_str(&text(x, bottom + 17.0, Anchor::Middle, "", &write(tick)));
+        body.push_str(&text(x, bottom + 17.0, TextAnchor::Middle, "", &format_tick(tick)));
     }
-    let (from, to) = (axis.place(axis.low()), axis.place(axis.high()));
+    let (from, to) = (axis.position_px(axis.low()), axis.position_px(axis.high()));
     body.push_str(&line("axis", (from, bottom), (to, bottom)));
-    body.push_str(&text((from + to) / 2.0, bottom + 37.0, Anchor::Middle, "name", name));
+    body.push_str(&text((from + to) / 2.0, bottom + 37.0, TextAnchor::Middle, "name", name));
     body
 }
 
@@ -148,19 +148,19 @@ pub(crate) fn axis_below(
 pub(crate) fn axis_left(
     axis: &Axis,
     ticks: usize,
-    write: fn(f64) -> String,
+    format_tick: fn(f64) -> String,
     left: f64,
     right: f64,
     name: &str,
 ) -> String {
     let mut body = String::new();
     for tick in axis.ticks(ticks) {
-        let y = axis.place(tick);
+        let y = axis.position_px(tick);
         body.push_str(&line("grid", (left, y), (right, y)));
-        body.push_str(&text(left - 6.0, y + 4.0, Anchor::End, "", &write(tick)));
+        body.push_str(&text(left - 6.0, y + 4.0, TextAnchor::End, "", &format_tick(tick)));
     }
-    let (from, to) = (axis.place(axis.low()), axis.place(axis.high()));
+    let (from, to) = (axis.position_px(axis.low()), axis.position_px(axis.high()));
     body.push_str(&line("axis", (left, from), (left, to)));
-    body.push_str(&text(2.0, from.min(to) - 10.0, Anchor::Start, "name", name));
+    body.push_str(&text(2.0, from.min(to) - 10.0, TextAnchor::Start, "name", name));
     body
 }

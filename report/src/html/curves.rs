@@ -1,25 +1,25 @@
 //! Draws test accuracy against what was spent to reach it.
 
 use super::axis::{Axis, Scale};
-use super::canvas::{Anchor, Canvas, Drawing, Figure, axis_below, axis_left, line, text};
+use super::canvas::{Canvas, Drawing, Figure, TextAnchor, axis_below, axis_left, line, text};
 use super::escape::px;
-use super::key::{colour, dash, entry, line_entry, marker};
-use crate::data::{Comparison, Cost, Measure, Outcome, Point};
-use crate::format::{byte_tick, count_tick, level, percent, short};
-use crate::series::{Series, missing};
+use super::legend::{dash, line_entry, marker, series_color, swatch_entry};
+use crate::data::{Comparison, Cost, LearningCurvePoint, Outcome, QualityMetric};
+use crate::format::{byte_tick, compact_number, compact_percent, count_tick, percent};
+use crate::series::{Series, missing_rows_note};
 use crate::statistics::mean_curve;
-use crate::table::folded;
+use crate::table::wrap_text;
 
 /// What accuracy is drawn against.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Spent {
+pub(crate) enum CostAxis {
     Time,
     WireBytes,
     GradientEvaluations,
 }
 
-impl Spent {
-    fn words(self) -> (&'static str, &'static str, &'static str) {
+impl CostAxis {
+    fn labels(self) -> (&'static str, &'static str, &'static str) {
         match self {
             Self::Time => (
                 "time",
@@ -39,7 +39,7 @@ impl Spent {
         }
     }
 
-    fn of(self, point: &Point) -> f64 {
+    fn value_at(self, point: &LearningCurvePoint) -> f64 {
         match self {
             Self::Time => point.seconds,
             Self::WireBytes => Cost::from(point).wire_bytes(),
@@ -51,9 +51,9 @@ impl Spent {
         if self == Self::WireBytes { Scale::Log } else { Scale::Linear }
     }
 
-    fn tick(self) -> fn(f64) -> String {
+    fn tick_formatter(self) -> fn(f64) -> String {
         match self {
-            Self::Time => short,
+            Self::Time => compact_number,
             Self::WireBytes => byte_tick,
             Self::GradientEvaluations => count_tick,
         }
@@ -63,34 +63,43 @@ impl Spent {
 /// A run's points `(spent, accuracy in percent)` in order.
 type Curve = Vec<(f64, f64)>;
 
-struct Lines<'a> {
-    one: &'a Series<'a>,
+struct SeriesCurves<'a> {
+    series: &'a Series<'a>,
     /// Every run, and whether it completed.
     runs: Vec<(Curve, bool)>,
     mean: Curve,
 }
 
 /// The figure, if there is anything to draw.
-pub(crate) fn accuracy(comparison: &Comparison, all: &[Series], spent: Spent) -> Option<Figure> {
-    let measure = Measure::of(comparison);
-    let lines: Vec<Lines> = all.iter().map(|one| lines(one, spent, measure)).collect();
+pub(crate) fn learning_curve_figure(
+    comparison: &Comparison,
+    all: &[Series],
+    cost_axis: CostAxis,
+) -> Option<Figure> {
+    let metric = QualityMetric::for_comparison(comparison);
+    let lines: Vec<SeriesCurves> = all.iter().map(|one| series_curves(one, cost_axis, metric)).collect();
     if lines.iter().all(|lines| lines.runs.iter().all(|(curve, _)| curve.is_empty())) {
         return None;
     }
-    let (against, name, reading) = spent.words();
-    let title = format!("{} vs. {against}", if measure == Measure::Loss { "Loss" } else { "Accuracy" });
+    let (against, name, reading) = cost_axis.labels();
+    let title = format!("{} vs. {against}", if metric == QualityMetric::Loss { "Loss" } else { "Accuracy" });
     let mut legend: String = all.iter().map(line_entry).collect();
     if let Some(target) = comparison.target {
         let swatch = "<path class=\"target\" d=\"M1 7H39\"/>";
-        legend.push_str(&entry(swatch, 40, &format!("T: target {}", level(target)), "small-only"));
+        legend.push_str(&swatch_entry(
+            swatch,
+            40,
+            &format!("T: target {}", compact_percent(target)),
+            "small-only",
+        ));
     }
     for (letter, baseline) in letters().zip(&comparison.baselines) {
         let words = format!("{letter}: {}, {}", baseline.name, percent(baseline.accuracy));
-        legend.push_str(&entry("<path class=\"baseline\" d=\"M1 7H39\"/>", 40, &words, "small-only"));
+        legend.push_str(&swatch_entry("<path class=\"baseline\" d=\"M1 7H39\"/>", 40, &words, "small-only"));
     }
-    let ends = match measure {
-        Measure::Accuracy => (lowest(comparison, &lines), None),
-        Measure::Loss => lowest_of_losses(&lines),
+    let ends = match metric {
+        QualityMetric::Accuracy => (accuracy_axis_min(comparison, &lines), None),
+        QualityMetric::Loss => loss_axis_range(&lines),
     };
     let mut caption = String::from(
         "Thin lines are individual runs. Thick lines are the mean of the completed runs, in which a run that has \
@@ -100,54 +109,54 @@ pub(crate) fn accuracy(comparison: &Comparison, all: &[Series], spent: Spent) ->
         caption.push_str("A cross marks the end of a run that did not complete. ");
     }
     caption.push_str(reading);
-    caption.push_str(if measure == Measure::Loss {
+    caption.push_str(if metric == QualityMetric::Loss {
         " The vertical axis does not start at zero, and early evaluations may lie above its range."
     } else if ends.0 > 1.0 {
         " The vertical axis does not start at zero, and early evaluations may lie below its range."
     } else {
         ""
     });
-    let is_empty = |lines: &&Lines| lines.runs.iter().all(|(curve, _)| curve.is_empty());
-    let why = if spent == Spent::WireBytes {
+    let is_empty = |lines: &&SeriesCurves| lines.runs.iter().all(|(curve, _)| curve.is_empty());
+    let reason = if cost_axis == CostAxis::WireBytes {
         "no evaluation has recorded traffic"
     } else {
         "there are no evaluations"
     };
-    caption.push_str(&missing(why, lines.iter().filter(is_empty).map(|lines| lines.one)));
-    let draw = |canvas: &Canvas| drawing(canvas, comparison, &lines, spent, name, ends);
+    caption.push_str(&missing_rows_note(reason, lines.iter().filter(is_empty).map(|lines| lines.series)));
+    let draw = |canvas: &Canvas| draw_curves(canvas, comparison, &lines, cost_axis, name, ends);
     Some(Figure::new(&title, legend, caption, draw))
 }
 
-fn lines<'a>(one: &'a Series<'a>, spent: Spent, measure: Measure) -> Lines<'a> {
-    let worth = |point: &Point| match measure {
-        Measure::Accuracy => point.accuracy * 100.0,
-        Measure::Loss => point.loss,
+fn series_curves<'a>(series: &'a Series<'a>, cost_axis: CostAxis, metric: QualityMetric) -> SeriesCurves<'a> {
+    let metric_value = |point: &LearningCurvePoint| match metric {
+        QualityMetric::Accuracy => point.accuracy * 100.0,
+        QualityMetric::Loss => point.loss,
     };
-    let curve = |points: &[Point]| {
-        let places = points.iter().map(|point| (spent.of(point), worth(point)));
-        let mut places: Curve = places.filter(|(x, y)| x.is_finite() && y.is_finite()).collect();
-        places.retain(|(x, _)| spent.scale() == Scale::Linear || *x > 0.0);
-        places.sort_by(|a, b| a.0.total_cmp(&b.0));
+    let curve = |points: &[LearningCurvePoint]| {
+        let coordinates = points.iter().map(|point| (cost_axis.value_at(point), metric_value(point)));
+        let mut coordinates: Curve = coordinates.filter(|(x, y)| x.is_finite() && y.is_finite()).collect();
+        coordinates.retain(|(x, _)| cost_axis.scale() == Scale::Linear || *x > 0.0);
+        coordinates.sort_by(|a, b| a.0.total_cmp(&b.0));
         // Of several evaluations for the same price the last one stands.
-        places.dedup_by(|later, kept| {
+        coordinates.dedup_by(|later, kept| {
             let is_same = later.0 == kept.0;
             if is_same {
                 kept.1 = later.1;
             }
             is_same
         });
-        places
+        coordinates
     };
     let runs: Vec<(Curve, bool)> =
-        one.runs().iter().map(|run| (curve(&run.curve), run.outcome == Outcome::Completed)).collect();
+        series.runs().iter().map(|run| (curve(&run.curve), run.outcome == Outcome::Completed)).collect();
     let whole = runs.iter().filter(|(curve, completed)| *completed && !curve.is_empty());
     let mean = mean_curve(&whole.map(|(curve, _)| curve.clone()).collect::<Vec<_>>());
-    Lines { one, runs, mean }
+    SeriesCurves { series, runs, mean }
 }
 
 /// The lower end of the vertical axis: what happens near the top is what modes differ in, so that the first
 /// fifth of the evaluations may lie below it. Every mode's best and every near baseline lie above.
-fn lowest(comparison: &Comparison, lines: &[Lines]) -> f64 {
+fn accuracy_axis_min(comparison: &Comparison, lines: &[SeriesCurves]) -> f64 {
     let mut values: Vec<f64> = lines
         .iter()
         .flat_map(|lines| &lines.runs)
@@ -168,7 +177,7 @@ fn lowest(comparison: &Comparison, lines: &[Lines]) -> f64 {
 }
 
 /// The ends of the vertical axis for losses: the highest fifth of the evaluations lies above it.
-fn lowest_of_losses(lines: &[Lines]) -> (f64, Option<f64>) {
+fn loss_axis_range(lines: &[SeriesCurves]) -> (f64, Option<f64>) {
     let runs = lines.iter().flat_map(|lines| &lines.runs);
     let mut values: Vec<f64> = runs.flat_map(|(curve, _)| curve.iter().map(|at| at.1)).collect();
     values.sort_by(f64::total_cmp);
@@ -176,18 +185,19 @@ fn lowest_of_losses(lines: &[Lines]) -> (f64, Option<f64>) {
     (low, values.get(values.len() * 4 / 5).copied().filter(|high| *high > low))
 }
 
-fn drawing(
+fn draw_curves(
     canvas: &Canvas,
     comparison: &Comparison,
-    lines: &[Lines],
-    spent: Spent,
+    lines: &[SeriesCurves],
+    cost_axis: CostAxis,
     name: &str,
     (low, high): (f64, Option<f64>),
 ) -> Drawing {
     let has_labels = comparison.target.is_some() || !comparison.baselines.is_empty();
-    let (left, top) = (canvas.pick(46.0, 38.0), 32.0);
-    let right = canvas.width - if has_labels { canvas.pick(150.0, 24.0) } else { canvas.pick(26.0, 24.0) };
-    let bottom = top + canvas.pick(310.0, 240.0);
+    let (left, top) = (canvas.wide_or_narrow(46.0, 38.0), 32.0);
+    let right = canvas.width
+        - if has_labels { canvas.wide_or_narrow(150.0, 24.0) } else { canvas.wide_or_narrow(26.0, 24.0) };
+    let bottom = top + canvas.wide_or_narrow(310.0, 240.0);
     let all: Vec<(f64, f64)> =
         lines.iter().flat_map(|lines| &lines.runs).flat_map(|(curve, _)| curve.iter().copied()).collect();
     let ends = |values: &mut dyn Iterator<Item = f64>| {
@@ -195,7 +205,7 @@ fn drawing(
             .fold((f64::INFINITY, f64::NEG_INFINITY), |(low, high), value| (low.min(value), high.max(value)))
     };
     let (x_low, x_high) = ends(&mut all.iter().map(|at| at.0));
-    let x_low = match spent.scale() {
+    let x_low = match cost_axis.scale() {
         Scale::Linear => x_low.min(0.0),
         // What lies below the vertical axis must not take the room; a log scale has no natural beginning.
         Scale::Log => ends(
@@ -208,16 +218,23 @@ fn drawing(
         .max(x_low),
     };
     let extra = comparison.baselines.iter().map(|baseline| baseline.accuracy).chain(comparison.target);
-    let (_, y_high) = ends(&mut all.iter().map(|at| at.1).chain(extra.map(|share| share * 100.0)));
-    let x = Axis::new(spent.scale(), x_low, x_high, left, right);
-    let y_name = match Measure::of(comparison) {
-        Measure::Accuracy => format!("{} accuracy (%)", comparison.evaluated_on.word()),
-        Measure::Loss => format!("{} loss", comparison.evaluated_on.word()),
+    let (_, y_high) = ends(&mut all.iter().map(|at| at.1).chain(extra.map(|fraction| fraction * 100.0)));
+    let x = Axis::new(cost_axis.scale(), x_low, x_high, left, right);
+    let y_name = match QualityMetric::for_comparison(comparison) {
+        QualityMetric::Accuracy => format!("{} accuracy (%)", comparison.evaluated_on.label()),
+        QualityMetric::Loss => format!("{} loss", comparison.evaluated_on.label()),
     };
-    let y = Axis::round(low, high.unwrap_or(y_high), canvas.pick(8, 6), bottom, top);
-    let mut body = axis_left(&y, canvas.pick(8, 6), short, left, right, &y_name);
-    body.push_str(&axis_below(&x, canvas.pick(7, 4), spent.tick(), top, bottom, name));
-    let labels = references(canvas, comparison, &y, (left, right), &mut body);
+    let y = Axis::with_round_bounds(low, high.unwrap_or(y_high), canvas.wide_or_narrow(8, 6), bottom, top);
+    let mut body = axis_left(&y, canvas.wide_or_narrow(8, 6), compact_number, left, right, &y_name);
+    body.push_str(&axis_below(
+        &x,
+        canvas.wide_or_narrow(7, 4),
+        cost_axis.tick_formatter(),
+        top,
+        bottom,
+        name,
+    ));
+    let labels = draw_reference_lines(canvas, comparison, &y, (left, right), &mut body);
     // A drawing within the drawing cuts off what lies outside the axes.
     let (width, height) = (right - left, bottom - top);
     body.push_str(&format!(
@@ -227,16 +244,18 @@ fn drawing(
         px(width),
         px(height)
     ));
-    if spent == Spent::GradientEvaluations {
+    if cost_axis == CostAxis::GradientEvaluations {
         body.push_str(&baseline_curves(comparison, &x, &y));
     }
     for one in lines {
-        body.push_str(&format!("<g class=\"{}\">\n", colour(one.one)));
+        body.push_str(&format!("<g class=\"{}\">\n", series_color(one.series)));
         for (curve, completed) in &one.runs {
             body.push_str(&path("run", "", curve, &x, &y));
             if let (false, Some(last)) = (completed, curve.last()) {
-                let (at_x, at_y) =
-                    (x.place(last.0).min(right - 5.0), y.place(last.1).clamp(top + 5.0, bottom - 5.0));
+                let (at_x, at_y) = (
+                    x.position_px(last.0).min(right - 5.0),
+                    y.position_px(last.1).clamp(top + 5.0, bottom - 5.0),
+                );
                 body.push_str(&format!(
                     "<path class=\"cross\" d=\"M{} {}l9 9m0 -9l-9 9\"/>\n",
                     px(at_x - 4.5),
@@ -247,8 +266,8 @@ fn drawing(
         body.push_str("</g>\n");
     }
     for (i, one) in lines.iter().enumerate() {
-        body.push_str(&format!("<g class=\"{}\">\n", colour(one.one)));
-        body.push_str(&path("mean", &dash(one.one), &one.mean, &x, &y));
+        body.push_str(&format!("<g class=\"{}\">\n", series_color(one.series)));
+        body.push_str(&path("mean", &dash(one.series), &one.mean, &x, &y));
         body.push_str(&markers(one, i, &x, &y, (left, width)));
         body.push_str("</g>\n");
     }
@@ -263,8 +282,8 @@ fn path(class: &str, attributes: &str, curve: &[(f64, f64)], x: &Axis, y: &Axis)
         let dot = |at: &(f64, f64)| {
             format!(
                 "<circle class=\"fill\" cx=\"{}\" cy=\"{}\" r=\"2.5\"/>\n",
-                px(x.place(at.0)),
-                px(y.place(at.1))
+                px(x.position_px(at.0)),
+                px(y.position_px(at.1))
             )
         };
         return curve.iter().map(dot).collect();
@@ -272,7 +291,7 @@ fn path(class: &str, attributes: &str, curve: &[(f64, f64)], x: &Axis, y: &Axis)
     let mut data = String::new();
     let mut last = (f64::NEG_INFINITY, f64::NEG_INFINITY);
     for (i, at) in curve.iter().enumerate() {
-        let place = (x.place(at.0), y.place(at.1));
+        let place = (x.position_px(at.0), y.position_px(at.1));
         // What is less than a pixel away cannot be seen, and would only make the page large.
         if i + 1 < curve.len() && (place.0 - last.0).abs() < 1.0 && (place.1 - last.1).abs() < 1.0 {
             continue;
@@ -284,16 +303,16 @@ fn path(class: &str, attributes: &str, curve: &[(f64, f64)], x: &Axis, y: &Axis)
 }
 
 /// Three markers along the mean, at other places for each row, so that they do not hide one another.
-fn markers(one: &Lines, row: usize, x: &Axis, y: &Axis, (left, width): (f64, f64)) -> String {
+fn markers(one: &SeriesCurves, row: usize, x: &Axis, y: &Axis, (left, width): (f64, f64)) -> String {
     let mut text = String::new();
     let mut last = None;
     for third in 0..3 {
         let wanted = left + width * (0.10 + 0.3 * third as f64 + 0.022 * (row % 12) as f64);
-        let distance = |at: &&(f64, f64)| (x.place(at.0) - wanted).abs();
+        let distance = |at: &&(f64, f64)| (x.position_px(at.0) - wanted).abs();
         let nearest = one.mean.iter().min_by(|a, b| distance(a).total_cmp(&distance(b)));
         let Some(nearest) = nearest else { break };
         if last != Some(*nearest) {
-            text.push_str(&marker(one.one, x.place(nearest.0), y.place(nearest.1), 4.0));
+            text.push_str(&marker(one.series, x.position_px(nearest.0), y.position_px(nearest.1), 4.0));
             last = Some(*nearest);
         }
     }
@@ -303,8 +322,9 @@ fn markers(one: &Lines, row: usize, x: &Axis, y: &Axis, (left, width): (f64, f64
 fn baseline_curves(comparison: &Comparison, x: &Axis, y: &Axis) -> String {
     let mut text = String::new();
     for baseline in &comparison.baselines {
-        let places = baseline.curve.iter().map(|(spent, share)| (*spent as f64, share * 100.0));
-        let curve: Curve = places.filter(|at| at.1.is_finite()).collect();
+        let coordinates =
+            baseline.curve.iter().map(|(examples, fraction)| (*examples as f64, fraction * 100.0));
+        let curve: Curve = coordinates.filter(|at| at.1.is_finite()).collect();
         if curve.len() > 1 {
             text.push_str(&path("baseline", "", &curve, x, y));
         }
@@ -313,7 +333,7 @@ fn baseline_curves(comparison: &Comparison, x: &Axis, y: &Axis) -> String {
 }
 
 /// Draws the target and the baselines into `body` and gives their labels, which stand right of the axes.
-fn references(
+fn draw_reference_lines(
     canvas: &Canvas,
     comparison: &Comparison,
     y: &Axis,
@@ -321,56 +341,56 @@ fn references(
     body: &mut String,
 ) -> String {
     let mut labels: Vec<(f64, f64, &str, Vec<String>)> = Vec::new();
-    let mut add = |share: f64, letter: String, name: String, class: &'static str| {
-        let value = share * 100.0;
+    let mut add = |fraction: f64, letter: String, name: String, class: &'static str| {
+        let value = fraction * 100.0;
         if !value.is_finite() {
             return;
         }
         let is_below = value < y.low();
-        let at = y.place(value.clamp(y.low(), y.high()));
+        let at = y.position_px(value.clamp(y.low(), y.high()));
         if !is_below {
             body.push_str(&line(class, (left, at), (right, at)));
         }
         let arrow = if is_below { "▾ " } else { "" };
         let words = match canvas.is_narrow {
             true => vec![format!("{}{letter}", arrow.trim_end())],
-            false => folded(&format!("{arrow}{name}"), 19),
+            false => wrap_text(&format!("{arrow}{name}"), 19),
         };
         labels.push((at, at, class, words));
     };
     if let Some(target) = comparison.target {
-        add(target, "T".to_owned(), format!("target {}", level(target)), "target");
+        add(target, "T".to_owned(), format!("target {}", compact_percent(target)), "target");
     }
     for (letter, baseline) in letters().zip(&comparison.baselines) {
         let name = format!("{} {}", baseline.name, percent(baseline.accuracy));
         add(baseline.accuracy, letter.to_string(), name, "baseline");
     }
     labels.sort_by(|a, b| a.0.total_cmp(&b.0));
-    spread(&mut labels, y);
-    let mut text_of_all = String::new();
+    separate_labels(&mut labels, y);
+    let mut svg = String::new();
     for (value_at, middle, class, words) in labels {
-        let begin = middle - (words.len() as f64 - 1.0) * LINE / 2.0;
-        text_of_all.push_str(&line("leader", (right, value_at), (right + canvas.pick(9.0, 5.0), middle)));
+        let begin = middle - (words.len() as f64 - 1.0) * LINE_HEIGHT_PX / 2.0;
+        svg.push_str(&line("leader", (right, value_at), (right + canvas.wide_or_narrow(9.0, 5.0), middle)));
         for (i, words) in words.iter().enumerate() {
             let class = if class == "target" { "" } else { "soft" };
-            let at = (right + canvas.pick(12.0, 7.0), begin + i as f64 * LINE + 4.0);
-            text_of_all.push_str(&text(at.0, at.1, Anchor::Start, class, words));
+            let at = (right + canvas.wide_or_narrow(12.0, 7.0), begin + i as f64 * LINE_HEIGHT_PX + 4.0);
+            svg.push_str(&text(at.0, at.1, TextAnchor::Start, class, words));
         }
     }
-    text_of_all
+    svg
 }
 
-const LINE: f64 = 15.0;
+const LINE_HEIGHT_PX: f64 = 15.0;
 
 /// Moves labels, which are in order from the top, so far that none covers another.
-fn spread(labels: &mut [(f64, f64, &str, Vec<String>)], y: &Axis) {
-    let height = |label: &(f64, f64, &str, Vec<String>)| label.3.len() as f64 * LINE;
+fn separate_labels(labels: &mut [(f64, f64, &str, Vec<String>)], y: &Axis) {
+    let height = |label: &(f64, f64, &str, Vec<String>)| label.3.len() as f64 * LINE_HEIGHT_PX;
     let mut free = f64::NEG_INFINITY;
     for label in labels.iter_mut() {
         label.1 = label.1.max(free + height(label) / 2.0);
         free = label.1 + height(label) / 2.0 + 2.0;
     }
-    let mut free = y.place(y.low()) + 8.0;
+    let mut free = y.position_px(y.low()) + 8.0;
     for label in labels.iter_mut().rev() {
         label.1 = label.1.min(free - height(label) / 2.0);
         free = label.1 - height(label) / 2.0 - 2.0;

@@ -30,11 +30,11 @@ pub(crate) fn px(value: f64) -> String {
 }
 
 /// Text with an ellipsis where it has more than `most` characters.
-pub(crate) fn cut(text: &str, most: usize) -> String {
-    if text.chars().count() <= most {
+pub(crate) fn ellipsize(text: &str, characters_max: usize) -> String {
+    if text.chars().count() <= characters_max {
         return text.to_owned();
     }
-    text.chars().take(most.saturating_sub(1)).chain(['…']).collect()
+    text.chars().take(characters_max.saturating_sub(1)).chain(['…']).collect()
 }
 
 #[cfg(test)]
@@ -42,10 +42,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn text_cannot_leave_its_place() {
+    fn text_is_escaped_and_truncated() {
         assert_eq!(escape("<b a=\"1\" c='2'>&\u{0}"), "&lt;b a=&quot;1&quot; c=&#39;2&#39;&gt;&amp;\u{fffd}");
-        assert_eq!(cut("abcdef", 4), "abc…");
-        assert_eq!(cut("abcd", 4), "abcd");
+        assert_eq!(ellipsize("abcdef", 4), "abc…");
+        assert_eq!(ellipsize("abcd", 4), "abcd");
     }
 
     #[test]

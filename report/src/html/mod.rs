@@ -6,35 +6,36 @@ pub(crate) mod canvas;
 mod clients;
 mod curves;
 mod escape;
-pub(crate) mod heat;
-pub(crate) mod key;
+pub(crate) mod heatmap;
+pub(crate) mod legend;
 mod sweeps;
 
 use crate::conclusion::conclusion;
 use crate::data::Comparison;
+use crate::narrative::{findings, setup_facts};
 use crate::series::{Series, series};
-use crate::sweep::parts;
+use crate::sweep::split_by_sweep_value;
 use crate::table::{Align, Table};
 use crate::tables::tables;
-use crate::words::{facts, findings};
 use canvas::Figure;
-use curves::Spent;
-pub(crate) use escape::{cut, escape, px};
+use curves::CostAxis;
+pub(crate) use escape::{ellipsize, escape, px};
 
 /// The rank from which columns are left out in print, where a table cannot scroll.
-const LEFT_OUT_ON_PAPER: u8 = 4;
+const PRINT_DROP_PRIORITY_MIN: u8 = 4;
 
 pub(crate) const STYLE: &str = include_str!("style.css");
 
 /// The colours of the twelve names and the twelve shades of the map: rules too regular to write by hand.
-pub(crate) fn regular_rules() -> String {
-    let colours = (0..12).map(|i| format!(".c{i} {{ --c: var(--c{i}); }}\n"));
-    let shades = (0..=12).map(|i| format!(".h{i} {{ fill: var(--heat); fill-opacity: {:.2}; }}\n", shade(i)));
-    colours.chain(shades).collect()
+pub(crate) fn generated_css() -> String {
+    let colors = (0..12).map(|i| format!(".c{i} {{ --c: var(--c{i}); }}\n"));
+    let shades =
+        (0..=12).map(|i| format!(".h{i} {{ fill: var(--heat); fill-opacity: {:.2}; }}\n", shade_opacity(i)));
+    colors.chain(shades).collect()
 }
 
 /// Few examples must still be seen, so that the first shade is not a twelfth.
-fn shade(step: u32) -> f64 {
+fn shade_opacity(step: u32) -> f64 {
     if step == 0 { 0.0 } else { 0.1 + 0.9 * f64::from(step) / 12.0 }
 }
 
@@ -46,7 +47,7 @@ pub fn html(comparison: &Comparison) -> String {
          content=\"width=device-width, initial-scale=1\">\n<title>{0}</title>\n<style>\n{STYLE}{1}</style>\n\
          </head>\n<body>\n<h1>{0}</h1>\n",
         escape(&comparison.title),
-        regular_rules()
+        generated_css()
     );
     let figures = figures(comparison, &all);
     page.push_str(&summary(comparison, figures.first()));
@@ -63,7 +64,7 @@ pub fn html(comparison: &Comparison) -> String {
         page.push_str("</div>\n");
     }
     page.push_str("<h2>Setup</h2>\n<dl>\n");
-    for (name, value) in facts(comparison) {
+    for (name, value) in setup_facts(comparison) {
         page.push_str(&format!("<dt>{}</dt><dd>{}</dd>\n", escape(name), escape(&value)));
     }
     page.push_str(&format!("</dl>\n<pre>{}</pre>\n", escape(&comparison.command)));
@@ -77,8 +78,9 @@ pub fn html(comparison: &Comparison) -> String {
 
 /// The first screen: the conclusion, the main figure and the warnings.
 fn summary(comparison: &Comparison, figure: Option<&Figure>) -> String {
-    let warning =
-        |text: &String| format!("<p class=\"alert\" role=\"note\"><b>Warning:</b> {}</p>\n", with_code(text));
+    let warning = |text: &String| {
+        format!("<p class=\"alert\" role=\"note\"><b>Warning:</b> {}</p>\n", escape_with_code_spans(text))
+    };
     format!(
         "<section class=\"summary\">\n{}{}<div class=\"alerts\">\n{}</div>\n</section>\n",
         list(&conclusion(comparison)),
@@ -88,7 +90,7 @@ fn summary(comparison: &Comparison, figure: Option<&Figure>) -> String {
 }
 
 /// Escapes a message, and marks what it has between backticks as code.
-fn with_code(message: &str) -> String {
+fn escape_with_code_spans(message: &str) -> String {
     let count = message.matches('`').count();
     let mark = |(index, part): (usize, &str)| match index % 2 == 1 && index < count {
         true => format!("<code>{}</code>", escape(part)),
@@ -105,34 +107,34 @@ fn list(sentences: &[String]) -> String {
 /// All figures, with the main one first.
 fn figures(comparison: &Comparison, all: &[Series]) -> Vec<Figure> {
     if let Some(sweep) = &comparison.sweep {
-        let curves = parts(comparison).into_iter().filter_map(|(value, part)| {
-            let figure = curves::accuracy(&part, &series(&part), Spent::Time)?;
+        let curves = split_by_sweep_value(comparison).into_iter().filter_map(|(value, part)| {
+            let figure = curves::learning_curve_figure(&part, &series(&part), CostAxis::Time)?;
             Some(Figure { title: format!("{} at {}={}", figure.title, sweep.flag, value?), ..figure })
         });
         return sweeps::figures(comparison, sweep, all).into_iter().chain(curves).collect();
     }
-    let curve = |spent| curves::accuracy(comparison, all, spent);
+    let curve = |cost_axis| curves::learning_curve_figure(comparison, all, cost_axis);
     let figures = [
-        curve(Spent::Time),
-        curve(Spent::WireBytes),
-        curve(Spent::GradientEvaluations),
-        bars::idle(all),
-        bars::staleness(all),
-        clients::accuracies(all),
-        clients::contributions(all),
-        heat::partition(&comparison.class_counts, &comparison.partition),
+        curve(CostAxis::Time),
+        curve(CostAxis::WireBytes),
+        curve(CostAxis::GradientEvaluations),
+        bars::idle_figure(all),
+        bars::staleness_figure(all),
+        clients::accuracy_figure(all),
+        clients::contributions_figure(all),
+        heatmap::partition_figure(&comparison.class_counts, &comparison.partition),
     ];
     figures.into_iter().flatten().collect()
 }
 
 fn table_html(table: &Table, number: usize, all: &[Series]) -> String {
-    let is_left_out = |column: usize| table.columns[column].rank >= LEFT_OUT_ON_PAPER;
+    let is_omitted = |column: usize| table.columns[column].drop_priority >= PRINT_DROP_PRIORITY_MIN;
     let classes = |column: usize, is_head: bool| {
-        let is_wordy = !is_head && column > 0 && is_wordy(table, column);
+        let is_wordy = !is_head && column > 0 && has_long_text(table, column);
         let all = [
             ("right", table.columns[column].align == Align::Right),
             ("words", table.columns[column].align == Align::Left && is_wordy),
-            ("screen-only", is_left_out(column)),
+            ("screen-only", is_omitted(column)),
         ];
         let names: Vec<&str> =
             all.into_iter().filter(|(_, applies)| *applies).map(|(name, _)| name).collect();
@@ -149,7 +151,7 @@ fn table_html(table: &Table, number: usize, all: &[Series]) -> String {
         heads.collect::<String>()
     );
     for row in &table.rows {
-        let badge = row.series.and_then(|at| all.get(at)).map_or(String::new(), key::badge);
+        let badge = row.series.and_then(|at| all.get(at)).map_or(String::new(), legend::badge);
         html.push_str("<tr>");
         for (i, cell) in row.cells.iter().enumerate() {
             html.push_str(&match i {
@@ -163,19 +165,19 @@ fn table_html(table: &Table, number: usize, all: &[Series]) -> String {
     for note in &table.notes {
         html.push_str(&format!("<p class=\"note\">{}</p>\n", escape(note)));
     }
-    let left_out: Vec<&str> = (0..table.columns.len())
-        .filter(|i| is_left_out(*i))
+    let omitted: Vec<&str> = (0..table.columns.len())
+        .filter(|i| is_omitted(*i))
         .map(|i| table.columns[i].heading.as_str())
         .collect();
-    if !left_out.is_empty() {
-        let words = escape(&left_out.join(", "));
+    if !omitted.is_empty() {
+        let words = escape(&omitted.join(", "));
         html.push_str(&format!("<p class=\"note print-only\">Omitted in print: {words}.</p>\n"));
     }
     html + "</section>\n"
 }
 
 /// Whether a column holds sentences, which may be folded.
-fn is_wordy(table: &Table, column: usize) -> bool {
+fn has_long_text(table: &Table, column: usize) -> bool {
     table.rows.iter().any(|row| row.cells[column].chars().count() > 24)
 }
 

@@ -1,182 +1,203 @@
 //! Draws the results of a sweep over its values, with one line per mode.
 
 use super::axis::{Axis, Scale};
-use super::canvas::{Anchor, Canvas, Drawing, Figure, axis_left, line, text};
-use super::escape::{cut, px};
-use super::key::{colour, dash, entry, marker, named_line_entry};
-use crate::data::{Comparison, Cost, Measure, RunResult, Sweep};
-use crate::format::{byte_tick, count_tick, level, short};
-use crate::series::{Series, missing};
+use super::canvas::{Canvas, Drawing, Figure, TextAnchor, axis_left, line, text};
+use super::escape::{ellipsize, px};
+use super::legend::{dash, marker, named_line_entry, series_color, swatch_entry};
+use crate::data::{Comparison, Cost, QualityMetric, RunResult, Sweep};
+use crate::format::{byte_tick, compact_number, compact_percent, count_tick};
+use crate::series::{Series, missing_rows_note};
 use crate::statistics::mean;
-use crate::sweep::{Line, lines};
+use crate::sweep::{SweepLine, sweep_lines};
 
 /// The values of one row, one per seed; empty if it has no result.
-type Values<'a> = Box<dyn Fn(&Line, &Series) -> Vec<f64> + 'a>;
+type SeedValuesFn<'a> = Box<dyn Fn(&SweepLine, &Series) -> Vec<f64> + 'a>;
 
 /// A quantity on the vertical axis.
-struct Quantity<'a> {
+struct PlottedMetric<'a> {
     title: String,
     axis_name: String,
-    tick: fn(f64) -> String,
+    format_tick: fn(f64) -> String,
     /// Whether the axis starts at zero.
-    from_zero: bool,
+    starts_at_zero: bool,
     /// Whether the quantity is a cost to the target, which may be an upper bound.
-    is_to_target: bool,
+    is_cost_to_target: bool,
     /// What perfect scaling would give at each value.
     ideal: Vec<f64>,
-    values: Values<'a>,
+    values: SeedValuesFn<'a>,
 }
 
-impl<'a> Quantity<'a> {
-    fn new(title: &str, axis_name: &str, values: impl Fn(&Line, &Series) -> Vec<f64> + 'a) -> Self {
+impl<'a> PlottedMetric<'a> {
+    fn new(title: &str, axis_name: &str, values: impl Fn(&SweepLine, &Series) -> Vec<f64> + 'a) -> Self {
         let (title, axis_name, values) = (title.to_owned(), axis_name.to_owned(), Box::new(values));
         Self {
             title,
             axis_name,
-            tick: short,
-            from_zero: true,
-            is_to_target: false,
+            format_tick: compact_number,
+            starts_at_zero: true,
+            is_cost_to_target: false,
             ideal: Vec::new(),
             values,
         }
     }
 
     /// A cost to the target, in the rows whose runs all reached it.
-    fn to_target(title: &str, axis_name: &str, field: fn(&Cost) -> f64) -> Self {
-        let values = move |_: &Line, one: &Series| match one.always_reached() {
-            true => one.reached().into_iter().map(field).collect(),
+    fn cost_to_target(title: &str, axis_name: &str, field: fn(&Cost) -> f64) -> Self {
+        let values = move |_: &SweepLine, row: &Series| match row.always_reached_target() {
+            true => row.costs_at_target().into_iter().map(field).collect(),
             false => Vec::new(),
         };
-        Self { is_to_target: true, ..Self::new(title, axis_name, values) }
+        Self { is_cost_to_target: true, ..Self::new(title, axis_name, values) }
     }
 
-    fn of_completed(title: &str, axis_name: &str, field: impl Fn(&RunResult) -> Option<f64> + 'a) -> Self {
-        Self::new(title, axis_name, move |_, one| one.completed().into_iter().filter_map(&field).collect())
+    fn from_completed_runs(
+        title: &str,
+        axis_name: &str,
+        field: impl Fn(&RunResult) -> Option<f64> + 'a,
+    ) -> Self {
+        Self::new(title, axis_name, move |_, row| {
+            row.completed_runs().into_iter().filter_map(&field).collect()
+        })
     }
 }
 
 /// The figures of a sweep, with the most important one first.
 pub(crate) fn figures(comparison: &Comparison, sweep: &Sweep, all: &[Series]) -> Vec<Figure> {
-    let lines = lines(sweep, all);
-    let target = comparison.target.map(level);
+    let lines = sweep_lines(sweep, all);
+    let target = comparison.target.map(compact_percent);
     let mut quantities = Vec::new();
     quantities.extend(
-        target
-            .as_ref()
-            .map(|target| Quantity::to_target(&format!("Time to {target}"), "seconds", |c| c.seconds)),
+        target.as_ref().map(|target| {
+            PlottedMetric::cost_to_target(&format!("Time to {target}"), "seconds", |c| c.seconds)
+        }),
     );
-    let throughput =
-        Quantity::of_completed("Throughput", "examples per second", |run| Some(run.examples_per_s));
-    let throughput = Quantity { tick: count_tick, ..throughput };
-    if sweep.is_over_workers() {
+    let throughput = PlottedMetric::from_completed_runs("Throughput", "examples per second", |run| {
+        Some(run.examples_per_s)
+    });
+    let throughput = PlottedMetric { format_tick: count_tick, ..throughput };
+    if sweep.varies_workers() {
         quantities.push(throughput);
         quantities.extend(scaling(sweep));
         quantities.push(final_result(comparison));
     } else {
         quantities.extend([final_result(comparison), throughput]);
     }
-    quantities.extend(target.map(|target| Quantity {
-        tick: byte_tick,
-        ..Quantity::to_target(&format!("Traffic to {target}"), "upload and download", Cost::wire_bytes)
+    quantities.extend(target.map(|target| PlottedMetric {
+        format_tick: byte_tick,
+        ..PlottedMetric::cost_to_target(
+            &format!("Traffic to {target}"),
+            "upload and download",
+            Cost::wire_bytes,
+        )
     }));
     quantities.iter().filter_map(|quantity| figure(sweep, &lines, quantity)).collect()
 }
 
-fn final_result(comparison: &Comparison) -> Quantity<'static> {
-    let set = comparison.evaluated_on.word();
-    let quantity = match Measure::of(comparison) {
-        Measure::Accuracy => {
-            Quantity::of_completed("Final accuracy", &format!("{set} accuracy (%)"), |run| {
+fn final_result(comparison: &Comparison) -> PlottedMetric<'static> {
+    let set = comparison.evaluated_on.label();
+    let quantity = match QualityMetric::for_comparison(comparison) {
+        QualityMetric::Accuracy => {
+            PlottedMetric::from_completed_runs("Final accuracy", &format!("{set} accuracy (%)"), |run| {
                 Some(run.at_end.as_ref()?.accuracy * 100.0)
             })
         }
-        Measure::Loss => Quantity::of_completed("Final loss", &format!("{set} loss"), |run| {
-            Some(run.at_end.as_ref()?.loss)
-        }),
+        QualityMetric::Loss => {
+            PlottedMetric::from_completed_runs("Final loss", &format!("{set} loss"), |run| {
+                Some(run.at_end.as_ref()?.loss)
+            })
+        }
     };
-    Quantity { from_zero: false, ..quantity }
+    PlottedMetric { starts_at_zero: false, ..quantity }
 }
 
-fn scaling(sweep: &Sweep) -> [Quantity<'static>; 2] {
+fn scaling(sweep: &Sweep) -> [PlottedMetric<'static>; 2] {
     let workers: Vec<f64> = sweep.values.iter().filter_map(|value| value.parse().ok()).collect();
     let fewest = workers.iter().copied().fold(f64::INFINITY, f64::min);
-    let speedup = Quantity::new("Speedup", "throughput relative to the fewest workers", |line, one| {
-        Vec::from_iter(line.scaling(one).map(|scaling| scaling.speedup))
+    let speedup = PlottedMetric::new("Speedup", "throughput relative to the fewest workers", |line, row| {
+        Vec::from_iter(line.scaling(row).map(|scaling| scaling.speedup))
     });
-    let efficiency = Quantity::new("Efficiency", "speedup per worker (%)", |line, one| {
-        Vec::from_iter(line.scaling(one).map(|scaling| scaling.efficiency * 100.0))
+    let efficiency = PlottedMetric::new("Efficiency", "speedup per worker (%)", |line, row| {
+        Vec::from_iter(line.scaling(row).map(|scaling| scaling.efficiency * 100.0))
     });
     [
-        Quantity { ideal: workers.iter().map(|count| count / fewest).collect(), ..speedup },
-        Quantity { ideal: vec![100.0; workers.len()], ..efficiency },
+        PlottedMetric { ideal: workers.iter().map(|count| count / fewest).collect(), ..speedup },
+        PlottedMetric { ideal: vec![100.0; workers.len()], ..efficiency },
     ]
 }
 
 /// A row's result at one value.
 #[derive(Clone, Copy)]
-struct Mark {
+struct SweepPoint {
     mean: f64,
     low: f64,
     high: f64,
     is_upper_bound: bool,
 }
 
-fn mark(line: &Line, one: &Series, quantity: &Quantity) -> Option<Mark> {
-    let values = (quantity.values)(line, one);
+fn sweep_point(line: &SweepLine, row: &Series, quantity: &PlottedMetric) -> Option<SweepPoint> {
+    let values = (quantity.values)(line, row);
     let mean = mean(&values).filter(|mean| mean.runs == values.len())?.value;
     let (low, high) =
         values.iter().fold((mean, mean), |(low, high), &value| (low.min(value), high.max(value)));
-    Some(Mark { mean, low, high, is_upper_bound: quantity.is_to_target && one.has_upper_bound() })
+    Some(SweepPoint { mean, low, high, is_upper_bound: quantity.is_cost_to_target && row.has_upper_bound() })
 }
 
-fn figure(sweep: &Sweep, lines: &[Line], quantity: &Quantity) -> Option<Figure> {
-    let of_line = |line: &Line| Vec::from_iter(line.rows.iter().map(|one| mark(line, (*one)?, quantity)));
-    let marks: Vec<Vec<Option<Mark>>> = lines.iter().map(of_line).collect();
+fn figure(sweep: &Sweep, lines: &[SweepLine], quantity: &PlottedMetric) -> Option<Figure> {
+    let of_line =
+        |line: &SweepLine| Vec::from_iter(line.rows.iter().map(|row| sweep_point(line, (*row)?, quantity)));
+    let marks: Vec<Vec<Option<SweepPoint>>> = lines.iter().map(of_line).collect();
     marks.iter().flatten().flatten().next()?;
-    let mut legend: String = lines.iter().map(|line| named_line_entry(line.first, &line.name)).collect();
+    let mut legend: String = lines.iter().map(|line| named_line_entry(line.first_row, &line.name)).collect();
     if !quantity.ideal.is_empty() {
-        legend.push_str(&entry("<path class=\"baseline\" d=\"M1 7H39\"/>", 40, "ideal", ""));
+        legend.push_str(&swatch_entry("<path class=\"baseline\" d=\"M1 7H39\"/>", 40, "ideal", ""));
     }
     let rows = lines.iter().zip(&marks).flat_map(|(line, marks)| line.rows.iter().zip(marks));
-    let absent = rows.filter(|(_, mark)| mark.is_none()).filter_map(|(one, _)| *one);
+    let absent = rows.filter(|(_, mark)| mark.is_none()).filter_map(|(row, _)| *row);
     let caption = format!(
         "Markers are means over seeds, and whiskers span the lowest and highest seed. The values of {} are evenly \
          spaced, not to scale.{}",
         sweep.flag,
-        missing("at least one run has no result", absent)
+        missing_rows_note("at least one run has no result", absent)
     );
-    let draw = |canvas: &Canvas| drawing(canvas, sweep, lines, &marks, quantity);
+    let draw = |canvas: &Canvas| draw_sweep(canvas, sweep, lines, &marks, quantity);
     Some(Figure::new(&format!("{} vs. {}", quantity.title, sweep.flag), legend, caption, draw))
 }
 
-fn drawing(
+fn draw_sweep(
     canvas: &Canvas,
     sweep: &Sweep,
-    lines: &[Line],
-    marks: &[Vec<Option<Mark>>],
-    quantity: &Quantity,
+    lines: &[SweepLine],
+    marks: &[Vec<Option<SweepPoint>>],
+    quantity: &PlottedMetric,
 ) -> Drawing {
-    let (left, right, top) = (canvas.pick(62.0, 54.0), canvas.width - 16.0, 32.0);
-    let bottom = top + canvas.pick(290.0, 230.0);
+    let (left, right, top) = (canvas.wide_or_narrow(62.0, 54.0), canvas.width - 16.0, 32.0);
+    let bottom = top + canvas.wide_or_narrow(290.0, 230.0);
     let ends = marks.iter().flatten().flatten().flat_map(|mark| [mark.low, mark.high]);
-    let ends = ends.chain(quantity.ideal.iter().copied()).chain(quantity.from_zero.then_some(0.0));
+    let ends = ends.chain(quantity.ideal.iter().copied()).chain(quantity.starts_at_zero.then_some(0.0));
     let (low, high) =
         ends.fold((f64::INFINITY, f64::NEG_INFINITY), |(low, high), y| (low.min(y), high.max(y)));
-    let y = Axis::round(low, high, canvas.pick(7, 5), bottom, top);
+    let y = Axis::with_round_bounds(low, high, canvas.wide_or_narrow(7, 5), bottom, top);
     let x = Axis::new(Scale::Linear, -0.5, sweep.values.len() as f64 - 0.5, left, right);
-    let mut body = axis_left(&y, canvas.pick(7, 5), quantity.tick, left, right, &quantity.axis_name);
+    let mut body =
+        axis_left(&y, canvas.wide_or_narrow(7, 5), quantity.format_tick, left, right, &quantity.axis_name);
     body.push_str(&line("axis", (left, bottom), (right, bottom)));
     body.push_str(&value_labels(canvas, sweep, &x, bottom));
     body.push_str(&path("baseline", "", quantity.ideal.iter().map(|&ideal| Some(ideal)), &x, &y));
     for (mode, marks) in lines.iter().zip(marks) {
-        body.push_str(&format!("<g class=\"{}\">\n", colour(mode.first)));
-        body.push_str(&path("mean", &dash(mode.first), marks.iter().map(|mark| Some((*mark)?.mean)), &x, &y));
-        for (place, mark) in marks.iter().enumerate().filter_map(|(place, mark)| Some((place, (*mark)?))) {
-            let (at_x, at_y) = (x.place(place as f64), y.place(mark.mean));
-            body.push_str(&line("cross", (at_x, y.place(mark.low)), (at_x, y.place(mark.high))));
-            body.push_str(&marker(mode.first, at_x, at_y, 4.5));
+        body.push_str(&format!("<g class=\"{}\">\n", series_color(mode.first_row)));
+        body.push_str(&path(
+            "mean",
+            &dash(mode.first_row),
+            marks.iter().map(|mark| Some((*mark)?.mean)),
+            &x,
+            &y,
+        ));
+        for (index, mark) in marks.iter().enumerate().filter_map(|(index, mark)| Some((index, (*mark)?))) {
+            let (at_x, at_y) = (x.position_px(index as f64), y.position_px(mark.mean));
+            body.push_str(&line("cross", (at_x, y.position_px(mark.low)), (at_x, y.position_px(mark.high))));
+            body.push_str(&marker(mode.first_row, at_x, at_y, 4.5));
             if mark.is_upper_bound {
-                body.push_str(&text(at_x - 8.0, at_y + 4.0, Anchor::End, "halo", "≤"));
+                body.push_str(&text(at_x - 8.0, at_y + 4.0, TextAnchor::End, "halo", "≤"));
             }
         }
         body.push_str("</g>\n");
@@ -187,16 +208,16 @@ fn drawing(
 /// The values below the axis. If they do not all fit, only every few are shown.
 fn value_labels(canvas: &Canvas, sweep: &Sweep, x: &Axis, bottom: f64) -> String {
     const CHARACTERS_MIN: usize = 6;
-    let room = (x.place(1.0) - x.place(0.0)) / canvas.character;
+    let characters_per_value = (x.position_px(1.0) - x.position_px(0.0)) / canvas.character_width;
     let longest = sweep.values.iter().map(|value| value.chars().count()).max().unwrap_or(1);
-    let stride = ((longest.min(CHARACTERS_MIN) + 1) as f64 / room).ceil().max(1.0);
+    let stride = ((longest.min(CHARACTERS_MIN) + 1) as f64 / characters_per_value).ceil().max(1.0);
     let mut labels = String::new();
-    for (place, value) in sweep.values.iter().enumerate().step_by(stride as usize) {
-        let value = cut(value, (room * stride) as usize);
-        labels.push_str(&text(x.place(place as f64), bottom + 17.0, Anchor::Middle, "", &value));
+    for (index, value) in sweep.values.iter().enumerate().step_by(stride as usize) {
+        let value = ellipsize(value, (characters_per_value * stride) as usize);
+        labels.push_str(&text(x.position_px(index as f64), bottom + 17.0, TextAnchor::Middle, "", &value));
     }
-    let middle = (x.place(x.low()) + x.place(x.high())) / 2.0;
-    labels + &text(middle, bottom + 37.0, Anchor::Middle, "name", &sweep.flag)
+    let middle = (x.position_px(x.low()) + x.position_px(x.high())) / 2.0;
+    labels + &text(middle, bottom + 37.0, TextAnchor::Middle, "name", &sweep.flag)
 }
 
 /// A line through one height per value, with a gap where there is none.
@@ -208,9 +229,13 @@ fn path(
     y: &Axis,
 ) -> String {
     let (mut data, mut command) = (String::new(), 'M');
-    for (place, height) in heights.enumerate() {
+    for (index, height) in heights.enumerate() {
         if let Some(height) = height {
-            data.push_str(&format!("{command}{} {}", px(x.place(place as f64)), px(y.place(height))));
+            data.push_str(&format!(
+                "{command}{} {}",
+                px(x.position_px(index as f64)),
+                px(y.position_px(height))
+            ));
         }
         command = if height.is_some() { 'L' } else { 'M' };
     }

@@ -1,11 +1,11 @@
 //! Tests whole pages: that they can be drawn, read and trusted.
 
 use super::*;
-use crate::data::{Outcome, Point};
+use crate::data::{LearningCurvePoint, Outcome};
 use crate::sample;
 
 /// A page must be well formed, finite and self-contained.
-fn check(page: &str) {
+fn assert_valid_page(page: &str) {
     let drawn = page.split_once("<body>").unwrap().1;
     for attribute in drawn.split('"').skip(1).step_by(2) {
         assert!(!attribute.contains("NaN") && !attribute.contains("inf"), "{attribute}");
@@ -32,7 +32,7 @@ fn one_to_twelve_modes_can_be_drawn() {
     for modes in 0..=12 {
         let comparison = sample::comparison(modes, 3);
         let page = html(&comparison);
-        check(&page);
+        assert_valid_page(&page);
         assert!(comparison.modes.iter().all(|mode| page.contains(&mode.name)));
         let figures = page.matches("<figure>").count();
         assert_eq!(figures, [1, 6, 8][usize::from(modes > 0) + usize::from(modes > 6)], "{modes} modes");
@@ -44,7 +44,7 @@ fn a_sweep_has_figures_over_its_values_and_curves_for_each() {
     let mut comparison = sample::sweep(&[1, 2, 8], 3);
     comparison.modes[1].runs[0].at_target = None;
     let page = html(&comparison);
-    check(&page);
+    assert_valid_page(&page);
     for title in
         ["Time to 97% vs. workers", "Throughput vs.", "Speedup vs.", "Efficiency vs.", "time at workers=8"]
     {
@@ -52,7 +52,7 @@ fn a_sweep_has_figures_over_its_values_and_curves_for_each() {
     }
     assert!(page.contains("no result: async at workers=1."));
     comparison.sweep.as_mut().unwrap().flag = "<script>".into();
-    check(&html(&comparison));
+    assert_valid_page(&html(&comparison));
     assert!(!html(&comparison).contains("Speedup vs."));
 }
 
@@ -77,12 +77,12 @@ fn every_text_is_escaped() {
         baseline.note.clone_from(&evil);
     }
     let page = html(&comparison);
-    check(&page);
+    assert_valid_page(&page);
     assert!(page.contains("&lt;script&gt;alert(&#39;&amp;&quot;&#39;)&lt;/script&gt;"));
 }
 
 #[test]
-fn odd_curves_can_be_drawn() {
+fn degenerate_curves_can_be_drawn() {
     let mut comparison = sample::comparison(6, 2);
     let mut runs = comparison.modes.iter_mut().flat_map(|mode| &mut mode.runs);
     let mut next = || runs.next().unwrap();
@@ -90,14 +90,14 @@ fn odd_curves_can_be_drawn() {
     next().curve.truncate(1);
     next().curve.iter_mut().for_each(|point| point.accuracy = f64::NAN);
     next().curve.iter_mut().for_each(|point| point.seconds = f64::INFINITY);
-    next().curve = vec![Point { accuracy: 0.1, ..Point::default() }; 4];
+    next().curve = vec![LearningCurvePoint { accuracy: 0.1, ..LearningCurvePoint::default() }; 4];
     let diverged = next();
     diverged.outcome = Outcome::Diverged { reason: "loss is NaN".into() };
     (diverged.at_target, diverged.at_end) = (None, None);
     let odd = next();
     (odd.staleness_mean, odd.staleness_p95, odd.best_accuracy) = (f64::NAN, f64::INFINITY, f64::NAN);
     odd.idle_share = vec![f64::NAN, 0.5];
-    check(&html(&comparison));
+    assert_valid_page(&html(&comparison));
 }
 
 #[test]
@@ -107,7 +107,7 @@ fn a_mode_that_cannot_be_drawn_is_named() {
     run.outcome = Outcome::Failed { reason: "no server came up".into() };
     run.curve.clear();
     let page = html(&comparison);
-    check(&page);
+    assert_valid_page(&page);
     assert_eq!(page.matches("Not shown because there are no evaluations: sync:backup=1.").count(), 2);
     assert_eq!(page.matches("no completed run measured it: sync:backup=1.").count(), 2);
 }
@@ -124,7 +124,7 @@ fn a_page_without_any_result_can_be_drawn() {
     comparison.class_counts.clear();
     comparison.target = None;
     let page = html(&comparison);
-    check(&page);
+    assert_valid_page(&page);
     // Each mode is named in the findings and in the table of incomplete runs.
     assert_eq!(page.matches("no server came up").count(), 4);
     assert_eq!(page.matches("<figure>").count(), 0);
@@ -138,6 +138,6 @@ fn many_clients_and_workers_can_be_drawn() {
         run.idle_share = vec![0.25; 64];
     }
     let page = html(&comparison);
-    check(&page);
+    assert_valid_page(&page);
     assert!(page.len() < 8_000_000, "{} bytes", page.len());
 }

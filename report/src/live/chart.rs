@@ -1,57 +1,57 @@
 //! Draws lines on one pair of axes, with marks for what has happened.
 
-use super::data::Mark;
-use super::markup::{Readout, note, plot_area, readable};
+use super::data::EventMarker;
+use super::markup::{TooltipSeries, note, plot_area, with_tooltips};
 use super::view::View;
-use crate::format::{count_tick, short};
+use crate::format::{compact_number, count_tick};
 use crate::html::axis::{Axis, Scale};
 use crate::html::canvas::{Canvas, Drawing, Figure, axis_below, axis_left, line};
-use crate::html::key::nth_dash;
+use crate::html::legend::nth_dash;
 use crate::html::{escape, px};
 
 /// Most points that are drawn of a line, and of all lines together. Of more, neighbours are averaged.
-const LINE_POINTS: usize = 200;
-const CHART_POINTS: usize = 2000;
+const LINE_POINTS_MAX: usize = 200;
+const CHART_POINTS_MAX: usize = 2000;
 
 /// A line of a chart.
-pub(super) struct Line {
+pub(super) struct ChartLine {
     pub(super) name: String,
     /// The class of its colour. Lines of one colour differ by their dashes.
-    pub(super) colour: String,
+    pub(super) color: String,
     pub(super) points: Vec<(f64, f64)>,
 }
 
 /// A chart without its lines.
-pub(super) struct Chart<'a> {
+pub(super) struct LineChart<'a> {
     pub(super) title: &'a str,
     /// The name of the horizontal axis, and how its numbers are written.
-    pub(super) x: (&'a str, fn(f64) -> String),
-    pub(super) y: &'a str,
+    pub(super) x_axis: (&'a str, fn(f64) -> String),
+    pub(super) y_label: &'a str,
     /// Whether the vertical axis has 0, so that small changes look small.
-    pub(super) has_zero: bool,
+    pub(super) includes_zero: bool,
     pub(super) caption: &'a str,
-    pub(super) marks: &'a [Mark],
+    pub(super) marks: &'a [EventMarker],
     pub(super) view: &'a View,
 }
 
-impl Chart<'_> {
+impl LineChart<'_> {
     /// The chart of what is in view; nothing if there are no points at all.
-    pub(super) fn html(&self, mut lines: Vec<Line>) -> String {
+    pub(super) fn html(&self, mut lines: Vec<ChartLine>) -> String {
         lines.retain(|line| !line.points.is_empty());
-        let Some(most) = CHART_POINTS.checked_div(lines.len()) else { return String::new() };
+        let Some(points_max) = CHART_POINTS_MAX.checked_div(lines.len()) else { return String::new() };
         for line in &mut lines {
-            line.points.retain(|(x, y)| self.view.has(*x) && y.is_finite());
-            line.points = averaged(&line.points, most.clamp(2, LINE_POINTS));
+            line.points.retain(|(x, y)| self.view.contains(*x) && y.is_finite());
+            line.points = downsample(&line.points, points_max.clamp(2, LINE_POINTS_MAX));
         }
         if lines.iter().all(|line| line.points.is_empty()) {
             return note(&format!("{}: no data in this range.", self.title));
         }
         let legend = (0..lines.len()).map(|i| legend_entry(&lines, i)).collect();
         let figure = Figure::new(self.title, legend, self.caption.into(), |canvas| self.draw(canvas, &lines));
-        readable(&figure, &lines.iter().map(|line| self.readout(line)).collect::<Vec<_>>())
+        with_tooltips(&figure, &lines.iter().map(|line| self.readout(line)).collect::<Vec<_>>())
     }
 
-    fn draw(&self, canvas: &Canvas, lines: &[Line]) -> Drawing {
+    fn draw(&self, canvas: &Canvas, lines: &[ChartLine]) -> Drawing {
         let ends = |part: fn(&(f64, f64)) -> f64| {
             let values = lines.iter().flat_map(|line| &line.points).map(part);
             values.fold((f64::INFINITY, f64::NEG_INFINITY), |(low, high), v| (low.min(v), high.max(v)))
@@ -61,12 +61,13 @@ impl Chart<'_> {
         let is_flat = y_low >= 0.0 && y_high - y_low <= 1e-4 * y_high;
         let (y_low, y_high) =
             if is_flat { (0.0, if y_high > 0.0 { y_high * 1.2 } else { 1.0 }) } else { (y_low, y_high) };
-        let y_low = if self.has_zero { y_low.min(0.0) } else { y_low };
-        let marks = self.marks.iter().filter_map(|mark| Some((self.view.over.of(mark.position)?, mark)));
-        let marks = marks.filter(|(at, _)| self.view.has(*at));
+        let y_low = if self.includes_zero { y_low.min(0.0) } else { y_low };
+        let marks =
+            self.marks.iter().filter_map(|mark| Some((self.view.x_axis.value_at(mark.position)?, mark)));
+        let marks = marks.filter(|(at, _)| self.view.contains(*at));
         let x_high = marks.clone().fold(x_high, |high, (at, _)| high.max(at));
-        let (left, right) = (canvas.pick(66.0, 58.0), canvas.width - 28.0);
-        let (top, bottom) = (32.0, 32.0 + canvas.pick(190.0, 160.0));
+        let (left, right) = (canvas.wide_or_narrow(66.0, 58.0), canvas.width - 28.0);
+        let (top, bottom) = (32.0, 32.0 + canvas.wide_or_narrow(190.0, 160.0));
         let x = Axis::new(
             Scale::Linear,
             self.view.from.unwrap_or(0.0),
@@ -74,22 +75,23 @@ impl Chart<'_> {
             left,
             right,
         );
-        let y = Axis::round(y_low, y_high, 5, bottom, top);
-        let mut body = axis_left(&y, 5, count_tick, left, right, self.y);
-        body += &axis_below(&x, canvas.pick(7, 4), self.x.1, top, bottom, self.x.0);
+        let y = Axis::with_round_bounds(y_low, y_high, 5, bottom, top);
+        let mut body = axis_left(&y, 5, count_tick, left, right, self.y_label);
+        body += &axis_below(&x, canvas.wide_or_narrow(7, 4), self.x_axis.1, top, bottom, self.x_axis.0);
         body += &plot_area(&x, top, bottom);
         for (i, one) in lines.iter().enumerate().filter(|(_, one)| !one.points.is_empty()) {
-            let places: Vec<_> = one.points.iter().map(|at| (px(x.place(at.0)), px(y.place(at.1)))).collect();
+            let places: Vec<_> =
+                one.points.iter().map(|at| (px(x.position_px(at.0)), px(y.position_px(at.1)))).collect();
             let path = places.iter().map(|(x, y)| format!("{x} {y}")).collect::<Vec<_>>().join("L");
             let (name, stroke, (x, y)) =
                 (escape(&one.name), stroke(lines, i, &path), &places[places.len() - 1]);
-            let end = format!("<circle class=\"fill {}\" cx=\"{x}\" cy=\"{y}\" r=\"3\"/>", one.colour);
+            let end = format!("<circle class=\"fill {}\" cx=\"{x}\" cy=\"{y}\" r=\"3\"/>", one.color);
             body += &format!("<g data-of=\"{name}\">{stroke}{end}</g>");
         }
         // Of marks of one kind that fall on the same spot, as when all workers join, the first stands for all.
-        let mut marks: Vec<_> = marks.map(|(at, mark)| (x.place(at), mark)).collect();
+        let mut marks: Vec<_> = marks.map(|(at, mark)| (x.position_px(at), mark)).collect();
         marks.dedup_by(|next, first| next.1.kind == first.1.kind && (next.0 - first.0).abs() < 8.0);
-        for (at, Mark { kind, what, .. }) in marks {
+        for (at, EventMarker { kind, what, .. }) in marks {
             let (rule, at, what) = (line("mark", (at, top), (at, bottom)), px(at), escape(what));
             // A failure and its recovery are often on one spot.
             let row =
@@ -101,32 +103,32 @@ impl Chart<'_> {
         Drawing { height: bottom + 46.0, body }
     }
 
-    fn readout(&self, line: &Line) -> Readout {
+    fn readout(&self, line: &ChartLine) -> TooltipSeries {
         let text = |(i, &(x, y)): (usize, &(f64, f64))| {
             let from = f64::midpoint(line.points[i.saturating_sub(1)].0, x);
-            (from as f32, format!("{} at {}", short(y), self.x.1(x)))
+            (from as f32, format!("{} at {}", compact_number(y), self.x_axis.1(x)))
         };
-        Readout { name: line.name.clone(), texts: line.points.iter().enumerate().map(text).collect() }
+        TooltipSeries { name: line.name.clone(), texts: line.points.iter().enumerate().map(text).collect() }
     }
 }
 
 /// At most so many points, each the mean of some that follow each other.
-fn averaged(points: &[(f64, f64)], most: usize) -> Vec<(f64, f64)> {
-    let mean = |some: &[(f64, f64)]| {
-        let (x, y) = some.iter().fold((0.0, 0.0), |sum, at| (sum.0 + at.0, sum.1 + at.1));
-        (x / some.len() as f64, y / some.len() as f64)
+fn downsample(points: &[(f64, f64)], points_max: usize) -> Vec<(f64, f64)> {
+    let mean = |chunk: &[(f64, f64)]| {
+        let (x, y) = chunk.iter().fold((0.0, 0.0), |sum, at| (sum.0 + at.0, sum.1 + at.1));
+        (x / chunk.len() as f64, y / chunk.len() as f64)
     };
-    points.chunks(points.len().div_ceil(most).max(1)).map(mean).collect()
+    points.chunks(points.len().div_ceil(points_max).max(1)).map(mean).collect()
 }
 
 /// A path in the colour and dashes of one of these lines.
-fn stroke(lines: &[Line], i: usize, path: &str) -> String {
-    let colour = &lines[i].colour;
-    let dash = nth_dash(lines[..i].iter().filter(|other| other.colour == *colour).count());
-    format!("<path class=\"mean {colour}\"{dash} d=\"M{path}\"/>")
+fn stroke(lines: &[ChartLine], i: usize, path: &str) -> String {
+    let color = &lines[i].color;
+    let dash = nth_dash(lines[..i].iter().filter(|other| other.color == *color).count());
+    format!("<path class=\"mean {color}\"{dash} d=\"M{path}\"/>")
 }
 
-fn legend_entry(lines: &[Line], i: usize) -> String {
+fn legend_entry(lines: &[ChartLine], i: usize) -> String {
     let (name, stroke) = (escape(&lines[i].name), stroke(lines, i, "1 7H31"));
     format!(
         "<li><button type=\"button\" data-of=\"{name}\" aria-pressed=\"true\"><svg class=\"swatch\" width=\"32\" \

@@ -1,23 +1,23 @@
 //! Draws the federated clients of a run.
 
-use super::chart::{Chart, Line};
+use super::chart::{ChartLine, LineChart};
 use super::data::{LiveClient, LiveRun};
-use super::markup::{Cell, Section, mode_colour, note, table};
+use super::markup::{Cell, Section, mode_color, note, table};
 use super::view::View;
-use crate::format::{Unit, short};
-use crate::html::heat;
+use crate::format::{Unit, compact_number};
+use crate::html::heatmap;
 
 pub(super) fn sections(run: &LiveRun, view: &View) -> Vec<Section> {
     let counts = Vec::from_iter(run.clients.iter().map(|client| client.class_counts.clone()));
-    let classes = heat::partition(&counts, &shown(run));
+    let classes = heatmap::partition_figure(&counts, &describe_shown_clients(run));
     vec![
         Section::new("classes", classes.map_or_else(String::new, |figure| figure.html(None))),
-        Section::new("client-accuracy", accuracies(run)),
-        Section::new("clients", rows(run, view)),
+        Section::new("client-accuracy", accuracy_chart(run)),
+        Section::new("clients", client_table(run, view)),
     ]
 }
 
-fn shown(run: &LiveRun) -> String {
+fn describe_shown_clients(run: &LiveRun) -> String {
     let count = run.clients.len();
     match run.client_count as usize {
         all if all <= count => format!("all {all} clients"),
@@ -25,7 +25,7 @@ fn shown(run: &LiveRun) -> String {
     }
 }
 
-fn accuracies(run: &LiveRun) -> String {
+fn accuracy_chart(run: &LiveRun) -> String {
     let mut sorted = Vec::from_iter(run.clients.iter().filter_map(|client| client.accuracy));
     if sorted.is_empty() {
         return note(
@@ -35,20 +35,23 @@ fn accuracies(run: &LiveRun) -> String {
     sorted.sort_by(f64::total_cmp);
     let points =
         (1..).zip(&sorted).map(|(i, share)| (100.0 * f64::from(i) / sorted.len() as f64, 100.0 * share));
-    let chart = Chart {
+    let chart = LineChart {
         title: "Accuracy per client",
-        x: ("% of clients, sorted by accuracy", short),
-        y: "%",
-        has_zero: false,
-        caption: &format!("The final model, evaluated on the held-out examples of {}.", shown(run)),
+        x_axis: ("% of clients, sorted by accuracy", compact_number),
+        y_label: "%",
+        includes_zero: false,
+        caption: &format!(
+            "The final model, evaluated on the held-out examples of {}.",
+            describe_shown_clients(run)
+        ),
         marks: &[],
         view: &View::default(),
     };
-    chart.html(vec![Line { name: "accuracy".into(), colour: mode_colour(run), points: points.collect() }])
+    chart.html(vec![ChartLine { name: "accuracy".into(), color: mode_color(run), points: points.collect() }])
 }
 
-fn rows(run: &LiveRun, view: &View) -> String {
-    let (clients, pages) = view.page_of(&run.clients);
+fn client_table(run: &LiveRun, view: &View) -> String {
+    let (clients, pages) = view.paginate(&run.clients);
     let largest_classes = |client: &LiveClient| {
         let mut classes =
             Vec::from_iter(client.class_counts.iter().zip(&run.classes).filter(|(count, _)| **count > 0));
@@ -63,7 +66,7 @@ fn rows(run: &LiveRun, view: &View) -> String {
             Cell::count(Some(client.late)),
             Cell::count(Some(client.dropped)),
             Cell::number(Unit::Loss, client.loss),
-            Cell::optional(Unit::Share, client.accuracy),
+            Cell::optional(Unit::Fraction, client.accuracy),
             Cell::text(&largest_classes(client)),
         ]
     });
@@ -77,5 +80,5 @@ fn rows(run: &LiveRun, view: &View) -> String {
         "accuracy",
         "largest classes",
     ];
-    table("Clients", heads, rows, &format!("The table lists {}.", shown(run))) + &pages
+    table("Clients", heads, rows, &format!("The table lists {}.", describe_shown_clients(run))) + &pages
 }

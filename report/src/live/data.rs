@@ -49,7 +49,7 @@ pub struct LiveRun {
     /// In order of time.
     pub evaluations: Vec<LiveEvaluation>,
     /// What has happened to it lately.
-    pub marks: Vec<Mark>,
+    pub marks: Vec<EventMarker>,
     /// Ordered by number.
     pub workers: Vec<LiveWorker>,
     /// Ordered by number.
@@ -69,12 +69,12 @@ pub struct LiveRun {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub study: Option<super::LiveStudy>,
     /// The newest models that can be downloaded, the newest first.
-    pub models: Vec<KeptModel>,
+    pub models: Vec<SavedModel>,
 }
 
 /// How far a run had come at some moment.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
-pub struct Position {
+pub struct RunPosition {
     /// Seconds since its beginning, without the time between an end and going on.
     pub at_s: f64,
     /// Examples applied.
@@ -88,7 +88,7 @@ pub struct Position {
 pub struct LivePoint {
     /// Where it is.
     #[serde(flatten)]
-    pub position: Position,
+    pub position: RunPosition,
     /// Optimizer steps.
     pub steps: u64,
     /// Over the second before, or since the point before if that is longer ago.
@@ -106,7 +106,7 @@ pub struct LivePoint {
 pub struct LiveEvaluation {
     /// When its values were made.
     #[serde(flatten)]
-    pub position: Position,
+    pub position: RunPosition,
     /// Test accuracy, 0 to 1.
     pub accuracy: Option<f64>,
     /// Test loss.
@@ -115,10 +115,10 @@ pub struct LiveEvaluation {
 
 /// Something that has happened to a run.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
-pub struct Mark {
+pub struct EventMarker {
     /// When.
     #[serde(flatten)]
-    pub position: Position,
+    pub position: RunPosition,
     /// `membership`, `checkpoint`, `recovery` or `failure`.
     pub kind: &'static str,
     /// What, in words.
@@ -128,7 +128,7 @@ pub struct Mark {
 /// Seconds by activity, and the pushes made or taken in meanwhile.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
 #[allow(missing_docs, reason = "each field is named after its activity")]
-pub struct Breakdown {
+pub struct TimeBreakdown {
     pub pushes: u64,
     pub pull_s: f64,
     pub compute_s: f64,
@@ -138,14 +138,14 @@ pub struct Breakdown {
     pub update_s: f64,
 }
 
-impl Breakdown {
+impl TimeBreakdown {
     /// All seconds.
     pub fn total_s(&self) -> f64 {
         self.pull_s + self.compute_s + self.encode_s + self.push_s + self.wait_s + self.update_s
     }
 }
 
-impl std::ops::AddAssign for Breakdown {
+impl std::ops::AddAssign for TimeBreakdown {
     fn add_assign(&mut self, other: Self) {
         self.pushes = self.pushes.saturating_add(other.pushes);
         self.pull_s += other.pull_s;
@@ -204,7 +204,7 @@ pub struct LiveWorker {
     /// How many workers wait for it.
     pub holds_up: u32,
     /// All its time.
-    pub times: Breakdown,
+    pub times: TimeBreakdown,
     /// Its part of the timeline.
     pub spans: Vec<LiveSpan>,
 }
@@ -282,9 +282,9 @@ pub struct LiveRound {
     /// The first of those that were asked.
     pub cohort: Vec<CohortMember>,
     /// The time of all its clients together.
-    pub client_times: Breakdown,
+    pub client_times: TimeBreakdown,
     /// The time of shard 0.
-    pub server_times: Breakdown,
+    pub server_times: TimeBreakdown,
 }
 
 /// A client in a round.
@@ -319,7 +319,7 @@ pub struct LiveClient {
 
 /// A model that a run has kept.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
-pub struct KeptModel {
+pub struct SavedModel {
     /// The name of its file.
     pub file: String,
     /// The size of that.

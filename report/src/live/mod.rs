@@ -19,12 +19,12 @@ mod tests;
 mod view;
 mod workers;
 
-use crate::html::{STYLE, escape, regular_rules};
+use crate::html::{STYLE, escape, generated_css};
 pub use data::*;
 pub use markup::Section;
 pub use runs::overview;
 pub use sites::{LiveCombiner, LiveSite, LiveStudy, LiveValidation};
-pub use view::{Over, Tab, View};
+pub use view::{Tab, View, XAxis};
 
 const LIVE_STYLE: &str = include_str!("live.css");
 /// The script of all pages, which they load from `/live.js`.
@@ -33,7 +33,7 @@ pub const SCRIPT: &str = include_str!("live.js");
 /// The sections of one page of a run.
 pub fn sections(run: &LiveRun, tab: Tab, view: &View) -> Vec<Section> {
     let mut sections =
-        vec![Section::new("state", runs::state(run)), Section::new("tabs", runs::tabs(run, tab))];
+        vec![Section::new("state", runs::status_header(run)), Section::new("tabs", runs::tabs(run, tab))];
     sections.extend(match tab {
         Tab::Run => [sites::sections(run), curves::sections(run, view)].concat(),
         Tab::Network => network::sections(run, view),
@@ -71,6 +71,6 @@ pub fn page(title: &str, sections: &[Section]) -> String {
 </html>
 "#,
         escape(title),
-        regular_rules(),
+        generated_css(),
     )
 }

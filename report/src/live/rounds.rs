@@ -1,25 +1,25 @@
 //! Draws the federated rounds of a run.
 
-use super::breakdown::{Columns, Part};
-use super::chart::{Chart, Line};
-use super::curves::models;
+use super::breakdown::{StackSegment, StackedBarChart};
+use super::chart::{ChartLine, LineChart};
+use super::curves::saved_models_section;
 use super::data::{CohortMember, LiveRound, LiveRun};
-use super::markup::{Cell, Section, mode_colour, table};
+use super::markup::{Cell, Section, mode_color, table};
 use super::view::View;
-use crate::format::{Unit, count_tick, single, time_unit};
+use crate::format::{Unit, count_tick, format_value, time_unit};
 
 /// The newest rounds whose time is broken down, and those whose cohorts are listed.
 const COLUMNS_MAX: usize = 40;
 const ROWS_MAX: usize = 10;
 
-const OF_CLIENTS: [Part; 4] = [
+const CLIENT_SEGMENTS: [StackSegment; 4] = [
     ("pull", "download", |times| times.pull_s),
     ("compute", "training", |times| times.compute_s),
     ("push", "upload", |times| times.encode_s + times.push_s),
     ("wait", "waiting", |times| times.wait_s),
 ];
 
-const OF_SERVERS: [Part; 3] = [
+const SERVER_SEGMENTS: [StackSegment; 3] = [
     ("wait", "waiting for the first update", |times| times.wait_s),
     ("push", "collecting the remaining updates", |times| times.push_s),
     ("update", "aggregating", |times| times.update_s),
@@ -33,24 +33,25 @@ pub(super) fn sections(run: &LiveRun) -> Vec<Section> {
     let reported = &reported[reported.len().saturating_sub(COLUMNS_MAX)..];
     let caption =
         "Mean over clients. Clients hosted by the same worker share that worker's download and waiting time.";
-    let clients = Columns {
+    let clients = StackedBarChart {
         title: "Client time per round",
-        x: "round",
+        x_label: "round",
         caption,
-        parts: &OF_CLIENTS,
+        segments: &CLIENT_SEGMENTS,
         is_per_push: true,
     };
     let clients = match reported {
         // Without rounds each worker has a pace of its own.
-        [] => Columns { x: "worker", ..clients }.html(run.workers.iter().map(|w| (w.worker.into(), w.times))),
+        [] => StackedBarChart { x_label: "worker", ..clients }
+            .html(run.workers.iter().map(|w| (w.worker.into(), w.times))),
         _ => clients.html(reported.iter().map(|round| (round.round, round.client_times))),
     };
     let caption = "From the start of a round until shard 0 has the new model.";
-    let servers = Columns {
+    let servers = StackedBarChart {
         title: "Server time per round",
-        x: "round",
+        x_label: "round",
         caption,
-        parts: &OF_SERVERS,
+        segments: &SERVER_SEGMENTS,
         is_per_push: false,
     };
     vec![
@@ -59,13 +60,13 @@ pub(super) fn sections(run: &LiveRun) -> Vec<Section> {
             "server-times",
             servers.html(reported.iter().map(|round| (round.round, round.server_times))),
         ),
-        Section::new("round-times", durations(run)),
-        models(run),
-        Section::new("cohorts", cohorts(run)),
+        Section::new("round-times", duration_chart(run)),
+        saved_models_section(run),
+        Section::new("cohorts", cohort_table(run)),
     ]
 }
 
-fn durations(run: &LiveRun) -> String {
+fn duration_chart(run: &LiveRun) -> String {
     let mut points =
         Vec::from_iter(run.rounds.iter().filter_map(|round| Some((round.round as f64, round.seconds?))));
     let Some(&(first, _)) = points.first() else { return String::new() };
@@ -75,27 +76,27 @@ fn durations(run: &LiveRun) -> String {
     let [median, p95] = [50, 95].map(|percent| sorted[(sorted.len() * percent).div_ceil(100) - 1]);
     let (unit_s, unit) = time_unit(p95);
     points.iter_mut().for_each(|(_, seconds)| *seconds /= unit_s);
-    let [median, p95] = [median, p95].map(|seconds| single(Unit::Duration, seconds));
+    let [median, p95] = [median, p95].map(|seconds| format_value(Unit::Duration, seconds));
     let caption = &format!("Over these {} rounds: median {median}, 95th percentile {p95}.", sorted.len());
     let view = &View { from: Some(first), ..View::default() };
-    let chart = Chart {
+    let chart = LineChart {
         title: "Round duration",
-        has_zero: true,
-        x: ("round", count_tick),
-        y: unit.trim(),
+        includes_zero: true,
+        x_axis: ("round", count_tick),
+        y_label: unit.trim(),
         caption,
         marks: &[],
         view,
     };
-    chart.html(vec![Line { name: "time".into(), colour: mode_colour(run), points }])
+    chart.html(vec![ChartLine { name: "time".into(), color: mode_color(run), points }])
 }
 
-fn cohorts(run: &LiveRun) -> String {
+fn cohort_table(run: &LiveRun) -> String {
     let member = |member: &CohortMember| {
         let client = run.clients.get(member.client as usize);
         let name = client.map_or_else(|| member.client.to_string(), |client| client.name.clone());
         match member.weight {
-            Some(weight) => format!("{name} ({})", single(Unit::Share, weight)),
+            Some(weight) => format!("{name} ({})", format_value(Unit::Fraction, weight)),
             None => format!("{name} ({})", member.outcome),
         }
     };

@@ -2,13 +2,13 @@
 
 use super::curves::charts;
 use super::data::LiveRun;
-use super::markup::{Cell, Section, address, mode_colour, number, table};
+use super::markup::{Cell, Section, mode_color, number, run_url, table};
 use super::view::{Tab, View};
-use crate::format::{Unit, duration, grouped};
+use crate::format::{Unit, duration, with_commas};
 use crate::html::escape;
 
 /// The sections of the page of all runs. `more` runs are older, and not shown.
-pub fn overview(runs: &[&LiveRun], more: usize, view: &View) -> Vec<Section> {
+pub fn overview(runs: &[&LiveRun], omitted_count: usize, view: &View) -> Vec<Section> {
     let heads = [
         "run",
         "model",
@@ -24,22 +24,22 @@ pub fn overview(runs: &[&LiveRun], more: usize, view: &View) -> Vec<Section> {
     let rows = runs.iter().map(|run| {
         let last = run.evaluations.last().copied().unwrap_or_default();
         [
-            Cell::link(&address(run), &run.name),
+            Cell::link(&run_url(run), &run.name),
             Cell::text(model_name(run)),
-            Cell::dotted(&mode_colour(run), &run.mode),
+            Cell::with_dot(&mode_color(run), &run.mode),
             Cell::text(&run.phase),
-            Cell::number(Unit::Share, run.progress),
-            Cell::optional(Unit::Share, last.accuracy),
+            Cell::number(Unit::Fraction, run.progress),
+            Cell::optional(Unit::Fraction, last.accuracy),
             Cell::number(Unit::Loss, last.loss),
             Cell::count(Some(run.steps)),
             Cell::number(Unit::Count, run.steps_per_s),
             Cell::bytes(Some(run.wire_up + run.wire_down)),
         ]
     });
-    let note = if more == 0 {
+    let note = if omitted_count == 0 {
         String::new()
     } else {
-        format!("Older runs not listed: {more}. Open them at /runs/NAME.")
+        format!("Older runs not listed: {omitted_count}. Open them at /runs/NAME.")
     };
     let list = match runs.is_empty() {
         true => "<p>No runs yet. Start one with <code>windlass train</code>.</p>".to_owned(),
@@ -53,7 +53,7 @@ fn model_name(run: &LiveRun) -> &str {
 }
 
 /// The key figures of a run, and what is wrong with it.
-pub(super) fn state(run: &LiveRun) -> String {
+pub(super) fn status_header(run: &LiveRun) -> String {
     let last = run.evaluations.last().copied().unwrap_or_default();
     let wasted = run.examples_wasted as f64 / (run.examples + run.examples_wasted) as f64;
     let mut tiles = vec![
@@ -61,14 +61,14 @@ pub(super) fn state(run: &LiveRun) -> String {
         ("time left", run.left_s.map_or_else(|| "–".to_owned(), duration)),
     ];
     tiles.extend(match last.accuracy {
-        Some(_) => Some(("test accuracy", number(Unit::Share, last.accuracy))),
+        Some(_) => Some(("test accuracy", number(Unit::Fraction, last.accuracy))),
         None => last.loss.map(|_| ("test loss", number(Unit::Loss, last.loss))),
     });
     tiles.extend([
-        ("steps", grouped(run.steps)),
+        ("steps", with_commas(run.steps)),
         ("steps/s", number(Unit::Count, run.steps_per_s)),
-        ("examples", grouped(run.examples)),
-        ("wasted work", number(Unit::Share, Some(wasted))),
+        ("examples", with_commas(run.examples)),
+        ("wasted work", number(Unit::Fraction, Some(wasted))),
         ("upload", number(Unit::Bytes, Some(run.wire_up as f64))),
         ("download", number(Unit::Bytes, Some(run.wire_down as f64))),
     ]);
@@ -78,12 +78,10 @@ pub(super) fn state(run: &LiveRun) -> String {
     };
     let (model, mode, tiles) =
         (escape(model_name(run)), escape(&run.mode), String::from_iter(tiles.iter().map(tile)));
-    let mut html = format!(
-        "<p class=\"dot {}\">{model}, {mode}</p><div class=\"tiles\">{tiles}</div>",
-        mode_colour(run)
-    );
-    if let Some(share) = run.progress {
-        html += &format!("<progress value=\"{share:.4}\" max=\"1\" aria-label=\"progress\"></progress>");
+    let mut html =
+        format!("<p class=\"dot {}\">{model}, {mode}</p><div class=\"tiles\">{tiles}</div>", mode_color(run));
+    if let Some(fraction) = run.progress {
+        html += &format!("<progress value=\"{fraction:.4}\" max=\"1\" aria-label=\"progress\"></progress>");
     }
     for sentence in [&run.error, &run.waiting].into_iter().chain(&run.advice).filter(|s| !s.is_empty()) {
         html += &format!("<p class=\"warning\">{}</p>", escape(sentence));
@@ -95,7 +93,7 @@ pub(super) fn state(run: &LiveRun) -> String {
 pub(super) fn tabs(run: &LiveRun, current: Tab) -> String {
     let link = |(tab, path, title)| {
         let current = if tab == current { " aria-current=\"page\"" } else { "" };
-        format!("<a href=\"{}{path}\"{current}>{title}</a>", address(run))
+        format!("<a href=\"{}{path}\"{current}>{title}</a>", run_url(run))
     };
     let tabs = Tab::ALL.into_iter().filter(|(tab, ..)| *tab != Tab::Rounds || run.is_federated);
     format!("<nav>{}</nav>", tabs.map(link).collect::<String>())

@@ -3,21 +3,21 @@
 use std::collections::BTreeMap;
 
 use super::data::{LiveRun, LiveSlice};
-use super::markup::{Cell, Section, colour, filled, legend, table};
-use crate::format::{Unit, grouped, short, table_name};
+use super::markup::{Cell, Section, color_class, filled_path, legend, table};
+use crate::format::{Unit, compact_number, table_name, with_commas};
 use crate::html::axis::{Axis, Scale};
-use crate::html::canvas::{Anchor, Canvas, Drawing, Figure, axis_below, cell, text};
-use crate::html::cut;
-use crate::html::key::COLOURS;
+use crate::html::canvas::{Canvas, Drawing, Figure, TextAnchor, axis_below, rectangle_path, text};
+use crate::html::ellipsize;
+use crate::html::legend::COLOR_COUNT;
 
 /// Most variables that are drawn: the largest.
-const DRAWN_MAX: usize = 16;
+const VARIABLES_SHOWN_MAX: usize = 16;
 
 /// The slices of a variable, each with its shard.
-type Variable<'a> = Vec<(u32, &'a LiveSlice)>;
+type VariableSlices<'a> = Vec<(u32, &'a LiveSlice)>;
 
 pub(super) fn sections(run: &LiveRun) -> Vec<Section> {
-    let mut variables = BTreeMap::<u32, Variable<'_>>::new();
+    let mut variables = BTreeMap::<u32, VariableSlices<'_>>::new();
     for shard in &run.shards {
         shard
             .slices
@@ -26,14 +26,14 @@ pub(super) fn sections(run: &LiveRun) -> Vec<Section> {
     }
     let variables = Vec::from_iter(variables.into_values());
     vec![
-        Section::new("shards", shards(run)),
+        Section::new("shards", shard_table(run)),
         Section::new("tables", embedding_tables(run)),
-        Section::new("placement", placement(run, &variables)),
-        Section::new("slices", slices(run, &variables)),
+        Section::new("placement", placement_figure(run, &variables)),
+        Section::new("slices", slice_table(run, &variables)),
     ]
 }
 
-fn shards(run: &LiveRun) -> String {
+fn shard_table(run: &LiveRun) -> String {
     let heads = [
         "shard",
         "server",
@@ -48,7 +48,7 @@ fn shards(run: &LiveRun) -> String {
     ];
     let rows = run.shards.iter().map(|shard| {
         [
-            Cell::dotted(&colour(shard.shard), &shard.shard.to_string()),
+            Cell::with_dot(&color_class(shard.shard), &shard.shard.to_string()),
             Cell::count(Some(shard.server)),
             Cell::count(shard.standby),
             Cell::count(Some(shard.values)),
@@ -69,7 +69,7 @@ fn embedding_tables(run: &LiveRun) -> String {
     let rows = run.tables.iter().map(|table| {
         [
             Cell::text(&table_name(&table.name)),
-            Cell::text(&grouped(table.rows)),
+            Cell::text(&with_commas(table.rows)),
             Cell::bytes(Some(table.bytes)),
         ]
     });
@@ -77,17 +77,17 @@ fn embedding_tables(run: &LiveRun) -> String {
     table("Embedding tables", ["table", "rows", "memory"], rows, note)
 }
 
-fn size(variable: &Variable<'_>) -> u64 {
+fn parameter_count(variable: &VariableSlices<'_>) -> u64 {
     variable.iter().map(|(_, slice)| slice.values).sum()
 }
 
-fn slices(run: &LiveRun, variables: &[Variable<'_>]) -> String {
+fn slice_table(run: &LiveRun, variables: &[VariableSlices<'_>]) -> String {
     let rows = variables.iter().flatten().map(|&(shard, slice)| {
-        let range = format!("{} to {}", grouped(slice.start), grouped(slice.start + slice.values));
-        [Cell::text(&slice.name), Cell::text(&range), Cell::dotted(&colour(shard), &shard.to_string())]
+        let range = format!("{} to {}", with_commas(slice.start), with_commas(slice.start + slice.values));
+        [Cell::text(&slice.name), Cell::text(&range), Cell::with_dot(&color_class(shard), &shard.to_string())]
     });
-    let is_all =
-        variables.iter().map(size).sum::<u64>() == run.shards.iter().map(|shard| shard.values).sum::<u64>();
+    let is_all = variables.iter().map(parameter_count).sum::<u64>()
+        == run.shards.iter().map(|shard| shard.values).sum::<u64>();
     let note = if is_all {
         ""
     } else {
@@ -96,28 +96,28 @@ fn slices(run: &LiveRun, variables: &[Variable<'_>]) -> String {
     table("Slices", ["variable", "elements", "shard"], rows, note)
 }
 
-fn placement(run: &LiveRun, variables: &[Variable<'_>]) -> String {
+fn placement_figure(run: &LiveRun, variables: &[VariableSlices<'_>]) -> String {
     let mut largest = Vec::from_iter(variables);
-    largest.sort_by_key(|variable| std::cmp::Reverse(size(variable)));
-    largest.truncate(DRAWN_MAX);
+    largest.sort_by_key(|variable| std::cmp::Reverse(parameter_count(variable)));
+    largest.truncate(VARIABLES_SHOWN_MAX);
     let draw = |canvas: &Canvas| {
-        let (left, bottom) = (canvas.pick(220.0, 130.0), 24.0 * largest.len() as f64 + 4.0);
+        let (left, bottom) = (canvas.wide_or_narrow(220.0, 130.0), 24.0 * largest.len() as f64 + 4.0);
         let x = Axis::new(Scale::Linear, 0.0, 100.0, left, canvas.width - 20.0);
-        let mut body = axis_below(&x, 5, short, 0.0, bottom, "% of the variable");
+        let mut body = axis_below(&x, 5, compact_number, 0.0, bottom, "% of the variable");
         for (row, variable) in largest.iter().enumerate() {
-            let (y, all) = (24.0 * row as f64 + 4.0, size(variable) as f64);
-            let name = cut(&variable[0].1.name, (0.85 * left / canvas.character) as usize);
-            body += &text(left - 8.0, y + 13.0, Anchor::End, "", &name);
+            let (y, all) = (24.0 * row as f64 + 4.0, parameter_count(variable) as f64);
+            let name = ellipsize(&variable[0].1.name, (0.85 * left / canvas.character_width) as usize);
+            body += &text(left - 8.0, y + 13.0, TextAnchor::End, "", &name);
             for (shard, slice) in *variable {
-                let [from, to] =
-                    [slice.start, slice.start + slice.values].map(|at| x.place(100.0 * at as f64 / all));
-                body += &filled(&colour(*shard), &cell(from, y, to - from, 18.0));
+                let [from, to] = [slice.start, slice.start + slice.values]
+                    .map(|at| x.position_px(100.0 * at as f64 / all));
+                body += &filled_path(&color_class(*shard), &rectangle_path(from, y, to - from, 18.0));
             }
         }
         Drawing { height: bottom + 46.0, body }
     };
     let names = Vec::from_iter(
-        run.shards.iter().take(COLOURS).map(|s| (colour(s.shard), format!("shard {}", s.shard))),
+        run.shards.iter().take(COLOR_COUNT).map(|s| (color_class(s.shard), format!("shard {}", s.shard))),
     );
     let legend = legend(names.iter().map(|(class, name)| (class.as_str(), name.as_str())));
     Figure::new("Parameter placement", legend, "The largest variables come first.".into(), draw).html(None)

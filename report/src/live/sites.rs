@@ -4,7 +4,7 @@ use serde::Serialize;
 
 use super::data::LiveRun;
 use super::markup::{Cell, Section, table};
-use crate::format::{Unit, short, single};
+use crate::format::{Unit, compact_number, format_value};
 
 /// The members of a study.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
@@ -64,11 +64,11 @@ impl LiveValidation {
 
 pub(super) fn sections(run: &LiveRun) -> Vec<Section> {
     let [sites, combiners] =
-        run.study.as_ref().map(|study| [sites(study), combiners(study)]).unwrap_or_default();
+        run.study.as_ref().map(|study| [site_table(study), combiner_table(study)]).unwrap_or_default();
     vec![Section::new("sites", sites), Section::new("combiners", combiners)]
 }
 
-fn sites(study: &LiveStudy) -> String {
+fn site_table(study: &LiveStudy) -> String {
     let row = |name: &str, role: &str, state: Cell, result: Option<&LiveValidation>| {
         let others = result.into_iter().flat_map(|result| &result.metrics);
         let others = others.filter(|(name, _)| name != "accuracy" && name != "loss");
@@ -78,27 +78,28 @@ fn sites(study: &LiveStudy) -> String {
             state,
             Cell::count(result.map(|result| result.round)),
             Cell::count(result.map(|result| result.examples)),
-            Cell::optional(Unit::Share, result.and_then(|result| result.metric("accuracy"))),
+            Cell::optional(Unit::Fraction, result.and_then(|result| result.metric("accuracy"))),
             Cell::optional(Unit::Loss, result.and_then(|result| result.metric("loss"))),
-            Cell::words(
-                &Vec::from_iter(others.map(|(name, value)| format!("{name} {}", short(*value)))).join(", "),
+            Cell::wrapping_text(
+                &Vec::from_iter(others.map(|(name, value)| format!("{name} {}", compact_number(*value))))
+                    .join(", "),
             ),
         ]
     };
     let rows = study
         .sites
         .iter()
-        .map(|site| row(&site.name, site.role, state(site.state), site.validation.as_ref()));
+        .map(|site| row(&site.name, site.role, state_cell(site.state), site.validation.as_ref()));
     let mean = study.mean.iter().map(|mean| row("weighted mean", "", Cell::text(""), Some(mean)));
     let heads =
         ["site", "role", "state", "after round", "held-out examples", "accuracy", "loss", "other metrics"];
-    let note =
-        worst(study).unwrap_or_else(|| "No site has reported a validation accuracy or loss yet.".into());
+    let note = describe_worst_site(study)
+        .unwrap_or_else(|| "No site has reported a validation accuracy or loss yet.".into());
     table("Sites", heads, rows.chain(mean), &note)
 }
 
 /// Names the site with the lowest accuracy, or else with the highest loss, among those in the mean.
-fn worst(study: &LiveStudy) -> Option<String> {
+fn describe_worst_site(study: &LiveStudy) -> Option<String> {
     let round = study.mean.as_ref()?.round;
     let lowest = |metric, sign: f64| {
         let result =
@@ -106,28 +107,29 @@ fn worst(study: &LiveStudy) -> Option<String> {
         let results = study.sites.iter().filter_map(|site| Some((&site.name, result(site)?)));
         results.min_by(|a, b| (sign * a.1).total_cmp(&(sign * b.1)))
     };
-    let by_accuracy =
-        lowest("accuracy", 1.0).map(|(name, value)| (name, "an accuracy", single(Unit::Share, value)));
-    let (name, metric, value) = by_accuracy
-        .or_else(|| lowest("loss", -1.0).map(|(name, value)| (name, "a loss", single(Unit::Loss, value))))?;
+    let by_accuracy = lowest("accuracy", 1.0)
+        .map(|(name, value)| (name, "an accuracy", format_value(Unit::Fraction, value)));
+    let (name, metric, value) = by_accuracy.or_else(|| {
+        lowest("loss", -1.0).map(|(name, value)| (name, "a loss", format_value(Unit::Loss, value)))
+    })?;
     Some(format!("The worst site is {name}, with {metric} of {value}."))
 }
 
-fn combiners(study: &LiveStudy) -> String {
+fn combiner_table(study: &LiveStudy) -> String {
     let rows = study.combiners.iter().map(|combiner| {
         let [trainers, validators] =
             [combiner.trainers, combiner.validators].map(|count| Cell::count(Some(count)));
-        [Cell::text(&combiner.name), state(&combiner.state), trainers, validators]
+        [Cell::text(&combiner.name), state_cell(&combiner.state), trainers, validators]
     });
     let heads = ["name", "state", "active trainers", "active validators"];
     table("Server and combiners", heads, rows, "Each row counts the sites that are connected directly to it.")
 }
 
-fn state(state: &str) -> Cell {
+fn state_cell(state: &str) -> Cell {
     let class = match state {
         "online" | "this server" => "good",
         "offline" => "bad",
         _ => "away",
     };
-    Cell::dotted(class, state)
+    Cell::with_dot(class, state)
 }

@@ -10,7 +10,7 @@ fn worker(worker: u32, wait_s: f64) -> LiveWorker {
     LiveWorker {
         worker,
         state: "active".into(),
-        times: Breakdown { pushes: 1, compute_s: 1.0, wait_s, ..Breakdown::default() },
+        times: TimeBreakdown { pushes: 1, compute_s: 1.0, wait_s, ..TimeBreakdown::default() },
         spans: vec![LiveSpan { activity: "compute".into(), seconds: 1.0, ..LiveSpan::default() }],
         ..LiveWorker::default()
     }
@@ -18,15 +18,18 @@ fn worker(worker: u32, wait_s: f64) -> LiveWorker {
 
 fn curve() -> Vec<LivePoint> {
     let point = |i: u32| {
-        let position =
-            Position { at_s: i.into(), examples: 64 * u64::from(i), wire_bytes: Some(u64::from(i) * 1000) };
+        let position = RunPosition {
+            at_s: i.into(),
+            examples: 64 * u64::from(i),
+            wire_bytes: Some(u64::from(i) * 1000),
+        };
         LivePoint { position, loss: Some(f64::from(10 - i)), ..LivePoint::default() }
     };
     (0..10).map(point).collect()
 }
 
 #[test]
-fn what_users_have_named_is_text() {
+fn user_supplied_names_are_escaped() {
     let text = || "<script>alert(\"x\")</script>\n'".to_owned();
     let slices = vec![LiveSlice { name: text(), values: 1, ..LiveSlice::default() }];
     let run = LiveRun {
@@ -35,13 +38,13 @@ fn what_users_have_named_is_text() {
         error: text(),
         metrics: vec![(text(), 1.0)],
         curve: curve(),
-        marks: vec![Mark { what: text(), ..Mark::default() }],
+        marks: vec![EventMarker { what: text(), ..EventMarker::default() }],
         workers: vec![LiveWorker { waits: text(), ..worker(0, 0.0) }],
         shards: vec![LiveShard { slices, ..LiveShard::default() }],
         rounds: vec![LiveRound { cohort: vec![CohortMember::default()], ..LiveRound::default() }],
         clients: vec![LiveClient { name: text(), class_counts: vec![1], ..LiveClient::default() }],
         classes: vec![text()],
-        models: vec![KeptModel { file: text(), ..KeptModel::default() }],
+        models: vec![SavedModel { file: text(), ..SavedModel::default() }],
         ..LiveRun::default()
     };
     let view = View::default();
@@ -54,7 +57,7 @@ fn what_users_have_named_is_text() {
 }
 
 #[test]
-fn a_page_has_the_same_sections_before_anything_is_known() {
+fn empty_run_has_the_same_sections() {
     let run = LiveRun { curve: curve(), workers: vec![worker(0, 0.0)], ..LiveRun::default() };
     for (tab, ..) in Tab::ALL {
         let ids = |run| Vec::from_iter(sections(run, tab, &View::default()).iter().map(|section| section.id));
@@ -64,17 +67,17 @@ fn a_page_has_the_same_sections_before_anything_is_known() {
 }
 
 #[test]
-fn a_view_has_its_axis_and_its_range() {
+fn view_selects_axis_and_range() {
     let run = LiveRun { curve: curve(), ..LiveRun::default() };
-    let loss = |over, from| html(&run, Tab::Run, &View { over, from, ..View::default() }, "loss");
-    assert!(loss(Over::Examples, None).contains("7 at 192"));
-    let closer = loss(Over::Bytes, Some(3500.0));
+    let loss = |x_axis, from| html(&run, Tab::Run, &View { x_axis, from, ..View::default() }, "loss");
+    assert!(loss(XAxis::Examples, None).contains("7 at 192"));
+    let closer = loss(XAxis::Bytes, Some(3500.0));
     assert!(closer.contains("6 at 4 kB") && !closer.contains("7 at 3 kB"));
-    assert!(loss(Over::Time, Some(50.0)).contains("no data in this range"));
+    assert!(loss(XAxis::Time, Some(50.0)).contains("no data in this range"));
 }
 
 #[test]
-fn who_holds_the_others_up_comes_first() {
+fn stragglers_are_listed_first() {
     let workers =
         vec![worker(0, 3.0), worker(1, 0.0), LiveWorker { holds_up: 2, ..worker(2, 5.0) }, worker(3, 1.0)];
     let timeline =
@@ -103,11 +106,11 @@ fn each_worker_is_on_one_page_of_the_table() {
 
 #[test]
 fn a_run_that_reports_only_a_loss_shows_no_accuracy() {
-    let position = Position { at_s: 1.0, examples: 64, wire_bytes: None };
+    let position = RunPosition { at_s: 1.0, examples: 64, wire_bytes: None };
     let pages = |accuracy| {
         let run = LiveRun {
             evaluations: vec![LiveEvaluation { position, accuracy, loss: Some(0.5) }],
-            models: vec![KeptModel { accuracy, ..KeptModel::default() }],
+            models: vec![SavedModel { accuracy, ..SavedModel::default() }],
             clients: vec![LiveClient { accuracy, ..LiveClient::default() }],
             ..LiveRun::default()
         };

@@ -1,10 +1,10 @@
 //! Describes what a reader has chosen to see.
 
-use super::data::Position;
+use super::data::RunPosition;
 use crate::format::{byte_tick, count_tick};
 
 /// Rows on a page of a long table. A browser takes 55 ms for each change of 200.
-const PAGE_ROWS: usize = 50;
+const ROWS_PER_PAGE: usize = 50;
 
 /// A page of a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,7 +34,7 @@ impl Tab {
 
 /// What curves are drawn against.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Over {
+pub enum XAxis {
     /// Seconds.
     #[default]
     Time,
@@ -44,11 +44,11 @@ pub enum Over {
     Bytes,
 }
 
-impl Over {
+impl XAxis {
     const ALL: [(Self, &str); 3] =
         [(Self::Time, "time"), (Self::Examples, "examples"), (Self::Bytes, "bytes")];
 
-    pub(super) fn of(self, position: Position) -> Option<f64> {
+    pub(super) fn value_at(self, position: RunPosition) -> Option<f64> {
         match self {
             Self::Time => Some(position.at_s),
             Self::Examples => Some(position.examples as f64),
@@ -57,7 +57,7 @@ impl Over {
     }
 
     /// The name of the axis, and how its numbers are written.
-    pub(super) fn axis(self) -> (&'static str, fn(f64) -> String) {
+    pub(super) fn label_and_formatter(self) -> (&'static str, fn(f64) -> String) {
         match self {
             Self::Time => ("time (s)", count_tick),
             Self::Examples => ("examples", count_tick),
@@ -70,7 +70,7 @@ impl Over {
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct View {
     /// What they are drawn against.
-    pub over: Over,
+    pub x_axis: XAxis,
     /// Where they begin, if not at 0.
     pub from: Option<f64>,
     /// Where they end, if not at the newest.
@@ -81,27 +81,27 @@ pub struct View {
 
 impl View {
     /// The view that the fields of its form ask for. A field that makes no sense is left out.
-    pub fn of_fields<'a>(field: impl Fn(&str) -> Option<&'a str>) -> Self {
+    pub fn from_query<'a>(field: impl Fn(&str) -> Option<&'a str>) -> Self {
         let number = |name| field(name)?.parse().ok().filter(|number: &f64| number.is_finite());
-        let over = Over::ALL.into_iter().find(|(_, word)| field("over") == Some(word));
+        let over = XAxis::ALL.into_iter().find(|(_, word)| field("over") == Some(word));
         let page = field("page").and_then(|page| page.parse().ok()).unwrap_or(0);
-        Self { page, over: over.unwrap_or_default().0, from: number("from"), to: number("to") }
+        Self { page, x_axis: over.unwrap_or_default().0, from: number("from"), to: number("to") }
     }
 
-    pub(super) fn has(&self, x: f64) -> bool {
+    pub(super) fn contains(&self, x: f64) -> bool {
         self.from.is_none_or(|from| from <= x) && self.to.is_none_or(|to| x <= to)
     }
 
     /// The rows of a long table that are in view, and the links to its pages.
-    pub(super) fn page_of<'a, T>(&self, rows: &'a [T]) -> (&'a [T], String) {
-        let pages = Vec::from_iter(rows.chunks(PAGE_ROWS));
+    pub(super) fn paginate<'a, T>(&self, rows: &'a [T]) -> (&'a [T], String) {
+        let pages = Vec::from_iter(rows.chunks(ROWS_PER_PAGE));
         if pages.len() <= 1 {
             return (rows, String::new());
         }
         let shown = self.page.min(pages.len() - 1);
         let link = |page: usize| {
             let current = if page == shown { " aria-current=\"true\"" } else { "" };
-            format!("<a href=\"?page={page}#pages\"{current}>{}</a>", page * PAGE_ROWS)
+            format!("<a href=\"?page={page}#pages\"{current}>{}</a>", page * ROWS_PER_PAGE)
         };
         let links: String = (0..pages.len()).map(link).collect();
         (pages[shown], format!("<p id=\"pages\" class=\"note pages\">Go to row {links}</p>"))
@@ -109,7 +109,7 @@ impl View {
 
     /// The form by which it is chosen. It never changes by itself, so that nobody is interrupted.
     pub(super) fn form(&self) -> String {
-        let choices = Over::ALL.map(|(over, word)| match over == self.over {
+        let choices = XAxis::ALL.map(|(over, word)| match over == self.x_axis {
             true => format!(
                 "<a href=\"?over={word}\" aria-current=\"true\">{word}</a>\
                  <input type=\"hidden\" name=\"over\" value=\"{word}\">"

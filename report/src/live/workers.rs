@@ -1,19 +1,20 @@
 //! Draws the page of a run's workers.
 
-use super::breakdown::{Columns, Part};
+use super::breakdown::{StackSegment, StackedBarChart};
 use super::data::{LiveRun, LiveSpan, LiveWorker};
 use super::markup::{
-    Cell, Readout, Section, address, colour, filled, legend, note, plot_area, readable, table,
+    Cell, Section, TooltipSeries, color_class, filled_path, legend, note, plot_area, run_url, table,
+    with_tooltips,
 };
 use super::view::View;
-use crate::format::{Unit, counted, short, single, time_unit};
+use crate::format::{Unit, compact_number, format_value, pluralize, time_unit};
 use crate::html::axis::{Axis, Scale};
-use crate::html::canvas::{Anchor, Canvas, Drawing, Figure, axis_below, cell, text};
+use crate::html::canvas::{Canvas, Drawing, Figure, TextAnchor, axis_below, rectangle_path, text};
 
 /// Most workers in the timeline.
-const ROWS_MAX: usize = 16;
+const TIMELINE_ROWS_MAX: usize = 16;
 
-const ACTIVITIES: [Part; 5] = [
+const ACTIVITIES: [StackSegment; 5] = [
     ("pull", "pull", |times| times.pull_s),
     ("compute", "compute", |times| times.compute_s),
     ("encode", "encode", |times| times.encode_s),
@@ -24,15 +25,20 @@ const ACTIVITIES: [Part; 5] = [
 pub(super) fn sections(run: &LiveRun, view: &View) -> Vec<Section> {
     let caption =
         "Wait is the time a request spent at a shard, waiting for the update and for other workers.";
-    let mean =
-        Columns { title: "Mean step time", x: "worker", caption, parts: &ACTIVITIES, is_per_push: true };
+    let mean = StackedBarChart {
+        title: "Mean step time",
+        x_label: "worker",
+        caption,
+        segments: &ACTIVITIES,
+        is_per_push: true,
+    };
     vec![
         Section::new("timeline", timeline(run)),
         Section::new(
             "steps",
             mean.html(run.workers.iter().map(|worker| (worker.worker.into(), worker.times))),
         ),
-        Section::new("workers", rows(run, view)),
+        Section::new("workers", worker_table(run, view)),
     ]
 }
 
@@ -52,7 +58,7 @@ fn is_lost(worker: &LiveWorker) -> bool {
 }
 
 /// The class with the colour of a worker's state.
-pub(super) fn health(worker: &LiveWorker) -> &'static str {
+pub(super) fn health_class(worker: &LiveWorker) -> &'static str {
     match worker.state.as_str() {
         "active" if worker.waits.is_empty() => "good",
         "active" => "waits",
@@ -62,14 +68,14 @@ pub(super) fn health(worker: &LiveWorker) -> &'static str {
 }
 
 /// Whom a worker waits for and holds up; empty if nobody.
-pub(super) fn remark(worker: &LiveWorker) -> String {
+pub(super) fn describe_blocking(worker: &LiveWorker) -> String {
     let waits = (!worker.waits.is_empty()).then(|| format!("waiting for {}", worker.waits));
-    let holds = (worker.holds_up > 0).then(|| format!("blocking {}", counted(worker.holds_up, "worker")));
+    let holds = (worker.holds_up > 0).then(|| format!("blocking {}", pluralize(worker.holds_up, "worker")));
     Vec::from_iter(waits.into_iter().chain(holds)).join("; ")
 }
 
-fn rows(run: &LiveRun, view: &View) -> String {
-    let (workers, pages) = view.page_of(&run.workers);
+fn worker_table(run: &LiveRun, view: &View) -> String {
+    let (workers, pages) = view.paginate(&run.workers);
     let heads = [
         "worker",
         "state",
@@ -86,18 +92,18 @@ fn rows(run: &LiveRun, view: &View) -> String {
     ];
     let rows = workers.iter().map(|worker| {
         [
-            Cell::dotted(&colour(worker.worker), &worker.worker.to_string()),
-            Cell::dotted(health(worker), &worker.state),
+            Cell::with_dot(&color_class(worker.worker), &worker.worker.to_string()),
+            Cell::with_dot(health_class(worker), &worker.state),
             Cell::count(worker.clock),
             Cell::number(Unit::Plain, worker.staleness),
             Cell::number(Unit::Count, worker.steps_per_s),
             Cell::bytes(worker.bytes_up),
             Cell::bytes(worker.bytes_down),
             Cell::optional(Unit::Duration, worker.round_trip_s),
-            Cell::optional(Unit::Share, worker.packet_loss),
-            Cell::number(Unit::Share, worker.idle_share),
+            Cell::optional(Unit::Fraction, worker.packet_loss),
+            Cell::number(Unit::Fraction, worker.idle_share),
             Cell::count(worker.clients),
-            Cell::text(&remark(worker)),
+            Cell::text(&describe_blocking(worker)),
         ]
     });
     table(
@@ -111,7 +117,7 @@ fn rows(run: &LiveRun, view: &View) -> String {
 fn timeline(run: &LiveRun) -> String {
     let mut workers = stragglers_first(run);
     workers.retain(|worker| !worker.spans.is_empty() || worker.holds_up > 0);
-    workers.truncate(ROWS_MAX);
+    workers.truncate(TIMELINE_ROWS_MAX);
     let end = |span: &LiveSpan| span.at_s + span.seconds;
     let Some(seconds) = workers.iter().flat_map(|worker| &worker.spans).map(end).reduce(f64::max) else {
         return note("No worker has reported a timeline.");
@@ -122,29 +128,38 @@ fn timeline(run: &LiveRun) -> String {
         let (left, top, pitch) = (98.0, 8.0, (204.0 / workers.len() as f64).clamp(18.0, 44.0));
         let bottom = top + pitch * workers.len() as f64;
         let x = Axis::new(Scale::Linear, 0.0, seconds / unit_s, left, canvas.width - 20.0);
-        let mut body =
-            axis_below(&x, canvas.pick(7, 4), short, top, bottom, &format!("time ({})", unit.trim()));
+        let mut body = axis_below(
+            &x,
+            canvas.wide_or_narrow(7, 4),
+            compact_number,
+            top,
+            bottom,
+            &format!("time ({})", unit.trim()),
+        );
         for (row, worker) in workers.iter().enumerate() {
             let middle = top + pitch * (row as f64 + 0.5);
-            body += &filled(&colour(worker.worker), &cell(0.0, middle - 4.0, 8.0, 8.0));
-            body += &text(13.0, middle + 4.0, Anchor::Start, "", &name(worker));
+            body += &filled_path(&color_class(worker.worker), &rectangle_path(0.0, middle - 4.0, 8.0, 8.0));
+            body += &text(13.0, middle + 4.0, TextAnchor::Start, "", &name(worker));
             let bar = |span: &LiveSpan| {
-                let (from, to) = (x.place(span.at_s / unit_s), x.place(end(span) / unit_s));
-                cell(from, middle - pitch * 0.35, to - from, pitch * 0.7)
+                let (from, to) = (x.position_px(span.at_s / unit_s), x.position_px(end(span) / unit_s));
+                rectangle_path(from, middle - pitch * 0.35, to - from, pitch * 0.7)
             };
             for (class, ..) in ACTIVITIES {
                 let spans = worker.spans.iter().filter(|span| span.activity == class);
-                body += &filled(class, &spans.map(bar).collect::<String>());
+                body += &filled_path(class, &spans.map(bar).collect::<String>());
             }
         }
         Drawing { height: bottom + 46.0, body: body + &plot_area(&x, top, bottom) }
     };
-    let said = |span: &LiveSpan| {
-        let (activity, took, step) = (&span.activity, single(Unit::Duration, span.seconds), span.step);
-        ((span.at_s / unit_s) as f32, format!("{activity} {took}, step {step}"))
+    let tooltip_text = |span: &LiveSpan| {
+        let (activity, duration, step) =
+            (&span.activity, format_value(Unit::Duration, span.seconds), span.step);
+        ((span.at_s / unit_s) as f32, format!("{activity} {duration}, step {step}"))
     };
-    let readout =
-        |worker: &&LiveWorker| Readout { name: name(worker), texts: worker.spans.iter().map(said).collect() };
+    let readout = |worker: &&LiveWorker| TooltipSeries {
+        name: name(worker),
+        texts: worker.spans.iter().map(tooltip_text).collect(),
+    };
     let caption = format!(
         "The most recent steps of {} of {} workers, with stragglers first.",
         workers.len(),
@@ -155,7 +170,7 @@ fn timeline(run: &LiveRun) -> String {
     format!(
         "{}<p class=\"note\"><a href=\"{}/trace.json\" download>Download the full trace</a> of all workers, shards and \
          standbys to open it in Perfetto.</p>",
-        readable(&figure, &workers.iter().map(readout).collect::<Vec<_>>()),
-        address(run)
+        with_tooltips(&figure, &workers.iter().map(readout).collect::<Vec<_>>()),
+        run_url(run)
     )
 }

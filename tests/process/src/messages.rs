@@ -4,14 +4,15 @@ use windlass_common::embedding::RecordKind;
 use windlass_common::ids::{
     ClientId, Examples, GroupId, Sequence, ServerId, ShardId, Stage, Step, TableId, Version, WorkerId,
 };
-use windlass_common::records::Overruns;
+use windlass_common::records::StepTimeOverruns;
 use windlass_common::rng::Rng;
 use windlass_common::wire::{
-    Activity, Answer, Begins, Body, Call, CallId, Chunk, ChunkResult, Codec, Fetch, Group, LogEntry, Meter,
-    ModelVariable, Moments, NodeSum, OnFinished, Opaque, Operation, Order, Outcome, Part, Profile,
-    PublicationId, Pull, Push, Question, RankNotice, Registry, Reject, Report, Resume, RowGradients,
-    RowRequest, Segment, Signals, SiteActivity, Source, Span, StageInfo, Stop, TableBlock, Times, Traffic,
-    Values, Wait, Welcome, WorkCounts, WorkerReport,
+    Activity, ActivityTimes, Body, Call, CallId, Chunk, ChunkResult, Codec, CollectiveOp, ControlRequest,
+    ControlResponse, Fetch, Group, InitialState, LogEntry, ModelVariable, Moments, NodeSum, OnFinished,
+    OpaqueSize, Outcome, PayloadSlice, Profile, ProfileSource, PublicationId, Pull, PullReply, Push,
+    RankNotice, RegistryMessage, Reject, Report, ResumePoint, RowGradients, RowRequest, Segment, ServerMeter,
+    ShardCommand, Signals, SiteActivity, Span, StageInfo, StopReason, TableBlock, Traffic, WaitReason,
+    Welcome, WorkCounts, WorkerReport,
 };
 
 const SHARD: ShardId = ShardId(0);
@@ -58,7 +59,7 @@ fn metrics() -> Vec<(String, f64)> {
 
 fn profile() -> Profile {
     let span = Span { activity: Activity::Pull, start_us: 1, end_us: 2, step: STEP, push: None };
-    let (source, total) = (Source::Worker(WORKER), Times::default());
+    let (source, total) = (ProfileSource::Worker(WORKER), ActivityTimes::default());
     Profile {
         source,
         total,
@@ -84,7 +85,7 @@ fn to_coordinator() -> Vec<Body> {
             local_steps: 3,
             traffic: Traffic::default(),
             profile: Box::new(profile()),
-            overruns: Overruns { steps: 1, ..Overruns::default() },
+            overruns: StepTimeOverruns { steps: 1, ..StepTimeOverruns::default() },
         },
         Body::Metrics { metrics: metrics() },
         Body::Rank(RankNotice::Exiting),
@@ -97,24 +98,24 @@ fn to_coordinator() -> Vec<Body> {
         Body::Conclude,
         Body::Checkpoint,
         Body::Drain { server: ServerId(0) },
-        Body::Exited { worker: WORKER, process: 1, how: "exited with code 1".into() },
+        Body::Exited { worker: WORKER, process: 1, exit_status: "exited with code 1".into() },
         Body::Report { shard: SHARD, report: Report::Flushed { number: 1 } },
-        Body::ServerReport(Meter::default()),
+        Body::ServerReport(ServerMeter::default()),
         Body::Profiles(vec![profile()]),
     ]
 }
 
-fn questions() -> Vec<Question> {
+fn questions() -> Vec<ControlRequest> {
     vec![
-        Question::Barrier { stage: Stage::default(), report: WorkerReport::default() },
-        Question::Publish { upload: 1, has_state: false, counts: WorkCounts::default(), upload_us: 1 },
-        Question::Post { key: "key".into(), value: vec![1, 2, 3] },
-        Question::DefineModel(vec![ModelVariable {
+        ControlRequest::Barrier { stage: Stage::default(), report: WorkerReport::default() },
+        ControlRequest::Publish { upload: 1, has_state: false, counts: WorkCounts::default(), upload_us: 1 },
+        ControlRequest::Post { key: "key".into(), value: vec![1, 2, 3] },
+        ControlRequest::DefineModel(vec![ModelVariable {
             name: "w".into(),
             shape: vec![2, 3],
             is_statistic: false,
         }]),
-        Question::Validated { round: Some(0), examples: 10, metrics: metrics() },
+        ControlRequest::Validated { round: Some(0), examples: 10, metrics: metrics() },
     ]
 }
 
@@ -127,59 +128,68 @@ fn from_coordinator() -> Vec<Body> {
             plan_hash: 1,
             servers: vec!["localhost:1".into()],
             placement: Vec::new(),
-            next: Resume::default(),
+            next: ResumePoint::default(),
             clients: vec![CLIENT],
             checkpoints: String::new(),
-            begins: Begins::Copies { logged: vec![1] },
+            initial_state: InitialState::Copies { logged: vec![1] },
             stage: StageInfo::default(),
             validates_only: false,
         }),
         Body::AssignClients { clients: vec![CLIENT] },
         Body::DescribeData { plan: "format = 4".into() },
-        Body::NotYet { missing: "server 1".into() },
-        Body::Order { shard: SHARD, order: Order::Start },
+        Body::NotReady { missing: "server 1".into() },
+        Body::Order { shard: SHARD, order: ShardCommand::Start },
         Body::Alive,
         Body::Sample,
         Body::Ending,
-        Body::Answer { number: 1, answer: Ok(Answer::Posts(vec![None, Some(vec![1])])) },
+        Body::Answer { number: 1, answer: Ok(ControlResponse::Posts(vec![None, Some(vec![1])])) },
         Body::Stopping,
-        Body::Stop(Stop::failed("worker 1 is gone")),
+        Body::Stop(StopReason::failed("worker 1 is gone")),
         Body::Status(serde_json::from_value(saved["status"].clone()).expect("a released status can be read")),
-        Body::Refused(Reject::NoExamples),
+        Body::ControlRejected(Reject::NoExamples),
     ]
 }
 
-fn registry() -> Vec<Registry> {
+fn registry() -> Vec<RegistryMessage> {
     vec![
-        Registry::Enroll { public_key: vec![4; 65], validates_only: false },
-        Registry::Enrolled { certificate: "certificate".into(), lifetime_s: 10, plan: "format = 4".into() },
-        Registry::Poll { activity: SiteActivity::default() },
-        Registry::State { is_complete: true },
-        Registry::FetchModel,
-        Registry::Model { payload_bytes: 0 },
-        Registry::HasModel,
+        RegistryMessage::Enroll { public_key: vec![4; 65], validates_only: false },
+        RegistryMessage::Enrolled {
+            certificate: "certificate".into(),
+            lifetime_s: 10,
+            plan: "format = 4".into(),
+        },
+        RegistryMessage::Poll { activity: SiteActivity::default() },
+        RegistryMessage::State { is_complete: true },
+        RegistryMessage::FetchModel,
+        RegistryMessage::Model { payload_bytes: 0 },
+        RegistryMessage::HasModel,
     ]
 }
 
 fn to_shard() -> Vec<Body> {
-    let pull =
-        Pull { step: STEP, have: Some(Version(0)), slices: vec![0], codec: Codec::F32, in_place: false };
+    let pull = Pull {
+        step: STEP,
+        cached_version: Some(Version(0)),
+        slices: vec![0],
+        codec: Codec::F32,
+        in_place: false,
+    };
     let push = Push {
         sequence: Sequence(0),
         step: STEP,
-        base: Version(0),
+        base_version: Version(0),
         client: CLIENT,
         examples: 10,
         work: 10,
         loss: 1.0,
-        rate: None,
+        learning_rate: None,
         codec: Codec::F32,
-        parts: vec![Part { slice: 0, values: 4 }, Part { slice: 1, values: 2 }],
+        parts: vec![PayloadSlice { slice: 0, elements: 4 }, PayloadSlice { slice: 1, elements: 2 }],
         payload_bytes: 24,
         rows: Vec::new(),
     };
     let group = Group { id: GroupId(0), members: vec![WORKER], on_finished: OnFinished::Skip };
-    let operation = Operation::Mean { elements: 2, tensors: None };
+    let operation = CollectiveOp::Mean { elements: 2, tensors: None };
     let chunk = Chunk {
         call: Call { group, id: CallId::default(), tag: "mean".into(), operation },
         index: 0,
@@ -188,12 +198,12 @@ fn to_shard() -> Vec<Body> {
         weight: 1.0,
         is_finite: true,
         segments: vec![Segment { elements: 2, bytes: 8 }],
-        opaque: Opaque::default(),
+        opaque: OpaqueSize::default(),
         work: None,
         can_sum: false,
         step: STEP,
         timeout_us: None,
-        rows: vec![RowGradients { table: TABLE, rate: None, ids: vec![7], gradients: vec![0.5] }],
+        rows: vec![RowGradients { table: TABLE, learning_rate: None, ids: vec![7], gradients: vec![0.5] }],
     };
     let request = RowRequest { table: TABLE, ids: vec![7] };
     let block = TableBlock::Records { kind: RecordKind::Row, words: vec![7, 0, 1] };
@@ -203,7 +213,7 @@ fn to_shard() -> Vec<Body> {
         Body::Pull(pull),
         Body::PullSnapshot { point: 0 },
         Body::Residual { checkpoint: 1, client: CLIENT, payload_bytes: 24 },
-        Body::ResidualsSent { checkpoint: 1, has_gone_on: false },
+        Body::ResidualsSent { checkpoint: 1, has_advanced: false },
         Body::OpenCalls { shard: SHARD },
         Body::OpenSums { shard: SHARD, group: GroupId(0), address: "127.0.0.1:1".into() },
         Body::Summand { chunk: Box::new(chunk.clone()), members: vec![WORKER] },
@@ -217,21 +227,21 @@ fn to_shard() -> Vec<Body> {
         Body::TableBlock { shard: SHARD, table: TABLE, block },
         Body::OpenStore,
         Body::Replicate { shard: SHARD, stream: 1 },
-        Body::LogEntry { number: 1, log_entry: LogEntry::Order { at_us: 1, order: Order::Start } },
+        Body::LogEntry { number: 1, log_entry: LogEntry::Order { at_us: 1, order: ShardCommand::Start } },
     ]
 }
 
 fn from_shard() -> Vec<Body> {
-    let values = Values {
+    let values = PullReply {
         step: STEP,
         version: Version(0),
         examples: Examples(0),
         pushes: 0,
-        at_us: 1,
+        updated_at_us: 1,
         held_us: 1,
         clients: vec![CLIENT],
         codec: Codec::F32,
-        parts: vec![Part { slice: 0, values: 6 }],
+        parts: vec![PayloadSlice { slice: 0, elements: 6 }],
         payload_bytes: 24,
     };
     let result = ChunkResult {
@@ -239,7 +249,7 @@ fn from_shard() -> Vec<Body> {
         index: 0,
         is_finite: true,
         mean_bytes: 8,
-        opaque: vec![(WORKER, Opaque::default())],
+        opaque: vec![(WORKER, OpaqueSize::default())],
         signals: Signals::default(),
         can_sum: Vec::new(),
         steps: None,
@@ -255,11 +265,11 @@ fn from_shard() -> Vec<Body> {
         Body::Confirmed { number: 1 },
         Body::Held { sequence: Sequence(0), step: STEP },
         Body::Settled { sequence: Sequence(0), outcome: Outcome::Void },
-        Body::Values(values),
-        Body::CollectResiduals { checkpoint: 1, next: Resume::default(), all: true },
+        Body::Parameters(values),
+        Body::CollectResiduals { checkpoint: 1, next: ResumePoint::default(), all: true },
         Body::RestoreResidual { client: CLIENT, payload_bytes: 24 },
         Body::Finished { examples: Examples(0), held_us: 1 },
-        Body::Waiting { step: STEP, wait: Wait::Pushes { step: STEP, missing: vec![WORKER] } },
+        Body::Waiting { step: STEP, wait: WaitReason::Pushes { step: STEP, missing: vec![WORKER] } },
         Body::NotReached { point: 1, position: 0 },
         Body::Rejected { sequence: None, reason: Reject::NoExamples },
         Body::NoSnapshot { next: None },
@@ -282,8 +292,8 @@ mod tests {
     fn no_kind_of_message_is_missing() {
         let mut expected = variants(include_str!("../../../common/src/wire/message.rs"), "Body");
         expected.retain(|name| !["Ask", "Registry"].contains(name));
-        expected.extend(variants(include_str!("../../../common/src/wire/script.rs"), "Question"));
-        expected.extend(variants(include_str!("../../../common/src/wire/study.rs"), "Registry"));
+        expected.extend(variants(include_str!("../../../common/src/wire/script.rs"), "ControlRequest"));
+        expected.extend(variants(include_str!("../../../common/src/wire/study.rs"), "RegistryMessage"));
         let mut found = Vec::from_iter(one_of_each().iter().map(Body::name));
         expected.sort_unstable();
         found.sort_unstable();

@@ -13,7 +13,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use windlass_common::rng::{Purpose, Rng};
+use windlass_common::rng::{Rng, RngPurpose};
 
 /// How often a thread that waits for datagrams checks whether the relay has ended.
 const LOOK: Duration = Duration::from_millis(20);
@@ -269,7 +269,7 @@ impl Entrance {
         upstream.connect(self.target)?;
         let upstream = Arc::new(upstream);
         let line = |direction: u64, from: &Arc<UdpSocket>, to| Line {
-            rng: Rng::new(self.seed, Purpose::Link { link: number * 2 + direction }),
+            rng: Rng::new(self.seed, RngPurpose::Link { link: number * 2 + direction }),
             faults: self.faults.clone(),
             last: Instant::now(),
             held_until: None,

@@ -6,8 +6,8 @@ use std::path::Path;
 use serde_json::Value;
 use windlass_common::ids::{ClientId, WorkerId};
 use windlass_common::plan::{Goal, Mode, Plan};
-use windlass_tests::oracle::{Model, mean};
-use windlass_worker::data::{self, ExampleStream, Gathered, Owned};
+use windlass_tests::oracle::{OracleModel, weighted_mean};
+use windlass_worker::data::{self, BatchBuffer, ExampleStream, PartitionedDataset};
 use windlass_worker::emulation::Emulation;
 use windlass_worker::federated::LocalTraining;
 use windlass_worker::models;
@@ -20,8 +20,8 @@ use windlass_worker::models;
 pub fn replayed(run: &Path) -> Vec<f32> {
     let plan = plan(run);
     let path = Path::new(&plan.data.path);
-    let data = data::load_for(&plan, path).expect("the data is where the plan says");
-    let data = data::owned(&plan, data, WorkerId(0)).expect("the data can be dealt");
+    let data = data::load_for_plan(&plan, path).expect("the data is where the plan says");
+    let data = data::partition_for_worker(&plan, data, WorkerId(0)).expect("the data can be dealt");
     let log = lines(run);
     match plan.mode {
         Mode::Sync { .. } => steps(&plan, &data, &log),
@@ -92,16 +92,16 @@ fn is_closed(line: &&Value) -> bool {
     line["event"] == "closed" || line["event"] == "abandoned"
 }
 
-fn steps(plan: &Plan, data: &Owned, log: &[Value]) -> Vec<f32> {
+fn steps(plan: &Plan, data: &PartitionedDataset, log: &[Value]) -> Vec<f32> {
     let hosts = hosts(plan, log);
     let applied = log.iter().filter(|line| line["event"] == "applied" && line["shard"] == 0);
     let term: BTreeMap<(u64, u64), u64> = applied
         .map(|line| ((number(&line["step"]), number(&line["worker"])), number(&line["term"])))
         .collect();
     let (mut model, mut network) =
-        (Model::of(plan), models::by_name(&plan.model.name).expect("it is built in"));
+        (OracleModel::from_plan(plan), models::by_name(&plan.model.name).expect("it is built in"));
     let (batch, target) = (plan.training.batch, plan.examples_target().0);
-    let (mut done, mut indices, mut gathered) = (0, Vec::new(), Gathered::default());
+    let (mut done, mut indices, mut gathered) = (0, Vec::new(), BatchBuffer::default());
     for line in log.iter().filter(is_closed) {
         let step = number(&line["step"]);
         let mut gradients = Vec::new();
@@ -112,25 +112,25 @@ fn steps(plan: &Plan, data: &Owned, log: &[Value]) -> Vec<f32> {
             let mut stream = ExampleStream::new(plan.seed, WorkerId(worker), own).expect("it has examples");
             stream.batch(step, batch as usize, &mut indices);
             data.gather(&indices, &mut gathered);
-            let mut gradient = vec![0.0; model.values.len()];
-            network.gradient(&model.values, gathered.batch(), &mut gradient);
+            let mut gradient = vec![0.0; model.parameters.len()];
+            network.gradient(&model.parameters, gathered.batch(), &mut gradient);
             gradients.push(gradient);
         }
         if gradients.is_empty() {
             continue;
         }
         let weighted: Vec<(u32, &[f32])> = gradients.iter().map(|g| (batch, g.as_slice())).collect();
-        model.step(&mean(&weighted), plan.schedule.rate(done, target));
+        model.step(&weighted_mean(&weighted), plan.schedule.rate(done, target));
         done += u64::from(batch) * gradients.len() as u64;
     }
-    model.values
+    model.parameters
 }
 
-fn rounds(plan: &Plan, data: &Owned, log: &[Value]) -> Vec<f32> {
+fn rounds(plan: &Plan, data: &PartitionedDataset, log: &[Value]) -> Vec<f32> {
     let work = *plan.mode.local().expect("clients train by themselves");
     let Goal::Rounds(total) = plan.goal() else { panic!("fedavg ends after rounds") };
     let (mut model, mut network) =
-        (Model::of(plan), models::by_name(&plan.model.name).expect("it is built in"));
+        (OracleModel::from_plan(plan), models::by_name(&plan.model.name).expect("it is built in"));
     let (mut training, mut emulation) = (LocalTraining::default(), Emulation::none());
     for line in log.iter().filter(is_closed) {
         let round = number(&line["step"]);
@@ -138,8 +138,8 @@ fn rounds(plan: &Plan, data: &Owned, log: &[Value]) -> Vec<f32> {
         assert!(clients.is_sorted(), "the order of the reduction is that of the clients");
         let mut pushes = Vec::new();
         for client in clients.into_iter().map(ClientId) {
-            let mut push = vec![0.0; model.values.len()];
-            let values = &model.values;
+            let mut push = vec![0.0; model.parameters.len()];
+            let values = &model.parameters;
             let key = (plan.seed, client, round);
             let done = training.train(&mut *network, data, key, &work, values, &mut push, &mut emulation);
             done.expect("no step time is emulated here");
@@ -149,7 +149,7 @@ fn rounds(plan: &Plan, data: &Owned, log: &[Value]) -> Vec<f32> {
             continue;
         }
         let weighted: Vec<(u32, &[f32])> = pushes.iter().map(|(count, p)| (*count, p.as_slice())).collect();
-        model.step(&mean(&weighted), plan.schedule.rate(round, total));
+        model.step(&weighted_mean(&weighted), plan.schedule.rate(round, total));
     }
-    model.values
+    model.parameters
 }

@@ -3,7 +3,7 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use windlass_common::rng::{Purpose, Rng};
+use windlass_common::rng::{Rng, RngPurpose};
 
 use crate::relay::Faults;
 
@@ -44,7 +44,7 @@ pub struct Draws(Rng);
 impl Draws {
     /// The random numbers of this seed.
     pub fn new(seed: u64) -> Self {
-        Self(Rng::new(seed, Purpose::Disturbance))
+        Self(Rng::new(seed, RngPurpose::Disturbance))
     }
 
     /// A number from the range.

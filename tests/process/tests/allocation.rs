@@ -24,12 +24,12 @@ use std::time::Duration;
 use windlass_common::ids::{ServerId, WorkerId};
 use windlass_common::plan::{
     Clients, Cluster, Codecs, Data, FORMAT, Heterogeneity, LEASE_S, Membership, Mode, Model, Plan,
-    STALL_DEADLINE_S, StalenessScaling, Training,
+    STALL_TIMEOUT_S, StalenessScaling, Training,
 };
-use windlass_common::schedule::{Schedule, Shape};
-use windlass_ps::{Options, ServerRole};
+use windlass_common::schedule::{Schedule, ScheduleShape};
+use windlass_ps::{ServerOptions, ServerRole};
 use windlass_transport::{Identity, Role, RunAuthority};
-use windlass_worker::client::{BlockingClient, JoinOptions, Patience};
+use windlass_worker::client::{BlockingClient, JoinOptions, Timeouts};
 use windlass_worker::models::{self, Batch};
 
 /// What is as large as this is counted while workers train.
@@ -145,7 +145,7 @@ fn plan(mode: Mode, codecs: Codecs, workers: u32) -> Plan {
             join_deadline_s: 30,
             rejoin_deadline_s: 30,
             lease_s: LEASE_S,
-            stall_deadline_s: STALL_DEADLINE_S,
+            stall_deadline_s: STALL_TIMEOUT_S,
         },
         clients: Clients::one_per_worker(workers),
         codecs,
@@ -162,7 +162,7 @@ fn plan(mode: Mode, codecs: Codecs, workers: u32) -> Plan {
             overlap: true,
         },
         optimizer: "momentum".parse().unwrap(),
-        schedule: Schedule { rate: 1e-3, warm_up: 0.0, shape: Shape::Constant },
+        schedule: Schedule { rate: 1e-3, warm_up: 0.0, shape: ScheduleShape::Constant },
         checkpoints: Default::default(),
         data: Data {
             path: String::new(),
@@ -184,17 +184,17 @@ fn serve(plan: Plan, identity: Identity, folder: &Path) -> SocketAddr {
     std::thread::spawn(move || {
         let runtime =
             tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
-        let options = Options {
+        let options = ServerOptions {
             identity,
             listen: SocketAddr::from(([127, 0, 0, 1], 0)),
             advertise: None,
-            part: ServerRole::Coordinator {
+            role: ServerRole::Coordinator {
                 plan: Box::new(plan),
                 run_directory,
                 resume: false,
                 checkpoints: None,
             },
-            connect_deadline: Duration::from_secs(10),
+            connect_timeout: Duration::from_secs(10),
             apply_threads: 1,
         };
         let ready = move |address| tell.send(address).unwrap();
@@ -217,7 +217,7 @@ fn train(mode: Mode, codecs: Codecs, workers: u32) -> (Sites, Sites) {
                 coordinator: address.to_string(),
                 identity: authority.issue(Role::Worker(worker)).unwrap(),
                 connect_deadline: Duration::from_secs(10),
-                patience: Patience::default(),
+                patience: Timeouts::default(),
             };
             let barrier = &barrier;
             scope.spawn(move || work(join, barrier));
@@ -266,7 +266,7 @@ const PRODUCTS: usize = 2;
 const ONCE_IN: usize = 10;
 /// Frames take space for their headers and what they tell of gaps in blocks of 4 KiB, each for some steps
 /// (`SCRATCH_BYTES` in frame/sender.rs), and a shard tells the coordinator what has become of pushes in
-/// lists, which are large where there were many since the last (`RECORDS_MAX` in desk.rs). Both once in so
+/// lists, which are large where there were many since the last (`RECORDS_MAX` in executor.rs). Both once in so
 /// many steps at most.
 const BLOCK_IN: usize = 4;
 /// Small pieces that the cores take for a push: the list of a version's slices, places for what is written of
@@ -321,7 +321,7 @@ fn a_run_that_is_warm_allocates_no_large_buffers_and_its_kernels_nothing() {
                 // The servers of the two earlier cases each sample their profile when their run times out.
                 "common/src/recorder.rs" => 2,
                 // Whoever keeps a version keeps its buffers.
-                "ps/core/src/store/stored.rs" => (pushes / EVALUATED as usize + 1) * SLICES,
+                "ps/core/src/store/stored_slice.rs" => (pushes / EVALUATED as usize + 1) * SLICES,
                 // The list of them doubles its room once.
                 "ps/core/src/shard/snapshots.rs" => 1,
                 _ => 0,

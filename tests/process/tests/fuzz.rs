@@ -15,7 +15,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use rkyv::util::AlignedVec;
 use windlass_common::ids::WorkerId;
-use windlass_common::rng::{Purpose, Rng};
+use windlass_common::rng::{Rng, RngPurpose};
 use windlass_common::wire::{Envelope, Header};
 use windlass_process_tests::messages::{corrupt, one_of_each};
 use windlass_study::{Invitation, Kind, ROSTER_FILE, Roster, StudyDirectory};
@@ -55,7 +55,7 @@ fn fuzz(examples: &[Vec<u8>], parse: impl Fn(&[u8]) -> bool) {
     assert!(examples.iter().all(|example| parse(example)));
     let (mut inputs, mut valid, mut allocated_max) = (0_u64, 0, 0);
     for seed in seeds(SEEDS) {
-        let mut rng = Rng::new(seed, Purpose::Disturbance);
+        let mut rng = Rng::new(seed, RngPurpose::Disturbance);
         for _ in 0..INPUTS_PER_SEED {
             let mut input = examples[rng.below(examples.len() as u64) as usize].clone();
             corrupt(&mut input, &mut rng);

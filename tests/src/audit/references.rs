@@ -6,49 +6,49 @@ use std::ops::Range;
 use windlass_common::codec::Codec;
 
 /// Whether values are sent as patches to a reference.
-pub(super) fn are_kept(pull: Codec) -> bool {
+pub(super) fn uses_patches(pull: Codec) -> bool {
     matches!(pull, Codec::TopK { .. } | Codec::Int4)
 }
 
 /// The references that workers have of one shard, version by version.
 #[derive(Debug)]
-pub(super) struct References {
-    pull: Codec,
+pub(super) struct ReferenceOracle {
+    pull_codec: Codec,
     /// The lengths of the shard's slices.
-    slices: Vec<usize>,
+    slice_lengths: Vec<usize>,
     /// The references up to the last version that was asked for.
-    made: RefCell<Vec<Vec<f32>>>,
+    cache: RefCell<Vec<Vec<f32>>>,
 }
 
-impl References {
+impl ReferenceOracle {
     /// Begins with a shard whose slices have these lengths.
-    pub(super) fn new(pull: Codec, slices: Vec<usize>) -> Self {
-        Self { pull, slices, made: RefCell::default() }
+    pub(super) fn new(pull_codec: Codec, slice_lengths: Vec<usize>) -> Self {
+        Self { pull_codec, slice_lengths, cache: RefCell::default() }
     }
 
     /// The values that workers compute on at a version, before they are encoded if they are not sent as
     /// patches.
-    pub(super) fn at(&self, versions: &[Vec<f32>], version: usize) -> Vec<f32> {
-        if !are_kept(self.pull) {
+    pub(super) fn at_version(&self, versions: &[Vec<f32>], version: usize) -> Vec<f32> {
+        if !uses_patches(self.pull_codec) {
             return versions[version].clone();
         }
-        let mut made = self.made.borrow_mut();
-        while made.len() <= version {
-            let mut next = made.last().unwrap_or(&versions[0]).clone();
-            match self.pull {
-                _ if made.is_empty() => {}
+        let mut cache = self.cache.borrow_mut();
+        while cache.len() <= version {
+            let mut next = cache.last().unwrap_or(&versions[0]).clone();
+            match self.pull_codec {
+                _ if cache.is_empty() => {}
                 Codec::TopK { share } => {
-                    self.follow(share.in_millionths().into(), &versions[made.len()], &mut next)
+                    self.apply_top_k_patch(share.as_millionths().into(), &versions[cache.len()], &mut next)
                 }
-                _ => self.follow_in_steps(&versions[made.len()], &mut next),
+                _ => self.apply_int4_patch(&versions[cache.len()], &mut next),
             }
-            made.push(next);
+            cache.push(next);
         }
-        made[version].clone()
+        cache[version].clone()
     }
 
     /// Moves the reference towards the values, by whole sevenths of the largest distance in each block of 64.
-    fn follow_in_steps(&self, values: &[f32], reference: &mut [f32]) {
+    fn apply_int4_patch(&self, values: &[f32], reference: &mut [f32]) {
         for block in self.blocks() {
             let distances: Vec<f32> = block.clone().map(|i| values[i] - reference[i]).collect();
             let step = distances.iter().fold(0.0, |most, distance| distance.abs().max(most)) / 7.0;
@@ -62,7 +62,7 @@ impl References {
 
     fn blocks(&self) -> Vec<Range<usize>> {
         let (mut start, mut blocks) = (0, Vec::new());
-        for len in &self.slices {
+        for len in &self.slice_lengths {
             blocks.extend((start..start + len).step_by(64).map(|block| block..(block + 64).min(start + len)));
             start += len;
         }
@@ -71,7 +71,7 @@ impl References {
 
     /// Moves the reference to the values. In each block of 64 those that are furthest away move; of equal
     /// ones the first.
-    fn follow(&self, millionths: u64, values: &[f32], reference: &mut [f32]) {
+    fn apply_top_k_patch(&self, millionths: u64, values: &[f32], reference: &mut [f32]) {
         for block in self.blocks() {
             let count = (block.len() as u64 * millionths + 500_000) / 1_000_000;
             let size = |i: usize| {
@@ -79,16 +79,16 @@ impl References {
                 if distance.is_nan() { (true, 0.0) } else { (false, distance) }
             };
             let sizes: Vec<(bool, f32)> = block.clone().map(size).collect();
-            let mut left: Vec<usize> = (0..sizes.len()).collect();
+            let mut remaining: Vec<usize> = (0..sizes.len()).collect();
             for _ in 0..count.max(1) {
                 let mut furthest = 0;
-                for place in 1..left.len() {
-                    if sizes[left[place]] > sizes[left[furthest]] {
+                for place in 1..remaining.len() {
+                    if sizes[remaining[place]] > sizes[remaining[furthest]] {
                         furthest = place;
                     }
                 }
-                let moves = block.start + left.remove(furthest);
-                reference[moves] = values[moves];
+                let selected = block.start + remaining.remove(furthest);
+                reference[selected] = values[selected];
             }
         }
     }
@@ -99,15 +99,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_reference_by_hand() {
-        let references = References::new("topk:2%".parse().unwrap(), vec![64, 3]);
+    fn reference_matches_hand_computation() {
+        let references = ReferenceOracle::new("topk:2%".parse().unwrap(), vec![64, 3]);
         let mut second = vec![0.0; 67];
         (second[5], second[6], second[65], second[66]) = (1.0, -2.0, 3.0, -3.0);
         let versions = vec![vec![0.0; 67], second.clone(), second.clone()];
-        let last = references.at(&versions, 2);
-        let first = references.at(&versions, 1);
+        let last = references.at_version(&versions, 2);
+        let first = references.at_version(&versions, 1);
         assert_eq!((first[5], first[6], first[65], first[66]), (0.0, -2.0, 3.0, 0.0));
         assert_eq!((last[5], last[66]), (1.0, -3.0));
-        assert_eq!(references.at(&versions, 0), versions[0]);
+        assert_eq!(references.at_version(&versions, 0), versions[0]);
     }
 }

@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 
 use windlass_common::codec::Codec;
 use windlass_common::ids::{Examples, ShardId};
-use windlass_common::plan::{Mode, StalenessScaling, Weights};
-use windlass_common::wire::{Outcome, Record};
+use windlass_common::plan::{ClientWeighting, Mode, StalenessScaling};
+use windlass_common::wire::{Outcome, SettledPushRecord};
 
-use super::assert_same;
-use super::compensated::{lambda, stale};
-use super::references::{self, References};
-use crate::cluster::{Entry, Pushed, Run, Source};
-use crate::oracle::{self, Model, mean};
+use super::assert_bitwise_eq;
+use super::compensation::{compensation_lambda, find_stale_pushes};
+use super::references::{self, ReferenceOracle};
+use crate::cluster::{HistoryEntry, RecordedPush, RestoreSource, Run};
+use crate::oracle::{self, OracleModel, weighted_mean};
 use crate::problem::{Problem, train};
 
 /// Asserts that each shard's values follow from its records and the pushes, and that each push was computed
@@ -19,22 +19,26 @@ use crate::problem::{Problem, train};
 ///
 /// # Panics
 /// If not.
-pub fn assert_replays(run: &Run, problem: &dyn Problem) {
-    let initial = Model::of(&run.plan).values;
+pub fn assert_matches_replay(run: &Run, problem: &dyn Problem) {
+    let initial = OracleModel::from_plan(&run.plan).parameters;
     let shards = (0..run.plan.cluster.shards()).map(ShardId);
-    let replayed: Vec<_> = shards.clone().map(|shard| replayed(run, shard, &initial)).collect();
+    let replayed: Vec<_> = shards.clone().map(|shard| replay_shard(run, shard, &initial)).collect();
     for (shard, (versions, _)) in shards.clone().zip(&replayed) {
         // A run that failed has no result.
-        if !run.values.is_empty() {
+        if !run.parameters.is_empty() {
             let last = versions.last().expect("there is a first version");
-            assert_same(&run.part_of(shard, &run.values), last, &format!("{shard} against its records"));
+            assert_bitwise_eq(
+                &run.shard_elements(shard, &run.parameters),
+                last,
+                &format!("{shard} against its records"),
+            );
         }
     }
     let mut steps = BTreeMap::new();
     for (shard, history) in run.histories.iter().enumerate() {
         for record in history.records().filter(|r| matches!(r.outcome, Outcome::Applied { .. })) {
-            let pushed = pushed(run, record);
-            assert_eq!(record.base, pushed.bases[shard], "{record:?} names what it was computed on");
+            let pushed = find_push(run, record);
+            assert_eq!(record.base, pushed.base_versions[shard], "{record:?} names what it was computed on");
             steps.insert((record.worker, record.incarnation, record.sequence), record.step);
         }
     }
@@ -43,144 +47,164 @@ pub fn assert_replays(run: &Run, problem: &dyn Problem) {
         let mut values = vec![f32::NAN; initial.len()];
         for shard in shards.clone() {
             let (versions, references) = &replayed[shard.index()];
-            let base = pushed.bases[shard.index()].index();
-            scatter(run, shard, &references.at(versions, base), &mut values);
+            let base = pushed.base_versions[shard.index()].index();
+            scatter(run, shard, &references.at_version(versions, base), &mut values);
         }
-        if !references::are_kept(run.plan.codecs.pull) {
+        if !references::uses_patches(run.plan.codecs.pull) {
             for slice in run.placement.slices() {
                 let start = run.layout.range(slice.variable).start + slice.start as usize;
-                as_pulled(run.plan.codecs.pull, &mut values[start..start + slice.len as usize]);
+                round_trip_codec(run.plan.codecs.pull, &mut values[start..start + slice.len as usize]);
             }
         }
         let computed = match run.plan.mode.local() {
-            Some(local) => train(problem, pushed.work.client, step, local.rate as f32, &values).push,
+            Some(local) => {
+                train(problem, pushed.work.client, step, local.rate as f32, &values).pseudo_gradient
+            }
             None => {
                 let mut gradient = vec![0.0; values.len()];
                 problem.gradient(worker, step, &values, &mut gradient);
                 gradient
             }
         };
-        let what = format!("what {worker} pushed for step {step}");
-        assert_same(&pushed.computed, &computed, &what);
-        assert_sent(run, pushed, &what);
+        let context = format!("what {worker} pushed for step {step}");
+        assert_bitwise_eq(&pushed.computed, &computed, &context);
+        assert_codec_error_bounded(run, pushed, &context);
     }
 }
 
 /// Returns the versions of one shard, each computed from the one before by the mode's definition, and what
 /// workers were sent of them.
-fn replayed(run: &Run, shard: ShardId, initial: &[f32]) -> (Vec<Vec<f32>>, References) {
-    let model = Model::new(run.part_of(shard, initial), run.plan.optimizer);
-    let part = |r: &Record| run.part_of(shard, &pushed(run, r).gradient);
+fn replay_shard(run: &Run, shard: ShardId, initial: &[f32]) -> (Vec<Vec<f32>>, ReferenceOracle) {
+    let model = OracleModel::new(run.shard_elements(shard, initial), run.plan.optimizer);
+    let part = |r: &SettledPushRecord| run.shard_elements(shard, &find_push(run, r).decoded);
     let goal = run.plan.goal();
     let history = &run.histories[shard.index()];
-    let stale = stale(&run.plan.mode, history);
+    let stale = find_stale_pushes(&run.plan.mode, history);
     let lengths = run.placement.of_shard(shard).iter().map(|slice| slice.len as usize).collect();
-    let references = References::new(run.plan.codecs.pull, lengths);
-    let step = |model: &mut Model, pushes: &[&Record], applied: Examples, versions: &[Vec<f32>]| {
-        let newest = versions.len() as u64 - 1;
-        let position = goal.position(pushes[0].step, applied);
-        let rate = run.plan.schedule.rate(position, goal.total());
-        let parts: Vec<Vec<f32>> = pushes.iter().map(|r| part(r)).collect();
-        let weighted = |count: fn(&Record) -> u32| -> Vec<f32> {
-            let weighted = pushes.iter().zip(&parts).map(|(r, part)| (count(r), part.as_slice()));
-            mean(&weighted.collect::<Vec<_>>())
-        };
-        match &run.plan.mode {
-            Mode::Sync { .. } => model.step(&weighted(|r| r.examples), rate),
-            Mode::Fedavg(fedavg) => {
-                let count = match fedavg.weights {
-                    Weights::Examples => |r: &Record| r.examples,
-                    Weights::Uniform => |_: &Record| 1,
-                };
-                model.step(&weighted(count), rate);
-            }
-            &Mode::Async { scaling, .. } | &Mode::Ssp { scaling, .. } => {
-                assert_eq!(pushes.len(), 1, "each push is a step by itself");
-                let (push, mut gradient) = (pushes[0], parts[0].clone());
-                if stale.compensated.contains(&(push.worker, push.sequence)) {
-                    let lambda = lambda(&run.plan.mode).expect("what is compensated is so by a lambda");
-                    let now = &versions[newest as usize];
-                    let then = references.at(versions, push.base.index());
-                    for (i, g) in gradient.iter_mut().enumerate() {
-                        *g += lambda * *g * *g * (now[i] - then[i]);
+    let references = ReferenceOracle::new(run.plan.codecs.pull, lengths);
+    let step =
+        |model: &mut OracleModel, pushes: &[&SettledPushRecord], applied: Examples, versions: &[Vec<f32>]| {
+            let latest = versions.len() as u64 - 1;
+            let position = goal.position(pushes[0].step, applied);
+            let learning_rate = run.plan.schedule.rate(position, goal.total());
+            let parts: Vec<Vec<f32>> = pushes.iter().map(|r| part(r)).collect();
+            let weighted = |count: fn(&SettledPushRecord) -> u32| -> Vec<f32> {
+                let weighted = pushes.iter().zip(&parts).map(|(r, part)| (count(r), part.as_slice()));
+                weighted_mean(&weighted.collect::<Vec<_>>())
+            };
+            match &run.plan.mode {
+                Mode::Sync { .. } => model.step(&weighted(|r| r.examples), learning_rate),
+                Mode::Fedavg(fedavg) => {
+                    let count = match fedavg.weights {
+                        ClientWeighting::Examples => |r: &SettledPushRecord| r.examples,
+                        ClientWeighting::Uniform => |_: &SettledPushRecord| 1,
+                    };
+                    model.step(&weighted(count), learning_rate);
+                }
+                &Mode::Async { scaling, .. } | &Mode::Ssp { scaling, .. } => {
+                    assert_eq!(pushes.len(), 1, "each push is a step by itself");
+                    let (push, mut gradient) = (pushes[0], parts[0].clone());
+                    if stale.compensated.contains(&(push.worker, push.sequence)) {
+                        let lambda = compensation_lambda(&run.plan.mode)
+                            .expect("what is compensated is so by a lambda");
+                        let now = &versions[latest as usize];
+                        let then = references.at_version(versions, push.base.index());
+                        for (i, g) in gradient.iter_mut().enumerate() {
+                            *g += lambda * *g * *g * (now[i] - then[i]);
+                        }
+                    }
+                    model.step(&gradient, scale_by_staleness(scaling, learning_rate, latest - push.base.0));
+                }
+                &Mode::Softsync { buffer, scaling, .. } | &Mode::Fedbuff { buffer, scaling, .. } => {
+                    assert_eq!(pushes.len(), buffer as usize, "a buffer is full when it makes a step");
+                    let factors: Vec<f32> =
+                        pushes.iter().map(|r| scale_by_staleness(scaling, 1.0, latest - r.base.0)).collect();
+                    let mut sum: Vec<f32> = parts[0].iter().map(|x| factors[0] * x).collect();
+                    for (part, factor) in parts.iter().zip(&factors).skip(1) {
+                        sum.iter_mut().zip(part).for_each(|(sum, x)| *sum += factor * x);
+                    }
+                    sum.iter_mut().for_each(|sum| *sum /= buffer as f32);
+                    model.step(&sum, learning_rate);
+                }
+                &Mode::Fedasync { scaling, .. } => {
+                    assert_eq!(pushes.len(), 1, "each push is mixed by itself");
+                    let mixing_weight = scale_by_staleness(scaling, learning_rate, latest - pushes[0].base.0);
+                    let base = references.at_version(versions, pushes[0].base.index());
+                    for (i, x) in model.parameters.iter_mut().enumerate() {
+                        *x += mixing_weight * ((base[i] - parts[0][i]) - *x);
                     }
                 }
-                model.step(&gradient, scaled(scaling, rate, newest - push.base.0));
             }
-            &Mode::Softsync { buffer, scaling, .. } | &Mode::Fedbuff { buffer, scaling, .. } => {
-                assert_eq!(pushes.len(), buffer as usize, "a buffer is full when it makes a step");
-                let factors: Vec<f32> =
-                    pushes.iter().map(|r| scaled(scaling, 1.0, newest - r.base.0)).collect();
-                let mut sum: Vec<f32> = parts[0].iter().map(|x| factors[0] * x).collect();
-                for (part, factor) in parts.iter().zip(&factors).skip(1) {
-                    sum.iter_mut().zip(part).for_each(|(sum, x)| *sum += factor * x);
-                }
-                sum.iter_mut().for_each(|sum| *sum /= buffer as f32);
-                model.step(&sum, rate);
-            }
-            &Mode::Fedasync { scaling, .. } => {
-                assert_eq!(pushes.len(), 1, "each push is mixed by itself");
-                let share = scaled(scaling, rate, newest - pushes[0].base.0);
-                let base = references.at(versions, pushes[0].base.index());
-                for (i, x) in model.values.iter_mut().enumerate() {
-                    *x += share * ((base[i] - parts[0][i]) - *x);
-                }
-            }
-        }
-    };
-    assert_images(run, shard, &model, &references, &step);
+        };
+    assert_images_match_replay(run, shard, &model, &references, &step);
     let (versions, _) = oracle::replay(model, history.records(), step);
     (versions, references)
 }
 
 /// Asserts that the values and the optimizer's state in a checkpoint or a copy follow from the records before
 /// it.
-fn assert_images(
+fn assert_images_match_replay(
     run: &Run,
     shard: ShardId,
-    first: &Model,
-    references: &References,
-    step: &impl Fn(&mut Model, &[&Record], Examples, &[Vec<f32>]),
+    first: &OracleModel,
+    references: &ReferenceOracle,
+    step: &impl Fn(&mut OracleModel, &[&SettledPushRecord], Examples, &[Vec<f32>]),
 ) {
     let entries = run.histories[shard.index()].entries();
     for (at, entry) in entries.iter().enumerate() {
-        let kept = match entry {
-            Entry::Image(kept) => kept,
-            Entry::Restored { kept: Some(kept), from: Source::Primary | Source::Standby, .. } => kept,
+        let image = match entry {
+            HistoryEntry::Image(image) => image,
+            HistoryEntry::Restored {
+                image: Some(image),
+                from: RestoreSource::Primary | RestoreSource::Standby,
+                ..
+            } => image,
             _ => continue,
         };
         let records = entries[..at].iter().filter_map(|entry| match entry {
-            Entry::Record(record) => Some(record),
+            HistoryEntry::Record(record) => Some(record),
             _ => None,
         });
         let (versions, model) = oracle::replay(first.clone(), records, step);
-        let what = format!("{shard} in checkpoint {:?}", kept.checkpoint);
+        let context = format!("{shard} in checkpoint {:?}", image.checkpoint);
         let floats = |bits: &[u32]| bits.iter().map(|b| f32::from_bits(*b)).collect::<Vec<f32>>();
-        assert_same(&floats(&kept.values), &model.values, &what);
-        if references::are_kept(run.plan.codecs.pull) {
-            let expected = references.at(&versions, versions.len() - 1);
-            assert_same(&floats(&kept.reference), &expected, &format!("{what}, what workers were sent"));
+        assert_bitwise_eq(&floats(&image.parameter_bits), &model.parameters, &context);
+        if references::uses_patches(run.plan.codecs.pull) {
+            let expected = references.at_version(&versions, versions.len() - 1);
+            assert_bitwise_eq(
+                &floats(&image.reference_bits),
+                &expected,
+                &format!("{context}, what workers were sent"),
+            );
         }
-        for (number, vector) in kept.vectors.iter().enumerate() {
+        for (number, vector) in image.optimizer_state_bits.iter().enumerate() {
             let found = floats(vector);
-            assert_same(&found, model.vector(number), &format!("{what}, vector {number} of the optimizer"));
+            assert_bitwise_eq(
+                &found,
+                model.optimizer_state(number),
+                &format!("{context}, vector {number} of the optimizer"),
+            );
         }
-        if !kept.vectors.is_empty() {
+        if !image.optimizer_state_bits.is_empty() {
             let updates = u64::from(model.updates());
-            assert!(kept.updates.iter().all(|u| *u == updates), "{what}: {:?} is {updates}", kept.updates);
+            assert!(
+                image.update_counts.iter().all(|u| *u == updates),
+                "{context}: {:?} is {updates}",
+                image.update_counts
+            );
         }
     }
 }
 
-pub(super) fn scaled(scaling: StalenessScaling, rate: f32, staleness: u64) -> f32 {
+pub(super) fn scale_by_staleness(scaling: StalenessScaling, learning_rate: f32, staleness: u64) -> f32 {
     match scaling {
-        StalenessScaling::Inverse if staleness > 1 => rate / staleness as f32,
-        StalenessScaling::None | StalenessScaling::Inverse => rate,
-        other => rate * other.factor(staleness),
+        StalenessScaling::Inverse if staleness > 1 => learning_rate / staleness as f32,
+        StalenessScaling::None | StalenessScaling::Inverse => learning_rate,
+        other => learning_rate * other.factor(staleness),
     }
 }
 
-pub(super) fn pushed<'r>(run: &'r Run, r: &Record) -> &'r Pushed {
+pub(super) fn find_push<'r>(run: &'r Run, r: &SettledPushRecord) -> &'r RecordedPush {
     let pushed = run.gradients.get(&(r.worker, r.incarnation, r.sequence));
     let pushed = pushed.unwrap_or_else(|| panic!("nobody computed {r:?}"));
     let work = pushed.work;
@@ -189,7 +213,7 @@ pub(super) fn pushed<'r>(run: &'r Run, r: &Record) -> &'r Pushed {
 }
 
 /// Encodes a slice's values for workers, and decodes them.
-fn as_pulled(codec: Codec, values: &mut [f32]) {
+fn round_trip_codec(codec: Codec, values: &mut [f32]) {
     let mut bytes = Vec::new();
     codec.encode_alone(values, &mut bytes);
     codec.decode_payload([values.len()], &bytes, values).expect("what was encoded can be decoded");
@@ -197,19 +221,19 @@ fn as_pulled(codec: Codec, values: &mut [f32]) {
 
 /// Asserts that the gradient that the shards were sent is as close to the computed one as the codec promises.
 /// What error feedback adds has no bound.
-fn assert_sent(run: &Run, pushed: &Pushed, what: &str) {
+fn assert_codec_error_bounded(run: &Run, pushed: &RecordedPush, context: &str) {
     let codec = run.plan.codecs.push;
     if codec.is_biased() {
         return;
     }
     for (start, (computed, sent)) in
-        (0_usize..).step_by(64).zip(pushed.computed.chunks(64).zip(pushed.gradient.chunks(64)))
+        (0_usize..).step_by(64).zip(pushed.computed.chunks(64).zip(pushed.decoded.chunks(64)))
     {
         // Blocks begin with variables, so a value's block is among these and those around.
         let around = &pushed.computed[start.saturating_sub(64)..(start + 128).min(pushed.computed.len())];
         let largest = around.iter().fold(0.0_f32, |largest, x| largest.max(x.abs()));
         for (computed, sent) in computed.iter().zip(sent) {
-            let most = match codec {
+            let tolerance = match codec {
                 Codec::F32 | Codec::Factors => 0.0,
                 Codec::Bf16 => computed.abs() / 256.0,
                 // Below the least normal number of 16 bits the distance no longer shrinks.
@@ -217,7 +241,10 @@ fn assert_sent(run: &Run, pushed: &Pushed, what: &str) {
                 // A step, and the rounding of 127 of them.
                 _ => largest / 127.0 * 1.000_02,
             };
-            assert!((computed - sent).abs() <= most, "{what}: {sent} was sent for {computed} as {codec}");
+            assert!(
+                (computed - sent).abs() <= tolerance,
+                "{context}: {sent} was sent for {computed} as {codec}"
+            );
         }
     }
 }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use windlass_common::ids::{ClientId, ShardId, Step};
 use windlass_common::plan::Mode;
-use windlass_common::wire::{Entry, Outcome, Record};
+use windlass_common::wire::{CohortEntry, Outcome, SettledPushRecord};
 
 use crate::cluster::Run;
 
@@ -15,20 +15,20 @@ use crate::cluster::Run;
 ///
 /// # Panics
 /// If not.
-pub fn assert_closed_as_logged(run: &Run) -> (usize, usize) {
-    for (number, (step, _)) in run.closed.iter().enumerate() {
+pub fn assert_cohorts_match_log(run: &Run) -> (usize, usize) {
+    for (number, (step, _)) in run.closed_steps.iter().enumerate() {
         assert_eq!(step.0, number as u64, "steps are closed one after the other");
     }
     for shard in (0..run.plan.cluster.shards()).map(ShardId) {
-        let mut by_version: BTreeMap<u64, BTreeSet<Entry>> = BTreeMap::new();
+        let mut by_version: BTreeMap<u64, BTreeSet<CohortEntry>> = BTreeMap::new();
         for r in run.histories[shard.index()].records() {
             if let Outcome::Applied { version, .. } = r.outcome {
-                by_version.entry(version.0).or_default().insert(entry(r));
+                by_version.entry(version.0).or_default().insert(cohort_entry(r));
             }
         }
-        let logged = run.closed.iter().filter(|(_, cohort)| !cohort.is_empty());
-        let logged: Vec<BTreeSet<Entry>> = logged.map(|(_, c)| c.iter().copied().collect()).collect();
-        let applied: Vec<BTreeSet<Entry>> = by_version.into_values().collect();
+        let logged = run.closed_steps.iter().filter(|(_, cohort)| !cohort.is_empty());
+        let logged: Vec<BTreeSet<CohortEntry>> = logged.map(|(_, c)| c.iter().copied().collect()).collect();
+        let applied: Vec<BTreeSet<CohortEntry>> = by_version.into_values().collect();
         // If the run ends after a number of examples, only the shards know the end. Steps that are closed
         // after it are closed in vain.
         let ends_by_rounds = matches!(run.plan.mode, Mode::Fedavg(_));
@@ -36,34 +36,34 @@ pub fn assert_closed_as_logged(run: &Run) -> (usize, usize) {
         assert_eq!(applied, logged[..applied.len()], "what {shard} has applied");
     }
     let Mode::Fedavg(fedavg) = &run.plan.mode else { return (0, 0) };
-    assert_eq!(run.opened.len(), run.closed.len(), "every round that is opened is closed");
+    assert_eq!(run.opened_rounds.len(), run.closed_steps.len(), "every round that is opened is closed");
     let (mut empty, mut small) = (0, 0);
-    for ((step, tasks), (closed, cohort)) in run.opened.iter().zip(&run.closed) {
+    for ((step, tasks), (closed, cohort)) in run.opened_rounds.iter().zip(&run.closed_steps) {
         assert_eq!(step, closed);
         let clients: BTreeSet<ClientId> = cohort.iter().map(|e| e.client).collect();
         assert_eq!(clients.len(), cohort.len(), "{cohort:?} names each client once");
         assert_eq!(tasks.len(), fedavg.asked as usize, "so many are asked in round {step}");
-        let was_asked = |e: &Entry| tasks.iter().any(|t| (t.client, t.worker) == (e.client, e.worker));
+        let was_asked = |e: &CohortEntry| tasks.iter().any(|t| (t.client, t.worker) == (e.client, e.worker));
         assert!(cohort.iter().all(was_asked), "{cohort:?} in round {step} is of those asked: {tasks:?}");
         let possible = fedavg.quorum..=fedavg.cohort;
         assert!(cohort.is_empty() || possible.contains(&(cohort.len() as u32)), "{cohort:?}");
         empty += usize::from(cohort.is_empty());
         small += usize::from(cohort.len() < fedavg.cohort as usize);
     }
-    assert_steps_are_those_of_the_log(run);
+    assert_steps_match_log(run);
     (empty, small - empty)
 }
 
-fn assert_steps_are_those_of_the_log(run: &Run) {
-    let steps: BTreeMap<Entry, Step> =
-        run.closed.iter().flat_map(|(step, cohort)| cohort.iter().map(|e| (*e, *step))).collect();
+fn assert_steps_match_log(run: &Run) {
+    let steps: BTreeMap<CohortEntry, Step> =
+        run.closed_steps.iter().flat_map(|(step, cohort)| cohort.iter().map(|e| (*e, *step))).collect();
     for r in run.histories.iter().flat_map(|h| h.records()) {
         if matches!(r.outcome, Outcome::Applied { .. }) {
-            assert_eq!(steps.get(&entry(r)), Some(&r.step), "{r:?} counts in its own round");
+            assert_eq!(steps.get(&cohort_entry(r)), Some(&r.step), "{r:?} counts in its own round");
         }
     }
 }
 
-fn entry(r: &Record) -> Entry {
-    Entry { client: r.client, worker: r.worker, sequence: r.sequence }
+fn cohort_entry(r: &SettledPushRecord) -> CohortEntry {
+    CohortEntry { client: r.client, worker: r.worker, sequence: r.sequence }
 }

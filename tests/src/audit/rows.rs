@@ -4,38 +4,38 @@ use std::collections::BTreeMap;
 
 use windlass_common::ids::{ShardId, Version};
 use windlass_common::plan::Mode;
-use windlass_common::wire::{Outcome, Record};
+use windlass_common::wire::{Outcome, SettledPushRecord};
 
-use super::assert_same;
-use super::replay::{pushed, scaled};
-use crate::cluster::{Entry, History, LookedUp, Run, Source};
+use super::assert_bitwise_eq;
+use super::replay::{find_push, scale_by_staleness};
+use crate::cluster::{History, HistoryEntry, RecordedLookup, RestoreSource, Run};
 use crate::oracle::TableOracle;
-use crate::sim::Counts;
-use crate::tables::Contents;
+use crate::sim::EventCounts;
+use crate::tables::TableContents;
 
 /// What a history has about one version of its shard.
 #[derive(Default)]
-struct Evidence<'a> {
+struct VersionObservations<'a> {
     /// The pushes that made the version.
-    pushes: Vec<&'a Record>,
-    lookups: Vec<&'a LookedUp>,
+    pushes: Vec<&'a SettledPushRecord>,
+    lookups: Vec<&'a RecordedLookup>,
     /// Copies of the tables, each with its purpose.
-    copies: Vec<(&'static str, &'a [Contents])>,
+    copies: Vec<(&'static str, &'a [TableContents])>,
 }
 
 /// Asserts that lookups, checkpoints, standbys and final tables match the oracle. Counts what it has compared.
-pub(crate) fn assert_tables_replay(run: &Run) -> Counts {
-    let mut counts = Counts::default();
+pub(crate) fn assert_tables_match_replay(run: &Run) -> EventCounts {
+    let mut counts = EventCounts::default();
     for (shard, history) in (0..).map(ShardId).zip(&run.histories) {
-        let mut tables = TableOracle::all_of(&run.plan);
-        for (version, Evidence { mut pushes, lookups, copies }) in by_version(history) {
+        let mut tables = TableOracle::all_from_plan(&run.plan);
+        for (version, VersionObservations { mut pushes, lookups, copies }) in group_by_version(history) {
             pushes.sort_by_key(|record| record.worker);
             for (index, table) in tables.iter_mut().enumerate() {
                 apply(run, shard, (index, table), &pushes);
             }
-            for LookedUp { request, rows, .. } in lookups {
+            for RecordedLookup { request, rows, .. } in lookups {
                 let expected = tables[request.table.index()].lookup(&request.ids);
-                assert_same(rows, &expected, &format!("a lookup at version {version} of {shard}"));
+                assert_bitwise_eq(rows, &expected, &format!("a lookup at version {version} of {shard}"));
                 counts.add("lookups", 1);
             }
             for (what, found) in copies {
@@ -49,26 +49,28 @@ pub(crate) fn assert_tables_replay(run: &Run) -> Counts {
     counts
 }
 
-fn by_version(history: &History) -> BTreeMap<Version, Evidence<'_>> {
-    let mut versions = BTreeMap::<_, Evidence<'_>>::new();
+fn group_by_version(history: &History) -> BTreeMap<Version, VersionObservations<'_>> {
+    let mut versions = BTreeMap::<_, VersionObservations<'_>>::new();
     for record in history.records() {
         if let Outcome::Applied { version, .. } = record.outcome {
             versions.entry(version).or_default().pushes.push(record);
         }
     }
     for entry in history.entries() {
-        let (what, kept) = match entry {
-            Entry::Image(kept) => ("tables in checkpoints", kept),
-            Entry::Restored { kept: Some(kept), from: Source::Checkpoint, .. } => ("tables restored", kept),
-            Entry::Restored { kept: Some(kept), from: Source::Primary, .. } => {
-                ("tables of surviving primaries", kept)
+        let (what, image) = match entry {
+            HistoryEntry::Image(image) => ("tables in checkpoints", image),
+            HistoryEntry::Restored { image: Some(image), from: RestoreSource::Checkpoint, .. } => {
+                ("tables restored", image)
             }
-            Entry::Restored { kept: Some(kept), from: Source::Standby, .. } => {
-                ("tables of promoted standbys", kept)
+            HistoryEntry::Restored { image: Some(image), from: RestoreSource::Primary, .. } => {
+                ("tables of surviving primaries", image)
+            }
+            HistoryEntry::Restored { image: Some(image), from: RestoreSource::Standby, .. } => {
+                ("tables of promoted standbys", image)
             }
             _ => continue,
         };
-        versions.entry(kept.state.version).or_default().copies.push((what, &kept.tables));
+        versions.entry(image.state.version).or_default().copies.push((what, &image.tables));
     }
     for lookup in &history.lookups {
         versions.entry(lookup.version).or_default().lookups.push(lookup);
@@ -80,13 +82,18 @@ fn by_version(history: &History) -> BTreeMap<Version, Evidence<'_>> {
 }
 
 /// Applies one version's pushes to a shard's part of the table with this index.
-fn apply(run: &Run, shard: ShardId, (index, table): (usize, &mut TableOracle), pushes: &[&Record]) {
+fn apply(
+    run: &Run,
+    shard: ShardId,
+    (index, table): (usize, &mut TableOracle),
+    pushes: &[&SettledPushRecord],
+) {
     let (plan, spec) = (&run.plan, &run.plan.model.tables[index]);
     let is_own = |id: u64| spec.shard_of(id, plan.cluster.shards()) == shard;
-    let weight = |record: &Record| if pushes.len() == 1 { 1.0 } else { record.examples as f32 };
+    let weight = |record: &SettledPushRecord| if pushes.len() == 1 { 1.0 } else { record.examples as f32 };
     let mut members = Vec::new();
     for record in pushes {
-        let Some(own) = pushed(run, record).rows.iter().find(|own| own.gradients.table.index() == index)
+        let Some(own) = find_push(run, record).rows.iter().find(|own| own.gradients.table.index() == index)
         else {
             continue;
         };
@@ -100,15 +107,16 @@ fn apply(run: &Run, shard: ShardId, (index, table): (usize, &mut TableOracle), p
     }
     let Some((first, _)) = members.first() else { return };
     let examples_before = pushes[0].examples_applied.0 - pushes.iter().map(|record| record.work).sum::<u64>();
-    let rate = first.rate.unwrap_or_else(|| plan.schedule.rate(examples_before, plan.goal().total()));
-    let rate = match (&plan.mode, pushes[0].outcome) {
+    let learning_rate =
+        first.learning_rate.unwrap_or_else(|| plan.schedule.rate(examples_before, plan.goal().total()));
+    let learning_rate = match (&plan.mode, pushes[0].outcome) {
         (Mode::Async { scaling, .. } | Mode::Ssp { scaling, .. }, Outcome::Applied { staleness, .. }) => {
-            scaled(*scaling, rate, staleness)
+            scale_by_staleness(*scaling, learning_rate, staleness)
         }
-        _ => rate,
+        _ => learning_rate,
     };
     let (mut mean, total) = (table.sum(&members), pushes.iter().map(|record| weight(record)).sum::<f32>());
     mean.retain(|&id, _| is_own(id));
     mean.values_mut().flatten().for_each(|sum| *sum /= total);
-    table.step(&mean, rate);
+    table.step(&mean, learning_rate);
 }

@@ -18,8 +18,8 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use windlass_common::wire::Stop;
-use windlass_tests::sim::{self, Config, Counts, KINDS, scripts, study};
+use windlass_common::wire::StopReason;
+use windlass_tests::sim::{self, Config, EventCounts, MODE_NAMES, scripts, study};
 
 const USAGE: &str = "usage: hunt [--seeds FIRST..END] [--threads N] [--only MODE] [--until-failure]
        hunt [--only MODE] --seed N
@@ -29,11 +29,11 @@ const SCRIPTS: &str = "scripts";
 const STUDIES: &str = "studies";
 const TABLES: &str = "tables";
 /// How often the progress is shown.
-const EVERY: Duration = Duration::from_secs(5);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
 thread_local! {
     /// The reason of this thread's last panic.
-    static WHY: RefCell<String> = const { RefCell::new(String::new()) };
+    static LAST_PANIC: RefCell<String> = const { RefCell::new(String::new()) };
 }
 
 struct Flags {
@@ -45,13 +45,13 @@ struct Flags {
 }
 
 /// One of the runs that a seed stands for.
-enum Run {
+enum RunConfig {
     Study(Box<study::Config>),
     Scripts(Box<scripts::Config>),
     Cluster(Box<Config>),
 }
 
-impl Run {
+impl RunConfig {
     fn describe(&self) -> String {
         match self {
             Self::Study(config) => config.to_string(),
@@ -63,35 +63,38 @@ impl Run {
 
 impl Flags {
     /// The runs to play for a seed, each with the name by which `--only` selects it.
-    fn runs(&self, seed: u64) -> Vec<(&'static str, Run)> {
-        let plays =
-            |name, every| self.only.as_deref().map_or(seed.is_multiple_of(every), |only| only == name);
+    fn runs(&self, seed: u64) -> Vec<(&'static str, RunConfig)> {
+        let is_selected =
+            |name, interval| self.only.as_deref().map_or(seed.is_multiple_of(interval), |only| only == name);
         let mut runs = Vec::new();
-        if plays(STUDIES, 1) {
-            runs.push((STUDIES, Run::Study(study::Config::drawn(seed).into())));
+        if is_selected(STUDIES, 1) {
+            runs.push((STUDIES, RunConfig::Study(study::Config::random(seed).into())));
         }
-        if plays(SCRIPTS, 3) {
-            runs.push((SCRIPTS, Run::Scripts(scripts::Config::drawn(seed).into())));
+        if is_selected(SCRIPTS, 3) {
+            runs.push((SCRIPTS, RunConfig::Scripts(scripts::Config::random(seed).into())));
         }
-        if plays(sim::kind(seed), 1) {
-            runs.push((sim::kind(seed), Run::Cluster(Config::drawn(seed).into())));
+        if is_selected(sim::mode_name(seed), 1) {
+            runs.push((sim::mode_name(seed), RunConfig::Cluster(Config::random(seed).into())));
         }
-        if plays(NODES, 6) {
-            runs.push((NODES, Run::Scripts(scripts::Config::drawn_with_node_sums(seed).into())));
+        if is_selected(NODES, 6) {
+            runs.push((NODES, RunConfig::Scripts(scripts::Config::random_with_node_sums(seed).into())));
         }
-        if plays(TABLES, 6) {
+        if is_selected(TABLES, 6) {
             runs.extend(
-                scripts::Config::drawn_with_tables(seed).map(|config| (TABLES, Run::Scripts(config.into()))),
+                scripts::Config::random_with_tables(seed)
+                    .map(|config| (TABLES, RunConfig::Scripts(config.into()))),
             );
         }
-        if plays(TABLES, 2) {
-            runs.extend(Config::drawn_with_tables(seed).map(|config| (TABLES, Run::Cluster(config.into()))));
+        if is_selected(TABLES, 2) {
+            runs.extend(
+                Config::random_with_tables(seed).map(|config| (TABLES, RunConfig::Cluster(config.into()))),
+            );
         }
         runs
     }
 }
 
-fn flags() -> Result<Flags, String> {
+fn parse_flags() -> Result<Flags, String> {
     let mut flags = Flags { seeds: 0..1000, seed: None, threads: 2, only: None, until_failure: false };
     let mut arguments = std::env::args().skip(1);
     let number = |text: &str| text.parse::<u64>().map_err(|_| format!("{text:?} is no number"));
@@ -107,7 +110,7 @@ fn flags() -> Result<Flags, String> {
             "--threads" => flags.threads = number(&value()?)?.max(1),
             "--only" => {
                 let mode = value()?;
-                if !KINDS.contains(&mode.as_str())
+                if !MODE_NAMES.contains(&mode.as_str())
                     && ![SCRIPTS, STUDIES, TABLES, NODES].contains(&mode.as_str())
                 {
                     return Err(format!("{mode:?} is no mode that is drawn"));
@@ -123,25 +126,25 @@ fn flags() -> Result<Flags, String> {
 
 /// The results of all threads.
 #[derive(Default)]
-struct Found {
-    counts: Counts,
-    modes: BTreeMap<&'static str, u64>,
-    ends: BTreeMap<String, u64>,
+struct HuntResults {
+    counts: EventCounts,
+    runs_per_mode: BTreeMap<&'static str, u64>,
+    stop_reasons: BTreeMap<String, u64>,
     /// The seed, the name for `--only`, the configuration and the reason of each failure.
     failures: Vec<(u64, &'static str, String, String)>,
-    slowest: (Duration, u64),
+    slowest_seed: (Duration, u64),
 }
 
-impl Found {
+impl HuntResults {
     /// Plays a run and adds its results. Panics if the run goes wrong.
-    fn play(&mut self, run: &Run) {
+    fn simulate(&mut self, run: &RunConfig) {
         let counts = match run {
-            Run::Study(config) => study::verified(config, false),
-            Run::Scripts(config) => scripts::verified(config, false),
-            Run::Cluster(config) => {
-                let played = sim::verified(config, false);
-                *self.ends.entry(in_short(&played.run.stop)).or_default() += 1;
-                played.counts
+            RunConfig::Study(config) => study::simulate_and_verify(config, false),
+            RunConfig::Scripts(config) => scripts::simulate_and_verify(config, false),
+            RunConfig::Cluster(config) => {
+                let outcome = sim::simulate_and_verify(config, false);
+                *self.stop_reasons.entry(summarize_stop(&outcome.run.stop)).or_default() += 1;
+                outcome.counts
             }
         };
         self.counts.merge(&counts);
@@ -149,10 +152,10 @@ impl Found {
 }
 
 fn main() -> ExitCode {
-    let flags = match flags() {
+    let flags = match parse_flags() {
         Ok(flags) => flags,
-        Err(why) => {
-            eprintln!("{why}\n{USAGE}");
+        Err(reason) => {
+            eprintln!("{reason}\n{USAGE}");
             return ExitCode::from(2);
         }
     };
@@ -161,118 +164,127 @@ fn main() -> ExitCode {
         let payload = info.payload();
         let text = payload.downcast_ref::<String>().map(String::as_str);
         let text = text.or_else(|| payload.downcast_ref::<&str>().copied()).unwrap_or("a panic");
-        WHY.set(format!("{text}{line}"));
+        LAST_PANIC.set(format!("{text}{line}"));
     }));
-    let Some(seed) = flags.seed else { return many(&flags) };
-    let is_right = flags.runs(seed).iter().all(|(_, run)| match run {
-        Run::Study(config) => replay(&**config, study::verified),
-        Run::Scripts(config) => replay(&**config, scripts::verified),
-        Run::Cluster(config) => replay_cluster(config),
+    let Some(seed) = flags.seed else { return hunt_seed_range(&flags) };
+    let has_passed = flags.runs(seed).iter().all(|(_, run)| match run {
+        RunConfig::Study(config) => replay(&**config, study::simulate_and_verify),
+        RunConfig::Scripts(config) => replay(&**config, scripts::simulate_and_verify),
+        RunConfig::Cluster(config) => replay_cluster(config),
     });
-    if is_right { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    if has_passed { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
 /// Replays a run of scripts, or a study. Returns whether it is right.
-fn replay<C: Display + RefUnwindSafe>(config: &C, verified: fn(&C, bool) -> Counts) -> bool {
-    let tried = panic::catch_unwind(|| verified(config, true));
-    match &tried {
+fn replay<C: Display + RefUnwindSafe>(config: &C, verified: fn(&C, bool) -> EventCounts) -> bool {
+    let result = panic::catch_unwind(|| verified(config, true));
+    match &result {
         Ok(counts) => println!("{config}\n{counts}"),
-        Err(_) => println!("{config}\nFAILED: {}", WHY.take()),
+        Err(_) => println!("{config}\nFAILED: {}", LAST_PANIC.take()),
     }
-    tried.is_ok()
+    result.is_ok()
 }
 
 fn replay_cluster(config: &Config) -> bool {
     println!("{config}");
-    let tried = panic::catch_unwind(AssertUnwindSafe(|| sim::verified(config, true)));
-    match tried {
-        Ok(played) => {
-            played.log.iter().for_each(|line| println!("{line}"));
-            println!("{config}\n{}\nended: {:?}", played.counts, played.run.stop);
+    let result = panic::catch_unwind(AssertUnwindSafe(|| sim::simulate_and_verify(config, true)));
+    match result {
+        Ok(outcome) => {
+            outcome.log.iter().for_each(|line| println!("{line}"));
+            println!("{config}\n{}\nended: {:?}", outcome.counts, outcome.run.stop);
             true
         }
         Err(_) => {
-            println!("{config}\nFAILED: {}", WHY.take());
+            println!("{config}\nFAILED: {}", LAST_PANIC.take());
             false
         }
     }
 }
 
-fn many(flags: &Flags) -> ExitCode {
+fn hunt_seed_range(flags: &Flags) -> ExitCode {
     let next = AtomicU64::new(flags.seeds.start);
-    let played = AtomicU64::new(0);
-    let is_over = AtomicBool::new(false);
-    let found = Mutex::new(Found::default());
-    let begun = Instant::now();
+    let seeds_done = AtomicU64::new(0);
+    let should_stop = AtomicBool::new(false);
+    let results = Mutex::new(HuntResults::default());
+    let started = Instant::now();
     std::thread::scope(|scope| {
         let hunters: Vec<_> = (0..flags.threads)
-            .map(|_| scope.spawn(|| hunter(flags, &next, &played, &is_over, &found)))
+            .map(|_| scope.spawn(|| run_hunt_thread(flags, &next, &seeds_done, &should_stop, &results)))
             .collect();
         let mut shown = Instant::now();
         while hunters.iter().any(|h| !h.is_finished()) {
             std::thread::sleep(Duration::from_millis(20));
-            if shown.elapsed() >= EVERY {
+            if shown.elapsed() >= PROGRESS_INTERVAL {
                 shown = Instant::now();
-                let failures = found.lock().map_or(0, |f| f.failures.len());
-                let count = played.load(Ordering::Relaxed);
-                println!("{count} seeds, {:.0} s, {failures} failures", begun.elapsed().as_secs_f64());
+                let failures = results.lock().map_or(0, |f| f.failures.len());
+                let count = seeds_done.load(Ordering::Relaxed);
+                println!("{count} seeds, {:.0} s, {failures} failures", started.elapsed().as_secs_f64());
             }
         }
     });
-    let Ok(mut found) = found.into_inner() else { return ExitCode::FAILURE };
-    let (seeds, seconds) = (played.into_inner(), begun.elapsed().as_secs_f64());
-    found.failures.sort();
-    println!("what happened: {}", found.counts);
-    println!("modes: {:?}", found.modes);
-    println!("ends: {:#?}", found.ends);
-    println!("slowest: seed {} with {} ms", found.slowest.1, found.slowest.0.as_millis());
-    for (seed, name, config, why) in &found.failures {
-        let why: String = why.chars().take(600).collect();
-        println!("hunt --seed {seed} --only {name}\n    {config}\n    {}", why.replace('\n', " "));
+    let Ok(mut results) = results.into_inner() else { return ExitCode::FAILURE };
+    let (seeds, seconds) = (seeds_done.into_inner(), started.elapsed().as_secs_f64());
+    results.failures.sort();
+    println!("what happened: {}", results.counts);
+    println!("modes: {:?}", results.runs_per_mode);
+    println!("ends: {:#?}", results.stop_reasons);
+    println!("slowest: seed {} with {} ms", results.slowest_seed.1, results.slowest_seed.0.as_millis());
+    for (seed, name, config, reason) in &results.failures {
+        let reason: String = reason.chars().take(600).collect();
+        println!("hunt --seed {seed} --only {name}\n    {config}\n    {}", reason.replace('\n', " "));
     }
-    println!("{seeds} seeds in {seconds:.1} s, {} failures", found.failures.len());
-    if found.failures.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    println!("{seeds} seeds in {seconds:.1} s, {} failures", results.failures.len());
+    if results.failures.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-fn hunter(flags: &Flags, next: &AtomicU64, played: &AtomicU64, is_over: &AtomicBool, found: &Mutex<Found>) {
-    let mut own = Found::default();
-    while !is_over.load(Ordering::Relaxed) {
+fn run_hunt_thread(
+    flags: &Flags,
+    next: &AtomicU64,
+    seeds_done: &AtomicU64,
+    should_stop: &AtomicBool,
+    results: &Mutex<HuntResults>,
+) {
+    let mut thread_results = HuntResults::default();
+    while !should_stop.load(Ordering::Relaxed) {
         let seed = next.fetch_add(1, Ordering::Relaxed);
         if seed >= flags.seeds.end {
             break;
         }
-        let (begun, runs) = (Instant::now(), flags.runs(seed));
+        let (started, runs) = (Instant::now(), flags.runs(seed));
         if runs.is_empty() {
             continue;
         }
         for (name, run) in runs {
-            *own.modes.entry(name).or_default() += 1;
-            if panic::catch_unwind(AssertUnwindSafe(|| own.play(&run))).is_err() {
+            *thread_results.runs_per_mode.entry(name).or_default() += 1;
+            if panic::catch_unwind(AssertUnwindSafe(|| thread_results.simulate(&run))).is_err() {
                 println!("seed {seed} fails");
-                if let Ok(mut found) = found.lock() {
-                    found.failures.push((seed, name, run.describe(), WHY.take()));
+                if let Ok(mut results) = results.lock() {
+                    results.failures.push((seed, name, run.describe(), LAST_PANIC.take()));
                 }
-                is_over.fetch_or(flags.until_failure, Ordering::Relaxed);
+                should_stop.fetch_or(flags.until_failure, Ordering::Relaxed);
             }
         }
-        own.slowest = own.slowest.max((begun.elapsed(), seed));
-        played.fetch_add(1, Ordering::Relaxed);
+        thread_results.slowest_seed = thread_results.slowest_seed.max((started.elapsed(), seed));
+        seeds_done.fetch_add(1, Ordering::Relaxed);
     }
-    if let Ok(mut found) = found.lock() {
-        found.counts.merge(&own.counts);
-        own.modes.iter().for_each(|(mode, count)| *found.modes.entry(mode).or_default() += count);
-        for (end, count) in own.ends {
-            *found.ends.entry(end).or_default() += count;
+    if let Ok(mut results) = results.lock() {
+        results.counts.merge(&thread_results.counts);
+        thread_results
+            .runs_per_mode
+            .iter()
+            .for_each(|(mode, count)| *results.runs_per_mode.entry(mode).or_default() += count);
+        for (end, count) in thread_results.stop_reasons {
+            *results.stop_reasons.entry(end).or_default() += count;
         }
-        found.slowest = found.slowest.max(own.slowest);
+        results.slowest_seed = results.slowest_seed.max(thread_results.slowest_seed);
     }
 }
 
 /// How a run ended, without details that differ from run to run.
-fn in_short(stop: &Stop) -> String {
+fn summarize_stop(stop: &StopReason) -> String {
     match stop {
-        Stop::Completed => "completed".into(),
-        Stop::Failed { reason, .. } => {
+        StopReason::Completed => "completed".into(),
+        StopReason::Failed { reason, .. } => {
             let is_digit = |c: char| c.is_ascii_digit();
             reason.chars().map(|c| if is_digit(c) { '#' } else { c }).take(90).collect()
         }

@@ -4,16 +4,16 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use windlass_common::ids::{ClientId, Step, WorkerId};
 use windlass_common::plan::{Fedavg, Membership, Mode};
-use windlass_common::wire::{Entry, Member, Order, Outcome, Stop};
+use windlass_common::wire::{CohortEntry, Member, Outcome, ShardCommand, StopReason};
 
 use crate::cluster::{self, History, Run};
 
 /// The cohort of each version of a shard's values.
-fn applied(history: &History) -> Vec<BTreeSet<Entry>> {
-    let mut by_version: BTreeMap<u64, BTreeSet<Entry>> = BTreeMap::new();
+fn applied_cohorts(history: &History) -> Vec<BTreeSet<CohortEntry>> {
+    let mut by_version: BTreeMap<u64, BTreeSet<CohortEntry>> = BTreeMap::new();
     for r in history.records() {
         if let Outcome::Applied { version, .. } = r.outcome {
-            let entry = Entry { client: r.client, worker: r.worker, sequence: r.sequence };
+            let entry = CohortEntry { client: r.client, worker: r.worker, sequence: r.sequence };
             by_version.entry(version.0).or_default().insert(entry);
         }
     }
@@ -25,9 +25,9 @@ fn applied(history: &History) -> Vec<BTreeSet<Entry>> {
 /// # Panics
 /// With a sentence, if something does not hold.
 pub(super) fn verify(run: &Run) -> Option<Vec<Vec<(WorkerId, ClientId)>>> {
-    let is_complete = run.stop == Stop::Completed;
+    let is_complete = run.stop == StopReason::Completed;
     let is_elastic = run.plan.cluster.membership != Membership::Fixed;
-    let whole: Vec<Vec<BTreeSet<Entry>>> = run.histories.iter().map(applied).collect();
+    let shard_cohorts: Vec<Vec<BTreeSet<CohortEntry>>> = run.histories.iter().map(applied_cohorts).collect();
     let size = match &run.plan.mode {
         // Elastic membership is checked below.
         Mode::Sync { .. } if is_elastic => 0,
@@ -37,55 +37,58 @@ pub(super) fn verify(run: &Run) -> Option<Vec<Vec<(WorkerId, ClientId)>>> {
         Mode::Async { .. } | Mode::Ssp { .. } | Mode::Fedasync { .. } => 1,
     };
     // Nobody waits for workers that have done their part.
-    let who_is_done = |entry: &cluster::Entry| match entry {
-        cluster::Entry::Ordered(Order::Done { worker }) => Some(*worker),
+    let done_worker = |entry: &cluster::HistoryEntry| match entry {
+        cluster::HistoryEntry::Order(ShardCommand::Done { worker }) => Some(*worker),
         _ => None,
     };
-    let heard = run.histories.iter().flat_map(|history| history.entries().iter().filter_map(who_is_done));
-    let done: BTreeSet<WorkerId> = heard.chain(run.done.iter().copied()).collect();
+    let done_on_shards =
+        run.histories.iter().flat_map(|history| history.entries().iter().filter_map(done_worker));
+    let done: BTreeSet<WorkerId> = done_on_shards.chain(run.done_workers.iter().copied()).collect();
     let may_be_fewer = matches!(run.plan.mode, Mode::Sync { .. }) && !done.is_empty();
-    for (shard, cohorts) in whole.iter().enumerate() {
+    for (shard, cohorts) in shard_cohorts.iter().enumerate() {
         for (number, cohort) in cohorts.iter().enumerate() {
             let fewer = may_be_fewer && (1..size).contains(&cohort.len());
-            let right = size == 0 || cohort.len() == size || fewer;
-            assert!(right, "version {} of shard {shard} is made of {cohort:?}, not of {size}", number + 1);
+            let is_valid = size == 0 || cohort.len() == size || fewer;
+            assert!(is_valid, "version {} of shard {shard} is made of {cohort:?}, not of {size}", number + 1);
         }
     }
     if size == 1 && !matches!(run.plan.mode, Mode::Sync { .. } | Mode::Softsync { .. } | Mode::Fedbuff { .. })
     {
         return None;
     }
-    let longest = whole.iter().max_by_key(|cohorts| cohorts.len()).cloned().unwrap_or_default();
-    for (shard, cohorts) in whole.iter().enumerate() {
+    let longest = shard_cohorts.iter().max_by_key(|cohorts| cohorts.len()).cloned().unwrap_or_default();
+    for (shard, cohorts) in shard_cohorts.iter().enumerate() {
         assert!(longest.starts_with(cohorts), "shard {shard} has other cohorts than another");
         assert!(!is_complete || cohorts.len() == longest.len(), "shard {shard} ends behind another");
     }
     if run.plan.mode != (Mode::Sync { backup: 0 }) || is_elastic {
-        for (number, (step, _)) in (0_u64..).zip(&run.closed) {
+        for (number, (step, _)) in (0_u64..).zip(&run.closed_steps) {
             assert_eq!(step.0, number, "steps are closed one after the other");
         }
-        let logged = run.closed.iter().map(|(_, cohort)| cohort.iter().copied().collect::<BTreeSet<_>>());
-        let logged: Vec<BTreeSet<Entry>> = logged.filter(|cohort| !cohort.is_empty()).collect();
+        let logged =
+            run.closed_steps.iter().map(|(_, cohort)| cohort.iter().copied().collect::<BTreeSet<_>>());
+        let logged: Vec<BTreeSet<CohortEntry>> = logged.filter(|cohort| !cohort.is_empty()).collect();
         assert!(logged.starts_with(&longest), "the shards have applied what the coordinator did not close");
     }
     match &run.plan.mode {
         Mode::Sync { backup } if is_elastic => {
-            members_take_part(run, *backup as usize, &done);
+            verify_cohort_membership(run, *backup as usize, &done);
             // Steps that were abandoned count as steps.
             let cohorts =
-                run.closed.iter().map(|(_, cohort)| cohort.iter().copied().collect::<BTreeSet<_>>());
+                run.closed_steps.iter().map(|(_, cohort)| cohort.iter().copied().collect::<BTreeSet<_>>());
             let mut left = longest.len();
             let until_the_end = cohorts.take_while(|cohort| {
-                let goes_on = left > 0;
-                left -= usize::from(goes_on && !cohort.is_empty());
-                goes_on
+                let has_more = left > 0;
+                left -= usize::from(has_more && !cohort.is_empty());
+                has_more
             });
-            Some(until_the_end.map(|cohort| who(&cohort)).collect())
+            Some(until_the_end.map(|cohort| participants(&cohort)).collect())
         }
-        Mode::Sync { .. } => Some(longest.iter().map(who).collect()),
+        Mode::Sync { .. } => Some(longest.iter().map(participants).collect()),
         Mode::Fedavg(fedavg) => {
-            rounds(run, fedavg, is_complete);
-            let cohorts = run.closed.iter().map(|(_, cohort)| cohort.iter().map(|e| (e.worker, e.client)));
+            verify_rounds(run, fedavg, is_complete);
+            let cohorts =
+                run.closed_steps.iter().map(|(_, cohort)| cohort.iter().map(|e| (e.worker, e.client)));
             Some(cohorts.map(Iterator::collect).collect())
         }
         _ => None,
@@ -95,12 +98,12 @@ pub(super) fn verify(run: &Run) -> Option<Vec<Vec<(WorkerId, ClientId)>>> {
 /// Checks that each cohort has only members at the time when the step is closed. A member of the cohort
 /// before that has taken part in the same incarnation ever since is in it, except `backup` of them and those who
 /// may have done their part.
-fn members_take_part(run: &Run, backup: usize, done: &BTreeSet<WorkerId>) {
-    let mut before: Option<&Vec<Entry>> = None;
-    for (number, (step, cohort)) in run.closed.iter().enumerate() {
+fn verify_cohort_membership(run: &Run, backup: usize, done: &BTreeSet<WorkerId>) {
+    let mut before: Option<&Vec<CohortEntry>> = None;
+    for (number, (step, cohort)) in run.closed_steps.iter().enumerate() {
         let began = |closed: &usize| *closed <= number;
-        let terms: Vec<_> = run.terms.iter().filter(|(closed, _)| began(closed)).collect();
-        let Some((_, members)) = terms.last() else {
+        let memberships: Vec<_> = run.memberships.iter().filter(|(closed, _)| began(closed)).collect();
+        let Some((_, members)) = memberships.last() else {
             panic!("step {step} is closed before anybody takes part")
         };
         for entry in cohort {
@@ -108,23 +111,24 @@ fn members_take_part(run: &Run, backup: usize, done: &BTreeSet<WorkerId>) {
             assert!(is_member, "step {step} counts {entry:?}, who takes no part: {members:?}");
         }
         // The membership versions since the step before was closed, and the one in which it was closed.
-        let since = terms.iter().rposition(|(closed, _)| *closed < number).unwrap_or(0);
-        let stayed = |entry: &&Entry| {
-            let life =
+        let since = memberships.iter().rposition(|(closed, _)| *closed < number).unwrap_or(0);
+        let stayed = |entry: &&CohortEntry| {
+            let incarnation_in =
                 |members: &[Member]| members.iter().find(|m| m.worker == entry.worker).map(|m| m.incarnation);
-            let first = life(&terms[since].1);
-            first.is_some() && terms[since..].iter().all(|(_, members)| life(members) == first)
+            let first = incarnation_in(&memberships[since].1);
+            first.is_some()
+                && memberships[since..].iter().all(|(_, members)| incarnation_in(members) == first)
         };
-        let expected: Vec<&Entry> = before.into_iter().flatten().filter(stayed).collect();
+        let expected: Vec<&CohortEntry> = before.into_iter().flatten().filter(stayed).collect();
         let is_missing =
-            |e: &&&Entry| !cohort.iter().any(|c| c.worker == e.worker) && !done.contains(&e.worker);
+            |e: &&&CohortEntry| !cohort.iter().any(|c| c.worker == e.worker) && !done.contains(&e.worker);
         let missing = expected.iter().filter(is_missing).count();
         assert!(missing <= backup, "step {step} is closed with {cohort:?}, and {expected:?} are there");
         before = Some(cohort);
     }
 }
 
-fn who(cohort: &BTreeSet<Entry>) -> Vec<(WorkerId, ClientId)> {
+fn participants(cohort: &BTreeSet<CohortEntry>) -> Vec<(WorkerId, ClientId)> {
     cohort.iter().map(|e| (e.worker, e.client)).collect()
 }
 
@@ -132,18 +136,19 @@ fn who(cohort: &BTreeSet<Entry>) -> Vec<(WorkerId, ClientId)> {
 /// end: it waits for its sites.
 fn may_abandon(run: &Run, fedavg: &Fedavg, round: Step) -> bool {
     let waits = run.plan.is_federation() && fedavg.asked == run.plan.clients.count;
-    let is_last = round.index() + 1 == run.opened.len() && run.stop == Stop::Completed;
+    let is_last = round.index() + 1 == run.opened_rounds.len() && run.stop == StopReason::Completed;
     !waits || fedavg.deadline_ms.is_some() || run.plan.heterogeneity.dropout > 0.0 || is_last
 }
 
-fn rounds(run: &Run, fedavg: &Fedavg, is_complete: bool) {
+fn verify_rounds(run: &Run, fedavg: &Fedavg, is_complete: bool) {
     assert!(
-        run.opened.len() == run.closed.len() || !is_complete && run.opened.len() == run.closed.len() + 1,
+        run.opened_rounds.len() == run.closed_steps.len()
+            || !is_complete && run.opened_rounds.len() == run.closed_steps.len() + 1,
         "{} rounds were opened and {} closed",
-        run.opened.len(),
-        run.closed.len()
+        run.opened_rounds.len(),
+        run.closed_steps.len()
     );
-    for ((step, tasks), (closed, cohort)) in run.opened.iter().zip(&run.closed) {
+    for ((step, tasks), (closed, cohort)) in run.opened_rounds.iter().zip(&run.closed_steps) {
         assert_eq!(step, closed, "rounds are closed in the order in which they were opened");
         let clients: BTreeSet<ClientId> = cohort.iter().map(|e| e.client).collect();
         assert_eq!(clients.len(), cohort.len(), "round {step} counts a client twice: {cohort:?}");
@@ -163,8 +168,9 @@ fn rounds(run: &Run, fedavg: &Fedavg, is_complete: bool) {
     }
     for record in run.histories.iter().flat_map(History::records) {
         if matches!(record.outcome, Outcome::Applied { .. }) {
-            let entry = Entry { client: record.client, worker: record.worker, sequence: record.sequence };
-            let closed = run.closed.get(record.step.index());
+            let entry =
+                CohortEntry { client: record.client, worker: record.worker, sequence: record.sequence };
+            let closed = run.closed_steps.get(record.step.index());
             let counts = closed.is_some_and(|(_, cohort)| cohort.contains(&entry));
             assert!(counts, "{record:?} counts in a round other than its own");
         }

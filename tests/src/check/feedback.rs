@@ -7,91 +7,110 @@ use std::ops::{Bound, RangeBounds};
 
 use windlass_common::ids::{ClientId, Sequence, ShardId, WorkerId};
 use windlass_common::plan::{Membership, Mode};
-use windlass_common::wire::{Outcome, Record};
+use windlass_common::wire::{Outcome, SettledPushRecord};
 
-use crate::audit::assert_same;
-use crate::cluster::{Entry, Pushed, Run, Source};
-use crate::sim::Counts;
+use crate::audit::assert_bitwise_eq;
+use crate::cluster::{HistoryEntry, RecordedPush, RestoreSource, Run};
+use crate::sim::EventCounts;
 
 /// A push that has been applied. The numbers count the rollbacks before it, and the incarnations of its
 /// worker that could not know what had become of the push before.
-type Applied<'a> = (&'a Record, &'a Pushed, usize, usize);
+type AppliedPush<'a> = (&'a SettledPushRecord, &'a RecordedPush, usize, usize);
 
 /// Checks each two successive pushes of a client, on each shard, and counts them.
 ///
 /// # Panics
 /// If the later push is not, to the bit, its gradient plus the residual of the earlier one.
-pub(super) fn verify(run: &Run) -> Counts {
-    let mut counts = Counts::default();
-    if !run.plan.codecs.push.is_biased() || !is_exact(run) {
+pub(super) fn verify(run: &Run) -> EventCounts {
+    let mut counts = EventCounts::default();
+    if !run.plan.codecs.push.is_biased() || !are_residuals_exact(run) {
         return counts;
     }
     for (shard, history) in (0..).map(ShardId).zip(&run.histories) {
-        let (mut last, mut era) = (BTreeMap::<(ClientId, WorkerId), Applied<'_>>::new(), 0);
-        let (mut lives, mut in_era) = (BTreeMap::<WorkerId, usize>::new(), BTreeSet::new());
+        let (mut last, mut rollbacks) = (BTreeMap::<(ClientId, WorkerId), AppliedPush<'_>>::new(), 0);
+        let (mut rejoin_counts, mut joined_in_lineage) =
+            (BTreeMap::<WorkerId, usize>::new(), BTreeSet::new());
         for entry in history.entries() {
             let record = match entry {
-                Entry::Restored { from, .. } => {
+                HistoryEntry::Restored { from, .. } => {
                     match from {
-                        Source::Checkpoint => era += 1,
-                        Source::Primary => {}
+                        RestoreSource::Checkpoint => rollbacks += 1,
+                        RestoreSource::Primary => {}
                         // A worker that goes back forgets its residual until the shard tells it. A standby
                         // has none.
-                        Source::Standby => {
+                        RestoreSource::Standby => {
                             let known = last.len();
-                            last.retain(|_, (.., before, _)| *before == era);
+                            last.retain(|_, (.., before, _)| *before == rollbacks);
                             counts.add("left out and lost", (known - last.len()) as u64);
                         }
                     }
-                    in_era.clear();
+                    joined_in_lineage.clear();
                     continue;
                 }
                 // The first incarnation in a lineage has all residuals, or is sent them. In rounds a worker that
                 // joins again may take a push for void that counts. A worker that has left is not asked for a
                 // checkpoint.
-                Entry::Members { came, went } => {
-                    let again = came.iter().map(|m| m.worker).filter(|w| !in_era.insert(*w) && is_round(run));
-                    again.chain(went.iter().copied()).for_each(|w| *lives.entry(w).or_default() += 1);
+                HistoryEntry::MembershipChanged { joined, departed } => {
+                    let again = joined
+                        .iter()
+                        .map(|m| m.worker)
+                        .filter(|w| !joined_in_lineage.insert(*w) && uses_rounds(run));
+                    again
+                        .chain(departed.iter().copied())
+                        .for_each(|w| *rejoin_counts.entry(w).or_default() += 1);
                     continue;
                 }
-                Entry::RejoinedAfterCut(workers) if is_round(run) => {
-                    workers.iter().for_each(|w| *lives.entry(*w).or_default() += 1);
+                HistoryEntry::RejoinedAfterCut(workers) if uses_rounds(run) => {
+                    workers.iter().for_each(|w| *rejoin_counts.entry(*w).or_default() += 1);
                     continue;
                 }
-                Entry::Record(record) if matches!(record.outcome, Outcome::Applied { .. }) => record,
+                HistoryEntry::Record(record) if matches!(record.outcome, Outcome::Applied { .. }) => record,
                 _ => continue,
             };
             let pushed = &run.gradients[&(record.worker, record.incarnation, record.sequence)];
-            let what = format!("{} encodes for {} in push {}", record.worker, record.client, record.sequence);
-            let life = lives.get(&record.worker).copied().unwrap_or_default();
-            match last.insert((record.client, record.worker), (record, pushed, era, life)) {
-                None if is_first(run, record) && is_round(run) && era > 0 => {
-                    assert!(is_explained(run, record, None, pushed), "{what}: its residual is of no push");
+            let context =
+                format!("{} encodes for {} in push {}", record.worker, record.client, record.sequence);
+            let rejoins = rejoin_counts.get(&record.worker).copied().unwrap_or_default();
+            match last.insert((record.client, record.worker), (record, pushed, rollbacks, rejoins)) {
+                None if is_first_push(run, record) && uses_rounds(run) && rollbacks > 0 => {
+                    assert!(
+                        has_known_residual(run, record, None, pushed),
+                        "{context}: its residual is of no push"
+                    );
                 }
-                None if is_first(run, record) => {
-                    assert_same(&pushed.encoded, &pushed.computed, &format!("{what}, its first"));
+                None if is_first_push(run, record) => {
+                    assert_bitwise_eq(
+                        &pushed.with_residual,
+                        &pushed.computed,
+                        &format!("{context}, its first"),
+                    );
                 }
-                Some((before, earlier, era_before, life_before))
-                    if life == life_before && follows(run, (before, earlier), (record, pushed)) =>
+                Some((before, earlier, rollbacks_before, rejoins_before))
+                    if rejoins == rejoins_before
+                        && are_consecutive(run, (before, earlier), (record, pushed)) =>
                 {
-                    let part = |values: &[f32]| run.part_of(shard, values);
-                    if part(&earlier.encoded).iter().chain(&part(&earlier.gradient)).any(|x| !x.is_finite()) {
+                    let part = |values: &[f32]| run.shard_elements(shard, values);
+                    if part(&earlier.with_residual)
+                        .iter()
+                        .chain(&part(&earlier.decoded))
+                        .any(|x| !x.is_finite())
+                    {
                         continue;
                     }
-                    if era_before < era && is_round(run) {
-                        let is_right = is_explained(run, record, Some(earlier), pushed);
+                    if rollbacks_before < rollbacks && uses_rounds(run) {
+                        let is_valid = has_known_residual(run, record, Some(earlier), pushed);
                         assert!(
-                            is_right,
-                            "{what} after push {}: its residual is of no push",
+                            is_valid,
+                            "{context} after push {}: its residual is of no push",
                             before.sequence
                         );
                         continue;
                     }
                     let expected = with_residual(run, shard, (earlier, false), pushed);
-                    let what = format!("{what} after push {}", before.sequence);
-                    assert_same(&part(&pushed.encoded), &expected, &what);
+                    let context = format!("{context} after push {}", before.sequence);
+                    assert_bitwise_eq(&part(&pushed.with_residual), &expected, &context);
                     counts.add("left out and added", 1);
-                    counts.add("left out before a checkpoint", u64::from(era_before < era));
+                    counts.add("left out before a checkpoint", u64::from(rollbacks_before < rollbacks));
                 }
                 _ => {}
             }
@@ -103,34 +122,40 @@ pub(super) fn verify(run: &Run) -> Counts {
 /// Whether a push has, on all shards alike, the residual of the earlier push, or of a late one whose history is no
 /// more: a checkpoint of a round has what was left out of that. The exception is a shard that has lost the
 /// checkpoint's residuals, whose part of the push may have none.
-fn is_explained(run: &Run, record: &Record, earlier: Option<&Pushed>, pushed: &Pushed) -> bool {
+fn has_known_residual(
+    run: &Run,
+    record: &SettledPushRecord,
+    earlier: Option<&RecordedPush>,
+    pushed: &RecordedPush,
+) -> bool {
     let is_encoded_from = |expected: &dyn Fn(ShardId) -> Vec<f32>| {
         let mut shards = (0..run.histories.len() as u32).map(ShardId);
         shards.all(|shard| {
-            let encoded = run.part_of(shard, &pushed.encoded);
-            let is_bare = || encoded == run.part_of(shard, &pushed.computed);
-            encoded == expected(shard) || (is_bare() && has_lost_residuals(run, shard, record))
+            let encoded = run.shard_elements(shard, &pushed.with_residual);
+            let has_no_residual = || encoded == run.shard_elements(shard, &pushed.computed);
+            encoded == expected(shard) || (has_no_residual() && has_lost_residuals(run, shard, record))
         })
     };
-    let is_of_it =
-        |(worker, late): &&(WorkerId, Pushed)| (*worker, late.work.client) == (record.worker, record.client);
-    let mut late = run.undone.iter().filter(is_of_it);
+    let is_same_client = |(worker, late): &&(WorkerId, RecordedPush)| {
+        (*worker, late.work.client) == (record.worker, record.client)
+    };
+    let mut late = run.rolled_back_pushes.iter().filter(is_same_client);
     is_encoded_from(&|shard| match earlier {
         Some(earlier) => with_residual(run, shard, (earlier, false), pushed),
-        None => run.part_of(shard, &pushed.computed),
+        None => run.shard_elements(shard, &pushed.computed),
     }) || late.any(|(_, late)| is_encoded_from(&|shard| with_residual(run, shard, (late, true), pushed)))
-        || pushed.encoded.iter().any(|value| !value.is_finite())
+        || pushed.with_residual.iter().any(|value| !value.is_finite())
 }
 
 /// Whether a standby, which holds no residuals, took over a shard between the last rollback and this push.
-fn has_lost_residuals(run: &Run, shard: ShardId, push: &Record) -> bool {
-    let key = |record: &Record| (record.worker, record.incarnation, record.sequence);
+fn has_lost_residuals(run: &Run, shard: ShardId, push: &SettledPushRecord) -> bool {
+    let key = |record: &SettledPushRecord| (record.worker, record.incarnation, record.sequence);
     let entries = run.histories[shard.index()].entries().iter();
-    let before =
-        entries.take_while(|entry| !matches!(entry, Entry::Record(record) if key(record) == key(push)));
+    let before = entries
+        .take_while(|entry| !matches!(entry, HistoryEntry::Record(record) if key(record) == key(push)));
     before.fold(false, |has_lost, entry| match entry {
-        Entry::Restored { from: Source::Checkpoint, .. } => false,
-        Entry::Restored { from: Source::Standby, .. } => true,
+        HistoryEntry::Restored { from: RestoreSource::Checkpoint, .. } => false,
+        HistoryEntry::Restored { from: RestoreSource::Standby, .. } => true,
         _ => has_lost,
     })
 }
@@ -140,57 +165,63 @@ fn has_lost_residuals(run: &Run, shard: ShardId, push: &Record) -> bool {
 fn with_residual(
     run: &Run,
     shard: ShardId,
-    (earlier, is_late): (&Pushed, bool),
-    pushed: &Pushed,
+    (earlier, is_late): (&RecordedPush, bool),
+    pushed: &RecordedPush,
 ) -> Vec<f32> {
-    let part = |values: &[f32]| run.part_of(shard, values);
-    let (encoded, sent) = (part(&earlier.encoded), part(&earlier.gradient));
-    let left_out = encoded.iter().zip(sent).map(|(encoded, sent)| {
+    let part = |values: &[f32]| run.shard_elements(shard, values);
+    let (encoded, sent) = (part(&earlier.with_residual), part(&earlier.decoded));
+    let residual = encoded.iter().zip(sent).map(|(encoded, sent)| {
         let lost = encoded - sent;
         if is_late { lost + sent } else { lost }
     });
-    part(&pushed.computed).iter().zip(left_out).map(|(computed, left_out)| computed + left_out).collect()
+    part(&pushed.computed).iter().zip(residual).map(|(computed, residual)| computed + residual).collect()
 }
 
 /// Whether residuals are carried on exactly. They are not if held pushes come to nothing when the run goes
 /// back.
-fn is_exact(run: &Run) -> bool {
+fn are_residuals_exact(run: &Run) -> bool {
     !matches!(run.plan.mode, Mode::Softsync { .. } | Mode::Fedbuff { .. })
 }
 
 /// Whether other workers may have trained a worker's clients, and so have their residuals.
-fn moves(run: &Run) -> bool {
+fn can_clients_migrate(run: &Run) -> bool {
     let is_elastic = run.plan.cluster.membership != Membership::Fixed;
     is_elastic && run.plan.mode.local().is_some() && !run.plan.mode.is_hosting_balanced()
 }
 
 /// The other pushes of a worker for a client with these numbers, except for copies of the same push.
-fn others<'a>(
+fn other_pushes<'a>(
     run: &'a Run,
-    record: &'a Record,
+    record: &'a SettledPushRecord,
     numbers: impl RangeBounds<Sequence> + 'a,
-) -> impl Iterator<Item = &'a Pushed> + 'a {
+) -> impl Iterator<Item = &'a RecordedPush> + 'a {
     let this = &run.gradients[&(record.worker, record.incarnation, record.sequence)];
     run.gradients.iter().filter_map(move |((worker, _, sequence), other)| {
-        let is_of_it = *worker == record.worker && other.work.client == record.client;
-        (is_of_it && numbers.contains(sequence) && other != this).then_some(other)
+        let is_same_client = *worker == record.worker && other.work.client == record.client;
+        (is_same_client && numbers.contains(sequence) && other != this).then_some(other)
     })
 }
 
 /// Whether a worker has never before pushed for the client.
-fn is_first(run: &Run, record: &Record) -> bool {
-    others(run, record, ..=record.sequence).next().is_none() && !moves(run)
+fn is_first_push(run: &Run, record: &SettledPushRecord) -> bool {
+    other_pushes(run, record, ..=record.sequence).next().is_none() && !can_clients_migrate(run)
 }
 
 /// Whether pushes are held until a round closes, so that its workers go on before they know what counts.
-fn is_round(run: &Run) -> bool {
+fn uses_rounds(run: &Run) -> bool {
     matches!(run.plan.mode, Mode::Fedavg(_))
 }
 
 /// Whether one process made both pushes, and none in between for the client that counts or may count.
-fn follows(run: &Run, (before, earlier): (&Record, &Pushed), (record, pushed): (&Record, &Pushed)) -> bool {
+fn are_consecutive(
+    run: &Run,
+    (before, earlier): (&SettledPushRecord, &RecordedPush),
+    (record, pushed): (&SettledPushRecord, &RecordedPush),
+) -> bool {
     // A push that came to nothing is made again, for the same step.
-    let is_made_again = |other: &Pushed| other.step == record.step;
+    let is_retry = |other: &RecordedPush| other.step == record.step;
     let between = (Bound::Excluded(before.sequence), Bound::Included(record.sequence));
-    earlier.process == pushed.process && others(run, record, between).all(is_made_again) && !moves(run)
+    earlier.process == pushed.process
+        && other_pushes(run, record, between).all(is_retry)
+        && !can_clients_migrate(run)
 }

@@ -4,14 +4,14 @@ use windlass_common::ids::WorkerId;
 use windlass_common::plan::{Membership, Mode, Plan};
 use windlass_common::wire::Outcome;
 
-use super::ledger::{Ledger, Worker};
-use crate::cluster::Kept;
+use super::ledger::{LedgerChecker, WorkerLedger};
+use crate::cluster::RecordedImage;
 
 /// Outcomes that are remembered of a worker, besides those of held pushes.
-const OUTCOMES: usize = 8;
+const RETAINED_OUTCOMES: usize = 8;
 
 /// Whether a worker that comes back makes its open pushes again under new numbers.
-fn are_redone(plan: &Plan) -> bool {
+fn renumbers_pending_pushes(plan: &Plan) -> bool {
     match plan.mode {
         Mode::Sync { backup } => backup > 0 || plan.cluster.membership != Membership::Fixed,
         Mode::Softsync { .. } | Mode::Fedavg(_) | Mode::Fedbuff { .. } => true,
@@ -20,24 +20,24 @@ fn are_redone(plan: &Plan) -> bool {
 }
 
 /// Verifies the row of each worker: its next push, its clock, and the outcomes of its last pushes.
-pub(super) fn verify(what: &str, ledger: &Ledger<'_>, kept: &Kept) {
+pub(super) fn verify(context: &str, ledger: &LedgerChecker<'_>, kept: &RecordedImage) {
     let plan = ledger.plan;
     let checkpoint = kept.checkpoint;
     let (mut examples, mut version, mut void) = (0, 0, 0);
     for worker in ledger.workers.values() {
         void += worker.outcomes.values().filter(|o| **o == Outcome::Void).count() as u64;
         for outcome in worker.outcomes.values() {
-            if let Outcome::Applied { version: made, .. } = outcome {
-                version = version.max(made.0);
+            if let Outcome::Applied { version: applied_version, .. } = outcome {
+                version = version.max(applied_version.0);
             }
         }
         examples = examples.max(worker.examples);
     }
     let state = &kept.state;
-    assert_eq!(state.version.0, version, "{what} keeps in {checkpoint:?} another version than it has");
-    assert_eq!(state.examples.0, examples, "{what} keeps in {checkpoint:?} other examples than it has");
-    if !are_redone(plan) {
-        assert_eq!(state.partial, void, "{what} keeps in {checkpoint:?} other void pushes than it has");
+    assert_eq!(state.version.0, version, "{context} keeps in {checkpoint:?} another version than it has");
+    assert_eq!(state.examples.0, examples, "{context} keeps in {checkpoint:?} other examples than it has");
+    if !renumbers_pending_pushes(plan) {
+        assert_eq!(state.partial, void, "{context} keeps in {checkpoint:?} other void pushes than it has");
     }
     for row in &state.workers {
         let Some(worker) = ledger.workers.get(&row.worker) else {
@@ -45,43 +45,46 @@ pub(super) fn verify(what: &str, ledger: &Ledger<'_>, kept: &Kept) {
             if !row.member && row.sequence.0 == 0 && row.outcomes.is_empty() {
                 continue;
             }
-            panic!("{what} keeps in {checkpoint:?} a worker that nobody knows: {row:?}")
+            panic!("{context} keeps in {checkpoint:?} a worker that nobody knows: {row:?}")
         };
-        let next = worker.next - worker.held_last();
-        assert_eq!(row.sequence.0, next, "{what} keeps in {checkpoint:?} another next push: {row:?}");
+        let next = worker.next_sequence - worker.trailing_held_count();
+        assert_eq!(row.sequence.0, next, "{context} keeps in {checkpoint:?} another next push: {row:?}");
         let expected: Vec<Outcome> = (0..next).rev().map(|number| outcome(worker, number)).collect();
         let found: Vec<Outcome> = row.outcomes.iter().rev().copied().collect();
-        assert!(expected.starts_with(&found), "{what} keeps in {checkpoint:?} {row:?}, it was {expected:?}");
+        assert!(
+            expected.starts_with(&found),
+            "{context} keeps in {checkpoint:?} {row:?}, it was {expected:?}"
+        );
         // A held push displaces an outcome, which is missing after a restore.
-        let least = OUTCOMES.min(expected.len()).saturating_sub(worker.held.len().max(1));
-        let is_right = (least..=OUTCOMES + held_most(plan)).contains(&found.len());
-        assert!(is_right, "{what} keeps in {checkpoint:?} {} outcomes of {:?}", found.len(), row.worker);
+        let least = RETAINED_OUTCOMES.min(expected.len()).saturating_sub(worker.held.len().max(1));
+        let is_valid = (least..=RETAINED_OUTCOMES + held_pushes_max(plan)).contains(&found.len());
+        assert!(is_valid, "{context} keeps in {checkpoint:?} {} outcomes of {:?}", found.len(), row.worker);
         match &plan.mode {
-            Mode::Sync { .. } if !are_redone(plan) => {
-                let is_there = (row.step, row.clock) == (state.open, state.open);
-                let is_right = (is_there || worker.was_done) && state.open.0 == version;
-                assert!(is_right, "{what} keeps in {checkpoint:?} at version {version} {row:?}");
+            Mode::Sync { .. } if !renumbers_pending_pushes(plan) => {
+                let is_at_open_step = (row.step, row.clock) == (state.open, state.open);
+                let is_valid = (is_at_open_step || worker.was_done) && state.open.0 == version;
+                assert!(is_valid, "{context} keeps in {checkpoint:?} at version {version} {row:?}");
             }
             Mode::Async { .. } | Mode::Ssp { .. } | Mode::Fedasync { .. } => {
-                let is_right = (row.step.0, row.clock.0) == (worker.clock, worker.clock);
-                assert!(is_right, "{what} keeps in {checkpoint:?} {row:?}, its clock is {}", worker.clock);
+                let is_valid = (row.step.0, row.clock.0) == (worker.clock, worker.clock);
+                assert!(is_valid, "{context} keeps in {checkpoint:?} {row:?}, its clock is {}", worker.clock);
             }
             _ => {}
         }
     }
     let kept: Vec<WorkerId> = state.workers.iter().map(|row| row.worker).collect();
-    let forgotten = ledger.workers.iter().find(|(id, worker)| worker.next > 0 && !kept.contains(id));
-    assert!(forgotten.is_none(), "{what} forgets in {checkpoint:?} {:?}", forgotten.map(|(id, _)| id));
+    let forgotten = ledger.workers.iter().find(|(id, worker)| worker.next_sequence > 0 && !kept.contains(id));
+    assert!(forgotten.is_none(), "{context} forgets in {checkpoint:?} {:?}", forgotten.map(|(id, _)| id));
 }
 
 /// The outcome of a push. A push that is held while a later one is settled is void.
-fn outcome(worker: &Worker, number: u64) -> Outcome {
+fn outcome(worker: &WorkerLedger, number: u64) -> Outcome {
     worker.outcomes.get(&number).copied().unwrap_or(Outcome::Void)
 }
 
 /// Most pushes of one worker that may be held at once, if there may be several. That many more outcomes are
 /// remembered.
-fn held_most(plan: &Plan) -> usize {
+fn held_pushes_max(plan: &Plan) -> usize {
     match &plan.mode {
         Mode::Fedavg(fedavg) => fedavg.asked as usize,
         Mode::Softsync { buffer, .. } | Mode::Fedbuff { buffer, .. } => *buffer as usize,

@@ -5,38 +5,38 @@
 use std::collections::BTreeMap;
 
 use windlass_common::ids::{Incarnation, Lineage, Sequence, WorkerId};
-use windlass_common::plan::{Membership, Mode, Plan, Stale};
-use windlass_common::wire::{Member, Order, Outcome, Record};
+use windlass_common::plan::{Membership, Mode, Plan, StaleGradientPolicy};
+use windlass_common::wire::{Member, Outcome, SettledPushRecord, ShardCommand};
 
 use super::images;
-use crate::cluster::{Asked, Entry, History, Kept, Source, Told};
-use crate::sim::FORGED;
+use crate::cluster::{History, HistoryEntry, RecordedImage, RecordedRequest, RestoreSource, ShardAnswer};
+use crate::sim::FIRST_FORGED_SESSION;
 
 /// In this mode a standby is told of pushes when all have come.
-const ALL_HELD: Mode = Mode::Sync { backup: 0 };
+const SYNC_WITHOUT_BACKUPS: Mode = Mode::Sync { backup: 0 };
 
 /// The consequences of one event, or those before or after a checkpoint was taken.
 #[derive(Default)]
-struct Group<'a> {
-    asked: Option<&'a Asked>,
-    order: Option<&'a Order>,
+struct EventEntries<'a> {
+    request: Option<&'a RecordedRequest>,
+    order: Option<&'a ShardCommand>,
     /// Workers that came in a new incarnation, and those that left.
-    members: Option<(&'a [Member], &'a [WorkerId])>,
-    records: Vec<&'a Record>,
-    told: Vec<(u64, &'a Told)>,
+    membership_change: Option<(&'a [Member], &'a [WorkerId])>,
+    records: Vec<&'a SettledPushRecord>,
+    replies: Vec<(u64, &'a ShardAnswer)>,
     /// Whether a checkpoint has been taken before this.
     is_after_image: bool,
 }
 
-impl Group<'_> {
+impl EventEntries<'_> {
     /// Whether a push is answered.
-    fn answers(&self, asked: &Asked, sequence: Sequence) -> bool {
-        self.records.iter().any(|r| (r.worker, r.sequence) == (asked.worker, sequence))
-            || self.told.iter().any(|(session, told)| {
-                *session == asked.session.0
-                    && match told {
-                        Told::Held(told) | Told::Settled(told, _) => *told == sequence,
-                        Told::Rejected => true,
+    fn answers(&self, request: &RecordedRequest, sequence: Sequence) -> bool {
+        self.records.iter().any(|r| (r.worker, r.sequence) == (request.worker, sequence))
+            || self.replies.iter().any(|(session, reply)| {
+                *session == request.session.0
+                    && match reply {
+                        ShardAnswer::Held(reply) | ShardAnswer::Settled(reply, _) => *reply == sequence,
+                        ShardAnswer::Rejected => true,
                         _ => false,
                     }
             })
@@ -45,21 +45,21 @@ impl Group<'_> {
 
 /// How a group ends.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum End {
+enum GroupEnd {
     /// The event has been handled in full.
     Handled,
     /// A checkpoint is taken.
     Image,
     /// The shard was restored, and what came after in its earlier lineage is no part of this history.
-    CutOff,
+    Truncated,
 }
 
 /// The state of a worker.
 #[derive(Default)]
-pub(super) struct Worker {
+pub(super) struct WorkerLedger {
     is_member: bool,
     incarnation: Incarnation,
-    pub(super) next: u64,
+    pub(super) next_sequence: u64,
     /// Held pushes, with the incarnations that made them.
     pub(super) held: BTreeMap<u64, Incarnation>,
     /// Steps settled, in modes in which workers go from step to step by themselves.
@@ -71,25 +71,25 @@ pub(super) struct Worker {
     pub(super) was_done: bool,
 }
 
-impl Worker {
+impl WorkerLedger {
     /// The number of pushes that are held after the last settled one.
-    pub(super) fn held_last(&self) -> u64 {
+    pub(super) fn trailing_held_count(&self) -> u64 {
         let settled = self.outcomes.last_key_value().map(|(number, _)| *number);
         self.held.keys().filter(|held| settled.is_none_or(|settled| **held > settled)).count() as u64
     }
 }
 
 /// The state of a shard.
-pub(super) struct Ledger<'a> {
-    what: String,
+pub(super) struct LedgerChecker<'a> {
+    label: String,
     pub(super) plan: &'a Plan,
-    pub(super) workers: BTreeMap<WorkerId, Worker>,
+    pub(super) workers: BTreeMap<WorkerId, WorkerLedger>,
     lineage: Lineage,
     /// The checkpoint for which the shard pauses.
-    pauses: Option<u64>,
+    paused_for_checkpoint: Option<u64>,
     /// Requests whose pushes wait until a checkpoint has been taken.
-    aside: BTreeMap<WorkerId, Asked>,
-    image: Option<&'a Kept>,
+    deferred: BTreeMap<WorkerId, RecordedRequest>,
+    image: Option<&'a RecordedImage>,
 }
 
 /// Verifies one shard.
@@ -97,62 +97,66 @@ pub(super) struct Ledger<'a> {
 /// # Panics
 /// With a sentence, if something does not hold.
 pub(super) fn verify(plan: &Plan, shard: usize, history: &History) {
-    let mut ledger = Ledger {
-        what: format!("shard {shard}"),
+    let mut ledger = LedgerChecker {
+        label: format!("shard {shard}"),
         plan,
         workers: BTreeMap::new(),
         lineage: Lineage(0),
-        pauses: None,
-        aside: BTreeMap::new(),
+        paused_for_checkpoint: None,
+        deferred: BTreeMap::new(),
         image: None,
     };
-    let mut group = Group::default();
+    let mut group = EventEntries::default();
     let mut is_final = false;
     for entry in history.entries() {
         match entry {
-            Entry::Asked(asked) => group.asked = Some(asked),
-            Entry::Ordered(order) => group.order = Some(order),
-            Entry::Members { came, went } => group.members = Some((came, went)),
-            Entry::Ended(session) => ledger.aside.retain(|_, asked| asked.session != *session),
-            Entry::Observed { .. } => {}
-            Entry::Record(record) => group.records.push(record),
-            Entry::Told { session, what } => group.told.push((session.0, what)),
-            Entry::Image(kept) => {
-                ledger.follow(&std::mem::take(&mut group), End::Image);
-                images::verify(&ledger.what, &ledger, kept);
-                ledger.image = Some(kept.as_ref());
+            HistoryEntry::Request(request) => group.request = Some(request),
+            HistoryEntry::Order(order) => group.order = Some(order),
+            HistoryEntry::MembershipChanged { joined, departed } => {
+                group.membership_change = Some((joined, departed))
+            }
+            HistoryEntry::SessionClosed(session) => {
+                ledger.deferred.retain(|_, request| request.session != *session)
+            }
+            HistoryEntry::SnapshotRequest { .. } => {}
+            HistoryEntry::Record(record) => group.records.push(record),
+            HistoryEntry::Answer { session, answer } => group.replies.push((session.0, answer)),
+            HistoryEntry::Image(image) => {
+                ledger.check_group(&std::mem::take(&mut group), GroupEnd::Image);
+                images::verify(&ledger.label, &ledger, image);
+                ledger.image = Some(image.as_ref());
                 group.is_after_image = true;
             }
-            Entry::RejoinedAfterCut(_) => {}
-            Entry::Taken(_) => {
+            HistoryEntry::RejoinedAfterCut(_) => {}
+            HistoryEntry::CheckpointTaken(_) => {
                 // The outcome is recorded before this, unless the checkpoint has failed.
                 if !group.is_after_image {
-                    ledger.follow(&std::mem::take(&mut group), End::Image);
+                    ledger.check_group(&std::mem::take(&mut group), GroupEnd::Image);
                 }
-                ledger.pauses = None;
+                ledger.paused_for_checkpoint = None;
                 group.is_after_image = true;
             }
-            Entry::Replicated { .. } => {}
-            Entry::Restored { lineage, kept, from } => {
-                ledger.follow(&std::mem::take(&mut group), End::CutOff);
-                ledger.restored(*lineage, kept.as_deref(), *from);
+            HistoryEntry::Replicated { .. } => {}
+            HistoryEntry::Restored { lineage, image, from } => {
+                ledger.check_group(&std::mem::take(&mut group), GroupEnd::Truncated);
+                ledger.handle_restore(*lineage, image.as_deref(), *from);
                 is_final = false;
             }
-            Entry::Handled { .. } => {
+            HistoryEntry::Handled { .. } => {
                 let group = std::mem::take(&mut group);
-                let what = &ledger.what;
-                assert!(!is_final || group.records.is_empty(), "{what} changes after its result was taken");
-                is_final |= matches!(group.order, Some(Order::Finalize));
-                ledger.follow(&group, End::Handled);
-                within_limits(&ledger.what, plan, &ledger.workers);
+                let answer = &ledger.label;
+                assert!(!is_final || group.records.is_empty(), "{answer} changes after its result was taken");
+                is_final |= matches!(group.order, Some(ShardCommand::Finalize));
+                ledger.check_group(&group, GroupEnd::Handled);
+                assert_held_within_limits(&ledger.label, plan, &ledger.workers);
             }
         }
     }
 }
 
-impl Ledger<'_> {
-    fn follow(&mut self, group: &Group<'_>, end: End) {
-        if let Some((came, went)) = group.members {
+impl LedgerChecker<'_> {
+    fn check_group(&mut self, group: &EventEntries<'_>, end: GroupEnd) {
+        if let Some((came, went)) = group.membership_change {
             for worker in went {
                 self.workers.entry(*worker).or_default().is_member = false;
             }
@@ -163,85 +167,97 @@ impl Ledger<'_> {
             }
         }
         match group.order {
-            Some(Order::Pause { checkpoint }) => self.pauses = Some(*checkpoint),
-            Some(Order::GoOn { checkpoint }) if self.pauses == Some(*checkpoint) => self.pauses = None,
-            Some(Order::Done { worker }) => self.workers.entry(*worker).or_default().was_done = true,
-            Some(Order::Settle { worker, void_missing: true, next, .. }) => {
+            Some(ShardCommand::Pause { checkpoint }) => self.paused_for_checkpoint = Some(*checkpoint),
+            Some(ShardCommand::CancelCheckpoint { checkpoint })
+                if self.paused_for_checkpoint == Some(*checkpoint) =>
+            {
+                self.paused_for_checkpoint = None
+            }
+            Some(ShardCommand::Done { worker }) => self.workers.entry(*worker).or_default().was_done = true,
+            Some(ShardCommand::Settle { worker, void_missing: true, next, .. }) => {
                 let worker = self.workers.entry(*worker).or_default();
                 worker.clock = worker.clock.max(next.step.0);
             }
             _ => {}
         }
         let mut pushed = Vec::new();
-        if let Some(asked) = group.asked
-            && !self.asked(asked, group, &mut pushed)
+        if let Some(request) = group.request
+            && !self.handle_request(request, group, &mut pushed)
         {
             return;
         }
-        let takes_in =
-            group.is_after_image || matches!(group.order, Some(Order::Cut { .. } | Order::GoOn { .. }));
-        for asked in self.aside.values().filter(|_| takes_in).copied().collect::<Vec<_>>() {
-            let sequence = asked.push.map(|(sequence, ..)| sequence).unwrap_or_default();
-            if group.answers(&asked, sequence) {
-                self.aside.remove(&asked.worker);
-                if self.is_heard(&asked) {
-                    self.push(&asked, sequence, group, &mut pushed);
+        let resumes_deferred = group.is_after_image
+            || matches!(group.order, Some(ShardCommand::Cut { .. } | ShardCommand::CancelCheckpoint { .. }));
+        for request in self.deferred.values().filter(|_| resumes_deferred).copied().collect::<Vec<_>>() {
+            let sequence = request.push.map(|(sequence, ..)| sequence).unwrap_or_default();
+            if group.answers(&request, sequence) {
+                self.deferred.remove(&request.worker);
+                if self.is_from_current_member(&request) {
+                    self.handle_push(&request, sequence, group, &mut pushed);
                 } else {
-                    let own = |r: &&&Record| (r.worker, r.sequence) == (asked.worker, sequence);
-                    assert_eq!(group.records.iter().find(own), None, "{} hears {asked:?}", self.what);
+                    let own = |r: &&&SettledPushRecord| (r.worker, r.sequence) == (request.worker, sequence);
+                    assert_eq!(group.records.iter().find(own), None, "{} hears {request:?}", self.label);
                 }
             }
         }
-        self.records(group, pushed, end);
-        let waits = self.aside.values().next().filter(|_| end == End::Handled && self.pauses.is_none());
-        assert_eq!(waits, None, "{} leaves aside what it could take in", self.what);
+        self.handle_records(group, pushed, end);
+        let waits = self
+            .deferred
+            .values()
+            .next()
+            .filter(|_| end == GroupEnd::Handled && self.paused_for_checkpoint.is_none());
+        assert_eq!(waits, None, "{} leaves aside what it could take in", self.label);
     }
 
-    fn is_heard(&self, asked: &Asked) -> bool {
-        let worker = self.workers.get(&asked.worker);
-        asked.lineage == self.lineage
-            && worker.is_some_and(|worker| worker.is_member && worker.incarnation == asked.incarnation)
+    fn is_from_current_member(&self, request: &RecordedRequest) -> bool {
+        let worker = self.workers.get(&request.worker);
+        request.lineage == self.lineage
+            && worker.is_some_and(|worker| worker.is_member && worker.incarnation == request.incarnation)
     }
 
     /// Handles a request. Returns whether it may have an effect.
-    fn asked(&mut self, asked: &Asked, group: &Group<'_>, pushed: &mut Vec<(WorkerId, u64)>) -> bool {
-        if asked.session.0 >= FORGED || !self.is_heard(asked) {
-            let is_refused =
-                matches!(group.told.as_slice(), [(session, Told::Rejected)] if *session == asked.session.0);
+    fn handle_request(
+        &mut self,
+        request: &RecordedRequest,
+        group: &EventEntries<'_>,
+        pushed: &mut Vec<(WorkerId, u64)>,
+    ) -> bool {
+        if request.session.0 >= FIRST_FORGED_SESSION || !self.is_from_current_member(request) {
+            let is_rejected = matches!(group.replies.as_slice(), [(session, ShardAnswer::Rejected)] if *session == request.session.0);
             assert!(
-                is_refused && group.records.is_empty(),
-                "{} must refuse {asked:?} without effect, and said {:?}",
-                self.what,
-                group.told
+                is_rejected && group.records.is_empty(),
+                "{} must refuse {request:?} without effect, and said {:?}",
+                self.label,
+                group.replies
             );
             return false;
         }
-        let Some((sequence, ..)) = asked.push else { return true };
-        let is_next = sequence.0 == self.workers.entry(asked.worker).or_default().next;
-        if self.pauses.is_some() && is_next && !group.answers(asked, sequence) {
-            let first = self.aside.entry(asked.worker).or_insert(*asked);
-            if first.incarnation != asked.incarnation {
-                *first = *asked;
+        let Some((sequence, ..)) = request.push else { return true };
+        let is_next = sequence.0 == self.workers.entry(request.worker).or_default().next_sequence;
+        if self.paused_for_checkpoint.is_some() && is_next && !group.answers(request, sequence) {
+            let first = self.deferred.entry(request.worker).or_insert(*request);
+            if first.incarnation != request.incarnation {
+                *first = *request;
             }
         } else {
-            self.push(asked, sequence, group, pushed);
+            self.handle_push(request, sequence, group, pushed);
         }
         true
     }
 
-    fn push(
+    fn handle_push(
         &mut self,
-        asked: &Asked,
+        request: &RecordedRequest,
         sequence: Sequence,
-        group: &Group<'_>,
+        group: &EventEntries<'_>,
         pushed: &mut Vec<(WorkerId, u64)>,
     ) {
-        let worker = self.workers.entry(asked.worker).or_default();
-        pushed.extend(taken(&self.what, worker, asked, sequence, group));
+        let worker = self.workers.entry(request.worker).or_default();
+        pushed.extend(check_push_response(&self.label, worker, request, sequence, group));
     }
 
-    fn records(&mut self, group: &Group<'_>, mut pushed: Vec<(WorkerId, u64)>, end: End) {
-        let what = &self.what;
+    fn handle_records(&mut self, group: &EventEntries<'_>, mut pushed: Vec<(WorkerId, u64)>, end: GroupEnd) {
+        let what = &self.label;
         for record in &group.records {
             let worker = self.workers.entry(record.worker).or_default();
             let number = record.sequence.0;
@@ -249,110 +265,120 @@ impl Ledger<'_> {
             worker.outcomes.insert(number, record.outcome);
             worker.examples = worker.examples.max(record.examples_applied.0);
             worker.clock = worker.clock.max(record.step.0 + 1);
-            if let Some(life) = worker.held.remove(&number) {
+            if let Some(incarnation) = worker.held.remove(&number) {
                 assert_eq!(
-                    life, record.incarnation,
+                    incarnation, record.incarnation,
                     "{what} settles what another life has pushed: {record:?}"
                 );
-                let is_redone = group.members.is_some() || end == End::CutOff;
+                let is_redone = group.membership_change.is_some() || end == GroupEnd::Truncated;
                 assert!(!is_void || is_redone, "{what} makes a held push void for no reason: {record:?}");
             } else if let Some(at) = pushed.iter().position(|p| *p == (record.worker, number)) {
                 pushed.remove(at);
-                worker.next += 1;
+                worker.next_sequence += 1;
             } else {
                 let is_settling = matches!(
                     group.order,
-                    Some(Order::Settle { worker, void_missing: true, next, .. })
+                    Some(ShardCommand::Settle { worker, void_missing: true, next, .. })
                         if *worker == record.worker && record.sequence < next.sequence
                 );
                 assert!(is_settling && is_void, "{what} settles a push that it does not have: {record:?}");
-                assert_eq!(number, worker.next, "{what} leaves out a push of {}: {record:?}", record.worker);
-                worker.next += 1;
+                assert_eq!(
+                    number, worker.next_sequence,
+                    "{what} leaves out a push of {}: {record:?}",
+                    record.worker
+                );
+                worker.next_sequence += 1;
             }
         }
         let left = pushed.first();
-        assert_eq!(left, None, "{what} has taken a push and says nothing of it: {:?}", group.told);
+        assert_eq!(left, None, "{what} has taken a push and says nothing of it: {:?}", group.replies);
     }
 
     /// Handles a restore: the shard is as it was when it took the checkpoint, and no worker takes part yet.
-    fn restored(&mut self, lineage: Lineage, kept: Option<&Kept>, from: Source) {
-        assert!(lineage > self.lineage, "{} goes on in lineage {lineage} after {}", self.what, self.lineage);
+    fn handle_restore(&mut self, lineage: Lineage, image: Option<&RecordedImage>, from: RestoreSource) {
+        assert!(lineage > self.lineage, "{} goes on in lineage {lineage} after {}", self.label, self.lineage);
         self.lineage = lineage;
         match from {
-            Source::Checkpoint => self.is_as_kept(kept),
-            Source::Primary | Source::Standby => {
-                images::verify(&self.what, self, kept.expect("a copy is something"));
+            RestoreSource::Checkpoint => self.assert_matches_checkpoint(image),
+            RestoreSource::Primary | RestoreSource::Standby => {
+                images::verify(&self.label, self, image.expect("a copy is something"));
             }
         }
-        self.pauses = None;
-        self.aside.clear();
+        self.paused_for_checkpoint = None;
+        self.deferred.clear();
         for worker in self.workers.values_mut() {
             worker.is_member = false;
-            let is_given_on =
-                from == Source::Primary || from == Source::Standby && self.plan.mode != ALL_HELD;
-            if is_given_on {
+            let retains_held_pushes = from == RestoreSource::Primary
+                || from == RestoreSource::Standby && self.plan.mode != SYNC_WITHOUT_BACKUPS;
+            if retains_held_pushes {
                 continue;
             }
             // The last held pushes are made again under their numbers. The others have been reported as void.
-            worker.next -= worker.held.len() as u64;
+            worker.next_sequence -= worker.held.len() as u64;
             worker.held.clear();
         }
     }
 
     /// Checks that a shard begins with the state in its checkpoint, except that no worker takes part.
-    fn is_as_kept(&self, kept: Option<&Kept>) {
-        let Some(kept) = kept else { return };
+    fn assert_matches_checkpoint(&self, restored: Option<&RecordedImage>) {
+        let Some(restored) = restored else { return };
         let mut image = self.image.expect("what is gone on from has been taken").clone();
         image.state.workers.iter_mut().for_each(|row| row.member = false);
-        assert_eq!(*kept, image, "{} begins with other than its checkpoint holds", self.what);
+        assert_eq!(*restored, image, "{} begins with other than its checkpoint holds", self.label);
     }
 }
 
 /// Handles a push of a worker whose requests are accepted. Returns it if it has to be settled at once.
-fn taken(
+fn check_push_response(
     what: &str,
-    worker: &mut Worker,
-    asked: &Asked,
+    worker: &mut WorkerLedger,
+    request: &RecordedRequest,
     sequence: Sequence,
-    group: &Group<'_>,
+    group: &EventEntries<'_>,
 ) -> Option<(WorkerId, u64)> {
-    let said = group.told.iter().filter(|(session, _)| *session == asked.session.0).map(|(_, told)| *told);
-    let is_refused = said.clone().any(|told| *told == Told::Rejected);
-    let is_held = said.clone().any(|told| *told == Told::Held(sequence));
-    let is_settled = said.clone().any(|told| matches!(told, Told::Settled(s, _) if *s == sequence));
-    let own = group.records.iter().any(|r| (r.worker, r.sequence) == (asked.worker, sequence));
-    if sequence.0 > worker.next {
-        assert!(is_refused && !own, "{what} must refuse {asked:?}: push {} comes first", worker.next);
+    let replies =
+        group.replies.iter().filter(|(session, _)| *session == request.session.0).map(|(_, reply)| *reply);
+    let is_rejected = replies.clone().any(|reply| *reply == ShardAnswer::Rejected);
+    let is_held = replies.clone().any(|reply| *reply == ShardAnswer::Held(sequence));
+    let is_settled =
+        replies.clone().any(|reply| matches!(reply, ShardAnswer::Settled(s, _) if *s == sequence));
+    let own = group.records.iter().any(|r| (r.worker, r.sequence) == (request.worker, sequence));
+    if sequence.0 > worker.next_sequence {
+        assert!(
+            is_rejected && !own,
+            "{what} must refuse {request:?}: push {} comes first",
+            worker.next_sequence
+        );
         return None;
     }
-    if sequence.0 < worker.next {
-        if let Some(life) = worker.held.get_mut(&sequence.0) {
-            assert!(is_held, "{what} must say that it holds {asked:?}, and said {:?}", group.told);
+    if sequence.0 < worker.next_sequence {
+        if let Some(incarnation) = worker.held.get_mut(&sequence.0) {
+            assert!(is_held, "{what} must say that it holds {request:?}, and said {:?}", group.replies);
             // The held push is the one that came first, and its record names that incarnation.
-            let _ = life;
+            let _ = incarnation;
         } else {
             assert!(
-                (is_settled || is_refused) && !own,
-                "{what} must say what has become of {asked:?}, and said {:?}",
-                group.told
+                (is_settled || is_rejected) && !own,
+                "{what} must say what has become of {request:?}, and said {:?}",
+                group.replies
             );
         }
         return None;
     }
     // A fault in the pull is found only after the push has been taken.
-    if is_refused && !is_held && !own {
+    if is_rejected && !is_held && !own {
         return None;
     }
     if is_held {
-        worker.held.insert(sequence.0, asked.incarnation);
-        worker.next += 1;
+        worker.held.insert(sequence.0, request.incarnation);
+        worker.next_sequence += 1;
         return None;
     }
-    Some((asked.worker, sequence.0))
+    Some((request.worker, sequence.0))
 }
 /// Checks that the held pushes are within the limits of the plan.
-fn within_limits(what: &str, plan: &Plan, workers: &BTreeMap<WorkerId, Worker>) {
-    let (each, all) = match &plan.mode {
+fn assert_held_within_limits(what: &str, plan: &Plan, workers: &BTreeMap<WorkerId, WorkerLedger>) {
+    let (per_worker_max, total_max) = match &plan.mode {
         Mode::Sync { .. } => (1, plan.cluster.workers_max()),
         Mode::Async { .. } | Mode::Ssp { .. } | Mode::Fedasync { .. } => (0, 0),
         // A client that is assigned to another worker may for a moment have two held pushes, one from each
@@ -361,16 +387,19 @@ fn within_limits(what: &str, plan: &Plan, workers: &BTreeMap<WorkerId, Worker>) 
             (fedavg.asked, 2 * fedavg.asked)
         }
         Mode::Fedavg(fedavg) => (fedavg.asked, fedavg.asked),
-        Mode::Softsync { buffer, stale: Stale::Kept, .. } | Mode::Fedbuff { buffer, .. } => {
+        Mode::Softsync { buffer, stale: StaleGradientPolicy::Kept, .. } | Mode::Fedbuff { buffer, .. } => {
             (*buffer, u32::MAX)
         }
-        Mode::Softsync { buffer, stale: Stale::Late, .. } => (*buffer + 1, u32::MAX),
+        Mode::Softsync { buffer, stale: StaleGradientPolicy::Late, .. } => (*buffer + 1, u32::MAX),
     };
     let mut sum = 0;
     for (id, worker) in workers {
         let held = worker.held.len();
-        assert!(held <= each as usize, "{what} holds {held} pushes of {id}, and at most {each} are possible");
+        assert!(
+            held <= per_worker_max as usize,
+            "{what} holds {held} pushes of {id}, and at most {per_worker_max} are possible"
+        );
         sum += held;
     }
-    assert!(sum <= all as usize, "{what} holds {sum} pushes, and at most {all} are possible");
+    assert!(sum <= total_max as usize, "{what} holds {sum} pushes, and at most {total_max} are possible");
 }

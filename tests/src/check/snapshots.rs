@@ -6,123 +6,139 @@ use std::collections::BTreeMap;
 
 use windlass_common::ids::{Examples, Step, Version};
 use windlass_common::plan::{Mode, Plan};
-use windlass_common::wire::{Order, Outcome};
+use windlass_common::wire::{Outcome, ShardCommand};
 use windlass_ps_core::SessionId;
-use windlass_ps_core::shard::{SNAPSHOTS_MAX, WAITERS_MAX};
+use windlass_ps_core::shard::{SNAPSHOT_WAITERS_MAX, SNAPSHOTS_MAX};
 
-use crate::cluster::{Entry, History, Source, Told};
+use crate::cluster::{History, HistoryEntry, RestoreSource, ShardAnswer};
 
 /// Verifies one shard, and counts the answers.
 ///
 /// # Panics
 /// With a sentence, if something does not hold.
 pub(super) fn verify(plan: &Plan, shard: usize, history: &History) -> u64 {
-    let every = plan.training.evaluate_every;
+    let interval = plan.training.evaluate_every;
     // The models here are so small that as many points are kept as the limit allows.
-    let mut kept_points: BTreeMap<u64, Version> = BTreeMap::from([(0, Version(0))]);
-    let (mut copied, mut made) = (BTreeMap::new(), Version(0));
+    let mut retained_points: BTreeMap<u64, Version> = BTreeMap::from([(0, Version(0))]);
+    let (mut standby_points, mut current_version) = (BTreeMap::new(), Version(0));
     let mut next = 1;
     let mut waiting: BTreeMap<SessionId, u64> = BTreeMap::new();
-    let (mut examples, mut closed, mut is_over) = (Examples(0), 0, false);
-    let mut told: Vec<(SessionId, &Told)> = Vec::new();
+    let (mut examples, mut closed, mut is_finished) = (Examples(0), 0, false);
+    let mut replies: Vec<(SessionId, &ShardAnswer)> = Vec::new();
     let mut answers = 0;
     for entry in history.entries() {
         match entry {
-            Entry::Observed { session, point } => {
+            HistoryEntry::SnapshotRequest { session, point } => {
                 waiting.insert(*session, *point);
             }
-            Entry::Replicated { is_whole: true, .. } => {
-                let open = if matches!(plan.mode, Mode::Sync { .. }) { Step(made.0) } else { Step(closed) };
-                let point = plan.goal().position(open, examples) / every;
-                copied = BTreeMap::from([(point, made)]);
+            HistoryEntry::Replicated { is_full_state: true, .. } => {
+                let open = if matches!(plan.mode, Mode::Sync { .. }) {
+                    Step(current_version.0)
+                } else {
+                    Step(closed)
+                };
+                let point = plan.goal().position(open, examples) / interval;
+                standby_points = BTreeMap::from([(point, current_version)]);
             }
             // A copy has the snapshots since it was begun.
-            Entry::Restored { from: Source::Primary | Source::Standby, .. } => {
-                if matches!(entry, Entry::Restored { from: Source::Standby, .. }) {
+            HistoryEntry::Restored { from: RestoreSource::Primary | RestoreSource::Standby, .. } => {
+                if matches!(entry, HistoryEntry::Restored { from: RestoreSource::Standby, .. }) {
                     // The copy has closed a round whose event its primary did not end.
-                    let open =
-                        if matches!(plan.mode, Mode::Sync { .. }) { Step(made.0) } else { Step(closed) };
-                    let point = plan.goal().position(open, examples) / every;
-                    if point >= next && !is_over {
-                        copied.insert(point, made);
+                    let open = if matches!(plan.mode, Mode::Sync { .. }) {
+                        Step(current_version.0)
+                    } else {
+                        Step(closed)
+                    };
+                    let point = plan.goal().position(open, examples) / interval;
+                    if point >= next && !is_finished {
+                        standby_points.insert(point, current_version);
                         next = point + 1;
                     }
-                    kept_points.clone_from(&copied);
+                    retained_points.clone_from(&standby_points);
                 }
                 waiting.clear();
-                told.clear();
+                replies.clear();
             }
-            Entry::Restored { kept, .. } => {
-                let state = kept.as_ref().map(|kept| kept.state.clone()).unwrap_or_default();
+            HistoryEntry::Restored { image, .. } => {
+                let state = image.as_ref().map(|image| image.state.clone()).unwrap_or_default();
                 let open = if matches!(plan.mode, Mode::Sync { .. }) { state.open } else { Step(closed) };
                 let position = plan.goal().position(open, examples);
-                let point = position / every;
-                made = state.version;
-                kept_points = BTreeMap::from([(point, state.version)]);
+                let point = position / interval;
+                current_version = state.version;
+                retained_points = BTreeMap::from([(point, state.version)]);
                 next = point + 1;
                 waiting.clear();
-                told.clear();
-                is_over = position >= plan.goal().total();
+                replies.clear();
+                is_finished = position >= plan.goal().total();
             }
-            Entry::Record(record) => {
+            HistoryEntry::Record(record) => {
                 examples = examples.max(record.examples_applied);
                 // One event may make several versions, if pushes had been set aside.
-                if let (Outcome::Applied { version, .. }, false) = (record.outcome, is_over) {
+                if let (Outcome::Applied { version, .. }, false) = (record.outcome, is_finished) {
                     let open =
                         if matches!(plan.mode, Mode::Sync { .. }) { Step(version.0) } else { Step(closed) };
                     let position = plan.goal().position(open, examples);
-                    let point = position / every;
-                    made = version;
+                    let point = position / interval;
+                    current_version = version;
                     if point >= next {
-                        kept_points.insert(point, version);
-                        copied.insert(point, version);
+                        retained_points.insert(point, version);
+                        standby_points.insert(point, version);
                         next = point + 1;
                     }
-                    is_over |= position >= plan.goal().total();
+                    is_finished |= position >= plan.goal().total();
                 }
             }
-            Entry::Ordered(Order::Close { step, .. }) if step.0 == closed => closed += 1,
-            Entry::Ordered(Order::Conclude) => is_over = true,
-            Entry::Told { session, what } if history.worker_of(*session).is_none() => {
-                told.push((*session, what))
+            HistoryEntry::Order(ShardCommand::Close { step, .. }) if step.0 == closed => closed += 1,
+            HistoryEntry::Order(ShardCommand::Conclude) => is_finished = true,
+            HistoryEntry::Answer { session, answer } if history.worker_of(*session).is_none() => {
+                replies.push((*session, answer))
             }
-            Entry::Handled { newest, .. } => {
-                made = *newest;
-                let open = if matches!(plan.mode, Mode::Sync { .. }) { Step(newest.0) } else { Step(closed) };
+            HistoryEntry::Handled { latest, .. } => {
+                current_version = *latest;
+                let open = if matches!(plan.mode, Mode::Sync { .. }) { Step(latest.0) } else { Step(closed) };
                 let position = plan.goal().position(open, examples);
-                let point = position / every;
-                if point >= next && !is_over {
-                    kept_points.insert(point, *newest);
-                    copied.insert(point, *newest);
+                let point = position / interval;
+                if point >= next && !is_finished {
+                    retained_points.insert(point, *latest);
+                    standby_points.insert(point, *latest);
                     next = point + 1;
-                    if kept_points.len() as u64 > SNAPSHOTS_MAX {
-                        kept_points.pop_first();
+                    if retained_points.len() as u64 > SNAPSHOTS_MAX {
+                        retained_points.pop_first();
                     }
                 }
-                is_over |= position >= plan.goal().total();
-                for (session, what) in told.drain(..) {
-                    if *what == Told::NotReached {
+                is_finished |= position >= plan.goal().total();
+                for (session, answer) in replies.drain(..) {
+                    if *answer == ShardAnswer::NotReached {
                         let point = waiting.get(&session).copied();
-                        let is_yet_to_come = point.is_some_and(|point| point >= next) && !is_over;
+                        let is_yet_to_come = point.is_some_and(|point| point >= next) && !is_finished;
                         assert!(is_yet_to_come, "shard {shard} says that point {point:?} is yet to come");
                         continue;
                     }
                     let point = waiting.remove(&session).expect("who is told has asked");
-                    let further = kept_points.range(point + 1..).next().map(|(point, _)| *point);
-                    let expected = match kept_points.get(&point) {
-                        Some(version) => matches!(what, Told::Values { version: v, .. } if v == version),
-                        None => *what == Told::NoSnapshot(further) && (point < next || is_over),
+                    let next_retained = retained_points.range(point + 1..).next().map(|(point, _)| *point);
+                    let expected = match retained_points.get(&point) {
+                        Some(version) => {
+                            matches!(answer, ShardAnswer::Parameters { version: v, .. } if v == version)
+                        }
+                        None => {
+                            *answer == ShardAnswer::NoSnapshot(next_retained) && (point < next || is_finished)
+                        }
                     };
                     assert!(
                         expected,
-                        "shard {shard} is asked for point {point} and says {what:?}; it has kept {kept_points:?}"
+                        "shard {shard} is asked for point {point} and says {answer:?}; it has kept {retained_points:?}"
                     );
                     answers += 1;
                 }
-                let is_due = |point: &u64| kept_points.contains_key(point) || *point < next || is_over;
+                let is_due =
+                    |point: &u64| retained_points.contains_key(point) || *point < next || is_finished;
                 let late = waiting.values().find(|point| is_due(point));
                 assert_eq!(late, None, "shard {shard} lets an observer wait for a point that has been");
-                assert!(waiting.len() < WAITERS_MAX, "shard {shard} lets {} observers wait", waiting.len());
+                assert!(
+                    waiting.len() < SNAPSHOT_WAITERS_MAX,
+                    "shard {shard} lets {} observers wait",
+                    waiting.len()
+                );
             }
             _ => {}
         }

@@ -4,18 +4,18 @@ use windlass_common::codec::Codec;
 use windlass_common::ids::{ClientId, WorkerId};
 use windlass_common::optimizer::{Optimizer, Sgd};
 use windlass_common::plan::{
-    Clients, Cluster, Codecs, Data, FORMAT, Fedavg, Heterogeneity, Hosting, LocalWork, Membership, Mode,
-    Model, Partition, Plan, Sampler, Training, Weights,
+    ClientWeighting, Clients, Cluster, Codecs, Data, FORMAT, Fedavg, Heterogeneity, Hosting, LocalWork,
+    Membership, Mode, Model, Partition, Plan, Sampler, Training,
 };
-use windlass_common::schedule::{Schedule, Shape};
+use windlass_common::schedule::{Schedule, ScheduleShape};
 
-use super::links::Pace;
+use super::links::LinkSpeeds;
 use crate::problem::Problem;
 
 /// Seconds that a lost worker is waited for.
-pub const REJOIN_DEADLINE_S: u64 = 600;
+pub const REJOIN_TIMEOUT_S: u64 = 600;
 /// Seconds that step 0 waits for everyone.
-pub const JOIN_DEADLINE_S: u64 = 600;
+pub const JOIN_TIMEOUT_S: u64 = 600;
 
 /// A simulated run.
 #[derive(Clone, Debug)]
@@ -39,31 +39,31 @@ pub struct Config {
     /// The learning rate.
     pub schedule: Schedule,
     /// Examples at which the training ends.
-    pub target: u64,
+    pub target_examples: u64,
     /// How the links share the deliveries.
-    pub pace: Pace,
+    pub link_speeds: LinkSpeeds,
     /// Workers that join, pull for step 0 and are never heard of again.
-    pub silent: Vec<WorkerId>,
+    pub silent_workers: Vec<WorkerId>,
     /// Workers that die.
-    pub kills: Vec<Kill>,
+    pub kills: Vec<WorkerFault>,
     /// Workers that lose every connection and join again with the values and gradients that they have.
-    pub cuts: Vec<Kill>,
+    pub disconnects: Vec<WorkerFault>,
 }
 
 /// The death of a worker, or the loss of its connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Kill {
+pub struct WorkerFault {
     /// The worker.
     pub worker: WorkerId,
     /// The number of deliveries after which it happens.
-    pub at: u64,
+    pub at_delivery: u64,
     /// The number of further deliveries after which it is started again, or when nothing else can happen;
     /// `None` is never.
-    pub back_after: Option<u64>,
+    pub restart_after_deliveries: Option<u64>,
 }
 
 /// The local work of a client with this learning rate. The problem says how many steps it takes.
-pub fn local(rate: f64) -> LocalWork {
+pub fn local_work(rate: f64) -> LocalWork {
     LocalWork { rate, ..LocalWork::default() }
 }
 
@@ -76,15 +76,15 @@ pub fn fedavg(rounds: u64, cohort: u32, rate: f64) -> Fedavg {
         quorum: cohort,
         deadline_ms: None,
         sampler: Sampler::Uniform,
-        weights: Weights::Examples,
+        weights: ClientWeighting::Examples,
         hosting: Hosting::Balanced,
-        local: local(rate),
+        local: local_work(rate),
     }
 }
 
 /// A rate that never changes.
-pub fn constant(rate: f64) -> Schedule {
-    Schedule { rate, warm_up: 0.0, shape: Shape::Constant }
+pub fn constant_schedule(rate: f64) -> Schedule {
+    Schedule { rate, warm_up: 0.0, shape: ScheduleShape::Constant }
 }
 
 /// One of each kind of codec that parameters can be pulled in.
@@ -94,7 +94,7 @@ pub fn pull_codecs() -> [Codec; 6] {
 
 impl Config {
     /// A run with plain SGD at a constant rate of 0.1 on one shard.
-    pub fn new(seed: u64, mode: Mode, workers: u32, target: u64) -> Self {
+    pub fn new(seed: u64, mode: Mode, workers: u32, target_examples: u64) -> Self {
         Self {
             seed,
             mode,
@@ -104,12 +104,12 @@ impl Config {
             shards: 1,
             codecs: Codecs::default(),
             optimizer: Optimizer::Sgd(Sgd::default()),
-            schedule: constant(0.1),
-            target,
-            pace: if seed.is_multiple_of(2) { Pace::Even } else { Pace::Skewed },
-            silent: Vec::new(),
+            schedule: constant_schedule(0.1),
+            target_examples,
+            link_speeds: if seed.is_multiple_of(2) { LinkSpeeds::Uniform } else { LinkSpeeds::Skewed },
+            silent_workers: Vec::new(),
             kills: Vec::new(),
-            cuts: Vec::new(),
+            disconnects: Vec::new(),
         }
     }
 
@@ -117,7 +117,7 @@ impl Config {
     pub fn federated(seed: u64, fedavg: Fedavg, workers: u32, clients: u32) -> Self {
         Self {
             clients: Some(clients),
-            schedule: constant(1.0),
+            schedule: constant_schedule(1.0),
             ..Self::new(seed, Mode::Fedavg(fedavg), workers, 1)
         }
     }
@@ -144,8 +144,8 @@ impl Config {
                 replicas: 0,
                 workers: self.workers,
                 membership: Membership::Fixed,
-                join_deadline_s: JOIN_DEADLINE_S,
-                rejoin_deadline_s: REJOIN_DEADLINE_S,
+                join_deadline_s: JOIN_TIMEOUT_S,
+                rejoin_deadline_s: REJOIN_TIMEOUT_S,
                 // There are no heartbeats here.
                 lease_s: 3600,
                 stall_deadline_s: 86_400,
@@ -178,7 +178,7 @@ impl Config {
                 path: String::new(),
                 label_column: String::new(),
                 validation: 0,
-                train_examples: self.target,
+                train_examples: self.target_examples,
                 fingerprint: "0".repeat(16),
                 schema: Default::default(),
             },

@@ -6,38 +6,38 @@ mod rows;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use windlass_common::codec::{Codec, Patch, Pieces};
+use windlass_common::codec::{Codec, FixedWidthLayout, Patch};
 use windlass_common::ids::{
     ClientId, Incarnation, Lineage, MembershipVersion, RunId, Sequence, ShardId, Step, Version, WorkerId,
 };
 use windlass_common::layout::Layout;
 use windlass_common::placement::Placement;
 use windlass_common::plan::{Codecs, Mode, Plan};
-use windlass_common::wire::{Body, Part, Pull, Push, Reject, Resume, RowGradients};
-use windlass_ps_core::rules::rules;
-use windlass_ps_core::shard::{Reply, Request, ResidualsSent, ScriptRequest};
-use windlass_ps_core::store::{SentSlice, WireValues};
+use windlass_common::wire::{Body, PayloadSlice, Pull, Push, Reject, ResumePoint, RowGradients};
+use windlass_ps_core::rules::mode_rules;
+use windlass_ps_core::shard::{Reply, Request, ResidualsMessage, ScriptRequest};
+use windlass_ps_core::store::{PulledSlice, WireSlice};
 use windlass_ps_core::{SessionId, shard};
 use windlass_worker_core::{AckPolicy, Effect, Encoder, Event, PushResult, ResidualVersion, Work, Worker};
 
-use super::brought::Brought;
-use computing::{Computed, Computing};
+use super::push_contents::PushContents;
+use computing::{PendingGradient, UnsentGradient};
 use rows::PendingLookup;
 pub use rows::PushedRows;
 
 /// A gradient that was pushed, and the versions that it was computed on.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Pushed {
+pub struct RecordedPush {
     /// The whole gradient, in layout order.
     pub computed: Vec<f32>,
     /// The same with the residual of earlier pushes, which is what was encoded.
-    pub encoded: Vec<f32>,
+    pub with_residual: Vec<f32>,
     /// The gradient as the shards decode it.
-    pub gradient: Vec<f32>,
+    pub decoded: Vec<f32>,
     /// The gradients for the embedding tables.
     pub rows: Vec<PushedRows>,
     /// For each shard the version that it was computed on.
-    pub bases: Vec<Version>,
+    pub base_versions: Vec<Version>,
     /// The client whose data it was computed on, and its weight.
     pub work: Work,
     /// The step it is for.
@@ -47,23 +47,23 @@ pub struct Pushed {
 }
 
 /// Every gradient of a run, by worker, incarnation and number.
-pub type Gradients = BTreeMap<(WorkerId, Incarnation, Sequence), Pushed>;
+pub type RecordedPushes = BTreeMap<(WorkerId, Incarnation, Sequence), RecordedPush>;
 
 /// Something that a driver asks for.
 #[derive(Debug)]
-pub(crate) enum Wish {
+pub(crate) enum DriverRequest {
     /// Send a request to a shard.
-    Request(ShardId, Request<Brought>),
+    Send(ShardId, Request<PushContents>),
     /// Ask a shard for rows.
     Lookup(ShardId, ScriptRequest),
     /// Send a shard a part of the residuals for a checkpoint.
-    Give(ShardId, ResidualsSent),
+    SendResiduals(ShardId, ResidualsMessage),
     /// Let the worker compute for a while, and then call [`Driver::compute`].
     Compute,
     /// Note that a gradient is thrown away: it was computed ahead, or before its worker rejoined.
-    ThrownAway,
+    GradientDiscarded,
     /// Tell the coordinator that a client has dropped out of a round.
-    Dropped(ClientId, Step),
+    ClientDropped(ClientId, Step),
     /// Tell the coordinator that the worker has done its part.
     Done,
     /// Tell the coordinator that the worker leaves.
@@ -80,7 +80,7 @@ pub(crate) enum Wish {
 
 /// The phase of a worker's life.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum State {
+pub(crate) enum DriverState {
     Joining,
     Training,
     /// The worker has been told that there is nothing more to do.
@@ -90,22 +90,22 @@ pub(crate) enum State {
     /// The worker has been told that a later incarnation has succeeded it. If a dead process's request to
     /// join arrives after that of the living one, the coordinator cannot know better, and the launcher has to
     /// start the worker again.
-    Succeeded,
+    Superseded,
 }
 
 /// Stands for a value that has not come. No arithmetic makes these bits, so that a training that diverges has
 /// another NaN.
-const MISSING: f32 = f32::from_bits(0x7fc0_0bad);
+const MISSING_PARAMETER: f32 = f32::from_bits(0x7fc0_0bad);
 
 /// What a worker computes for a push.
 #[derive(Clone, Debug)]
-enum Way {
+enum ComputeMode {
     /// The gradient of a batch of its own data.
     Batch,
     /// The pseudo-gradients of the clients that it is told to train, one push after the other.
-    Rounds { seed: u64, rate: f32, dropout: f64 },
+    Rounds { seed: u64, learning_rate: f32, dropout: f64 },
     /// The pseudo-gradient of any one of its own clients.
-    AtWill { seed: u64, rate: f32, hosted: Vec<ClientId> },
+    RandomClient { seed: u64, learning_rate: f32, hosted_clients: Vec<ClientId> },
 }
 
 /// A process of a worker, with its core.
@@ -121,17 +121,17 @@ pub(crate) struct Driver {
     layout: Layout,
     placement: Placement,
     /// For each buffer the values, and their version on each shard as the shard named it.
-    values: [Vec<f32>; 2],
+    parameters: [Vec<f32>; 2],
     versions: [Vec<Version>; 2],
     in_flight: u32,
     /// The gradient that is being computed.
-    computing: Option<Computing>,
-    /// The gradient that has been computed and not pushed. Its values are in `result`.
-    computed: Option<Computed>,
-    result: Vec<f32>,
+    computing: Option<PendingGradient>,
+    /// The gradient that has been computed and not pushed. Its values are in `next_gradient`.
+    computed: Option<UnsentGradient>,
+    next_gradient: Vec<f32>,
     /// The last pushed gradient, and what the shards decode of it.
     gradient: Vec<f32>,
-    sent: Vec<f32>,
+    decoded_gradient: Vec<f32>,
     lookup: Option<PendingLookup>,
     /// The row gradients of the last lookup, and each shard's part of them.
     rows: Vec<PushedRows>,
@@ -141,20 +141,20 @@ pub(crate) struct Driver {
     /// The encoded slices; empty if the payload is the values.
     payloads: Vec<Vec<u8>>,
     /// Whether shards decode pushes while they apply them.
-    decode: bool,
-    way: Way,
+    shards_decode_lazily: bool,
+    compute_mode: ComputeMode,
     /// Clients that are yet to be trained in this round.
-    rest: VecDeque<ClientId>,
+    remaining_clients: VecDeque<ClientId>,
     steps: u64,
     /// After how many steps the worker is done and waits for the result, if the training is not over before;
     /// `None` if it does not care for the result.
-    part: Option<u64>,
+    step_limit: Option<u64>,
     /// The step that was pushed last.
-    last: Option<Step>,
+    last_pushed_step: Option<Step>,
     /// The sessions at which shards answer this incarnation, one per shard.
     sessions: Vec<SessionId>,
-    silent: bool,
-    pub(crate) state: State,
+    is_silent: bool,
+    pub(crate) state: DriverState,
 }
 
 impl Driver {
@@ -163,258 +163,276 @@ impl Driver {
         run: RunId,
         plan: &Plan,
         sessions: Vec<SessionId>,
-        silent: bool,
+        is_silent: bool,
     ) -> Self {
         let layout = plan.layout().expect("a checked plan has a layout");
         let placement = plan.placement().expect("a checked plan can be placed");
         let (total, shards) = (layout.total() as usize, sessions.len());
         let seed = plan.seed;
-        let way = match &plan.mode {
-            Mode::Sync { .. } | Mode::Async { .. } | Mode::Ssp { .. } | Mode::Softsync { .. } => Way::Batch,
-            Mode::Fedavg(fedavg) => {
-                Way::Rounds { seed, rate: fedavg.local.rate as f32, dropout: plan.heterogeneity.dropout }
+        let compute_mode = match &plan.mode {
+            Mode::Sync { .. } | Mode::Async { .. } | Mode::Ssp { .. } | Mode::Softsync { .. } => {
+                ComputeMode::Batch
             }
+            Mode::Fedavg(fedavg) => ComputeMode::Rounds {
+                seed,
+                learning_rate: fedavg.local.rate as f32,
+                dropout: plan.heterogeneity.dropout,
+            },
             Mode::Fedbuff { local, .. } | Mode::Fedasync { local, .. } => {
                 let (first, workers) = (id.0, plan.cluster.workers as usize);
-                let hosted = (first..plan.clients.count).step_by(workers).map(ClientId).collect();
-                Way::AtWill { seed, rate: local.rate as f32, hosted }
+                let hosted_clients = (first..plan.clients.count).step_by(workers).map(ClientId).collect();
+                ComputeMode::RandomClient { seed, learning_rate: local.rate as f32, hosted_clients }
             }
         };
-        let encoder = Encoder::of(plan, &layout, &placement);
+        let encoder = Encoder::from_plan(plan, &layout, &placement);
         Self {
             id,
             process,
             run,
             lineage: Lineage(0),
             incarnation: Incarnation(0),
-            core: Worker::new(shards, AckPolicy::of(plan)).with_in_flight(plan.mode.in_flight()),
+            core: Worker::new(shards, AckPolicy::from_plan(plan)).with_in_flight(plan.mode.in_flight()),
             plan: plan.clone(),
             layout,
             placement,
-            values: [vec![MISSING; total], vec![MISSING; total]],
+            parameters: [vec![MISSING_PARAMETER; total], vec![MISSING_PARAMETER; total]],
             versions: [vec![Version(0); shards], vec![Version(0); shards]],
             in_flight: plan.mode.in_flight(),
             computing: None,
             computed: None,
-            result: vec![0.0; total],
+            next_gradient: vec![0.0; total],
             gradient: vec![0.0; total],
-            sent: vec![0.0; total],
+            decoded_gradient: vec![0.0; total],
             lookup: None,
             rows: Vec::new(),
             routed_rows: vec![Vec::new(); shards],
             codecs: plan.codecs,
             encoder,
             payloads: vec![Vec::new(); shards],
-            decode: rules(plan).0.decodes(plan.codecs.push),
-            way,
-            rest: VecDeque::new(),
+            shards_decode_lazily: mode_rules(plan).0.decodes_during_update(plan.codecs.push),
+            compute_mode,
+            remaining_clients: VecDeque::new(),
             steps: 0,
-            part: None,
-            last: None,
+            step_limit: None,
+            last_pushed_step: None,
             sessions,
-            silent,
-            state: State::Joining,
+            is_silent,
+            state: DriverState::Joining,
         }
     }
 
     /// The same worker, which is done after so many steps at most and waits for the result.
-    pub(crate) fn with_part(self, part: Option<u64>) -> Self {
-        Self { part, ..self }
+    pub(crate) fn with_step_limit(self, step_limit: Option<u64>) -> Self {
+        Self { step_limit, ..self }
     }
 
     /// The same worker with new connections.
-    pub(crate) fn again(self, sessions: Vec<SessionId>) -> Self {
-        Self { sessions, state: State::Joining, ..self }
+    pub(crate) fn reconnect(self, sessions: Vec<SessionId>) -> Self {
+        Self { sessions, state: DriverState::Joining, ..self }
     }
 
     /// Handles a message of the coordinator.
-    pub(crate) fn control(
+    pub(crate) fn handle_control(
         &mut self,
         body: Body,
         incarnation: Incarnation,
-        gradients: &mut Gradients,
-        wishes: &mut Vec<Wish>,
+        gradients: &mut RecordedPushes,
+        requests: &mut Vec<DriverRequest>,
     ) {
         match body {
             Body::Welcome(welcome) => {
                 let plan = Plan::parse(&welcome.plan).expect("the coordinator sends a plan that can be read");
                 assert_eq!(plan.hash(), welcome.plan_hash, "both sides have the same plan");
                 assert_eq!(welcome.servers.len(), plan.cluster.servers as usize);
-                self.welcome((welcome.next, false), incarnation, self.lineage, gradients, wishes);
+                self.handle_welcome((welcome.next, false), incarnation, self.lineage, gradients, requests);
             }
-            Body::Stop(_) | Body::Refused(Reject::Ended) => self.state = State::Done,
-            Body::Refused(Reject::StaleIncarnation { .. }) => self.state = State::Succeeded,
-            Body::NotYet { .. } => {}
+            Body::Stop(_) | Body::ControlRejected(Reject::Ended) => self.state = DriverState::Done,
+            Body::ControlRejected(Reject::StaleIncarnation { .. }) => self.state = DriverState::Superseded,
+            Body::NotReady { .. } => {}
             other => panic!("{} in incarnation {incarnation} is told {other:?}", self.id),
         }
     }
 
     /// Handles the admission by the coordinator.
-    pub(crate) fn welcome(
+    pub(crate) fn handle_welcome(
         &mut self,
-        (next, from_copies): (Resume, bool),
+        (next, from_replicas): (ResumePoint, bool),
         incarnation: Incarnation,
         lineage: Lineage,
-        gradients: &mut Gradients,
-        wishes: &mut Vec<Wish>,
+        gradients: &mut RecordedPushes,
+        requests: &mut Vec<DriverRequest>,
     ) {
         let before = std::mem::replace(&mut self.incarnation, incarnation);
-        let was_in = std::mem::replace(&mut self.lineage, lineage);
-        self.state = State::Training;
+        let previous_lineage = std::mem::replace(&mut self.lineage, lineage);
+        self.state = DriverState::Training;
         let mut effects = Vec::new();
-        self.core.handle(Event::Admitted { lineage, next, from_copies }, &mut effects);
-        self.send_lookup(wishes);
+        self.core.handle(Event::Admitted { lineage, next, from_replicas }, &mut effects);
+        self.send_lookup(requests);
         if self.core.is_done() {
-            wishes.push(Wish::Done);
+            requests.push(DriverRequest::Done);
         }
-        if before != Incarnation(0) && was_in != lineage {
-            self.carry_on(effects, gradients, wishes);
+        if before != Incarnation(0) && previous_lineage != lineage {
+            self.drain_effects(effects, gradients, requests);
             return;
         }
         if before == Incarnation(0) {
             self.core.handle(Event::Pull, &mut effects);
         }
-        self.keep_what_is_sent_again(before, &effects, gradients);
-        self.carry_on(effects, gradients, wishes);
+        self.record_resent_push(before, &effects, gradients);
+        self.drain_effects(effects, gradients, requests);
     }
 
     /// A worker that was cut off may send a push again, in its new incarnation and with its old number.
-    fn keep_what_is_sent_again(&self, before: Incarnation, effects: &[Effect], gradients: &mut Gradients) {
-        let again = effects.iter().find_map(|effect| match effect {
+    fn record_resent_push(&self, before: Incarnation, effects: &[Effect], gradients: &mut RecordedPushes) {
+        let resent = effects.iter().find_map(|effect| match effect {
             Effect::Send { push: Some(push), .. } => Some(push.sequence),
             _ => None,
         });
-        if let Some(sequence) = again {
+        if let Some(sequence) = resent {
             let pushed = gradients[&(self.id, before, sequence)].clone();
             gradients.insert((self.id, self.incarnation, sequence), pushed);
         }
     }
 
     /// Handles an answer of a shard.
-    pub(crate) fn reply(
+    pub(crate) fn handle_reply(
         &mut self,
         shard: ShardId,
         reply: Reply,
-        gradients: &mut Gradients,
-        wishes: &mut Vec<Wish>,
+        gradients: &mut RecordedPushes,
+        requests: &mut Vec<DriverRequest>,
     ) {
         use windlass_worker_core::Reply as Told;
-        if self.state != State::Training {
+        if self.state != DriverState::Training {
             return;
         }
-        let told = match reply {
+        let core_reply = match reply {
             Reply::Held { sequence, .. } => Told::Held { sequence },
             Reply::Settled { sequence, outcome } => Told::Settled { sequence, outcome },
-            Reply::Values { step, snapshot, have, slices, clients, .. } => {
-                match Patch::of(self.codecs.pull) {
+            Reply::Parameters { step, snapshot, have, slices, clients, .. } => {
+                match Patch::for_codec(self.codecs.pull) {
                     Some(patch) => {
-                        let sent = snapshot.sent_since(have, &slices);
-                        sent.for_each(|(part, sent)| self.take_sent(patch, part, sent));
+                        let sent = snapshot.pulled_slices_since(have, &slices);
+                        sent.for_each(|(part, sent)| self.receive_patches(patch, part, sent));
                     }
                     None => {
-                        let sent = snapshot.on_wire_since(have, &slices, self.codecs.pull);
-                        let have = snapshot.known(have);
-                        sent.for_each(|(part, sent)| self.take_values(part, &sent, have));
+                        let sent = snapshot.encoded_since(have, &slices, self.codecs.pull);
+                        let have = snapshot.known_version(have);
+                        sent.for_each(|(part, sent)| self.receive_parameters(part, &sent, have));
                     }
                 }
-                self.versions[self.core.incoming()][shard.index()] = snapshot.version;
-                Told::Values { step, version: snapshot.version, clients }
+                self.versions[self.core.incoming_buffer()][shard.index()] = snapshot.version;
+                Told::Parameters { step, version: snapshot.version, clients }
             }
             Reply::CollectResiduals { checkpoint, next, all } => {
                 Told::CollectResiduals { checkpoint, next, all }
             }
             Reply::RestoreResidual { residuals } => {
                 for (client, values) in residuals {
-                    let recalled = self.encoder.recall(shard.index(), client, &values);
+                    let recalled = self.encoder.restore_residual(shard.index(), client, &values);
                     recalled.expect("a shard tells as many values as it has");
                 }
                 return;
             }
-            Reply::Rows(rows) => return self.take_rows(shard, &rows, wishes),
+            Reply::Rows(rows) => return self.receive_rows(shard, &rows, requests),
             Reply::Finished { .. } => Told::Finished,
             Reply::Waiting { .. } => return,
             Reply::Rejected { reason, .. } => Told::Rejected(reason),
-            Reply::NoSnapshot { .. } | Reply::NotReached { .. } => panic!("a worker asks for no snapshot"),
+            Reply::NoSnapshot { .. } | Reply::SnapshotPending { .. } => {
+                panic!("a worker asks for no snapshot")
+            }
             other => panic!("only scripts are sent {other:?}"),
         };
         let mut effects = Vec::new();
-        self.core.handle(Event::Reply { shard: shard.index(), reply: told }, &mut effects);
-        self.carry_on(effects, gradients, wishes);
+        self.core.handle(Event::Reply { shard: shard.index(), reply: core_reply }, &mut effects);
+        self.drain_effects(effects, gradients, requests);
     }
 
     /// Carries out the core's effects, and those that follow from them.
-    fn carry_on(&mut self, mut effects: Vec<Effect>, gradients: &mut Gradients, wishes: &mut Vec<Wish>) {
+    fn drain_effects(
+        &mut self,
+        mut effects: Vec<Effect>,
+        gradients: &mut RecordedPushes,
+        requests: &mut Vec<DriverRequest>,
+    ) {
         while !effects.is_empty() {
             for effect in std::mem::take(&mut effects) {
                 match effect {
-                    Effect::Ready { .. } if self.silent => {}
-                    Effect::Ready { step } if self.has_done_its_part(step) => self.ask_for_result(wishes),
-                    Effect::Finished if self.part.is_some() && !self.core.is_done() => {
-                        self.ask_for_result(wishes)
+                    Effect::Ready { .. } if self.is_silent => {}
+                    Effect::Ready { step } if self.has_reached_step_limit(step) => {
+                        self.request_result(requests)
                     }
-                    Effect::Ready { step } => self.ready(step, gradients, &mut effects, wishes),
-                    Effect::Taken(taken) if matches!(self.way, Way::Rounds { .. }) => {
+                    Effect::Finished if self.step_limit.is_some() && !self.core.is_done() => {
+                        self.request_result(requests)
+                    }
+                    Effect::Ready { step } => self.handle_ready(step, gradients, &mut effects, requests),
+                    Effect::PushCompleted(taken)
+                        if matches!(self.compute_mode, ComputeMode::Rounds { .. }) =>
+                    {
                         if taken == PushResult::Unused {
                             // The round is closed, or has to begin anew.
-                            self.rest.clear();
+                            self.remaining_clients.clear();
                         }
-                        self.go_on(&mut effects, wishes);
+                        self.compute_or_pull(&mut effects, requests);
                     }
-                    other => self.carry_out(other, wishes),
+                    other => self.execute_effect(other, requests),
                 }
             }
         }
     }
 
     /// Whether it has made as many steps as it is to. The last one has to be made again if it came to nothing.
-    fn has_done_its_part(&self, next: Step) -> bool {
-        let has_made_all = self.part.is_some_and(|part| self.steps >= part);
-        !matches!(self.way, Way::Rounds { .. }) && has_made_all && self.last != Some(next)
+    fn has_reached_step_limit(&self, next: Step) -> bool {
+        let has_made_all = self.step_limit.is_some_and(|part| self.steps >= part);
+        !matches!(self.compute_mode, ComputeMode::Rounds { .. })
+            && has_made_all
+            && self.last_pushed_step != Some(next)
     }
 
-    fn ask_for_result(&mut self, wishes: &mut Vec<Wish>) {
+    fn request_result(&mut self, requests: &mut Vec<DriverRequest>) {
         (self.computing, self.computed) = (None, None);
-        wishes.push(Wish::Done);
+        requests.push(DriverRequest::Done);
         let mut effects = Vec::new();
-        self.core.handle(Event::Result, &mut effects);
-        effects.into_iter().for_each(|effect| self.carry_out(effect, wishes));
+        self.core.handle(Event::PullFinal, &mut effects);
+        effects.into_iter().for_each(|effect| self.execute_effect(effect, requests));
     }
 
     /// The place of a slice in the values.
-    fn place(&mut self, part: Part) -> &mut [f32] {
+    fn slice_mut(&mut self, part: PayloadSlice) -> &mut [f32] {
         let slice = self.placement.slices()[part.slice as usize];
         let start = self.layout.range(slice.variable).start + slice.start as usize;
-        &mut self.values[self.core.incoming()][start..start + part.values as usize]
+        &mut self.parameters[self.core.incoming_buffer()][start..start + part.elements as usize]
     }
 
     /// Stores the values of a slice, and checks that the worker has those that would not be sent.
-    fn take_values(&mut self, part: Part, sent: &WireValues, have: Option<Version>) {
+    fn receive_parameters(&mut self, part: PayloadSlice, sent: &WireSlice, have: Option<Version>) {
         let codec = self.codecs.pull;
-        let place = self.place(part);
-        let before = place.to_vec();
+        let destination = self.slice_mut(part);
+        let before = destination.to_vec();
         match sent {
-            WireValues::Values(values, _) => place.copy_from_slice(values),
-            WireValues::Bytes(encoding) => {
-                let decoded = codec.decode_payload([place.len()], &encoding.bytes, place);
+            WireSlice::Raw(values, _) => destination.copy_from_slice(values),
+            WireSlice::Encoded(encoding) => {
+                let decoded = codec.decode_payload([destination.len()], &encoding.bytes, destination);
                 decoded.expect("what was encoded can be decoded");
             }
         }
-        let Pieces { head, value } = codec.pieces(place.len()).expect("values have their places");
-        for same in have.into_iter().flat_map(|have| sent.same_since(have, codec, 1)) {
-            let same = (same.start - head) / value..(same.end - head) / value;
+        let FixedWidthLayout { header_bytes, element_bytes } =
+            codec.pieces(destination.len()).expect("values have their places");
+        for same in have.into_iter().flat_map(|have| sent.unchanged_ranges(have, codec, 1)) {
+            let same = (same.start - header_bytes) / element_bytes..(same.end - header_bytes) / element_bytes;
             let bits = |values: &[f32]| values[same.clone()].iter().map(|v| v.to_bits()).collect::<Vec<_>>();
-            assert_eq!(bits(&before), bits(place), "slice {} is as it was", part.slice);
+            assert_eq!(bits(&before), bits(destination), "slice {} is as it was", part.slice);
         }
     }
 
     /// Stores a reference, or applies patches to the present one.
-    fn take_sent(&mut self, patch: Patch, part: Part, sent: SentSlice<'_>) {
-        let place = self.place(part);
+    fn receive_patches(&mut self, patch: Patch, part: PayloadSlice, sent: PulledSlice<'_>) {
+        let destination = self.slice_mut(part);
         match sent {
-            SentSlice::Whole(values) => place.copy_from_slice(&values),
-            SentSlice::Patches(patches, bytes) => {
+            PulledSlice::Whole(values) => destination.copy_from_slice(&values),
+            PulledSlice::Patches(patches, bytes) => {
                 for sent in patches {
-                    patch.apply(&sent[bytes.clone()], place).expect("what was written can be applied");
+                    patch.apply(&sent[bytes.clone()], destination).expect("what was written can be applied");
                 }
             }
         }
@@ -423,7 +441,7 @@ impl Driver {
     /// Encodes the gradient, and decodes it as the shards do.
     fn encode(&mut self, client: ClientId) {
         let Some(payloads) = self.encoder.encode(&mut self.gradient, client, self.core.step()) else {
-            self.sent.copy_from_slice(&self.gradient);
+            self.decoded_gradient.copy_from_slice(&self.gradient);
             return;
         };
         for (shard, payload) in (0..).map(ShardId).zip(payloads) {
@@ -437,29 +455,29 @@ impl Driver {
             for (slice, len) in slices.iter().zip(lengths) {
                 let (values, later) = rest.split_at(len);
                 let start = self.layout.range(slice.variable).start + slice.start as usize;
-                self.sent[start..start + len].copy_from_slice(values);
+                self.decoded_gradient[start..start + len].copy_from_slice(values);
                 rest = later;
             }
         }
     }
 
-    fn carry_out(&mut self, effect: Effect, wishes: &mut Vec<Wish>) {
+    fn execute_effect(&mut self, effect: Effect, requests: &mut Vec<DriverRequest>) {
         match effect {
-            Effect::Feedback(feedback) => self.encoder.settle(feedback),
-            Effect::Send { shard, push, pull } => wishes.push(self.request(shard, push, pull)),
-            Effect::SendResiduals { shard, checkpoint, of, all } => {
-                self.give(shard, checkpoint, of, all, wishes)
+            Effect::Feedback(feedback) => self.encoder.apply_feedback(feedback),
+            Effect::Send { shard, push, pull } => requests.push(self.build_request(shard, push, pull)),
+            Effect::SendResiduals { shard, checkpoint, as_of, all } => {
+                self.send_residuals(shard, checkpoint, as_of, all, requests)
             }
-            Effect::Ready { .. } | Effect::Taken(_) => {}
+            Effect::Ready { .. } | Effect::PushCompleted(_) => {}
             Effect::Finished => {
-                self.state = State::Done;
+                self.state = DriverState::Done;
                 (self.computing, self.computed) = (None, None);
-                wishes.push(Wish::Leave { steps: self.steps });
+                requests.push(DriverRequest::Leave { steps: self.steps });
             }
             Effect::Failed(
                 Reject::StaleIncarnation { .. } | Reject::NotAdmitted { .. } | Reject::WrongLineage { .. },
             ) => {
-                self.state = State::Succeeded;
+                self.state = DriverState::Superseded;
             }
             Effect::Failed(reason) => {
                 panic!("{} in incarnation {} is refused: {reason}", self.id, self.incarnation)
@@ -467,71 +485,71 @@ impl Driver {
         }
     }
 
-    fn give(
+    fn send_residuals(
         &mut self,
         shard: usize,
         checkpoint: u64,
         of: ResidualVersion,
         all: bool,
-        wishes: &mut Vec<Wish>,
+        requests: &mut Vec<DriverRequest>,
     ) {
         let mut parts = Vec::new();
-        if of != ResidualVersion::GoneOn {
-            let residuals = self.encoder.give(shard, of, all).into_iter();
+        if of != ResidualVersion::Unavailable {
+            let residuals = self.encoder.export_residuals(shard, of, all).into_iter();
             parts.extend(residuals.map(|(client, values)| shard::ResidualsPart::Residual {
                 client,
                 residual: Arc::new(values),
             }));
         }
-        parts.push(if of == ResidualVersion::GoneOn {
-            shard::ResidualsPart::GoneOn
+        parts.push(if of == ResidualVersion::Unavailable {
+            shard::ResidualsPart::Overwritten
         } else {
-            shard::ResidualsPart::All
+            shard::ResidualsPart::Complete
         });
-        wishes.extend(parts.into_iter().map(|part| {
+        requests.extend(parts.into_iter().map(|part| {
             let &mut Self { run, lineage, id: worker, incarnation, .. } = self;
             let session = self.sessions[shard];
-            let given = ResidualsSent { session, run, lineage, worker, incarnation, checkpoint, part };
-            Wish::Give(ShardId(shard as u32), given)
+            let message = ResidualsMessage { session, run, lineage, worker, incarnation, checkpoint, part };
+            DriverRequest::SendResiduals(ShardId(shard as u32), message)
         }));
     }
 
-    fn request(
+    fn build_request(
         &self,
         shard: usize,
         push: Option<windlass_worker_core::Push>,
         pull: Option<windlass_worker_core::Pull>,
-    ) -> Wish {
+    ) -> DriverRequest {
         let id = ShardId(shard as u32);
         let push = push.map(|push| {
-            let (parts, floats) = self.cut(id);
-            let windlass_worker_core::Push { sequence, step, base, work } = push;
+            let (parts, floats) = self.gradient_for_shard(id);
+            let windlass_worker_core::Push { sequence, step, base: base_version, work } = push;
             let Work { client, examples, work, loss } = work;
             let (codec, payload) = (self.codecs.push, &self.payloads[shard]);
             let payload_bytes = if codec == Codec::F32 { 4 * floats.len() } else { payload.len() } as u64;
-            let brought = match self.decode {
-                true => Brought::undecoded(codec, &parts, payload.clone()),
-                false => Brought::Floats(floats),
+            let contents = match self.shards_decode_lazily {
+                true => PushContents::encoded(codec, &parts, payload.clone()),
+                false => PushContents::Floats(floats),
             };
             let push = Push {
                 sequence,
                 step,
-                base,
+                base_version,
                 client,
                 examples,
                 work,
                 loss,
-                rate: None,
+                learning_rate: None,
                 codec,
                 parts,
                 payload_bytes,
                 rows: self.routed_rows[shard].clone(),
             };
-            (push, brought)
+            (push, contents)
         });
         let pull = pull.map(|p| Pull {
             step: p.step,
-            have: p.have,
+            cached_version: p.cached_version,
             slices: Vec::new(),
             codec: self.codecs.pull,
             in_place: true,
@@ -546,16 +564,16 @@ impl Driver {
             push,
             pull,
         };
-        Wish::Request(id, request)
+        DriverRequest::Send(id, request)
     }
 
     /// The part of the gradient that one shard owns.
-    fn cut(&self, shard: ShardId) -> (Vec<Part>, Vec<f32>) {
+    fn gradient_for_shard(&self, shard: ShardId) -> (Vec<PayloadSlice>, Vec<f32>) {
         let (mut parts, mut floats) = (Vec::new(), Vec::new());
         for (number, slice) in (0_u32..).zip(self.placement.slices()).filter(|(_, s)| s.shard == shard) {
             let start = self.layout.range(slice.variable).start + slice.start as usize;
-            floats.extend_from_slice(&self.sent[start..start + slice.len as usize]);
-            parts.push(Part { slice: number, values: slice.len });
+            floats.extend_from_slice(&self.decoded_gradient[start..start + slice.len as usize]);
+            parts.push(PayloadSlice { slice: number, elements: slice.len });
         }
         (parts, floats)
     }
@@ -586,14 +604,14 @@ impl Driver {
     }
 
     /// The shards that owe the worker an answer, in words.
-    pub(crate) fn waits_for(&self) -> String {
+    pub(crate) fn describe_wait(&self) -> String {
         match self.state {
-            State::Joining => "is not welcomed by the coordinator".into(),
-            State::Done => "is done".into(),
-            State::Diverged => "has diverged".into(),
-            State::Succeeded => "has been succeeded".into(),
-            State::Training if self.silent => "keeps silent".into(),
-            State::Training => {
+            DriverState::Joining => "is not welcomed by the coordinator".into(),
+            DriverState::Done => "is done".into(),
+            DriverState::Diverged => "has diverged".into(),
+            DriverState::Superseded => "has been succeeded".into(),
+            DriverState::Training if self.is_silent => "keeps silent".into(),
+            DriverState::Training => {
                 let shards: Vec<String> = (0..self.sessions.len())
                     .filter(|&shard| self.awaits(shard))
                     .map(|shard| ShardId(shard as u32).to_string())

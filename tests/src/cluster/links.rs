@@ -3,12 +3,12 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use windlass_common::ids::{Incarnation, Lineage, ServerId, ShardId, WorkerId};
-use windlass_common::rng::{Purpose, Rng};
+use windlass_common::rng::{Rng, RngPurpose};
 use windlass_common::wire::Body;
 use windlass_ps_core::{coordinator, shard};
 
-use super::brought::Brought;
-use crate::sim::Told;
+use super::push_contents::PushContents;
+use crate::sim::ReplicationMessage;
 
 /// A participant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -38,28 +38,28 @@ pub(crate) enum Message {
     /// To the coordinator.
     Coordinator(coordinator::Event),
     /// To a shard.
-    Shard(shard::Event<Brought>),
+    Shard(shard::Event<PushContents>),
     /// From the coordinator to a worker, with the incarnation it has issued, in its lineage.
     Control(Body, Incarnation, Lineage),
     /// From a shard to a worker.
     Reply(shard::Reply),
     /// An entry of the replication log, from a primary to its standby.
-    Told(Box<Told>),
+    Replicate(Box<ReplicationMessage>),
     /// The standby has applied every entry up to this number.
-    Confirmed(u64),
+    ReplicationAck(u64),
 }
 
 /// How the links share the deliveries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Pace {
+pub enum LinkSpeeds {
     /// Each link that has a message is as likely as any other.
-    Even,
+    Uniform,
     /// Some links are up to 64 times as likely as others, the same ones throughout.
     Skewed,
 }
 
 #[derive(Debug)]
-struct Queue {
+struct LinkQueue {
     weight: u64,
     messages: VecDeque<Message>,
 }
@@ -67,24 +67,26 @@ struct Queue {
 /// All links, with the messages under way.
 #[derive(Debug)]
 pub(super) struct Links {
-    pace: Pace,
+    speeds: LinkSpeeds,
     rng: Rng,
-    queues: BTreeMap<Link, Queue>,
+    queues: BTreeMap<Link, LinkQueue>,
 }
 
 impl Links {
-    pub(super) fn new(seed: u64, pace: Pace) -> Self {
-        Self { pace, rng: Rng::new(seed, Purpose::Delivery), queues: BTreeMap::new() }
+    pub(super) fn new(seed: u64, speeds: LinkSpeeds) -> Self {
+        Self { speeds, rng: Rng::new(seed, RngPurpose::Delivery), queues: BTreeMap::new() }
     }
 
     pub(super) fn send(&mut self, link: Link, message: Message) {
-        let (rng, pace) = (&mut self.rng, self.pace);
+        let (rng, pace) = (&mut self.rng, self.speeds);
         let mut weight = || match pace {
-            Pace::Even => 1,
-            Pace::Skewed => 1 << (2 * rng.below(4)),
+            LinkSpeeds::Uniform => 1,
+            LinkSpeeds::Skewed => 1 << (2 * rng.below(4)),
         };
-        let queue =
-            self.queues.entry(link).or_insert_with(|| Queue { weight: weight(), messages: VecDeque::new() });
+        let queue = self
+            .queues
+            .entry(link)
+            .or_insert_with(|| LinkQueue { weight: weight(), messages: VecDeque::new() });
         queue.messages.push_back(message);
     }
 
@@ -109,16 +111,16 @@ impl Links {
 
     /// A process has died. Messages under way to it are gone. Of those that it had sent, the seed decides how
     /// many get out on each link.
-    pub(super) fn cut(&mut self, node: Node) {
+    pub(super) fn disconnect(&mut self, node: Node) {
         self.queues.retain(|link, _| link.to != node);
         for queue in self.queues.iter_mut().filter(|(link, _)| link.from == node).map(|(_, q)| q) {
-            let kept = self.rng.below(queue.messages.len() as u64 + 1);
-            queue.messages.truncate(kept as usize);
+            let surviving = self.rng.below(queue.messages.len() as u64 + 1);
+            queue.messages.truncate(surviving as usize);
         }
     }
 
     /// The nodes that this node has a link to.
-    pub(super) fn from(&self, node: Node) -> Vec<Link> {
+    pub(super) fn outgoing(&self, node: Node) -> Vec<Link> {
         self.queues.keys().filter(|link| link.from == node).copied().collect()
     }
 }
@@ -126,7 +128,7 @@ impl Links {
 #[cfg(test)]
 mod tests {
     use windlass_common::ids::Step;
-    use windlass_common::wire::{Order, Report};
+    use windlass_common::wire::{Report, ShardCommand};
     use windlass_ps_core::shard::Event;
 
     use super::*;
@@ -135,28 +137,28 @@ mod tests {
         Link { from: Node::Coordinator, to: Node::Shard(ShardId(shard)) }
     }
 
-    fn numbered(step: u64) -> Message {
-        Message::Shard(Event::Order(Order::Close { step: Step(step), cohort: Vec::new() }))
+    fn numbered_message(step: u64) -> Message {
+        Message::Shard(Event::Order(ShardCommand::Close { step: Step(step), cohort: Vec::new() }))
     }
 
-    fn delivered(seed: u64, pace: Pace) -> Vec<(Link, u64)> {
+    fn delivery_order(seed: u64, pace: LinkSpeeds) -> Vec<(Link, u64)> {
         let mut links = Links::new(seed, pace);
         for step in 0..20 {
-            (0..3).for_each(|shard| links.send(link(shard), numbered(step)));
+            (0..3).for_each(|shard| links.send(link(shard), numbered_message(step)));
         }
         let step = |message| match message {
-            Message::Shard(Event::Order(Order::Close { step, .. })) => step.0,
+            Message::Shard(Event::Order(ShardCommand::Close { step, .. })) => step.0,
             other => panic!("{other:?}"),
         };
         std::iter::from_fn(|| links.deliver()).map(|(link, message)| (link, step(message))).collect()
     }
 
     #[test]
-    fn each_link_keeps_its_order_and_the_seed_mixes_them() {
-        for pace in [Pace::Even, Pace::Skewed] {
-            let order = delivered(1, pace);
-            assert_eq!(order, delivered(1, pace), "the seed decides");
-            assert_ne!(order, delivered(2, pace), "and nothing else");
+    fn links_are_fifo_and_interleaved_by_seed() {
+        for pace in [LinkSpeeds::Uniform, LinkSpeeds::Skewed] {
+            let order = delivery_order(1, pace);
+            assert_eq!(order, delivery_order(1, pace), "the seed decides");
+            assert_ne!(order, delivery_order(2, pace), "and nothing else");
             for shard in 0..3 {
                 let steps: Vec<u64> =
                     order.iter().filter(|(l, _)| *l == link(shard)).map(|(_, s)| *s).collect();
@@ -167,24 +169,24 @@ mod tests {
     }
 
     #[test]
-    fn of_what_a_dead_process_sent_a_beginning_gets_out() {
+    fn prefix_of_dead_process_messages_is_delivered() {
         let (dead, shard) = (Node::Worker(WorkerId(0), 0), Node::Shard(ShardId(0)));
-        let mut kept = Vec::new();
+        let mut surviving = Vec::new();
         for seed in 0..50 {
-            let mut links = Links::new(seed, Pace::Even);
+            let mut links = Links::new(seed, LinkSpeeds::Uniform);
             for step in 0..3 {
-                links.send(Link { from: dead, to: shard }, numbered(step));
+                links.send(Link { from: dead, to: shard }, numbered_message(step));
                 let report = Message::Coordinator(coordinator::Event::Report {
                     shard: ShardId(0),
                     report: Report::Records(Vec::new()),
                 });
                 links.send(Link { from: shard, to: dead }, report);
             }
-            links.cut(dead);
+            links.disconnect(dead);
             let left: Vec<_> = std::iter::from_fn(|| links.deliver()).collect();
             assert!(left.iter().all(|(link, _)| link.from == dead));
-            kept.push(left.len());
+            surviving.push(left.len());
         }
-        assert!((0..=3).all(|n| kept.contains(&n)), "{kept:?}");
+        assert!((0..=3).all(|n| surviving.contains(&n)), "{surviving:?}");
     }
 }

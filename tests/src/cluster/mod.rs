@@ -3,13 +3,13 @@
 //! A [`Config`] describes a run, and [`run`] plays it to its end. Faults are injected here and nowhere in the
 //! cores: a new kind of fault is a field of [`Config`] and a branch between delivery and handling.
 
-mod brought;
 mod config;
 pub(crate) mod driver;
 mod faults;
 mod history;
-mod kept;
 pub(crate) mod links;
+mod push_contents;
+mod recorded_image;
 pub(crate) mod result;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -19,29 +19,33 @@ use windlass_common::ids::{Incarnation, Lineage, RunId, ServerId, ShardId, Step,
 use windlass_common::layout::Layout;
 use windlass_common::placement::Placement;
 use windlass_common::plan::Plan;
-use windlass_common::wire::{self, Body, Order, Record, Report, Stop, Task, WorkerReport};
+use windlass_common::wire::{
+    self, Body, ClientTask, Report, SettledPushRecord, ShardCommand, StopReason, WorkerReport,
+};
 use windlass_ps_core::coordinator::{self, Coordinator};
 use windlass_ps_core::shard::{self, Shard};
 use windlass_ps_core::store::Snapshot;
 use windlass_ps_core::{SessionId, Time};
 
-pub use brought::Brought;
-pub use config::{Config, JOIN_DEADLINE_S, Kill, REJOIN_DEADLINE_S, constant, fedavg, local, pull_codecs};
-pub use driver::{Gradients, Pushed, PushedRows};
-pub(crate) use history::LookedUp;
-pub use history::{Asked, Entry, History, Source, Told};
-pub use kept::Kept;
-pub use links::{Link, Node, Pace};
+pub use config::{
+    Config, JOIN_TIMEOUT_S, REJOIN_TIMEOUT_S, WorkerFault, constant_schedule, fedavg, local_work, pull_codecs,
+};
+pub use driver::{PushedRows, RecordedPush, RecordedPushes};
+pub(crate) use history::RecordedLookup;
+pub use history::{History, HistoryEntry, RecordedRequest, RestoreSource, ShardAnswer};
+pub use links::{Link, LinkSpeeds, Node};
+pub use push_contents::PushContents;
+pub use recorded_image::RecordedImage;
 pub use result::Run;
 
 use crate::problem::Problem;
-use driver::{Driver, State, Wish};
+use driver::{Driver, DriverRequest, DriverState};
 use links::{Links, Message};
 
 /// No run may take more deliveries than this.
 pub const DELIVERIES_MAX: u64 = 1_000_000;
 /// Each delivery takes this long.
-const DELIVERY_US: u64 = 1000;
+const DELIVERY_TIME_US: u64 = 1000;
 /// The coordinator gets a tick after this many deliveries, and the shards after four times as many.
 const DELIVERIES_PER_TICK: u64 = 250;
 
@@ -50,23 +54,23 @@ const DELIVERIES_PER_TICK: u64 = 250;
 /// # Panics
 /// If the run cannot end, or does what no run may do. The message is preceded by the line that replays it.
 pub fn run(config: &Config, problem: &dyn Problem) -> Run {
-    let _replay = Replay(config, problem);
+    let _replay = ReplayHintGuard(config, problem);
     let mut cluster = Cluster::new(config, problem);
-    cluster.play();
+    cluster.simulate();
     cluster.into_run()
 }
 
 /// Shows what was running when a test fails.
-struct Replay<'a>(&'a Config, &'a dyn Problem);
+struct ReplayHintGuard<'a>(&'a Config, &'a dyn Problem);
 
-impl Drop for Replay<'_> {
+impl Drop for ReplayHintGuard<'_> {
     fn drop(&mut self) {
         if std::thread::panicking() {
             let mut problem = format!("{:?}", self.1);
             problem.truncate(80);
             eprintln!(
                 "{}={} replays this: {:?} on {problem}",
-                crate::seeds::SEED_VARIABLE,
+                crate::seeds::SEED_ENV_VAR,
                 self.0.seed,
                 self.0
             );
@@ -76,12 +80,12 @@ impl Drop for Replay<'_> {
 
 /// A worker's place in the cluster, whichever process it has.
 #[derive(Debug)]
-struct Seat {
-    life: u32,
+struct WorkerSlot {
+    process_number: u32,
     /// `None` while it is dead.
     driver: Option<Driver>,
     /// A worker that has lost its connections.
-    away: Option<Driver>,
+    disconnected_driver: Option<Driver>,
     session: SessionId,
 }
 
@@ -96,26 +100,26 @@ struct Cluster<'a> {
     now: Time,
     deliveries: u64,
     deaths: u64,
-    losses: u64,
+    connection_losses: u64,
     links: Links,
     coordinator: Coordinator,
-    shards: Vec<Shard<Brought>>,
+    shards: Vec<Shard<PushContents>>,
     histories: Vec<History>,
     /// Records that have not been reported to the coordinator.
-    unreported: Vec<Vec<Record>>,
-    seats: BTreeMap<WorkerId, Seat>,
+    unreported: Vec<Vec<SettledPushRecord>>,
+    worker_slots: BTreeMap<WorkerId, WorkerSlot>,
     /// The link on which a session is answered.
     sessions: BTreeMap<SessionId, Link>,
     next_session: u64,
-    kills: Vec<Kill>,
-    cuts: Vec<Kill>,
+    kills: Vec<WorkerFault>,
+    disconnects: Vec<WorkerFault>,
     /// When a dead worker is started again, or one that is cut off joins again.
     restarts: Vec<(u64, WorkerId)>,
-    gradients: Gradients,
-    opened: Vec<(Step, Vec<Task>)>,
-    closed: Vec<(Step, Vec<wire::Entry>)>,
+    gradients: RecordedPushes,
+    opened_rounds: Vec<(Step, Vec<ClientTask>)>,
+    closed_steps: Vec<(Step, Vec<wire::CohortEntry>)>,
     results: BTreeMap<ShardId, (Snapshot, u64)>,
-    stop: Option<Stop>,
+    stop: Option<StopReason>,
 }
 
 impl<'a> Cluster<'a> {
@@ -134,70 +138,74 @@ impl<'a> Cluster<'a> {
             now: Time(1_000_000_000),
             deliveries: 0,
             deaths: 0,
-            losses: 0,
-            links: Links::new(config.seed, config.pace),
+            connection_losses: 0,
+            links: Links::new(config.seed, config.link_speeds),
             coordinator: Coordinator::new(plan.clone(), Time(1_000_000_000)),
             histories: vec![History::default(); shards.len()],
             unreported: vec![Vec::new(); shards.len()],
             shards,
-            seats: BTreeMap::new(),
+            worker_slots: BTreeMap::new(),
             sessions: BTreeMap::new(),
             next_session: 0,
             kills: config.kills.clone(),
-            cuts: config.cuts.clone(),
+            disconnects: config.disconnects.clone(),
             restarts: Vec::new(),
-            gradients: Gradients::new(),
-            opened: Vec::new(),
-            closed: Vec::new(),
+            gradients: RecordedPushes::new(),
+            opened_rounds: Vec::new(),
+            closed_steps: Vec::new(),
             results: BTreeMap::new(),
             stop: None,
             plan,
         }
     }
 
-    fn play(&mut self) {
+    fn simulate(&mut self) {
         for server in (0..self.plan.cluster.servers).map(ServerId) {
             let node = Node::Server(server);
-            let session = self.open(Node::Coordinator, node);
+            let session = self.open_session(Node::Coordinator, node);
             let (address, copies) = (format!("{server}"), Vec::new());
             let joined = coordinator::Event::ServerJoined { session, server, address, copies };
-            self.tell_coordinator(node, joined);
+            self.send_to_coordinator(node, joined);
         }
         for worker in self.plan.cluster.worker_ids() {
-            self.start(worker);
+            self.start_worker(worker);
         }
         while self.stop.is_none() {
-            assert!(self.deliveries < DELIVERIES_MAX, "the run does not end: {}", self.who_waits_for_whom());
-            self.kill_who_is_due();
+            assert!(self.deliveries < DELIVERIES_MAX, "the run does not end: {}", self.describe_waits());
+            self.inject_due_faults();
             match self.links.deliver() {
                 Some((link, message)) => self.handle(link, message),
-                None => self.idle(),
+                None => self.advance_when_idle(),
             }
         }
     }
 
     /// Starts a worker, or starts it again.
-    fn start(&mut self, worker: WorkerId) {
-        let seat = self.seats.remove(&worker);
-        let life = seat.as_ref().map_or(0, |seat| seat.life + 1);
-        let node = Node::Worker(worker, life);
+    fn start_worker(&mut self, worker: WorkerId) {
+        let slot = self.worker_slots.remove(&worker);
+        let process_number = slot.as_ref().map_or(0, |slot| slot.process_number + 1);
+        let node = Node::Worker(worker, process_number);
         let shards = 0..self.config.shards;
-        let sessions: Vec<_> = shards.map(|shard| self.open(Node::Shard(ShardId(shard)), node)).collect();
-        let session = self.open(Node::Coordinator, node);
-        let silent = self.config.silent.contains(&worker);
-        let driver = match seat.and_then(|seat| seat.away) {
-            Some(away) => away.again(sessions),
-            None => Driver::new((worker, life), self.run, &self.plan, sessions, silent),
+        let sessions: Vec<_> =
+            shards.map(|shard| self.open_session(Node::Shard(ShardId(shard)), node)).collect();
+        let session = self.open_session(Node::Coordinator, node);
+        let silent = self.config.silent_workers.contains(&worker);
+        let driver = match slot.and_then(|slot| slot.disconnected_driver) {
+            Some(away) => away.reconnect(sessions),
+            None => Driver::new((worker, process_number), self.run, &self.plan, sessions, silent),
         };
-        self.seats.insert(worker, Seat { life, driver: Some(driver), away: None, session });
-        self.tell_coordinator(
+        self.worker_slots.insert(
+            worker,
+            WorkerSlot { process_number, driver: Some(driver), disconnected_driver: None, session },
+        );
+        self.send_to_coordinator(
             node,
             coordinator::Event::WorkerJoined { session, worker, process: 0, is_loading: false },
         );
     }
 
     /// Opens a session, whose answers go from one node to the other.
-    fn open(&mut self, from: Node, to: Node) -> SessionId {
+    fn open_session(&mut self, from: Node, to: Node) -> SessionId {
         let session = SessionId(self.next_session);
         self.next_session += 1;
         self.sessions.insert(session, Link { from, to });
@@ -206,109 +214,118 @@ impl<'a> Cluster<'a> {
 
     fn handle(&mut self, link: Link, message: Message) {
         self.deliveries += 1;
-        self.now.0 += DELIVERY_US;
+        self.now.0 += DELIVERY_TIME_US;
         match (link.to, message) {
-            (Node::Coordinator, Message::Coordinator(event)) => self.coordinate(event),
-            (Node::Shard(shard), Message::Shard(event)) => self.shard(shard, event),
+            (Node::Coordinator, Message::Coordinator(event)) => self.deliver_to_coordinator(event),
+            (Node::Shard(shard), Message::Shard(event)) => self.deliver_to_shard(shard, event),
             // Messages to a dead process are gone.
             (node @ Node::Worker(..), _) if !self.is_alive(node) => {}
-            (Node::Worker(worker, _), message) => self.worker(worker, link, message),
+            (Node::Worker(worker, _), message) => self.deliver_to_worker(worker, link, message),
             // A server's own part is to join.
             (Node::Server(_), Message::Control(..)) => {}
             (to, message) => panic!("{to:?} takes no {message:?}"),
         }
         if self.coordinator.deadline().is_some_and(|deadline| self.now >= deadline) {
-            self.coordinate(coordinator::Event::Tick);
+            self.deliver_to_coordinator(coordinator::Event::Tick);
         }
         if self.deliveries.is_multiple_of(DELIVERIES_PER_TICK) {
             self.report_records();
-            self.coordinate(coordinator::Event::Tick);
+            self.deliver_to_coordinator(coordinator::Event::Tick);
             if self.deliveries.is_multiple_of(4 * DELIVERIES_PER_TICK) {
-                (0..self.config.shards).for_each(|shard| self.shard(ShardId(shard), shard::Event::Tick));
+                (0..self.config.shards)
+                    .for_each(|shard| self.deliver_to_shard(ShardId(shard), shard::Event::Tick));
             }
         }
     }
 
-    fn worker(&mut self, worker: WorkerId, link: Link, message: Message) {
+    fn deliver_to_worker(&mut self, worker: WorkerId, link: Link, message: Message) {
         let node = link.to;
-        let Some(driver) = self.seats.get_mut(&worker).and_then(|seat| seat.driver.as_mut()) else { return };
-        let mut wishes = Vec::new();
+        let Some(driver) = self.worker_slots.get_mut(&worker).and_then(|slot| slot.driver.as_mut()) else {
+            return;
+        };
+        let mut requests = Vec::new();
         match (link.from, message) {
             (Node::Shard(shard), Message::Reply(reply)) => {
-                driver.reply(shard, reply, &mut self.gradients, &mut wishes);
+                driver.handle_reply(shard, reply, &mut self.gradients, &mut requests);
             }
             (_, Message::Control(body, incarnation, _)) => {
-                driver.control(body, incarnation, &mut self.gradients, &mut wishes);
+                driver.handle_control(body, incarnation, &mut self.gradients, &mut requests);
             }
             (from, message) => panic!("{worker} takes no {message:?} from {from:?}"),
         }
-        if driver.state == State::Succeeded {
+        if driver.state == DriverState::Superseded {
             self.restarts.push((self.deliveries, worker));
             self.kill(worker);
             return;
         }
-        let mut wishes = VecDeque::from(wishes);
-        while let Some(wish) = wishes.pop_front() {
-            match wish {
-                Wish::Compute => {
-                    let Some(driver) = self.seats.get_mut(&worker).and_then(|seat| seat.driver.as_mut())
+        let mut requests = VecDeque::from(requests);
+        while let Some(driver_request) = requests.pop_front() {
+            match driver_request {
+                DriverRequest::Compute => {
+                    let Some(driver) =
+                        self.worker_slots.get_mut(&worker).and_then(|slot| slot.driver.as_mut())
                     else {
                         return;
                     };
                     let mut further = Vec::new();
                     driver.compute(self.problem, &mut self.gradients, &mut further);
-                    wishes.extend(further);
+                    requests.extend(further);
                 }
-                Wish::ThrownAway => {}
-                Wish::Lookup(..) => panic!("this run has no embedding tables"),
-                Wish::Give(shard, given) => {
-                    panic!("{worker} gives {shard} something for no checkpoint: {given:?}")
+                DriverRequest::GradientDiscarded => {}
+                DriverRequest::Lookup(..) => panic!("this run has no embedding tables"),
+                DriverRequest::SendResiduals(shard, residuals) => {
+                    panic!("{worker} gives {shard} something for no checkpoint: {residuals:?}")
                 }
-                Wish::Request(shard, request) => {
+                DriverRequest::Send(shard, request) => {
                     let link = Link { from: node, to: Node::Shard(shard) };
                     self.links.send(link, Message::Shard(shard::Event::Request(request)));
                 }
-                Wish::Dropped(client, step) => {
-                    let session = self.seats[&worker].session;
-                    self.tell_coordinator(node, coordinator::Event::Dropped { session, client, step });
+                DriverRequest::ClientDropped(client, step) => {
+                    let session = self.worker_slots[&worker].session;
+                    self.send_to_coordinator(
+                        node,
+                        coordinator::Event::ClientDropped { session, client, step },
+                    );
                 }
-                Wish::Done => {
-                    let session = self.seats[&worker].session;
-                    self.tell_coordinator(node, coordinator::Event::WorkerDone { session });
+                DriverRequest::Done => {
+                    let session = self.worker_slots[&worker].session;
+                    self.send_to_coordinator(node, coordinator::Event::WorkerDone { session });
                 }
-                Wish::Leave { steps } => {
-                    let session = self.seats[&worker].session;
+                DriverRequest::Leave { steps } => {
+                    let session = self.worker_slots[&worker].session;
                     let report = WorkerReport { finished: true, steps, ..WorkerReport::default() };
-                    self.tell_coordinator(node, coordinator::Event::WorkerLeft { session, report });
+                    self.send_to_coordinator(node, coordinator::Event::WorkerLeft { session, report });
                 }
-                Wish::Abort { reason } => {
-                    let session = Some(self.seats[&worker].session);
+                DriverRequest::Abort { reason } => {
+                    let session = Some(self.worker_slots[&worker].session);
                     let kind = Some(FailureKind::Diverged);
-                    self.tell_coordinator(node, coordinator::Event::Abort { session, reason, kind });
+                    self.send_to_coordinator(node, coordinator::Event::Abort { session, reason, kind });
                 }
             }
         }
     }
 
-    fn shard(&mut self, id: ShardId, event: shard::Event<Brought>) {
+    fn deliver_to_shard(&mut self, id: ShardId, event: shard::Event<PushContents>) {
         let mut effects = Vec::new();
-        self.histories[id.index()].begin(&event);
+        self.histories[id.index()].begin_event(&event);
         self.shards[id.index()].handle(self.now, event, &mut effects);
-        let newest = self.shards[id.index()].snapshot().version;
-        self.histories[id.index()].end(self.now, &effects, newest);
+        let latest = self.shards[id.index()].snapshot().version;
+        self.histories[id.index()].end_event(self.now, &effects, latest);
         for effect in effects {
             match effect {
                 shard::Effect::Record(record) => self.unreported[id.index()].push(record),
                 shard::Effect::Reply { reply: shard::Reply::Held { .. }, .. }
-                    if !self.shards[id.index()].receipts_matter() => {}
+                    if !self.shards[id.index()].needs_receipts() => {}
                 shard::Effect::Reply { session, reply } => {
                     self.links.send(self.sessions[&session], Message::Reply(reply));
                 }
                 shard::Effect::Report(report) => self.report(id, report),
                 shard::Effect::Replicate => panic!("{id} tells a standby that the plan does not have"),
                 shard::Effect::Export { .. } => panic!("this run is not a study"),
-                shard::Effect::Image { .. } => panic!("{id} takes a checkpoint of which nobody has asked"),
-                shard::Effect::Final { snapshot, partial, .. } => {
+                shard::Effect::SaveImage { .. } => {
+                    panic!("{id} takes a checkpoint of which nobody has asked")
+                }
+                shard::Effect::FinalResult { snapshot, partial, .. } => {
                     let (version, examples) = (snapshot.version, snapshot.examples);
                     let payload_bytes = self.placement.values_of(id) * 4;
                     self.results.insert(id, (snapshot, partial));
@@ -319,12 +336,14 @@ impl<'a> Cluster<'a> {
     }
 
     fn is_alive(&self, node: Node) -> bool {
-        let Node::Worker(worker, life) = node else { return true };
-        self.seats.get(&worker).is_some_and(|seat| seat.life == life && seat.driver.is_some())
+        let Node::Worker(worker, process_number) = node else { return true };
+        self.worker_slots
+            .get(&worker)
+            .is_some_and(|slot| slot.process_number == process_number && slot.driver.is_some())
     }
 
     fn report(&mut self, shard: ShardId, report: Report) {
-        self.tell_coordinator(Node::Shard(shard), coordinator::Event::Report { shard, report });
+        self.send_to_coordinator(Node::Shard(shard), coordinator::Event::Report { shard, report });
     }
 
     fn report_records(&mut self) {
@@ -336,47 +355,47 @@ impl<'a> Cluster<'a> {
         }
     }
 
-    fn tell_coordinator(&mut self, from: Node, event: coordinator::Event) {
+    fn send_to_coordinator(&mut self, from: Node, event: coordinator::Event) {
         self.links.send(Link { from, to: Node::Coordinator }, Message::Coordinator(event));
     }
 
-    fn coordinate(&mut self, event: coordinator::Event) {
+    fn deliver_to_coordinator(&mut self, event: coordinator::Event) {
         let mut effects = Vec::new();
         self.coordinator.handle(self.now, event, &mut effects);
         for effect in effects {
             match effect {
                 coordinator::Effect::Order { shard, order } => {
-                    if let (ShardId(0), Order::Close { step, cohort }) = (shard, &order) {
-                        self.closed.push((*step, cohort.clone()));
+                    if let (ShardId(0), ShardCommand::Close { step, cohort }) = (shard, &order) {
+                        self.closed_steps.push((*step, cohort.clone()));
                     }
                     let link = Link { from: Node::Coordinator, to: Node::Shard(shard) };
                     self.links.send(link, Message::Shard(shard::Event::Order(order)));
                 }
                 coordinator::Effect::Send { session, body } => self.send(session, body),
-                coordinator::Effect::Opened { step, tasks } => self.opened.push((step, tasks)),
+                coordinator::Effect::RoundOpened { step, tasks } => self.opened_rounds.push((step, tasks)),
                 coordinator::Effect::Metrics { .. }
-                | coordinator::Effect::Membership { .. }
-                | coordinator::Effect::Members { .. }
-                | coordinator::Effect::Dealt { .. }
+                | coordinator::Effect::WorkerEvent { .. }
+                | coordinator::Effect::MembersChanged { .. }
+                | coordinator::Effect::TasksReassigned { .. }
                 | coordinator::Effect::Started
-                | coordinator::Effect::Dropped { .. }
-                | coordinator::Effect::Closed { .. } => {}
-                coordinator::Effect::Store => {
-                    self.tell_coordinator(Node::Coordinator, coordinator::Event::Stored(Ok(())));
+                | coordinator::Effect::ClientDropped { .. }
+                | coordinator::Effect::StepClosed { .. } => {}
+                coordinator::Effect::SaveResult => {
+                    self.send_to_coordinator(Node::Coordinator, coordinator::Event::ResultSaved(Ok(())));
                 }
                 other @ (coordinator::Effect::CheckpointCut { .. }
-                | coordinator::Effect::KeepCheckpoint(_)
+                | coordinator::Effect::WriteManifest(_)
                 | coordinator::Effect::Checkpointed { .. }
-                | coordinator::Effect::Redefine(_)
+                | coordinator::Effect::RestartWithPlan(_)
                 | coordinator::Effect::RollBack { .. }
-                | coordinator::Effect::Placed(_)
-                | coordinator::Effect::Replicated { .. }) => {
+                | coordinator::Effect::SavePlacement(_)
+                | coordinator::Effect::StandbySynced { .. }) => {
                     panic!("the plan keeps no checkpoints and no copies: {other:?}")
                 }
-                other @ (coordinator::Effect::Rejection { .. }
-                | coordinator::Effect::Sites(_)
-                | coordinator::Effect::Validation { .. }
-                | coordinator::Effect::Validated { .. }
+                other @ (coordinator::Effect::UpdateRejected { .. }
+                | coordinator::Effect::SitesChanged(_)
+                | coordinator::Effect::SiteValidation { .. }
+                | coordinator::Effect::ValidationSummary { .. }
                 | coordinator::Effect::Readiness(_)) => {
                     panic!("this run is not a study, and its updates are valid: {other:?}")
                 }

@@ -1,9 +1,9 @@
 //! Computes the result that steps and rounds must have when their cohorts are known.
 
 use windlass_common::ids::{ClientId, Step, WorkerId};
-use windlass_common::plan::{Mode, Plan, Weights};
+use windlass_common::plan::{ClientWeighting, Mode, Plan};
 
-use super::{Model, mean};
+use super::{OracleModel, weighted_mean};
 use crate::problem::{Problem, train};
 
 /// Does the work of each cohort in order, one step or round after the other, in one process. In a round an
@@ -11,40 +11,40 @@ use crate::problem::{Problem, train};
 ///
 /// # Panics
 /// If the plan has neither steps nor rounds in common.
-pub fn of_cohorts(plan: &Plan, problem: &dyn Problem, cohorts: &[Vec<(WorkerId, ClientId)>]) -> Vec<f32> {
-    let mut model = Model::of(plan);
+pub fn train_cohorts(plan: &Plan, problem: &dyn Problem, cohorts: &[Vec<(WorkerId, ClientId)>]) -> Vec<f32> {
+    let mut model = OracleModel::from_plan(plan);
     let mut applied = 0_u64;
     for (number, cohort) in (0_u64..).zip(cohorts) {
         let step = Step(number);
-        let one = |&(worker, client): &(WorkerId, ClientId)| -> (u32, Vec<f32>) {
+        let compute_push = |&(worker, client): &(WorkerId, ClientId)| -> (u32, Vec<f32>) {
             match &plan.mode {
                 Mode::Sync { .. } => {
-                    let mut gradient = vec![0.0; model.values.len()];
-                    problem.gradient(worker, step, &model.values, &mut gradient);
+                    let mut gradient = vec![0.0; model.parameters.len()];
+                    problem.gradient(worker, step, &model.parameters, &mut gradient);
                     (problem.examples(worker, step), gradient)
                 }
                 Mode::Fedavg(fedavg) => {
-                    let rate = fedavg.local.rate as f32;
+                    let learning_rate = fedavg.local.rate as f32;
                     let weight = match fedavg.weights {
-                        Weights::Examples => problem.client(client).examples,
-                        Weights::Uniform => 1,
+                        ClientWeighting::Examples => problem.client(client).examples,
+                        ClientWeighting::Uniform => 1,
                     };
-                    (weight, train(problem, client, step, rate, &model.values).push)
+                    (weight, train(problem, client, step, learning_rate, &model.parameters).pseudo_gradient)
                 }
                 other => panic!("{other} has no common steps"),
             }
         };
-        let pushes: Vec<(u32, Vec<f32>)> = cohort.iter().map(one).collect();
+        let pushes: Vec<(u32, Vec<f32>)> = cohort.iter().map(compute_push).collect();
         if pushes.is_empty() {
             continue;
         }
         let weighted: Vec<(u32, &[f32])> = pushes.iter().map(|(w, push)| (*w, push.as_slice())).collect();
-        let rate = match &plan.mode {
+        let learning_rate = match &plan.mode {
             Mode::Fedavg(fedavg) => plan.schedule.rate(number, fedavg.rounds),
             _ => plan.schedule.rate(applied, plan.examples_target().0),
         };
-        model.step(&mean(&weighted), rate);
+        model.step(&weighted_mean(&weighted), learning_rate);
         applied += pushes.iter().map(|(examples, _)| u64::from(*examples)).sum::<u64>();
     }
-    model.values
+    model.parameters
 }

@@ -3,80 +3,88 @@
 //! One process trains each round's clients, one after the other.
 
 use windlass_common::ids::{ClientId, Step};
-use windlass_common::plan::{Mode, Plan, Sampler, Weights};
-use windlass_common::rng::{Purpose, Rng};
+use windlass_common::plan::{ClientWeighting, Mode, Plan, Sampler};
+use windlass_common::rng::{Rng, RngPurpose};
 
-use super::{Model, mean};
+use super::{OracleModel, weighted_mean};
 use crate::problem::{Problem, train};
 
 /// The order in which the clients' differences are added up. Only one is right; the other shows that the
 /// order matters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Order {
+pub enum SummationOrder {
     /// By the numbers of the clients.
-    Rising,
+    Ascending,
     /// The other way round, which is wrong.
-    Falling,
+    Descending,
 }
 
 /// The weight of each client. Only one choice is right; the others show that the weights matter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Weigh {
+pub enum WeightingVariant {
     /// As the plan says.
     AsPlanned,
     /// The first two clients of a cohort have each other's weight, which is wrong.
     Swapped,
     /// The other weights than those of the plan, which is wrong.
-    Otherwise,
+    OppositeScheme,
 }
 
 /// Trains all rounds of a plan that waits for every client that it asks.
 ///
 /// # Panics
 /// If the plan is of another kind.
-pub fn federated(plan: &Plan, problem: &dyn Problem, order: Order, weigh: Weigh) -> Vec<f32> {
+pub fn federated(
+    plan: &Plan,
+    problem: &dyn Problem,
+    order: SummationOrder,
+    weighting: WeightingVariant,
+) -> Vec<f32> {
     let Mode::Fedavg(fedavg) = &plan.mode else { panic!("{} has no rounds", plan.mode) };
     assert_eq!((fedavg.asked, fedavg.quorum), (fedavg.cohort, fedavg.cohort), "everyone is waited for");
-    let mut model = Model::of(plan);
+    let mut model = OracleModel::from_plan(plan);
     for round in 0..fedavg.rounds {
         let clients = match fedavg.sampler {
-            Sampler::Uniform => sample(plan.seed, round, plan.clients.count, fedavg.cohort),
+            Sampler::Uniform => sample_clients(plan.seed, round, plan.clients.count, fedavg.cohort),
             ref other => panic!("the oracle does not know {other:?}"),
         };
-        let by_examples = (fedavg.weights == Weights::Examples) != (weigh == Weigh::Otherwise);
+        let by_examples =
+            (fedavg.weights == ClientWeighting::Examples) != (weighting == WeightingVariant::OppositeScheme);
         let pushes: Vec<Vec<f32>> = clients
             .iter()
-            .map(|&c| train(problem, c, Step(round), fedavg.local.rate as f32, &model.values).push)
+            .map(|&c| {
+                train(problem, c, Step(round), fedavg.local.rate as f32, &model.parameters).pseudo_gradient
+            })
             .collect();
         let weight = |&c: &ClientId| if by_examples { problem.client(c).examples } else { 1 };
         let mut weights: Vec<u32> = clients.iter().map(weight).collect();
-        if weigh == Weigh::Swapped {
+        if weighting == WeightingVariant::Swapped {
             weights.swap(0, 1);
         }
         let mut weighted: Vec<(u32, &[f32])> =
             weights.into_iter().zip(pushes.iter().map(Vec::as_slice)).collect();
-        if order == Order::Falling {
+        if order == SummationOrder::Descending {
             weighted.reverse();
         }
-        model.step(&mean(&weighted), plan.schedule.rate(round, fedavg.rounds));
+        model.step(&weighted_mean(&weighted), plan.schedule.rate(round, fedavg.rounds));
     }
-    model.values
+    model.parameters
 }
 
 /// Draws clients one after the other, none twice: the first client that is left takes the place of the one
 /// drawn.
-fn sample(seed: u64, round: u64, clients: u32, count: u32) -> Vec<ClientId> {
-    let mut rng = Rng::new(seed, Purpose::Cohort { round });
-    let mut left: Vec<u32> = (0..clients).collect();
-    let mut drawn = Vec::new();
-    while drawn.len() < count as usize {
-        let at = rng.below(left.len() as u64) as usize;
-        drawn.push(ClientId(left[at]));
-        left[at] = left[0];
-        left.remove(0);
+fn sample_clients(seed: u64, round: u64, clients: u32, count: u32) -> Vec<ClientId> {
+    let mut rng = Rng::new(seed, RngPurpose::Cohort { round });
+    let mut remaining: Vec<u32> = (0..clients).collect();
+    let mut sampled = Vec::new();
+    while sampled.len() < count as usize {
+        let at = rng.below(remaining.len() as u64) as usize;
+        sampled.push(ClientId(remaining[at]));
+        remaining[at] = remaining[0];
+        remaining.remove(0);
     }
-    drawn.sort();
-    drawn
+    sampled.sort();
+    sampled
 }
 
 #[cfg(test)]
@@ -86,11 +94,11 @@ mod tests {
     #[test]
     fn a_sample_has_each_client_at_most_once() {
         for round in 0..20 {
-            let mut drawn = sample(3, round, 9, 7);
-            assert!(drawn.iter().all(|c| c.0 < 9));
-            drawn.dedup();
-            assert_eq!(drawn.len(), 7);
+            let mut sampled = sample_clients(3, round, 9, 7);
+            assert!(sampled.iter().all(|c| c.0 < 9));
+            sampled.dedup();
+            assert_eq!(sampled.len(), 7);
         }
-        assert_ne!(sample(3, 0, 9, 4), sample(3, 1, 9, 4));
+        assert_ne!(sample_clients(3, 0, 9, 4), sample_clients(3, 1, 9, 4));
     }
 }

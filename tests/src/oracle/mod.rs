@@ -14,50 +14,50 @@ use std::collections::BTreeMap;
 use windlass_common::ids::{Examples, Step, WorkerId};
 use windlass_common::optimizer::{FedAdam, FedYogi, Optimizer};
 use windlass_common::plan::Plan;
-use windlass_common::wire::{Outcome, Record};
+use windlass_common::wire::{Outcome, SettledPushRecord};
 
-pub use cohorts::of_cohorts;
-pub use federated::{Order, Weigh, federated};
+pub use cohorts::train_cohorts;
+pub use federated::{SummationOrder, WeightingVariant, federated};
 pub use table::TableOracle;
 
 use crate::problem::Problem;
 
 /// A model that one process trains.
 #[derive(Clone, Debug)]
-pub struct Model {
+pub struct OracleModel {
     /// The values, in layout order.
-    pub values: Vec<f32>,
+    pub parameters: Vec<f32>,
     optimizer: Optimizer,
-    first: Vec<f32>,
-    second: Vec<f32>,
+    first_moment: Vec<f32>,
+    second_moment: Vec<f32>,
     updates: u32,
 }
 
-impl Model {
+impl OracleModel {
     /// A model that begins with these values.
-    pub fn new(values: Vec<f32>, optimizer: Optimizer) -> Self {
-        let all = |value| vec![value; values.len()];
+    pub fn new(parameters: Vec<f32>, optimizer: Optimizer) -> Self {
+        let all = |value| vec![value; parameters.len()];
         let second = match optimizer {
             Optimizer::FedAdam(FedAdam { tau, .. }) | Optimizer::FedYogi(FedYogi { tau, .. }) => {
                 (tau * tau) as f32
             }
             _ => 0.0,
         };
-        Self { first: all(0.0), second: all(second), values, optimizer, updates: 0 }
+        Self { first_moment: all(0.0), second_moment: all(second), parameters, optimizer, updates: 0 }
     }
 
     /// The model of a plan, before the first step.
     ///
     /// # Panics
     /// If the plan is not possible.
-    pub fn of(plan: &Plan) -> Self {
+    pub fn from_plan(plan: &Plan) -> Self {
         let layout = plan.layout().expect("a checked plan has a layout");
         Self::new(layout.initial_values(plan.seed), plan.optimizer)
     }
 
     /// The optimizer's state for each value: its vector with this number.
-    pub fn vector(&self, number: usize) -> &[f32] {
-        if number == 0 { &self.first } else { &self.second }
+    pub fn optimizer_state(&self, number: usize) -> &[f32] {
+        if number == 0 { &self.first_moment } else { &self.second_moment }
     }
 
     /// Optimizer steps made.
@@ -69,40 +69,40 @@ impl Model {
     ///
     /// # Panics
     /// For an optimizer that has no definition here.
-    pub fn step(&mut self, gradient: &[f32], rate: f32) {
+    pub fn step(&mut self, gradient: &[f32], learning_rate: f32) {
         self.updates += 1;
-        assert_eq!(gradient.len(), self.values.len());
+        assert_eq!(gradient.len(), self.parameters.len());
         for (i, &g) in gradient.iter().enumerate() {
-            let w = self.values[i];
-            let (m, v) = (&mut self.first[i], &mut self.second[i]);
-            self.values[i] = match self.optimizer {
-                Optimizer::Sgd(sgd) => w - rate * decayed(w, g, sgd.weight_decay),
+            let w = self.parameters[i];
+            let (m, v) = (&mut self.first_moment[i], &mut self.second_moment[i]);
+            self.parameters[i] = match self.optimizer {
+                Optimizer::Sgd(sgd) => w - learning_rate * with_weight_decay(w, g, sgd.weight_decay),
                 Optimizer::Momentum(momentum) => {
-                    *m = momentum.mu as f32 * *m + decayed(w, g, momentum.weight_decay);
-                    w - rate * *m
+                    *m = momentum.mu as f32 * *m + with_weight_decay(w, g, momentum.weight_decay);
+                    w - learning_rate * *m
                 }
                 Optimizer::Nesterov(nesterov) => {
-                    let (mu, g) = (nesterov.mu as f32, decayed(w, g, nesterov.weight_decay));
+                    let (mu, g) = (nesterov.mu as f32, with_weight_decay(w, g, nesterov.weight_decay));
                     *m = mu * *m + g;
-                    w - rate * (g + mu * *m)
+                    w - learning_rate * (g + mu * *m)
                 }
                 Optimizer::Adagrad(adagrad) => {
-                    let g = decayed(w, g, adagrad.weight_decay);
+                    let g = with_weight_decay(w, g, adagrad.weight_decay);
                     *m += g * g;
-                    w - rate * g / (m.sqrt() + adagrad.epsilon as f32)
+                    w - learning_rate * g / (m.sqrt() + adagrad.epsilon as f32)
                 }
                 Optimizer::Adam(adam) => {
-                    let g = decayed(w, g, adam.weight_decay);
+                    let g = with_weight_decay(w, g, adam.weight_decay);
                     *m = adam.beta1 as f32 * *m + (1.0 - adam.beta1) as f32 * g;
                     *v = adam.beta2 as f32 * *v + (1.0 - adam.beta2) as f32 * (g * g);
-                    let step = (f64::from(rate) / (1.0 - power(adam.beta1, self.updates))) as f32;
+                    let step = (f64::from(learning_rate) / (1.0 - power(adam.beta1, self.updates))) as f32;
                     let root = (1.0 / (1.0 - power(adam.beta2, self.updates)).sqrt()) as f32;
                     w - step * *m / (v.sqrt() * root + adam.epsilon as f32)
                 }
                 Optimizer::FedAdam(fed) => {
                     *m = fed.beta1 as f32 * *m + (1.0 - fed.beta1) as f32 * g;
                     *v = fed.beta2 as f32 * *v + (1.0 - fed.beta2) as f32 * (g * g);
-                    w - rate * *m / (v.sqrt() + fed.tau as f32)
+                    w - learning_rate * *m / (v.sqrt() + fed.tau as f32)
                 }
                 Optimizer::FedYogi(fed) => {
                     *m = fed.beta1 as f32 * *m + (1.0 - fed.beta1) as f32 * g;
@@ -112,7 +112,7 @@ impl Model {
                     } else if *v < g * g {
                         *v += change;
                     }
-                    w - rate * *m / (v.sqrt() + fed.tau as f32)
+                    w - learning_rate * *m / (v.sqrt() + fed.tau as f32)
                 }
                 other => panic!("the oracle does not know {other}"),
             };
@@ -120,7 +120,7 @@ impl Model {
     }
 }
 
-fn decayed(w: f32, g: f32, decay: f64) -> f32 {
+fn with_weight_decay(w: f32, g: f32, decay: f64) -> f32 {
     if decay == 0.0 { g } else { g + decay as f32 * w }
 }
 
@@ -133,7 +133,7 @@ fn power(base: f64, exponent: u32) -> f64 {
 ///
 /// # Panics
 /// If there is none.
-pub fn mean(gradients: &[(u32, &[f32])]) -> Vec<f32> {
+pub fn weighted_mean(gradients: &[(u32, &[f32])]) -> Vec<f32> {
     if let [(_, only)] = gradients {
         return only.to_vec();
     }
@@ -152,57 +152,57 @@ pub fn mean(gradients: &[(u32, &[f32])]) -> Vec<f32> {
 /// Synchronous training: one process goes through the batches of these ranks in order and makes one step of
 /// them all.
 pub fn synchronous(plan: &Plan, problem: &dyn Problem, ranks: &[WorkerId]) -> Vec<f32> {
-    let mut model = Model::of(plan);
+    let mut model = OracleModel::from_plan(plan);
     let (mut applied, target) = (0_u64, plan.examples_target().0);
     let mut step = Step(0);
     while applied < target {
         let gradients: Vec<(u32, Vec<f32>)> = ranks
             .iter()
             .map(|&rank| {
-                let mut gradient = vec![0.0; model.values.len()];
-                problem.gradient(rank, step, &model.values, &mut gradient);
+                let mut gradient = vec![0.0; model.parameters.len()];
+                problem.gradient(rank, step, &model.parameters, &mut gradient);
                 (problem.examples(rank, step), gradient)
             })
             .collect();
         let borrowed: Vec<(u32, &[f32])> =
             gradients.iter().map(|(count, g)| (*count, g.as_slice())).collect();
-        model.step(&mean(&borrowed), plan.schedule.rate(applied, target));
+        model.step(&weighted_mean(&borrowed), plan.schedule.rate(applied, target));
         applied += gradients.iter().map(|(count, _)| u64::from(*count)).sum::<u64>();
         step = step.next();
     }
-    model.values
+    model.parameters
 }
 
 /// Sequential SGD on the batches of worker 0.
 pub fn sequential(plan: &Plan, problem: &dyn Problem) -> Vec<f32> {
-    let mut model = Model::of(plan);
+    let mut model = OracleModel::from_plan(plan);
     let (mut applied, target) = (0_u64, plan.examples_target().0);
-    let mut gradient = vec![0.0; model.values.len()];
+    let mut gradient = vec![0.0; model.parameters.len()];
     let mut step = Step(0);
     while applied < target {
-        problem.gradient(WorkerId(0), step, &model.values, &mut gradient);
+        problem.gradient(WorkerId(0), step, &model.parameters, &mut gradient);
         model.step(&gradient, plan.schedule.rate(applied, target));
         applied += u64::from(problem.examples(WorkerId(0), step));
         step = step.next();
     }
-    model.values
+    model.parameters
 }
 
 /// SGD on the batches of worker 0, where each gradient is computed while the one before is under way. The
 /// first two are computed on the initial values, and each other one on the values of the last step but one.
-pub fn one_behind(plan: &Plan, problem: &dyn Problem) -> Vec<f32> {
-    let mut model = Model::of(plan);
+pub fn one_step_stale(plan: &Plan, problem: &dyn Problem) -> Vec<f32> {
+    let mut model = OracleModel::from_plan(plan);
     let (mut applied, target) = (0_u64, plan.examples_target().0);
-    let (mut at_hand, mut gradient) = (model.values.clone(), vec![0.0; model.values.len()]);
+    let (mut stale_parameters, mut gradient) = (model.parameters.clone(), vec![0.0; model.parameters.len()]);
     let mut step = Step(0);
     while applied < target {
-        problem.gradient(WorkerId(0), step, &at_hand, &mut gradient);
-        at_hand.clone_from(&model.values);
+        problem.gradient(WorkerId(0), step, &stale_parameters, &mut gradient);
+        stale_parameters.clone_from(&model.parameters);
         model.step(&gradient, plan.schedule.rate(applied, target));
         applied += u64::from(problem.examples(WorkerId(0), step));
         step = step.next();
     }
-    model.values
+    model.parameters
 }
 
 /// Computes the values of one shard at each of its versions, by its own records.
@@ -214,11 +214,11 @@ pub fn one_behind(plan: &Plan, problem: &dyn Problem) -> Vec<f32> {
 /// # Panics
 /// If the records tell no history: versions not in order, or counts that do not add up.
 pub fn replay<'r>(
-    mut model: Model,
-    records: impl Iterator<Item = &'r Record>,
-    step: impl Fn(&mut Model, &[&'r Record], Examples, &[Vec<f32>]),
-) -> (Vec<Vec<f32>>, Model) {
-    let mut by_version: BTreeMap<u64, Vec<&Record>> = BTreeMap::new();
+    mut model: OracleModel,
+    records: impl Iterator<Item = &'r SettledPushRecord>,
+    step: impl Fn(&mut OracleModel, &[&'r SettledPushRecord], Examples, &[Vec<f32>]),
+) -> (Vec<Vec<f32>>, OracleModel) {
+    let mut by_version: BTreeMap<u64, Vec<&SettledPushRecord>> = BTreeMap::new();
     let mut last = 0;
     for record in records {
         if let Outcome::Applied { version, staleness } = record.outcome {
@@ -233,14 +233,14 @@ pub fn replay<'r>(
         }
     }
     let mut examples = Examples(0);
-    let mut versions = vec![model.values.clone()];
+    let mut versions = vec![model.parameters.clone()];
     for (number, mut pushes) in by_version {
         assert_eq!(number, versions.len() as u64, "no version is left out");
         pushes.sort_by_key(|r| (r.client, r.worker, r.sequence));
         step(&mut model, &pushes, examples, &versions);
         examples.0 += pushes.iter().map(|r| r.work).sum::<u64>();
         assert!(pushes.iter().all(|r| r.examples_applied == examples), "examples add up: {pushes:?}");
-        versions.push(model.values.clone());
+        versions.push(model.parameters.clone());
     }
     (versions, model)
 }
@@ -252,11 +252,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn steps_by_hand() {
-        let stepped = |optimizer, gradients: &[f32], rate| {
-            let mut model = Model::new(vec![1.0], optimizer);
-            gradients.iter().for_each(|&g| model.step(&[g], rate));
-            model.values[0]
+    fn optimizer_steps_match_hand_computation() {
+        let stepped = |optimizer, gradients: &[f32], learning_rate| {
+            let mut model = OracleModel::new(vec![1.0], optimizer);
+            gradients.iter().for_each(|&g| model.step(&[g], learning_rate));
+            model.parameters[0]
         };
         assert_eq!(stepped(Optimizer::Sgd(Sgd { weight_decay: 0.5 }), &[1.0], 0.5), 0.25);
         let momentum = Momentum { mu: 0.5, weight_decay: 0.0 };
@@ -266,21 +266,21 @@ mod tests {
     }
 
     #[test]
-    fn federated_steps_by_hand() {
+    fn federated_steps_match_hand_computation() {
         // Reddi et al. 2021, algorithm 2, on w = 0 with differences 1, 0.5, -0.25.
         let last = |optimizer| {
-            let mut model = Model::new(vec![0.0], optimizer);
+            let mut model = OracleModel::new(vec![0.0], optimizer);
             [-1.0, -0.5, 0.25].iter().for_each(|&g| model.step(&[g], 0.1));
-            model.values[0]
+            model.parameters[0]
         };
         assert!((last(Optimizer::FedAdam(FedAdam::default())) - 0.311_747_7).abs() < 1e-6);
         assert!((last(Optimizer::FedYogi(FedYogi::default())) - 0.310_503_7).abs() < 1e-6);
     }
 
     #[test]
-    fn means_by_hand() {
-        assert_eq!(mean(&[(1, &[1.0]), (3, &[5.0])]), [4.0]);
-        assert_eq!(mean(&[(7, &[0.1])]), [0.1]);
-        assert_eq!(mean(&[(1, &[1e8]), (1, &[-1e8]), (1, &[1.0])]), [1.0 / 3.0], "the order counts");
+    fn means_match_hand_computation() {
+        assert_eq!(weighted_mean(&[(1, &[1.0]), (3, &[5.0])]), [4.0]);
+        assert_eq!(weighted_mean(&[(7, &[0.1])]), [0.1]);
+        assert_eq!(weighted_mean(&[(1, &[1e8]), (1, &[-1e8]), (1, &[1.0])]), [1.0 / 3.0], "the order counts");
     }
 }

@@ -9,21 +9,21 @@ use windlass_common::optimizer::{Optimizer, Sgd};
 use windlass_common::plan::Plan;
 use windlass_common::wire::RowGradients;
 
-use super::{Model, decayed};
+use super::{OracleModel, with_weight_decay};
 use crate::audit::bits;
-use crate::sim::Counts;
-use crate::tables::{Contents, RowContents};
+use crate::sim::EventCounts;
+use crate::tables::{RowContents, TableContents};
 
 /// An embedding table that one process trains.
 #[derive(Clone, Debug)]
 pub struct TableOracle {
     /// How often rows were created, admitted, expired and evicted.
-    pub counts: Counts,
+    pub counts: EventCounts,
     spec: TableSpec,
     seed: u64,
     step: u64,
     /// Each row, with the step of its last update.
-    rows: BTreeMap<u64, (Row, u64)>,
+    rows: BTreeMap<u64, (OracleRow, u64)>,
     /// The number of steps that contained each id, and the last of them.
     candidates: BTreeMap<u64, (u64, u64)>,
 }
@@ -36,7 +36,7 @@ impl TableOracle {
     }
 
     /// The tables of a plan, before the first step.
-    pub fn all_of(plan: &Plan) -> Vec<Self> {
+    pub fn all_from_plan(plan: &Plan) -> Vec<Self> {
         plan.model.tables.iter().map(|spec| Self::new(spec, spec.default_seed(plan.seed))).collect()
     }
 
@@ -45,7 +45,7 @@ impl TableOracle {
         let mut rows = vec![0.0; ids.len() * self.spec.dim as usize];
         for (&id, out) in ids.iter().zip(rows.chunks_mut(self.spec.dim as usize)) {
             match self.rows.get(&id) {
-                Some((row, _)) => out.copy_from_slice(&row.model.values),
+                Some((row, _)) => out.copy_from_slice(&row.model.parameters),
                 None => self.spec.fill_initial(self.seed, id, out),
             }
         }
@@ -66,11 +66,11 @@ impl TableOracle {
     }
 
     /// Takes one step.
-    pub fn step(&mut self, gradients: &BTreeMap<u64, Vec<f32>>, rate: f32) {
+    pub fn step(&mut self, gradients: &BTreeMap<u64, Vec<f32>>, learning_rate: f32) {
         self.step += 1;
         for (&id, gradient) in gradients {
             if let Some(mut row) = self.rows.remove(&id).map(|(row, _)| row).or_else(|| self.admit(id)) {
-                row.step(self.spec.optimizer, gradient, rate);
+                row.step(self.spec.optimizer, gradient, learning_rate);
                 self.rows.insert(id, (row, self.step));
             }
         }
@@ -80,7 +80,7 @@ impl TableOracle {
         self.counts.add("candidates evicted", evict(&mut self.candidates, &self.spec));
     }
 
-    fn admit(&mut self, id: u64) -> Option<Row> {
+    fn admit(&mut self, id: u64) -> Option<OracleRow> {
         let count = 1 + self.candidates.remove(&id).map_or(0, |(count, _)| count);
         if count < u64::from(self.spec.admit_after) {
             self.candidates.insert(id, (count, self.step));
@@ -96,17 +96,17 @@ impl TableOracle {
             RowOptimizer::Adam(adam) => (Optimizer::Adam(adam), "rows with adam"),
         };
         self.counts.add(counter, 1);
-        Some(Row { model: Model::new(self.lookup(&[id]), optimizer), squares: 0.0 })
+        Some(OracleRow { model: OracleModel::new(self.lookup(&[id]), optimizer), squared_gradient_sum: 0.0 })
     }
 
     /// What a checkpoint must hold of this table.
-    pub fn contents(&self) -> Contents {
+    pub fn contents(&self) -> TableContents {
         let has_steps = self.spec.expire_after.is_some() || self.spec.max_rows.is_some();
         let rows = self.rows.iter().map(|(&id, (row, last_step))| {
-            let (weights, state) = (bits(&row.model.values), bits(&row.state(self.spec.optimizer)));
+            let (weights, state) = (bits(&row.model.parameters), bits(&row.state(self.spec.optimizer)));
             (id, RowContents { weights, state, last_step: has_steps.then_some(*last_step) })
         });
-        Contents {
+        TableContents {
             seed: self.seed,
             step: self.step,
             rows: rows.collect(),
@@ -117,30 +117,37 @@ impl TableOracle {
 
 /// A row is a model with its own optimizer.
 #[derive(Clone, Debug)]
-struct Row {
-    model: Model,
+struct OracleRow {
+    model: OracleModel,
     /// The accumulator of row-wise Adagrad, which is SGD with a learning rate per row.
-    squares: f32,
+    squared_gradient_sum: f32,
 }
 
-impl Row {
-    fn step(&mut self, optimizer: RowOptimizer, gradient: &[f32], mut rate: f32) {
+impl OracleRow {
+    fn step(&mut self, optimizer: RowOptimizer, gradient: &[f32], mut learning_rate: f32) {
         if let RowOptimizer::RowAdagrad(adagrad) = optimizer {
-            let slopes =
-                self.model.values.iter().zip(gradient).map(|(&w, &g)| decayed(w, g, adagrad.weight_decay));
-            self.squares += slopes.fold(0.0, |sum, g| sum + g * g) / gradient.len() as f32;
-            rate /= self.squares.sqrt() + adagrad.epsilon as f32;
+            let decayed_gradient = self
+                .model
+                .parameters
+                .iter()
+                .zip(gradient)
+                .map(|(&w, &g)| with_weight_decay(w, g, adagrad.weight_decay));
+            self.squared_gradient_sum +=
+                decayed_gradient.fold(0.0, |sum, g| sum + g * g) / gradient.len() as f32;
+            learning_rate /= self.squared_gradient_sum.sqrt() + adagrad.epsilon as f32;
         }
-        self.model.step(gradient, rate);
+        self.model.step(gradient, learning_rate);
     }
 
     fn state(&self, optimizer: RowOptimizer) -> Vec<f32> {
         let model = &self.model;
         match optimizer {
             RowOptimizer::Sgd(_) => Vec::new(),
-            RowOptimizer::Adagrad(_) => model.vector(0).to_vec(),
-            RowOptimizer::RowAdagrad(_) => vec![self.squares],
-            RowOptimizer::Adam(_) => [model.vector(0), model.vector(1), &[model.updates() as f32]].concat(),
+            RowOptimizer::Adagrad(_) => model.optimizer_state(0).to_vec(),
+            RowOptimizer::RowAdagrad(_) => vec![self.squared_gradient_sum],
+            RowOptimizer::Adam(_) => {
+                [model.optimizer_state(0), model.optimizer_state(1), &[model.updates() as f32]].concat()
+            }
         }
     }
 }

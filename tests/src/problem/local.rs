@@ -6,9 +6,9 @@ use super::Problem;
 
 /// The result of a client's training.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Trained {
+pub struct LocalUpdate {
     /// Start minus end of its values.
-    pub push: Vec<f32>,
+    pub pseudo_gradient: Vec<f32>,
     /// Examples whose gradients were computed, counted with repetition.
     pub work: u64,
     /// Mean loss of its last step.
@@ -16,17 +16,23 @@ pub struct Trained {
 }
 
 /// All local steps of a client in a round, from these values and at this rate.
-pub fn train(problem: &dyn Problem, client: ClientId, round: Step, rate: f32, start: &[f32]) -> Trained {
-    let of = problem.client(client);
-    let mut values = start.to_vec();
+pub fn train(
+    problem: &dyn Problem,
+    client: ClientId,
+    round: Step,
+    learning_rate: f32,
+    start: &[f32],
+) -> LocalUpdate {
+    let workload = problem.client(client);
+    let mut parameters = start.to_vec();
     let mut gradient = vec![0.0; start.len()];
     let mut loss = 0.0;
-    for step in 0..of.steps {
-        loss = problem.local_gradient(client, round, step, &values, &mut gradient);
-        for i in 0..values.len() {
-            values[i] -= rate * gradient[i];
+    for step in 0..workload.steps {
+        loss = problem.local_gradient(client, round, step, &parameters, &mut gradient);
+        for i in 0..parameters.len() {
+            parameters[i] -= learning_rate * gradient[i];
         }
     }
-    let push = (0..start.len()).map(|i| start[i] - values[i]).collect();
-    Trained { push, work: of.steps * u64::from(of.batch), loss }
+    let pseudo_gradient = (0..start.len()).map(|i| start[i] - parameters[i]).collect();
+    LocalUpdate { pseudo_gradient, work: workload.steps * u64::from(workload.batch), loss }
 }

@@ -1,7 +1,7 @@
 //! Poses a quadratic in which nothing rounds, so that what is equal in real arithmetic is equal bit for bit.
 
 use windlass_common::ids::{Step, WorkerId};
-use windlass_common::layout::{Initial, Variable};
+use windlass_common::layout::{Initializer, Variable};
 
 use super::Problem;
 
@@ -20,9 +20,9 @@ pub struct Quadratic {
 
 impl Quadratic {
     /// Values of its first variable, which is large enough to be cut.
-    pub const LONG: u64 = 1100;
+    pub const LARGE_VARIABLE_SIZE: u64 = 1100;
     /// Values of each of the other variables.
-    pub const SHORT: u64 = 70;
+    pub const SMALL_VARIABLE_SIZE: u64 = 70;
 
     /// The target of one value in one example.
     fn target(example: u64, value: u64) -> f32 {
@@ -39,21 +39,25 @@ impl Quadratic {
 
 impl Problem for Quadratic {
     fn variables(&self) -> Vec<Variable> {
-        let short = (0..4).map(|i| Variable::new(format!("short{i}"), &[Self::SHORT], Initial::Zeros));
-        [Variable::new("long", &[Self::LONG], Initial::Zeros)].into_iter().chain(short).collect()
+        let short = (0..4)
+            .map(|i| Variable::new(format!("short{i}"), &[Self::SMALL_VARIABLE_SIZE], Initializer::Zeros));
+        [Variable::new("long", &[Self::LARGE_VARIABLE_SIZE], Initializer::Zeros)]
+            .into_iter()
+            .chain(short)
+            .collect()
     }
 
     fn examples(&self, _: WorkerId, _: Step) -> u32 {
         self.batch
     }
 
-    fn gradient(&self, worker: WorkerId, step: Step, values: &[f32], gradient: &mut [f32]) -> f32 {
+    fn gradient(&self, worker: WorkerId, step: Step, parameters: &[f32], gradient: &mut [f32]) -> f32 {
         assert!(self.batch.is_power_of_two() && self.workers.is_power_of_two(), "else the mean rounds");
         let first = self.first_example(worker, step);
-        for (i, (g, w)) in gradient.iter_mut().zip(values).enumerate() {
+        for (i, (g, w)) in gradient.iter_mut().zip(parameters).enumerate() {
             let sum: f32 = (0..u64::from(self.batch)).map(|j| w - Self::target(first + j, i as u64)).sum();
             *g = sum / self.batch as f32;
         }
-        values.iter().map(|w| w * w).sum::<f32>() / values.len() as f32
+        parameters.iter().map(|w| w * w).sum::<f32>() / parameters.len() as f32
     }
 }

@@ -4,7 +4,7 @@ use windlass_common::ids::{Step, TableId, WorkerId};
 use windlass_common::plan::Plan;
 use windlass_common::wire::RowGradients;
 
-use super::bowls::{mixed, share};
+use super::noisy_quadratic::{mix_hash, unit_fraction};
 
 const DISTINCT_IDS: u64 = 32;
 const BATCH_IDS_MAX: u64 = 8;
@@ -17,26 +17,30 @@ pub struct RowBatch {
     /// The ids, in any order.
     pub ids: Vec<u64>,
     dim: usize,
-    key: u64,
+    seed: u64,
 }
 
 impl RowBatch {
     /// The batches of a worker's step. Now and then it does not use a table at all.
-    pub fn of_step(plan: &Plan, worker: WorkerId, step: Step) -> Vec<Self> {
+    pub fn for_step(plan: &Plan, worker: WorkerId, step: Step) -> Vec<Self> {
         let batches = (0..).zip(&plan.model.tables).map(|(table, spec)| {
-            let key = mixed(plan.seed << 8 | u64::from(worker.0), step.0, u64::from(table));
-            let skewed = |place| {
-                id((share(mixed(key, place, 1)) * share(mixed(key, place, 2)) * DISTINCT_IDS as f32) as u64)
+            let seed = mix_hash(plan.seed << 8 | u64::from(worker.0), step.0, u64::from(table));
+            let skewed = |index| {
+                id_at(
+                    (unit_fraction(mix_hash(seed, index, 1))
+                        * unit_fraction(mix_hash(seed, index, 2))
+                        * DISTINCT_IDS as f32) as u64,
+                )
             };
-            let ids = (0..key % (BATCH_IDS_MAX + 1)).map(skewed).collect();
-            Self { table: TableId(table), ids, dim: spec.dim as usize, key }
+            let ids = (0..seed % (BATCH_IDS_MAX + 1)).map(skewed).collect();
+            Self { table: TableId(table), ids, dim: spec.dim as usize, seed }
         });
-        batches.filter(|batch| !batch.key.is_multiple_of(7)).collect()
+        batches.filter(|batch| !batch.seed.is_multiple_of(7)).collect()
     }
 
     /// Every id that a batch can contain, in ascending order.
     pub fn all_ids() -> Vec<u64> {
-        let mut ids = Vec::from_iter((0..DISTINCT_IDS).map(id));
+        let mut ids = Vec::from_iter((0..DISTINCT_IDS).map(id_at));
         ids.sort_unstable();
         ids
     }
@@ -45,12 +49,13 @@ impl RowBatch {
     /// so that no run diverges. Only the first table uses the learning rate of the dense parameters.
     pub fn gradients(&self, rows: &[f32]) -> RowGradients {
         let gradient = |at: usize| {
-            let (bits, next) = (mixed(self.key, at as u64, 3), rows[(at + self.dim) % rows.len()]);
-            (0.1 + share(bits >> 16)) * (rows[at] + 0.3 * next - (4.0 * share(bits) - 2.0)).clamp(-4.0, 4.0)
+            let (bits, next) = (mix_hash(self.seed, at as u64, 3), rows[(at + self.dim) % rows.len()]);
+            (0.1 + unit_fraction(bits >> 16))
+                * (rows[at] + 0.3 * next - (4.0 * unit_fraction(bits) - 2.0)).clamp(-4.0, 4.0)
         };
         RowGradients {
             table: self.table,
-            rate: (self.table.0 > 0).then(|| 0.01 + 0.2 * share(self.key)),
+            learning_rate: (self.table.0 > 0).then(|| 0.01 + 0.2 * unit_fraction(self.seed)),
             ids: self.ids.clone(),
             gradients: (0..rows.len()).map(gradient).collect(),
         }
@@ -58,6 +63,6 @@ impl RowBatch {
 }
 
 /// The ids include 0 and the largest, and some differ only in their upper half.
-fn id(index: u64) -> u64 {
+fn id_at(index: u64) -> u64 {
     [index / 3, u64::MAX - index / 3, index << 40][index as usize % 3]
 }

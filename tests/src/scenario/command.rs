@@ -6,10 +6,12 @@ use std::str::FromStr;
 
 use windlass_common::ids::{ClientId, Sequence, Step, WorkerId};
 use windlass_common::optimizer::Optimizer;
-use windlass_common::plan::{Fedavg, Hosting, Mode, Sampler, Stale, StalenessScaling, Study, Weights};
-use windlass_common::wire::{Presence, Resume, Site, SiteCounts, SiteKind, Task};
+use windlass_common::plan::{
+    ClientWeighting, Fedavg, Hosting, Mode, Sampler, StaleGradientPolicy, StalenessScaling, Study,
+};
+use windlass_common::wire::{ClientTask, Presence, ResumePoint, Site, SiteCounts, SiteKind};
 
-use crate::cluster::local;
+use crate::cluster::local_work;
 
 /// One line.
 #[derive(Debug)]
@@ -18,7 +20,7 @@ pub(super) struct Command {
     /// Plain words after the name.
     pub(super) words: Vec<String>,
     settings: BTreeMap<String, String>,
-    used: RefCell<Vec<String>>,
+    used_keys: RefCell<Vec<String>>,
 }
 
 impl Command {
@@ -36,31 +38,31 @@ impl Command {
                 None => words.push(part.to_owned()),
             }
         }
-        Ok(Self { name, words, settings, used: RefCell::default() })
+        Ok(Self { name, words, settings, used_keys: RefCell::default() })
     }
 
     /// The setting of this name, if it is there.
-    pub(super) fn find<T: FromStr>(&self, key: &str) -> Result<Option<T>, String> {
-        self.used.borrow_mut().push(key.to_owned());
+    pub(super) fn get<T: FromStr>(&self, key: &str) -> Result<Option<T>, String> {
+        self.used_keys.borrow_mut().push(key.to_owned());
         let Some(text) = self.settings.get(key) else { return Ok(None) };
         text.parse().map(Some).map_err(|_| format!("{key} is {text:?}, which it cannot be"))
     }
 
-    pub(super) fn or<T: FromStr>(&self, key: &str, default: T) -> Result<T, String> {
-        Ok(self.find(key)?.unwrap_or(default))
+    pub(super) fn get_or<T: FromStr>(&self, key: &str, default: T) -> Result<T, String> {
+        Ok(self.get(key)?.unwrap_or(default))
     }
 
-    pub(super) fn need<T: FromStr>(&self, key: &str) -> Result<T, String> {
-        self.find(key)?.ok_or_else(|| format!("{key} is missing"))
+    pub(super) fn require<T: FromStr>(&self, key: &str) -> Result<T, String> {
+        self.get(key)?.ok_or_else(|| format!("{key} is missing"))
     }
 
-    pub(super) fn has(&self, word: &str) -> bool {
+    pub(super) fn has_word(&self, word: &str) -> bool {
         self.words.iter().any(|w| w == word)
     }
 
     /// The workers among the plain words; at least one.
     pub(super) fn workers(&self) -> Result<Vec<WorkerId>, String> {
-        let named: Vec<WorkerId> = self.words.iter().filter_map(|word| worker(word).ok()).collect();
+        let named: Vec<WorkerId> = self.words.iter().filter_map(|word| parse_worker(word).ok()).collect();
         if named.is_empty() { Err("it takes a worker, such as w0".into()) } else { Ok(named) }
     }
 
@@ -69,33 +71,38 @@ impl Command {
     }
 
     /// `next=3/4` is push 3 for step 4.
-    pub(super) fn next(&self) -> Result<Resume, String> {
-        let text: String = self.need("next")?;
-        let wrong = || format!("next is {text:?}; write it as 3/4, push 3 for step 4");
-        let (sequence, step) = text.split_once('/').ok_or_else(wrong)?;
-        let number = |text: &str| text.parse().map_err(|_| wrong());
-        Ok(Resume { sequence: Sequence(number(sequence)?), step: Step(number(step)?) })
+    pub(super) fn resume_point(&self) -> Result<ResumePoint, String> {
+        let text: String = self.require("next")?;
+        let error = || format!("next is {text:?}; write it as 3/4, push 3 for step 4");
+        let (sequence, step) = text.split_once('/').ok_or_else(error)?;
+        let number = |text: &str| text.parse().map_err(|_| error());
+        Ok(ResumePoint { sequence: Sequence(number(sequence)?), step: Step(number(step)?) })
     }
 
     pub(super) fn mode(&self) -> Result<Mode, String> {
-        let scaling = self.or("scaling", StalenessScaling::None)?;
-        match self.need::<String>("mode")?.as_str() {
-            "sync" => Ok(Mode::Sync { backup: self.or("backup", 0)? }),
+        let scaling = self.get_or("scaling", StalenessScaling::None)?;
+        match self.require::<String>("mode")?.as_str() {
+            "sync" => Ok(Mode::Sync { backup: self.get_or("backup", 0)? }),
             "async" => {
-                let (compensation, in_flight) = (self.find("compensate")?, self.or("in-flight", 1)?);
+                let (compensation, in_flight) = (self.get("compensate")?, self.get_or("in-flight", 1)?);
                 Ok(Mode::Async { scaling, compensation, in_flight })
             }
             "ssp" => {
-                let (staleness, compensation) = (self.find("staleness")?, self.find("compensate")?);
-                Ok(Mode::Ssp { staleness, scaling, compensation, in_flight: self.or("in-flight", 1)? })
+                let (staleness, compensation) = (self.get("staleness")?, self.get("compensate")?);
+                Ok(Mode::Ssp { staleness, scaling, compensation, in_flight: self.get_or("in-flight", 1)? })
             }
             "softsync" => Ok(Mode::Softsync {
-                buffer: self.need("buffer")?,
+                buffer: self.require("buffer")?,
                 scaling,
-                stale: self.one_of("stale", &[("kept", Stale::Kept), ("late", Stale::Late)])?,
+                stale: self.one_of(
+                    "stale",
+                    &[("kept", StaleGradientPolicy::Kept), ("late", StaleGradientPolicy::Late)],
+                )?,
             }),
-            "fedbuff" => Ok(Mode::Fedbuff { buffer: self.need("buffer")?, scaling, local: local(0.1) }),
-            "fedasync" => Ok(Mode::Fedasync { scaling, local: local(0.1) }),
+            "fedbuff" => {
+                Ok(Mode::Fedbuff { buffer: self.require("buffer")?, scaling, local: local_work(0.1) })
+            }
+            "fedasync" => Ok(Mode::Fedasync { scaling, local: local_work(0.1) }),
             "fedavg" => self.fedavg().map(Mode::Fedavg),
             other => Err(format!(
                 "mode is {other:?}; it is sync, async, ssp, softsync, fedavg, fedbuff or fedasync"
@@ -104,45 +111,47 @@ impl Command {
     }
 
     fn fedavg(&self) -> Result<Fedavg, String> {
-        let cohort = self.need("cohort")?;
+        let cohort = self.require("cohort")?;
         Ok(Fedavg {
-            rounds: self.or("rounds", 100)?,
+            rounds: self.get_or("rounds", 100)?,
             cohort,
-            asked: self.or("asked", cohort)?,
-            quorum: self.or("quorum", cohort)?,
-            deadline_ms: self.find("deadline_ms")?,
+            asked: self.get_or("asked", cohort)?,
+            quorum: self.get_or("quorum", cohort)?,
+            deadline_ms: self.get("deadline_ms")?,
             sampler: Sampler::RoundRobin,
-            weights: self
-                .one_of("weights", &[("examples", Weights::Examples), ("uniform", Weights::Uniform)])?,
+            weights: self.one_of(
+                "weights",
+                &[("examples", ClientWeighting::Examples), ("uniform", ClientWeighting::Uniform)],
+            )?,
             hosting: self.one_of("hosting", &[("fixed", Hosting::Fixed), ("balanced", Hosting::Balanced)])?,
-            local: local(0.1),
+            local: local_work(0.1),
         })
     }
 
     /// A setting that is one of these words; without it the first.
     fn one_of<T: Copy>(&self, key: &str, words: &[(&str, T)]) -> Result<T, String> {
-        let Some(text) = self.find::<String>(key)? else { return Ok(words[0].1) };
+        let Some(text) = self.get::<String>(key)? else { return Ok(words[0].1) };
         let found = words.iter().find(|(word, _)| *word == text);
         found.map(|(_, value)| *value).ok_or_else(|| format!("{key} is {text:?}, which it cannot be"))
     }
 
     /// The settings of a study, if the word `study` or `combiner` is there.
     pub(super) fn study(&self) -> Result<Option<Study>, String> {
-        let is_combiner = self.has("combiner");
-        if !is_combiner && !self.has("study") {
+        let is_combiner = self.has_word("combiner");
+        if !is_combiner && !self.has_word("study") {
             return Ok(None);
         }
-        let (quorum, steps) = (self.find("study_quorum")?, self.find("steps")?);
-        Ok(Some(Study { quorum, steps, target: self.find("accuracy")?, is_combiner }))
+        let (quorum, steps) = (self.get("study_quorum")?, self.get("steps")?);
+        Ok(Some(Study { quorum, steps, target: self.get("accuracy")?, is_combiner }))
     }
 
     pub(super) fn optimizer(&self) -> Result<Optimizer, String> {
-        self.or("optimizer", Optimizer::default())
+        self.get_or("optimizer", Optimizer::default())
     }
 
     /// Fails if there is a setting that the command does not know.
     pub(super) fn check_all_used(&self) -> Result<(), String> {
-        let used = self.used.borrow();
+        let used = self.used_keys.borrow();
         match self.settings.keys().find(|key| !used.contains(key)) {
             Some(key) => Err(format!("{} knows no {key}", self.name)),
             None => Ok(()),
@@ -151,14 +160,14 @@ impl Command {
 }
 
 /// `w3` is worker 3.
-pub(super) fn worker(word: &str) -> Result<WorkerId, String> {
+pub(super) fn parse_worker(word: &str) -> Result<WorkerId, String> {
     let number = word.strip_prefix('w').and_then(|n| n.parse().ok());
     number.map(WorkerId).ok_or_else(|| format!("{word:?} is not a worker, such as w0"))
 }
 
 /// `w3` is a site that trains, `w3:validator` one that only validates, and `w3:revoked` one that was revoked.
 /// `w3:invited` has not enrolled, and `w3:training` has told the registry that it is training.
-pub(super) fn site(word: &str) -> Result<Site, String> {
+pub(super) fn parse_site(word: &str) -> Result<Site, String> {
     let (name, note) = word.split_once(':').unwrap_or((word, ""));
     let (kind, is_revoked) = match note {
         "" | "invited" | "training" => (SiteKind::Trainer, false),
@@ -172,7 +181,7 @@ pub(super) fn site(word: &str) -> Result<Site, String> {
         _ => Presence::Enrolled,
     };
     Ok(Site {
-        worker: worker(name)?,
+        worker: parse_worker(name)?,
         name: name.into(),
         kind,
         is_revoked,
@@ -182,27 +191,27 @@ pub(super) fn site(word: &str) -> Result<Site, String> {
 }
 
 /// `c3@w0` is client 3, which worker 0 trains; `w0` is a worker that pushes for itself.
-pub(super) fn task(word: &str) -> Result<Task, String> {
+pub(super) fn parse_task(word: &str) -> Result<ClientTask, String> {
     let Some((client, trains)) = word.split_once('@') else {
-        let worker = worker(word)?;
-        return Ok(Task { client: ClientId(worker.0), worker });
+        let worker = parse_worker(word)?;
+        return Ok(ClientTask { client: ClientId(worker.0), worker });
     };
     let number = client.strip_prefix('c').and_then(|n| n.parse().ok());
     let client = number.map(ClientId).ok_or_else(|| format!("{word:?} is no client, such as c3@w0"))?;
-    Ok(Task { client, worker: worker(trains)? })
+    Ok(ClientTask { client, worker: parse_worker(trains)? })
 }
 
 /// `w0,c3@w2` are two; `nobody` is none.
-pub(super) fn tasks(list: &str) -> Result<Vec<Task>, String> {
-    if list == "nobody" { Ok(Vec::new()) } else { list.split(',').map(task).collect() }
+pub(super) fn parse_tasks(list: &str) -> Result<Vec<ClientTask>, String> {
+    if list == "nobody" { Ok(Vec::new()) } else { list.split(',').map(parse_task).collect() }
 }
 
 /// `w0:3,w1:2` is push 3 of worker 0 and push 2 of worker 1.
-pub(super) fn before(list: &str) -> Result<Vec<(WorkerId, Sequence)>, String> {
-    let one = |text: &str| -> Result<(WorkerId, Sequence), String> {
-        let wrong = || format!("{text:?} is not a worker and its push, such as w0:3");
-        let (who, number) = text.split_once(':').ok_or_else(wrong)?;
-        Ok((worker(who)?, Sequence(number.parse().map_err(|_| wrong())?)))
+pub(super) fn parse_cut(list: &str) -> Result<Vec<(WorkerId, Sequence)>, String> {
+    let parse_entry = |text: &str| -> Result<(WorkerId, Sequence), String> {
+        let error = || format!("{text:?} is not a worker and its push, such as w0:3");
+        let (who, number) = text.split_once(':').ok_or_else(error)?;
+        Ok((parse_worker(who)?, Sequence(number.parse().map_err(|_| error())?)))
     };
-    list.split(',').filter(|text| !text.is_empty()).map(one).collect()
+    list.split(',').filter(|text| !text.is_empty()).map(parse_entry).collect()
 }

@@ -7,40 +7,41 @@ use windlass_common::ids::{
     WorkerId,
 };
 use windlass_common::wire::{
-    Body, Entry, Order, Outcome, Question, Record, Report, Resume, ShardReport, Task, Traffic, Validation,
-    Wait, WorkerReport,
+    Body, ClientTask, CohortEntry, ControlRequest, Outcome, Report, ResumePoint, SettledPushRecord,
+    ShardCommand, ShardReport, Traffic, Validation, WaitReason, WorkerReport,
 };
 use windlass_ps_core::coordinator::{
-    Complete, Coordinator, Effect, Event, GlobalModel, Placed, Restore, RunState,
+    CheckpointParts, Coordinator, Effect, Event, GlobalModel, LineagePlacement, RestorePoint, RunState,
 };
 use windlass_ps_core::{SessionId, Time};
 
 use super::command::{self, Command};
-use super::shards::{plan, seconds};
-use super::{Stage, words};
+use super::shards::{build_plan, parse_seconds};
+use super::{Harness, render};
 
 #[derive(Debug)]
-pub(super) struct Played {
+pub(super) struct CoordinatorHarness {
     coordinator: Coordinator,
     shards: u32,
     now: Time,
     /// The name of each session: `w0#2` is the second that worker 0 opened.
-    sessions: Vec<String>,
+    session_names: Vec<String>,
     /// Whether the shards answer the orders that ask for an answer.
-    answers: bool,
+    shards_auto_reply: bool,
     /// The incarnations that each shard knows.
-    known: BTreeMap<(ShardId, WorkerId), Incarnation>,
+    known_incarnations: BTreeMap<(ShardId, WorkerId), Incarnation>,
     /// The next push of a worker on each shard, if it is not the first.
-    next: BTreeMap<(ShardId, WorkerId), Resume>,
+    resume_points: BTreeMap<(ShardId, WorkerId), ResumePoint>,
     /// Where the shards are, as it is to be written down.
-    placed: Placed,
+    shard_locations: LineagePlacement,
 }
 
-impl Played {
+impl CoordinatorHarness {
     pub(super) fn open(command: &Command) -> Result<Self, String> {
-        let plan = plan(command, command.or("servers", 1)?, command.or("shards_per_server", 1)?)?;
+        let plan =
+            build_plan(command, command.get_or("servers", 1)?, command.get_or("shards_per_server", 1)?)?;
         let now = Time(1_000_000_000);
-        let restore = match command.find("restored_at")? {
+        let restore = match command.get("restored_at")? {
             Some(open) => {
                 let (membership, incarnations) =
                     (MembershipVersion(7), BTreeMap::from([(WorkerId(0), Incarnation(4))]));
@@ -49,17 +50,17 @@ impl Played {
                     incarnations,
                     open: Step(open),
                     rounds: open,
-                    concluded: command.has("concluded"),
+                    concluded: command.has_word("concluded"),
                     ..RunState::default()
                 };
-                Some(Restore {
-                    placed: None,
+                Some(RestorePoint {
+                    previous_placement: None,
                     checkpoint: Some(2),
-                    at_us: 0,
-                    members: command.find("member")?.map(WorkerId).into_iter().collect(),
-                    slowest: Step(open),
-                    next: 3,
-                    damaged: String::new(),
+                    saved_at_us: 0,
+                    members: command.get("member")?.map(WorkerId).into_iter().collect(),
+                    slowest_clock: Step(open),
+                    next_checkpoint: 3,
+                    damaged_checkpoints: String::new(),
                     stage: Default::default(),
                     state,
                 })
@@ -73,86 +74,94 @@ impl Played {
                 None => Coordinator::new(plan, now),
             },
             now,
-            sessions: Vec::new(),
-            answers: command.or("answers", true)?,
-            known: BTreeMap::new(),
-            next: BTreeMap::new(),
-            placed: Placed::default(),
+            session_names: Vec::new(),
+            shards_auto_reply: command.get_or("answers", true)?,
+            known_incarnations: BTreeMap::new(),
+            resume_points: BTreeMap::new(),
+            shard_locations: LineagePlacement::default(),
         })
     }
 
     /// A new session of this worker, server or observer.
-    fn open_session(&mut self, who: &str) -> SessionId {
-        let before = self.sessions.iter().filter(|s| s.split('#').next() == Some(who)).count();
-        self.sessions.push(format!("{who}#{}", before + 1));
-        SessionId(self.sessions.len() as u64 - 1)
+    fn open_session(&mut self, peer: &str) -> SessionId {
+        let before = self.session_names.iter().filter(|s| s.split('#').next() == Some(peer)).count();
+        self.session_names.push(format!("{peer}#{}", before + 1));
+        SessionId(self.session_names.len() as u64 - 1)
     }
 
     /// The newest session of `w0`, or the one meant by `w0#1`.
-    fn session(&self, who: &str) -> Result<SessionId, String> {
-        let at = self.sessions.iter().rposition(|s| s == who || s.split('#').next() == Some(who));
-        at.map(|at| SessionId(at as u64)).ok_or_else(|| format!("{who} has not joined"))
+    fn session(&self, peer: &str) -> Result<SessionId, String> {
+        let at = self.session_names.iter().rposition(|s| s == peer || s.split('#').next() == Some(peer));
+        at.map(|at| SessionId(at as u64)).ok_or_else(|| format!("{peer} has not joined"))
     }
 
-    fn event(&mut self, command: &Command) -> Result<Event, String> {
+    fn parse_event(&mut self, command: &Command) -> Result<Event, String> {
         let first = || command.words.first().cloned().ok_or_else(|| "somebody must be named".to_owned());
-        let shard = || -> Result<ShardId, String> { Ok(ShardId(command.need("shard")?)) };
+        let shard = || -> Result<ShardId, String> { Ok(ShardId(command.require("shard")?)) };
         let rest = || command.words[1..].join(" ");
         let incarnation =
-            || -> Result<Incarnation, String> { Ok(Incarnation(command.or("incarnation", 1)?)) };
+            || -> Result<Incarnation, String> { Ok(Incarnation(command.get_or("incarnation", 1)?)) };
         Ok(match command.name.as_str() {
             "server" => {
-                let who = first()?;
-                let number = who.strip_prefix('s').and_then(|n| n.parse().ok()).ok_or("a server is s0")?;
-                let address = command.or("at", format!("host{number}:7100"))?;
-                let (session, server, copies) = (self.open_session(&who), ServerId(number), Vec::new());
+                let peer = first()?;
+                let number = peer.strip_prefix('s').and_then(|n| n.parse().ok()).ok_or("a server is s0")?;
+                let address = command.get_or("at", format!("host{number}:7100"))?;
+                let (session, server, copies) = (self.open_session(&peer), ServerId(number), Vec::new());
                 Event::ServerJoined { session, server, address, copies }
             }
             "worker" => {
-                let who = first()?;
-                let (worker, process) = (command::worker(&who)?, command.or("process", 0)?);
-                let is_loading = command.has("loading");
-                Event::WorkerJoined { worker, session: self.open_session(&who), process, is_loading }
+                let peer = first()?;
+                let (worker, process) = (command::parse_worker(&peer)?, command.get_or("process", 0)?);
+                let is_loading = command.has_word("loading");
+                Event::WorkerJoined { worker, session: self.open_session(&peer), process, is_loading }
             }
             "starting" => {
-                let (session, worker) = (self.open_session(&first()?), command::worker(&command.words[1])?);
+                let (session, worker) =
+                    (self.open_session(&first()?), command::parse_worker(&command.words[1])?);
                 Event::WorkerStarting { session, worker }
             }
             "loaded" => Event::WorkerLoaded { session: self.session(&first()?)? },
             "observer" => Event::ObserverJoined { session: self.open_session(&first()?) },
             "leave" => {
-                let report = WorkerReport { finished: command.has("finished"), ..WorkerReport::default() };
+                let report =
+                    WorkerReport { finished: command.has_word("finished"), ..WorkerReport::default() };
                 Event::WorkerLeft { session: self.session(&first()?)?, report }
             }
-            "lost" => Event::Lost { session: self.session(&first()?)?, why: rest(), silent: false },
-            "withdrew" => Event::Withdrew { session: self.session(&first()?)?, why: rest() },
-            "silent" => Event::Lost { session: self.session(&first()?)?, why: rest(), silent: true },
+            "lost" => {
+                Event::SessionLost { session: self.session(&first()?)?, reason: rest(), is_timeout: false }
+            }
+            "withdrew" => Event::WorkerWithdrew { session: self.session(&first()?)?, reason: rest() },
+            "silent" => {
+                Event::SessionLost { session: self.session(&first()?)?, reason: rest(), is_timeout: true }
+            }
             "heartbeat" => {
-                let step = Step(command.or("step", 0)?);
+                let step = Step(command.get_or("step", 0)?);
                 Event::Heartbeat {
                     session: self.session(&first()?)?,
                     step,
                     local_steps: 0,
-                    traffic: Traffic { bytes_down: command.or("received", 0)?, ..Traffic::default() },
+                    traffic: Traffic { bytes_down: command.get_or("received", 0)?, ..Traffic::default() },
                 }
             }
             "server-loading" => Event::ServerLoading,
             "result-arriving" => Event::ResultArriving,
             "exited" => {
                 let session = self.session(&first()?)?;
-                let (worker, process) = (command::worker(&command.words[1])?, command.need("process")?);
-                Event::Exited { session, worker, process, how: "its process ended".into() }
+                let (worker, process) =
+                    (command::parse_worker(&command.words[1])?, command.require("process")?);
+                Event::WorkerExited { session, worker, process, exit_reason: "its process ended".into() }
             }
             "abort" => Event::Abort { session: None, reason: command.words.join(" "), kind: None },
             "aborts" => Event::Abort { session: Some(self.session(&first()?)?), reason: rest(), kind: None },
-            "placed" => Event::Placed(Ok(self.placed.clone())),
-            "not-placed" => Event::Placed(Err(command.words.join(" "))),
-            "stored" => Event::Stored(Ok(())),
-            "not-stored" => Event::Stored(Err(command.words.join(" "))),
-            "unwritten" => Event::Unwritten(command.words.join(" ")),
+            "placed" => Event::PlacementSaved(Ok(self.shard_locations.clone())),
+            "not-placed" => Event::PlacementSaved(Err(command.words.join(" "))),
+            "stored" => Event::ResultSaved(Ok(())),
+            "not-stored" => Event::ResultSaved(Err(command.words.join(" "))),
+            "unwritten" => Event::LogWriteError(command.words.join(" ")),
             "admitted" => {
-                let (worker, incarnation, next) = (command.worker()?, incarnation()?, command.next()?);
-                let slowest = command.find("slowest")?.map(Step);
+                let (worker, incarnation, next) =
+                    (command.worker()?, incarnation()?, command.resume_point()?);
+                let slowest = command.get("slowest")?.map(Step);
                 let report = Report::Admitted { worker, incarnation, next, slowest };
                 Event::Report { shard: shard()?, report }
             }
@@ -161,35 +170,35 @@ impl Played {
                 Event::Report { shard: shard()?, report: Report::Settled { worker, incarnation, void: 0 } }
             }
             "arrived" => {
-                let Task { client, worker } = command::task(&first()?)?;
-                let entry = Entry { client, worker, sequence: Sequence(command.or("seq", 0)?) };
-                let newest = self.coordinator.incarnation(worker);
-                let incarnation = Incarnation(command.or("incarnation", newest.0)?);
-                let step = Step(command.need("step")?);
-                let squares = command.or("norm", 0.0_f64)?.powi(2);
+                let ClientTask { client, worker } = command::parse_task(&first()?)?;
+                let entry = CohortEntry { client, worker, sequence: Sequence(command.get_or("seq", 0)?) };
+                let latest = self.coordinator.incarnation(worker);
+                let incarnation = Incarnation(command.get_or("incarnation", latest.0)?);
+                let step = Step(command.require("step")?);
+                let squared_norm = command.get_or("norm", 0.0_f64)?.powi(2);
                 Event::Report {
                     shard: shard()?,
-                    report: Report::Arrived { entry, incarnation, step, squares },
+                    report: Report::Arrived { entry, incarnation, step, squared_norm },
                 }
             }
-            "roster" => {
-                Event::Roster(command.words.iter().map(|word| command::site(word)).collect::<Result<_, _>>()?)
-            }
+            "roster" => Event::Roster(
+                command.words.iter().map(|word| command::parse_site(word)).collect::<Result<_, _>>()?,
+            ),
             "install" => {
                 // Each shard has two parameters by default.
                 let (round, parameters) =
-                    (command.find("round")?.map(Step), vec![0.0; 2 * self.shards as usize]);
-                Event::Install(Box::new(GlobalModel { round, parameters, state: Vec::new() }))
+                    (command.get("round")?.map(Step), vec![0.0; 2 * self.shards as usize]);
+                Event::InstallModel(Box::new(GlobalModel { round, parameters, state: Vec::new() }))
             }
             "validated" => {
-                let (round, examples) = (command.find("round")?, command.need("examples")?);
-                let metrics = vec![("accuracy".into(), command.need("accuracy")?)];
-                let question = Question::Validated { round, examples, metrics };
-                Event::Asked { session: self.session(&first()?)?, number: 0, question }
+                let (round, examples) = (command.get("round")?, command.require("examples")?);
+                let metrics = vec![("accuracy".into(), command.require("accuracy")?)];
+                let question = ControlRequest::Validated { round, examples, metrics };
+                Event::WorkerRequest { session: self.session(&first()?)?, number: 0, question }
             }
             "applied" => {
-                let (worker, examples) = (command.worker()?, Examples(command.need("examples")?));
-                let record = Record {
+                let (worker, examples) = (command.worker()?, Examples(command.require("examples")?));
+                let record = SettledPushRecord {
                     number: 1,
                     membership: MembershipVersion(0),
                     at_us: 0,
@@ -207,58 +216,59 @@ impl Played {
                 };
                 Event::Report { shard: shard()?, report: Report::Records(vec![record]) }
             }
-            "dropped" => Event::Dropped {
+            "dropped" => Event::ClientDropped {
                 session: self.session(&first()?)?,
-                client: ClientId(command.need("client")?),
-                step: Step(command.need("step")?),
+                client: ClientId(command.require("client")?),
+                step: Step(command.require("step")?),
             },
-            "non-finite" => Event::NonFinite {
+            "non-finite" => Event::NonFiniteUpdate {
                 session: self.session(&first()?)?,
-                client: ClientId(command.need("client")?),
-                step: Step(command.need("step")?),
+                client: ClientId(command.require("client")?),
+                step: Step(command.require("step")?),
             },
             "standing" => {
-                let (worker, step) = (command::worker(&first()?)?, Step(command.need("step")?));
-                let missing = vec![command::worker(&command.need::<String>("missing")?)?];
-                let blocked = vec![(worker, step, Wait::Pushes { step, missing })];
+                let (worker, step) = (command::parse_worker(&first()?)?, Step(command.require("step")?));
+                let missing = vec![command::parse_worker(&command.require::<String>("missing")?)?];
+                let blocked = vec![(worker, step, WaitReason::Pushes { step, missing })];
                 let report = ShardReport { parked: 1, blocked, ..ShardReport::default() };
                 Event::Report { shard: ShardId(0), report: Report::Shard(report) }
             }
             "done" => Event::WorkerDone { session: self.session(&first()?)? },
-            "conclude" => Event::Conclude { session: self.session(&first()?)? },
-            "checkpoint" => Event::Checkpoint { session: self.session(&first()?)? },
-            "drain" => {
-                Event::Drain { session: self.session(&first()?)?, server: ServerId(command.need("server")?) }
-            }
+            "conclude" => Event::EarlyStopRequested { session: self.session(&first()?)? },
+            "checkpoint" => Event::CheckpointRequested { session: self.session(&first()?)? },
+            "drain" => Event::Drain {
+                session: self.session(&first()?)?,
+                server: ServerId(command.require("server")?),
+            },
             "replicated" => Event::Report { shard: shard()?, report: Report::Replicated },
             "shut-down" => Event::ShutDown { reason: command.words.join(" ") },
             "server-shut-down" => {
-                let (session, server) = (self.session(&first()?)?, ServerId(command.need("server")?));
+                let (session, server) = (self.session(&first()?)?, ServerId(command.require("server")?));
                 Event::ServerShutDown { session, server }
             }
             "paused" => {
-                let checkpoint = command.need("checkpoint")?;
-                let next = command::before(&command.or("before", String::new())?)?;
+                let checkpoint = command.require("checkpoint")?;
+                let next = command::parse_cut(&command.get_or("before", String::new())?)?;
                 Event::Report { shard: shard()?, report: Report::Paused { checkpoint, next } }
             }
             "taken" => {
-                let checkpoint = command.need("checkpoint")?;
-                Event::Report { shard: shard()?, report: Report::Taken { checkpoint } }
+                let checkpoint = command.require("checkpoint")?;
+                Event::Report { shard: shard()?, report: Report::CheckpointTaken { checkpoint } }
             }
             "kept" => {
-                let (checkpoint, shard) = (command.need("checkpoint")?, shard()?);
+                let (checkpoint, shard) = (command.require("checkpoint")?, shard()?);
                 let part = Ok(format!("part{}", shard.0));
-                Event::Report { shard, report: Report::Kept { checkpoint, part } }
+                Event::Report { shard, report: Report::CheckpointSaved { checkpoint, part } }
             }
             "not-kept" => {
-                let (checkpoint, part) = (command.need("checkpoint")?, Err(command.words.join(" ")));
-                Event::Report { shard: shard()?, report: Report::Kept { checkpoint, part } }
+                let (checkpoint, part) = (command.require("checkpoint")?, Err(command.words.join(" ")));
+                Event::Report { shard: shard()?, report: Report::CheckpointSaved { checkpoint, part } }
             }
             "manifest" => {
-                let number = command.need("checkpoint")?;
+                let number = command.require("checkpoint")?;
                 let why = command.words.join(" ");
-                let kept = if why.is_empty() { Ok(()) } else { Err(why) };
-                Event::CheckpointKept { number, kept }
+                let result = if why.is_empty() { Ok(()) } else { Err(why) };
+                Event::CheckpointSaved { number, result }
             }
             "final" => {
                 let (version, examples) = (Version(1), Examples(1));
@@ -266,7 +276,7 @@ impl Played {
                 Event::Report { shard: shard()?, report }
             }
             "tick" => {
-                self.now = self.now.plus_seconds(seconds(command)?);
+                self.now = self.now.plus_seconds(parse_seconds(command)?);
                 Event::Tick
             }
             other => return Err(format!("a coordinator knows no {other:?}")),
@@ -278,54 +288,54 @@ impl Played {
         let mut effects = Vec::new();
         self.coordinator.handle(self.now, event, &mut effects);
         let mut reports = Vec::new();
-        let mut orders: Vec<(ShardId, Order)> = Vec::new();
+        let mut orders: Vec<(ShardId, ShardCommand)> = Vec::new();
         for effect in effects {
             if let Effect::Order { shard, order } = effect {
-                reports.extend(self.answer(shard, &order));
+                reports.extend(self.mock_shard_reports(shard, &order));
                 orders.push((shard, order));
                 if orders.len() == self.shards as usize {
-                    lines.extend(self.orders(std::mem::take(&mut orders)));
+                    lines.extend(self.format_orders(std::mem::take(&mut orders)));
                 }
             } else {
-                if let Effect::Placed(placed) = &effect {
-                    self.placed.clone_from(placed);
+                if let Effect::SavePlacement(placed) = &effect {
+                    self.shard_locations.clone_from(placed);
                 }
-                lines.extend(self.orders(std::mem::take(&mut orders)));
-                lines.extend(self.words(effect));
+                lines.extend(self.format_orders(std::mem::take(&mut orders)));
+                lines.extend(self.format_effect(effect));
             }
         }
-        lines.extend(self.orders(orders));
+        lines.extend(self.format_orders(orders));
         reports
             .into_iter()
-            .filter(|_| self.answers)
+            .filter(|_| self.shards_auto_reply)
             .collect::<Vec<_>>()
             .into_iter()
             .for_each(|report| self.handle(report, lines));
     }
 
     /// Puts orders into words. An order to every shard takes one line.
-    fn orders(&self, orders: Vec<(ShardId, Order)>) -> Vec<String> {
+    fn format_orders(&self, orders: Vec<(ShardId, ShardCommand)>) -> Vec<String> {
         match &orders[..] {
             [(_, first), ..]
                 if orders.len() == self.shards as usize && orders.iter().all(|(_, o)| o == first) =>
             {
-                vec![format!("order {}", words::order(first))]
+                vec![format!("order {}", render::order(first))]
             }
             _ => orders
                 .iter()
-                .map(|(shard, order)| format!("order {shard}: {}", words::order(order)))
+                .map(|(shard, order)| format!("order {shard}: {}", render::order(order)))
                 .collect(),
         }
     }
 
-    fn answer(&mut self, shard: ShardId, order: &Order) -> Vec<Event> {
+    fn mock_shard_reports(&mut self, shard: ShardId, order: &ShardCommand) -> Vec<Event> {
         let reports = match order {
-            Order::Membership { members, departed, .. } => {
+            ShardCommand::Membership { members, departed, .. } => {
                 let fresh = |m: &&windlass_common::wire::Member| {
-                    self.known.insert((shard, m.worker), m.incarnation) != Some(m.incarnation)
+                    self.known_incarnations.insert((shard, m.worker), m.incarnation) != Some(m.incarnation)
                 };
                 let fresh: Vec<_> = members.iter().chain(departed).filter(fresh).copied().collect();
-                let next = |worker| self.next.get(&(shard, worker)).copied().unwrap_or_default();
+                let next = |worker| self.resume_points.get(&(shard, worker)).copied().unwrap_or_default();
                 fresh
                     .into_iter()
                     .map(|m| Report::Admitted {
@@ -336,52 +346,59 @@ impl Played {
                     })
                     .collect()
             }
-            Order::Settle { worker, incarnation, .. } => {
+            ShardCommand::Settle { worker, incarnation, .. } => {
                 vec![Report::Settled { worker: *worker, incarnation: *incarnation, void: 0 }]
             }
-            Order::Pause { checkpoint } => vec![Report::Paused { checkpoint: *checkpoint, next: Vec::new() }],
-            Order::Cut { checkpoint, .. } => vec![Report::Taken { checkpoint: *checkpoint }],
-            Order::Flush { number } => vec![Report::Flushed { number: *number }],
-            Order::Finished { .. }
-            | Order::LeftGroups { .. }
-            | Order::Count { .. }
-            | Order::Enter { .. }
-            | Order::Assign { .. }
-            | Order::WantCheckpoint
-            | Order::WantStop
-            | Order::DropRestartPoint
-            | Order::Start
-            | Order::Open { .. }
-            | Order::Close { .. }
-            | Order::Reject { .. }
-            | Order::Export
-            | Order::Install { .. }
-            | Order::Conclude
-            | Order::Done { .. }
-            | Order::Finalize
-            | Order::Logged { .. }
-            | Order::GoOn { .. } => Vec::new(),
+            ShardCommand::Pause { checkpoint } => {
+                vec![Report::Paused { checkpoint: *checkpoint, next: Vec::new() }]
+            }
+            ShardCommand::Cut { checkpoint, .. } => vec![Report::CheckpointTaken { checkpoint: *checkpoint }],
+            ShardCommand::Flush { number } => vec![Report::Flushed { number: *number }],
+            ShardCommand::Finished { .. }
+            | ShardCommand::LeftGroups { .. }
+            | ShardCommand::CountWork { .. }
+            | ShardCommand::EnterStage { .. }
+            | ShardCommand::Assign { .. }
+            | ShardCommand::RequestCheckpoint
+            | ShardCommand::RequestStop
+            | ShardCommand::DropRestartPoint
+            | ShardCommand::Start
+            | ShardCommand::Open { .. }
+            | ShardCommand::Close { .. }
+            | ShardCommand::Reject { .. }
+            | ShardCommand::Export
+            | ShardCommand::Install { .. }
+            | ShardCommand::Conclude
+            | ShardCommand::Done { .. }
+            | ShardCommand::Finalize
+            | ShardCommand::Logged { .. }
+            | ShardCommand::CancelCheckpoint { .. } => Vec::new(),
         };
         reports.into_iter().map(|report| Event::Report { shard, report }).collect()
     }
 
-    fn words(&self, effect: Effect) -> Option<String> {
+    fn format_effect(&self, effect: Effect) -> Option<String> {
         Some(match effect {
-            Effect::Order { .. } | Effect::Started | Effect::Metrics { .. } | Effect::Sites(_) => {
+            Effect::Order { .. } | Effect::Started | Effect::Metrics { .. } | Effect::SitesChanged(_) => {
                 return None;
             }
             // The orders to the shards say the same.
-            Effect::Opened { .. } | Effect::Dealt { .. } | Effect::Closed { .. } | Effect::Members { .. } => {
+            Effect::RoundOpened { .. }
+            | Effect::TasksReassigned { .. }
+            | Effect::StepClosed { .. }
+            | Effect::MembersChanged { .. } => {
                 return None;
             }
-            Effect::Dropped { step, client } => format!("log c{} dropped out of round {step}", client.0),
-            Effect::Rejection { worker, client, step, why } => {
-                format!("log rejected {} in step {step}: {why}", words::client(client, worker))
+            Effect::ClientDropped { step, client } => {
+                format!("log c{} dropped out of round {step}", client.0)
             }
-            Effect::Validation { worker, validation } => {
-                format!("log {} validated round {}", words::name(worker), validation.round)
+            Effect::UpdateRejected { worker, client, step, reason: why } => {
+                format!("log rejected {} in step {step}: {why}", render::client(client, worker))
             }
-            Effect::Validated { mean, sites, has_quorum } => {
+            Effect::SiteValidation { worker, validation } => {
+                format!("log {} validated round {}", render::worker_name(worker), validation.round)
+            }
+            Effect::ValidationSummary { mean, sites, has_quorum } => {
                 let Validation { round, examples, metrics } = mean;
                 format!(
                     "log round {round} has {metrics:?} examples={examples} sites={sites} quorum={has_quorum}"
@@ -389,36 +406,38 @@ impl Played {
             }
             Effect::Readiness(readiness) => format!("upstream {readiness:?}").to_lowercase(),
             Effect::Send { session, body } => {
-                let who = &self.sessions[session.0 as usize];
+                let peer = &self.session_names[session.0 as usize];
                 match body {
-                    Body::Welcome(welcome) if welcome.servers.is_empty() => format!("welcome {who}"),
+                    Body::Welcome(welcome) if welcome.servers.is_empty() => format!("welcome {peer}"),
                     Body::Welcome(welcome) => {
                         format!(
-                            "welcome {who} {} servers={}",
-                            words::next(welcome.next),
+                            "welcome {peer} {} servers={}",
+                            render::resume_point(welcome.next),
                             welcome.servers.join(",")
                         )
                     }
-                    Body::Ending => format!("ending {who}"),
-                    Body::NotYet { missing } => format!("not yet {who}: {missing}"),
-                    Body::Refused(reason) => format!("refused {who}: {reason}"),
-                    Body::Stop(stop) => format!("stop {who}: {}", words::stop(&stop)),
+                    Body::Ending => format!("ending {peer}"),
+                    Body::NotReady { missing } => format!("not yet {peer}: {missing}"),
+                    Body::ControlRejected(reason) => format!("refused {peer}: {reason}"),
+                    Body::Stop(stop) => format!("stop {peer}: {}", render::stop(&stop)),
                     Body::Status(status) => {
                         let waiting = if status.waiting.is_empty() {
                             String::new()
                         } else {
                             format!(", {}", status.waiting)
                         };
-                        format!("status {who}: {:?}{waiting}", status.phase).to_lowercase()
+                        format!("status {peer}: {:?}{waiting}", status.phase).to_lowercase()
                     }
-                    other => format!("send {who} {other:?}"),
+                    other => format!("send {peer} {other:?}"),
                 }
             }
-            Effect::Membership { worker, what } => format!("log {} {what}", words::name(worker)),
+            Effect::WorkerEvent { worker, description } => {
+                format!("log {} {description}", render::worker_name(worker))
+            }
             // The order to the shards says the same.
             Effect::CheckpointCut { .. } => return None,
-            Effect::KeepCheckpoint(complete) => {
-                let Complete { number, parts, state } = *complete;
+            Effect::WriteManifest(complete) => {
+                let CheckpointParts { number, parts, state } = *complete;
                 let RunState { membership, open, rounds, .. } = state;
                 format!(
                     "keep checkpoint={number} term={membership} open={open} rounds={rounds} parts={}",
@@ -427,26 +446,29 @@ impl Played {
             }
             Effect::Checkpointed { number, failure: None } => format!("checkpoint {number} is complete"),
             Effect::Checkpointed { failure: Some(why), .. } => format!("no checkpoint: {why}"),
-            Effect::Redefine(plan) => format!("start again with {} variables", plan.model.variables.len()),
-            Effect::RollBack { why, keeps: false } => format!("roll back: {why}"),
-            Effect::RollBack { why, keeps: true } => format!("go on with the copies: {why}"),
-            Effect::Placed(placed) => words::placed(&placed),
-            Effect::Replicated { shard, standby } => format!("{standby} has all of {shard}"),
-            Effect::Store => "store".into(),
-            Effect::End(stop) => format!("end {}", words::stop(&stop)),
+            Effect::RestartWithPlan(plan) => {
+                format!("start again with {} variables", plan.model.variables.len())
+            }
+            Effect::RollBack { reason: why, is_failover: false } => format!("roll back: {why}"),
+            Effect::RollBack { reason: why, is_failover: true } => format!("go on with the copies: {why}"),
+            Effect::SavePlacement(placed) => render::placement(&placed),
+            Effect::StandbySynced { shard, standby } => format!("{standby} has all of {shard}"),
+            Effect::SaveResult => "store".into(),
+            Effect::End(stop) => format!("end {}", render::stop(&stop)),
         })
     }
 }
 
-impl Stage for Played {
+impl Harness for CoordinatorHarness {
     fn play(&mut self, command: &Command) -> Result<Vec<String>, String> {
         let mut lines = Vec::new();
         if command.name == "shard-has" {
             // The next push of a worker that a shard will report.
-            self.next.insert((ShardId(command.need("shard")?), command.worker()?), command.next()?);
+            self.resume_points
+                .insert((ShardId(command.require("shard")?), command.worker()?), command.resume_point()?);
             return Ok(lines);
         }
-        let event = self.event(command)?;
+        let event = self.parse_event(command)?;
         self.handle(event, &mut lines);
         Ok(lines)
     }

@@ -6,8 +6,8 @@
 
 mod command;
 mod coordinator;
+mod render;
 mod shards;
-mod words;
 
 use std::fmt::Write as _;
 use std::path::Path;
@@ -15,10 +15,10 @@ use std::path::Path;
 use command::Command;
 
 /// Rewrites the files with the answers instead of comparing them.
-pub const UPDATE_VARIABLE: &str = "UPDATE_SCENARIOS";
+pub const UPDATE_ENV_VAR: &str = "UPDATE_SCENARIOS";
 
 /// The core that the commands are for.
-trait Stage {
+trait Harness {
     /// Carries out one command. Returns the answers, a line each.
     fn play(&mut self, command: &Command) -> Result<Vec<String>, String>;
 }
@@ -27,46 +27,46 @@ trait Stage {
 ///
 /// # Errors
 /// Names the first line that cannot be understood.
-pub fn play(text: &str) -> Result<String, String> {
-    let mut played = String::new();
-    let mut stage: Option<Box<dyn Stage>> = None;
+pub fn run_scenario(text: &str) -> Result<String, String> {
+    let mut output = String::new();
+    let mut harness: Option<Box<dyn Harness>> = None;
     let mut answers: Option<Vec<String>> = None;
-    let mut expected = false;
-    let flush = |answers: &mut Option<Vec<String>>, played: &mut String| {
+    let mut is_in_expected_output = false;
+    let flush = |answers: &mut Option<Vec<String>>, output: &mut String| {
         if let Some(lines) = answers.take() {
-            played.push_str("----\n");
-            lines.iter().for_each(|line| played.extend([line.as_str(), "\n"]));
+            output.push_str("----\n");
+            lines.iter().for_each(|line| output.extend([line.as_str(), "\n"]));
         }
     };
     for (number, line) in (1..).zip(text.lines()) {
         match line.trim() {
             "" => {
-                flush(&mut answers, &mut played);
-                played.push('\n');
-                expected = false;
+                flush(&mut answers, &mut output);
+                output.push('\n');
+                is_in_expected_output = false;
             }
-            "----" => expected = true,
-            _ if expected => {}
-            comment if comment.starts_with('#') => played.extend([comment, "\n"]),
+            "----" => is_in_expected_output = true,
+            _ if is_in_expected_output => {}
+            comment if comment.starts_with('#') => output.extend([comment, "\n"]),
             line => {
-                played.extend([line, "\n"]);
-                let told = Command::parse(line).and_then(|command| perform(&mut stage, &command));
+                output.extend([line, "\n"]);
+                let result = Command::parse(line).and_then(|command| run_command(&mut harness, &command));
                 answers
                     .get_or_insert_default()
-                    .extend(told.map_err(|e| format!("line {number}, {line:?}: {e}"))?);
+                    .extend(result.map_err(|e| format!("line {number}, {line:?}: {e}"))?);
             }
         }
     }
-    flush(&mut answers, &mut played);
-    Ok(played)
+    flush(&mut answers, &mut output);
+    Ok(output)
 }
 
-fn perform(stage: &mut Option<Box<dyn Stage>>, command: &Command) -> Result<Vec<String>, String> {
+fn run_command(harness: &mut Option<Box<dyn Harness>>, command: &Command) -> Result<Vec<String>, String> {
     match command.name.as_str() {
-        "run" => *stage = Some(Box::new(shards::Shards::open(command)?)),
-        "coordinator" => *stage = Some(Box::new(coordinator::Played::open(command)?)),
+        "run" => *harness = Some(Box::new(shards::ShardHarness::open(command)?)),
+        "coordinator" => *harness = Some(Box::new(coordinator::CoordinatorHarness::open(command)?)),
         _ => {
-            let lines = stage.as_mut().ok_or("a file begins with run or coordinator")?.play(command)?;
+            let lines = harness.as_mut().ok_or("a file begins with run or coordinator")?.play(command)?;
             command.check_all_used()?;
             return Ok(lines);
         }
@@ -75,25 +75,25 @@ fn perform(stage: &mut Option<Box<dyn Stage>>, command: &Command) -> Result<Vec<
     Ok(Vec::new())
 }
 
-/// Plays one file and compares, or rewrites it if [`UPDATE_VARIABLE`] is set. Returns what differs.
+/// Plays one file and compares, or rewrites it if [`UPDATE_ENV_VAR`] is set. Returns what differs.
 ///
 /// # Errors
 /// Shows the lines that differ, or says why the file cannot be played.
 pub fn check(path: &Path) -> Result<(), String> {
     let name = path.display();
     let text = std::fs::read_to_string(path).map_err(|e| format!("{name}: {e}"))?;
-    let played = play(&text).map_err(|e| format!("{name}: {e}"))?;
-    if played == text {
+    let output = run_scenario(&text).map_err(|e| format!("{name}: {e}"))?;
+    if output == text {
         return Ok(());
     }
-    if std::env::var_os(UPDATE_VARIABLE).is_some() {
-        return std::fs::write(path, played).map_err(|e| format!("{name}: {e}"));
+    if std::env::var_os(UPDATE_ENV_VAR).is_some() {
+        return std::fs::write(path, output).map_err(|e| format!("{name}: {e}"));
     }
-    Err(format!("{name} ({UPDATE_VARIABLE}=1 rewrites it)\n{}", difference(&text, &played)))
+    Err(format!("{name} ({UPDATE_ENV_VAR}=1 rewrites it)\n{}", diff_lines(&text, &output)))
 }
 
 /// The lines that are only in one of the texts, with the line before each group of them.
-fn difference(expected: &str, found: &str) -> String {
+fn diff_lines(expected: &str, found: &str) -> String {
     let (a, b): (Vec<&str>, Vec<&str>) = (expected.lines().collect(), found.lines().collect());
     // lengths[i][j] is the length of the longest common subsequence of a[i..] and b[j..].
     let mut lengths = vec![vec![0_usize; b.len() + 1]; a.len() + 1];
@@ -135,24 +135,24 @@ mod tests {
     const TEXT: &str = "# one worker\nrun mode=async workers=1\njoin w0\n----\nadmitted w0 incarnation=1 next push=0 step=0\n";
 
     #[test]
-    fn what_is_right_stays_as_it_is() {
-        assert_eq!(play(TEXT), Ok(TEXT.to_owned()));
+    fn matching_scenario_is_unchanged() {
+        assert_eq!(run_scenario(TEXT), Ok(TEXT.to_owned()));
         let unanswered = TEXT.split("----").next().unwrap();
-        assert_eq!(play(unanswered), Ok(TEXT.to_owned()), "a new file gets its answers");
+        assert_eq!(run_scenario(unanswered), Ok(TEXT.to_owned()), "a new file gets its answers");
     }
 
     #[test]
-    fn what_differs_is_shown() {
+    fn diff_shows_changed_lines() {
         let wrong = TEXT.replace("push=0", "push=7");
-        let shown = difference(&wrong, &play(&wrong).unwrap());
+        let shown = diff_lines(&wrong, &run_scenario(&wrong).unwrap());
         assert!(shown.contains("- admitted w0 incarnation=1 next push=7"), "{shown}");
         assert!(shown.contains("+ admitted w0 incarnation=1 next push=0"), "{shown}");
         assert!(!shown.contains("# one worker"), "{shown}");
     }
 
     #[test]
-    fn a_line_that_cannot_be_meant_is_named() {
-        let error = |text: &str| play(text).unwrap_err();
+    fn error_names_the_invalid_line() {
+        let error = |text: &str| run_scenario(text).unwrap_err();
         assert!(error("join w0\n").contains("line 1"));
         assert!(error("run mode=async workers=1\ndance w0\n").contains("line 2, \"dance w0\""));
         assert!(error("run mode=async workers=1 speed=3\n").contains("speed"));

@@ -8,32 +8,34 @@ use std::collections::BTreeMap;
 use windlass_common::ids::{
     ClientId, Incarnation, Lineage, MembershipVersion, RunId, Sequence, ShardId, Step, Version, WorkerId,
 };
-use windlass_common::layout::{Initial, Variable};
+use windlass_common::layout::{Initializer, Variable};
 use windlass_common::plan::{
-    Aggregate, Aggregation, Checkpoints, Clients, Cluster, Codecs, Data, Every, FORMAT, Heterogeneity,
-    Membership, Model, Partition, Plan, Training,
+    Aggregation, AggregationRule, Cadence, Checkpoints, Clients, Cluster, Codecs, Data, FORMAT,
+    Heterogeneity, Membership, Model, Partition, Plan, Training,
 };
-use windlass_common::wire::{Codec, Entry, Member, Order, Outcome, Part, Pull, Push, Report, Task};
-use windlass_ps_core::ledger::Row;
-use windlass_ps_core::shard::{Effect, Event, Image, Reply, Request, Shard};
-use windlass_ps_core::store::{SliceValues, Snapshot};
+use windlass_common::wire::{
+    ClientTask, Codec, CohortEntry, Member, Outcome, PayloadSlice, Pull, Push, Report, ShardCommand,
+};
+use windlass_ps_core::ledger::LedgerRow;
+use windlass_ps_core::shard::{Effect, Event, Reply, Request, Shard, ShardImage};
+use windlass_ps_core::store::{SharedSlice, Snapshot};
 use windlass_ps_core::{SessionId, Time};
 
 use super::command::{self, Command};
-use super::{Stage, words};
-use crate::cluster::constant;
+use super::{Harness, render};
+use crate::cluster::constant_schedule;
 
 const RUN: RunId = RunId(0xa);
 
 /// The owner of a session: a worker in one incarnation, on one of its streams; or an observer.
-type Stream = (Option<WorkerId>, Incarnation, u32);
+type SessionOwner = (Option<WorkerId>, Incarnation, u32);
 
 #[derive(Debug)]
-pub(super) struct Shards {
+pub(super) struct ShardHarness {
     plan: Plan,
     lineage: Lineage,
     /// The part of the last checkpoint that each shard has taken.
-    images: Vec<Option<Image>>,
+    images: Vec<Option<ShardImage>>,
     shards: Vec<Shard<Vec<f32>>>,
     now: Time,
     membership: MembershipVersion,
@@ -41,28 +43,28 @@ pub(super) struct Shards {
     departed: BTreeMap<WorkerId, Incarnation>,
     /// The last incarnation of each worker, also of those that have left.
     incarnations: BTreeMap<WorkerId, Incarnation>,
-    streams: Vec<Stream>,
+    session_owners: Vec<SessionOwner>,
     /// The newest push of each client by each worker that waits to be closed.
-    pushed: BTreeMap<Task, Sequence>,
+    latest_pushes: BTreeMap<ClientTask, Sequence>,
 }
 
 /// A plan from settings, for shards and for a coordinator.
-pub(super) fn plan(command: &Command, servers: u32, shards_per_server: u32) -> Result<Plan, String> {
-    let lengths: Vec<u64> = match command.find::<String>("values")? {
+pub(super) fn build_plan(command: &Command, servers: u32, shards_per_server: u32) -> Result<Plan, String> {
+    let lengths: Vec<u64> = match command.get::<String>("values")? {
         Some(list) => {
             let length = |n: &str| n.parse().map_err(|_| format!("values has {n:?}"));
             list.split(',').map(length).collect::<Result<_, _>>()?
         }
         None => vec![2; (servers * shards_per_server) as usize],
     };
-    let workers = command.need("workers")?;
-    let variable = |(i, &len): (usize, &u64)| Variable::new(format!("v{i}"), &[len], Initial::Zeros);
+    let workers = command.require("workers")?;
+    let variable = |(i, &len): (usize, &u64)| Variable::new(format!("v{i}"), &[len], Initializer::Zeros);
     let plan = Plan {
         format: FORMAT,
         aggregation: Aggregation {
-            rule: command.or("aggregate", Aggregate::Mean)?,
-            norm_max: command.find("norm_max")?,
-            weight_max: command.find("weight_max")?,
+            rule: command.get_or("aggregate", AggregationRule::Mean)?,
+            norm_max: command.get("norm_max")?,
+            weight_max: command.get("weight_max")?,
         },
         study: command.study()?,
         topology: Default::default(),
@@ -73,20 +75,20 @@ pub(super) fn plan(command: &Command, servers: u32, shards_per_server: u32) -> R
             servers,
             dedicated: false,
             shards_per_server,
-            replicas: command.or("replicas", 0)?,
+            replicas: command.get_or("replicas", 0)?,
             workers,
-            membership: match command.or("workers_max", 0)? {
+            membership: match command.get_or("workers_max", 0)? {
                 0 => Membership::Fixed,
                 workers_max => Membership::Elastic { workers_max },
             },
-            join_deadline_s: command.or("join_deadline", 10)?,
-            rejoin_deadline_s: command.or("rejoin_deadline", 30)?,
-            lease_s: command.or("lease", 3600)?,
-            stall_deadline_s: command.or("stall_deadline", 86_400)?,
+            join_deadline_s: command.get_or("join_deadline", 10)?,
+            rejoin_deadline_s: command.get_or("rejoin_deadline", 30)?,
+            lease_s: command.get_or("lease", 3600)?,
+            stall_deadline_s: command.get_or("stall_deadline", 86_400)?,
         },
         clients: Clients {
-            count: command.or("clients", workers)?,
-            partition: command.or("partition", Partition::Iid)?,
+            count: command.get_or("clients", workers)?,
+            partition: command.get_or("partition", Partition::Iid)?,
             held_out: 0.0,
             feature_noise: 0.0,
             shared_state: false,
@@ -101,22 +103,22 @@ pub(super) fn plan(command: &Command, servers: u32, shards_per_server: u32) -> R
             interval: None,
             share: None,
             process_group: None,
-            evaluate_every: command.or("evaluate", 1 << 40)?,
+            evaluate_every: command.get_or("evaluate", 1 << 40)?,
             overlap: true,
         },
-        codecs: Codecs { push: command.or("push_codec", Codecs::default().push)?, ..Codecs::default() },
+        codecs: Codecs { push: command.get_or("push_codec", Codecs::default().push)?, ..Codecs::default() },
         optimizer: command.optimizer()?,
-        schedule: constant(command.or("rate", 0.5)?),
+        schedule: constant_schedule(command.get_or("rate", 0.5)?),
         checkpoints: Checkpoints {
-            every: command.or("checkpoints", Every::Never)?,
-            adaptive: command.has("adaptive"),
+            every: command.get_or("checkpoints", Cadence::Never)?,
+            adaptive: command.has_word("adaptive"),
             keep: 2,
         },
         data: Data {
             path: String::new(),
             label_column: String::new(),
             validation: 0,
-            train_examples: command.or("target", 1000)?,
+            train_examples: command.get_or("target", 1000)?,
             fingerprint: "0".repeat(16),
             schema: Default::default(),
         },
@@ -126,10 +128,10 @@ pub(super) fn plan(command: &Command, servers: u32, shards_per_server: u32) -> R
     Ok(plan)
 }
 
-impl Shards {
+impl ShardHarness {
     pub(super) fn open(command: &Command) -> Result<Self, String> {
-        let count = command.or("shards", 1)?;
-        let plan = plan(command, count, 1)?;
+        let count = command.get_or("shards", 1)?;
+        let plan = build_plan(command, count, 1)?;
         let shard = |id| Shard::new(&plan, RUN, Lineage(0), ShardId(id)).map_err(|e| e.to_string());
         Ok(Self {
             shards: (0..count).map(shard).collect::<Result<_, _>>()?,
@@ -141,26 +143,26 @@ impl Shards {
             members: BTreeMap::new(),
             departed: BTreeMap::new(),
             incarnations: BTreeMap::new(),
-            streams: Vec::new(),
-            pushed: BTreeMap::new(),
+            session_owners: Vec::new(),
+            latest_pushes: BTreeMap::new(),
         })
     }
 
-    fn session(&mut self, stream: Stream) -> SessionId {
-        let at = self.streams.iter().position(|s| *s == stream).unwrap_or_else(|| {
-            self.streams.push(stream);
-            self.streams.len() - 1
+    fn session(&mut self, stream: SessionOwner) -> SessionId {
+        let at = self.session_owners.iter().position(|s| *s == stream).unwrap_or_else(|| {
+            self.session_owners.push(stream);
+            self.session_owners.len() - 1
         });
         SessionId(at as u64)
     }
 
     /// The name of a session. It has the incarnation if that is not the newest, and the stream if that is not
     /// the first.
-    fn who(&self, session: SessionId) -> String {
-        let (worker, incarnation, stream) = self.streams[session.0 as usize];
+    fn session_name(&self, session: SessionId) -> String {
+        let (worker, incarnation, stream) = self.session_owners[session.0 as usize];
         let Some(worker) = worker else { return format!("observer{stream}") };
-        let mut text = words::name(worker);
-        if self.incarnations.get(&worker).is_some_and(|newest| *newest != incarnation) {
+        let mut text = render::worker_name(worker);
+        if self.incarnations.get(&worker).is_some_and(|latest| *latest != incarnation) {
             text += &format!("@{incarnation}");
         }
         if stream != 1 {
@@ -169,27 +171,27 @@ impl Shards {
         text
     }
 
-    fn stream(&mut self, command: &Command) -> Result<(WorkerId, Incarnation, SessionId), String> {
+    fn resolve_session(&mut self, command: &Command) -> Result<(WorkerId, Incarnation, SessionId), String> {
         let worker = command.worker()?;
-        let newest = self.incarnations.get(&worker).copied().unwrap_or(Incarnation(1));
-        let incarnation = Incarnation(command.or("incarnation", newest.0)?);
-        let session = self.session((Some(worker), incarnation, command.or("stream", 1)?));
+        let latest = self.incarnations.get(&worker).copied().unwrap_or(Incarnation(1));
+        let incarnation = Incarnation(command.get_or("incarnation", latest.0)?);
+        let session = self.session((Some(worker), incarnation, command.get_or("stream", 1)?));
         Ok((worker, incarnation, session))
     }
 
-    fn request(&mut self, command: &Command, shard: usize) -> Result<Event<Vec<f32>>, String> {
-        let (worker, incarnation, session) = self.stream(command)?;
-        let newest = self.shards[shard].snapshot().version;
+    fn build_request(&mut self, command: &Command, shard: usize) -> Result<Event<Vec<f32>>, String> {
+        let (worker, incarnation, session) = self.resolve_session(command)?;
+        let latest = self.shards[shard].snapshot().version;
         let is_push = command.name == "push";
-        let pull = if is_push { command.find("pull")? } else { Some(command.need("step")?) };
+        let pull = if is_push { command.get("pull")? } else { Some(command.require("step")?) };
         let pull = pull.map(|step| -> Result<Pull, String> {
-            let slices = match command.find(if is_push { "pull_slice" } else { "slice" })? {
+            let slices = match command.get(if is_push { "pull_slice" } else { "slice" })? {
                 Some(slice) => vec![slice],
                 None => Vec::new(),
             };
             Ok(Pull {
                 step: Step(step),
-                have: command.find("have")?.map(Version),
+                cached_version: command.get("have")?.map(Version),
                 slices,
                 codec: Codec::F32,
                 in_place: false,
@@ -197,52 +199,61 @@ impl Shards {
         });
         Ok(Event::Request(Request {
             session,
-            run: if command.has("other-run") { RunId(0xb) } else { RUN },
-            lineage: Lineage(command.or("lineage", self.lineage.0)?),
+            run: if command.has_word("other-run") { RunId(0xb) } else { RUN },
+            lineage: Lineage(command.get_or("lineage", self.lineage.0)?),
             membership: self.membership,
             worker,
             incarnation,
-            push: is_push.then(|| self.push(command, shard, newest)).transpose()?,
+            push: is_push.then(|| self.build_push(command, shard, latest)).transpose()?,
             pull: pull.transpose()?,
         }))
     }
 
-    fn push(&self, command: &Command, shard: usize, newest: Version) -> Result<(Push, Vec<f32>), String> {
+    fn build_push(
+        &self,
+        command: &Command,
+        shard: usize,
+        latest: Version,
+    ) -> Result<(Push, Vec<f32>), String> {
         let shape = self.shards[shard].shape();
         let mut parts = shape.parts.clone();
-        let mut floats = vec![command.or("value", 1.0)?; shape.values() as usize];
-        let mut payload_bytes = shape.values() * 4;
-        if command.has("without-last-slice") {
-            let last = parts.pop().map_or(0, |part| part.values);
+        let mut floats = vec![command.get_or("value", 1.0)?; shape.parameter_count() as usize];
+        let mut payload_bytes = shape.parameter_count() * 4;
+        if command.has_word("without-last-slice") {
+            let last = parts.pop().map_or(0, |part| part.elements);
             floats.truncate(floats.len() - last as usize);
             payload_bytes -= last * 4;
         }
-        if command.has("first-slice-twice") {
+        if command.has_word("first-slice-twice") {
             parts.insert(0, parts[0]);
         }
-        if command.has("slices-reversed") {
+        if command.has_word("slices-reversed") {
             parts.reverse();
         }
-        let Part { slice, values } = parts.first().copied().unwrap_or(Part { slice: 0, values: 0 });
+        let PayloadSlice { slice, elements } =
+            parts.first().copied().unwrap_or(PayloadSlice { slice: 0, elements: 0 });
         if let Some(first) = parts.first_mut() {
-            *first = Part { slice: command.or("slice", slice)?, values: command.or("values", values)? };
+            *first = PayloadSlice {
+                slice: command.get_or("slice", slice)?,
+                elements: command.get_or("values", elements)?,
+            };
         }
-        if let Some(count) = command.find("floats")? {
+        if let Some(count) = command.get("floats")? {
             floats.resize(count, 0.0);
         }
-        let examples = command.or("examples", 4)?;
+        let examples = command.get_or("examples", 4)?;
         let push = Push {
-            sequence: Sequence(command.need("seq")?),
-            step: Step(command.need("step")?),
-            base: Version(command.or("base", newest.0)?),
-            client: ClientId(command.or("client", command.worker()?.0)?),
+            sequence: Sequence(command.require("seq")?),
+            step: Step(command.require("step")?),
+            base_version: Version(command.get_or("base", latest.0)?),
+            client: ClientId(command.get_or("client", command.worker()?.0)?),
             examples,
-            work: command.or("work", examples.into())?,
+            work: command.get_or("work", examples.into())?,
             loss: 0.0,
-            rate: command.find("rate")?,
+            learning_rate: command.get("rate")?,
             codec: Codec::F32,
             parts,
-            payload_bytes: command.or("payload", payload_bytes)?,
+            payload_bytes: command.get_or("payload", payload_bytes)?,
             rows: Vec::new(),
         };
         Ok((push, floats))
@@ -258,11 +269,11 @@ impl Shards {
         }
         self.members.clear();
         self.departed.clear();
-        self.pushed.clear();
+        self.latest_pushes.clear();
         Ok(())
     }
 
-    fn order(&mut self, command: &Command) -> Result<Order, String> {
+    fn build_order(&mut self, command: &Command) -> Result<ShardCommand, String> {
         Ok(match command.name.as_str() {
             "join" | "gone" | "depart" => {
                 for worker in command.workers()? {
@@ -282,45 +293,49 @@ impl Shards {
                 self.membership = self.membership.next();
                 let member = |(&worker, &incarnation)| Member { worker, incarnation };
                 let (members, departed) = (&self.members, &self.departed);
-                Order::Membership {
+                ShardCommand::Membership {
                     membership: self.membership,
                     members: members.iter().map(member).collect(),
                     departed: departed.iter().map(member).collect(),
                 }
             }
-            "start" => Order::Start,
+            "start" => ShardCommand::Start,
             "settle" => {
                 let worker = command.worker()?;
                 let incarnation = self.incarnations.get(&worker).copied().unwrap_or_default();
-                Order::Settle {
+                ShardCommand::Settle {
                     worker,
                     incarnation,
-                    next: command.next()?,
-                    void_missing: command.has("void"),
+                    next: command.resume_point()?,
+                    void_missing: command.has_word("void"),
                 }
             }
             "close" => {
-                let cohort: String = command.need("cohort")?;
-                let entry = |Task { client, worker }| {
-                    let sequence = self.pushed.get(&Task { client, worker }).copied().unwrap_or_default();
-                    Entry { client, worker, sequence }
+                let cohort: String = command.require("cohort")?;
+                let entry = |ClientTask { client, worker }| {
+                    let sequence =
+                        self.latest_pushes.get(&ClientTask { client, worker }).copied().unwrap_or_default();
+                    CohortEntry { client, worker, sequence }
                 };
-                let cohort = command::tasks(&cohort)?.into_iter().map(entry).collect();
-                Order::Close { step: Step(command.need("step")?), cohort }
+                let cohort = command::parse_tasks(&cohort)?.into_iter().map(entry).collect();
+                ShardCommand::Close { step: Step(command.require("step")?), cohort }
             }
             "open" => {
-                let tasks: String = command.need("tasks")?;
-                Order::Open { step: Step(command.need("step")?), tasks: command::tasks(&tasks)? }
+                let tasks: String = command.require("tasks")?;
+                ShardCommand::Open {
+                    step: Step(command.require("step")?),
+                    tasks: command::parse_tasks(&tasks)?,
+                }
             }
-            "conclude" => Order::Conclude,
-            "done" => Order::Done { worker: command.worker()? },
-            "finalize" => Order::Finalize,
-            "pause" => Order::Pause { checkpoint: command.or("checkpoint", 1)? },
-            "cut" => Order::Cut {
-                checkpoint: command.or("checkpoint", 1)?,
-                before: command::before(&command.or("before", String::new())?)?,
+            "conclude" => ShardCommand::Conclude,
+            "done" => ShardCommand::Done { worker: command.worker()? },
+            "finalize" => ShardCommand::Finalize,
+            "pause" => ShardCommand::Pause { checkpoint: command.get_or("checkpoint", 1)? },
+            "cut" => ShardCommand::Cut {
+                checkpoint: command.get_or("checkpoint", 1)?,
+                before: command::parse_cut(&command.get_or("before", String::new())?)?,
             },
-            "go-on" => Order::GoOn { checkpoint: command.or("checkpoint", 1)? },
+            "go-on" => ShardCommand::CancelCheckpoint { checkpoint: command.get_or("checkpoint", 1)? },
             other => return Err(format!("shards know no {other:?}")),
         })
     }
@@ -337,25 +352,27 @@ impl Shards {
         let mut recorded = Vec::new();
         let mut answered = false;
         for effect in &effects {
-            if let Effect::Image { image, .. } = effect {
+            if let Effect::SaveImage { image, .. } = effect {
                 self.images[shard] = Some((**image).clone());
             }
             if let Effect::Report(Report::Arrived { entry, .. }) = effect {
-                let Entry { client, worker, sequence } = *entry;
-                self.pushed.insert(Task { client, worker }, sequence);
+                let CohortEntry { client, worker, sequence } = *entry;
+                self.latest_pushes.insert(ClientTask { client, worker }, sequence);
             }
             if let Effect::Record(record) = effect {
                 recorded.push((record.worker, record.sequence));
             }
             if let Effect::Reply { session, reply } = effect {
-                let is_answer =
-                    matches!(reply, Reply::Values { .. } | Reply::Finished { .. } | Reply::Rejected { .. });
+                let is_answer = matches!(
+                    reply,
+                    Reply::Parameters { .. } | Reply::Finished { .. } | Reply::Rejected { .. }
+                );
                 answered |= is_answer && pull.is_some_and(|(asker, _)| asker == *session);
             }
-            lines.extend(self.effect(effect, &recorded));
+            lines.extend(self.format_effect(effect, &recorded));
         }
         if let Some((session, step)) = pull.filter(|_| !answered) {
-            lines.push(format!("parked {} step={step}", self.who(session)));
+            lines.push(format!("parked {} step={step}", self.session_name(session)));
         }
         if self.shards.len() > 1 {
             lines.iter_mut().for_each(|line| *line = format!("shard {shard}: {line}"));
@@ -363,72 +380,78 @@ impl Shards {
         lines
     }
 
-    fn effect(&self, effect: &Effect, recorded: &[(WorkerId, Sequence)]) -> Option<String> {
+    fn format_effect(&self, effect: &Effect, recorded: &[(WorkerId, Sequence)]) -> Option<String> {
         Some(match effect {
-            Effect::Reply { session, reply } => self.reply(*session, reply, recorded),
+            Effect::Reply { session, reply } => self.format_reply(*session, reply, recorded),
             Effect::Report(Report::Admitted { worker, incarnation, next, .. }) => {
-                format!("admitted {} incarnation={incarnation} {}", words::name(*worker), words::next(*next))
+                format!(
+                    "admitted {} incarnation={incarnation} {}",
+                    render::worker_name(*worker),
+                    render::resume_point(*next)
+                )
             }
             Effect::Report(Report::Settled { worker, incarnation, void }) => {
                 let void = if *void == 0 { String::new() } else { format!(" void={void}") };
-                format!("settled {} incarnation={incarnation}{void}", words::name(*worker))
+                format!("settled {} incarnation={incarnation}{void}", render::worker_name(*worker))
             }
             Effect::Report(Report::Shard(_)) => return None,
             Effect::Report(Report::Arrived { entry, step, .. }) => {
-                format!("arrived {} step={step}", words::client(entry.client, entry.worker))
+                format!("arrived {} step={step}", render::client(entry.client, entry.worker))
             }
             Effect::Report(Report::Paused { checkpoint, next }) => {
-                format!("paused checkpoint={checkpoint} before {}", words::before(next))
+                format!("paused checkpoint={checkpoint} before {}", render::cut_sequences(next))
             }
-            Effect::Report(Report::Taken { checkpoint }) => format!("taken checkpoint={checkpoint}"),
-            Effect::Image { checkpoint, image } => image_in_words(*checkpoint, image),
+            Effect::Report(Report::CheckpointTaken { checkpoint }) => {
+                format!("taken checkpoint={checkpoint}")
+            }
+            Effect::SaveImage { checkpoint, image } => format_image(*checkpoint, image),
             Effect::Report(other) => format!("{other:?}"),
             // These records are shown, since no reply tells of them.
             Effect::Record(r) if r.outcome == Outcome::Void => {
-                format!("recorded void {} push={} step={}", words::name(r.worker), r.sequence, r.step)
+                format!("recorded void {} push={} step={}", render::worker_name(r.worker), r.sequence, r.step)
             }
             Effect::Record(_) => return None,
             Effect::Replicate => "fed".into(),
-            Effect::Export { what, pieces } => {
+            Effect::Export { kind, pieces } => {
                 let elements = Vec::from_iter(pieces.iter().flat_map(|piece| piece.iter().copied()));
-                format!("export {what:?} [{}]", words::floats(&elements))
+                format!("export {kind:?} [{}]", render::floats(&elements))
             }
-            Effect::Final { snapshot, partial, .. } => {
+            Effect::FinalResult { snapshot, partial, .. } => {
                 let Snapshot { version, examples, .. } = snapshot;
                 format!(
                     "final version={version} examples={examples} partial={partial} {}",
-                    values(snapshot, None, &[])
+                    format_slices(snapshot, None, &[])
                 )
             }
         })
     }
 
-    fn reply(&self, session: SessionId, reply: &Reply, recorded: &[(WorkerId, Sequence)]) -> String {
-        let who = self.who(session);
+    fn format_reply(&self, session: SessionId, reply: &Reply, recorded: &[(WorkerId, Sequence)]) -> String {
+        let who = self.session_name(session);
         match reply {
             Reply::Held { sequence, step } => format!("held {who} push={sequence} step={step}"),
             Reply::Settled { sequence, outcome } => {
-                let told = words::outcome(&who, *sequence, *outcome);
-                let (worker, ..) = self.streams[session.0 as usize];
+                let text = render::outcome(&who, *sequence, *outcome);
+                let (worker, ..) = self.session_owners[session.0 as usize];
                 let new = recorded.iter().any(|push| Some(push.0) == worker && push.1 == *sequence);
-                if new { told } else { told + " (again)" }
+                if new { text } else { text + " (again)" }
             }
-            Reply::Values { step, snapshot, have, slices, clients, .. } => {
+            Reply::Parameters { step, snapshot, have, slices, clients, .. } => {
                 let Snapshot { version, examples, .. } = snapshot;
-                let values = values(snapshot, *have, slices);
-                let told = format!("values {who} step={step} version={version} examples={examples} {values}");
-                if clients.is_empty() { told } else { format!("{told} for {}", words::clients(clients)) }
+                let values = format_slices(snapshot, *have, slices);
+                let text = format!("values {who} step={step} version={version} examples={examples} {values}");
+                if clients.is_empty() { text } else { format!("{text} for {}", render::clients(clients)) }
             }
             Reply::CollectResiduals { .. } | Reply::RestoreResidual { .. } => {
                 format!("asks {who} or tells it: {reply:?}")
             }
             Reply::Finished { examples } => format!("finished {who} examples={examples}"),
-            Reply::Waiting { step, wait } => format!("wait {who} step={step} ({})", words::wait(wait)),
+            Reply::Waiting { step, wait } => format!("wait {who} step={step} ({})", render::wait(wait)),
             Reply::Rejected { sequence: Some(sequence), reason } => {
                 format!("rejected {who} push={sequence}: {reason}")
             }
             Reply::Rejected { sequence: None, reason } => format!("rejected {who}: {reason}"),
-            Reply::NotReached { point, position } => {
+            Reply::SnapshotPending { point, position } => {
                 format!("wait {who} point={point} (it is at {position})")
             }
             Reply::NoSnapshot { next } => match next {
@@ -441,45 +464,45 @@ impl Shards {
 }
 
 /// The slices that are sent, each in brackets.
-fn values(snapshot: &Snapshot, have: Option<Version>, slices: &[u32]) -> String {
-    let slice = |(_, values): (Part, SliceValues)| format!("[{}]", words::floats(&values));
+fn format_slices(snapshot: &Snapshot, have: Option<Version>, slices: &[u32]) -> String {
+    let slice = |(_, values): (PayloadSlice, SharedSlice)| format!("[{}]", render::floats(&values));
     let text: Vec<String> = snapshot.changed_since(have, slices).map(slice).collect();
     if text.is_empty() { "nothing new".into() } else { text.join(" ") }
 }
 
-impl Stage for Shards {
+impl Harness for ShardHarness {
     fn play(&mut self, command: &Command) -> Result<Vec<String>, String> {
-        let to: Option<usize> = command.find("to")?;
+        let to: Option<usize> = command.get("to")?;
         let shards = 0..self.shards.len();
         let shards: Vec<usize> = shards.filter(|shard| to.is_none_or(|to| to == *shard)).collect();
         let mut lines = Vec::new();
         match command.name.as_str() {
             "push" | "pull" => {
                 for shard in shards {
-                    let event = self.request(command, shard)?;
+                    let event = self.build_request(command, shard)?;
                     lines.extend(self.handle(shard, event));
                 }
             }
             "snapshot" => {
-                let session = self.session((None, Incarnation(0), command.or("observer", 0)?));
-                let point = command.need("point")?;
+                let session = self.session((None, Incarnation(0), command.get_or("observer", 0)?));
+                let point = command.require("point")?;
                 for shard in shards {
                     lines.extend(self.handle(shard, Event::PullSnapshot { session, point }));
                 }
             }
             "closed" => {
-                let (_, _, session) = self.stream(command)?;
+                let (_, _, session) = self.resolve_session(command)?;
                 shards
                     .into_iter()
-                    .for_each(|shard| lines.extend(self.handle(shard, Event::Closed { session })));
+                    .for_each(|shard| lines.extend(self.handle(shard, Event::SessionClosed { session })));
             }
             "restore" => self.restore()?,
             "tick" => {
-                self.now = self.now.plus_seconds(seconds(command)?);
+                self.now = self.now.plus_seconds(parse_seconds(command)?);
                 shards.into_iter().for_each(|shard| lines.extend(self.handle(shard, Event::Tick)));
             }
             _ => {
-                let order = self.order(command)?;
+                let order = self.build_order(command)?;
                 for shard in shards {
                     lines.extend(self.handle(shard, Event::Order(order.clone())));
                 }
@@ -490,28 +513,31 @@ impl Stage for Shards {
 }
 
 /// `3s` is three seconds.
-pub(super) fn seconds(command: &Command) -> Result<u64, String> {
+pub(super) fn parse_seconds(command: &Command) -> Result<u64, String> {
     let text = command.words.first().and_then(|word| word.strip_suffix('s'));
     text.and_then(|n| n.parse().ok()).ok_or_else(|| "it takes a time, such as 3s".into())
 }
 
 /// Puts a shard's part of a checkpoint into words: its values, and for each worker its clock and its next
 /// push.
-fn image_in_words(checkpoint: u64, image: &Image) -> String {
+fn format_image(checkpoint: u64, image: &ShardImage) -> String {
     let state = &image.state;
-    let worker = |row: &Row| {
-        let Row { worker, sequence, step, clock, outcomes, .. } = row;
+    let worker = |row: &LedgerRow| {
+        let LedgerRow { worker, sequence, step, clock, outcomes, .. } = row;
         let known = outcomes.len();
-        format!(" {} push={sequence} step={step} clock={clock} outcomes={known}", words::name(*worker))
+        format!(
+            " {} push={sequence} step={step} clock={clock} outcomes={known}",
+            render::worker_name(*worker)
+        )
     };
-    let floats: Vec<f32> = image.slices.iter().flat_map(|slice| slice.values.to_vec()).collect();
+    let floats: Vec<f32> = image.slices.iter().flat_map(|slice| slice.parameters.to_vec()).collect();
     format!(
         "image checkpoint={checkpoint} version={} step={} examples={} partial={} [{}]{}",
         state.version,
         state.open,
         state.examples,
         state.partial,
-        words::floats(&floats),
+        render::floats(&floats),
         state.workers.iter().map(worker).collect::<Vec<_>>().join(";")
     )
 }

@@ -6,14 +6,14 @@ use windlass_common::embedding::TableSpec;
 use windlass_common::ids::{ClientId, ServerId, WorkerId};
 use windlass_common::optimizer::{Optimizer, Sgd};
 use windlass_common::plan::{
-    Checkpoints, Clients, Cluster, Codecs, Data, Every, FORMAT, Heterogeneity, LEASE_S, Membership, Mode,
-    Model, Partition, Plan, STALL_DEADLINE_S, Training,
+    Cadence, Checkpoints, Clients, Cluster, Codecs, Data, FORMAT, Heterogeneity, LEASE_S, Membership, Mode,
+    Model, Partition, Plan, STALL_TIMEOUT_S, Training,
 };
 use windlass_common::schedule::Schedule;
 
-use super::network::Place;
-use crate::cluster::constant;
-use crate::problem::{Bowls, Problem};
+use super::network::ProcessId;
+use crate::cluster::constant_schedule;
+use crate::problem::{NoisyQuadratic, Problem};
 
 /// A simulated run. All times are in microseconds, all chances per million.
 #[derive(Clone, Debug)]
@@ -43,139 +43,139 @@ pub struct Config {
     /// The learning rate.
     pub schedule: Schedule,
     /// Examples at which the training ends. Fedavg ignores it.
-    pub target: u64,
+    pub target_examples: u64,
     /// Examples or rounds between two evaluation points.
-    pub evaluate_every: u64,
+    pub evaluation_interval: u64,
     /// For each worker after how many steps it is done, if the training is not over before. All then wait for
     /// the result. Empty if nobody does.
-    pub parts: Vec<u64>,
+    pub step_limits: Vec<u64>,
     /// The problem to train on.
-    pub problem: Bowls,
+    pub problem: NoisyQuadratic,
     /// The model's embedding tables.
     pub tables: Vec<TableSpec>,
     /// How long a step takes.
-    pub compute: Compute,
+    pub compute: ComputeTime,
     /// The properties of the links.
-    pub network: Network,
+    pub network: NetworkConfig,
     /// The largest error of a clock's rate, in either direction.
-    pub drift: i64,
+    pub clock_drift_ppm: i64,
     /// The time between two ticks of a shard, by its own clock.
-    pub shard_tick: u64,
+    pub shard_tick_interval_us: u64,
     /// Seconds that step 0 waits for everyone.
-    pub join_deadline_s: u64,
+    pub join_timeout_s: u64,
     /// Seconds that a worker is waited for.
-    pub rejoin_deadline_s: u64,
+    pub rejoin_timeout_s: u64,
     /// Seconds after which a worker that is not heard of is silent.
     pub lease_s: u64,
     /// The launcher's reaction when a process ends.
-    pub launcher: Launcher,
+    pub launcher: LauncherConfig,
     /// The chance of a push to be delivered a second time.
-    pub duplicates: u64,
+    pub duplicate_push_ppm: u64,
     /// The chance that a push is followed by one that must be refused.
-    pub probes: u64,
+    pub probe_ppm: u64,
     /// The faults to inject.
     pub faults: Vec<Fault>,
     /// How often a checkpoint is written, and how many are kept.
     pub checkpoints: Checkpoints,
     /// The disk that checkpoints are written to.
-    pub disk: Disk,
+    pub disk: DiskConfig,
     /// The shortest and the longest time until a server that has failed is started again; `None` is never.
-    pub server_restarts: Option<(u64, u64)>,
+    pub server_restart_delay_us: Option<(u64, u64)>,
 }
 
 /// The disk that checkpoints are written to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Disk {
+pub struct DiskConfig {
     /// The shortest and the longest time that writing or reading one file takes.
-    pub takes: (u64, u64),
+    pub latency_us: (u64, u64),
     /// The longest time until a new file can be seen.
-    pub unseen: u64,
+    pub visibility_delay_us: u64,
     /// The chance that a file is lost with its machine although it was reported as written.
-    pub unsynced: u64,
+    pub unsynced_ppm: u64,
     /// The chance that a file has other bytes than were written.
-    pub damaged: u64,
+    pub corruption_ppm: u64,
 }
 
-impl Default for Disk {
+impl Default for DiskConfig {
     fn default() -> Self {
-        Self { takes: (100, 1_000), unseen: 0, unsynced: 0, damaged: 0 }
+        Self { latency_us: (100, 1_000), visibility_delay_us: 0, unsynced_ppm: 0, corruption_ppm: 0 }
     }
 }
 
 /// How long a worker computes for one push.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Compute {
+pub struct ComputeTime {
     /// The mean.
-    pub mean: u64,
+    pub mean_us: u64,
     /// Whether times are drawn from an exponential distribution; otherwise all are the mean.
     pub is_exponential: bool,
     /// A worker that takes this many times as long.
-    pub slow: Option<(WorkerId, u64)>,
+    pub straggler: Option<(WorkerId, u64)>,
 }
 
 /// The properties of the links.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Network {
+pub struct NetworkConfig {
     /// Shortest and longest delay of a link; each has one of its own.
-    pub delay: (u64, u64),
+    pub delay_us: (u64, u64),
     /// Most that is added to the delay of a message.
-    pub jitter: u64,
+    pub jitter_us: u64,
     /// The chance of a message to be lost, and sent again when the sender notices.
-    pub loss: u64,
+    pub loss_ppm: u64,
     /// Processes with a slow link in each direction, in bytes per second.
-    pub slow: Vec<(Place, u64)>,
+    pub bandwidth_limits: Vec<(ProcessId, u64)>,
 }
 
 /// The launcher's reaction when a worker fails.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Launcher {
+pub struct LauncherConfig {
     /// How often each worker is started again.
-    pub restarts: u32,
+    pub restarts_max: u32,
     /// The shortest and the longest time that this takes.
-    pub after: (u64, u64),
+    pub restart_delay_us: (u64, u64),
     /// Whether it reports to the coordinator that a process has ended.
-    pub tells: bool,
+    pub reports_exits: bool,
 }
 
 /// A fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Fault {
     /// The number of delivered messages after which it happens.
-    pub at: u64,
+    pub after_messages: u64,
     /// Its kind.
-    pub what: What,
+    pub kind: FaultKind,
 }
 
 /// The kinds of faults.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum What {
+pub enum FaultKind {
     /// A process handles nothing for this long.
-    Pause(Place, u64),
+    Pause(ProcessId, u64),
     /// A worker is killed.
-    Crash(WorkerId),
+    CrashWorker(WorkerId),
     /// A worker that is off is started.
     Join(WorkerId),
     /// A worker is told to leave.
     Leave(WorkerId),
     /// A worker's connection to a server breaks, and the worker notices at once.
-    Cut(WorkerId, ServerId),
+    Disconnect(WorkerId, ServerId),
     /// Nothing gets from the first process to the second for this long.
     Partition {
         /// The first process.
-        from: Place,
+        from: ProcessId,
         /// The second process.
-        to: Place,
+        to: ProcessId,
         /// Whether nothing gets back, either.
-        is_both_ways: bool,
+        is_bidirectional: bool,
         /// How long it lasts.
-        lasts: u64,
+        duration_us: u64,
     },
     /// A server is killed, and with server 0 the coordinator.
     CrashServer(ServerId),
     /// A server's machine goes down, and data that its disk had only promised to keep are gone.
-    CrashMachine(ServerId),
+    CrashNode(ServerId),
     /// Nothing can be written to the disk of checkpoints for this long.
-    StuckDisk(u64),
+    UnwritableDisk(u64),
     /// The result cannot be written.
     DiskFull,
     /// A worker ends the run for all.
@@ -186,7 +186,7 @@ pub enum What {
 
 impl Config {
     /// A run on one server with one shard, constant steps of 10 ms, fast links and no faults.
-    pub fn new(seed: u64, mode: Mode, workers: u32, target: u64) -> Self {
+    pub fn new(seed: u64, mode: Mode, workers: u32, target_examples: u64) -> Self {
         Self {
             seed,
             mode,
@@ -199,38 +199,43 @@ impl Config {
             membership: Membership::Fixed,
             optimizer: Optimizer::Sgd(Sgd::default()),
             codecs: Codecs::default(),
-            schedule: constant(0.1),
-            target,
-            evaluate_every: 1 << 40,
-            parts: Vec::new(),
-            problem: Bowls { is_long: false, variables: 6, batch: 1 },
+            schedule: constant_schedule(0.1),
+            target_examples,
+            evaluation_interval: 1 << 40,
+            step_limits: Vec::new(),
+            problem: NoisyQuadratic { has_large_variable: false, small_variables: 6, batch: 1 },
             tables: Vec::new(),
-            compute: Compute { mean: 10_000, is_exponential: false, slow: None },
-            network: Network { delay: (20, 50), jitter: 5, loss: 0, slow: Vec::new() },
-            drift: 0,
-            shard_tick: 1_000_000,
-            join_deadline_s: 60,
-            rejoin_deadline_s: 60,
+            compute: ComputeTime { mean_us: 10_000, is_exponential: false, straggler: None },
+            network: NetworkConfig {
+                delay_us: (20, 50),
+                jitter_us: 5,
+                loss_ppm: 0,
+                bandwidth_limits: Vec::new(),
+            },
+            clock_drift_ppm: 0,
+            shard_tick_interval_us: 1_000_000,
+            join_timeout_s: 60,
+            rejoin_timeout_s: 60,
             lease_s: LEASE_S,
-            launcher: Launcher { restarts: 0, after: (0, 1), tells: false },
-            duplicates: 0,
-            probes: 0,
+            launcher: LauncherConfig { restarts_max: 0, restart_delay_us: (0, 1), reports_exits: false },
+            duplicate_push_ppm: 0,
+            probe_ppm: 0,
             faults: Vec::new(),
             checkpoints: Checkpoints::default(),
-            disk: Disk::default(),
-            server_restarts: None,
+            disk: DiskConfig::default(),
+            server_restart_delay_us: None,
         }
     }
 
     /// Whether a run gets over the loss of a server: others have copies, or it goes back to its last
     /// checkpoint when the server is started again.
-    pub fn survives_servers(&self) -> bool {
-        self.replicas > 0 || self.keeps_checkpoints() && self.server_restarts.is_some()
+    pub fn survives_server_loss(&self) -> bool {
+        self.replicas > 0 || self.saves_checkpoints() && self.server_restart_delay_us.is_some()
     }
 
     /// Whether there may be a checkpoint to go back to.
-    pub fn keeps_checkpoints(&self) -> bool {
-        self.checkpoints.every != Every::Never
+    pub fn saves_checkpoints(&self) -> bool {
+        self.checkpoints.every != Cadence::Never
     }
 
     /// Most workers that may take part.
@@ -267,10 +272,10 @@ impl Config {
                 replicas: self.replicas,
                 workers: self.workers,
                 membership: self.membership,
-                join_deadline_s: self.join_deadline_s,
-                rejoin_deadline_s: self.rejoin_deadline_s,
+                join_deadline_s: self.join_timeout_s,
+                rejoin_deadline_s: self.rejoin_timeout_s,
                 lease_s: self.lease_s,
-                stall_deadline_s: STALL_DEADLINE_S,
+                stall_deadline_s: STALL_TIMEOUT_S,
             },
             clients: Clients {
                 count: clients,
@@ -289,7 +294,7 @@ impl Config {
                 interval: None,
                 share: None,
                 process_group: None,
-                evaluate_every: self.evaluate_every,
+                evaluate_every: self.evaluation_interval,
                 overlap: true,
             },
             codecs: self.codecs,
@@ -300,7 +305,7 @@ impl Config {
                 path: String::new(),
                 label_column: String::new(),
                 validation: 0,
-                train_examples: self.target,
+                train_examples: self.target_examples,
                 fingerprint: "0".repeat(16),
                 schema: Default::default(),
             },
@@ -313,7 +318,7 @@ impl Config {
     /// Whether the run must get over all of its faults: no server is away for long, and workers come back
     /// before the others give them up.
     pub fn must_complete(&self) -> bool {
-        self.has_healthy_quorum() || self.has_only_passing_faults()
+        self.has_healthy_quorum() || self.has_only_transient_faults()
     }
 
     /// Whether this is a federation in which no fault touches a server, or the sites of some quorum.
@@ -321,55 +326,62 @@ impl Config {
         let Mode::Fedavg(fedavg) = &self.mode else { return false };
         let mut faulty = Vec::new();
         for fault in &self.faults {
-            match fault.what {
-                What::Crash(site)
-                | What::Abort(site)
-                | What::Join(site)
-                | What::Leave(site)
-                | What::Cut(site, _)
-                | What::Pause(Place::Worker(site), _)
-                | What::Partition { from: Place::Worker(site), .. }
-                | What::Partition { to: Place::Worker(site), .. } => faulty.push(site),
+            match fault.kind {
+                FaultKind::CrashWorker(site)
+                | FaultKind::Abort(site)
+                | FaultKind::Join(site)
+                | FaultKind::Leave(site)
+                | FaultKind::Disconnect(site, _)
+                | FaultKind::Pause(ProcessId::Worker(site), _)
+                | FaultKind::Partition { from: ProcessId::Worker(site), .. }
+                | FaultKind::Partition { to: ProcessId::Worker(site), .. } => faulty.push(site),
                 _ => return false,
             }
         }
         let plan = self.plan();
         let healthy =
             (0..plan.clients.count).filter(|client| !faulty.contains(&WorkerId(client % self.workers)));
-        plan.is_federation() && self.network.loss <= 1_000 && healthy.count() >= fedavg.quorum as usize
+        plan.is_federation() && self.network.loss_ppm <= 1_000 && healthy.count() >= fedavg.quorum as usize
     }
 
-    fn has_only_passing_faults(&self) -> bool {
-        let away = |fault: &Fault| match fault.what {
-            What::DiskFull => 0,
-            What::Abort(_) => u64::MAX,
-            What::CrashServer(_) | What::CrashMachine(_) if self.server_restarts.is_none() => u64::MAX,
-            _ if self.survives_servers() && self.keeps_checkpoints() => 0,
-            What::CrashServer(_) | What::CrashMachine(_) => u64::MAX,
+    fn has_only_transient_faults(&self) -> bool {
+        let server_downtime_us = |fault: &Fault| match fault.kind {
+            FaultKind::DiskFull => 0,
+            FaultKind::Abort(_) => u64::MAX,
+            FaultKind::CrashServer(_) | FaultKind::CrashNode(_) if self.server_restart_delay_us.is_none() => {
+                u64::MAX
+            }
+            _ if self.survives_server_loss() && self.saves_checkpoints() => 0,
+            FaultKind::CrashServer(_) | FaultKind::CrashNode(_) => u64::MAX,
             // Before and after the fault, up to a keep-alive may pass in which nothing is heard.
-            What::Pause(Place::Server(_), lasts) => lasts + 6_800_000,
-            What::Partition { from: Place::Server(_), to: Place::Server(_), lasts, .. } => lasts + 6_800_000,
-            What::Pause(..)
-            | What::Partition { .. }
-            | What::Crash(_)
-            | What::Join(_)
-            | What::Leave(_)
-            | What::Cut(..)
-            | What::StuckDisk(_)
-            | What::Conclude => 0,
+            FaultKind::Pause(ProcessId::Server(_), duration_us) => duration_us + 6_800_000,
+            FaultKind::Partition {
+                from: ProcessId::Server(_),
+                to: ProcessId::Server(_),
+                duration_us,
+                ..
+            } => duration_us + 6_800_000,
+            FaultKind::Pause(..)
+            | FaultKind::Partition { .. }
+            | FaultKind::CrashWorker(_)
+            | FaultKind::Join(_)
+            | FaultKind::Leave(_)
+            | FaultKind::Disconnect(..)
+            | FaultKind::UnwritableDisk(_)
+            | FaultKind::Conclude => 0,
         };
         // Servers give each other up when nothing is heard for the idle timeout, by clocks that differ.
-        self.faults.iter().map(away).fold(0, u64::saturating_add) <= 9_900_000
+        self.faults.iter().map(server_downtime_us).fold(0, u64::saturating_add) <= 9_900_000
             // If many messages are lost, a last one may be, and its sender has to come back for it.
-            && (self.faults.is_empty() && self.network.loss <= 1_000
-                || (self.launcher.restarts >= 100
-                    && self.launcher.after.1 <= 5_000_000
-                    && self.rejoin_deadline_s >= 150
-                    && self.join_deadline_s >= 150))
+            && (self.faults.is_empty() && self.network.loss_ppm <= 1_000
+                || (self.launcher.restarts_max >= 100
+                    && self.launcher.restart_delay_us.1 <= 5_000_000
+                    && self.rejoin_timeout_s >= 150
+                    && self.join_timeout_s >= 150))
     }
 }
 
-impl fmt::Display for Place {
+impl fmt::Display for ProcessId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Server(id) => write!(f, "s{}", id.0),
@@ -380,30 +392,32 @@ impl fmt::Display for Place {
 
 impl fmt::Display for Fault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "@{} ", self.at)?;
-        match self.what {
-            What::Pause(place, lasts) => write!(f, "pause {place} {}ms", lasts / 1000),
-            What::Crash(worker) => write!(f, "crash w{}", worker.0),
-            What::Join(worker) => write!(f, "join w{}", worker.0),
-            What::Leave(worker) => write!(f, "leave w{}", worker.0),
-            What::Cut(worker, server) => write!(f, "cut w{}-s{}", worker.0, server.0),
-            What::Partition { from, to, is_both_ways, lasts } => {
-                let arrow = if is_both_ways { "<->" } else { "->" };
-                write!(f, "partition {from}{arrow}{to} {}ms", lasts / 1000)
+        write!(f, "@{} ", self.after_messages)?;
+        match self.kind {
+            FaultKind::Pause(process_id, duration_us) => {
+                write!(f, "pause {process_id} {}ms", duration_us / 1000)
             }
-            What::CrashServer(server) => write!(f, "crash s{}", server.0),
-            What::CrashMachine(server) => write!(f, "crash machine s{}", server.0),
-            What::StuckDisk(lasts) => write!(f, "stuck disk {}ms", lasts / 1000),
-            What::DiskFull => f.write_str("disk full"),
-            What::Abort(worker) => write!(f, "abort w{}", worker.0),
-            What::Conclude => f.write_str("conclude"),
+            FaultKind::CrashWorker(worker) => write!(f, "crash w{}", worker.0),
+            FaultKind::Join(worker) => write!(f, "join w{}", worker.0),
+            FaultKind::Leave(worker) => write!(f, "leave w{}", worker.0),
+            FaultKind::Disconnect(worker, server) => write!(f, "cut w{}-s{}", worker.0, server.0),
+            FaultKind::Partition { from, to, is_bidirectional, duration_us } => {
+                let arrow = if is_bidirectional { "<->" } else { "->" };
+                write!(f, "partition {from}{arrow}{to} {}ms", duration_us / 1000)
+            }
+            FaultKind::CrashServer(server) => write!(f, "crash s{}", server.0),
+            FaultKind::CrashNode(server) => write!(f, "crash machine s{}", server.0),
+            FaultKind::UnwritableDisk(duration_us) => write!(f, "stuck disk {}ms", duration_us / 1000),
+            FaultKind::DiskFull => f.write_str("disk full"),
+            FaultKind::Abort(worker) => write!(f, "abort w{}", worker.0),
+            FaultKind::Conclude => f.write_str("conclude"),
         }
     }
 }
 
 impl fmt::Display for Config {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { seed, mode, workers, servers, shards_per_server, optimizer, target, .. } = self;
+        let Self { seed, mode, workers, servers, shards_per_server, optimizer, target_examples, .. } = self;
         write!(f, "seed {seed}: {mode:?}, {workers} workers, {servers}x{shards_per_server} shards")?;
         if let Membership::Elastic { workers_max } = self.membership {
             write!(f, ", elastic up to {workers_max}")?;
@@ -411,39 +425,45 @@ impl fmt::Display for Config {
         if let Some(clients) = self.clients {
             write!(f, ", {clients} clients")?;
         }
-        write!(f, ", {optimizer}, rate {}, target {target}, ", self.schedule.rate)?;
+        write!(f, ", {optimizer}, rate {}, target {target_examples}, ", self.schedule.rate)?;
         for table in &self.tables {
             write!(f, "{table:?}, ")?;
         }
-        if !self.parts.is_empty() {
-            write!(f, "done after {:?} steps, ", self.parts)?;
+        if !self.step_limits.is_empty() {
+            write!(f, "done after {:?} steps, ", self.step_limits)?;
         }
         if self.codecs != Codecs::default() {
             write!(f, "{} up, {} down, ", self.codecs.push, self.codecs.pull)?;
         }
-        let Compute { mean, is_exponential, slow } = self.compute;
-        write!(f, "steps {}{mean}us", if is_exponential { "exponential " } else { "" })?;
-        if let Some((worker, factor)) = slow {
+        let ComputeTime { mean_us, is_exponential, straggler: bandwidth_limits } = self.compute;
+        write!(f, "steps {}{mean_us}us", if is_exponential { "exponential " } else { "" })?;
+        if let Some((worker, factor)) = bandwidth_limits {
             write!(f, " w{} x{factor}", worker.0)?;
         }
-        let Network { delay, jitter, loss, slow } = &self.network;
-        write!(f, ", delay {}-{}us jitter {jitter}us loss {loss}ppm", delay.0, delay.1)?;
-        for (place, rate) in slow {
-            write!(f, ", {place} {rate}B/s")?;
+        let NetworkConfig { delay_us, jitter_us, loss_ppm, bandwidth_limits } = &self.network;
+        write!(f, ", delay {}-{}us jitter {jitter_us}us loss {loss_ppm}ppm", delay_us.0, delay_us.1)?;
+        for (process_id, rate) in bandwidth_limits {
+            write!(f, ", {process_id} {rate}B/s")?;
         }
-        let Launcher { restarts, after, tells } = self.launcher;
-        let (drift, rejoin, lease) = (self.drift, self.rejoin_deadline_s, self.lease_s);
-        write!(f, ", drift {drift}, rejoin {rejoin}s, lease {lease}s, {restarts} restarts")?;
-        write!(f, " after {}-{}ms{}", after.0 / 1000, after.1 / 1000, if tells { " told" } else { "" })?;
+        let LauncherConfig { restarts_max, restart_delay_us, reports_exits } = self.launcher;
+        let (drift, rejoin, lease) = (self.clock_drift_ppm, self.rejoin_timeout_s, self.lease_s);
+        write!(f, ", drift {drift}, rejoin {rejoin}s, lease {lease}s, {restarts_max} restarts")?;
+        write!(
+            f,
+            " after {}-{}ms{}",
+            restart_delay_us.0 / 1000,
+            restart_delay_us.1 / 1000,
+            if reports_exits { " told" } else { "" }
+        )?;
         if self.replicas > 0 {
             write!(f, ", {} replicas", self.replicas)?;
         }
-        if self.survives_servers() {
-            let Disk { takes, unseen, unsynced, damaged } = self.disk;
+        if self.survives_server_loss() {
+            let DiskConfig { latency_us, visibility_delay_us, unsynced_ppm, corruption_ppm } = self.disk;
             write!(f, ", checkpoints every {} keep {}", self.checkpoints.every, self.checkpoints.keep)?;
-            write!(f, " ({}-{}us, unseen {unseen}us", takes.0, takes.1)?;
-            write!(f, ", unsynced {unsynced}ppm damaged {damaged}ppm)")?;
-            if let Some((least, most)) = self.server_restarts {
+            write!(f, " ({}-{}us, unseen {visibility_delay_us}us", latency_us.0, latency_us.1)?;
+            write!(f, ", unsynced {unsynced_ppm}ppm damaged {corruption_ppm}ppm)")?;
+            if let Some((least, most)) = self.server_restart_delay_us {
                 write!(f, ", servers again after {}-{}ms", least / 1000, most / 1000)?;
             }
         }

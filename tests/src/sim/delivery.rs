@@ -3,41 +3,41 @@
 use windlass_common::ids::ServerId;
 use windlass_ps_core::{SessionId, coordinator, shard};
 
-use super::network::{DOWN, End, Kind, Place, UP};
-use super::{Happening, IDLE, World};
+use super::network::{ConnectionEnd, DOWN, ProcessId, StreamKind, UP};
+use super::{IDLE_TIMEOUT_US, SimEvent, World};
 use crate::cluster::links::Message;
 
 /// The longest time between two signs of life of a peer.
-const KEEP_ALIVE: u64 = IDLE / 3;
+const KEEP_ALIVE_INTERVAL_US: u64 = IDLE_TIMEOUT_US / 3;
 
 /// How an end of a connection is closed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum How {
+pub(super) enum CloseKind {
     /// The peer is told.
-    ByWord,
+    Graceful,
     /// The peer is not told. When it speaks next, it learns that there is no such connection.
-    Silently,
+    Silent,
     /// The process has died, and nothing tells the peer.
-    ByDeath,
+    Crash,
 }
 
 impl World<'_> {
     /// The first message on a way of a stream arrives, unless something is in its way.
-    pub(super) fn arrival(&mut self, stream: usize, way: usize) {
-        let (from, to) = self.net.ends_of(stream, way);
+    pub(super) fn handle_arrival(&mut self, stream: usize, direction: usize) {
+        let (from, to) = self.net.sender_and_receiver(stream, direction);
         let connection = self.net.streams[stream].connection;
-        let this = &mut self.net.streams[stream].ways[way];
+        let this = &mut self.net.streams[stream].halves[direction];
         let Some(first) = this.queue.front_mut() else { return };
         let mut is_gone = this.is_broken;
         if let Some(connection) = connection {
             let ends = &self.net.connections[connection].ends;
-            is_gone |= ends[way].closed_at < first.departs || !ends[1 - way].is_open();
-            let (stopped, resumed) = self.processes[&from].paused;
-            if !is_gone && (stopped..resumed).contains(&first.departs) {
-                let delay = first.arrives - first.departs;
-                (first.departs, first.arrives) = (resumed, resumed + delay);
-                let at = first.arrives.max(self.now);
-                self.queue.push(at, Happening::Arrival { stream, way });
+            is_gone |= ends[direction].closed_at < first.sent_at || !ends[1 - direction].is_open();
+            let (stopped, resumed) = self.processes[&from].last_pause;
+            if !is_gone && (stopped..resumed).contains(&first.sent_at) {
+                let delay = first.arrives_at - first.sent_at;
+                (first.sent_at, first.arrives_at) = (resumed, resumed + delay);
+                let at = first.arrives_at.max(self.now);
+                self.queue.push(at, SimEvent::Arrival { stream, direction });
                 return;
             }
         } else {
@@ -49,185 +49,204 @@ impl World<'_> {
             return;
         }
         if connection.is_some() && !self.net.is_up(self.now, from, to) {
-            let at = self.net.again(self.now, stream, way);
-            self.queue.push(at, Happening::Arrival { stream, way });
+            let at = self.net.retransmit(self.now, stream, direction);
+            self.queue.push(at, SimEvent::Arrival { stream, direction });
             return;
         }
-        let this = &mut self.net.streams[stream].ways[way];
+        let this = &mut self.net.streams[stream].halves[direction];
         let Some(first) = this.queue.pop_front() else { return };
         if let Some(next) = this.queue.front() {
-            let at = next.arrives.max(self.now);
-            self.queue.push(at, Happening::Arrival { stream, way });
+            let at = next.arrives_at.max(self.now);
+            self.queue.push(at, SimEvent::Arrival { stream, direction });
         }
         if connection.is_some() {
-            self.delivered += 1;
+            self.delivered_messages += 1;
         }
         self.log.message(self.now, (from, to), &first.message);
-        self.deliver(stream, way, first.message);
-        self.fail_what_is_due();
+        self.deliver(stream, direction, first.message);
+        self.inject_due_faults();
     }
 
-    fn deliver(&mut self, stream: usize, way: usize, message: Message) {
-        if way == UP {
-            self.net.streams[stream].is_known = true;
+    fn deliver(&mut self, stream: usize, direction: usize, message: Message) {
+        if direction == UP {
+            self.net.streams[stream].is_accepted = true;
         }
         let kind = self.net.streams[stream].kind;
         match (kind, message) {
-            (Kind::Worker(worker), Message::Coordinator(event)) => {
+            (StreamKind::WorkerControl(worker), Message::Coordinator(event)) => {
                 let is_last = match event {
                     coordinator::Event::WorkerLeft { .. } => true,
-                    coordinator::Event::Abort { .. } => self.seats[worker.index()].has_diverged(),
+                    coordinator::Event::Abort { .. } => self.worker_slots[worker.index()].has_diverged(),
                     _ => false,
                 };
-                self.coordinate(event);
+                self.handle_coordinator_event(event);
                 if is_last {
                     // The stream has been closed after this message, and its sender hears that everything has
                     // arrived.
-                    self.queue.push(self.now + 1, Happening::StreamEnded { stream });
-                    let life = self.seats[worker.index()].life;
-                    if self.net.is_up(self.now, super::server::FIRST, Place::Worker(worker)) {
-                        let at = self.now + self.net.link(super::server::FIRST, Place::Worker(worker)).delay;
-                        self.queue.push(at, Happening::Heard { worker, life });
+                    self.queue.push(self.now + 1, SimEvent::StreamEnded { stream });
+                    let generation = self.worker_slots[worker.index()].generation;
+                    if self.net.is_up(self.now, super::server::COORDINATOR_PROCESS, ProcessId::Worker(worker))
+                    {
+                        let at = self.now
+                            + self
+                                .net
+                                .link(super::server::COORDINATOR_PROCESS, ProcessId::Worker(worker))
+                                .delay;
+                        self.queue.push(at, SimEvent::LeaveAcknowledged { worker, generation });
                     }
                 }
             }
             // A coordinator that is no more has no streams to its own shards.
-            (Kind::Local(_), _) if !self.locals.contains(&stream) => {}
-            (Kind::Server(server), Message::Coordinator(event)) => {
+            (StreamKind::Local(_), _) if !self.local_streams.contains(&stream) => {}
+            (StreamKind::ServerControl(server), Message::Coordinator(event)) => {
                 if let coordinator::Event::ServerJoined { .. } = event {
-                    self.orders_to[server.index()] = Some(stream);
+                    self.order_streams[server.index()] = Some(stream);
                 }
-                self.coordinate(event);
+                self.handle_coordinator_event(event);
             }
-            (Kind::Local(_), Message::Coordinator(event)) => self.coordinate(event),
-            (Kind::Local(shard), Message::Shard(event)) => self.shard(ServerId(0), shard, event),
-            (Kind::Shard(_, shard), Message::Shard(shard::Event::Request(request))) => {
-                if let Place::Server(server) = self.net.ends_of(stream, way).1 {
-                    self.requested(server, shard, request);
-                }
+            (StreamKind::Local(_), Message::Coordinator(event)) => self.handle_coordinator_event(event),
+            (StreamKind::Local(shard), Message::Shard(event)) => {
+                self.handle_shard_event(ServerId(0), shard, event)
             }
-            (Kind::Shard(_, shard), Message::Shard(event @ shard::Event::ResidualsSent(_))) => {
-                if let Place::Server(server) = self.net.ends_of(stream, way).1 {
-                    self.shard(server, shard, event);
+            (StreamKind::Shard(_, shard), Message::Shard(shard::Event::Request(request))) => {
+                if let ProcessId::Server(server) = self.net.sender_and_receiver(stream, direction).1 {
+                    self.handle_worker_request(server, shard, request);
                 }
             }
-            (Kind::Shard(_, shard), Message::Shard(shard::Event::Script(lookup))) => {
-                if let Place::Server(server) = self.net.ends_of(stream, way).1 {
-                    self.look_up(server, shard, lookup);
+            (StreamKind::Shard(_, shard), Message::Shard(event @ shard::Event::Residuals(_))) => {
+                if let ProcessId::Server(server) = self.net.sender_and_receiver(stream, direction).1 {
+                    self.handle_shard_event(server, shard, event);
                 }
             }
-            (Kind::Feed(shard), message) => match (self.net.ends_of(stream, way).1, message) {
-                (Place::Server(server), Message::Told(told)) => {
-                    self.standby_told(server, shard, stream, *told)
+            (StreamKind::Shard(_, shard), Message::Shard(shard::Event::Script(lookup))) => {
+                if let ProcessId::Server(server) = self.net.sender_and_receiver(stream, direction).1 {
+                    self.handle_lookup(server, shard, lookup);
                 }
-                (Place::Server(server), Message::Confirmed(number)) => {
-                    self.feed_confirmed(server, shard, stream, number);
+            }
+            (StreamKind::Replication(shard), message) => {
+                match (self.net.sender_and_receiver(stream, direction).1, message) {
+                    (ProcessId::Server(server), Message::Replicate(told)) => {
+                        self.handle_log_entry(server, shard, stream, *told)
+                    }
+                    (ProcessId::Server(server), Message::ReplicationAck(number)) => {
+                        self.handle_standby_confirmation(server, shard, stream, number);
+                    }
+                    (process_id, message) => panic!("{process_id} takes no {message:?}"),
                 }
-                (place, message) => panic!("{place} takes no {message:?}"),
-            },
-            (Kind::Worker(worker), Message::Control(body, incarnation, lineage)) => {
-                self.worker_told(worker, stream, body, (incarnation, lineage));
             }
-            (Kind::Server(server), Message::Control(body, _, lineage)) => {
-                self.follower_told(server, stream, body, lineage);
+            (StreamKind::WorkerControl(worker), Message::Control(body, incarnation, lineage)) => {
+                self.handle_worker_control(worker, stream, body, (incarnation, lineage));
             }
-            (Kind::Shard(worker, shard), Message::Reply(reply)) => {
-                self.worker_answered(worker, shard, stream, reply);
+            (StreamKind::ServerControl(server), Message::Control(body, _, lineage)) => {
+                self.handle_server_control(server, stream, body, lineage);
+            }
+            (StreamKind::Shard(worker, shard), Message::Reply(reply)) => {
+                self.handle_shard_reply(worker, shard, stream, reply);
             }
             (kind, message) => panic!("{kind:?} takes no {message:?}"),
         }
     }
 
     /// Ends a server's part of a stream.
-    pub(super) fn stream_ended(&mut self, stream: usize) {
+    pub(super) fn handle_stream_ended(&mut self, stream: usize) {
         let session = SessionId(stream as u64);
         match self.net.streams[stream].kind {
-            Kind::Shard(_, shard) => {
-                if let Place::Server(server) = self.net.ends_of(stream, UP).1 {
-                    self.shard(server, shard, shard::Event::Closed { session });
+            StreamKind::Shard(_, shard) => {
+                if let ProcessId::Server(server) = self.net.sender_and_receiver(stream, UP).1 {
+                    self.handle_shard_event(server, shard, shard::Event::SessionClosed { session });
                 }
             }
-            Kind::Worker(_) | Kind::Server(_) => {
-                let why = "its connection is gone".into();
-                self.coordinate(coordinator::Event::Lost { session, why, silent: false });
+            StreamKind::WorkerControl(_) | StreamKind::ServerControl(_) => {
+                let reason = "its connection is gone".into();
+                self.handle_coordinator_event(coordinator::Event::SessionLost {
+                    session,
+                    reason,
+                    is_timeout: false,
+                });
             }
-            Kind::Local(_) | Kind::Feed(_) => {}
+            StreamKind::Local(_) | StreamKind::Replication(_) => {}
         }
     }
 
     /// Closes an end of a connection. Messages under way to it are gone.
-    pub(super) fn close(&mut self, connection: usize, end: usize, how: How) {
+    pub(super) fn close_connection(&mut self, connection: usize, end: usize, close_kind: CloseKind) {
         let this = &mut self.net.connections[connection];
         if !this.ends[end].is_open() {
             return;
         }
-        this.ends[end] = End { closed_at: self.now, quiet: None };
-        let (place, other) = (this.place(end), this.place(1 - end));
+        this.ends[end] = ConnectionEnd { closed_at: self.now, silence_span: None };
+        let (process_id, other) = (this.process_at(end), this.process_at(1 - end));
         if this.ends.iter().all(|e| !e.is_open()) {
-            self.net.open.retain(|&c| c != connection);
+            self.net.open_connections.retain(|&c| c != connection);
         }
-        if end == DOWN && how != How::ByDeath {
+        if end == DOWN && close_kind != CloseKind::Crash {
             for stream in self.net.connections[connection].streams.clone() {
-                if self.net.streams[stream].is_known {
+                if self.net.streams[stream].is_accepted {
                     let at = self.now + self.rng.below(1000);
-                    self.queue.push(at, Happening::StreamEnded { stream });
+                    self.queue.push(at, SimEvent::StreamEnded { stream });
                 }
             }
         }
-        let delay = self.net.link(place, other).delay;
-        let (end, at) = match how {
-            How::ByDeath => {
-                self.refresh(connection);
+        let delay = self.net.link(process_id, other).delay;
+        let (end, at) = match close_kind {
+            CloseKind::Crash => {
+                self.refresh_idle_timers(connection);
                 return;
             }
-            How::ByWord => (1 - end, self.now + delay),
-            How::Silently => (1 - end, self.now + 2 * delay + self.rng.below(KEEP_ALIVE)),
+            CloseKind::Graceful => (1 - end, self.now + delay),
+            CloseKind::Silent => (1 - end, self.now + 2 * delay + self.rng.below(KEEP_ALIVE_INTERVAL_US)),
         };
-        self.queue.push(at, Happening::Closed { connection, end, is_word: how == How::ByWord });
-        self.refresh(connection);
+        self.queue.push(
+            at,
+            SimEvent::PeerClosed { connection, end, is_graceful: close_kind == CloseKind::Graceful },
+        );
+        self.refresh_idle_timers(connection);
     }
 
     /// Lets an end of a connection learn that the other end is closed.
-    pub(super) fn closed(&mut self, connection: usize, end: usize, is_word: bool) {
-        let (place, other) =
-            (self.net.connections[connection].place(end), self.net.connections[connection].place(1 - end));
-        let gets_here = self.net.is_up(self.now, other, place);
-        let gets_there = self.net.is_up(self.now, place, other);
+    pub(super) fn handle_peer_closed(&mut self, connection: usize, end: usize, is_graceful: bool) {
+        let (process_id, other) = (
+            self.net.connections[connection].process_at(end),
+            self.net.connections[connection].process_at(1 - end),
+        );
+        let is_inbound_up = self.net.is_up(self.now, other, process_id);
+        let is_outbound_up = self.net.is_up(self.now, process_id, other);
         let process = self.processes[&other];
-        let is_told = is_word || (gets_there && process.is_running && !process.is_paused(self.now));
-        if gets_here && is_told {
-            self.lose(connection, end);
+        let is_notified =
+            is_graceful || (is_outbound_up && process.is_running && !process.is_paused(self.now));
+        if is_inbound_up && is_notified {
+            self.lose_connection(connection, end);
         }
     }
 
     /// Handles the idle timeout at an end of a connection.
-    pub(super) fn idle(&mut self, connection: usize, end: usize, since: u64) {
-        let quiet = self.net.connections[connection].ends[end].quiet;
-        if quiet.is_some_and(|(began, heard_at)| began == since && heard_at > self.now) {
+    pub(super) fn handle_idle_timeout(&mut self, connection: usize, end: usize, since: u64) {
+        let quiet = self.net.connections[connection].ends[end].silence_span;
+        if quiet.is_some_and(|(began, silence_ends_at)| began == since && silence_ends_at > self.now) {
             self.counts.add("idle", 1);
-            self.lose(connection, end);
+            self.lose_connection(connection, end);
         }
     }
 
     /// Lets an end of a connection notice that it is lost.
-    pub(super) fn lose(&mut self, connection: usize, end: usize) {
+    pub(super) fn lose_connection(&mut self, connection: usize, end: usize) {
         if !self.net.connections[connection].ends[end].is_open() {
             return;
         }
-        let place = self.net.connections[connection].place(end);
+        let process_id = self.net.connections[connection].process_at(end);
         self.log.note(self.now, || {
-            let other = self.net.connections[connection].place(1 - end);
-            format!("{place} loses its connection to {other}")
+            let other = self.net.connections[connection].process_at(1 - end);
+            format!("{process_id} loses its connection to {other}")
         });
-        self.close(connection, end, How::Silently);
+        self.close_connection(connection, end, CloseKind::Silent);
         if end == UP {
-            match place {
-                Place::Worker(worker) => self.worker_lost(worker, connection),
-                Place::Server(server) => {
-                    if self.shard_servers[server.index()].is_at(&self.net, connection) {
-                        self.follower_cut(server);
+            match process_id {
+                ProcessId::Worker(worker) => self.handle_worker_connection_lost(worker, connection),
+                ProcessId::Server(server) => {
+                    if self.shard_servers[server.index()].is_control_connection(&self.net, connection) {
+                        self.handle_coordinator_lost(server);
                     } else {
-                        self.feed_lost(server, connection);
+                        self.handle_standby_connection_lost(server, connection);
                     }
                 }
             }
@@ -235,83 +254,85 @@ impl World<'_> {
     }
 
     /// Updates what can be heard at each end of a connection.
-    pub(super) fn refresh(&mut self, connection: usize) {
+    pub(super) fn refresh_idle_timers(&mut self, connection: usize) {
         for end in [UP, DOWN] {
             let this = &self.net.connections[connection];
             let (here, there) = (this.ends[end], this.ends[1 - end]);
-            let (place, other) = (this.place(end), this.place(1 - end));
+            let (process_id, other) = (this.process_at(end), this.process_at(1 - end));
             if !here.is_open() {
                 continue;
             }
             let process = self.processes[&other];
-            let speaks = there.is_open() && process.is_running && !process.is_paused(self.now);
-            let hears = speaks && self.net.is_up(self.now, other, place);
+            let is_peer_sending = there.is_open() && process.is_running && !process.is_paused(self.now);
+            let is_receiving = is_peer_sending && self.net.is_up(self.now, other, process_id);
             // An end that hears something again is no longer quiet.
-            let quiet = here.quiet.filter(|&(_, heard_at)| heard_at > self.now);
-            let quiet = match (hears, quiet) {
+            let quiet = here.silence_span.filter(|&(_, silence_ends_at)| silence_ends_at > self.now);
+            let quiet = match (is_receiving, quiet) {
                 (false, None) => {
-                    let since = self.now.saturating_sub(self.rng.below(KEEP_ALIVE));
-                    let at = (since + self.processes[&place].until(IDLE)).max(self.now + 1);
-                    self.queue.push(at, Happening::Idle { connection, end, since });
+                    let since = self.now.saturating_sub(self.rng.below(KEEP_ALIVE_INTERVAL_US));
+                    let at = (since + self.processes[&process_id].global_duration(IDLE_TIMEOUT_US))
+                        .max(self.now + 1);
+                    self.queue.push(at, SimEvent::IdleTimeout { connection, end, since });
                     Some((since, u64::MAX))
                 }
                 (false, Some((since, _))) => Some((since, u64::MAX)),
                 (true, Some((since, u64::MAX))) => {
                     // A process that goes on sends at once what has piled up. What was lost is sent again
                     // when that is due.
-                    let is_resumed = process.paused.1 == self.now;
-                    let within = if is_resumed { 100_000 } else { KEEP_ALIVE.min(self.now - since + 1) };
-                    Some((since, self.now + self.rng.below(within)))
+                    let is_resumed = process.last_pause.1 == self.now;
+                    let delay_max_us =
+                        if is_resumed { 100_000 } else { KEEP_ALIVE_INTERVAL_US.min(self.now - since + 1) };
+                    Some((since, self.now + self.rng.below(delay_max_us)))
                 }
                 (true, quiet) => quiet,
             };
-            self.net.connections[connection].ends[end].quiet = quiet;
+            self.net.connections[connection].ends[end].silence_span = quiet;
         }
     }
 
-    /// As [`refresh`](Self::refresh), for every connection of a process.
-    pub(super) fn refresh_all(&mut self, place: Place) {
-        for connection in self.connections_of(place) {
-            self.refresh(connection);
+    /// As [`refresh_idle_timers`](Self::refresh_idle_timers), for every connection of a process.
+    pub(super) fn refresh_idle_timers_of(&mut self, process_id: ProcessId) {
+        for connection in self.connections_of(process_id) {
+            self.refresh_idle_timers(connection);
         }
     }
 
-    pub(super) fn connections_of(&self, place: Place) -> Vec<usize> {
+    pub(super) fn connections_of(&self, process_id: ProcessId) -> Vec<usize> {
         let has = |c: &usize| {
             let connection = &self.net.connections[*c];
-            connection.client == place || Place::Server(connection.server) == place
+            connection.client == process_id || ProcessId::Server(connection.server) == process_id
         };
-        self.net.open.iter().copied().filter(has).collect()
+        self.net.open_connections.iter().copied().filter(has).collect()
     }
 
     /// Ends a process, and closes its connections.
-    pub(super) fn depart(&mut self, place: Place, why: String, how: How) {
-        self.log.note(self.now, || format!("{place} ends: {why}"));
-        if let Place::Server(_) = place {
-            self.is_endangered_by_an_end();
+    pub(super) fn terminate_process(&mut self, process_id: ProcessId, reason: String, close_kind: CloseKind) {
+        self.log.note(self.now, || format!("{process_id} ends: {reason}"));
+        if let ProcessId::Server(_) = process_id {
+            self.record_server_exit();
         }
-        self.process_mut(place).is_running = false;
-        self.progress_at = self.now;
-        self.ends.insert(place, (self.now, why));
-        if let Place::Server(server) = place {
-            self.store.crashed(self.now, server, false);
+        self.process_mut(process_id).is_running = false;
+        self.last_progress_at = self.now;
+        self.exits.insert(process_id, (self.now, reason));
+        if let ProcessId::Server(server) = process_id {
+            self.disk.handle_crash(self.now, server, false);
         }
-        for connection in self.connections_of(place) {
-            let end = if self.net.connections[connection].client == place { UP } else { DOWN };
-            self.close(connection, end, how);
+        for connection in self.connections_of(process_id) {
+            let end = if self.net.connections[connection].client == process_id { UP } else { DOWN };
+            self.close_connection(connection, end, close_kind);
         }
     }
 
     /// A process ends by itself.
-    pub(super) fn end(&mut self, place: Place, why: String, is_good: bool) {
-        if !self.is_running(place) {
+    pub(super) fn exit_process(&mut self, process_id: ProcessId, reason: String, is_success: bool) {
+        if !self.is_running(process_id) {
             return;
         }
-        self.depart(place, why, How::ByWord);
-        match place {
-            Place::Worker(worker) => self.worker_ended(worker, is_good),
-            Place::Server(server) if !is_good => self.server_ended(server),
-            Place::Server(_) => {}
+        self.terminate_process(process_id, reason, CloseKind::Graceful);
+        match process_id {
+            ProcessId::Worker(worker) => self.handle_worker_exit(worker, is_success),
+            ProcessId::Server(server) if !is_success => self.handle_server_failure(server),
+            ProcessId::Server(_) => {}
         }
     }
 }

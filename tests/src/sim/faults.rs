@@ -5,144 +5,148 @@ use windlass_common::wire::Phase;
 use windlass_ps_core::SessionId;
 use windlass_ps_core::coordinator::Event;
 
-use super::config::What;
-use super::delivery::How;
-use super::network::{Place, UP};
-use super::server::FIRST;
-use super::{Happening, STRAY, World};
+use super::config::FaultKind;
+use super::delivery::CloseKind;
+use super::network::{ProcessId, UP};
+use super::server::COORDINATOR_PROCESS;
+use super::{FIRST_STRAY_SESSION, SimEvent, World};
 
 impl World<'_> {
-    pub(super) fn fail_what_is_due(&mut self) {
+    pub(super) fn inject_due_faults(&mut self) {
         while let Some(&fault) = self.config.faults.get(self.next_fault)
-            && fault.at <= self.delivered
+            && fault.after_messages <= self.delivered_messages
         {
             self.next_fault += 1;
-            let is_deadly =
-                matches!(fault.what, What::Crash(_) | What::CrashServer(_) | What::CrashMachine(_));
-            if self.over_at.is_none() || !is_deadly {
+            let is_crash = matches!(
+                fault.kind,
+                FaultKind::CrashWorker(_) | FaultKind::CrashServer(_) | FaultKind::CrashNode(_)
+            );
+            if self.ended_at.is_none() || !is_crash {
                 self.log.note(self.now, || format!("fault: {fault}"));
-                self.progress_at = self.now;
-                self.fail(fault.what);
+                self.last_progress_at = self.now;
+                self.inject_fault(fault.kind);
             }
         }
     }
 
-    fn fail(&mut self, what: What) {
-        match what {
-            What::Pause(place, lasts) => self.pause(place, lasts),
-            What::Crash(worker) => self.crash(worker),
-            What::Join(worker) => {
-                if !self.is_running(Place::Worker(worker)) && !self.seat(worker).is_due {
+    fn inject_fault(&mut self, kind: FaultKind) {
+        match kind {
+            FaultKind::Pause(process_id, duration_us) => self.pause(process_id, duration_us),
+            FaultKind::CrashWorker(worker) => self.crash_worker(worker),
+            FaultKind::Join(worker) => {
+                if !self.is_running(ProcessId::Worker(worker))
+                    && !self.worker_slot(worker).is_restart_scheduled
+                {
                     self.counts.add("joins", 1);
                     self.start_worker(worker);
                 }
             }
             // Before all workers are there, the run would wait for another one in vain.
-            What::Leave(_) if self.coordinator.status().phase != Phase::Training => {}
-            What::Leave(worker) => self.leave_early(worker),
-            What::Cut(worker, server) => self.cut(worker, server),
-            What::Partition { from, to, is_both_ways, lasts } => {
+            FaultKind::Leave(_) if self.coordinator.status().phase != Phase::Training => {}
+            FaultKind::Leave(worker) => self.leave_early(worker),
+            FaultKind::Disconnect(worker, server) => self.disconnect_worker(worker, server),
+            FaultKind::Partition { from, to, is_bidirectional, duration_us } => {
                 self.counts.add("partitions", 1);
-                self.part(from, to, lasts);
-                if is_both_ways {
-                    self.part(to, from, lasts);
+                self.partition_link(from, to, duration_us);
+                if is_bidirectional {
+                    self.partition_link(to, from, duration_us);
                 }
             }
-            What::CrashServer(server) => self.crash_server(server),
-            What::CrashMachine(server) => {
+            FaultKind::CrashServer(server) => self.crash_server(server),
+            FaultKind::CrashNode(server) => {
                 self.counts.add("machine crashes", 1);
-                self.store.crashed(self.now, server, true);
+                self.disk.handle_crash(self.now, server, true);
                 if server == ServerId(0) {
-                    self.written.crashed();
+                    self.coordinator_log.drop_unsynced();
                 }
                 self.crash_server(server);
             }
-            What::StuckDisk(lasts) => {
+            FaultKind::UnwritableDisk(duration_us) => {
                 self.counts.add("stuck disks", 1);
-                self.store.stick(self.now + lasts);
+                self.disk.fail_writes_until(self.now + duration_us);
             }
-            What::DiskFull => self.is_disk_full = true,
-            What::Abort(worker) => self.abort(worker),
-            What::Conclude => {
+            FaultKind::DiskFull => self.is_disk_full = true,
+            FaultKind::Abort(worker) => self.abort(worker),
+            FaultKind::Conclude => {
                 // The observer has a session of its own, whose answers go nowhere.
-                let session = SessionId(STRAY - 2);
+                let session = SessionId(FIRST_STRAY_SESSION - 2);
                 self.counts.add("concluded", 1);
-                self.coordinate(Event::ObserverJoined { session });
-                self.coordinate(Event::Conclude { session });
+                self.handle_coordinator_event(Event::ObserverJoined { session });
+                self.handle_coordinator_event(Event::EarlyStopRequested { session });
             }
         }
     }
 
     fn crash_server(&mut self, server: ServerId) {
-        let place = Place::Server(server);
-        if self.is_running(place) {
+        let process_id = ProcessId::Server(server);
+        if self.is_running(process_id) {
             self.counts.add("server crashes", 1);
-            self.depart(place, "it was killed".into(), How::ByDeath);
-            self.server_ended(server);
-            if place == FIRST && !self.config.survives_servers() {
-                self.over_at = Some(self.now);
+            self.terminate_process(process_id, "it was killed".into(), CloseKind::Crash);
+            self.handle_server_failure(server);
+            if process_id == COORDINATOR_PROCESS && !self.config.survives_server_loss() {
+                self.ended_at = Some(self.now);
             }
         }
     }
 
-    fn pause(&mut self, place: Place, lasts: u64) {
+    fn pause(&mut self, process_id: ProcessId, duration_us: u64) {
         let now = self.now;
-        let process = self.process_mut(place);
+        let process = self.process_mut(process_id);
         if process.is_running && !process.is_paused(now) {
-            process.paused = (now, now + lasts);
-            self.paused += lasts;
+            process.last_pause = (now, now + duration_us);
+            self.total_downtime_us += duration_us;
             self.counts.add("pauses", 1);
-            self.queue.push(now + lasts, Happening::Resumed(place));
-            self.refresh_all(place);
+            self.queue.push(now + duration_us, SimEvent::Resumed(process_id));
+            self.refresh_idle_timers_of(process_id);
         }
     }
 
-    pub(super) fn resumed(&mut self, place: Place) {
-        if self.is_running(place) {
-            self.log.note(self.now, || format!("{place} goes on"));
-            self.progress_at = self.now;
-            self.worker_resumed(place);
-            self.refresh_all(place);
+    pub(super) fn handle_resumed(&mut self, process_id: ProcessId) {
+        if self.is_running(process_id) {
+            self.log.note(self.now, || format!("{process_id} goes on"));
+            self.last_progress_at = self.now;
+            self.handle_worker_resumed(process_id);
+            self.refresh_idle_timers_of(process_id);
         }
     }
 
-    fn crash(&mut self, worker: WorkerId) {
-        let place = Place::Worker(worker);
-        if self.is_running(place) {
+    fn crash_worker(&mut self, worker: WorkerId) {
+        let process_id = ProcessId::Worker(worker);
+        if self.is_running(process_id) {
             self.counts.add("crashes", 1);
-            self.depart(place, "it was killed".into(), How::ByDeath);
-            self.worker_ended(worker, false);
+            self.terminate_process(process_id, "it was killed".into(), CloseKind::Crash);
+            self.handle_worker_exit(worker, false);
         }
     }
 
-    fn cut(&mut self, worker: WorkerId, server: ServerId) {
-        let place = Place::Worker(worker);
-        for connection in self.connections_of(place) {
+    fn disconnect_worker(&mut self, worker: WorkerId, server: ServerId) {
+        let process_id = ProcessId::Worker(worker);
+        for connection in self.connections_of(process_id) {
             if self.net.connections[connection].server == server {
                 self.counts.add("cuts", 1);
-                self.lose(connection, UP);
+                self.lose_connection(connection, UP);
             }
         }
     }
 
-    fn part(&mut self, from: Place, to: Place, lasts: u64) {
-        let until = self.now + lasts;
-        self.paused += lasts;
+    fn partition_link(&mut self, from: ProcessId, to: ProcessId, duration_us: u64) {
+        let until = self.now + duration_us;
+        self.total_downtime_us += duration_us;
         let link = self.net.link(from, to);
-        link.cut_until = link.cut_until.max(until);
-        self.queue.push(until, Happening::Healed { from, to });
-        self.refresh_between(from, to);
+        link.partitioned_until = link.partitioned_until.max(until);
+        self.queue.push(until, SimEvent::PartitionHealed { from, to });
+        self.refresh_idle_timers_between(from, to);
     }
 
-    pub(super) fn healed(&mut self, from: Place, to: Place) {
-        self.refresh_between(from, to);
+    pub(super) fn handle_partition_healed(&mut self, from: ProcessId, to: ProcessId) {
+        self.refresh_idle_timers_between(from, to);
     }
 
-    fn refresh_between(&mut self, from: Place, to: Place) {
+    fn refresh_idle_timers_between(&mut self, from: ProcessId, to: ProcessId) {
         for connection in self.connections_of(from) {
             let this = &self.net.connections[connection];
-            if this.client == to || Place::Server(this.server) == to {
-                self.refresh(connection);
+            if this.client == to || ProcessId::Server(this.server) == to {
+                self.refresh_idle_timers(connection);
             }
         }
     }

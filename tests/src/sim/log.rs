@@ -3,40 +3,40 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use windlass_common::wire::{Body, Order, Report};
+use windlass_common::wire::{Body, Report, ShardCommand};
 use windlass_ps_core::{coordinator, shard};
 
-use super::network::Place;
+use super::network::ProcessId;
 use crate::cluster::links::Message;
 
 /// Longest description of a message.
-const WORD_MAX: usize = 160;
+const DESCRIPTION_CHARS_MAX: usize = 160;
 
 /// What happened, by kind.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Counts(BTreeMap<&'static str, u64>);
+pub struct EventCounts(BTreeMap<&'static str, u64>);
 
-impl Counts {
-    pub(crate) fn add(&mut self, what: &'static str, count: u64) {
+impl EventCounts {
+    pub(crate) fn add(&mut self, name: &'static str, count: u64) {
         if count > 0 {
-            *self.0.entry(what).or_default() += count;
+            *self.0.entry(name).or_default() += count;
         }
     }
 
     /// Adds the counts of another run.
     pub fn merge(&mut self, other: &Self) {
-        other.0.iter().for_each(|(what, count)| self.add(what, *count));
+        other.0.iter().for_each(|(name, count)| self.add(name, *count));
     }
 
     /// How often this happened.
-    pub fn of(&self, what: &str) -> u64 {
-        self.0.get(what).copied().unwrap_or(0)
+    pub fn get(&self, name: &str) -> u64 {
+        self.0.get(name).copied().unwrap_or(0)
     }
 }
 
-impl fmt::Display for Counts {
+impl fmt::Display for EventCounts {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let parts: Vec<String> = self.0.iter().map(|(what, count)| format!("{what} {count}")).collect();
+        let parts: Vec<String> = self.0.iter().map(|(name, count)| format!("{name} {count}")).collect();
         f.write_str(&parts.join(", "))
     }
 }
@@ -44,37 +44,37 @@ impl fmt::Display for Counts {
 /// The lines of a run; empty if they are not wanted.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Log {
-    is_wanted: bool,
+    is_enabled: bool,
     pub(super) lines: Vec<String>,
 }
 
 impl Log {
-    pub(super) fn new(is_wanted: bool) -> Self {
-        Self { is_wanted, lines: Vec::new() }
+    pub(super) fn new(is_enabled: bool) -> Self {
+        Self { is_enabled, lines: Vec::new() }
     }
 
     pub(super) fn note(&mut self, now: u64, line: impl FnOnce() -> String) {
-        if self.is_wanted {
+        if self.is_enabled {
             self.lines.push(format!("{:>12.6} {}", now as f64 / 1e6, line()));
         }
     }
 
-    pub(super) fn message(&mut self, now: u64, (from, to): (Place, Place), message: &Message) {
-        self.note(now, || format!("{from} -> {to} {}", word(message)));
+    pub(super) fn message(&mut self, now: u64, (from, to): (ProcessId, ProcessId), message: &Message) {
+        self.note(now, || format!("{from} -> {to} {}", describe_message(message)));
     }
 }
 
 /// Describes a message in short.
-pub(super) fn word(message: &Message) -> String {
+pub(super) fn describe_message(message: &Message) -> String {
     let text = match message {
         Message::Shard(shard::Event::Request(request)) => {
             let push = request.push.as_ref().map_or(String::new(), |(p, _)| {
-                format!("push {} step {} base {} client {} ", p.sequence, p.step, p.base, p.client.0)
+                format!("push {} step {} base {} client {} ", p.sequence, p.step, p.base_version, p.client.0)
             });
             let pull = request.pull.as_ref().map_or(String::new(), |p| format!("pull step {}", p.step));
             format!("{push}{pull} (incarnation {})", request.incarnation)
         }
-        Message::Shard(shard::Event::Order(order)) => order_in_short(order),
+        Message::Shard(shard::Event::Order(order)) => describe_order(order),
         Message::Shard(event) => format!("{event:?}"),
         Message::Coordinator(coordinator::Event::Report { shard, report }) => match report {
             Report::Records(records) => format!("{shard}: {} records", records.len()),
@@ -84,23 +84,23 @@ pub(super) fn word(message: &Message) -> String {
         Message::Control(Body::Welcome(welcome), incarnation, lineage) => {
             format!("welcome, next {:?}, incarnation {incarnation}, lineage {lineage}", welcome.next)
         }
-        Message::Control(Body::Order { shard, order }, ..) => format!("{shard}: {}", order_in_short(order)),
+        Message::Control(Body::Order { shard, order }, ..) => format!("{shard}: {}", describe_order(order)),
         Message::Control(body, ..) => format!("{body:?}"),
-        Message::Reply(shard::Reply::Values { step, snapshot, clients, .. }) => {
+        Message::Reply(shard::Reply::Parameters { step, snapshot, clients, .. }) => {
             format!("values step {step} version {} clients {clients:?}", snapshot.version)
         }
         Message::Reply(reply) => format!("{reply:?}"),
-        Message::Told(told) => {
-            format!("lineage {} number {}: {:?}", told.lineage, told.number, told.log_entry)
+        Message::Replicate(entry) => {
+            format!("lineage {} number {}: {:?}", entry.lineage, entry.number, entry.log_entry)
         }
-        Message::Confirmed(number) => format!("confirmed {number}"),
+        Message::ReplicationAck(number) => format!("confirmed {number}"),
     };
-    text.chars().take(WORD_MAX).collect()
+    text.chars().take(DESCRIPTION_CHARS_MAX).collect()
 }
 
-fn order_in_short(order: &Order) -> String {
+fn describe_order(order: &ShardCommand) -> String {
     match order {
-        Order::Membership { membership, members, .. } => {
+        ShardCommand::Membership { membership, members, .. } => {
             let members: Vec<String> =
                 members.iter().map(|m| format!("w{}.{}", m.worker.0, m.incarnation)).collect();
             format!("membership {membership}: {}", members.join(" "))

@@ -1,33 +1,33 @@
 //! Runs a whole cluster on a virtual clock: the real cores, a seeded network, and faults of every role.
 //!
-//! A [`Config`] describes a run with its faults, [`Config::drawn`] draws one from a seed, and [`play`] plays
+//! A [`Config`] describes a run with its faults, [`Config::random`] draws one from a seed, and [`simulate`] plays
 //! it until every process has ended. This module models what the shells around the cores do: connect, join
 //! again, give up, leave. [`crate::check`] says what may not happen.
 
-mod acts;
 mod config;
+mod coordinator_effects;
 mod delivery;
-mod draw;
-mod draw_tables;
+mod disk;
+mod event;
 mod faults;
-mod happening;
 mod local_shards;
 mod log;
 mod lookups;
 mod network;
-mod played;
+mod outcome;
 mod promote;
 mod queue;
+mod random_config;
+mod random_tables;
 mod replicas;
 mod request;
 mod restore;
 mod resume;
 pub mod scripts;
 mod server;
-mod store;
-mod strays;
+mod stray_requests;
 pub mod study;
-mod watch;
+mod watchdog;
 mod worker;
 
 use std::collections::BTreeMap;
@@ -36,61 +36,61 @@ use windlass_common::ids::{Lineage, RunId, ServerId, ShardId, WorkerId};
 use windlass_common::layout::Layout;
 use windlass_common::placement::Placement;
 use windlass_common::plan::Plan;
-use windlass_common::rng::{Purpose, Rng};
-use windlass_common::wire::{self, Begins, Replicas, Stop};
+use windlass_common::rng::{Rng, RngPurpose};
+use windlass_common::wire::{self, InitialState, Replicas, StopReason};
 use windlass_ps_core::Time;
 use windlass_ps_core::coordinator::{self, Coordinator, RunState};
-use windlass_ps_core::shard::{Image, Shard, ShardState};
+use windlass_ps_core::shard::{Shard, ShardImage, ShardState};
 use windlass_ps_core::store::Snapshot;
 
-pub use config::{Compute, Config, Disk, Fault, Launcher, Network, What};
-pub use draw::{KINDS, kind};
-pub use draw_tables::draw_tables;
-pub use log::Counts;
-pub use network::Place;
-pub(crate) use replicas::Told;
-pub use resume::{Whole, play_from};
+pub use config::{ComputeTime, Config, DiskConfig, Fault, FaultKind, LauncherConfig, NetworkConfig};
+pub use log::EventCounts;
+pub use network::ProcessId;
+pub use random_config::{MODE_NAMES, mode_name};
+pub use random_tables::random_tables;
+pub(crate) use replicas::ReplicationMessage;
+pub use resume::{SavedCheckpoint, simulate_from};
 
 use crate::cluster::Run;
 use crate::cluster::links::Message;
-use happening::{Happening, Process};
+use disk::SimDisk;
+use event::{Process, SimEvent};
 use local_shards::LocalShard;
 use log::Log;
-use network::{Kind, Net};
-use promote::Written;
-use queue::Queue;
-use restore::Era;
-use store::Store;
-use worker::Seat;
+use network::{SimNetwork, StreamKind};
+use promote::CoordinatorLog;
+use queue::EventQueue;
+use restore::LineageHistory;
+use worker::SimWorkerSlot;
 
 /// A connection on which nothing can be heard for this long is lost.
-const IDLE: u64 = 10_000_000;
+const IDLE_TIMEOUT_US: u64 = 10_000_000;
 /// No run may have more events than this.
-const HAPPENINGS_MAX: u64 = 20_000_000;
+const EVENTS_MAX: u64 = 20_000_000;
 /// Answers to sessions from here on go nowhere.
-const STRAY: u64 = 1 << 40;
+const FIRST_STRAY_SESSION: u64 = 1 << 40;
 /// Sessions from here on belong to requests that no process of the cluster has made.
-pub(crate) const FORGED: u64 = 1 << 41;
+pub(crate) const FIRST_FORGED_SESSION: u64 = 1 << 41;
 
 /// The outcome of a simulated run.
 #[derive(Debug)]
-pub struct Played {
+pub struct SimOutcome {
     /// What the shards did, and the result.
     pub run: Run,
     /// The same for each earlier lineage, before the run went back to a checkpoint or went on from copies.
-    pub before: Vec<Run>,
+    pub earlier_lineages: Vec<Run>,
     /// The checkpoints that exist at the end, the oldest first.
-    pub kept: Vec<Whole>,
+    pub checkpoints: Vec<SavedCheckpoint>,
     /// Counts of what happened, by kind.
-    pub counts: Counts,
+    pub counts: EventCounts,
     /// The log of the run, if it was asked for.
     pub log: Vec<String>,
     /// How each process ended: when, and why.
-    pub ends: BTreeMap<Place, (u64, String)>,
+    pub exits: BTreeMap<ProcessId, (u64, String)>,
     /// When the run was over, or its coordinator gone.
-    pub over_at: u64,
+    pub ended_at: u64,
     /// When the first and the last push was settled.
-    pub settled: Option<(u64, u64)>,
+    pub settled_span: Option<(u64, u64)>,
 }
 
 #[derive(Debug)]
@@ -101,14 +101,14 @@ struct World<'a> {
     placement: Placement,
     run: RunId,
     now: u64,
-    happenings: u64,
+    event_count: u64,
     /// Messages delivered. Faults are timed by them.
-    delivered: u64,
-    queue: Queue<Happening>,
+    delivered_messages: u64,
+    queue: EventQueue<SimEvent>,
     rng: Rng,
-    net: Net,
-    processes: BTreeMap<Place, Process>,
-    seats: Vec<Seat>,
+    net: SimNetwork,
+    processes: BTreeMap<ProcessId, Process>,
+    worker_slots: Vec<SimWorkerSlot>,
     shard_servers: Vec<server::ShardServer>,
     coordinator: Coordinator,
     /// The lineage of the coordinator.
@@ -116,68 +116,68 @@ struct World<'a> {
     /// Whether there is no coordinator, because the run is being restored or server 0 is away.
     is_restoring: bool,
     /// Until then the coordinator's process tries to write down the new lineage.
-    writes_until: u64,
+    lineage_write_deadline: u64,
     /// The history that the run begins with, if it resumes a checkpoint of another run.
-    resumed: Option<Era>,
+    resumed_history: Option<LineageHistory>,
     deadline: Option<Time>,
     /// The primaries of the shards, on their servers.
     local_shards: BTreeMap<(ServerId, ShardId), LocalShard>,
     /// The standbys of the shards, on their servers.
-    standbys: BTreeMap<(ServerId, ShardId), replicas::Second>,
+    standbys: BTreeMap<(ServerId, ShardId), replicas::LocalStandby>,
     /// The replica placement and the state to begin with that each server was last told.
-    welcomes: Vec<(Vec<Replicas>, Begins)>,
-    written: Written,
+    welcomes: Vec<(Vec<Replicas>, InitialState)>,
+    coordinator_log: CoordinatorLog,
     /// Copies that are gone: their state, and the number of log entries that standbys among them had applied.
-    ghosts: BTreeMap<(ServerId, ShardId, Lineage), (ShardState, Option<u64>)>,
+    dropped_replicas: BTreeMap<(ServerId, ShardId, Lineage), (ShardState, Option<u64>)>,
     /// Whether the run gives up its copies, since they are incomplete.
-    gives_copies_up: bool,
+    is_abandoning_replicas: bool,
     /// Whether copies may lack something: not every standby has been complete since the run began or went
     /// back, or a server's process has ended before each was.
-    is_endangered: bool,
+    may_lose_state: bool,
     /// The last membership version and incarnations that were written down.
-    lives: RunState,
+    saved_membership: RunState,
     /// The state that the first server's shards begin with when it is welcomed.
-    first_images: Option<Vec<Image>>,
-    eras: BTreeMap<Lineage, Era>,
-    store: Store,
+    first_server_images: Option<Vec<ShardImage>>,
+    lineages: BTreeMap<Lineage, LineageHistory>,
+    disk: SimDisk,
     /// The streams between the coordinator and the shards of its own process.
-    locals: Vec<usize>,
+    local_streams: Vec<usize>,
     /// The streams on which the coordinator gives orders to the other servers.
-    orders_to: Vec<Option<usize>>,
+    order_streams: Vec<Option<usize>>,
     /// Orders for shards that their servers have not made yet.
-    backlog: Vec<Vec<(ShardId, wire::Order)>>,
+    pending_orders: Vec<Vec<(ShardId, wire::ShardCommand)>>,
     next_fault: usize,
     is_disk_full: bool,
-    strays: u64,
+    stray_session_count: u64,
     /// The total time for which processes were stopped and links cut.
-    paused: u64,
+    total_downtime_us: u64,
     results: BTreeMap<ShardId, (Snapshot, u64)>,
-    stop: Option<Stop>,
-    over_at: Option<u64>,
-    progress_at: u64,
-    settled: Option<(u64, u64)>,
-    ends: BTreeMap<Place, (u64, String)>,
+    stop: Option<StopReason>,
+    ended_at: Option<u64>,
+    last_progress_at: u64,
+    settled_span: Option<(u64, u64)>,
+    exits: BTreeMap<ProcessId, (u64, String)>,
     log: Log,
-    counts: Counts,
+    counts: EventCounts,
 }
 
 /// Plays a run until every process has ended. With `is_logged`, every message is logged.
 ///
 /// # Panics
 /// If the run does what no run may do, with a sentence that says what.
-pub fn play(config: &Config, is_logged: bool) -> Played {
-    finished(World::new(config, is_logged), is_logged)
+pub fn simulate(config: &Config, is_logged: bool) -> SimOutcome {
+    run_to_end(World::new(config, is_logged), is_logged)
 }
 
-fn finished(mut world: World<'_>, is_logged: bool) -> Played {
-    let _log = PrintedInPanic(is_logged);
-    world.begin();
-    while let Some((at, happening)) = world.queue.pop() {
-        world.happenings += 1;
-        assert!(world.happenings < HAPPENINGS_MAX, "the run does not end: {}", world.who_waits());
-        assert!(at >= world.now, "time goes back for {happening:?}");
+fn run_to_end(mut world: World<'_>, is_logged: bool) -> SimOutcome {
+    let _log = PrintLogOnPanic(is_logged);
+    world.schedule_starts();
+    while let Some((at, event)) = world.queue.pop() {
+        world.event_count += 1;
+        assert!(world.event_count < EVENTS_MAX, "the run does not end: {}", world.describe_waits());
+        assert!(at >= world.now, "time goes back for {event:?}");
         world.now = at;
-        world.happen(happening);
+        world.handle_event(event);
         if is_logged {
             LINES.with_borrow_mut(|lines| lines.append(&mut world.log.lines));
         }
@@ -185,7 +185,7 @@ fn finished(mut world: World<'_>, is_logged: bool) -> Played {
             break;
         }
     }
-    world.played()
+    world.into_outcome()
 }
 
 thread_local! {
@@ -193,9 +193,9 @@ thread_local! {
 }
 
 /// Prints the log when a logged run fails.
-struct PrintedInPanic(bool);
+struct PrintLogOnPanic(bool);
 
-impl Drop for PrintedInPanic {
+impl Drop for PrintLogOnPanic {
     fn drop(&mut self) {
         if self.0 && std::thread::panicking() {
             LINES.with_borrow_mut(|lines| lines.drain(..).for_each(|line| println!("{line}")));
@@ -207,17 +207,17 @@ impl<'a> World<'a> {
     fn new(config: &'a Config, is_logged: bool) -> Self {
         let plan = config.plan();
         let run = RunId(7);
-        let mut rng = Rng::new(config.seed, Purpose::Simulation(3));
+        let mut rng = Rng::new(config.seed, RngPurpose::Simulation(3));
         let mut process = |_| Process {
             is_running: false,
-            paused: (0, 0),
-            drift: rng.below(2 * config.drift as u64 + 1) as i64 - config.drift,
-            offset: 1_000_000_000 + rng.below(10_000_000),
+            last_pause: (0, 0),
+            clock_drift_ppm: rng.below(2 * config.clock_drift_ppm as u64 + 1) as i64 - config.clock_drift_ppm,
+            clock_offset_us: 1_000_000_000 + rng.below(10_000_000),
         };
-        let servers = (0..config.servers).map(|s| Place::Server(ServerId(s)));
-        let workers = (0..config.workers_max()).map(|w| Place::Worker(WorkerId(w)));
+        let servers = (0..config.servers).map(|s| ProcessId::Server(ServerId(s)));
+        let workers = (0..config.workers_max()).map(|w| ProcessId::Worker(WorkerId(w)));
         let processes: BTreeMap<_, _> = servers.chain(workers).map(|p| (p, process(p))).collect();
-        let began = Time(processes[&server::FIRST].local(0));
+        let began = Time(processes[&server::COORDINATOR_PROCESS].local_time(0));
         let shard =
             |id| Shard::new(&plan, run, Lineage(0), ShardId(id)).expect("a checked plan can be placed");
         let mut local_shards = BTreeMap::new();
@@ -226,190 +226,225 @@ impl<'a> World<'a> {
                 .insert((plan.cluster.server_of(id), id), LocalShard::new(shard(id.0), Lineage(0), None));
         }
         let shard_server =
-            server::ShardServer { serves: config.replicas == 0, ..server::ShardServer::default() };
-        let mut store = Store::new(config.seed, config.disk);
-        store.begin_lineage(0, Lineage(0)).expect("the disk is not full yet");
-        let mut net = Net::new(config);
-        let locals = (0..config.shards()).map(|s| net.stream(Kind::Local(ShardId(s)), None));
-        let locals = locals.collect();
+            server::ShardServer { is_serving: config.replicas == 0, ..server::ShardServer::default() };
+        let mut disk = SimDisk::new(config.seed, config.disk);
+        disk.begin_lineage(0, Lineage(0)).expect("the disk is not full yet");
+        let mut net = SimNetwork::new(config);
+        let local_streams =
+            (0..config.shards()).map(|s| net.open_stream(StreamKind::Local(ShardId(s)), None));
+        let local_streams = local_streams.collect();
         Self {
             config,
             layout: plan.layout().expect("a checked plan has a layout"),
             placement: plan.placement().expect("a checked plan can be placed"),
             run,
             now: 0,
-            happenings: 0,
-            delivered: 0,
-            queue: Queue::new(),
+            event_count: 0,
+            delivered_messages: 0,
+            queue: EventQueue::new(),
             rng,
             net,
             processes,
-            seats: (0..config.workers_max()).map(|_| Seat::new(config.launcher.restarts)).collect(),
+            worker_slots: (0..config.workers_max())
+                .map(|_| SimWorkerSlot::new(config.launcher.restarts_max))
+                .collect(),
             shard_servers: vec![shard_server; config.servers as usize],
             coordinator: Coordinator::new(plan.clone(), began),
             lineage: Lineage(0),
             is_restoring: false,
-            writes_until: 0,
-            resumed: None,
+            lineage_write_deadline: 0,
+            resumed_history: None,
             deadline: None,
-            eras: BTreeMap::from([(Lineage(0), Era::new(config.shards()))]),
-            store,
-            orders_to: vec![None; config.servers as usize],
-            backlog: vec![Vec::new(); config.servers as usize],
+            lineages: BTreeMap::from([(Lineage(0), LineageHistory::new(config.shards()))]),
+            disk,
+            order_streams: vec![None; config.servers as usize],
+            pending_orders: vec![Vec::new(); config.servers as usize],
             local_shards,
             standbys: BTreeMap::new(),
-            welcomes: vec![(Vec::new(), Begins::Anew); config.servers as usize],
-            written: Written::new(config.shards()),
-            ghosts: BTreeMap::new(),
-            gives_copies_up: false,
-            is_endangered: true,
-            lives: RunState::default(),
-            first_images: None,
-            locals,
+            welcomes: vec![(Vec::new(), InitialState::Fresh); config.servers as usize],
+            coordinator_log: CoordinatorLog::new(config.shards()),
+            dropped_replicas: BTreeMap::new(),
+            is_abandoning_replicas: false,
+            may_lose_state: true,
+            saved_membership: RunState::default(),
+            first_server_images: None,
+            local_streams,
             next_fault: 0,
             is_disk_full: false,
-            strays: 0,
-            paused: 0,
+            stray_session_count: 0,
+            total_downtime_us: 0,
             results: BTreeMap::new(),
             stop: None,
-            over_at: None,
-            progress_at: 0,
-            settled: None,
-            ends: BTreeMap::new(),
+            ended_at: None,
+            last_progress_at: 0,
+            settled_span: None,
+            exits: BTreeMap::new(),
             log: Log::new(is_logged),
-            counts: Counts::default(),
+            counts: EventCounts::default(),
             plan,
         }
     }
 
     /// Starts all processes; server 0 is not always the first.
-    fn begin(&mut self) {
-        let places: Vec<Place> = self.processes.keys().copied().collect();
+    fn schedule_starts(&mut self) {
+        let process_ids: Vec<ProcessId> = self.processes.keys().copied().collect();
         let spread = if self.rng.below(4) == 0 { 4_000_000 } else { 200_000 };
-        let is_there = |place: &Place| !matches!(place, Place::Worker(w) if w.0 >= self.config.workers);
-        for place in places.into_iter().filter(is_there) {
+        let is_initial = |process_id: &ProcessId| !matches!(process_id, ProcessId::Worker(w) if w.0 >= self.config.workers);
+        for process_id in process_ids.into_iter().filter(is_initial) {
             let at = self.rng.below(spread);
-            self.queue.push(at, Happening::Start(place));
+            self.queue.push(at, SimEvent::Start(process_id));
         }
-        self.queue.push(watch::EVERY, Happening::Watch);
+        self.queue.push(watchdog::CHECK_INTERVAL_US, SimEvent::Watchdog);
     }
 
     /// The process that an event waits for while it is stopped.
-    fn owner(&self, happening: &Happening) -> Option<Place> {
-        Some(match happening {
-            Happening::Arrival { stream, way } => self.net.ends_of(*stream, *way).1,
-            Happening::Reach { from, .. } => *from,
-            Happening::Idle { connection, end, .. } | Happening::Closed { connection, end, .. } => {
-                self.net.connections[*connection].place(*end)
+    fn owner(&self, event: &SimEvent) -> Option<ProcessId> {
+        Some(match event {
+            SimEvent::Arrival { stream, direction } => self.net.sender_and_receiver(*stream, *direction).1,
+            SimEvent::Connect { from, .. } => *from,
+            SimEvent::IdleTimeout { connection, end, .. } | SimEvent::PeerClosed { connection, end, .. } => {
+                self.net.connections[*connection].process_at(*end)
             }
-            Happening::StreamEnded { stream } => self.net.ends_of(*stream, network::UP).1,
-            Happening::ShardTick(server, ..)
-            | Happening::Again(server, ..)
-            | Happening::Dial { server, .. }
-            | Happening::Late { server, .. }
-            | Happening::PartWritten { server, .. } => Place::Server(*server),
-            Happening::Tick(_)
-            | Happening::Deadline(_)
-            | Happening::Stored(_)
-            | Happening::Restore { .. }
-            | Happening::ManifestWritten { .. }
-            | Happening::Exited { .. } => server::FIRST,
-            Happening::Made { server, .. } => Place::Server(*server),
-            Happening::Farewell { server, .. } => Place::Server(*server),
-            Happening::Computed { worker, .. }
-            | Happening::JoinAgain { worker, .. }
-            | Happening::Silence { worker, .. }
-            | Happening::Heard { worker, .. }
-            | Happening::Beat { worker, .. }
-            | Happening::Word { worker, .. }
-            | Happening::Unheard { worker, .. } => Place::Worker(*worker),
-            Happening::Start(_) | Happening::Healed { .. } | Happening::Resumed(_) | Happening::Watch => {
+            SimEvent::StreamEnded { stream } => self.net.sender_and_receiver(*stream, network::UP).1,
+            SimEvent::ShardTick(server, ..)
+            | SimEvent::DuplicateRequest(server, ..)
+            | SimEvent::ConnectToStandby { server, .. }
+            | SimEvent::DuplicateLogEntry { server, .. }
+            | SimEvent::PartWritten { server, .. } => ProcessId::Server(*server),
+            SimEvent::CoordinatorTick(_)
+            | SimEvent::Deadline(_)
+            | SimEvent::ResultStored(_)
+            | SimEvent::Restore { .. }
+            | SimEvent::ManifestWritten { .. }
+            | SimEvent::Exited { .. } => server::COORDINATOR_PROCESS,
+            SimEvent::ShardStateLoaded { server, .. } => ProcessId::Server(*server),
+            SimEvent::DrainAndExit { server, .. } => ProcessId::Server(*server),
+            SimEvent::Computed { worker, .. }
+            | SimEvent::Rejoin { worker, .. }
+            | SimEvent::ReplyTimeout { worker, .. }
+            | SimEvent::LeaveAcknowledged { worker, .. }
+            | SimEvent::Heartbeat { worker, .. }
+            | SimEvent::RejectionReasonTimeout { worker, .. }
+            | SimEvent::LeaveTimeout { worker, .. } => ProcessId::Worker(*worker),
+            SimEvent::Start(_)
+            | SimEvent::PartitionHealed { .. }
+            | SimEvent::Resumed(_)
+            | SimEvent::Watchdog => {
                 return None;
             }
         })
     }
 
-    fn happen(&mut self, happening: Happening) {
-        if let Some(owner) = self.owner(&happening) {
+    fn handle_event(&mut self, event: SimEvent) {
+        if let Some(owner) = self.owner(&event) {
             let process = self.processes[&owner];
             if process.is_running && process.is_paused(self.now) {
-                self.queue.push(process.paused.1, happening);
+                self.queue.push(process.last_pause.1, event);
                 return;
             }
         }
-        match happening {
-            Happening::Arrival { stream, way } => self.arrival(stream, way),
-            Happening::Start(place) => self.start(place),
-            Happening::Reach { from, life, to, is_done } => self.reach(from, life, to, is_done),
-            Happening::Idle { connection, end, since } => self.idle(connection, end, since),
-            Happening::Closed { connection, end, is_word } => self.closed(connection, end, is_word),
-            Happening::StreamEnded { stream } => self.stream_ended(stream),
-            Happening::Healed { from, to } => self.healed(from, to),
-            Happening::Resumed(place) => self.resumed(place),
-            Happening::ShardTick(server, shard, life) => self.shard_tick(server, shard, life),
-            Happening::Dial { server, shard, lineage, is_done } => self.dial(server, shard, lineage, is_done),
-            Happening::Late { server, shard, told } => self.late(server, shard, *told),
-            Happening::Tick(life) => self.tick(life),
-            Happening::Deadline(at) => self.at_deadline(at),
-            Happening::Stored(lineage) => self.stored(lineage),
-            Happening::PartWritten { lineage, checkpoint, server, shard, life } => {
-                self.part_written((lineage, checkpoint), server, shard, life)
+        match event {
+            SimEvent::Arrival { stream, direction } => self.handle_arrival(stream, direction),
+            SimEvent::Start(process_id) => self.start_process(process_id),
+            SimEvent::Connect { from, generation, to, is_handshake_done } => {
+                self.try_connect(from, generation, to, is_handshake_done)
             }
-            Happening::ManifestWritten { lineage, number, life } => {
-                self.manifest_written(lineage, number, life)
+            SimEvent::IdleTimeout { connection, end, since } => {
+                self.handle_idle_timeout(connection, end, since)
             }
-            Happening::Restore { life } => self.restore(life),
-            Happening::Made { server, life, lineage } => self.made(server, life, lineage),
-            Happening::Farewell { server, until } => self.farewell(server, until),
-            Happening::Computed { worker, life } => self.computed(worker, life),
-            Happening::JoinAgain { worker, life } => self.join_again(worker, life),
-            Happening::Silence { worker, life, request } => self.silence(worker, life, request),
-            Happening::Heard { worker, life } => self.heard(worker, life),
-            Happening::Unheard { worker, life } => self.unheard(worker, life),
-            Happening::Beat { worker, life, control } => self.beat(worker, life, control),
-            Happening::Word { worker, life, request } => self.unheard_by_shards(worker, life, request),
-            Happening::Exited { worker, life } => {
-                let (session, how) = (server::LAUNCHER, "its process ended".into());
-                self.coordinate(coordinator::Event::Exited { session, worker, process: life, how });
+            SimEvent::PeerClosed { connection, end, is_graceful } => {
+                self.handle_peer_closed(connection, end, is_graceful)
             }
-            Happening::Again(server, shard, request) => self.again(server, shard, *request),
-            Happening::Watch => self.watch(),
+            SimEvent::StreamEnded { stream } => self.handle_stream_ended(stream),
+            SimEvent::PartitionHealed { from, to } => self.handle_partition_healed(from, to),
+            SimEvent::Resumed(process_id) => self.handle_resumed(process_id),
+            SimEvent::ShardTick(server, shard, generation) => {
+                self.handle_shard_tick(server, shard, generation)
+            }
+            SimEvent::ConnectToStandby { server, shard, lineage, is_handshake_done } => {
+                self.connect_to_standby(server, shard, lineage, is_handshake_done)
+            }
+            SimEvent::DuplicateLogEntry { server, shard, entry } => {
+                self.handle_duplicate_log_entry(server, shard, *entry)
+            }
+            SimEvent::CoordinatorTick(generation) => self.handle_coordinator_tick(generation),
+            SimEvent::Deadline(at) => self.handle_deadline(at),
+            SimEvent::ResultStored(lineage) => self.handle_result_stored(lineage),
+            SimEvent::PartWritten { lineage, checkpoint, server, shard, generation } => {
+                self.handle_part_written((lineage, checkpoint), server, shard, generation)
+            }
+            SimEvent::ManifestWritten { lineage, number, generation } => {
+                self.handle_manifest_written(lineage, number, generation)
+            }
+            SimEvent::Restore { generation } => self.restore(generation),
+            SimEvent::ShardStateLoaded { server, generation, lineage } => {
+                self.handle_shard_state_loaded(server, generation, lineage)
+            }
+            SimEvent::DrainAndExit { server, until } => self.drain_and_exit(server, until),
+            SimEvent::Computed { worker, generation } => self.handle_computed(worker, generation),
+            SimEvent::Rejoin { worker, generation } => self.rejoin(worker, generation),
+            SimEvent::ReplyTimeout { worker, generation, request } => {
+                self.handle_reply_timeout(worker, generation, request)
+            }
+            SimEvent::LeaveAcknowledged { worker, generation } => {
+                self.handle_leave_acknowledged(worker, generation)
+            }
+            SimEvent::LeaveTimeout { worker, generation } => self.handle_leave_timeout(worker, generation),
+            SimEvent::Heartbeat { worker, generation, control } => {
+                self.send_heartbeat(worker, generation, control)
+            }
+            SimEvent::RejectionReasonTimeout { worker, generation, request } => {
+                self.handle_rejection_reason_timeout(worker, generation, request)
+            }
+            SimEvent::Exited { worker, generation } => {
+                let (session, exit_reason) = (server::LAUNCHER_SESSION, "its process ended".into());
+                self.handle_coordinator_event(coordinator::Event::WorkerExited {
+                    session,
+                    worker,
+                    process: generation,
+                    exit_reason,
+                });
+            }
+            SimEvent::DuplicateRequest(server, shard, request) => {
+                self.handle_duplicate_request(server, shard, *request)
+            }
+            SimEvent::Watchdog => self.check_liveness(),
         }
     }
 
     /// Sends a message on a stream.
-    fn send(&mut self, stream: usize, way: usize, message: Message) {
-        if let Some(arrives) = self.net.send(self.now, stream, way, message) {
-            self.queue.push(arrives, Happening::Arrival { stream, way });
+    fn send(&mut self, stream: usize, direction: usize, message: Message) {
+        if let Some(arrives) = self.net.send(self.now, stream, direction, message) {
+            self.queue.push(arrives, SimEvent::Arrival { stream, direction });
         }
     }
 
-    fn process(&self, place: Place) -> Process {
-        self.processes[&place]
+    fn process(&self, process_id: ProcessId) -> Process {
+        self.processes[&process_id]
     }
 
-    fn process_mut(&mut self, place: Place) -> &mut Process {
-        self.processes.get_mut(&place).expect("every place has a process")
+    fn process_mut(&mut self, process_id: ProcessId) -> &mut Process {
+        self.processes.get_mut(&process_id).expect("every place has a process")
     }
 
     /// The time by the clock of a process.
-    fn local(&self, place: Place) -> Time {
-        Time(self.processes[&place].local(self.now))
+    fn local_time(&self, process_id: ProcessId) -> Time {
+        Time(self.processes[&process_id].local_time(self.now))
     }
 
     /// The time at which this much has passed by the clock of a process.
-    fn after(&self, place: Place, local: u64) -> u64 {
-        self.now + self.processes[&place].until(local)
+    fn time_after(&self, process_id: ProcessId, local: u64) -> u64 {
+        self.now + self.processes[&process_id].global_duration(local)
     }
 
-    fn is_running(&self, place: Place) -> bool {
-        self.processes[&place].is_running
+    fn is_running(&self, process_id: ProcessId) -> bool {
+        self.processes[&process_id].is_running
     }
 
     fn is_done(&self) -> bool {
-        self.over_at.is_some()
+        self.ended_at.is_some()
             && self.processes.values().all(|p| !p.is_running)
-            && self.seats.iter().all(|seat| !seat.is_due)
+            && self.worker_slots.iter().all(|seat| !seat.is_restart_scheduled)
     }
 }
 
@@ -417,25 +452,25 @@ impl<'a> World<'a> {
 ///
 /// # Panics
 /// With a sentence that says what did not hold.
-pub fn verified(config: &Config, is_logged: bool) -> Played {
-    let mut played = play(config, is_logged);
-    LINES.set(std::mem::take(&mut played.log));
-    let log = PrintedInPanic(is_logged);
-    for run in &played.before {
-        played.counts.merge(&crate::check::verify(run, &config.problem));
+pub fn simulate_and_verify(config: &Config, is_logged: bool) -> SimOutcome {
+    let mut outcome = simulate(config, is_logged);
+    LINES.set(std::mem::take(&mut outcome.log));
+    let log = PrintLogOnPanic(is_logged);
+    for run in &outcome.earlier_lineages {
+        outcome.counts.merge(&crate::check::verify(run, &config.problem));
     }
-    let counts = crate::check::verify(&played.run, &config.problem);
-    played.counts.merge(&counts);
-    match &played.run.stop {
-        Stop::Completed => played.counts.add("completed", 1),
-        Stop::Failed { reason, .. } => {
-            let may_fail = !config.must_complete() || played.counts.of("diverged") > 0;
+    let counts = crate::check::verify(&outcome.run, &config.problem);
+    outcome.counts.merge(&counts);
+    match &outcome.run.stop {
+        StopReason::Completed => outcome.counts.add("completed", 1),
+        StopReason::Failed { reason, .. } => {
+            let may_fail = !config.must_complete() || outcome.counts.get("diverged") > 0;
             assert!(may_fail, "the run had to get over what went wrong, and ended: {reason}");
             assert!(!reason.is_empty(), "a run that fails says why");
-            played.counts.add("failed by name", 1);
+            outcome.counts.add("failed by name", 1);
         }
     }
     drop(log);
-    played.log = LINES.take();
-    played
+    outcome.log = LINES.take();
+    outcome
 }

@@ -5,8 +5,8 @@
 use std::collections::VecDeque;
 
 use windlass_common::ids::{ServerId, ShardId, WorkerId};
-use windlass_common::rng::{Purpose, Rng};
-use windlass_common::wire::{Body, Order};
+use windlass_common::rng::{Rng, RngPurpose};
+use windlass_common::wire::{Body, ShardCommand};
 use windlass_ps_core::shard;
 
 use super::config::Config;
@@ -14,7 +14,7 @@ use crate::cluster::links::Message;
 
 /// A process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Place {
+pub enum ProcessId {
     /// A server, the first with the coordinator.
     Server(ServerId),
     /// A worker.
@@ -27,49 +27,49 @@ pub(super) const UP: usize = 0;
 pub(super) const DOWN: usize = 1;
 
 /// Time until a loss is noticed, in addition to two round trips.
-const NOTICE: u64 = 25_000;
+const LOSS_DETECTION_DELAY_US: u64 = 25_000;
 /// A message that is lost more often in a row than this is not lost again.
-const LOSSES_MAX: u32 = 12;
+const CONSECUTIVE_LOSSES_MAX: u32 = 12;
 
 /// One direction between two processes.
 #[derive(Clone, Debug)]
 pub(super) struct Link {
     pub(super) delay: u64,
-    pub(super) rate: Option<u64>,
+    pub(super) bytes_per_s: Option<u64>,
     free_at: u64,
     /// Nothing gets through before this time.
-    pub(super) cut_until: u64,
+    pub(super) partitioned_until: u64,
 }
 
 /// What a stream is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(super) enum StreamKind {
     /// A worker's to the coordinator.
-    Worker(WorkerId),
+    WorkerControl(WorkerId),
     /// A server's to the coordinator.
-    Server(ServerId),
+    ServerControl(ServerId),
     /// A worker's to a shard.
     Shard(WorkerId, ShardId),
     /// A primary's to the standby of its shard.
-    Feed(ShardId),
+    Replication(ShardId),
     /// Between the coordinator and a shard of its own process.
     Local(ShardId),
 }
 
 /// A message that is under way.
 #[derive(Debug)]
-pub(super) struct Flying {
+pub(super) struct InFlightMessage {
     pub(super) message: Message,
     /// When it was last sent.
-    pub(super) departs: u64,
-    pub(super) arrives: u64,
-    pub(super) tries: u32,
+    pub(super) sent_at: u64,
+    pub(super) arrives_at: u64,
+    pub(super) retries: u32,
 }
 
 /// One direction of a stream.
 #[derive(Debug, Default)]
-pub(super) struct Way {
-    pub(super) queue: VecDeque<Flying>,
+pub(super) struct StreamHalf {
+    pub(super) queue: VecDeque<InFlightMessage>,
     /// Whether a message is missing. Those after it are never read.
     pub(super) is_broken: bool,
 }
@@ -77,24 +77,24 @@ pub(super) struct Way {
 /// A stream of messages; its number is also the session's.
 #[derive(Debug)]
 pub(super) struct Stream {
-    pub(super) kind: Kind,
+    pub(super) kind: StreamKind,
     /// `None` within one process.
     pub(super) connection: Option<usize>,
     /// Whether the server has seen it.
-    pub(super) is_known: bool,
-    pub(super) ways: [Way; 2],
+    pub(super) is_accepted: bool,
+    pub(super) halves: [StreamHalf; 2],
 }
 
 /// One end of a connection.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct End {
+pub(super) struct ConnectionEnd {
     /// `u64::MAX` while it is open.
     pub(super) closed_at: u64,
     /// Since when nothing is heard, and when something will be heard again.
-    pub(super) quiet: Option<(u64, u64)>,
+    pub(super) silence_span: Option<(u64, u64)>,
 }
 
-impl End {
+impl ConnectionEnd {
     pub(super) fn is_open(&self) -> bool {
         self.closed_at == u64::MAX
     }
@@ -103,111 +103,120 @@ impl End {
 /// A connection of a worker or a server to a server.
 #[derive(Debug)]
 pub(super) struct Connection {
-    pub(super) client: Place,
+    pub(super) client: ProcessId,
     pub(super) server: ServerId,
     /// The ends of the client and of the server.
-    pub(super) ends: [End; 2],
+    pub(super) ends: [ConnectionEnd; 2],
     pub(super) streams: Vec<usize>,
 }
 
 impl Connection {
-    pub(super) fn place(&self, end: usize) -> Place {
-        if end == UP { self.client } else { Place::Server(self.server) }
+    pub(super) fn process_at(&self, end: usize) -> ProcessId {
+        if end == UP { self.client } else { ProcessId::Server(self.server) }
     }
 }
 
 /// All links, connections and streams.
 #[derive(Debug)]
-pub(super) struct Net {
+pub(super) struct SimNetwork {
     rng: Rng,
-    places: usize,
-    servers: usize,
+    process_count: usize,
+    server_count: usize,
     links: Vec<Link>,
-    jitter: u64,
-    loss: u64,
+    jitter_us: u64,
+    loss_ppm: u64,
     pub(super) connections: Vec<Connection>,
     pub(super) streams: Vec<Stream>,
     /// Connections with an end that is open.
-    pub(super) open: Vec<usize>,
+    pub(super) open_connections: Vec<usize>,
     pub(super) retransmissions: u64,
 }
 
-impl Net {
+impl SimNetwork {
     pub(super) fn new(config: &Config) -> Self {
-        let mut rng = Rng::new(config.seed, Purpose::Simulation(2));
-        let (servers, places) = (config.servers as usize, (config.servers + config.workers_max()) as usize);
-        let (least, most) = config.network.delay;
-        let link =
-            |_| Link { delay: least + rng.below(most - least + 1), rate: None, free_at: 0, cut_until: 0 };
-        let links = (0..servers * places * 2).map(link).collect();
+        let mut rng = Rng::new(config.seed, RngPurpose::Simulation(2));
+        let (server_count, process_count) =
+            (config.servers as usize, (config.servers + config.workers_max()) as usize);
+        let (least, most) = config.network.delay_us;
+        let link = |_| Link {
+            delay: least + rng.below(most - least + 1),
+            bytes_per_s: None,
+            free_at: 0,
+            partitioned_until: 0,
+        };
+        let links = (0..server_count * process_count * 2).map(link).collect();
         let mut net = Self {
             rng,
-            places,
-            servers,
+            process_count,
+            server_count,
             links,
-            jitter: config.network.jitter,
-            loss: config.network.loss,
+            jitter_us: config.network.jitter_us,
+            loss_ppm: config.network.loss_ppm,
             connections: Vec::new(),
             streams: Vec::new(),
-            open: Vec::new(),
+            open_connections: Vec::new(),
             retransmissions: 0,
         };
-        for &(slow, rate) in &config.network.slow {
-            for server in (0..config.servers).map(|s| Place::Server(ServerId(s))).filter(|&s| s != slow) {
-                net.link(slow, server).rate = Some(rate);
-                net.link(server, slow).rate = Some(rate);
+        for &(slow, rate) in &config.network.bandwidth_limits {
+            for server in (0..config.servers).map(|s| ProcessId::Server(ServerId(s))).filter(|&s| s != slow) {
+                net.link(slow, server).bytes_per_s = Some(rate);
+                net.link(server, slow).bytes_per_s = Some(rate);
             }
-            if let Place::Server(_) = slow {
-                for worker in (0..config.workers_max()).map(|w| Place::Worker(WorkerId(w))) {
-                    net.link(slow, worker).rate = Some(rate);
-                    net.link(worker, slow).rate = Some(rate);
+            if let ProcessId::Server(_) = slow {
+                for worker in (0..config.workers_max()).map(|w| ProcessId::Worker(WorkerId(w))) {
+                    net.link(slow, worker).bytes_per_s = Some(rate);
+                    net.link(worker, slow).bytes_per_s = Some(rate);
                 }
             }
         }
         net
     }
 
-    fn number(&self, place: Place) -> usize {
-        match place {
-            Place::Server(id) => id.index(),
-            Place::Worker(id) => self.servers + id.index(),
+    fn process_index(&self, process_id: ProcessId) -> usize {
+        match process_id {
+            ProcessId::Server(id) => id.index(),
+            ProcessId::Worker(id) => self.server_count + id.index(),
         }
     }
 
     /// The direction from one process to another, of which one is a server.
-    pub(super) fn link(&mut self, from: Place, to: Place) -> &mut Link {
+    pub(super) fn link(&mut self, from: ProcessId, to: ProcessId) -> &mut Link {
         let at = match (from, to) {
-            (_, Place::Server(server)) => (server.index() * self.places + self.number(from)) * 2,
-            (Place::Server(server), _) => (server.index() * self.places + self.number(to)) * 2 + 1,
-            (Place::Worker(_), Place::Worker(_)) => panic!("workers do not talk to each other"),
+            (_, ProcessId::Server(server)) => {
+                (server.index() * self.process_count + self.process_index(from)) * 2
+            }
+            (ProcessId::Server(server), _) => {
+                (server.index() * self.process_count + self.process_index(to)) * 2 + 1
+            }
+            (ProcessId::Worker(_), ProcessId::Worker(_)) => panic!("workers do not talk to each other"),
         };
         &mut self.links[at]
     }
 
     /// Whether a message that is sent now arrives.
-    pub(super) fn is_up(&mut self, now: u64, from: Place, to: Place) -> bool {
-        self.link(from, to).cut_until <= now
+    pub(super) fn is_up(&mut self, now: u64, from: ProcessId, to: ProcessId) -> bool {
+        self.link(from, to).partitioned_until <= now
     }
 
     /// A round trip.
-    pub(super) fn round_trip(&mut self, a: Place, b: Place) -> u64 {
+    pub(super) fn round_trip(&mut self, a: ProcessId, b: ProcessId) -> u64 {
         self.link(a, b).delay + self.link(b, a).delay
     }
 
     /// Opens a connection.
-    pub(super) fn connect(&mut self, client: Place, server: ServerId) -> usize {
-        let end = End { closed_at: u64::MAX, quiet: None };
+    pub(super) fn connect(&mut self, client: ProcessId, server: ServerId) -> usize {
+        let end = ConnectionEnd { closed_at: u64::MAX, silence_span: None };
         self.connections.push(Connection { client, server, ends: [end; 2], streams: Vec::new() });
         let number = self.connections.len() - 1;
-        self.open.push(number);
+        self.open_connections.push(number);
         number
     }
 
     /// Opens a stream on a connection, or within a process.
-    pub(super) fn stream(&mut self, kind: Kind, connection: Option<usize>) -> usize {
+    pub(super) fn open_stream(&mut self, kind: StreamKind, connection: Option<usize>) -> usize {
         let number = self.streams.len();
-        let is_known = connection.is_none();
-        self.streams.push(Stream { kind, connection, is_known, ways: Default::default() });
+        let is_accepted = connection.is_none();
+        self.streams.push(Stream { kind, connection, is_accepted, halves: Default::default() });
         if let Some(connection) = connection {
             self.connections[connection].streams.push(number);
         }
@@ -215,90 +224,100 @@ impl Net {
     }
 
     /// The sender and the receiver on this way of a stream.
-    pub(super) fn ends_of(&self, stream: usize, way: usize) -> (Place, Place) {
-        let coordinator = Place::Server(ServerId(0));
+    pub(super) fn sender_and_receiver(&self, stream: usize, direction: usize) -> (ProcessId, ProcessId) {
+        let coordinator = ProcessId::Server(ServerId(0));
         let Some(connection) = self.streams[stream].connection else { return (coordinator, coordinator) };
         let connection = &self.connections[connection];
-        (connection.place(way), connection.place(1 - way))
+        (connection.process_at(direction), connection.process_at(1 - direction))
     }
 
     /// Sends a message. If it is the only one on its way, returns when it arrives.
-    pub(super) fn send(&mut self, now: u64, stream: usize, way: usize, message: Message) -> Option<u64> {
-        let (departs, arrives) = match self.streams[stream].connection {
+    pub(super) fn send(
+        &mut self,
+        now: u64,
+        stream: usize,
+        direction: usize,
+        message: Message,
+    ) -> Option<u64> {
+        let (sent_at, arrives_at) = match self.streams[stream].connection {
             None => (now, now + 1 + self.rng.below(50)),
             Some(connection) => {
-                if !self.connections[connection].ends[way].is_open() {
+                if !self.connections[connection].ends[direction].is_open() {
                     return None;
                 }
-                let (from, to) = self.ends_of(stream, way);
-                self.pass(now, from, to, &message)
+                let (from, to) = self.sender_and_receiver(stream, direction);
+                self.transmit(now, from, to, &message)
             }
         };
-        let way = &mut self.streams[stream].ways[way];
-        if way.is_broken {
+        let direction = &mut self.streams[stream].halves[direction];
+        if direction.is_broken {
             return None;
         }
-        way.queue.push_back(Flying { message, departs, arrives, tries: 0 });
-        (way.queue.len() == 1).then_some(arrives)
+        direction.queue.push_back(InFlightMessage { message, sent_at, arrives_at, retries: 0 });
+        (direction.queue.len() == 1).then_some(arrives_at)
     }
 
     /// When a message that is sent now is transmitted without a loss, and when it arrives.
-    fn pass(&mut self, now: u64, from: Place, to: Place, message: &Message) -> (u64, u64) {
-        let notice = 2 * self.round_trip(from, to) + NOTICE;
+    fn transmit(&mut self, now: u64, from: ProcessId, to: ProcessId, message: &Message) -> (u64, u64) {
+        let loss_detection_us = 2 * self.round_trip(from, to) + LOSS_DETECTION_DELAY_US;
         let link = self.link(from, to);
         let mut departs = now;
-        if let Some(rate) = link.rate {
-            departs = now.max(link.free_at) + bytes(message) * 1_000_000 / rate;
+        if let Some(rate) = link.bytes_per_s {
+            departs = now.max(link.free_at) + estimated_bytes(message) * 1_000_000 / rate;
             link.free_at = departs;
         }
         let delay = link.delay;
         let mut losses = 0;
-        while self.loss > 0 && losses < LOSSES_MAX && self.rng.below(1_000_000) < self.loss {
+        while self.loss_ppm > 0
+            && losses < CONSECUTIVE_LOSSES_MAX
+            && self.rng.below(1_000_000) < self.loss_ppm
+        {
             // The acknowledgement of anything else on the connection ends the doubling.
-            departs += notice << losses.min(2);
+            departs += loss_detection_us << losses.min(2);
             losses += 1;
         }
         self.retransmissions += u64::from(losses);
-        (departs, departs + delay + self.rng.below(self.jitter + 1))
+        (departs, departs + delay + self.rng.below(self.jitter_us + 1))
     }
 
     /// Sends the first message of a way again, which did not get through at this time. Returns when it
     /// arrives.
-    pub(super) fn again(&mut self, now: u64, stream: usize, way: usize) -> u64 {
+    pub(super) fn retransmit(&mut self, now: u64, stream: usize, direction: usize) -> u64 {
         self.retransmissions += 1;
-        let (from, to) = self.ends_of(stream, way);
-        let (notice, delay) = (2 * self.round_trip(from, to) + NOTICE, self.link(from, to).delay);
-        let Some(first) = self.streams[stream].ways[way].queue.front_mut() else { return now };
-        first.departs = now + (notice << first.tries.min(LOSSES_MAX));
-        first.tries += 1;
-        first.arrives = first.departs + delay;
-        first.arrives
+        let (from, to) = self.sender_and_receiver(stream, direction);
+        let (loss_detection_us, delay) =
+            (2 * self.round_trip(from, to) + LOSS_DETECTION_DELAY_US, self.link(from, to).delay);
+        let Some(first) = self.streams[stream].halves[direction].queue.front_mut() else { return now };
+        first.sent_at = now + (loss_detection_us << first.retries.min(CONSECUTIVE_LOSSES_MAX));
+        first.retries += 1;
+        first.arrives_at = first.sent_at + delay;
+        first.arrives_at
     }
 
-    pub(super) fn below(&mut self, bound: u64) -> u64 {
+    pub(super) fn random_below(&mut self, bound: u64) -> u64 {
         self.rng.below(bound)
     }
 }
 
 /// The approximate length of a message.
-fn bytes(message: &Message) -> u64 {
+fn estimated_bytes(message: &Message) -> u64 {
     match message {
         Message::Shard(shard::Event::Request(request)) => {
             100 + request.push.as_ref().map_or(0, |(push, _)| push.payload_bytes)
         }
-        Message::Reply(shard::Reply::Values { snapshot, have, slices, .. }) => {
+        Message::Reply(shard::Reply::Parameters { snapshot, have, slices, .. }) => {
             let changed = snapshot.changed_since(*have, slices);
-            100 + changed.map(|(part, _)| part.values * 4).sum::<u64>()
+            100 + changed.map(|(part, _)| part.elements * 4).sum::<u64>()
         }
         Message::Control(Body::Welcome(welcome), ..) => 200 + welcome.plan.len() as u64,
-        Message::Control(Body::Order { order: Order::Membership { members, .. }, .. }, ..) => {
+        Message::Control(Body::Order { order: ShardCommand::Membership { members, .. }, .. }, ..) => {
             100 + 8 * members.len() as u64
         }
-        Message::Told(told) => 100 + told.log_entry.payload_bytes(),
+        Message::Replicate(entry) => 100 + entry.log_entry.payload_bytes(),
         Message::Coordinator(_)
         | Message::Shard(_)
         | Message::Control(..)
         | Message::Reply(_)
-        | Message::Confirmed(_) => 100,
+        | Message::ReplicationAck(_) => 100,
     }
 }

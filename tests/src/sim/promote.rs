@@ -2,62 +2,66 @@
 
 use windlass_common::ids::{Lineage, ServerId, ShardId, Step};
 use windlass_common::plan::Mode;
-use windlass_common::wire::{Begins, Order, Record, Replicas};
-use windlass_ps_core::coordinator::{Effect as Decision, Event, Placed};
-use windlass_ps_core::shard::Image;
+use windlass_common::wire::{InitialState, Replicas, SettledPushRecord, ShardCommand};
+use windlass_ps_core::coordinator::{Effect as Decision, Event, LineagePlacement};
+use windlass_ps_core::shard::ShardImage;
 
 use super::World;
 use super::local_shards::LocalShard;
-use super::network::Place;
-use super::restore::Era;
-use crate::cluster::{Kept, Source};
+use super::network::ProcessId;
+use super::restore::LineageHistory;
+use crate::cluster::{RecordedImage, RestoreSource};
 
 /// Ticks after which the log of the run is synced, and shards are told how many of their records it has.
-const LOGGED_EVERY: u64 = 10;
+const LOG_SYNC_INTERVAL_TICKS: u64 = 10;
 
 /// What the coordinator's process has written down of a run with standbys.
 #[derive(Debug, Default)]
-pub(super) struct Written {
+pub(super) struct CoordinatorLog {
     /// The last replica placement, unless the run has gone back to a checkpoint since.
-    pub(super) placed: Option<Placed>,
+    pub(super) last_placement: Option<LineagePlacement>,
     /// The records of each shard since the run last went back; none for those that the checkpoint holds.
-    pub(super) records: Vec<Vec<Option<Record>>>,
+    pub(super) records: Vec<Vec<Option<SettledPushRecord>>>,
     /// The number of records that survive a crash of the machine.
-    pub(super) safe: Vec<usize>,
+    pub(super) synced_counts: Vec<usize>,
     ticks: u64,
 }
 
-impl Written {
+impl CoordinatorLog {
     pub(super) fn new(shards: u32) -> Self {
-        let (records, safe) = (vec![Vec::new(); shards as usize], vec![0; shards as usize]);
-        Self { records, safe, ..Self::default() }
+        let (records, synced_counts) = (vec![Vec::new(); shards as usize], vec![0; shards as usize]);
+        Self { records, synced_counts, ..Self::default() }
     }
 
     /// The run goes back: no record above this counts any more. A checkpoint that was seen late may be of
     /// another history than those records.
-    pub(super) fn go_back(&mut self, images: Option<&[Image]>) {
-        self.placed = None;
+    pub(super) fn roll_back(&mut self, images: Option<&[ShardImage]>) {
+        self.last_placement = None;
         for (id, records) in self.records.iter_mut().enumerate() {
             *records = vec![None; images.map_or(0, |images| images[id].state.pushes as usize)];
-            self.safe[id] = records.len();
+            self.synced_counts[id] = records.len();
         }
     }
 
     /// Syncs the log, so that its records survive.
-    fn make_safe(&mut self) {
-        self.safe = self.records.iter().map(Vec::len).collect();
+    fn sync(&mut self) {
+        self.synced_counts = self.records.iter().map(Vec::len).collect();
     }
 
     /// Handles a crash of the machine.
-    pub(super) fn crashed(&mut self) {
-        for (records, safe) in self.records.iter_mut().zip(&self.safe) {
+    pub(super) fn drop_unsynced(&mut self) {
+        for (records, safe) in self.records.iter_mut().zip(&self.synced_counts) {
             records.truncate(*safe);
         }
     }
 
     /// Appends the records of a shard that the log does not have. No record may be missing, and one that
     /// comes again must be the same.
-    pub(super) fn take(&mut self, shard: ShardId, records: Vec<Record>) -> Vec<Record> {
+    pub(super) fn append_new(
+        &mut self,
+        shard: ShardId,
+        records: Vec<SettledPushRecord>,
+    ) -> Vec<SettledPushRecord> {
         let log = &mut self.records[shard.index()];
         let before = log.len();
         for record in records {
@@ -74,13 +78,13 @@ impl Written {
 
 impl World<'_> {
     /// Notes that a shard has shown what it did. The standby had been sent `told` entries before.
-    pub(super) fn seen(&mut self, lineage: Lineage, id: ShardId, told: u64) {
-        let era = self.eras.get_mut(&lineage).expect("every lineage has a history");
-        let seen = &mut era.seen[id.index()];
-        *seen = (*seen).max(Some(told));
-        if let Some(promoted) = era.promoted[id.index()] {
+    pub(super) fn record_visible_effect(&mut self, lineage: Lineage, id: ShardId, log_position: u64) {
+        let lineage_history = self.lineages.get_mut(&lineage).expect("every lineage has a history");
+        let seen = &mut lineage_history.visible_log_positions[id.index()];
+        *seen = (*seen).max(Some(log_position));
+        if let Some(promoted) = lineage_history.promoted_log_positions[id.index()] {
             assert!(
-                told <= promoted,
+                log_position <= promoted,
                 "{id} shows in lineage {lineage} what it has done after it was told {promoted}, where its copy was promoted"
             );
             self.counts.add("shown by the deposed", 1);
@@ -89,198 +93,220 @@ impl World<'_> {
 
     /// Writes down a replica placement, and checks that the copies that the run goes on from hold all that
     /// was shown.
-    pub(super) fn placed(&mut self, placed: Placed) {
-        if let Err(why) = self.store.decide(self.now) {
+    pub(super) fn save_placement(&mut self, placed: LineagePlacement) {
+        if let Err(reason) = self.disk.write_decision(self.now) {
             self.counts.add("placement not written", 1);
-            self.coordinate(Event::Placed(Err(why)));
+            self.handle_coordinator_event(Event::PlacementSaved(Err(reason)));
             return;
         }
         let lineage = self.lineage;
         assert_eq!(placed.lineage, lineage, "placement are those of the lineage that begins");
         self.log.note(self.now, || format!("placed: {:?}, from {:?}", placed.placement, placed.from));
         if placed.from.iter().any(Option::is_some) {
-            self.go_on_with_copies(&placed);
+            self.resume_from_replicas(&placed);
         }
         // The shards are about to be told which records they need not report again.
-        self.written.make_safe();
-        self.written.placed = Some(placed.clone());
-        self.era().is_begun = true;
-        self.coordinate(Event::Placed(Ok(placed)));
+        self.coordinator_log.sync();
+        self.coordinator_log.last_placement = Some(placed.clone());
+        self.current_history().is_started = true;
+        self.handle_coordinator_event(Event::PlacementSaved(Ok(placed)));
     }
 
-    fn go_on_with_copies(&mut self, placed: &Placed) {
-        let last = self.written.placed.as_ref().expect("copies are of a lineage that was placed").lineage;
-        let mut era = Era::new(self.config.shards());
+    fn resume_from_replicas(&mut self, placed: &LineagePlacement) {
+        let last = self
+            .coordinator_log
+            .last_placement
+            .as_ref()
+            .expect("copies are of a lineage that was placed")
+            .lineage;
+        let mut lineage_history = LineageHistory::new(self.config.shards());
         let (mut open, mut promotions) = (Step(0), 0);
         for (at, replicas) in placed.placement.iter().enumerate() {
             let (id, server) = (ShardId(at as u32), replicas.primary);
             let from = placed.from[at].expect("all shards are gone on with");
             let local = self.local_shards.get(&(server, id)).filter(|local| local.lineage == from);
-            let second = self.standbys.get(&(server, id)).filter(|second| second.standby.lineage() == from);
-            let (state, told) = match (local, second) {
+            let replica =
+                self.standbys.get(&(server, id)).filter(|replica| replica.standby.lineage() == from);
+            let (state, log_position) = match (local, replica) {
                 (Some(local), _) => (local.shard.state(), None),
-                (None, Some(second)) => {
-                    let shard = second.standby.full();
+                (None, Some(replica)) => {
+                    let shard = replica.standby.synced_shard();
                     let shard = shard.unwrap_or_else(|| {
                         panic!("the copy of {id} on {server} that is promoted has not all")
                     });
-                    (shard.state(), Some(second.count))
+                    (shard.state(), Some(replica.applied_entries))
                 }
                 // The copy is gone since its server joined.
-                (None, None) => match self.ghosts.get(&(server, id, from)) {
-                    Some(ghost) => ghost.clone(),
+                (None, None) => match self.dropped_replicas.get(&(server, id, from)) {
+                    Some(dropped) => dropped.clone(),
                     None => panic!("{server} never had a copy of {id} of lineage {from}"),
                 },
             };
             open = open.max(state.open);
-            let before = self.eras.get_mut(&from).expect("every lineage has a history");
-            if let Some(told) = told {
+            let before = self.lineages.get_mut(&from).expect("every lineage has a history");
+            if let Some(log_position) = log_position {
                 promotions += 1;
-                let is_there = |((of, its), local): (&(ServerId, ShardId), &LocalShard)| {
-                    *its == id && local.lineage == from && self.coordinator.session_of(*of).is_some()
+                let is_there = |((of, shard_id), local): (&(ServerId, ShardId), &LocalShard)| {
+                    *shard_id == id && local.lineage == from && self.coordinator.session_of(*of).is_some()
                 };
                 let is_needed = !self.local_shards.iter().any(is_there);
                 assert!(
                     is_needed || from < last,
                     "the standby of {id} on {server} is promoted, and its primary is there"
                 );
-                let seen = before.seen[at].unwrap_or(0);
+                let seen = before.visible_log_positions[at].unwrap_or(0);
                 assert!(
-                    seen <= told,
-                    "{id}: the copy on {server} has done what it was told up to {told}, and what came after {seen} was seen"
+                    seen <= log_position,
+                    "{id}: the copy on {server} has done what it was told up to {log_position}, and what came after {seen} was seen"
                 );
-                before.promoted[at] = Some(told);
+                before.promoted_log_positions[at] = Some(log_position);
             }
-            era.histories[at] = before.histories[at].done_by_copy(told);
+            lineage_history.histories[at] = before.histories[at].replica_history(log_position);
             for (key, pushed) in &before.gradients {
-                era.gradients.entry(*key).or_insert_with(|| pushed.clone());
+                lineage_history.gradients.entry(*key).or_insert_with(|| pushed.clone());
             }
             // In no lineage since then may the shard have shown anything.
-            let since =
-                self.eras.range(from.next()..).filter(|(lineage, era)| **lineage <= last && era.is_begun);
-            for (lineage, era) in since {
-                let is_unseen = era.seen[at].is_none();
+            let since = self
+                .lineages
+                .range(from.next()..)
+                .filter(|(lineage, lineage_history)| **lineage <= last && lineage_history.is_started);
+            for (lineage, lineage_history) in since {
+                let is_unseen = lineage_history.visible_log_positions[at].is_none();
                 assert!(is_unseen, "{id} goes on from lineage {from}, and lineage {lineage} has shown more");
             }
-            let told_of: Vec<Record> =
-                era.histories[at].records().filter(|r| r.number > 0).copied().collect();
-            let logged = &self.written.records[at];
-            let is_same = |(at, known): (usize, &Option<Record>)| {
-                known.is_none_or(|known| told_of.get(at) == Some(&known))
+            let replica_records: Vec<SettledPushRecord> =
+                lineage_history.histories[at].records().filter(|r| r.number > 0).copied().collect();
+            let logged = &self.coordinator_log.records[at];
+            let is_same = |(at, known): (usize, &Option<SettledPushRecord>)| {
+                known.is_none_or(|known| replica_records.get(at) == Some(&known))
             };
             let is_done = logged.iter().enumerate().all(is_same);
             assert!(is_done, "the log of {id} has what its copy has not done");
         }
-        let before = &self.eras[&last];
+        let before = &self.lineages[&last];
         if matches!(self.plan.mode, Mode::Fedavg(_)) {
-            let closed = (open.0 as usize).min(before.closed.len());
-            era.opened = before.opened[..closed.min(before.opened.len())].to_vec();
-            era.closed = before.closed[..closed].to_vec();
+            let closed = (open.0 as usize).min(before.closed_steps.len());
+            lineage_history.opened_rounds =
+                before.opened_rounds[..closed.min(before.opened_rounds.len())].to_vec();
+            lineage_history.closed_steps = before.closed_steps[..closed].to_vec();
             assert_eq!(closed as u64, open.0, "copies have closed a round that the coordinator did not");
-            era.terms = before.terms.iter().filter(|(at, _)| *at <= closed).cloned().collect();
+            lineage_history.memberships =
+                before.memberships.iter().filter(|(at, _)| *at <= closed).cloned().collect();
         }
         self.counts.add("promotions", promotions);
         self.counts.add("gone on with copies", 1);
-        self.eras.insert(self.lineage, era);
+        self.lineages.insert(self.lineage, lineage_history);
     }
 
     /// Makes the shards that this server is now the primary of.
-    pub(super) fn take_up_placement(
+    pub(super) fn create_primaries(
         &mut self,
         server: ServerId,
         lineage: Lineage,
-        (placement, begins): (&[Replicas], &Begins),
-        images: Option<Vec<Image>>,
+        (placement, begins): (&[Replicas], &InitialState),
+        images: Option<Vec<ShardImage>>,
     ) {
-        let mut again = Vec::new();
-        if let Begins::Copies { logged } = begins {
-            let (mut firsts, mut seconds) =
+        let mut recovered = Vec::new();
+        if let InitialState::Copies { logged } = begins {
+            let (mut primaries, mut standbys) =
                 (std::mem::take(&mut self.local_shards), std::mem::take(&mut self.standbys));
             for (id, _) in
                 (0..).map(ShardId).zip(placement).filter(|(_, replicas)| replicas.primary == server)
             {
-                let (shard, source) = match (firsts.remove(&(server, id)), seconds.remove(&(server, id))) {
-                    (Some(local), _) => (Some(local.shard), Source::Primary),
-                    (None, Some(second)) => (second.standby.into_full(), Source::Standby),
-                    (None, None) => (None, Source::Standby),
+                let (shard, source) = match (primaries.remove(&(server, id)), standbys.remove(&(server, id)))
+                {
+                    (Some(local), _) => (Some(local.shard), RestoreSource::Primary),
+                    (None, Some(replica)) => (replica.standby.into_synced_shard(), RestoreSource::Standby),
+                    (None, None) => (None, RestoreSource::Standby),
                 };
                 let shard =
                     shard.unwrap_or_else(|| panic!("{server} has not the copy of {id} that it goes on with"));
                 let mut effects = Vec::new();
                 let shard = shard.into_lineage(lineage, logged[id.index()], &mut effects);
-                again.push((id, shard, source, effects));
+                recovered.push((id, shard, source, effects));
             }
-            (self.local_shards, self.standbys) = (firsts, seconds);
+            (self.local_shards, self.standbys) = (primaries, standbys);
             self.drop_shards(server);
             self.shard_servers[server.index()].lineage = lineage;
         } else {
-            self.make_shards(server, lineage, images);
+            self.create_shards(server, lineage, images);
         }
-        self.shard_servers[server.index()].serves = true;
-        let copies: Vec<_> = again
+        self.shard_servers[server.index()].is_serving = true;
+        let copies: Vec<_> = recovered
             .into_iter()
             .map(|(id, shard, source, effects)| {
-                let kept = Kept::of((lineage, 0), &shard.image());
-                let era = self.eras.get_mut(&lineage).expect("a lineage has a history");
-                era.histories[id.index()].go_on(kept, source);
+                let kept = RecordedImage::from_image((lineage, 0), &shard.image());
+                let lineage_history = self.lineages.get_mut(&lineage).expect("a lineage has a history");
+                lineage_history.histories[id.index()].resume_from_replica(kept, source);
                 self.local_shards.insert((server, id), LocalShard::new(shard, lineage, None));
                 (id, effects)
             })
             .collect();
         for (id, effects) in copies {
-            self.act_on(server, id, 0, effects);
+            self.gate_shard_effects(server, id, 0, effects);
         }
-        self.take_placement(server, lineage, placement);
+        self.set_up_replication(server, lineage, placement);
     }
 
     /// Notes that a server's process is about to end. That loses nothing if every standby is complete.
-    pub(super) fn is_endangered_by_an_end(&mut self) {
-        if self.has_replicas() && self.over_at.is_none() && !self.is_all_full() {
-            self.is_endangered = true;
+    pub(super) fn record_server_exit(&mut self) {
+        if self.has_replicas() && self.ended_at.is_none() && !self.is_fully_replicated() {
+            self.may_lose_state = true;
             self.counts.add("kills during refill", 1);
         }
     }
 
     /// Whether each shard has two complete copies.
-    pub(super) fn is_all_full(&self) -> bool {
+    pub(super) fn is_fully_replicated(&self) -> bool {
         let is_full = |id: ShardId| {
-            self.local_shards.iter().any(|((server, its), local)| {
-                let serves =
-                    self.shard_servers[server.index()].serves && self.is_running(Place::Server(*server));
-                let copy = local.line.as_ref().and_then(|line| self.standbys.get(&(line.to, id)));
-                let has_copy = copy.is_some_and(|second| second.standby.full().is_some());
-                *its == id && local.lineage == self.lineage && serves && local.is_full() && has_copy
+            self.local_shards.iter().any(|((server, shard_id), local)| {
+                let serves = self.shard_servers[server.index()].is_serving
+                    && self.is_running(ProcessId::Server(*server));
+                let copy = local.standby_link.as_ref().and_then(|link| self.standbys.get(&(link.to, id)));
+                let has_copy = copy.is_some_and(|replica| replica.standby.synced_shard().is_some());
+                *shard_id == id
+                    && local.lineage == self.lineage
+                    && serves
+                    && local.is_standby_synced()
+                    && has_copy
             })
         };
         (0..self.config.shards()).map(ShardId).all(is_full)
     }
 
     /// Gives up the copies. That may happen only if a process has ended before every standby was complete.
-    pub(super) fn gives_copies_up(&mut self, why: &str) {
-        if self.written.placed.is_none() {
+    pub(super) fn check_may_abandon_replicas(&mut self, reason: &str) {
+        if self.coordinator_log.last_placement.is_none() {
             return;
         }
         self.counts.add("copies given up", 1);
         // A round that is closed with no push is closed before all shards have heard of the one before.
-        let is_apart = why.contains("too many steps apart");
-        assert!(self.is_endangered || is_apart, "copies are given up, and nothing was lost: {why}");
+        let is_apart = reason.contains("too many steps apart");
+        assert!(self.may_lose_state || is_apart, "copies are given up, and nothing was lost: {reason}");
     }
 
     /// The number of records of each shard in the log.
-    pub(super) fn logged(&self) -> Vec<u64> {
-        self.written.records.iter().map(|records| records.len() as u64).collect()
+    pub(super) fn logged_record_counts(&self) -> Vec<u64> {
+        self.coordinator_log.records.iter().map(|records| records.len() as u64).collect()
     }
 
     /// Syncs the log if that is due, and tells the shards which records they may forget.
-    pub(super) fn tell_logged_if_due(&mut self) {
-        self.written.ticks += 1;
-        let is_placed = self.written.placed.as_ref().is_some_and(|placed| placed.lineage == self.lineage);
-        if !self.written.ticks.is_multiple_of(LOGGED_EVERY) || !is_placed || self.stop.is_some() {
+    pub(super) fn sync_log_if_due(&mut self) {
+        self.coordinator_log.ticks += 1;
+        let is_placed =
+            self.coordinator_log.last_placement.as_ref().is_some_and(|placed| placed.lineage == self.lineage);
+        if !self.coordinator_log.ticks.is_multiple_of(LOG_SYNC_INTERVAL_TICKS)
+            || !is_placed
+            || self.stop.is_some()
+        {
             return;
         }
-        self.written.make_safe();
-        for (id, records) in (0..).map(ShardId).zip(self.logged()) {
-            self.act(Decision::Order { shard: id, order: Order::Logged { records } });
+        self.coordinator_log.sync();
+        for (id, records) in (0..).map(ShardId).zip(self.logged_record_counts()) {
+            self.perform_coordinator_effect(Decision::Order {
+                shard: id,
+                order: ShardCommand::Logged { records },
+            });
         }
     }
 }
@@ -296,8 +322,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn records_of_another_history_are_none_of_the_checkpoint_that_a_run_goes_back_to() {
-        let record = |number| Record {
+    fn rollback_discards_records_of_another_lineage() {
+        let record = |number| SettledPushRecord {
             number,
             at_us: 0,
             membership: MembershipVersion(1),
@@ -313,13 +339,13 @@ mod tests {
             loss: 0.0,
             outcome: Outcome::Void,
         };
-        let mut written = Written::new(1);
-        written.take(ShardId(0), vec![record(1), record(2), record(3)]);
+        let mut log = CoordinatorLog::new(1);
+        log.append_new(ShardId(0), vec![record(1), record(2), record(3)]);
         let checkpoint =
-            Image { state: ShardState { pushes: 2, ..ShardState::default() }, ..Image::default() };
-        written.go_back(Some(&[checkpoint]));
-        assert_eq!(written.records, [[None, None]]);
-        written.take(ShardId(0), vec![record(3)]);
-        assert_eq!(written.records, [[None, None, Some(record(3))]]);
+            ShardImage { state: ShardState { pushes: 2, ..ShardState::default() }, ..ShardImage::default() };
+        log.roll_back(Some(&[checkpoint]));
+        assert_eq!(log.records, [[None, None]]);
+        log.append_new(ShardId(0), vec![record(3)]);
+        assert_eq!(log.records, [[None, None, Some(record(3))]]);
     }
 }

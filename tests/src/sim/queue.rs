@@ -4,53 +4,53 @@ use std::cmp::Ordering;
 use std::collections::BinaryHeap;
 
 #[derive(Debug)]
-struct Item<T> {
+struct ScheduledEvent<T> {
     at: u64,
-    number: u64,
-    what: T,
+    sequence: u64,
+    event: T,
 }
 
-impl<T> PartialEq for Item<T> {
+impl<T> PartialEq for ScheduledEvent<T> {
     fn eq(&self, other: &Self) -> bool {
-        self.number == other.number
+        self.sequence == other.sequence
     }
 }
 
-impl<T> Eq for Item<T> {}
+impl<T> Eq for ScheduledEvent<T> {}
 
-impl<T> PartialOrd for Item<T> {
+impl<T> PartialOrd for ScheduledEvent<T> {
     fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
         Some(self.cmp(other))
     }
 }
 
-impl<T> Ord for Item<T> {
+impl<T> Ord for ScheduledEvent<T> {
     /// The greatest item of the heap is the one that happens first.
     fn cmp(&self, other: &Self) -> Ordering {
-        (other.at, other.number).cmp(&(self.at, self.number))
+        (other.at, other.sequence).cmp(&(self.at, self.sequence))
     }
 }
 
 /// The events that are going to happen.
 #[derive(Debug)]
-pub(super) struct Queue<T> {
-    heap: BinaryHeap<Item<T>>,
-    next: u64,
+pub(super) struct EventQueue<T> {
+    heap: BinaryHeap<ScheduledEvent<T>>,
+    next_sequence: u64,
 }
 
-impl<T> Queue<T> {
+impl<T> EventQueue<T> {
     pub(super) fn new() -> Self {
-        Self { heap: BinaryHeap::new(), next: 0 }
+        Self { heap: BinaryHeap::new(), next_sequence: 0 }
     }
 
     /// Adds an event at this time, in microseconds.
-    pub(super) fn push(&mut self, at: u64, what: T) {
-        self.heap.push(Item { at, number: self.next, what });
-        self.next += 1;
+    pub(super) fn push(&mut self, at: u64, event: T) {
+        self.heap.push(ScheduledEvent { at, sequence: self.next_sequence, event });
+        self.next_sequence += 1;
     }
 
     pub(super) fn pop(&mut self) -> Option<(u64, T)> {
-        self.heap.pop().map(|item| (item.at, item.what))
+        self.heap.pop().map(|item| (item.at, item.event))
     }
 }
 
@@ -59,8 +59,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_decided_first_happens_first_at_one_time() {
-        let mut queue = Queue::new();
+    fn simultaneous_events_keep_insertion_order() {
+        let mut queue = EventQueue::new();
         for (at, what) in [(5, 'c'), (3, 'a'), (5, 'd'), (3, 'b')] {
             queue.push(at, what);
         }

@@ -2,80 +2,80 @@
 
 use std::collections::BTreeMap;
 
-use windlass_common::embedding::{TableCopies, Tables};
+use windlass_common::embedding::{TableAssembler, Tables};
 use windlass_common::ids::{Lineage, ServerId, ShardId};
 use windlass_common::plan::Plan;
 use windlass_common::wire::{LogEntry, Replicas, Report};
 use windlass_ps_core::coordinator::ReplicaInfo;
-use windlass_ps_core::replica::{Gate, Refused, Standby};
-use windlass_ps_core::shard::LoggedFloats;
+use windlass_ps_core::replica::{ReplicationGate, Standby, StandbyError};
+use windlass_ps_core::shard::LogPayload;
 
-use super::delivery::How;
-use super::network::{DOWN, Kind, Place, UP};
-use super::{Happening, World};
-use crate::cluster::Brought;
+use super::delivery::CloseKind;
+use super::network::{DOWN, ProcessId, StreamKind, UP};
+use super::{SimEvent, World};
+use crate::cluster::PushContents;
 use crate::cluster::links::Message;
 
 /// The pause between two attempts to reach the server of a standby.
-const RETRY: u64 = 100_000;
+const CONNECT_RETRY_INTERVAL_US: u64 = 100_000;
 /// An entry may be delivered a second time within this time.
-const LATE_WITHIN: u64 = 3_000_000;
+const DUPLICATE_DELAY_US_MAX: u64 = 3_000_000;
 
 /// The replication stream of a primary.
 #[derive(Clone, Debug)]
-pub(super) struct Line {
+pub(super) struct StandbyLink {
     /// The server of the standby.
     pub(super) to: ServerId,
     pub(super) stream: Option<usize>,
     /// The number of the word that the standby has all, once that was told.
-    full: Option<u64>,
-    pub(super) is_reported: bool,
+    synced_entry_number: Option<u64>,
+    pub(super) is_sync_reported: bool,
 }
 
-impl Line {
-    fn to(to: ServerId) -> Self {
-        Self { to, stream: None, full: None, is_reported: false }
+impl StandbyLink {
+    fn new(to: ServerId) -> Self {
+        Self { to, stream: None, synced_entry_number: None, is_sync_reported: false }
     }
 }
 
 /// An entry of the replication log.
 #[derive(Clone, Debug)]
-pub(crate) struct Told {
+pub(crate) struct ReplicationMessage {
     pub(crate) lineage: Lineage,
     pub(crate) number: u64,
     pub(crate) log_entry: LogEntry,
-    pub(crate) floats: Brought,
+    pub(crate) floats: PushContents,
     /// They share their rows with the primary's tables until the entry arrives.
     pub(crate) tables: Tables,
     /// How much the standby was told in this lineage.
-    pub(crate) count: u64,
+    pub(crate) log_position: u64,
     /// The digest of the primary after this entry, if it is known.
     pub(crate) digest: Option<u64>,
 }
 
 /// A standby of a shard.
 #[derive(Debug)]
-pub(super) struct Second {
-    pub(super) standby: Standby<Brought>,
+pub(super) struct LocalStandby {
+    pub(super) standby: Standby<PushContents>,
     /// Where it is told.
     stream: Option<usize>,
     /// How much it has done of what was told in its lineage.
-    pub(super) count: u64,
+    pub(super) applied_entries: u64,
 }
 
-fn end_to_end(floats: LoggedFloats<Brought>) -> Brought {
+fn concat_payload(floats: LogPayload<PushContents>) -> PushContents {
     match floats {
-        LoggedFloats::None => Brought::Floats(Vec::new()),
-        LoggedFloats::Gradient(gradient) => gradient,
-        LoggedFloats::Pieces(pieces) | LoggedFloats::WithTables(pieces, _) => {
-            Brought::Floats(pieces.iter().flat_map(|piece| piece.iter().copied()).collect())
+        LogPayload::None => PushContents::Floats(Vec::new()),
+        LogPayload::Gradient(gradient) => gradient,
+        LogPayload::Pieces(pieces) | LogPayload::WithTables(pieces, _) => {
+            PushContents::Floats(pieces.iter().flat_map(|piece| piece.iter().copied()).collect())
         }
     }
 }
 
 /// Rebuilds tables from the blocks in which they are sent.
-fn received(plan: &Plan, shard: ShardId, tables: &Tables) -> Tables {
-    let mut copies = TableCopies::new(plan, shard);
+fn round_trip_tables(plan: &Plan, shard: ShardId, tables: &Tables) -> Tables {
+    let mut copies = TableAssembler::new(plan, shard);
     tables.blocks().for_each(|(id, block)| copies.add(id, block).expect("a primary's blocks are valid"));
     copies.take()
 }
@@ -87,231 +87,286 @@ impl World<'_> {
 
     /// Handles a replica placement: a server makes room for its standbys, and looks for those of its own
     /// shards.
-    pub(super) fn take_placement(&mut self, server: ServerId, lineage: Lineage, placement: &[Replicas]) {
+    pub(super) fn set_up_replication(&mut self, server: ServerId, lineage: Lineage, placement: &[Replicas]) {
         for (id, replicas) in (0..).map(ShardId).zip(placement) {
             if replicas.standby == Some(server) {
                 let standby = Standby::new(self.run, lineage, id);
-                self.standbys.insert((server, id), Second { standby, stream: None, count: 0 });
+                self.standbys
+                    .insert((server, id), LocalStandby { standby, stream: None, applied_entries: 0 });
             }
             if let (true, Some(to)) = (replicas.primary == server, replicas.standby) {
                 if let Some(local) = self.local_shards.get_mut(&(server, id)) {
-                    local.line = Some(Line::to(to));
+                    local.standby_link = Some(StandbyLink::new(to));
                 }
-                self.queue.push(self.now + 1, Happening::Dial { server, shard: id, lineage, is_done: false });
+                self.queue.push(
+                    self.now + 1,
+                    SimEvent::ConnectToStandby { server, shard: id, lineage, is_handshake_done: false },
+                );
             }
         }
     }
 
-    /// Lets a primary try to reach the server of its standby. With `is_done` the handshake has been made.
-    pub(super) fn dial(&mut self, server: ServerId, id: ShardId, lineage: Lineage, is_done: bool) {
-        let from = Place::Server(server);
+    /// Lets a primary try to reach the server of its standby. With `is_handshake_done` the handshake has been made.
+    pub(super) fn connect_to_standby(
+        &mut self,
+        server: ServerId,
+        id: ShardId,
+        lineage: Lineage,
+        is_handshake_done: bool,
+    ) {
+        let from = ProcessId::Server(server);
         let (now, is_running) = (self.now, self.is_running(from));
         let Some(local) = self.local_shard(server, id).filter(|h| is_running && h.lineage == lineage) else {
             return;
         };
-        let Some(to) = local.line.as_ref().filter(|line| line.stream.is_none()).map(|line| line.to) else {
+        let Some(to) = local.standby_link.as_ref().filter(|link| link.stream.is_none()).map(|link| link.to)
+        else {
             return;
         };
-        if !self.gets_through(from, to) {
-            let at = now + RETRY / 2 + self.rng.below(RETRY);
-            self.queue.push(at, Happening::Dial { server, shard: id, lineage, is_done: false });
+        if !self.is_reachable(from, to) {
+            let at = now + CONNECT_RETRY_INTERVAL_US / 2 + self.rng.below(CONNECT_RETRY_INTERVAL_US);
+            self.queue.push(
+                at,
+                SimEvent::ConnectToStandby { server, shard: id, lineage, is_handshake_done: false },
+            );
             return;
         }
-        if !is_done {
-            let at = now + self.net.round_trip(from, Place::Server(to)) * 3 / 2;
-            self.queue.push(at, Happening::Dial { server, shard: id, lineage, is_done: true });
+        if !is_handshake_done {
+            let at = now + self.net.round_trip(from, ProcessId::Server(to)) * 3 / 2;
+            self.queue
+                .push(at, SimEvent::ConnectToStandby { server, shard: id, lineage, is_handshake_done: true });
             return;
         }
         let connection = self.net.connect(from, to);
-        let stream = self.net.stream(Kind::Feed(id), Some(connection));
+        let stream = self.net.open_stream(StreamKind::Replication(id), Some(connection));
         self.counts.add("refills", 1);
         let mut effects = Vec::new();
         let Some(local) = self.local_shard(server, id) else { return };
-        local.line = Some(Line { stream: Some(stream), ..Line::to(to) });
-        local.gate = Gate::default();
+        local.standby_link = Some(StandbyLink { stream: Some(stream), ..StandbyLink::new(to) });
+        local.gate = ReplicationGate::default();
         local.shard.begin_replication(&mut effects);
         let history = self.history(lineage, id);
-        let told = history.logged();
-        history.replicate(effects.len(), true);
-        self.act_on(server, id, told, effects);
+        let log_position = history.replicated_count();
+        history.record_replication(effects.len(), true);
+        self.gate_shard_effects(server, id, log_position, effects);
     }
 
     pub(super) fn history(&mut self, lineage: Lineage, id: ShardId) -> &mut crate::cluster::History {
-        let era = self.eras.get_mut(&lineage).expect("every lineage has a history");
-        &mut era.histories[id.index()]
+        let lineage_history = self.lineages.get_mut(&lineage).expect("every lineage has a history");
+        &mut lineage_history.histories[id.index()]
     }
 
     /// Sends the standby the next entry, which has this number in the lineage.
-    pub(super) fn tell_standby(&mut self, server: ServerId, id: ShardId, count: u64, is_last: bool) {
+    pub(super) fn send_log_entry(&mut self, server: ServerId, id: ShardId, log_position: u64, is_last: bool) {
         let Some(local) = self.local_shard(server, id) else { return };
-        let (log_entry, floats) = local.shard.next_entry().expect("each word of it stands for one");
-        let (number, lineage) = (local.gate.number(), local.lineage);
+        let (log_entry, floats) = local.shard.next_log_entry().expect("each word of it stands for one");
+        let (number, lineage) = (local.gate.next_entry_number(), local.lineage);
         let digest = is_last.then(|| local.shard.digest());
-        let Some(line) = &mut local.line else { return };
-        if log_entry == LogEntry::Full {
-            line.full = Some(number);
+        let Some(link) = &mut local.standby_link else { return };
+        if log_entry == LogEntry::InSync {
+            link.synced_entry_number = Some(number);
         }
-        if let Some(stream) = line.stream {
+        if let Some(stream) = link.stream {
             let tables = match &floats {
-                LoggedFloats::WithTables(_, tables) => tables.clone(),
+                LogPayload::WithTables(_, tables) => tables.clone(),
                 _ => Tables::default(),
             };
-            let told = Told { lineage, number, log_entry, floats: end_to_end(floats), tables, count, digest };
-            self.send(stream, UP, Message::Told(Box::new(told)));
+            let entry = ReplicationMessage {
+                lineage,
+                number,
+                log_entry,
+                floats: concat_payload(floats),
+                tables,
+                log_position,
+                digest,
+            };
+            self.send(stream, UP, Message::Replicate(Box::new(entry)));
         }
     }
 
     /// Handles an entry that arrives at the server of a standby.
-    pub(super) fn standby_told(&mut self, server: ServerId, id: ShardId, stream: usize, told: Told) {
-        if self.net.below(1_000_000) < self.config.duplicates.max(20_000) {
-            let at = self.now + 1 + self.net.below(LATE_WITHIN);
-            self.queue.push(at, Happening::Late { server, shard: id, told: Box::new(told.clone()) });
+    pub(super) fn handle_log_entry(
+        &mut self,
+        server: ServerId,
+        id: ShardId,
+        stream: usize,
+        entry: ReplicationMessage,
+    ) {
+        if self.net.random_below(1_000_000) < self.config.duplicate_push_ppm.max(20_000) {
+            let at = self.now + 1 + self.net.random_below(DUPLICATE_DELAY_US_MAX);
+            self.queue
+                .push(at, SimEvent::DuplicateLogEntry { server, shard: id, entry: Box::new(entry.clone()) });
         }
         let lineage = self.shard_servers[server.index()].lineage;
-        let Told { number, count, digest, .. } = told;
-        let is_begun = matches!(told.log_entry, LogEntry::Whole(_));
-        let serves = self.shard_servers[server.index()].serves;
+        let ReplicationMessage { number, log_position, digest, .. } = entry;
+        let is_first_entry = matches!(entry.log_entry, LogEntry::FullCopy(_));
+        let serves = self.shard_servers[server.index()].is_serving;
         let plan = &self.plan;
-        let taken = match self.standbys.get_mut(&(server, id)).filter(|_| serves) {
+        let result = match self.standbys.get_mut(&(server, id)).filter(|_| serves) {
             None => Err("it is no standby".to_owned()),
             // Another stream has taken its place.
-            Some(second) if told.lineage == lineage && second.stream != Some(stream) && !is_begun => {
+            Some(replica)
+                if entry.lineage == lineage && replica.stream != Some(stream) && !is_first_entry =>
+            {
                 Err("it follows another stream".to_owned())
             }
-            Some(second) => {
-                let taken = second.standby.take(
+            Some(replica) => {
+                let result = replica.standby.apply_entry(
                     plan,
-                    told.lineage,
+                    entry.lineage,
                     number,
-                    told.log_entry,
-                    told.floats,
-                    received(plan, id, &told.tables),
+                    entry.log_entry,
+                    entry.floats,
+                    round_trip_tables(plan, id, &entry.tables),
                 );
-                taken.map_err(|refused| match refused {
-                    Refused::Entry(error) => panic!("{id} on s{}: the copy cannot follow: {error}", server.0),
+                result.map_err(|refused| match refused {
+                    StandbyError::Entry(error) => {
+                        panic!("{id} on s{}: the copy cannot follow: {error}", server.0)
+                    }
                     other => other.to_string(),
                 })
             }
         };
         let Some(connection) = self.net.streams[stream].connection else { return };
-        match taken {
+        match result {
             Ok(confirmed) => {
-                assert_eq!(told.lineage, lineage, "the standby of {id} takes what another lineage tells it");
-                let second = self.standbys.get_mut(&(server, id)).expect("it has taken something");
+                assert_eq!(entry.lineage, lineage, "the standby of {id} takes what another lineage tells it");
+                let replica = self.standbys.get_mut(&(server, id)).expect("it has taken something");
                 assert_eq!(confirmed, number, "the standby of {id} confirms what it was not told");
-                assert!(is_begun || count == second.count + 1, "the standby of {id} has missed something");
-                (second.stream, second.count) = (Some(stream), count);
-                if let (Some(shard), Some(expected)) = (second.standby.full(), digest) {
+                assert!(
+                    is_first_entry || log_position == replica.applied_entries + 1,
+                    "the standby of {id} has missed something"
+                );
+                (replica.stream, replica.applied_entries) = (Some(stream), log_position);
+                if let (Some(shard), Some(expected)) = (replica.standby.synced_shard(), digest) {
                     self.counts.add("digests compared", 1);
                     assert_eq!(shard.digest(), expected, "the standby of {id} is other than its primary was");
                 }
-                self.send(stream, DOWN, Message::Confirmed(number));
+                self.send(stream, DOWN, Message::ReplicationAck(number));
             }
-            Err(why) => {
+            Err(reason) => {
                 self.counts.add("log entries refused", 1);
-                self.log.note(self.now, || format!("s{} refuses to be told of {id}: {why}", server.0));
-                self.close(connection, DOWN, How::ByWord);
+                self.log.note(self.now, || format!("s{} refuses to be told of {id}: {reason}", server.0));
+                self.close_connection(connection, DOWN, CloseKind::Graceful);
             }
         }
     }
 
     /// Delivers an entry of an earlier lineage after another has begun.
-    pub(super) fn late(&mut self, server: ServerId, id: ShardId, told: Told) {
+    pub(super) fn handle_duplicate_log_entry(
+        &mut self,
+        server: ServerId,
+        id: ShardId,
+        entry: ReplicationMessage,
+    ) {
         let shard_server = self.shard_servers[server.index()];
-        let is_there = self.is_running(Place::Server(server)) && shard_server.serves;
-        if !is_there || told.lineage >= shard_server.lineage {
+        let is_there = self.is_running(ProcessId::Server(server)) && shard_server.is_serving;
+        if !is_there || entry.lineage >= shard_server.lineage {
             return;
         }
-        let Some(second) = self.standbys.get_mut(&(server, id)) else { return };
-        let taken = second.standby.take(
+        let Some(replica) = self.standbys.get_mut(&(server, id)) else { return };
+        let result = replica.standby.apply_entry(
             &self.plan,
-            told.lineage,
-            told.number,
-            told.log_entry,
-            told.floats,
-            told.tables,
+            entry.lineage,
+            entry.number,
+            entry.log_entry,
+            entry.floats,
+            entry.tables,
         );
-        let is_fenced = matches!(taken, Err(Refused::Lineage { .. }));
-        assert!(is_fenced, "the standby of {id} is told by lineage {} and answers {taken:?}", told.lineage);
+        let is_fenced = matches!(result, Err(StandbyError::WrongLineage { .. }));
+        assert!(is_fenced, "the standby of {id} is told by lineage {} and answers {result:?}", entry.lineage);
         self.counts.add("late log entries refused", 1);
     }
 
     /// Handles a confirmation: the standby has applied every entry up to this number.
-    pub(super) fn feed_confirmed(&mut self, server: ServerId, id: ShardId, stream: usize, number: u64) {
+    pub(super) fn handle_standby_confirmation(
+        &mut self,
+        server: ServerId,
+        id: ShardId,
+        stream: usize,
+        number: u64,
+    ) {
         let Some(local) = self.local_shard(server, id) else { return };
-        if local.is_silent || local.line.as_ref().is_none_or(|line| line.stream != Some(stream)) {
+        if local.has_lost_standby
+            || local.standby_link.as_ref().is_none_or(|link| link.stream != Some(stream))
+        {
             return;
         }
-        let mut shown = Vec::new();
-        local.gate.confirmed(number, &mut shown);
-        for released in shown {
-            let told = self.local_shard(server, id).and_then(|local| local.waiting.pop_front());
-            self.release(server, id, told.expect("it waited"), released);
+        let mut released_effects = Vec::new();
+        local.gate.confirm(number, &mut released_effects);
+        for released in released_effects {
+            let log_position =
+                self.local_shard(server, id).and_then(|local| local.gated_log_positions.pop_front());
+            self.release_gated_effect(server, id, log_position.expect("it waited"), released);
         }
         let Some(local) = self.local_shard(server, id) else { return };
         let lineage = local.lineage;
-        if !local.gate.is_shut() {
+        if !local.gate.is_closed() {
             let mut effects = Vec::new();
-            local.shard.all_logged(&mut effects);
+            local.shard.log_sync_complete(&mut effects);
             let history = self.history(lineage, id);
-            let told = history.logged();
-            history.replicate(effects.len(), false);
-            self.act_on(server, id, told, effects);
+            let log_position = history.replicated_count();
+            history.record_replication(effects.len(), false);
+            self.gate_shard_effects(server, id, log_position, effects);
             if let Some(local) = self.local_shard(server, id) {
-                local.gate.shut();
+                local.gate.close();
             }
-        } else if let Some(line) = &mut local.line
-            && !line.is_reported
-            && line.full.is_some_and(|full| full <= number)
+        } else if let Some(link) = &mut local.standby_link
+            && !link.is_sync_reported
+            && link.synced_entry_number.is_some_and(|full| full <= number)
         {
-            line.is_reported = true;
-            self.is_endangered &= !self.is_all_full();
+            link.is_sync_reported = true;
+            self.may_lose_state &= !self.is_fully_replicated();
             self.report(server, id, Report::Replicated);
         }
     }
 
     /// Handles the loss of a connection from a primary to its standby.
-    pub(super) fn feed_lost(&mut self, server: ServerId, connection: usize) {
+    pub(super) fn handle_standby_connection_lost(&mut self, server: ServerId, connection: usize) {
         let streams = self.net.connections[connection].streams.clone();
-        let is_on = |line: &Line| line.stream.is_some_and(|stream| streams.contains(&stream));
+        let is_on = |link: &StandbyLink| link.stream.is_some_and(|stream| streams.contains(&stream));
         let shards: Vec<ShardId> = (0..self.config.shards()).map(ShardId).collect();
         for id in shards {
-            let Some(local) = self.local_shard(server, id).filter(|h| h.line.as_ref().is_some_and(is_on))
+            let Some(local) =
+                self.local_shard(server, id).filter(|h| h.standby_link.as_ref().is_some_and(is_on))
             else {
                 continue;
             };
             let lineage = local.lineage;
-            if local.gate.is_shut() {
-                local.is_silent = true;
+            if local.gate.is_closed() {
+                local.has_lost_standby = true;
                 self.counts.add("standby lost", 1);
-                self.report(server, id, Report::StandbyLost { why: "its connection is gone".into() });
+                self.report(server, id, Report::StandbyLost { reason: "its connection is gone".into() });
                 continue;
             }
             local.shard.end_replication();
-            local.gate = Gate::default();
-            if let Some(line) = &mut local.line {
-                line.stream = None;
+            local.gate = ReplicationGate::default();
+            if let Some(link) = &mut local.standby_link {
+                link.stream = None;
             }
-            assert!(local.waiting.is_empty(), "nothing waits for a standby that has not all");
+            assert!(local.gated_log_positions.is_empty(), "nothing waits for a standby that has not all");
             self.counts.add("lost during refill", 1);
-            let at = self.now + RETRY;
-            self.queue.push(at, Happening::Dial { server, shard: id, lineage, is_done: false });
+            let at = self.now + CONNECT_RETRY_INTERVAL_US;
+            self.queue.push(
+                at,
+                SimEvent::ConnectToStandby { server, shard: id, lineage, is_handshake_done: false },
+            );
         }
     }
 
     /// A server's description of its copies when it joins.
-    pub(super) fn copies_of(&self, server: ServerId) -> Vec<ReplicaInfo> {
+    pub(super) fn replicas_of(&self, server: ServerId) -> Vec<ReplicaInfo> {
         if !self.has_replicas() {
             return Vec::new();
         }
         let of_it = |of: &ServerId| *of == server;
         let mut copies = BTreeMap::new();
         for ((_, id), local) in self.local_shards.iter().filter(|((of, _), _)| of_it(of)) {
-            copies.insert((*id, 0), copy(*id, local.lineage, true, &local.shard));
+            copies.insert((*id, 0), replica_info(*id, local.lineage, true, &local.shard));
         }
-        for ((_, id), second) in self.standbys.iter().filter(|((of, _), _)| of_it(of)) {
-            if let Some(shard) = second.standby.full() {
-                copies.insert((*id, 1), copy(*id, second.standby.lineage(), false, shard));
+        for ((_, id), replica) in self.standbys.iter().filter(|((of, _), _)| of_it(of)) {
+            if let Some(shard) = replica.standby.synced_shard() {
+                copies.insert((*id, 1), replica_info(*id, replica.standby.lineage(), false, shard));
             }
         }
         copies.into_values().collect()
@@ -319,27 +374,28 @@ impl World<'_> {
 
     /// Ends a server's part in a lineage. It closes its connections, except some over which others send it
     /// entries.
-    pub(super) fn end_life(&mut self, server: ServerId) {
-        let place = Place::Server(server);
-        for connection in self.connections_of(place) {
+    pub(super) fn close_server_connections(&mut self, server: ServerId) {
+        let process_id = ProcessId::Server(server);
+        for connection in self.connections_of(process_id) {
             let this = &self.net.connections[connection];
-            let end = if this.client == place { UP } else { DOWN };
-            let is_feed = this.streams.iter().any(|&s| matches!(self.net.streams[s].kind, Kind::Feed(_)));
-            match is_feed && self.rng.below(2) == 0 {
+            let end = if this.client == process_id { UP } else { DOWN };
+            let is_replication =
+                this.streams.iter().any(|&s| matches!(self.net.streams[s].kind, StreamKind::Replication(_)));
+            match is_replication && self.rng.below(2) == 0 {
                 true if end == DOWN => {}
-                true => self.close(connection, end, How::Silently),
-                false => self.close(connection, end, How::ByWord),
+                true => self.close_connection(connection, end, CloseKind::Silent),
+                false => self.close_connection(connection, end, CloseKind::Graceful),
             }
         }
     }
 }
 
-fn copy(
+fn replica_info(
     shard: ShardId,
     lineage: Lineage,
     is_primary: bool,
-    of: &windlass_ps_core::shard::Shard<Brought>,
+    of: &windlass_ps_core::shard::Shard<PushContents>,
 ) -> ReplicaInfo {
-    let (state, concluded, closed) = (of.state(), of.is_concluded(), of.closed().to_vec());
+    let (state, concluded, closed) = (of.state(), of.is_concluded(), of.last_cohort().to_vec());
     ReplicaInfo { shard, lineage, is_primary, state, concluded, closed }
 }

@@ -2,62 +2,69 @@
 
 use windlass_common::ids::{ServerId, ShardId};
 use windlass_common::optimizer::{Adam, FedYogi, Optimizer};
-use windlass_common::plan::{Checkpoints, Codecs, Every, Fedavg, Hosting, Mode};
-use windlass_common::wire::Stop;
-use windlass_tests::audit::assert_same;
+use windlass_common::plan::{Cadence, Checkpoints, Codecs, Fedavg, Hosting, Mode};
+use windlass_common::wire::StopReason;
+use windlass_tests::audit::assert_bitwise_eq;
 use windlass_tests::cluster::fedavg;
-use windlass_tests::problem::Bowls;
-use windlass_tests::seeds::{all_seeds, seeds};
-use windlass_tests::sim::{Compute, Config, Counts, Fault, Launcher, What, play, play_from, verified};
+use windlass_tests::problem::NoisyQuadratic;
+use windlass_tests::seeds::{runs_all_seeds, seeds};
+use windlass_tests::sim::{
+    ComputeTime, Config, EventCounts, Fault, FaultKind, LauncherConfig, simulate, simulate_and_verify,
+    simulate_from,
+};
 
 const PUSHES: u64 = 24;
 const ROUNDS: u64 = 12;
 
 /// A run of 3 workers that keeps a checkpoint every other step.
-fn run(seed: u64, mode: Mode, optimizer: Optimizer) -> Config {
-    let problem = Bowls { is_long: false, variables: 6, batch: 2 };
+fn checkpointed_config(seed: u64, mode: Mode, optimizer: Optimizer) -> Config {
+    let problem = NoisyQuadratic { has_large_variable: false, small_variables: 6, batch: 2 };
     Config {
         optimizer,
         problem,
-        checkpoints: Checkpoints { every: Every::Steps(2), adaptive: false, keep: 1000 },
-        server_restarts: Some((50_000, 2_000_000)),
-        launcher: Launcher { restarts: 1000, after: (50_000, 500_000), tells: false },
+        checkpoints: Checkpoints { every: Cadence::Steps(2), adaptive: false, keep: 1000 },
+        server_restart_delay_us: Some((50_000, 2_000_000)),
+        launcher: LauncherConfig {
+            restarts_max: 1000,
+            restart_delay_us: (50_000, 500_000),
+            reports_exits: false,
+        },
         // Records are told once in a while: steps must not be over before.
-        compute: Compute { mean: 400_000, is_exponential: false, slow: None },
-        shard_tick: 100_000,
-        join_deadline_s: 150,
-        rejoin_deadline_s: 150,
+        compute: ComputeTime { mean_us: 400_000, is_exponential: false, straggler: None },
+        shard_tick_interval_us: 100_000,
+        join_timeout_s: 150,
+        rejoin_timeout_s: 150,
         ..Config::new(seed, mode, 3, PUSHES * 3 * 5)
     }
 }
 
-fn rounds() -> Mode {
+fn fedavg_mode() -> Mode {
     Mode::Fedavg(fedavg(ROUNDS, 5, 0.1))
 }
 
 /// What is trained, with what the servers make of a gradient.
-fn trainings() -> [(Mode, Optimizer, Option<u32>); 2] {
+fn training_setups() -> [(Mode, Optimizer, Option<u32>); 2] {
     [
         (Mode::Sync { backup: 0 }, Optimizer::Adam(Adam::default()), None),
-        (rounds(), Optimizer::FedYogi(FedYogi::default()), Some(8)),
+        (fedavg_mode(), Optimizer::FedYogi(FedYogi::default()), Some(8)),
     ]
 }
 
 /// The codecs that leave something out for good, and one that leaves out nothing.
-const PUSHES_AS: [&str; 4] = ["f32", "int8", "topk:20%", "sign"];
+const PUSH_CODECS: [&str; 4] = ["f32", "int8", "topk:20%", "sign"];
 
 fn codecs(push: &str) -> Codecs {
     Codecs { push: push.parse().expect("it is a codec"), ..Codecs::default() }
 }
 
 /// The same rounds with each client at one worker for good.
-fn fixed() -> Mode {
+fn fedavg_with_fixed_hosting() -> Mode {
     Mode::Fedavg(Fedavg { hosting: Hosting::Fixed, ..fedavg(ROUNDS, 5, 0.1) })
 }
 
 #[test]
-fn a_run_goes_on_from_a_checkpoint_on_any_number_of_shards() {
-    for (mode, optimizer, clients) in trainings() {
+fn run_resumes_on_any_number_of_shards() {
+    for (mode, optimizer, clients) in training_setups() {
         for seed in seeds(3) {
             for (servers, shards_per_server, push) in
                 [(1, 1, "f32"), (2, 1, "sign"), (5, 1, "int8"), (1, 2, "topk:20%"), (2, 1, "f32")]
@@ -68,19 +75,28 @@ fn a_run_goes_on_from_a_checkpoint_on_any_number_of_shards() {
                     shards_per_server,
                     clients,
                     codecs,
-                    ..run(seed, mode.clone(), optimizer)
+                    ..checkpointed_config(seed, mode.clone(), optimizer)
                 };
-                let whole = play(&before, false);
-                assert_eq!(whole.run.stop, Stop::Completed, "{before}");
-                assert!(whole.kept.len() > 3, "{before} keeps {}", whole.kept.len());
-                let middle = &whole.kept[whole.kept.len() / 2];
+                let uninterrupted = simulate(&before, false);
+                assert_eq!(uninterrupted.run.stop, StopReason::Completed, "{before}");
+                assert!(
+                    uninterrupted.checkpoints.len() > 3,
+                    "{before} keeps {}",
+                    uninterrupted.checkpoints.len()
+                );
+                let middle = &uninterrupted.checkpoints[uninterrupted.checkpoints.len() / 2];
                 assert!((2..20).contains(&middle.steps()), "{} steps", middle.steps());
                 for (servers, shards_per_server) in [(1, 1), (2, 1), (5, 1)] {
                     let after = Config { servers, shards_per_server, ..before.clone() };
-                    let rest = play_from(&after, middle);
-                    assert_eq!(rest.run.stop, Stop::Completed, "{after}");
-                    assert_same(&rest.run.values, &whole.run.values, &format!("{after} after {before}"));
-                    let (all, left) = (whole.run.applied(ShardId(0)), rest.run.applied(ShardId(0)));
+                    let resumed = simulate_from(&after, middle);
+                    assert_eq!(resumed.run.stop, StopReason::Completed, "{after}");
+                    assert_bitwise_eq(
+                        &resumed.run.parameters,
+                        &uninterrupted.run.parameters,
+                        &format!("{after} after {before}"),
+                    );
+                    let (all, left) =
+                        (uninterrupted.run.applied_count(ShardId(0)), resumed.run.applied_count(ShardId(0)));
                     assert!(0 < left && left < all, "{left} of {all} pushes are left");
                 }
             }
@@ -89,26 +105,39 @@ fn a_run_goes_on_from_a_checkpoint_on_any_number_of_shards() {
 }
 
 #[test]
-fn rounds_go_on_from_a_checkpoint_with_any_number_of_workers() {
+fn fedavg_resumes_with_any_number_of_workers() {
     // Where clients stay with their worker, what was left out of their pushes is theirs, and goes with them.
-    for (mode, push) in [(rounds(), "f32"), (fixed(), "int8"), (fixed(), "topk:20%"), (fixed(), "sign")] {
+    for (mode, push) in [
+        (fedavg_mode(), "f32"),
+        (fedavg_with_fixed_hosting(), "int8"),
+        (fedavg_with_fixed_hosting(), "topk:20%"),
+        (fedavg_with_fixed_hosting(), "sign"),
+    ] {
         for seed in seeds(5) {
             let optimizer = Optimizer::FedYogi(FedYogi::default());
             let before = Config {
                 servers: 2,
                 clients: Some(8),
                 codecs: codecs(push),
-                ..run(seed, mode.clone(), optimizer)
+                ..checkpointed_config(seed, mode.clone(), optimizer)
             };
-            let whole = play(&before, false);
-            assert_eq!(whole.run.stop, Stop::Completed, "{before}");
-            assert!(whole.kept.len() > 3, "{before} keeps {}", whole.kept.len());
+            let uninterrupted = simulate(&before, false);
+            assert_eq!(uninterrupted.run.stop, StopReason::Completed, "{before}");
+            assert!(
+                uninterrupted.checkpoints.len() > 3,
+                "{before} keeps {}",
+                uninterrupted.checkpoints.len()
+            );
             for (workers, servers) in [(1, 1), (2, 5), (4, 2)] {
                 let after = Config { workers, servers, ..before.clone() };
-                for kept in &whole.kept {
-                    let rest = play_from(&after, kept);
-                    assert_eq!(rest.run.stop, Stop::Completed, "{after}");
-                    assert_same(&rest.run.values, &whole.run.values, &format!("{after} after {before}"));
+                for kept in &uninterrupted.checkpoints {
+                    let resumed = simulate_from(&after, kept);
+                    assert_eq!(resumed.run.stop, StopReason::Completed, "{after}");
+                    assert_bitwise_eq(
+                        &resumed.run.parameters,
+                        &uninterrupted.run.parameters,
+                        &format!("{after} after {before}"),
+                    );
                 }
             }
         }
@@ -116,22 +145,34 @@ fn rounds_go_on_from_a_checkpoint_with_any_number_of_workers() {
 }
 
 #[test]
-fn with_servers_that_go_down_sync_and_rounds_end_as_if_nothing_had_happened() {
-    let mut counts = Counts::default();
-    for (mode, optimizer, clients) in trainings() {
-        for (seed, push) in seeds(60).zip(PUSHES_AS.into_iter().cycle()) {
+fn server_crashes_do_not_change_sync_or_fedavg_results() {
+    let mut counts = EventCounts::default();
+    for (mode, optimizer, clients) in training_setups() {
+        for (seed, push) in seeds(60).zip(PUSH_CODECS.into_iter().cycle()) {
             let codecs = codecs(push);
-            let quiet = Config { servers: 2, clients, codecs, ..run(seed, mode.clone(), optimizer) };
-            let undisturbed = play(&quiet, false);
-            let crash = |at, server| Fault { at, what: What::CrashServer(ServerId(server)) };
-            let machine = |at, server| Fault { at, what: What::CrashMachine(ServerId(server)) };
-            let at = 60 + 7 * (seed % 40);
-            let faults = vec![crash(at, 1), crash(2 * at, 0), machine(3 * at, 1), machine(4 * at, 0)];
-            let config = Config { faults, ..quiet };
-            let played = verified(&config, false);
-            assert_eq!(played.run.stop, Stop::Completed, "{config}");
-            assert_same(&played.run.values, &undisturbed.run.values, &format!("{config}"));
-            counts.merge(&played.counts);
+            let fault_free =
+                Config { servers: 2, clients, codecs, ..checkpointed_config(seed, mode.clone(), optimizer) };
+            let undisturbed = simulate(&fault_free, false);
+            let crash = |after_messages, server| Fault {
+                after_messages,
+                kind: FaultKind::CrashServer(ServerId(server)),
+            };
+            let machine = |after_messages, server| Fault {
+                after_messages,
+                kind: FaultKind::CrashNode(ServerId(server)),
+            };
+            let after_messages = 60 + 7 * (seed % 40);
+            let faults = vec![
+                crash(after_messages, 1),
+                crash(2 * after_messages, 0),
+                machine(3 * after_messages, 1),
+                machine(4 * after_messages, 0),
+            ];
+            let config = Config { faults, ..fault_free };
+            let outcome = simulate_and_verify(&config, false);
+            assert_eq!(outcome.run.stop, StopReason::Completed, "{config}");
+            assert_bitwise_eq(&outcome.run.parameters, &undisturbed.run.parameters, &format!("{config}"));
+            counts.merge(&outcome.counts);
         }
     }
     println!("{counts}");
@@ -142,45 +183,53 @@ fn with_servers_that_go_down_sync_and_rounds_end_as_if_nothing_had_happened() {
         ("left out and added", 1000),
         ("left out before a checkpoint", 300),
     ] {
-        assert!(counts.of(what) >= least || !all_seeds(), "{what} {} times", counts.of(what));
+        assert!(counts.get(what) >= least || !runs_all_seeds(), "{what} {} times", counts.get(what));
     }
 }
 
 #[test]
-fn a_full_disk_costs_checkpoints_and_not_the_run() {
-    for (mode, optimizer, clients) in trainings() {
+fn full_disk_fails_checkpoints_but_not_the_run() {
+    for (mode, optimizer, clients) in training_setups() {
         for seed in seeds(10) {
             // The disk must be full when a checkpoint is due, and rounds take longer than steps.
             let lasts_us = if clients.is_some() { 9_000_000 } else { 3_000_000 };
-            let full = Fault { at: 100, what: What::StuckDisk(lasts_us) };
-            let quiet = Config { servers: 2, clients, ..run(seed, mode.clone(), optimizer) };
+            let full = Fault { after_messages: 100, kind: FaultKind::UnwritableDisk(lasts_us) };
+            let fault_free =
+                Config { servers: 2, clients, ..checkpointed_config(seed, mode.clone(), optimizer) };
             // What has failed is tried again after some time, in which the run goes on.
-            let compute = Compute { mean: 1_500_000, ..quiet.compute };
-            let config = Config { faults: vec![full], compute, ..quiet };
-            let played = verified(&config, false);
-            assert_eq!(played.run.stop, Stop::Completed, "{config}");
-            assert!(played.counts.of("checkpoints not kept") >= 1, "{config}: {}", played.counts);
-            assert_eq!(played.counts.of("rolled back"), 0, "{config}");
-            let last = played.kept.last().expect("what can be written is");
+            let compute = ComputeTime { mean_us: 1_500_000, ..fault_free.compute };
+            let config = Config { faults: vec![full], compute, ..fault_free };
+            let outcome = simulate_and_verify(&config, false);
+            assert_eq!(outcome.run.stop, StopReason::Completed, "{config}");
+            assert!(outcome.counts.get("checkpoints not kept") >= 1, "{config}: {}", outcome.counts);
+            assert_eq!(outcome.counts.get("rolled back"), 0, "{config}");
+            let last = outcome.checkpoints.last().expect("what can be written is");
             let steps = if config.clients.is_some() { ROUNDS } else { PUSHES };
             assert!(last.steps() + 4 >= steps, "{config}: the last is of step {}", last.steps());
-            let complete = played.counts.of("checkpoints complete");
-            assert_eq!(played.kept.len() as u64, complete, "{config}");
+            let complete = outcome.counts.get("checkpoints complete");
+            assert_eq!(outcome.checkpoints.len() as u64, complete, "{config}");
         }
     }
 }
 
 #[test]
-fn a_full_disk_ends_no_run_that_has_to_write_down_where_its_shards_are() {
+fn run_survives_full_disk_while_saving_placement() {
     for seed in seeds(10) {
         // From before the last server has joined.
-        let full = Fault { at: 0, what: What::StuckDisk(6_000_000) };
-        let quiet = run(seed, Mode::Sync { backup: 0 }, Optimizer::Adam(Adam::default()));
-        let config = Config { servers: 3, replicas: 1, server_restarts: None, faults: vec![full], ..quiet };
-        let played = verified(&config, false);
-        assert_eq!(played.run.stop, Stop::Completed, "{config}");
-        assert!(played.counts.of("placement not written") >= 1, "{config}: {}", played.counts);
-        assert_eq!(played.counts.of("rolled back"), 0, "{config}");
+        let full = Fault { after_messages: 0, kind: FaultKind::UnwritableDisk(6_000_000) };
+        let fault_free =
+            checkpointed_config(seed, Mode::Sync { backup: 0 }, Optimizer::Adam(Adam::default()));
+        let config = Config {
+            servers: 3,
+            replicas: 1,
+            server_restart_delay_us: None,
+            faults: vec![full],
+            ..fault_free
+        };
+        let outcome = simulate_and_verify(&config, false);
+        assert_eq!(outcome.run.stop, StopReason::Completed, "{config}");
+        assert!(outcome.counts.get("placement not written") >= 1, "{config}: {}", outcome.counts);
+        assert_eq!(outcome.counts.get("rolled back"), 0, "{config}");
     }
 }
 
@@ -188,6 +237,9 @@ fn a_full_disk_ends_no_run_that_has_to_write_down_where_its_shards_are() {
 fn a_publication_waits_for_the_cut_of_a_checkpoint() {
     // In these runs a worker publishes while one shard still lacks a push that the checkpoint holds.
     for seed in [2026, 2860] {
-        windlass_tests::sim::scripts::verified(&windlass_tests::sim::scripts::Config::drawn(seed), false);
+        windlass_tests::sim::scripts::simulate_and_verify(
+            &windlass_tests::sim::scripts::Config::random(seed),
+            false,
+        );
     }
 }

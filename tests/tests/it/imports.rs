@@ -17,7 +17,7 @@ use syn::visit::{self, Visit};
 use syn::{ItemImpl, ItemMod, ItemUse, UseTree, Visibility};
 
 /// The sources of a crate, and the folder in them whose files may not import each other in a loop.
-const FOLDERS: [(&str, &str); 4] =
+const ACYCLIC_DIRECTORIES: [(&str, &str); 4] =
     [("ps/src", ""), ("worker/src", "client/"), ("common/transport/src", ""), ("cli/src", "")];
 
 /// The layers of the command line. Each may use only those after it.
@@ -36,17 +36,17 @@ const CLI_LAYERS: [&str; 11] = [
 ];
 
 #[test]
-fn no_files_import_each_other_in_a_loop() {
+fn files_have_no_import_cycles() {
     let mut found = String::new();
-    for (sources, folder) in FOLDERS {
+    for (sources, directory) in ACYCLIC_DIRECTORIES {
         let mut files = BTreeMap::new();
-        read(&Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(sources), "", &mut files);
-        assert!(files.keys().any(|file| file.starts_with(folder)), "{sources}/{folder} has sources");
-        let modules = Modules::of(&files);
+        read_sources(&Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(sources), "", &mut files);
+        assert!(files.keys().any(|file| file.starts_with(directory)), "{sources}/{directory} has sources");
+        let modules = Modules::parse(&files);
         let mut imports = modules.imports();
-        imports.retain(|file, _| file.starts_with(folder));
-        for files in loops(&imports) {
-            found.push_str(&format!("{sources}: {}\n", shown(&files)));
+        imports.retain(|file, _| file.starts_with(directory));
+        for files in find_cycles(&imports) {
+            found.push_str(&format!("{sources}: {}\n", format_cycle(&files)));
         }
     }
     assert!(found.is_empty(), "files import each other in loops:\n{found}");
@@ -56,7 +56,7 @@ fn no_files_import_each_other_in_a_loop() {
 #[test]
 fn each_layer_of_the_command_line_uses_only_lower_ones() {
     let mut files = BTreeMap::new();
-    read(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../cli/src"), "", &mut files);
+    read_sources(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../cli/src"), "", &mut files);
     let level = |path: &str| {
         let name = path.split(|c: char| !c.is_alphanumeric() && c != '_').next();
         CLI_LAYERS.iter().position(|layer| Some(*layer) == name)
@@ -76,12 +76,12 @@ fn each_layer_of_the_command_line_uses_only_lower_ones() {
 }
 
 /// Reads all sources of a folder, by their paths in it.
-fn read(folder: &Path, prefix: &str, files: &mut BTreeMap<String, String>) {
-    for entry in fs::read_dir(folder).unwrap_or_else(|e| panic!("{}: {e}", folder.display())) {
+fn read_sources(directory: &Path, prefix: &str, files: &mut BTreeMap<String, String>) {
+    for entry in fs::read_dir(directory).unwrap_or_else(|e| panic!("{}: {e}", directory.display())) {
         let path = entry.unwrap().path();
         let name = format!("{prefix}{}", path.file_name().unwrap().to_str().unwrap());
         if path.is_dir() {
-            read(&path, &format!("{name}/"), files);
+            read_sources(&path, &format!("{name}/"), files);
         } else if name.ends_with(".rs") && !name.ends_with("tests.rs") {
             files.insert(name, fs::read_to_string(&path).unwrap());
         }
@@ -89,42 +89,42 @@ fn read(folder: &Path, prefix: &str, files: &mut BTreeMap<String, String>) {
 }
 
 /// For each file those that it imports.
-type Imports<'a> = BTreeMap<&'a str, BTreeSet<&'a str>>;
+type ImportGraph<'a> = BTreeMap<&'a str, BTreeSet<&'a str>>;
 
 /// For each import that is part of a loop the shortest loop that it is part of. Each loop is there once, from
 /// the file on that comes first by name.
-fn loops<'a>(imports: &Imports<'a>) -> BTreeSet<Vec<&'a str>> {
-    let mut loops = BTreeSet::new();
+fn find_cycles<'a>(imports: &ImportGraph<'a>) -> BTreeSet<Vec<&'a str>> {
+    let mut cycles = BTreeSet::new();
     for (&from, imported) in imports {
         for to in imported {
-            if let Some(mut files) = shortest(imports, to, from) {
+            if let Some(mut files) = shortest_path(imports, to, from) {
                 let first = (0..files.len()).min_by_key(|&i| files[i]).unwrap();
                 files.rotate_left(first);
-                loops.insert(files);
+                cycles.insert(files);
             }
         }
     }
-    loops
+    cycles
 }
 
 /// The shortest way from one file to another, by way of what each imports.
-fn shortest<'a>(imports: &Imports<'a>, from: &'a str, to: &str) -> Option<Vec<&'a str>> {
+fn shortest_path<'a>(imports: &ImportGraph<'a>, from: &'a str, to: &str) -> Option<Vec<&'a str>> {
     let mut seen = BTreeSet::from([from]);
-    let mut ways = VecDeque::from([vec![from]]);
-    while let Some(way) = ways.pop_front() {
-        let last = way[way.len() - 1];
+    let mut paths = VecDeque::from([vec![from]]);
+    while let Some(path) = paths.pop_front() {
+        let last = path[path.len() - 1];
         if last == to {
-            return Some(way);
+            return Some(path);
         }
         for next in imports.get(last).into_iter().flatten().filter(|next| seen.insert(next)) {
-            ways.push_back([way.as_slice(), &[next]].concat());
+            paths.push_back([path.as_slice(), &[next]].concat());
         }
     }
     None
 }
 
 /// A loop as a path that ends where it begins.
-fn shown(files: &[&str]) -> String {
+fn format_cycle(files: &[&str]) -> String {
     format!("{} -> {}", files.join(" -> "), files[0])
 }
 
@@ -144,18 +144,18 @@ struct Module {
     /// All names in the code, `use` lines apart.
     names: BTreeSet<String>,
     /// The traits that are implemented here.
-    implemented: BTreeSet<String>,
+    implemented_traits: BTreeSet<String>,
 }
 
 impl Module {
-    fn import(&mut self, tree: &UseTree, mut path: Vec<String>, is_public: bool) {
+    fn add_imports(&mut self, tree: &UseTree, mut path: Vec<String>, is_public: bool) {
         let name = match tree {
             UseTree::Path(inner) => {
                 path.push(inner.ident.to_string());
-                return self.import(&inner.tree, path, is_public);
+                return self.add_imports(&inner.tree, path, is_public);
             }
             UseTree::Group(group) => {
-                return group.items.iter().for_each(|tree| self.import(tree, path.clone(), is_public));
+                return group.items.iter().for_each(|tree| self.add_imports(tree, path.clone(), is_public));
             }
             UseTree::Name(name) if name.ident == "self" => path[path.len() - 1].clone(),
             UseTree::Name(name) => {
@@ -178,7 +178,7 @@ impl Visit<'_> for Module {
     fn visit_item_use(&mut self, item: &ItemUse) {
         // What begins with `::` is of another crate, and no module has an empty name.
         let path = item.leading_colon.iter().map(|_| String::new()).collect();
-        self.import(&item.tree, path, !matches!(item.vis, Visibility::Inherited));
+        self.add_imports(&item.tree, path, !matches!(item.vis, Visibility::Inherited));
     }
 
     /// Other modules have files of their own, those of tests apart.
@@ -186,7 +186,7 @@ impl Visit<'_> for Module {
 
     fn visit_item_impl(&mut self, item: &ItemImpl) {
         let name = item.trait_.as_ref().and_then(|(path, _)| path.segments.last());
-        self.implemented.extend(name.map(|name| name.ident.to_string()));
+        self.implemented_traits.extend(name.map(|name| name.ident.to_string()));
         visit::visit_item_impl(self, item);
     }
 
@@ -210,7 +210,7 @@ impl Visit<'_> for Module {
 struct Modules(BTreeMap<Vec<String>, Module>);
 
 impl Modules {
-    fn of(files: &BTreeMap<String, String>) -> Self {
+    fn parse(files: &BTreeMap<String, String>) -> Self {
         let modules = files.iter().map(|(file, text)| {
             let parsed = syn::parse_file(text).unwrap_or_else(|e| panic!("{file}: {e}"));
             let mut module = Module { file: file.clone(), ..Module::default() };
@@ -222,12 +222,13 @@ impl Modules {
         Self(modules.collect())
     }
 
-    fn imports(&self) -> Imports<'_> {
-        let mut imports = Imports::new();
+    fn imports(&self) -> ImportGraph<'_> {
+        let mut imports = ImportGraph::new();
         for (path, module) in &self.0 {
-            let is_passed_on = |import: &Import| import.is_public && !module.names.contains(&import.name);
-            let counts = |i: &&Import| !is_passed_on(i) && !module.implemented.contains(&i.name);
-            let defined = module.imports.iter().filter(counts).filter_map(|i| self.defines(path, &i.path));
+            let is_reexport = |import: &Import| import.is_public && !module.names.contains(&import.name);
+            let counts = |i: &&Import| !is_reexport(i) && !module.implemented_traits.contains(&i.name);
+            let defined =
+                module.imports.iter().filter(counts).filter_map(|i| self.defining_file(path, &i.path));
             let others = defined.filter(|file| *file != module.file);
             imports.entry(module.file.as_str()).or_default().extend(others);
         }
@@ -235,13 +236,13 @@ impl Modules {
     }
 
     /// The file that defines what a path names in a module; none if that is of another crate.
-    fn defines(&self, module: &[String], path: &[String]) -> Option<&str> {
+    fn defining_file(&self, module: &[String], path: &[String]) -> Option<&str> {
         let (first, rest) = path.split_first()?;
         let (mut at, names) = match first.as_str() {
             "crate" => (Vec::new(), rest),
             "self" => (module.to_vec(), rest),
             "super" => (module[..module.len() - 1].to_vec(), rest),
-            name if self.knows(module, name) => (module.to_vec(), path),
+            name if self.is_in_scope(module, name) => (module.to_vec(), path),
             _ => return None,
         };
         for (i, name) in names.iter().enumerate() {
@@ -251,7 +252,7 @@ impl Modules {
             } else if self.0.contains_key(&child) {
                 at = child;
             } else if let Some(import) = self.0[&at].imports.iter().find(|import| import.name == *name) {
-                return self.defines(&at, &[&import.path, &names[i + 1..]].concat());
+                return self.defining_file(&at, &[&import.path, &names[i + 1..]].concat());
             } else {
                 break;
             }
@@ -260,14 +261,14 @@ impl Modules {
     }
 
     /// Whether a path in a module may begin with this name, which is then not that of another crate.
-    fn knows(&self, module: &[String], name: &str) -> bool {
+    fn is_in_scope(&self, module: &[String], name: &str) -> bool {
         let is_child = self.0.contains_key(&[module, &[name.to_owned()]].concat());
         is_child || self.0[module].imports.iter().any(|import| import.name == name && import.path[0] != name)
     }
 }
 
 #[test]
-fn an_import_is_one_of_the_file_that_defines_the_name() {
+fn import_resolves_to_the_defining_file() {
     let files = [
         (
             "lib.rs",
@@ -286,7 +287,7 @@ fn an_import_is_one_of_the_file_that_defines_the_name() {
         ("shard/link.rs", "fn f() { use crate::Host; g!(Host) }"),
     ];
     let files = files.map(|(file, text)| (file.to_owned(), text.to_owned())).into();
-    let modules = Modules::of(&files);
+    let modules = Modules::parse(&files);
     let imports = modules.imports();
     let expected = [
         ("disk.rs", vec![]),
@@ -297,11 +298,11 @@ fn an_import_is_one_of_the_file_that_defines_the_name() {
         ("shard/mod.rs", vec!["disk.rs", "shard/desk.rs"]),
     ];
     assert_eq!(imports, expected.map(|(file, of)| (file, of.into_iter().collect())).into());
-    let loops: Vec<String> = loops(&imports).iter().map(|files| shown(files)).collect();
+    let cycles: Vec<String> = find_cycles(&imports).iter().map(|files| format_cycle(files)).collect();
     let expected = [
         "host.rs -> shard/link.rs -> host.rs",
         "host.rs -> shard/mod.rs -> shard/desk.rs -> host.rs",
         "host.rs -> shard/mod.rs -> shard/desk.rs -> shard/link.rs -> host.rs",
     ];
-    assert_eq!(loops, expected);
+    assert_eq!(cycles, expected);
 }

@@ -3,15 +3,16 @@
 use windlass_common::embedding::{DIM_MAX, RowOptimizer, TABLES_MAX};
 use windlass_common::optimizer::Sgd;
 use windlass_common::plan::{
-    Every, FORMAT, Interval, KEEP_ALL, Membership, Mode, Plan, RatingSchema, Share, Stale, StalenessScaling,
+    Cadence, FORMAT, KEEP_ALL, Membership, Mode, Plan, RatingSchema, ShareStrategy, StaleGradientPolicy,
+    StalenessScaling, SyncInterval,
 };
-use windlass_tests::cluster::{fedavg, local};
-use windlass_tests::sim::{Config, draw_tables};
+use windlass_tests::cluster::{fedavg, local_work};
+use windlass_tests::sim::{Config, random_tables};
 
 const FORMAT_2: &str = include_str!("../../released/efa2f69/runs/sync/plan.toml");
 const FORMAT_3: &str = include_str!("../../released/09acf24/scripts/sync/plan.toml");
 
-fn with_share(format: u32, share: Share) -> Plan {
+fn with_share(format: u32, share: ShareStrategy) -> Plan {
     let mut plan = Plan { format, ..Plan::parse(FORMAT_3).unwrap() };
     plan.training.share = Some(share);
     plan
@@ -23,15 +24,17 @@ fn older_plans_keep_their_format_and_have_no_strategy() {
         let plan = Plan::parse(text).unwrap();
         assert_eq!((plan.format, plan.training.share), (format, None));
     }
-    let error = Plan::parse(&with_share(3, Share::Updates).to_text()).unwrap_err();
+    let error = Plan::parse(&with_share(3, ShareStrategy::Updates).to_text()).unwrap_err();
     assert!(error.to_string().contains("requires format 4"), "{error}");
 }
 
 #[test]
 fn a_strategy_is_stored_by_its_name() {
-    for (share, name) in
-        [(Share::Average, "average"), (Share::Updates, "updates"), (Share::Gradients, "gradients")]
-    {
+    for (share, name) in [
+        (ShareStrategy::Average, "average"),
+        (ShareStrategy::Updates, "updates"),
+        (ShareStrategy::Gradients, "gradients"),
+    ] {
         let plan = with_share(FORMAT, share);
         assert!(share.to_string() == name && plan.to_text().contains(&format!("share = \"{name}\"")));
         assert_eq!(Plan::parse(&plan.to_text()), Ok(plan));
@@ -41,12 +44,12 @@ fn a_strategy_is_stored_by_its_name() {
 #[test]
 fn averaging_names_the_flag_that_rules_it_out() {
     let check = |flag: &str, change: fn(&mut Plan)| {
-        let mut plan = with_share(FORMAT, Share::Updates);
+        let mut plan = with_share(FORMAT, ShareStrategy::Updates);
         (plan.cluster.workers, plan.clients.count, plan.clients.sizes) = (2, 2, Vec::new());
         assert_eq!(plan.averaging_obstacle(), None);
         change(&mut plan);
         assert_eq!((plan.averaging_obstacle(), plan.check()), (Some(flag), Ok(())));
-        plan.training.share = Some(Share::Average);
+        plan.training.share = Some(ShareStrategy::Average);
         assert!(plan.check().unwrap_err().to_string().contains(flag));
     };
     check("--backup", |plan| plan.mode = Mode::Sync { backup: 1 });
@@ -88,7 +91,7 @@ fn ratings_before_format_6_have_no_row_penalty() {
 }
 
 #[test]
-fn latency_and_the_rate_of_servers_require_format_7() {
+fn link_latency_and_server_bandwidth_require_format_7() {
     let parse = |format, latency: Option<&str>, rate: Option<&str>| {
         let mut plan = Plan { format, ..Plan::parse(FORMAT_3).unwrap() };
         plan.heterogeneity.link_latency = latency.map(|text| text.parse().unwrap());
@@ -117,7 +120,7 @@ fn a_topology_requires_format_8_and_one_node_for_each_worker() {
 }
 
 fn with_tables(seed: u64) -> Plan {
-    Config { tables: draw_tables(seed), ..Config::new(seed, Mode::Sync { backup: 0 }, 2, 100) }.plan()
+    Config { tables: random_tables(seed), ..Config::new(seed, Mode::Sync { backup: 0 }, 2, 100) }.plan()
 }
 
 #[track_caller]
@@ -137,19 +140,19 @@ fn embedding_tables_are_stored_with_all_their_settings() {
 
 #[test]
 fn embedding_tables_name_the_setting_that_rules_them_out() {
-    let (scaling, local) = (StalenessScaling::None, local(0.1));
+    let (scaling, local) = (StalenessScaling::None, local_work(0.1));
     for (setting, mode) in [
         ("federated", Mode::Fedavg(fedavg(3, 2, 0.1))),
         ("federated", Mode::Fedbuff { buffer: 2, scaling, local }),
         ("federated", Mode::Fedasync { scaling, local }),
-        ("softsync", Mode::Softsync { buffer: 2, scaling, stale: Stale::Kept }),
-        ("batchsync", Mode::Softsync { buffer: 2, scaling, stale: Stale::Late }),
+        ("softsync", Mode::Softsync { buffer: 2, scaling, stale: StaleGradientPolicy::Kept }),
+        ("batchsync", Mode::Softsync { buffer: 2, scaling, stale: StaleGradientPolicy::Late }),
         ("--compensate", Mode::Async { scaling, compensation: Some(0.1), in_flight: 1 }),
         ("--in-flight", Mode::Async { scaling, compensation: None, in_flight: 2 }),
     ] {
         assert_tables_rejected(setting, |plan| plan.mode = mode);
     }
-    let interval = Interval { every: Every::Steps(5), in_flight: 1 };
+    let interval = SyncInterval { every: Cadence::Steps(5), in_flight: 1 };
     assert_tables_rejected("--sync-every", |plan| plan.training.interval = Some(interval));
     assert_tables_rejected("--push-codec", |plan| plan.codecs.push = "int8".parse().unwrap());
     assert_tables_rejected("--pull-codec", |plan| plan.codecs.pull = "bf16".parse().unwrap());

@@ -2,78 +2,87 @@
 
 use windlass_common::embedding::{RowOptimizer, Table, TableSpec, sum_duplicates};
 use windlass_common::ids::{ServerId, ShardId, Step, TableId, WorkerId};
-use windlass_common::layout::{Initial, Variable};
+use windlass_common::layout::{Initializer, Variable};
 use windlass_common::optimizer::{Adagrad, Optimizer, Sgd};
-use windlass_common::plan::{Checkpoints, Every, Mode, Plan};
-use windlass_common::rng::{Purpose, Rng};
-use windlass_common::wire::{RowGradients, Stop};
-use windlass_tests::audit::assert_same;
+use windlass_common::plan::{Cadence, Checkpoints, Mode, Plan};
+use windlass_common::rng::{Rng, RngPurpose};
+use windlass_common::wire::{RowGradients, StopReason};
+use windlass_tests::audit::assert_bitwise_eq;
 use windlass_tests::cluster::{self, Run};
 use windlass_tests::oracle::TableOracle;
-use windlass_tests::problem::{Bowls, Problem, RowBatch};
-use windlass_tests::seeds::{all_seeds, seeds};
+use windlass_tests::problem::{NoisyQuadratic, Problem, RowBatch};
+use windlass_tests::seeds::{runs_all_seeds, seeds};
 use windlass_tests::sim::{
-    Compute, Config, Counts, Fault, Launcher, Network, What, draw_tables, play_from, verified,
+    ComputeTime, Config, EventCounts, Fault, FaultKind, LauncherConfig, NetworkConfig, random_tables,
+    simulate_and_verify, simulate_from,
 };
-use windlass_tests::tables::Contents;
+use windlass_tests::tables::TableContents;
 
-const LIFECYCLE: [&str; 5] =
+const ROW_LIFECYCLE_EVENTS: [&str; 5] =
     ["candidates admitted", "candidates expired", "candidates evicted", "rows expired", "rows evicted"];
 
 /// A sync run of 3 workers and 24 steps, with one shard per server and a checkpoint every other step.
-fn sync(seed: u64, servers: u32) -> Config {
+fn sync_config(seed: u64, servers: u32) -> Config {
     Config {
         servers,
-        tables: draw_tables(seed),
-        checkpoints: Checkpoints { every: Every::Steps(2), adaptive: false, keep: 1000 },
-        server_restarts: Some((50_000, 2_000_000)),
-        launcher: Launcher { restarts: 1000, after: (50_000, 500_000), tells: false },
-        compute: Compute { mean: 200_000, is_exponential: true, slow: None },
-        shard_tick: 100_000,
+        tables: random_tables(seed),
+        checkpoints: Checkpoints { every: Cadence::Steps(2), adaptive: false, keep: 1000 },
+        server_restart_delay_us: Some((50_000, 2_000_000)),
+        launcher: LauncherConfig {
+            restarts_max: 1000,
+            restart_delay_us: (50_000, 500_000),
+            reports_exits: false,
+        },
+        compute: ComputeTime { mean_us: 200_000, is_exponential: true, straggler: None },
+        shard_tick_interval_us: 100_000,
         ..Config::new(seed, Mode::Sync { backup: 0 }, 3, 180)
     }
 }
 
 #[track_caller]
 fn assert_identical(found: &Run, expected: &Run, config: &Config) {
-    assert_eq!((&found.stop, found.tables().len()), (&Stop::Completed, config.tables.len()), "{config}");
-    assert_same(&found.values, &expected.values, &config.to_string());
+    assert_eq!(
+        (&found.stop, found.tables().len()),
+        (&StopReason::Completed, config.tables.len()),
+        "{config}"
+    );
+    assert_bitwise_eq(&found.parameters, &expected.parameters, &config.to_string());
     assert_eq!(found.tables(), expected.tables(), "{config}");
 }
 
 #[track_caller]
-fn assert_happened(counts: &Counts, events: &[&str]) {
+fn assert_happened(counts: &EventCounts, events: &[&str]) {
     for what in events {
-        assert!(counts.of(what) > 0 || !all_seeds(), "{what} never happened: {counts}");
+        assert!(counts.get(what) > 0 || !runs_all_seeds(), "{what} never happened: {counts}");
     }
 }
 
 /// Asserts that a change to the run on each of these numbers of servers does not affect its result.
-fn assert_unaffected(servers: &[u32], change: impl Fn(Config) -> Config) -> Counts {
-    let mut counts = Counts::default();
+fn assert_unaffected(servers: &[u32], change: impl Fn(Config) -> Config) -> EventCounts {
+    let mut counts = EventCounts::default();
     for seed in seeds(20) {
-        let expected = verified(&sync(seed, 1), false).run;
-        for config in servers.iter().map(|&servers| change(sync(seed, servers))) {
-            let played = verified(&config, false);
-            assert_identical(&played.run, &expected, &config);
-            counts.merge(&played.counts);
+        let expected = simulate_and_verify(&sync_config(seed, 1), false).run;
+        for config in servers.iter().map(|&servers| change(sync_config(seed, servers))) {
+            let outcome = simulate_and_verify(&config, false);
+            assert_identical(&outcome.run, &expected, &config);
+            counts.merge(&outcome.counts);
         }
     }
-    assert_happened(&counts, &LIFECYCLE);
+    assert_happened(&counts, &ROW_LIFECYCLE_EVENTS);
     counts
 }
 
 /// Kills each worker several times, and a server in between.
 fn with_crashes(config: Config) -> Config {
     let fault = |number: u32| Fault {
-        at: u64::from((1 + number) * 30 * config.servers) + config.seed % 30,
-        what: match number {
-            5 => What::CrashServer(ServerId(config.seed as u32 % config.servers)),
-            _ => What::Crash(WorkerId(number % 3)),
+        after_messages: u64::from((1 + number) * 30 * config.servers) + config.seed % 30,
+        kind: match number {
+            5 => FaultKind::CrashServer(ServerId(config.seed as u32 % config.servers)),
+            _ => FaultKind::CrashWorker(WorkerId(number % 3)),
         },
     };
     // A push that is lost on some links reaches only some shards before its worker dies.
-    let network = Network { loss: 50_000, ..config.network.clone() };
+    let network = NetworkConfig { loss_ppm: 50_000, ..config.network.clone() };
     Config { faults: (0..10).map(fault).collect(), network, ..config }
 }
 
@@ -96,7 +105,8 @@ fn a_promoted_standby_continues_with_identical_tables() {
 
 #[test]
 fn evaluation_does_not_change_a_table() {
-    let counts = assert_unaffected(&[2], |config| Config { evaluate_every: 7, probes: 500_000, ..config });
+    let counts =
+        assert_unaffected(&[2], |config| Config { evaluation_interval: 7, probe_ppm: 500_000, ..config });
     assert_happened(&counts, &["lookups at evaluation points"]);
 }
 
@@ -104,26 +114,29 @@ fn evaluation_does_not_change_a_table() {
 fn a_checkpoint_captures_rows_optimizer_state_counts_and_dense_state_at_one_instant() {
     for seed in seeds(8) {
         // The checkpoints share their rows with the tables, and are read only after the training has ended.
-        let config = sync(seed, 2);
-        let whole = verified(&config, false);
-        assert!(whole.kept.len() > 3, "{config}");
-        whole
-            .kept
-            .iter()
-            .for_each(|kept| assert_identical(&play_from(&config, kept).run, &whole.run, &config));
+        let config = sync_config(seed, 2);
+        let uninterrupted = simulate_and_verify(&config, false);
+        assert!(uninterrupted.checkpoints.len() > 3, "{config}");
+        uninterrupted.checkpoints.iter().for_each(|saved| {
+            assert_identical(&simulate_from(&config, saved).run, &uninterrupted.run, &config)
+        });
     }
 }
 
 #[test]
 fn a_run_resumes_on_2_then_5_then_1_shards() {
     for seed in seeds(20) {
-        let whole = verified(&sync(seed, 1), false);
-        let (mut kept, mut pushes) = (whole.kept, whole.run.applied(ShardId(0)));
-        for config in [2, 5, 1].map(|servers| sync(seed, servers)) {
-            let rest = play_from(&config, &kept[1]);
-            assert_identical(&rest.run, &whole.run, &config);
-            assert!((1..pushes).contains(&rest.run.applied(ShardId(0))), "{config} resumes in the middle");
-            (kept, pushes) = (rest.kept, rest.run.applied(ShardId(0)));
+        let uninterrupted = simulate_and_verify(&sync_config(seed, 1), false);
+        let (mut saved, mut pushes) =
+            (uninterrupted.checkpoints, uninterrupted.run.applied_count(ShardId(0)));
+        for config in [2, 5, 1].map(|servers| sync_config(seed, servers)) {
+            let resumed = simulate_from(&config, &saved[1]);
+            assert_identical(&resumed.run, &uninterrupted.run, &config);
+            assert!(
+                (1..pushes).contains(&resumed.run.applied_count(ShardId(0))),
+                "{config} resumes in the middle"
+            );
+            (saved, pushes) = (resumed.checkpoints, resumed.run.applied_count(ShardId(0)));
         }
     }
 }
@@ -132,11 +145,11 @@ const DIM: usize = 35;
 
 /// The only table of a plan as a dense variable, with a row for every possible id.
 #[derive(Debug)]
-struct DenseTable(Plan, Bowls);
+struct DenseTable(Plan, NoisyQuadratic);
 
 impl Problem for DenseTable {
     fn variables(&self) -> Vec<Variable> {
-        vec![Variable::new("table", &[RowBatch::all_ids().len() as u64, DIM as u64], Initial::Zeros)]
+        vec![Variable::new("table", &[RowBatch::all_ids().len() as u64, DIM as u64], Initializer::Zeros)]
     }
 
     fn examples(&self, worker: WorkerId, step: Step) -> u32 {
@@ -146,11 +159,11 @@ impl Problem for DenseTable {
     fn gradient(&self, worker: WorkerId, step: Step, values: &[f32], gradient: &mut [f32]) -> f32 {
         gradient.fill(0.0);
         let all = RowBatch::all_ids();
-        for batch in RowBatch::of_step(&self.0, worker, step) {
+        for batch in RowBatch::for_step(&self.0, worker, step) {
             let rows = batch.ids.iter().map(|id| all.partition_point(|other| other < id));
-            let places = rows.flat_map(|row| row * DIM..(row + 1) * DIM);
-            let looked_up = Vec::from_iter(places.clone().map(|place| values[place]));
-            places.zip(batch.gradients(&looked_up).gradients).for_each(|(place, g)| gradient[place] += g);
+            let indices = rows.flat_map(|row| row * DIM..(row + 1) * DIM);
+            let looked_up = Vec::from_iter(indices.clone().map(|index| values[index]));
+            indices.zip(batch.gradients(&looked_up).gradients).for_each(|(index, g)| gradient[index] += g);
         }
         0.0
     }
@@ -159,23 +172,26 @@ impl Problem for DenseTable {
 #[test]
 fn a_table_is_identical_to_a_dense_variable_with_sgd_and_adagrad() {
     let (sgd, adagrad) = (Sgd::default(), Adagrad::default());
-    for (of_rows, optimizer) in [
+    for (row_optimizer, optimizer) in [
         (RowOptimizer::Sgd(sgd), Optimizer::Sgd(sgd)),
         (RowOptimizer::Adagrad(adagrad), Optimizer::Adagrad(adagrad)),
     ] {
         for seed in seeds(5) {
-            let config =
-                Config { tables: vec![TableSpec::new("table", DIM as u32, 0.0, of_rows)], ..sync(seed, 2) };
-            let rows = verified(&config, false).run.tables().remove(0).rows;
+            let config = Config {
+                tables: vec![TableSpec::new("table", DIM as u32, 0.0, row_optimizer)],
+                ..sync_config(seed, 2)
+            };
+            let rows = simulate_and_verify(&config, false).run.tables().remove(0).rows;
             let row = |id| rows.get(&id).map_or(vec![0; DIM], |row| row.weights.clone());
             let found = Vec::from_iter(RowBatch::all_ids().into_iter().flat_map(row).map(f32::from_bits));
             let dense = cluster::Config {
                 optimizer,
-                ..cluster::Config::new(seed, config.mode.clone(), config.workers, config.target)
+                ..cluster::Config::new(seed, config.mode.clone(), config.workers, config.target_examples)
             };
-            let expected = cluster::run(&dense, &DenseTable(config.plan(), config.problem.clone())).values;
+            let expected =
+                cluster::run(&dense, &DenseTable(config.plan(), config.problem.clone())).parameters;
             assert!(rows.len() > 10, "{config}");
-            assert_same(&found, &expected, &config.to_string());
+            assert_bitwise_eq(&found, &expected, &config.to_string());
         }
     }
 }
@@ -183,31 +199,34 @@ fn a_table_is_identical_to_a_dense_variable_with_sgd_and_adagrad() {
 /// These tables are larger than a simulated run's, so the sweep lags behind and evictions leave headroom.
 #[test]
 fn a_table_and_its_snapshots_match_the_oracle_on_random_histories() {
-    let (mut counts, all) = (Counts::default(), Vec::from_iter(0..500));
+    let (mut counts, all) = (EventCounts::default(), Vec::from_iter(0..500));
     for seed in seeds(60) {
-        let (mut spec, mut rng) = (draw_tables(seed).remove(0), Rng::new(seed, Purpose::Simulation(0)));
+        let (mut spec, mut rng) = (random_tables(seed).remove(0), Rng::new(seed, RngPurpose::Simulation(0)));
         spec.max_rows = spec.max_rows.map(|rows| 17 * rows);
-        let (mut table, mut oracle) = (Table::whole(spec.clone(), seed, 0), TableOracle::new(&spec, seed));
+        let (mut table, mut oracle) =
+            (Table::unsharded(spec.clone(), seed, 0), TableOracle::new(&spec, seed));
         let mut snapshots = Vec::new();
         for step in 0..40 {
             let what = format!("step {step} of seed {seed}: {spec:?}");
             let ids =
                 Vec::from_iter((0..1 << rng.below(9)).map(|_| (500.0 * rng.unit() * rng.unit()) as u64));
             let gradients = table.lookup(&ids).iter().map(|w| w - rng.unit() as f32).collect();
-            let (rows, before) =
-                (RowGradients { table: TableId(0), rate: None, ids, gradients }, oracle.lookup(&all));
-            assert_same(&table.lookup(&all), &before, &what);
+            let (rows, before) = (
+                RowGradients { table: TableId(0), learning_rate: None, ids, gradients },
+                oracle.lookup(&all),
+            );
+            assert_bitwise_eq(&table.lookup(&all), &before, &what);
             let (ids, sums) = sum_duplicates(&rows.ids, &rows.gradients, spec.dim as usize);
             table.retain_previous();
             table.update(&ids, &sums, 0.1);
             oracle.step(&oracle.sum(&[(&rows, 1.0)]), 0.1);
-            assert_same(&table.lookup_previous(&all), &before, &what);
+            assert_bitwise_eq(&table.lookup_previous(&all), &before, &what);
             snapshots.push((table.snapshot(), oracle.contents()));
             for (snapshot, expected) in snapshots.extract_if(.., |_| rng.below(3) > 0) {
-                assert_eq!(Contents::of(&snapshot), expected, "{what}");
+                assert_eq!(TableContents::from_table(&snapshot), expected, "{what}");
             }
         }
         counts.merge(&oracle.counts);
     }
-    assert_happened(&counts, &LIFECYCLE);
+    assert_happened(&counts, &ROW_LIFECYCLE_EVENTS);
 }

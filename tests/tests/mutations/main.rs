@@ -14,7 +14,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 use std::{env, fs, thread};
 
-use copy::Copy;
+use copy::WorkspaceCopy;
 
 /// Seeds of the hunt.
 const SEEDS: Range<u64> = 0..8000;
@@ -43,9 +43,9 @@ const KNOWN_SEEDS: [(&str, u64); 20] = [
 ];
 /// The hunt takes some seconds, and minutes where other tests go first. One that takes this long has a run that
 /// does not end.
-const HUNT_WITHIN: Duration = Duration::from_secs(900);
+const HUNT_TIMEOUT: Duration = Duration::from_secs(900);
 /// These the hunt has to notice by itself.
-const BY_THE_HUNT: [&str; 68] = [
+const CAUGHT_BY_HUNT: [&str; 68] = [
     // The duplicate check.
     "duplicate-taken",
     // The order of acknowledgement.
@@ -136,10 +136,10 @@ const BY_THE_HUNT: [&str; 68] = [
 ];
 
 /// The test modules that may notice what the hunt does not.
-const TESTS: [&str; 4] = ["equalities", "federated", "scenarios", "checkpoints"];
+const TEST_MODULES: [&str; 4] = ["equalities", "federated", "scenarios", "checkpoints"];
 /// These the hunt does not notice within its seeds, and is not asked about: the rule and the test module that
 /// notices.
-const BY_TESTS: [(&str, &str); 13] = [
+const CAUGHT_BY_TESTS: [(&str, &str); 13] = [
     ("assigned-during-a-cut", "checkpoints"),
     ("conclusion-forgotten", "scenarios"),
     ("departed-not-voided", "scenarios"),
@@ -164,21 +164,25 @@ fn patches(root: &Path) -> Vec<PathBuf> {
         .collect();
     patches.sort();
     assert!(patches.len() >= 10, "there are {} patches", patches.len());
-    for wanted in BY_THE_HUNT.into_iter().chain(BY_TESTS.map(|(name, _)| name)) {
-        assert!(patches.iter().any(|patch| name(patch) == wanted), "there is no patch {wanted}");
+    for wanted in CAUGHT_BY_HUNT.into_iter().chain(CAUGHT_BY_TESTS.map(|(name, _)| name)) {
+        assert!(patches.iter().any(|patch| mutation_name(patch) == wanted), "there is no patch {wanted}");
     }
     patches
 }
 
-fn name(patch: &Path) -> String {
+fn mutation_name(patch: &Path) -> String {
     patch.file_stem().expect("a patch has a name").to_string_lossy().into_owned()
 }
 
 /// The copy of the workspace in this subdirectory of the target directory.
-fn copy_in(directory: &str) -> Copy {
+fn copy_in(directory: &str) -> WorkspaceCopy {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the crate lies in the workspace");
     let folder = target().join(directory);
-    Copy { root: root.to_path_buf(), work: folder.join("work"), target: folder.join("target") }
+    WorkspaceCopy {
+        source_root: root.to_path_buf(),
+        work_dir: folder.join("work"),
+        target_dir: folder.join("target"),
+    }
 }
 
 fn target() -> &'static Path {
@@ -189,81 +193,84 @@ fn target() -> &'static Path {
 #[test]
 fn every_mutation_applies() {
     let copy = copy_in("mutations-check");
-    assert!(!copy.merged(&patches(&copy.root)).is_empty());
+    assert!(!copy.merged_files(&patches(&copy.source_root)).is_empty());
 }
 
 #[test]
 #[ignore = "builds the cores again: run `scripts/test.sh --ci mutations`"]
-fn every_broken_rule_is_noticed() {
+fn every_mutation_is_caught() {
     let copy = copy_in("mutations");
-    let patches = patches(&copy.root);
+    let patches = patches(&copy.source_root);
     let only = env::var("WINDLASS_MUTATIONS").ok();
-    let is_asked = |name: &str| only.as_ref().is_none_or(|only| only.split(',').any(|one| one == name));
-    assert!(patches.iter().any(|patch| is_asked(&name(patch))), "WINDLASS_MUTATIONS names no patch");
+    let is_selected = |name: &str| only.as_ref().is_none_or(|only| only.split(',').any(|one| one == name));
+    assert!(
+        patches.iter().any(|patch| is_selected(&mutation_name(patch))),
+        "WINDLASS_MUTATIONS names no patch"
+    );
 
-    copy.begin_with(&target().join("debug"));
-    copy.make(&patches);
-    let whole = Mutant::unchanged(&copy);
-    whole.build_hunt();
-    let failed = whole.failing_tests(&TESTS);
+    copy.reuse_built_dependencies(&target().join("debug"));
+    copy.sync(&patches);
+    let baseline = Mutant::unchanged(&copy);
+    baseline.build_hunt();
+    let failed = baseline.failing_tests(&TEST_MODULES);
     assert!(failed.is_empty(), "with no rule broken these fail: {failed:?}");
 
-    let (begun, mut unnoticed, mut asked) = (Instant::now(), Vec::new(), 0);
+    let (started, mut survivors, mut tested) = (Instant::now(), Vec::new(), 0);
     for (number, name) in
-        (1..).zip(patches.iter().map(|patch| name(patch))).filter(|(_, name)| is_asked(name))
+        (1..).zip(patches.iter().map(|patch| mutation_name(patch))).filter(|(_, name)| is_selected(name))
     {
-        let (by, noticed) = Mutant { copy: &copy, name: &name, number }.noticed();
-        println!("{name}: {by}");
-        asked += 1;
-        unnoticed.extend((!noticed).then_some(name));
+        let (caught_by, is_caught) = Mutant { copy: &copy, name: &name, number }.detect();
+        println!("{name}: {caught_by}");
+        tested += 1;
+        survivors.extend((!is_caught).then_some(name));
     }
-    println!("{asked} mutations in {} s", begun.elapsed().as_secs());
-    assert!(unnoticed.is_empty(), "not noticed as they should be: {}", unnoticed.join(", "));
+    println!("{tested} mutations in {} s", started.elapsed().as_secs());
+    assert!(survivors.is_empty(), "not noticed as they should be: {}", survivors.join(", "));
 }
 
 /// What the hunt has found.
 #[derive(Debug, PartialEq)]
-struct Hunted {
+struct HuntFailure {
     seed: u64,
-    why: String,
+    reason: String,
 }
 
 /// The copy with one rule broken, or none.
 struct Mutant<'a> {
-    copy: &'a Copy,
+    copy: &'a WorkspaceCopy,
     name: &'a str,
     number: usize,
 }
 
 impl<'a> Mutant<'a> {
-    fn unchanged(copy: &'a Copy) -> Self {
+    fn unchanged(copy: &'a WorkspaceCopy) -> Self {
         Self { copy, name: "no rule", number: 0 }
     }
 
     /// What noticed it, in words, and whether that is what should.
-    fn noticed(&self) -> (String, bool) {
-        let known = BY_TESTS.iter().find(|(rule, _)| *rule == self.name).map(|(_, module)| *module);
+    fn detect(&self) -> (String, bool) {
+        let known = CAUGHT_BY_TESTS.iter().find(|(rule, _)| *rule == self.name).map(|(_, module)| *module);
         let hunted = known.is_none().then(|| self.hunt()).flatten();
-        if let Some(Hunted { seed, why }) = hunted {
+        if let Some(HuntFailure { seed, reason }) = hunted {
             assert_eq!(
-                Self::unchanged(self.copy).play(seed..seed + 1),
+                Self::unchanged(self.copy).simulate(seed..seed + 1),
                 None,
                 "the seed fails without a mutation"
             );
-            return (format!("the hunt at seed {seed}: {why}"), true);
+            return (format!("the hunt at seed {seed}: {reason}"), true);
         }
         let failed = match known {
             Some(module) => self.failing_tests(&[module]),
-            None => self.failing_tests(&TESTS),
+            None => self.failing_tests(&TEST_MODULES),
         };
-        let by = if failed.is_empty() { "NO TEST".into() } else { failed.join(", ") };
-        (by, !failed.is_empty() && !BY_THE_HUNT.contains(&self.name))
+        let caught_by = if failed.is_empty() { "NO TEST".into() } else { failed.join(", ") };
+        (caught_by, !failed.is_empty() && !CAUGHT_BY_HUNT.contains(&self.name))
     }
 
     fn cargo(&self, command: &str) -> Command {
         let mut cargo = Command::new(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
-        cargo.current_dir(&self.copy.work).env("CARGO_TARGET_DIR", &self.copy.target);
-        cargo.env("RUST_BACKTRACE", "0").env(merge::BROKEN, self.number.to_string());
+        cargo.current_dir(&self.copy.work_dir).env("CARGO_TARGET_DIR", &self.copy.target_dir);
+        cargo.env("RUST_BACKTRACE", "0").env(merge::MUTATION_ENV_VAR, self.number.to_string());
         cargo.args([command, "--offline", "-p", "windlass-tests"]);
         cargo
     }
@@ -274,30 +281,30 @@ impl<'a> Mutant<'a> {
         assert!(built.status.success(), "the copy cannot be built:\n{errors}");
     }
 
-    fn hunt(&self) -> Option<Hunted> {
+    fn hunt(&self) -> Option<HuntFailure> {
         let known = KNOWN_SEEDS.iter().find(|(name, _)| *name == self.name);
-        known.and_then(|&(_, seed)| self.play(seed..seed + 1)).or_else(|| self.play(SEEDS))
+        known.and_then(|&(_, seed)| self.simulate(seed..seed + 1)).or_else(|| self.simulate(SEEDS))
     }
 
     /// Simulates these seeds until one fails.
-    fn play(&self, seeds: Range<u64>) -> Option<Hunted> {
+    fn simulate(&self, seeds: Range<u64>) -> Option<HuntFailure> {
         let name = self.name;
-        let mut hunt = Command::new(self.copy.target.join("debug/hunt"));
+        let mut hunt = Command::new(self.copy.target_dir.join("debug/hunt"));
         hunt.args(["--seeds", &format!("{seeds:?}"), "--until-failure"])
-            .env(merge::BROKEN, self.number.to_string());
+            .env(merge::MUTATION_ENV_VAR, self.number.to_string());
         let mut child = hunt.stdout(Stdio::piped()).spawn().expect("what was built can be run");
-        let begun = Instant::now();
+        let started = Instant::now();
         while child.try_wait().expect("it is a child").is_none() {
-            if begun.elapsed() >= HUNT_WITHIN {
+            if started.elapsed() >= HUNT_TIMEOUT {
                 child.kill().expect("it is a child");
                 child.wait().expect("it is a child");
-                panic!("{name}: the hunt has not ended within {} s", HUNT_WITHIN.as_secs());
+                panic!("{name}: the hunt has not ended within {} s", HUNT_TIMEOUT.as_secs());
             }
             thread::sleep(Duration::from_millis(20));
         }
-        let done = child.wait_with_output().expect("it has ended");
-        let out = String::from_utf8_lossy(&done.stdout);
-        if done.status.success() {
+        let output = child.wait_with_output().expect("it has ended");
+        let out = String::from_utf8_lossy(&output.stdout);
+        if output.status.success() {
             return None;
         }
         // The first of those that failed: all before it have been played to their end.
@@ -305,8 +312,8 @@ impl<'a> Mutant<'a> {
         let mut lines = failure.lines();
         let seed: u64 =
             lines.next().and_then(|l| l.split(' ').next()?.parse().ok()).expect("the hunt names the seed");
-        let why = lines.nth(1).unwrap_or_default().trim().chars().take(120).collect();
-        Some(Hunted { seed, why })
+        let reason = lines.nth(1).unwrap_or_default().trim().chars().take(120).collect();
+        Some(HuntFailure { seed, reason })
     }
 
     /// Runs these test modules, and names the tests that fail.
@@ -316,13 +323,14 @@ impl<'a> Mutant<'a> {
         // A part of the seeds is enough to notice.
         cargo.env("WINDLASS_SEED_TIMES", "0.25").env_remove("WINDLASS_SEED").env_remove("UPDATE_SCENARIOS");
         cargo.args(["--test", "it", "--"]).args(modules.iter().map(|module| format!("{module}::")));
-        let done = cargo.output().expect("cargo can be run");
-        let (out, errors) = (String::from_utf8_lossy(&done.stdout), String::from_utf8_lossy(&done.stderr));
+        let output = cargo.output().expect("cargo can be run");
+        let (out, errors) =
+            (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
         let failed = |line: &str| Some(line.strip_prefix("test ")?.strip_suffix(" ... FAILED")?.to_owned());
         let failed: Vec<String> = out.lines().filter_map(failed).collect();
         let has_run = modules.iter().all(|module| out.contains(&format!("{module}::")));
         assert!(has_run, "{name} cannot be built or run:\n{errors}\n{out}");
-        assert_eq!(done.status.success(), failed.is_empty(), "{name}:\n{errors}\n{out}");
+        assert_eq!(output.status.success(), failed.is_empty(), "{name}:\n{errors}\n{out}");
         failed
     }
 }

@@ -11,10 +11,10 @@ use syn::{Block, ReturnType, Signature, Type};
 
 /// In the environment of a program that was built from the copy: the number of the rule that is broken. None
 /// is without it.
-pub(super) const BROKEN: &str = "WINDLASS_BROKEN";
+pub(super) const MUTATION_ENV_VAR: &str = "WINDLASS_BROKEN";
 
 /// What is added to the crate that all others build on.
-pub(super) const CHOICE: &str = r#"
+pub(super) const SELECTOR_SOURCE: &str = r#"
 /// The number of the rule that is broken.
 pub fn broken() -> usize {
     static BROKEN: std::sync::LazyLock<usize> = std::sync::LazyLock::new(|| {
@@ -26,27 +26,27 @@ pub fn broken() -> usize {
 
 /// A source file of crate `common` or of one that depends on it, with each of `changed` in it: the same file
 /// with the rule of that number broken.
-pub(super) fn merged(
+pub(super) fn merge_mutations(
     text: &str,
     changed: &BTreeMap<usize, String>,
     is_common: bool,
 ) -> Result<String, String> {
-    let own = Bodies::of(text)?;
+    let own = FunctionBodies::parse(text)?;
     let mut others = Vec::new();
     for (number, changed) in changed {
-        let bodies = Bodies::of(changed)?;
-        if own.left_out(text) != bodies.left_out(changed) {
+        let bodies = FunctionBodies::parse(changed)?;
+        if own.text_outside(text) != bodies.text_outside(changed) {
             return Err(format!("number {number} changes more than what functions do"));
         }
         others.push((number, changed, bodies));
     }
-    let chosen_by = if is_common { "crate::broken()" } else { "windlass_common::broken()" };
+    let selector = if is_common { "crate::broken()" } else { "windlass_common::broken()" };
     let (mut merged, mut end) = (String::new(), 0);
-    for (at, Body { range, returned }) in own.0.iter().enumerate() {
+    for (at, FunctionBody { range, impl_trait_bounds }) in own.0.iter().enumerate() {
         let body = &text[range.clone()];
         // Iterators of two bodies have two types, whatever the function says of them.
-        let arm = |body: &str| match returned.clone() {
-            Some(returned) => format!("Box::new({body}) as Box<dyn {}>", &text[returned]),
+        let arm = |body: &str| match impl_trait_bounds.clone() {
+            Some(impl_trait_bounds) => format!("Box::new({body}) as Box<dyn {}>", &text[impl_trait_bounds]),
             None => body.to_owned(),
         };
         let arms: String = others
@@ -59,7 +59,7 @@ pub(super) fn merged(
         if arms.is_empty() {
             merged.push_str(body);
         } else {
-            merged.push_str(&format!("{{ match {chosen_by} {{\n{arms}_ => {},\n}} }}", arm(body)));
+            merged.push_str(&format!("{{ match {selector} {{\n{arms}_ => {},\n}} }}", arm(body)));
         }
         end = range.end;
     }
@@ -67,17 +67,17 @@ pub(super) fn merged(
 }
 
 /// Where a function's body is in a file, braces included.
-struct Body {
+struct FunctionBody {
     range: Range<usize>,
     /// Where the traits are named of what it returns, if it does not name the type.
-    returned: Option<Range<usize>>,
+    impl_trait_bounds: Option<Range<usize>>,
 }
 
 /// The bodies of all functions of a file that are in no other, in their order.
-struct Bodies(Vec<Body>);
+struct FunctionBodies(Vec<FunctionBody>);
 
-impl Bodies {
-    fn of(text: &str) -> Result<Self, String> {
+impl FunctionBodies {
+    fn parse(text: &str) -> Result<Self, String> {
         let file = syn::parse_file(text).map_err(|e| format!("line {}: {e}", e.span().start().line))?;
         let mut bodies = Self(Vec::new());
         bodies.visit_file(&file);
@@ -85,7 +85,7 @@ impl Bodies {
     }
 
     /// All that is in none of them.
-    fn left_out<'a>(&self, text: &'a str) -> Vec<&'a str> {
+    fn text_outside<'a>(&self, text: &'a str) -> Vec<&'a str> {
         let ends = self.0.iter().map(|body| body.range.end);
         let starts = self.0.iter().map(|body| body.range.start).chain([text.len()]);
         [0].into_iter().chain(ends).zip(starts).map(|(end, start)| &text[end..start]).collect()
@@ -94,18 +94,18 @@ impl Bodies {
     fn add(&mut self, signature: &Signature, block: &Block) {
         let braces = block.brace_token.span;
         let range = braces.open().byte_range().start..braces.close().byte_range().end;
-        let returned = match &signature.output {
-            ReturnType::Type(_, returned) => match &**returned {
+        let impl_trait_bounds = match &signature.output {
+            ReturnType::Type(_, impl_trait_bounds) => match &**impl_trait_bounds {
                 Type::ImplTrait(named) => Some(named.impl_token.span.byte_range().end..range.start),
                 _ => None,
             },
             ReturnType::Default => None,
         };
-        self.0.push(Body { range, returned });
+        self.0.push(FunctionBody { range, impl_trait_bounds });
     }
 }
 
-impl<'a> Visit<'a> for Bodies {
+impl<'a> Visit<'a> for FunctionBodies {
     fn visit_item_fn(&mut self, function: &'a syn::ItemFn) {
         self.add(&function.sig, &function.block);
     }
@@ -123,7 +123,7 @@ impl<'a> Visit<'a> for Bodies {
 }
 
 #[test]
-fn each_function_that_is_changed_chooses_and_all_else_stays() {
+fn only_mutated_functions_get_a_selector() {
     let text = "const A: u8 = 1;\nfn a() -> u8 { A }\nimpl B {\n    fn b(&self) -> impl Iterator<Item = u8> { [A].into_iter() }\n}\n";
     let with = |from: &str, to: &str| text.replace(from, to);
     let changed = BTreeMap::from([(3, with("{ A }", "{ 2 }")), (7, with("[A]", "[A, A]"))]);
@@ -131,7 +131,7 @@ fn each_function_that_is_changed_chooses_and_all_else_stays() {
                     fn b(&self) -> impl Iterator<Item = u8> { match crate::broken() {\n\
                     7 => Box::new({ [A, A].into_iter() }) as Box<dyn  Iterator<Item = u8> >,\n\
                     _ => Box::new({ [A].into_iter() }) as Box<dyn  Iterator<Item = u8> >,\n} }\n}\n";
-    assert_eq!(merged(text, &changed, true).unwrap(), expected);
-    let refused = merged(text, &BTreeMap::from([(3, with("u8 = 1", "u8 = 2"))]), true);
+    assert_eq!(merge_mutations(text, &changed, true).unwrap(), expected);
+    let refused = merge_mutations(text, &BTreeMap::from([(3, with("u8 = 1", "u8 = 2"))]), true);
     assert_eq!(refused.unwrap_err(), "number 3 changes more than what functions do");
 }

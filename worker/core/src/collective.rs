@@ -3,8 +3,8 @@
 //! Chunk i goes to the i-th shard after the group's first, and each shard has a window of chunks in flight. How a call
 //! is cut depends only on the call and the plan, so all members cut alike.
 
+mod chunking;
 mod compressor;
-mod cutting;
 mod elements;
 mod tensor;
 
@@ -14,19 +14,19 @@ use std::ops::Range;
 use windlass_common::ids::{ShardId, Step, WorkerId};
 use windlass_common::plan::Codecs;
 use windlass_common::wire::{
-    Call, CallId, CallWork, Chunk, ChunkResult, Group, Opaque, Operation, RowGradients, STATE_BYTES_MAX,
-    Signals,
+    Call, CallId, CallWork, Chunk, ChunkResult, CollectiveOp, Group, OpaqueSize, RowGradients,
+    STATE_BYTES_MAX, Signals,
 };
 
+pub use chunking::Chunking;
 pub use compressor::Compressor;
-pub use cutting::Chunking;
 pub use elements::Piece;
-use elements::{Buffers, Elements};
+use elements::{ReduceBuffers, ReduceElements};
 pub use tensor::Tensors;
 
 /// What a call needs to know besides its data.
 #[derive(Clone, Debug)]
-pub struct Context {
+pub struct CallContext {
     /// The group that makes the call.
     pub group: Group,
     /// Its position among the group's calls.
@@ -98,10 +98,10 @@ pub struct Collective<'a> {
     /// Whether chunk 0 is empty, so that nodes can add up the later ones.
     is_summed: bool,
     /// The workers of this node that may add up their chunks. The result of chunk 0 narrows them down.
-    summands: Vec<WorkerId>,
+    node_peers: Vec<WorkerId>,
     /// The latest chunk that a codec has encoded.
     encoded: Vec<u8>,
-    elements: Option<Elements<'a>>,
+    elements: Option<ReduceElements<'a>>,
     tensors: Option<Tensors<'a>>,
     /// The row gradients for each shard, if the call updates rows.
     rows: Vec<Vec<RowGradients>>,
@@ -112,7 +112,7 @@ pub struct Collective<'a> {
     /// The bytes of a gather in chunk 0, and in each later one.
     opaque_sizes: (usize, usize),
     /// Whether each chunk has its result. A gather learns from chunk 0 how many there are.
-    answered: Vec<bool>,
+    has_result: Vec<bool>,
     /// For each shard, the first chunk without a result and the next one to send.
     cursors: Vec<(u32, u32)>,
     gathered: Gathered,
@@ -124,78 +124,96 @@ impl<'a> Collective<'a> {
     /// # Panics
     /// If `out` is not as long as all pieces together.
     pub fn reduce(
-        context: Context,
+        context: CallContext,
         input: Reduce<'a>,
         out: &'a mut [f32],
         compressor: &'a mut Compressor,
     ) -> Self {
         let lengths = Vec::from_iter(input.pieces.iter().map(|piece| piece.len()));
         assert_eq!(lengths.iter().sum::<usize>(), out.len(), "the mean is as long as the pieces");
-        let (buffers, of_member) =
-            (Buffers::Separate { pieces: input.pieces, out }, (input.weight, input.work));
-        let call =
-            Self::of_elements(context, buffers, lengths, of_member, input.is_gradient.then_some(compressor));
+        let (buffers, weight_and_work) =
+            (ReduceBuffers::Separate { pieces: input.pieces, out }, (input.weight, input.work));
+        let call = Self::new_reduce(
+            context,
+            buffers,
+            lengths,
+            weight_and_work,
+            input.is_gradient.then_some(compressor),
+        );
         Self { opaque: input.note.into(), has_note: true, ..call }
     }
 
     /// A call that overwrites gradients with the members' weighted mean. It matches a [`reduce`](Self::reduce) of the
     /// same gradients, but they are [supplied](Self::supply) later, and then [the note](Self::supply_note). It cannot
     /// be [restarted](Self::restart).
-    pub fn reduce_in_place(context: Context, input: InPlace, compressor: &'a mut Compressor) -> Self {
+    pub fn reduce_in_place(context: CallContext, input: InPlace, compressor: &'a mut Compressor) -> Self {
         let InPlace { lengths, weight, work } = input;
-        Self::of_elements(context, Buffers::InPlace(Vec::new()), lengths, (weight, work), Some(compressor))
+        Self::new_reduce(
+            context,
+            ReduceBuffers::InPlace(Vec::new()),
+            lengths,
+            (weight, work),
+            Some(compressor),
+        )
     }
 
     /// A reduce that has no note yet. Only gradients have a compressor.
-    fn of_elements(
-        mut context: Context,
-        buffers: Buffers<'a>,
+    fn new_reduce(
+        mut context: CallContext,
+        buffers: ReduceBuffers<'a>,
         lengths: Vec<usize>,
-        of_member: (f64, Option<CallWork>),
+        weight_and_work: (f64, Option<CallWork>),
         compressor: Option<&'a mut Compressor>,
     ) -> Self {
         let compressor = compressor.filter(|_| context.codecs != Codecs::default());
-        let tensors = compressor.is_some().then(|| cutting::hash(&lengths));
-        let operation = Operation::Mean { elements: lengths.iter().sum::<usize>() as u64, tensors };
+        let tensors = compressor.is_some().then(|| chunking::hash_lengths(&lengths));
+        let operation = CollectiveOp::Mean { elements: lengths.iter().sum::<usize>() as u64, tensors };
         context.chunking = context.chunking.fitted_to(&operation);
-        let mut chunks = context.chunking.cut(&lengths, compressor.is_some());
+        let mut chunks = context.chunking.split(&lengths, compressor.is_some());
         if context.chunking.is_summed(&operation) {
             chunks.insert(0, Vec::new());
         }
         let call = Self::new(context, operation, &[], 0, chunks.len());
-        let elements = Elements::new(buffers, (lengths, chunks), of_member, compressor);
+        let elements = ReduceElements::new(buffers, (lengths, chunks), weight_and_work, compressor);
         Self { elements: Some(elements), has_note: false, ..call }
     }
 
     /// A call that sends every member's bytes to the receivers; `None` is all members.
-    pub fn gather(context: Context, bytes: &'a [u8], receivers: Option<Vec<WorkerId>>) -> Self {
+    pub fn gather(context: CallContext, bytes: &'a [u8], receivers: Option<Vec<WorkerId>>) -> Self {
         let first = context.chunking.first_bytes;
-        Self::new(context, Operation::Gather { receivers }, bytes, first, 1)
+        Self::new(context, CollectiveOp::Gather { receivers }, bytes, first, 1)
     }
 
     /// A call on tensors that have passed [`Tensors::check`]. It cannot be [restarted](Self::restart).
-    pub fn tensors(mut context: Context, tensors: Tensors<'a>, receivers: Option<Vec<WorkerId>>) -> Self {
+    pub fn tensors(mut context: CallContext, tensors: Tensors<'a>, receivers: Option<Vec<WorkerId>>) -> Self {
         let operation = tensors.operation(receivers);
         context.chunking = context.chunking.fitted_to(&operation);
-        let chunks = tensors.chunks(context.chunking) + usize::from(context.chunking.is_summed(&operation));
+        let chunks =
+            tensors.chunk_count(context.chunking) + usize::from(context.chunking.is_summed(&operation));
         Self { tensors: Some(tensors), ..Self::new(context, operation, &[], 0, chunks) }
     }
 
     /// A call that updates the embedding tables, given the row gradients for each shard.
-    pub fn update_rows(mut context: Context, rows: Vec<Vec<RowGradients>>) -> Self {
+    pub fn update_rows(mut context: CallContext, rows: Vec<Vec<RowGradients>>) -> Self {
         context.chunking.window = 1;
         let chunks = context.shards as usize;
-        Self { rows, ..Self::new(context, Operation::UpdateRows, &[], 0, chunks) }
+        Self { rows, ..Self::new(context, CollectiveOp::UpdateRows, &[], 0, chunks) }
     }
 
-    fn new(context: Context, operation: Operation, opaque: &'a [u8], first: usize, chunks: usize) -> Self {
-        let Context { group, id, tag, step, shards, codecs, chunking, timeout_us, node: mut summands } =
+    fn new(
+        context: CallContext,
+        operation: CollectiveOp,
+        opaque: &'a [u8],
+        first: usize,
+        chunks: usize,
+    ) -> Self {
+        let CallContext { group, id, tag, step, shards, codecs, chunking, timeout_us, node: mut node_peers } =
             context;
         let is_summed = chunking.is_summed(&operation);
-        summands.retain(|worker| is_summed && group.members.contains(worker));
+        node_peers.retain(|worker| is_summed && group.members.contains(worker));
         let mut collective = Self {
             is_summed,
-            summands,
+            node_peers,
             encoded: Vec::new(),
             codecs: operation.codecs(codecs),
             call: Call { group, id, tag, operation },
@@ -208,7 +226,7 @@ impl<'a> Collective<'a> {
             opaque: opaque.into(),
             has_note: true,
             opaque_sizes: (first, 0),
-            answered: vec![false; chunks],
+            has_result: vec![false; chunks],
             cursors: vec![(0, 0); shards as usize],
             gathered: Gathered::default(),
         };
@@ -234,7 +252,7 @@ impl<'a> Collective<'a> {
     /// # Errors
     /// If a tensor is missing.
     pub fn supply_note(&mut self, note: Vec<u8>) -> Result<(), String> {
-        if !self.elements.as_ref().is_some_and(Elements::is_complete) {
+        if !self.elements.as_ref().is_some_and(ReduceElements::is_complete) {
             return Err("a tensor of the call is missing".into());
         }
         (self.opaque, self.has_note) = (note.into(), true);
@@ -248,8 +266,9 @@ impl<'a> Collective<'a> {
 
     /// Forgets all results, because the shards have.
     pub fn restart(&mut self) {
-        let chunks = if let Operation::Gather { .. } = self.call.operation { 1 } else { self.answered.len() };
-        (self.answered, self.gathered) = (vec![false; chunks], Gathered::default());
+        let chunks =
+            if let CollectiveOp::Gather { .. } = self.call.operation { 1 } else { self.has_result.len() };
+        (self.has_result, self.gathered) = (vec![false; chunks], Gathered::default());
         let shards = self.cursors.len() as u32;
         for index in 0..shards {
             self.cursors[self.call.group.shard_of(index, shards).index()] = (index, index);
@@ -264,17 +283,17 @@ impl<'a> Collective<'a> {
 
     /// The chunks before this index can be sent now. Later ones depend on the result of chunk 0.
     pub fn sendable_chunks(&self) -> u32 {
-        if self.summands.len() > 1 && !self.answered[0] { 1 } else { self.chunks() }
+        if self.node_peers.len() > 1 && !self.has_result[0] { 1 } else { self.chunk_count() }
     }
 
     /// The workers that send the remaining chunks through this node's server, if this one does.
     pub fn summands(&self) -> Option<&[WorkerId]> {
-        (self.summands.len() > 1 && self.answered[0]).then_some(&self.summands)
+        (self.node_peers.len() > 1 && self.has_result[0]).then_some(&self.node_peers)
     }
 
     /// The number of chunks, as far as it is known.
-    fn chunks(&self) -> u32 {
-        self.answered.len() as u32
+    fn chunk_count(&self) -> u32 {
+        self.has_result.len() as u32
     }
 
     /// Whether one of this shard's chunks before `end` has no result.
@@ -290,7 +309,7 @@ impl<'a> Collective<'a> {
 
     /// Whether every chunk has its result.
     pub fn is_done(&self) -> bool {
-        self.cursors.iter().all(|&(unanswered, _)| unanswered >= self.chunks())
+        self.cursors.iter().all(|&(unanswered, _)| unanswered >= self.chunk_count())
     }
 
     /// The next chunk before `end` for this shard and the parts of its payload, if it is supplied and fits the window.
@@ -299,7 +318,8 @@ impl<'a> Collective<'a> {
         let (answered_below, next) = self.cursors[shard.index()];
         let window_end = answered_below.saturating_add(shards * self.chunking.window);
         let mut candidates = (next.max(answered_below)..end.min(window_end)).step_by(shards as usize);
-        let index = candidates.find(|&index| !self.answered[index as usize]).filter(|&i| self.can_send(i))?;
+        let index =
+            candidates.find(|&index| !self.has_result[index as usize]).filter(|&i| self.can_send(i))?;
         self.cursors[shard.index()].1 = index + shards;
         let opaque = match (&self.tensors, &self.elements) {
             (Some(tensors), _) => {
@@ -318,10 +338,10 @@ impl<'a> Collective<'a> {
             weight: elements.map_or(0.0, |own| own.weight),
             is_finite: elements.is_none_or(|own| own.is_finite),
             segments: Vec::new(),
-            opaque: Opaque { bytes: opaque.len() as u32, total: self.opaque.len() as u64 },
+            opaque: OpaqueSize { bytes: opaque.len() as u32, total: self.opaque.len() as u64 },
             rows: self.rows.get(shard.index()).cloned().unwrap_or_default(),
             work: elements.and_then(|own| own.work).filter(|_| index == 0),
-            can_sum: index == 0 && self.summands.len() > 1,
+            can_sum: index == 0 && self.node_peers.len() > 1,
             step: self.step,
             timeout_us: self.timeout_us,
         };
@@ -337,12 +357,13 @@ impl<'a> Collective<'a> {
     }
 
     fn is_last(&self, index: u32) -> bool {
-        index + 1 == self.chunks()
+        index + 1 == self.chunk_count()
     }
 
     /// Whether everything that a chunk carries has been supplied. The last one of a reduce carries the note.
     fn can_send(&self, index: u32) -> bool {
-        self.has_note || !self.is_last(index) && self.elements.as_ref().is_some_and(|own| own.has(index))
+        self.has_note
+            || !self.is_last(index) && self.elements.as_ref().is_some_and(|own| own.is_chunk_supplied(index))
     }
 
     /// The part of a gather's `total` bytes that a chunk carries.
@@ -358,7 +379,7 @@ impl<'a> Collective<'a> {
     /// If the result does not fit the call.
     pub fn accept(&mut self, result: &ChunkResult, payload: &[u8]) -> Result<(), String> {
         let index = result.index;
-        if result.call != self.call.id || self.answered.get(index as usize) != Some(&false) {
+        if result.call != self.call.id || self.has_result.get(index as usize) != Some(&false) {
             return Ok(());
         }
         if payload.len() as u64 != result.payload_bytes() {
@@ -367,10 +388,10 @@ impl<'a> Collective<'a> {
         let (mean, opaque) = payload.split_at(result.mean_bytes as usize);
         if index == 0 {
             (self.gathered.signals, self.gathered.steps) = (result.signals, result.steps);
-            self.summands.retain(|worker| result.opaque.iter().any(|(member, _)| member == worker));
+            self.node_peers.retain(|worker| result.opaque.iter().any(|(member, _)| member == worker));
             // A sum of only some of the node's workers would be rounded differently.
-            if !self.summands.iter().all(|worker| result.can_sum.contains(worker)) {
-                self.summands.clear();
+            if !self.node_peers.iter().all(|worker| result.can_sum.contains(worker)) {
+                self.node_peers.clear();
             }
         }
         let tensor_index = self.tensor_index(index);
@@ -381,7 +402,7 @@ impl<'a> Collective<'a> {
             if self.is_last(index) {
                 self.accept_notes(result, opaque);
             }
-        } else if self.call.operation == Operation::UpdateRows {
+        } else if self.call.operation == CollectiveOp::UpdateRows {
             self.accept_notes(result, opaque);
         } else {
             if index == 0 {
@@ -389,10 +410,10 @@ impl<'a> Collective<'a> {
             }
             self.append_opaque(result, opaque)?;
         }
-        self.answered[index as usize] = true;
+        self.has_result[index as usize] = true;
         let shards = self.cursors.len() as u32;
         let (unanswered, _) = &mut self.cursors[self.call.group.shard_of(index, shards).index()];
-        while self.answered.get(*unanswered as usize) == Some(&true) {
+        while self.has_result.get(*unanswered as usize) == Some(&true) {
             *unanswered += shards;
         }
         Ok(())
@@ -400,7 +421,7 @@ impl<'a> Collective<'a> {
 
     /// `bytes` has the length that the result announces.
     fn accept_notes(&mut self, result: &ChunkResult, mut bytes: &[u8]) {
-        let note = |&(worker, opaque): &(WorkerId, Opaque)| {
+        let note = |&(worker, opaque): &(WorkerId, OpaqueSize)| {
             (worker, bytes.split_off(..opaque.bytes as usize).unwrap_or_default().to_vec())
         };
         self.gathered.contributions = result.opaque.iter().map(note).collect();
@@ -413,31 +434,31 @@ impl<'a> Collective<'a> {
             return Err(format!("a member sends more than {STATE_BYTES_MAX} bytes"));
         }
         // A member that is no receiver gets none of the bytes.
-        let room = |&(worker, own): &(WorkerId, Opaque)| {
+        let allocate = |&(worker, own): &(WorkerId, OpaqueSize)| {
             (worker, vec![0; if own.bytes == 0 { 0 } else { own.total as usize }])
         };
-        self.gathered.contributions = result.opaque.iter().map(room).collect();
+        self.gathered.contributions = result.opaque.iter().map(allocate).collect();
         let first = self.opaque_sizes.0;
-        let later = self.chunking.later_bytes(totals().filter(|&total| total > first).count());
+        let later = self.chunking.bytes_per_sender(totals().filter(|&total| total > first).count());
         let rest = totals().max().unwrap_or(0).saturating_sub(first);
         self.opaque_sizes.1 = later;
-        self.answered.resize(1 + rest.div_ceil(later), false);
+        self.has_result.resize(1 + rest.div_ceil(later), false);
         Ok(())
     }
 
     fn append_opaque(&mut self, result: &ChunkResult, mut bytes: &[u8]) -> Result<(), String> {
-        let wrong = || format!("the result of chunk {} does not fit that of chunk 0", result.index);
+        let mismatch = || format!("the result of chunk {} does not fit that of chunk 0", result.index);
         if result.opaque.len() != self.gathered.contributions.len() {
-            return Err(wrong());
+            return Err(mismatch());
         }
-        for (place, (_, opaque)) in result.opaque.iter().enumerate() {
-            let total = self.gathered.contributions[place].1.len();
+        for (member_index, (_, opaque)) in result.opaque.iter().enumerate() {
+            let total = self.gathered.contributions[member_index].1.len();
             let range = self.opaque_range(result.index, total);
             if range.len() != opaque.bytes as usize {
-                return Err(wrong());
+                return Err(mismatch());
             }
             let (own, rest) = bytes.split_at(range.len());
-            self.gathered.contributions[place].1[range].copy_from_slice(own);
+            self.gathered.contributions[member_index].1[range].copy_from_slice(own);
             bytes = rest;
         }
         Ok(())
@@ -445,6 +466,6 @@ impl<'a> Collective<'a> {
 
     /// Ends a call that [is done](Self::is_done). Only now does the residual change.
     pub fn finish(self) -> Gathered {
-        Gathered { is_finite: self.elements.is_none_or(Elements::finish), ..self.gathered }
+        Gathered { is_finite: self.elements.is_none_or(ReduceElements::finish), ..self.gathered }
     }
 }

@@ -2,7 +2,7 @@
 
 use windlass_common::ids::{ClientId, Lineage, Sequence, Step, Version};
 use windlass_common::plan::{Mode, Plan};
-use windlass_common::wire::{Outcome, Reject, Resume};
+use windlass_common::wire::{Outcome, Reject, ResumePoint};
 
 /// What can happen to a worker.
 #[derive(Clone, Debug, PartialEq)]
@@ -13,16 +13,16 @@ pub enum Event {
         /// the copies of its shards. What the worker had belongs to the lineage before.
         lineage: Lineage,
         /// The push and the step that it goes on with.
-        next: Resume,
+        next: ResumePoint,
         /// Whether this lineage began with copies, so that nothing has gone back. Then the residuals are
         /// still valid.
-        from_copies: bool,
+        from_replicas: bool,
     },
     /// Values are wanted for the next step, which is computed on them.
     Pull,
     /// This worker has done its part, and the values are wanted when all have. If it was told that the training is
     /// over, and the run goes back before that, it is told the step to go on with instead.
-    Result,
+    PullFinal,
     /// A gradient is ready. It was computed on the values at hand or, with two in flight, while the push
     /// before it was on its way. From now on another one may be computed on the newest values.
     Push {
@@ -56,7 +56,7 @@ pub enum Reply {
         outcome: Outcome,
     },
     /// All values have come.
-    Values {
+    Parameters {
         /// The step that they are for.
         step: Step,
         /// Their version on that shard.
@@ -71,7 +71,7 @@ pub enum Reply {
         checkpoint: u64,
         /// The first push that is not in it. Pushes of a round are not in it from the step on that is named
         /// here.
-        next: Resume,
+        next: ResumePoint,
         /// Whether residuals that were given before are wanted again.
         all: bool,
     },
@@ -99,7 +99,7 @@ pub enum Effect {
         step: Step,
     },
     /// Tell the encoder what has become of the push.
-    Feedback(Feedback),
+    Feedback(ResidualFeedback),
     /// Give a shard its part of the residuals, for a checkpoint.
     SendResiduals {
         /// The number of the shard.
@@ -107,13 +107,13 @@ pub enum Effect {
         /// The checkpoint.
         checkpoint: u64,
         /// The moment that the residuals are of.
-        of: ResidualVersion,
+        as_of: ResidualVersion,
         /// Whether residuals that the shard has been given before, and that have not changed since, are
         /// wanted too.
         all: bool,
     },
     /// Every shard has taken the push: the gradient may be freed. Without a pull, the request is done.
-    Taken(PushResult),
+    PushCompleted(PushResult),
     /// The training has all its examples.
     Finished,
     /// The worker cannot go on.
@@ -124,16 +124,16 @@ pub enum Effect {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ResidualVersion {
     /// The present.
-    Now,
+    Current,
     /// The moment before all pushes of a round from this step on.
     Before(Step),
     /// A moment before later pushes. The worker no longer has the residuals of then.
-    GoneOn,
+    Unavailable,
 }
 
 /// What a push does to the residual of its client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Feedback {
+pub enum ResidualFeedback {
     /// The push is late or void on this shard: the residual gets all that was sent to it.
     Unused {
         /// The number of the shard.
@@ -141,13 +141,13 @@ pub enum Feedback {
     },
     /// The push is settled everywhere, or values have come that it is in. Where a receipt is enough, it is
     /// held everywhere. What it left out goes into the client's next push.
-    Taken,
+    Committed,
     /// The push is as if it had never been made, and the client's next one is computed anew. A new
     /// incarnation began while the push was on its way, or the run went on where it was.
     Undone,
     /// All residuals belong to a lineage that has ended. The run has gone back to a checkpoint or, with
     /// standbys, to before pushes that had been taken. Shards then restore the residuals of the checkpoint.
-    Forget,
+    Reset,
 }
 
 /// What a gradient was computed from.
@@ -189,7 +189,7 @@ pub enum AckPolicy {
 
 impl AckPolicy {
     /// What a push waits for in this run.
-    pub fn of(plan: &Plan) -> Self {
+    pub fn from_plan(plan: &Plan) -> Self {
         match plan.mode {
             Mode::Fedavg(_) => Self::HeldInRound,
             Mode::Fedbuff { .. } | Mode::Softsync { .. } => Self::Held,
@@ -219,5 +219,5 @@ pub struct Pull {
     /// The step that will use the values.
     pub step: Step,
     /// The version at hand. `None` asks for all values.
-    pub have: Option<Version>,
+    pub cached_version: Option<Version>,
 }

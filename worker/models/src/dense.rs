@@ -4,35 +4,35 @@ use std::ops::Range;
 
 use ndarray::linalg::general_mat_mul;
 use ndarray::{ArrayView2, ArrayViewMut2, s};
-use windlass_common::codec::factors::Product;
-use windlass_common::kernels::floats::Floats;
-use windlass_common::kernels::sparse::{Pattern, Sparse, Values};
-use windlass_common::layout::{Initial, Variable};
+use windlass_common::codec::factors::FactoredGradient;
+use windlass_common::kernels::floats::AlignedFloats;
+use windlass_common::kernels::sparse::{MatrixElements, SparseMatrix, SparsityPattern};
+use windlass_common::layout::{Initializer, Variable};
 use windlass_common::placement::BLOCK;
 
 use super::convolution::transpose;
-use super::passes::Progress;
+use super::layer_hooks::ComputeProgress;
 use super::sparse;
-use super::tiles::{Block, Terms, Walk, multiply, multiply_add};
-use super::{Part, Passes};
+use super::tiles::{OutputBlock, ReductionLoops, StridedLoop, multiply, multiply_add};
+use super::{LayerHooks, MicroBatch};
 
 /// Layers are computed in tiles if their outputs are in this range and their inputs below its end.
-const TILED: Range<usize> = 8..513;
+const TILED_WIDTHS: Range<usize> = 8..513;
 
 /// Most terms that the library for other products adds up in their order.
-const IN_ORDER_MAX: usize = 256;
+const SEQUENTIAL_SUM_TERMS_MAX: usize = 256;
 
 /// Values of a gradient that are computed together if that costs nothing. They stay in a core's own cache
 /// until they are taken.
-const MADE_TOGETHER: usize = 32_768;
+const GRADIENT_BLOCK_ELEMENTS: usize = 32_768;
 
 /// Rows of a weight that are transposed together: as many as a tile is wide, so that they stay in the nearest
 /// cache.
-const TURNED: usize = 32;
+const TRANSPOSE_BLOCK_ROWS: usize = 32;
 
 /// Rows that hold a column of examples are filled up with zeros to a multiple of this, so that tiles are
 /// whole.
-const TURNED_EXAMPLES: usize = 16;
+const TRANSPOSED_BATCH_ALIGNMENT: usize = 16;
 
 /// What follows the linear part of a layer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,17 +45,17 @@ pub(super) enum Activation {
 
 /// The input of a layer, [examples, inputs].
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Incoming<'a> {
+pub(super) enum LayerInput<'a> {
     /// All values.
-    Whole(ArrayView2<'a, f32>),
+    Dense(ArrayView2<'a, f32>),
     /// The values that are not 0.
-    Sparse(Sparse<'a>),
+    Sparse(SparseMatrix<'a>),
 }
 
-impl<'a> Incoming<'a> {
+impl<'a> LayerInput<'a> {
     /// Values that lie end to end.
-    pub(super) fn whole(values: &'a [f32], inputs: usize) -> Self {
-        Self::Whole(matrix(values, values.len() / inputs, inputs))
+    pub(super) fn dense(values: &'a [f32], inputs: usize) -> Self {
+        Self::Dense(matrix(values, values.len() / inputs, inputs))
     }
 }
 
@@ -110,15 +110,15 @@ impl Dense {
     }
 
     /// Blocks of rows whose gradients can be computed one by one. Each begins at a multiple of 64 values.
-    fn blocks(&self, input: Incoming<'_>) -> impl DoubleEndedIterator<Item = Range<usize>> + use<> {
-        let all = self.inputs;
-        let together = match input {
-            Incoming::Sparse(_) => MADE_TOGETHER / self.outputs,
+    fn row_blocks(&self, input: LayerInput<'_>) -> impl DoubleEndedIterator<Item = Range<usize>> + use<> {
+        let row_count = self.inputs;
+        let rows_per_block = match input {
+            LayerInput::Sparse(_) => GRADIENT_BLOCK_ELEMENTS / self.outputs,
             // The library would pack the other factor anew for each block.
-            Incoming::Whole(_) => all,
+            LayerInput::Dense(_) => row_count,
         };
-        let rows = together.max(1).next_multiple_of(BLOCK as usize);
-        (0..all).step_by(rows).map(move |row| row..all.min(row + rows))
+        let rows = rows_per_block.max(1).next_multiple_of(BLOCK as usize);
+        (0..row_count).step_by(rows).map(move |row| row..row_count.min(row + rows))
     }
 
     /// The place of these rows in the flat buffer, with the bias behind the last one.
@@ -137,11 +137,11 @@ impl Dense {
         self.bias().end
     }
 
-    pub(super) fn variables(&self, name: &str, weight: Initial) -> [Variable; 2] {
+    pub(super) fn variables(&self, name: &str, weight: Initializer) -> [Variable; 2] {
         let (inputs, outputs) = (self.inputs as u64, self.outputs as u64);
         [
             Variable::new(format!("{name}/weight"), &[inputs, outputs], weight),
-            Variable::new(format!("{name}/bias"), &[outputs], Initial::Zeros),
+            Variable::new(format!("{name}/bias"), &[outputs], Initializer::Zeros),
         ]
     }
 
@@ -149,17 +149,22 @@ impl Dense {
     /// behind it, the bias.
     pub(super) fn forward(
         &self,
-        own: &[f32],
-        input: Incoming<'_>,
+        parameters: &[f32],
+        input: LayerInput<'_>,
         activation: Activation,
         output: &mut [f32],
     ) {
-        let (weight, bias) = own.split_at(self.inputs * self.outputs);
+        let (weight, bias) = parameters.split_at(self.inputs * self.outputs);
         match input {
-            Incoming::Whole(input) => match input.to_slice().filter(|_| self.is_tiled()) {
+            LayerInput::Dense(input) => match input.to_slice().filter(|_| self.is_tiled()) {
                 Some(values) => {
-                    let terms = Terms::in_one_loop(Walk { count: self.inputs, a: 1, b: self.outputs });
-                    let block = Block { rows: input.nrows(), row: self.outputs, columns: self.outputs };
+                    let terms = ReductionLoops::single(StridedLoop {
+                        count: self.inputs,
+                        a_stride: 1,
+                        b_stride: self.outputs,
+                    });
+                    let block =
+                        OutputBlock { rows: input.nrows(), row_stride: self.outputs, columns: self.outputs };
                     multiply(terms, self.inputs, values, weight, block, output);
                 }
                 None => {
@@ -168,7 +173,7 @@ impl Dense {
                     general_mat_mul(1.0, &input, &weight, 0.0, output);
                 }
             },
-            Incoming::Sparse(input) => sparse::multiply(input, weight, self.outputs, output),
+            LayerInput::Sparse(input) => sparse::multiply(input, weight, self.outputs, output),
         }
         for row in output.chunks_exact_mut(self.outputs) {
             match activation {
@@ -180,26 +185,26 @@ impl Dense {
 
     /// Hands out the gradients of weight and bias, as factors if those are wanted. `progress` comes with the
     /// multiplications for an example, and `memory` is for the sparsity patterns of both factors.
-    pub(super) fn hand_out(
+    pub(super) fn emit_gradients(
         &self,
-        passes: &mut dyn Passes,
-        (input, delta): (Incoming<'_>, &[f32]),
-        memory: &mut [Pattern; 2],
-        part: &Part,
-        (progress, multiplications): (&mut Progress, u64),
+        hooks: &mut dyn LayerHooks,
+        (input, delta): (LayerInput<'_>, &[f32]),
+        patterns: &mut [SparsityPattern; 2],
+        micro_batch: &MicroBatch,
+        (progress, multiplications): (&mut ComputeProgress, u64),
     ) {
-        let progress_of = (&mut *progress, multiplications);
-        if self.offer_product(passes, (input, delta), memory, part, progress_of) {
+        let layer_progress = (&mut *progress, multiplications);
+        if self.try_emit_factors(hooks, (input, delta), patterns, micro_batch, layer_progress) {
             return;
         }
-        for rows in self.blocks(input).rev() {
-            let (_, room) = passes.room(self.range(&rows), part.is_cut());
-            self.parameter_gradient(input, delta, &rows, part.accumulate(), room);
+        for rows in self.row_blocks(input).rev() {
+            let (_, buffer) = hooks.room(self.range(&rows), micro_batch.is_partial());
+            self.parameter_gradient(input, delta, &rows, micro_batch.accumulate(), buffer);
             if rows.start == 0 {
                 progress.add(multiplications, delta.len() / self.outputs);
             }
-            if part.is_last {
-                passes.made(self.range(&rows).start, progress.share());
+            if micro_batch.is_last {
+                hooks.made(self.range(&rows).start, progress.fraction());
             }
         }
     }
@@ -208,7 +213,7 @@ impl Dense {
     /// the gradient of the linear part's output.
     pub(super) fn parameter_gradient(
         &self,
-        input: Incoming<'_>,
+        input: LayerInput<'_>,
         delta: &[f32],
         rows: &Range<usize>,
         accumulate: Accumulate,
@@ -216,11 +221,15 @@ impl Dense {
     ) {
         let (weight, bias) = gradient.split_at_mut(rows.len() * self.outputs);
         match input {
-            Incoming::Whole(input) => match input.to_slice() {
+            LayerInput::Dense(input) => match input.to_slice() {
                 Some(values) if self.is_tiled() => {
-                    let terms =
-                        Terms::in_one_loop(Walk { count: input.nrows(), a: self.inputs, b: self.outputs });
-                    let block = Block { rows: rows.len(), row: self.outputs, columns: self.outputs };
+                    let terms = ReductionLoops::single(StridedLoop {
+                        count: input.nrows(),
+                        a_stride: self.inputs,
+                        b_stride: self.outputs,
+                    });
+                    let block =
+                        OutputBlock { rows: rows.len(), row_stride: self.outputs, columns: self.outputs };
                     let values = &values[rows.start..];
                     match accumulate {
                         Accumulate::Replace => multiply(terms, 1, values, delta, block, weight),
@@ -234,7 +243,7 @@ impl Dense {
                     general_mat_mul(1.0, &input.t(), &delta, accumulate.beta(), weight);
                 }
             },
-            Incoming::Sparse(input) => {
+            LayerInput::Sparse(input) => {
                 sparse::multiply_transposed(input, rows, delta, self.outputs, accumulate, weight);
             }
         }
@@ -246,37 +255,38 @@ impl Dense {
     /// Offers the gradient of the weight as its sufficient factors, and returns whether they were taken. Then
     /// the gradient of the bias has been handed out, too. The factors give the same bits when they are
     /// multiplied later, with the terms added up in their order.
-    fn offer_product(
+    fn try_emit_factors(
         &self,
-        passes: &mut dyn Passes,
-        (input, delta): (Incoming<'_>, &[f32]),
-        memory: &mut [Pattern; 2],
-        part: &Part,
-        (progress, multiplications): (&mut Progress, u64),
+        hooks: &mut dyn LayerHooks,
+        (input, delta): (LayerInput<'_>, &[f32]),
+        patterns: &mut [SparsityPattern; 2],
+        micro_batch: &MicroBatch,
+        (progress, multiplications): (&mut ComputeProgress, u64),
     ) -> bool {
         let examples = delta.len() / self.outputs;
-        if part.is_cut() || !passes.takes_product(self.weight(), examples, self.outputs) {
+        if micro_batch.is_partial() || !hooks.takes_product(self.weight(), examples, self.outputs) {
             return false;
         }
-        let [of_input, of_delta] = memory;
+        let [input_pattern, delta_pattern] = patterns;
         let left = match input {
-            Incoming::Sparse(input) => input,
-            Incoming::Whole(input) => {
-                let is_in_order = self.is_tiled() || examples <= IN_ORDER_MAX;
+            LayerInput::Sparse(input) => input,
+            LayerInput::Dense(input) => {
+                let is_in_order = self.is_tiled() || examples <= SEQUENTIAL_SUM_TERMS_MAX;
                 let Some(values) = input.to_slice().filter(|_| is_in_order) else { return false };
-                let values = Values::Floats(values);
-                of_input.find(values, self.inputs);
-                of_input.turn();
-                Sparse { values, pattern: of_input }
+                let values = MatrixElements::Floats(values);
+                input_pattern.index_rows(values, self.inputs);
+                input_pattern.index_columns();
+                SparseMatrix { values, pattern: input_pattern }
             }
         };
-        let (_, room) = passes.room(self.bias(), false);
-        self.bias_gradient(delta, Accumulate::Replace, room);
-        passes.made(self.bias().start, progress.share());
+        let (_, buffer) = hooks.room(self.bias(), false);
+        self.bias_gradient(delta, Accumulate::Replace, buffer);
+        hooks.made(self.bias().start, progress.fraction());
         progress.add(multiplications, examples);
-        of_delta.find(Values::Floats(delta), self.outputs);
-        let product = Product { left, right: Sparse { values: delta, pattern: of_delta } };
-        passes.product(self.weight(), &product, progress.share());
+        delta_pattern.index_rows(MatrixElements::Floats(delta), self.outputs);
+        let product =
+            FactoredGradient { left, right: SparseMatrix { values: delta, pattern: delta_pattern } };
+        hooks.product(self.weight(), &product, progress.fraction());
         true
     }
 
@@ -296,7 +306,7 @@ impl Dense {
         &self,
         weight: &[f32],
         delta: &[f32],
-        (turned, of_delta): (&mut Floats, &mut Pattern),
+        (transposed, delta_pattern): (&mut AlignedFloats, &mut SparsityPattern),
         output: &mut [f32],
     ) {
         let examples = delta.len() / self.outputs;
@@ -306,59 +316,75 @@ impl Dense {
             let output = &mut matrix_mut(output, examples, self.inputs);
             general_mat_mul(1.0, &delta, &weight.t(), 0.0, output);
         } else if examples * (self.inputs + self.outputs) < weight.len() {
-            self.turn_examples(weight, delta, turned, output);
+            self.input_gradient_transposing_delta(weight, delta, transposed, output);
         } else {
-            let values = Values::Floats(delta);
-            of_delta.find(values, self.outputs);
-            if of_delta.count() as f32 > delta.len() as f32 * self.share_max() {
-                return self.turn_weight(weight, delta, turned, output);
+            let values = MatrixElements::Floats(delta);
+            delta_pattern.index_rows(values, self.outputs);
+            if delta_pattern.nonzero_count() as f32 > delta.len() as f32 * self.sparse_density_max() {
+                return self.input_gradient_transposing_weight(weight, delta, transposed, output);
             }
-            turned.make(weight.len());
-            transpose(weight, self.outputs, (self.inputs, self.inputs), turned);
-            let delta = Sparse { values, pattern: of_delta };
-            sparse::multiply(delta, turned, self.inputs, output);
+            transposed.make(weight.len());
+            transpose(weight, self.outputs, (self.inputs, self.inputs), transposed);
+            let delta = SparseMatrix { values, pattern: delta_pattern };
+            sparse::multiply(delta, transposed, self.inputs, output);
         }
     }
 
     /// Transposes the gradient of a few examples instead of the weight, and the result back again. With
     /// AVX-512 a model's gradient takes 0.88 of the time by that.
-    fn turn_examples(&self, weight: &[f32], delta: &[f32], turned: &mut Floats, output: &mut [f32]) {
+    fn input_gradient_transposing_delta(
+        &self,
+        weight: &[f32],
+        delta: &[f32],
+        transposed: &mut AlignedFloats,
+        output: &mut [f32],
+    ) {
         let examples = delta.len() / self.outputs;
-        let row = examples.next_multiple_of(TURNED_EXAMPLES);
-        turned.make((self.inputs + self.outputs) * row);
-        let (columns, results) = turned.split_at_mut(self.outputs * row);
-        if examples < row {
+        let row_stride = examples.next_multiple_of(TRANSPOSED_BATCH_ALIGNMENT);
+        transposed.make((self.inputs + self.outputs) * row_stride);
+        let (columns, results) = transposed.split_at_mut(self.outputs * row_stride);
+        if examples < row_stride {
             columns.fill(0.0);
         }
-        transpose(delta, self.outputs, (examples, row), columns);
-        let terms = Terms::in_one_loop(Walk { count: self.outputs, a: 1, b: row });
-        let block = Block { rows: self.inputs, row, columns: row };
+        transpose(delta, self.outputs, (examples, row_stride), columns);
+        let terms =
+            ReductionLoops::single(StridedLoop { count: self.outputs, a_stride: 1, b_stride: row_stride });
+        let block = OutputBlock { rows: self.inputs, row_stride, columns: row_stride };
         multiply(terms, self.outputs, weight, columns, block, results);
-        transpose(results, row, (self.inputs, self.inputs), output);
+        transpose(results, row_stride, (self.inputs, self.inputs), output);
     }
 
     /// Transposes the weight, some rows at a time.
-    fn turn_weight(&self, weight: &[f32], delta: &[f32], turned: &mut Floats, output: &mut [f32]) {
-        for (from, rows) in (0..).step_by(TURNED).zip(weight.chunks(TURNED * self.outputs)) {
+    fn input_gradient_transposing_weight(
+        &self,
+        weight: &[f32],
+        delta: &[f32],
+        transposed: &mut AlignedFloats,
+        output: &mut [f32],
+    ) {
+        for (from, rows) in
+            (0..).step_by(TRANSPOSE_BLOCK_ROWS).zip(weight.chunks(TRANSPOSE_BLOCK_ROWS * self.outputs))
+        {
             let columns = rows.len() / self.outputs;
-            turned.make(rows.len());
-            transpose(rows, self.outputs, (columns, columns), turned);
-            let terms = Terms::in_one_loop(Walk { count: self.outputs, a: 1, b: columns });
-            let block = Block { rows: delta.len() / self.outputs, row: self.inputs, columns };
-            multiply(terms, self.outputs, delta, turned, block, &mut output[from..]);
+            transposed.make(rows.len());
+            transpose(rows, self.outputs, (columns, columns), transposed);
+            let terms =
+                ReductionLoops::single(StridedLoop { count: self.outputs, a_stride: 1, b_stride: columns });
+            let block = OutputBlock { rows: delta.len() / self.outputs, row_stride: self.inputs, columns };
+            multiply(terms, self.outputs, delta, transposed, block, &mut output[from..]);
         }
     }
 
     /// Largest share of values other than 0 with which it is faster to leave out the zeros.
-    pub(super) fn share_max(&self) -> f32 {
-        if self.is_tiled() { sparse::share_max_of_tiles() } else { sparse::SHARE_MAX }
+    pub(super) fn sparse_density_max(&self) -> f32 {
+        if self.is_tiled() { sparse::tiled_density_max() } else { sparse::DENSITY_MAX }
     }
 
     /// Whether the layer's products are made in tiles, from the matrices as they lie. A library multiplies
     /// larger matrices, since it copies parts of them into the nearer caches, and those with fewer outputs
     /// than the narrowest tile has.
     fn is_tiled(&self) -> bool {
-        TILED.contains(&self.outputs) && self.inputs < TILED.end
+        TILED_WIDTHS.contains(&self.outputs) && self.inputs < TILED_WIDTHS.end
     }
 
     /// Where the weight lies in the flat buffer.
@@ -413,14 +439,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn blocks_of_rows_cover_a_layer_and_begin_where_a_push_may_be_cut() {
-        let (pattern, few) = (Pattern::default(), Array2::zeros((1, 1)));
-        let sparse = Sparse { values: Values::Floats(&[]), pattern: &pattern };
+    fn row_blocks_cover_the_layer_and_are_aligned() {
+        let (pattern, few) = (SparsityPattern::default(), Array2::zeros((1, 1)));
+        let sparse = SparseMatrix { values: MatrixElements::Floats(&[]), pattern: &pattern };
         for (inputs, outputs, blocks) in [(784, 200, 5), (1, 32, 1), (700, 33, 1), (130, 40_000, 3)] {
             let layer = Dense::new(inputs, outputs, 1000);
-            for (input, expected) in [(Incoming::Sparse(sparse), blocks), (Incoming::Whole(few.view()), 1)] {
+            for (input, expected) in
+                [(LayerInput::Sparse(sparse), blocks), (LayerInput::Dense(few.view()), 1)]
+            {
                 let (mut until, mut found) = (layer.end(), 0);
-                for rows in layer.blocks(input).rev() {
+                for rows in layer.row_blocks(input).rev() {
                     let range = layer.range(&rows);
                     assert_eq!(range.end, until, "{inputs} x {outputs}");
                     assert!((range.start - layer.start()).is_multiple_of(BLOCK as usize));

@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use multiversion::multiversion;
 use ndarray::{ArrayView1, ArrayView2, s};
-use windlass_common::kernels::sparse::{Value, Values};
+use windlass_common::kernels::sparse::{MatrixElement, MatrixElements};
 
 /// The features of some examples, one example per row: [examples, features].
 #[derive(Clone, Copy, Debug)]
@@ -50,23 +50,23 @@ impl Features<'_> {
     }
 
     /// All values, if they lie end to end.
-    pub(super) fn values(&self) -> Option<Values<'_>> {
+    pub(super) fn as_contiguous(&self) -> Option<MatrixElements<'_>> {
         match self {
-            Self::Floats(values) => values.as_slice().map(Values::Floats),
-            Self::Bytes(values) => values.as_slice().map(Values::Pixels),
+            Self::Floats(values) => values.as_slice().map(MatrixElements::Floats),
+            Self::Bytes(values) => values.as_slice().map(MatrixElements::Pixels),
         }
     }
 
     /// All values as floats. If they are bytes, `memory` holds the floats.
-    pub fn floats<'b>(&'b self, memory: &'b mut Vec<f32>) -> ArrayView2<'b, f32> {
+    pub fn floats<'b>(&'b self, buffer: &'b mut Vec<f32>) -> ArrayView2<'b, f32> {
         match self {
             Self::Floats(values) => values.reborrow(),
             Self::Bytes(values) => {
-                memory.resize(values.len(), 0.0);
-                for (example, to) in memory.chunks_exact_mut(self.of_each().max(1)).enumerate() {
+                buffer.resize(values.len(), 0.0);
+                for (example, to) in buffer.chunks_exact_mut(self.of_each().max(1)).enumerate() {
                     self.write(example, [to]);
                 }
-                ArrayView2::from_shape(values.dim(), memory).expect("there is room for each")
+                ArrayView2::from_shape(values.dim(), buffer).expect("there is room for each")
             }
         }
     }
@@ -78,12 +78,12 @@ impl Features<'_> {
     pub fn write<'b>(&self, example: usize, rows: impl IntoIterator<Item = &'b mut [f32]>) {
         match self {
             Self::Floats(values) => write(values.row(example), rows, <[f32]>::copy_from_slice),
-            Self::Bytes(values) => write(values.row(example), rows, |to, bytes| scale(bytes, to)),
+            Self::Bytes(values) => write(values.row(example), rows, |to, bytes| normalize_pixels(bytes, to)),
         }
     }
 }
 
-fn write<'b, T: Value>(
+fn write<'b, T: MatrixElement>(
     features: ArrayView1<'_, T>,
     rows: impl IntoIterator<Item = &'b mut [f32]>,
     write: impl Fn(&mut [f32], &[T]),
@@ -91,56 +91,56 @@ fn write<'b, T: Value>(
     let (mut start, mut rows) = (0, rows.into_iter());
     while start < features.len() {
         let Some(to) = rows.next() else { return };
-        let some = features.slice(s![start..features.len().min(start + to.len())]);
-        match some.to_slice() {
+        let chunk = features.slice(s![start..features.len().min(start + to.len())]);
+        match chunk.to_slice() {
             Some(values) => write(&mut to[..values.len()], values),
-            None => to.iter_mut().zip(some).for_each(|(to, &feature)| *to = feature.value()),
+            None => to.iter_mut().zip(chunk).for_each(|(to, &feature)| *to = feature.value()),
         }
-        start += some.len();
+        start += chunk.len();
     }
 }
 
-/// Writes byte / 255 for each byte, to the bit, with two products and a sum. `HIGH` times a byte is exact.
-/// The rounding of what `LOW` adds to it matters for none of the 256 bytes.
+/// Writes byte / 255 for each byte, to the bit, with two products and a sum. `INV_255_HIGH` times a byte is exact.
+/// The rounding of what `INV_255_LOW` adds to it matters for none of the 256 bytes.
 #[multiversion(targets("x86_64+avx2"))]
-pub fn scale(bytes: &[u8], values: &mut [f32]) {
+pub fn normalize_pixels(bytes: &[u8], values: &mut [f32]) {
     for (value, &byte) in values.iter_mut().zip(bytes) {
         let byte = f32::from(byte);
-        *value = byte * HIGH + byte * LOW;
+        *value = byte * INV_255_HIGH + byte * INV_255_LOW;
     }
 }
 
 /// The first 16 binary digits of 1 / 255, at most.
-const HIGH: f32 = 257.0 / 65_536.0;
+const INV_255_HIGH: f32 = 257.0 / 65_536.0;
 /// The rest of 1 / 255.
-const LOW: f32 = (1.0 / 255.0 - HIGH as f64) as f32;
+const INV_255_LOW: f32 = (1.0 / 255.0 - INV_255_HIGH as f64) as f32;
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn every_byte_becomes_what_dividing_it_gives() {
+    fn normalized_pixels_equal_division_by_255() {
         let bytes: Vec<u8> = (0..=255).collect();
         let expected: Vec<f32> = bytes.iter().map(|&byte| f32::from(byte) / 255.0).collect();
         let mut values = vec![f32::NAN; 256];
-        scale(&bytes, &mut values);
+        normalize_pixels(&bytes, &mut values);
         assert_eq!(values, expected);
     }
 
     #[test]
-    fn examples_are_written_however_they_lie() {
+    fn write_supports_any_memory_layout() {
         let bytes = [0, 51, 255, 1, 2, 3];
         let all = ArrayView2::from_shape((2, 3), &bytes).unwrap();
-        let turned = all.t().as_standard_layout().into_owned();
-        for features in [Features::Bytes(all), Features::Bytes(turned.t())] {
+        let transposed = all.t().as_standard_layout().into_owned();
+        for features in [Features::Bytes(all), Features::Bytes(transposed.t())] {
             assert_eq!((features.examples(), features.of_each()), (2, 3));
             let mut written = [f32::NAN; 3];
             let (first, others) = written.split_at_mut(1);
             features.write(0, [first, others]);
             assert_eq!(written, [0.0, 0.2, 1.0]);
-            let mut memory = Vec::new();
-            assert_eq!(features.floats(&mut memory).row(0).as_slice(), Some(&[0.0, 0.2, 1.0][..]));
+            let mut buffer = Vec::new();
+            assert_eq!(features.floats(&mut buffer).row(0).as_slice(), Some(&[0.0, 0.2, 1.0][..]));
             features.part(1..2).write(0, [&mut written[..]]);
             assert_eq!(written, [1.0, 2.0, 3.0].map(|byte: f32| byte / 255.0));
         }

@@ -8,14 +8,14 @@ mod cnn;
 mod convolution;
 mod dense;
 mod features;
+mod layer_hooks;
 mod loss;
 mod mf;
 mod mlp;
-mod names;
 #[cfg(test)]
 mod oracle;
-mod passes;
 mod pool;
+mod registry;
 mod sparse;
 mod threads;
 mod tiles;
@@ -25,18 +25,25 @@ use std::fmt;
 use std::ops::Range;
 
 use ndarray::ArrayView2;
-use windlass_common::kernels::floats::Floats;
+use windlass_common::kernels::floats::AlignedFloats;
 use windlass_common::layout::Variable;
 
 use dense::Accumulate;
 
 pub use cnn::Cnn;
-pub use features::{Features, scale};
+pub use features::{Features, normalize_pixels};
+pub use layer_hooks::{FlatBuffers, LayerHooks};
 pub use mf::{MatrixFactorization, MfError, MfGradients};
 pub use mlp::Mlp;
-pub use names::{ModelError, by_name};
-pub use passes::{Passes, Whole};
+pub use registry::{ModelError, by_name};
 pub use threads::{Threaded, with_threads};
+
+// Earlier names, which released programs may use.
+#[doc(hidden)]
+pub use self::{
+    EvalMetrics as Score, FlatBuffers as Whole, InputShape as Input, LayerHooks as Passes,
+    normalize_pixels as scale,
+};
 
 /// What a training loop needs of a model.
 pub trait Model: Send + fmt::Debug {
@@ -44,7 +51,7 @@ pub trait Model: Send + fmt::Debug {
     fn variables(&self) -> Vec<Variable>;
 
     /// The shape of the examples that it takes.
-    fn input(&self) -> Input;
+    fn input(&self) -> InputShape;
 
     /// Mean cross-entropy over the batch, and its gradient.
     ///
@@ -65,13 +72,13 @@ pub trait Model: Send + fmt::Debug {
     ///
     /// # Panics
     /// As [`gradient`](Self::gradient).
-    fn gradient_with(&mut self, passes: &mut dyn Passes, batch: Batch<'_>) -> Option<f32> {
-        let total = passes.total();
-        passes.values(0..total, 0.0)?;
-        let (parameters, gradient) = passes.room(0..total, false);
+    fn gradient_with(&mut self, hooks: &mut dyn LayerHooks, batch: Batch<'_>) -> Option<f32> {
+        let total = hooks.total();
+        hooks.values(0..total, 0.0)?;
+        let (parameters, gradient) = hooks.room(0..total, false);
         let loss = self.gradient(parameters, batch, gradient);
-        passes.loss(loss, 1.0)?;
-        passes.made(0, 1.0);
+        hooks.loss(loss, 1.0)?;
+        hooks.made(0, 1.0);
         Some(loss)
     }
 
@@ -82,15 +89,21 @@ pub trait Model: Send + fmt::Debug {
     ///
     /// # Panics
     /// As [`gradient`](Self::gradient).
-    fn descend(&mut self, parameters: &mut [f32], batch: Batch<'_>, rate: f32, room: &mut Floats) -> f32 {
-        descend(self, parameters, batch, rate, room)
+    fn descend(
+        &mut self,
+        parameters: &mut [f32],
+        batch: Batch<'_>,
+        learning_rate: f32,
+        buffer: &mut AlignedFloats,
+    ) -> f32 {
+        descend(self, parameters, batch, learning_rate, buffer)
     }
 
     /// Sum of the losses and number of correct predictions over the batch, of any size; 0 for an empty one.
     ///
     /// # Panics
     /// If a length does not fit the model, or a label is not below the number of classes.
-    fn score(&mut self, parameters: &[f32], batch: Batch<'_>) -> Score;
+    fn score(&mut self, parameters: &[f32], batch: Batch<'_>) -> EvalMetrics;
 
     /// Appends the probability of each class for each example, whose labels do not matter.
     ///
@@ -98,13 +111,13 @@ pub trait Model: Send + fmt::Debug {
     ///
     /// # Panics
     /// As [`score`](Self::score).
-    fn probabilities(&mut self, parameters: &[f32], batch: Batch<'_>, found: &mut Vec<f32>) {
+    fn probabilities(&mut self, parameters: &[f32], batch: Batch<'_>, probabilities: &mut Vec<f32>) {
         let mut floats = Vec::new();
         for row in batch.features.floats(&mut floats).rows() {
             let row = row.to_vec();
             for class in 0..self.input().classes as u32 {
                 let score = self.score(parameters, Batch::new(&row, &[class]));
-                found.push((-score.loss_sum).exp() as f32);
+                probabilities.push((-score.loss_sum).exp() as f32);
             }
         }
     }
@@ -115,18 +128,18 @@ fn descend<M: Model + ?Sized>(
     model: &mut M,
     parameters: &mut [f32],
     batch: Batch<'_>,
-    rate: f32,
-    room: &mut Floats,
+    learning_rate: f32,
+    buffer: &mut AlignedFloats,
 ) -> f32 {
-    room.make(parameters.len());
-    let loss = model.gradient(parameters, batch, room);
-    parameters.iter_mut().zip(&**room).for_each(|(value, &slope)| *value -= rate * slope);
+    buffer.make(parameters.len());
+    let loss = model.gradient(parameters, batch, buffer);
+    parameters.iter_mut().zip(&**buffer).for_each(|(value, &gradient)| *value -= learning_rate * gradient);
     loss
 }
 
 /// The shape of an example.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Input {
+pub struct InputShape {
     /// Number of values, flat; images row by row.
     pub features: usize,
     /// Number of classes. Labels are 0 to classes - 1.
@@ -177,10 +190,10 @@ impl<'a> Batch<'a> {
 
     /// Consecutive parts of at most `size` examples.
     fn chunks(self, size: usize) -> impl Iterator<Item = Batch<'a>> {
-        Part::all(self, size).map(move |part| part.of(self))
+        MicroBatch::split(self, size).map(move |part| part.select(self))
     }
 
-    fn check(&self, input: Input) {
+    fn check(&self, input: InputShape) {
         assert_eq!(self.features.examples(), self.labels.len(), "a batch has one label per example");
         assert!(
             self.is_empty() || self.features.of_each() == input.features,
@@ -198,15 +211,15 @@ fn rows<T>(values: &[T], rows: usize) -> ArrayView2<'_, T> {
 
 /// A part of a batch that is computed by itself, since the whole would need too much memory.
 #[derive(Clone, Debug)]
-struct Part {
+struct MicroBatch {
     examples: Range<usize>,
     /// Whether the gradient is final after this part.
     is_last: bool,
 }
 
-impl Part {
+impl MicroBatch {
     /// Consecutive parts of at most `size` examples.
-    fn all(batch: Batch<'_>, size: usize) -> impl Iterator<Item = Self> {
+    fn split(batch: Batch<'_>, size: usize) -> impl Iterator<Item = Self> {
         let all = batch.len();
         (0..all).step_by(size).map(move |start| {
             let end = all.min(start + size);
@@ -214,12 +227,12 @@ impl Part {
         })
     }
 
-    fn of<'a>(&self, batch: Batch<'a>) -> Batch<'a> {
+    fn select<'a>(&self, batch: Batch<'a>) -> Batch<'a> {
         batch.part(self.examples.clone())
     }
 
     /// Whether the batch has other parts.
-    fn is_cut(&self) -> bool {
+    fn is_partial(&self) -> bool {
         self.examples.start > 0 || !self.is_last
     }
 
@@ -231,7 +244,7 @@ impl Part {
 
 /// How well a model does on some examples.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub struct Score {
+pub struct EvalMetrics {
     /// Sum of the examples' cross-entropies, in nats.
     pub loss_sum: f64,
     /// Examples whose own label had the largest output (the first of equal ones).
@@ -240,7 +253,7 @@ pub struct Score {
     pub examples: u64,
 }
 
-impl Score {
+impl EvalMetrics {
     /// Mean cross-entropy; not a number for no examples.
     pub fn loss(&self) -> f64 {
         self.loss_sum / self.examples as f64
@@ -252,7 +265,7 @@ impl Score {
     }
 }
 
-impl std::ops::AddAssign for Score {
+impl std::ops::AddAssign for EvalMetrics {
     fn add_assign(&mut self, other: Self) {
         self.loss_sum += other.loss_sum;
         self.correct += other.correct;

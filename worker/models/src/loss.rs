@@ -1,6 +1,6 @@
 //! Turns a model's outputs into cross-entropies, their gradients and counts of correct predictions.
 
-use super::Score;
+use super::EvalMetrics;
 
 /// Replaces each row of `logits` ([examples, classes]) by the gradient of its cross-entropy times `scale`,
 /// and returns the sum of the cross-entropies.
@@ -21,11 +21,11 @@ pub(super) fn cross_entropy_gradient(logits: &mut [f32], labels: &[u32], classes
 }
 
 /// Scores each row of `logits` ([examples, classes]), and overwrites it.
-pub(super) fn score(logits: &mut [f32], labels: &[u32], classes: usize) -> Score {
-    let mut score = Score::default();
+pub(super) fn evaluate(logits: &mut [f32], labels: &[u32], classes: usize) -> EvalMetrics {
+    let mut score = EvalMetrics::default();
     for (row, &label) in logits.chunks_exact_mut(classes).zip(labels) {
         let label = label as usize;
-        score.correct += u64::from(is_first_largest(row, label));
+        score.correct += u64::from(is_argmax(row, label));
         score.loss_sum += f64::from(cross_entropy(row, label).0);
         score.examples += 1;
     }
@@ -34,10 +34,10 @@ pub(super) fn score(logits: &mut [f32], labels: &[u32], classes: usize) -> Score
 
 /// Appends the probability of each class for each row of `logits` ([examples, classes]), which is
 /// overwritten.
-pub(super) fn probabilities(logits: &mut [f32], classes: usize, found: &mut Vec<f32>) {
+pub(super) fn probabilities(logits: &mut [f32], classes: usize, output: &mut Vec<f32>) {
     for row in logits.chunks_exact_mut(classes) {
         let (_, total) = cross_entropy(row, 0);
-        found.extend(row.iter().map(|value| value / total));
+        output.extend(row.iter().map(|value| value / total));
     }
 }
 
@@ -47,19 +47,20 @@ pub(super) fn probabilities(logits: &mut [f32], classes: usize, found: &mut Vec<
 /// infinite or not a number, the loss is not a number: `max` skips such an output, but the sum does not.
 fn cross_entropy(row: &mut [f32], label: usize) -> (f32, f32) {
     let largest = row.iter().copied().fold(f32::NEG_INFINITY, f32::max);
-    let own = row[label] - largest;
+    let label_logit = row[label] - largest;
     let mut total = 0.0;
     for value in row.iter_mut() {
         *value = libm::expf(*value - largest);
         total += *value;
     }
-    (libm::logf(total) - own, total)
+    (libm::logf(total) - label_logit, total)
 }
 
 /// Whether the row is largest at `label`, and nowhere before it. Never true if an output is not a number.
-fn is_first_largest(row: &[f32], label: usize) -> bool {
-    let own = row[label];
-    row[..label].iter().all(|&other| own > other) && row[label..].iter().all(|&other| own >= other)
+fn is_argmax(row: &[f32], label: usize) -> bool {
+    let label_logit = row[label];
+    row[..label].iter().all(|&other| label_logit > other)
+        && row[label..].iter().all(|&other| label_logit >= other)
 }
 
 #[cfg(test)]
@@ -67,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn equal_outputs_cost_the_logarithm_of_the_classes() {
+    fn uniform_logits_give_log_of_class_count() {
         let mut logits = [2.0; 8];
         let loss = cross_entropy_gradient(&mut logits, &[1, 3], 4, 0.5);
         assert!((loss - 2.0 * 4.0_f64.ln()).abs() < 1e-6);
@@ -84,30 +85,30 @@ mod tests {
     #[test]
     fn large_outputs_do_not_overflow() {
         let mut logits = [1e30, 0.0, -1e30];
-        let score = score(&mut logits, &[0], 3);
-        assert_eq!(score, Score { loss_sum: 0.0, correct: 1, examples: 1 });
+        let score = evaluate(&mut logits, &[0], 3);
+        assert_eq!(score, EvalMetrics { loss_sum: 0.0, correct: 1, examples: 1 });
     }
 
     #[test]
     fn divergence_is_not_hidden() {
         for bad in [f32::NAN, f32::INFINITY, f32::NEG_INFINITY] {
-            for place in 0..3 {
+            for index in 0..3 {
                 let mut logits = [0.0; 3];
-                logits[place] = bad;
+                logits[index] = bad;
                 let mut copy = logits;
                 let loss = cross_entropy_gradient(&mut logits, &[1], 3, 1.0);
                 // A single output of minus infinity is a probability of 0, which is a fair answer elsewhere.
-                let fair = bad == f32::NEG_INFINITY && place != 1;
-                assert_eq!(loss.is_finite(), fair, "{bad} at {place}");
-                assert_eq!(score(&mut copy, &[1], 3).loss_sum.is_finite(), fair);
+                let is_valid = bad == f32::NEG_INFINITY && index != 1;
+                assert_eq!(loss.is_finite(), is_valid, "{bad} at {index}");
+                assert_eq!(evaluate(&mut copy, &[1], 3).loss_sum.is_finite(), is_valid);
             }
         }
-        assert!(score(&mut [f32::NEG_INFINITY; 2], &[0], 2).loss_sum.is_nan());
+        assert!(evaluate(&mut [f32::NEG_INFINITY; 2], &[0], 2).loss_sum.is_nan());
     }
 
     #[test]
-    fn only_the_first_of_equal_outputs_is_the_prediction() {
-        let correct = |row: &[f32], label| score(&mut row.to_vec(), &[label], row.len()).correct;
+    fn argmax_ties_go_to_the_first_class() {
+        let correct = |row: &[f32], label| evaluate(&mut row.to_vec(), &[label], row.len()).correct;
         assert_eq!((correct(&[1.0, 1.0, 0.0], 0), correct(&[1.0, 1.0, 0.0], 1)), (1, 0));
         assert_eq!(correct(&[0.0, 0.0, 2.0], 2), 1);
         assert_eq!(correct(&[f32::NAN, 1.0], 1), 0);

@@ -2,7 +2,7 @@
 
 use windlass_common::embedding::{DIM_MAX, RowOptimizer, TableSpec};
 use windlass_common::ids::TableId;
-use windlass_common::layout::{Initial, Variable};
+use windlass_common::layout::{Initializer, Variable};
 use windlass_common::optimizer::Optimizer;
 use windlass_common::plan::{Model, Plan};
 
@@ -92,7 +92,7 @@ impl MatrixFactorization {
     /// The model as a plan describes it.
     pub fn spec(&self) -> Model {
         let table = |name| TableSpec::new(name, self.factors + 1, INIT_RANGE, self.row_optimizer);
-        let bias = Variable::new("bias", &[1], Initial::Zeros);
+        let bias = Variable::new("bias", &[1], Initializer::Zeros);
         Model {
             tables: vec![table("user"), table("item")],
             ..Model::new(format!("mf:{}", self.factors), vec![bias])

@@ -2,82 +2,84 @@
 
 use std::fmt;
 
-use windlass_common::kernels::floats::Floats;
-use windlass_common::kernels::sparse::{Pattern, Sparse};
-use windlass_common::layout::{Initial, Variable};
+use windlass_common::kernels::floats::AlignedFloats;
+use windlass_common::kernels::sparse::{SparseMatrix, SparsityPattern};
+use windlass_common::layout::{Initializer, Variable};
 
-use super::dense::{Accumulate, Activation, Dense, Incoming, mask_by_activation, matrix};
-use super::passes::Progress;
-use super::{Batch, Features, Input, Model, Part, Passes, Score, Whole, descend, loss};
+use super::dense::{Accumulate, Activation, Dense, LayerInput, mask_by_activation, matrix};
+use super::layer_hooks::ComputeProgress;
+use super::{
+    Batch, EvalMetrics, Features, FlatBuffers, InputShape, LayerHooks, MicroBatch, Model, descend, loss,
+};
 
 /// Most examples that are computed at a time. Larger batches are cut, so that the activations stay small and
 /// in the cache: 60,000 examples of 2NN at once would need 200 MB. The cut is part of the arithmetic's
 /// definition.
-const EXAMPLES_AT_ONCE: usize = 512;
+const MICRO_BATCH_SIZE: usize = 512;
 /// Fewest outputs of a layer for which it pays to look for zeros in its input.
-const OUTPUTS_MIN: usize = 32;
+const SPARSE_OUTPUTS_MIN: usize = 32;
 
 /// Fully connected layers with ReLU between them, and softmax with cross-entropy behind the last one.
 pub struct Mlp {
     layers: Vec<Dense>,
-    input: Input,
+    input: InputShape,
     /// The input of each layer.
-    incoming: Vec<Entering>,
+    input_caches: Vec<InputCache>,
     /// Outputs of each layer for the current examples, [examples, outputs]. In the backward pass their
     /// gradients replace them.
-    outputs: Vec<Floats>,
+    outputs: Vec<AlignedFloats>,
     /// Memory for the gradient of a layer's outputs while the outputs are still needed.
-    delta: Floats,
+    delta: AlignedFloats,
     /// Memory for matrices that are transposed.
-    turned: Floats,
+    transpose_buffer: AlignedFloats,
     /// Memory for the sparsity patterns of a gradient's factors.
-    patterns: [Pattern; 2],
+    patterns: [SparsityPattern; 2],
 }
 
 /// The input of a layer for the current examples.
 #[derive(Clone, Debug, Default)]
-struct Entering {
+struct InputCache {
     /// Whether so many values are 0 that it is faster to leave those out.
     is_sparse: bool,
-    pattern: Pattern,
+    pattern: SparsityPattern,
     /// All values as floats, if they are needed so and are bytes.
     floats: Vec<f32>,
 }
 
-impl Entering {
+impl InputCache {
     /// Prepares the input for the forward pass through a layer.
-    fn forward<'a>(&'a mut self, all: &'a Features<'_>, layer: &Dense) -> Incoming<'a> {
-        let values = all.values().filter(|_| layer.outputs() >= OUTPUTS_MIN);
+    fn prepare_forward<'a>(&'a mut self, features: &'a Features<'_>, layer: &Dense) -> LayerInput<'a> {
+        let values = features.as_contiguous().filter(|_| layer.outputs() >= SPARSE_OUTPUTS_MIN);
         self.is_sparse = values.is_some_and(|values| {
-            self.pattern.find(values, all.of_each());
-            let most = (all.examples() * all.of_each()) as f32 * layer.share_max();
-            self.pattern.count() <= most as usize
+            self.pattern.index_rows(values, features.of_each());
+            let nonzeros_max = (features.examples() * features.of_each()) as f32 * layer.sparse_density_max();
+            self.pattern.nonzero_count() <= nonzeros_max as usize
         });
         if !self.is_sparse {
-            all.floats(&mut self.floats);
+            features.floats(&mut self.floats);
         }
-        self.incoming(all)
+        self.layer_input(features)
     }
 
     /// Prepares the same input for the backward pass.
-    fn back<'a>(&'a mut self, all: &'a Features<'_>) -> Incoming<'a> {
+    fn prepare_backward<'a>(&'a mut self, features: &'a Features<'_>) -> LayerInput<'a> {
         if self.is_sparse {
-            self.pattern.turn();
+            self.pattern.index_columns();
         }
-        self.incoming(all)
+        self.layer_input(features)
     }
 
-    fn incoming<'a>(&'a self, all: &'a Features<'_>) -> Incoming<'a> {
-        match (all.values().filter(|_| self.is_sparse), all) {
-            (Some(values), _) => Incoming::Sparse(Sparse { values, pattern: &self.pattern }),
-            (None, Features::Floats(values)) => Incoming::Whole(values.reborrow()),
-            (None, Features::Bytes(_)) => Incoming::whole(&self.floats, all.of_each()),
+    fn layer_input<'a>(&'a self, features: &'a Features<'_>) -> LayerInput<'a> {
+        match (features.as_contiguous().filter(|_| self.is_sparse), features) {
+            (Some(values), _) => LayerInput::Sparse(SparseMatrix { values, pattern: &self.pattern }),
+            (None, Features::Floats(values)) => LayerInput::Dense(values.reborrow()),
+            (None, Features::Bytes(_)) => LayerInput::dense(&self.floats, features.of_each()),
         }
     }
 }
 
 /// The features that go into a layer: the outputs of the one before it, or the examples.
-fn entering<'a>(batch: &'a Batch<'_>, outputs: &'a [Floats], layer: &Dense) -> Features<'a> {
+fn layer_features<'a>(batch: &'a Batch<'_>, outputs: &'a [AlignedFloats], layer: &Dense) -> Features<'a> {
     match outputs.last() {
         None => batch.features.reborrow(),
         Some(values) => Features::Floats(matrix(values, batch.len(), layer.inputs())),
@@ -106,33 +108,38 @@ impl Mlp {
             start = layer.end();
             layers.push(layer);
         }
-        let outputs = vec![Floats::default(); layers.len()];
-        let incoming = vec![Entering::default(); layers.len()];
-        let input = Input { features, classes };
+        let outputs = vec![AlignedFloats::default(); layers.len()];
+        let input_caches = vec![InputCache::default(); layers.len()];
+        let input = InputShape { features, classes };
         Self {
             layers,
             input,
-            incoming,
+            input_caches,
             outputs,
-            delta: Floats::default(),
-            turned: Floats::default(),
+            delta: AlignedFloats::default(),
+            transpose_buffer: AlignedFloats::default(),
             patterns: Default::default(),
         }
     }
 
-    /// Computes the outputs of all layers for at most `EXAMPLES_AT_ONCE` examples. `None` if values do not
+    /// Computes the outputs of all layers for at most `MICRO_BATCH_SIZE` examples. `None` if values do not
     /// come.
-    fn forward(&mut self, passes: &mut dyn Passes, batch: Batch<'_>, progress: &mut Progress) -> Option<()> {
+    fn forward(
+        &mut self,
+        hooks: &mut dyn LayerHooks,
+        batch: Batch<'_>,
+        progress: &mut ComputeProgress,
+    ) -> Option<()> {
         let last = self.layers.len() - 1;
-        for (i, (layer, incoming)) in self.layers.iter().zip(&mut self.incoming).enumerate() {
+        for (i, (layer, cache)) in self.layers.iter().zip(&mut self.input_caches).enumerate() {
             let (before, from_here) = self.outputs.split_at_mut(i);
             let output = &mut from_here[0];
             output.make(batch.len() * layer.outputs());
-            let all = entering(&batch, before, layer);
-            let input = incoming.forward(&all, layer);
+            let features = layer_features(&batch, before, layer);
+            let input = cache.prepare_forward(&features, layer);
             let activation = if i == last { Activation::Linear } else { Activation::Relu };
-            let own = passes.values(layer.start()..layer.end(), progress.share())?;
-            layer.forward(own, input, activation, output);
+            let layer_parameters = hooks.values(layer.start()..layer.end(), progress.fraction())?;
+            layer.forward(layer_parameters, input, activation, output);
             progress.add(layer.multiplications(), batch.len());
         }
         Some(())
@@ -141,26 +148,26 @@ impl Mlp {
     /// Computes the gradient of all layers from that of the last layer's output, which `outputs` holds.
     fn backward(
         &mut self,
-        passes: &mut dyn Passes,
+        hooks: &mut dyn LayerHooks,
         batch: Batch<'_>,
-        part: &Part,
-        progress: &mut Progress,
+        micro_batch: &MicroBatch,
+        progress: &mut ComputeProgress,
     ) -> Option<()> {
-        for (i, (layer, incoming)) in self.layers.iter().zip(&mut self.incoming).enumerate().rev() {
+        for (i, (layer, cache)) in self.layers.iter().zip(&mut self.input_caches).enumerate().rev() {
             let (before, from_here) = self.outputs.split_at_mut(i);
             let delta = &from_here[0];
-            let all = entering(&batch, before, layer);
-            let input = incoming.back(&all);
+            let features = layer_features(&batch, before, layer);
+            let input = cache.prepare_backward(&features);
             // The gradient of the examples is not needed.
             let halves = if i == 0 { 2 } else { 1 };
             let multiplications = halves * layer.multiplications();
-            let progress_of = (&mut *progress, multiplications);
-            layer.hand_out(passes, (input, &delta[..]), &mut self.patterns, part, progress_of);
+            let layer_progress = (&mut *progress, multiplications);
+            layer.emit_gradients(hooks, (input, &delta[..]), &mut self.patterns, micro_batch, layer_progress);
             let Some(values) = before.last_mut() else { break };
             self.delta.make(values.len());
-            let [_, of_delta] = &mut self.patterns;
-            let weight = passes.values(layer.weight(), progress.share())?;
-            layer.input_gradient(weight, delta, (&mut self.turned, of_delta), &mut self.delta);
+            let [_, delta_pattern] = &mut self.patterns;
+            let weight = hooks.values(layer.weight(), progress.fraction())?;
+            layer.input_gradient(weight, delta, (&mut self.transpose_buffer, delta_pattern), &mut self.delta);
             mask_by_activation(&mut self.delta, values);
             std::mem::swap(&mut self.delta, values);
             progress.add(layer.multiplications(), batch.len());
@@ -170,33 +177,38 @@ impl Mlp {
 
     /// As [`backward`](Self::backward), but adds the gradient to the parameters themselves, for each layer
     /// once the gradient of its input is known.
-    fn backward_onto(&mut self, parameters: &mut [f32], batch: Batch<'_>) {
-        for (i, (layer, incoming)) in self.layers.iter().zip(&mut self.incoming).enumerate().rev() {
+    fn backward_and_update(&mut self, parameters: &mut [f32], batch: Batch<'_>) {
+        for (i, (layer, cache)) in self.layers.iter().zip(&mut self.input_caches).enumerate().rev() {
             let (before, from_here) = self.outputs.split_at_mut(i);
             let delta = &from_here[0];
             if let Some(values) = before.last() {
                 self.delta.make(values.len());
                 let weight = &parameters[layer.weight()];
-                let [_, of_delta] = &mut self.patterns;
-                layer.input_gradient(weight, delta, (&mut self.turned, of_delta), &mut self.delta);
+                let [_, delta_pattern] = &mut self.patterns;
+                layer.input_gradient(
+                    weight,
+                    delta,
+                    (&mut self.transpose_buffer, delta_pattern),
+                    &mut self.delta,
+                );
                 mask_by_activation(&mut self.delta, values);
             }
-            let all = entering(&batch, before, layer);
-            let input = incoming.back(&all);
+            let features = layer_features(&batch, before, layer);
+            let input = cache.prepare_backward(&features);
             let rows = layer.rows();
-            let own = &mut parameters[layer.range(&rows)];
-            layer.parameter_gradient(input, delta, &rows, Accumulate::Add, own);
+            let layer_parameters = &mut parameters[layer.range(&rows)];
+            layer.parameter_gradient(input, delta, &rows, Accumulate::Add, layer_parameters);
             if let Some(values) = before.last_mut() {
                 std::mem::swap(&mut self.delta, values);
             }
         }
     }
 
-    fn progress(&self, examples: usize) -> Progress {
-        Progress::new(self.layers.iter().map(Dense::multiplications).sum(), examples)
+    fn progress(&self, examples: usize) -> ComputeProgress {
+        ComputeProgress::new(self.layers.iter().map(Dense::multiplications).sum(), examples)
     }
 
-    fn values(&self) -> usize {
+    fn parameter_count(&self) -> usize {
         self.layers.last().map_or(0, Dense::end)
     }
 }
@@ -208,8 +220,8 @@ impl Model for Mlp {
         for (i, layer) in self.layers.iter().enumerate() {
             // Softmax regression is convex. It starts from zeros, since there is no symmetry to break.
             let weight = match self.layers.len() {
-                1 => Initial::Zeros,
-                _ => Initial::HeNormal { fan_in: fan_in as u64 },
+                1 => Initializer::Zeros,
+                _ => Initializer::HeNormal { fan_in: fan_in as u64 },
             };
             variables.extend(layer.variables(&format!("dense{}", i + 1), weight));
             fan_in = layer.outputs();
@@ -217,77 +229,83 @@ impl Model for Mlp {
         variables
     }
 
-    fn input(&self) -> Input {
+    fn input(&self) -> InputShape {
         self.input
     }
 
     fn gradient(&mut self, parameters: &[f32], batch: Batch<'_>, gradient: &mut [f32]) -> f32 {
-        assert_eq!(parameters.len(), self.values(), "flat buffers fit the model");
-        assert_eq!(gradient.len(), self.values(), "flat buffers fit the model");
-        self.gradient_with(&mut Whole::new(parameters, gradient), batch).expect("all values are there")
+        assert_eq!(parameters.len(), self.parameter_count(), "flat buffers fit the model");
+        assert_eq!(gradient.len(), self.parameter_count(), "flat buffers fit the model");
+        self.gradient_with(&mut FlatBuffers::new(parameters, gradient), batch).expect("all values are there")
     }
 
-    fn gradient_with(&mut self, passes: &mut dyn Passes, batch: Batch<'_>) -> Option<f32> {
+    fn gradient_with(&mut self, hooks: &mut dyn LayerHooks, batch: Batch<'_>) -> Option<f32> {
         batch.check(self.input);
         assert!(!batch.is_empty(), "the mean over no examples is not defined");
         let scale = 1.0 / batch.len() as f32;
         let mut progress = self.progress(batch.len());
         let (mut loss_sum, mut mean) = (0.0, f32::NAN);
-        for part in Part::all(batch, EXAMPLES_AT_ONCE) {
-            let examples = part.of(batch);
-            self.forward(passes, examples, &mut progress)?;
+        for micro_batch in MicroBatch::split(batch, MICRO_BATCH_SIZE) {
+            let examples = micro_batch.select(batch);
+            self.forward(hooks, examples, &mut progress)?;
             let logits = self.outputs.last_mut().expect("a network has at least one layer");
             loss_sum += loss::cross_entropy_gradient(logits, examples.labels, self.input.classes, scale);
-            if part.is_last {
+            if micro_batch.is_last {
                 mean = (loss_sum / batch.len() as f64) as f32;
-                passes.loss(mean, progress.share())?;
+                hooks.loss(mean, progress.fraction())?;
             }
-            self.backward(passes, examples, &part, &mut progress)?;
+            self.backward(hooks, examples, &micro_batch, &mut progress)?;
         }
         Some(mean)
     }
 
-    fn descend(&mut self, parameters: &mut [f32], batch: Batch<'_>, rate: f32, room: &mut Floats) -> f32 {
+    fn descend(
+        &mut self,
+        parameters: &mut [f32],
+        batch: Batch<'_>,
+        learning_rate: f32,
+        buffer: &mut AlignedFloats,
+    ) -> f32 {
         batch.check(self.input);
         assert!(!batch.is_empty(), "the mean over no examples is not defined");
-        assert_eq!(parameters.len(), self.values(), "flat buffers fit the model");
-        if batch.len() > EXAMPLES_AT_ONCE {
+        assert_eq!(parameters.len(), self.parameter_count(), "flat buffers fit the model");
+        if batch.len() > MICRO_BATCH_SIZE {
             // The gradients of all parts must be taken at the same values.
-            return descend(self, parameters, batch, rate, room);
+            return descend(self, parameters, batch, learning_rate, buffer);
         }
         let mut progress = self.progress(batch.len());
-        let passes = &mut Whole::new(parameters, &mut []);
-        self.forward(passes, batch, &mut progress).expect("all values are there");
+        let hooks = &mut FlatBuffers::new(parameters, &mut []);
+        self.forward(hooks, batch, &mut progress).expect("all values are there");
         let logits = self.outputs.last_mut().expect("a network has at least one layer");
         // All gradients are multiples of this one, so it takes the rate.
-        let scale = -rate / batch.len() as f32;
+        let scale = -learning_rate / batch.len() as f32;
         let loss_sum = loss::cross_entropy_gradient(logits, batch.labels, self.input.classes, scale);
-        self.backward_onto(parameters, batch);
+        self.backward_and_update(parameters, batch);
         (loss_sum / batch.len() as f64) as f32
     }
 
-    fn score(&mut self, parameters: &[f32], batch: Batch<'_>) -> Score {
+    fn score(&mut self, parameters: &[f32], batch: Batch<'_>) -> EvalMetrics {
         batch.check(self.input);
-        assert_eq!(parameters.len(), self.values(), "flat buffers fit the model");
-        let mut score = Score::default();
+        assert_eq!(parameters.len(), self.parameter_count(), "flat buffers fit the model");
+        let mut score = EvalMetrics::default();
         let mut progress = self.progress(batch.len());
-        for part in batch.chunks(EXAMPLES_AT_ONCE) {
-            let passes = &mut Whole::new(parameters, &mut []);
-            self.forward(passes, part, &mut progress).expect("all values are there");
+        for micro_batch in batch.chunks(MICRO_BATCH_SIZE) {
+            let hooks = &mut FlatBuffers::new(parameters, &mut []);
+            self.forward(hooks, micro_batch, &mut progress).expect("all values are there");
             let logits = self.outputs.last_mut().expect("a network has at least one layer");
-            score += loss::score(logits, part.labels, self.input.classes);
+            score += loss::evaluate(logits, micro_batch.labels, self.input.classes);
         }
         score
     }
 
-    fn probabilities(&mut self, parameters: &[f32], batch: Batch<'_>, found: &mut Vec<f32>) {
+    fn probabilities(&mut self, parameters: &[f32], batch: Batch<'_>, probabilities: &mut Vec<f32>) {
         batch.check(self.input);
         let mut progress = self.progress(batch.len());
-        for part in batch.chunks(EXAMPLES_AT_ONCE) {
-            self.forward(&mut Whole::new(parameters, &mut []), part, &mut progress)
+        for micro_batch in batch.chunks(MICRO_BATCH_SIZE) {
+            self.forward(&mut FlatBuffers::new(parameters, &mut []), micro_batch, &mut progress)
                 .expect("all values are there");
             let logits = self.outputs.last_mut().expect("a network has at least one layer");
-            loss::probabilities(logits, self.input.classes, found);
+            loss::probabilities(logits, self.input.classes, probabilities);
         }
     }
 }

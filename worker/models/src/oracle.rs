@@ -2,23 +2,23 @@
 
 use ndarray::Array2;
 use windlass_common::ids::VariableId;
-use windlass_common::kernels::floats::Floats;
+use windlass_common::kernels::floats::AlignedFloats;
 use windlass_common::layout::Layout;
-use windlass_common::rng::{self, Purpose, Rng};
+use windlass_common::rng::{self, Rng, RngPurpose};
 
-use super::cnn::Sizes;
-use super::{Batch, Features, Input, Model};
+use super::cnn::CnnSizes;
+use super::{Batch, Features, InputShape, Model};
 
 /// Normal deviates that depend on the name alone.
 pub(super) fn normal(name: &str, len: usize) -> Vec<f32> {
     let mut values = vec![0.0; len];
-    rng::normal(1, Purpose::InitialValues(name), 0, 1.0, &mut values);
+    rng::normal(1, RngPurpose::InitialValues(name), 0, 1.0, &mut values);
     values
 }
 
 /// Asserts that values of about 1 are the same but for the rounding of 32-bit sums of up to some thousand
 /// terms.
-pub(super) fn close(found: &[f32], expected: &[f64], what: &str) {
+pub(super) fn assert_close(found: &[f32], expected: &[f64], what: &str) {
     assert_eq!(found.len(), expected.len(), "{what}");
     let scale = expected.iter().fold(1.0_f64, |max, x| max.max(x.abs()));
     for (i, (&found, expected)) in found.iter().zip(expected).enumerate() {
@@ -34,16 +34,16 @@ pub(super) fn parameters(model: &dyn Model, seed: u64) -> Vec<f32> {
 }
 
 /// Examples with features in [0, 1), as pixels are.
-pub(super) fn examples(input: Input, examples: usize) -> (Vec<f32>, Vec<u32>) {
-    examples_with(input, examples, 1)
+pub(super) fn examples(input: InputShape, examples: usize) -> (Vec<f32>, Vec<u32>) {
+    sparse_examples(input, examples, 1)
 }
 
 /// One in this many features is not 0: every one, or few.
-const ONE_IN: [u64; 2] = [1, 4];
+const NONZERO_ONE_IN: [u64; 2] = [1, 4];
 
 /// As [`examples`]. One in this many features is not 0.
-fn examples_with(input: Input, examples: usize, one_in: u64) -> (Vec<f32>, Vec<u32>) {
-    let mut rng = Rng::new(5, Purpose::Delivery);
+fn sparse_examples(input: InputShape, examples: usize, one_in: u64) -> (Vec<f32>, Vec<u32>) {
+    let mut rng = Rng::new(5, RngPurpose::Delivery);
     let mut feature = || if rng.below(one_in) == 0 { rng.unit() as f32 } else { 0.0 };
     let features = (0..examples * input.features).map(|_| feature()).collect();
     let labels = (0..examples).map(|_| rng.below(input.classes as u64) as u32).collect();
@@ -59,19 +59,19 @@ pub(super) fn check_model(
     model: &mut dyn Model,
     count: usize,
     coordinates: usize,
-    slow_loss: impl Fn(&[f64], &[f32], &[u32]) -> f64,
+    reference_loss: impl Fn(&[f64], &[f32], &[u32]) -> f64,
 ) {
-    for one_in in ONE_IN {
-        let (features, labels) = examples_with(model.input(), count, one_in);
-        check_model_of(model, (&features, &labels), coordinates, &slow_loss);
+    for one_in in NONZERO_ONE_IN {
+        let (features, labels) = sparse_examples(model.input(), count, one_in);
+        check_model_on_batch(model, (&features, &labels), coordinates, &reference_loss);
     }
 }
 
-fn check_model_of(
+fn check_model_on_batch(
     model: &mut dyn Model,
     (features, labels): (&[f32], &[u32]),
     coordinates: usize,
-    slow_loss: impl Fn(&[f64], &[f32], &[u32]) -> f64,
+    reference_loss: impl Fn(&[f64], &[f32], &[u32]) -> f64,
 ) {
     let batch = Batch::new(features, labels);
     let values = parameters(model, 3);
@@ -82,39 +82,39 @@ fn check_model_of(
     assert!((score.loss() - f64::from(loss)).abs() < 1e-6 * score.loss().max(1.0), "{score:?} {loss}");
 
     let mut values: Vec<f64> = values.into_iter().map(f64::from).collect();
-    let slow = slow_loss(&values, features, labels);
-    assert!((f64::from(loss) - slow).abs() < 1e-5 * slow.max(1.0), "loss {loss}, not {slow}");
+    let reference = reference_loss(&values, features, labels);
+    assert!((f64::from(loss) - reference).abs() < 1e-5 * reference.max(1.0), "loss {loss}, not {reference}");
 
     let layout = Layout::new(model.variables()).unwrap();
-    let mut rng = Rng::new(7, Purpose::Partition);
+    let mut rng = Rng::new(7, RngPurpose::Partition);
     for (i, variable) in layout.variables().iter().enumerate() {
         let range = layout.range(VariableId(i as u32));
         let part = &gradient[range.clone()];
         let largest = (0..part.len()).max_by(|&a, &b| part[a].abs().total_cmp(&part[b].abs())).unwrap();
         let scale = f64::from(part[largest].abs());
         let random = (0..coordinates).map(|_| rng.below(part.len() as u64) as usize);
-        for place in std::iter::once(largest).chain(random) {
+        for index in std::iter::once(largest).chain(random) {
             let slope =
-                central_difference(&mut values, range.start + place, |v| slow_loss(v, features, labels));
-            let found = f64::from(part[place]);
+                central_difference(&mut values, range.start + index, |v| reference_loss(v, features, labels));
+            let found = f64::from(part[index]);
             assert!(
                 (found - slope).abs() < 1e-4 * scale + 1e-8,
-                "{} value {place}: gradient {found}, finite difference {slope}",
+                "{} value {index}: gradient {found}, finite difference {slope}",
                 variable.name
             );
         }
     }
-    check_direction(model, batch, &gradient);
+    check_directional_derivative(model, batch, &gradient);
 }
 
-fn central_difference(values: &mut [f64], place: usize, loss: impl Fn(&[f64]) -> f64) -> f64 {
+fn central_difference(values: &mut [f64], index: usize, loss: impl Fn(&[f64]) -> f64) -> f64 {
     const STEP: f64 = 1e-6;
-    let before = values[place];
-    values[place] = before + STEP;
+    let before = values[index];
+    values[index] = before + STEP;
     let up = loss(values);
-    values[place] = before - STEP;
+    values[index] = before - STEP;
     let down = loss(values);
-    values[place] = before;
+    values[index] = before;
     (up - down) / (2.0 * STEP)
 }
 
@@ -123,7 +123,7 @@ fn central_difference(values: &mut [f64], place: usize, loss: impl Fn(&[f64]) ->
 /// All values move, so the rise is far above the rounding of a 32-bit loss: with a step that should change
 /// the loss by 0.2 %, rounding is 1e-4 of the change. The tolerance is for curvature and for kinks on the
 /// way.
-fn check_direction(model: &mut dyn Model, batch: Batch<'_>, gradient: &[f32]) {
+fn check_directional_derivative(model: &mut dyn Model, batch: Batch<'_>, gradient: &[f32]) {
     let values = parameters(model, 3);
     let square: f64 = gradient.iter().map(|&g| f64::from(g) * f64::from(g)).sum();
     let loss = model.score(&values, batch).loss();
@@ -141,7 +141,7 @@ fn check_direction(model: &mut dyn Model, batch: Batch<'_>, gradient: &[f32]) {
 }
 
 /// The features of a batch, with examples and features exchanged in memory.
-pub(super) fn turned(batch: Batch<'_>) -> Array2<f32> {
+pub(super) fn transposed_features(batch: Batch<'_>) -> Array2<f32> {
     let Features::Floats(values) = batch.features else { unreachable!("they are floats") };
     values.t().as_standard_layout().into_owned()
 }
@@ -149,10 +149,10 @@ pub(super) fn turned(batch: Batch<'_>) -> Array2<f32> {
 /// Checks that bytes give the same loss, gradient and score as the floats that they stand for, to the bit.
 pub(super) fn check_bytes(model: &mut dyn Model, one_in: u64, count: usize) {
     let values = parameters(model, 3);
-    let (features, labels) = examples_with(model.input(), count, one_in);
+    let (features, labels) = sparse_examples(model.input(), count, one_in);
     let bytes: Vec<u8> = features.iter().map(|feature| (feature * 255.0).round() as u8).collect();
-    let meant: Vec<f32> = bytes.iter().map(|&byte| f32::from(byte) / 255.0).collect();
-    let (expected, batch) = (Batch::new(&meant, &labels), Batch::of_bytes(&bytes, &labels));
+    let normalized: Vec<f32> = bytes.iter().map(|&byte| f32::from(byte) / 255.0).collect();
+    let (expected, batch) = (Batch::new(&normalized, &labels), Batch::of_bytes(&bytes, &labels));
     let mut gradients = [vec![f32::NAN; values.len()], vec![f32::NAN; values.len()]];
     let [one, other] = &mut gradients;
     assert_eq!(model.gradient(&values, batch, one), model.gradient(&values, expected, other));
@@ -164,17 +164,18 @@ pub(super) fn check_bytes(model: &mut dyn Model, one_in: u64, count: usize) {
 /// computed before.
 pub(super) fn check_step(model: &mut dyn Model, one_in: u64, count: usize) {
     let start = parameters(model, 3);
-    let (features, labels) = examples_with(model.input(), count, one_in);
+    let (features, labels) = sparse_examples(model.input(), count, one_in);
     let batch = Batch::new(&features, &labels);
     let mut gradient = vec![f32::NAN; start.len()];
     let loss = model.gradient(&start, batch, &mut gradient);
-    for rate in [0.1, 3.0] {
+    for learning_rate in [0.1, 3.0] {
         let mut values = start.clone();
-        let found = model.descend(&mut values, batch, rate, &mut Floats::default());
+        let found = model.descend(&mut values, batch, learning_rate, &mut AlignedFloats::default());
         assert_eq!(found.to_bits(), loss.to_bits());
         let after = start.iter().zip(&gradient);
-        let after: Vec<f64> = after.map(|(&w, &g)| f64::from(w) - f64::from(rate) * f64::from(g)).collect();
-        close(&values, &after, "values");
+        let after: Vec<f64> =
+            after.map(|(&w, &g)| f64::from(w) - f64::from(learning_rate) * f64::from(g)).collect();
+        assert_close(&values, &after, "values");
     }
 }
 
@@ -183,7 +184,7 @@ pub(super) fn check_reuse(new: impl Fn() -> Box<dyn Model>) {
     let mut used = new();
     let values = parameters(&*used, 3);
     for (count, one_in) in [(64, 1), (1, 1), (100, 4), (7, 1), (3, 4), (100, 1)] {
-        let (features, labels) = examples_with(used.input(), count, one_in);
+        let (features, labels) = sparse_examples(used.input(), count, one_in);
         let batch = Batch::new(&features, &labels);
         let mut fresh = new();
         let (mut a, mut b) = (vec![f32::NAN; values.len()], vec![1e30; values.len()]);
@@ -191,18 +192,18 @@ pub(super) fn check_reuse(new: impl Fn() -> Box<dyn Model>) {
         assert_eq!(a, b, "batch of {count}, one in {one_in}");
         assert_eq!(used.score(&values, batch), new().score(&values, batch));
     }
-    assert_eq!(used.score(&values, Batch::new(&[], &[])), super::Score::default());
+    assert_eq!(used.score(&values, Batch::new(&[], &[])), super::EvalMetrics::default());
 }
 
 /// Checks that one value that is not a number, anywhere in the parameters or the features, makes the loss so.
 pub(super) fn check_divergence(model: &mut dyn Model) {
     let input = model.input();
-    for one_in in ONE_IN {
-        check_divergence_of(model, examples_with(input, 3, one_in));
+    for one_in in NONZERO_ONE_IN {
+        check_divergence_on_batch(model, sparse_examples(input, 3, one_in));
     }
 }
 
-fn check_divergence_of(model: &mut dyn Model, (mut features, labels): (Vec<f32>, Vec<u32>)) {
+fn check_divergence_on_batch(model: &mut dyn Model, (mut features, labels): (Vec<f32>, Vec<u32>)) {
     let values = parameters(model, 3);
     let layout = Layout::new(model.variables()).unwrap();
     let mut gradient = vec![0.0; values.len()];
@@ -236,13 +237,13 @@ pub(super) fn mlp_loss(sizes: &[usize], parameters: &[f64], features: &[f32], la
 }
 
 /// Mean loss of the convolutional network, with direct convolutions.
-pub(super) fn cnn_loss(sizes: Sizes, parameters: &[f64], features: &[f32], labels: &[u32]) -> f64 {
+pub(super) fn cnn_loss(sizes: CnnSizes, parameters: &[f64], features: &[f32], labels: &[u32]) -> f64 {
     let losses = features.chunks_exact(sizes.side * sizes.side).zip(labels).map(|(example, &label)| {
         let mut parameters = parameters;
         let image: Vec<f64> = example.iter().map(|&x| f64::from(x)).collect();
         let [first, second] = sizes.filters;
-        let values = stage(&image, sizes.side, 1, first, &mut parameters);
-        let values = stage(&values, sizes.side / 2, first, second, &mut parameters);
+        let values = conv_stage(&image, sizes.side, 1, first, &mut parameters);
+        let values = conv_stage(&values, sizes.side / 2, first, second, &mut parameters);
         let values = dense(&values, sizes.hidden, &mut parameters, false);
         cross_entropy(&dense(&values, sizes.classes, &mut parameters, true), label)
     });
@@ -270,7 +271,13 @@ fn dense(input: &[f64], outputs: usize, parameters: &mut &[f64], last: bool) -> 
 }
 
 /// Convolution with bias, ReLU and pooling, channels-last.
-fn stage(image: &[f64], side: usize, inputs: usize, outputs: usize, parameters: &mut &[f64]) -> Vec<f64> {
+fn conv_stage(
+    image: &[f64],
+    side: usize,
+    inputs: usize,
+    outputs: usize,
+    parameters: &mut &[f64],
+) -> Vec<f64> {
     let kernel = take(parameters, 25 * inputs * outputs);
     let bias = take(parameters, outputs);
     let pooled = side / 2;
@@ -290,8 +297,8 @@ fn stage(image: &[f64], side: usize, inputs: usize, outputs: usize, parameters: 
                 }
             }
         }
-        let place = (y / 2 * pooled + x / 2) * outputs;
-        for (best, value) in result[place..place + outputs].iter_mut().zip(pixel) {
+        let index = (y / 2 * pooled + x / 2) * outputs;
+        for (best, value) in result[index..index + outputs].iter_mut().zip(pixel) {
             *best = best.max(value);
         }
     }

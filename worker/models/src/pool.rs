@@ -3,14 +3,14 @@
 use super::dense::relu;
 
 /// The place of the largest of four pixels: 0 and 1 in the upper row, 2 and 3 in the lower.
-pub(super) type Winner = u32;
+pub(super) type ArgMax = u32;
 
 /// No pixel: with the bias added none was above zero, so ReLU gave 0, and no gradient goes back.
-const NONE: Winner = 4;
+const NO_ARGMAX: ArgMax = 4;
 
 /// Pooling of square images, channels-last.
 #[derive(Clone, Debug)]
-pub(super) struct Pool {
+pub(super) struct MaxPool {
     /// Height and width of the result; the images have twice that.
     pub(super) side: usize,
     pub(super) channels: usize,
@@ -20,9 +20,9 @@ pub(super) struct Pool {
     pub(super) pooled_pitch: usize,
 }
 
-impl Pool {
+impl MaxPool {
     /// Number of values of the result, without those that its pitch leaves unused.
-    pub(super) fn values(&self) -> usize {
+    pub(super) fn output_len(&self) -> usize {
         self.side * self.side * self.channels
     }
 
@@ -30,19 +30,19 @@ impl Pool {
     ///
     /// Bias and ReLU come after the pooling, on a quarter of the values. Both keep the order, so the result
     /// is the same, to the bit.
-    pub(super) fn forward(&self, image: &[f32], bias: &[f32], pooled: &mut [f32], winners: &mut [Winner]) {
+    pub(super) fn forward(&self, image: &[f32], bias: &[f32], pooled: &mut [f32], argmax: &mut [ArgMax]) {
         let channels = self.channels;
         let row = self.pitch * channels;
         for y in 0..self.side {
             let (upper, lower) = image[2 * y * row..].split_at(row);
             let pooled = &mut pooled[y * self.pooled_pitch * channels..][..self.side * channels];
-            let winners = &mut winners[y * self.side * channels..][..self.side * channels];
-            for (x, (pooled, winners)) in
-                pooled.chunks_exact_mut(channels).zip(winners.chunks_exact_mut(channels)).enumerate()
+            let argmax = &mut argmax[y * self.side * channels..][..self.side * channels];
+            for (x, (pooled, argmax)) in
+                pooled.chunks_exact_mut(channels).zip(argmax.chunks_exact_mut(channels)).enumerate()
             {
                 let (a, b) = upper[2 * x * channels..][..2 * channels].split_at(channels);
                 let (c, d) = lower[2 * x * channels..][..2 * channels].split_at(channels);
-                largest(a, b, c, d, bias, pooled, winners);
+                pool_window(a, b, c, d, bias, pooled, argmax);
             }
         }
     }
@@ -52,7 +52,7 @@ impl Pool {
     pub(super) fn backward(
         &self,
         pooled_delta: &[f32],
-        winners: &[Winner],
+        argmax: &[ArgMax],
         delta: &mut [f32],
         bias_gradient: &mut [f32],
     ) {
@@ -61,13 +61,13 @@ impl Pool {
         for y in 0..self.side {
             let (upper, lower) = delta[2 * y * row..].split_at_mut(row);
             let pooled = &pooled_delta[y * self.pooled_pitch * channels..][..self.side * channels];
-            let winners = &winners[y * self.side * channels..][..self.side * channels];
-            for (x, (pooled, winners)) in
-                pooled.chunks_exact(channels).zip(winners.chunks_exact(channels)).enumerate()
+            let argmax = &argmax[y * self.side * channels..][..self.side * channels];
+            for (x, (pooled, argmax)) in
+                pooled.chunks_exact(channels).zip(argmax.chunks_exact(channels)).enumerate()
             {
                 let (a, b) = upper[2 * x * channels..][..2 * channels].split_at_mut(channels);
                 let (c, d) = lower[2 * x * channels..][..2 * channels].split_at_mut(channels);
-                lead_back(pooled, winners, [a, b, c, d], bias_gradient);
+                unpool_window(pooled, argmax, [a, b, c, d], bias_gradient);
             }
         }
     }
@@ -75,42 +75,43 @@ impl Pool {
 
 /// The first of equal pixels wins. One that is not a number wins against all, so that no divergence is
 /// hidden.
-fn largest(
+fn pool_window(
     a: &[f32],
     b: &[f32],
     c: &[f32],
     d: &[f32],
     bias: &[f32],
     pooled: &mut [f32],
-    winners: &mut [Winner],
+    argmax: &mut [ArgMax],
 ) {
     let pixels = a.iter().zip(b).zip(c.iter().zip(d));
-    let results = pooled.iter_mut().zip(winners).zip(bias);
-    for (((&a, &b), (&c, &d)), ((pooled, winner), &bias)) in pixels.zip(results) {
-        let (upper, upper_place) = if wins(b, a) { (b, 1) } else { (a, 0) };
-        let (lower, lower_place) = if wins(d, c) { (d, 3) } else { (c, 2) };
-        let (best, place) = if wins(lower, upper) { (lower, lower_place) } else { (upper, upper_place) };
+    let results = pooled.iter_mut().zip(argmax).zip(bias);
+    for (((&a, &b), (&c, &d)), ((pooled, max_index), &bias)) in pixels.zip(results) {
+        let (upper, upper_index) = if is_new_max(b, a) { (b, 1) } else { (a, 0) };
+        let (lower, lower_index) = if is_new_max(d, c) { (d, 3) } else { (c, 2) };
+        let (best, index) =
+            if is_new_max(lower, upper) { (lower, lower_index) } else { (upper, upper_index) };
         let value = best + bias;
         *pooled = relu(value);
-        *winner = if value <= 0.0 { NONE } else { place };
+        *max_index = if value <= 0.0 { NO_ARGMAX } else { index };
     }
 }
 
-fn wins(new: f32, old: f32) -> bool {
+fn is_new_max(new: f32, old: f32) -> bool {
     (new > old) | new.is_nan()
 }
 
-fn lead_back(pooled: &[f32], winners: &[Winner], pixels: [&mut [f32]; 4], bias_gradient: &mut [f32]) {
+fn unpool_window(pooled: &[f32], argmax: &[ArgMax], pixels: [&mut [f32]; 4], bias_gradient: &mut [f32]) {
     let [a, b, c, d] = pixels;
     let pixels = a.iter_mut().zip(b).zip(c.iter_mut().zip(d));
-    for (((&value, &winner), sum), ((a, b), (c, d))) in
-        pooled.iter().zip(winners).zip(bias_gradient).zip(pixels)
+    for (((&value, &max_index), sum), ((a, b), (c, d))) in
+        pooled.iter().zip(argmax).zip(bias_gradient).zip(pixels)
     {
-        *a = if winner == 0 { value } else { 0.0 };
-        *b = if winner == 1 { value } else { 0.0 };
-        *c = if winner == 2 { value } else { 0.0 };
-        *d = if winner == 3 { value } else { 0.0 };
-        *sum += if winner == NONE { 0.0 } else { value };
+        *a = if max_index == 0 { value } else { 0.0 };
+        *b = if max_index == 1 { value } else { 0.0 };
+        *c = if max_index == 2 { value } else { 0.0 };
+        *d = if max_index == 3 { value } else { 0.0 };
+        *sum += if max_index == NO_ARGMAX { 0.0 } else { value };
     }
 }
 
@@ -118,40 +119,40 @@ fn lead_back(pooled: &[f32], winners: &[Winner], pixels: [&mut [f32]; 4], bias_g
 mod tests {
     use super::*;
 
-    const POOL: Pool = Pool { side: 1, channels: 1, pitch: 3, pooled_pitch: 1 };
+    const POOL: MaxPool = MaxPool { side: 1, channels: 1, pitch: 3, pooled_pitch: 1 };
 
-    fn forward(pixels: [f32; 4], bias: f32) -> (f32, Winner) {
+    fn forward(pixels: [f32; 4], bias: f32) -> (f32, ArgMax) {
         let image = [pixels[0], pixels[1], 9e9, pixels[2], pixels[3], 9e9];
-        let (mut pooled, mut winners) = ([0.0], [0]);
-        POOL.forward(&image, &[bias], &mut pooled, &mut winners);
-        (pooled[0], winners[0])
+        let (mut pooled, mut argmax) = ([0.0], [0]);
+        POOL.forward(&image, &[bias], &mut pooled, &mut argmax);
+        (pooled[0], argmax[0])
     }
 
     #[test]
-    fn the_largest_pixel_wins_and_the_first_of_equal_ones() {
+    fn first_largest_pixel_is_selected() {
         assert_eq!(forward([1.0, 2.0, 4.0, 3.0], 0.5), (4.5, 2));
         assert_eq!(forward([1.0, 5.0, 4.0, 3.0], 0.5), (5.5, 1));
         assert_eq!(forward([1.0, 5.0, 4.0, 6.0], 0.5), (6.5, 3));
         assert_eq!(forward([7.0, 7.0, 7.0, 7.0], 0.0), (7.0, 0));
-        assert_eq!(forward([-1.0, -2.0, -4.0, -0.5], 0.25), (0.0, NONE));
+        assert_eq!(forward([-1.0, -2.0, -4.0, -0.5], 0.25), (0.0, NO_ARGMAX));
     }
 
     #[test]
-    fn what_is_not_a_number_is_passed_on() {
-        for place in 0..4 {
+    fn nan_propagates() {
+        for index in 0..4 {
             let mut pixels = [1.0; 4];
-            pixels[place] = f32::NAN;
-            assert!(forward(pixels, 0.0).0.is_nan(), "at {place}");
+            pixels[index] = f32::NAN;
+            assert!(forward(pixels, 0.0).0.is_nan(), "at {index}");
         }
     }
 
     #[test]
-    fn the_gradient_goes_to_the_winner_alone() {
+    fn gradient_flows_only_to_the_argmax() {
         let mut delta = [8.0, 8.0, 0.0, 8.0, 8.0, 0.0];
         let mut bias = [1.0];
         POOL.backward(&[3.0], &[2], &mut delta, &mut bias);
         assert_eq!((delta, bias), ([0.0, 0.0, 0.0, 3.0, 0.0, 0.0], [4.0]));
-        POOL.backward(&[3.0], &[NONE], &mut delta, &mut bias);
+        POOL.backward(&[3.0], &[NO_ARGMAX], &mut delta, &mut bias);
         assert_eq!((delta, bias), ([0.0; 6], [4.0]));
     }
 }

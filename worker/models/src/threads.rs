@@ -9,10 +9,10 @@ use std::ops::Range;
 use rayon::prelude::*;
 use windlass_common::layout::Variable;
 
-use super::{Batch, Input, Model, ModelError, Score, by_name};
+use super::{Batch, EvalMetrics, InputShape, Model, ModelError, by_name};
 
 /// Values that one task of the final sum handles: 256 KiB, which stay in the cache of a core.
-const SUM_VALUES: usize = 65_536;
+const SUM_CHUNK_ELEMENTS: usize = 65_536;
 
 /// A model whose batches are cut into a fixed number of parts, each computed by a thread of its own.
 pub struct Threaded {
@@ -21,7 +21,7 @@ pub struct Threaded {
     /// Gradients of all parts but the first, which is written straight into the caller's buffer.
     gradients: Vec<Vec<f32>>,
     losses: Vec<f32>,
-    scores: Vec<Score>,
+    metrics: Vec<EvalMetrics>,
     pool: rayon::ThreadPool,
 }
 
@@ -67,7 +67,7 @@ impl Threaded {
             models,
             gradients: vec![Vec::new(); threads - 1],
             losses: vec![0.0; threads],
-            scores: vec![Score::default(); threads],
+            metrics: vec![EvalMetrics::default(); threads],
             pool,
         })
     }
@@ -78,7 +78,7 @@ impl Model for Threaded {
         self.models[0].variables()
     }
 
-    fn input(&self) -> Input {
+    fn input(&self) -> InputShape {
         self.models[0].input()
     }
 
@@ -99,14 +99,14 @@ impl Model for Threaded {
                 for (i, ((model, loss), buffer)) in
                     models.iter_mut().zip(&mut *losses).zip(buffers).enumerate()
                 {
-                    let part = batch.part(part(batch.len(), parts, i));
+                    let part = batch.part(part_range(batch.len(), parts, i));
                     scope.spawn(move |_| *loss = model.gradient(parameters, part, buffer));
                 }
             });
-            let count = |i| part(batch.len(), parts, i).len() as f32;
+            let count = |i| part_range(batch.len(), parts, i).len() as f32;
             let total = batch.len() as f32;
-            gradient.par_chunks_mut(SUM_VALUES).enumerate().for_each(|(i, sum)| {
-                let start = i * SUM_VALUES;
+            gradient.par_chunks_mut(SUM_CHUNK_ELEMENTS).enumerate().for_each(|(i, sum)| {
+                let start = i * SUM_CHUNK_ELEMENTS;
                 scale(sum, count(0));
                 for (values, i) in gradients.iter().zip(1..parts) {
                     add_scaled(sum, count(i), &values[start..start + sum.len()]);
@@ -115,23 +115,23 @@ impl Model for Threaded {
             });
         });
         let weighted = losses.iter().enumerate().map(|(i, &loss)| {
-            let examples = part(batch.len(), parts, i).len();
+            let examples = part_range(batch.len(), parts, i).len();
             f64::from(loss) * examples as f64
         });
         (weighted.sum::<f64>() / batch.len() as f64) as f32
     }
 
-    fn score(&mut self, parameters: &[f32], batch: Batch<'_>) -> Score {
+    fn score(&mut self, parameters: &[f32], batch: Batch<'_>) -> EvalMetrics {
         let parts = self.models.len();
-        let Self { models, scores, pool, .. } = self;
+        let Self { models, metrics, pool, .. } = self;
         pool.scope(|scope| {
-            for (i, (model, score)) in models.iter_mut().zip(&mut *scores).enumerate() {
-                let part = batch.part(part(batch.len(), parts, i));
+            for (i, (model, score)) in models.iter_mut().zip(&mut *metrics).enumerate() {
+                let part = batch.part(part_range(batch.len(), parts, i));
                 scope.spawn(move |_| *score = model.score(parameters, part));
             }
         });
-        let mut sum = Score::default();
-        for &score in scores.iter() {
+        let mut sum = EvalMetrics::default();
+        for &score in metrics.iter() {
             sum += score;
         }
         sum
@@ -139,7 +139,7 @@ impl Model for Threaded {
 }
 
 /// Part number `index` of `parts`, whose sizes differ by at most one, the larger ones first.
-fn part(examples: usize, parts: usize, index: usize) -> Range<usize> {
+fn part_range(examples: usize, parts: usize, index: usize) -> Range<usize> {
     let (size, larger) = (examples / parts, examples % parts);
     let start = index * size + index.min(larger);
     start..start + size + usize::from(index < larger)
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn several_threads_give_the_gradient_of_one() {
+    fn threaded_gradient_matches_single_threaded() {
         let mut plain = Mlp::new(&[20, 15, 12, 6]);
         let parameters = oracle::parameters(&plain, 1);
         // More examples than threads, fewer, one, and then more again.
@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn the_same_number_of_threads_gives_the_same_bits() {
+    fn fixed_thread_count_is_deterministic() {
         let parameters = oracle::parameters(&threaded(1), 2);
         let (features, labels) = oracle::examples(threaded(1).input(), 50);
         let run = || {
@@ -225,7 +225,7 @@ mod tests {
     #[test]
     fn parts_cover_the_batch() {
         for (examples, parts) in [(10, 3), (3, 5), (0, 2), (64, 1), (7, 7)] {
-            let ranges: Vec<_> = (0..parts).map(|i| part(examples, parts, i)).collect();
+            let ranges: Vec<_> = (0..parts).map(|i| part_range(examples, parts, i)).collect();
             assert_eq!(
                 ranges.iter().cloned().flatten().collect::<Vec<_>>(),
                 (0..examples).collect::<Vec<_>>()

@@ -15,103 +15,116 @@ use std::array::from_fn;
 
 use multiversion::multiversion;
 use multiversion::target::match_target;
-use windlass_common::kernels::multiply_add::{Apart, Fused, MultiplyAdd};
+use windlass_common::kernels::multiply_add::{Fused, MultiplyAdd, Unfused};
 
-use super::unchecked::Turns;
+use super::unchecked::OperandIter;
 
 /// The sums of a product: `sum[p][o] = start[p][o] + a b`, with the terms of two nested loops.
 ///
 /// For `i` below `outer.count`, and within it `k` below `inner.count`, the term is
 /// a[i * outer.a + k * inner.a + p * stride] * b[i * outer.b + k * inner.b + o].
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Terms {
-    pub(super) outer: Walk,
-    pub(super) inner: Walk,
+pub(super) struct ReductionLoops {
+    pub(super) outer: StridedLoop,
+    pub(super) inner: StridedLoop,
 }
 
-impl Terms {
+impl ReductionLoops {
     /// The terms of the inner loop alone.
-    pub(super) fn in_one_loop(inner: Walk) -> Self {
-        Self { outer: Walk { count: 1, a: 0, b: 0 }, inner }
+    pub(super) fn single(inner: StridedLoop) -> Self {
+        Self { outer: StridedLoop { count: 1, a_stride: 0, b_stride: 0 }, inner }
     }
 }
 
 /// One of the loops over the terms: its number of turns, and how far each turn moves in either matrix.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Walk {
+pub(super) struct StridedLoop {
     pub(super) count: usize,
-    pub(super) a: usize,
-    pub(super) b: usize,
+    pub(super) a_stride: usize,
+    pub(super) b_stride: usize,
 }
 
 /// A block of results: `rows` rows of `columns` values each, which begin `row` values apart in memory.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Block {
+pub(super) struct OutputBlock {
     pub(super) rows: usize,
-    pub(super) row: usize,
+    pub(super) row_stride: usize,
     pub(super) columns: usize,
 }
 
 /// Writes the sums to `results`. Row p reads `a` from p * stride on. A stride that is known at compile time
 /// is faster.
 #[multiversion(targets("x86_64+avx512f+avx2+fma", "x86_64+avx2+fma"))]
-pub(super) fn multiply(terms: Terms, stride: usize, a: &[f32], b: &[f32], block: Block, results: &mut [f32]) {
+pub(super) fn multiply(
+    loops: ReductionLoops,
+    stride: usize,
+    a: &[f32],
+    b: &[f32],
+    block: OutputBlock,
+    results: &mut [f32],
+) {
     match_target! {
-        "x86_64+avx512f" => multiply_in::<Fused, 14, 32, 16>(terms, stride, a, b, block, results),
-        "x86_64+avx2+fma" => multiply_in::<Fused, 6, 16, 8>(terms, stride, a, b, block, results),
-        "aarch64+neon" => multiply_in::<Fused, 14, 8, 4>(terms, stride, a, b, block, results),
+        "x86_64+avx512f" => multiply_tiled::<Fused, 14, 32, 16>(loops, stride, a, b, block, results),
+        "x86_64+avx2+fma" => multiply_tiled::<Fused, 6, 16, 8>(loops, stride, a, b, block, results),
+        "aarch64+neon" => multiply_tiled::<Fused, 14, 8, 4>(loops, stride, a, b, block, results),
         // Few machines have none of these: one kernel for all strides will do.
-        _ => each_tile::<Apart, 6, 8, 4, true>(terms, stride, a, b, block, results, put),
+        _ => compute_tiles::<Unfused, 6, 8, 4, true>(loops, stride, a, b, block, results, store),
     }
 }
 
 /// Adds the sums to `results`. Row p reads `a` from its value p on.
 #[multiversion(targets("x86_64+avx512f+avx2+fma", "x86_64+avx2+fma"))]
-pub(super) fn multiply_add(terms: Terms, a: &[f32], b: &[f32], block: Block, results: &mut [f32]) {
+pub(super) fn multiply_add(
+    loops: ReductionLoops,
+    a: &[f32],
+    b: &[f32],
+    block: OutputBlock,
+    results: &mut [f32],
+) {
     match_target! {
-        "x86_64+avx512f" => multiply_add_in::<Fused, 10, 32, 16>(terms, a, b, block, results),
-        "x86_64+avx2+fma" => multiply_add_in::<Fused, 6, 16, 8>(terms, a, b, block, results),
-        "aarch64+neon" => multiply_add_in::<Fused, 10, 8, 4>(terms, a, b, block, results),
-        _ => multiply_add_in::<Apart, 6, 8, 4>(terms, a, b, block, results),
+        "x86_64+avx512f" => multiply_add_tiled::<Fused, 10, 32, 16>(loops, a, b, block, results),
+        "x86_64+avx2+fma" => multiply_add_tiled::<Fused, 6, 16, 8>(loops, a, b, block, results),
+        "aarch64+neon" => multiply_add_tiled::<Fused, 10, 8, 4>(loops, a, b, block, results),
+        _ => multiply_add_tiled::<Unfused, 6, 8, 4>(loops, a, b, block, results),
     }
 }
 
 #[inline(always)]
-fn multiply_in<M: MultiplyAdd, const P: usize, const W: usize, const V: usize>(
-    terms: Terms,
+fn multiply_tiled<M: MultiplyAdd, const P: usize, const W: usize, const V: usize>(
+    loops: ReductionLoops,
     stride: usize,
     a: &[f32],
     b: &[f32],
-    block: Block,
+    block: OutputBlock,
     results: &mut [f32],
 ) {
     // These are the strides of the paper's network, whose filters fill vectors.
     match stride {
-        1 => each_tile::<M, P, W, V, true>(terms, 1, a, b, block, results, put),
+        1 => compute_tiles::<M, P, W, V, true>(loops, 1, a, b, block, results, store),
         32 if block.columns.is_multiple_of(V) => {
-            each_tile::<M, P, W, V, false>(terms, 32, a, b, block, results, put)
+            compute_tiles::<M, P, W, V, false>(loops, 32, a, b, block, results, store)
         }
         64 if block.columns.is_multiple_of(V) => {
-            each_tile::<M, P, W, V, false>(terms, 64, a, b, block, results, put)
+            compute_tiles::<M, P, W, V, false>(loops, 64, a, b, block, results, store)
         }
-        _ => each_tile::<M, P, W, V, true>(terms, stride, a, b, block, results, put),
+        _ => compute_tiles::<M, P, W, V, true>(loops, stride, a, b, block, results, store),
     }
 }
 
 #[inline(always)]
-fn multiply_add_in<M: MultiplyAdd, const P: usize, const W: usize, const V: usize>(
-    terms: Terms,
+fn multiply_add_tiled<M: MultiplyAdd, const P: usize, const W: usize, const V: usize>(
+    loops: ReductionLoops,
     a: &[f32],
     b: &[f32],
-    block: Block,
+    block: OutputBlock,
     results: &mut [f32],
 ) {
     // A row of the paper's kernels has 5 x 32 or 5 x 1 values.
-    each_tile::<M, P, W, V, true>(terms, 1, a, b, block, results, add);
+    compute_tiles::<M, P, W, V, true>(loops, 1, a, b, block, results, add);
 }
 
 #[inline(always)]
-fn put(result: &mut f32, sum: f32) {
+fn store(result: &mut f32, sum: f32) {
     *result = sum;
 }
 
@@ -124,59 +137,67 @@ fn add(result: &mut f32, sum: f32) {
 /// last tile of a row may lie beyond the block, unless `ANY` is false, since the columns fill vectors. The
 /// sums of such columns are of whatever is there, and are left out.
 #[inline(always)]
-fn each_tile<M: MultiplyAdd, const P: usize, const W: usize, const V: usize, const ANY: bool>(
-    terms: Terms,
+fn compute_tiles<M: MultiplyAdd, const P: usize, const W: usize, const V: usize, const ANY: bool>(
+    loops: ReductionLoops,
     stride: usize,
     a: &[f32],
     b: &[f32],
-    block: Block,
+    block: OutputBlock,
     results: &mut [f32],
     write: impl Fn(&mut f32, f32) + Copy,
 ) {
     let mut column = 0;
     while column < block.columns {
         let (b, columns) = (&b[column..], block.columns - column);
-        let (block, results) = (Block { columns, ..block }, &mut results[column..]);
+        let (block, results) = (OutputBlock { columns, ..block }, &mut results[column..]);
         column += match columns {
-            _ if columns >= W => each_row::<M, P, W, false>(terms, stride, a, b, block, results, write),
+            _ if columns >= W => {
+                compute_tile_column::<M, P, W, false>(loops, stride, a, b, block, results, write)
+            }
             // One wide tile reads less than two narrow ones.
             _ if columns > V && const { ANY } => {
-                each_row::<M, P, W, true>(terms, stride, a, b, block, results, write)
+                compute_tile_column::<M, P, W, true>(loops, stride, a, b, block, results, write)
             }
             _ if columns == V || const { !ANY } => {
-                each_row::<M, P, V, false>(terms, stride, a, b, block, results, write)
+                compute_tile_column::<M, P, V, false>(loops, stride, a, b, block, results, write)
             }
-            _ => each_row::<M, P, V, true>(terms, stride, a, b, block, results, write),
+            _ => compute_tile_column::<M, P, V, true>(loops, stride, a, b, block, results, write),
         };
     }
 }
 
 /// Computes all rows of W columns, some of which may lie `BEYOND` the block. Returns the number of columns.
 #[inline(always)]
-fn each_row<M: MultiplyAdd, const P: usize, const W: usize, const BEYOND: bool>(
-    terms: Terms,
+fn compute_tile_column<M: MultiplyAdd, const P: usize, const W: usize, const BEYOND: bool>(
+    loops: ReductionLoops,
     stride: usize,
     a: &[f32],
     b: &[f32],
-    block: Block,
+    block: OutputBlock,
     results: &mut [f32],
     write: impl Fn(&mut f32, f32) + Copy,
 ) -> usize {
     let mut row = 0;
     while row < block.rows {
-        let (a, results) = (&a[row * stride..], &mut results[row * block.row..]);
+        let (a, results) = (&a[row * stride..], &mut results[row * block.row_stride..]);
         let left = block.rows - row;
         row += match left {
             // Two tiles of four rows take less time than one of six and two single rows.
-            8 if const { P == 6 } => tile::<M, 4, W, BEYOND>(terms, stride, a, b, block, results, write),
-            _ if left >= P => tile::<M, P, W, BEYOND>(terms, stride, a, b, block, results, write),
-            10 | 11 if const { P > 10 } => {
-                tile::<M, 10, W, BEYOND>(terms, stride, a, b, block, results, write)
+            8 if const { P == 6 } => {
+                compute_tile::<M, 4, W, BEYOND>(loops, stride, a, b, block, results, write)
             }
-            8.. if const { P > 8 } => tile::<M, 8, W, BEYOND>(terms, stride, a, b, block, results, write),
-            5.. if const { P < 14 } => tile::<M, 5, W, BEYOND>(terms, stride, a, b, block, results, write),
-            4.. => tile::<M, 4, W, BEYOND>(terms, stride, a, b, block, results, write),
-            _ => tile::<M, 1, W, BEYOND>(terms, stride, a, b, block, results, write),
+            _ if left >= P => compute_tile::<M, P, W, BEYOND>(loops, stride, a, b, block, results, write),
+            10 | 11 if const { P > 10 } => {
+                compute_tile::<M, 10, W, BEYOND>(loops, stride, a, b, block, results, write)
+            }
+            8.. if const { P > 8 } => {
+                compute_tile::<M, 8, W, BEYOND>(loops, stride, a, b, block, results, write)
+            }
+            5.. if const { P < 14 } => {
+                compute_tile::<M, 5, W, BEYOND>(loops, stride, a, b, block, results, write)
+            }
+            4.. => compute_tile::<M, 4, W, BEYOND>(loops, stride, a, b, block, results, write),
+            _ => compute_tile::<M, 1, W, BEYOND>(loops, stride, a, b, block, results, write),
         };
     }
     W
@@ -184,17 +205,17 @@ fn each_row<M: MultiplyAdd, const P: usize, const W: usize, const BEYOND: bool>(
 
 /// Computes one tile. Returns its number of rows.
 #[inline(always)]
-fn tile<M: MultiplyAdd, const P: usize, const W: usize, const BEYOND: bool>(
-    terms: Terms,
+fn compute_tile<M: MultiplyAdd, const P: usize, const W: usize, const BEYOND: bool>(
+    loops: ReductionLoops,
     stride: usize,
     a: &[f32],
     b: &[f32],
-    block: Block,
+    block: OutputBlock,
     results: &mut [f32],
     write: impl Fn(&mut f32, f32) + Copy,
 ) -> usize {
-    let sums = sums::<M, P, W, BEYOND>(terms, stride, a, b);
-    for (results, sums) in results.chunks_mut(block.row).zip(&sums) {
+    let sums = tile_sums::<M, P, W, BEYOND>(loops, stride, a, b);
+    for (results, sums) in results.chunks_mut(block.row_stride).zip(&sums) {
         let columns = if BEYOND { W.min(block.columns) } else { W };
         for (result, &sum) in results[..columns].iter_mut().zip(sums) {
             write(result, sum);
@@ -221,27 +242,27 @@ macro_rules! add_terms {
 
 /// The sums of one tile.
 #[inline(always)]
-fn sums<M: MultiplyAdd, const P: usize, const W: usize, const BEYOND: bool>(
-    terms: Terms,
+fn tile_sums<M: MultiplyAdd, const P: usize, const W: usize, const BEYOND: bool>(
+    loops: ReductionLoops,
     stride: usize,
     a: &[f32],
     b: &[f32],
 ) -> [[f32; W]; P] {
-    let Terms { outer, inner } = terms;
+    let ReductionLoops { outer, inner } = loops;
     let mut sums = [[0.0; W]; P];
     for i in 0..outer.count {
-        let (a, b) = (&a[i * outer.a..], &b[i * outer.b..]);
+        let (a, b) = (&a[i * outer.a_stride..], &b[i * outer.b_stride..]);
         // Only in the last rows of the matrix may `b` end before the tile does.
         let whole = match const { BEYOND } {
-            true => inner.count.min((b.len() + inner.b).saturating_sub(W) / inner.b),
+            true => inner.count.min((b.len() + inner.b_stride).saturating_sub(W) / inner.b_stride),
             false => inner.count,
         };
-        for (a, b) in Turns::<P, W>::new(whole, (a, inner.a, stride), (b, inner.b)) {
-            add_terms!(sums, b, |p| a.of_row(p));
+        for (a, b) in OperandIter::<P, W>::new(whole, (a, inner.a_stride, stride), (b, inner.b_stride)) {
+            add_terms!(sums, b, |p| a.get(p));
         }
         for k in whole..inner.count {
-            let b = first::<W>(&b[k * inner.b..]);
-            add_terms!(sums, b, |p| a[k * inner.a + p * stride]);
+            let b = load_zero_padded::<W>(&b[k * inner.b_stride..]);
+            add_terms!(sums, b, |p| a[k * inner.a_stride + p * stride]);
         }
     }
     sums
@@ -249,24 +270,31 @@ fn sums<M: MultiplyAdd, const P: usize, const W: usize, const BEYOND: bool>(
 
 /// The first W values, or all there are and zeros.
 #[inline(always)]
-fn first<const W: usize>(values: &[f32]) -> [f32; W] {
+fn load_zero_padded<const W: usize>(values: &[f32]) -> [f32; W] {
     values.first_chunk().copied().unwrap_or_else(|| from_fn(|at| values.get(at).copied().unwrap_or(0.0)))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::oracle::{close, normal};
+    use crate::oracle::{assert_close, normal};
 
     /// The sums of all terms in 64-bit arithmetic.
-    fn expected(terms: Terms, stride: usize, a: &[f32], b: &[f32], block: Block, start: f64) -> Vec<f64> {
+    fn expected(
+        loops: ReductionLoops,
+        stride: usize,
+        a: &[f32],
+        b: &[f32],
+        block: OutputBlock,
+        start: f64,
+    ) -> Vec<f64> {
         let mut sums = vec![start; block.rows * block.columns];
         for (at, sum) in sums.iter_mut().enumerate() {
             let (row, column) = (at / block.columns, at % block.columns);
-            for i in 0..terms.outer.count {
-                for k in 0..terms.inner.count {
-                    let from = i * terms.outer.a + k * terms.inner.a + row * stride;
-                    let with = i * terms.outer.b + k * terms.inner.b + column;
+            for i in 0..loops.outer.count {
+                for k in 0..loops.inner.count {
+                    let from = i * loops.outer.a_stride + k * loops.inner.a_stride + row * stride;
+                    let with = i * loops.outer.b_stride + k * loops.inner.b_stride + column;
                     *sum += f64::from(a[from]) * f64::from(b[with]);
                 }
             }
@@ -274,79 +302,82 @@ mod tests {
         sums
     }
 
-    type Multiply = fn(Terms, usize, &[f32], &[f32], Block, &mut [f32]);
-    type MultiplyAddTo = fn(Terms, &[f32], &[f32], Block, &mut [f32]);
+    type Multiply = fn(ReductionLoops, usize, &[f32], &[f32], OutputBlock, &mut [f32]);
+    type MultiplyAddTo = fn(ReductionLoops, &[f32], &[f32], OutputBlock, &mut [f32]);
 
-    /// As [`multiply_in`], with one kernel for all strides, which is built in a fraction of the time.
-    fn multiply_any<M: MultiplyAdd, const P: usize, const W: usize, const V: usize>(
-        terms: Terms,
+    /// As [`multiply_tiled`], with one kernel for all strides, which is built in a fraction of the time.
+    fn multiply_any_stride<M: MultiplyAdd, const P: usize, const W: usize, const V: usize>(
+        loops: ReductionLoops,
         stride: usize,
         a: &[f32],
         b: &[f32],
-        block: Block,
+        block: OutputBlock,
         results: &mut [f32],
     ) {
-        each_tile::<M, P, W, V, true>(terms, stride, a, b, block, results, put);
+        compute_tiles::<M, P, W, V, true>(loops, stride, a, b, block, results, store);
     }
 
     /// The kernels that this machine chooses, and those that others choose.
     const KERNELS: [(Multiply, MultiplyAddTo); 5] = [
         (multiply, multiply_add),
-        (multiply_any::<Fused, 14, 32, 16>, multiply_add_in::<Fused, 10, 32, 16>),
-        (multiply_in::<Fused, 6, 16, 8>, multiply_add_in::<Fused, 6, 16, 8>),
-        (multiply_any::<Fused, 14, 8, 4>, multiply_add_in::<Fused, 10, 8, 4>),
-        (multiply_any::<Apart, 6, 8, 4>, multiply_add_in::<Apart, 6, 8, 4>),
+        (multiply_any_stride::<Fused, 14, 32, 16>, multiply_add_tiled::<Fused, 10, 32, 16>),
+        (multiply_tiled::<Fused, 6, 16, 8>, multiply_add_tiled::<Fused, 6, 16, 8>),
+        (multiply_any_stride::<Fused, 14, 8, 4>, multiply_add_tiled::<Fused, 10, 8, 4>),
+        (multiply_any_stride::<Unfused, 6, 8, 4>, multiply_add_tiled::<Unfused, 6, 8, 4>),
     ];
 
     #[test]
-    fn every_result_is_the_sum_of_its_terms_and_no_other_value_is_touched() {
+    fn products_match_the_reference_and_stay_in_bounds() {
         // Whole tiles, parts of them in either direction, and less than one; strides known and unknown
         // beforehand.
         for (rows, columns) in
             [(14, 32), (28, 64), (10, 32), (19, 40), (33, 5), (4, 3), (1, 1), (16, 33), (22, 44), (9, 17)]
         {
             // Terms that follow each other, and others.
-            let walks = [(1, 1), (32, 2), (64, 1), (3, 2), (3, 1)];
+            let strides = [(1, 1), (32, 2), (64, 1), (3, 2), (3, 1)];
             for ((stride, step), (multiply, multiply_add)) in
-                walks.into_iter().flat_map(|walk| KERNELS.map(|kernels| (walk, kernels)))
+                strides.into_iter().flat_map(|walk| KERNELS.map(|kernels| (walk, kernels)))
             {
-                let terms = Terms {
-                    outer: Walk { count: 3, a: 7, b: 11 * (columns + 2) },
-                    inner: Walk { count: 11, a: step, b: columns + 2 },
+                let loops = ReductionLoops {
+                    outer: StridedLoop { count: 3, a_stride: 7, b_stride: 11 * (columns + 2) },
+                    inner: StridedLoop { count: 11, a_stride: step, b_stride: columns + 2 },
                 };
-                let block = Block { rows, row: columns + 3, columns };
+                let block = OutputBlock { rows, row_stride: columns + 3, columns };
                 let a = normal("a", 14 + 20 + (rows - 1) * stride + 1);
                 let b = normal("b", 33 * (columns + 2));
-                let inside = |at: usize| at % block.row < columns && at / block.row < rows;
+                let inside = |at: usize| at % block.row_stride < columns && at / block.row_stride < rows;
                 let check = |results: &[f32], stride, start| {
                     let found = (0..results.len()).filter(|&at| inside(at)).map(|at| results[at]);
                     let found: Vec<f32> = found.collect();
-                    close(&found, &expected(terms, stride, &a, &b, block, start), "sums");
+                    assert_close(&found, &expected(loops, stride, &a, &b, block, start), "sums");
                     assert!((0..results.len()).all(|at| inside(at) || results[at] == 0.5));
                 };
-                let mut results = vec![0.5; (rows + 1) * block.row];
-                multiply(terms, stride, &a, &b, block, &mut results);
+                let mut results = vec![0.5; (rows + 1) * block.row_stride];
+                multiply(loops, stride, &a, &b, block, &mut results);
                 check(&results, stride, 0.0);
-                let mut results = vec![0.5; (rows + 1) * block.row];
-                multiply_add(terms, &a, &b, block, &mut results);
+                let mut results = vec![0.5; (rows + 1) * block.row_stride];
+                multiply_add(loops, &a, &b, block, &mut results);
                 check(&results, 1, 0.5);
             }
         }
     }
 
     #[test]
-    fn a_sum_has_the_same_bits_in_every_tile() {
-        let terms = Terms { outer: Walk { count: 5, a: 9, b: 1280 }, inner: Walk { count: 20, a: 1, b: 64 } };
+    fn results_do_not_depend_on_tile_size() {
+        let loops = ReductionLoops {
+            outer: StridedLoop { count: 5, a_stride: 9, b_stride: 1280 },
+            inner: StridedLoop { count: 20, a_stride: 1, b_stride: 64 },
+        };
         let (a, b) = (normal("a", 200), normal("b", 5 * 1280));
-        let block = Block { rows: 14, row: 64, columns: 64 };
+        let block = OutputBlock { rows: 14, row_stride: 64, columns: 64 };
         let [mut wide, mut narrow] = [vec![0.0; 14 * 64], vec![0.0; 14 * 64]];
-        multiply_any::<Fused, 14, 32, 16>(terms, 1, &a, &b, block, &mut wide);
-        multiply_in::<Fused, 6, 16, 8>(terms, 1, &a, &b, block, &mut narrow);
+        multiply_any_stride::<Fused, 14, 32, 16>(loops, 1, &a, &b, block, &mut wide);
+        multiply_tiled::<Fused, 6, 16, 8>(loops, 1, &a, &b, block, &mut narrow);
         assert_eq!(wide, narrow);
         for (row, column) in [(0, 0), (3, 31), (13, 63), (7, 40)] {
             let mut one = [0.0];
-            let block = Block { rows: 1, row: 1, columns: 1 };
-            multiply_in::<Fused, 6, 16, 8>(terms, 1, &a[row..], &b[column..], block, &mut one);
+            let block = OutputBlock { rows: 1, row_stride: 1, columns: 1 };
+            multiply_tiled::<Fused, 6, 16, 8>(loops, 1, &a[row..], &b[column..], block, &mut one);
             assert_eq!(one[0], wide[row * 64 + column]);
         }
     }

@@ -9,9 +9,9 @@ use std::marker::PhantomData;
 
 /// In each turn, P values of one matrix, some distance apart, and W consecutive values of the other.
 #[derive(Debug)]
-pub(super) struct Turns<'a, const P: usize, const W: usize> {
-    left: usize,
-    a: Column<'a, P>,
+pub(super) struct OperandIter<'a, const P: usize, const W: usize> {
+    remaining: usize,
+    a: StridedColumn<'a, P>,
     a_step: usize,
     b: *const f32,
     b_step: usize,
@@ -19,13 +19,13 @@ pub(super) struct Turns<'a, const P: usize, const W: usize> {
 
 /// P values of a matrix.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Column<'a, const P: usize> {
+pub(super) struct StridedColumn<'a, const P: usize> {
     first: *const f32,
     stride: usize,
-    of: PhantomData<&'a [f32]>,
+    lifetime: PhantomData<&'a [f32]>,
 }
 
-impl<'a, const P: usize, const W: usize> Turns<'a, P, W> {
+impl<'a, const P: usize, const W: usize> OperandIter<'a, P, W> {
     /// Makes `count` turns. Turn k reads the values a[k * a_step + p * stride] and b[k * b_step + w].
     ///
     /// # Panics
@@ -38,21 +38,24 @@ impl<'a, const P: usize, const W: usize> Turns<'a, P, W> {
     ) -> Self {
         if let Some(last) = count.checked_sub(1) {
             let end = |step: usize, reach: Option<usize>| last.checked_mul(step)?.checked_add(reach?);
-            let of_a = end(a_step, (P - 1).checked_mul(stride));
-            assert!(of_a.is_some_and(|at| at < a.len()), "all that is read of the one matrix is there");
+            let last_a_index = end(a_step, (P - 1).checked_mul(stride));
+            assert!(
+                last_a_index.is_some_and(|at| at < a.len()),
+                "all that is read of the one matrix is there"
+            );
             assert!(end(b_step, Some(W)).is_some_and(|end| end <= b.len()), "and of the other");
         }
-        let a = Column { first: a.as_ptr(), stride, of: PhantomData };
-        Self { left: count, a, a_step, b: b.as_ptr(), b_step }
+        let a = StridedColumn { first: a.as_ptr(), stride, lifetime: PhantomData };
+        Self { remaining: count, a, a_step, b: b.as_ptr(), b_step }
     }
 }
 
-impl<'a, const P: usize, const W: usize> Iterator for Turns<'a, P, W> {
-    type Item = (Column<'a, P>, [f32; W]);
+impl<'a, const P: usize, const W: usize> Iterator for OperandIter<'a, P, W> {
+    type Item = (StridedColumn<'a, P>, [f32; W]);
 
     #[inline(always)]
     fn next(&mut self) -> Option<Self::Item> {
-        self.left = self.left.checked_sub(1)?;
+        self.remaining = self.remaining.checked_sub(1)?;
         // SAFETY: `new` has checked that the last turn's values are in the matrix. Those of the turns before
         // lie before them.
         let b = unsafe { self.b.cast::<[f32; W]>().read() };
@@ -64,10 +67,10 @@ impl<'a, const P: usize, const W: usize> Iterator for Turns<'a, P, W> {
     }
 }
 
-impl<const P: usize> Column<'_, P> {
+impl<const P: usize> StridedColumn<'_, P> {
     /// The value for this row of a tile.
     #[inline(always)]
-    pub(super) fn of_row(&self, row: usize) -> f32 {
+    pub(super) fn get(&self, row: usize) -> f32 {
         assert!(row < P, "a tile has {P} rows");
         // SAFETY: as above. `new` has checked the value of the last row in the last turn.
         unsafe { self.first.add(row * self.stride).read() }
@@ -80,22 +83,22 @@ mod tests {
 
     /// What is read in each turn of three: three values a stride apart, and two that follow each other.
     fn read(a: &[f32], stride: usize, b: &[f32]) -> Vec<([f32; 3], [f32; 2])> {
-        let turns = Turns::<3, 2>::new(3, (a, 2, stride), (b, 4));
-        turns.map(|(a, b)| ([0, 1, 2].map(|row| a.of_row(row)), b)).collect()
+        let operands = OperandIter::<3, 2>::new(3, (a, 2, stride), (b, 4));
+        operands.map(|(a, b)| ([0, 1, 2].map(|row| a.get(row)), b)).collect()
     }
 
     #[test]
-    fn each_turn_reads_its_values() {
+    fn each_iteration_reads_its_operands() {
         let numbers: Vec<f32> = (0..20).map(|number| number as f32).collect();
         let expected =
             [([0.0, 5.0, 10.0], [0.0, 1.0]), ([2.0, 7.0, 12.0], [4.0, 5.0]), ([4.0, 9.0, 14.0], [8.0, 9.0])];
         // The last value of either is the last that is there.
         assert_eq!(read(&numbers[..15], 5, &numbers[..10]), expected);
-        assert_eq!(Turns::<3, 2>::new(0, (&[], 2, 5), (&[], 4)).count(), 0);
+        assert_eq!(OperandIter::<3, 2>::new(0, (&[], 2, 5), (&[], 4)).count(), 0);
     }
 
     #[test]
-    fn what_is_not_there_is_found_before_it_is_read() {
+    fn out_of_bounds_range_panics_before_reading() {
         let numbers = [0.0; 20];
         let fails = |a: usize, stride: usize, b: usize| {
             std::panic::catch_unwind(|| read(&numbers[..a], stride, &numbers[..b])).is_err()
@@ -103,7 +106,7 @@ mod tests {
         assert!(!fails(15, 5, 10));
         assert!(fails(14, 5, 10) && fails(15, 5, 9) && fails(15, 6, 10) && fails(0, 5, 10));
         assert!(fails(15, usize::MAX / 2 + 1, 10), "a stride that wraps around");
-        let wraps = || Turns::<3, 2>::new(3, (&numbers, usize::MAX / 2 + 1, 1), (&numbers, 0)).count();
+        let wraps = || OperandIter::<3, 2>::new(3, (&numbers, usize::MAX / 2 + 1, 1), (&numbers, 0)).count();
         assert!(std::panic::catch_unwind(wraps).is_err());
     }
 }

@@ -24,11 +24,11 @@ use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout_at};
 use windlass_common::codec::Codec;
-use windlass_common::codec::factors::Product;
+use windlass_common::codec::factors::FactoredGradient;
 use windlass_common::exit::FailureKind;
 use windlass_common::ids::{ClientId, WorkerId};
-use windlass_common::kernels::floats::Floats;
-use windlass_common::plan::{Every, Membership, Plan};
+use windlass_common::kernels::floats::AlignedFloats;
+use windlass_common::plan::{Cadence, Membership, Plan};
 use windlass_common::wire::WorkerReport;
 
 pub use in_place::InPlaceReduce;
@@ -37,21 +37,21 @@ pub use script::BlockingGroup;
 use super::error::ClientError;
 use super::gradient_buffers::Gradient;
 use super::io_driver::IoDriver;
-use super::request::{Ahead, Next, Pushed};
+use super::request::{Next, PipelineState, PushInput};
 use super::run_watch::RunWatch;
-use super::streaming::{Done, GradientChunk, StreamedValues, ValuesChunk};
+use super::streaming::{ExchangeOutcome, GradientChunk, ParameterChunk, StreamedParameters};
 use super::timeline::Timeline;
 use super::timing::HeldTime;
-use super::{Client, Describe, JoinOptions, PushResult, Work};
+use super::{Client, JoinOptions, MomentsFn, PushResult, Work};
 
 /// A worker's place in a run, for threads that compute. The methods are those of [`Client`], and wait.
 pub struct BlockingClient {
     plan: Plan,
     worker: WorkerId,
     pub(super) values: usize,
-    place: Place,
+    slot: ClientSlot,
     /// A buffer for what is computed while an exchange goes on behind the computation.
-    spare: Option<Gradient>,
+    spare_gradient: Option<Gradient>,
     clients: Vec<ClientId>,
     assigned: Arc<[ClientId]>,
     timeline: Arc<Timeline>,
@@ -64,64 +64,68 @@ impl Drop for BlockingClient {
     fn drop(&mut self) {
         if self.driver.is_forked() {
             // Closing the connections would write to those of the process that joined.
-            std::mem::forget((std::mem::replace(&mut self.place, Place::Nowhere), Arc::clone(&self.driver)));
+            std::mem::forget((
+                std::mem::replace(&mut self.slot, ClientSlot::Empty),
+                Arc::clone(&self.driver),
+            ));
         }
     }
 }
 
 /// An exchange that goes on behind the computation.
 #[derive(Debug)]
-pub(crate) struct Behind(oneshot::Receiver<(Result<Next, ClientError>, Floats, HeldTime)>);
+pub(crate) struct BackgroundExchange(oneshot::Receiver<(Result<Next, ClientError>, AlignedFloats, HeldTime)>);
 
 /// Where the client is.
-enum Place {
-    Here(Box<Inner>),
+enum ClientSlot {
+    Foreground(Box<InterruptibleClient>),
     /// With an exchange that goes on behind the computation.
-    Behind(JoinHandle<Box<Inner>>),
+    Background(JoinHandle<Box<InterruptibleClient>>),
     /// Lost with an exchange that panicked.
-    Nowhere,
+    Empty,
 }
 
 /// A client, and whether it is to end.
-struct Inner {
+struct InterruptibleClient {
     client: Client,
-    interrupted: Interrupted,
+    interrupt: InterruptSignal,
 }
 
 /// How long a worker that is told to end goes on. A last checkpoint may need its pushes and residuals, and a
 /// scheduler that ends all processes may tell the servers a little later.
-const STAY: Duration = Duration::from_secs(3);
+const GRACE_PERIOD: Duration = Duration::from_secs(3);
 /// The same, once the coordinator has said that the run is about to end.
-const STAY_MAX: Duration = Duration::from_secs(10);
+const GRACE_PERIOD_MAX: Duration = Duration::from_secs(10);
 
 /// Knows whether this worker is told to end, and how long it goes on.
-struct Interrupted {
+struct InterruptSignal {
     future: Pin<Box<dyn Future<Output = ()> + Send>>,
     /// When it was told.
-    since: Option<Instant>,
+    received_at: Option<Instant>,
     /// Whether a last checkpoint may need it.
-    stays: bool,
+    has_grace_period: bool,
     watch: Arc<RunWatch>,
 }
 
-impl Interrupted {
+impl InterruptSignal {
     /// What the request comes to, unless this worker ends before.
-    async fn or<T>(
+    async fn race<T>(
         &mut self,
         request: impl Future<Output = Result<T, ClientError>>,
     ) -> Result<T, ClientError> {
         let mut request = pin!(request);
-        let since = match self.since {
+        let since = match self.received_at {
             Some(since) => since,
             None => tokio::select! {
                 biased;
-                () = self.future.as_mut() => *self.since.insert(Instant::now()),
+                () = self.future.as_mut() => *self.received_at.insert(Instant::now()),
                 done = &mut request => return done,
             },
         };
-        let stays: &[Duration] = if self.stays { &[STAY, STAY_MAX] } else { &[] };
-        for &stay in stays {
-            match timeout_at(since + stay, &mut request).await {
+        let grace_periods: &[Duration] =
+            if self.has_grace_period { &[GRACE_PERIOD, GRACE_PERIOD_MAX] } else { &[] };
+        for &grace_period in grace_periods {
+            match timeout_at(since + grace_period, &mut request).await {
                 Ok(Ok(done)) => return Ok(done),
                 Err(_) if self.watch.is_ending() => {}
                 // Whatever has happened since, this worker ends because it was told to.
@@ -149,42 +153,47 @@ impl BlockingClient {
         options: JoinOptions,
         interrupted: impl Future<Output = ()> + Send + 'static,
     ) -> Result<Self, ClientError> {
-        Self::join_describing(options, None, interrupted)
+        Self::join_with_moments(options, None, interrupted)
     }
 
     /// As [`join`](Self::join). With `describe`, the worker loads its data afterward, as with
     /// [`Client::join_before_loading`].
-    pub(crate) fn join_describing(
+    pub(crate) fn join_with_moments(
         options: JoinOptions,
-        describe: Option<Describe>,
+        compute_moments: Option<MomentsFn>,
         interrupted: impl Future<Output = ()> + Send + 'static,
     ) -> Result<Self, ClientError> {
         let (future, watch) = (Box::pin(interrupted), Arc::default());
-        Self::join_until(options, describe, Interrupted { future, since: None, stays: false, watch })
+        Self::join_inner(
+            options,
+            compute_moments,
+            InterruptSignal { future, received_at: None, has_grace_period: false, watch },
+        )
     }
 
     /// The same whoever calls, so that it is built once, and not again into each program.
-    fn join_until(
+    fn join_inner(
         options: JoinOptions,
-        describe: Option<Describe>,
-        mut interrupted: Interrupted,
+        compute_moments: Option<MomentsFn>,
+        mut interrupt: InterruptSignal,
     ) -> Result<Self, ClientError> {
         let driver = Arc::new(IoDriver::new().map_err(ClientError::Thread)?);
-        let is_loading = describe.is_some();
-        let mut client = driver.drive(interrupted.or(Client::join_by(options, describe, is_loading)))?;
+        let is_loading = compute_moments.is_some();
+        let mut client =
+            driver.drive(interrupt.race(Client::join_inner(options, compute_moments, is_loading)))?;
         let (plan, worker, values) = (client.plan().clone(), client.worker(), client.values().len());
         let (assigned, timeline) = (client.assigned(), Arc::clone(&client.timeline));
-        interrupted.stays =
-            plan.cluster.membership == Membership::Fixed && plan.checkpoints.every != Every::Never;
+        interrupt.has_grace_period =
+            plan.cluster.membership == Membership::Fixed && plan.checkpoints.every != Cadence::Never;
         let watch = Arc::clone(&client.watch);
-        interrupted.watch = Arc::clone(&watch);
-        let place = Place::Here(Box::new(Inner { client, interrupted }));
+        interrupt.watch = Arc::clone(&watch);
+        let slot = ClientSlot::Foreground(Box::new(InterruptibleClient { client, interrupt }));
         Ok(Self {
             plan,
             worker,
             values,
-            place,
-            spare: None,
+            slot,
+            spare_gradient: None,
             clients: Vec::new(),
             assigned,
             timeline,
@@ -204,16 +213,16 @@ impl BlockingClient {
     }
 
     /// A buffer for the values of the whole model.
-    pub fn values(&self) -> Floats {
-        Floats::zeros(self.values)
+    pub fn values(&self) -> AlignedFloats {
+        AlignedFloats::zeros(self.values)
     }
 
     /// A buffer for a gradient of the whole model; what it holds is left from before.
     pub fn gradient(&mut self) -> Gradient {
-        let spare = self.spare.take();
-        spare.unwrap_or_else(|| match &mut self.place {
-            Place::Here(inner) => inner.client.gradient(),
-            Place::Behind(_) | Place::Nowhere => Gradient::new(self.values),
+        let spare = self.spare_gradient.take();
+        spare.unwrap_or_else(|| match &mut self.slot {
+            ClientSlot::Foreground(inner) => inner.client.gradient(),
+            ClientSlot::Background(_) | ClientSlot::Empty => Gradient::new(self.values),
         })
     }
 
@@ -242,10 +251,10 @@ impl BlockingClient {
     ///
     /// # Errors
     /// As [`Client::pull`].
-    pub fn pull(&mut self, values: &mut [f32]) -> Result<Next, ClientError> {
-        let inner = here(&mut self.place, &self.driver)?;
-        let next = self.driver.drive(inner.interrupted.or(inner.client.pull(values)));
-        self.take_stock();
+    pub fn pull(&mut self, parameters: &mut [f32]) -> Result<Next, ClientError> {
+        let inner = reclaim_client(&mut self.slot, &self.driver)?;
+        let next = self.driver.drive(inner.interrupt.race(inner.client.pull(parameters)));
+        self.refresh_assignment();
         next
     }
 
@@ -254,10 +263,10 @@ impl BlockingClient {
     /// # Errors
     /// As [`Client::push`].
     pub fn push(&mut self, gradient: Gradient, work: Work) -> Result<PushResult, ClientError> {
-        let inner = here(&mut self.place, &self.driver)?;
-        let taken = self.driver.drive(inner.interrupted.or(inner.client.push(gradient, work)));
-        self.take_stock();
-        taken
+        let inner = reclaim_client(&mut self.slot, &self.driver)?;
+        let result = self.driver.drive(inner.interrupt.race(inner.client.push(gradient, work)));
+        self.refresh_assignment();
+        result
     }
 
     /// As [`Client::push_pull`].
@@ -268,21 +277,22 @@ impl BlockingClient {
         &mut self,
         gradient: Gradient,
         work: Work,
-        values: &mut [f32],
+        parameters: &mut [f32],
     ) -> Result<Next, ClientError> {
-        self.push_pull_to(Pushed::Gradient(gradient), work, values)
+        self.push_pull_input(PushInput::Gradient(gradient), work, parameters)
     }
 
-    /// As [`Client::push_pull_to`].
-    pub(crate) fn push_pull_to(
+    /// As [`Client::push_pull_input`].
+    pub(crate) fn push_pull_input(
         &mut self,
-        pushed: Pushed,
+        pushed: PushInput,
         work: Work,
-        values: &mut [f32],
+        parameters: &mut [f32],
     ) -> Result<Next, ClientError> {
-        let inner = here(&mut self.place, &self.driver)?;
-        let next = self.driver.drive(inner.interrupted.or(inner.client.push_pull_to(pushed, work, values)));
-        self.take_stock();
+        let inner = reclaim_client(&mut self.slot, &self.driver)?;
+        let next =
+            self.driver.drive(inner.interrupt.race(inner.client.push_pull_input(pushed, work, parameters)));
+        self.refresh_assignment();
         next
     }
 
@@ -298,11 +308,11 @@ impl BlockingClient {
         Ok(())
     }
 
-    /// As [`Client::takes_product`].
-    pub(crate) fn takes_product(&self, variable: Range<usize>, terms: usize, columns: usize) -> bool {
-        match &self.place {
-            Place::Here(inner) => inner.client.takes_product(variable, terms, columns),
-            Place::Behind(_) | Place::Nowhere => false,
+    /// As [`Client::accepts_product`].
+    pub(crate) fn accepts_product(&self, variable: Range<usize>, terms: usize, columns: usize) -> bool {
+        match &self.slot {
+            ClientSlot::Foreground(inner) => inner.client.accepts_product(variable, terms, columns),
+            ClientSlot::Background(_) | ClientSlot::Empty => false,
         }
     }
 
@@ -310,7 +320,7 @@ impl BlockingClient {
     pub(crate) fn encode_product(
         &mut self,
         variable: Range<usize>,
-        product: &Product<'_>,
+        product: &FactoredGradient<'_>,
     ) -> Result<(), ClientError> {
         self.client()?.encode_product(variable, product);
         Ok(())
@@ -325,10 +335,14 @@ impl BlockingClient {
     pub fn push_pull_surely(
         &mut self,
         gradient: &[&[f32]],
-        (work, rate): (Work, Option<f32>),
-        values: &mut [f32],
+        (work, learning_rate): (Work, Option<f32>),
+        parameters: &mut [f32],
     ) -> Result<Next, ClientError> {
-        self.until_counted(|client| client.gradient_of(gradient).map(Pushed::Gradient), (work, rate), values)
+        self.push_pull_until_counted(
+            |client| client.concat_gradient(gradient).map(PushInput::Gradient),
+            (work, learning_rate),
+            parameters,
+        )
     }
 
     /// As [`push_pull_surely`](Self::push_pull_surely), for pieces that are the bytes of floats. If pushes are f32,
@@ -343,27 +357,31 @@ impl BlockingClient {
         &mut self,
         gradient: &[Bytes],
         work: (Work, Option<f32>),
-        values: &mut [f32],
+        parameters: &mut [f32],
     ) -> Result<Next, ClientError> {
         if self.plan.codecs.push == Codec::F32 {
-            return self.until_counted(|_| Ok(Pushed::Shared(gradient.to_vec())), work, values);
+            return self.push_pull_until_counted(
+                |_| Ok(PushInput::Shared(gradient.to_vec())),
+                work,
+                parameters,
+            );
         }
         let floats = gradient.iter().filter(|piece| !piece.is_empty()).map(|piece| cast_slice(piece));
-        self.push_pull_surely(&Vec::from_iter(floats), work, values)
+        self.push_pull_surely(&Vec::from_iter(floats), work, parameters)
     }
 
-    fn until_counted(
+    fn push_pull_until_counted(
         &mut self,
-        gradient: impl Fn(&mut Self) -> Result<Pushed, ClientError>,
-        (work, rate): (Work, Option<f32>),
-        values: &mut [f32],
+        gradient: impl Fn(&mut Self) -> Result<PushInput, ClientError>,
+        (work, learning_rate): (Work, Option<f32>),
+        parameters: &mut [f32],
     ) -> Result<Next, ClientError> {
-        self.client()?.set_rate(rate);
+        self.client()?.set_rate(learning_rate);
         let rows = Arc::clone(&self.client()?.attached_rows);
         loop {
             self.client()?.attached_rows = Arc::clone(&rows);
             let (pushed, step) = (gradient(self)?, self.client()?.step());
-            match self.push_pull_to(pushed, work, values)? {
+            match self.push_pull_input(pushed, work, parameters)? {
                 Next::Step(next) if next == step => self.client()?.core.repeat_push(),
                 next => return Ok(next),
             }
@@ -374,10 +392,10 @@ impl BlockingClient {
     ///
     /// # Errors
     /// As [`Client::result`].
-    pub fn result(&mut self, values: &mut [f32]) -> Result<Next, ClientError> {
-        let inner = here(&mut self.place, &self.driver)?;
-        let next = self.driver.drive(inner.interrupted.or(inner.client.result(values)));
-        self.take_stock();
+    pub fn result(&mut self, parameters: &mut [f32]) -> Result<Next, ClientError> {
+        let inner = reclaim_client(&mut self.slot, &self.driver)?;
+        let next = self.driver.drive(inner.interrupt.race(inner.client.result(parameters)));
+        self.refresh_assignment();
         next
     }
 
@@ -386,8 +404,8 @@ impl BlockingClient {
     /// # Errors
     /// As [`Client::result`].
     pub fn wait_for_all(&mut self) -> Result<(), ClientError> {
-        let inner = here(&mut self.place, &self.driver)?;
-        self.driver.drive(inner.interrupted.or(inner.client.wait_for_all()))
+        let inner = reclaim_client(&mut self.slot, &self.driver)?;
+        self.driver.drive(inner.interrupt.race(inner.client.wait_for_all()))
     }
 
     /// As [`Client::drop_out`].
@@ -395,7 +413,7 @@ impl BlockingClient {
     /// # Errors
     /// As [`Client::drop_out`].
     pub fn drop_out(&mut self, client: ClientId) -> Result<(), ClientError> {
-        let inner = here(&mut self.place, &self.driver)?;
+        let inner = reclaim_client(&mut self.slot, &self.driver)?;
         self.driver.drive(inner.client.drop_out(client))
     }
 
@@ -404,13 +422,13 @@ impl BlockingClient {
     /// # Errors
     /// As [`Client::drop_non_finite`].
     pub fn drop_non_finite(&mut self, client: ClientId) -> Result<(), ClientError> {
-        let inner = here(&mut self.place, &self.driver)?;
+        let inner = reclaim_client(&mut self.slot, &self.driver)?;
         self.driver.drive(inner.client.drop_non_finite(client))
     }
 
     /// As [`Client::validates_only`].
     pub fn validates_only(&self) -> bool {
-        matches!(&self.place, Place::Here(inner) if inner.client.validates_only())
+        matches!(&self.slot, ClientSlot::Foreground(inner) if inner.client.validates_only())
     }
 
     /// As [`Client::report_validation`].
@@ -423,15 +441,15 @@ impl BlockingClient {
         metrics: Vec<(String, f64)>,
         is_final: bool,
     ) -> Result<(), ClientError> {
-        let inner = here(&mut self.place, &self.driver)?;
-        self.driver.drive(inner.interrupted.or(inner.client.report_validation(examples, metrics, is_final)))
+        let inner = reclaim_client(&mut self.slot, &self.driver)?;
+        self.driver.drive(inner.interrupt.race(inner.client.report_validation(examples, metrics, is_final)))
     }
 
     /// As [`Client::local_steps`], unless an exchange goes on behind the computation.
     pub fn local_steps(&self) -> Option<Arc<AtomicU64>> {
-        match &self.place {
-            Place::Here(inner) => Some(inner.client.local_steps()),
-            Place::Behind(_) | Place::Nowhere => None,
+        match &self.slot {
+            ClientSlot::Foreground(inner) => Some(inner.client.local_steps()),
+            ClientSlot::Background(_) | ClientSlot::Empty => None,
         }
     }
 
@@ -445,7 +463,7 @@ impl BlockingClient {
     /// # Errors
     /// As [`Client::log`].
     pub fn log(&mut self, metrics: Vec<(String, f64)>) -> Result<(), ClientError> {
-        let inner = here(&mut self.place, &self.driver)?;
+        let inner = reclaim_client(&mut self.slot, &self.driver)?;
         self.driver.drive(inner.client.log(metrics))
     }
 
@@ -454,7 +472,7 @@ impl BlockingClient {
     /// # Errors
     /// As [`Client::leave`].
     pub fn leave(mut self, report: WorkerReport) -> Result<(), ClientError> {
-        let client = self.out_of_place()?;
+        let client = self.take_client()?;
         self.driver.drive(client.leave(report))
     }
 
@@ -471,133 +489,140 @@ impl BlockingClient {
     /// # Errors
     /// As [`Client::abort`].
     pub fn abort_as(mut self, reason: String, kind: Option<FailureKind>) -> Result<(), ClientError> {
-        let client = self.out_of_place()?;
+        let client = self.take_client()?;
         self.driver.drive(client.abort_as(reason, kind))
     }
 
     /// As [`Client::close`].
     pub fn close(mut self) {
-        if let Ok(client) = self.out_of_place() {
+        if let Ok(client) = self.take_client() {
             self.driver.drive(client.close());
         }
     }
 
-    /// As [`Client::give_up`].
-    pub(crate) fn give_up(mut self, why: String) {
-        if let Ok(client) = self.out_of_place() {
-            self.driver.drive(client.give_up(why));
+    /// As [`Client::withdraw`].
+    pub(crate) fn withdraw(mut self, reason: String) {
+        if let Ok(client) = self.take_client() {
+            self.driver.drive(client.withdraw(reason));
         }
     }
 
     /// Begins to push a gradient that is still being made, and to fetch the values for the next step: where
     /// to tell what is made, and what comes. Until [`done`](Self::done) nothing else can be asked for.
-    pub(crate) fn push_pull_in_parts(
+    pub(crate) fn push_pull_streamed(
         &mut self,
         work: Work,
         needs_buffer: bool,
-    ) -> Result<(UnboundedSender<GradientChunk>, StreamedValues), ClientError> {
-        let ((tell, made), (arrivals, coming)) = (mpsc::unbounded_channel(), mpsc::unbounded_channel());
-        self.behind(|mut inner| async move {
-            let encoded = inner.client.times.encoding;
-            let exchange = inner.client.push_pull_in_parts(work, made, &arrivals);
-            let result = inner.interrupted.or(exchange).await;
+    ) -> Result<(UnboundedSender<GradientChunk>, StreamedParameters), ClientError> {
+        let ((sender, gradient_chunks), (parameter_sender, parameter_receiver)) =
+            (mpsc::unbounded_channel(), mpsc::unbounded_channel());
+        self.spawn_exchange(|mut inner| async move {
+            let encoded = inner.client.timing.encode_time;
+            let exchange = inner.client.push_pull_streamed(work, gradient_chunks, &parameter_sender);
+            let result = inner.interrupt.race(exchange).await;
             let client = &mut inner.client;
-            let result = result.map(|next| (next, client.taken));
+            let result = result.map(|next| (next, client.last_push_result));
             let (gradient, clients) = (needs_buffer.then(|| client.gradient()), client.clients().to_vec());
-            let (assigned, encoding, hold) =
-                (client.assigned(), client.times.encoding - encoded, client.times.hold);
+            let (assigned, encode_time, held_time) =
+                (client.assigned(), client.timing.encode_time - encoded, client.timing.held_time);
             // Whoever has given its gradient up meanwhile asks for something else next.
-            let _ = arrivals.send(ValuesChunk::Done(Done {
+            let _ = parameter_sender.send(ParameterChunk::Done(ExchangeOutcome {
                 result,
                 gradient,
                 clients,
                 assigned,
-                encoding,
-                hold,
+                encode_time,
+                held_time,
             }));
             inner
         })?;
-        Ok((tell, StreamedValues::new(coming, Arc::clone(&self.driver), self.plan.cluster.shards())))
+        Ok((
+            sender,
+            StreamedParameters::new(parameter_receiver, Arc::clone(&self.driver), self.plan.cluster.shards()),
+        ))
     }
 
-    /// As [`Client::compute_ahead`].
-    pub(crate) fn compute_ahead(&mut self) -> Result<(), ClientError> {
-        self.client()?.compute_ahead();
+    /// As [`Client::enable_pipelining`].
+    pub(crate) fn enable_pipelining(&mut self) -> Result<(), ClientError> {
+        self.client()?.enable_pipelining();
         Ok(())
     }
 
-    /// As [`Client::ahead`].
-    pub(crate) fn ahead(&mut self) -> Result<Ahead, ClientError> {
-        Ok(self.client()?.ahead())
+    /// As [`Client::pipeline_state`].
+    pub(crate) fn pipeline_state(&mut self) -> Result<PipelineState, ClientError> {
+        Ok(self.client()?.pipeline_state())
     }
 
     /// The gradient that was computed ahead is not to be pushed.
-    pub(crate) fn throw_away(&mut self) -> Result<(), ClientError> {
-        self.client()?.core.throw_away();
+    pub(crate) fn discard_pipelined_gradient(&mut self) -> Result<(), ClientError> {
+        self.client()?.core.discard_pipelined_gradient();
         Ok(())
     }
 
     /// Begins to push a gradient and to fetch values, while the calling thread computes the next gradient.
-    pub(crate) fn push_pull_behind(
+    pub(crate) fn push_pull_in_background(
         &mut self,
         gradient: Gradient,
         work: Work,
-        mut values: Floats,
-    ) -> Result<Behind, ClientError> {
-        let (tell, told) = oneshot::channel();
+        mut parameters: AlignedFloats,
+    ) -> Result<BackgroundExchange, ClientError> {
+        let (sender, receiver) = oneshot::channel();
         // The next one is computed while the client is away with its buffers.
-        let inner = here(&mut self.place, &self.driver)?;
-        self.spare.get_or_insert_with(|| inner.client.gradient());
-        self.behind(|mut inner| async move {
-            let exchange = inner.client.push_pull_behind(gradient, work, &mut values);
-            let next = inner.interrupted.or(exchange).await;
+        let inner = reclaim_client(&mut self.slot, &self.driver)?;
+        self.spare_gradient.get_or_insert_with(|| inner.client.gradient());
+        self.spawn_exchange(|mut inner| async move {
+            let exchange = inner.client.push_pull_in_background(gradient, work, &mut parameters);
+            let next = inner.interrupt.race(exchange).await;
             // Whoever does not want to know any more asks for something else next.
-            let _ = tell.send((next, values, inner.client.times.hold));
+            let _ = sender.send((next, parameters, inner.client.timing.held_time));
             inner
         })?;
-        Ok(Behind(told))
+        Ok(BackgroundExchange(receiver))
     }
 
     /// Waits until such an exchange has ended: how it goes on, the buffer of the values, and how the shard
     /// that answered last held the request.
-    pub(crate) fn finish(
+    pub(crate) fn finish_background(
         &mut self,
-        Behind(mut told): Behind,
-    ) -> Result<(Next, Floats, HeldTime), ClientError> {
+        BackgroundExchange(mut receiver): BackgroundExchange,
+    ) -> Result<(Next, AlignedFloats, HeldTime), ClientError> {
         self.timeline.catches_up(std::time::Instant::now());
-        here(&mut self.place, &self.driver)?;
-        self.take_stock();
-        let (next, values, hold) = told.try_recv().map_err(|_| ClientError::Interrupted)?;
-        Ok((next?, values, hold))
+        reclaim_client(&mut self.slot, &self.driver)?;
+        self.refresh_assignment();
+        let (next, parameters, hold) = receiver.try_recv().map_err(|_| ClientError::Interrupted)?;
+        Ok((next?, parameters, hold))
     }
 
     /// Takes in how an exchange in parts ended.
-    pub(crate) fn done(&mut self, done: Done) -> Result<Next, ClientError> {
-        self.spare = done.gradient;
+    pub(crate) fn finish_streamed(&mut self, done: ExchangeOutcome) -> Result<Next, ClientError> {
+        self.spare_gradient = done.gradient;
         (self.clients, self.assigned) = (done.clients, done.assigned);
         done.result.map(|(next, _)| next)
     }
 
     /// Lets an exchange go on behind the computation.
-    fn behind<F>(&mut self, exchange: impl FnOnce(Box<Inner>) -> F) -> Result<(), ClientError>
+    fn spawn_exchange<F>(
+        &mut self,
+        exchange: impl FnOnce(Box<InterruptibleClient>) -> F,
+    ) -> Result<(), ClientError>
     where
-        F: Future<Output = Box<Inner>> + Send + 'static,
+        F: Future<Output = Box<InterruptibleClient>> + Send + 'static,
     {
-        here(&mut self.place, &self.driver)?;
-        if let Place::Here(inner) = std::mem::replace(&mut self.place, Place::Nowhere) {
+        reclaim_client(&mut self.slot, &self.driver)?;
+        if let ClientSlot::Foreground(inner) = std::mem::replace(&mut self.slot, ClientSlot::Empty) {
             self.timeline.goes_behind();
-            self.place = Place::Behind(self.driver.spawn(exchange(inner)));
+            self.slot = ClientSlot::Background(self.driver.spawn(exchange(inner)));
         }
         Ok(())
     }
 
     /// The client, once an exchange that goes on behind the computation has ended.
     pub(super) fn client(&mut self) -> Result<&mut Client, ClientError> {
-        Ok(&mut here(&mut self.place, &self.driver)?.client)
+        Ok(&mut reclaim_client(&mut self.slot, &self.driver)?.client)
     }
 
     /// A gradient of these pieces, end to end.
-    pub(super) fn gradient_of(&mut self, pieces: &[&[f32]]) -> Result<Gradient, ClientError> {
+    pub(super) fn concat_gradient(&mut self, pieces: &[&[f32]]) -> Result<Gradient, ClientError> {
         let found = pieces.iter().map(|piece| piece.len()).sum();
         if found != self.values {
             return Err(ClientError::Length { expected: self.values, found });
@@ -611,8 +636,8 @@ impl BlockingClient {
     }
 
     /// What is known after an exchange.
-    fn take_stock(&mut self) {
-        if let Place::Here(inner) = &mut self.place {
+    fn refresh_assignment(&mut self) {
+        if let ClientSlot::Foreground(inner) = &mut self.slot {
             self.assigned = inner.client.assigned();
             self.clients.clear();
             self.clients.extend_from_slice(inner.client.clients());
@@ -620,27 +645,30 @@ impl BlockingClient {
     }
 
     /// The client, which says its last word.
-    fn out_of_place(&mut self) -> Result<Client, ClientError> {
-        here(&mut self.place, &self.driver)?;
-        match std::mem::replace(&mut self.place, Place::Nowhere) {
-            Place::Here(inner) => Ok(inner.client),
-            Place::Behind(_) | Place::Nowhere => Err(ClientError::Interrupted),
+    fn take_client(&mut self) -> Result<Client, ClientError> {
+        reclaim_client(&mut self.slot, &self.driver)?;
+        match std::mem::replace(&mut self.slot, ClientSlot::Empty) {
+            ClientSlot::Foreground(inner) => Ok(inner.client),
+            ClientSlot::Background(_) | ClientSlot::Empty => Err(ClientError::Interrupted),
         }
     }
 }
 
 /// The client, once an exchange that goes on behind the computation has ended. Only the process that joined
 /// has it: in a process forked from that, packets would be encrypted under numbers that were used already.
-fn here<'a>(place: &'a mut Place, driver: &IoDriver) -> Result<&'a mut Inner, ClientError> {
+fn reclaim_client<'a>(
+    slot: &'a mut ClientSlot,
+    driver: &IoDriver,
+) -> Result<&'a mut InterruptibleClient, ClientError> {
     if driver.is_forked() {
-        return Err(ClientError::Forked { process: driver.process });
+        return Err(ClientError::Forked { process: driver.process_id });
     }
-    if let Place::Behind(exchange) = place {
-        *place = driver.drive(exchange).map_or(Place::Nowhere, Place::Here);
-        driver.is_behind(false);
+    if let ClientSlot::Background(exchange) = slot {
+        *slot = driver.drive(exchange).map_or(ClientSlot::Empty, ClientSlot::Foreground);
+        driver.set_background_active(false);
     }
-    match place {
-        Place::Here(inner) => Ok(inner),
-        Place::Behind(_) | Place::Nowhere => Err(ClientError::Interrupted),
+    match slot {
+        ClientSlot::Foreground(inner) => Ok(inner),
+        ClientSlot::Background(_) | ClientSlot::Empty => Err(ClientError::Interrupted),
     }
 }

@@ -12,8 +12,8 @@ use tokio::time::{Instant, sleep, timeout};
 use windlass_common::ids::{ClientId, MembershipVersion, ServerId, ShardId, Step, WorkerId};
 use windlass_common::plan::Plan;
 use windlass_common::wire::{
-    Answer, Begins, Body, Envelope, HEADER_BYTES_MAX, Header, Profile, Question, Reject, Status, Stop,
-    Welcome,
+    Body, ControlRequest, ControlResponse, Envelope, HEADER_BYTES_MAX, Header, InitialState, Profile, Reject,
+    Status, StopReason, Welcome,
 };
 use windlass_transport::{Connection, Endpoint, FrameReceiver, FrameSender, Priority, Role, notices};
 use windlass_worker_core::Event;
@@ -21,23 +21,23 @@ use windlass_worker_core::Event;
 use super::error::ClientError;
 use super::heartbeat::Heartbeat;
 use super::run_watch::{Departure, RunWatch};
-use super::timeouts::Patience;
+use super::timeouts::Timeouts;
 
 /// Who is at the other end of a control stream.
 pub(crate) const COORDINATOR: &str = "the coordinator";
 /// The pause before it is asked again.
-const ASK_AGAIN: Duration = Duration::from_millis(200);
+const JOIN_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// What has come on the control stream since joining.
 #[derive(Clone, Debug)]
 pub(crate) enum CoordinatorMessage {
     Nothing,
     Status(Box<Status>),
-    Stop(Stop),
+    Stop(StopReason),
     /// This life takes no part any more; the next may.
-    GivenUp(Reject),
+    Evicted(Reject),
     /// The coordinator is connected, and has said nothing for so long.
-    Silent(Duration),
+    TimedOut(Duration),
     Lost(String),
 }
 
@@ -50,9 +50,9 @@ pub(crate) struct AssignedClients {
 
 /// What the coordinator says of profiles.
 #[derive(Debug, Default)]
-pub(crate) struct Sampling {
+pub(crate) struct ProfileSampling {
     /// It asks a worker for a sample.
-    asked: Notify,
+    requested: Notify,
     /// The newest that it has sent an observer, until they are taken.
     pub(crate) profiles: parking_lot::Mutex<Option<Vec<Profile>>>,
 }
@@ -63,44 +63,46 @@ pub(crate) struct ControlStream {
     pub(crate) envelope: Envelope,
     pub(crate) plan: Plan,
     pub(crate) welcome: Welcome,
-    pub(crate) told: watch::Receiver<CoordinatorMessage>,
+    pub(crate) latest_message: watch::Receiver<CoordinatorMessage>,
     pub(crate) assigned: watch::Receiver<AssignedClients>,
-    pub(crate) sampling: Arc<Sampling>,
+    pub(crate) sampling: Arc<ProfileSampling>,
     /// For the coordinator.
-    pub(crate) patience: Patience,
+    pub(crate) timeouts: Timeouts,
     coordinator: Connection,
     control: Arc<Mutex<FrameSender>>,
     /// The step that is told with each sign of life.
     step: Arc<AtomicU64>,
-    heart: Option<AbortHandle>,
+    heartbeat_task: Option<AbortHandle>,
     /// The number of the last question, and the coordinator's answers.
-    asked: u64,
+    last_request_number: u64,
     answers: mpsc::UnboundedReceiver<NumberedAnswer>,
 }
 
-type NumberedAnswer = (u64, Result<Answer, Reject>);
+type NumberedAnswer = (u64, Result<ControlResponse, Reject>);
 
 /// Waits for the end of a [`ControlStream`] without borrowing it.
 #[derive(Debug)]
 pub(crate) struct SessionEnd {
-    told: watch::Receiver<CoordinatorMessage>,
+    latest_message: watch::Receiver<CoordinatorMessage>,
     coordinator: Connection,
-    patience: Patience,
+    timeouts: Timeouts,
 }
 
 impl SessionEnd {
     /// Resolves when the coordinator has ended the run, is gone, or lives and has said nothing for too long.
     pub(crate) async fn wait(&self) -> ClientError {
-        let mut told = self.told.clone();
+        let mut message = self.latest_message.clone();
         let is_last = |t: &CoordinatorMessage| {
             !matches!(t, CoordinatorMessage::Nothing | CoordinatorMessage::Status(_))
         };
-        let last = told.wait_for(is_last).await.map(|told| told.clone());
+        let last = message.wait_for(is_last).await.map(|message| message.clone());
         match last {
             Ok(CoordinatorMessage::Stop(stop)) => ClientError::ended(&stop),
-            Ok(CoordinatorMessage::GivenUp(reason)) => ClientError::GivenUp(reason),
-            Ok(CoordinatorMessage::Silent(after)) => ClientError::silent(COORDINATOR, after),
-            Ok(CoordinatorMessage::Lost(why)) => broken_off(&self.coordinator, why, self.patience).await,
+            Ok(CoordinatorMessage::Evicted(reason)) => ClientError::GivenUp(reason),
+            Ok(CoordinatorMessage::TimedOut(after)) => ClientError::silent(COORDINATOR, after),
+            Ok(CoordinatorMessage::Lost(why)) => {
+                disconnect_error(&self.coordinator, why, self.timeouts).await
+            }
             _ => ClientError::lost(COORDINATOR, self.coordinator.closed().await),
         }
     }
@@ -108,14 +110,14 @@ impl SessionEnd {
 
 /// Where the messages of a control stream go.
 struct Listeners {
-    tell: watch::Sender<CoordinatorMessage>,
-    host: watch::Sender<AssignedClients>,
+    message_sender: watch::Sender<CoordinatorMessage>,
+    assignment_sender: watch::Sender<AssignedClients>,
     answers: mpsc::UnboundedSender<NumberedAnswer>,
     run: Arc<RunWatch>,
 }
 
 impl ControlStream {
-    /// Joins the run at this address by the request `joining`. Whoever joins before the run begins is told so
+    /// Joins the run at this address by the request `join_request`. Whoever joins before the run begins is told so
     /// every other second, for as long as the coordinator's own deadline for joining lets it wait. `run`
     /// is kept up to date with what the coordinator says about the run.
     ///
@@ -124,21 +126,22 @@ impl ControlStream {
     pub(crate) async fn join(
         endpoint: &Endpoint,
         coordinator: &str,
-        joining: Body,
-        within: Duration,
-        patience: Patience,
+        request: Body,
+        time_limit: Duration,
+        timeouts: Timeouts,
         run: &Arc<RunWatch>,
     ) -> Result<Self, ClientError> {
         let mut first_lost = None;
         loop {
-            let asked = Self::join_once(endpoint, coordinator, joining.clone(), within, patience, run).await;
-            match asked {
+            let result =
+                Self::join_once(endpoint, coordinator, request.clone(), time_limit, timeouts, run).await;
+            match result {
                 Err(error)
-                    if error.is_passing()
-                        && first_lost.get_or_insert_with(Instant::now).elapsed() < within =>
+                    if error.is_transient()
+                        && first_lost.get_or_insert_with(Instant::now).elapsed() < time_limit =>
                 {
                     tracing::debug!(%error, "asking again to join");
-                    sleep(ASK_AGAIN).await;
+                    sleep(JOIN_RETRY_DELAY).await;
                 }
                 joined => return joined,
             }
@@ -148,27 +151,27 @@ impl ControlStream {
     async fn join_once(
         endpoint: &Endpoint,
         coordinator: &str,
-        joining: Body,
-        within: Duration,
-        patience: Patience,
+        request: Body,
+        time_limit: Duration,
+        timeouts: Timeouts,
         run: &Arc<RunWatch>,
     ) -> Result<Self, ClientError> {
-        let connection = endpoint.connect_to(coordinator, Role::Server(ServerId(0)), within).await?;
+        let connection = endpoint.connect_to(coordinator, Role::Server(ServerId(0)), time_limit).await?;
         // An observer is told how the run stands from the first moment.
-        let silence = if let Body::Observe | Body::Watch | Body::WatchProfiles = joining {
-            patience.status
+        let silence = if let Body::Observe | Body::Watch | Body::WatchProfiles = request {
+            timeouts.status
         } else {
-            patience.silence
+            timeouts.silence
         };
         let (mut control, mut receiver) =
             open_stream(&connection, Priority::High, COORDINATOR, silence).await?;
         let mut buffer = AlignedVec::new();
         let worker = if let Role::Worker(worker) = endpoint.role() { worker } else { WorkerId(0) };
-        let none = Envelope { worker, ..Envelope::default() };
-        send(&mut control, &mut buffer, none.header(joining), COORDINATOR).await?;
-        let (envelope, welcome) = match welcome(&mut receiver, &mut buffer, silence).await {
+        let initial_envelope = Envelope { worker, ..Envelope::default() };
+        send(&mut control, &mut buffer, initial_envelope.header(request), COORDINATOR).await?;
+        let (envelope, welcome) = match receive_welcome(&mut receiver, &mut buffer, silence).await {
             Err(ClientError::Protocol { what, .. }) => {
-                return Err(broken_off(&connection, what, patience).await);
+                return Err(disconnect_error(&connection, what, timeouts).await);
             }
             welcome => welcome?,
         };
@@ -176,15 +179,17 @@ impl ControlStream {
         if plan.hash() != welcome.plan_hash {
             return Err(ClientError::PlanHash);
         }
-        notices::leave(notices::PLAN, &welcome.plan);
-        let (tell, told) = watch::channel(CoordinatorMessage::Nothing);
+        notices::post(notices::PLAN, &welcome.plan);
+        let (message_sender, latest_message) = watch::channel(CoordinatorMessage::Nothing);
         let clients = welcome.clients.as_slice().into();
-        let (host, assigned) = watch::channel(AssignedClients { membership: envelope.membership, clients });
+        let (assignment_sender, assigned) =
+            watch::channel(AssignedClients { membership: envelope.membership, clients });
         let sampling = Arc::default();
         let (answer, answers) = mpsc::unbounded_channel();
         run.set_lineage(envelope.lineage);
         run.is_stopping.fetch_or(welcome.stage.is_stopping, Ordering::Relaxed);
-        let listeners = Listeners { tell, host, answers: answer, run: Arc::clone(run) };
+        let listeners =
+            Listeners { message_sender, assignment_sender, answers: answer, run: Arc::clone(run) };
         tokio::spawn(listen(receiver, buffer, silence, Arc::clone(&sampling), listeners));
         let step = Arc::new(AtomicU64::new(welcome.next.step.0));
         let control = Arc::new(Mutex::new(control));
@@ -192,27 +197,27 @@ impl ControlStream {
             envelope,
             plan,
             welcome,
-            told,
+            latest_message,
             assigned,
             sampling,
-            patience: Patience { silence, ..patience },
+            timeouts: Timeouts { silence, ..timeouts },
             coordinator: connection,
             control,
             step,
-            heart: None,
-            asked: 0,
+            heartbeat_task: None,
+            last_request_number: 0,
             answers,
         })
     }
 
     /// Says from now on that this worker lives, as long as this session does.
-    pub(crate) fn beat(&mut self, mut heartbeat: Heartbeat) {
+    pub(crate) fn start_heartbeats(&mut self, mut heartbeat: Heartbeat) {
         let (control, step, envelope) = (Arc::clone(&self.control), Arc::clone(&self.step), self.envelope);
         let sampling = Arc::clone(&self.sampling);
-        let heart = tokio::spawn(async move {
+        let task = tokio::spawn(async move {
             let mut buffer = AlignedVec::new();
             loop {
-                heartbeat.due(&sampling.asked).await;
+                heartbeat.wait_until_due(&sampling.requested).await;
                 let header = envelope.header(heartbeat.body(Step(step.load(Ordering::Relaxed))));
                 let sent = send(&mut *control.lock().await, &mut buffer, header, COORDINATOR).await;
                 if let Err(error) = sent {
@@ -222,11 +227,11 @@ impl ControlStream {
                 }
             }
         });
-        self.heart = Some(heart.abort_handle());
+        self.heartbeat_task = Some(task.abort_handle());
     }
 
     /// The step that is told with the next sign of life.
-    pub(crate) fn at(&self, step: Step) {
+    pub(crate) fn set_step(&self, step: Step) {
         self.step.store(step.0, Ordering::Relaxed);
     }
 
@@ -236,14 +241,14 @@ impl ControlStream {
         &self,
         endpoint: &Endpoint,
         shards: u32,
-        within: Duration,
+        time_limit: Duration,
     ) -> Result<(Vec<Connection>, Vec<Connection>), ClientError> {
         let primary = |shard: u32| self.primary(ShardId(shard));
         let servers: BTreeSet<ServerId> = (0..shards).map(primary).filter(|s| *s != ServerId(0)).collect();
         let connecting = servers.iter().map(|&server| async move {
             let address = self.welcome.servers.get(server.index()).map_or("", String::as_str);
             let connection = endpoint
-                .connect_to(&self.coordinator.relocate(address), Role::Server(server), within)
+                .connect_to(&self.coordinator.translate_address(address), Role::Server(server), time_limit)
                 .await?;
             Ok::<_, ClientError>((server, connection))
         });
@@ -251,16 +256,18 @@ impl ControlStream {
         let all = others.into_iter().chain([(ServerId(0), self.coordinator.clone())]);
         let all: BTreeMap<ServerId, Connection> = all.collect();
         // What they send at the same time comes to the same socket.
-        let among = all.len() as u32;
-        all.values().filter(|c| c.is_local()).for_each(|c| c.set_receive_window(c.held() / among));
-        let of_shards = (0..shards).map(|shard| all[&primary(shard)].clone()).collect();
-        Ok((all.into_values().collect(), of_shards))
+        let server_count = all.len() as u32;
+        all.values()
+            .filter(|c| c.is_local())
+            .for_each(|c| c.set_receive_window(c.socket_buffer_bytes() / server_count));
+        let shard_connections = (0..shards).map(|shard| all[&primary(shard)].clone()).collect();
+        Ok((all.into_values().collect(), shard_connections))
     }
 
     /// What the coordinator has said by admitting this worker.
-    pub(crate) fn admitted(&self) -> Event {
-        let from_copies = matches!(self.welcome.begins, Begins::Copies { .. });
-        Event::Admitted { lineage: self.envelope.lineage, next: self.welcome.next, from_copies }
+    pub(crate) fn admitted_event(&self) -> Event {
+        let from_replicas = matches!(self.welcome.initial_state, InitialState::Copies { .. });
+        Event::Admitted { lineage: self.envelope.lineage, next: self.welcome.next, from_replicas }
     }
 
     /// The server that has the primary of a shard.
@@ -271,21 +278,25 @@ impl ControlStream {
         }
     }
 
-    pub(crate) fn end(&self) -> SessionEnd {
-        SessionEnd { told: self.told.clone(), coordinator: self.coordinator.clone(), patience: self.patience }
+    pub(crate) fn end_watcher(&self) -> SessionEnd {
+        SessionEnd {
+            latest_message: self.latest_message.clone(),
+            coordinator: self.coordinator.clone(),
+            timeouts: self.timeouts,
+        }
     }
 
     /// As [`SessionEnd::wait`].
     pub(crate) async fn ended(&self) -> ClientError {
-        self.end().wait().await
+        self.end_watcher().wait().await
     }
 
     /// Asks the coordinator, and waits for its answer for as long as it is alive.
-    pub(crate) async fn ask(&mut self, question: Question) -> Result<Answer, ClientError> {
-        self.asked += 1;
-        let (number, end) = (self.asked, self.end());
-        if let Err(error) = self.say(Body::Ask { number, question }).await {
-            return Err(timeout(self.patience.farewell, end.wait()).await.unwrap_or(error));
+    pub(crate) async fn request(&mut self, question: ControlRequest) -> Result<ControlResponse, ClientError> {
+        self.last_request_number += 1;
+        let (number, end) = (self.last_request_number, self.end_watcher());
+        if let Err(error) = self.notify(Body::Ask { number, question }).await {
+            return Err(timeout(self.timeouts.farewell, end.wait()).await.unwrap_or(error));
         }
         loop {
             match self.answers.recv().await {
@@ -300,28 +311,32 @@ impl ControlStream {
 
     /// Closes the connection to the coordinator with a reason. The nonzero code tells the coordinator that this
     /// worker withdraws, so a run that can do without it does not wait for it to begin.
-    pub(crate) fn give_up(&self, why: &str) {
-        self.coordinator.close(1, why);
+    pub(crate) fn withdraw(&self, reason: &str) {
+        self.coordinator.close(1, reason);
     }
 
     /// Closes the connection to the coordinator, which then waits for this worker to join again.
-    pub(crate) fn close(&self, why: &str) {
-        self.coordinator.close(0, why);
+    pub(crate) fn close(&self, reason: &str) {
+        self.coordinator.close(0, reason);
     }
 
     /// Tells the coordinator something that has no answer.
-    pub(crate) async fn say(&mut self, body: Body) -> Result<(), ClientError> {
+    pub(crate) async fn notify(&mut self, body: Body) -> Result<(), ClientError> {
         let header = self.envelope.header(body);
         // A sign of life that is not taken either may be before it.
-        let silence = self.patience.silence;
-        let not_taken = |_| ClientError::NotTaken { who: COORDINATOR.into(), after: silence };
-        let mut control = timeout(silence, self.control.lock()).await.map_err(not_taken)?;
+        let silence = self.timeouts.silence;
+        let write_timeout = |_| ClientError::NotTaken { who: COORDINATOR.into(), after: silence };
+        let mut control = timeout(silence, self.control.lock()).await.map_err(write_timeout)?;
         send(&mut control, &mut AlignedVec::new(), header, COORDINATOR).await
     }
 
     /// Sends the last messages and waits until the coordinator has them, but no longer than `within`.
-    pub(crate) async fn say_last(&mut self, bodies: Vec<Body>, within: Duration) -> Result<(), ClientError> {
-        let said = timeout(within, async {
+    pub(crate) async fn send_final(
+        &mut self,
+        bodies: Vec<Body>,
+        time_limit: Duration,
+    ) -> Result<(), ClientError> {
+        let sending = timeout(time_limit, async {
             let mut control = self.control.lock().await;
             for body in bodies {
                 send(&mut control, &mut AlignedVec::new(), self.envelope.header(body), COORDINATOR).await?;
@@ -329,51 +344,51 @@ impl ControlStream {
             control.finish().map_err(|e| ClientError::lost(COORDINATOR, e))?;
             Ok::<_, ClientError>(control)
         });
-        let not_taken = |_| ClientError::NotTaken { who: COORDINATOR.into(), after: within };
-        let mut control = said.await.map_err(not_taken)??;
-        control.received(within).await.map_err(|e| ClientError::lost(COORDINATOR, e))
+        let write_timeout = |_| ClientError::NotTaken { who: COORDINATOR.into(), after: time_limit };
+        let mut control = sending.await.map_err(write_timeout)??;
+        control.received(time_limit).await.map_err(|e| ClientError::lost(COORDINATOR, e))
     }
 }
 
 impl Drop for ControlStream {
     fn drop(&mut self) {
-        if let Some(heart) = &self.heart {
-            heart.abort();
+        if let Some(task) = &self.heartbeat_task {
+            task.abort();
         }
     }
 }
 
 /// The first message of a worker.
-pub(super) fn joining(is_loading: bool) -> Body {
+pub(super) fn join_request(is_loading: bool) -> Body {
     Body::JoinWorker { process: std::process::id(), is_loading }
 }
 
 /// Why the coordinator has broken off the control stream. A stream may end before its connection, or without
 /// it, and then nobody may come to end that.
-async fn broken_off(coordinator: &Connection, why: String, patience: Patience) -> ClientError {
-    match timeout(patience.farewell, coordinator.closed()).await {
+async fn disconnect_error(coordinator: &Connection, reason: String, timeouts: Timeouts) -> ClientError {
+    match timeout(timeouts.farewell, coordinator.closed()).await {
         Ok(lost) => ClientError::lost(COORDINATOR, lost),
-        Err(_) => ClientError::protocol(COORDINATOR, why),
+        Err(_) => ClientError::protocol(COORDINATOR, reason),
     }
 }
 
 /// Waits to be admitted.
-async fn welcome(
+async fn receive_welcome(
     receiver: &mut FrameReceiver,
     buffer: &mut AlignedVec<16>,
     silence: Duration,
 ) -> Result<(Envelope, Welcome), ClientError> {
     loop {
-        let header = next(receiver, buffer, COORDINATOR, silence).await?;
+        let header = receive_header(receiver, buffer, COORDINATOR, silence).await?;
         let envelope = header.envelope();
         match header.body {
             Body::Welcome(welcome) => return Ok((envelope, welcome)),
-            Body::NotYet { missing } => tracing::info!(missing, "waiting for the run to start"),
+            Body::NotReady { missing } => tracing::info!(missing, "waiting for the run to start"),
             Body::DescribeData { plan } => return Err(ClientError::AskedForData { plan }),
-            Body::Refused(reason) => return Err(ClientError::Rejected(reason)),
+            Body::ControlRejected(reason) => return Err(ClientError::Rejected(reason)),
             Body::Stop(stop) => return Err(ClientError::ended(&stop)),
             Body::Status(_) => {}
-            other => return Err(ClientError::protocol(COORDINATOR, brief(&other))),
+            other => return Err(ClientError::protocol(COORDINATOR, summarize(&other))),
         }
     }
 }
@@ -383,28 +398,30 @@ async fn listen(
     mut receiver: FrameReceiver,
     mut buffer: AlignedVec<16>,
     silence: Duration,
-    sampling: Arc<Sampling>,
-    Listeners { tell, host, answers, run }: Listeners,
+    sampling: Arc<ProfileSampling>,
+    Listeners { message_sender, assignment_sender, answers, run }: Listeners,
 ) {
     loop {
-        let told = match next(&mut receiver, &mut buffer, COORDINATOR, silence).await {
+        let message = match receive_header(&mut receiver, &mut buffer, COORDINATOR, silence).await {
             Ok(header) => match header.body {
                 Body::Status(status) => CoordinatorMessage::Status(status),
                 Body::Stop(stop) => CoordinatorMessage::Stop(stop),
                 Body::AssignClients { clients } => {
-                    host.send_replace(AssignedClients {
+                    assignment_sender.send_replace(AssignedClients {
                         membership: header.membership,
                         clients: clients.into(),
                     });
                     continue;
                 }
-                Body::Refused(reason @ (Reject::LeaseExpired { .. } | Reject::Stalled { .. })) => {
-                    CoordinatorMessage::GivenUp(reason)
+                Body::ControlRejected(reason @ (Reject::LeaseExpired { .. } | Reject::Stalled { .. })) => {
+                    CoordinatorMessage::Evicted(reason)
                 }
-                Body::Refused(reason) => CoordinatorMessage::Stop(Stop::failed(reason.to_string())),
-                Body::NotYet { .. } | Body::Alive => continue,
+                Body::ControlRejected(reason) => {
+                    CoordinatorMessage::Stop(StopReason::failed(reason.to_string()))
+                }
+                Body::NotReady { .. } | Body::Alive => continue,
                 Body::Sample => {
-                    sampling.asked.notify_one();
+                    sampling.requested.notify_one();
                     continue;
                 }
                 Body::Profiles(profiles) => {
@@ -417,7 +434,7 @@ async fn listen(
                 }
                 Body::Stopping => {
                     run.is_stopping.store(true, Ordering::Relaxed);
-                    notices::leave(notices::TARGET_REACHED, "");
+                    notices::post(notices::TARGET_REACHED, "");
                     continue;
                 }
                 Body::Answer { number, answer } => {
@@ -425,21 +442,21 @@ async fn listen(
                     continue;
                 }
                 other => {
-                    CoordinatorMessage::Lost(format!("it sent an unexpected message: {}", brief(&other)))
+                    CoordinatorMessage::Lost(format!("it sent an unexpected message: {}", summarize(&other)))
                 }
             },
-            Err(ClientError::Silent { after, .. }) => CoordinatorMessage::Silent(after),
+            Err(ClientError::Silent { after, .. }) => CoordinatorMessage::TimedOut(after),
             Err(ClientError::Protocol { what, .. }) => CoordinatorMessage::Lost(what),
             Err(error) => CoordinatorMessage::Lost(error.to_string()),
         };
-        let last = !matches!(told, CoordinatorMessage::Status(_));
-        match told {
+        let last = !matches!(message, CoordinatorMessage::Status(_));
+        match message {
             CoordinatorMessage::Stop(_) => run.depart(Departure::Ended),
             _ if last && run.restarts_together.load(Ordering::Relaxed) => run.depart(Departure::RolledBack),
             _ => {}
         }
         // Nobody may be listening any more, and then nobody needs to be told.
-        if tell.send(told).is_err() || last {
+        if message_sender.send(message).is_err() || last {
             return;
         }
     }
@@ -454,8 +471,8 @@ pub(crate) async fn open_stream(
 ) -> Result<(FrameSender, FrameReceiver), ClientError> {
     match timeout(silence, connection.open_stream(priority)).await {
         Ok(Ok((mut sender, mut receiver))) => {
-            sender.set_patience(silence);
-            receiver.set_patience(silence);
+            sender.set_stall_timeout(silence);
+            receiver.set_stall_timeout(silence);
             Ok((sender, receiver))
         }
         Ok(Err(lost)) => Err(ClientError::lost(who, lost)),
@@ -474,7 +491,7 @@ pub(crate) async fn send(
 }
 
 /// The next frame's header; a peer that says nothing for too long is an error.
-pub(crate) async fn next(
+pub(crate) async fn receive_header(
     receiver: &mut FrameReceiver,
     buffer: &mut AlignedVec<16>,
     who: impl ToString,
@@ -488,6 +505,6 @@ pub(crate) async fn next(
     }
 }
 
-pub(crate) fn brief(body: &Body) -> String {
+pub(crate) fn summarize(body: &Body) -> String {
     format!("{body:?}").chars().take(80).collect()
 }

@@ -1,49 +1,52 @@
 //! Says where the values of an answer go.
 
-use windlass_common::slice_map::{SliceMap, SliceRange, SliceValues};
+use windlass_common::slice_map::{SliceBuffer, SliceMap, SliceRange};
 use windlass_transport::Pool;
 
-use super::streaming::{Arrivals, ValuesChunk};
+use super::streaming::{ParameterChunk, ParameterSender};
 
 /// Where the values of a shard go.
 #[derive(Debug)]
 pub(crate) enum ShardDestination<'a> {
     /// Straight into their places; there are none where no values are asked for.
-    Places(Vec<SliceValues<'a>>),
+    Buffers(Vec<SliceBuffer<'a>>),
     /// To whoever uses each slice as soon as it has come.
-    Arrivals { parts: &'a [SliceRange], pool: &'a Pool, to: &'a Arrivals },
+    Stream { parts: &'a [SliceRange], pool: &'a Pool, sender: &'a ParameterSender },
 }
 
 /// Where the values of a request go.
 #[derive(Debug)]
-pub(super) enum Destination<'a> {
-    Nowhere,
+pub(super) enum PullDestination<'a> {
+    Discard,
     Buffer(&'a mut [f32]),
-    Arrivals(&'a Arrivals),
+    Stream(&'a ParameterSender),
 }
 
-impl Destination<'_> {
+impl PullDestination<'_> {
     /// The same for each shard.
-    pub(super) fn landings<'b>(
+    pub(super) fn split_by_shard<'b>(
         &'b mut self,
-        cuts: &'b SliceMap,
+        slice_map: &'b SliceMap,
         pool: &'b Pool,
         shards: usize,
     ) -> Vec<ShardDestination<'b>> {
         match self {
-            Self::Nowhere => (0..shards).map(|_| ShardDestination::Places(Vec::new())).collect(),
-            Self::Buffer(values) => cuts.split(values).into_iter().map(ShardDestination::Places).collect(),
-            Self::Arrivals(to) => {
-                let of = |shard| ShardDestination::Arrivals { parts: cuts.of(shard), pool, to };
-                (0..shards).map(of).collect()
+            Self::Discard => (0..shards).map(|_| ShardDestination::Buffers(Vec::new())).collect(),
+            Self::Buffer(parameters) => {
+                slice_map.split(parameters).into_iter().map(ShardDestination::Buffers).collect()
+            }
+            Self::Stream(sender) => {
+                let for_shard =
+                    |shard| ShardDestination::Stream { parts: slice_map.shard_slices(shard), pool, sender };
+                (0..shards).map(for_shard).collect()
             }
         }
     }
 
     /// What has come so far may be of several versions.
-    pub(super) fn break_off(&self) {
-        if let Self::Arrivals(to) = self {
-            let _ = to.send(ValuesChunk::Broken);
+    pub(super) fn invalidate(&self) {
+        if let Self::Stream(sender) = self {
+            let _ = sender.send(ParameterChunk::Invalidated);
         }
     }
 }

@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use windlass_common::exit::Exit;
 use windlass_common::plan::PlanError;
-use windlass_common::wire::{Reject, STUDY_COMPLETE, Stop, WireError};
+use windlass_common::wire::{Reject, STUDY_COMPLETE, StopReason, WireError};
 use windlass_transport::{FrameError, Role, TransportError, UnknownCongestionControl};
 
 /// The reason of [`ClientError::Ended`] for a run that has succeeded.
-const COMPLETE: &str = "it is complete";
+const RUN_COMPLETE_REASON: &str = "it is complete";
 
 /// Why a client could not go on.
 #[derive(Debug, thiserror::Error)]
@@ -96,7 +96,7 @@ impl ClientError {
     pub fn is_study_complete(&self) -> bool {
         match self {
             Self::Transport(TransportError::Denied(reason)) => reason == STUDY_COMPLETE,
-            Self::Ended(reason) => reason == COMPLETE,
+            Self::Ended(reason) => reason == RUN_COMPLETE_REASON,
             _ => false,
         }
     }
@@ -107,13 +107,13 @@ impl ClientError {
     }
 
     /// Whether the same request may succeed over a new connection.
-    pub(crate) fn is_passing(&self) -> bool {
+    pub(crate) fn is_transient(&self) -> bool {
         matches!(self, Self::Lost { .. } | Self::GivenUp(_))
     }
 
     /// Whether a server or the coordinator cannot be reached.
-    pub(crate) fn is_cut_off(&self) -> bool {
-        self.is_passing() || self.exit() == Exit::Network
+    pub(crate) fn is_disconnected(&self) -> bool {
+        self.is_transient() || self.exit() == Exit::Network
     }
 
     pub(crate) fn invalid(reason: impl Into<String>) -> Self {
@@ -121,15 +121,15 @@ impl ClientError {
     }
 
     /// Rejects an argument of more than `most` bytes.
-    pub(crate) fn check_length(what: &str, found: usize, most: usize) -> Result<(), Self> {
-        match found > most {
-            true => Err(Self::invalid(format!("{what} has {found} bytes, over the limit of {most}"))),
+    pub(crate) fn check_length(what: &str, found: usize, limit: usize) -> Result<(), Self> {
+        match found > limit {
+            true => Err(Self::invalid(format!("{what} has {found} bytes, over the limit of {limit}"))),
             false => Ok(()),
         }
     }
 
     /// Whether a shard has said that this life takes no part any more, or belongs to another history.
-    pub(crate) fn is_unheard(&self) -> bool {
+    pub(crate) fn is_stale_session(&self) -> bool {
         matches!(
             self,
             Self::Rejected(
@@ -142,8 +142,8 @@ impl ClientError {
     pub(crate) fn lost(server: impl ToString, source: impl Into<FrameError>) -> Self {
         let who = server.to_string();
         match source.into() {
-            FrameError::NotTaken { within } => Self::NotTaken { who, after: within },
-            FrameError::Halted { within, .. } => Self::Silent { who, after: within },
+            FrameError::WriteStalled { time_limit } => Self::NotTaken { who, after: time_limit },
+            FrameError::ReadStalled { time_limit, .. } => Self::Silent { who, after: time_limit },
             source => Self::Lost { server: who, source },
         }
     }
@@ -160,10 +160,10 @@ impl ClientError {
         Self::protocol(who, error)
     }
 
-    pub(crate) fn ended(stop: &Stop) -> Self {
+    pub(crate) fn ended(stop: &StopReason) -> Self {
         match stop {
-            Stop::Completed => Self::Ended(COMPLETE.into()),
-            Stop::Failed { reason, .. } => Self::Ended(reason.clone()),
+            StopReason::Completed => Self::Ended(RUN_COMPLETE_REASON.into()),
+            StopReason::Failed { reason, .. } => Self::Ended(reason.clone()),
         }
     }
 }

@@ -3,17 +3,17 @@
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 
-use windlass_common::kernels::floats::Floats;
+use windlass_common::kernels::floats::AlignedFloats;
 use windlass_common::recycler::Recycler;
 
 /// A gradient of the whole model, or the buffer for one: the variables end to end, as the layout says.
 #[derive(Debug)]
-pub struct Gradient(Arc<Floats>);
+pub struct Gradient(Arc<AlignedFloats>);
 
 impl Gradient {
     /// A new buffer for this many values, all zero.
-    pub(crate) fn new(values: usize) -> Self {
-        Self(Arc::new(Floats::zeros(values)))
+    pub(crate) fn new(len: usize) -> Self {
+        Self(Arc::new(AlignedFloats::zeros(len)))
     }
 }
 
@@ -33,28 +33,28 @@ impl DerefMut for Gradient {
 
 /// The buffers of one client. Two are in turn: one is computed into while the other may still be on its way.
 #[derive(Debug)]
-pub(crate) struct Gradients {
+pub(crate) struct GradientPool {
     len: usize,
-    lent: Recycler<Floats>,
+    recycler: Recycler<AlignedFloats>,
 }
 
 /// Free buffers that are kept; beyond that, memory is given back.
-const FREE_MAX: usize = 4;
+const FREE_BUFFERS_MAX: usize = 4;
 
-impl Gradients {
+impl GradientPool {
     pub(crate) fn new(len: usize) -> Self {
-        Self { len, lent: Recycler::default() }
+        Self { len, recycler: Recycler::default() }
     }
 
     /// A buffer that nobody reads any more, or a new one.
     pub(crate) fn take(&mut self) -> Gradient {
-        self.lent.take().map_or_else(|| Gradient::new(self.len), Gradient)
+        self.recycler.take().map_or_else(|| Gradient::new(self.len), Gradient)
     }
 
     /// Notes that the buffer goes to the wire, so that it is used again once it has come back.
-    pub(crate) fn lend(&mut self, gradient: Gradient) -> Arc<Floats> {
-        self.lent.give(Arc::clone(&gradient.0));
-        self.lent.leave(FREE_MAX);
+    pub(crate) fn lend(&mut self, gradient: Gradient) -> Arc<AlignedFloats> {
+        self.recycler.recycle(Arc::clone(&gradient.0));
+        self.recycler.trim_free(FREE_BUFFERS_MAX);
         gradient.0
     }
 }

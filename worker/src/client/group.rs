@@ -14,12 +14,12 @@ use windlass_common::wire::{
     self, Body, CHUNK_BYTES_MAX, CallId, NOTE_BYTES_MAX, TAG_BYTES_MAX, WEIGHT_RANGE,
 };
 use windlass_worker_core::collective::{
-    Chunking, Collective, Compressor, Context, Gathered, Piece, Reduce, Tensors,
+    CallContext, Chunking, Collective, Compressor, Gathered, Piece, Reduce, Tensors,
 };
 
-use super::control_stream::brief;
+use super::control_stream::summarize;
 use super::error::ClientError;
-use super::route::{CallStream, Route};
+use super::route::{CallStream, ShardRouter};
 use super::run_watch::RunWatch;
 use super::timing::HeldTime;
 
@@ -29,17 +29,17 @@ use super::timing::HeldTime;
 /// must make the group's calls in the same order. If the worker rejoins the run, its groups fail from then on.
 #[derive(Debug)]
 pub struct Group {
-    pub(super) calls: Calls,
+    pub(super) calls: GroupCalls,
 }
 
 /// The input of an in-place reduce: its tensors in order, and then its note.
-pub(super) enum Supply {
+pub(super) enum ReduceInput {
     Piece(Piece),
     Note(Vec<u8>),
 }
 
-impl Supply {
-    pub(super) fn give_to(self, call: &mut Collective<'_>) -> Result<(), ClientError> {
+impl ReduceInput {
+    pub(super) fn supply_to(self, call: &mut Collective<'_>) -> Result<(), ClientError> {
         let given = match self {
             Self::Piece(piece) => call.supply(piece),
             Self::Note(note) => {
@@ -51,7 +51,7 @@ impl Supply {
     }
 }
 
-impl fmt::Debug for Supply {
+impl fmt::Debug for ReduceInput {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(if let Self::Piece(_) = self { "Piece" } else { "Note" })
     }
@@ -59,44 +59,49 @@ impl fmt::Debug for Supply {
 
 /// The input that a call has yet to be given.
 #[derive(Debug)]
-pub(super) struct Feed {
-    pub(super) supplies: UnboundedReceiver<Supply>,
+pub(super) struct InputFeed {
+    pub(super) inputs: UnboundedReceiver<ReduceInput>,
     /// When the latest part arrived. After the last one, the caller only waits.
-    pub(super) fed_at: Instant,
+    pub(super) last_input_at: Instant,
 }
 
 /// The calls of a group.
 #[derive(Debug)]
-pub(super) struct Calls {
+pub(super) struct GroupCalls {
     pub(super) group: wire::Group,
-    route: Arc<Route>,
+    route: Arc<ShardRouter>,
     watch: Arc<RunWatch>,
     chunking: Chunking,
-    next: CallId,
+    next_call_id: CallId,
     /// The step that the worker is at.
     pub(super) step: Step,
     /// The streams of earlier calls, by shard. A call takes them, and puts back only those that end cleanly.
-    streams: Vec<Streams>,
+    streams: Vec<ShardCallStreams>,
     timeout: Option<Duration>,
 }
 
 /// The streams that lead to one shard.
 #[derive(Debug, Default)]
-struct Streams {
+struct ShardCallStreams {
     direct: Option<CallStream>,
     /// Through the server that adds up this node's chunks.
-    summed: Option<CallStream>,
+    aggregated: Option<CallStream>,
 }
 
 impl Group {
-    pub(super) fn new(group: wire::Group, plan: &Plan, route: Arc<Route>, watch: Arc<RunWatch>) -> Self {
+    pub(super) fn new(
+        group: wire::Group,
+        plan: &Plan,
+        route: Arc<ShardRouter>,
+        watch: Arc<RunWatch>,
+    ) -> Self {
         let chunking = Chunking::new(plan.codecs.push, group.members.len()).on_nodes_of(plan).with_window(
             plan.cluster.shard_servers(),
             plan.cluster.shards_per_server,
             route.round_trip,
         );
-        let (next, step, streams, timeout) = Default::default();
-        Self { calls: Calls { group, route, watch, chunking, next, step, streams, timeout } }
+        let (next_call_id, step, streams, timeout) = Default::default();
+        Self { calls: GroupCalls { group, route, watch, chunking, next_call_id, step, streams, timeout } }
     }
 
     /// Makes later calls fail if they wait for a member for this long.
@@ -155,16 +160,16 @@ impl Group {
     async fn run(&mut self, mut call: Collective<'_>) -> Result<Gathered, ClientError> {
         self.calls.run(&mut call, None).await.map_err(|error| self.calls.watch.explain(error))?;
         // A connection has a limited number of streams, and a worker may have any number of groups.
-        for Streams { direct, summed } in std::mem::take(&mut self.calls.streams) {
-            direct.into_iter().chain(summed).for_each(CallStream::finish);
+        for ShardCallStreams { direct, aggregated } in std::mem::take(&mut self.calls.streams) {
+            direct.into_iter().chain(aggregated).for_each(CallStream::finish);
         }
         Ok(call.finish())
     }
 }
 
-impl Calls {
+impl GroupCalls {
     /// Continues over the connections of a new incarnation.
-    pub(super) fn reroute(&mut self, route: Arc<Route>) {
+    pub(super) fn reroute(&mut self, route: Arc<ShardRouter>) {
         (self.route, self.streams) = (route, Vec::new());
     }
 
@@ -174,7 +179,7 @@ impl Calls {
         input: &Reduce<'_>,
         out: usize,
         tag: &str,
-    ) -> Result<Context, ClientError> {
+    ) -> Result<CallContext, ClientError> {
         let elements: usize = input.pieces.iter().map(|piece| piece.len()).sum();
         if elements != out {
             return Err(ClientError::invalid(format!(
@@ -186,7 +191,7 @@ impl Calls {
     }
 
     /// Checks the weight of a reduce, and gives it the next sequence number.
-    pub(super) fn begin_weighted(&mut self, weight: f64, tag: &str) -> Result<Context, ClientError> {
+    pub(super) fn begin_weighted(&mut self, weight: f64, tag: &str) -> Result<CallContext, ClientError> {
         if weight != 0.0 && !WEIGHT_RANGE.contains(&weight) {
             return Err(ClientError::invalid(format!(
                 "the weight is {weight}, but it must be 0 or from 1e-30 to 1e30"
@@ -215,21 +220,22 @@ impl Calls {
         if let Some(receivers) = &mut receivers {
             receivers.sort_unstable();
             receivers.dedup();
-            if let Some(stranger) = receivers.iter().find(|worker| !self.group.members.contains(worker)) {
+            if let Some(non_member) = receivers.iter().find(|worker| !self.group.members.contains(worker)) {
                 return Err(ClientError::invalid(format!(
-                    "the receiver {stranger} is not a member of the group"
+                    "the receiver {non_member} is not a member of the group"
                 )));
             }
         }
         Ok(receivers.filter(|receivers| *receivers != self.group.members))
     }
 
-    pub(super) fn begin(&mut self, tag: &str) -> Result<Context, ClientError> {
+    pub(super) fn begin(&mut self, tag: &str) -> Result<CallContext, ClientError> {
         ClientError::check_length("the tag", tag.len(), TAG_BYTES_MAX)?;
         let stage = self.watch.stage();
-        let id = if self.next.stage == stage { self.next } else { CallId { stage, sequence: 0 } };
-        self.next = CallId { sequence: id.sequence + 1, ..id };
-        Ok(Context {
+        let id =
+            if self.next_call_id.stage == stage { self.next_call_id } else { CallId { stage, sequence: 0 } };
+        self.next_call_id = CallId { sequence: id.sequence + 1, ..id };
+        Ok(CallContext {
             group: self.group.clone(),
             id,
             tag: tag.to_owned(),
@@ -237,7 +243,7 @@ impl Calls {
             shards: self.route.shards(),
             codecs: self.route.codecs,
             chunking: self.chunking,
-            node: self.route.summing.as_ref().map(|(_, workers)| workers.clone()).unwrap_or_default(),
+            node: self.route.node_aggregator.as_ref().map(|(_, workers)| workers.clone()).unwrap_or_default(),
             timeout_us: self.timeout.and_then(|timeout| timeout.as_micros().try_into().ok()),
         })
     }
@@ -246,19 +252,25 @@ impl Calls {
     pub(super) async fn run(
         &mut self,
         call: &mut Collective<'_>,
-        mut feed: Option<&mut Feed>,
+        mut feed: Option<&mut InputFeed>,
     ) -> Result<HeldTime, ClientError> {
         let (route, mut streams) = (&*self.route, std::mem::take(&mut self.streams));
-        streams.resize_with(route.shards() as usize, Streams::default);
+        streams.resize_with(route.shards() as usize, ShardCallStreams::default);
         let (held, supplied) = (Mutex::new(HeldTime::default()), Notify::new());
         // A long gather or a sum per node takes two turns, since its later chunks depend on the result of the first.
         while !call.is_done() {
             let (end, call) = (call.sendable_chunks(), Mutex::new(&mut *call));
-            let exchange =
-                Exchange { route, group: self.group.id, call: &call, end, held: &held, supplied: &supplied };
+            let exchange = ChunkExchange {
+                route,
+                group: self.group.id,
+                call: &call,
+                end,
+                held: &held,
+                input_ready: &supplied,
+            };
             let awaited = (0..).map(ShardId).zip(&mut streams).filter(|(shard, _)| exchange.awaits(*shard));
             let exchanges =
-                Vec::from_iter(awaited.map(|(shard, streams)| exchange.with_shard(shard, streams)));
+                Vec::from_iter(awaited.map(|(shard, streams)| exchange.exchange_with_shard(shard, streams)));
             let turn = async {
                 tokio::select! {
                     biased;
@@ -274,73 +286,81 @@ impl Calls {
 }
 
 /// The exchange of a call's chunks before `end`.
-struct Exchange<'a, 'b, 'c> {
-    route: &'a Route,
+struct ChunkExchange<'a, 'b, 'c> {
+    route: &'a ShardRouter,
     group: GroupId,
     call: &'a Mutex<&'b mut Collective<'c>>,
     end: u32,
     held: &'a Mutex<HeldTime>,
     /// Wakes the streams when the call has been given more of its input.
-    supplied: &'a Notify,
+    input_ready: &'a Notify,
 }
 
-impl Exchange<'_, '_, '_> {
+impl ChunkExchange<'_, '_, '_> {
     fn awaits(&self, shard: ShardId) -> bool {
         self.call.lock().awaits(shard, self.end)
     }
 
     /// Gives the call the rest of its input as that arrives. Cancel safe.
-    async fn feed(&self, feed: Option<&mut Feed>) -> Result<(), ClientError> {
-        let Some(Feed { supplies, fed_at }) = feed else { return Ok(()) };
+    async fn feed(&self, feed: Option<&mut InputFeed>) -> Result<(), ClientError> {
+        let Some(InputFeed { inputs, last_input_at }) = feed else { return Ok(()) };
         while !self.call.lock().is_supplied() {
-            let supply = supplies.recv().await.ok_or(ClientError::Interrupted)?;
-            *fed_at = Instant::now();
-            supply.give_to(&mut self.call.lock())?;
-            self.supplied.notify_waiters();
+            let supply = inputs.recv().await.ok_or(ClientError::Interrupted)?;
+            *last_input_at = Instant::now();
+            supply.supply_to(&mut self.call.lock())?;
+            self.input_ready.notify_waiters();
         }
         Ok(())
     }
 
     /// Sends the chunks through this node's server if possible. The result is the same if they go directly.
-    async fn with_shard(&self, shard: ShardId, streams: &mut Streams) -> Result<(), ClientError> {
+    async fn exchange_with_shard(
+        &self,
+        shard: ShardId,
+        streams: &mut ShardCallStreams,
+    ) -> Result<(), ClientError> {
         let summands = self.call.lock().summands().map(<[WorkerId]>::to_vec);
         if let Some((server, summands)) = self.route.summing_server(shard).zip(summands) {
             let attempt = async {
-                let mut stream = match streams.summed.take() {
+                let mut stream = match streams.aggregated.take() {
                     Some(stream) => stream,
                     None => self.route.open_sums(server, shard, self.group).await?,
                 };
-                self.on_stream(shard, &mut stream, Some(&summands))
+                self.exchange_on_stream(shard, &mut stream, Some(&summands))
                     .await
-                    .map(|()| streams.summed = Some(stream))
+                    .map(|()| streams.aggregated = Some(stream))
             };
             let Err(error) = attempt.await else { return Ok(()) };
             tracing::info!(%shard, %error, "sending the rest of a call directly, instead of one sum for this node");
             self.call.lock().resend(shard);
         }
-        self.with_retries(shard, &mut streams.direct).await
+        self.exchange_with_retries(shard, &mut streams.direct).await
     }
 
-    async fn with_retries(&self, shard: ShardId, kept: &mut Option<CallStream>) -> Result<(), ClientError> {
+    async fn exchange_with_retries(
+        &self,
+        shard: ShardId,
+        cached: &mut Option<CallStream>,
+    ) -> Result<(), ClientError> {
         let mut retries = 0;
         loop {
             let attempt = async {
-                let mut stream = match kept.take() {
+                let mut stream = match cached.take() {
                     Some(stream) => stream,
                     None => self.route.open(shard, true).await?,
                 };
-                self.on_stream(shard, &mut stream, None).await?;
-                *kept = Some(stream);
+                self.exchange_on_stream(shard, &mut stream, None).await?;
+                *cached = Some(stream);
                 Ok(())
             };
             let Err(error) = attempt.await else { return Ok(()) };
-            self.route.before_retry(error, &mut retries).await?;
+            self.route.back_off(error, &mut retries).await?;
             self.call.lock().resend(shard);
         }
     }
 
     /// Sends chunks while their results arrive, so that both directions of the link are busy.
-    async fn on_stream(
+    async fn exchange_on_stream(
         &self,
         shard: ShardId,
         stream: &mut CallStream,
@@ -358,19 +378,19 @@ impl Exchange<'_, '_, '_> {
                 let result = match replies.next().await? {
                     Body::ChunkResult(result) => result,
                     Body::CallFailed { reason, .. } => return Err(ClientError::Rejected(reason)),
-                    other => return Err(ClientError::protocol(shard, brief(&other))),
+                    other => return Err(ClientError::protocol(shard, summarize(&other))),
                 };
                 if result.payload_bytes() > u64::from(CHUNK_BYTES_MAX) * (1 + result.opaque.len() as u64) {
                     return Err(ClientError::protocol(shard, "the result of a chunk is too long"));
                 }
                 if result.index == 0 {
-                    *self.held.lock() = HeldTime::of(result.held_us);
+                    *self.held.lock() = HeldTime::ending_now(result.held_us);
                 }
                 let accept = |payload: &[u8]| self.call.lock().accept(&result, payload);
                 let accepted =
                     replies.with_payload(result.payload_bytes() as usize, &mut buffer, accept).await?;
                 accepted.map_err(|what| ClientError::protocol(shard, what))?;
-                self.route.moved();
+                self.route.record_progress();
                 answered.notify_one();
             }
             Ok(())
@@ -393,7 +413,7 @@ impl Exchange<'_, '_, '_> {
                     }
                     None => tokio::select! {
                         () = answered.notified() => {}
-                        () = self.supplied.notified() => {}
+                        () = self.input_ready.notified() => {}
                     },
                 }
             }

@@ -14,7 +14,7 @@ use windlass_transport::Connection;
 use super::timeline::Timeline;
 
 /// A worker says at least this often that it lives, and four times in each lease.
-const EVERY_MAX: Duration = Duration::from_secs(2);
+const HEARTBEAT_INTERVAL_MAX: Duration = Duration::from_secs(2);
 
 /// Where the content of a worker's heartbeats comes from, and when they are due.
 #[derive(Debug)]
@@ -22,8 +22,8 @@ pub(crate) struct Heartbeat {
     connections: Vec<Connection>,
     local_steps: Arc<AtomicU64>,
     timeline: Arc<Timeline>,
-    every: Duration,
-    was_asked: bool,
+    interval: Duration,
+    was_sample_requested: bool,
 }
 
 impl Heartbeat {
@@ -37,18 +37,18 @@ impl Heartbeat {
             connections: connections.to_vec(),
             local_steps: Arc::clone(local_steps),
             timeline: Arc::clone(timeline),
-            every: (Duration::from_secs(plan.cluster.lease_s) / 4).min(EVERY_MAX),
-            was_asked: false,
+            interval: (Duration::from_secs(plan.cluster.lease_s) / 4).min(HEARTBEAT_INTERVAL_MAX),
+            was_sample_requested: false,
         }
     }
 
     /// Waits until the next one is due, or the coordinator asks for a sample.
-    pub(super) async fn due(&mut self, asked: &Notify) {
+    pub(super) async fn wait_until_due(&mut self, sample_requested: &Notify) {
         // Samples are asked for about as often. Their answers take the place of heartbeats, so that watching a run
         // adds no messages.
-        let within = if self.was_asked { self.every * 5 / 4 } else { self.every };
-        self.was_asked = timeout(within, asked.notified()).await.is_ok();
-        if self.was_asked {
+        let delay = if self.was_sample_requested { self.interval * 5 / 4 } else { self.interval };
+        self.was_sample_requested = timeout(delay, sample_requested.notified()).await.is_ok();
+        if self.was_sample_requested {
             self.timeline.sample(Instant::now());
         }
     }
@@ -62,11 +62,11 @@ impl Heartbeat {
     }
 
     fn traffic(&self) -> Traffic {
-        self.connections.iter().map(Connection::stats).fold(Traffic::default(), |all, meter| Traffic {
-            bytes_up: all.bytes_up + meter.wire_sent,
-            bytes_down: all.bytes_down + meter.wire_received,
-            round_trip_us: all.round_trip_us.max(meter.round_trip.as_micros() as u64),
-            packet_loss: all.packet_loss.max(meter.packets_lost as f32 / meter.packets_sent.max(1) as f32),
+        self.connections.iter().map(Connection::stats).fold(Traffic::default(), |total, meter| Traffic {
+            bytes_up: total.bytes_up + meter.wire_sent,
+            bytes_down: total.bytes_down + meter.wire_received,
+            round_trip_us: total.round_trip_us.max(meter.round_trip.as_micros() as u64),
+            packet_loss: total.packet_loss.max(meter.packets_lost as f32 / meter.packets_sent.max(1) as f32),
         })
     }
 }

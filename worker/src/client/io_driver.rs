@@ -15,43 +15,43 @@ use tokio::task::JoinHandle;
 /// A thread that is away for longer has the companion look after the network, which looks for that as often.
 /// Peers are answered late by twice as much at most, which is less than the 25 ms by which QUIC lets an
 /// acknowledgement be late (RFC 9000, section 18.2).
-const AWAY_MAX: Duration = Duration::from_millis(10);
+const HANDOFF_DELAY: Duration = Duration::from_millis(10);
 
 /// A runtime of one thread at a time.
 #[derive(Debug)]
 pub(super) struct IoDriver {
     runtime: Arc<Runtime>,
-    turns: Arc<Turns>,
-    companion: Option<thread::JoinHandle<()>>,
+    handoff: Arc<Handoff>,
+    io_thread: Option<thread::JoinHandle<()>>,
     /// When the owner was last done with the network.
-    left_at: Mutex<Option<Instant>>,
+    last_driven_at: Mutex<Option<Instant>>,
     /// The process that has the companion.
-    pub(super) process: u32,
+    pub(super) process_id: u32,
 }
 
 /// Whose turn it is to drive the runtime.
 #[derive(Debug, Default)]
-struct Turns {
+struct Handoff {
     /// Odd while the owner drives the runtime, or waits to.
-    count: AtomicU64,
+    generation: AtomicU64,
     /// The owner is expected to be long away.
-    is_long: AtomicBool,
+    expects_long_absence: AtomicBool,
     /// Something goes on that the owner does not wait for.
-    is_behind: AtomicBool,
+    has_background_task: AtomicBool,
     /// The companion sleeps until it is called, since the owner drives the runtime for long.
-    is_asleep: AtomicBool,
+    is_io_thread_parked: AtomicBool,
     /// The owner is back, or gone for good.
-    back: Notify,
-    is_over: AtomicBool,
+    owner_returned: Notify,
+    is_shut_down: AtomicBool,
 }
 
-impl Turns {
-    fn is_called(&self) -> bool {
-        self.is_long.load(Ordering::SeqCst) || self.is_behind.load(Ordering::SeqCst)
+impl Handoff {
+    fn needs_io_thread(&self) -> bool {
+        self.expects_long_absence.load(Ordering::SeqCst) || self.has_background_task.load(Ordering::SeqCst)
     }
 
-    fn is_owners(&self, since: u64) -> bool {
-        self.is_over.load(Ordering::SeqCst) || self.count.load(Ordering::SeqCst) != since
+    fn has_changed_since(&self, since: u64) -> bool {
+        self.is_shut_down.load(Ordering::SeqCst) || self.generation.load(Ordering::SeqCst) != since
     }
 }
 
@@ -62,34 +62,34 @@ impl IoDriver {
     /// If the system gives no thread, or nothing to wait for sockets with.
     pub(super) fn new() -> io::Result<Self> {
         let runtime = Arc::new(Builder::new_current_thread().enable_all().build()?);
-        let turns = Arc::<Turns>::default();
-        let (of_companion, its_turns) = (Arc::clone(&runtime), Arc::clone(&turns));
-        let companion = thread::Builder::new().name("windlass-io".into());
-        let companion = companion.spawn(move || accompany(&of_companion, &its_turns))?;
-        let (left_at, process) = (Mutex::default(), std::process::id());
-        Ok(Self { runtime, turns, companion: Some(companion), left_at, process })
+        let handoff = Arc::<Handoff>::default();
+        let (thread_runtime, thread_handoff) = (Arc::clone(&runtime), Arc::clone(&handoff));
+        let io_thread = thread::Builder::new().name("windlass-io".into());
+        let io_thread = io_thread.spawn(move || run_io_thread(&thread_runtime, &thread_handoff))?;
+        let (last_driven_at, process_id) = (Mutex::default(), std::process::id());
+        Ok(Self { runtime, handoff, io_thread: Some(io_thread), last_driven_at, process_id })
     }
 
     /// Whether this is a copy in a process that was forked, without the companion.
     pub(super) fn is_forked(&self) -> bool {
-        std::process::id() != self.process
+        std::process::id() != self.process_id
     }
 
     /// Runs a future to its end on this thread, and with it all that the runtime has to do meanwhile.
     pub(super) fn drive<T>(&self, future: impl Future<Output = T>) -> T {
-        let was_long = self.left_at.lock().is_some_and(|left| left.elapsed() > AWAY_MAX);
-        self.turns.count.fetch_add(1, Ordering::SeqCst);
-        self.turns.back.notify_waiters();
+        let was_long = self.last_driven_at.lock().is_some_and(|left| left.elapsed() > HANDOFF_DELAY);
+        self.handoff.generation.fetch_add(1, Ordering::SeqCst);
+        self.handoff.owner_returned.notify_waiters();
         let done = self.runtime.block_on(future);
-        self.turns.is_long.store(was_long, Ordering::SeqCst);
-        self.turns.count.fetch_add(1, Ordering::SeqCst);
+        self.handoff.expects_long_absence.store(was_long, Ordering::SeqCst);
+        self.handoff.generation.fetch_add(1, Ordering::SeqCst);
         if was_long
-            || self.turns.is_behind.load(Ordering::SeqCst)
-            || self.turns.is_asleep.load(Ordering::SeqCst)
+            || self.handoff.has_background_task.load(Ordering::SeqCst)
+            || self.handoff.is_io_thread_parked.load(Ordering::SeqCst)
         {
-            self.call();
+            self.wake_io_thread();
         }
-        *self.left_at.lock() = Some(Instant::now());
+        *self.last_driven_at.lock() = Some(Instant::now());
         done
     }
 
@@ -99,71 +99,71 @@ impl IoDriver {
         future: impl Future<Output = T> + Send + 'static,
     ) -> JoinHandle<T> {
         let task = self.runtime.spawn(future);
-        self.is_behind(true);
-        self.call();
+        self.set_background_active(true);
+        self.wake_io_thread();
         task
     }
 
     /// Whether something goes on that the owner does not wait for.
-    pub(super) fn is_behind(&self, is_so: bool) {
-        self.turns.is_behind.store(is_so, Ordering::SeqCst);
+    pub(super) fn set_background_active(&self, is_active: bool) {
+        self.handoff.has_background_task.store(is_active, Ordering::SeqCst);
     }
 
-    fn call(&self) {
-        if let Some(companion) = &self.companion {
-            companion.thread().unpark();
+    fn wake_io_thread(&self) {
+        if let Some(io_thread) = &self.io_thread {
+            io_thread.thread().unpark();
         }
     }
 }
 
 impl Drop for IoDriver {
     fn drop(&mut self) {
-        self.turns.is_over.store(true, Ordering::SeqCst);
-        self.turns.back.notify_waiters();
-        self.call();
-        if let Some(companion) = self.companion.take() {
+        self.handoff.is_shut_down.store(true, Ordering::SeqCst);
+        self.handoff.owner_returned.notify_waiters();
+        self.wake_io_thread();
+        if let Some(io_thread) = self.io_thread.take() {
             // It has nothing left to do but to end.
-            let _ = companion.join();
+            let _ = io_thread.join();
         }
     }
 }
 
-/// Drives the runtime whenever its owner has been away for [`AWAY_MAX`], or at once where that is to be
+/// Drives the runtime whenever its owner has been away for [`HANDOFF_DELAY`], or at once where that is to be
 /// expected.
 ///
 /// It looks for that only while the owner comes and goes. If it also did while the owner waits for others, a
 /// thousand workers on a machine would keep a core busy by that alone.
-fn accompany(runtime: &Runtime, turns: &Turns) {
+fn run_io_thread(runtime: &Runtime, handoff: &Handoff) {
     let mut seen = u64::MAX;
-    while !turns.is_over.load(Ordering::SeqCst) {
-        let now = turns.count.load(Ordering::SeqCst);
-        let is_away = now.is_multiple_of(2);
-        if is_away && (now == seen || turns.is_called()) {
-            runtime.block_on(until_back(turns, now));
+    while !handoff.is_shut_down.load(Ordering::SeqCst) {
+        let generation = handoff.generation.load(Ordering::SeqCst);
+        let is_away = generation.is_multiple_of(2);
+        if is_away && (generation == seen || handoff.needs_io_thread()) {
+            runtime.block_on(wait_for_owner(handoff, generation));
         }
-        if is_away || now != seen {
-            seen = now;
-            thread::park_timeout(AWAY_MAX);
+        if is_away || generation != seen {
+            seen = generation;
+            thread::park_timeout(HANDOFF_DELAY);
             continue;
         }
-        turns.is_asleep.store(true, Ordering::SeqCst);
+        handoff.is_io_thread_parked.store(true, Ordering::SeqCst);
         // The owner may have left just before, and then calls nobody.
-        if !turns.is_owners(now) {
+        if !handoff.has_changed_since(generation) {
             thread::park();
         }
-        turns.is_asleep.store(false, Ordering::SeqCst);
+        handoff.is_io_thread_parked.store(false, Ordering::SeqCst);
     }
 }
 
-async fn until_back(turns: &Turns, away_since: u64) {
+async fn wait_for_owner(handoff: &Handoff, away_since: u64) {
     loop {
-        let mut back = std::pin::pin!(turns.back.notified());
+        let mut returned = std::pin::pin!(handoff.owner_returned.notified());
         // From here on no word is missed; one that came before shows in the count.
-        back.as_mut().enable();
-        if turns.is_owners(away_since) {
+        returned.as_mut().enable();
+        if handoff.has_changed_since(away_since) {
             return;
         }
-        back.await;
+        returned.await;
     }
 }
 
@@ -174,7 +174,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tasks_go_on_while_the_owner_is_away_and_end_with_it() {
+    fn tasks_run_while_the_owner_computes_and_stop_on_drop() {
         let driver = IoDriver::new().unwrap();
         let ticks = Arc::new(AtomicU32::new(0));
         let counted = Arc::clone(&ticks);
@@ -198,14 +198,14 @@ mod tests {
     }
 
     #[test]
-    fn the_companion_sleeps_while_the_owner_waits_and_is_woken_when_it_leaves() {
+    fn io_thread_parks_while_the_owner_drives() {
         let driver = IoDriver::new().unwrap();
-        let turns = Arc::clone(&driver.turns);
+        let handoff = Arc::clone(&driver.handoff);
         for _ in 0..5 {
             let (done, is_done) = std::sync::mpsc::channel();
             driver.drive(async {
                 let asleep = async {
-                    while !turns.is_asleep.load(Ordering::SeqCst) {
+                    while !handoff.is_io_thread_parked.load(Ordering::SeqCst) {
                         tokio::time::sleep(Duration::from_millis(1)).await;
                     }
                 };
@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn what_goes_on_behind_the_owner_needs_nobody_else() {
+    fn background_task_completes_without_the_owner() {
         let driver = IoDriver::new().unwrap();
         for round in 0..100_u64 {
             let (done, is_done) = std::sync::mpsc::channel();
@@ -233,12 +233,12 @@ mod tests {
                 assert_eq!(is_done.recv().unwrap(), round, "without the owner's help");
             }
             assert_eq!(driver.drive(task).unwrap(), round);
-            driver.is_behind(false);
+            driver.set_background_active(false);
         }
     }
 
     #[test]
-    fn the_owner_gets_the_runtime_back_however_often_it_goes_and_comes() {
+    fn owner_always_regains_the_runtime() {
         let driver = IoDriver::new().unwrap();
         for round in 0..200_u64 {
             let slept = driver.drive(async move {

@@ -12,10 +12,12 @@ mod exchange;
 mod gradient_buffers;
 mod group;
 mod heartbeat;
+mod idle_timeout;
 mod io_driver;
 mod moments;
 mod overlapped;
 mod pieces;
+mod pull_encoding;
 mod push_order;
 mod push_payload;
 mod rank;
@@ -26,7 +28,6 @@ mod run_watch;
 mod script;
 pub(crate) mod shard_replies;
 pub(crate) mod shard_stream;
-mod silence;
 mod site;
 mod streamed_push;
 pub(crate) mod streaming;
@@ -34,7 +35,6 @@ mod timeline;
 mod timeouts;
 mod timing;
 mod transfer;
-mod values_encoding;
 
 use std::path::Path;
 use std::sync::Arc;
@@ -45,16 +45,16 @@ use futures_util::future::BoxFuture;
 use tokio::sync::mpsc::UnboundedReceiver;
 use windlass_common::exit::FailureKind;
 use windlass_common::ids::{ClientId, GroupId, Stage, Step, VariableId, WorkerId};
-use windlass_common::kernels::floats::Floats;
+use windlass_common::kernels::floats::AlignedFloats;
 use windlass_common::layout::Layout;
 use windlass_common::placement::Placement;
 use windlass_common::plan::{Mode, Plan};
 use windlass_common::slice_map::SliceMap;
 use windlass_common::wire::{
-    self, Body, OnFinished, Question, Reject, RowGradients, WorkerReport, check_metrics,
+    self, Body, ControlRequest, OnFinished, Reject, RowGradients, WorkerReport, check_metrics,
 };
 use windlass_transport::{
-    CongestionControl, Connection, Endpoint, Identity, IdentityError, Limits, Meter, Pool, Role,
+    CongestionControl, Connection, ConnectionStats, Endpoint, Identity, IdentityError, Limits, Pool, Role,
 };
 /// The former name of [`PushResult`].
 #[doc(hidden)]
@@ -68,31 +68,38 @@ pub use blocking::{BlockingClient, BlockingGroup, InPlaceReduce};
 pub use error::ClientError;
 pub use gradient_buffers::Gradient;
 pub use group::Group;
-pub(crate) use moments::Describe;
+pub(crate) use moments::MomentsFn;
 pub use overlapped::OverlappedPush;
 pub use request::Next;
-pub(crate) use request::Pushed;
+pub(crate) use request::PushInput;
 pub use run_watch::{Departure, RunWatch};
 pub use site::report_moments;
 pub use timeline::Timeline;
-pub use timeouts::{FAREWELL, LEAVE_WITHIN, Patience, SILENCE_MAX, STATUS_SILENCE_MAX};
+pub use timeouts::{CLOSE_TIMEOUT, IDLE_TIMEOUT, LEAVE_TIMEOUT, STATUS_TIMEOUT, Timeouts};
 
-use crate::client::control_stream::{AssignedClients, ControlStream, joining};
-use crate::client::destination::Destination;
-use crate::client::gradient_buffers::Gradients;
-use crate::client::group::Calls;
+use crate::client::control_stream::{AssignedClients, ControlStream, join_request};
+use crate::client::destination::PullDestination;
+use crate::client::gradient_buffers::GradientPool;
+use crate::client::group::GroupCalls;
 use crate::client::heartbeat::Heartbeat;
 use crate::client::push_payload::PushPayload;
-use crate::client::request::Ahead;
-use crate::client::route::{CallStream, Route};
+use crate::client::request::PipelineState;
+use crate::client::route::{CallStream, ShardRouter};
 use crate::client::shard_stream::{ShardStream, connect};
 use crate::client::streamed_push::{OutgoingPush, StreamedPush};
-use crate::client::streaming::{Arrivals, GradientChunk};
+use crate::client::streaming::{GradientChunk, ParameterSender};
 use crate::client::timeouts::REJOINS_MAX;
 use crate::client::timing::ClientTiming;
 
+// Earlier names, which released programs may use.
+#[doc(hidden)]
+pub use self::{
+    CLOSE_TIMEOUT as FAREWELL, IDLE_TIMEOUT as SILENCE_MAX, LEAVE_TIMEOUT as LEAVE_WITHIN,
+    STATUS_TIMEOUT as STATUS_SILENCE_MAX, Timeouts as Patience,
+};
+
 /// Unused buffers for values and gradients in parts, in times of the model's bytes.
-pub(crate) const POOLED_MODELS: usize = 2;
+pub(crate) const POOLED_MODEL_COPIES: usize = 2;
 
 /// How to reach a run.
 #[derive(Clone, Debug)]
@@ -104,7 +111,7 @@ pub struct JoinOptions {
     /// How long to try to reach the coordinator and each server.
     pub connect_deadline: Duration,
     /// How long to wait for those who are connected and silent.
-    pub patience: Patience,
+    pub patience: Timeouts,
 }
 
 impl JoinOptions {
@@ -118,7 +125,7 @@ impl JoinOptions {
             coordinator: coordinator.into(),
             identity,
             connect_deadline: Duration::from_secs(10),
-            patience: Patience::default(),
+            patience: Timeouts::default(),
         })
     }
 }
@@ -127,7 +134,7 @@ impl JoinOptions {
 ///
 /// One request is in flight at a time. When a connection breaks, the request is taken up again over a new
 /// one, under the same number, so that a push counts once. Each request ends: with its answer, with the end
-/// of the run, or with an error when a server says nothing for 30 s ([`Patience`]; a shard that makes a
+/// of the run, or with an error when a server says nothing for 30 s ([`Timeouts`]; a shard that makes a
 /// worker wait says every other second whom for, and the coordinator that it lives; how long a worker may
 /// hold others up is the coordinator's to decide). A request whose future is dropped before its end, or that
 /// ended with an error, leaves a client that can only be closed.
@@ -137,39 +144,39 @@ pub struct Client {
     options: JoinOptions,
     session: ControlStream,
     watch: Arc<RunWatch>,
-    route: Arc<Route>,
+    route: Arc<ShardRouter>,
     /// The collective calls of all workers, and their codec state. A call holds the lock while the client rejoins.
-    world: Calls,
+    world: GroupCalls,
     compressor: Arc<tokio::sync::Mutex<Compressor>>,
     /// The number of the last upload.
-    uploads: u64,
+    last_upload_number: u64,
     /// The last stage whose end this worker has reached.
-    barrier: Option<Stage>,
+    last_barrier: Option<Stage>,
     /// Whether the start of training still waits for this worker's first request.
     is_loading: bool,
     /// The last validation result, which a restarted coordinator needs again.
-    validation: Option<Question>,
+    last_validation: Option<ControlRequest>,
     /// Steps that this worker has made by itself between pushes.
     local_steps: Arc<AtomicU64>,
     connections: Vec<Connection>,
-    links: Vec<ShardStream>,
+    shard_streams: Vec<ShardStream>,
     /// The streams of earlier lookups, by shard.
     lookup_streams: Vec<Option<CallStream>>,
     /// The row gradients of the next push, by shard.
     attached_rows: Arc<[Vec<RowGradients>]>,
     core: Worker,
     /// The learning rate of pushes, if not that of the plan.
-    rate: Option<f32>,
+    learning_rate: Option<f32>,
     /// What has become of the last push.
-    taken: PushResult,
+    last_push_result: PushResult,
     layout: Layout,
     placement: Placement,
-    cuts: SliceMap,
-    gradients: Gradients,
+    slice_map: SliceMap,
+    gradient_pool: GradientPool,
     /// For values that are handed on slice by slice.
     pool: Pool,
     encoder: Encoder,
-    times: ClientTiming,
+    timing: ClientTiming,
     timeline: Arc<Timeline>,
 }
 
@@ -180,7 +187,7 @@ impl Client {
     /// # Errors
     /// If the coordinator or a server cannot be reached in time, says nothing, or refuses this worker.
     pub async fn join(options: JoinOptions) -> Result<Self, ClientError> {
-        Self::join_by(options, None, false).await
+        Self::join_inner(options, None, false).await
     }
 
     /// As [`join`](Self::join), for a worker that loads its data afterward. Training and its clock do not start
@@ -189,14 +196,14 @@ impl Client {
     /// # Errors
     /// As [`join`](Self::join).
     pub async fn join_before_loading(options: JoinOptions) -> Result<Self, ClientError> {
-        Self::join_by(options, None, true).await
+        Self::join_inner(options, None, true).await
     }
 
     /// Behind a pointer, so that it is built once, and not again into each program.
     /// `describe` adds up the features of the worker's data, if the plan is not complete without that.
-    pub(crate) fn join_by(
+    pub(crate) fn join_inner(
         options: JoinOptions,
-        describe: Option<Describe>,
+        compute_moments: Option<MomentsFn>,
         is_loading: bool,
     ) -> BoxFuture<'static, Result<Self, ClientError>> {
         Box::pin(async move {
@@ -206,24 +213,24 @@ impl Client {
             let limits =
                 Limits { congestion_control: CongestionControl::from_environment()?, ..Limits::default() };
             let endpoint = Endpoint::client(&options.identity, &limits)?;
-            let (within, patience) = (options.connect_deadline, options.patience);
+            let (time_limit, timeouts) = (options.connect_deadline, options.patience);
             let (coordinator, watch) = (&options.coordinator, Arc::<RunWatch>::default());
-            let mut times = 0;
-            let (mut session, placement, (connections, links)) = loop {
+            let mut retries = 0;
+            let (mut session, placement, (connections, shard_streams)) = loop {
                 let joined = ControlStream::join(
                     &endpoint,
                     coordinator,
-                    joining(is_loading),
-                    within,
-                    patience,
+                    join_request(is_loading),
+                    time_limit,
+                    timeouts,
                     &watch,
                 )
                 .await;
                 let session = match joined {
                     Err(ClientError::AskedForData { plan }) => {
-                        let waits = (within, patience);
-                        let moments = moments::compute(&plan, describe.clone()).await?;
-                        moments::tell(&endpoint, coordinator, moments, waits).await?;
+                        let waits = (time_limit, timeouts);
+                        let moments = moments::compute(&plan, compute_moments.clone()).await?;
+                        moments::report(&endpoint, coordinator, moments, waits).await?;
                         continue;
                     }
                     joined => joined?,
@@ -231,12 +238,12 @@ impl Client {
                 endpoint.set_link_rate(session.plan.heterogeneity.link_rate);
                 endpoint.set_link_latency(session.plan.heterogeneity.link_latency);
                 let placement = session.plan.placement()?;
-                match connect(&endpoint, &session, &placement, within, patience.silence).await {
+                match connect(&endpoint, &session, &placement, time_limit, timeouts.silence).await {
                     // A server was lost meanwhile, and the run goes on in a new lineage.
-                    Err(error) if error.is_passing() && times < REJOINS_MAX => times += 1,
+                    Err(error) if error.is_transient() && retries < REJOINS_MAX => retries += 1,
                     Err(error) => {
-                        session.give_up(&error.to_string());
-                        endpoint.shutdown(patience.farewell).await;
+                        session.withdraw(&error.to_string());
+                        endpoint.shutdown(timeouts.farewell).await;
                         return Err(error);
                     }
                     Ok(connected) => break (session, placement, connected),
@@ -246,17 +253,17 @@ impl Client {
             let local_steps = Arc::default();
             let has_rounds = matches!(session.plan.mode, Mode::Fedavg(_));
             let timeline = Arc::new(Timeline::new(session.envelope.worker, has_rounds));
-            session.beat(Heartbeat::new(&session.plan, &connections, &local_steps, &timeline));
-            let mut core = Worker::new(links.len(), AckPolicy::of(&session.plan));
-            core.handle(session.admitted(), &mut Vec::new());
-            let gradients = Gradients::new(layout.total() as usize);
-            let pool = Pool::new(POOLED_MODELS * 4 * layout.total() as usize);
-            let cuts = SliceMap::new(&layout, &placement);
-            let encoder = Encoder::of(&session.plan, &layout, &placement);
-            let taken = PushResult::Unused;
+            session.start_heartbeats(Heartbeat::new(&session.plan, &connections, &local_steps, &timeline));
+            let mut core = Worker::new(shard_streams.len(), AckPolicy::from_plan(&session.plan));
+            core.handle(session.admitted_event(), &mut Vec::new());
+            let gradient_pool = GradientPool::new(layout.total() as usize);
+            let pool = Pool::new(POOLED_MODEL_COPIES * 4 * layout.total() as usize);
+            let slice_map = SliceMap::new(&layout, &placement);
+            let encoder = Encoder::from_plan(&session.plan, &layout, &placement);
+            let last_push_result = PushResult::Unused;
             watch.restarts_together.store(session.plan.restarts_together(), Ordering::Relaxed);
             watch.set_stage(session.welcome.stage.stage);
-            let route = Route::new(&endpoint, &session, &connections, within, &local_steps);
+            let route = ShardRouter::new(&endpoint, &session, &connections, time_limit, &local_steps);
             let members = session.welcome.stage.world.clone();
             let world = wire::Group { id: GroupId::WORLD, members, on_finished: OnFinished::Skip };
             let mut world = Group::new(world, &session.plan, Arc::clone(&route), Arc::clone(&watch)).calls;
@@ -273,25 +280,25 @@ impl Client {
                 route,
                 world,
                 compressor: Arc::new(compressor.into()),
-                uploads: 0,
-                barrier: None,
+                last_upload_number: 0,
+                last_barrier: None,
                 is_loading,
-                validation: None,
+                last_validation: None,
                 local_steps,
                 connections,
-                links,
+                shard_streams,
                 lookup_streams: Vec::new(),
                 attached_rows: Arc::default(),
                 core,
-                rate: None,
-                taken,
+                learning_rate: None,
+                last_push_result,
                 layout,
                 placement,
-                cuts,
-                gradients,
+                slice_map,
+                gradient_pool,
                 pool,
                 encoder,
-                times: ClientTiming::default(),
+                timing: ClientTiming::default(),
                 timeline,
             })
         })
@@ -342,7 +349,7 @@ impl Client {
     }
 
     /// Bytes exchanged with each server.
-    pub fn meters(&self) -> Vec<Meter> {
+    pub fn meters(&self) -> Vec<ConnectionStats> {
         self.connections.iter().map(Connection::stats).collect()
     }
 
@@ -360,18 +367,18 @@ impl Client {
 
     /// From now on pushes are applied at this learning rate, or again at that of the plan. A step that is made of
     /// several pushes takes that of the first worker.
-    pub fn set_rate(&mut self, rate: Option<f32>) {
-        self.rate = rate;
+    pub fn set_rate(&mut self, learning_rate: Option<f32>) {
+        self.learning_rate = learning_rate;
     }
 
     /// A buffer for a gradient of the whole model; what it holds is left from before.
     pub fn gradient(&mut self) -> Gradient {
-        self.gradients.take()
+        self.gradient_pool.take()
     }
 
     /// A buffer for the values of the whole model.
-    pub fn values(&self) -> Floats {
-        Floats::zeros(self.layout.total() as usize)
+    pub fn values(&self) -> AlignedFloats {
+        AlignedFloats::zeros(self.layout.total() as usize)
     }
 
     /// Fetches the values for the next step into `values`, which must be the buffer of the last pull as that
@@ -379,8 +386,8 @@ impl Client {
     ///
     /// # Errors
     /// If the run has ended, a server is gone for good, or the buffer has the wrong length.
-    pub async fn pull(&mut self, values: &mut [f32]) -> Result<Next, ClientError> {
-        self.exchange(Event::Pull, None, Some(values)).await
+    pub async fn pull(&mut self, parameters: &mut [f32]) -> Result<Next, ClientError> {
+        self.exchange(Event::Pull, None, Some(parameters)).await
     }
 
     /// Pushes a gradient and resolves when every shard has acknowledged it, or, where pushes are held until a
@@ -389,8 +396,8 @@ impl Client {
     /// # Errors
     /// As [`pull`](Self::pull).
     pub async fn push(&mut self, gradient: Gradient, work: Work) -> Result<PushResult, ClientError> {
-        self.exchange(Event::Push { work, pull: false }, Some(Pushed::Gradient(gradient)), None).await?;
-        Ok(self.taken)
+        self.exchange(Event::Push { work, pull: false }, Some(PushInput::Gradient(gradient)), None).await?;
+        Ok(self.last_push_result)
     }
 
     /// Pushes a gradient and fetches the values for the next step, in one round trip, into the buffer of the
@@ -402,9 +409,9 @@ impl Client {
         &mut self,
         gradient: Gradient,
         work: Work,
-        values: &mut [f32],
+        parameters: &mut [f32],
     ) -> Result<Next, ClientError> {
-        self.push_pull_to(Pushed::Gradient(gradient), work, values).await
+        self.push_pull_input(PushInput::Gradient(gradient), work, parameters).await
     }
 
     /// Says that this worker has done its part, and fetches the values when all workers have: the result of the
@@ -413,8 +420,8 @@ impl Client {
     ///
     /// # Errors
     /// As [`pull`](Self::pull).
-    pub async fn result(&mut self, values: &mut [f32]) -> Result<Next, ClientError> {
-        self.result_into(Some(values)).await
+    pub async fn result(&mut self, parameters: &mut [f32]) -> Result<Next, ClientError> {
+        self.result_into(Some(parameters)).await
     }
 
     /// As [`result`](Self::result), for a worker that is about to leave and does not need the parameters.
@@ -425,14 +432,14 @@ impl Client {
         self.result_into(None).await.map(drop)
     }
 
-    async fn result_into(&mut self, mut values: Option<&mut [f32]>) -> Result<Next, ClientError> {
+    async fn result_into(&mut self, mut parameters: Option<&mut [f32]>) -> Result<Next, ClientError> {
         loop {
-            if let Err(error) = self.session.say(Body::Done).await
+            if let Err(error) = self.session.notify(Body::Done).await
                 && !self.may_rejoin(&error, 0)
             {
                 return Err(error);
             }
-            match self.exchange(Event::Result, None, values.as_deref_mut()).await? {
+            match self.exchange(Event::PullFinal, None, parameters.as_deref_mut()).await? {
                 // After a recovery it has only learned that the training is still over.
                 Next::Finished if !self.core.is_done() => {}
                 next => return Ok(next),
@@ -446,8 +453,8 @@ impl Client {
     /// If the coordinator is gone, or takes nothing for too long.
     pub async fn drop_out(&mut self, client: ClientId) -> Result<(), ClientError> {
         let step = self.core.step();
-        let said = self.session.say(Body::Dropped { client, step }).await;
-        self.unless_site_rejoins(said)
+        let sent = self.session.notify(Body::Dropped { client, step }).await;
+        self.ignore_if_site_can_rejoin(sent)
     }
 
     /// As [`drop_out`](Self::drop_out), because the client's update contains NaN or infinity. The run fails if that
@@ -457,10 +464,10 @@ impl Client {
     /// If the run has ended.
     pub async fn drop_non_finite(&mut self, client: ClientId) -> Result<(), ClientError> {
         let step = self.core.step();
-        match self.session.say(Body::NonFinite { client, step }).await {
+        match self.session.notify(Body::NonFinite { client, step }).await {
             // The next pull rejoins, and the round then asks for this client again.
             Err(error) if self.may_rejoin(&error, 0) => Ok(()),
-            said => said,
+            sent => sent,
         }
     }
 
@@ -468,19 +475,19 @@ impl Client {
     /// it is elastic, and in a federation, the others go on, and this worker may join again.
     ///
     /// # Errors
-    /// If the coordinator could not be told within [`Patience::farewell`].
+    /// If the coordinator could not be told within [`Timeouts::farewell`].
     pub async fn leave(mut self, report: WorkerReport) -> Result<(), ClientError> {
         self.watch.depart(Departure::Ended);
-        let within = self.options.patience.leave;
+        let time_limit = self.options.patience.leave;
         // The spans of its last steps stay with the run.
         self.timeline.sample(Instant::now());
         let last = vec![
             self.heartbeat().body(self.core.step().max(self.world.step)),
-            Body::Leave(self.times.with(report)),
+            Body::Leave(self.timing.add_to_report(report)),
         ];
-        let told = self.session.say_last(last, within).await;
+        let sent = self.session.send_final(last, time_limit).await;
         self.endpoint.shutdown(self.options.patience.farewell).await;
-        told
+        sent
     }
 
     /// Counts the steps that this worker makes by itself between pushes. While the count grows, those who wait for
@@ -496,15 +503,15 @@ impl Client {
     /// If there are too many, a name is too long, or the coordinator is gone.
     pub async fn log(&mut self, metrics: Vec<(String, f64)>) -> Result<(), ClientError> {
         check_metrics(&metrics).map_err(|reason| ClientError::Rejected(Reject::Malformed { reason }))?;
-        let said = self.session.say(Body::Metrics { metrics }).await;
-        self.unless_site_rejoins(said)
+        let sent = self.session.notify(Body::Metrics { metrics }).await;
+        self.ignore_if_site_can_rejoin(sent)
     }
 
     /// Ends the run for all, and says why. In a [federation](Plan::is_federation), only this worker leaves, and
     /// `reason` is not sent, because it may quote private data.
     ///
     /// # Errors
-    /// If the coordinator could not be told within [`Patience::farewell`].
+    /// If the coordinator could not be told within [`Timeouts::farewell`].
     pub async fn abort(self, reason: String) -> Result<(), ClientError> {
         self.abort_as(reason, None).await
     }
@@ -515,11 +522,11 @@ impl Client {
     /// As [`abort`](Self::abort).
     pub async fn abort_as(mut self, reason: String, kind: Option<FailureKind>) -> Result<(), ClientError> {
         self.watch.depart(Departure::Ended);
-        let within = self.options.patience.farewell;
+        let time_limit = self.options.patience.farewell;
         let reason = if self.plan().is_federation() { String::new() } else { reason };
-        let told = self.session.say_last(vec![Body::Abort { reason, kind }], within).await;
-        self.endpoint.shutdown(within).await;
-        told
+        let sent = self.session.send_final(vec![Body::Abort { reason, kind }], time_limit).await;
+        self.endpoint.shutdown(time_limit).await;
+        sent
     }
 
     /// Closes every connection without a word; this worker may join again.
@@ -529,8 +536,8 @@ impl Client {
     }
 
     /// As [`close`](Self::close), but tells the coordinator why.
-    pub(crate) async fn give_up(self, why: String) {
-        self.session.give_up(&why);
+    pub(crate) async fn withdraw(self, reason: String) {
+        self.session.withdraw(&reason);
         self.close().await;
     }
 
@@ -541,55 +548,65 @@ impl Client {
     async fn exchange(
         &mut self,
         event: Event,
-        gradient: Option<Pushed>,
-        values: Option<&mut [f32]>,
+        gradient: Option<PushInput>,
+        parameters: Option<&mut [f32]>,
     ) -> Result<Next, ClientError> {
-        let (begun, encoded) = (Instant::now(), self.times.encoding);
-        let next = self.exchange_all(event, gradient, values).await;
+        let (started, encoded) = (Instant::now(), self.timing.encode_time);
+        let next = self.exchange_untimed(event, gradient, parameters).await;
         // The wait for the final result is not part of the worker's training time.
         if !self.core.is_done() {
-            self.times.exchanged_since(begun, encoded);
+            self.timing.record_exchange(started, encoded);
         }
         next
     }
 
-    async fn exchange_all(
+    async fn exchange_untimed(
         &mut self,
         event: Event,
-        gradient: Option<Pushed>,
-        values: Option<&mut [f32]>,
+        gradient: Option<PushInput>,
+        parameters: Option<&mut [f32]>,
     ) -> Result<Next, ClientError> {
         let expected = self.layout.total() as usize;
-        let of_gradient = |pushed: &Pushed| match pushed {
-            Pushed::Gradient(gradient) => Some(gradient.len()),
-            Pushed::Shared(pieces) => Some(pieces.iter().map(|piece| piece.len() / 4).sum()),
-            Pushed::Encoded => None,
+        let gradient_len = |pushed: &PushInput| match pushed {
+            PushInput::Gradient(gradient) => Some(gradient.len()),
+            PushInput::Shared(pieces) => Some(pieces.iter().map(|piece| piece.len() / 4).sum()),
+            PushInput::Encoded => None,
         };
-        let lengths = [gradient.as_ref().and_then(of_gradient), values.as_ref().map(|values| values.len())];
+        let lengths = [
+            gradient.as_ref().and_then(gradient_len),
+            parameters.as_ref().map(|parameters| parameters.len()),
+        ];
         if let Some(found) = lengths.into_iter().flatten().find(|&l| l != expected) {
             return Err(ClientError::Length { expected, found });
         }
-        let going = match (gradient, &event) {
-            (Some(Pushed::Gradient(gradient)), Event::Push { work, .. }) => self.outgoing(gradient, *work),
-            (Some(Pushed::Shared(pieces)), Event::Push { .. }) => {
-                OutgoingPush::Whole(PushPayload::of_pieces(&pieces, &self.cuts))
+        let outgoing_push = match (gradient, &event) {
+            (Some(PushInput::Gradient(gradient)), Event::Push { work, .. }) => {
+                self.encode_gradient(gradient, *work)
             }
-            (Some(Pushed::Encoded), Event::Push { .. }) => {
-                OutgoingPush::Whole(PushPayload::encoded(self.encoder.end_parts()))
+            (Some(PushInput::Shared(pieces)), Event::Push { .. }) => {
+                OutgoingPush::Complete(PushPayload::from_pieces(&pieces, &self.slice_map))
+            }
+            (Some(PushInput::Encoded), Event::Push { .. }) => {
+                OutgoingPush::Complete(PushPayload::encoded(self.encoder.end_parts()))
             }
             _ => OutgoingPush::Nothing,
         };
-        self.until_answered(event, going, values.map_or(Destination::Nowhere, Destination::Buffer)).await
+        self.exchange_with_retries(
+            event,
+            outgoing_push,
+            parameters.map_or(PullDestination::Discard, PullDestination::Buffer),
+        )
+        .await
     }
 
     /// As [`push_pull`](Self::push_pull), of whatever is pushed.
-    pub(crate) async fn push_pull_to(
+    pub(crate) async fn push_pull_input(
         &mut self,
-        pushed: Pushed,
+        pushed: PushInput,
         work: Work,
-        values: &mut [f32],
+        parameters: &mut [f32],
     ) -> Result<Next, ClientError> {
-        self.exchange(Event::Push { work, pull: true }, Some(pushed), Some(values)).await
+        self.exchange(Event::Push { work, pull: true }, Some(pushed), Some(parameters)).await
     }
 
     /// Pushes a gradient that is still being made, as it is made, and fetches the values for the next step,
@@ -598,52 +615,65 @@ impl Client {
     ///
     /// # Errors
     /// As [`pull`](Self::pull), and [`ClientError::Interrupted`] if the gradient was given up.
-    pub(crate) async fn push_pull_in_parts(
+    pub(crate) async fn push_pull_streamed(
         &mut self,
         work: Work,
-        mut made: UnboundedReceiver<GradientChunk>,
-        arrivals: &Arrivals,
+        mut gradient_chunks: UnboundedReceiver<GradientChunk>,
+        parameter_sender: &ParameterSender,
     ) -> Result<Next, ClientError> {
         let codec = self.session.plan.codecs.push;
-        let going = if codec.is_elementwise() {
+        let outgoing_push = if codec.is_elementwise() {
             self.encoder.begin_slices(work.client, self.core.step());
-            let (making, slices) =
-                StreamedPush::new(made, codec, self.layout.total() as usize, self.links.len());
-            OutgoingPush::Making(making, slices)
+            let (streamed, slices) = StreamedPush::new(
+                gradient_chunks,
+                codec,
+                self.layout.total() as usize,
+                self.shard_streams.len(),
+            );
+            OutgoingPush::Streaming(streamed, slices)
         } else {
-            let Some(GradientChunk::Whole(gradient)) = made.recv().await else {
+            let Some(GradientChunk::Whole(gradient)) = gradient_chunks.recv().await else {
                 return Err(ClientError::Interrupted);
             };
-            self.outgoing(gradient, work)
+            self.encode_gradient(gradient, work)
         };
-        self.until_answered(Event::Push { work, pull: true }, going, Destination::Arrivals(arrivals)).await
+        self.exchange_with_retries(
+            Event::Push { work, pull: true },
+            outgoing_push,
+            PullDestination::Stream(parameter_sender),
+        )
+        .await
     }
 
     /// From now on the next gradient is computed while a push is on its way, if the plan has two in flight:
-    /// values then come into the one of two buffers that [`Ahead`] names.
-    pub(crate) fn compute_ahead(&mut self) {
+    /// values then come into the one of two buffers that [`PipelineState`] names.
+    pub(crate) fn enable_pipelining(&mut self) {
         let core = std::mem::replace(&mut self.core, Worker::new(0, AckPolicy::Settled));
         self.core = core.with_in_flight(self.session.plan.mode.in_flight());
     }
 
     /// Of whoever computes ahead: which values are where, and what the gradient that is computed ahead is
     /// good for.
-    pub(crate) fn ahead(&self) -> Ahead {
+    pub(crate) fn pipeline_state(&self) -> PipelineState {
         let core = &self.core;
-        Ahead { newest: core.newest(), incoming: core.incoming(), is_next: core.is_ahead() }
+        PipelineState {
+            latest_buffer: core.latest_buffer(),
+            incoming_buffer: core.incoming_buffer(),
+            is_gradient_usable: core.has_pipelined_gradient(),
+        }
     }
 
     /// As [`push_pull`](Self::push_pull), for an exchange whose time nobody spends.
-    pub(crate) async fn push_pull_behind(
+    pub(crate) async fn push_pull_in_background(
         &mut self,
         gradient: Gradient,
         work: Work,
-        values: &mut [f32],
+        parameters: &mut [f32],
     ) -> Result<Next, ClientError> {
-        let encoding = self.times.encoding;
-        let pushed = Some(Pushed::Gradient(gradient));
-        let next = self.exchange_all(Event::Push { work, pull: true }, pushed, Some(values)).await;
-        self.times.encoding = encoding;
+        let encoding = self.timing.encode_time;
+        let pushed = Some(PushInput::Gradient(gradient));
+        let next = self.exchange_untimed(Event::Push { work, pull: true }, pushed, Some(parameters)).await;
+        self.timing.encode_time = encoding;
         next
     }
 }

@@ -9,42 +9,43 @@ use windlass_common::plan::Plan;
 use windlass_common::wire::{Body, Envelope, Moments};
 use windlass_transport::{Endpoint, Priority, Role};
 
-use super::control_stream::{COORDINATOR, joining, next, open_stream, send};
+use super::control_stream::{COORDINATOR, join_request, open_stream, receive_header, send};
 use super::error::ClientError;
-use super::timeouts::Patience;
+use super::timeouts::Timeouts;
 
 /// Computes the moments of this worker's data, which the plan names.
-pub(crate) type Describe = Arc<dyn Fn(&Plan) -> Moments + Send + Sync>;
+pub(crate) type MomentsFn = Arc<dyn Fn(&Plan) -> Moments + Send + Sync>;
 
 /// The moments of this worker's data that the plan with this text asks for.
-pub(super) async fn compute(plan: &str, describe: Option<Describe>) -> Result<Moments, ClientError> {
+pub(super) async fn compute(plan: &str, compute_moments: Option<MomentsFn>) -> Result<Moments, ClientError> {
     let plan = Plan::parse(plan)?;
-    let describing = tokio::task::spawn_blocking(move || describe.map(|describe| describe(&plan)));
+    let task =
+        tokio::task::spawn_blocking(move || compute_moments.map(|compute_moments| compute_moments(&plan)));
     // If it panicked it has printed why, and the data are missing all the same.
-    Ok(describing.await.ok().flatten().unwrap_or_default())
+    Ok(task.await.ok().flatten().unwrap_or_default())
 }
 
 /// Sends the moments that the coordinator has asked for, and waits until it has those of all owners.
 ///
 /// # Errors
 /// If the coordinator cannot be reached, or says nothing for too long.
-pub(super) async fn tell(
+pub(super) async fn report(
     endpoint: &Endpoint,
     coordinator: &str,
     moments: Moments,
-    (within, patience): (Duration, Patience),
+    (connect_timeout, timeouts): (Duration, Timeouts),
 ) -> Result<(), ClientError> {
-    let connection = endpoint.connect_to(coordinator, Role::Server(ServerId(0)), within).await?;
+    let connection = endpoint.connect_to(coordinator, Role::Server(ServerId(0)), connect_timeout).await?;
     let (mut sender, mut receiver) =
-        open_stream(&connection, Priority::High, COORDINATOR, patience.silence).await?;
+        open_stream(&connection, Priority::High, COORDINATOR, timeouts.silence).await?;
     let worker = if let Role::Worker(worker) = endpoint.role() { worker } else { WorkerId(0) };
     let envelope = Envelope { worker, ..Envelope::default() };
     let mut buffer = AlignedVec::new();
-    for body in [joining(true), Body::DataMoments(moments)] {
+    for body in [join_request(true), Body::DataMoments(moments)] {
         send(&mut sender, &mut buffer, envelope.header(body), COORDINATOR).await?;
     }
     loop {
-        match next(&mut receiver, &mut buffer, COORDINATOR, patience.silence).await {
+        match receive_header(&mut receiver, &mut buffer, COORDINATOR, timeouts.silence).await {
             Ok(_) => {}
             Err(error @ ClientError::Silent { .. }) => return Err(error),
             // Everyone joins anew, now that the plan is complete.

@@ -17,11 +17,11 @@ pub(super) struct PushTurn {
 
 impl PushTurn {
     /// The turn of each shard in one push.
-    pub(super) fn of_shards(shards: usize, buckets: u32) -> Vec<Self> {
+    pub(super) fn for_shards(shards: usize, buckets: u32) -> Vec<Self> {
         let mut turns: Vec<Self> = (0..shards).map(|_| Self::default()).collect();
-        for of_server in turns.chunks_mut(buckets as usize).filter(|_| buckets > 1) {
+        for server_turns in turns.chunks_mut(buckets as usize).filter(|_| buckets > 1) {
             let mut previous = None;
-            for (rank, turn) in (0..).zip(of_server.iter_mut().rev()) {
+            for (rank, turn) in (0..).zip(server_turns.iter_mut().rev()) {
                 let (sender, receiver) = oneshot::channel();
                 turn.priority = Some(Priority::Low(rank));
                 (turn.previous, turn.next) = (previous.replace(receiver), Some(sender));

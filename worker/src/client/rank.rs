@@ -1,6 +1,6 @@
 //! The requests of a worker that is a rank of a `torch.distributed` job.
 
-use windlass_common::wire::{Body, CallWork, ModelVariable, Question, RankNotice};
+use windlass_common::wire::{Body, CallWork, ControlRequest, ModelVariable, RankNotice};
 
 use super::Client;
 use super::control_stream::COORDINATOR;
@@ -13,8 +13,8 @@ impl Client {
     /// If the run has ended or rolled back.
     pub async fn report_step(&mut self, work: CallWork) -> Result<(), ClientError> {
         self.world.step = self.world.step.next();
-        self.session.at(self.world.step);
-        self.timeline.stepped(self.world.step);
+        self.session.set_step(self.world.step);
+        self.timeline.record_step(self.world.step);
         self.notify(RankNotice::Stepped(work)).await
     }
 
@@ -33,7 +33,12 @@ impl Client {
     /// # Errors
     /// If the servers cannot hold such a model, or the run has ended.
     pub async fn define_model(&mut self, variables: Vec<ModelVariable>) -> Result<(), ClientError> {
-        match self.session.ask(Question::DefineModel(variables)).await.map_err(|e| self.watch.explain(e)) {
+        match self
+            .session
+            .request(ControlRequest::DefineModel(variables))
+            .await
+            .map_err(|e| self.watch.explain(e))
+        {
             Err(ClientError::RolledBack) => Ok(()),
             Err(error) => Err(error),
             Ok(_) => Err(ClientError::protocol(COORDINATOR, "it did not replace the model")),
@@ -41,6 +46,6 @@ impl Client {
     }
 
     async fn notify(&mut self, notice: RankNotice) -> Result<(), ClientError> {
-        self.session.say(Body::Rank(notice)).await.map_err(|error| self.watch.explain(error))
+        self.session.notify(Body::Rank(notice)).await.map_err(|error| self.watch.explain(error))
     }
 }

@@ -7,7 +7,7 @@ use super::gradient_buffers::Gradient;
 
 /// What is to be pushed.
 #[derive(Debug)]
-pub(crate) enum Pushed {
+pub(crate) enum PushInput {
     Gradient(Gradient),
     /// A gradient in f32, in pieces that are sent as they are.
     Shared(Vec<Bytes>),
@@ -26,11 +26,11 @@ pub enum Next {
 
 /// What a worker that computes ahead must know of its values and gradient.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Ahead {
+pub(crate) struct PipelineState {
     /// The buffer, 0 or 1, with the newest values.
-    pub(crate) newest: usize,
+    pub(crate) latest_buffer: usize,
     /// The one into which the next come.
-    pub(crate) incoming: usize,
+    pub(crate) incoming_buffer: usize,
     /// Whether the gradient that was computed ahead is that of the next push.
-    pub(crate) is_next: bool,
+    pub(crate) is_gradient_usable: bool,
 }

@@ -20,30 +20,30 @@ use windlass_transport::{Connection, ConnectionLost, Endpoint, FrameReceiver, Fr
 
 use super::control_stream::{COORDINATOR, ControlStream, SessionEnd, open_stream};
 use super::error::ClientError;
-use super::silence::next_message;
-use super::timeouts::{REJOINS_MAX, WORD};
+use super::idle_timeout::next_message;
+use super::timeouts::{DISCONNECT_REASON_TIMEOUT, REJOINS_MAX};
 
 /// The pause before the first retry. It grows with each one.
-const RETRY_PAUSE: Duration = Duration::from_millis(100);
+const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 
 /// The way to every shard, for one incarnation of a worker.
 #[derive(Debug)]
-pub(super) struct Route {
+pub(super) struct ShardRouter {
     pub(super) envelope: Envelope,
     pub(super) codecs: Codecs,
     /// The round-trip time to the farthest server, without queues.
     pub(super) round_trip: Duration,
     /// The server that adds up the chunks of this node, and the node's workers. It is `None` if a resumed run has placed
     /// this worker elsewhere.
-    pub(super) summing: Option<(ServerId, Vec<WorkerId>)>,
+    pub(super) node_aggregator: Option<(ServerId, Vec<WorkerId>)>,
     uses_shared_memory: bool,
     endpoint: Endpoint,
     /// The address of each server, and the connection to it.
     servers: BTreeMap<ServerId, (String, Mutex<Connection>)>,
     primaries: Vec<ServerId>,
-    end: SessionEnd,
-    connect_within: Duration,
-    silence: Duration,
+    session_end: SessionEnd,
+    connect_timeout: Duration,
+    idle_timeout: Duration,
     /// Counts the pieces of transfers, so that a long one does not look like a stall.
     progress: Arc<AtomicU64>,
 }
@@ -51,13 +51,13 @@ pub(super) struct Route {
 /// A stream for calls to one shard.
 #[derive(Debug)]
 pub(super) struct CallStream {
-    pub(super) requests: Requests,
-    pub(super) replies: Replies,
+    pub(super) requests: CallSender,
+    pub(super) replies: CallReceiver,
 }
 
 /// The direction to the shard.
 #[derive(Debug)]
-pub(super) struct Requests {
+pub(super) struct CallSender {
     shard: ShardId,
     envelope: Envelope,
     sender: FrameSender,
@@ -66,20 +66,20 @@ pub(super) struct Requests {
 
 /// The direction from the shard.
 #[derive(Debug)]
-pub(super) struct Replies {
+pub(super) struct CallReceiver {
     shard: ShardId,
     connection: Connection,
     receiver: FrameReceiver,
     buffer: AlignedVec<16>,
-    silence: Duration,
+    idle_timeout: Duration,
 }
 
-impl Route {
+impl ShardRouter {
     pub(super) fn new(
         endpoint: &Endpoint,
         session: &ControlStream,
         connections: &[Connection],
-        connect_within: Duration,
+        connect_timeout: Duration,
         progress: &Arc<AtomicU64>,
     ) -> Arc<Self> {
         let server = |connection: &Connection| {
@@ -87,13 +87,13 @@ impl Route {
             let address = session.welcome.servers.get(id.index()).cloned().unwrap_or_default();
             Some((id, (address, Mutex::new(connection.clone()))))
         };
-        let is_here =
+        let is_local =
             |server| connections.iter().any(|to| to.peer() == Role::Server(server) && to.is_local());
         Arc::new(Self {
-            summing: session
+            node_aggregator: session
                 .plan
                 .summing_server(session.envelope.worker)
-                .filter(|(server, _)| is_here(*server)),
+                .filter(|(server, _)| is_local(*server)),
             uses_shared_memory: session.plan.uses_shared_memory(),
             envelope: session.envelope,
             codecs: session.plan.codecs,
@@ -107,9 +107,9 @@ impl Route {
             primaries: (0..session.plan.cluster.shards())
                 .map(|shard| session.primary(ShardId(shard)))
                 .collect(),
-            end: session.end(),
-            connect_within,
-            silence: session.patience.silence,
+            session_end: session.end_watcher(),
+            connect_timeout,
+            idle_timeout: session.timeouts.silence,
             progress: Arc::clone(progress),
         })
     }
@@ -119,7 +119,7 @@ impl Route {
     }
 
     /// Notes that a piece of a transfer has moved.
-    pub(super) fn moved(&self) {
+    pub(super) fn record_progress(&self) {
         self.progress.fetch_add(1, Ordering::Relaxed);
     }
 
@@ -130,7 +130,7 @@ impl Route {
 
     /// The server that adds up this node's chunks for a shard of another server.
     pub(super) fn summing_server(&self, shard: ShardId) -> Option<ServerId> {
-        self.summing
+        self.node_aggregator
             .as_ref()
             .map(|(server, _)| *server)
             .filter(|&server| server != self.primaries[shard.index()])
@@ -156,13 +156,18 @@ impl Route {
     ) -> Result<CallStream, ClientError> {
         let connection = self.connection(server).await?;
         let (mut sender, mut receiver) =
-            open_stream(&connection, Priority::Normal, shard, self.silence).await?;
+            open_stream(&connection, Priority::Normal, shard, self.idle_timeout).await?;
         sender.set_metered(is_metered);
         receiver.set_metered(is_metered);
-        let mut requests = Requests { shard, envelope: self.envelope, sender, buffer: AlignedVec::new() };
+        let mut requests = CallSender { shard, envelope: self.envelope, sender, buffer: AlignedVec::new() };
         requests.send(first, None).await?;
-        let replies =
-            Replies { shard, connection, receiver, buffer: AlignedVec::new(), silence: self.silence };
+        let replies = CallReceiver {
+            shard,
+            connection,
+            receiver,
+            buffer: AlignedVec::new(),
+            idle_timeout: self.idle_timeout,
+        };
         Ok(CallStream { requests, replies })
     }
 
@@ -172,7 +177,7 @@ impl Route {
         // The control stream has ended with the connection to server 0, and the incarnation with it.
         if connection.is_closed() && server != ServerId(0) {
             *connection =
-                self.endpoint.connect_to(address, Role::Server(server), self.connect_within).await?;
+                self.endpoint.connect_to(address, Role::Server(server), self.connect_timeout).await?;
             if self.uses_shared_memory {
                 connection.accept_shared_memory().await;
             }
@@ -181,17 +186,13 @@ impl Route {
     }
 
     /// Pauses before a request is sent again, or returns its error if that would not help.
-    pub(super) async fn before_retry(
-        &self,
-        error: ClientError,
-        retries: &mut u32,
-    ) -> Result<(), ClientError> {
-        if !error.is_passing() || *retries == REJOINS_MAX {
+    pub(super) async fn back_off(&self, error: ClientError, retries: &mut u32) -> Result<(), ClientError> {
+        if !error.is_transient() || *retries == REJOINS_MAX {
             return Err(error);
         }
         tracing::debug!(%error, "sending a request again");
         *retries += 1;
-        sleep(RETRY_PAUSE * *retries).await;
+        sleep(RETRY_BACKOFF * *retries).await;
         Ok(())
     }
 
@@ -203,15 +204,15 @@ impl Route {
         let error = tokio::select! {
             biased;
             result = requests => match result {
-                Err(error) if error.is_unheard() || error.is_cut_off() => error,
+                Err(error) if error.is_stale_session() || error.is_disconnected() => error,
                 result => return result,
             },
-            why = self.end.wait() => return Err(why),
+            reason = self.session_end.wait() => return Err(reason),
         };
         // The coordinator is about to give the reason.
-        Err(match timeout(WORD, self.end.wait()).await {
-            Ok(why) => why,
-            Err(_) if error.is_unheard() => ClientError::lost(COORDINATOR, ConnectionLost::Silent),
+        Err(match timeout(DISCONNECT_REASON_TIMEOUT, self.session_end.wait()).await {
+            Ok(reason) => reason,
+            Err(_) if error.is_stale_session() => ClientError::lost(COORDINATOR, ConnectionLost::TimedOut),
             Err(_) => error,
         })
     }
@@ -225,7 +226,7 @@ impl CallStream {
     }
 }
 
-impl Requests {
+impl CallSender {
     /// Copies the payload of the next request. See [`FrameSender::stage`].
     pub(super) fn stage(&mut self, parts: &[&[u8]]) -> Bytes {
         self.sender.stage(parts)
@@ -259,12 +260,14 @@ impl Requests {
     }
 }
 
-impl Replies {
+impl CallReceiver {
     /// The next reply that is more than a sign of life. A rejection is an error.
     pub(super) async fn next(&mut self) -> Result<Body, ClientError> {
         let from = (&self.connection, self.shard);
-        match next_message(from, &mut self.receiver, &mut self.buffer, self.silence).await? {
-            Body::Rejected { reason, .. } | Body::Refused(reason) => Err(ClientError::Rejected(reason)),
+        match next_message(from, &mut self.receiver, &mut self.buffer, self.idle_timeout).await? {
+            Body::Rejected { reason, .. } | Body::ControlRejected(reason) => {
+                Err(ClientError::Rejected(reason))
+            }
             other => Ok(other),
         }
     }

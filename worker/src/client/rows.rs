@@ -4,20 +4,20 @@ use std::time::Instant;
 
 use bytemuck::cast_slice_mut;
 use futures_util::future::try_join_all;
-use windlass_common::embedding::{Lookup, Table, TableCopies, route_gradients};
+use windlass_common::embedding::{Lookup, Table, TableAssembler, route_gradients};
 use windlass_common::ids::{ShardId, Step, TableId};
 use windlass_common::plan::Plan;
 use windlass_common::wire::{Body, RowGradients, RowRequest};
 use windlass_worker_core::collective::{Collective, Gathered};
 
 use super::Client;
-use super::control_stream::brief;
+use super::control_stream::summarize;
 use super::error::ClientError;
-use super::route::{CallStream, Route};
+use super::route::{CallStream, ShardRouter};
 use super::timing::HeldTime;
 
 /// Most requests of a lookup that one shard has yet to answer. This bounds the replies that wait on its server.
-const PIPELINED_MAX: usize = 32;
+const LOOKUPS_IN_FLIGHT_MAX: usize = 32;
 
 impl Client {
     /// Returns the rows of each list of ids, end to end, in one round trip. Ids may be in any order, and may repeat.
@@ -28,16 +28,16 @@ impl Client {
     pub async fn lookup(&mut self, wanted: &[(TableId, &[u64])]) -> Result<Vec<Vec<f32>>, ClientError> {
         let lookup = Lookup::new(&self.plan().model.tables, self.route.shards(), wanted)
             .map_err(ClientError::invalid)?;
-        let (begun, mut rejoins) = (Instant::now(), 0);
+        let (started, mut rejoins) = (Instant::now(), 0);
         let replies = loop {
             // Only streams that end cleanly are used again.
             let (route, step, mut streams) =
                 (&*self.route, self.core.step(), std::mem::take(&mut self.lookup_streams));
             streams.resize_with(route.shards() as usize, || None);
-            let of_shards = (0..).map(ShardId).zip(&mut streams);
-            let of_shards = of_shards
-                .map(|(shard, stream)| lookup_on(route, (shard, stream), step, lookup.requests(shard)));
-            match route.unless_ended(try_join_all(of_shards)).await {
+            let per_shard = (0..).map(ShardId).zip(&mut streams);
+            let per_shard = per_shard
+                .map(|(shard, stream)| lookup_on_shard(route, (shard, stream), step, lookup.requests(shard)));
+            match route.unless_ended(try_join_all(per_shard)).await {
                 Ok(replies) => {
                     self.lookup_streams = streams;
                     break replies;
@@ -46,9 +46,9 @@ impl Client {
             }
         };
         if !self.watch.stage().is_idle() {
-            self.timeline.looked_up(begun, Instant::now());
-            self.times.hold = HeldTime::default();
-            self.times.exchanged_since(begun, self.times.encoding);
+            self.timeline.record_lookup(started, Instant::now());
+            self.timing.held_time = HeldTime::default();
+            self.timing.record_exchange(started, self.timing.encode_time);
         }
         Ok(lookup.assemble(&replies))
     }
@@ -73,7 +73,7 @@ impl Client {
     ) -> Result<Gathered, ClientError> {
         let routed = self.route_rows(gradients)?;
         let call = Collective::update_rows(self.world.begin(tag)?, routed);
-        self.call_world(call, None, None).await
+        self.run_world_collective(call, None, None).await
     }
 
     /// Downloads a table with its optimizer state, and returns the part of each shard.
@@ -84,7 +84,7 @@ impl Client {
         let mut rejoins = 0;
         loop {
             let parts = (0..self.route.shards())
-                .map(|shard| fetch_part(&self.route, &self.session.plan, ShardId(shard), table));
+                .map(|shard| fetch_table_part(&self.route, &self.session.plan, ShardId(shard), table));
             match self.route.unless_ended(try_join_all(parts)).await {
                 Err(error) => self.recover(error, &mut rejoins).await?,
                 parts => return parts,
@@ -107,14 +107,14 @@ impl Client {
 }
 
 /// Returns one shard's replies, end to end.
-async fn lookup_on(
-    route: &Route,
+async fn lookup_on_shard(
+    route: &ShardRouter,
     (shard, stream): (ShardId, &mut Option<CallStream>),
     step: Step,
     wanted: &[(RowRequest, usize)],
 ) -> Result<Vec<f32>, ClientError> {
     let mut rows = Vec::with_capacity(wanted.iter().map(|(_, floats)| floats).sum());
-    for window in wanted.chunks(PIPELINED_MAX) {
+    for window in wanted.chunks(LOOKUPS_IN_FLIGHT_MAX) {
         let CallStream { requests, replies } = match stream {
             Some(stream) => stream,
             None => stream.insert(route.open(shard, true).await?),
@@ -125,19 +125,19 @@ async fn lookup_on(
         for &(_, floats) in window {
             match replies.next().await? {
                 Body::Rows { payload_bytes } if payload_bytes == 4 * floats as u64 => {}
-                other => return Err(ClientError::protocol(shard, brief(&other))),
+                other => return Err(ClientError::protocol(shard, summarize(&other))),
             }
             let start = rows.len();
             rows.resize(start + floats, 0.0);
             replies.payload(cast_slice_mut(&mut rows[start..])).await?;
-            route.moved();
+            route.record_progress();
         }
     }
     Ok(rows)
 }
 
-async fn fetch_part(
-    route: &Route,
+async fn fetch_table_part(
+    route: &ShardRouter,
     plan: &Plan,
     shard: ShardId,
     table: TableId,
@@ -145,13 +145,13 @@ async fn fetch_part(
     let CallStream { mut requests, mut replies } = route.open(shard, false).await?;
     requests.send(Body::FetchTable { table }, None).await?;
     let (mut copies, invalid) =
-        (TableCopies::new(plan, shard), |problem| ClientError::protocol(shard, problem));
+        (TableAssembler::new(plan, shard), |problem| ClientError::protocol(shard, problem));
     loop {
         match replies.next().await? {
             Body::TableBlock { table, block, .. } => copies.add(table, block).map_err(invalid)?,
             Body::TableSent => return copies.take().get(table).cloned().map_err(invalid),
-            other => return Err(invalid(brief(&other))),
+            other => return Err(invalid(summarize(&other))),
         }
-        route.moved();
+        route.record_progress();
     }
 }

@@ -60,20 +60,20 @@ impl RunWatch {
     }
 
     /// Waits at most `within` for the client's part in the run to end.
-    pub fn wait(&self, within: Duration) -> Option<Departure> {
+    pub fn wait(&self, timeout: Duration) -> Option<Departure> {
         let mut departure = self.departure.lock();
-        self.departed.wait_while_for(&mut departure, |departure| departure.is_none(), within);
+        self.departed.wait_while_for(&mut departure, |departure| departure.is_none(), timeout);
         *departure
     }
 
     /// Replaces an error by [`ClientError::RolledBack`] if it means that this process has to be restarted. Where
     /// all workers restart together, that is true of every lost connection, unless the run has ended.
     pub fn explain(&self, error: ClientError) -> ClientError {
-        let is_cut_off = error.is_cut_off();
-        if is_cut_off && self.restarts_together.load(Ordering::Relaxed) {
+        let is_disconnected = error.is_disconnected();
+        if is_disconnected && self.restarts_together.load(Ordering::Relaxed) {
             self.depart(Departure::RolledBack);
         }
-        if is_cut_off && self.has_rolled_back() { ClientError::RolledBack } else { error }
+        if is_disconnected && self.has_rolled_back() { ClientError::RolledBack } else { error }
     }
 
     pub(super) fn has_rolled_back(&self) -> bool {

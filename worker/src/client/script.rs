@@ -7,16 +7,17 @@ use tokio::sync::mpsc::UnboundedReceiver;
 use windlass_common::embedding::Tables;
 use windlass_common::ids::{ClientId, GroupId, ShardId, Stage, WorkerId};
 use windlass_common::wire::{
-    self, Answer, POST_KEY_BYTES_MAX, POST_VALUE_BYTES_MAX, Question, STATE_BYTES_MAX, WorkerReport,
+    self, ControlRequest, ControlResponse, POST_KEY_BYTES_MAX, POST_VALUE_BYTES_MAX, STATE_BYTES_MAX,
+    WorkerReport,
 };
-use windlass_worker_core::Feedback;
+use windlass_worker_core::ResidualFeedback;
 use windlass_worker_core::collective::{Collective, Compressor, Gathered, InPlace, Reduce};
 
 use super::control_stream::COORDINATOR;
 use super::error::ClientError;
-use super::group::{Feed, Group, Supply};
+use super::group::{Group, InputFeed, ReduceInput};
 use super::run_watch::RunWatch;
-use super::timeline::Exchanged;
+use super::timeline::CompletedExchange;
 use super::{Client, transfer};
 
 impl Client {
@@ -54,11 +55,11 @@ impl Client {
     ) -> Result<Gathered, ClientError> {
         let context = self.world.begin_reduce(&input, out.len(), tag)?;
         let compressor = Arc::clone(&self.compressor);
-        let (mut compressor, begun) = (compressor.lock().await, Instant::now());
+        let (mut compressor, started) = (compressor.lock().await, Instant::now());
         let call = Collective::reduce(context, input, out, &mut compressor);
-        self.times.encoding += begun.elapsed();
-        self.timeline.encoded(begun.elapsed());
-        self.call_world(call, input.work.map(|_| ClientId(self.worker().0)), None).await
+        self.timing.encode_time += started.elapsed();
+        self.timeline.record_encode(started.elapsed());
+        self.run_world_collective(call, input.work.map(|_| ClientId(self.worker().0)), None).await
     }
 
     /// As [`reduce`](Self::reduce), for gradients that arrive through `supplies` and are overwritten with their mean.
@@ -66,7 +67,7 @@ impl Client {
         &mut self,
         input: InPlace,
         tag: &str,
-        supplies: UnboundedReceiver<Supply>,
+        inputs: UnboundedReceiver<ReduceInput>,
     ) -> Result<Gathered, ClientError> {
         if !self.plan().restarts_together() {
             return Err(ClientError::invalid("only an averaging run can reduce in place"));
@@ -75,8 +76,8 @@ impl Client {
         let compressor = Arc::clone(&self.compressor);
         let mut compressor = compressor.lock().await;
         let call = Collective::reduce_in_place(context, input, &mut compressor);
-        let feed = Feed { supplies, fed_at: Instant::now() };
-        self.call_world(call, pushed.map(|_| ClientId(self.worker().0)), Some(feed)).await
+        let feed = InputFeed { inputs, last_input_at: Instant::now() };
+        self.run_world_collective(call, pushed.map(|_| ClientId(self.worker().0)), Some(feed)).await
     }
 
     /// As [`Group::gather`], in the group of all workers.
@@ -90,18 +91,18 @@ impl Client {
         tag: &str,
     ) -> Result<Gathered, ClientError> {
         let call = self.world.begin_gather(bytes, receivers, tag)?;
-        self.call_world(call, None, None).await
+        self.run_world_collective(call, None, None).await
     }
 
-    pub(super) async fn call_world(
+    pub(super) async fn run_world_collective(
         &mut self,
         mut call: Collective<'_>,
         pushed: Option<ClientId>,
-        mut feed: Option<Feed>,
+        mut feed: Option<InputFeed>,
     ) -> Result<Gathered, ClientError> {
-        let (begun, mut rejoins) = (Instant::now(), 0);
-        self.timeline.begin(begun);
-        self.times.hold = loop {
+        let (started, mut rejoins) = (Instant::now(), 0);
+        self.timeline.begin_exchange(started);
+        self.timing.held_time = loop {
             match self.world.run(&mut call, feed.as_mut()).await {
                 Ok(held) => break held,
                 Err(error) => self.recover(error, &mut rejoins).await?,
@@ -115,12 +116,16 @@ impl Client {
         let gathered = call.finish();
         if let Some(steps) = gathered.steps {
             self.world.step = steps;
-            self.session.at(steps);
+            self.session.set_step(steps);
         }
-        let next = gathered.steps.unwrap_or(self.core.step());
-        self.timeline.end(Instant::now(), Exchanged { pushed, held: self.times.hold.0, next });
+        let next_step = gathered.steps.unwrap_or(self.core.step());
+        self.timeline.end_exchange(
+            Instant::now(),
+            CompletedExchange { pushed, held: self.timing.held_time.0, next_step },
+        );
         if !self.watch.stage().is_idle() {
-            self.times.exchanged_since(feed.map_or(begun, |feed| feed.fed_at), self.times.encoding);
+            self.timing
+                .record_exchange(feed.map_or(started, |feed| feed.last_input_at), self.timing.encode_time);
         }
         Ok(gathered)
     }
@@ -145,8 +150,12 @@ impl Client {
     ///
     /// # Errors
     /// If `values` has the wrong length, or the run has ended or rolled back.
-    pub async fn publish(&mut self, values: &[&[f32]], state: Option<&[&[u8]]>) -> Result<(), ClientError> {
-        self.publish_with_tables(values, state, &Tables::default()).await
+    pub async fn publish(
+        &mut self,
+        parameters: &[&[f32]],
+        state: Option<&[&[u8]]>,
+    ) -> Result<(), ClientError> {
+        self.publish_with_tables(parameters, state, &Tables::default()).await
     }
 
     /// As [`publish`](Self::publish), and at the same moment replaces some embedding tables with these whole ones.
@@ -155,7 +164,7 @@ impl Client {
     /// As [`publish`](Self::publish), or if a table has other settings than the plan's.
     pub async fn publish_with_tables(
         &mut self,
-        values: &[&[f32]],
+        parameters: &[&[f32]],
         state: Option<&[&[u8]]>,
         tables: &Tables,
     ) -> Result<(), ClientError> {
@@ -165,18 +174,24 @@ impl Client {
                 return Err(ClientError::invalid(format!("{id} does not match the plan")));
             }
         }
-        self.check_length(values.iter().map(|piece| piece.len()).sum())?;
+        self.check_length(parameters.iter().map(|piece| piece.len()).sum())?;
         let state_bytes = state.unwrap_or_default().iter().map(|piece| piece.len()).sum();
         ClientError::check_length("the state", state_bytes, STATE_BYTES_MAX as usize)?;
         let mut rejoins = 0;
         loop {
-            self.uploads += 1;
+            self.last_upload_number += 1;
             let published = async {
-                let (upload, begun) = (self.uploads, Instant::now());
-                let counts = transfer::upload(&self.route, &self.cuts, upload, values, state, tables).await?;
-                let upload_us = begun.elapsed().as_micros().try_into().unwrap_or(u64::MAX);
+                let (upload, started) = (self.last_upload_number, Instant::now());
+                let counts =
+                    transfer::upload(&self.route, &self.slice_map, upload, parameters, state, tables).await?;
+                let upload_us = started.elapsed().as_micros().try_into().unwrap_or(u64::MAX);
                 self.session
-                    .ask(Question::Publish { upload, has_state: state.is_some(), counts, upload_us })
+                    .request(ControlRequest::Publish {
+                        upload,
+                        has_state: state.is_some(),
+                        counts,
+                        upload_us,
+                    })
                     .await
             };
             match published.await {
@@ -196,13 +211,13 @@ impl Client {
     /// As [`publish`](Self::publish).
     pub async fn fetch(
         &mut self,
-        mut values: Option<&mut [f32]>,
+        mut parameters: Option<&mut [f32]>,
         with_state: bool,
     ) -> Result<Vec<u8>, ClientError> {
-        values.iter().try_for_each(|values| self.check_length(values.len()))?;
+        parameters.iter().try_for_each(|parameters| self.check_length(parameters.len()))?;
         let mut rejoins = 0;
         loop {
-            match transfer::fetch(&self.route, &self.cuts, values.as_deref_mut(), with_state).await {
+            match transfer::fetch(&self.route, &self.slice_map, parameters.as_deref_mut(), with_state).await {
                 Err(error) => self.recover(error, &mut rejoins).await?,
                 state => return state,
             }
@@ -212,7 +227,7 @@ impl Client {
     /// Releases the buffer of the last pull for other uses. The next request must be a pull, which then gets all
     /// parameters.
     pub fn forget_pull(&mut self) {
-        self.core.forget_values();
+        self.core.clear_cached_versions();
     }
 
     /// Reports that this worker has finished its training with this index, and waits until all workers have. Steps,
@@ -225,7 +240,7 @@ impl Client {
     /// If the run has not reached that training, or has ended or rolled back.
     pub async fn finish_training(&mut self, index: u32, report: WorkerReport) -> Result<(), ClientError> {
         let index = if self.plan().is_averaging() { self.watch.stage().training() } else { index };
-        self.pass(Stage::of_training(index), report).await
+        self.pass_barrier(Stage::of_training(index), report).await
     }
 
     /// Waits until all workers begin the training with this index, which is at least 1. In a pushing run the servers'
@@ -241,33 +256,37 @@ impl Client {
             index.checked_sub(1).ok_or_else(|| ClientError::invalid("training 0 begins with the run"))?;
         let finished = Stage::of_training(before);
         if self.watch.stage() == finished {
-            self.pass(finished, report).await?;
+            self.pass_barrier(finished, report).await?;
         }
-        self.pass(finished.next(), report).await
+        self.pass_barrier(finished.next(), report).await
     }
 
     /// Passes the barrier at the end of a stage.
-    async fn pass(&mut self, stage: Stage, report: WorkerReport) -> Result<(), ClientError> {
+    async fn pass_barrier(&mut self, stage: Stage, report: WorkerReport) -> Result<(), ClientError> {
         let (before, mut rejoins) = (self.watch.stage(), 0);
         if stage <= before {
-            self.barrier = self.barrier.max(Some(stage));
+            self.last_barrier = self.last_barrier.max(Some(stage));
         }
-        self.timeline.begin(Instant::now());
+        self.timeline.begin_exchange(Instant::now());
         let info = loop {
-            match self.session.ask(Question::Barrier { stage, report: self.times.with(report) }).await {
-                Ok(Answer::Passed(info)) => break info,
+            match self
+                .session
+                .request(ControlRequest::Barrier { stage, report: self.timing.add_to_report(report) })
+                .await
+            {
+                Ok(ControlResponse::BarrierPassed(info)) => break info,
                 Ok(_) => return Err(ClientError::protocol(COORDINATOR, "it did not answer the barrier")),
                 Err(error) => self.recover(error, &mut rejoins).await?,
             }
         };
         if info.stage.training() > before.training() && !self.plan().is_averaging() {
             self.core.begin_training();
-            self.encoder.settle(Feedback::Forget);
+            self.encoder.apply_feedback(ResidualFeedback::Reset);
         }
         self.watch.set_stage(info.stage);
         self.world.group.members = info.world;
-        let next = self.world.step.max(self.core.step());
-        self.timeline.end(Instant::now(), Exchanged { pushed: None, held: None, next });
+        let next_step = self.world.step.max(self.core.step());
+        self.timeline.end_exchange(Instant::now(), CompletedExchange { pushed: None, held: None, next_step });
         Ok(())
     }
 
@@ -282,8 +301,12 @@ impl Client {
         ClientError::check_length("the value", value.len(), POST_VALUE_BYTES_MAX)?;
         let mut rejoins = 0;
         loop {
-            match self.session.ask(Question::Post { key: key.to_owned(), value: value.to_vec() }).await {
-                Ok(Answer::Posts(values)) => return Ok(values),
+            match self
+                .session
+                .request(ControlRequest::Post { key: key.to_owned(), value: value.to_vec() })
+                .await
+            {
+                Ok(ControlResponse::Posts(values)) => return Ok(values),
                 Ok(_) => return Err(ClientError::protocol(COORDINATOR, "it did not answer the post")),
                 Err(error) => self.recover(error, &mut rejoins).await?,
             }

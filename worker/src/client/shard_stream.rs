@@ -11,15 +11,15 @@ use tokio::time::timeout;
 use windlass_common::ids::{ClientId, ShardId};
 use windlass_common::placement::Placement;
 use windlass_common::plan::Codecs;
-use windlass_common::slice_map::{SliceRange, SliceValues};
-use windlass_common::wire::{self, Body, Envelope, Part, RowGradients, Values};
+use windlass_common::slice_map::{SliceBuffer, SliceRange};
+use windlass_common::wire::{self, Body, Envelope, PayloadSlice, PullReply, RowGradients};
 use windlass_transport::{Connection, Endpoint, FrameSender, Priority, bytes_of};
 use windlass_worker_core::{Pull, Push, Work};
 
 use super::control_stream::{ControlStream, open_stream, send};
 use super::error::ClientError;
 use super::shard_replies::ShardReplies;
-use super::timeouts::WORD;
+use super::timeouts::DISCONNECT_REASON_TIMEOUT;
 
 /// What a worker gives a shard for a checkpoint, by client.
 #[derive(Debug)]
@@ -27,7 +27,7 @@ pub(crate) struct ResidualsToSend {
     pub(crate) checkpoint: u64,
     pub(crate) residuals: Vec<(ClientId, Vec<f32>)>,
     /// It does not know any more what is wanted.
-    pub(crate) has_gone_on: bool,
+    pub(crate) has_advanced: bool,
 }
 
 /// A stream to one shard.
@@ -37,11 +37,11 @@ pub(crate) struct ShardStream {
     inbound: ShardReplies,
     codecs: Codecs,
     /// The learning rate of pushes, if not that of the plan.
-    pub(crate) rate: Option<f32>,
+    pub(crate) learning_rate: Option<f32>,
     /// The row gradients that the next push takes along.
     pub(crate) rows: Vec<RowGradients>,
     /// Without this, a pull only waits.
-    pub(crate) wants_values: bool,
+    pub(crate) wants_parameters: bool,
 }
 
 /// What goes to the shard.
@@ -58,19 +58,19 @@ impl ShardStream {
         shard: ShardId,
         envelope: Envelope,
         codecs: Codecs,
-        silence: Duration,
+        idle_timeout: Duration,
     ) -> Result<Self, ClientError> {
-        let (mut sender, receiver) = open_stream(connection, Priority::Normal, shard, silence).await?;
-        sender.leave_out_zeros();
+        let (mut sender, receiver) = open_stream(connection, Priority::Normal, shard, idle_timeout).await?;
+        sender.omit_zeros();
         let mut buffer = AlignedVec::new();
         send(&mut sender, &mut buffer, envelope.header(Body::Open { shard }), shard).await?;
         let outbound = ShardRequests { shard, sender, buffer };
-        let inbound = ShardReplies::new(shard, connection.clone(), receiver, codecs, silence);
-        Ok(Self { outbound, inbound, codecs, rate: None, rows: Vec::new(), wants_values: true })
+        let inbound = ShardReplies::new(shard, connection.clone(), receiver, codecs, idle_timeout);
+        Ok(Self { outbound, inbound, codecs, learning_rate: None, rows: Vec::new(), wants_parameters: true })
     }
 
     /// Both ways, of which one may be waited for beside the other.
-    pub(crate) fn ways(&mut self) -> (&mut ShardRequests, &mut ShardReplies) {
+    pub(crate) fn split(&mut self) -> (&mut ShardRequests, &mut ShardReplies) {
         (&mut self.outbound, &mut self.inbound)
     }
 
@@ -88,13 +88,13 @@ impl ShardStream {
         push: Option<(Push, &[Bytes])>,
         pull: Option<(Pull, bool)>,
     ) -> Result<(), ClientError> {
-        let (body, payload) = match (push, self.pull(pull)) {
+        let (body, payload) = match (push, self.build_pull(pull)) {
             (None, None) => return Ok(()),
             (None, Some(pull)) => (Body::Pull(pull), Vec::new()),
             (Some((push, payload)), pull) => {
                 let payload_bytes = payload.iter().map(|b| b.len() as u64).sum();
                 let parts = parts.iter().map(|slice| slice.part).collect();
-                (Body::Push { push: self.push(push, parts, payload_bytes), pull }, payload.to_vec())
+                (Body::Push { push: self.build_push(push, parts, payload_bytes), pull }, payload.to_vec())
             }
         };
         self.outbound.send(envelope, body, payload).await
@@ -102,7 +102,7 @@ impl ShardStream {
 
     /// Sends a push whose slices are made one by one, from the last to the first, with a pull or without:
     /// each when it is there.
-    pub(crate) async fn request_in_parts(
+    pub(crate) async fn request_streamed(
         &mut self,
         envelope: Envelope,
         parts: &[SliceRange],
@@ -110,11 +110,11 @@ impl ShardStream {
         pull: Option<(Pull, bool)>,
         slices: &mut UnboundedReceiver<Bytes>,
     ) -> Result<(), ClientError> {
-        let parts: Vec<Part> = parts.iter().rev().map(|slice| slice.part).collect();
+        let parts: Vec<PayloadSlice> = parts.iter().rev().map(|slice| slice.part).collect();
         let (count, shard) = (parts.len(), self.outbound.shard);
-        let (payload_bytes, _) = self.codecs.push.payload_bytes(parts.iter().map(|part| part.values));
-        let pull = self.pull(pull);
-        let body = Body::Push { push: self.push(push, parts, payload_bytes), pull };
+        let (payload_bytes, _) = self.codecs.push.payload_bytes(parts.iter().map(|part| part.elements));
+        let pull = self.build_pull(pull);
+        let body = Body::Push { push: self.build_push(push, parts, payload_bytes), pull };
         if count == 0 {
             return self.outbound.send(envelope, body, Vec::new()).await;
         }
@@ -132,23 +132,27 @@ impl ShardStream {
         sender.end().map_err(lost)
     }
 
-    fn pull(&mut self, pull: Option<(Pull, bool)>) -> Option<wire::Pull> {
-        let slices = if self.wants_values { Vec::new() } else { vec![wire::Pull::NO_SLICE] };
-        pull.map(|(pull, stay)| wire::Pull { slices, ..self.inbound.expect(pull, stay) })
+    fn build_pull(&mut self, pull: Option<(Pull, bool)>) -> Option<wire::Pull> {
+        let slices = if self.wants_parameters { Vec::new() } else { vec![wire::Pull::NO_SLICE] };
+        pull.map(|(pull, reuses_buffer)| wire::Pull {
+            slices,
+            ..self.inbound.prepare_pull(pull, reuses_buffer)
+        })
     }
 
-    fn push(&mut self, push: Push, parts: Vec<Part>, payload_bytes: u64) -> wire::Push {
-        let (codec, rate, rows) = (self.codecs.push, self.rate, std::mem::take(&mut self.rows));
-        let Push { sequence, step, base, work: Work { client, examples, work, loss } } = push;
+    fn build_push(&mut self, push: Push, parts: Vec<PayloadSlice>, payload_bytes: u64) -> wire::Push {
+        let (codec, learning_rate, rows) =
+            (self.codecs.push, self.learning_rate, std::mem::take(&mut self.rows));
+        let Push { sequence, step, base: base_version, work: Work { client, examples, work, loss } } = push;
         wire::Push {
             sequence,
             step,
-            base,
+            base_version,
             client,
             examples,
             work,
             loss,
-            rate,
+            learning_rate,
             codec,
             parts,
             rows,
@@ -159,11 +163,11 @@ impl ShardStream {
     /// Reads the payload of values into their places. `whole` says that each place must be filled.
     pub(crate) async fn receive(
         &mut self,
-        values: &Values,
-        places: &mut [SliceValues<'_>],
-        whole: bool,
+        values: &PullReply,
+        buffers: &mut [SliceBuffer<'_>],
+        expects_all: bool,
     ) -> Result<(), ClientError> {
-        self.inbound.receive(values, places, whole).await
+        self.inbound.receive(values, buffers, expects_all).await
     }
 
     /// Reads the payload of rows.
@@ -187,38 +191,39 @@ pub(super) async fn connect(
     endpoint: &Endpoint,
     session: &ControlStream,
     placement: &Placement,
-    within: Duration,
-    silence: Duration,
+    connect_timeout: Duration,
+    idle_timeout: Duration,
 ) -> Result<(Vec<Connection>, Vec<ShardStream>), ClientError> {
     let unreachable = tokio::select! {
         biased;
-        connected = connect_all(endpoint, session, placement, within, silence) => match connected {
+        connected = connect_all(endpoint, session, placement, connect_timeout, idle_timeout) => match connected {
             Err(error @ ClientError::Transport(_)) => error,
             connected => return connected,
         },
-        why = session.ended() => return Err(why),
+        reason = session.ended() => return Err(reason),
     };
     // The coordinator may notice a moment later that the server is gone.
-    Err(timeout(WORD, session.ended()).await.unwrap_or(unreachable))
+    Err(timeout(DISCONNECT_REASON_TIMEOUT, session.ended()).await.unwrap_or(unreachable))
 }
 
 async fn connect_all(
     endpoint: &Endpoint,
     session: &ControlStream,
     placement: &Placement,
-    within: Duration,
-    silence: Duration,
+    connect_timeout: Duration,
+    idle_timeout: Duration,
 ) -> Result<(Vec<Connection>, Vec<ShardStream>), ClientError> {
-    let (connections, of_shards) = session.connect_to_servers(endpoint, placement.shards(), within).await?;
+    let (connections, shard_connections) =
+        session.connect_to_servers(endpoint, placement.shards(), connect_timeout).await?;
     if session.plan.uses_shared_memory() {
         join_all(connections.iter().map(Connection::accept_shared_memory)).await;
     }
-    let links = (0..).map(ShardId).zip(&of_shards);
+    let streams = (0..).map(ShardId).zip(&shard_connections);
     let (envelope, codecs) = (session.envelope, session.plan.codecs);
-    let links =
-        links.map(|(shard, connection)| ShardStream::open(connection, shard, envelope, codecs, silence));
-    let links = try_join_all(links).await?;
-    Ok((connections, links))
+    let streams = streams
+        .map(|(shard, connection)| ShardStream::open(connection, shard, envelope, codecs, idle_timeout));
+    let streams = try_join_all(streams).await?;
+    Ok((connections, streams))
 }
 
 fn encode(buffer: &mut AlignedVec<16>, envelope: Envelope, body: Body) -> Result<(), ClientError> {
@@ -242,12 +247,12 @@ impl ShardRequests {
     }
 
     /// Gives the shard what it wants for a checkpoint.
-    pub(crate) async fn give(
+    pub(crate) async fn send_residuals(
         &mut self,
         envelope: Envelope,
-        gift: ResidualsToSend,
+        to_send: ResidualsToSend,
     ) -> Result<(), ClientError> {
-        let ResidualsToSend { checkpoint, residuals, has_gone_on } = gift;
+        let ResidualsToSend { checkpoint, residuals, has_advanced } = to_send;
         // A shard gives up a checkpoint if its residual stops arriving, so it must not wait for those of other shards.
         self.sender.set_priority(Priority::Normal);
         for (client, values) in residuals {
@@ -255,6 +260,6 @@ impl ShardRequests {
             let body = Body::Residual { checkpoint, client, payload_bytes };
             self.send(envelope, body, vec![bytes_of(Arc::new(values))]).await?;
         }
-        self.send(envelope, Body::ResidualsSent { checkpoint, has_gone_on }, Vec::new()).await
+        self.send(envelope, Body::ResidualsSent { checkpoint, has_advanced }, Vec::new()).await
     }
 }

@@ -1,7 +1,7 @@
 //! The requests of a site: feature statistics, validation results, and rejoining its study for as long as that takes.
 
 use windlass_common::plan::Mode;
-use windlass_common::wire::{Moments, Question, Reject, check_metrics};
+use windlass_common::wire::{ControlRequest, Moments, Reject, check_metrics};
 use windlass_transport::{Endpoint, Limits};
 
 use super::error::ClientError;
@@ -14,7 +14,7 @@ use super::{Client, JoinOptions, moments};
 /// If the server cannot be reached, or is silent for too long.
 pub async fn report_moments(options: &JoinOptions, moments: Moments) -> Result<(), ClientError> {
     let endpoint = Endpoint::client(&options.identity, &Limits::default())?;
-    moments::tell(&endpoint, &options.coordinator, moments, (options.connect_deadline, options.patience))
+    moments::report(&endpoint, &options.coordinator, moments, (options.connect_deadline, options.patience))
         .await
 }
 
@@ -41,10 +41,10 @@ impl Client {
             Mode::Fedavg(_) => Some(self.step().0),
             _ => self.core.version().map(|version| version.0),
         };
-        let question = Question::Validated { round, examples, metrics };
+        let question = ControlRequest::Validated { round, examples, metrics };
         // In fedbuff, a restarted server may give the same number to another model.
-        self.validation = matches!(self.plan().mode, Mode::Fedavg(_)).then(|| question.clone());
-        match self.session.ask(question).await {
+        self.last_validation = matches!(self.plan().mode, Mode::Fedavg(_)).then(|| question.clone());
+        match self.session.request(question).await {
             // Rejoining here could move this worker to a later round than its parameters are for.
             Err(error) if self.may_rejoin(&error, 0) => Ok(()),
             answer => answer.map(drop),
@@ -54,16 +54,16 @@ impl Client {
     /// Whether a request that has failed after this many rejoins is taken up again.
     pub(super) fn may_rejoin(&self, error: &ClientError, rejoins: u32) -> bool {
         match error {
-            _ if self.plan().study.is_none() => error.is_passing() && rejoins < REJOINS_MAX,
+            _ if self.plan().study.is_none() => error.is_transient() && rejoins < REJOINS_MAX,
             ClientError::Transport(error) => error.is_unreachable(),
             // A server that is ending will either offer the final model or be restarted.
-            _ => error.is_cut_off() || error.is_ending(),
+            _ => error.is_disconnected() || error.is_ending(),
         }
     }
 
     /// Ignores a site's failure to send a notice, since its next request rejoins.
-    pub(super) fn unless_site_rejoins(&self, said: Result<(), ClientError>) -> Result<(), ClientError> {
-        said.or_else(|error| {
+    pub(super) fn ignore_if_site_can_rejoin(&self, sent: Result<(), ClientError>) -> Result<(), ClientError> {
+        sent.or_else(|error| {
             if self.plan().study.is_some() && self.may_rejoin(&error, 0) { Ok(()) } else { Err(error) }
         })
     }

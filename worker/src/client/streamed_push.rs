@@ -11,19 +11,19 @@ use windlass_transport::{PooledFloats, bytes_of};
 use windlass_worker_core::Encoder;
 
 use super::error::ClientError;
-use super::gradient_buffers::{Gradient, Gradients};
-use super::push_payload::{PushPayload, Shared};
+use super::gradient_buffers::{Gradient, GradientPool};
+use super::push_payload::{PushPayload, SharedPayload};
 use super::streaming::GradientChunk;
 
 /// A gradient of which parts go to the wire while others are still being made: from its end to its front.
 #[derive(Debug)]
 pub(crate) struct StreamedPush {
-    made: UnboundedReceiver<GradientChunk>,
+    chunks: UnboundedReceiver<GradientChunk>,
     codec: Codec,
     /// From here on it has been made.
-    from: usize,
+    computed_from: usize,
     is_complete: bool,
-    whole: Option<Gradient>,
+    full_gradient: Option<Gradient>,
     /// To each shard's stream, which takes the slices from the last to the first.
     queues: Vec<UnboundedSender<Bytes>>,
     /// What has been encoded, in the same order: it is sent again as it is if it has to be.
@@ -34,14 +34,25 @@ impl StreamedPush {
     /// A gradient of so many values, of which nothing has been made, and for each shard what is made of its
     /// slices.
     pub(crate) fn new(
-        made: UnboundedReceiver<GradientChunk>,
+        chunks: UnboundedReceiver<GradientChunk>,
         codec: Codec,
-        values: usize,
+        parameter_count: usize,
         shards: usize,
     ) -> (Self, Vec<UnboundedReceiver<Bytes>>) {
         let (queues, slices) = (0..shards).map(|_| unbounded_channel()).unzip();
         let encoded = vec![Vec::new(); shards];
-        (Self { made, codec, from: values, is_complete: false, whole: None, queues, encoded }, slices)
+        (
+            Self {
+                chunks,
+                codec,
+                computed_from: parameter_count,
+                is_complete: false,
+                full_gradient: None,
+                queues,
+                encoded,
+            },
+            slices,
+        )
     }
 
     /// Takes in what is made until it is all. May be dropped at any time and called again.
@@ -51,17 +62,17 @@ impl StreamedPush {
     pub(crate) async fn complete(
         &mut self,
         encoder: &Mutex<&mut Encoder>,
-        cuts: &SliceMap,
+        slice_map: &SliceMap,
     ) -> Result<(), ClientError> {
         while !self.is_complete {
-            match self.made.recv().await {
+            match self.chunks.recv().await {
                 Some(GradientChunk::Part { from, values }) => {
-                    self.take(from, values, &mut encoder.lock(), cuts)
+                    self.encode_and_send(from, values, &mut encoder.lock(), slice_map)
                 }
-                Some(GradientChunk::Shared { from, bytes }) => self.take_shared(from, &bytes, cuts),
+                Some(GradientChunk::Shared { from, bytes }) => self.send_shared(from, &bytes, slice_map),
                 Some(GradientChunk::End) => self.is_complete = true,
                 Some(GradientChunk::Whole(gradient)) => {
-                    (self.is_complete, self.whole) = (true, Some(gradient))
+                    (self.is_complete, self.full_gradient) = (true, Some(gradient))
                 }
                 None => return Err(ClientError::Interrupted),
             }
@@ -69,23 +80,30 @@ impl StreamedPush {
         Ok(())
     }
 
-    fn take(&mut self, from: usize, mut values: PooledFloats, encoder: &mut Encoder, cuts: &SliceMap) {
+    fn encode_and_send(
+        &mut self,
+        from: usize,
+        mut values: PooledFloats,
+        encoder: &mut Encoder,
+        slice_map: &SliceMap,
+    ) {
         if self.codec == Codec::F32 {
-            self.take_shared(from, &bytes_of(Arc::new(values)), cuts);
+            self.send_shared(from, &bytes_of(Arc::new(values)), slice_map);
             // The whole gradient follows, so this copy can return to its pool as soon as it has been sent.
             return self.encoded.iter_mut().for_each(Vec::clear);
         }
-        let until = std::mem::replace(&mut self.from, from);
-        for (slice, range) in cuts.within(from..until).rev() {
+        let until = std::mem::replace(&mut self.computed_from, from);
+        for (slice, range) in slice_map.overlapping(from..until).rev() {
             let values = &mut values[range.start - from..range.end - from];
-            let encoded = Bytes::from_owner(Shared(encoder.encode_slice(slice.shard, slice.index, values)));
+            let encoded =
+                Bytes::from_owner(SharedPayload(encoder.encode_slice(slice.shard, slice.index, values)));
             self.send(slice.shard, encoded);
         }
     }
 
-    fn take_shared(&mut self, from: usize, bytes: &Bytes, cuts: &SliceMap) {
-        let until = std::mem::replace(&mut self.from, from);
-        for (slice, range) in cuts.within(from..until).rev() {
+    fn send_shared(&mut self, from: usize, bytes: &Bytes, slice_map: &SliceMap) {
+        let until = std::mem::replace(&mut self.computed_from, from);
+        for (slice, range) in slice_map.overlapping(from..until).rev() {
             self.send(slice.shard, bytes.slice((range.start - from) * 4..(range.end - from) * 4));
         }
     }
@@ -100,17 +118,17 @@ impl StreamedPush {
     ///
     /// # Panics
     /// If it is not complete.
-    pub(crate) fn into_outgoing(self, gradients: &mut Gradients, cuts: &SliceMap) -> PushPayload {
-        assert_eq!(self.from, 0, "every part of the gradient was told");
-        let whole = self.whole.map(|gradient| gradients.lend(gradient));
+    pub(crate) fn into_payload(self, gradients: &mut GradientPool, slice_map: &SliceMap) -> PushPayload {
+        assert_eq!(self.computed_from, 0, "every part of the gradient was told");
+        let whole = self.full_gradient.map(|gradient| gradients.lend(gradient));
         if let (Some(gradient), Codec::F32) = (whole, self.codec) {
-            return PushPayload::as_it_is(gradient, cuts);
+            return PushPayload::zero_copy(gradient, slice_map);
         }
         let in_order = |mut slices: Vec<Bytes>| {
             slices.reverse();
             slices
         };
-        PushPayload::in_slices(self.encoded.into_iter().map(in_order).collect())
+        PushPayload::from_slices(self.encoded.into_iter().map(in_order).collect())
     }
 }
 
@@ -119,9 +137,9 @@ impl StreamedPush {
 pub(crate) enum OutgoingPush {
     Nothing,
     /// A gradient that is all there.
-    Whole(PushPayload),
+    Complete(PushPayload),
     /// One that is being made, and for each shard what is made of its slices.
-    Making(StreamedPush, Vec<UnboundedReceiver<Bytes>>),
+    Streaming(StreamedPush, Vec<UnboundedReceiver<Bytes>>),
 }
 
 impl OutgoingPush {
@@ -131,16 +149,16 @@ impl OutgoingPush {
     /// If whoever made it has given it up.
     pub(crate) async fn complete(
         &mut self,
-        gradients: &mut Gradients,
+        gradients: &mut GradientPool,
         encoder: &mut Encoder,
-        cuts: &SliceMap,
+        slice_map: &SliceMap,
     ) -> Result<(), ClientError> {
-        if let Self::Making(making, _) = self {
-            making.complete(&Mutex::new(&mut *encoder), cuts).await?;
+        if let Self::Streaming(streamed, _) = self {
+            streamed.complete(&Mutex::new(&mut *encoder), slice_map).await?;
         }
         *self = match std::mem::replace(self, Self::Nothing) {
-            Self::Making(making, _) => Self::Whole(making.into_outgoing(gradients, cuts)),
-            going => going,
+            Self::Streaming(streamed, _) => Self::Complete(streamed.into_payload(gradients, slice_map)),
+            other => other,
         };
         Ok(())
     }

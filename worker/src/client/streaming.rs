@@ -14,9 +14,9 @@ use windlass_worker_core::PushResult;
 use super::error::ClientError;
 use super::gradient_buffers::Gradient;
 use super::io_driver::IoDriver;
+use super::pull_encoding;
 use super::request::Next;
 use super::timing::HeldTime;
-use super::values_encoding;
 
 /// What has been made of a gradient. At most a part for each variable is on its way.
 #[derive(Debug)]
@@ -34,79 +34,83 @@ pub(crate) enum GradientChunk {
 /// What has come of values. At most those of one answer are on their way, or as many answers as there were
 /// new lives.
 #[derive(Debug)]
-pub(crate) enum ValuesChunk {
-    /// A shard has begun to send values for this step. All that it has below `there` in the flat buffer is at
+pub(crate) enum ParameterChunk {
+    /// A shard has begun to send values for this step. All that it has below `ready_until` in the flat buffer is at
     /// hand already.
-    Shown { shard: usize, step: Step, there: usize },
+    Started { shard: usize, step: Step, ready_until: usize },
     /// A slice that lies here in the flat buffer.
-    Slice { shard: usize, slice: Range<usize>, values: PooledFloats, there: usize },
+    Slice { shard: usize, slice: Range<usize>, values: PooledFloats, ready_until: usize },
     /// Patches to a slice that lies here in the flat buffer; they have been checked.
-    Patches { shard: usize, slice: Range<usize>, patch: Patch, bytes: Vec<u8>, there: usize },
+    Patches { shard: usize, slice: Range<usize>, patch: Patch, bytes: Vec<u8>, ready_until: usize },
     /// The exchange begins anew: what has come may be of several versions.
-    Broken,
+    Invalidated,
     /// The exchange has ended.
-    Done(Done),
+    Done(ExchangeOutcome),
 }
 
 /// Where values go that are handed on as they come.
-pub(crate) type Arrivals = UnboundedSender<ValuesChunk>;
+pub(crate) type ParameterSender = UnboundedSender<ParameterChunk>;
 
 /// How an exchange in parts ended, and what belongs to the thread that computes.
 #[derive(Debug)]
-pub(crate) struct Done {
+pub(crate) struct ExchangeOutcome {
     pub(crate) result: Result<(Next, PushResult), ClientError>,
     /// A buffer for the next gradient, if the caller computes into the client's buffers.
     pub(crate) gradient: Option<Gradient>,
     pub(crate) clients: Vec<ClientId>,
     pub(crate) assigned: Arc<[ClientId]>,
     /// How long the gradient was encoded after all of it had been made.
-    pub(crate) encoding: Duration,
+    pub(crate) encode_time: Duration,
     /// How the shard that answered last held the request.
-    pub(crate) hold: HeldTime,
+    pub(crate) held_time: HeldTime,
 }
 
 /// Values on their way.
 #[derive(Debug)]
-pub(crate) struct StreamedValues {
-    arrivals: UnboundedReceiver<ValuesChunk>,
+pub(crate) struct StreamedParameters {
+    chunks: UnboundedReceiver<ParameterChunk>,
     driver: Arc<IoDriver>,
     /// What the values are for, by the first shard that answered.
     step: Option<Step>,
     /// Of each shard, below which place of the flat buffer all that it has is there.
-    there: Vec<Option<usize>>,
-    is_broken: bool,
-    done: Option<Result<Done, ClientError>>,
+    ready_until: Vec<Option<usize>>,
+    is_invalidated: bool,
+    outcome: Option<Result<ExchangeOutcome, ClientError>>,
 }
 
-impl StreamedValues {
+impl StreamedParameters {
     /// Values of so many shards, none of which has answered yet.
-    pub(super) fn new(arrivals: UnboundedReceiver<ValuesChunk>, driver: Arc<IoDriver>, shards: u32) -> Self {
-        let there = vec![None; shards as usize];
-        Self { arrivals, driver, step: None, there, is_broken: false, done: None }
+    pub(super) fn new(chunks: UnboundedReceiver<ParameterChunk>, driver: Arc<IoDriver>, shards: u32) -> Self {
+        let ready_until = vec![None; shards as usize];
+        Self { chunks, driver, step: None, ready_until, is_invalidated: false, outcome: None }
     }
 
     /// Waits until it is known for which step values come. `None` if none do in one go.
-    pub(crate) fn step(&mut self, values: &mut [f32]) -> Option<Step> {
-        while self.step.is_none() && self.done.is_none() && !self.is_broken {
-            self.take(values);
+    pub(crate) fn wait_for_step(&mut self, parameters: &mut [f32]) -> Option<Step> {
+        while self.step.is_none() && self.outcome.is_none() && !self.is_invalidated {
+            self.receive_chunk(parameters);
         }
-        self.step.filter(|_| !self.is_broken)
+        self.step.filter(|_| !self.is_invalidated)
     }
 
     /// Waits until the values up to `end` are there, all of one version on each shard and for one step; false
     /// if they will not be.
-    pub(crate) fn wait_for(&mut self, end: usize, values: &mut [f32]) -> bool {
+    pub(crate) fn wait_for(&mut self, end: usize, parameters: &mut [f32]) -> bool {
         loop {
-            if self.is_broken {
+            if self.is_invalidated {
                 return false;
             }
-            if self.there.iter().all(|there| there.is_some_and(|there| there >= end)) {
+            if self
+                .ready_until
+                .iter()
+                .all(|ready_until| ready_until.is_some_and(|ready_until| ready_until >= end))
+            {
                 return true;
             }
-            if self.done.is_some() {
+            if self.outcome.is_some() {
                 return false;
             }
-            self.take(values);
+            self.receive_chunk(parameters);
         }
     }
 
@@ -115,32 +119,32 @@ impl StreamedValues {
     ///
     /// # Errors
     /// If nobody is there any more to tell how it ended.
-    pub(crate) fn finish(mut self, values: &mut [f32]) -> Result<(Done, bool), ClientError> {
+    pub(crate) fn finish(mut self, parameters: &mut [f32]) -> Result<(ExchangeOutcome, bool), ClientError> {
         loop {
-            match self.done.take() {
-                Some(done) => return done.map(|done| (done, !self.is_broken)),
-                None => self.take(values),
+            match self.outcome.take() {
+                Some(outcome) => return outcome.map(|outcome| (outcome, !self.is_invalidated)),
+                None => self.receive_chunk(parameters),
             }
         }
     }
 
-    fn take(&mut self, values: &mut [f32]) {
-        match self.driver.drive(self.arrivals.recv()) {
-            Some(ValuesChunk::Shown { shard, step, there }) => {
+    fn receive_chunk(&mut self, parameters: &mut [f32]) {
+        match self.driver.drive(self.chunks.recv()) {
+            Some(ParameterChunk::Started { shard, step, ready_until }) => {
                 let other_step = *self.step.get_or_insert(step) != step;
-                self.is_broken |= other_step || self.there[shard].replace(there).is_some();
+                self.is_invalidated |= other_step || self.ready_until[shard].replace(ready_until).is_some();
             }
-            Some(ValuesChunk::Slice { shard, slice, values: came, there }) => {
-                values[slice].copy_from_slice(&came);
-                self.there[shard] = Some(there);
+            Some(ParameterChunk::Slice { shard, slice, values: received, ready_until }) => {
+                parameters[slice].copy_from_slice(&received);
+                self.ready_until[shard] = Some(ready_until);
             }
-            Some(ValuesChunk::Patches { shard, slice, patch, bytes, there }) => {
-                values_encoding::apply(patch, &bytes, &mut values[slice]);
-                self.there[shard] = Some(there);
+            Some(ParameterChunk::Patches { shard, slice, patch, bytes, ready_until }) => {
+                pull_encoding::apply_patches(patch, &bytes, &mut parameters[slice]);
+                self.ready_until[shard] = Some(ready_until);
             }
-            Some(ValuesChunk::Broken) => self.is_broken = true,
-            Some(ValuesChunk::Done(done)) => self.done = Some(Ok(done)),
-            None => self.done = Some(Err(ClientError::Interrupted)),
+            Some(ParameterChunk::Invalidated) => self.is_invalidated = true,
+            Some(ParameterChunk::Done(outcome)) => self.outcome = Some(Ok(outcome)),
+            None => self.outcome = Some(Err(ClientError::Interrupted)),
         }
     }
 }

@@ -7,162 +7,168 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use windlass_common::ids::{ClientId, Step, WorkerId};
-use windlass_common::recorder::Recorder;
-use windlass_common::records::Overruns;
-use windlass_common::wire::{Activity, Profile, Source, Span};
+use windlass_common::recorder::ProfileRecorder;
+use windlass_common::records::StepTimeOverruns;
+use windlass_common::wire::{Activity, Profile, ProfileSource, Span};
 use windlass_process::unix_us;
 
 /// The spans of a worker, which its heartbeats report.
 #[derive(Debug)]
-pub struct Timeline(Mutex<Inner>);
+pub struct Timeline(Mutex<TimelineState>);
 
 #[derive(Debug)]
-struct Inner {
-    recorder: Recorder,
+struct TimelineState {
+    recorder: ProfileRecorder,
     worker: WorkerId,
     step: Step,
     /// The end of the last span; `None` until the first values, since everybody waits for the run to begin.
     cursor: Option<Instant>,
     /// Time since then that the computing thread has encoded.
-    encoding: Duration,
-    thread: Thread,
+    encode_time: Duration,
+    thread: ThreadState,
     /// The emulated steps since the last heartbeat.
-    overruns: Overruns,
+    overruns: StepTimeOverruns,
 }
 
 /// What the computing thread is doing.
 #[derive(Clone, Copy, Debug)]
-enum Thread {
-    Computes,
+enum ThreadState {
+    Computing,
     /// It computes while an exchange goes on.
-    ComputesAhead,
-    WaitsSince(Instant),
+    Overlapping,
+    WaitingSince(Instant),
 }
 
 /// An exchange that has ended.
-pub(super) struct Exchanged {
+pub(super) struct CompletedExchange {
     /// The client whose push it carried, if any.
     pub(super) pushed: Option<ClientId>,
     /// How long the shard that answered last held the request, and when its values began to come.
     pub(super) held: Option<(Duration, Instant)>,
     /// The step that the worker goes on with.
-    pub(super) next: Step,
+    pub(super) next_step: Step,
 }
 
 impl Timeline {
     pub(super) fn new(worker: WorkerId, has_rounds: bool) -> Self {
-        let recorder = Recorder::new(Source::Worker(worker), has_rounds);
-        let (step, cursor, encoding, overruns) = Default::default();
-        Self(Mutex::new(Inner {
+        let recorder = ProfileRecorder::new(ProfileSource::Worker(worker), has_rounds);
+        let (step, cursor, encode_time, overruns) = Default::default();
+        Self(Mutex::new(TimelineState {
             recorder,
             worker,
             step,
             cursor,
-            encoding,
-            thread: Thread::Computes,
+            encode_time,
+            thread: ThreadState::Computing,
             overruns,
         }))
     }
 
     /// Notes that the next exchange goes on behind the computation.
     pub fn goes_behind(&self) {
-        self.0.lock().thread = Thread::ComputesAhead;
+        self.0.lock().thread = ThreadState::Overlapping;
     }
 
     /// Notes that the worker begins to wait for such an exchange, unless that has ended.
     pub fn catches_up(&self, now: Instant) {
-        if let thread @ Thread::ComputesAhead = &mut self.0.lock().thread {
-            *thread = Thread::WaitsSince(now);
+        if let thread @ ThreadState::Overlapping = &mut self.0.lock().thread {
+            *thread = ThreadState::WaitingSince(now);
         }
     }
 
     /// Records that the worker has waited for a call of a process group, which ran on another thread.
     pub fn waited(&self, since: Instant, now: Instant) {
-        self.interrupted(since, now, Activity::Wait);
+        self.record_interruption(since, now, Activity::Wait);
     }
 
     /// Records a lookup of rows in the middle of a step.
-    pub(super) fn looked_up(&self, since: Instant, now: Instant) {
-        self.interrupted(since, now, Activity::Pull);
+    pub(super) fn record_lookup(&self, since: Instant, now: Instant) {
+        self.record_interruption(since, now, Activity::Pull);
     }
 
-    fn interrupted(&self, since: Instant, now: Instant, by: Activity) {
+    fn record_interruption(&self, since: Instant, now: Instant, activity: Activity) {
         let inner = &mut *self.0.lock();
         inner.cursor.get_or_insert(now);
-        inner.until(since, Activity::Compute, None);
-        inner.until(now, by, None);
+        inner.record_until(since, Activity::Compute, None);
+        inner.record_until(now, activity, None);
     }
 
     /// Ends a step that had no exchange of its own.
-    pub(super) fn stepped(&self, next: Step) {
+    pub(super) fn record_step(&self, next: Step) {
         let inner = &mut *self.0.lock();
-        inner.until(Instant::now(), Activity::Compute, None);
+        inner.record_until(Instant::now(), Activity::Compute, None);
         inner.recorder.count_push(inner.step, None);
         inner.step = next;
     }
 
     /// Notes the time that a push, or a part of it, took to encode.
-    pub(super) fn encoded(&self, took: Duration) {
+    pub(super) fn record_encode(&self, elapsed: Duration) {
         let mut inner = self.0.lock();
-        if let Thread::Computes = inner.thread {
-            inner.encoding += took;
+        if let ThreadState::Computing = inner.thread {
+            inner.encode_time += elapsed;
         }
     }
 
     /// Notes that an exchange begins.
-    pub(super) fn begin(&self, now: Instant) {
-        if let thread @ Thread::Computes = &mut self.0.lock().thread {
-            *thread = Thread::WaitsSince(now);
+    pub(super) fn begin_exchange(&self, now: Instant) {
+        if let thread @ ThreadState::Computing = &mut self.0.lock().thread {
+            *thread = ThreadState::WaitingSince(now);
         }
     }
 
     /// Records the spans from the end of the exchange before to the end of this one.
-    pub(super) fn end(&self, now: Instant, Exchanged { pushed, held, next }: Exchanged) {
+    pub(super) fn end_exchange(
+        &self,
+        now: Instant,
+        CompletedExchange { pushed, held, next_step }: CompletedExchange,
+    ) {
         let inner = &mut *self.0.lock();
         let (held, answered) = held.unwrap_or((Duration::ZERO, now));
-        let sent = if let Thread::WaitsSince(since) = inner.thread { since } else { now };
+        let sent = if let ThreadState::WaitingSince(since) = inner.thread { since } else { now };
         let before = |end: Instant, time| end.checked_sub(time).unwrap_or(end);
         inner.cursor.get_or_insert(answered);
-        inner.until(before(sent, inner.encoding), Activity::Compute, pushed);
-        inner.until(sent, Activity::Encode, pushed);
+        inner.record_until(before(sent, inner.encode_time), Activity::Compute, pushed);
+        inner.record_until(sent, Activity::Encode, pushed);
         if pushed.is_some() {
             inner.recorder.count_push(inner.step, None);
-            inner.until(before(answered, held), Activity::Push, pushed);
+            inner.record_until(before(answered, held), Activity::Push, pushed);
         }
-        inner.until(answered, Activity::Wait, pushed);
-        (inner.step, inner.encoding, inner.thread) = (next, Duration::ZERO, Thread::Computes);
-        inner.until(now, Activity::Pull, None);
+        inner.record_until(answered, Activity::Wait, pushed);
+        (inner.step, inner.encode_time, inner.thread) = (next_step, Duration::ZERO, ThreadState::Computing);
+        inner.record_until(now, Activity::Pull, None);
     }
 
     /// Puts the newest spans into the next profile.
     pub(super) fn sample(&self, now: Instant) {
         let inner = &mut *self.0.lock();
         let open = inner.cursor.map(|cursor| match inner.thread {
-            Thread::WaitsSince(since) => inner.span(since, now, Activity::Wait, None),
-            Thread::Computes | Thread::ComputesAhead => inner.span(cursor, now, Activity::Compute, None),
+            ThreadState::WaitingSince(since) => inner.span(since, now, Activity::Wait, None),
+            ThreadState::Computing | ThreadState::Overlapping => {
+                inner.span(cursor, now, Activity::Compute, None)
+            }
         });
         inner.recorder.sample(open);
     }
 
     /// Counts emulated steps.
-    pub(crate) fn add_overruns(&self, overruns: Overruns) {
+    pub(crate) fn add_overruns(&self, overruns: StepTimeOverruns) {
         self.0.lock().overruns += overruns;
     }
 
     /// The emulated steps since the last call.
-    pub(super) fn take_overruns(&self) -> Overruns {
+    pub(super) fn take_overruns(&self) -> StepTimeOverruns {
         std::mem::take(&mut self.0.lock().overruns)
     }
 
     /// The profile to report now.
     pub(super) fn profile(&self) -> Profile {
-        self.0.lock().recorder.take()
+        self.0.lock().recorder.take_profile()
     }
 }
 
-impl Inner {
+impl TimelineState {
     /// Records a span from the end of the last one, if any time lies in between.
-    fn until(&mut self, end: Instant, activity: Activity, client: Option<ClientId>) {
+    fn record_until(&mut self, end: Instant, activity: Activity, client: Option<ClientId>) {
         let Some(start) = self.cursor.filter(|&cursor| cursor < end) else { return };
         self.recorder.record(self.span(start, end, activity, client));
         self.cursor = Some(end);
@@ -182,30 +188,33 @@ mod tests {
     /// 90, and the next values are there at 100.
     fn spans(before_push: impl Fn(&Timeline), waits_from: u64) -> String {
         let (timeline, zero, ms) = (Timeline::new(WorkerId(1), false), Instant::now(), Duration::from_millis);
-        timeline.begin(zero);
-        timeline
-            .end(zero + ms(10), Exchanged { pushed: None, held: Some((ms(7), zero + ms(8))), next: Step(4) });
+        timeline.begin_exchange(zero);
+        timeline.end_exchange(
+            zero + ms(10),
+            CompletedExchange { pushed: None, held: Some((ms(7), zero + ms(8))), next_step: Step(4) },
+        );
         before_push(&timeline);
-        timeline.encoded(ms(5));
-        timeline.begin(zero + ms(50));
+        timeline.record_encode(ms(5));
+        timeline.begin_exchange(zero + ms(50));
         timeline.catches_up(zero + ms(waits_from));
         let (pushed, held) = (Some(ClientId(1)), Some((ms(30), zero + ms(90))));
-        timeline.end(zero + ms(100), Exchanged { pushed, held, next: Step(5) });
+        timeline.end_exchange(zero + ms(100), CompletedExchange { pushed, held, next_step: Step(5) });
         timeline.sample(zero + ms(103));
         let Profile { spans, open, .. } = timeline.profile();
-        let said = |s: &Span| format!("{} {}: {}", s.activity, s.step.0, (s.end_us - s.start_us) / 1000);
-        spans.iter().chain(&open).map(said).collect::<Vec<_>>().join(", ")
+        let format_span =
+            |s: &Span| format!("{} {}: {}", s.activity, s.step.0, (s.end_us - s.start_us) / 1000);
+        spans.iter().chain(&open).map(format_span).collect::<Vec<_>>().join(", ")
     }
 
     #[test]
-    fn a_step_is_cut_into_its_parts() {
+    fn step_is_split_into_spans() {
         let expected =
             "pull 4: 2, compute 4: 35, encode 4: 5, push 4: 10, wait 4: 30, pull 5: 10, compute 5: 3";
         assert_eq!(spans(|_| (), 70), expected);
     }
 
     #[test]
-    fn an_exchange_behind_the_computation_counts_from_when_it_is_waited_for() {
+    fn background_exchange_counts_only_while_awaited() {
         let expected = "pull 4: 2, compute 4: 60, wait 4: 20, pull 5: 10, compute 5: 3";
         assert_eq!(spans(Timeline::goes_behind, 70), expected);
     }

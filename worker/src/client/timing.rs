@@ -7,11 +7,11 @@ use windlass_common::wire::WorkerReport;
 /// How long this client encoded, and waited for shards.
 #[derive(Debug, Default)]
 pub(super) struct ClientTiming {
-    pub(super) encoding: Duration,
+    pub(super) encode_time: Duration,
     /// How the shard that answered last held the last request.
-    pub(super) hold: HeldTime,
+    pub(super) held_time: HeldTime,
     /// Since the first values were there.
-    exchanges: Option<Exchanges>,
+    exchanges: Option<ExchangeTotals>,
 }
 
 /// How long a shard held a request for values, to update them and until others had pushed, and when its
@@ -21,7 +21,7 @@ pub(crate) struct HeldTime(pub(super) Option<(Duration, Instant)>);
 
 impl HeldTime {
     /// What the shard says, whose answer begins now.
-    pub(super) fn of(held_us: u64) -> Self {
+    pub(super) fn ending_now(held_us: u64) -> Self {
         Self(Some((Duration::from_micros(held_us), Instant::now())))
     }
 
@@ -31,38 +31,38 @@ impl HeldTime {
     }
 
     /// As much of it as lies after that moment.
-    pub(crate) fn since(self, begun: Instant) -> Duration {
-        self.0.map_or(Duration::ZERO, |(held, until)| held.min(until.saturating_duration_since(begun)))
+    pub(crate) fn since(self, started: Instant) -> Duration {
+        self.0.map_or(Duration::ZERO, |(held, until)| held.min(until.saturating_duration_since(started)))
     }
 }
 
 #[derive(Debug, Default)]
-struct Exchanges {
-    all: Duration,
+struct ExchangeTotals {
+    total: Duration,
     held: Duration,
 }
 
 impl ClientTiming {
     /// Shards have answered what was asked then, when so much had been encoded. The first values do not
     /// count: everybody waits for the run to begin.
-    pub(super) fn exchanged_since(&mut self, begun: Instant, encoded: Duration) {
-        let took = begun.elapsed().saturating_sub(self.encoding - encoded);
+    pub(super) fn record_exchange(&mut self, started: Instant, encoded: Duration) {
+        let elapsed = started.elapsed().saturating_sub(self.encode_time - encoded);
         if let Some(exchanges) = &mut self.exchanges {
-            exchanges.all += took;
-            exchanges.held += self.hold.since(begun).min(took);
+            exchanges.total += elapsed;
+            exchanges.held += self.held_time.since(started).min(elapsed);
         } else {
-            self.exchanges = Some(Exchanges::default());
+            self.exchanges = Some(ExchangeTotals::default());
         }
     }
 
     /// What a worker has measured of itself, and this. Of exchanges that went on behind its computing only
     /// the worker knows how long it waited for them.
-    pub(super) fn with(&self, report: WorkerReport) -> WorkerReport {
+    pub(super) fn add_to_report(&self, report: WorkerReport) -> WorkerReport {
         let us = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
-        let (all, held) = self.exchanges.as_ref().map(|e| (e.all, e.held)).unwrap_or_default();
+        let (total, held) = self.exchanges.as_ref().map(|e| (e.total, e.held)).unwrap_or_default();
         WorkerReport {
-            encode_us: report.encode_us + us(self.encoding),
-            exchange_us: report.exchange_us + us(all),
+            encode_us: report.encode_us + us(self.encode_time),
+            exchange_us: report.exchange_us + us(total),
             held_us: report.held_us + us(held),
             ..report
         }
@@ -74,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn of_a_hold_counts_what_somebody_waited_for() {
+    fn held_time_counts_only_after_the_wait_starts() {
         let ms = Duration::from_millis;
         let until = Instant::now() + ms(100);
         let hold = HeldTime(Some((ms(30), until)));

@@ -12,38 +12,40 @@ use windlass_common::ids::ShardId;
 use windlass_common::slice_map::SliceMap;
 use windlass_common::wire::{Body, Fetch, PublicationId, STATE_BYTES_MAX, WorkCounts};
 
-use super::control_stream::brief;
+use super::control_stream::summarize;
 use super::error::ClientError;
 use super::pieces::PieceMap;
-use super::route::{CallStream, Route};
+use super::route::{CallStream, ShardRouter};
 
 /// The bytes that are copied at a time.
 const PIECE_BYTES: usize = 1 << 20;
 /// How often a fetch starts again because a publication has reached only some shards, and the pause before it does.
 const REFETCHES_MAX: u32 = 50;
-const REFETCH_PAUSE: Duration = Duration::from_millis(20);
+const REFETCH_DELAY: Duration = Duration::from_millis(20);
 
 /// Gives every shard its part of a publication. Returns the work that shard 0 has counted.
 pub(super) async fn upload(
-    route: &Route,
-    cuts: &SliceMap,
+    route: &ShardRouter,
+    slice_map: &SliceMap,
     number: u64,
-    values: &[&[f32]],
+    parameters: &[&[f32]],
     state: Option<&[&[u8]]>,
     tables: &Tables,
 ) -> Result<WorkCounts, ClientError> {
     let (has_state, state) = (state.is_some(), state.unwrap_or_default());
-    let in_values = &PieceMap::new(values.iter().map(|piece| piece.len()));
-    let in_state = &PieceMap::new(state.iter().map(|piece| piece.len()));
-    let state_bytes = has_state.then_some(in_state.total() as u64);
+    let parameter_map = &PieceMap::new(parameters.iter().map(|piece| piece.len()));
+    let state_map = &PieceMap::new(state.iter().map(|piece| piece.len()));
+    let state_bytes = has_state.then_some(state_map.total() as u64);
     let to_shard = |shard: ShardId| async move {
         let mut parts: Vec<&[u8]> = Vec::new();
-        for slice in cuts.of(shard.index()) {
+        for slice in slice_map.shard_slices(shard.index()) {
             parts.extend(
-                in_values.locate(slice.flat.clone()).map(|(piece, at)| cast_slice(&values[piece][at])),
+                parameter_map
+                    .locate(slice.flat.clone())
+                    .map(|(piece, at)| cast_slice(&parameters[piece][at])),
             );
         }
-        let own_state = in_state.locate(even_part(state_bytes.unwrap_or(0), route.shards(), shard.0));
+        let own_state = state_map.locate(even_part(state_bytes.unwrap_or(0), route.shards(), shard.0));
         parts.extend(own_state.map(|(piece, at)| &state[piece][at]));
         let payload_bytes = parts.iter().map(|part| part.len() as u64).sum();
         let mut retries = 0;
@@ -57,7 +59,7 @@ pub(super) async fn upload(
             )
             .await
             {
-                Err(error) => route.before_retry(error, &mut retries).await?,
+                Err(error) => route.back_off(error, &mut retries).await?,
                 counts => return counts,
             }
         }
@@ -67,7 +69,7 @@ pub(super) async fn upload(
 }
 
 async fn upload_once(
-    route: &Route,
+    route: &ShardRouter,
     shard: ShardId,
     body: Body,
     parts: &[&[u8]],
@@ -75,34 +77,36 @@ async fn upload_once(
 ) -> Result<WorkCounts, ClientError> {
     let CallStream { mut requests, mut replies } = route.open(shard, false).await?;
     for (table, whole) in tables.iter() {
-        for block in whole.part(whole.spec().buckets_of(shard, route.shards())).blocks() {
+        for block in whole.snapshot_buckets(whole.spec().buckets_of(shard, route.shards())).blocks() {
             requests.send(Body::TableBlock { shard, table, block }, None).await?;
-            route.moved();
+            route.record_progress();
         }
     }
-    let pieces = parts.iter().flat_map(|part| part.chunks(PIECE_BYTES)).inspect(|_| route.moved());
+    let pieces = parts.iter().flat_map(|part| part.chunks(PIECE_BYTES)).inspect(|_| route.record_progress());
     requests.send_in_pieces(body, pieces).await?;
     match replies.next().await? {
         Body::Uploaded { counts } => Ok(counts),
-        other => Err(ClientError::protocol(shard, brief(&other))),
+        other => Err(ClientError::protocol(shard, summarize(&other))),
     }
 }
 
-/// Fetches the parameters into `values`, and returns the script's state if that is wanted. Both are of one publication.
+/// Fetches the parameters into `parameters`, and returns the script's state if that is wanted. Both are of one publication.
 pub(super) async fn fetch(
-    route: &Route,
-    cuts: &SliceMap,
-    values: Option<&mut [f32]>,
+    route: &ShardRouter,
+    slice_map: &SliceMap,
+    parameters: Option<&mut [f32]>,
     state: bool,
 ) -> Result<Vec<u8>, ClientError> {
-    let wanted = Fetch { parameters: values.is_some(), state };
-    let target =
-        &Mutex::new(Target { values: cast_slice_mut(values.unwrap_or_default()), state: Vec::new() });
+    let wanted = Fetch { parameters: parameters.is_some(), state };
+    let target = &Mutex::new(FetchTarget {
+        parameters: cast_slice_mut(parameters.unwrap_or_default()),
+        state: Vec::new(),
+    });
     let from_shard = |shard: ShardId| async move {
         let mut retries = 0;
         loop {
-            match fetch_once(route, cuts, shard, wanted, target).await {
-                Err(error) => route.before_retry(error, &mut retries).await?,
+            match fetch_once(route, slice_map, shard, wanted, target).await {
+                Err(error) => route.back_off(error, &mut retries).await?,
                 publication => return publication,
             }
         }
@@ -115,24 +119,24 @@ pub(super) async fn fetch(
             state.truncate(found[0].1);
             return Ok(state);
         }
-        tokio::time::sleep(REFETCH_PAUSE).await;
+        tokio::time::sleep(REFETCH_DELAY).await;
     }
     Err(ClientError::protocol("the servers", "their shards hold different publications"))
 }
 
 /// Where a fetch writes.
-struct Target<'a> {
-    values: &'a mut [u8],
+struct FetchTarget<'a> {
+    parameters: &'a mut [u8],
     state: Vec<u8>,
 }
 
 /// Fetches one shard's part. Returns its publication, and the length of the whole state.
 async fn fetch_once(
-    route: &Route,
-    cuts: &SliceMap,
+    route: &ShardRouter,
+    slice_map: &SliceMap,
     shard: ShardId,
     wanted: Fetch,
-    target: &Mutex<Target<'_>>,
+    target: &Mutex<FetchTarget<'_>>,
 ) -> Result<(PublicationId, usize), ClientError> {
     let CallStream { mut requests, mut replies } = route.open(shard, false).await?;
     requests.send(Body::Fetch(wanted), None).await?;
@@ -140,16 +144,16 @@ async fn fetch_once(
         Body::Fetched { publication, state_bytes: total @ ..=STATE_BYTES_MAX, payload_bytes } => {
             (publication, total, payload_bytes)
         }
-        other => return Err(ClientError::protocol(shard, brief(&other))),
+        other => return Err(ClientError::protocol(shard, summarize(&other))),
     };
-    let slices = cuts.of(shard.index()).iter().filter(|_| wanted.parameters);
+    let slices = slice_map.shard_slices(shard.index()).iter().filter(|_| wanted.parameters);
     let slices = slices.map(|slice| (false, 4 * slice.flat.start..4 * slice.flat.end));
     let parts: Vec<(bool, Range<usize>)> =
         slices.chain([(true, even_part(total, route.shards(), shard.0))]).collect();
     if parts.iter().map(|(_, range)| range.len() as u64).sum::<u64>() != found {
         return Err(ClientError::protocol(shard, "the fetched parameters have the wrong length"));
     }
-    if let Target { state, .. } = &mut *target.lock()
+    if let FetchTarget { state, .. } = &mut *target.lock()
         && state.len() < total as usize
     {
         // Zeroed memory is mapped only when it is written, so this is not a `resize`.
@@ -160,10 +164,10 @@ async fn fetch_once(
         for start in range.clone().step_by(PIECE_BYTES) {
             let piece = &mut buffer[..PIECE_BYTES.min(range.end - start)];
             replies.payload(piece).await?;
-            let Target { values, state } = &mut *target.lock();
-            let into: &mut [u8] = if is_state { state } else { values };
+            let FetchTarget { parameters, state } = &mut *target.lock();
+            let into: &mut [u8] = if is_state { state } else { parameters };
             into[start..start + piece.len()].copy_from_slice(piece);
-            route.moved();
+            route.record_progress();
         }
     }
     Ok((publication, total as usize))

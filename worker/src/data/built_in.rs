@@ -7,17 +7,17 @@ use std::sync::OnceLock;
 /// taken for it.
 pub const MNIST: &str = "data/mnist";
 
-static FILES: OnceLock<&[(&str, &[u8])]> = OnceLock::new();
+static EMBEDDED_FILES: OnceLock<&[(&str, &[u8])]> = OnceLock::new();
 
 /// Gives the program the files of MNIST: the name and the content of each. A program calls this once, at its
 /// beginning.
 pub fn provide(files: &'static [(&'static str, &'static [u8])]) {
-    let _ = FILES.set(files);
+    let _ = EMBEDDED_FILES.set(files);
 }
 
 /// The files that the program has itself for this folder.
-fn files(folder: &Path) -> Option<&'static [(&'static str, &'static [u8])]> {
-    if folder == Path::new(MNIST) && !folder.exists() { FILES.get().copied() } else { None }
+fn files(directory: &Path) -> Option<&'static [(&'static str, &'static [u8])]> {
+    if directory == Path::new(MNIST) && !directory.exists() { EMBEDDED_FILES.get().copied() } else { None }
 }
 
 /// Whether there is data at this path, in the file system or in the program.
@@ -26,12 +26,12 @@ pub fn exists(path: &Path) -> bool {
 }
 
 /// The names of the files in this folder, if they are the program's own.
-pub(super) fn names(folder: &Path) -> Option<Vec<String>> {
-    files(folder).map(|files| files.iter().map(|(name, _)| (*name).to_owned()).collect())
+pub(super) fn names(directory: &Path) -> Option<Vec<String>> {
+    files(directory).map(|files| files.iter().map(|(name, _)| (*name).to_owned()).collect())
 }
 
 /// The content of this file, if it is the program's own.
 pub(super) fn content(file: &Path) -> Option<&'static [u8]> {
-    let is_it = |(name, _): &&(&str, _)| file.file_name() == Some(name.as_ref());
-    files(file.parent()?)?.iter().find(is_it).map(|(_, content)| *content)
+    let has_name = |(name, _): &&(&str, _)| file.file_name() == Some(name.as_ref());
+    files(file.parent()?)?.iter().find(has_name).map(|(_, content)| *content)
 }

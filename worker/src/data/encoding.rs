@@ -6,23 +6,23 @@ use std::path::Path;
 use windlass_common::plan::Schema;
 
 use super::DataError;
-use super::numbers::{Numbers, Unread, is_missing};
+use super::numbers::{CellError, NumberParser, is_missing};
 use super::table::quote;
 use super::text::decode;
 
 /// The encoder of one feature column.
 #[derive(Debug)]
-pub(super) struct Encoder<'a> {
+pub(super) struct ColumnEncoder<'a> {
     column: &'a str,
     /// The index of the column's first input.
     offset: usize,
-    encoding: Encoding<'a>,
+    encoding: ColumnEncoding<'a>,
     allows_missing: bool,
-    unknown: Option<Unknown>,
+    unknown: Option<UnknownCategories>,
 }
 
 #[derive(Debug)]
-enum Encoding<'a> {
+enum ColumnEncoding<'a> {
     Number,
     Boolean,
     /// The index of each category.
@@ -31,23 +31,23 @@ enum Encoding<'a> {
 
 /// The cells that match no category: how many there are, and the first one.
 #[derive(Debug)]
-struct Unknown {
+struct UnknownCategories {
     rows: usize,
     line: u64,
     text: String,
 }
 
-impl<'a> Encoder<'a> {
+impl<'a> ColumnEncoder<'a> {
     /// One encoder for each of these columns, in the order of the model's inputs.
     pub(super) fn for_columns(columns: &'a [String], schema: &'a Schema) -> Vec<Self> {
         let mut next = 0;
         let encoder = |column: &'a String| {
             let encoding = match schema.categories.get(column) {
                 Some(categories) => {
-                    Encoding::OneHot(categories.iter().map(String::as_str).zip(0..).collect())
+                    ColumnEncoding::OneHot(categories.iter().map(String::as_str).zip(0..).collect())
                 }
-                None if schema.booleans.contains(column) => Encoding::Boolean,
-                None => Encoding::Number,
+                None if schema.booleans.contains(column) => ColumnEncoding::Boolean,
+                None => ColumnEncoding::Number,
             };
             let offset = next;
             next += schema.width(column);
@@ -62,22 +62,22 @@ impl<'a> Encoder<'a> {
         &mut self,
         cell: &[u8],
         line: u64,
-        numbers: &mut Numbers,
+        numbers: &mut NumberParser,
         inputs: &mut [f32],
-    ) -> Result<(), Unread> {
+    ) -> Result<(), CellError> {
         let value = match &self.encoding {
-            Encoding::Number => numbers.read(cell, line),
-            Encoding::Boolean => match decode(cell) {
-                text if is_missing(&text) => Err(Unread::Missing),
-                text => parse_boolean(&text).map(f32::from).ok_or(Unread::NoBoolean),
+            ColumnEncoding::Number => numbers.parse(cell, line),
+            ColumnEncoding::Boolean => match decode(cell) {
+                text if is_missing(&text) => Err(CellError::Missing),
+                text => parse_boolean(&text).map(f32::from).ok_or(CellError::NotBoolean),
             },
-            Encoding::OneHot(categories) => {
+            ColumnEncoding::OneHot(categories) => {
                 let text = decode(cell);
                 match categories.get(&*text) {
                     Some(index) => inputs[self.offset + index] = 1.0,
                     None => {
                         self.unknown
-                            .get_or_insert_with(|| Unknown { rows: 0, line, text: quote(&text) })
+                            .get_or_insert_with(|| UnknownCategories { rows: 0, line, text: quote(&text) })
                             .rows += 1
                     }
                 }
@@ -85,7 +85,7 @@ impl<'a> Encoder<'a> {
             }
         };
         inputs[self.offset] = match value {
-            Err(Unread::Missing) if self.allows_missing => f32::NAN,
+            Err(CellError::Missing) if self.allows_missing => f32::NAN,
             value => value?,
         };
         Ok(())
@@ -101,7 +101,7 @@ impl<'a> Encoder<'a> {
 
     /// Describes the unknown categories in a file with this many rows, if there were any.
     pub(super) fn warning(&self, file: &Path, total: usize) -> Option<String> {
-        let Unknown { rows, line, text } = self.unknown.as_ref()?;
+        let UnknownCategories { rows, line, text } = self.unknown.as_ref()?;
         Some(format!(
             "{}, column {}: unknown category in {rows} of {total} rows, such as {text:?} in line {line}; the \
              column is encoded as all zeros in those rows",

@@ -1,14 +1,14 @@
 //! Scores a model on a whole data set, and checks that the two fit.
 
-use super::columns::some;
-use super::{Data, DataError, Dataset, Gathered};
-use crate::models::{Input, Model, Score};
+use super::columns::preview_names;
+use super::{BatchBuffer, Data, DataError, Dataset};
+use crate::models::{EvalMetrics, InputShape, Model};
 
 /// Checks that the model called `model` takes examples with the features and classes of the data.
 ///
 /// # Errors
 /// Says what the model takes and what the data has.
-pub fn check_fit(model: &str, input: Input, data: &Data) -> Result<(), DataError> {
+pub fn check_input_shape(model: &str, input: InputShape, data: &Data) -> Result<(), DataError> {
     let (found_features, found_classes) = (data.train.feature_count(), data.train.classes());
     if (input.features, input.classes) == (found_features, found_classes) {
         return Ok(());
@@ -20,14 +20,19 @@ pub fn check_fit(model: &str, input: Input, data: &Data) -> Result<(), DataError
         source_path: data.source.clone(),
         found_features,
         found_classes,
-        found_names: some(&data.names.classes),
+        found_names: preview_names(&data.names.classes),
     })
 }
 
 /// Scores the model on all examples, `chunk` at a time (at least 1), which limits the memory that is needed.
-pub fn score(model: &mut dyn Model, parameters: &[f32], dataset: &Dataset, chunk: usize) -> Score {
-    let (mut indices, mut gathered) = (Vec::new(), Gathered::default());
-    let mut sum = Score::default();
+pub fn evaluate_model(
+    model: &mut dyn Model,
+    parameters: &[f32],
+    dataset: &Dataset,
+    chunk: usize,
+) -> EvalMetrics {
+    let (mut indices, mut buffer) = (Vec::new(), BatchBuffer::default());
+    let mut sum = EvalMetrics::default();
     // Data sets with more examples than 32 bits can number are refused when they are loaded.
     let examples = dataset.len() as u32;
     let chunk = u32::try_from(chunk).unwrap_or(u32::MAX).max(1);
@@ -36,8 +41,8 @@ pub fn score(model: &mut dyn Model, parameters: &[f32], dataset: &Dataset, chunk
         let end = examples.min(start.saturating_add(chunk));
         indices.clear();
         indices.extend(start..end);
-        dataset.gather(&indices, &mut gathered);
-        sum += model.score(parameters, gathered.batch());
+        dataset.gather(&indices, &mut buffer);
+        sum += model.score(parameters, buffer.batch());
         start = end;
     }
     sum
@@ -64,55 +69,55 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_fit_is_said_in_numbers() {
-        assert!(check_fit("mlp:3-4", Input { features: 3, classes: 4 }, &data()).is_ok());
+    fn shape_mismatch_reports_both_shapes() {
+        assert!(check_input_shape("mlp:3-4", InputShape { features: 3, classes: 4 }, &data()).is_ok());
         let input = by_name("2nn").unwrap().input();
         let mut data = data();
         let expected = "model 2nn expects 784 features and 10 classes, but the data in some/folder has 3 features and \
              4 classes";
-        assert_eq!(check_fit("2nn", input, &data).unwrap_err().to_string(), expected);
+        assert_eq!(check_input_shape("2nn", input, &data).unwrap_err().to_string(), expected);
         data.names.classes = ["a", "b", "c", "d"].map(str::to_owned).into();
         assert_eq!(
-            check_fit("2nn", input, &data).unwrap_err().to_string(),
+            check_input_shape("2nn", input, &data).unwrap_err().to_string(),
             format!("{expected} (a, b, c, d)")
         );
-        assert!(check_fit("mlp:3-5", Input { features: 3, classes: 5 }, &data).is_err());
+        assert!(check_input_shape("mlp:3-5", InputShape { features: 3, classes: 5 }, &data).is_err());
     }
 
     #[test]
-    fn the_score_does_not_depend_on_the_chunks() {
+    fn metrics_do_not_depend_on_chunk_size() {
         let mut model = Mlp::new(&[3, 4]);
         let parameters: Vec<f32> = (0..16).map(|i| (i as f32).sin()).collect();
-        let expected = score(&mut model, &parameters, &data().test, 10);
+        let expected = evaluate_model(&mut model, &parameters, &data().test, 10);
         assert_eq!(expected.examples, 10);
         for chunk in [0, 1, 3, 9, 11, usize::MAX] {
-            let found = score(&mut model, &parameters, &data().test, chunk);
+            let found = evaluate_model(&mut model, &parameters, &data().test, chunk);
             assert_eq!((found.examples, found.correct), (10, expected.correct));
             assert!((found.loss() - expected.loss()).abs() < 1e-6);
         }
     }
 
     #[test]
-    fn one_pass_over_mnist_teaches_2nn_the_digits() {
+    fn one_epoch_trains_2nn_on_mnist() {
         let data = load(Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../data/mnist"))).unwrap();
         let mut model = by_name("2nn").unwrap();
-        check_fit("2nn", model.input(), &data).unwrap();
+        check_input_shape("2nn", model.input(), &data).unwrap();
         let mut parameters = Layout::new(model.variables()).unwrap().initial_values(1);
         let mut gradient = vec![0.0; parameters.len()];
         let everything = (0..data.train.len() as u32).collect();
         let mut stream = ExampleStream::new(1, WorkerId(0), everything).unwrap();
-        let (mut indices, mut gathered) = (Vec::new(), Gathered::default());
-        let before = score(&mut *model, &parameters, &data.test, 512);
+        let (mut indices, mut buffer) = (Vec::new(), BatchBuffer::default());
+        let before = evaluate_model(&mut *model, &parameters, &data.test, 512);
         assert!(before.accuracy() < 0.3, "{before:?}");
         for step in 0..60_000 / 64 {
             stream.batch(step, 64, &mut indices);
-            data.train.gather(&indices, &mut gathered);
-            model.gradient(&parameters, gathered.batch(), &mut gradient);
+            data.train.gather(&indices, &mut buffer);
+            model.gradient(&parameters, buffer.batch(), &mut gradient);
             for (value, slope) in parameters.iter_mut().zip(&gradient) {
                 *value -= 0.1 * slope;
             }
         }
-        let after = score(&mut *model, &parameters, &data.test, 512);
+        let after = evaluate_model(&mut *model, &parameters, &data.test, 512);
         assert!(after.accuracy() > 0.93, "{} after one pass", after.accuracy());
         println!("test accuracy {} after one pass", after.accuracy());
     }

@@ -3,44 +3,45 @@
 use std::collections::HashMap;
 
 use csv::ByteRecord;
-use windlass_common::plan::Decimal;
+use windlass_common::plan::DecimalSeparator;
 
 use super::DataError;
-use super::numbers::{Numbers, Unread};
-use super::text::{Text, decode};
+use super::numbers::{CellError, NumberParser};
+use super::text::{NormalizedText, decode};
 
 /// What columns may be separated by.
 const SEPARATORS: [u8; 4] = *b",;\t|";
 /// Most rows above the header, such as a title.
-const ABOVE_MAX: usize = 50;
+const PREAMBLE_ROWS_MAX: usize = 50;
 /// The number of rows below a possible header that show which columns are numeric.
 const SAMPLE_ROWS: usize = 20;
 
 /// The header of a CSV file.
 #[derive(Debug)]
-pub(super) struct Header {
+pub(super) struct CsvHeader {
     pub(super) separator: u8,
     /// Rows above it.
-    pub(super) above: usize,
+    pub(super) preamble_rows: usize,
     /// The name of each column. It is empty where neither the header nor the first row below it has anything.
     pub(super) names: Vec<String>,
     /// The cells that are not empty, as the file spells them.
     sorted_cells: Vec<String>,
 }
 
-impl Header {
+impl CsvHeader {
     /// The first row that has a column of this name, with whatever separates its columns. If there is none,
     /// the first row with the most columns is returned, so that an error can name those.
     ///
     /// Titles are usually narrower than the header. Below a row that is at least as wide, the name is taken for a
     /// cell of the data, unless its row also has text above a numeric column.
-    pub(super) fn find(text: &mut Text<'_>, sought: &str) -> Result<Self, DataError> {
+    pub(super) fn find(text: &mut NormalizedText<'_>, required_column: &str) -> Result<Self, DataError> {
         loop {
-            let all = SEPARATORS.map(|separator| Candidate::of(text.start(), separator, sought));
+            let all =
+                SEPARATORS.map(|separator| HeaderCandidate::scan(text.prefix(), separator, required_column));
             let best =
                 all.into_iter().reduce(|best, other| if other.rank() > best.rank() { other } else { best });
             let best = best.expect("there are separators");
-            if best.is_sure() || !text.look_further()? {
+            if best.is_conclusive() || !text.extend_prefix()? {
                 return Ok(best.header);
             }
         }
@@ -48,7 +49,7 @@ impl Header {
 
     /// Whether a row repeats the names in any order, as it does where files have been concatenated. A row of numbers is
     /// data, even if the columns are numbered.
-    pub(super) fn equals(&self, row: &ByteRecord) -> bool {
+    pub(super) fn is_repeated_by(&self, row: &ByteRecord) -> bool {
         // The first word rules out almost every row without an allocation.
         let word = row.iter().map(decode).find(|cell| cell.contains(char::is_alphabetic));
         word.is_some_and(|word| self.sorted_cells.iter().any(|cell| *cell == word))
@@ -56,66 +57,66 @@ impl Header {
     }
 
     /// The number of columns, if the header has one of this name.
-    pub(super) fn width_with(text: &mut Text<'_>, sought: &str) -> Option<usize> {
-        let header = Self::find(text, sought).ok()?;
-        Index::of(&header.names).find(sought)?;
+    pub(super) fn width_if_contains(text: &mut NormalizedText<'_>, required_column: &str) -> Option<usize> {
+        let header = Self::find(text, required_column).ok()?;
+        NameIndex::new(&header.names).find(required_column)?;
         Some(width(&header.names))
     }
 }
 
 /// The header, if this is what separates the columns.
-struct Candidate {
-    header: Header,
-    has_sought: bool,
+struct HeaderCandidate {
+    header: CsvHeader,
+    has_required_column: bool,
     /// Whether there is a row below it, so that none of its columns is beyond what has been looked at.
     has_rows: bool,
 }
 
-impl Candidate {
-    fn of(start: &[u8], separator: u8, sought: &str) -> Self {
+impl HeaderCandidate {
+    fn scan(start: &[u8], separator: u8, required_column: &str) -> Self {
         let mut rows = reader(start, separator).into_byte_records();
-        let none = Header { separator, above: 0, names: Vec::new(), sorted_cells: Vec::new() };
-        let mut best = Self { header: none, has_sought: false, has_rows: false };
+        let none = CsvHeader { separator, preamble_rows: 0, names: Vec::new(), sorted_cells: Vec::new() };
+        let mut best = Self { header: none, has_required_column: false, has_rows: false };
         let mut widest = 0;
-        for above in 0..=ABOVE_MAX {
+        for preamble_rows in 0..=PREAMBLE_ROWS_MAX {
             let Some(Ok(row)) = rows.next() else { break };
             let names: Vec<String> = row.iter().map(name).collect();
-            let has_sought = Index::of(&names).find(sought).is_some();
-            if has_sought && width(&names) <= widest {
-                let below = reader(start, separator).into_byte_records().skip(above + 1).flatten();
+            let has_required_column = NameIndex::new(&names).find(required_column).is_some();
+            if has_required_column && width(&names) <= widest {
+                let below = reader(start, separator).into_byte_records().skip(preamble_rows + 1).flatten();
                 if !names_numeric_column(&row, &Vec::from_iter(below.take(SAMPLE_ROWS))) {
                     continue;
                 }
             }
             widest = widest.max(width(&names));
-            let header = Header { separator, above, names, sorted_cells: sorted_cells(&row) };
-            let found = Self { header, has_sought, has_rows: false };
+            let header = CsvHeader { separator, preamble_rows, names, sorted_cells: sorted_cells(&row) };
+            let found = Self { header, has_required_column, has_rows: false };
             if found.rank() > best.rank() {
                 best = found;
             }
-            if best.has_sought && best.header.names.len() > 1 {
+            if best.has_required_column && best.header.names.len() > 1 {
                 break;
             }
         }
         let below = reader(start, separator).into_byte_records().filter_map(Result::ok);
-        let below = below.skip(best.header.above + 1).find(|row| !is_blank(row));
+        let below = below.skip(best.header.preamble_rows + 1).find(|row| !is_blank(row));
         best.has_rows = below.is_some();
         let below = below.unwrap_or_default();
-        for (place, name) in best.header.names.iter_mut().enumerate() {
-            if name.is_empty() && below.get(place).is_some_and(|cell| !decode(cell).is_empty()) {
-                *name = format!("column {}", place + 1);
+        for (position, name) in best.header.names.iter_mut().enumerate() {
+            if name.is_empty() && below.get(position).is_some_and(|cell| !decode(cell).is_empty()) {
+                *name = format!("column {}", position + 1);
             }
         }
         best
     }
 
-    fn is_sure(&self) -> bool {
-        self.has_sought && self.has_rows
+    fn is_conclusive(&self) -> bool {
+        self.has_required_column && self.has_rows
     }
 
     /// Of two candidates the one with the higher rank is the header.
     fn rank(&self) -> (bool, usize) {
-        (self.has_sought, self.header.names.iter().filter(|name| !name.is_empty()).count())
+        (self.has_required_column, self.header.names.iter().filter(|name| !name.is_empty()).count())
     }
 }
 
@@ -132,9 +133,9 @@ fn width(names: &[String]) -> usize {
 
 /// Whether the row has text in a column where the rows below it have numbers and no text.
 fn names_numeric_column(row: &ByteRecord, below: &[ByteRecord]) -> bool {
-    let is_number = |cell: &[u8]| match Numbers::new(Decimal::Point).read(cell, 0) {
-        Err(Unread::Missing) => None,
-        read => Some(read != Err(Unread::NoNumber)),
+    let is_number = |cell: &[u8]| match NumberParser::new(DecimalSeparator::Point).parse(cell, 0) {
+        Err(CellError::Missing) => None,
+        read => Some(read != Err(CellError::NotNumeric)),
     };
     row.iter().enumerate().filter(|(_, cell)| is_number(cell) == Some(false)).any(|(column, _)| {
         let cells = below.iter().filter_map(|row| is_number(row.get(column)?));
@@ -159,25 +160,28 @@ fn name(cell: &[u8]) -> String {
 }
 
 /// Finds names among others.
-pub(super) struct Index {
+pub(super) struct NameIndex {
     exact: HashMap<String, usize>,
     /// By letters alone, whatever their case. There is no place for those that several names have.
-    alike: HashMap<String, Option<usize>>,
+    case_insensitive: HashMap<String, Option<usize>>,
 }
 
-impl Index {
-    pub(super) fn of<S: AsRef<str>>(names: &[S]) -> Self {
-        let (mut exact, mut alike) = (HashMap::new(), HashMap::new());
-        for (place, name) in names.iter().map(AsRef::as_ref).enumerate() {
-            exact.entry(name.to_owned()).or_insert(place);
-            alike.entry(name.to_lowercase()).and_modify(|place| *place = None).or_insert(Some(place));
+impl NameIndex {
+    pub(super) fn new<S: AsRef<str>>(names: &[S]) -> Self {
+        let (mut exact, mut case_insensitive) = (HashMap::new(), HashMap::new());
+        for (position, name) in names.iter().map(AsRef::as_ref).enumerate() {
+            exact.entry(name.to_owned()).or_insert(position);
+            case_insensitive
+                .entry(name.to_lowercase())
+                .and_modify(|position| *position = None)
+                .or_insert(Some(position));
         }
-        Self { exact, alike }
+        Self { exact, case_insensitive }
     }
 
     /// The place of a name. If it is not there, the only one that differs in nothing but its letter case is
     /// taken.
     pub(super) fn find(&self, name: &str) -> Option<usize> {
-        self.exact.get(name).copied().or_else(|| *self.alike.get(&name.to_lowercase())?)
+        self.exact.get(name).copied().or_else(|| *self.case_insensitive.get(&name.to_lowercase())?)
     }
 }

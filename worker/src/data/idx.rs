@@ -7,30 +7,30 @@ use std::path::{Path, PathBuf};
 
 use windlass_common::plan::Schema;
 
-use super::source::Source;
-use super::{BYTES_MAX, Data, DataError, Dataset, EXAMPLES_MAX, FEATURES_MAX, Features, Names, built_in};
+use super::source::FileSource;
+use super::{BYTES_MAX, Data, DataError, DataNames, Dataset, EXAMPLES_MAX, FEATURES_MAX, Features, built_in};
 
 /// The four files of a data set.
 #[derive(Debug)]
-pub(super) struct Files {
-    train: Pair,
-    test: Pair,
+pub(super) struct IdxFiles {
+    train: SplitFiles,
+    test: SplitFiles,
 }
 
 #[derive(Debug)]
-struct Pair {
+struct SplitFiles {
     images: PathBuf,
     labels: PathBuf,
 }
 
 /// The content of a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Kind {
+enum IdxKind {
     Images,
     Labels,
 }
 
-impl Kind {
+impl IdxKind {
     fn name(self) -> &'static str {
         match self {
             Self::Images => "images",
@@ -54,25 +54,25 @@ impl Kind {
 /// The files of the data set in this folder; `None` if none of them is there.
 ///
 /// They are recognised by parts of their names, so that EMNIST's names are understood as well as MNIST's.
-pub(super) fn find(folder: &Path) -> Result<Option<Files>, DataError> {
-    let names = names(folder)?;
+pub(super) fn find(directory: &Path) -> Result<Option<IdxFiles>, DataError> {
+    let names = file_names(directory)?;
     let found = [
-        only(folder, &names, "training images", |n| is_train(n) && is_images(n))?,
-        only(folder, &names, "training labels", |n| is_train(n) && is_labels(n))?,
-        only(folder, &names, "test images", |n| is_test(n) && is_images(n))?,
-        only(folder, &names, "test labels", |n| is_test(n) && is_labels(n))?,
+        find_unique(directory, &names, "training images", |n| is_train(n) && is_images(n))?,
+        find_unique(directory, &names, "training labels", |n| is_train(n) && is_labels(n))?,
+        find_unique(directory, &names, "test images", |n| is_test(n) && is_images(n))?,
+        find_unique(directory, &names, "test labels", |n| is_test(n) && is_labels(n))?,
     ];
     let [train_images, train_labels, test_images, test_labels] = match found {
         [None, None, None, None] => return Ok(None),
         found => found,
     };
-    let need = |found: Option<PathBuf>, sought| found.ok_or_else(|| DataError::missing(sought, folder));
-    Ok(Some(Files {
-        train: Pair {
+    let need = |found: Option<PathBuf>, sought| found.ok_or_else(|| DataError::missing(sought, directory));
+    Ok(Some(IdxFiles {
+        train: SplitFiles {
             images: need(train_images, "train-images-idx3-ubyte or train-images-idx3-ubyte.gz")?,
             labels: need(train_labels, "train-labels-idx1-ubyte or train-labels-idx1-ubyte.gz")?,
         },
-        test: Pair {
+        test: SplitFiles {
             images: need(test_images, "t10k-images-idx3-ubyte or t10k-images-idx3-ubyte.gz")?,
             labels: need(test_labels, "t10k-labels-idx1-ubyte or t10k-labels-idx1-ubyte.gz")?,
         },
@@ -96,13 +96,13 @@ fn is_labels(name: &str) -> bool {
 }
 
 /// The names of the files in a folder, sorted.
-pub(super) fn names(folder: &Path) -> Result<Vec<String>, DataError> {
-    if let Some(names) = built_in::names(folder) {
+pub(super) fn file_names(directory: &Path) -> Result<Vec<String>, DataError> {
+    if let Some(names) = built_in::names(directory) {
         return Ok(names);
     }
-    let read_error = |source| DataError::Read { file: folder.to_owned(), source };
+    let read_error = |source| DataError::Read { file: directory.to_owned(), source };
     let mut names = Vec::new();
-    for entry in std::fs::read_dir(folder).map_err(read_error)? {
+    for entry in std::fs::read_dir(directory).map_err(read_error)? {
         let entry = entry.map_err(read_error)?;
         // Some archives unpack into folders that are named like the files. A name that is not Unicode is none
         // of a data set.
@@ -115,8 +115,8 @@ pub(super) fn names(folder: &Path) -> Result<Vec<String>, DataError> {
 }
 
 /// The only name that fits. If a file lies beside its own compressed form, the plain one is taken.
-fn only(
-    folder: &Path,
+fn find_unique(
+    directory: &Path,
     names: &[String],
     role: &'static str,
     fits: impl Fn(&str) -> bool,
@@ -129,15 +129,15 @@ fn only(
             Some(first) if name.strip_suffix(".gz") == Some(first) => {}
             Some(first) => {
                 let (first, second) = (first.clone(), name.clone());
-                return Err(DataError::Ambiguous { role, first, second, folder: folder.to_owned() });
+                return Err(DataError::Ambiguous { role, first, second, folder: directory.to_owned() });
             }
         }
     }
-    Ok(found.map(|name| folder.join(name)))
+    Ok(found.map(|name| directory.join(name)))
 }
 
 /// Loads training and test examples from the files of this folder.
-pub(super) fn load(files: &Files, folder: &Path) -> Result<Data, DataError> {
+pub(super) fn load(files: &IdxFiles, directory: &Path) -> Result<Data, DataError> {
     let train = load_pair(&files.train)?;
     let test = load_pair(&files.test)?;
     if train.features != test.features {
@@ -150,25 +150,27 @@ pub(super) fn load(files: &Files, folder: &Path) -> Result<Data, DataError> {
     }
     // Whether the test examples have other classes is seen when the run's classes are known.
     let (train, test) = (train.into_dataset(), test.into_dataset());
-    let names =
-        Names { classes: (0..train.classes).map(|class| class.to_string()).collect(), ..Names::default() };
-    Ok(Data { train, test, source: folder.to_owned(), names })
+    let names = DataNames {
+        classes: (0..train.classes).map(|class| class.to_string()).collect(),
+        ..DataNames::default()
+    };
+    Ok(Data { train, test, source: directory.to_owned(), names })
 }
 
 /// Loads the test examples of a folder, which may lack the training examples. `None` if there are none.
-pub(super) fn load_test(folder: &Path, classes: usize) -> Result<Option<Dataset>, DataError> {
-    let names = names(folder)?;
-    let images = only(folder, &names, "test images", |name| is_test(name) && is_images(name))?;
-    let labels = only(folder, &names, "test labels", |name| is_test(name) && is_labels(name))?;
+pub(super) fn load_test(directory: &Path, classes: usize) -> Result<Option<Dataset>, DataError> {
+    let names = file_names(directory)?;
+    let images = find_unique(directory, &names, "test images", |name| is_test(name) && is_images(name))?;
+    let labels = find_unique(directory, &names, "test labels", |name| is_test(name) && is_labels(name))?;
     let (Some(images), Some(labels)) = (images, labels) else { return Ok(None) };
-    let pair = Pair { images, labels };
+    let pair = SplitFiles { images, labels };
     load_pair(&pair)?.into_dataset().with_classes(classes, &pair.labels).map(Some)
 }
 
 impl Data {
     /// The same data of IDX files with the classes of a schema, some of which may have no examples. If it
     /// names none, they are those of the training examples.
-    pub(super) fn with_classes_of(mut self, schema: &Schema) -> Result<Self, DataError> {
+    pub(super) fn with_schema_classes(mut self, schema: &Schema) -> Result<Self, DataError> {
         if !schema.classes.is_empty() {
             self.names.classes.clone_from(&schema.classes);
         }
@@ -191,7 +193,7 @@ impl Data {
             return Ok(self);
         }
         self.names.classes.extend((found..classes).map(|class| class.to_string()));
-        self.with_classes_of(&Schema::default())
+        self.with_schema_classes(&Schema::default())
     }
 }
 
@@ -212,13 +214,13 @@ impl Dataset {
     }
 }
 
-struct Examples {
+struct IdxExamples {
     pixels: Vec<u8>,
     labels: Vec<u8>,
     features: usize,
 }
 
-impl Examples {
+impl IdxExamples {
     fn into_dataset(self) -> Dataset {
         let classes = self.labels.iter().copied().max().map_or(0, usize::from) + 1;
         let labels = self.labels.into_iter().map(u32::from).collect();
@@ -226,10 +228,10 @@ impl Examples {
     }
 }
 
-fn load_pair(pair: &Pair) -> Result<Examples, DataError> {
+fn load_pair(pair: &SplitFiles) -> Result<IdxExamples, DataError> {
     // The labels come first. They are small, and a wrong pair is noticed before the images are read.
-    let labels = parse(&pair.labels, Source::open(&pair.labels)?, Kind::Labels)?;
-    let images = parse(&pair.images, Source::open(&pair.images)?, Kind::Images)?;
+    let labels = parse(&pair.labels, FileSource::open(&pair.labels)?, IdxKind::Labels)?;
+    let images = parse(&pair.images, FileSource::open(&pair.images)?, IdxKind::Images)?;
     if images.examples != labels.examples {
         return Err(DataError::Counts {
             images_file: pair.images.clone(),
@@ -238,11 +240,11 @@ fn load_pair(pair: &Pair) -> Result<Examples, DataError> {
             labels: labels.examples,
         });
     }
-    Ok(Examples { pixels: images.bytes, labels: labels.bytes, features: images.features as usize })
+    Ok(IdxExamples { pixels: images.bytes, labels: labels.bytes, features: images.features as usize })
 }
 
 #[derive(Debug, PartialEq)]
-struct Content {
+struct IdxContent {
     examples: u64,
     /// Bytes per example.
     features: u64,
@@ -250,7 +252,7 @@ struct Content {
 }
 
 /// Reads a whole file. The header must account for every byte of it.
-fn parse(file: &Path, mut source: Source<'_>, kind: Kind) -> Result<Content, DataError> {
+fn parse(file: &Path, mut source: FileSource<'_>, kind: IdxKind) -> Result<IdxContent, DataError> {
     let owned = || file.to_owned();
     let header_len = 4 + 4 * kind.dimensions() as u64;
     let mut header = Vec::new();
@@ -301,7 +303,7 @@ fn parse(file: &Path, mut source: Source<'_>, kind: Kind) -> Result<Content, Dat
     if !rest.is_empty() {
         return Err(DataError::Trailing { file: owned(), expected: header_len + payload });
     }
-    Ok(Content { examples, features, bytes })
+    Ok(IdxContent { examples, features, bytes })
 }
 
 #[cfg(test)]

@@ -6,17 +6,17 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use windlass_common::plan::Decimal;
+use windlass_common::plan::DecimalSeparator;
 
-use super::columns::{Column, Role, places};
+use super::columns::{ColumnRole, FileRole, assign_roles};
 use super::encoding::parse_boolean;
-use super::header::Header;
-use super::numbers::{Numbers, Unread};
+use super::header::CsvHeader;
+use super::numbers::{CellError, NumberParser};
 use super::rows::for_each_row;
-use super::source::Source;
+use super::source::FileSource;
 use super::table::quote;
-use super::text::{Text, decode};
-use super::{Columns, DataError, LABEL_COLUMN, table};
+use super::text::{NormalizedText, decode};
+use super::{ColumnOptions, DataError, LABEL_COLUMN, table};
 
 /// The usual names of the label column besides the default, in order of preference. Letter case is ignored.
 pub const OTHER_LABEL_COLUMNS: [&str; 2] = ["target", "class"];
@@ -54,31 +54,33 @@ pub enum ColumnKind {
 /// The one of [`OTHER_LABEL_COLUMNS`] that the header of a CSV file, or of `train.csv` in a directory, has in place of
 /// the default. Also `None` if the file is unreadable, which loading it reports.
 pub fn other_label_column(path: &Path) -> Option<&'static str> {
-    let file = if path.is_file() { path.to_owned() } else { table::find(path, "train").ok()?? };
-    let mut text = Text::open(&file, Source::open(&file).ok()?).ok()?;
-    if Header::width_with(&mut text, LABEL_COLUMN).is_some() {
+    let file =
+        if path.is_file() { path.to_owned() } else { table::find_split_file(path, "train").ok()?? };
+    let mut text = NormalizedText::open(&file, FileSource::open(&file).ok()?).ok()?;
+    if CsvHeader::width_if_contains(&mut text, LABEL_COLUMN).is_some() {
         return None;
     }
     // A title above the header may also contain such a name, but it is narrower.
-    let found =
-        OTHER_LABEL_COLUMNS.into_iter().filter_map(|name| Some((name, Header::width_with(&mut text, name)?)));
+    let found = OTHER_LABEL_COLUMNS
+        .into_iter()
+        .filter_map(|name| Some((name, CsvHeader::width_if_contains(&mut text, name)?)));
     found.min_by_key(|&(_, width)| Reverse(width)).map(|(name, _)| name)
 }
 
 /// Reads the whole file, and infers the feature columns for which the schema lists no categories.
-pub(super) fn infer(file: &Path, columns: Columns<'_>) -> Result<Vec<InferredColumn>, DataError> {
-    let mut text = Text::open(file, Source::open(file)?)?;
-    let header = Header::find(&mut text, columns.label)?;
-    let role = Role { has_owners: true, has_labels: true, wanted: None };
-    let (places, features) = places(file, &header.names, columns, role)?;
-    let mut statistics = Vec::from_iter(features.iter().map(|_| Statistics::default()));
-    let mut numbers = Numbers::new(Decimal::Point);
-    for_each_row::<DataError>(file, text, &header, &places, |row, line| {
-        if header.equals(row) {
+pub(super) fn infer(file: &Path, columns: ColumnOptions<'_>) -> Result<Vec<InferredColumn>, DataError> {
+    let mut text = NormalizedText::open(file, FileSource::open(file)?)?;
+    let header = CsvHeader::find(&mut text, columns.label)?;
+    let role = FileRole { has_owners: true, has_labels: true, expected: None };
+    let (roles, features) = assign_roles(file, &header.names, columns, role)?;
+    let mut statistics = Vec::from_iter(features.iter().map(|_| ColumnStatistics::default()));
+    let mut numbers = NumberParser::new(DecimalSeparator::Point);
+    for_each_row::<DataError>(file, text, &header, &roles, |row, line| {
+        if header.is_repeated_by(row) {
             return Err(DataError::RepeatedHeader { file: file.to_owned(), line });
         }
-        for (cell, place) in row.iter().zip(&places) {
-            if let Column::Feature(feature) = *place {
+        for (cell, column_role) in row.iter().zip(&roles) {
+            if let ColumnRole::Feature(feature) = *column_role {
                 statistics[feature].add(cell, line, &mut numbers);
             }
         }
@@ -95,7 +97,7 @@ pub(super) fn infer(file: &Path, columns: Columns<'_>) -> Result<Vec<InferredCol
 
 /// A summary of a column's cells, whose size does not grow with the file.
 #[derive(Debug, Default)]
-struct Statistics {
+struct ColumnStatistics {
     rows: usize,
     /// The distinct cells that are not numbers, up to one more than the limit.
     distinct: BTreeSet<String>,
@@ -110,17 +112,17 @@ struct Statistics {
     has_word: bool,
 }
 
-impl Statistics {
-    fn add(&mut self, cell: &[u8], line: u64, numbers: &mut Numbers) {
+impl ColumnStatistics {
+    fn add(&mut self, cell: &[u8], line: u64, numbers: &mut NumberParser) {
         self.rows += 1;
         // A number with the other decimal separator is still a number.
-        let Err(unread @ (Unread::Missing | Unread::NoNumber)) = numbers.read(cell, line) else {
+        let Err(error @ (CellError::Missing | CellError::NotNumeric)) = numbers.parse(cell, line) else {
             self.first_number.get_or_insert_with(|| (line, quote(&decode(cell))));
             self.has_non_boolean = self.has_non_boolean || parse_boolean(&decode(cell)).is_none();
             return;
         };
         let text = decode(cell);
-        if unread == Unread::Missing {
+        if error == CellError::Missing {
             self.has_missing = true;
         } else {
             self.first_text.get_or_insert_with(|| (line, quote(&text)));
@@ -167,7 +169,8 @@ mod tests {
     use super::*;
 
     fn kind(cells: impl IntoIterator<Item = impl AsRef<str>>) -> ColumnKind {
-        let (mut statistics, mut numbers) = (Statistics::default(), Numbers::new(Decimal::Point));
+        let (mut statistics, mut numbers) =
+            (ColumnStatistics::default(), NumberParser::new(DecimalSeparator::Point));
         for (cell, line) in cells.into_iter().zip(2..) {
             statistics.add(cell.as_ref().as_bytes(), line, &mut numbers);
         }
@@ -193,7 +196,7 @@ mod tests {
             ["5 %", "7%", "5 %"],
         ] {
             assert!(
-                matches!(kind(cells), ColumnKind::Unusable(why) if why.contains("not a finite")),
+                matches!(kind(cells), ColumnKind::Unusable(reason) if reason.contains("not a finite")),
                 "{cells:?}"
             );
         }

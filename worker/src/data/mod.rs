@@ -1,20 +1,21 @@
 //! Holds the examples of a run: loads them from files, deals them to clients, and streams them to workers in
 //! a seeded order.
 
+mod batch_buffer;
 pub mod built_in;
 mod columns;
-mod early;
+mod dictionary;
 mod encoding;
 mod error;
 mod evaluate;
-mod gathered;
 mod header;
 mod idx;
 mod inference;
 mod numbers;
-mod owned;
 pub mod partition;
+mod partitioned;
 mod planned;
+mod preload;
 pub mod ratings;
 mod rows;
 mod scaling;
@@ -23,7 +24,6 @@ mod split;
 mod stream;
 mod table;
 mod text;
-mod words;
 
 use std::path::{Path, PathBuf};
 
@@ -31,17 +31,28 @@ use bytemuck::cast_slice;
 use windlass_common::plan::Schema;
 use xxhash_rust::xxh3::Xxh3;
 
-pub(crate) use early::{Early, load_begun};
+pub use batch_buffer::BatchBuffer;
 pub use error::DataError;
-pub use evaluate::{check_fit, score};
-pub use gathered::Gathered;
+pub use evaluate::{check_input_shape, evaluate_model};
 pub use inference::{ColumnKind, InferredColumn, OTHER_LABEL_COLUMNS, other_label_column};
-pub use owned::Owned;
-pub use partition::{FeatureNoise, deal_iid};
+pub use partition::{FeatureNoise, partition_iid};
+pub use partitioned::PartitionedDataset;
 pub(crate) use planned::moments;
-pub use planned::{dealt, infer_columns, load_for, owned, test_examples, unlabelled};
+pub use planned::{
+    infer_columns, load_for_plan, load_test_examples, load_unlabeled, partition_for_plan,
+    partition_for_worker,
+};
+pub(crate) use preload::{Preload, load_with_preload};
 pub use scaling::Scaling;
 pub use stream::ExampleStream;
+
+// Earlier names, which released programs may use.
+#[doc(hidden)]
+pub use self::{
+    BatchBuffer as Gathered, DataNames as Names, PartitionedDataset as Owned, check_input_shape as check_fit,
+    evaluate_model as score, load_for_plan as load_for, load_test_examples as test_examples,
+    load_unlabeled as unlabelled, partition_for_plan as dealt, partition_for_worker as owned,
+};
 
 /// Most examples of one part (training or test). Their numbers have 32 bits.
 pub const EXAMPLES_MAX: u64 = u32::MAX as u64;
@@ -171,13 +182,13 @@ impl Dataset {
     ///
     /// # Panics
     /// If there is no example of one of these numbers.
-    pub fn gather(&self, indices: &[u32], gathered: &mut Gathered) {
-        let Gathered { bytes, floats, labels } = gathered.emptied();
+    pub fn gather(&self, indices: &[u32], buffer: &mut BatchBuffer) {
+        let BatchBuffer { bytes, floats, labels } = buffer.clear();
         let width = self.feature_count;
         let ranges = indices.iter().map(|&index| index as usize * width..(index as usize + 1) * width);
         match &self.features {
             Features::Bytes(values) => {
-                touch(ranges.clone().map(|range| &values[range]));
+                prefetch(ranges.clone().map(|range| &values[range]));
                 ranges.for_each(|range| bytes.extend_from_slice(&values[range]));
             }
             Features::Floats(values) => ranges.for_each(|range| floats.extend_from_slice(&values[range])),
@@ -212,7 +223,7 @@ impl Dataset {
 
 /// Reads a byte of each cache line. The rows are scattered in memory. This way many of them are fetched at
 /// once, where copying one after the other would wait for each.
-fn touch<'a>(rows: impl Iterator<Item = &'a [u8]>) {
+fn prefetch<'a>(rows: impl Iterator<Item = &'a [u8]>) {
     const LINE: usize = 64;
     let bytes = rows.flat_map(|row| row.iter().step_by(LINE));
     std::hint::black_box(bytes.fold(0, |all, byte| all ^ byte));
@@ -228,12 +239,12 @@ pub struct Data {
     /// The folder or file they were loaded from.
     pub source: PathBuf,
     /// What the files call their classes and features.
-    pub names: Names,
+    pub names: DataNames,
 }
 
 /// The names of classes and features, and what the latter usually are.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Names {
+pub struct DataNames {
     /// The name of each class. Those of IDX files are numbers.
     pub classes: Vec<String>,
     /// The feature columns; empty for IDX files.
@@ -283,56 +294,61 @@ pub fn load_with_columns(
     label_column: &str,
     group_column: Option<&str>,
 ) -> Result<Data, DataError> {
-    load_by(
+    load_with_options(
         path,
-        Columns { label: label_column, group: group_column, schema: &Schema::default(), merge: true },
+        ColumnOptions {
+            label: label_column,
+            group: group_column,
+            schema: &Schema::default(),
+            merges_numeric_labels: true,
+        },
     )
 }
 
 /// Whether the path is a single file or a directory with `train.csv`, as opposed to IDX data.
 pub fn is_table(path: &Path) -> bool {
-    path.is_file() || matches!(table::find(path, "train"), Ok(Some(_)))
+    path.is_file() || matches!(table::find_split_file(path, "train"), Ok(Some(_)))
 }
 
 /// What the columns of CSV files are.
 #[derive(Clone, Copy, Debug)]
-struct Columns<'a> {
+struct ColumnOptions<'a> {
     label: &'a str,
     /// The column that names the owner of a training example.
     group: Option<&'a str>,
     /// The names that the files must have, unless it has none.
     schema: &'a Schema,
     /// Whether numbers that are written in different ways, such as 0 and 0.0, are the same label.
-    merge: bool,
+    merges_numeric_labels: bool,
 }
 
-fn load_by(path: &Path, columns: Columns<'_>) -> Result<Data, DataError> {
+fn load_with_options(path: &Path, columns: ColumnOptions<'_>) -> Result<Data, DataError> {
     let is_file = match std::fs::metadata(path) {
         Ok(metadata) => !metadata.is_dir(),
         Err(_) if built_in::exists(path) => false,
         Err(source) => return Err(DataError::NoSuchPath { path: path.to_owned(), source }),
     };
     let (train, test, names) = if is_file {
-        table::load_one(path, columns)?
+        table::load_with_holdout(path, columns)?
     } else if let Some(files) = idx::find(path)? {
         if let Some(column) = columns.group {
             return Err(DataError::NoColumns { folder: path.to_owned(), column: column.to_owned() });
         }
-        return idx::load(&files, path)?.with_classes_of(columns.schema);
+        return idx::load(&files, path)?.with_schema_classes(columns.schema);
     } else {
-        match (table::find(path, "train")?, table::find(path, "test")?) {
-            (Some(train), Some(test)) => table::load_pair(&train, &test, columns)?,
+        match (table::find_split_file(path, "train")?, table::find_split_file(path, "test")?) {
+            (Some(train), Some(test)) => table::load_train_and_test(&train, &test, columns)?,
             (Some(_), None) => return Err(DataError::missing("test.csv", path)),
             (None, Some(_)) => return Err(DataError::missing("train.csv", path)),
-            (None, None) => return Err(nothing_found(path)),
+            (None, None) => return Err(no_data_error(path)),
         }
     };
     Ok(Data { train, test, source: path.to_owned(), names })
 }
 
-fn nothing_found(directory: &Path) -> DataError {
+fn no_data_error(directory: &Path) -> DataError {
     let path = directory.to_owned();
-    match idx::names(directory).is_ok_and(|names| names.iter().any(|name| name.ends_with(".parquet"))) {
+    match idx::file_names(directory).is_ok_and(|names| names.iter().any(|name| name.ends_with(".parquet"))) {
         true => DataError::Parquet { path },
         false => DataError::NothingFound { folder: path },
     }
@@ -346,7 +362,7 @@ mod tests {
     const MNIST: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../data/mnist");
 
     #[test]
-    fn mnist_is_loaded_as_it_is() {
+    fn mnist_loads_correctly() {
         let data = load(Path::new(MNIST)).unwrap();
         assert_eq!((data.train.len(), data.test.len()), (60_000, 10_000));
         assert_eq!((data.train.feature_count(), data.train.classes()), (784, 10));
@@ -369,30 +385,30 @@ mod tests {
     }
 
     #[test]
-    fn what_is_gathered_is_as_it_was() {
+    fn gather_copies_examples_unchanged() {
         let floats = Dataset::new(Features::Floats(vec![-1.5, 300.0]), vec![0, 1], 2);
         // Nothing may be left of the earlier content, even of the other kind.
-        let mut gathered = Gathered { bytes: vec![9; 100], floats: vec![9.0; 100], labels: vec![7; 100] };
+        let mut buffer = BatchBuffer { bytes: vec![9; 100], floats: vec![9.0; 100], labels: vec![7; 100] };
         for _ in 0..2 {
-            bytes().gather(&[1, 0, 1], &mut gathered);
-            let batch = gathered.batch();
+            bytes().gather(&[1, 0, 1], &mut buffer);
+            let batch = buffer.batch();
             let models::Features::Bytes(features) = batch.features else { panic!("{batch:?}") };
             assert_eq!(features, ndarray::array![[255, 1], [0, 51], [255, 1]]);
             assert_eq!(batch.labels, [0, 1, 0]);
-            floats.gather(&[1, 0], &mut gathered);
-            let batch = gathered.batch();
+            floats.gather(&[1, 0], &mut buffer);
+            let batch = buffer.batch();
             let models::Features::Floats(features) = batch.features else { panic!("{batch:?}") };
             assert_eq!(features, ndarray::array![[300.0], [-1.5]]);
             assert_eq!(batch.labels, [1, 0]);
         }
-        bytes().gather(&[], &mut gathered);
-        assert!(gathered.batch().is_empty());
+        bytes().gather(&[], &mut buffer);
+        assert!(buffer.batch().is_empty());
     }
 
     #[test]
-    fn a_fingerprint_tells_any_two_data_sets_apart() {
+    fn fingerprint_distinguishes_datasets() {
         let of = |train: Dataset, test: Dataset| {
-            Data { train, test, source: PathBuf::from("x"), names: Names::default() }.fingerprint()
+            Data { train, test, source: PathBuf::from("x"), names: DataNames::default() }.fingerprint()
         };
         let make = |features: &[u8], labels: &[u32], classes| {
             Dataset::new(Features::Bytes(features.to_vec()), labels.to_vec(), classes)
@@ -402,7 +418,7 @@ mod tests {
             let (column, names) = ("writer".to_owned(), names.map(str::to_owned).to_vec());
             bytes().with_groups(Groups { column, of_example: groups.to_vec(), names })
         };
-        let mut prints = vec![
+        let mut fingerprints = vec![
             of(bytes(), bytes()),
             of(make(&[0, 51, 255, 1, 2, 4], &[1, 0, 2], 3), bytes()),
             of(make(&[0, 51, 255, 1, 2, 3], &[1, 0, 1], 3), bytes()),
@@ -415,23 +431,23 @@ mod tests {
             of(grouped(&[0, 1, 1], ["v", "w"]), bytes()),
             of(grouped(&[0, 1, 0], ["v", "u"]), bytes()),
         ];
-        assert_eq!(prints[0], of(bytes(), bytes()));
-        prints.sort_unstable();
-        prints.dedup();
-        assert_eq!(prints.len(), 11);
+        assert_eq!(fingerprints[0], of(bytes(), bytes()));
+        fingerprints.sort_unstable();
+        fingerprints.dedup();
+        assert_eq!(fingerprints.len(), 11);
     }
 
     #[test]
-    fn what_cannot_be_loaded_is_said_with_what_was_looked_for() {
-        let folder = tempfile::tempdir().unwrap();
+    fn load_errors_name_the_expected_files() {
+        let directory = tempfile::tempdir().unwrap();
         let error = |path: &Path| load(path).unwrap_err().to_string();
-        assert!(error(&folder.path().join("absent")).contains("absent"));
-        let nothing = error(folder.path());
+        assert!(error(&directory.path().join("absent")).contains("absent"));
+        let nothing = error(directory.path());
         assert!(nothing.contains("train-images-idx3-ubyte") && nothing.contains("train.csv"), "{nothing}");
-        std::fs::write(folder.path().join("train.csv"), "a,label\n1,2\n").unwrap();
-        assert!(error(folder.path()).contains("no test.csv in "));
-        std::fs::rename(folder.path().join("train.csv"), folder.path().join("test.csv")).unwrap();
-        assert!(error(folder.path()).contains("no train.csv in "));
+        std::fs::write(directory.path().join("train.csv"), "a,label\n1,2\n").unwrap();
+        assert!(error(directory.path()).contains("no test.csv in "));
+        std::fs::rename(directory.path().join("train.csv"), directory.path().join("test.csv")).unwrap();
+        assert!(error(directory.path()).contains("no train.csv in "));
         let columns =
             load_with_columns(Path::new(MNIST), LABEL_COLUMN, Some("writer")).unwrap_err().to_string();
         assert!(columns.contains("mnist contains IDX files, which have no column writer; "), "{columns}");

@@ -5,9 +5,9 @@ use std::path::Path;
 use csv::ByteRecord;
 
 use super::DataError;
-use super::columns::Column;
-use super::header::{Header, is_blank, reader};
-use super::text::{Text, read_error};
+use super::columns::ColumnRole;
+use super::header::{CsvHeader, is_blank, reader};
+use super::text::{NormalizedText, read_error};
 
 /// Calls `visit` with each row that is not blank, and with its line number. If no labels are read, a row with an
 /// empty cell for each column is visited too, because it may be an example whose features are all missing.
@@ -16,21 +16,21 @@ use super::text::{Text, read_error};
 /// If `visit` fails, or a row has an unclosed quote or a different number of cells than the header.
 pub(super) fn for_each_row<E: From<DataError>>(
     file: &Path,
-    text: Text<'_>,
-    header: &Header,
-    places: &[Column],
+    text: NormalizedText<'_>,
+    header: &CsvHeader,
+    columns: &[ColumnRole],
     mut visit: impl FnMut(&ByteRecord, u64) -> Result<(), E>,
 ) -> Result<(), E> {
-    let Header { separator, above, names, .. } = header;
+    let CsvHeader { separator, preamble_rows, names, .. } = header;
     let named = names.iter().filter(|name| !name.is_empty()).count();
     let expected = names.iter().rposition(|name| !name.is_empty()).map_or(0, |last| last + 1);
-    let unnamed = Vec::from_iter((0..places.len()).filter(|&place| places[place] == Column::Unread));
-    let has_labels = places.contains(&Column::Label);
+    let unnamed = Vec::from_iter((0..columns.len()).filter(|&index| columns[index] == ColumnRole::Unused));
+    let has_labels = columns.contains(&ColumnRole::Label);
     let mut reader = reader(text.into_reader(), *separator);
     let (mut row, mut rows) = (ByteRecord::new(), 0);
     while reader.read_byte_record(&mut row).map_err(|error| csv_error(file, error))? {
         rows += 1;
-        if rows <= above + 1 || (is_blank(&row) && (has_labels || row.len() < expected)) {
+        if rows <= preamble_rows + 1 || (is_blank(&row) && (has_labels || row.len() < expected)) {
             continue;
         }
         let line = first_line(&row, reader.position().line());
@@ -39,7 +39,7 @@ pub(super) fn for_each_row<E: From<DataError>>(
         }
         // A cell without a column name must be empty, as it is after a trailing comma.
         let mut extra =
-            unnamed.iter().copied().chain(names.len()..row.len()).filter_map(|place| row.get(place));
+            unnamed.iter().copied().chain(names.len()..row.len()).filter_map(|index| row.get(index));
         if row.len() < expected || extra.any(|cell| !cell.trim_ascii().is_empty()) {
             let reason = format!("line {line} has {} cells, but the header has {expected}", row.len());
             return Err(DataError::Csv { file: file.to_owned(), reason }.into());

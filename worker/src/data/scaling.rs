@@ -1,12 +1,12 @@
 //! Chooses by the training data how features are scaled.
 
-use windlass_common::plan::Scale;
+use windlass_common::plan::FeatureScale;
 use windlass_common::wire::Moments;
 
 use super::{Dataset, Features};
 
 /// From this number of features on, values of 0 to 255 are taken for pixels.
-const PIXELS_MIN: usize = 64;
+const IMAGE_FEATURES_MIN: usize = 64;
 
 /// How features are scaled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -23,19 +23,22 @@ pub enum Scaling {
 impl Dataset {
     /// The scale that suits these training examples; `None` if their features are to stay as they are. With
     /// `is_common` it is the same for all features and has no means, as convolutions need it.
-    pub fn scale(&self, scaling: Scaling, is_common: bool) -> Option<Scale> {
+    pub fn scale(&self, scaling: Scaling, is_uniform: bool) -> Option<FeatureScale> {
         let Features::Floats(values) = &self.features else { return None };
         let width = self.feature_count;
-        let common = |deviation| Some(Scale { means: vec![0.0; width], deviations: vec![deviation; width] });
+        let uniform_scale =
+            |deviation| Some(FeatureScale { means: vec![0.0; width], deviations: vec![deviation; width] });
         let largest = values.iter().fold(0.0_f32, |largest, value| largest.max(value.abs()));
-        let is_image = || width >= PIXELS_MIN && values.iter().all(|&value| value >= 0.0);
-        let is_whole = || values.iter().all(|value| value.fract() == 0.0);
+        let is_image = || width >= IMAGE_FEATURES_MIN && values.iter().all(|&value| value >= 0.0);
+        let is_integral = || values.iter().all(|value| value.fract() == 0.0);
         match scaling {
-            Scaling::Pixels => common(255.0),
+            Scaling::Pixels => uniform_scale(255.0),
             Scaling::Auto if largest <= 1.0 && is_image() => None,
             // Small counts would become too small to learn from.
-            Scaling::Auto if (64.0..=255.0).contains(&largest) && is_image() && is_whole() => common(255.0),
-            _ if is_common => common(if largest > 0.0 { largest } else { 1.0 }),
+            Scaling::Auto if (64.0..=255.0).contains(&largest) && is_image() && is_integral() => {
+                uniform_scale(255.0)
+            }
+            _ if is_uniform => uniform_scale(if largest > 0.0 { largest } else { 1.0 }),
             _ => Some(self.moments().scale()),
         }
     }
@@ -54,16 +57,16 @@ impl Dataset {
             }
         }
         let examples = self.len() as f64;
-        let of_feature = |((sum, squares), first): ((f64, f64), &f32)| {
+        let feature_moments = |((sum, squares), first): ((f64, f64), &f32)| {
             let shift = sum / examples;
             (f64::from(*first) + shift, (squares / examples - shift * shift).max(0.0))
         };
-        let (means, variances) = sums.into_iter().zip(values).map(of_feature).unzip();
+        let (means, variances) = sums.into_iter().zip(values).map(feature_moments).unzip();
         Moments { examples: self.len() as u64, means, variances }
     }
 
     /// Scales the features. Bytes stay as they are.
-    pub fn apply(&mut self, scale: &Scale) {
+    pub fn apply(&mut self, scale: &FeatureScale) {
         if let Features::Floats(values) = &mut self.features {
             scale.apply(values);
         }
@@ -101,16 +104,16 @@ mod tests {
     }
 
     #[test]
-    fn columns_get_mean_0_and_deviation_1() {
+    fn columns_are_standardized() {
         let mut data = dataset(vec![2001.0, 7.0, -1.0, 2003.0, 7.0, 3.0], 2);
         let found = data.scale(Scaling::Auto, false).unwrap();
-        assert_eq!(found, Scale { means: vec![2002.0, 7.0, 1.0], deviations: vec![1.0, 0.0, 2.0] });
+        assert_eq!(found, FeatureScale { means: vec![2002.0, 7.0, 1.0], deviations: vec![1.0, 0.0, 2.0] });
         data.apply(&found);
         assert_eq!(data.features, Features::Floats(vec![-1.0, 0.0, -1.0, 1.0, 0.0, 1.0]));
     }
 
     #[test]
-    fn pooling_is_exact_for_constants_and_dates_whatever_the_sample() {
+    fn pooled_moments_are_exact_for_constants_and_dates() {
         for case in 1..100 {
             let (constant, date) = (2023.0 / case as f32, 20_240_310.0);
             // The last feature is 0 in four fifths of the examples, and 5 in the rest.
@@ -118,20 +121,21 @@ mod tests {
                 let pair = [constant, date - 2.0, own, constant, date + 2.0, own];
                 dataset(pair.repeat(size * case), 2 * size * case).moments()
             });
-            let sample = Scale { means: vec![0.37 * case as f32; 3], deviations: vec![9.0; 3] };
+            let sample = FeatureScale { means: vec![0.37 * case as f32; 3], deviations: vec![9.0; 3] };
             let mut schema = Schema { scale: Some(sample), ..Schema::default() };
             Moments::pooled([Moments::default()].into_iter().chain(sites)).standardize(&mut schema);
-            let expected = Scale { means: vec![constant, date, 1.0], deviations: vec![0.0, 2.0, 2.0] };
+            let expected = FeatureScale { means: vec![constant, date, 1.0], deviations: vec![0.0, 2.0, 2.0] };
             assert_eq!(schema.scale, Some(expected));
         }
     }
 
     #[test]
-    fn pixels_are_recognised() {
-        let scale = |step: f32, scaling, is_common| {
-            dataset((0..128).map(|i| i as f32 * step).collect(), 2).scale(scaling, is_common)
+    fn pixels_are_detected() {
+        let scale = |step: f32, scaling, is_uniform| {
+            dataset((0..128).map(|i| i as f32 * step).collect(), 2).scale(scaling, is_uniform)
         };
-        let by = |deviation: f32| Some(Scale { means: vec![0.0; 64], deviations: vec![deviation; 64] });
+        let by =
+            |deviation: f32| Some(FeatureScale { means: vec![0.0; 64], deviations: vec![deviation; 64] });
         assert_eq!(scale(2.0, Scaling::Auto, false), by(255.0));
         assert_eq!(scale(1.0 / 128.0, Scaling::Auto, false), None);
         assert_eq!(scale(4.0, Scaling::Auto, true), by(508.0));
@@ -141,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn a_column_of_numbers_in_order_is_noticed() {
+    fn row_number_column_is_detected() {
         let numbered =
             |step: fn(usize) -> f32| dataset((0..40).flat_map(|i| [1.5, step(i)]).collect(), 40).numbering();
         assert_eq!(numbered(|i| i as f32), Some(1));

@@ -9,22 +9,22 @@ use flate2::bufread::MultiGzDecoder;
 use super::{BYTES_MAX, DataError, built_in};
 
 /// Deflate makes at most 1,032 bytes of one: a match of 258 bytes takes two bits.
-const INFLATION_MAX: u64 = 1032;
+const COMPRESSION_RATIO_MAX: u64 = 1032;
 
 /// The content of one file, inflated if it is compressed.
-pub(super) struct Source<'a> {
+pub(super) struct FileSource<'a> {
     file: &'a Path,
-    content: Content<'a>,
+    content: SourceReader<'a>,
     /// The most bytes that the file can give. No more are allocated, whatever a header says.
-    possible: u64,
+    output_bytes_max: u64,
 }
 
-enum Content<'a> {
+enum SourceReader<'a> {
     Plain(Box<dyn BufRead + 'a>),
     Gzip(Box<MultiGzDecoder<Box<dyn BufRead + 'a>>>),
 }
 
-impl<'a> Source<'a> {
+impl<'a> FileSource<'a> {
     pub(super) fn open(file: &'a Path) -> Result<Self, DataError> {
         if let Some(content) = built_in::content(file) {
             return Self::new(file, content, content.len() as u64);
@@ -40,27 +40,31 @@ impl<'a> Source<'a> {
         let mut reader: Box<dyn BufRead + 'a> = Box::new(reader);
         let start = reader.fill_buf().map_err(|source| DataError::Read { file: file.to_owned(), source })?;
         Ok(if start.starts_with(&[0x1f, 0x8b]) {
-            let possible = length.saturating_mul(INFLATION_MAX);
-            Self { file, content: Content::Gzip(Box::new(MultiGzDecoder::new(reader))), possible }
+            let output_bytes_max = length.saturating_mul(COMPRESSION_RATIO_MAX);
+            Self {
+                file,
+                content: SourceReader::Gzip(Box::new(MultiGzDecoder::new(reader))),
+                output_bytes_max,
+            }
         } else {
-            Self { file, content: Content::Plain(reader), possible: length }
+            Self { file, content: SourceReader::Plain(reader), output_bytes_max: length }
         })
     }
 
     /// Appends up to `count` bytes to `buffer`, fewer only at the end of the file.
     pub(super) fn read_up_to(&mut self, count: u64, buffer: &mut Vec<u8>) -> Result<(), DataError> {
         let file = self.file;
-        let capacity = usize::try_from(count.min(self.possible)).unwrap_or(usize::MAX);
+        let capacity = usize::try_from(count.min(self.output_bytes_max)).unwrap_or(usize::MAX);
         buffer.try_reserve_exact(capacity).map_err(|_| DataError::Read {
             file: file.to_owned(),
             source: io::ErrorKind::OutOfMemory.into(),
         })?;
         match &mut self.content {
-            Content::Plain(reader) => reader
+            SourceReader::Plain(reader) => reader
                 .take(count)
                 .read_to_end(buffer)
                 .map_err(|source| DataError::Read { file: file.to_owned(), source })?,
-            Content::Gzip(reader) => reader
+            SourceReader::Gzip(reader) => reader
                 .take(count)
                 .read_to_end(buffer)
                 .map_err(|source| DataError::Gzip { file: file.to_owned(), source })?,
@@ -71,22 +75,23 @@ impl<'a> Source<'a> {
     /// The content as a reader that fails after `BYTES_MAX` bytes.
     pub(super) fn into_reader(self) -> Box<dyn Read + 'a> {
         let reader: Box<dyn Read + 'a> = match self.content {
-            Content::Plain(reader) => Box::new(reader),
-            Content::Gzip(reader) => reader,
+            SourceReader::Plain(reader) => Box::new(reader),
+            SourceReader::Gzip(reader) => reader,
         };
-        Box::new(Limited { reader, left: BYTES_MAX })
+        Box::new(LimitedReader { reader, remaining_bytes: BYTES_MAX })
     }
 }
 
-struct Limited<R> {
+struct LimitedReader<R> {
     reader: R,
-    left: u64,
+    remaining_bytes: u64,
 }
 
-impl<R: Read> Read for Limited<R> {
+impl<R: Read> Read for LimitedReader<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let read = self.reader.read(buffer)?;
-        self.left = self.left.checked_sub(read as u64).ok_or(io::ErrorKind::FileTooLarge)?;
+        self.remaining_bytes =
+            self.remaining_bytes.checked_sub(read as u64).ok_or(io::ErrorKind::FileTooLarge)?;
         Ok(read)
     }
 }
@@ -97,16 +102,16 @@ mod tests {
 
     #[test]
     fn a_reader_fails_beyond_its_limit() {
-        let mut at_the_limit = Limited { reader: &[7; 10][..], left: 10 };
+        let mut at_the_limit = LimitedReader { reader: &[7; 10][..], remaining_bytes: 10 };
         assert_eq!(at_the_limit.read_to_end(&mut Vec::new()).unwrap(), 10);
-        let mut beyond = Limited { reader: &[7; 11][..], left: 10 };
+        let mut beyond = LimitedReader { reader: &[7; 11][..], remaining_bytes: 10 };
         let error = beyond.read_to_end(&mut Vec::new()).unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::FileTooLarge);
     }
 
     #[test]
-    fn nothing_is_allocated_for_bytes_that_cannot_come() {
-        let mut source = Source::new(Path::new("x"), &b"abc"[..], 3).unwrap();
+    fn allocation_is_bounded_by_file_size() {
+        let mut source = FileSource::new(Path::new("x"), &b"abc"[..], 3).unwrap();
         let mut buffer = Vec::new();
         source.read_up_to(1 << 60, &mut buffer).unwrap();
         assert_eq!(buffer, b"abc");

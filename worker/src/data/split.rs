@@ -1,6 +1,6 @@
 //! Takes subsets of a data set, such as the examples held out for validation.
 
-use windlass_common::rng::{Purpose, Rng};
+use windlass_common::rng::{Rng, RngPurpose};
 
 use super::{Data, DataError, Dataset, Features, Groups};
 
@@ -15,7 +15,7 @@ const HOLD_OUT_SEED: u64 = 0;
 /// If `held` is more than `examples`.
 pub(super) fn hold_out(examples: u32, held: usize) -> (Vec<u32>, Vec<u32>) {
     let mut order: Vec<u32> = (0..examples).collect();
-    Rng::new(HOLD_OUT_SEED, Purpose::Partition).shuffle(&mut order);
+    Rng::new(HOLD_OUT_SEED, RngPurpose::Partition).shuffle(&mut order);
     let mut rest = order.split_off(held);
     order.sort_unstable();
     rest.sort_unstable();
@@ -29,8 +29,8 @@ impl Dataset {
     /// If there are none, or no example has one of these numbers.
     pub fn subset(&self, indices: &[u32]) -> Self {
         let features = match &self.features {
-            Features::Bytes(values) => Features::Bytes(rows(values, self.feature_count, indices)),
-            Features::Floats(values) => Features::Floats(rows(values, self.feature_count, indices)),
+            Features::Bytes(values) => Features::Bytes(gather_rows(values, self.feature_count, indices)),
+            Features::Floats(values) => Features::Floats(gather_rows(values, self.feature_count, indices)),
         };
         let labels = indices.iter().map(|&index| self.labels[index as usize]).collect();
         let groups = self.groups.as_ref().map(|groups| groups.subset(indices));
@@ -86,7 +86,7 @@ impl Data {
     }
 }
 
-fn rows<T: Copy>(values: &[T], width: usize, indices: &[u32]) -> Vec<T> {
+fn gather_rows<T: Copy>(values: &[T], width: usize, indices: &[u32]) -> Vec<T> {
     let mut rows = Vec::with_capacity(indices.len() * width);
     for &index in indices {
         rows.extend_from_slice(&values[index as usize * width..][..width]);
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn fewer_validation_examples_are_some_of_more() {
+    fn smaller_validation_set_is_subset_of_larger() {
         let (few, _) = hold_out(1000, 100);
         let (many, _) = hold_out(1000, 300);
         assert!(few.iter().all(|example| many.contains(example)));
@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_held_out_is_said() {
+    fn invalid_holdout_size_is_reported() {
         let error = |held| data(10).hold_out_validation(held).unwrap_err().to_string();
         assert_eq!(
             error(10),

@@ -1,7 +1,7 @@
 //! Gives a worker its examples in an endless order that is a function of the seed.
 
 use windlass_common::ids::WorkerId;
-use windlass_common::rng::{Purpose, Rng};
+use windlass_common::rng::{Rng, RngPurpose};
 
 use super::DataError;
 
@@ -14,7 +14,7 @@ pub struct ExampleStream {
     examples: Vec<u32>,
     /// The order of the last pass that was asked for. It is a cache, on which no result depends.
     order: Vec<u32>,
-    pass: Option<u64>,
+    cached_epoch: Option<u64>,
 }
 
 impl ExampleStream {
@@ -26,7 +26,7 @@ impl ExampleStream {
         if examples.is_empty() {
             return Err(DataError::NoExamples { worker });
         }
-        Ok(Self { seed, worker, examples, order: Vec::new(), pass: None })
+        Ok(Self { seed, worker, examples, order: Vec::new(), cached_epoch: None })
     }
 
     /// Number of examples in one pass.
@@ -41,25 +41,25 @@ impl ExampleStream {
     /// the next pass, or be larger than several passes.
     pub fn batch(&mut self, step: u64, batch: usize, out: &mut Vec<u32>) {
         out.clear();
-        let pass_len = self.examples.len() as u128;
+        let epoch_len = self.examples.len() as u128;
         // 128 bits hold the product of any two arguments. Passes beyond 2^64 repeat.
         let mut position = u128::from(step) * batch as u128;
         while out.len() < batch {
-            let start = (position % pass_len) as usize;
-            self.turn_to((position / pass_len) as u64);
+            let start = (position % epoch_len) as usize;
+            self.shuffle_for_epoch((position / epoch_len) as u64);
             let end = self.order.len().min(start + (batch - out.len()));
             out.extend_from_slice(&self.order[start..end]);
             position += (end - start) as u128;
         }
     }
 
-    fn turn_to(&mut self, pass: u64) {
-        if self.pass == Some(pass) {
+    fn shuffle_for_epoch(&mut self, pass: u64) {
+        if self.cached_epoch == Some(pass) {
             return;
         }
         self.order.clone_from(&self.examples);
-        Rng::new(self.seed, Purpose::Shuffle { worker: self.worker.0, pass }).shuffle(&mut self.order);
-        self.pass = Some(pass);
+        Rng::new(self.seed, RngPurpose::Shuffle { worker: self.worker.0, pass }).shuffle(&mut self.order);
+        self.cached_epoch = Some(pass);
     }
 }
 
@@ -80,7 +80,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_order_of_calls_gives_the_same_answers(
+        fn batches_do_not_depend_on_call_order(
             examples in 1_u32..50,
             calls in prop::collection::vec((0_u64..40, 0_usize..120), 1..20),
         ) {
@@ -91,7 +91,7 @@ mod tests {
         }
 
         #[test]
-        fn each_pass_has_each_example_once(examples in 1_u32..50, size in 1_usize..120) {
+        fn each_epoch_has_each_example_once(examples in 1_u32..50, size in 1_usize..120) {
             let mut stream = stream(9, 3, examples);
             let positions: Vec<u32> = (0..200).flat_map(|step| batch(&mut stream, step, size)).collect();
             for pass in positions.chunks_exact(examples as usize) {
@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn seed_worker_and_pass_each_change_the_order() {
+    fn seed_worker_and_epoch_each_change_the_order() {
         let order = |seed, worker, pass| batch(&mut stream(seed, worker, 100), pass, 100);
         let mut orders = [order(1, 0, 0), order(2, 0, 0), order(1, 1, 0), order(1, 0, 1)];
         orders.sort();
@@ -119,12 +119,12 @@ mod tests {
     }
 
     #[test]
-    fn the_largest_arguments_are_answered() {
+    fn maximum_step_does_not_overflow() {
         assert_eq!(batch(&mut stream(1, 0, 3), u64::MAX, 5).len(), 5);
     }
 
     #[test]
-    fn a_worker_without_examples_is_refused() {
+    fn worker_without_examples_is_rejected() {
         let error = ExampleStream::new(1, WorkerId(4), Vec::new()).unwrap_err().to_string();
         assert_eq!(error, "worker 4 was assigned no examples, but needs at least one");
     }

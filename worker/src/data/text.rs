@@ -9,26 +9,29 @@ use encoding_rs_io::DecodeReaderBytesBuilder;
 use unicode_normalization::{UnicodeNormalization, is_nfc};
 
 use super::DataError;
-use super::source::Source;
+use super::source::FileSource;
 
 /// Bytes of the beginning that are looked at before the rest is read.
-const START: u64 = 1 << 20;
+const LOOKAHEAD_BYTES: u64 = 1 << 20;
 /// Most bytes of the beginning, for headers that are longer.
-const START_MAX: u64 = 1 << 26;
+const LOOKAHEAD_BYTES_MAX: u64 = 1 << 26;
 
 /// The text of a file. Its lines end with `\n`, the last one too. It is UTF-8, except for cells in
 /// Windows-1252, which [`decode`] reads: separators and quotes are the same bytes there.
-pub(super) struct Text<'a> {
+pub(super) struct NormalizedText<'a> {
     file: &'a Path,
-    start: Vec<u8>,
-    rest: Lines<Box<dyn Read + 'a>>,
+    prefix: Vec<u8>,
+    rest: NewlineNormalizer<Box<dyn Read + 'a>>,
 }
 
-impl<'a> Text<'a> {
-    pub(super) fn open(file: &'a Path, source: Source<'a>) -> Result<Self, DataError> {
+impl<'a> NormalizedText<'a> {
+    pub(super) fn open(file: &'a Path, source: FileSource<'a>) -> Result<Self, DataError> {
         let mut reader = source.into_reader();
         let mut start = Vec::new();
-        (&mut reader).take(START).read_to_end(&mut start).map_err(|error| read_error(file, error))?;
+        (&mut reader)
+            .take(LOOKAHEAD_BYTES)
+            .read_to_end(&mut start)
+            .map_err(|error| read_error(file, error))?;
         if start.starts_with(b"PK\x03\x04") || start.starts_with(b"\xd0\xcf\x11\xe0") {
             return Err(DataError::Workbook { file: file.to_owned() });
         }
@@ -36,40 +39,40 @@ impl<'a> Text<'a> {
         if start.starts_with(b"PAR1\x15") {
             return Err(DataError::Parquet { path: file.to_owned() });
         }
-        let utf_16 = utf_16(&start);
+        let utf_16 = detect_utf_16(&start);
         let whole = Cursor::new(start).chain(reader);
         let reader: Box<dyn Read + 'a> = match utf_16 {
             None => Box::new(whole),
             encoding => Box::new(DecodeReaderBytesBuilder::new().encoding(encoding).build(whole)),
         };
-        let rest = Lines { reader, after_return: false, in_line: false };
-        let mut text = Self { file, start: Vec::new(), rest };
-        text.look_ahead(START)?;
-        if text.start.starts_with(b"\xef\xbb\xbf") {
-            text.start.drain(..3);
+        let rest = NewlineNormalizer { reader, is_after_cr: false, is_mid_line: false };
+        let mut text = Self { file, prefix: Vec::new(), rest };
+        text.look_ahead(LOOKAHEAD_BYTES)?;
+        if text.prefix.starts_with(b"\xef\xbb\xbf") {
+            text.prefix.drain(..3);
         }
         Ok(text)
     }
 
     /// The beginning of the text: all of it if it is short, otherwise as much as has been looked at.
-    pub(super) fn start(&self) -> &[u8] {
-        &self.start
+    pub(super) fn prefix(&self) -> &[u8] {
+        &self.prefix
     }
 
     /// Looks further ahead. False if that is not possible.
-    pub(super) fn look_further(&mut self) -> Result<bool, DataError> {
-        let seen = self.start.len() as u64;
-        Ok(seen < START_MAX && self.look_ahead(7 * seen.max(START))? > 0)
+    pub(super) fn extend_prefix(&mut self) -> Result<bool, DataError> {
+        let seen = self.prefix.len() as u64;
+        Ok(seen < LOOKAHEAD_BYTES_MAX && self.look_ahead(7 * seen.max(LOOKAHEAD_BYTES))? > 0)
     }
 
     fn look_ahead(&mut self, bytes: u64) -> Result<usize, DataError> {
-        let read = (&mut self.rest).take(bytes).read_to_end(&mut self.start);
+        let read = (&mut self.rest).take(bytes).read_to_end(&mut self.prefix);
         read.map_err(|error| read_error(self.file, error))
     }
 
     /// The whole text, from its beginning.
     pub(super) fn into_reader(self) -> impl Read + 'a {
-        Cursor::new(self.start).chain(self.rest)
+        Cursor::new(self.prefix).chain(self.rest)
     }
 }
 
@@ -83,12 +86,12 @@ pub(super) fn read_error(file: &Path, source: io::Error) -> DataError {
 
 /// The kind of UTF-16 that a text is in. Some programs leave out the mark at its beginning; half of the bytes
 /// of numbers and commas are then 0, and those of no other encoding are.
-fn utf_16(start: &[u8]) -> Option<&'static Encoding> {
+fn detect_utf_16(start: &[u8]) -> Option<&'static Encoding> {
     if let Some((encoding, _)) = Encoding::for_bom(start) {
         return Some(encoding).filter(|&encoding| encoding == UTF_16LE || encoding == UTF_16BE);
     }
     let (pairs, _) = start[..start.len().min(1 << 12)].as_chunks::<2>();
-    let zeros = |place: usize| pairs.iter().filter(|pair| pair[place] == 0).count();
+    let zeros = |index: usize| pairs.iter().filter(|pair| pair[index] == 0).count();
     match (zeros(0), zeros(1)) {
         (0, zeros) if zeros > pairs.len() / 2 => Some(UTF_16LE),
         (zeros, 0) if zeros > pairs.len() / 2 => Some(UTF_16BE),
@@ -101,7 +104,7 @@ fn utf_16(start: &[u8]) -> Option<&'static Encoding> {
 pub(super) fn decode(cell: &[u8]) -> Cow<'_, str> {
     let blank = |c: char| c.is_whitespace() || c == '\u{feff}';
     match std::str::from_utf8(cell) {
-        Ok(text) => composed(text.trim_matches(blank)),
+        Ok(text) => to_nfc(text.trim_matches(blank)),
         Err(_) => {
             let (text, _) = WINDOWS_1252.decode_without_bom_handling(cell);
             Cow::Owned(text.trim_matches(blank).to_owned())
@@ -110,57 +113,57 @@ pub(super) fn decode(cell: &[u8]) -> Cow<'_, str> {
 }
 
 /// The text with each letter and its accent as one character. Some programs write them as two.
-fn composed(text: &str) -> Cow<'_, str> {
+fn to_nfc(text: &str) -> Cow<'_, str> {
     if text.is_ascii() || is_nfc(text) { text.into() } else { text.nfc().collect::<String>().into() }
 }
 
 /// Lines that end with `\n`, of a text with any line ends.
-struct Lines<R> {
+struct NewlineNormalizer<R> {
     reader: R,
     /// Whether the last byte was `\r`, which has ended a line. A `\n` after it belongs to it.
-    after_return: bool,
-    in_line: bool,
+    is_after_cr: bool,
+    is_mid_line: bool,
 }
 
-impl<R: Read> Read for Lines<R> {
+impl<R: Read> Read for NewlineNormalizer<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         if buffer.is_empty() {
             return Ok(0);
         }
         loop {
             let read = self.reader.read(buffer)?;
-            if read == 0 && self.in_line {
-                self.in_line = false;
+            if read == 0 && self.is_mid_line {
+                self.is_mid_line = false;
                 buffer[0] = b'\n';
                 return Ok(1);
             }
-            let kept = self.unify(&mut buffer[..read]);
-            if kept > 0 {
-                self.in_line = buffer[kept - 1] != b'\n';
+            let output_len = self.normalize(&mut buffer[..read]);
+            if output_len > 0 {
+                self.is_mid_line = buffer[output_len - 1] != b'\n';
             }
-            if kept > 0 || read == 0 {
-                return Ok(kept);
+            if output_len > 0 || read == 0 {
+                return Ok(output_len);
             }
         }
     }
 }
 
-impl<R> Lines<R> {
+impl<R> NewlineNormalizer<R> {
     /// Makes every line end `\n`, and returns the number of bytes that are left.
-    fn unify(&mut self, bytes: &mut [u8]) -> usize {
-        if !self.after_return && !bytes.contains(&b'\r') {
+    fn normalize(&mut self, bytes: &mut [u8]) -> usize {
+        if !self.is_after_cr && !bytes.contains(&b'\r') {
             return bytes.len();
         }
-        let mut kept = 0;
+        let mut output_len = 0;
         for at in 0..bytes.len() {
             let byte = bytes[at];
-            if std::mem::replace(&mut self.after_return, byte == b'\r') && byte == b'\n' {
+            if std::mem::replace(&mut self.is_after_cr, byte == b'\r') && byte == b'\n' {
                 continue;
             }
-            bytes[kept] = if byte == b'\r' { b'\n' } else { byte };
-            kept += 1;
+            bytes[output_len] = if byte == b'\r' { b'\n' } else { byte };
+            output_len += 1;
         }
-        kept
+        output_len
     }
 }
 
@@ -169,20 +172,25 @@ mod tests {
     use super::*;
 
     fn read(bytes: &[u8]) -> String {
-        let source = Source::new(Path::new("x"), bytes, bytes.len() as u64).unwrap();
+        let source = FileSource::new(Path::new("x"), bytes, bytes.len() as u64).unwrap();
         let mut text = String::new();
-        Text::open(Path::new("x"), source).unwrap().into_reader().read_to_string(&mut text).unwrap();
+        NormalizedText::open(Path::new("x"), source)
+            .unwrap()
+            .into_reader()
+            .read_to_string(&mut text)
+            .unwrap();
         text
     }
 
     #[test]
-    fn every_line_end_becomes_the_same() {
+    fn line_endings_are_normalized() {
         for text in ["a\nb\n\nc\n", "a\r\nb\r\n\r\nc", "a\rb\r\rc\r", "a\rb\r\n\nc\n", "\u{feff}a\nb\n\nc"] {
             assert_eq!(read(text.as_bytes()), "a\nb\n\nc\n", "{text:?}");
         }
         assert_eq!(read(b""), "");
         // Whatever is read at once, a line end is one.
-        let mut lines = Lines { reader: &b"a\r\n\rb\r\n"[..], after_return: false, in_line: false };
+        let mut lines =
+            NewlineNormalizer { reader: &b"a\r\n\rb\r\n"[..], is_after_cr: false, is_mid_line: false };
         let mut found = Vec::new();
         let mut one = [0];
         while lines.read(&mut one).unwrap() > 0 {
@@ -192,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn utf_16_is_read_with_and_without_its_mark() {
+    fn utf_16_is_read_with_and_without_bom() {
         let text = "a,label\n1,é\n";
         let bytes = |order: fn(u16) -> [u8; 2], text: &str| -> Vec<u8> {
             text.encode_utf16().flat_map(order).collect()
@@ -204,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn cells_in_windows_1252_stay_apart() {
+    fn windows_1252_cells_stay_distinct() {
         assert_eq!((decode(b" \xe9t\xe9 "), decode(b"\xeat\xe9")), ("été".into(), "êté".into()));
         assert_eq!(decode("\u{a0}été".as_bytes()), "été");
         let all: std::collections::BTreeSet<_> =

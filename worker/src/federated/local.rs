@@ -1,17 +1,17 @@
 //! Trains one client on its own data: local SGD from the values that were pulled.
 
 use windlass_common::ids::ClientId;
-use windlass_common::kernels::floats::Floats;
+use windlass_common::kernels::floats::AlignedFloats;
 use windlass_common::plan::LocalWork;
-use windlass_common::rng::{Purpose, Rng};
+use windlass_common::rng::{Rng, RngPurpose};
 
-use crate::data::{Gathered, Owned};
+use crate::data::{BatchBuffer, PartitionedDataset};
 use crate::emulation::{Emulation, StepTimeError};
 use crate::models::Model;
 
 /// The work of one local training.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub struct Done {
+pub struct LocalTrainingStats {
     /// Local steps.
     pub steps: u64,
     /// Examples whose gradients were computed, counted with repetition.
@@ -24,10 +24,10 @@ pub struct Done {
 #[derive(Debug, Default)]
 pub struct LocalTraining {
     order: Vec<u32>,
-    gathered: Gathered,
-    values: Floats,
-    gradient: Floats,
-    velocity: Floats,
+    batch_buffer: BatchBuffer,
+    parameters: AlignedFloats,
+    gradient: AlignedFloats,
+    velocity: AlignedFloats,
 }
 
 impl LocalTraining {
@@ -47,66 +47,66 @@ impl LocalTraining {
     pub fn train(
         &mut self,
         model: &mut dyn Model,
-        data: &Owned,
+        data: &PartitionedDataset,
         (seed, client, round): (u64, ClientId, u64),
         work: &LocalWork,
         start: &[f32],
         push: &mut [f32],
         emulation: &mut Emulation,
-    ) -> Result<Done, StepTimeError> {
+    ) -> Result<LocalTrainingStats, StepTimeError> {
         let examples = data.of(client);
         let batch = work.batch.map_or(examples.len(), |b| (b as usize).min(examples.len()));
-        let passes = passes(work, seed, client, round);
+        let epochs = local_epochs(work, seed, client, round);
         let limit = work.steps.unwrap_or(u64::MAX);
-        let rate = work.rate_in(round);
-        let mut rng = Rng::new(seed, Purpose::ClientShuffle { client: client.0, round });
-        self.values.make(start.len());
-        self.values.copy_from_slice(start);
+        let learning_rate = work.rate_in(round);
+        let mut rng = Rng::new(seed, RngPurpose::ClientShuffle { client: client.0, round });
+        self.parameters.make(start.len());
+        self.parameters.copy_from_slice(start);
         self.velocity.make(if work.momentum == 0.0 { 0 } else { start.len() });
         self.velocity.fill(0.0);
-        let (mut done, mut loss_sum) = (Done::default(), 0.0_f64);
-        for _ in 0..passes {
+        let (mut stats, mut loss_sum) = (LocalTrainingStats::default(), 0.0_f64);
+        for _ in 0..epochs {
             self.order.clear();
             self.order.extend_from_slice(examples);
             rng.shuffle(&mut self.order);
             for indices in self.order.chunks(batch) {
-                if done.steps == limit {
+                if stats.steps == limit {
                     break;
                 }
                 let step = emulation.begin();
-                data.gather(indices, &mut self.gathered);
-                let batch = self.gathered.batch();
-                let loss = if is_plain(work) {
-                    model.descend(&mut self.values, batch, rate, &mut self.gradient)
+                data.gather(indices, &mut self.batch_buffer);
+                let batch = self.batch_buffer.batch();
+                let loss = if is_plain_sgd(work) {
+                    model.descend(&mut self.parameters, batch, learning_rate, &mut self.gradient)
                 } else {
                     self.gradient.make(start.len());
-                    let loss = model.gradient(&self.values, batch, &mut self.gradient);
-                    clip(&mut self.gradient, work.clip_norm);
+                    let loss = model.gradient(&self.parameters, batch, &mut self.gradient);
+                    clip_gradient_norm(&mut self.gradient, work.clip_norm);
                     let velocity = (work.momentum != 0.0).then_some(&mut *self.velocity);
-                    update(&mut self.values, &self.gradient, start, velocity, rate, work);
+                    sgd_step(&mut self.parameters, &self.gradient, start, velocity, learning_rate, work);
                     loss
                 };
-                done.steps += 1;
-                done.work += indices.len() as u64;
+                stats.steps += 1;
+                stats.work += indices.len() as u64;
                 loss_sum += f64::from(loss) * indices.len() as f64;
                 emulation.finish(step);
             }
-            if done.steps == limit {
+            if stats.steps == limit {
                 break;
             }
         }
-        for ((push, &start), &end) in push.iter_mut().zip(start).zip(&self.values) {
+        for ((push, &start), &end) in push.iter_mut().zip(start).zip(&self.parameters) {
             *push = start - end;
         }
-        done.loss = (loss_sum / done.work as f64) as f32;
-        Ok(done)
+        stats.loss = (loss_sum / stats.work as f64) as f32;
+        Ok(stats)
     }
 }
 
 /// The examples, counted with repetition, that [`LocalTraining::train`] processes for a client with `size` examples.
 pub fn planned_work(work: &LocalWork, size: u64, (seed, client, round): (u64, ClientId, u64)) -> u64 {
     let Some(steps) = work.steps.filter(|_| size > 0) else {
-        return size * passes(work, seed, client, round);
+        return size * local_epochs(work, seed, client, round);
     };
     let batch = work.batch.map_or(size, |batch| size.min(batch.into()));
     let steps_per_epoch = size.div_ceil(batch);
@@ -114,65 +114,65 @@ pub fn planned_work(work: &LocalWork, size: u64, (seed, client, round): (u64, Cl
 }
 
 /// The passes of a client in a round; no limit if its steps are counted.
-fn passes(work: &LocalWork, seed: u64, client: ClientId, round: u64) -> u64 {
+fn local_epochs(work: &LocalWork, seed: u64, client: ClientId, round: u64) -> u64 {
     match work.steps {
         Some(_) => u64::MAX,
-        None => u64::from(straggles(work, seed, client, round).unwrap_or(work.passes)),
+        None => u64::from(straggler_epochs(work, seed, client, round).unwrap_or(work.passes)),
     }
 }
 
 /// The number of passes, 1 to E - 1, if the client is a straggler in this round (Li et al. 2020, section
 /// 5.2).
-pub fn straggles(work: &LocalWork, seed: u64, client: ClientId, round: u64) -> Option<u32> {
+pub fn straggler_epochs(work: &LocalWork, seed: u64, client: ClientId, round: u64) -> Option<u32> {
     if work.stragglers == 0.0 {
         return None;
     }
-    let mut rng = Rng::new(seed, Purpose::Straggler { client: client.0, round });
-    let is_one = rng.unit() < work.stragglers;
-    is_one.then(|| 1 + rng.below(u64::from(work.passes) - 1) as u32)
+    let mut rng = Rng::new(seed, RngPurpose::Straggler { client: client.0, round });
+    let is_straggler = rng.unit() < work.stragglers;
+    is_straggler.then(|| 1 + rng.below(u64::from(work.passes) - 1) as u32)
 }
 
 /// Shortens a gradient to this L2 norm (Pascanu et al. 2013, "On the difficulty of training recurrent neural
 /// networks", algorithm 1).
-fn clip(gradient: &mut [f32], most: Option<f64>) {
-    let Some(most) = most else { return };
+fn clip_gradient_norm(gradient: &mut [f32], norm_max: Option<f64>) {
+    let Some(norm_max) = norm_max else { return };
     let norm = gradient.iter().map(|&g| f64::from(g) * f64::from(g)).sum::<f64>().sqrt();
-    if norm > most {
-        let factor = (most / norm) as f32;
+    if norm > norm_max {
+        let factor = (norm_max / norm) as f32;
         gradient.iter_mut().for_each(|g| *g *= factor);
     }
 }
 
 /// Whether a local step uses the gradient alone.
-fn is_plain(work: &LocalWork) -> bool {
+fn is_plain_sgd(work: &LocalWork) -> bool {
     let others = [work.momentum, work.weight_decay, work.proximal];
     work.clip_norm.is_none() && others == [0.0; 3]
 }
 
 /// Makes one local step. A setting that is not asked for is left out rather than added as zero.
-fn update(
-    values: &mut [f32],
+fn sgd_step(
+    parameters: &mut [f32],
     gradient: &[f32],
     start: &[f32],
     velocity: Option<&mut [f32]>,
-    rate: f32,
+    learning_rate: f32,
     work: &LocalWork,
 ) {
     let (decay, proximal, momentum) = (work.weight_decay as f32, work.proximal as f32, work.momentum as f32);
-    let slope = |w: f32, g: f32, start: f32| {
+    let regularized_gradient = |w: f32, g: f32, start: f32| {
         let g = if decay == 0.0 { g } else { g + decay * w };
         if proximal == 0.0 { g } else { g + proximal * (w - start) }
     };
     match velocity {
         None => {
-            for ((w, &g), &start) in values.iter_mut().zip(gradient).zip(start) {
-                *w -= rate * slope(*w, g, start);
+            for ((w, &g), &start) in parameters.iter_mut().zip(gradient).zip(start) {
+                *w -= learning_rate * regularized_gradient(*w, g, start);
             }
         }
         Some(velocity) => {
-            for (((w, &g), &start), v) in values.iter_mut().zip(gradient).zip(start).zip(velocity) {
-                *v = momentum * *v + slope(*w, g, start);
-                *w -= rate * *v;
+            for (((w, &g), &start), v) in parameters.iter_mut().zip(gradient).zip(start).zip(velocity) {
+                *v = momentum * *v + regularized_gradient(*w, g, start);
+                *w -= learning_rate * *v;
             }
         }
     }
@@ -186,17 +186,22 @@ mod tests {
     use crate::data::{Dataset, Features};
     use crate::models::Mlp;
 
-    fn data() -> Owned {
+    fn data() -> PartitionedDataset {
         let features = (0..30).map(|i| ((i * 7 % 11) as f32 - 5.0) * 0.2).collect();
         let train = Dataset::new(Features::Floats(features), (0..10).map(|i| i % 4).collect(), 4);
-        Owned::new(train, vec![(0..6).collect(), (6..10).collect()], 1, 0.0)
+        PartitionedDataset::new(train, vec![(0..6).collect(), (6..10).collect()], 1, 0.0)
     }
 
-    fn trained(work: LocalWork, client: u32, round: u64, start: &[f32]) -> (Done, Vec<f32>) {
+    fn train_client(
+        work: LocalWork,
+        client: u32,
+        round: u64,
+        start: &[f32],
+    ) -> (LocalTrainingStats, Vec<f32>) {
         let mut push = vec![f32::NAN; start.len()];
         let mut training = LocalTraining::default();
         let mut model = Mlp::new(&[3, 4]);
-        let done = training.train(
+        let stats = training.train(
             &mut model,
             &data(),
             (1, ClientId(client), round),
@@ -205,7 +210,7 @@ mod tests {
             &mut push,
             &mut Emulation::none(),
         );
-        (done.unwrap(), push)
+        (stats.unwrap(), push)
     }
 
     const WORK: LocalWork = LocalWork {
@@ -223,12 +228,12 @@ mod tests {
     };
 
     #[test]
-    fn work_is_counted_in_passes_or_steps() {
+    fn work_is_counted_in_epochs_or_steps() {
         let start = vec![0.1; 16];
         let counted = |work, client| {
-            let (done, _) = trained(work, client, 0, &start);
-            assert_eq!(done.work, planned_work(&work, [6, 4][client as usize], (1, ClientId(client), 0)));
-            (done.steps, done.work)
+            let (stats, _) = train_client(work, client, 0, &start);
+            assert_eq!(stats.work, planned_work(&work, [6, 4][client as usize], (1, ClientId(client), 0)));
+            (stats.steps, stats.work)
         };
         assert_eq!(counted(WORK, 0), (2, 6), "a batch of 4 and what is left");
         assert_eq!(counted(LocalWork { passes: 3, ..WORK }, 1), (3, 12));
@@ -237,10 +242,10 @@ mod tests {
     }
 
     #[test]
-    fn one_step_on_everything_is_the_gradient_times_the_rate() {
+    fn full_batch_step_is_gradient_times_learning_rate() {
         let start: Vec<f32> = (0..16).map(|i| (i as f32).sin()).collect();
-        let (_, push) = trained(LocalWork { batch: None, ..WORK }, 0, 0, &start);
-        let mut gathered = Gathered::default();
+        let (_, push) = train_client(LocalWork { batch: None, ..WORK }, 0, 0, &start);
+        let mut gathered = BatchBuffer::default();
         data().gather(&[0, 1, 2, 3, 4, 5], &mut gathered);
         let mut gradient = vec![0.0; 16];
         Mlp::new(&[3, 4]).gradient(&start, gathered.batch(), &mut gradient);
@@ -250,29 +255,29 @@ mod tests {
     }
 
     #[test]
-    fn client_and_round_decide_and_nothing_else() {
+    fn update_depends_only_on_client_and_round() {
         let start = vec![0.1; 16];
         let batch_of_two = LocalWork { batch: Some(2), passes: 2, ..WORK };
-        let push = |client, round| trained(batch_of_two, client, round, &start).1;
+        let push = |client, round| train_client(batch_of_two, client, round, &start).1;
         assert_eq!(push(0, 3), push(0, 3));
         assert_ne!(push(0, 3), push(0, 4));
         assert_ne!(push(0, 3), push(1, 3));
     }
 
     #[test]
-    fn each_setting_does_what_its_formula_says() {
+    fn each_setting_matches_its_formula() {
         let start = vec![0.5; 16];
         let two_steps = LocalWork { batch: None, steps: Some(2), ..WORK };
-        let slow = |work: LocalWork| -> Vec<f32> {
+        let reference = |work: LocalWork| -> Vec<f32> {
             let (mut w, mut v) = (start.clone(), vec![0.0; 16]);
-            let (mut gathered, mut g) = (Gathered::default(), vec![0.0; 16]);
+            let (mut gathered, mut g) = (BatchBuffer::default(), vec![0.0; 16]);
             data().gather(&[0, 1, 2, 3, 4, 5], &mut gathered);
             for _ in 0..2 {
                 Mlp::new(&[3, 4]).gradient(&w, gathered.batch(), &mut g);
                 let norm = g.iter().map(|g| g * g).sum::<f32>().sqrt();
-                let most = work.clip_norm.unwrap_or(f64::MAX) as f32;
+                let norm_max = work.clip_norm.unwrap_or(f64::MAX) as f32;
                 for i in 0..16 {
-                    let g = if norm > most { g[i] * (most / norm) } else { g[i] };
+                    let g = if norm > norm_max { g[i] * (norm_max / norm) } else { g[i] };
                     let g = g + work.weight_decay as f32 * w[i] + work.proximal as f32 * (w[i] - start[i]);
                     v[i] = work.momentum as f32 * v[i] + g;
                     w[i] -= work.rate as f32 * v[i];
@@ -288,24 +293,24 @@ mod tests {
             LocalWork { clip_norm: Some(0.01), ..two_steps },
             LocalWork { momentum: 0.5, proximal: 0.3, weight_decay: 0.2, ..two_steps },
         ] {
-            let (_, push) = trained(work, 0, 0, &start);
-            for (found, expected) in push.iter().zip(slow(work)) {
+            let (_, push) = train_client(work, 0, 0, &start);
+            for (found, expected) in push.iter().zip(reference(work)) {
                 assert!((found - expected).abs() < 1e-6, "{work:?}: {found} is not {expected}");
             }
         }
     }
 
     #[test]
-    fn stragglers_manage_some_of_their_passes() {
+    fn stragglers_complete_some_of_their_epochs() {
         let work = LocalWork { passes: 5, stragglers: 0.5, ..WORK };
         let found: Vec<Option<u32>> =
-            (0..1_000).map(|round| straggles(&work, 1, ClientId(0), round)).collect();
+            (0..1_000).map(|round| straggler_epochs(&work, 1, ClientId(0), round)).collect();
         let some = found.iter().flatten().count();
         assert!((430..570).contains(&some), "{some}");
         for passes in 1..=4 {
             assert!(found.contains(&Some(passes)));
         }
         assert!(found.iter().flatten().all(|p| (1..5).contains(p)));
-        assert_eq!(straggles(&WORK, 1, ClientId(0), 0), None);
+        assert_eq!(straggler_epochs(&WORK, 1, ClientId(0), 0), None);
     }
 }

@@ -5,11 +5,11 @@ use windlass_common::plan::Plan;
 use windlass_common::wire::WorkerReport;
 
 use crate::client::{BlockingClient, ClientError, Next};
-use crate::data::{Dataset, score};
+use crate::data::{Dataset, evaluate_model};
 use crate::models::Model;
 
 /// The examples that are evaluated at once.
-const CHUNK: usize = 256;
+const EVALUATION_BATCH_SIZE: usize = 256;
 
 /// A site's held-out examples, scaled like those that it trains on.
 #[derive(Debug)]
@@ -24,14 +24,14 @@ impl Validator {
     }
 
     /// Evaluates a global model, and reports its metrics.
-    pub(super) fn report(
+    pub(super) fn evaluate_and_report(
         &self,
         client: &mut BlockingClient,
         model: &mut dyn Model,
         parameters: &[f32],
         is_final: bool,
     ) -> Result<(), ClientError> {
-        let score = score(model, parameters, &self.0, CHUNK);
+        let score = evaluate_model(model, parameters, &self.0, EVALUATION_BATCH_SIZE);
         tracing::info!(
             accuracy = score.accuracy(),
             loss = score.loss(),
@@ -43,7 +43,7 @@ impl Validator {
     }
 
     /// Waits for the final model, and evaluates it. Returns a step instead if a restarted server trains on.
-    pub(super) fn finish(
+    pub(super) fn evaluate_final_model(
         &self,
         client: &mut BlockingClient,
         model: &mut dyn Model,
@@ -54,7 +54,7 @@ impl Validator {
             // A pull may be compressed.
             let mut exact = client.values();
             client.fetch(Some(&mut exact), false)?;
-            self.report(client, model, &exact, true)?;
+            self.evaluate_and_report(client, model, &exact, true)?;
         }
         Ok(next)
     }
@@ -68,10 +68,12 @@ impl Validator {
         let mut parameters = client.values();
         let mut next = client.pull(&mut parameters)?;
         loop {
-            if next == Next::Finished && self.finish(client, model, &mut parameters)? == Next::Finished {
+            if next == Next::Finished
+                && self.evaluate_final_model(client, model, &mut parameters)? == Next::Finished
+            {
                 return Ok(WorkerReport { finished: true, ..WorkerReport::default() });
             }
-            self.report(client, model, &parameters, false)?;
+            self.evaluate_and_report(client, model, &parameters, false)?;
             client.drop_out(ClientId(client.worker().0))?;
             next = client.pull(&mut parameters)?;
         }

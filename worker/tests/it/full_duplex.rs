@@ -10,65 +10,65 @@ use rkyv::util::AlignedVec;
 use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::timeout;
 use windlass_common::ids::{Sequence, ShardId, Step, Version};
-use windlass_common::layout::{Initial, Variable};
-use windlass_common::wire::{Body, HEADER_BYTES_MAX, Outcome, Resume};
+use windlass_common::layout::{Initializer, Variable};
+use windlass_common::wire::{Body, HEADER_BYTES_MAX, Outcome, ResumePoint};
 use windlass_transport::{Endpoint, Limits};
-use windlass_worker::client::{BlockingClient, Next, OverlappedPush, Patience};
+use windlass_worker::client::{BlockingClient, Next, OverlappedPush, Timeouts};
 
-use crate::scripted::{Scene, Stream};
+use crate::scripted::{ScriptedRun, ServerStream};
 
-const BOUND: Duration = Duration::from_secs(120);
+const TEST_TIMEOUT: Duration = Duration::from_secs(120);
 const MIB: usize = 1 << 20;
 
 /// One server, with a shard for each of the model's layers.
-fn scene(layers: u32, layer_bytes: usize) -> (Scene, Endpoint) {
-    let (mut scene, endpoint) = Scene::new(layers, Limits::default());
-    let layer = |index| Variable::new(format!("layer{index}"), &[layer_bytes as u64 / 4], Initial::Zeros);
+fn scene(layers: u32, layer_bytes: usize) -> (ScriptedRun, Endpoint) {
+    let (mut scene, endpoint) = ScriptedRun::new(layers, Limits::default());
+    let layer = |index| Variable::new(format!("layer{index}"), &[layer_bytes as u64 / 4], Initializer::Zeros);
     scene.plan.model.variables = (0..layers).map(layer).collect();
     (scene, endpoint)
 }
 
 /// Starts a worker that pulls and then makes one step. Returns the parameters that it ends with.
-fn worker(
-    scene: &Scene,
+fn spawn_worker(
+    scene: &ScriptedRun,
     step: impl FnOnce(&mut BlockingClient, &[f32], &mut [f32]) -> Next + Send + 'static,
 ) -> JoinHandle<Vec<f32>> {
-    let options = scene.join(Patience::default());
+    let options = scene.join_options(Timeouts::default());
     spawn_blocking(move || {
         let mut client = BlockingClient::join(options, pending()).unwrap();
-        let mut values = client.values().to_vec();
-        client.pull(&mut values).unwrap();
-        assert_eq!(step(&mut client, &vec![0.5; values.len()], &mut values), Next::Step(Step(1)));
-        values
+        let mut parameters = client.values().to_vec();
+        client.pull(&mut parameters).unwrap();
+        assert_eq!(step(&mut client, &vec![0.5; parameters.len()], &mut parameters), Next::Step(Step(1)));
+        parameters
     })
 }
 
 /// Admits the worker, and answers its first pull. Returns the control stream, and that of each shard.
-async fn admit(scene: &Scene, endpoint: &Endpoint) -> (Stream, Vec<Stream>) {
+async fn admit(scene: &ScriptedRun, endpoint: &Endpoint) -> (ServerStream, Vec<ServerStream>) {
     let connection = endpoint.accept().await.unwrap().finish().await.unwrap();
-    let (mut control, _) = Stream::accept(&connection).await.unwrap();
-    control.say(scene.welcome(Resume::default())).await;
+    let (mut control, _) = ServerStream::accept(&connection).await.unwrap();
+    control.send(scene.welcome(ResumePoint::default())).await;
     let mut shards = Vec::new();
     for _ in 0..scene.plan.cluster.shards() {
-        let (stream, first) = Stream::accept(&connection).await.unwrap();
+        let (stream, first) = ServerStream::accept(&connection).await.unwrap();
         let Body::Open { shard } = first.body else { panic!("{first:?}") };
         shards.push((shard, stream));
     }
     shards.sort_by_key(|(shard, _)| *shard);
     for (shard, stream) in &mut shards {
-        stream.hear().await.unwrap();
-        let (body, payload) = scene.values(*shard, 0, 0, 1.0);
-        stream.say_with(body, payload).await;
+        stream.receive().await.unwrap();
+        let (body, payload) = scene.pull_reply(*shard, 0, 0, 1.0);
+        stream.send_with_payload(body, payload).await;
     }
     (control, shards.into_iter().map(|(_, stream)| stream).collect())
 }
 
 /// Replies to a push with parameters that are all 2.
-async fn reply(scene: &Scene, shard: usize, stream: &mut Stream) {
+async fn reply(scene: &ScriptedRun, shard: usize, stream: &mut ServerStream) {
     let outcome = Outcome::Applied { version: Version(1), staleness: 0 };
-    stream.say(Body::Settled { sequence: Sequence(0), outcome }).await;
-    let (body, payload) = scene.values(ShardId(shard as u32), 1, 1, 2.0);
-    stream.say_with(body, payload).await;
+    stream.send(Body::Settled { sequence: Sequence(0), outcome }).await;
+    let (body, payload) = scene.pull_reply(ShardId(shard as u32), 1, 1, 2.0);
+    stream.send_with_payload(body, payload).await;
 }
 
 /// All of this push fits into the connection's windows, so nothing but the priorities orders it.
@@ -76,10 +76,10 @@ async fn reply(scene: &Scene, shard: usize, stream: &mut Stream) {
 async fn the_last_bucket_arrives_before_most_of_the_first() {
     const LAYER_MIB: usize = 15;
     let (scene, endpoint) = scene(2, LAYER_MIB * MIB);
-    let worker = worker(&scene, |client, gradient, values| {
-        client.push_pull_surely(&[gradient], (client.batch(1, 0.0), None), values).unwrap()
+    let worker = spawn_worker(&scene, |client, gradient, parameters| {
+        client.push_pull_surely(&[gradient], (client.batch(1, 0.0), None), parameters).unwrap()
     });
-    let (_control, mut shards) = timeout(BOUND, admit(&scene, &endpoint)).await.unwrap();
+    let (_control, mut shards) = timeout(TEST_TIMEOUT, admit(&scene, &endpoint)).await.unwrap();
     let (scene, arrived) = (&scene, &AtomicUsize::new(0));
     let serving = shards.iter_mut().enumerate().map(|(shard, stream)| async move {
         stream.receiver.header(HEADER_BYTES_MAX, &mut AlignedVec::new()).await.unwrap();
@@ -91,7 +91,7 @@ async fn the_last_bucket_arrives_before_most_of_the_first() {
         reply(scene, shard, stream).await;
         arrived
     });
-    let complete_after_mib = timeout(BOUND, join_all(serving)).await.unwrap();
+    let complete_after_mib = timeout(TEST_TIMEOUT, join_all(serving)).await.unwrap();
     assert!(complete_after_mib[1] < 2 * LAYER_MIB - 4, "{complete_after_mib:?}");
     assert!(worker.await.unwrap().iter().all(|&value| value == 2.0));
 }
@@ -101,17 +101,17 @@ async fn the_last_bucket_arrives_before_most_of_the_first() {
 async fn a_reply_is_received_before_the_earlier_layers_have_a_gradient() {
     let (scene, endpoint) = scene(2, Limits::default().local_stream_window as usize + MIB);
     let (replied, until_replied) = mpsc::channel();
-    let worker = worker(&scene, move |client, gradient, values| {
+    let worker = spawn_worker(&scene, move |client, gradient, parameters| {
         let mut push = OverlappedPush::begin(client, client.batch(1, 0.0), None).unwrap();
         push.send_from(1, gradient);
-        until_replied.recv_timeout(BOUND).unwrap();
-        push.end(client, gradient, values).unwrap()
+        until_replied.recv_timeout(TEST_TIMEOUT).unwrap();
+        push.end(client, gradient, parameters).unwrap()
     });
-    let (_control, mut shards) = timeout(BOUND, admit(&scene, &endpoint)).await.unwrap();
+    let (_control, mut shards) = timeout(TEST_TIMEOUT, admit(&scene, &endpoint)).await.unwrap();
     for (shard, stream) in shards.iter_mut().enumerate().rev() {
-        let push = timeout(BOUND, stream.hear()).await.unwrap().unwrap();
+        let push = timeout(TEST_TIMEOUT, stream.receive()).await.unwrap().unwrap();
         assert!(matches!(push.body, Body::Push { .. }), "{push:?}");
-        timeout(BOUND, reply(&scene, shard, stream)).await.unwrap();
+        timeout(TEST_TIMEOUT, reply(&scene, shard, stream)).await.unwrap();
         let _ = replied.send(());
     }
     assert!(worker.await.unwrap().iter().all(|&value| value == 2.0));

@@ -8,83 +8,83 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use windlass_common::ids::{Examples, Incarnation, Sequence, ShardId, Step, Version};
-use windlass_common::layout::{Initial, Variable};
+use windlass_common::layout::{Initializer, Variable};
 use windlass_common::placement::Slice;
 use windlass_common::plan::{Mode, StalenessScaling};
-use windlass_common::wire::{Body, Outcome, Part, Pull, Resume};
+use windlass_common::wire::{Body, Outcome, PayloadSlice, Pull, ResumePoint};
 use windlass_transport::{Connection, Endpoint, Limits};
-use windlass_worker::client::Patience;
-use windlass_worker::models::{Batch, Input, Model, Passes, Score};
+use windlass_worker::client::Timeouts;
+use windlass_worker::models::{Batch, EvalMetrics, InputShape, LayerHooks, Model};
 use windlass_worker::training::{TrainingOptions, train_with};
 
-use crate::scripted::{Scene, Stream};
+use crate::scripted::{ScriptedRun, ServerStream};
 
-const BOUND: Duration = Duration::from_secs(60);
+const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 /// Values of the layer in front, and of both.
-const FRONT: usize = 20_000;
-const ALL: usize = 50_000;
+const FRONT_LEN: usize = 20_000;
+const TOTAL_LEN: usize = 50_000;
 /// What each of four parts of a gradient takes: enough for it to be worth pushing in parts.
-const PART: Duration = Duration::from_millis(4);
+const PHASE_TIME: Duration = Duration::from_millis(4);
 
 /// Its gradient is the values that it was shown.
 #[derive(Debug)]
-struct Echo;
+struct LayeredEchoModel;
 
-impl Model for Echo {
+impl Model for LayeredEchoModel {
     fn variables(&self) -> Vec<Variable> {
-        let layer = |name, values: usize| Variable::new(name, &[values as u64], Initial::Zeros);
-        vec![layer("front", FRONT), layer("back", ALL - FRONT)]
+        let layer = |name, values: usize| Variable::new(name, &[values as u64], Initializer::Zeros);
+        vec![layer("front", FRONT_LEN), layer("back", TOTAL_LEN - FRONT_LEN)]
     }
 
-    fn input(&self) -> Input {
-        Input { features: 1, classes: 2 }
+    fn input(&self) -> InputShape {
+        InputShape { features: 1, classes: 2 }
     }
 
     fn gradient(&mut self, _: &[f32], _: Batch<'_>, _: &mut [f32]) -> f32 {
         panic!("the training loop computes layer by layer")
     }
 
-    fn gradient_with(&mut self, passes: &mut dyn Passes, _: Batch<'_>) -> Option<f32> {
-        let front = passes.values(0..FRONT, 0.0)?.to_vec();
-        std::thread::sleep(PART);
-        let all = passes.values(0..ALL, 0.2)?.to_vec();
-        assert!(front == all[..FRONT], "values that were shown change");
-        let back = passes.values(FRONT + 640..ALL, 0.2)?;
-        assert!(back == &all[FRONT + 640..], "values are where they are asked for");
-        std::thread::sleep(PART);
+    fn gradient_with(&mut self, passes: &mut dyn LayerHooks, _: Batch<'_>) -> Option<f32> {
+        let front = passes.values(0..FRONT_LEN, 0.0)?.to_vec();
+        std::thread::sleep(PHASE_TIME);
+        let all = passes.values(0..TOTAL_LEN, 0.2)?.to_vec();
+        assert!(front == all[..FRONT_LEN], "values that were shown change");
+        let back = passes.values(FRONT_LEN + 640..TOTAL_LEN, 0.2)?;
+        assert!(back == &all[FRONT_LEN + 640..], "values are where they are asked for");
+        std::thread::sleep(PHASE_TIME);
         passes.loss(0.5, 0.4)?;
-        std::thread::sleep(PART);
-        passes.room(FRONT..ALL, false).1.copy_from_slice(&all[FRONT..]);
-        passes.made(FRONT, 0.7);
-        std::thread::sleep(PART);
-        passes.room(0..FRONT, false).1.copy_from_slice(&front);
+        std::thread::sleep(PHASE_TIME);
+        passes.room(FRONT_LEN..TOTAL_LEN, false).1.copy_from_slice(&all[FRONT_LEN..]);
+        passes.made(FRONT_LEN, 0.7);
+        std::thread::sleep(PHASE_TIME);
+        passes.room(0..FRONT_LEN, false).1.copy_from_slice(&front);
         passes.made(0, 1.0);
         Some(0.5)
     }
 
-    fn score(&mut self, _: &[f32], _: Batch<'_>) -> Score {
-        Score::default()
+    fn score(&mut self, _: &[f32], _: Batch<'_>) -> EvalMetrics {
+        EvalMetrics::default()
     }
 }
 
-fn scene(shards: u32) -> (Scene, Endpoint) {
-    let (mut scene, endpoint) = Scene::new(shards, Limits::default());
-    scene.plan.model.variables = Echo.variables();
+fn scene(shards: u32) -> (ScriptedRun, Endpoint) {
+    let (mut scene, endpoint) = ScriptedRun::new(shards, Limits::default());
+    scene.plan.model.variables = LayeredEchoModel.variables();
     scene.plan.data.label_column = "label".into();
     (scene, endpoint)
 }
 
 /// Its gradient is the values that it was given. Counts the buffers that it is given for the first time.
 #[derive(Debug)]
-struct Whole(Arc<AtomicU32>);
+struct WholeEchoModel(Arc<AtomicU32>);
 
-impl Model for Whole {
+impl Model for WholeEchoModel {
     fn variables(&self) -> Vec<Variable> {
-        Echo.variables()
+        LayeredEchoModel.variables()
     }
 
-    fn input(&self) -> Input {
-        Echo.input()
+    fn input(&self) -> InputShape {
+        LayeredEchoModel.input()
     }
 
     fn gradient(&mut self, values: &[f32], _: Batch<'_>, gradient: &mut [f32]) -> f32 {
@@ -95,92 +95,97 @@ impl Model for Whole {
         0.5
     }
 
-    fn score(&mut self, _: &[f32], _: Batch<'_>) -> Score {
-        Score::default()
+    fn score(&mut self, _: &[f32], _: Batch<'_>) -> EvalMetrics {
+        EvalMetrics::default()
     }
 }
 
 /// Trains until it is told that the run is over.
-async fn work(scene: &Scene) {
-    work_with(scene, Echo).await;
+async fn run_worker(scene: &ScriptedRun) {
+    run_worker_with(scene, LayeredEchoModel).await;
 }
 
-async fn work_with(scene: &Scene, model: impl Model + 'static) {
-    let folder = tempfile::tempdir().unwrap();
-    let data = folder.path().join("data.csv");
+async fn run_worker_with(scene: &ScriptedRun, model: impl Model + 'static) {
+    let directory = tempfile::tempdir().unwrap();
+    let data = directory.path().join("data.csv");
     let rows: String = (0..40).map(|i| format!("{i},{}\n", i % 2)).collect();
     std::fs::write(&data, format!("feature,label\n{rows}")).unwrap();
-    let join = scene.join(Patience::default());
+    let join = scene.join_options(Timeouts::default());
     let options = TrainingOptions { join, data: Some(data) };
     let train = move || train_with(options, pending(), |_| Ok(Box::new(model)));
     tokio::task::spawn_blocking(train).await.unwrap().unwrap();
 }
 
 /// One life of the worker, as its server sees it.
-struct Life {
+struct WorkerSession {
     connection: Connection,
-    _control: Stream,
-    shards: Vec<Stream>,
+    _control: ServerStream,
+    shards: Vec<ServerStream>,
 }
 
-fn from(sequence: u64, step: u64) -> Resume {
-    Resume { sequence: Sequence(sequence), step: Step(step) }
+fn resume_at(sequence: u64, step: u64) -> ResumePoint {
+    ResumePoint { sequence: Sequence(sequence), step: Step(step) }
 }
 
-async fn admit(scene: &Scene, endpoint: &Endpoint, incarnation: u32, next: Resume) -> Life {
+async fn admit(
+    scene: &ScriptedRun,
+    endpoint: &Endpoint,
+    incarnation: u32,
+    next: ResumePoint,
+) -> WorkerSession {
     let connection = endpoint.accept().await.unwrap().finish().await.unwrap();
-    let (mut control, first) = Stream::accept(&connection).await.unwrap();
+    let (mut control, first) = ServerStream::accept(&connection).await.unwrap();
     assert!(matches!(first.body, Body::JoinWorker { .. }), "{first:?}");
     control.incarnation = incarnation;
-    control.say(scene.welcome(next)).await;
+    control.send(scene.welcome(next)).await;
     let mut shards = Vec::new();
     for _ in 0..scene.plan.cluster.shards() {
-        let (mut stream, first) = Stream::accept(&connection).await.unwrap();
+        let (mut stream, first) = ServerStream::accept(&connection).await.unwrap();
         let Body::Open { shard } = first.body else { panic!("{first:?}") };
         stream.incarnation = incarnation;
         shards.push((shard, stream));
     }
     shards.sort_by_key(|(shard, _)| *shard);
     let shards = shards.into_iter().map(|(_, stream)| stream).collect();
-    Life { connection, _control: control, shards }
+    WorkerSession { connection, _control: control, shards }
 }
 
-impl Life {
-    async fn is_asked(&mut self, shard: usize, expected: (u64, Option<u64>)) {
-        let (header, _) = self.shards[shard].hear_all().await.unwrap();
-        let Body::Pull(Pull { step, have, .. }) = header.body else { panic!("{header:?}") };
-        assert_eq!((step.0, have.map(|version| version.0)), expected);
+impl WorkerSession {
+    async fn expect_pull(&mut self, shard: usize, expected: (u64, Option<u64>)) {
+        let (header, _) = self.shards[shard].receive_with_payload().await.unwrap();
+        let Body::Pull(Pull { step, cached_version, .. }) = header.body else { panic!("{header:?}") };
+        assert_eq!((step.0, cached_version.map(|version| version.0)), expected);
     }
 
-    async fn show(&mut self, scene: &Scene, shard: usize, step: u64, value: f32) {
-        let (body, payload) = scene.values(ShardId(shard as u32), step, step, value);
-        self.shards[shard].say_with(body, payload).await;
+    async fn send_parameters(&mut self, scene: &ScriptedRun, shard: usize, step: u64, value: f32) {
+        let (body, payload) = scene.pull_reply(ShardId(shard as u32), step, step, value);
+        self.shards[shard].send_with_payload(body, payload).await;
     }
 
     /// Shows the front layer, and half of the layer behind.
-    async fn show_some(&mut self, scene: &Scene, shard: usize, step: u64, value: f32) {
-        let (body, payload) = scene.values(ShardId(shard as u32), step, step, value);
-        let bytes = payload.len() * (FRONT + ALL) / 2 / ALL;
-        self.shards[shard].begin_with(body, payload.slice(..bytes)).await;
+    async fn send_partial_parameters(&mut self, scene: &ScriptedRun, shard: usize, step: u64, value: f32) {
+        let (body, payload) = scene.pull_reply(ShardId(shard as u32), step, step, value);
+        let bytes = payload.len() * (FRONT_LEN + TOTAL_LEN) / 2 / TOTAL_LEN;
+        self.shards[shard].send_partial(body, payload.slice(..bytes)).await;
     }
 
     /// The next word is this push, computed on values that are all alike; the last layers first if it is in
     /// parts.
-    async fn is_pushed(
+    async fn expect_push(
         &mut self,
-        scene: &Scene,
+        scene: &ScriptedRun,
         shard: usize,
         (sequence, step, base): (u64, u64, u64),
         value: f32,
         in_parts: bool,
     ) {
-        let (header, payload) = self.shards[shard].hear_all().await.unwrap();
+        let (header, payload) = self.shards[shard].receive_with_payload().await.unwrap();
         let Body::Push { push, pull } = header.body else { panic!("{header:?}") };
         assert_eq!(header.incarnation, Incarnation(self.shards[shard].incarnation));
         assert_eq!((push.sequence, push.step), (Sequence(sequence), Step(step)));
-        assert_eq!((push.base, push.loss), (Version(base), 0.5));
+        assert_eq!((push.base_version, push.loss), (Version(base), 0.5));
         assert_eq!(pull.map(|pull| pull.step), Some(Step(step + 1)));
-        let mut parts: Vec<Part> = scene.parts(ShardId(shard as u32));
+        let mut parts: Vec<PayloadSlice> = scene.parts(ShardId(shard as u32));
         if in_parts {
             parts.reverse();
         }
@@ -195,29 +200,29 @@ impl Life {
 
     async fn settle(&mut self, shard: usize, sequence: u64) {
         let outcome = Outcome::Applied { version: Version(sequence + 1), staleness: 0 };
-        self.shards[shard].say(Body::Settled { sequence: Sequence(sequence), outcome }).await;
+        self.shards[shard].send(Body::Settled { sequence: Sequence(sequence), outcome }).await;
     }
 
     /// Two steps, the second of which is pushed in parts and not answered yet.
-    async fn begin(&mut self, scene: &Scene) {
+    async fn run_first_two_steps(&mut self, scene: &ScriptedRun) {
         for shard in 0..self.shards.len() {
-            self.is_asked(shard, (0, None)).await;
-            self.show(scene, shard, 0, 1.0).await;
+            self.expect_pull(shard, (0, None)).await;
+            self.send_parameters(scene, shard, 0, 1.0).await;
         }
         for shard in 0..self.shards.len() {
-            self.is_pushed(scene, shard, (0, 0, 0), 1.0, false).await;
+            self.expect_push(scene, shard, (0, 0, 0), 1.0, false).await;
             self.settle(shard, 0).await;
-            self.show(scene, shard, 1, 2.0).await;
+            self.send_parameters(scene, shard, 1, 2.0).await;
         }
         for shard in 0..self.shards.len() {
-            self.is_pushed(scene, shard, (1, 1, 1), 2.0, true).await;
+            self.expect_push(scene, shard, (1, 1, 1), 2.0, true).await;
         }
     }
 
     async fn finish(&mut self, sequence: u64) {
         for shard in 0..self.shards.len() {
             self.settle(shard, sequence).await;
-            self.shards[shard].say(Body::Finished { examples: Examples(9), held_us: 0 }).await;
+            self.shards[shard].send(Body::Finished { examples: Examples(9), held_us: 0 }).await;
         }
         // Until the worker has gone.
         self.connection.closed().await;
@@ -225,145 +230,148 @@ impl Life {
 }
 
 /// Runs both sides to their ends.
-async fn both(server: impl Future<Output = ()>, worker: impl Future<Output = ()>) {
+async fn run_both(server: impl Future<Output = ()>, worker: impl Future<Output = ()>) {
     let both = async { tokio::join!(server, worker) };
-    tokio::time::timeout(BOUND, both).await.expect("the test must end in time");
+    tokio::time::timeout(TEST_TIMEOUT, both).await.expect("the test must end in time");
 }
 
 #[tokio::test]
-async fn steps_overlap_and_each_is_computed_on_its_own_values() {
+async fn overlapped_steps_each_use_their_own_parameters() {
     // In the last two, values stay as they come until they are computed on.
     for (shards, pull) in [(1, "f32"), (2, "f32"), (1, "bf16"), (2, "f16")] {
         let (mut scene, endpoint) = scene(shards);
         scene.plan.codecs.pull = pull.parse().unwrap();
         let server = async {
-            let mut life = admit(&scene, &endpoint, 1, from(0, 0)).await;
-            life.begin(&scene).await;
+            let mut session = admit(&scene, &endpoint, 1, resume_at(0, 0)).await;
+            session.run_first_two_steps(&scene).await;
             for step in 2..5 {
                 for shard in 0..shards as usize {
-                    life.settle(shard, step - 1).await;
-                    life.show(&scene, shard, step, step as f32 + 1.0).await;
+                    session.settle(shard, step - 1).await;
+                    session.send_parameters(&scene, shard, step, step as f32 + 1.0).await;
                 }
                 for shard in 0..shards as usize {
-                    life.is_pushed(&scene, shard, (step, step, step), step as f32 + 1.0, true).await;
+                    session.expect_push(&scene, shard, (step, step, step), step as f32 + 1.0, true).await;
                 }
             }
-            life.finish(4).await;
+            session.finish(4).await;
         };
-        both(server, work(&scene)).await;
+        run_both(server, run_worker(&scene)).await;
     }
 }
 
 #[tokio::test]
-async fn a_break_amid_values_never_mixes_two_versions() {
+async fn disconnect_during_pull_never_mixes_versions() {
     let (scene, endpoint) = scene(1);
     let server = async {
-        let mut life = admit(&scene, &endpoint, 1, from(0, 0)).await;
-        life.begin(&scene).await;
-        life.settle(0, 1).await;
-        life.show_some(&scene, 0, 2, 3.0).await;
+        let mut session = admit(&scene, &endpoint, 1, resume_at(0, 0)).await;
+        session.run_first_two_steps(&scene).await;
+        session.settle(0, 1).await;
+        session.send_partial_parameters(&scene, 0, 2, 3.0).await;
         // The worker has begun to compute on the front layer, and then everything breaks.
-        tokio::time::sleep(PART * 10).await;
-        life.connection.close(0, "broken");
-        let mut life = admit(&scene, &endpoint, 2, from(2, 2)).await;
-        life.is_asked(0, (2, None)).await;
-        life.show(&scene, 0, 2, 7.0).await;
+        tokio::time::sleep(PHASE_TIME * 10).await;
+        session.connection.close(0, "broken");
+        let mut session = admit(&scene, &endpoint, 2, resume_at(2, 2)).await;
+        session.expect_pull(0, (2, None)).await;
+        session.send_parameters(&scene, 0, 2, 7.0).await;
         // The push is computed anew, when all values are there; that it is in parts follows from the time it
         // takes.
-        life.is_pushed(&scene, 0, (2, 2, 2), 7.0, true).await;
-        life.finish(2).await;
+        session.expect_push(&scene, 0, (2, 2, 2), 7.0, true).await;
+        session.finish(2).await;
     };
-    both(server, work(&scene)).await;
+    run_both(server, run_worker(&scene)).await;
 }
 
 #[tokio::test]
-async fn a_break_amid_a_push_has_it_sent_again_whole() {
+async fn disconnect_during_push_resends_it_whole() {
     // Whether the shards lack the push, or have it. The worker learns from their answer what became of it.
-    for next in [from(1, 1), from(2, 2)] {
+    for next in [resume_at(1, 1), resume_at(2, 2)] {
         let (scene, endpoint) = scene(2);
         let server = async {
-            let mut life = admit(&scene, &endpoint, 1, from(0, 0)).await;
+            let mut session = admit(&scene, &endpoint, 1, resume_at(0, 0)).await;
             for shard in 0..2 {
-                life.is_asked(shard, (0, None)).await;
-                life.show(&scene, shard, 0, 1.0).await;
+                session.expect_pull(shard, (0, None)).await;
+                session.send_parameters(&scene, shard, 0, 1.0).await;
             }
             for shard in 0..2 {
-                life.is_pushed(&scene, shard, (0, 0, 0), 1.0, false).await;
-                life.settle(shard, 0).await;
-                life.show(&scene, shard, 1, 2.0).await;
+                session.expect_push(&scene, shard, (0, 0, 0), 1.0, false).await;
+                session.settle(shard, 0).await;
+                session.send_parameters(&scene, shard, 1, 2.0).await;
             }
             // The beginning of the push has come: the layer behind, before the front layer has been made.
             let mut header = rkyv::util::AlignedVec::new();
-            life.shards[0].receiver.header(1 << 20, &mut header).await.unwrap().unwrap();
-            life.connection.close(0, "broken");
-            let mut life = admit(&scene, &endpoint, 2, next).await;
+            session.shards[0].receiver.header(1 << 20, &mut header).await.unwrap().unwrap();
+            session.connection.close(0, "broken");
+            let mut session = admit(&scene, &endpoint, 2, next).await;
             for shard in 0..2 {
-                life.is_pushed(&scene, shard, (1, 1, 1), 2.0, false).await;
+                session.expect_push(&scene, shard, (1, 1, 1), 2.0, false).await;
             }
             for shard in 0..2 {
-                life.settle(shard, 1).await;
-                life.show(&scene, shard, 2, 3.0).await;
+                session.settle(shard, 1).await;
+                session.send_parameters(&scene, shard, 2, 3.0).await;
             }
             for shard in 0..2 {
-                life.is_pushed(&scene, shard, (2, 2, 2), 3.0, true).await;
+                session.expect_push(&scene, shard, (2, 2, 2), 3.0, true).await;
             }
-            life.finish(2).await;
+            session.finish(2).await;
         };
-        both(server, work(&scene)).await;
+        run_both(server, run_worker(&scene)).await;
     }
 }
 
 #[tokio::test]
-async fn a_shard_that_shows_another_step_has_the_gradient_computed_anew() {
+async fn step_mismatch_between_shards_recomputes_gradient() {
     let (scene, endpoint) = scene(2);
     let server = async {
-        let mut life = admit(&scene, &endpoint, 1, from(0, 0)).await;
-        life.begin(&scene).await;
+        let mut session = admit(&scene, &endpoint, 1, resume_at(0, 0)).await;
+        session.run_first_two_steps(&scene).await;
         // The first closed a step that the other has not.
-        life.settle(1, 1).await;
-        life.show(&scene, 1, 6, 6.0).await;
-        tokio::time::sleep(PART * 5).await;
-        life.settle(0, 1).await;
-        life.show(&scene, 0, 7, 8.0).await;
-        life.is_asked(1, (7, Some(6))).await;
-        life.show(&scene, 1, 7, 8.0).await;
+        session.settle(1, 1).await;
+        session.send_parameters(&scene, 1, 6, 6.0).await;
+        tokio::time::sleep(PHASE_TIME * 5).await;
+        session.settle(0, 1).await;
+        session.send_parameters(&scene, 0, 7, 8.0).await;
+        session.expect_pull(1, (7, Some(6))).await;
+        session.send_parameters(&scene, 1, 7, 8.0).await;
         for shard in 0..2 {
-            life.is_pushed(&scene, shard, (2, 7, 7), 8.0, true).await;
+            session.expect_push(&scene, shard, (2, 7, 7), 8.0, true).await;
         }
-        life.finish(2).await;
+        session.finish(2).await;
     };
-    both(server, work(&scene)).await;
+    run_both(server, run_worker(&scene)).await;
 }
 
 /// Each gradient is computed on the values before the last step, into the buffer that does not go to the
 /// wire.
 #[tokio::test]
-async fn with_two_in_flight_values_and_gradients_have_two_buffers_each_or_a_few_more() {
+async fn two_in_flight_reuse_parameter_and_gradient_buffers() {
     const PUSHES: u64 = 20;
     let (mut scene, endpoint) = scene(1);
     scene.plan.mode = Mode::Async { scaling: StalenessScaling::None, compensation: None, in_flight: 2 };
     let server = async {
-        let mut life = admit(&scene, &endpoint, 1, from(0, 0)).await;
-        life.is_asked(0, (1, None)).await;
-        life.show(&scene, 0, 1, 1.0).await;
+        let mut session = admit(&scene, &endpoint, 1, resume_at(0, 0)).await;
+        session.expect_pull(0, (1, None)).await;
+        session.send_parameters(&scene, 0, 1, 1.0).await;
         for step in 0..PUSHES {
-            let (header, payload) = life.shards[0].hear_all().await.unwrap();
+            let (header, payload) = session.shards[0].receive_with_payload().await.unwrap();
             let Body::Push { push, pull } = header.body else { panic!("{header:?}") };
             let used = step.max(1);
-            assert_eq!((push.sequence, push.step, push.base), (Sequence(step), Step(step), Version(used)));
+            assert_eq!(
+                (push.sequence, push.step, push.base_version),
+                (Sequence(step), Step(step), Version(used))
+            );
             // The values come into the other buffer, which holds those of two pulls before.
-            let pull = pull.map(|pull| (pull.step.0, pull.have.map(|version| version.0)));
+            let pull = pull.map(|pull| (pull.step.0, pull.cached_version.map(|version| version.0)));
             assert_eq!(pull, Some((step + 2, (step > 0).then_some(step))));
             assert!(payload.chunks_exact(4).all(|value| value == (used as f32).to_le_bytes()), "push {step}");
             if step + 1 < PUSHES {
-                life.settle(0, step).await;
-                life.show(&scene, 0, step + 2, step as f32 + 2.0).await;
+                session.settle(0, step).await;
+                session.send_parameters(&scene, 0, step + 2, step as f32 + 2.0).await;
             }
         }
-        life.finish(PUSHES - 1).await;
+        session.finish(PUSHES - 1).await;
     };
     let new = Arc::new(AtomicU32::new(0));
-    both(server, work_with(&scene, Whole(Arc::clone(&new)))).await;
+    run_both(server, run_worker_with(&scene, WholeEchoModel(Arc::clone(&new)))).await;
     let new = new.load(Ordering::Relaxed);
     assert!((2..=5).contains(&new), "{new} buffers for {PUSHES} gradients");
 }
@@ -371,73 +379,75 @@ async fn with_two_in_flight_values_and_gradients_have_two_buffers_each_or_a_few_
 /// Its gradient says where each value is; it makes it in blocks, on values of 2 as the sum of two halves of
 /// the batch, and takes at least so long.
 #[derive(Debug)]
-struct Blocks(Duration);
+struct BlockwiseModel(Duration);
 
 /// What the gradient is there: few enough digits for bf16.
-fn of_place(place: usize) -> f32 {
-    (place % 251) as f32
+fn gradient_at(index: usize) -> f32 {
+    (index % 251) as f32
 }
 
-impl Model for Blocks {
+impl Model for BlockwiseModel {
     fn variables(&self) -> Vec<Variable> {
-        Echo.variables()
+        LayeredEchoModel.variables()
     }
 
-    fn input(&self) -> Input {
-        Echo.input()
+    fn input(&self) -> InputShape {
+        LayeredEchoModel.input()
     }
 
     fn gradient(&mut self, _: &[f32], _: Batch<'_>, _: &mut [f32]) -> f32 {
         panic!("the training loop computes layer by layer")
     }
 
-    fn gradient_with(&mut self, passes: &mut dyn Passes, _: Batch<'_>) -> Option<f32> {
+    fn gradient_with(&mut self, passes: &mut dyn LayerHooks, _: Batch<'_>) -> Option<f32> {
         // The front layer begins at 0, the one behind it at FRONT.
-        const CUTS: [usize; 6] = [ALL, FRONT + 640, FRONT, 12_800, 64, 0];
-        let is_cut = passes.values(0..ALL, 0.0)?[0] == 2.0;
+        const CUTS: [usize; 6] = [TOTAL_LEN, FRONT_LEN + 640, FRONT_LEN, 12_800, 64, 0];
+        let is_batch_split = passes.values(0..TOTAL_LEN, 0.0)?[0] == 2.0;
         let blocks = || CUTS.windows(2).map(|cut| cut[1]..cut[0]);
         std::thread::sleep(self.0);
-        for range in blocks().filter(|_| is_cut) {
-            passes.room(range, is_cut).1.fill(1000.0);
+        for range in blocks().filter(|_| is_batch_split) {
+            passes.room(range, is_batch_split).1.fill(1000.0);
         }
         passes.loss(0.5, 0.4)?;
         for range in blocks() {
             let start = range.start;
-            for (place, value) in (start..).zip(passes.room(range, is_cut).1) {
-                *value = if is_cut { *value - 1000.0 + of_place(place) } else { of_place(place) };
+            for (index, value) in (start..).zip(passes.room(range, is_batch_split).1) {
+                *value =
+                    if is_batch_split { *value - 1000.0 + gradient_at(index) } else { gradient_at(index) };
             }
             passes.made(start, 1.0);
         }
         Some(0.5)
     }
 
-    fn score(&mut self, _: &[f32], _: Batch<'_>) -> Score {
-        Score::default()
+    fn score(&mut self, _: &[f32], _: Batch<'_>) -> EvalMetrics {
+        EvalMetrics::default()
     }
 }
 
 #[tokio::test]
-async fn what_is_made_block_by_block_arrives_where_it_belongs() {
+async fn blockwise_gradient_arrives_at_correct_offsets() {
     // What takes long is pushed in parts; what does not is encoded block by block, unless the machine was
     // busy.
-    let (short, long) = (Duration::ZERO, PART * 4);
+    let (short, long) = (Duration::ZERO, PHASE_TIME * 4);
     let cases = [("f32", 2), ("bf16", 1), ("bf16", 2), ("f16", 2)];
-    for ((codec, shards), takes) in cases.into_iter().flat_map(|case| [(case, short), (case, long)]) {
+    for ((codec, shards), compute_time) in cases.into_iter().flat_map(|case| [(case, short), (case, long)]) {
         let (mut scene, endpoint) = scene(shards);
         scene.plan.codecs.push = codec.parse().unwrap();
         let (layout, placement) = (scene.plan.layout().unwrap(), scene.plan.placement().unwrap());
         let server = async {
-            let mut life = admit(&scene, &endpoint, 1, from(0, 0)).await;
+            let mut session = admit(&scene, &endpoint, 1, resume_at(0, 0)).await;
             for shard in 0..shards as usize {
-                life.is_asked(shard, (0, None)).await;
-                life.show(&scene, shard, 0, 1.0).await;
+                session.expect_pull(shard, (0, None)).await;
+                session.send_parameters(&scene, shard, 0, 1.0).await;
             }
             for step in 0..3 {
                 for shard in 0..shards {
-                    let (header, payload) = life.shards[shard as usize].hear_all().await.unwrap();
+                    let (header, payload) =
+                        session.shards[shard as usize].receive_with_payload().await.unwrap();
                     let Body::Push { push, .. } = header.body else { panic!("{header:?}") };
                     let mut parts = scene.parts(ShardId(shard));
-                    if takes == long && step > 0 {
+                    if compute_time == long && step > 0 {
                         parts.reverse();
                         assert_eq!(push.parts, parts, "the last layers come first");
                     }
@@ -447,22 +457,22 @@ async fn what_is_made_block_by_block_arrives_where_it_belongs() {
                     let mut found = vec![f32::NAN; lengths().sum()];
                     scene.plan.codecs.push.decode_payload(lengths(), &payload, &mut found).unwrap();
                     let start = |slice: &Slice| layout.range(slice.variable).start + slice.start as usize;
-                    let places =
+                    let indices =
                         slices.iter().flat_map(|&slice| start(slice)..start(slice) + slice.len as usize);
                     assert!(
-                        places.map(of_place).eq(found),
+                        indices.map(gradient_at).eq(found),
                         "{codec}, shard {shard} of {shards}, step {step}"
                     );
                 }
                 for shard in 0..shards as usize {
                     if step < 2 {
-                        life.settle(shard, step).await;
-                        life.show(&scene, shard, step + 1, step as f32 + 2.0).await;
+                        session.settle(shard, step).await;
+                        session.send_parameters(&scene, shard, step + 1, step as f32 + 2.0).await;
                     }
                 }
             }
-            life.finish(2).await;
+            session.finish(2).await;
         };
-        both(server, work_with(&scene, Blocks(takes))).await;
+        run_both(server, run_worker_with(&scene, BlockwiseModel(compute_time))).await;
     }
 }

@@ -4,342 +4,361 @@ use std::future::Future;
 use std::time::Duration;
 
 use windlass_common::ids::{Incarnation, Lineage, Sequence, ShardId, Step, Version};
-use windlass_common::kernels::floats::Floats;
-use windlass_common::wire::{Body, Header, Outcome, Pull, Push, Reject, Resume, Stop, Wait};
+use windlass_common::kernels::floats::AlignedFloats;
+use windlass_common::wire::{Body, Header, Outcome, Pull, Push, Reject, ResumePoint, StopReason, WaitReason};
 use windlass_transport::{Connection, Endpoint, Limits};
-use windlass_worker::client::{Client, ClientError, Next, Patience, PushResult};
+use windlass_worker::client::{Client, ClientError, Next, PushResult, Timeouts};
 
-use crate::scripted::{Scene, Stream, WORKER, late};
+use crate::scripted::{ScriptedRun, ServerStream, WORKER, settled_late};
 
-const BOUND: Duration = Duration::from_secs(40);
+const TEST_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// One life of a worker, as its server sees it.
-struct Life {
+struct WorkerSession {
     _connections: Vec<Connection>,
-    control: Stream,
-    shards: [Stream; 2],
+    control: ServerStream,
+    shards: [ServerStream; 2],
 }
 
 /// Says to a worker that it goes on from here, in this history and life.
 async fn welcome(
-    scene: &Scene,
+    scene: &ScriptedRun,
     endpoint: &Endpoint,
     (lineage, incarnation): (u32, u32),
-    next: Resume,
-) -> (Connection, Stream) {
+    next: ResumePoint,
+) -> (Connection, ServerStream) {
     let connection = endpoint.accept().await.unwrap().finish().await.unwrap();
-    let (mut control, first) = Stream::accept(&connection).await.unwrap();
+    let (mut control, first) = ServerStream::accept(&connection).await.unwrap();
     assert!(matches!(first.body, Body::JoinWorker { .. }), "{first:?}");
     (control.lineage, control.incarnation) = (lineage, incarnation);
-    control.say(scene.welcome(next)).await;
+    control.send(scene.welcome(next)).await;
     (connection, control)
 }
 
 /// The streams that a worker that has been admitted opens to the shards, on these connections.
-async fn open(control: Stream, connections: Vec<Connection>, of_shards: [usize; 2]) -> Life {
+async fn accept_shard_streams(
+    control: ServerStream,
+    connections: Vec<Connection>,
+    connection_indices: [usize; 2],
+) -> WorkerSession {
     let mut shards = [None, None];
-    for of in of_shards {
-        let (mut stream, first) = Stream::accept(&connections[of]).await.unwrap();
+    for of in connection_indices {
+        let (mut stream, first) = ServerStream::accept(&connections[of]).await.unwrap();
         let Body::Open { shard } = first.body else { panic!("{first:?}") };
         let of = (control.lineage, control.incarnation);
         assert_eq!((first.lineage, first.incarnation), (Lineage(of.0), Incarnation(of.1)));
         (stream.lineage, stream.incarnation) = of;
         shards[shard.0 as usize] = Some(stream);
     }
-    Life { _connections: connections, control, shards: shards.map(Option::unwrap) }
+    WorkerSession { _connections: connections, control, shards: shards.map(Option::unwrap) }
 }
 
 /// Accepts a worker in this life, to go on from here.
-async fn admit(scene: &Scene, endpoint: &Endpoint, incarnation: u32, next: Resume) -> Life {
+async fn admit(
+    scene: &ScriptedRun,
+    endpoint: &Endpoint,
+    incarnation: u32,
+    next: ResumePoint,
+) -> WorkerSession {
     let (connection, control) = welcome(scene, endpoint, (0, incarnation), next).await;
-    open(control, vec![connection], [0, 0]).await
+    accept_shard_streams(control, vec![connection], [0, 0]).await
 }
 
-impl Life {
+impl WorkerSession {
     /// Answers one shard with values that are all alike.
-    async fn show(&mut self, scene: &Scene, shard: usize, step: u64, value: f32) {
-        let (body, payload) = scene.values(ShardId(shard as u32), step, step, value);
-        self.shards[shard].say_with(body, payload).await;
+    async fn send_parameters(&mut self, scene: &ScriptedRun, shard: usize, step: u64, value: f32) {
+        let (body, payload) = scene.pull_reply(ShardId(shard as u32), step, step, value);
+        self.shards[shard].send_with_payload(body, payload).await;
     }
 
     /// Answers the first pull of a life, of everything, with values for this step.
-    async fn answer_first(&mut self, scene: &Scene, step: u64, value: f32) {
+    async fn answer_first_pull(&mut self, scene: &ScriptedRun, step: u64, value: f32) {
         for shard in 0..2 {
-            let asked = self.shards[shard].word().await;
-            assert_eq!(pull_of(&asked.body), (step, None));
-            self.show(scene, shard, step, value).await;
+            let request = self.shards[shard].next_message().await;
+            assert_eq!(pull_position(&request.body), (step, None));
+            self.send_parameters(scene, shard, step, value).await;
         }
     }
 
     /// The next word of both shards' streams is this push, in this life.
-    async fn is_pushed(&mut self, incarnation: u32, sequence: u64, step: u64, base: u64) {
+    async fn expect_push(&mut self, incarnation: u32, sequence: u64, step: u64, base: u64) {
         for stream in &mut self.shards {
-            let Header { body: Body::Push { push, .. }, incarnation: of, .. } = stream.word().await else {
+            let Header { body: Body::Push { push, .. }, incarnation: of, .. } = stream.next_message().await
+            else {
                 panic!("a push is awaited")
             };
-            let Push { sequence: s, step: t, base: b, .. } = push;
+            let Push { sequence: s, step: t, base_version: b, .. } = push;
             assert_eq!((of, s, t), (Incarnation(incarnation), Sequence(sequence), Step(step)));
             assert_eq!(b, Version(base));
         }
     }
 
     /// Acknowledges the push on both shards, and shows the values that it made.
-    async fn apply(&mut self, scene: &Scene, sequence: u64, next: u64, value: f32) {
+    async fn apply(&mut self, scene: &ScriptedRun, sequence: u64, next: u64, value: f32) {
         for shard in 0..2 {
             let outcome = Outcome::Applied { version: Version(next), staleness: 0 };
-            self.shards[shard].say(Body::Settled { sequence: Sequence(sequence), outcome }).await;
-            self.show(scene, shard, next, value).await;
+            self.shards[shard].send(Body::Settled { sequence: Sequence(sequence), outcome }).await;
+            self.send_parameters(scene, shard, next, value).await;
         }
     }
 }
 
-fn pull_of(body: &Body) -> (u64, Option<u64>) {
-    let Body::Pull(Pull { step, have, .. }) = body else { panic!("{body:?}") };
-    (step.0, have.map(|v| v.0))
+fn pull_position(body: &Body) -> (u64, Option<u64>) {
+    let Body::Pull(Pull { step, cached_version, .. }) = body else { panic!("{body:?}") };
+    (step.0, cached_version.map(|v| v.0))
 }
 
-fn from(sequence: u64, step: u64) -> Resume {
-    Resume { sequence: Sequence(sequence), step: Step(step) }
+fn resume_at(sequence: u64, step: u64) -> ResumePoint {
+    ResumePoint { sequence: Sequence(sequence), step: Step(step) }
 }
 
 fn lease_expired() -> Body {
-    Body::Refused(Reject::LeaseExpired { worker: WORKER, silent_s: 10 })
+    Body::ControlRejected(Reject::LeaseExpired { worker: WORKER, silent_s: 10 })
 }
 
-fn stale(found: u32, current: u32) -> Body {
+fn stale_incarnation(found: u32, current: u32) -> Body {
     let (found, current) = (Incarnation(found), Incarnation(current));
     let reason = Reject::StaleIncarnation { worker: WORKER, found, current };
     Body::Rejected { sequence: Some(Sequence(0)), reason }
 }
 
 /// A worker that has the values for step 0.
-async fn begun(scene: &Scene) -> (Client, Floats) {
-    let mut client = Client::join(scene.join(Patience::default())).await.unwrap();
-    let mut values = client.values();
-    assert_eq!(client.pull(&mut values).await.unwrap(), Next::Step(Step(0)));
-    (client, values)
+async fn join_and_pull(scene: &ScriptedRun) -> (Client, AlignedFloats) {
+    let mut client = Client::join(scene.join_options(Timeouts::default())).await.unwrap();
+    let mut parameters = client.values();
+    assert_eq!(client.pull(&mut parameters).await.unwrap(), Next::Step(Step(0)));
+    (client, parameters)
 }
 
-async fn push_pull(client: &mut Client, values: &mut [f32]) -> Result<Next, ClientError> {
+async fn push_pull(client: &mut Client, parameters: &mut [f32]) -> Result<Next, ClientError> {
     let (gradient, work) = (client.gradient(), client.batch(1, 0.5));
-    client.push_pull(gradient, work, values).await
+    client.push_pull(gradient, work, parameters).await
 }
 
 /// Runs both sides to their ends. What the server has at its end, its connections, it keeps until the worker
 /// is done.
-async fn both<T>(server: impl Future<Output = T>, worker: impl Future<Output = ()>) {
+async fn run_both<T>(server: impl Future<Output = T>, worker: impl Future<Output = ()>) {
     let both = async { tokio::join!(server, worker) };
-    tokio::time::timeout(BOUND, both).await.expect("the test must end in time");
+    tokio::time::timeout(TEST_TIMEOUT, both).await.expect("the test must end in time");
 }
 
-fn values_of(scene: &Scene, shard: u32, values: &[f32]) -> Vec<f32> {
+fn shard_parameters(scene: &ScriptedRun, shard: u32, parameters: &[f32]) -> Vec<f32> {
     let placement = scene.plan.placement().unwrap();
     let slices = placement.slices().iter().filter(|s| s.shard == ShardId(shard));
-    slices.flat_map(|s| values[s.start as usize..][..s.len as usize].to_vec()).collect()
+    slices.flat_map(|s| parameters[s.start as usize..][..s.len as usize].to_vec()).collect()
 }
 
 #[tokio::test]
-async fn a_shard_that_is_behind_is_asked_again_and_the_other_is_not() {
-    let (scene, endpoint) = Scene::new(2, Limits::default());
+async fn only_the_lagging_shard_is_pulled_again() {
+    let (scene, endpoint) = ScriptedRun::new(2, Limits::default());
     let server = async {
-        let mut life = admit(&scene, &endpoint, 1, from(0, 0)).await;
-        life.answer_first(&scene, 0, 1.0).await;
-        life.is_pushed(1, 0, 0, 0).await;
-        life.shards[0].say(late(Sequence(0), 7)).await;
-        life.show(&scene, 0, 7, 7.0).await;
-        life.shards[1].say(Body::Waiting { step: Step(1), wait: Wait::Close { step: Step(5) } }).await;
-        life.shards[1].say(late(Sequence(0), 6)).await;
-        life.show(&scene, 1, 6, 6.0).await;
-        let again = life.shards[1].word().await;
-        assert_eq!(pull_of(&again.body), (7, Some(6)));
-        life.shards[1].say(Body::Waiting { step: Step(7), wait: Wait::Close { step: Step(6) } }).await;
-        life.show(&scene, 1, 7, 8.0).await;
+        let mut session = admit(&scene, &endpoint, 1, resume_at(0, 0)).await;
+        session.answer_first_pull(&scene, 0, 1.0).await;
+        session.expect_push(1, 0, 0, 0).await;
+        session.shards[0].send(settled_late(Sequence(0), 7)).await;
+        session.send_parameters(&scene, 0, 7, 7.0).await;
+        session.shards[1]
+            .send(Body::Waiting { step: Step(1), wait: WaitReason::Close { step: Step(5) } })
+            .await;
+        session.shards[1].send(settled_late(Sequence(0), 6)).await;
+        session.send_parameters(&scene, 1, 6, 6.0).await;
+        let again = session.shards[1].next_message().await;
+        assert_eq!(pull_position(&again.body), (7, Some(6)));
+        session.shards[1]
+            .send(Body::Waiting { step: Step(7), wait: WaitReason::Close { step: Step(6) } })
+            .await;
+        session.send_parameters(&scene, 1, 7, 8.0).await;
         // Shard 0 was not asked again: its next word is the next push.
-        life.is_pushed(1, 1, 7, 7).await;
-        life.apply(&scene, 1, 8, 9.0).await;
-        life
+        session.expect_push(1, 1, 7, 7).await;
+        session.apply(&scene, 1, 8, 9.0).await;
+        session
     };
     let worker = async {
-        let (mut client, mut values) = begun(&scene).await;
-        assert_eq!(push_pull(&mut client, &mut values).await.unwrap(), Next::Step(Step(7)));
+        let (mut client, mut parameters) = join_and_pull(&scene).await;
+        assert_eq!(push_pull(&mut client, &mut parameters).await.unwrap(), Next::Step(Step(7)));
         for (shard, value) in [(0, 7.0), (1, 8.0)] {
-            let found = values_of(&scene, shard, &values);
+            let found = shard_parameters(&scene, shard, &parameters);
             assert!(!found.is_empty() && found.iter().all(|&v| v == value), "shard {shard}");
         }
-        assert_eq!(push_pull(&mut client, &mut values).await.unwrap(), Next::Step(Step(8)));
-        assert!(values.iter().all(|&v| v == 9.0));
+        assert_eq!(push_pull(&mut client, &mut parameters).await.unwrap(), Next::Step(Step(8)));
+        assert!(parameters.iter().all(|&v| v == 9.0));
     };
-    both(server, worker).await;
+    run_both(server, worker).await;
 }
 
 /// What a life ends with.
 #[derive(Clone, Copy, Debug)]
-enum End {
+enum EvictionSource {
     /// The coordinator says that the lease has expired.
     Coordinator,
     /// A shard hears this life no more, and then the coordinator says why.
-    Shard,
+    ShardThenCoordinator,
     /// A shard hears this life no more, and the coordinator does not come to say why.
-    ShardAlone,
+    ShardOnly,
 }
 
-async fn end(life: &mut Life, how: End) {
-    life.shards[0].say(Body::Held { sequence: Sequence(0), step: Step(0) }).await;
+async fn evict_worker(session: &mut WorkerSession, how: EvictionSource) {
+    session.shards[0].send(Body::Held { sequence: Sequence(0), step: Step(0) }).await;
     match how {
-        End::Coordinator => life.control.say(lease_expired()).await,
-        End::Shard => {
-            life.shards[1].say(stale(1, 2)).await;
+        EvictionSource::Coordinator => session.control.send(lease_expired()).await,
+        EvictionSource::ShardThenCoordinator => {
+            session.shards[1].send(stale_incarnation(1, 2)).await;
             tokio::time::sleep(Duration::from_millis(200)).await;
-            life.control.say(lease_expired()).await;
+            session.control.send(lease_expired()).await;
         }
-        End::ShardAlone => life.shards[1].say(stale(1, 2)).await,
+        EvictionSource::ShardOnly => session.shards[1].send(stale_incarnation(1, 2)).await,
     }
 }
 
 #[tokio::test]
-async fn a_worker_that_was_given_up_joins_again_and_sends_a_push_that_still_counts() {
-    for how in [End::Coordinator, End::Shard, End::ShardAlone] {
-        let (scene, endpoint) = Scene::new(2, Limits::default());
+async fn evicted_worker_rejoins_and_resends_valid_push() {
+    for how in [EvictionSource::Coordinator, EvictionSource::ShardThenCoordinator, EvictionSource::ShardOnly]
+    {
+        let (scene, endpoint) = ScriptedRun::new(2, Limits::default());
         let server = async {
-            let mut life = admit(&scene, &endpoint, 1, from(0, 0)).await;
-            life.answer_first(&scene, 0, 1.0).await;
-            life.is_pushed(1, 0, 0, 0).await;
-            end(&mut life, how).await;
+            let mut session = admit(&scene, &endpoint, 1, resume_at(0, 0)).await;
+            session.answer_first_pull(&scene, 0, 1.0).await;
+            session.expect_push(1, 0, 0, 0).await;
+            evict_worker(&mut session, how).await;
             // Some shard lacks the push: the worker is to begin with it.
-            let mut next = admit(&scene, &endpoint, 2, from(0, 0)).await;
-            next.is_pushed(2, 0, 0, 0).await;
+            let mut next = admit(&scene, &endpoint, 2, resume_at(0, 0)).await;
+            next.expect_push(2, 0, 0, 0).await;
             next.apply(&scene, 0, 1, 2.0).await;
             next
         };
         let worker = async {
-            let (mut client, mut values) = begun(&scene).await;
-            assert_eq!(push_pull(&mut client, &mut values).await.unwrap(), Next::Step(Step(1)), "{how:?}");
-            assert!(values.iter().all(|&v| v == 2.0), "{how:?}");
+            let (mut client, mut parameters) = join_and_pull(&scene).await;
+            assert_eq!(
+                push_pull(&mut client, &mut parameters).await.unwrap(),
+                Next::Step(Step(1)),
+                "{how:?}"
+            );
+            assert!(parameters.iter().all(|&v| v == 2.0), "{how:?}");
         };
-        both(server, worker).await;
+        run_both(server, worker).await;
     }
 }
 
 #[tokio::test]
-async fn a_push_that_is_settled_or_too_old_by_then_does_not_count_again() {
+async fn settled_or_outdated_push_is_not_reapplied_after_rejoin() {
     // Where the worker goes on, and what has become of push 0 by that.
-    for (next, taken) in [(from(1, 3), PushResult::Applied), (from(0, 3), PushResult::Unused)] {
-        for how in [End::Coordinator, End::Shard] {
-            let (scene, endpoint) = Scene::new(2, Limits::default());
+    for (next, taken) in [(resume_at(1, 3), PushResult::Applied), (resume_at(0, 3), PushResult::Unused)] {
+        for how in [EvictionSource::Coordinator, EvictionSource::ShardThenCoordinator] {
+            let (scene, endpoint) = ScriptedRun::new(2, Limits::default());
             let server = async {
-                let mut life = admit(&scene, &endpoint, 1, from(0, 0)).await;
-                life.answer_first(&scene, 0, 1.0).await;
-                life.is_pushed(1, 0, 0, 0).await;
-                end(&mut life, how).await;
-                let mut life = admit(&scene, &endpoint, 2, next).await;
+                let mut session = admit(&scene, &endpoint, 1, resume_at(0, 0)).await;
+                session.answer_first_pull(&scene, 0, 1.0).await;
+                session.expect_push(1, 0, 0, 0).await;
+                evict_worker(&mut session, how).await;
+                let mut session = admit(&scene, &endpoint, 2, next).await;
                 if taken == PushResult::Applied {
                     // The worker sends it for its outcome.
-                    life.is_pushed(2, 0, 0, 0).await;
-                    for stream in &mut life.shards {
+                    session.expect_push(2, 0, 0, 0).await;
+                    for stream in &mut session.shards {
                         let outcome = Outcome::Applied { version: Version(1), staleness: 0 };
-                        stream.say(Body::Settled { sequence: Sequence(0), outcome }).await;
+                        stream.send(Body::Settled { sequence: Sequence(0), outcome }).await;
                     }
                 }
                 for shard in 0..2 {
                     // The values at hand are whole, since none were on their way.
-                    let asked = life.shards[shard].word().await;
-                    assert_eq!(pull_of(&asked.body), (3, Some(0)), "nothing is pushed before");
-                    life.show(&scene, shard, 3, 3.0).await;
+                    let request = session.shards[shard].next_message().await;
+                    assert_eq!(pull_position(&request.body), (3, Some(0)), "nothing is pushed before");
+                    session.send_parameters(&scene, shard, 3, 3.0).await;
                 }
-                life
+                session
             };
             let worker = async {
-                let (mut client, mut values) = begun(&scene).await;
+                let (mut client, mut parameters) = join_and_pull(&scene).await;
                 let (gradient, work) = (client.gradient(), client.batch(1, 0.5));
                 assert_eq!(client.push(gradient, work).await.unwrap(), taken, "{how:?}");
-                assert_eq!(client.pull(&mut values).await.unwrap(), Next::Step(Step(3)));
-                assert!(values.iter().all(|&v| v == 3.0));
+                assert_eq!(client.pull(&mut parameters).await.unwrap(), Next::Step(Step(3)));
+                assert!(parameters.iter().all(|&v| v == 3.0));
             };
-            both(server, worker).await;
+            run_both(server, worker).await;
         }
     }
 }
 
 /// The worker hears of another history, and its connection breaks before it has a stream to every shard.
 #[tokio::test]
-async fn what_was_pulled_in_another_history_is_not_trusted_when_joining_takes_two_attempts() {
-    let (mut scene, first) = Scene::new(1, Limits::default());
+async fn parameters_of_old_lineage_are_discarded_after_two_join_attempts() {
+    let (mut scene, first) = ScriptedRun::new(1, Limits::default());
     let second = scene.add_server();
     let admit = async |lineage, incarnation| {
-        let (connection, control) = welcome(&scene, &first, (lineage, incarnation), from(0, 0)).await;
+        let (connection, control) = welcome(&scene, &first, (lineage, incarnation), resume_at(0, 0)).await;
         let other = second.accept().await.unwrap().finish().await.unwrap();
-        open(control, vec![connection, other], [0, 1]).await
+        accept_shard_streams(control, vec![connection, other], [0, 1]).await
     };
     let server = async {
-        let mut life = admit(1, 1).await;
-        life.answer_first(&scene, 0, 1.0).await;
-        life.is_pushed(1, 0, 0, 0).await;
-        drop(life);
-        let broken = welcome(&scene, &first, (2, 2), from(0, 0)).await;
+        let mut session = admit(1, 1).await;
+        session.answer_first_pull(&scene, 0, 1.0).await;
+        session.expect_push(1, 0, 0, 0).await;
+        drop(session);
+        let broken = welcome(&scene, &first, (2, 2), resume_at(0, 0)).await;
         let other = second.accept().await.unwrap();
         drop(broken);
         // By then the worker knows. It waits for this one before it opens streams.
         tokio::time::sleep(Duration::from_millis(300)).await;
         // It may have given this one up, since the coordinator is gone.
         let _other = other.finish().await;
-        let mut life = admit(2, 3).await;
-        life.answer_first(&scene, 0, 2.0).await;
-        life
+        let mut session = admit(2, 3).await;
+        session.answer_first_pull(&scene, 0, 2.0).await;
+        session
     };
     let worker = async {
-        let (mut client, mut values) = begun(&scene).await;
-        assert_eq!(push_pull(&mut client, &mut values).await.unwrap(), Next::Step(Step(0)));
-        assert!(values.iter().all(|&v| v == 2.0));
+        let (mut client, mut parameters) = join_and_pull(&scene).await;
+        assert_eq!(push_pull(&mut client, &mut parameters).await.unwrap(), Next::Step(Step(0)));
+        assert!(parameters.iter().all(|&v| v == 2.0));
     };
-    both(server, worker).await;
+    run_both(server, worker).await;
 }
 
 #[tokio::test]
-async fn a_run_that_has_ended_is_not_joined_again() {
-    let (scene, endpoint) = Scene::new(2, Limits::default());
+async fn ended_run_is_not_rejoined() {
+    let (scene, endpoint) = ScriptedRun::new(2, Limits::default());
     let server = async {
-        let mut life = admit(&scene, &endpoint, 1, from(0, 0)).await;
-        life.answer_first(&scene, 0, 1.0).await;
-        life.is_pushed(1, 0, 0, 0).await;
-        life.shards[1].say(stale(1, 2)).await;
-        life.control.say(Body::Stop(Stop::failed("worker 1 was lost"))).await;
+        let mut session = admit(&scene, &endpoint, 1, resume_at(0, 0)).await;
+        session.answer_first_pull(&scene, 0, 1.0).await;
+        session.expect_push(1, 0, 0, 0).await;
+        session.shards[1].send(stale_incarnation(1, 2)).await;
+        session.control.send(Body::Stop(StopReason::failed("worker 1 was lost"))).await;
         // The client's end of the stream says that it has heard.
-        while life.control.hear().await.is_some() {}
+        while session.control.receive().await.is_some() {}
     };
     let worker = async {
-        let (mut client, mut values) = begun(&scene).await;
-        let error = push_pull(&mut client, &mut values).await.unwrap_err();
+        let (mut client, mut parameters) = join_and_pull(&scene).await;
+        let error = push_pull(&mut client, &mut parameters).await.unwrap_err();
         assert_eq!(error.to_string(), "the run has ended: worker 1 was lost");
         client.close().await;
     };
-    both(server, worker).await;
+    run_both(server, worker).await;
 }
 
 #[tokio::test]
-async fn a_run_that_was_ending_is_no_longer_once_it_has_resumed() {
+async fn ending_flag_is_cleared_when_run_resumes() {
     for (lineage, is_ending) in [(0, true), (1, false)] {
-        let (scene, endpoint) = Scene::new(2, Limits::default());
+        let (scene, endpoint) = ScriptedRun::new(2, Limits::default());
         let server = async {
-            let mut life = admit(&scene, &endpoint, 1, from(0, 0)).await;
-            life.answer_first(&scene, 0, 1.0).await;
-            life.is_pushed(1, 0, 0, 0).await;
-            life.control.say(Body::Ending).await;
-            end(&mut life, End::Coordinator).await;
-            let (connection, control) = welcome(&scene, &endpoint, (lineage, 2), from(0, 0)).await;
-            let mut life = open(control, vec![connection], [0, 0]).await;
+            let mut session = admit(&scene, &endpoint, 1, resume_at(0, 0)).await;
+            session.answer_first_pull(&scene, 0, 1.0).await;
+            session.expect_push(1, 0, 0, 0).await;
+            session.control.send(Body::Ending).await;
+            evict_worker(&mut session, EvictionSource::Coordinator).await;
+            let (connection, control) = welcome(&scene, &endpoint, (lineage, 2), resume_at(0, 0)).await;
+            let mut session = accept_shard_streams(control, vec![connection], [0, 0]).await;
             if is_ending {
-                life.is_pushed(2, 0, 0, 0).await;
-                life.apply(&scene, 0, 1, 2.0).await;
+                session.expect_push(2, 0, 0, 0).await;
+                session.apply(&scene, 0, 1, 2.0).await;
             } else {
-                life.answer_first(&scene, 0, 2.0).await;
+                session.answer_first_pull(&scene, 0, 2.0).await;
             }
-            life
+            session
         };
         let worker = async {
-            let (mut client, mut values) = begun(&scene).await;
-            push_pull(&mut client, &mut values).await.unwrap();
+            let (mut client, mut parameters) = join_and_pull(&scene).await;
+            push_pull(&mut client, &mut parameters).await.unwrap();
             assert_eq!(client.watch().is_ending(), is_ending);
         };
-        both(server, worker).await;
+        run_both(server, worker).await;
     }
 }

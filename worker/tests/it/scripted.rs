@@ -8,22 +8,23 @@ use rkyv::util::AlignedVec;
 use windlass_common::ids::{
     ClientId, Examples, Incarnation, Lineage, RunId, Sequence, ServerId, ShardId, Step, WorkerId,
 };
-use windlass_common::layout::{Initial, Variable};
+use windlass_common::layout::{Initializer, Variable};
 use windlass_common::plan::{
-    Clients, Cluster, Data, FORMAT, Heterogeneity, LEASE_S, Membership, Mode, Model, Plan, STALL_DEADLINE_S,
+    Clients, Cluster, Data, FORMAT, Heterogeneity, LEASE_S, Membership, Mode, Model, Plan, STALL_TIMEOUT_S,
     Training,
 };
-use windlass_common::schedule::{Schedule, Shape};
+use windlass_common::schedule::{Schedule, ScheduleShape};
 use windlass_common::wire::{
-    Begins, Body, Codec, Envelope, HEADER_BYTES_MAX, Header, Outcome, Part, Resume, Values, Welcome,
+    Body, Codec, Envelope, HEADER_BYTES_MAX, Header, InitialState, Outcome, PayloadSlice, PullReply,
+    ResumePoint, Welcome,
 };
 use windlass_transport::{
     Connection, Endpoint, FrameReceiver, FrameSender, Identity, Limits, Role, RunAuthority, SparsePayload,
 };
-use windlass_worker::client::{JoinOptions, Patience};
+use windlass_worker::client::{JoinOptions, Timeouts};
 
 /// Values of the model. Each shard's part is larger than the smallest window of a stream.
-pub(crate) const VALUES: u64 = 50_000;
+pub(crate) const PARAMETER_COUNT: u64 = 50_000;
 /// Which worker joins.
 pub(crate) const WORKER: WorkerId = WorkerId(0);
 const RUN: RunId = RunId(7);
@@ -48,7 +49,7 @@ pub(crate) fn plan(shards: u32) -> Plan {
             join_deadline_s: 30,
             rejoin_deadline_s: 30,
             lease_s: LEASE_S,
-            stall_deadline_s: STALL_DEADLINE_S,
+            stall_deadline_s: STALL_TIMEOUT_S,
         },
         clients: Clients::one_per_worker(2),
         codecs: Default::default(),
@@ -65,7 +66,7 @@ pub(crate) fn plan(shards: u32) -> Plan {
             process_group: None,
         },
         optimizer: "sgd".parse().unwrap(),
-        schedule: Schedule { rate: 0.1, warm_up: 0.0, shape: Shape::Constant },
+        schedule: Schedule { rate: 0.1, warm_up: 0.0, shape: ScheduleShape::Constant },
         checkpoints: Default::default(),
         data: Data {
             path: String::new(),
@@ -75,24 +76,24 @@ pub(crate) fn plan(shards: u32) -> Plan {
             fingerprint: String::new(),
             schema: Default::default(),
         },
-        model: Model::new("own", vec![Variable::new("weight", &[VALUES], Initial::Zeros)]),
+        model: Model::new("own", vec![Variable::new("weight", &[PARAMETER_COUNT], Initializer::Zeros)]),
     }
 }
 
 /// A run with its one server, whose words are up to the test.
-pub(crate) struct Scene {
+pub(crate) struct ScriptedRun {
     pub(crate) plan: Plan,
     pub(crate) address: SocketAddr,
     authority: RunAuthority,
     /// Where the servers after the first are.
-    others: Vec<SocketAddr>,
+    other_addresses: Vec<SocketAddr>,
     pub(crate) server: Identity,
     pub(crate) worker: Identity,
     pub(crate) observer: Identity,
     pub(crate) limits: Limits,
 }
 
-impl Scene {
+impl ScriptedRun {
     /// An endpoint that listens, and what it takes to reach it.
     pub(crate) fn new(shards: u32, limits: Limits) -> (Self, Endpoint) {
         let authority = RunAuthority::new("scripted").unwrap();
@@ -101,8 +102,8 @@ impl Scene {
         let endpoint = Endpoint::bind(([127, 0, 0, 1], 0).into(), &server, &limits).unwrap();
         let address = endpoint.local_address().unwrap();
         let (worker, observer) = (issue(Role::Worker(WORKER)), issue(Role::Observer));
-        let (plan, others) = (plan(shards), Vec::new());
-        (Self { plan, address, authority, others, server, worker, observer, limits }, endpoint)
+        let (plan, other_addresses) = (plan(shards), Vec::new());
+        (Self { plan, address, authority, other_addresses, server, worker, observer, limits }, endpoint)
     }
 
     /// One more server with as many shards, and its endpoint.
@@ -110,12 +111,12 @@ impl Scene {
         let role = Role::Server(ServerId(self.plan.cluster.servers));
         let identity = self.authority.issue(role).unwrap();
         let endpoint = Endpoint::bind(([127, 0, 0, 1], 0).into(), &identity, &self.limits).unwrap();
-        self.others.push(endpoint.local_address().unwrap());
+        self.other_addresses.push(endpoint.local_address().unwrap());
         self.plan.cluster.servers += 1;
         endpoint
     }
 
-    pub(crate) fn join(&self, patience: Patience) -> JoinOptions {
+    pub(crate) fn join_options(&self, patience: Timeouts) -> JoinOptions {
         JoinOptions {
             coordinator: self.address.to_string(),
             identity: self.worker.clone(),
@@ -125,55 +126,59 @@ impl Scene {
     }
 
     /// Admits whoever asks, in this life, to go on from here.
-    pub(crate) fn welcome(&self, next: Resume) -> Body {
+    pub(crate) fn welcome(&self, next: ResumePoint) -> Body {
         Body::Welcome(Welcome {
             validates_only: false,
             stage: Default::default(),
             plan: self.plan.to_text(),
             plan_hash: self.plan.hash(),
-            servers: [&self.address].into_iter().chain(&self.others).map(SocketAddr::to_string).collect(),
+            servers: [&self.address]
+                .into_iter()
+                .chain(&self.other_addresses)
+                .map(SocketAddr::to_string)
+                .collect(),
             next,
             clients: vec![ClientId(WORKER.0)],
             checkpoints: String::new(),
             placement: Vec::new(),
-            begins: Begins::Anew,
+            initial_state: InitialState::Fresh,
         })
     }
 
     /// The slices of a shard.
-    pub(crate) fn parts(&self, shard: ShardId) -> Vec<Part> {
+    pub(crate) fn parts(&self, shard: ShardId) -> Vec<PayloadSlice> {
         let placement = self.plan.placement().unwrap();
         let slices = (0..).zip(placement.slices()).filter(|(_, s)| s.shard == shard);
-        slices.map(|(slice, s)| Part { slice, values: s.len }).collect()
+        slices.map(|(slice, s)| PayloadSlice { slice, elements: s.len }).collect()
     }
 
     /// Values of a shard, all alike, as the plan would have them written or else as floats.
-    pub(crate) fn values(&self, shard: ShardId, step: u64, version: u64, value: f32) -> (Body, Bytes) {
+    pub(crate) fn pull_reply(&self, shard: ShardId, step: u64, version: u64, value: f32) -> (Body, Bytes) {
         let parts = self.parts(shard);
         let codec = Some(self.plan.codecs.pull).filter(|codec| codec.is_narrow()).unwrap_or(Codec::F32);
         let (mut slice, mut payload) = (Vec::new(), Vec::new());
         for part in &parts {
-            codec.encode_alone(&vec![value; part.values as usize], &mut slice);
+            codec.encode_alone(&vec![value; part.elements as usize], &mut slice);
             payload.extend_from_slice(&slice);
         }
-        let values = Values {
+        let values = PullReply {
             step: Step(step),
             version: windlass_common::ids::Version(version),
             examples: Examples(0),
             pushes: 0,
-            at_us: 0,
+            updated_at_us: 0,
             held_us: 0,
             clients: Vec::new(),
             codec,
             parts,
             payload_bytes: payload.len() as u64,
         };
-        (Body::Values(values), payload.into())
+        (Body::Parameters(values), payload.into())
     }
 }
 
 /// One stream, as the server sees it.
-pub(crate) struct Stream {
+pub(crate) struct ServerStream {
     pub(crate) sender: FrameSender,
     pub(crate) receiver: FrameReceiver,
     buffer: AlignedVec<16>,
@@ -182,17 +187,17 @@ pub(crate) struct Stream {
     pub(crate) lineage: u32,
 }
 
-impl Stream {
+impl ServerStream {
     /// The next stream of a connection and the first that is said on it.
     pub(crate) async fn accept(connection: &Connection) -> Option<(Self, Header)> {
         let (sender, receiver) = connection.accept_stream().await.ok()?;
         let mut stream = Self { sender, receiver, buffer: AlignedVec::new(), incarnation: 0, lineage: 0 };
-        let first = stream.hear().await?;
+        let first = stream.receive().await?;
         Some((stream, first))
     }
 
     /// The next header; its payload is skipped.
-    pub(crate) async fn hear(&mut self) -> Option<Header> {
+    pub(crate) async fn receive(&mut self) -> Option<Header> {
         let bytes = self.receiver.header(HEADER_BYTES_MAX, &mut self.buffer).await.ok()??;
         let header = Header::decode(bytes).unwrap();
         self.receiver.skip_payload(header.body.payload_bytes() as usize).await.ok()?;
@@ -200,7 +205,7 @@ impl Stream {
     }
 
     /// The next header with its payload.
-    pub(crate) async fn hear_all(&mut self) -> Option<(Header, Vec<u8>)> {
+    pub(crate) async fn receive_with_payload(&mut self) -> Option<(Header, Vec<u8>)> {
         let bytes = self.receiver.header(HEADER_BYTES_MAX, &mut self.buffer).await.ok()??;
         let header = Header::decode(bytes).unwrap();
         let mut payload = vec![0; header.body.payload_bytes() as usize];
@@ -209,39 +214,39 @@ impl Stream {
     }
 
     /// What is heard next, signs of life left out.
-    pub(crate) async fn word(&mut self) -> Header {
+    pub(crate) async fn next_message(&mut self) -> Header {
         loop {
-            let header = self.hear().await.expect("the client says something");
+            let header = self.receive().await.expect("the client says something");
             if !matches!(header.body, Body::Heartbeat { .. }) {
                 return header;
             }
         }
     }
 
-    pub(crate) async fn say(&mut self, body: Body) {
-        self.say_with(body, Bytes::new()).await;
+    pub(crate) async fn send(&mut self, body: Body) {
+        self.send_with_payload(body, Bytes::new()).await;
     }
 
     /// A client that has gone meanwhile hears nothing, and its test knows.
-    pub(crate) async fn say_with(&mut self, body: Body, payload: Bytes) {
-        let bytes = self.header(body);
+    pub(crate) async fn send_with_payload(&mut self, body: Body, payload: Bytes) {
+        let bytes = self.encode_header(body);
         let _ = self.sender.send(&bytes, [payload]).await;
     }
 
     /// Says something with a payload of which parts do not travel.
-    pub(crate) async fn say_changes(&mut self, body: Body, payload: SparsePayload) {
-        let bytes = self.header(body);
+    pub(crate) async fn send_sparse(&mut self, body: Body, payload: SparsePayload) {
+        let bytes = self.encode_header(body);
         self.sender.send_changes(&bytes, payload).await.unwrap();
     }
 
     /// Says something and sends only the beginning of its payload.
-    pub(crate) async fn begin_with(&mut self, body: Body, payload: Bytes) {
-        let bytes = self.header(body);
+    pub(crate) async fn send_partial(&mut self, body: Body, payload: Bytes) {
+        let bytes = self.encode_header(body);
         self.sender.begin(&bytes, []).await.unwrap();
         self.sender.chunk(payload).await.unwrap();
     }
 
-    fn header(&self, body: Body) -> AlignedVec {
+    fn encode_header(&self, body: Body) -> AlignedVec {
         let (incarnation, lineage) = (Incarnation(self.incarnation), Lineage(self.lineage));
         let envelope = Envelope { run: RUN, worker: WORKER, incarnation, lineage, ..Envelope::default() };
         let mut bytes = AlignedVec::new();
@@ -257,6 +262,6 @@ pub(crate) fn frame_bytes(body: Body) -> usize {
     windlass_transport::PREFIX_BYTES + bytes.len()
 }
 
-pub(crate) fn late(sequence: Sequence, step: u64) -> Body {
+pub(crate) fn settled_late(sequence: Sequence, step: u64) -> Body {
     Body::Settled { sequence, outcome: Outcome::Late { step: Step(step) } }
 }

@@ -9,113 +9,133 @@ use std::time::{Duration, Instant};
 use windlass_common::embedding::{Lookup, RowOptimizer, TableSpec};
 use windlass_common::ids::{ClientId, ServerId, ShardId, Step, TableId, WorkerId};
 use windlass_common::optimizer::Sgd;
-use windlass_common::wire::{Body, Header, Meter, Phase, Resume, Status, Wait, WorkerReport};
+use windlass_common::wire::{
+    Body, Header, Phase, ResumePoint, ServerMeter, Status, WaitReason, WorkerReport,
+};
 use windlass_transport::quic_config::{self, quinn};
 use windlass_transport::{Connection, Limits};
-use windlass_worker::client::{BlockingClient, Client, ClientError, JoinOptions, OverlappedPush, Patience};
+use windlass_worker::client::{BlockingClient, Client, ClientError, JoinOptions, OverlappedPush, Timeouts};
 use windlass_worker::models::Model;
 use windlass_worker::observer::{Observer, SnapshotReader, StatusStream};
 use windlass_worker::training::{TrainingOptions, train, train_and_fetch, train_with};
 
-use crate::scripted::{Scene, Stream, frame_bytes};
+use crate::scripted::{ScriptedRun, ServerStream, frame_bytes};
 
-const PATIENCE: Patience = Patience {
+const TIMEOUTS: Timeouts = Timeouts {
     silence: Duration::from_millis(2_000),
     status: Duration::from_millis(1_600),
     farewell: Duration::from_millis(900),
     leave: Duration::from_millis(900),
 };
 /// What the deadlines of one case may come to, on a busy machine.
-const BOUND: Duration = Duration::from_secs(25);
+const TEST_TIMEOUT: Duration = Duration::from_secs(25);
 /// How often a peer that only lives says so.
-const OFTEN: Duration = Duration::from_millis(100);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(100);
 /// The least that a stream can be allowed ahead of its reader, in bytes.
-const WINDOW: u64 = 65_536;
+const STREAM_WINDOW_BYTES: u64 = 65_536;
 
 const COORDINATOR_SILENT: &str = "the coordinator has not responded for 2 s";
 const STATUS_SILENT: &str = "the coordinator has not responded for 1.6 s";
-const COORDINATOR_DEAF: &str = "the coordinator has not read any data for 2 s";
-const STATUS_DEAF: &str = "the coordinator has not read any data for 1.6 s";
-const FAREWELL_DEAF: &str = "the coordinator has not read any data for 0.9 s";
-const NOT_LET_IN: &str = "the coordinator has not responded for 1 s";
+const COORDINATOR_NOT_READING: &str = "the coordinator has not read any data for 2 s";
+const STATUS_NOT_READING: &str = "the coordinator has not read any data for 1.6 s";
+const FAREWELL_NOT_READING: &str = "the coordinator has not read any data for 0.9 s";
+const WATCH_TIMED_OUT: &str = "the coordinator has not responded for 1 s";
 const SHARD_SILENT: &str = "shard 0 has not responded for 2 s";
-const SHARD_DEAF: &str = "shard 0 has not read any data for 2 s";
+const SHARD_NOT_READING: &str = "shard 0 has not read any data for 2 s";
 
 /// What the coordinator does after it has read the first word on the control stream. It reads no other.
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Coordinator {
+enum MockCoordinator {
     Mute,
     /// Says once that somebody is missing.
     NotYet,
     /// Sends the first bytes of a frame.
-    Half,
+    PartialFrame,
     /// Admits who asks, tells an observer once how the run stands, and falls silent.
     Welcome,
     /// Admits who asks, and says ever after that it lives.
-    Lives,
+    Heartbeats,
 }
 
 /// What a shard does after it has read the first word on its stream.
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Shard {
+enum MockShard {
     Mute,
     /// Sends half of the values that are asked for.
-    Half,
+    PartialReply,
     /// Answers pulls, gives a receipt for pushes and then nothing.
     Holds,
     /// Says ever after whom a request waits for.
     Waits,
 }
 
-use Coordinator::{Half, Lives, Mute, NotYet, Welcome};
+use MockCoordinator::{Heartbeats, Mute, NotYet, PartialFrame, Welcome};
 
 /// A run whose server plays these parts.
-fn play(coordinator: Coordinator, shard: Shard) -> Arc<Scene> {
-    play_within(coordinator, shard, Limits { stream_window: WINDOW, ..Limits::default() })
+fn start_mock(coordinator: MockCoordinator, shard: MockShard) -> Arc<ScriptedRun> {
+    start_mock_with_limits(
+        coordinator,
+        shard,
+        Limits { stream_window: STREAM_WINDOW_BYTES, ..Limits::default() },
+    )
 }
 
-fn play_within(coordinator: Coordinator, shard: Shard, limits: Limits) -> Arc<Scene> {
-    let (scene, endpoint) = Scene::new(1, limits);
+fn start_mock_with_limits(
+    coordinator: MockCoordinator,
+    shard: MockShard,
+    limits: Limits,
+) -> Arc<ScriptedRun> {
+    let (scene, endpoint) = ScriptedRun::new(1, limits);
     let scene = Arc::new(scene);
     let playing = Arc::clone(&scene);
     tokio::spawn(async move {
         while let Some(incoming) = endpoint.accept().await {
             let connection = incoming.finish().await.unwrap();
-            tokio::spawn(streams(Arc::clone(&playing), connection, coordinator, shard));
+            tokio::spawn(serve_streams(Arc::clone(&playing), connection, coordinator, shard));
         }
     });
     scene
 }
 
-async fn streams(scene: Arc<Scene>, connection: Connection, coordinator: Coordinator, shard: Shard) {
-    while let Some((stream, first)) = Stream::accept(&connection).await {
+async fn serve_streams(
+    scene: Arc<ScriptedRun>,
+    connection: Connection,
+    coordinator: MockCoordinator,
+    shard: MockShard,
+) {
+    while let Some((stream, first)) = ServerStream::accept(&connection).await {
         let scene = Arc::clone(&scene);
         match first.body {
-            Body::Open { .. } => tokio::spawn(play_shard(scene, stream, shard)),
-            _ => tokio::spawn(play_coordinator(scene, stream, first, coordinator)),
+            Body::Open { .. } => tokio::spawn(simulate_shard(scene, stream, shard)),
+            _ => tokio::spawn(simulate_coordinator(scene, stream, first, coordinator)),
         };
     }
 }
 
-async fn play_coordinator(scene: Arc<Scene>, mut stream: Stream, first: Header, part: Coordinator) {
-    let lives = match first.body {
+async fn simulate_coordinator(
+    scene: Arc<ScriptedRun>,
+    mut stream: ServerStream,
+    first: Header,
+    behavior: MockCoordinator,
+) {
+    let heartbeat = match first.body {
         Body::Observe => Body::Status(Box::new(status())),
         _ => Body::Alive,
     };
-    match part {
-        Mute | Half => {}
-        NotYet => stream.say(Body::NotYet { missing: "worker 1".into() }).await,
-        Welcome | Lives => {
-            stream.say(scene.welcome(Resume::default())).await;
-            stream.say(lives.clone()).await;
+    match behavior {
+        Mute | PartialFrame => {}
+        NotYet => stream.send(Body::NotReady { missing: "worker 1".into() }).await,
+        Welcome | Heartbeats => {
+            stream.send(scene.welcome(ResumePoint::default())).await;
+            stream.send(heartbeat.clone()).await;
         }
     }
-    if part != Lives {
+    if behavior != Heartbeats {
         pending::<()>().await;
     }
     loop {
-        tokio::time::sleep(OFTEN).await;
-        stream.say(lives.clone()).await;
+        tokio::time::sleep(HEARTBEAT_INTERVAL).await;
+        stream.send(heartbeat.clone()).await;
     }
 }
 
@@ -133,7 +153,7 @@ fn status() -> Status {
         loss: None,
         first_applied_us: None,
         metrics: Vec::new(),
-        meter: Meter::default(),
+        meter: ServerMeter::default(),
         workers: Vec::new(),
         shards: Vec::new(),
         blocked: Vec::new(),
@@ -147,28 +167,28 @@ fn status() -> Status {
     }
 }
 
-async fn play_shard(scene: Arc<Scene>, mut stream: Stream, part: Shard) {
-    let whole = || scene.values(ShardId(0), 0, 0, 1.0);
-    while let Some(asked) = stream.hear().await {
-        match (part, asked.body) {
-            (Shard::Half, _) => {
+async fn simulate_shard(scene: Arc<ScriptedRun>, mut stream: ServerStream, behavior: MockShard) {
+    let whole = || scene.pull_reply(ShardId(0), 0, 0, 1.0);
+    while let Some(asked) = stream.receive().await {
+        match (behavior, asked.body) {
+            (MockShard::PartialReply, _) => {
                 let (body, payload) = whole();
-                stream.say_with(body, payload.slice(..payload.len() / 2)).await;
+                stream.send_with_payload(body, payload.slice(..payload.len() / 2)).await;
             }
-            (Shard::Holds, Body::Pull(_)) => {
+            (MockShard::Holds, Body::Pull(_)) => {
                 let (body, payload) = whole();
-                stream.say_with(body, payload).await;
+                stream.send_with_payload(body, payload).await;
             }
-            (Shard::Holds, Body::Push { push, .. }) => {
-                stream.say(Body::Held { sequence: push.sequence, step: push.step }).await;
+            (MockShard::Holds, Body::Push { push, .. }) => {
+                stream.send(Body::Held { sequence: push.sequence, step: push.step }).await;
             }
-            (Shard::Waits, asked) => loop {
+            (MockShard::Waits, asked) => loop {
                 let word = match asked {
                     Body::PullSnapshot { point } => Body::NotReached { point, position: 0 },
-                    _ => Body::Waiting { step: Step(0), wait: Wait::Start },
+                    _ => Body::Waiting { step: Step(0), wait: WaitReason::Start },
                 };
-                stream.say(word).await;
-                tokio::time::sleep(OFTEN).await;
+                stream.send(word).await;
+                tokio::time::sleep(HEARTBEAT_INTERVAL).await;
             },
             _ => {}
         }
@@ -176,7 +196,7 @@ async fn play_shard(scene: Arc<Scene>, mut stream: Stream, part: Shard) {
 }
 
 /// A server that answers the handshake, and on the first stream sends the first bytes of a frame.
-async fn play_half(scene: &Scene) -> quinn::Endpoint {
+async fn start_partial_frame_server(scene: &ScriptedRun) -> quinn::Endpoint {
     let endpoint = quic_config::endpoint(([127, 0, 0, 1], 0).into(), &scene.server, &scene.limits)
         .expect("a port is free");
     let accepting = endpoint.clone();
@@ -190,203 +210,216 @@ async fn play_half(scene: &Scene) -> quinn::Endpoint {
     endpoint
 }
 
-type Ended = Pin<Box<dyn Future<Output = String> + Send>>;
+type OutcomeFuture = Pin<Box<dyn Future<Output = String> + Send>>;
 
 /// The calls that a case is about, what the silence is, what must be said in the end, and how it comes to
 /// that.
 struct Case {
     calls: &'static [&'static str],
-    what: &'static str,
-    says: &'static str,
-    ended: Ended,
+    description: &'static str,
+    expected_message: &'static str,
+    outcome: OutcomeFuture,
 }
 
 fn case(
     calls: &'static [&'static str],
-    what: &'static str,
-    says: &'static str,
+    description: &'static str,
+    expected_message: &'static str,
     ended: impl Future<Output = String> + Send + 'static,
 ) -> Case {
-    Case { calls, what, says, ended: Box::pin(ended) }
+    Case { calls, description, expected_message, outcome: Box::pin(ended) }
 }
 
-fn said<T>(result: Result<T, ClientError>) -> String {
+fn outcome_message<T>(result: Result<T, ClientError>) -> String {
     result.err().map_or_else(|| "it went well".into(), |error| error.to_string())
 }
 
-async fn joined(scene: &Scene) -> Client {
-    Client::join(scene.join(PATIENCE)).await.expect("a worker that is welcome joins")
+async fn join_client(scene: &ScriptedRun) -> Client {
+    Client::join(scene.join_options(TIMEOUTS)).await.expect("a worker that is welcome joins")
 }
 
-async fn pulled(scene: &Scene) -> Client {
-    let mut client = joined(scene).await;
+async fn join_and_pull(scene: &ScriptedRun) -> Client {
+    let mut client = join_client(scene).await;
     let mut values = client.values();
     client.pull(&mut values).await.expect("a shard that answers is heard");
     assert!(values.iter().all(|&v| v == 1.0));
     client
 }
 
-async fn observing(scene: &Scene) -> (StatusStream, SnapshotReader) {
-    let (address, within) = (scene.address.to_string(), Duration::from_secs(20));
-    let connected = Observer::connect_with(&address, &scene.observer, within, PATIENCE).await;
+async fn connect_observer(scene: &ScriptedRun) -> (StatusStream, SnapshotReader) {
+    let (address, timeout) = (scene.address.to_string(), Duration::from_secs(20));
+    let connected = Observer::connect_with(&address, &scene.observer, timeout, TIMEOUTS).await;
     connected.expect("an observer that is welcome is let in")
 }
 
 /// Of messages like this one, how many fit after the first into a window that nobody empties.
-fn fitting(body: Body) -> usize {
+fn messages_per_window(body: Body) -> usize {
     let first = frame_bytes(Body::JoinWorker { process: 1, is_loading: false });
-    (WINDOW as usize - first) / frame_bytes(body)
+    (STREAM_WINDOW_BYTES as usize - first) / frame_bytes(body)
 }
 
 /// Calls of the blocking client, on a thread that may wait.
-async fn blocking(
-    scene: Arc<Scene>,
+async fn with_blocking_client(
+    scene: Arc<ScriptedRun>,
     calls: impl FnOnce(BlockingClient) -> Result<(), ClientError> + Send + 'static,
 ) -> String {
-    let wait = move || said(BlockingClient::join(scene.join(PATIENCE), pending()).and_then(calls));
+    let wait = move || {
+        outcome_message(BlockingClient::join(scene.join_options(TIMEOUTS), pending()).and_then(calls))
+    };
     tokio::task::spawn_blocking(wait).await.unwrap()
 }
 
-fn options(scene: &Scene) -> TrainingOptions {
-    TrainingOptions { join: scene.join(PATIENCE), data: None }
+fn options(scene: &ScriptedRun) -> TrainingOptions {
+    TrainingOptions { join: scene.join_options(TIMEOUTS), data: None }
 }
 
 fn no_model(_: &windlass_common::plan::Plan) -> anyhow::Result<Box<dyn Model>> {
     anyhow::bail!("nobody is admitted")
 }
 
-fn of_client() -> Vec<Case> {
+fn client_cases() -> Vec<Case> {
     vec![
         case(&["Client::join"], "nobody answers the handshake", "could not reach server-0 at", async {
             let socket = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
-            let scene = play(Mute, Shard::Mute);
+            let scene = start_mock(Mute, MockShard::Mute);
             let join = JoinOptions {
                 coordinator: socket.local_addr().unwrap().to_string(),
                 connect_deadline: Duration::from_secs(1),
-                ..scene.join(PATIENCE)
+                ..scene.join_options(TIMEOUTS)
             };
-            said(Client::join(join).await)
+            outcome_message(Client::join(join).await)
         }),
         case(&["Client::join"], "a coordinator that is mute", COORDINATOR_SILENT, async {
-            said(Client::join(play(Mute, Shard::Mute).join(PATIENCE)).await)
+            outcome_message(Client::join(start_mock(Mute, MockShard::Mute).join_options(TIMEOUTS)).await)
         }),
         case(&["Client::join_before_loading"], "a coordinator that is mute", COORDINATOR_SILENT, async {
-            said(Client::join_before_loading(play(Mute, Shard::Mute).join(PATIENCE)).await)
+            outcome_message(
+                Client::join_before_loading(start_mock(Mute, MockShard::Mute).join_options(TIMEOUTS)).await,
+            )
         }),
         case(&["Client::join"], "half a frame", COORDINATOR_SILENT, async {
-            let scene = play(Half, Shard::Mute);
-            let endpoint = play_half(&scene).await;
+            let scene = start_mock(PartialFrame, MockShard::Mute);
+            let endpoint = start_partial_frame_server(&scene).await;
             let coordinator = endpoint.local_addr().unwrap().to_string();
-            said(Client::join(JoinOptions { coordinator, ..scene.join(PATIENCE) }).await)
+            outcome_message(Client::join(JoinOptions { coordinator, ..scene.join_options(TIMEOUTS) }).await)
         }),
         case(&["Client::join"], "one NotYet and no other", COORDINATOR_SILENT, async {
-            said(Client::join(play(NotYet, Shard::Mute).join(PATIENCE)).await)
+            outcome_message(Client::join(start_mock(NotYet, MockShard::Mute).join_options(TIMEOUTS)).await)
         }),
         case(&["Client::join"], "no place for a second stream", SHARD_SILENT, async {
-            let scene = play_within(Lives, Shard::Mute, Limits { streams: 1, ..Limits::default() });
-            said(Client::join(scene.join(PATIENCE)).await)
+            let scene = start_mock_with_limits(
+                Heartbeats,
+                MockShard::Mute,
+                Limits { streams: 1, ..Limits::default() },
+            );
+            outcome_message(Client::join(scene.join_options(TIMEOUTS)).await)
         }),
         case(&["Client::pull"], "a shard that is mute", SHARD_SILENT, async {
-            let scene = play(Lives, Shard::Mute);
-            let mut client = joined(&scene).await;
+            let scene = start_mock(Heartbeats, MockShard::Mute);
+            let mut client = join_client(&scene).await;
             let mut values = client.values();
-            said(client.pull(&mut values).await)
+            outcome_message(client.pull(&mut values).await)
         }),
         case(&["Client::pull"], "half of the values", SHARD_SILENT, async {
-            let scene = play(Lives, Shard::Half);
-            let mut client = joined(&scene).await;
+            let scene = start_mock(Heartbeats, MockShard::PartialReply);
+            let mut client = join_client(&scene).await;
             let mut values = client.values();
-            said(client.pull(&mut values).await)
+            outcome_message(client.pull(&mut values).await)
         }),
         case(
             &["Client::pull"],
             "a shard that waits for a coordinator that is mute",
             COORDINATOR_SILENT,
             async {
-                let scene = play(Welcome, Shard::Waits);
-                let mut client = joined(&scene).await;
+                let scene = start_mock(Welcome, MockShard::Waits);
+                let mut client = join_client(&scene).await;
                 let mut values = client.values();
-                said(client.pull(&mut values).await)
+                outcome_message(client.pull(&mut values).await)
             },
         ),
         case(&["Client::push"], "a receipt and nothing more", SHARD_SILENT, async {
-            let scene = play(Lives, Shard::Holds);
-            let mut client = pulled(&scene).await;
+            let scene = start_mock(Heartbeats, MockShard::Holds);
+            let mut client = join_and_pull(&scene).await;
             let (gradient, work) = (client.gradient(), client.batch(1, 0.0));
-            said(client.push(gradient, work).await)
+            outcome_message(client.push(gradient, work).await)
         }),
         case(&["Client::push_pull"], "a receipt and nothing more", SHARD_SILENT, async {
-            let scene = play(Lives, Shard::Holds);
-            let mut client = pulled(&scene).await;
+            let scene = start_mock(Heartbeats, MockShard::Holds);
+            let mut client = join_and_pull(&scene).await;
             let (gradient, work, mut values) = (client.gradient(), client.batch(1, 0.0), client.values());
-            said(client.push_pull(gradient, work, &mut values).await)
+            outcome_message(client.push_pull(gradient, work, &mut values).await)
         }),
         case(&["Client::result"], "a shard that is mute", SHARD_SILENT, async {
-            let mut client = joined(&play(Lives, Shard::Mute)).await;
+            let mut client = join_client(&start_mock(Heartbeats, MockShard::Mute)).await;
             let mut values = client.values();
-            said(client.result(&mut values).await)
+            outcome_message(client.result(&mut values).await)
         }),
         case(&["Client::wait_for_all"], "a shard that is mute", SHARD_SILENT, async {
-            said(joined(&play(Lives, Shard::Mute)).await.wait_for_all().await)
+            outcome_message(join_client(&start_mock(Heartbeats, MockShard::Mute)).await.wait_for_all().await)
         }),
-        case(&["Client::drop_out"], "a coordinator that reads nothing", COORDINATOR_DEAF, async {
-            let mut client = joined(&play(Lives, Shard::Mute)).await;
+        case(&["Client::drop_out"], "a coordinator that reads nothing", COORDINATOR_NOT_READING, async {
+            let mut client = join_client(&start_mock(Heartbeats, MockShard::Mute)).await;
             loop {
                 if let Err(error) = client.drop_out(ClientId(0)).await {
                     return error.to_string();
                 }
             }
         }),
-        case(&["Client::drop_non_finite"], "a coordinator that reads nothing", COORDINATOR_DEAF, async {
-            let mut client = joined(&play(Lives, Shard::Mute)).await;
-            loop {
-                if let Err(error) = client.drop_non_finite(ClientId(0)).await {
-                    return error.to_string();
+        case(
+            &["Client::drop_non_finite"],
+            "a coordinator that reads nothing",
+            COORDINATOR_NOT_READING,
+            async {
+                let mut client = join_client(&start_mock(Heartbeats, MockShard::Mute)).await;
+                loop {
+                    if let Err(error) = client.drop_non_finite(ClientId(0)).await {
+                        return error.to_string();
+                    }
                 }
-            }
-        }),
-        case(&["Client::log"], "a coordinator that reads nothing", COORDINATOR_DEAF, async {
-            let mut client = joined(&play(Lives, Shard::Mute)).await;
+            },
+        ),
+        case(&["Client::log"], "a coordinator that reads nothing", COORDINATOR_NOT_READING, async {
+            let mut client = join_client(&start_mock(Heartbeats, MockShard::Mute)).await;
             loop {
                 if let Err(error) = client.log(vec![("loss".into(), 0.0)]).await {
                     return error.to_string();
                 }
             }
         }),
-        case(&["Client::leave"], "a coordinator that reads nothing", FAREWELL_DEAF, async {
-            let mut client = joined(&play(Lives, Shard::Mute)).await;
-            for _ in 0..fitting(Body::Dropped { client: ClientId(0), step: Step(0) }) {
+        case(&["Client::leave"], "a coordinator that reads nothing", FAREWELL_NOT_READING, async {
+            let mut client = join_client(&start_mock(Heartbeats, MockShard::Mute)).await;
+            for _ in 0..messages_per_window(Body::Dropped { client: ClientId(0), step: Step(0) }) {
                 client.drop_out(ClientId(0)).await.unwrap();
             }
-            said(client.leave(WorkerReport::default()).await)
+            outcome_message(client.leave(WorkerReport::default()).await)
         }),
         case(
             &["Client::abort", "Client::abort_as"],
             "a coordinator that reads nothing",
-            FAREWELL_DEAF,
+            FAREWELL_NOT_READING,
             async {
-                let client = joined(&play(Lives, Shard::Mute)).await;
-                said(client.abort("x".repeat(2 * WINDOW as usize)).await)
+                let client = join_client(&start_mock(Heartbeats, MockShard::Mute)).await;
+                outcome_message(client.abort("x".repeat(2 * STREAM_WINDOW_BYTES as usize)).await)
             },
         ),
         case(&["Client::close"], "a coordinator that reads nothing", "it went well", async {
-            joined(&play(Lives, Shard::Mute)).await.close().await;
-            said(Ok(()))
+            join_client(&start_mock(Heartbeats, MockShard::Mute)).await.close().await;
+            outcome_message(Ok(()))
         }),
     ]
 }
 
-fn of_blocking_client() -> Vec<Case> {
+fn blocking_client_cases() -> Vec<Case> {
     vec![
         case(&["BlockingClient::join"], "a coordinator that is mute", COORDINATOR_SILENT, async {
-            blocking(play(Mute, Shard::Mute), |_| Ok(())).await
+            with_blocking_client(start_mock(Mute, MockShard::Mute), |_| Ok(())).await
         }),
         case(&["BlockingClient::pull"], "a shard that is mute", SHARD_SILENT, async {
             let pull = |mut client: BlockingClient| client.pull(&mut client.values()).map(drop);
-            blocking(play(Lives, Shard::Mute), pull).await
+            with_blocking_client(start_mock(Heartbeats, MockShard::Mute), pull).await
         }),
         case(&["BlockingClient::push"], "a receipt and nothing more", SHARD_SILENT, async {
-            blocking(play(Lives, Shard::Holds), |mut client| {
+            with_blocking_client(start_mock(Heartbeats, MockShard::Holds), |mut client| {
                 client.pull(&mut client.values())?;
                 let (gradient, work) = (client.gradient(), client.batch(1, 0.0));
                 client.push(gradient, work).map(drop)
@@ -394,7 +427,7 @@ fn of_blocking_client() -> Vec<Case> {
             .await
         }),
         case(&["BlockingClient::push_pull"], "a receipt and nothing more", SHARD_SILENT, async {
-            blocking(play(Lives, Shard::Holds), |mut client| {
+            with_blocking_client(start_mock(Heartbeats, MockShard::Holds), |mut client| {
                 let mut values = client.values();
                 client.pull(&mut values)?;
                 let (gradient, work) = (client.gradient(), client.batch(1, 0.0));
@@ -403,7 +436,7 @@ fn of_blocking_client() -> Vec<Case> {
             .await
         }),
         case(&["BlockingClient::push_pull_surely"], "a receipt and nothing more", SHARD_SILENT, async {
-            blocking(play(Lives, Shard::Holds), |mut client| {
+            with_blocking_client(start_mock(Heartbeats, MockShard::Holds), |mut client| {
                 let mut values = client.values();
                 client.pull(&mut values)?;
                 let (gradient, work) = (values.to_vec(), client.batch(1, 0.0));
@@ -412,7 +445,7 @@ fn of_blocking_client() -> Vec<Case> {
             .await
         }),
         case(&["BlockingClient::push_pull_shared"], "a receipt and nothing more", SHARD_SILENT, async {
-            blocking(play(Lives, Shard::Holds), |mut client| {
+            with_blocking_client(start_mock(Heartbeats, MockShard::Holds), |mut client| {
                 let mut values = client.values();
                 client.pull(&mut values)?;
                 let gradient = windlass_transport::bytes_of(std::sync::Arc::new(values.to_vec()));
@@ -422,7 +455,7 @@ fn of_blocking_client() -> Vec<Case> {
             .await
         }),
         case(&["OverlappedPush::end"], "a receipt and nothing more", SHARD_SILENT, async {
-            blocking(play(Lives, Shard::Holds), |mut client| {
+            with_blocking_client(start_mock(Heartbeats, MockShard::Holds), |mut client| {
                 let mut values = client.values();
                 client.pull(&mut values)?;
                 let (gradient, work) = (values.to_vec(), client.batch(1, 0.0));
@@ -434,25 +467,31 @@ fn of_blocking_client() -> Vec<Case> {
         }),
         case(&["BlockingClient::result"], "a shard that is mute", SHARD_SILENT, async {
             let result = |mut client: BlockingClient| client.result(&mut client.values()).map(drop);
-            blocking(play(Lives, Shard::Mute), result).await
+            with_blocking_client(start_mock(Heartbeats, MockShard::Mute), result).await
         }),
         case(&["BlockingClient::wait_for_all"], "a shard that is mute", SHARD_SILENT, async {
-            blocking(play(Lives, Shard::Mute), |mut client| client.wait_for_all()).await
+            with_blocking_client(start_mock(Heartbeats, MockShard::Mute), |mut client| client.wait_for_all())
+                .await
         }),
-        case(&["BlockingClient::drop_out"], "a coordinator that reads nothing", COORDINATOR_DEAF, async {
-            blocking(play(Lives, Shard::Mute), |mut client| {
-                loop {
-                    client.drop_out(ClientId(0))?;
-                }
-            })
-            .await
-        }),
+        case(
+            &["BlockingClient::drop_out"],
+            "a coordinator that reads nothing",
+            COORDINATOR_NOT_READING,
+            async {
+                with_blocking_client(start_mock(Heartbeats, MockShard::Mute), |mut client| {
+                    loop {
+                        client.drop_out(ClientId(0))?;
+                    }
+                })
+                .await
+            },
+        ),
         case(
             &["BlockingClient::drop_non_finite"],
             "a coordinator that reads nothing",
-            COORDINATOR_DEAF,
+            COORDINATOR_NOT_READING,
             async {
-                blocking(play(Lives, Shard::Mute), |mut client| {
+                with_blocking_client(start_mock(Heartbeats, MockShard::Mute), |mut client| {
                     loop {
                         client.drop_non_finite(ClientId(0))?;
                     }
@@ -465,23 +504,23 @@ fn of_blocking_client() -> Vec<Case> {
             "a coordinator that is mute",
             COORDINATOR_SILENT,
             async {
-                blocking(play(Welcome, Shard::Mute), |mut client| {
+                with_blocking_client(start_mock(Welcome, MockShard::Mute), |mut client| {
                     client.report_validation(1, Vec::new(), false)
                 })
                 .await
             },
         ),
-        case(&["BlockingClient::log"], "a coordinator that reads nothing", COORDINATOR_DEAF, async {
-            blocking(play(Lives, Shard::Mute), |mut client| {
+        case(&["BlockingClient::log"], "a coordinator that reads nothing", COORDINATOR_NOT_READING, async {
+            with_blocking_client(start_mock(Heartbeats, MockShard::Mute), |mut client| {
                 loop {
                     client.log(vec![("loss".into(), 0.0)])?;
                 }
             })
             .await
         }),
-        case(&["BlockingClient::leave"], "a coordinator that reads nothing", FAREWELL_DEAF, async {
-            blocking(play(Lives, Shard::Mute), |mut client| {
-                for _ in 0..fitting(Body::Dropped { client: ClientId(0), step: Step(0) }) {
+        case(&["BlockingClient::leave"], "a coordinator that reads nothing", FAREWELL_NOT_READING, async {
+            with_blocking_client(start_mock(Heartbeats, MockShard::Mute), |mut client| {
+                for _ in 0..messages_per_window(Body::Dropped { client: ClientId(0), step: Step(0) }) {
                     client.drop_out(ClientId(0))?;
                 }
                 client.leave(WorkerReport::default())
@@ -491,10 +530,11 @@ fn of_blocking_client() -> Vec<Case> {
         case(
             &["BlockingClient::abort", "BlockingClient::abort_as"],
             "a coordinator that reads nothing",
-            FAREWELL_DEAF,
+            FAREWELL_NOT_READING,
             async {
-                let abort = |client: BlockingClient| client.abort("x".repeat(2 * WINDOW as usize));
-                blocking(play(Lives, Shard::Mute), abort).await
+                let abort =
+                    |client: BlockingClient| client.abort("x".repeat(2 * STREAM_WINDOW_BYTES as usize));
+                with_blocking_client(start_mock(Heartbeats, MockShard::Mute), abort).await
             },
         ),
         case(&["BlockingClient::close"], "a coordinator that reads nothing", "it went well", async {
@@ -502,120 +542,127 @@ fn of_blocking_client() -> Vec<Case> {
                 client.close();
                 Ok(())
             };
-            blocking(play(Lives, Shard::Mute), close).await
+            with_blocking_client(start_mock(Heartbeats, MockShard::Mute), close).await
         }),
         case(&["train"], "a coordinator that is mute", COORDINATOR_SILENT, async {
-            let scene = play(Mute, Shard::Mute);
+            let scene = start_mock(Mute, MockShard::Mute);
             let wait = move || train(options(&scene), pending()).unwrap_err().to_string();
             tokio::task::spawn_blocking(wait).await.unwrap()
         }),
         case(&["train_and_fetch"], "a coordinator that is mute", COORDINATOR_SILENT, async {
-            let scene = play(Mute, Shard::Mute);
+            let scene = start_mock(Mute, MockShard::Mute);
             let wait = move || train_and_fetch(options(&scene), pending()).unwrap_err().to_string();
             tokio::task::spawn_blocking(wait).await.unwrap()
         }),
         case(&["train_with"], "a coordinator that is mute", COORDINATOR_SILENT, async {
-            let scene = play(NotYet, Shard::Mute);
+            let scene = start_mock(NotYet, MockShard::Mute);
             let wait = move || train_with(options(&scene), pending(), no_model).unwrap_err().to_string();
             tokio::task::spawn_blocking(wait).await.unwrap()
         }),
     ]
 }
 
-fn of_observer() -> Vec<Case> {
+fn observer_cases() -> Vec<Case> {
     vec![
         case(
             &["Observer::connect", "Observer::connect_with"],
             "a coordinator that is mute",
             STATUS_SILENT,
             async {
-                let scene = play(Mute, Shard::Mute);
-                let (address, within) = (scene.address.to_string(), Duration::from_secs(20));
-                said(Observer::connect_with(&address, &scene.observer, within, PATIENCE).await)
+                let scene = start_mock(Mute, MockShard::Mute);
+                let (address, timeout) = (scene.address.to_string(), Duration::from_secs(20));
+                outcome_message(Observer::connect_with(&address, &scene.observer, timeout, TIMEOUTS).await)
             },
         ),
-        case(&["Observer::watch"], "a coordinator that is mute", NOT_LET_IN, async {
-            let (scene, within) = (play(Mute, Shard::Mute), Duration::from_secs(1));
-            said(Observer::watch(&scene.address.to_string(), &scene.observer, within).await)
+        case(&["Observer::watch"], "a coordinator that is mute", WATCH_TIMED_OUT, async {
+            let (scene, timeout) = (start_mock(Mute, MockShard::Mute), Duration::from_secs(1));
+            outcome_message(Observer::watch(&scene.address.to_string(), &scene.observer, timeout).await)
         }),
-        case(&["Observer::watch_profiles"], "a coordinator that is mute", NOT_LET_IN, async {
-            let (scene, within) = (play(Mute, Shard::Mute), Duration::from_secs(1));
-            said(Observer::watch_profiles(&scene.address.to_string(), &scene.observer, within).await)
+        case(&["Observer::watch_profiles"], "a coordinator that is mute", WATCH_TIMED_OUT, async {
+            let (scene, timeout) = (start_mock(Mute, MockShard::Mute), Duration::from_secs(1));
+            outcome_message(
+                Observer::watch_profiles(&scene.address.to_string(), &scene.observer, timeout).await,
+            )
         }),
         case(&["StatusStream::next"], "one status and no other", STATUS_SILENT, async {
-            let (mut statuses, _reader) = observing(&play(Welcome, Shard::Mute)).await;
+            let (mut statuses, _reader) = connect_observer(&start_mock(Welcome, MockShard::Mute)).await;
             loop {
                 // Given up and taken up again all the time, as in a loop that waits for other things too.
-                if let Ok(Err(error)) = tokio::time::timeout(OFTEN, statuses.next()).await {
+                if let Ok(Err(error)) = tokio::time::timeout(HEARTBEAT_INTERVAL, statuses.next()).await {
                     return error.to_string();
                 }
             }
         }),
-        case(&["StatusStream::conclude"], "a coordinator that reads nothing", STATUS_DEAF, async {
-            let (mut statuses, _reader) = observing(&play(Lives, Shard::Mute)).await;
+        case(&["StatusStream::conclude"], "a coordinator that reads nothing", STATUS_NOT_READING, async {
+            let (mut statuses, _reader) = connect_observer(&start_mock(Heartbeats, MockShard::Mute)).await;
             loop {
                 if let Err(error) = statuses.conclude().await {
                     return error.to_string();
                 }
             }
         }),
-        case(&["StatusStream::checkpoint"], "a coordinator that reads nothing", STATUS_DEAF, async {
-            let (mut statuses, _reader) = observing(&play(Lives, Shard::Mute)).await;
+        case(&["StatusStream::checkpoint"], "a coordinator that reads nothing", STATUS_NOT_READING, async {
+            let (mut statuses, _reader) = connect_observer(&start_mock(Heartbeats, MockShard::Mute)).await;
             loop {
                 if let Err(error) = statuses.checkpoint().await {
                     return error.to_string();
                 }
             }
         }),
-        case(&["StatusStream::drain"], "a coordinator that reads nothing", STATUS_DEAF, async {
-            let (mut statuses, _reader) = observing(&play(Lives, Shard::Mute)).await;
+        case(&["StatusStream::drain"], "a coordinator that reads nothing", STATUS_NOT_READING, async {
+            let (mut statuses, _reader) = connect_observer(&start_mock(Heartbeats, MockShard::Mute)).await;
             loop {
                 if let Err(error) = statuses.drain(ServerId(1)).await {
                     return error.to_string();
                 }
             }
         }),
-        case(&["StatusStream::exited"], "a coordinator that reads nothing", STATUS_DEAF, async {
-            let (mut statuses, _reader) = observing(&play(Lives, Shard::Mute)).await;
-            said(statuses.exited(WorkerId(0), 1, "x".repeat(2 * WINDOW as usize)).await)
+        case(&["StatusStream::exited"], "a coordinator that reads nothing", STATUS_NOT_READING, async {
+            let (mut statuses, _reader) = connect_observer(&start_mock(Heartbeats, MockShard::Mute)).await;
+            outcome_message(
+                statuses.exited(WorkerId(0), 1, "x".repeat(2 * STREAM_WINDOW_BYTES as usize)).await,
+            )
         }),
         case(&["SnapshotReader::pull"], "a shard that is mute", SHARD_SILENT, async {
-            let (_statuses, mut reader) = observing(&play(Lives, Shard::Mute)).await;
-            said(reader.pull(3, &mut Vec::new()).await)
+            let (_statuses, mut reader) = connect_observer(&start_mock(Heartbeats, MockShard::Mute)).await;
+            outcome_message(reader.pull(3, &mut Vec::new()).await)
         }),
         case(&["SnapshotReader::lookup"], "a shard that is mute", SHARD_SILENT, async {
-            let (_statuses, mut reader) = observing(&play(Lives, Shard::Mute)).await;
+            let (_statuses, mut reader) = connect_observer(&start_mock(Heartbeats, MockShard::Mute)).await;
             let table = TableSpec::new("items", 1, 0.0, RowOptimizer::Sgd(Sgd { weight_decay: 0.0 }));
-            said(reader.lookup(3, &Lookup::new(&[table], 1, &[(TableId(0), &[7])]).unwrap()).await)
+            outcome_message(reader.lookup(3, &Lookup::new(&[table], 1, &[(TableId(0), &[7])]).unwrap()).await)
         }),
         case(&["SnapshotReader::pull"], "half of the values", SHARD_SILENT, async {
-            let (_statuses, mut reader) = observing(&play(Lives, Shard::Half)).await;
-            said(reader.pull(3, &mut Vec::new()).await)
+            let (_statuses, mut reader) =
+                connect_observer(&start_mock(Heartbeats, MockShard::PartialReply)).await;
+            outcome_message(reader.pull(3, &mut Vec::new()).await)
         }),
         case(
             &["SnapshotReader::pull"],
             "a shard that waits for a coordinator that is mute",
             STATUS_SILENT,
             async {
-                let (_statuses, mut reader) = observing(&play(Welcome, Shard::Waits)).await;
-                said(reader.pull(3, &mut Vec::new()).await)
+                let (_statuses, mut reader) = connect_observer(&start_mock(Welcome, MockShard::Waits)).await;
+                outcome_message(reader.pull(3, &mut Vec::new()).await)
             },
         ),
     ]
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn each_call_ends_within_its_bound_and_says_who_was_silent() {
-    let cases = of_client().into_iter().chain(of_blocking_client()).chain(of_observer());
+async fn each_call_times_out_and_names_the_silent_peer() {
+    let cases = client_cases().into_iter().chain(blocking_client_cases()).chain(observer_cases());
     let running: Vec<_> = cases
-        .map(|Case { calls, what, says, ended }| {
+        .map(|Case { calls, description, expected_message, outcome }| {
             tokio::spawn(async move {
-                let begun = Instant::now();
-                let said = tokio::time::timeout(BOUND, ended).await;
-                let said = said.unwrap_or_else(|_| format!("nothing within {} s", BOUND.as_secs()));
-                println!("{:5} ms  {calls:?}, {what}: {said}", begun.elapsed().as_millis());
-                let is_right = said.starts_with(says);
-                (!is_right).then(|| format!("{calls:?}, {what}: {said:?} instead of {says:?}"))
+                let started = Instant::now();
+                let message = tokio::time::timeout(TEST_TIMEOUT, outcome).await;
+                let message =
+                    message.unwrap_or_else(|_| format!("nothing within {} s", TEST_TIMEOUT.as_secs()));
+                println!("{:5} ms  {calls:?}, {description}: {message}", started.elapsed().as_millis());
+                let is_right = message.starts_with(expected_message);
+                (!is_right)
+                    .then(|| format!("{calls:?}, {description}: {message:?} instead of {expected_message:?}"))
             })
         })
         .collect();
@@ -628,49 +675,55 @@ async fn each_call_ends_within_its_bound_and_says_who_was_silent() {
 
 /// A push to a shard that reads nothing needs windows on both sides that its gradient does not fit into.
 #[tokio::test]
-async fn a_gradient_that_nobody_reads_is_given_up() {
-    let (scene, endpoint) = Scene::new(1, Limits { stream_window: WINDOW, ..Limits::default() });
+async fn push_times_out_when_shard_does_not_read() {
+    let (scene, endpoint) =
+        ScriptedRun::new(1, Limits { stream_window: STREAM_WINDOW_BYTES, ..Limits::default() });
     let serve = async {
         let connection = endpoint.accept().await.unwrap().finish().await.unwrap();
-        let (mut control, _) = Stream::accept(&connection).await.unwrap();
-        control.say(scene.welcome(Resume::default())).await;
-        let (mut shard, _) = Stream::accept(&connection).await.unwrap();
-        shard.word().await;
-        let (body, payload) = scene.values(ShardId(0), 0, 0, 1.0);
-        shard.say_with(body, payload).await;
+        let (mut control, _) = ServerStream::accept(&connection).await.unwrap();
+        control.send(scene.welcome(ResumePoint::default())).await;
+        let (mut shard, _) = ServerStream::accept(&connection).await.unwrap();
+        shard.next_message().await;
+        let (body, payload) = scene.pull_reply(ShardId(0), 0, 0, 1.0);
+        shard.send_with_payload(body, payload).await;
         loop {
-            tokio::time::sleep(OFTEN).await;
-            control.say(Body::Alive).await;
+            tokio::time::sleep(HEARTBEAT_INTERVAL).await;
+            control.send(Body::Alive).await;
         }
     };
     let push = async {
-        let mut client = pulled(&scene).await;
+        let mut client = join_and_pull(&scene).await;
         let (mut gradient, work) = (client.gradient(), client.batch(1, 0.0));
         // Zeros would not travel.
         gradient.fill(1.0);
-        said(client.push(gradient, work).await)
+        outcome_message(client.push(gradient, work).await)
     };
     tokio::select! {
         () = serve => unreachable!(),
-        said = tokio::time::timeout(BOUND, push) => assert_eq!(said.unwrap(), SHARD_DEAF),
+        message = tokio::time::timeout(TEST_TIMEOUT, push) => assert_eq!(message.unwrap(), SHARD_NOT_READING),
     }
 }
 
 /// The names of the functions in a source text that wait: those that are asynchronous, or, of a client for
 /// threads, all that are not named as answering at once.
-fn waiting(of: &str, source: &str, begin: &str, at_once: &[&str]) -> BTreeSet<String> {
+fn find_waiting_functions(
+    default_owner: &str,
+    source: &str,
+    begin: &str,
+    non_blocking: &[&str],
+) -> BTreeSet<String> {
     let source = source.split("\n#[cfg(test)]").next().unwrap_or_default();
-    let mut owner = of.to_owned();
+    let mut owner = default_owner.to_owned();
     let mut found = BTreeSet::new();
     for line in source.lines() {
         if let Some(name) = line.strip_prefix("impl ").and_then(|rest| rest.strip_suffix(" {")) {
             owner = format!("{name}::");
         } else if line == "}" {
-            owner = of.to_owned();
+            owner = default_owner.to_owned();
         }
         let Some(rest) = line.trim_start().strip_prefix(begin) else { continue };
         let name: String = rest.chars().take_while(|c| c.is_alphanumeric() || *c == '_').collect();
-        if !at_once.contains(&name.as_str()) {
+        if !non_blocking.contains(&name.as_str()) {
             found.insert(format!("{owner}{name}"));
         }
     }
@@ -693,19 +746,19 @@ fn each_public_call_that_waits_has_a_case() {
         "validates_only",
     ];
     let sources = [
-        waiting("", include_str!("../../src/client/mod.rs"), "pub async fn ", &[]),
-        waiting("", include_str!("../../src/client/blocking.rs"), "pub fn ", &getters),
-        waiting(
+        find_waiting_functions("", include_str!("../../src/client/mod.rs"), "pub async fn ", &[]),
+        find_waiting_functions("", include_str!("../../src/client/blocking.rs"), "pub fn ", &getters),
+        find_waiting_functions(
             "",
             include_str!("../../src/client/overlapped.rs"),
             "pub fn ",
             &["begin", "send_from", "send_shared_from"],
         ),
-        waiting("", include_str!("../../src/observer.rs"), "pub async fn ", &[]),
-        waiting("", include_str!("../../src/training.rs"), "pub fn ", &[]),
+        find_waiting_functions("", include_str!("../../src/observer.rs"), "pub async fn ", &[]),
+        find_waiting_functions("", include_str!("../../src/training.rs"), "pub fn ", &[]),
     ];
-    let there: BTreeSet<String> = sources.into_iter().flatten().collect();
-    let cases = of_client().into_iter().chain(of_blocking_client()).chain(of_observer());
+    let declared: BTreeSet<String> = sources.into_iter().flatten().collect();
+    let cases = client_cases().into_iter().chain(blocking_client_cases()).chain(observer_cases());
     let covered: BTreeSet<String> = cases.flat_map(|case| case.calls).map(|s| (*s).to_owned()).collect();
-    assert_eq!(covered, there);
+    assert_eq!(covered, declared);
 }

@@ -8,8 +8,8 @@ use std::sync::Arc;
 
 use tokio::task::block_in_place;
 use windlass_checkpoint::{
-    Checkpoint, Contents, Damage, ExportError, Skipped, Store, StoreError, folder, list, manifest_file,
-    newest, tables_path,
+    Checkpoint, CheckpointCondition, CheckpointError, ExportError, SkippedCheckpoint, Store, StoreError,
+    directory_name, list, manifest_file, tables_path,
 };
 use windlass_common::exit::Exit;
 use windlass_common::layout::Layout;
@@ -17,8 +17,8 @@ use windlass_common::plan::Plan;
 
 use crate::args::{CheckpointCommand, CheckpointFlags, ExportFlags, VerifyFlags};
 use crate::error::{Failure, OrExit, Outcome};
-use crate::run_dir::{CHECKPOINTS, MODEL_FILE, PLAN_FILE};
-use crate::ui::format::{bytes, counted, grouped, timestamp};
+use crate::run_dir::{CHECKPOINTS_DIRECTORY, MODEL_FILE, PLAN_FILE};
+use crate::ui::format::{bytes, pluralize, timestamp, with_commas};
 
 /// Runs `windlass checkpoint`.
 ///
@@ -47,7 +47,7 @@ fn open(location: &str) -> Outcome<Arc<dyn Store>> {
     if let Some(external) = windlass_ps::checkpoint_location(path) {
         return windlass_checkpoint::open(&external).map_err(store_failure);
     }
-    let inner = path.join(CHECKPOINTS);
+    let inner = path.join(CHECKPOINTS_DIRECTORY);
     if inner.is_dir() {
         return windlass_checkpoint::open(&inner.display().to_string()).map_err(store_failure);
     }
@@ -92,21 +92,25 @@ fn table(store: &Arc<dyn Store>) -> Outcome<String> {
     );
     for listed in listed {
         let number = listed.number;
-        let _ = match listed.contents {
-            Contents::Complete(summary) => writeln!(
+        let _ = match listed.condition {
+            CheckpointCondition::Complete(summary) => writeln!(
                 text,
                 "{number:>10}  {:<23}  {:>7}  {:>15}  {:>13}  {:>9}  {:>5}  {:>9}",
-                timestamp(summary.at_us),
+                timestamp(summary.written_at_us),
                 summary.lineage,
-                grouped(summary.examples),
-                grouped(summary.steps),
-                grouped(summary.rounds),
+                with_commas(summary.examples),
+                with_commas(summary.steps),
+                with_commas(summary.rounds),
                 summary.files,
                 bytes(summary.bytes as f64)
             ),
-            Contents::Damaged(damage) => writeln!(text, "{number:>10}  corrupt: {damage}"),
-            Contents::Unfinished { files } => {
-                writeln!(text, "{number:>10}  incomplete: {} and no manifest", counted(files as u64, "file"))
+            CheckpointCondition::Damaged(damage) => writeln!(text, "{number:>10}  corrupt: {damage}"),
+            CheckpointCondition::Unfinished { files } => {
+                writeln!(
+                    text,
+                    "{number:>10}  incomplete: {} and no manifest",
+                    pluralize(files as u64, "file")
+                )
             }
         };
     }
@@ -128,10 +132,10 @@ fn verify(flags: &VerifyFlags) -> Outcome<()> {
                 let size = bytes(manifest.bytes() as f64);
                 crate::ui::print(&format!(
                     "checkpoint {number} is valid: {}, {size}\n",
-                    counted(manifest.files.len() as u64, "file")
+                    pluralize(manifest.files.len() as u64, "file")
                 ))?;
             }
-            Err(Damage::Unread(error)) => return Err(store_failure(error)),
+            Err(CheckpointError::Unreadable(error)) => return Err(store_failure(error)),
             Err(damage) => corrupt.push(format!("checkpoint {number}: {damage}")),
         }
     }
@@ -150,45 +154,52 @@ fn verify(flags: &VerifyFlags) -> Outcome<()> {
 fn complete_numbers(store: &Arc<dyn Store>) -> Outcome<Vec<u64>> {
     let mut numbers = Vec::new();
     for listed in list(&**store).map_err(store_failure)? {
-        match listed.contents {
-            Contents::Unfinished { .. } => {
-                crate::ui::remark(&format!("note: skipping {}, which is incomplete", folder(listed.number)));
+        match listed.condition {
+            CheckpointCondition::Unfinished { .. } => {
+                crate::ui::remark(&format!(
+                    "note: skipping {}, which is incomplete",
+                    directory_name(listed.number)
+                ));
             }
-            Contents::Complete(_) | Contents::Damaged(_) => numbers.push(listed.number),
+            CheckpointCondition::Complete(_) | CheckpointCondition::Damaged(_) => numbers.push(listed.number),
         }
     }
     Ok(numbers)
 }
 
 /// Opens a checkpoint. If it does not exist, the error lists the available numbers.
-fn open_checkpoint(store: &Arc<dyn Store>, number: u64) -> Result<Checkpoint, Damage> {
+fn open_checkpoint(store: &Arc<dyn Store>, number: u64) -> Result<Checkpoint, CheckpointError> {
     Checkpoint::open(store, number).map_err(|damage| match damage {
-        Damage::Missing { file } if file == manifest_file(number) => {
+        CheckpointError::Missing { file } if file == manifest_file(number) => {
             let available = list(&**store).unwrap_or_default();
             let available: Vec<String> = available.iter().map(|listed| listed.number.to_string()).collect();
             let available = if available.is_empty() { "none".to_owned() } else { available.join(", ") };
-            Damage::Malformed { file, why: format!("not found; available in {}: {available}", store.place()) }
+            CheckpointError::Malformed {
+                file,
+                reason: format!("not found; available in {}: {available}", store.place()),
+            }
         }
         other => other,
     })
 }
 
 /// Verifies the checksums of a checkpoint, and that its files cover the plan's model.
-fn validate(checkpoint: &Checkpoint) -> Result<(), Damage> {
+fn validate(checkpoint: &Checkpoint) -> Result<(), CheckpointError> {
     plan_and_layout(checkpoint)?;
     checkpoint.verify()
 }
 
 /// Parses a checkpoint's plan and model layout, and checks that the checkpoint covers every parameter.
-fn plan_and_layout(checkpoint: &Checkpoint) -> Result<(Plan, Layout), Damage> {
+fn plan_and_layout(checkpoint: &Checkpoint) -> Result<(Plan, Layout), CheckpointError> {
     let manifest = checkpoint.manifest();
-    let malformed = |why: String| Damage::Malformed { file: manifest_file(manifest.number), why };
+    let malformed =
+        |reason: String| CheckpointError::Malformed { file: manifest_file(manifest.number), reason };
     let plan = Plan::parse(&manifest.plan).map_err(|error| malformed(format!("invalid plan: {error}")))?;
     let layout = plan.layout().map_err(|error| malformed(format!("invalid plan: {error}")))?;
     let lengths =
         layout.variables().iter().map(|variable| (variable.name.as_str(), variable.shape.iter().product()));
-    manifest.fits(lengths)?;
-    manifest.whole_tables(&plan.model.tables)?;
+    manifest.check_variables(lengths)?;
+    manifest.merged_table_entries(&plan.model.tables)?;
     Ok((plan, layout))
 }
 
@@ -217,21 +228,21 @@ fn export(flags: &ExportFlags) -> Outcome<()> {
         manifest.number,
         plan.name,
         flags.to.display(),
-        counted(layout.variables().len() as u64, "tensor"),
-        counted(layout.total(), "parameter"),
-        counted(manifest.examples, "example")
+        pluralize(layout.variables().len() as u64, "tensor"),
+        pluralize(layout.total(), "parameter"),
+        pluralize(manifest.examples, "example")
     ))?;
     if plan.has_tables() {
-        let count = counted(plan.model.tables.len() as u64, "embedding table");
+        let count = pluralize(plan.model.tables.len() as u64, "embedding table");
         crate::ui::print(&format!("exported {count} to {}\n", tables.display()))?;
     }
     Ok(())
 }
 
 fn latest_valid(store: &Arc<dyn Store>) -> Outcome<Checkpoint> {
-    let (found, skipped) = newest(store).map_err(store_failure)?;
-    for Skipped { number, why } in &skipped {
-        crate::ui::remark(&format!("note: skipping checkpoint {number}, which is corrupt: {why}"));
+    let (found, skipped) = windlass_checkpoint::latest_valid(store).map_err(store_failure)?;
+    for SkippedCheckpoint { number, reason } in &skipped {
+        crate::ui::remark(&format!("note: skipping checkpoint {number}, which is corrupt: {reason}"));
     }
     found.ok_or_else(|| no_valid_checkpoint(store, &skipped))
 }
@@ -249,20 +260,20 @@ fn write(store: &Arc<dyn Store>, checkpoint: &Checkpoint, to: &Path) -> Outcome<
     tables
         .and_then(|()| windlass_checkpoint::export(checkpoint, shapes, &plan.result_schema(), to))
         .map_err(|error| match error {
-            ExportError::Damage(damage) => damage_failure(store, &damage),
+            ExportError::Checkpoint(damage) => damage_failure(store, &damage),
             error @ ExportError::Write { .. } => Failure::of(Exit::System, error),
         })?;
     Ok((plan, layout))
 }
 
-fn no_valid_checkpoint(store: &Arc<dyn Store>, skipped: &[Skipped]) -> Failure {
+fn no_valid_checkpoint(store: &Arc<dyn Store>, skipped: &[SkippedCheckpoint]) -> Failure {
     let kind = if skipped.is_empty() { "complete" } else { "valid" };
     Failure::new(Exit::Input, format!("no {kind} checkpoint in {}", store.place()))
 }
 
-fn damage_failure(store: &Arc<dyn Store>, damage: &Damage) -> Failure {
+fn damage_failure(store: &Arc<dyn Store>, damage: &CheckpointError) -> Failure {
     match damage {
-        Damage::Unread(error) => store_failure(error.clone()),
+        CheckpointError::Unreadable(error) => store_failure(error.clone()),
         damage => Failure::new(Exit::Input, format!("in {}: {damage}", store.place())),
     }
 }
@@ -270,10 +281,12 @@ fn damage_failure(store: &Arc<dyn Store>, damage: &Damage) -> Failure {
 /// Assigns an exit code to a store error.
 fn store_failure(error: StoreError) -> Failure {
     let exit = match &error {
-        StoreError::Location { .. } | StoreError::Name { .. } => Exit::Usage,
+        StoreError::InvalidLocation { .. } | StoreError::InvalidName { .. } => Exit::Usage,
         // `what` is the path or URL of the file.
-        StoreError::Failed { what, .. } if what.contains("://") => Exit::Network,
-        StoreError::Failed { .. } | StoreError::Missing { .. } | StoreError::Unsound { .. } => Exit::Input,
+        StoreError::Failed { target, .. } if target.contains("://") => Exit::Network,
+        StoreError::Failed { .. } | StoreError::Missing { .. } | StoreError::InvalidContent { .. } => {
+            Exit::Input
+        }
     };
     Failure::of(exit, error)
 }

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use tokio::time::{Instant, timeout_at};
 use windlass_common::exit::Exit;
-use windlass_common::wire::{Phase, Stop};
-use windlass_worker::observer::{Observer, Seen};
+use windlass_common::wire::{Phase, StopReason};
+use windlass_worker::observer::{Observer, StatusEvent};
 
 use crate::args::RunFlags;
 use crate::error::{Failure, OrExit, Outcome, interrupted};
@@ -50,9 +50,9 @@ async fn save(run: &str, address: &RunAddress) -> Outcome<String> {
                 .with_hint("check the state of the run with `windlass top`"));
         };
         let status = match received.or_fail(Exit::Network, "lost the connection to the run")? {
-            Seen::Status(status) => status,
-            Seen::Stopped(Stop::Completed) => return Err(finished()),
-            Seen::Stopped(Stop::Failed { reason, .. }) => {
+            StatusEvent::Status(status) => status,
+            StatusEvent::Stopped(StopReason::Completed) => return Err(finished()),
+            StatusEvent::Stopped(StopReason::Failed { reason, .. }) => {
                 return Err(failure(format!("run {run} failed: {reason}")));
             }
         };

@@ -4,9 +4,9 @@ use std::fs;
 use std::path::PathBuf;
 
 use windlass_checkpoint::{
-    Content, LocalStore, Manifest, SlicePart, shard_file, write_manifest, write_shard,
+    ByteSource, LocalStore, Manifest, SlicePart, shard_file, write_manifest, write_shard,
 };
-use windlass_common::layout::{Initial, Variable};
+use windlass_common::layout::{Initializer, Variable};
 
 use super::*;
 use crate::args::parse;
@@ -23,8 +23,10 @@ impl Run {
     fn new(numbers: &[u64]) -> Self {
         let mut plan = plan_of_model("softmax", 1, 1);
         plan.model.name = "own".into();
-        plan.model.variables =
-            vec![Variable::new("w", &[2, 2], Initial::Zeros), Variable::new("b", &[1], Initial::Zeros)];
+        plan.model.variables = vec![
+            Variable::new("w", &[2, 2], Initializer::Zeros),
+            Variable::new("b", &[1], Initializer::Zeros),
+        ];
         let run = Self { directory: tempfile::tempdir().unwrap(), plan };
         fs::write(run.directory.path().join(PLAN_FILE), run.plan.to_text()).unwrap();
         numbers.iter().for_each(|&number| run.write(number, 4));
@@ -32,7 +34,7 @@ impl Run {
     }
 
     fn store(&self) -> LocalStore {
-        LocalStore::new(self.directory.path().join(CHECKPOINTS))
+        LocalStore::new(self.directory.path().join(CHECKPOINTS_DIRECTORY))
     }
 
     /// Writes a checkpoint with the first `elements` of the 4 elements of `w`.
@@ -41,20 +43,20 @@ impl Run {
         let of = |variable, start, values| SlicePart {
             variable,
             start,
-            values: Content::floats(values),
+            parameters: ByteSource::from_floats(values),
             states: vec![],
             updates: number,
         };
         let w = [number as f32, 2.0, 3.0, 4.0];
         let files = vec![
-            write_shard(&store, number, 0, &[of("w", 0, &w[..2])], &[], Content::Memory(&[])).unwrap(),
+            write_shard(&store, number, 0, &[of("w", 0, &w[..2])], &[], ByteSource::Memory(&[])).unwrap(),
             write_shard(
                 &store,
                 number,
                 1,
                 &[of("w", 2, &w[2..elements]), of("b", 0, &[5.0])],
                 &[],
-                Content::Memory(&[]),
+                ByteSource::Memory(&[]),
             )
             .unwrap(),
         ];
@@ -78,7 +80,7 @@ impl Run {
     }
 
     fn file(&self, name: &str) -> PathBuf {
-        self.directory.path().join(CHECKPOINTS).join(name)
+        self.directory.path().join(CHECKPOINTS_DIRECTORY).join(name)
     }
 
     fn corrupt(&self, name: &str) {
@@ -120,7 +122,7 @@ fn list_shows_complete_corrupt_and_incomplete_checkpoints() {
     );
     assert_eq!(lines[3], "        12  incomplete: 2 files and no manifest");
     // The checkpoint directory itself is accepted too.
-    let inner = run.directory.path().join(CHECKPOINTS);
+    let inner = run.directory.path().join(CHECKPOINTS_DIRECTORY);
     assert_eq!(table(&open(inner.to_str().unwrap()).unwrap()).unwrap(), text);
     run.command(&["list", "PLACE"]).unwrap();
     // A run directory can point to checkpoints that are stored elsewhere.
@@ -134,9 +136,10 @@ fn a_location_with_several_runs_is_ambiguous() {
     let run = Run::new(&[1]);
     let (place, text) = (tempfile::tempdir().unwrap(), table(&open(&run.place()).unwrap()).unwrap());
     let shared = place.path().to_str().unwrap();
-    fs::rename(run.directory.path().join(CHECKPOINTS), place.path().join("first")).unwrap();
+    fs::rename(run.directory.path().join(CHECKPOINTS_DIRECTORY), place.path().join("first")).unwrap();
     assert_eq!(table(&open(shared).unwrap()).unwrap(), text);
-    fs::rename(Run::new(&[2]).directory.path().join(CHECKPOINTS), place.path().join("second")).unwrap();
+    fs::rename(Run::new(&[2]).directory.path().join(CHECKPOINTS_DIRECTORY), place.path().join("second"))
+        .unwrap();
     let hint = open(shared).unwrap_err().hint.unwrap();
     assert!(hint.contains("/first, ") && hint.ends_with("/second"), "{hint}");
 }

@@ -4,9 +4,9 @@ use serde::{Deserialize, Serialize};
 use windlass_common::exit::Exit;
 use windlass_common::ids::ClientId;
 use windlass_common::plan::{LocalWork, Plan};
-use windlass_report::format::short;
+use windlass_report::format::compact_number;
 use windlass_report::{Baseline, Outcome as RunStatus};
-use windlass_worker::data::Owned;
+use windlass_worker::data::PartitionedDataset;
 use windlass_worker::emulation::Emulation;
 use windlass_worker::federated::LocalTraining;
 use windlass_worker::models::by_name;
@@ -91,7 +91,7 @@ fn of_pooled(record: &RunRecord) -> Baseline {
 }
 
 fn note(data: &str, plan: &Plan, optimizer: &str, lr: f64) -> String {
-    let (batch, epochs) = (plan.training.batch, short(plan.training.passes));
+    let (batch, epochs) = (plan.training.batch, compact_number(plan.training.passes));
     let plural = if epochs == "1" { "" } else { "s" };
     format!(
         "{data}, {optimizer}, batch size {batch}, untuned lr {lr}, {epochs} epoch{plural}, seed {}",
@@ -104,7 +104,8 @@ fn clients_alone(plan: &Plan) -> Outcome<[Baseline; 2]> {
     let scorer = dataset::of_plan(plan, None)?;
     let mut train = scorer.train().clone();
     plan.data.schema.scale.iter().for_each(|scale| train.apply(scale));
-    let data = Owned::new(train, scorer.clients().to_vec(), plan.seed, plan.clients.feature_noise);
+    let data =
+        PartitionedDataset::new(train, scorer.clients().to_vec(), plan.seed, plan.clients.feature_noise);
     let lr = if plan.optimizer.name() == "sgd" { plan.schedule.rate } else { LocalWork::default().rate };
     let train_client =
         |(): &mut (), client: usize| train_alone(plan, &scorer, &data, ClientId(client as u32), lr);
@@ -127,7 +128,13 @@ fn clients_alone(plan: &Plan) -> Outcome<[Baseline; 2]> {
 }
 
 /// The accuracy of one client's model.
-fn train_alone(plan: &Plan, scorer: &Scorer, data: &Owned, client: ClientId, lr: f64) -> Outcome<f64> {
+fn train_alone(
+    plan: &Plan,
+    scorer: &Scorer,
+    data: &PartitionedDataset,
+    client: ClientId,
+    lr: f64,
+) -> Outcome<f64> {
     let steps_per_epoch = data.of(client).len().div_ceil(plan.training.batch as usize);
     let steps = ((steps_per_epoch as f64 * plan.training.passes).round() as u64).max(1);
     let work =

@@ -2,7 +2,7 @@
 
 use windlass_common::exit::Exit;
 use windlass_common::plan::Mode;
-use windlass_report::{Outcome as RunStatus, RunResult, Tuning};
+use windlass_report::{LearningRateSearch, Outcome as RunStatus, RunResult};
 
 use super::setup::{Group, RunName, Setup};
 use crate::args::{ModeName, ModeSpec};
@@ -18,7 +18,7 @@ use crate::ui::remark;
 pub(super) struct TunedLr {
     pub(super) mode: ModeSpec,
     pub(super) lr: f64,
-    pub(super) tuning: Tuning,
+    pub(super) tuning: LearningRateSearch,
 }
 
 /// A row of the report, with what it takes to run it.

@@ -7,7 +7,7 @@ use tempfile::TempDir;
 use windlass_common::exit::Exit;
 use windlass_common::plan::{Goal, Mode, Plan};
 use windlass_common::records::Summary;
-use windlass_common::schedule::Shape;
+use windlass_common::schedule::ScheduleShape;
 
 use super::setup::Setup;
 use super::{baselines, rows, tuning};
@@ -377,7 +377,7 @@ fn the_defaults_are_those_of_the_help() {
     assert_eq!((lr(sync), lr(fedavg), fedavg.schedule.rate, sync.clients.count), (0.1, 0.1, 1.0, 100));
     assert_eq!(
         (&sync.schedule.shape, sync.schedule.warm_up, sync.goal()),
-        (&Shape::Constant, 0.0, Goal::Examples(8 * EXAMPLES))
+        (&ScheduleShape::Constant, 0.0, Goal::Examples(8 * EXAMPLES))
     );
     assert_eq!(data.plans("--modes fedavg")[0].mode.local().unwrap().batch, Some(10));
     assert_eq!(

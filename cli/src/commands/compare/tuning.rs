@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use windlass_common::exit::Exit;
 use windlass_common::records::Metrics;
-use windlass_report::{Outcome as RunStatus, RateChoice, Tuning};
+use windlass_report::{LearningRateChoice, LearningRateSearch, Outcome as RunStatus};
 
 use super::rows::TunedLr;
 use super::setup::{Group, Setup};
@@ -67,7 +67,7 @@ impl Search {
                             (*lr, result.map(|(accuracy, _)| accuracy).filter(|it| !it.is_nan()))
                         })
                         .collect();
-                    tuned.push(TunedLr { mode, lr, tuning: Tuning { trials } });
+                    tuned.push(TunedLr { mode, lr, tuning: LearningRateSearch { trials } });
                 }
                 (_, None) => self
                     .warnings
@@ -78,10 +78,10 @@ impl Search {
     }
 
     /// What the search tried and cost; `None` if there was none.
-    pub(super) fn summary(&self) -> Option<RateChoice> {
+    pub(super) fn summary(&self) -> Option<LearningRateChoice> {
         let grid = sorted(self.lrs.clone());
         let (validation_examples, seconds) = (self.validation_examples, self.seconds);
-        (!grid.is_empty()).then_some(RateChoice::Auto {
+        (!grid.is_empty()).then_some(LearningRateChoice::Auto {
             grid,
             validation_examples,
             script_metric: self.script_metric.map(|(name, _)| format!("the script's {name}")),

@@ -4,7 +4,7 @@ mod tables;
 
 use serde_json::json;
 use windlass_common::exit::Exit;
-use windlass_report::{Cost, Outcome as RunStatus, interval};
+use windlass_report::{Cost, Outcome as RunStatus, confidence_interval};
 
 use crate::args::{Given, ModeName, OrInf, Paper, ReproduceFlags, default_training_flags};
 use crate::config::{RunConfig, Workload};
@@ -13,7 +13,7 @@ use crate::launcher::experiment::Experiment;
 use crate::launcher::signals::Interrupts;
 use crate::reporting::RunRecord;
 use crate::run_dir;
-use crate::ui::format::{bytes, grouped, percent, time};
+use crate::ui::format::{bytes, percent, time, with_commas};
 use tables::Row;
 
 /// Clients of every experiment (McMahan et al. 2017, section 3).
@@ -136,11 +136,12 @@ fn report(flags: &ReproduceFlags, rows: &[Row], found: &[Vec<Trial>]) -> String 
             .to_vec(),
     ];
     for (row, trials) in rows.iter().zip(found) {
-        let paper = row.paper.map_or("-".into(), grouped);
+        let paper = row.paper.map_or("-".into(), with_commas);
         lines.push(match best(trials) {
             Some((best, is_interior)) => {
                 let rounds: Vec<f64> = best.costs.iter().flatten().map(|c| c.steps).collect();
-                let spread = interval(&rounds).map_or_else(String::new, |(_, half)| format!(" ± {half:.0}"));
+                let spread = confidence_interval(&rounds)
+                    .map_or_else(String::new, |(_, half)| format!(" ± {half:.0}"));
                 vec![
                     row.name(),
                     paper,
@@ -148,7 +149,7 @@ fn report(flags: &ReproduceFlags, rows: &[Row], found: &[Vec<Trial>]) -> String 
                     best.lr.to_string(),
                     if is_interior { "yes".into() } else { "no".into() },
                     bytes(best.mean(Cost::wire_bytes)),
-                    grouped(best.mean(|c| c.gradient_evaluations) as u64),
+                    with_commas(best.mean(|c| c.gradient_evaluations) as u64),
                     time(best.mean(|c| c.seconds)),
                 ]
             }

@@ -32,7 +32,7 @@ pub(super) fn line(status: &Status, plan: &Plan) -> Outcome<String> {
 mod tests {
     use windlass_common::ids::{Lineage, ServerId, ShardId, Step, WorkerId};
     use windlass_common::wire::{
-        Blocked, CheckpointStatus, Phase, ReplicaStatus, Wait, WorkerState, WorkerStatus,
+        BlockedPull, CheckpointStatus, Phase, ReplicaStatus, WaitReason, WorkerState, WorkerStatus,
     };
 
     use super::super::tests::{blocked, plan, shard, status, worker};
@@ -46,12 +46,12 @@ mod tests {
         status.shards = vec![shard(0)];
         status.blocked = vec![blocked(0, &[1], 4_000_000)];
         status.blocked.extend([
-            Blocked { wait: Wait::Start, ..blocked(0, &[], 1) },
-            Blocked { wait: Wait::Close { step: Step(4) }, ..blocked(0, &[], 1) },
-            Blocked { wait: Wait::Cohort { step: Step(4) }, ..blocked(0, &[], 1) },
-            Blocked {
+            BlockedPull { wait: WaitReason::Start, ..blocked(0, &[], 1) },
+            BlockedPull { wait: WaitReason::Close { step: Step(4) }, ..blocked(0, &[], 1) },
+            BlockedPull { wait: WaitReason::Cohort { step: Step(4) }, ..blocked(0, &[], 1) },
+            BlockedPull {
                 shard: ShardId(1),
-                wait: Wait::Slowest { worker: WorkerId(1), clock: Step(2), needed: Step(3) },
+                wait: WaitReason::Slowest { worker: WorkerId(1), clock: Step(2), needed: Step(3) },
                 ..blocked(0, &[], 1)
             },
         ]);

@@ -9,10 +9,10 @@ use std::io::IsTerminal;
 use std::time::{Duration, Instant};
 
 use windlass_common::exit::Exit;
-use windlass_common::plan::{Every, Plan};
-use windlass_common::wire::{Phase, Status, Stop};
+use windlass_common::plan::{Cadence, Plan};
+use windlass_common::wire::{Phase, Status, StopReason};
 use windlass_worker::client::ClientError;
-use windlass_worker::observer::{Observer, Seen, StatusStream};
+use windlass_worker::observer::{Observer, StatusEvent, StatusStream};
 
 use crate::args::TopFlags;
 use crate::error::{Failure, OrExit, Outcome, interrupted};
@@ -78,7 +78,7 @@ async fn reconnect(flags: &TopFlags, plan: &Plan, cause: ClientError) -> Outcome
 /// Whether the run recovers from a checkpoint when it loses a server.
 fn can_recover(plan: &Plan, last: Option<&Status>) -> bool {
     let has_checkpoint = last.is_some_and(|status| status.checkpoints.newest.is_some());
-    plan.checkpoints.every != Every::Never || has_checkpoint || plan.restarts_together()
+    plan.checkpoints.every != Cadence::Never || has_checkpoint || plan.restarts_together()
 }
 
 /// The state of the command.
@@ -127,7 +127,7 @@ impl Top {
                 received => received.or_fail(Exit::Network, CONNECTION_LOST)?,
             };
             match update {
-                Seen::Status(status) => {
+                StatusEvent::Status(status) => {
                     if last.as_ref().is_some_and(|l| l.checkpoints.lineage != status.checkpoints.lineage) {
                         self.pace = Pace::default();
                     }
@@ -140,7 +140,7 @@ impl Top {
                     self.show(&status)?;
                     last = Some(*status);
                 }
-                Seen::Stopped(stop) => return self.finish(last, stop),
+                StatusEvent::Stopped(stop) => return self.finish(last, stop),
             }
         }
     }
@@ -167,7 +167,7 @@ impl Top {
     }
 
     /// Prints the last status to the normal screen, where it stays visible, and reports how the run ended.
-    fn finish(mut self, last: Option<Status>, stop: Stop) -> Outcome<()> {
+    fn finish(mut self, last: Option<Status>, stop: StopReason) -> Outcome<()> {
         if let Output::Screen(_) = self.output {
             self.output = Output::Text;
         }
@@ -176,9 +176,9 @@ impl Top {
         }
         let name = &self.plan.name;
         match stop {
-            Stop::Completed if matches!(self.output, Output::Json) => Ok(()),
-            Stop::Completed => crate::ui::print(&format!("run {name} completed\n")),
-            Stop::Failed { reason, .. } => {
+            StopReason::Completed if matches!(self.output, Output::Json) => Ok(()),
+            StopReason::Completed => crate::ui::print(&format!("run {name} completed\n")),
+            StopReason::Failed { reason, .. } => {
                 Err(Failure::new(Exit::Run, format!("run {name} failed: {reason}")))
             }
         }
@@ -186,10 +186,10 @@ impl Top {
 }
 
 /// The last status, updated with the run's outcome. A run may end before it sends a status with that outcome.
-fn final_status(mut status: Status, stop: &Stop) -> Status {
+fn final_status(mut status: Status, stop: &StopReason) -> Status {
     (status.phase, status.waiting) = match stop {
-        Stop::Completed => (Phase::Done, String::new()),
-        Stop::Failed { reason, .. } => (Phase::Failed, reason.clone()),
+        StopReason::Completed => (Phase::Done, String::new()),
+        StopReason::Failed { reason, .. } => (Phase::Failed, reason.clone()),
     };
     status.blocked.clear();
     status.advice.clear();

@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use windlass_common::ids::{Lineage, ShardId, WorkerId};
-use windlass_common::plan::{Goal, OWN_MODEL, Plan};
-use windlass_common::wire::{Blocked, Phase, ShardStatus, Status, Wait, WorkerState, WorkerStatus};
+use windlass_common::plan::{CUSTOM_MODEL, Goal, Plan};
+use windlass_common::wire::{BlockedPull, Phase, ShardStatus, Status, WaitReason, WorkerState, WorkerStatus};
 
 use super::table::{Column, Line, Severity, table, truncate, wrap};
-use crate::ui::format::{bytes, counted, grouped, percent, table_name, time};
+use crate::ui::format::{bytes, percent, pluralize, table_name, time, with_commas};
 use crate::ui::pace::Pace;
 use crate::ui::progress::latest_checkpoint;
 
@@ -67,15 +67,15 @@ fn row_budgets(rows: usize, wanted: &[usize]) -> Vec<usize> {
 
 fn header(status: &Status, plan: &Plan, pace: &Pace, width: usize) -> Vec<Line> {
     let cluster = plan.cluster;
-    let model = if plan.model.name == OWN_MODEL { "custom model" } else { &plan.model.name };
+    let model = if plan.model.name == CUSTOM_MODEL { "custom model" } else { &plan.model.name };
     let title = format!(
         "{}: {}, {}, {}, {}, {}",
         plan.name,
         model,
         plan.mode_label(),
-        counted(cluster.servers, "server"),
-        counted(cluster.shards(), "shard"),
-        counted(cluster.workers, "worker")
+        pluralize(cluster.servers, "server"),
+        pluralize(cluster.shards(), "shard"),
+        pluralize(cluster.workers, "worker")
     );
     let phase = format!("{}, membership v{}", status.phase, status.membership);
     let gap = width.saturating_sub(phase.chars().count() + 2);
@@ -85,18 +85,18 @@ fn header(status: &Status, plan: &Plan, pace: &Pace, width: usize) -> Vec<Line> 
         Goal::Examples(_) => status.examples.0 as f64 / status.examples_target.0.max(1) as f64,
     };
     let mut progress = match plan.goal() {
-        Goal::Rounds(_) if plan.is_open() => vec![format!("round {}", grouped(status.rounds))],
+        Goal::Rounds(_) if plan.is_open() => vec![format!("round {}", with_commas(status.rounds))],
         Goal::Rounds(_) => {
-            vec![format!("round {} of {}", grouped(status.rounds), grouped(status.rounds_target))]
+            vec![format!("round {} of {}", with_commas(status.rounds), with_commas(status.rounds_target))]
         }
         Goal::Examples(_) => {
             let epochs = |examples: u64| examples as f64 / plan.data.train_examples.max(1) as f64;
             let (done, all) = (epochs(status.examples.0), epochs(status.examples_target.0));
             let done = match plan.is_open() {
-                true => format!("{} examples", grouped(status.examples.0)),
+                true => format!("{} examples", with_commas(status.examples.0)),
                 false => format!("epoch {done:.2} of {all:.2}"),
             };
-            vec![format!("step {}", grouped(status.steps)), done]
+            vec![format!("step {}", with_commas(status.steps)), done]
         }
     };
     if !plan.is_open() {
@@ -200,7 +200,7 @@ impl Section {
         let all = || workers.iter();
         let note = |w: &WorkerStatus| {
             let waited = blockers.get(&w.worker).map(|(waiters, us)| {
-                format!("blocking {} for {}", counted(*waiters as u64, "worker"), elapsed(*us))
+                format!("blocking {} for {}", pluralize(*waiters as u64, "worker"), elapsed(*us))
             });
             let is_removed = !w.member && matches!(w.state, WorkerState::Dead | WorkerState::Silent);
             waited.or(is_removed.then(|| "removed from the run".to_owned())).unwrap_or_default()
@@ -210,8 +210,8 @@ impl Section {
         let columns = vec![
             Column::right("WORKER", 0, all().map(|w| w.worker.0.to_string())),
             Column::left("STATE", 0, all().map(|w| w.state.to_string())),
-            Column::right("CLOCK", 1, all().map(|w| grouped(w.clock.0))),
-            Column::right("STEP", 5, all().map(|w| grouped(w.step.0))),
+            Column::right("CLOCK", 1, all().map(|w| with_commas(w.clock.0))),
+            Column::right("STEP", 5, all().map(|w| with_commas(w.step.0))),
             Column::right("LAST SEEN", 1, all().map(|w| w.silent_us.map_or("-".into(), elapsed))),
             Column::right(
                 "STALENESS",
@@ -250,15 +250,15 @@ impl Section {
         let all = || shards.iter();
         let columns = vec![
             Column::right("SHARD", 0, all().map(|s| s.shard.0.to_string())),
-            Column::right("VERSION", 0, all().map(|s| grouped(s.version.0))),
+            Column::right("VERSION", 0, all().map(|s| with_commas(s.version.0))),
             Column::right(
                 "OPEN STEP",
                 4,
-                all().map(|s| if has_steps { grouped(s.open.0) } else { String::new() }),
+                all().map(|s| if has_steps { with_commas(s.open.0) } else { String::new() }),
             ),
-            Column::right("QUEUE", 0, all().map(|s| grouped(s.queue.into()))),
-            Column::right("HELD", 2, all().map(|s| grouped(s.held.into()))),
-            Column::right("WAITING", 3, all().map(|s| grouped(s.parked.into()))),
+            Column::right("QUEUE", 0, all().map(|s| with_commas(s.queue.into()))),
+            Column::right("HELD", 2, all().map(|s| with_commas(s.held.into()))),
+            Column::right("WAITING", 3, all().map(|s| with_commas(s.parked.into()))),
             Column::right("MEMORY", 1, all().map(|s| bytes(s.bytes as f64))),
             Column::right("LAST SEEN", 1, all().map(|s| elapsed(s.silent_us))),
         ];
@@ -274,7 +274,7 @@ impl Section {
         tables.sort_by_key(|t| std::cmp::Reverse(t.bytes));
         let columns = vec![
             Column::left("EMBEDDING TABLE", 0, tables.iter().map(|t| table_name(&t.name))),
-            Column::right("ROWS", 1, tables.iter().map(|t| grouped(t.rows))),
+            Column::right("ROWS", 1, tables.iter().map(|t| with_commas(t.rows))),
             Column::right("MEMORY", 2, tables.iter().map(|t| bytes(t.bytes as f64))),
         ];
         let mut lines = table(columns, &vec![Severity::Normal; tables.len()], width);
@@ -284,8 +284,8 @@ impl Section {
 
     /// One row per cause of waiting, longest wait first.
     fn blocked(status: &Status, width: usize) -> Self {
-        let mut groups: Vec<(&Wait, BTreeSet<WorkerId>, BTreeSet<ShardId>, u64)> = Vec::new();
-        for Blocked { shard, worker, wait, since_us, .. } in &status.blocked {
+        let mut groups: Vec<(&WaitReason, BTreeSet<WorkerId>, BTreeSet<ShardId>, u64)> = Vec::new();
+        for BlockedPull { shard, worker, wait, since_us, .. } in &status.blocked {
             match groups.iter_mut().find(|(of, ..)| *of == wait) {
                 Some((_, workers, shards, longest)) => {
                     workers.insert(*worker);
@@ -295,13 +295,18 @@ impl Section {
                 None => groups.push((wait, [*worker].into(), [*shard].into(), *since_us)),
             }
         }
-        groups.sort_by_key(|(wait, .., us)| (matches!(wait, Wait::Cohort { .. }), u64::MAX - us));
-        let row = |(wait, workers, shards, us): &(&Wait, BTreeSet<WorkerId>, BTreeSet<ShardId>, u64)| {
-            let (who, on) = (list_ids("worker", workers.iter().map(|w| w.0)), shards.iter().map(|s| s.0));
-            let text =
-                format!("{who}: waiting {} for {} ({})", elapsed(*us), describe(wait), list_ids("shard", on));
-            Line::plain(truncate(&text, width))
-        };
+        groups.sort_by_key(|(wait, .., us)| (matches!(wait, WaitReason::Cohort { .. }), u64::MAX - us));
+        let row =
+            |(wait, workers, shards, us): &(&WaitReason, BTreeSet<WorkerId>, BTreeSet<ShardId>, u64)| {
+                let (who, on) = (list_ids("worker", workers.iter().map(|w| w.0)), shards.iter().map(|s| s.0));
+                let text = format!(
+                    "{who}: waiting {} for {} ({})",
+                    elapsed(*us),
+                    describe(wait),
+                    list_ids("shard", on)
+                );
+                Line::plain(truncate(&text, width))
+            };
         let rows: Vec<Line> = groups.iter().map(row).collect();
         let categories = vec!["waiting".into(); rows.len()];
         Self { heading: Line::plain("BLOCKED WORKERS"), rows, categories, hidden: Vec::new() }
@@ -345,20 +350,22 @@ fn blockers(status: &Status) -> BTreeMap<WorkerId, (usize, u64)> {
 }
 
 /// Describes what a request waits for, to follow the words "waiting for".
-fn describe(wait: &Wait) -> String {
+fn describe(wait: &WaitReason) -> String {
     match wait {
-        Wait::Start => "training to start".into(),
-        Wait::Pushes { step, missing } => {
+        WaitReason::Start => "training to start".into(),
+        WaitReason::Pushes { step, missing } => {
             let pushes = if missing.len() == 1 { "a push" } else { "pushes" };
             format!("{pushes} from {} in step {step}", list_ids("worker", missing.iter().map(|w| w.0)))
         }
-        Wait::Close { step } => format!("the coordinator to close step {step}"),
-        Wait::Cohort { step } => format!("a round that selects its clients; round {step} does not"),
-        Wait::Slowest { worker, clock, needed } => format!("{worker} at clock {clock} to reach {needed}"),
-        Wait::Call { tag, missing } => {
+        WaitReason::Close { step } => format!("the coordinator to close step {step}"),
+        WaitReason::Cohort { step } => format!("a round that selects its clients; round {step} does not"),
+        WaitReason::Slowest { worker, clock, needed } => {
+            format!("{worker} at clock {clock} to reach {needed}")
+        }
+        WaitReason::Call { tag, missing } => {
             format!("{}, while {tag}", list_ids("worker", missing.iter().map(|w| w.0)))
         }
-        Wait::Result { training } => {
+        WaitReason::Result { training } => {
             format!("the final model; {} still training", list_ids("worker", training.iter().map(|w| w.0)))
         }
     }

@@ -1,8 +1,10 @@
 //! Tests rendering with synthetic statuses.
 
 use windlass_common::ids::{Incarnation, Lineage, MembershipVersion, ShardId, Step, Version, WorkerId};
-use windlass_common::plan::{OWN_MODEL, Plan};
-use windlass_common::wire::{Blocked, Phase, ShardStatus, Status, Stop, Wait, WorkerState, WorkerStatus};
+use windlass_common::plan::{CUSTOM_MODEL, Plan};
+use windlass_common::wire::{
+    BlockedPull, Phase, ShardStatus, Status, StopReason, WaitReason, WorkerState, WorkerStatus,
+};
 
 use super::final_status;
 use super::screen::{Size, render};
@@ -47,10 +49,10 @@ pub(super) fn shard(shard: u32) -> ShardStatus {
     ShardStatus { shard: ShardId(shard), version, open, queue: 0, held, parked, bytes, silent_us }
 }
 
-pub(super) fn blocked(worker: u32, missing: &[u32], since_us: u64) -> Blocked {
+pub(super) fn blocked(worker: u32, missing: &[u32], since_us: u64) -> BlockedPull {
     let missing = missing.iter().copied().map(WorkerId).collect();
-    let wait = Wait::Pushes { step: Step(4), missing };
-    Blocked { shard: ShardId(0), worker: WorkerId(worker), step: Step(5), wait, since_us }
+    let wait = WaitReason::Pushes { step: Step(4), missing };
+    BlockedPull { shard: ShardId(0), worker: WorkerId(worker), step: Step(5), wait, since_us }
 }
 
 fn rendered(status: &Status, workers: u32, width: usize, height: usize) -> Vec<Line> {
@@ -98,7 +100,8 @@ No problems detected.
 #[test]
 fn a_script_shows_no_placeholders_from_its_plan() {
     let mut plan = plan(1);
-    (plan.model.name, plan.training.passes, plan.data.train_examples) = (OWN_MODEL.into(), f64::INFINITY, 1);
+    (plan.model.name, plan.training.passes, plan.data.train_examples) =
+        (CUSTOM_MODEL.into(), f64::INFINITY, 1);
     let status = Status { loss: Some(f32::NAN), ..status(1) };
     let lines = render(&status, &plan, &Pace::default(), Size { width: 100, height: 30 });
     assert!(lines[0].text.starts_with("run: custom model, sync"), "{lines:?}");
@@ -168,8 +171,10 @@ fn a_straggler_is_shown_with_the_workers_it_blocks() {
     let mut status = status(5);
     let wait = |w| blocked(w, &[3], 12_000_000 + u64::from(w));
     status.blocked = [0, 1, 4].map(wait).to_vec();
-    status.blocked.extend([0, 1].map(|w| Blocked { shard: ShardId(1), ..wait(w) }));
-    status.blocked.push(Blocked { wait: Wait::Cohort { step: Step(4) }, ..blocked(2, &[], 90_000_000) });
+    status.blocked.extend([0, 1].map(|w| BlockedPull { shard: ShardId(1), ..wait(w) }));
+    status
+        .blocked
+        .push(BlockedPull { wait: WaitReason::Cohort { step: Step(4) }, ..blocked(2, &[], 90_000_000) });
     let lines = rendered(&status, 5, 110, 24);
     let all = text(&lines);
     assert!(
@@ -254,9 +259,9 @@ fn long_advice_leaves_room_for_the_rest() {
 fn the_outcome_replaces_the_last_status() {
     let mut status = status(2);
     (status.advice, status.blocked) = (vec!["Worker 1 is dead.".into()], vec![blocked(0, &[1], 4_000_000)]);
-    let done = text(&rendered(&final_status(status.clone(), &Stop::Completed), 2, 80, 24));
+    let done = text(&rendered(&final_status(status.clone(), &StopReason::Completed), 2, 80, 24));
     assert!(done.contains("done, membership v1") && done.ends_with("The run completed.\n"), "{done}");
-    let stop = Stop::failed("worker 1 was lost");
+    let stop = StopReason::failed("worker 1 was lost");
     let failed = final_status(status, &stop);
     let lines = rendered(&failed, 2, 80, 24);
     assert_eq!(

@@ -16,7 +16,7 @@ use std::process::Stdio;
 use tempfile::TempDir;
 use tokio::net::UnixStream;
 use windlass_common::exit::Exit;
-use windlass_process::EndRequests;
+use windlass_process::ShutdownSignals;
 
 use super::channel::{self, Frame, Sender};
 use super::hardware::Hardware;
@@ -30,7 +30,7 @@ use workspace::Workspace;
 
 /// Serves the controller on standard input and output, and stops all processes when it is gone.
 pub(crate) async fn serve() -> Outcome<()> {
-    let mut signals = EndRequests::listen().or_exit(Exit::System)?;
+    let mut signals = ShutdownSignals::listen().or_exit(Exit::System)?;
     let scratch =
         tempfile::Builder::new().prefix("windlass-").permissions(Permissions::from_mode(0o700)).tempdir();
     let scratch = scratch.or_fail(Exit::System, "could not create a temporary directory")?;

@@ -10,7 +10,7 @@ use std::path::PathBuf;
 use futures_util::future::{join_all, try_join_all};
 use windlass_common::exit::Exit;
 use windlass_common::ids::ServerId;
-use windlass_process::EndRequests;
+use windlass_process::ShutdownSignals;
 use windlass_transport::{Role, RunAuthority};
 
 use super::hardware::host_and_port;
@@ -19,7 +19,7 @@ use super::{files, selection};
 use crate::args::HostSpec;
 use crate::error::{Failure, OrExit, Outcome, interrupted};
 use crate::run_dir::PLAN_FILE;
-use crate::ui::format::counted;
+use crate::ui::format::pluralize;
 use crate::ui::{remark, remark_once};
 use download::Downloads;
 pub(crate) use job::Job;
@@ -30,7 +30,7 @@ use login::Login;
 /// # Errors
 /// If a host cannot be prepared or is lost, or the results cannot be saved.
 pub(crate) async fn run(job: &Job) -> Outcome<u8> {
-    let mut signals = EndRequests::listen().or_exit(Exit::System)?;
+    let mut signals = ShutdownSignals::listen().or_exit(Exit::System)?;
     let mut logins = tokio::select! {
         logins = try_join_all(job.hosts.iter().map(|host| Login::open(host, job.setup.as_deref()))) => logins?,
         () = signals.next() => return Err(interrupted()),
@@ -104,8 +104,8 @@ async fn prepare(job: &Job, logins: &mut [Login], outdated: &[PathBuf]) -> Outco
             remark(&format!(
                 "{name} ({}): {}, {} copied to {}",
                 address.as_deref().unwrap_or("not reachable over UDP"),
-                counted(slots, "slot"),
-                counted(listening.copied as u64, "file"),
+                pluralize(slots, "slot"),
+                pluralize(listening.copied as u64, "file"),
                 listening.info.directory.display()
             ));
         }

@@ -6,7 +6,7 @@ use std::process::ExitStatus;
 
 use futures_util::future::select_all;
 use rustix::process::Signal;
-use windlass_process::EndRequests;
+use windlass_process::ShutdownSignals;
 
 use super::download::Downloads;
 use super::login::Login;
@@ -31,7 +31,7 @@ struct Relay<'a> {
 pub(super) async fn run<'a>(
     logins: &'a mut [Login],
     downloads: Downloads<'a>,
-    signals: &mut EndRequests,
+    signals: &mut ShutdownSignals,
 ) -> Outcome<u8> {
     let unanswered = vec![Some(0); logins.len()];
     let (mut relay, mut interrupts) =

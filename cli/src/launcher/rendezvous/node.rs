@@ -118,7 +118,7 @@ impl Node {
     pub(crate) fn environment(&self) -> [(OsString, OsString); 2] {
         [
             (CONGESTION_CONTROL_VARIABLE.into(), self.congestion_control.to_string().into()),
-            (notices::VARIABLE.into(), self.notices.clone().into()),
+            (notices::DIRECTORY_VARIABLE.into(), self.notices.clone().into()),
         ]
     }
 

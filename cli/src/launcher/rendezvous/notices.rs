@@ -8,7 +8,7 @@ use std::time::Duration;
 use tokio::time::sleep;
 use windlass_common::ids::ServerId;
 use windlass_common::plan::Plan;
-use windlass_transport::notices::{PLAN, TARGET_REACHED, UNANSWERED};
+use windlass_transport::notices::{PLAN, TARGET_REACHED, UNANSWERED_PREFIX};
 use windlass_transport::{Endpoint, Identity, Limits, Role, TransportError};
 
 use super::node::{Node, Rendezvous};
@@ -33,7 +33,7 @@ pub(crate) async fn show_during<T>(
         has_plan = has_plan || received_plan(node).map(|plan| check_plan(node, config, run, &plan)).is_some();
         for entry in fs::read_dir(&node.notices).into_iter().flatten().flatten() {
             let name = entry.file_name().to_string_lossy().into_owned();
-            if let Some(server) = name.strip_prefix(UNANSWERED)
+            if let Some(server) = name.strip_prefix(UNANSWERED_PREFIX)
                 && let Ok(address) = fs::read_to_string(entry.path()).unwrap_or_default().parse()
             {
                 warn_unanswered(server, address);

@@ -9,7 +9,7 @@ use tokio::net::UnixListener;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::AbortHandle;
 use windlass_common::records::Metrics;
-use windlass_ps::{SNAPSHOT_BYTES, SNAPSHOTS_MAX, SNAPSHOTS_MIN};
+use windlass_ps::{SNAPSHOT_BUDGET_BYTES, SNAPSHOTS_MAX, SNAPSHOTS_MIN};
 use windlass_transport::Role;
 
 use super::hello::Hello;
@@ -62,7 +62,7 @@ impl EvalBackend for ScriptEvaluator {
     /// The first evaluation waits for the script's imports, while the servers exit with the run. So every snapshot
     /// that they hold is fetched early.
     fn prefetch(&self, model_bytes: u64) -> usize {
-        (SNAPSHOT_BYTES / model_bytes.max(1)).clamp(SNAPSHOTS_MIN, SNAPSHOTS_MAX) as usize
+        (SNAPSHOT_BUDGET_BYTES / model_bytes.max(1)).clamp(SNAPSHOTS_MIN, SNAPSHOTS_MAX) as usize
     }
 }
 

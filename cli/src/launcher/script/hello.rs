@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use serde::Serialize;
 use windlass_common::codec::Codec;
 use windlass_common::ids::WorkerId;
-use windlass_common::plan::{Every, Membership, Mode, Partition, Plan, Share};
+use windlass_common::plan::{Cadence, Membership, Mode, Partition, Plan, ShareStrategy};
 
 use super::options::ScriptOptions;
 use super::resources;
@@ -22,7 +22,7 @@ pub(super) struct Hello {
     is_released_format: bool,
     mode: String,
     /// The strategy, if the run already has a plan with one.
-    share: Option<Share>,
+    share: Option<ShareStrategy>,
     /// The flag that rules out averaging gradients, if there is one.
     averaging_obstacle: Option<&'static str>,
     partition: String,
@@ -95,10 +95,10 @@ impl Hello {
             is_elastic: plan.cluster.membership != Membership::Fixed,
             is_compressed: [plan.codecs.push, plan.codecs.pull] != [Codec::F32; 2],
             overlaps: plan.training.overlap,
-            keeps_checkpoints: plan.checkpoints.every != Every::Never,
+            keeps_checkpoints: plan.checkpoints.every != Cadence::Never,
             is_lockstep: is_lockstep(plan),
-            every_steps: if let Some(Every::Steps(steps)) = every { Some(steps) } else { None },
-            every_seconds: if let Some(Every::Seconds(seconds)) = every { Some(seconds) } else { None },
+            every_steps: if let Some(Cadence::Steps(steps)) = every { Some(steps) } else { None },
+            every_seconds: if let Some(Cadence::Seconds(seconds)) = every { Some(seconds) } else { None },
             syncs_in_background: interval.map_or(plan.mode.in_flight(), |interval| interval.in_flight) > 1,
             directory: absolute(run),
             directory_name: absolute(run).file_name().unwrap_or_default().to_string_lossy().into_owned(),
@@ -161,7 +161,8 @@ impl Hello {
 }
 
 fn is_lockstep(plan: &Plan) -> bool {
-    let is_timed = plan.training.interval.is_some_and(|interval| matches!(interval.every, Every::Seconds(_)));
+    let is_timed =
+        plan.training.interval.is_some_and(|interval| matches!(interval.every, Cadence::Seconds(_)));
     match &plan.mode {
         Mode::Sync { backup } => *backup == 0 && !is_timed,
         Mode::Fedavg(fedavg) => fedavg.quorum == plan.clients.count && fedavg.deadline_ms.is_none(),

@@ -13,7 +13,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use windlass_common::exit::Exit;
 use windlass_common::ids::WorkerId;
-use windlass_common::layout::VALUES_MAX;
+use windlass_common::layout::PARAMETERS_MAX;
 use windlass_common::plan::TEXT_BYTES_MAX;
 use windlass_transport::Role;
 
@@ -181,7 +181,7 @@ impl<'a> Connection<'a> {
         self.write(&hello.wanting_parameters(directory.is_some())).await?;
         let spec: ModelSpec = self.read().await?;
         let Some(count) = spec.parameter_count() else {
-            let message = format!("a model may have at most {VALUES_MAX} parameters");
+            let message = format!("a model may have at most {PARAMETERS_MAX} parameters");
             self.write(&Answer::Refused(message.clone())).await?;
             return Err(io::Error::other(message));
         };

@@ -5,7 +5,7 @@ use std::io::{self, Write};
 use std::path::Path;
 
 use tokio::io::{AsyncRead, AsyncReadExt};
-use windlass_checkpoint::Content;
+use windlass_checkpoint::ByteSource;
 
 const PIECE_BYTES: usize = 1 << 20;
 
@@ -42,9 +42,9 @@ impl Spool {
     ///
     /// # Errors
     /// If they could not be written to the disk.
-    pub(crate) fn contents(&self) -> io::Result<[Content<'_>; 2]> {
+    pub(crate) fn contents(&self) -> io::Result<[ByteSource<'_>; 2]> {
         let file = self.file.as_ref().map_err(|error| io::Error::new(error.kind(), error.to_string()))?;
-        let part = |start, bytes| Content::File { file, start, bytes };
+        let part = |start, bytes| ByteSource::File { file, start, bytes };
         Ok([part(0, self.parameter_bytes), part(self.parameter_bytes, self.state_bytes)])
     }
 }

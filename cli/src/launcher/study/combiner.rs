@@ -9,7 +9,7 @@ use tokio::time::{sleep, timeout};
 use windlass_common::exit::Exit;
 use windlass_common::plan::Plan;
 use windlass_common::wire::{Moments, SiteActivity};
-use windlass_ps::study::pool_sites;
+use windlass_ps::study::pool_site_statistics;
 use windlass_study::{Kind, Member, StudyDirectory};
 use windlass_worker::client::{JoinOptions, report_moments};
 
@@ -119,7 +119,7 @@ impl Combiner<'_> {
                 let _ = timeout(ENDING, local).await;
                 Ok(())
             }
-            never = server.watch(|status| activity.lock().below = status.site_counts()) => match never {},
+            never = server.watch(|status| activity.lock().child_sites = status.site_counts()) => match never {},
         }
     }
 
@@ -131,13 +131,18 @@ impl Combiner<'_> {
         }
         let (draft, options, (sums, mut summed)) = (plan.clone(), self.join_options()?, mpsc::channel(1));
         let (completed, is_completed) = tokio::sync::oneshot::channel();
-        let below =
-            pool_sites(server.gate.training(), &draft, server.gate.sites(), remark, async |moments| {
+        let below = pool_site_statistics(
+            server.gate.training(),
+            &draft,
+            server.gate.sites(),
+            remark,
+            async |moments| {
                 let sites = moments.len();
                 let _ = sums.send(Moments::pooled(moments)).await;
                 let _ = is_completed.await;
                 Ok(Some(sites))
-            });
+            },
+        );
         let above = async {
             // Asking for the plan also renews the certificate.
             let mut total = None;

@@ -10,8 +10,8 @@ use safetensors::tensor::TensorView;
 use safetensors::{Dtype, SafeTensors};
 use serde::{Deserialize, Serialize};
 use windlass_common::exit::Exit;
-use windlass_common::layout::{Initial, Variable};
-use windlass_common::plan::{Share, UpdateRule};
+use windlass_common::layout::{Initializer, Variable};
+use windlass_common::plan::{ShareStrategy, UpdateRule};
 
 use crate::config::ModelSpec;
 use crate::error::{Failure, OrExit, Outcome};
@@ -114,14 +114,14 @@ impl Description {
             (&self.metadata, self.tensors());
         let variable = |name: &String| {
             let shape = Vec::from_iter(tensors.tensor(name).ok()?.shape().iter().map(|&size| size as u64));
-            Some(Variable::new(name, &shape, Initial::Zeros))
+            Some(Variable::new(name, &shape, Initializer::Zeros))
         };
         ModelSpec {
             variables: variables.iter().filter_map(variable).collect(),
             updates: updates.clone(),
             untrained: untrained.clone(),
             examples: (*knows_examples).into(),
-            share: Some(Share::Updates),
+            share: Some(ShareStrategy::Updates),
             // The flags decide this later.
             rounds: Some(1),
             ..ModelSpec::default()

@@ -8,7 +8,7 @@ use windlass_common::plan::Plan;
 use windlass_common::records::Event;
 use windlass_common::wire::{Status, Validation};
 
-use crate::ui::format::{counted, percent};
+use crate::ui::format::{percent, pluralize};
 use crate::ui::remark;
 
 /// The organizer is told what the study is waiting for once that has not changed for this long.
@@ -62,7 +62,7 @@ impl Narrator {
                     0 => "initial model".to_owned(),
                     round => format!("after round {round}"),
                 };
-                format!("{model}: validation {} on {}", metrics(mean)?, counted(mean.examples, "example"))
+                format!("{model}: validation {} on {}", metrics(mean)?, pluralize(mean.examples, "example"))
             }
             _ => return None,
         })

@@ -8,7 +8,7 @@ use windlass_common::ids::Step;
 use windlass_common::plan::{Mode, Plan};
 use windlass_common::records::{Evaluation, Event, EventLine, Metrics, Summary};
 use windlass_common::wire::Validation;
-use windlass_ps::study::{Exported, StudyReport};
+use windlass_ps::study::{ExportKind, StudyReport};
 
 use super::description::Description;
 use crate::error::Outcome;
@@ -49,7 +49,7 @@ impl Results {
                 Event::Closed(_) | Event::Ended { .. } => self.writer.add_logged(),
                 _ => {}
             },
-            StudyReport::Exported { what: Exported::Model(Step(round)), elements }
+            StudyReport::Exported { what: ExportKind::Model(Step(round)), elements }
                 if self.best() == Some(*round) =>
             {
                 if let Err(failure) = self.save_best(elements.clone()) {

@@ -8,17 +8,17 @@ use std::time::Duration;
 
 use tokio::sync::mpsc;
 use tokio::task::{block_in_place, spawn_blocking};
-use windlass_checkpoint::Content;
+use windlass_checkpoint::ByteSource;
 use windlass_checkpoint::file_digest;
 use windlass_common::codec::Codec;
 use windlass_common::exit::Exit;
 use windlass_common::plan::{KEEP_ALL, Mode, Plan, UpdateRule};
 use windlass_common::wire::{Moments, Status};
-use windlass_ps::study::{GlobalModel, StudyLink, StudyReport, pool_sites, serve_study};
+use windlass_ps::study::{GlobalModel, StudyLink, StudyReport, pool_site_statistics, serve_study};
 use windlass_study::{FinalModel, Gate, GateOptions, StudyDirectory, check_address};
 use windlass_transport::tunnel::WebCertificate;
 use windlass_transport::{CongestionControl, Identity, Limits};
-use windlass_worker::observer::{Observer, Seen};
+use windlass_worker::observer::{Observer, StatusEvent};
 
 use super::description::Description;
 use super::progress::{Narrator, report_waits};
@@ -31,7 +31,7 @@ use crate::launcher::model_history::ModelWriter;
 use crate::launcher::signals::Interrupts;
 use crate::launcher::{initial_state, memory_check};
 use crate::run_dir::discovery::{self, RunDiscovery};
-use crate::run_dir::{self, CHECKPOINTS, EVENTS_FILE, MODEL_FILE, PLAN_FILE, model_file};
+use crate::run_dir::{self, CHECKPOINTS_DIRECTORY, EVENTS_FILE, MODEL_FILE, PLAN_FILE, model_file};
 use crate::ui::{print, remark, shell};
 
 /// The study's copy of `--init-from`.
@@ -150,16 +150,16 @@ fn start_from(file: &Path, description: Option<&Description>, directory: &Path, 
     let Some([parameters, state]) = description.map(Description::initial) else {
         return initial_state::start_with(&initial_state::load(file, plan)?, directory, None, plan);
     };
-    let checkpoints = directory.join(CHECKPOINTS).display().to_string();
-    let (parameters, state) = (Content::Memory(&parameters), Content::Memory(&state));
-    windlass_ps::begin_with(
+    let checkpoints = directory.join(CHECKPOINTS_DIRECTORY).display().to_string();
+    let (parameters, state) = (ByteSource::Memory(&parameters), ByteSource::Memory(&state));
+    windlass_ps::write_initial_checkpoint(
         directory,
         &checkpoints,
         plan,
         parameters,
         state,
         Vec::new(),
-        windlass_ps::Progress::default(),
+        windlass_ps::InitialProgress::default(),
     )
     .or_fail(Exit::System, "could not write the initial parameters")
 }
@@ -226,7 +226,7 @@ impl Server {
             plan.data.schema.precision_warning().inspect(|warning| remark(&format!("warning: {warning}")));
             self.adopt(plan).map(|()| Some(sites))
         };
-        pool_sites(self.gate.training(), &draft, self.gate.sites(), remark, complete).await
+        pool_site_statistics(self.gate.training(), &draft, self.gate.sites(), remark, complete).await
     }
 
     /// Saves a plan, and gives it to the sites from now on.
@@ -240,7 +240,7 @@ impl Server {
     pub(super) async fn train(
         &self,
         plan: &Plan,
-        pooled: Option<usize>,
+        pooled_site_count: Option<usize>,
         description: Option<Arc<Description>>,
         uplink: Option<(mpsc::Receiver<GlobalModel>, mpsc::UnboundedSender<StudyReport>)>,
     ) -> Outcome<()> {
@@ -262,7 +262,7 @@ impl Server {
         let _history = (plan.checkpoints.keep == KEEP_ALL)
             .then(|| ModelWriter::start(&self.directory, address, identity));
         let models = models.unwrap_or_else(|| mpsc::channel(1).1);
-        let link = StudyLink { sites: self.gate.sites(), pooled, models, reports };
+        let link = StudyLink { sites: self.gate.sites(), pooled_site_count, models, reports };
         let served = tokio::select! {
             served = serve_study(self.gate.training(), plan.clone(), &self.directory, link) => served,
             never = self.watch(report_waits()) => match never {},
@@ -276,7 +276,7 @@ impl Server {
         let (address, identity) = &self.observer;
         loop {
             if let Ok(mut statuses) = Observer::watch(address, identity, WATCH_RETRY).await {
-                while let Ok(Seen::Status(status)) = statuses.next().await {
+                while let Ok(StatusEvent::Status(status)) = statuses.next().await {
                     observe(&status);
                 }
             }

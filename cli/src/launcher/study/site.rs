@@ -9,7 +9,7 @@ use tokio::task::block_in_place;
 use tokio::time::{sleep, timeout};
 use windlass_common::exit::Exit;
 use windlass_common::ids::WorkerId;
-use windlass_common::plan::{OWN_MODEL, Plan};
+use windlass_common::plan::{CUSTOM_MODEL, Plan};
 use windlass_common::wire::SiteActivity;
 use windlass_process::LOG_VARIABLE;
 use windlass_study::{Invitation, Member};
@@ -133,7 +133,7 @@ async fn download(member: &mut Member, directory: &Path, is_training: &Cell<bool
 }
 
 fn check_workload(plan: &Plan, flags: &SiteFlags) -> Outcome<()> {
-    match (plan.model.name == OWN_MODEL, flags.command.is_empty()) {
+    match (plan.model.name == CUSTOM_MODEL, flags.command.is_empty()) {
         (true, true) => Err(Failure::usage("this study trains the model of a script")
             .with_hint("replace `--data` with the script's command, such as `-- python train.py`")),
         (false, false) => {
@@ -147,8 +147,8 @@ fn check_workload(plan: &Plan, flags: &SiteFlags) -> Outcome<()> {
 /// Loads the data of a built-in model. The worker would report a problem only once the other sites are ready.
 fn check_data(plan: &Plan, path: &Path, validates_only: bool) -> Outcome<()> {
     let loaded = match validates_only {
-        true => data::test_examples(plan, path).map(|test| warn_about([&test])),
-        false => data::load_for(plan, path).map(|data| warn_about([&data.train, &data.test])),
+        true => data::load_test_examples(plan, path).map(|test| warn_about([&test])),
+        false => data::load_for_plan(plan, path).map(|data| warn_about([&data.train, &data.test])),
     };
     loaded.map_err(|error| match error {
         // Their own hints name flags that a site does not have.

@@ -7,7 +7,7 @@ use windlass_common::ids::{ClientId, Step};
 use windlass_common::plan::BATCH_MAX;
 use windlass_common::records::Event;
 use windlass_common::wire::{SiteActivity, Validation, WorkerReport};
-use windlass_ps::study::{Exported, GlobalModel, Readiness, StudyReport};
+use windlass_ps::study::{CombinerReadiness, ExportKind, GlobalModel, StudyReport};
 use windlass_worker::client::{Client, ClientError, JoinOptions, Next, Work};
 
 use crate::error::{Failure, Outcome};
@@ -18,7 +18,7 @@ pub(super) struct Uplink {
     options: JoinOptions,
     models: mpsc::Sender<GlobalModel>,
     reports: mpsc::UnboundedReceiver<StudyReport>,
-    readiness: Readiness,
+    readiness: CombinerReadiness,
     /// The last round that the combiner has closed. It is sent again if the connection breaks.
     closed: Option<ClosedRound>,
     /// The mean result of the last model that its sites have validated.
@@ -46,7 +46,7 @@ impl Uplink {
             options,
             models,
             reports,
-            readiness: Readiness::Waiting,
+            readiness: CombinerReadiness::Waiting,
             closed: None,
             validation: None,
             opened: None,
@@ -58,7 +58,7 @@ impl Uplink {
     /// Returns when the training above has ended.
     pub(super) async fn run(mut self, activity: &Mutex<SiteActivity>) -> Outcome<()> {
         while !self.has_ended {
-            self.wait_until(|uplink| uplink.readiness != Readiness::Waiting).await;
+            self.wait_until(|uplink| uplink.readiness != CombinerReadiness::Waiting).await;
             activity.lock().is_training = true;
             let taken = self.take_part().await;
             activity.lock().is_training = false;
@@ -90,9 +90,10 @@ impl Uplink {
                     return Ok(());
                 }
                 self.install(Some(round), &parameters, &state).await;
-                self.wait_until(|uplink| is_closed(uplink) || uplink.readiness != Readiness::Ready).await;
+                self.wait_until(|uplink| is_closed(uplink) || uplink.readiness != CombinerReadiness::Ready)
+                    .await;
             }
-            if !is_closed(self) && self.readiness == Readiness::Finished {
+            if !is_closed(self) && self.readiness == CombinerReadiness::Finished {
                 break;
             }
             if !is_closed(self) {
@@ -167,7 +168,10 @@ impl Uplink {
     fn note(&mut self, report: Option<StudyReport>) {
         match report {
             Some(StudyReport::Readiness(readiness)) => self.readiness = readiness,
-            Some(StudyReport::Exported { what: Exported::Mean { step, examples, work, loss }, elements }) => {
+            Some(StudyReport::Exported {
+                what: ExportKind::Mean { step, examples, work, loss },
+                elements,
+            }) => {
                 self.closed = Some(ClosedRound { round: step, mean: Some((elements, examples, work, loss)) });
             }
             Some(StudyReport::Exported { .. }) => {}

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use tokio::time::Instant;
-use windlass_common::plan::{Every, Plan};
+use windlass_common::plan::{Cadence, Plan};
 use windlass_common::wire::CheckpointStatus;
 
 use super::monitor::RunMonitor;
@@ -37,7 +37,7 @@ impl FinalCheckpoint {
         if !monitor.can_recover() || !monitor.is_training() || plan.is_process_group() {
             return false;
         }
-        let request = if plan.training.share.is_some() && plan.checkpoints.every != Every::Never {
+        let request = if plan.training.share.is_some() && plan.checkpoints.every != Cadence::Never {
             // Server 0 then ends the run with a checkpoint, and tells the scripts of other nodes to stay for it. After
             // a request, the scripts would keep training until it is stopped, and then save another.
             children.interrupt(COORDINATOR);

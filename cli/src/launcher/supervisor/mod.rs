@@ -15,10 +15,10 @@ use windlass_common::exit::Exit;
 use windlass_common::ids::WorkerId;
 use windlass_common::plan::{KEEP_ALL, Membership, Plan};
 use windlass_common::records::Evaluation;
-use windlass_common::wire::{Phase, Status, Stop, WorkerState};
+use windlass_common::wire::{Phase, Status, StopReason, WorkerState};
 use windlass_transport::{Identity, Role};
 use windlass_worker::client::ClientError;
-use windlass_worker::observer::Seen;
+use windlass_worker::observer::StatusEvent;
 
 use super::children::Exited;
 use super::exit_policy::{ExitAction, ExitContext, on_exit};
@@ -31,7 +31,7 @@ use crate::error::{Failure, Outcome, interrupted};
 use crate::evaluation::evaluator::{EvalBackend, EvalEvent};
 use crate::run_dir::metrics::MetricsWriter;
 use crate::run_dir::{PLAN_FILE, read_plan};
-use crate::ui::format::counted;
+use crate::ui::format::pluralize;
 use crate::ui::progress::ProgressReporter;
 use final_checkpoint::FinalCheckpoint;
 pub(super) use monitor::until;
@@ -145,7 +145,7 @@ impl Supervisor {
             ModelWriter::start(self.processes.directory(), self.processes.coordinator(), &self.observer)
         });
         let cluster = self.plan.cluster;
-        let (servers, workers) = (counted(cluster.servers, "server"), counted(cluster.workers, "worker"));
+        let (servers, workers) = (pluralize(cluster.servers, "server"), pluralize(cluster.workers, "worker"));
         self.progress.set_activity(&format!("starting {servers} and {workers}"));
         for role in self.processes.roles().into_iter().filter(|role| !is_worker(role)) {
             self.processes.start(role)?;
@@ -243,13 +243,13 @@ impl Supervisor {
                     self.start_workers(usize::MAX)?;
                 }
             },
-            MonitorEvent::Status(Ok(Seen::Status(status))) => self.on_status(*status)?,
-            MonitorEvent::Status(Ok(Seen::Stopped(Stop::Completed))) => {
+            MonitorEvent::Status(Ok(StatusEvent::Status(status))) => self.on_status(*status)?,
+            MonitorEvent::Status(Ok(StatusEvent::Stopped(StopReason::Completed))) => {
                 self.is_over = true;
                 self.monitor.detach();
                 self.exit_deadline = Some(Instant::now() + COORDINATOR_EXIT_TIMEOUT);
             }
-            MonitorEvent::Status(Ok(Seen::Stopped(Stop::Failed { reason, kind }))) => {
+            MonitorEvent::Status(Ok(StatusEvent::Stopped(StopReason::Failed { reason, kind }))) => {
                 if self.final_checkpoint.is_pending() {
                     return Err(interrupted().with_details(vec![reason]));
                 }

@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
-use windlass_common::plan::{Every, Plan};
+use windlass_common::plan::{Cadence, Plan};
 use windlass_common::records::Evaluation;
 use windlass_common::wire::{Phase, Status, WorkerState};
 use windlass_transport::{Identity, Role};
 use windlass_worker::client::ClientError;
-use windlass_worker::observer::{Observer, Seen, SnapshotReader, StatusStream};
+use windlass_worker::observer::{Observer, SnapshotReader, StatusEvent, StatusStream};
 
 use super::rollback;
 use crate::error::Outcome;
@@ -31,7 +31,7 @@ type Connection = Result<(StatusStream, SnapshotReader), ClientError>;
 /// Something that the monitor has observed.
 pub(super) enum MonitorEvent {
     Connected(Box<Connection>),
-    Status(Result<Seen, ClientError>),
+    Status(Result<StatusEvent, ClientError>),
     /// `None` means that there will be no more evaluations.
     Evaluator(Option<EvalEvent>),
     /// The servers have stopped serving snapshots, and the coordinator has not said why.
@@ -95,7 +95,7 @@ impl RunMonitor {
         let latest = self.status.as_ref().and_then(|status| status.checkpoints.newest);
         // Such a run can always return to its beginning.
         let has_checkpoint = latest.is_some() || self.plan.restarts_together();
-        self.plan.cluster.replicas > 0 || self.plan.checkpoints.every != Every::Never || has_checkpoint
+        self.plan.cluster.replicas > 0 || self.plan.checkpoints.every != Cadence::Never || has_checkpoint
     }
 
     /// Drops any connections and starts to connect again. The last status is retained.

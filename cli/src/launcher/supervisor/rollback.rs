@@ -5,7 +5,7 @@ use windlass_common::plan::Plan;
 use windlass_common::records::Evaluation;
 use windlass_common::wire::Status;
 
-use crate::ui::format::counted;
+use crate::ui::format::pluralize;
 
 /// What a rollback means for a script that has opened a process group.
 pub(super) const PROCESS_GROUP_MESSAGE: &str =
@@ -27,8 +27,9 @@ pub(super) fn message(before: Option<&Status>, now: &Status) -> String {
     };
     let unit = if now.rounds_target > 0 { "round" } else { "step" };
     let done = |status: &Status| if now.rounds_target > 0 { status.rounds } else { status.steps };
-    let amount =
-        |count: u64, examples: u64| format!("{} ({})", counted(count, unit), counted(examples, "example"));
+    let amount = |count: u64, examples: u64| {
+        format!("{} ({})", pluralize(count, unit), pluralize(examples, "example"))
+    };
     match before {
         Some(before) => {
             let lost = amount(

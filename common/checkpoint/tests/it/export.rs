@@ -3,26 +3,28 @@
 use std::fs;
 use std::sync::Arc;
 
-use windlass_checkpoint::{Checkpoint, Damage, ExportError, Kind, Store, export, shard_file, write_file};
+use windlass_checkpoint::{
+    Checkpoint, CheckpointError, ExportError, Store, TensorKind, export, shard_file, write_file,
+};
 use windlass_common::plan::Schema;
 
 use crate::faults::FaultyStore;
-use crate::support::{bits, floats, holding, small};
+use crate::support::{bits, expected_floats, small_layout, store_with_checkpoints};
 
 const SHAPES: [(&str, &[u64]); 2] = [("w", &[2, 4]), ("b/scale", &[2])];
 
-fn opened() -> (Arc<FaultyStore>, Checkpoint) {
-    let store = holding([3], &small());
+fn open_checkpoint() -> (Arc<FaultyStore>, Checkpoint) {
+    let store = store_with_checkpoints([3], &small_layout());
     let shared: Arc<dyn Store> = store.clone();
     let checkpoint = Checkpoint::open(&shared, 3).unwrap();
     (store, checkpoint)
 }
 
 #[test]
-fn the_file_is_that_of_a_result() {
-    let (_, checkpoint) = opened();
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("model.safetensors");
+fn export_matches_final_model_file() {
+    let (_, checkpoint) = open_checkpoint();
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("model.safetensors");
     fs::write(&path, "an older one").unwrap();
     export(&checkpoint, SHAPES, &Schema::default(), &path).unwrap();
     let bytes = fs::read(&path).unwrap();
@@ -34,18 +36,18 @@ fn the_file_is_that_of_a_result() {
         let len = shape.iter().product();
         let stored: Vec<f32> =
             tensor.data().as_chunks().0.iter().map(|&bytes| f32::from_le_bytes(bytes)).collect();
-        assert_eq!(bits(&stored), bits(&floats(3, name, Kind::Values, 0, len)));
+        assert_eq!(bits(&stored), bits(&expected_floats(3, name, TensorKind::Parameters, 0, len)));
     }
     // As the servers write a result.
     assert_eq!(bytes, safetensors::serialize(model.tensors(), None).unwrap());
-    assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 1, "a temporary file is left");
+    assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 1, "a temporary file is left");
 }
 
 #[test]
 fn files_get_the_permissions_that_the_umask_allows() {
-    let (_, checkpoint) = opened();
-    let folder = tempfile::tempdir().unwrap();
-    let [plain, exported, written] = ["plain", "exported", "written"].map(|name| folder.path().join(name));
+    let (_, checkpoint) = open_checkpoint();
+    let directory = tempfile::tempdir().unwrap();
+    let [plain, exported, written] = ["plain", "exported", "written"].map(|name| directory.path().join(name));
     fs::write(&plain, "").unwrap();
     export(&checkpoint, SHAPES, &Schema::default(), &exported).unwrap();
     write_file(&written, &[b"x"]).unwrap();
@@ -55,12 +57,12 @@ fn files_get_the_permissions_that_the_umask_allows() {
 }
 
 #[test]
-fn what_cannot_be_exported_leaves_no_file() {
-    let (store, checkpoint) = opened();
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("model.safetensors");
+fn failed_export_leaves_no_file() {
+    let (store, checkpoint) = open_checkpoint();
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("model.safetensors");
     let failed = |shapes: [(&str, &[u64]); 2]| match export(&checkpoint, shapes, &Schema::default(), &path) {
-        Err(ExportError::Damage(damage)) => damage.to_string(),
+        Err(ExportError::Checkpoint(damage)) => damage.to_string(),
         other => panic!("{other:?}"),
     };
     assert!(failed([("w", &[9]), SHAPES[1]]).contains("elements 8..9 of variable w are missing"));
@@ -70,10 +72,11 @@ fn what_cannot_be_exported_leaves_no_file() {
     store.tamper(&shard_file(3, 1), |bytes| bytes[200] ^= 1);
     assert!(matches!(
         export(&checkpoint, SHAPES, &Schema::default(), &path),
-        Err(ExportError::Damage(Damage::Checksum { .. }))
+        Err(ExportError::Checkpoint(CheckpointError::Checksum { .. }))
     ));
-    assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 0);
-    let (_, checkpoint) = opened();
-    let error = export(&checkpoint, SHAPES, &Schema::default(), &folder.path().join("no/where")).unwrap_err();
+    assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 0);
+    let (_, checkpoint) = open_checkpoint();
+    let error =
+        export(&checkpoint, SHAPES, &Schema::default(), &directory.path().join("no/where")).unwrap_err();
     assert!(matches!(error, ExportError::Write { .. }), "{error}");
 }

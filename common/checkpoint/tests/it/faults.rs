@@ -7,12 +7,12 @@ use std::collections::{BTreeMap, VecDeque};
 use std::io::{self, Cursor, ErrorKind};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use windlass_checkpoint::{Pieces, Store, StoreError, StoredFile, parts};
-use windlass_common::rng::{Purpose, Rng};
+use windlass_checkpoint::{ByteChunks, Store, StoreError, StoredFile, split_name};
+use windlass_common::rng::{Rng, RngPurpose};
 
 /// A fault of one operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub(crate) enum Fault {
+pub(crate) enum StoreFault {
     /// A put fails because the disk is full. Nothing has changed.
     Full,
     /// A put or delete fails because nothing may be written. Nothing has changed.
@@ -27,12 +27,12 @@ pub(crate) enum Fault {
     Unreadable,
 }
 
-impl Fault {
+impl StoreFault {
     /// Every fault.
     pub(crate) const ALL: [Self; 6] =
         [Self::Full, Self::ReadOnly, Self::Torn, Self::LostSync, Self::FlippedBit, Self::Unreadable];
 
-    fn befalls(self, operation: Operation) -> bool {
+    fn applies_to(self, operation: Operation) -> bool {
         match self {
             Self::Full | Self::Torn => operation == Operation::Put,
             Self::ReadOnly | Self::LostSync => matches!(operation, Operation::Put | Operation::Delete),
@@ -52,31 +52,31 @@ enum Operation {
 
 /// A change that a crash may undo.
 #[derive(Clone, Debug)]
-struct Unsynchronised {
+struct UnsyncedChange {
     name: String,
     /// The bytes that were put, or nothing for a file that was deleted.
     bytes: Option<Vec<u8>>,
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct FaultyStoreState {
     /// The files that a reader sees.
-    seen: BTreeMap<String, Vec<u8>>,
+    visible: BTreeMap<String, Vec<u8>>,
     /// The files that a crash leaves in any case.
     durable: BTreeMap<String, Vec<u8>>,
     /// The changes that a crash may undo, in the order of the calls.
-    pending: Vec<Unsynchronised>,
-    script: VecDeque<Fault>,
-    rates: BTreeMap<Fault, u32>,
+    pending: Vec<UnsyncedChange>,
+    scripted_faults: VecDeque<StoreFault>,
+    rates: BTreeMap<StoreFault, u32>,
     operations: u64,
-    befallen: BTreeMap<Fault, u64>,
+    fault_counts: BTreeMap<StoreFault, u64>,
 }
 
 /// A store in memory that fails by seed or by script. Without either it is a sound one.
 #[derive(Debug)]
 pub(crate) struct FaultyStore {
     seed: u64,
-    state: Mutex<State>,
+    state: Mutex<FaultyStoreState>,
 }
 
 impl FaultyStore {
@@ -86,20 +86,20 @@ impl FaultyStore {
     }
 
     /// From now on this fault happens to this many of a thousand operations of its kind.
-    pub(crate) fn set_rate(&self, fault: Fault, per_thousand: u32) {
+    pub(crate) fn set_rate(&self, fault: StoreFault, per_thousand: u32) {
         self.state().rates.insert(fault, per_thousand);
     }
 
     /// This fault happens to the next operation of its kind, after the faults that were scripted before it.
-    pub(crate) fn script(&self, fault: Fault) {
-        self.state().script.push_back(fault);
+    pub(crate) fn inject(&self, fault: StoreFault) {
+        self.state().scripted_faults.push_back(fault);
     }
 
     /// Removes rates and script. Changes that are not durable stay so.
     pub(crate) fn heal(&self) {
         let mut state = self.state();
         state.rates.clear();
-        state.script.clear();
+        state.scripted_faults.clear();
     }
 
     /// Loses power. Files that were put durably are there afterwards. Every other change is, each for itself,
@@ -108,7 +108,7 @@ impl FaultyStore {
     pub(crate) fn crash(&self) {
         let mut state = self.state();
         let mut rng = self.rng(&mut state);
-        let State { seen, durable, pending, .. } = &mut *state;
+        let FaultyStoreState { visible, durable, pending, .. } = &mut *state;
         for change in pending.drain(..) {
             match (rng.below(3), change.bytes) {
                 (0, _) => {}
@@ -124,67 +124,68 @@ impl FaultyStore {
                 }
             }
         }
-        seen.clone_from(durable);
+        visible.clone_from(durable);
     }
 
     /// The files that a reader without faults would see.
     pub(crate) fn files(&self) -> BTreeMap<String, Vec<u8>> {
-        self.state().seen.clone()
+        self.state().visible.clone()
     }
 
     /// Changes a file for good, without the knowledge of the program that wrote it.
     pub(crate) fn tamper(&self, name: &str, change: impl FnOnce(&mut Vec<u8>)) {
         let mut state = self.state();
-        if let Some(mut bytes) = state.seen.get(name).cloned() {
+        if let Some(mut bytes) = state.visible.get(name).cloned() {
             change(&mut bytes);
-            state.settle(name, Some(bytes));
+            state.commit(name, Some(bytes));
         }
     }
 
     /// The number of operations that each fault has happened to.
-    pub(crate) fn befallen(&self) -> BTreeMap<Fault, u64> {
-        self.state().befallen.clone()
+    pub(crate) fn fault_counts(&self) -> BTreeMap<StoreFault, u64> {
+        self.state().fault_counts.clone()
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, FaultyStoreState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn rng(&self, state: &mut State) -> Rng {
+    fn rng(&self, state: &mut FaultyStoreState) -> Rng {
         let operation = state.operations;
         state.operations += 1;
-        Rng::new(self.seed, Purpose::Storage { operation })
+        Rng::new(self.seed, RngPurpose::Storage { operation })
     }
 
     /// Begins an operation: draws its fault and its random numbers.
-    fn begin(&self, operation: Operation) -> (MutexGuard<'_, State>, Option<Fault>, Rng) {
+    fn begin(&self, operation: Operation) -> (MutexGuard<'_, FaultyStoreState>, Option<StoreFault>, Rng) {
         let mut state = self.state();
         let mut rng = self.rng(&mut state);
         let mut fault = None;
-        if state.script.front().is_some_and(|fault| fault.befalls(operation)) {
-            fault = state.script.pop_front();
+        if state.scripted_faults.front().is_some_and(|fault| fault.applies_to(operation)) {
+            fault = state.scripted_faults.pop_front();
         }
-        for (&drawn, &per_thousand) in state.rates.iter().filter(|(fault, _)| fault.befalls(operation)) {
+        for (&candidate, &per_thousand) in state.rates.iter().filter(|(fault, _)| fault.applies_to(operation))
+        {
             if rng.below(1000) < u64::from(per_thousand) {
-                fault = fault.or(Some(drawn));
+                fault = fault.or(Some(candidate));
             }
         }
         if let Some(fault) = fault {
-            *state.befallen.entry(fault).or_default() += 1;
+            *state.fault_counts.entry(fault).or_default() += 1;
         }
         (state, fault, rng)
     }
 
-    fn failed(doing: &'static str, what: &str, kind: ErrorKind) -> StoreError {
-        StoreError::Failed { doing, what: what.to_owned(), kind, why: kind.to_string() }
+    fn failed(operation: &'static str, what: &str, kind: ErrorKind) -> StoreError {
+        StoreError::Failed { operation, target: what.to_owned(), kind, reason: kind.to_string() }
     }
 }
 
-impl State {
+impl FaultyStoreState {
     /// Makes a change that no crash undoes. Changes of the same file before it do not come back either.
-    fn settle(&mut self, name: &str, bytes: Option<Vec<u8>>) {
+    fn commit(&mut self, name: &str, bytes: Option<Vec<u8>>) {
         self.pending.retain(|change| change.name != name);
-        for files in [&mut self.seen, &mut self.durable] {
+        for files in [&mut self.visible, &mut self.durable] {
             match &bytes {
                 Some(bytes) => files.insert(name.to_owned(), bytes.clone()),
                 None => files.remove(name),
@@ -194,38 +195,40 @@ impl State {
 }
 
 impl Store for FaultyStore {
-    fn put_pieces(&self, name: &str, length: u64, pieces: &mut Pieces<'_>) -> Result<(), StoreError> {
-        parts(name)?;
+    fn put_pieces(&self, name: &str, length: u64, pieces: &mut ByteChunks<'_>) -> Result<(), StoreError> {
+        split_name(name)?;
         let pieces: io::Result<Vec<_>> = pieces.collect();
         let mut bytes = pieces.map_err(|error| Self::failed("write", name, error.kind()))?.concat();
         assert_eq!(bytes.len() as u64, length);
         let (mut state, fault, mut rng) = self.begin(Operation::Put);
         match fault {
-            Some(Fault::Full) => return Err(Self::failed("write", name, ErrorKind::StorageFull)),
-            Some(Fault::ReadOnly) => return Err(Self::failed("write", name, ErrorKind::ReadOnlyFilesystem)),
-            Some(Fault::Torn) => {
+            Some(StoreFault::Full) => return Err(Self::failed("write", name, ErrorKind::StorageFull)),
+            Some(StoreFault::ReadOnly) => {
+                return Err(Self::failed("write", name, ErrorKind::ReadOnlyFilesystem));
+            }
+            Some(StoreFault::Torn) => {
                 bytes.truncate(rng.below((bytes.len() as u64).max(1)) as usize);
-                state.settle(name, Some(bytes));
+                state.commit(name, Some(bytes));
                 return Err(Self::failed("write", name, ErrorKind::Other));
             }
-            Some(Fault::LostSync) => {
-                state.seen.insert(name.to_owned(), bytes.clone());
-                state.pending.push(Unsynchronised { name: name.to_owned(), bytes: Some(bytes) });
+            Some(StoreFault::LostSync) => {
+                state.visible.insert(name.to_owned(), bytes.clone());
+                state.pending.push(UnsyncedChange { name: name.to_owned(), bytes: Some(bytes) });
             }
-            _ => state.settle(name, Some(bytes)),
+            _ => state.commit(name, Some(bytes)),
         }
         Ok(())
     }
 
     fn open(&self, name: &str) -> Result<StoredFile<'_>, StoreError> {
-        parts(name)?;
+        split_name(name)?;
         let (state, fault, mut rng) = self.begin(Operation::Read);
-        if fault == Some(Fault::Unreadable) {
+        if fault == Some(StoreFault::Unreadable) {
             return Err(Self::failed("read", name, ErrorKind::Other));
         }
-        let missing = || StoreError::Missing { place: self.place(), name: name.to_owned() };
-        let mut bytes = state.seen.get(name).cloned().ok_or_else(missing)?;
-        if fault == Some(Fault::FlippedBit) && !bytes.is_empty() {
+        let missing = || StoreError::Missing { location: self.place(), name: name.to_owned() };
+        let mut bytes = state.visible.get(name).cloned().ok_or_else(missing)?;
+        if fault == Some(StoreFault::FlippedBit) && !bytes.is_empty() {
             let bit = rng.below(bytes.len() as u64 * 8);
             bytes[(bit / 8) as usize] ^= 1 << (bit % 8);
         }
@@ -240,22 +243,22 @@ impl Store for FaultyStore {
         let (state, fault, _) = self.begin(Operation::List);
         match fault {
             Some(_) => Err(Self::failed("list", &self.place(), ErrorKind::Other)),
-            None => Ok(state.seen.keys().cloned().collect()),
+            None => Ok(state.visible.keys().cloned().collect()),
         }
     }
 
     fn delete(&self, name: &str) -> Result<(), StoreError> {
-        parts(name)?;
+        split_name(name)?;
         let (mut state, fault, _) = self.begin(Operation::Delete);
         match fault {
-            Some(Fault::ReadOnly) => {
+            Some(StoreFault::ReadOnly) => {
                 return Err(Self::failed("delete", name, ErrorKind::ReadOnlyFilesystem));
             }
-            Some(Fault::LostSync) => {
-                state.seen.remove(name);
-                state.pending.push(Unsynchronised { name: name.to_owned(), bytes: None });
+            Some(StoreFault::LostSync) => {
+                state.visible.remove(name);
+                state.pending.push(UnsyncedChange { name: name.to_owned(), bytes: None });
             }
-            _ => state.settle(name, None),
+            _ => state.commit(name, None),
         }
         Ok(())
     }

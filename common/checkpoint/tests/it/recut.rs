@@ -5,14 +5,17 @@ use std::sync::Arc;
 
 use proptest::prelude::*;
 use windlass_checkpoint::{
-    Checkpoint, Content, Kind, LeftPart, Request, SlicePart, Store, write_manifest, write_shard,
+    ByteSource, Checkpoint, ReadRequest, ResidualPart, SlicePart, Store, TensorKind, write_manifest,
+    write_shard,
 };
 
-use crate::support::{Cut, ReadOne, STATES, Watched, bits, floats, manifest, write};
+use crate::support::{
+    ADAM_STATES, InstrumentedStore, ReadOne, SliceSpec, bits, expected_floats, manifest, write,
+};
 
 /// Cuts a variable at these places and gives each piece a shard and a number of updates.
-fn pieces(variable: &str, len: u64, places: &[u64], shards: &[u32]) -> Vec<Cut> {
-    let mut ends: Vec<u64> = places.iter().map(|place| 1 + place % len).chain([len]).collect();
+fn split_variable(variable: &str, len: u64, boundaries: &[u64], shards: &[u32]) -> Vec<SliceSpec> {
+    let mut ends: Vec<u64> = boundaries.iter().map(|place| 1 + place % len).chain([len]).collect();
     ends.sort_unstable();
     ends.dedup();
     let mut start = 0;
@@ -20,50 +23,50 @@ fn pieces(variable: &str, len: u64, places: &[u64], shards: &[u32]) -> Vec<Cut> 
     for (i, end) in ends.into_iter().enumerate() {
         let shard = shards[i % shards.len()];
         let updates = u64::from(shard) + 1 + end % 3;
-        cuts.push(Cut { shard, variable: variable.into(), start, len: end - start, updates });
+        cuts.push(SliceSpec { shard, variable: variable.into(), start, len: end - start, updates });
         start = end;
     }
     cuts
 }
 
 /// Length, where it is cut for writing, where for reading, and whose the pieces are.
-type Plan = (u64, Vec<u64>, Vec<u64>, Vec<u32>);
+type SlicingCase = (u64, Vec<u64>, Vec<u64>, Vec<u32>);
 
-fn variables() -> impl Strategy<Value = Vec<Plan>> {
-    let places = || prop::collection::vec(any::<u64>(), 0..9);
+fn variables() -> impl Strategy<Value = Vec<SlicingCase>> {
+    let boundaries = || prop::collection::vec(any::<u64>(), 0..9);
     let shards = prop::collection::vec(0..5_u32, 1..9);
-    prop::collection::vec((1..400_u64, places(), places(), shards), 1..5)
+    prop::collection::vec((1..400_u64, boundaries(), boundaries(), shards), 1..5)
 }
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(400))]
 
     #[test]
-    fn any_cut_reads_what_any_other_wrote(variables in variables()) {
+    fn any_slicing_reads_what_any_other_wrote(variables in variables()) {
         let names: Vec<String> = (0..variables.len()).map(|i| format!("layer{i}/weight")).collect();
-        let written: Vec<Cut> = names
+        let written: Vec<SliceSpec> = names
             .iter()
             .zip(&variables)
-            .flat_map(|(name, (len, write, _, shards))| pieces(name, *len, write, shards))
+            .flat_map(|(name, (len, write, _, shards))| split_variable(name, *len, write, shards))
             .collect();
-        let watched = Watched::new();
+        let watched = InstrumentedStore::new();
         let store: Arc<dyn Store> = watched.clone();
         write(&*store, 12, &written).unwrap();
         let checkpoint = Checkpoint::open(&store, 12).unwrap();
         prop_assert_eq!(checkpoint.verify(), Ok(()));
-        prop_assert!(watched.take().values().all(|&reads| reads == 1));
+        prop_assert!(watched.take_read_counts().values().all(|&reads| reads == 1));
         let lengths: Vec<(&str, u64)> = names.iter().zip(&variables).map(|(name, v)| (name.as_str(), v.0)).collect();
-        prop_assert_eq!(checkpoint.manifest().fits(lengths), Ok(()));
+        prop_assert_eq!(checkpoint.manifest().check_variables(lengths), Ok(()));
 
         // Another cut, one slice at a time.
         let mut asked = Vec::new();
         for (name, (len, _, read, shards)) in names.iter().zip(&variables) {
-            for cut in pieces(name, *len, read, shards) {
+            for cut in split_variable(name, *len, read, shards) {
                 let end = cut.start + cut.len;
-                let of = |w: &&Cut| w.variable == *name && w.start < end && cut.start < w.start + w.len;
+                let of = |w: &&SliceSpec| w.variable == *name && w.start < end && cut.start < w.start + w.len;
                 let updates = written.iter().filter(of).map(|w| w.updates).min().unwrap();
-                for kind in [Kind::Values, Kind::State(STATES[0]), Kind::State(STATES[1])] {
-                    let right = floats(12, name, kind, cut.start, cut.len);
+                for kind in [TensorKind::Parameters, TensorKind::OptimizerState(ADAM_STATES[0]), TensorKind::OptimizerState(ADAM_STATES[1])] {
+                    let right = expected_floats(12, name, kind, cut.start, cut.len);
                     let mut out = vec![0.0; cut.len as usize];
                     prop_assert_eq!(checkpoint.read(name, kind, cut.start, &mut out), Ok(updates));
                     prop_assert_eq!(bits(&out), bits(&right));
@@ -73,12 +76,12 @@ proptest! {
         }
 
         // The same in one go: each file is read once at most, and no other is.
-        watched.take();
+        watched.take_read_counts();
         let mut outs: Vec<Vec<f32>> = asked.iter().map(|a| vec![0.0; a.3.len()]).collect();
-        let mut requests: Vec<Request<'_>> = asked
+        let mut requests: Vec<ReadRequest<'_>> = asked
             .iter()
             .zip(&mut outs)
-            .map(|(&(variable, kind, start, ..), out)| Request { variable, kind, start, out, updates: 0 })
+            .map(|(&(variable, kind, start, ..), out)| ReadRequest { variable, kind, start, out, updates: 0 })
             .collect();
         checkpoint.read_all(&mut requests).unwrap();
         let updates: Vec<u64> = requests.iter().map(|request| request.updates).collect();
@@ -88,23 +91,23 @@ proptest! {
         }
         let once: BTreeMap<String, u32> =
             checkpoint.manifest().files.iter().map(|file| (file.name.clone(), 1)).collect();
-        prop_assert_eq!(watched.take(), once);
+        prop_assert_eq!(watched.take_read_counts(), once);
     }
 }
 
 /// A vector over all slices of a file is cut anew like the slices; what only one of two files has is 0 in the
 /// other's.
 #[test]
-fn what_was_left_out_is_cut_anew() {
-    let store: Arc<dyn Store> = Watched::new();
-    let slice = |variable, start, values| SlicePart {
+fn residuals_are_resharded() {
+    let store: Arc<dyn Store> = InstrumentedStore::new();
+    let slice = |variable, start, len| SlicePart {
         variable,
         start,
-        values: Content::floats(values),
+        parameters: ByteSource::from_floats(len),
         states: Vec::new(),
         updates: 1,
     };
-    let left = |name: &str, values| LeftPart { name: name.into(), values };
+    let left = |name: &str, len| ResidualPart { name: name.into(), values: len };
     let [a, b, c] = [[1.0, 2.0, 3.0], [4.0, 5.0, 6.0], [7.0, 8.0, 9.0]];
     let (both, other) = ([10.0, 20.0, 30.0, 70.0, 80.0, 90.0], [40.0, 50.0, 60.0]);
     let files = vec![
@@ -114,7 +117,7 @@ fn what_was_left_out_is_cut_anew() {
             0,
             &[slice("v", 0, &a), slice("w", 0, &c)],
             &[left("5-0", &both)],
-            Content::Memory(&[]),
+            ByteSource::Memory(&[]),
         )
         .unwrap(),
         write_shard(
@@ -123,19 +126,19 @@ fn what_was_left_out_is_cut_anew() {
             1,
             &[slice("v", 3, &b)],
             &[left("5-0", &other), left("6-1", &other)],
-            Content::Memory(&[]),
+            ByteSource::Memory(&[]),
         )
         .unwrap(),
     ];
     write_manifest(&*store, &manifest(3, files)).unwrap();
     let checkpoint = Checkpoint::open(&store, 3).unwrap();
     assert_eq!(checkpoint.verify(), Ok(()));
-    let cut = |variable, start, values| windlass_checkpoint::Cut { variable, start, values };
-    let found = checkpoint.left(&[cut("w", 1, 2), cut("v", 1, 4)]).unwrap();
+    let cut = |variable, start, len| windlass_checkpoint::VariableRange { variable, start, len };
+    let found = checkpoint.read_residuals(&[cut("w", 1, 2), cut("v", 1, 4)]).unwrap();
     let expected = [
         ("5-0".to_owned(), vec![80.0, 90.0, 20.0, 30.0, 40.0, 50.0]),
         ("6-1".to_owned(), vec![0.0, 0.0, 0.0, 0.0, 40.0, 50.0]),
     ];
     assert_eq!(found, BTreeMap::from(expected));
-    assert!(checkpoint.left(&[]).unwrap().values().all(Vec::is_empty));
+    assert!(checkpoint.read_residuals(&[]).unwrap().values().all(Vec::is_empty));
 }

@@ -4,19 +4,19 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
 use windlass_checkpoint::{
-    Checkpoint, Content, Damage, Kind, Manifest, Pieces, Request, ShardFile, SlicePart, Store, StoreError,
-    StoredFile, write_manifest, write_shard,
+    ByteChunks, ByteSource, Checkpoint, CheckpointError, Manifest, ReadRequest, ShardFile, SlicePart, Store,
+    StoreError, StoredFile, TensorKind, write_manifest, write_shard,
 };
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::faults::{Fault, FaultyStore};
+use crate::faults::{FaultyStore, StoreFault};
 
 /// What Adam remembers.
-pub(crate) const STATES: [&str; 2] = ["first-moment", "second-moment"];
+pub(crate) const ADAM_STATES: [&str; 2] = ["first-moment", "second-moment"];
 
 /// A slice and the shard that owns it.
 #[derive(Clone, Debug)]
-pub(crate) struct Cut {
+pub(crate) struct SliceSpec {
     pub(crate) shard: u32,
     pub(crate) variable: String,
     pub(crate) start: u64,
@@ -24,22 +24,28 @@ pub(crate) struct Cut {
     pub(crate) updates: u64,
 }
 
-pub(crate) fn cut(shard: u32, variable: &str, start: u64, len: u64) -> Cut {
-    Cut { shard, variable: variable.to_owned(), start, len, updates: 7 }
+pub(crate) fn slice_spec(shard: u32, variable: &str, start: u64, len: u64) -> SliceSpec {
+    SliceSpec { shard, variable: variable.to_owned(), start, len, updates: 7 }
 }
 
 /// Two shards, two variables, one of them on both.
-pub(crate) fn small() -> Vec<Cut> {
-    vec![cut(0, "w", 0, 5), cut(1, "w", 5, 3), cut(1, "b/scale", 0, 2)]
+pub(crate) fn small_layout() -> Vec<SliceSpec> {
+    vec![slice_spec(0, "w", 0, 5), slice_spec(1, "w", 5, 3), slice_spec(1, "b/scale", 0, 2)]
 }
 
 /// Float `index` of a variable in the checkpoint of this number: any bits at all, also such as are no number.
-pub(crate) fn float(number: u64, variable: &str, kind: Kind<'_>, index: u64) -> f32 {
+pub(crate) fn expected_float(number: u64, variable: &str, kind: TensorKind<'_>, index: u64) -> f32 {
     f32::from_bits(xxh3_64(format!("{number} {variable} {kind:?} {index}").as_bytes()) as u32)
 }
 
-pub(crate) fn floats(number: u64, variable: &str, kind: Kind<'_>, start: u64, len: u64) -> Vec<f32> {
-    (start..start + len).map(|index| float(number, variable, kind, index)).collect()
+pub(crate) fn expected_floats(
+    number: u64,
+    variable: &str,
+    kind: TensorKind<'_>,
+    start: u64,
+    len: u64,
+) -> Vec<f32> {
+    (start..start + len).map(|index| expected_float(number, variable, kind, index)).collect()
 }
 
 pub(crate) fn bits(floats: &[f32]) -> Vec<u32> {
@@ -65,117 +71,152 @@ pub(crate) fn manifest(number: u64, files: Vec<ShardFile>) -> Manifest {
 pub(crate) fn write_shards(
     store: &dyn Store,
     number: u64,
-    cuts: &[Cut],
+    specs: &[SliceSpec],
 ) -> Result<Vec<ShardFile>, StoreError> {
-    let mut shards: BTreeMap<u32, Vec<&Cut>> = BTreeMap::new();
-    for cut in cuts {
-        shards.entry(cut.shard).or_default().push(cut);
+    let mut shards: BTreeMap<u32, Vec<&SliceSpec>> = BTreeMap::new();
+    for spec in specs {
+        shards.entry(spec.shard).or_default().push(spec);
     }
     let mut files = Vec::new();
-    for (shard, cuts) in shards {
-        let kinds = [Kind::Values, Kind::State(STATES[0]), Kind::State(STATES[1])];
-        let of = |cut: &&Cut| kinds.map(|kind| floats(number, &cut.variable, kind, cut.start, cut.len));
-        let owned: Vec<[Vec<f32>; 3]> = cuts.iter().map(of).collect();
-        let parts: Vec<SlicePart<'_>> = cuts
+    for (shard, specs) in shards {
+        let kinds = [
+            TensorKind::Parameters,
+            TensorKind::OptimizerState(ADAM_STATES[0]),
+            TensorKind::OptimizerState(ADAM_STATES[1]),
+        ];
+        let of = |spec: &&SliceSpec| {
+            kinds.map(|kind| expected_floats(number, &spec.variable, kind, spec.start, spec.len))
+        };
+        let owned: Vec<[Vec<f32>; 3]> = specs.iter().map(of).collect();
+        let parts: Vec<SlicePart<'_>> = specs
             .iter()
             .zip(&owned)
-            .map(|(cut, [values, first, second])| SlicePart {
-                variable: &cut.variable,
-                start: cut.start,
-                values: Content::floats(values),
-                states: vec![(STATES[0], Content::floats(first)), (STATES[1], Content::floats(second))],
-                updates: cut.updates,
+            .map(|(spec, [values, first, second])| SlicePart {
+                variable: &spec.variable,
+                start: spec.start,
+                parameters: ByteSource::from_floats(values),
+                states: vec![
+                    (ADAM_STATES[0], ByteSource::from_floats(first)),
+                    (ADAM_STATES[1], ByteSource::from_floats(second)),
+                ],
+                updates: spec.updates,
             })
             .collect();
-        files.push(write_shard(store, number, shard, &parts, &[], Content::Memory(&[]))?);
+        files.push(write_shard(store, number, shard, &parts, &[], ByteSource::Memory(&[]))?);
     }
     Ok(files)
 }
 
 /// Writes a checkpoint, the manifest last.
-pub(crate) fn write(store: &dyn Store, number: u64, cuts: &[Cut]) -> Result<(), StoreError> {
-    let files = write_shards(store, number, cuts)?;
+pub(crate) fn write(store: &dyn Store, number: u64, specs: &[SliceSpec]) -> Result<(), StoreError> {
+    let files = write_shards(store, number, specs)?;
     write_manifest(store, &manifest(number, files))
 }
 
 pub(crate) trait ReadOne {
     /// Reads a part of a variable. Returns how often the optimizer had changed it.
-    fn read(&self, variable: &str, kind: Kind<'_>, start: u64, out: &mut [f32]) -> Result<u64, Damage>;
+    fn read(
+        &self,
+        variable: &str,
+        kind: TensorKind<'_>,
+        start: u64,
+        out: &mut [f32],
+    ) -> Result<u64, CheckpointError>;
 }
 
 impl ReadOne for Checkpoint {
-    fn read(&self, variable: &str, kind: Kind<'_>, start: u64, out: &mut [f32]) -> Result<u64, Damage> {
-        let mut requests = [Request { variable, kind, start, out, updates: 0 }];
+    fn read(
+        &self,
+        variable: &str,
+        kind: TensorKind<'_>,
+        start: u64,
+        out: &mut [f32],
+    ) -> Result<u64, CheckpointError> {
+        let mut requests = [ReadRequest { variable, kind, start, out, updates: 0 }];
         self.read_all(&mut requests).map(|()| requests[0].updates)
     }
 }
 
 /// Whether a checkpoint holds what `write` wrote.
-pub(crate) fn assert_holds(checkpoint: &Checkpoint, cuts: &[Cut]) {
+pub(crate) fn assert_contents(checkpoint: &Checkpoint, specs: &[SliceSpec]) {
     let number = checkpoint.manifest().number;
     assert_eq!(*checkpoint.manifest(), manifest(number, checkpoint.manifest().files.clone()));
-    for cut in cuts {
-        for kind in [Kind::Values, Kind::State(STATES[0]), Kind::State(STATES[1])] {
-            let mut out = vec![0.0; cut.len as usize];
-            assert_eq!(checkpoint.read(&cut.variable, kind, cut.start, &mut out), Ok(cut.updates));
-            assert_eq!(bits(&out), bits(&floats(number, &cut.variable, kind, cut.start, cut.len)));
+    for spec in specs {
+        for kind in [
+            TensorKind::Parameters,
+            TensorKind::OptimizerState(ADAM_STATES[0]),
+            TensorKind::OptimizerState(ADAM_STATES[1]),
+        ] {
+            let mut out = vec![0.0; spec.len as usize];
+            assert_eq!(checkpoint.read(&spec.variable, kind, spec.start, &mut out), Ok(spec.updates));
+            assert_eq!(
+                bits(&out),
+                bits(&expected_floats(number, &spec.variable, kind, spec.start, spec.len))
+            );
         }
     }
 }
 
 /// A store that holds checkpoints of these numbers.
-pub(crate) fn holding(numbers: impl IntoIterator<Item = u64>, cuts: &[Cut]) -> Arc<FaultyStore> {
+pub(crate) fn store_with_checkpoints(
+    numbers: impl IntoIterator<Item = u64>,
+    specs: &[SliceSpec],
+) -> Arc<FaultyStore> {
     let store = Arc::new(FaultyStore::new(0));
-    numbers.into_iter().for_each(|number| write(&*store, number, cuts).expect("nothing befalls it"));
+    numbers.into_iter().for_each(|number| write(&*store, number, specs).expect("nothing befalls it"));
     store
 }
 
 /// Counts how often each file is read, and lets a fault befall one operation.
 #[derive(Debug)]
-pub(crate) struct Watched {
+pub(crate) struct InstrumentedStore {
     pub(crate) store: Arc<FaultyStore>,
     reads: Mutex<BTreeMap<String, u32>>,
     /// What befalls a read or delete, and how many of them pass before.
-    fault: Mutex<Option<(Fault, u32)>>,
+    fault: Mutex<Option<(StoreFault, u32)>>,
 }
 
-impl Watched {
+impl InstrumentedStore {
     /// An empty store that nothing befalls.
     pub(crate) fn new() -> Arc<Self> {
-        Arc::new(Self { store: holding([], &[]), reads: Mutex::default(), fault: Mutex::default() })
+        Arc::new(Self {
+            store: store_with_checkpoints([], &[]),
+            reads: Mutex::default(),
+            fault: Mutex::default(),
+        })
     }
 
     /// A store of which a few operations pass, and the next fails.
-    pub(crate) fn failing(store: Arc<FaultyStore>, fault: Fault, after: u32) -> Arc<dyn Store> {
+    pub(crate) fn failing(store: Arc<FaultyStore>, fault: StoreFault, after: u32) -> Arc<dyn Store> {
         Arc::new(Self { store, reads: Mutex::default(), fault: Mutex::new(Some((fault, after))) })
     }
 
     /// How often each file was read since this was last asked.
-    pub(crate) fn take(&self) -> BTreeMap<String, u32> {
+    pub(crate) fn take_read_counts(&self) -> BTreeMap<String, u32> {
         std::mem::take(&mut *self.reads.lock().expect("nobody panics with it"))
     }
 
-    fn pass(&self, fault: Fault) {
+    fn inject_if_due(&self, fault: StoreFault) {
         let mut expected = self.fault.lock().expect("nobody panics with it");
         match &mut *expected {
-            Some((is, 0)) if *is == fault => {
-                self.store.script(fault);
+            Some((planned, 0)) if *planned == fault => {
+                self.store.inject(fault);
                 *expected = None;
             }
-            Some((is, after)) if *is == fault => *after -= 1,
+            Some((planned, after)) if *planned == fault => *after -= 1,
             _ => {}
         }
     }
 }
 
-impl Store for Watched {
-    fn put_pieces(&self, name: &str, bytes: u64, pieces: &mut Pieces<'_>) -> Result<(), StoreError> {
+impl Store for InstrumentedStore {
+    fn put_pieces(&self, name: &str, bytes: u64, pieces: &mut ByteChunks<'_>) -> Result<(), StoreError> {
         self.store.put_pieces(name, bytes, pieces)
     }
 
     fn open(&self, name: &str) -> Result<StoredFile<'_>, StoreError> {
         *self.reads.lock().expect("nobody panics with it").entry(name.to_owned()).or_default() += 1;
-        self.pass(Fault::Unreadable);
+        self.inject_if_due(StoreFault::Unreadable);
         self.store.open(name)
     }
 
@@ -184,7 +225,7 @@ impl Store for Watched {
     }
 
     fn delete(&self, name: &str) -> Result<(), StoreError> {
-        self.pass(Fault::ReadOnly);
+        self.inject_if_due(StoreFault::ReadOnly);
         self.store.delete(name)
     }
 

@@ -6,16 +6,16 @@ use std::sync::Arc;
 
 use safetensors::tensor::{Dtype, TensorView};
 use windlass_checkpoint::{
-    Checkpoint, Content, Damage, ShardFile, Store, TablesReader, manifest_file, newest, write_manifest,
-    write_rows, write_shard,
+    ByteSource, Checkpoint, CheckpointError, ShardFile, Store, TablesReader, latest_valid, manifest_file,
+    write_manifest, write_rows, write_shard,
 };
 use windlass_common::embedding::{RecordKind, RowOptimizer, Table, TableSpec};
 use windlass_common::ids::{ShardId, TableId};
 use windlass_common::optimizer::{Adam, Sgd};
-use windlass_common::rng::{Purpose, Rng};
+use windlass_common::rng::{Rng, RngPurpose};
 
 use crate::faults::FaultyStore;
-use crate::support::{cut, holding, manifest, write_shards};
+use crate::support::{manifest, slice_spec, store_with_checkpoints, write_shards};
 
 fn specs() -> [TableSpec; 2] {
     let user = TableSpec::new("user", 3, 0.5, RowOptimizer::Adam(Adam::default()));
@@ -28,7 +28,7 @@ fn specs() -> [TableSpec; 2] {
 
 /// Takes a step on some of 40 ids, and returns them.
 fn step(table: &mut Table) -> Vec<u64> {
-    let mut rng = Rng::new(table.seed(), Purpose::Simulation(table.step()));
+    let mut rng = Rng::new(table.seed(), RngPurpose::Simulation(table.step()));
     let ids = Vec::from_iter((u64::MAX - 39..=u64::MAX).filter(|_| rng.below(5) == 0));
     let gradients = Vec::from_iter(table.lookup(&ids).iter().map(|w| w - rng.unit() as f32));
     table.update(&ids, &gradients, 0.1);
@@ -37,14 +37,14 @@ fn step(table: &mut Table) -> Vec<u64> {
 
 fn trained(steps: u64) -> [Table; 2] {
     specs().map(|spec| {
-        let mut table = Table::whole(spec.clone(), spec.default_seed(1), 0);
+        let mut table = Table::unsharded(spec.clone(), spec.default_seed(1), 0);
         (0..steps).for_each(|_| drop(step(&mut table)));
         table
     })
 }
 
 fn part(table: &Table, shard: u32, shards: u32) -> Table {
-    table.part(table.spec().buckets_of(ShardId(shard), shards))
+    table.snapshot_buckets(table.spec().buckets_of(ShardId(shard), shards))
 }
 
 /// Writes checkpoint 2, after a checkpoint without tables. Only shard 0 has dense parameters.
@@ -53,15 +53,15 @@ fn save(tables: &[Table], shards: u32) -> (Arc<FaultyStore>, Checkpoint) {
 }
 
 /// As `save`, with each shard's part taken from its own tables.
-fn save_each(of_shards: &[&[Table]]) -> (Arc<FaultyStore>, Checkpoint) {
-    let shards = of_shards.len() as u32;
-    let dense = [cut(0, "w", 0, 1)];
-    let store = holding([1], &dense);
+fn save_each(shard_tables: &[&[Table]]) -> (Arc<FaultyStore>, Checkpoint) {
+    let shards = shard_tables.len() as u32;
+    let dense = [slice_spec(0, "w", 0, 1)];
+    let store = store_with_checkpoints([1], &dense);
     let mut files = write_shards(&*store, 2, &dense).unwrap();
     files.extend(
-        (1..shards).map(|shard| write_shard(&*store, 2, shard, &[], &[], Content::Memory(&[])).unwrap()),
+        (1..shards).map(|shard| write_shard(&*store, 2, shard, &[], &[], ByteSource::Memory(&[])).unwrap()),
     );
-    for (ShardFile { shard, rows, .. }, tables) in files.iter_mut().zip(of_shards) {
+    for (ShardFile { shard, rows, .. }, tables) in files.iter_mut().zip(shard_tables) {
         let parts = Vec::from_iter(tables.iter().map(|table| part(table, *shard, shards)));
         *rows = write_rows(&*store, 2, *shard, parts.iter().map(Into::into).collect()).unwrap();
     }
@@ -112,7 +112,7 @@ fn per_row_adam_state_survives_a_restore() {
 fn a_table_of_several_blocks_is_restored_and_exported() {
     let specs = [TableSpec { dim: 1000, admit_after: 1, ..specs()[0].clone() }];
     let ids = Vec::from_iter(0..2 * specs[0].layout().block_records(RecordKind::Row) as u64 + 1);
-    let mut table = Table::whole(specs[0].clone(), 1, 0);
+    let mut table = Table::unsharded(specs[0].clone(), 1, 0);
     table.update(&ids, &table.lookup(&ids), 0.1);
     let (checkpoint, file) = (save(&[table.snapshot()], 1).1, tempfile::NamedTempFile::new().unwrap());
     let restored = checkpoint.read_tables(&specs, ShardId(0), 1).unwrap();
@@ -124,14 +124,14 @@ fn a_table_of_several_blocks_is_restored_and_exported() {
 }
 
 #[test]
-fn a_row_file_that_is_damaged_truncated_or_missing_is_noticed() {
+fn damaged_truncated_or_missing_row_file_is_detected() {
     let (store, checkpoint) = save(&trained(10), 2);
     let (name, directory) =
         (&checkpoint.manifest().files[1].rows.as_ref().unwrap().name, tempfile::tempdir().unwrap());
     let noticed = || {
         let damage = checkpoint.read_tables(&specs(), ShardId(1), 2).unwrap_err();
         assert!(damage.to_string().starts_with(name), "{damage}");
-        assert_eq!(newest(&(store.clone() as Arc<dyn Store>)).unwrap().0.unwrap().manifest().number, 1);
+        assert_eq!(latest_valid(&(store.clone() as Arc<dyn Store>)).unwrap().0.unwrap().manifest().number, 1);
         checkpoint.export_tables(&specs(), &directory.path().join("export")).unwrap_err();
         assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 0, "a failed export leaves no file");
         checkpoint.read_tables(&specs(), ShardId(0), 2).expect("shard 0 does not need the file");
@@ -139,17 +139,17 @@ fn a_row_file_that_is_damaged_truncated_or_missing_is_noticed() {
     };
     let valid = store.read(name).unwrap();
     assert!(valid.len() > 100);
-    for place in 0..valid.len() {
-        store.tamper(name, |bytes| bytes[place] ^= 1 << (place % 8));
-        assert!(matches!(noticed(), Damage::Checksum { .. }));
-        store.tamper(name, |bytes| bytes.truncate(place));
-        assert!(matches!(noticed(), Damage::Length { .. }));
+    for index in 0..valid.len() {
+        store.tamper(name, |bytes| bytes[index] ^= 1 << (index % 8));
+        assert!(matches!(noticed(), CheckpointError::Checksum { .. }));
+        store.tamper(name, |bytes| bytes.truncate(index));
+        assert!(matches!(noticed(), CheckpointError::Length { .. }));
         store.tamper(name, |bytes| bytes.clone_from(&valid));
     }
     store.tamper(name, |bytes| bytes.push(0));
-    assert!(matches!(noticed(), Damage::Length { .. }));
+    assert!(matches!(noticed(), CheckpointError::Length { .. }));
     store.delete(name).unwrap();
-    assert!(matches!(noticed(), Damage::Missing { .. }));
+    assert!(matches!(noticed(), CheckpointError::Missing { .. }));
 }
 
 #[test]
@@ -171,14 +171,14 @@ fn a_checkpoint_with_other_tables_or_missing_buckets_is_rejected() {
         vec![TableSpec { buckets: Some(8), ..user }, item],
     ] {
         assert!(
-            matches!(checkpoint.read_tables(&other, ShardId(0), 1), Err(Damage::Malformed { .. })),
+            matches!(checkpoint.read_tables(&other, ShardId(0), 1), Err(CheckpointError::Malformed { .. })),
             "{other:?}"
         );
     }
     for shard in 0..3 {
         let mut manifest = checkpoint.manifest().clone();
         manifest.files[shard].rows = None;
-        assert!(manifest.whole_tables(&specs()).unwrap_err().to_string().contains("do not cover"));
+        assert!(manifest.merged_table_entries(&specs()).unwrap_err().to_string().contains("do not cover"));
     }
 }
 

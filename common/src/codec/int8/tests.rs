@@ -1,11 +1,11 @@
 //! Holds int8 against its layout, its error bounds and the mean that rounding by chance must have.
 
-use super::super::conformance::numbers;
+use super::super::conformance::sample_values;
 use super::*;
-use crate::rng::Purpose;
+use crate::rng::RngPurpose;
 
 fn dither(step: u64) -> Dither {
-    Dither::new(1, Purpose::PushRounding { source: 0, variable: 0, step })
+    Dither::new(1, RngPurpose::PushRounding { source: 0, variable: 0, step })
 }
 
 fn encoded(values: &[f32], dither: Option<Dither>) -> Vec<u8> {
@@ -22,38 +22,39 @@ fn round_trip(values: &[f32], dither: Option<Dither>) -> Vec<f32> {
 
 /// 1/127 of the largest magnitude in each value's block.
 fn scales(values: &[f32]) -> Vec<f64> {
-    let largest = |block: &[f32]| block.iter().fold(0.0, |most: f32, value| most.max(value.abs()));
+    let largest = |block: &[f32]| block.iter().fold(0.0, |max: f32, value| max.max(value.abs()));
     values.chunks(64).flat_map(|block| vec![f64::from(largest(block)) / 127.0; block.len()]).collect()
 }
 
 #[test]
-fn scales_come_first_then_bytes() {
+fn scales_precede_quantized_bytes() {
     let mut values = [0.0; 66];
     values[..4].copy_from_slice(&[127.0, -2.5, 1.4, -127.0]);
     values[64..].copy_from_slice(&[-254.0, 3.0]);
     let bytes = encoded(&values, None);
-    assert_eq!(bytes.len() as u64, bytes_of(66));
+    assert_eq!(bytes.len() as u64, expected_bytes(66));
     assert_eq!(bytes[..8], [1.0_f32.to_le_bytes(), 2.0_f32.to_le_bytes()].concat());
     assert_eq!(bytes[8..12], [127, 0xfe, 1, 0x81]); // -2.5 goes to the even -2
     assert!(bytes[12..72].iter().all(|&byte| byte == 0));
     assert_eq!(bytes[72..], [0x81, 2]); // 1.5 goes to the even 2
 }
 
-fn bytes_of(values: u64) -> u64 {
+fn expected_bytes(values: u64) -> u64 {
     values + 4 * values.div_ceil(64)
 }
 
 #[test]
-fn scales_that_are_found_together_are_those_of_each_block() {
-    let mut largest: Vec<u32> = numbers(11, 80_000).iter().map(|number| number.abs().to_bits()).collect();
+fn batched_scales_match_per_block_scales() {
+    let mut largest: Vec<u32> =
+        sample_values(11, 80_000).iter().map(|number| number.abs().to_bits()).collect();
     let special = [0.0, f32::MIN_POSITIVE, 127.0 * f32::MIN_POSITIVE, 127.0, 127.0 * SCALE_MAX, f32::MAX];
     let near = special.into_iter().flat_map(|number| [number, number.next_up(), number.next_down().abs()]);
     largest.extend(near.chain([f32::INFINITY, f32::NAN]).map(f32::to_bits));
     largest.extend((0..80_000).map(|i: u32| i * 26_843));
-    for together in largest.array_windows::<TOGETHER>() {
-        let (scales, inverses) = scales_of(together);
-        for (i, &largest) in together.iter().enumerate() {
-            let (expected, found) = (scale(largest), (scales[i], inverses[i]));
+    for batch in largest.array_windows::<BLOCKS_PER_GROUP>() {
+        let (scales, inverses) = group_scales(batch);
+        for (i, &largest) in batch.iter().enumerate() {
+            let (expected, found) = (scale_and_inverse(largest), (scales[i], inverses[i]));
             let bits = |(scale, inverse): (f32, f32)| (scale.to_bits(), inverse.to_bits());
             assert_eq!(bits(found), bits(expected), "of {}", f32::from_bits(largest));
         }
@@ -61,29 +62,29 @@ fn scales_that_are_found_together_are_those_of_each_block() {
 }
 
 #[test]
-fn the_error_is_half_a_scale_to_nearest_and_a_scale_by_chance() {
+fn error_is_bounded_for_nearest_and_stochastic_rounding() {
     for seed in 0..20 {
-        let values = numbers(seed, 5_003);
-        for (dither, most) in [(None, 0.5), (Some(dither(seed)), 1.0)] {
+        let values = sample_values(seed, 5_003);
+        for (dither, max) in [(None, 0.5), (Some(dither(seed)), 1.0)] {
             let (mut largest, decoded) = (0.0_f64, round_trip(&values, dither));
             for ((value, decoded), scale) in values.iter().zip(decoded).zip(scales(&values)) {
                 let error = (f64::from(*value) - f64::from(decoded)).abs();
                 // f32 rounds the scale, its inverse and two products: each by 2^-24 of up to 127 scales.
                 assert!(
-                    error <= scale * (most + 4.0 * 127.0 / f64::from(1 << 24)),
+                    error <= scale * (max + 4.0 * 127.0 / f64::from(1 << 24)),
                     "{value} became {decoded}"
                 );
                 largest = largest.max(error / scale);
             }
-            assert!(largest > 0.95 * most, "{largest}: it gets that large");
+            assert!(largest > 0.95 * max, "{largest}: it gets that large");
         }
     }
 }
 
 #[test]
-fn rounding_by_chance_has_the_value_for_its_mean() {
+fn stochastic_rounding_is_unbiased() {
     const DRAWS: u64 = 4_000;
-    let mut values = numbers(3, 192);
+    let mut values = sample_values(3, 192);
     values[70] = f32::MAX; // among very different sizes too
     let (mut sums, mut squares) = (vec![0.0_f64; 192], vec![0.0_f64; 192]);
     for step in 0..DRAWS {
@@ -112,7 +113,7 @@ fn rounding_by_chance_has_the_value_for_its_mean() {
 }
 
 #[test]
-fn whole_numbers_of_scales_are_not_moved_by_chance() {
+fn stochastic_rounding_preserves_multiples_of_the_scale() {
     let values: Vec<f32> = (0..64).map(|i| [127.0, -127.0, 126.0, -1.0][i % 4] * 0.25).collect();
     for step in 0..500 {
         assert_eq!(round_trip(&values, Some(dither(step))), values);
@@ -120,23 +121,23 @@ fn whole_numbers_of_scales_are_not_moved_by_chance() {
 }
 
 #[test]
-fn the_largest_magnitude_keeps_its_sign_whatever_its_digits() {
+fn largest_magnitude_never_wraps_around() {
     // 127 times a rounded scale is not always the largest magnitude: no byte may wrap around to -128.
     for seed in 0..2_000_u64 {
-        let most = f32::from_bits((seed as u32).wrapping_mul(0x9e37_79b9) >> 1 & 0x7eff_ffff).max(1e-30);
-        let values = [most, -most, most / 2.0];
+        let max = f32::from_bits((seed as u32).wrapping_mul(0x9e37_79b9) >> 1 & 0x7eff_ffff).max(1e-30);
+        let values = [max, -max, max / 2.0];
         for dither in [None, Some(dither(seed))] {
             let bytes = encoded(&values, dither);
             // By chance, what is a rounding below 127 may now and then go to 126.
             let codes = [bytes[4] as i8, -(bytes[5] as i8)];
-            assert!(codes.iter().all(|code| [126, 127].contains(code)), "{most:e} became {codes:?}");
-            assert!(dither.is_some() || codes == [127; 2], "{most:e} became {codes:?}");
+            assert!(codes.iter().all(|code| [126, 127].contains(code)), "{max:e} became {codes:?}");
+            assert!(dither.is_some() || codes == [127; 2], "{max:e} became {codes:?}");
         }
     }
 }
 
 #[test]
-fn scales_end_where_they_would_not_do() {
+fn scale_handles_huge_tiny_and_non_finite_values() {
     let scale_of = |value: f32| f32::from_le_bytes(encoded(&[value], None)[..4].try_into().unwrap());
     assert_eq!(scale_of(f32::MAX).to_bits(), SCALE_MAX.to_bits());
     assert!((127.0 * SCALE_MAX).is_finite());
@@ -152,20 +153,29 @@ fn scales_end_where_they_would_not_do() {
 }
 
 #[test]
-fn a_scale_or_byte_that_nobody_writes_is_an_error() {
-    let bytes = encoded(&numbers(1, 130), None);
+fn invalid_scale_or_byte_is_rejected() {
+    let bytes = encoded(&sample_values(1, 130), None);
     let mut out = [0.0; 130];
-    for wrong in
-        [-0.0, -1.0, f32::INFINITY, f32::NEG_INFINITY, -NOT_FINITE, f32::from_bits(0x7fc0_0001), f32::MAX]
-    {
+    for wrong in [
+        -0.0,
+        -1.0,
+        f32::INFINITY,
+        f32::NEG_INFINITY,
+        -NON_FINITE_SCALE,
+        f32::from_bits(0x7fc0_0001),
+        f32::MAX,
+    ] {
         let mut bytes = bytes.clone();
         bytes[8..12].copy_from_slice(&wrong.to_le_bytes());
-        assert_eq!(decode(&bytes, &mut out), Err(CodecError::Scale { index: 2, bits: wrong.to_bits() }));
+        assert_eq!(
+            decode(&bytes, &mut out),
+            Err(CodecError::InvalidScale { index: 2, bits: wrong.to_bits() })
+        );
     }
     for index in [0, 63, 64, 129] {
         let mut bytes = bytes.clone();
         bytes[12 + index] = 0x80;
-        assert_eq!(decode(&bytes, &mut out), Err(CodecError::Code { index }));
+        assert_eq!(decode(&bytes, &mut out), Err(CodecError::InvalidCode { index }));
     }
     let error = decode(&bytes[1..], &mut out).unwrap_err().to_string();
     assert_eq!(error, "expected 142 bytes for 130 elements in int8, found 141");

@@ -13,26 +13,26 @@
 use multiversion::multiversion;
 
 use crate::codec::error::CodecError;
-use crate::codec::kind::Share;
+use crate::codec::kind::TopKFraction;
 use crate::codec::mask;
 
 const BLOCK: usize = crate::placement::BLOCK as usize;
 /// From this many chosen values of a block on, a mask takes no more bytes than their indices.
 const MASK_BYTES: usize = 8;
 /// Up to this many values are sought one after the other, which is faster than to order the block.
-const SOUGHT_MAX: usize = 4;
+const LINEAR_SCAN_MAX: usize = 4;
 
 /// The share of each block that a patch holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Sparse {
-    pub(super) share: Share,
+pub(super) struct SparsePatch {
+    pub(super) fraction: TopKFraction,
 }
 
-impl Sparse {
+impl SparsePatch {
     pub(super) fn bytes(self, values: u64) -> u64 {
         let (blocks, rest) = (values / BLOCK as u64, (values % BLOCK as u64) as usize);
-        let block = block_bytes(self.chosen_of(BLOCK)) as u64;
-        blocks.saturating_mul(block).saturating_add(block_bytes(self.chosen_of(rest)) as u64)
+        let block = block_bytes(self.selected_count(BLOCK)) as u64;
+        blocks.saturating_mul(block).saturating_add(block_bytes(self.selected_count(rest)) as u64)
     }
 
     pub(super) fn write(self, values: &[f32], reference: &mut [f32], out: &mut Vec<u8>) {
@@ -40,18 +40,20 @@ impl Sparse {
         out.resize(first + self.bytes(values.len() as u64) as usize, 0);
         let ((values, rest), (reference, rest_of_reference)) =
             (values.as_chunks::<BLOCK>(), reference.as_chunks_mut::<BLOCK>());
-        let each = self.chosen_of(BLOCK);
-        let (whole, last) = out[first..].split_at_mut(values.len() * block_bytes(each));
-        write_blocks(values, reference, each, whole);
+        let selected_per_block = self.selected_count(BLOCK);
+        let (whole, last) = out[first..].split_at_mut(values.len() * block_bytes(selected_per_block));
+        write_blocks(values, reference, selected_per_block, whole);
         if !rest.is_empty() {
-            write_last(rest, rest_of_reference, self.chosen_of(rest.len()), last);
+            write_partial_block(rest, rest_of_reference, self.selected_count(rest.len()), last);
         }
     }
 
     pub(super) fn check(self, bytes: &[u8], values: usize) -> Result<(), CodecError> {
         self.blocks(bytes, values).try_for_each(|(start, bytes)| {
-            let of = (values - start).min(BLOCK);
-            places(bytes, self.chosen_of(of), of).map(|_| ()).map_err(|wrong| wrong.at(start))
+            let block_len = (values - start).min(BLOCK);
+            read_index_mask(bytes, self.selected_count(block_len), block_len)
+                .map(|_| ())
+                .map_err(|error| error.into_codec_error(start))
         })
     }
 
@@ -59,98 +61,109 @@ impl Sparse {
         for (start, bytes) in self.blocks(bytes, slice.len()) {
             let end = slice.len().min(start + BLOCK);
             let block = &mut slice[start..end];
-            let chosen = self.chosen_of(block.len());
-            let mut places = places(bytes, chosen, block.len()).map_err(|wrong| wrong.at(start))?;
-            for value in bytes[index_bytes(chosen)..].as_chunks().0 {
-                block[places.trailing_zeros() as usize] = f32::from_le_bytes(*value);
-                places &= places - 1;
+            let selected_count = self.selected_count(block.len());
+            let mut index_mask = read_index_mask(bytes, selected_count, block.len())
+                .map_err(|error| error.into_codec_error(start))?;
+            for value in bytes[index_bytes(selected_count)..].as_chunks().0 {
+                block[index_mask.trailing_zeros() as usize] = f32::from_le_bytes(*value);
+                index_mask &= index_mask - 1;
             }
         }
         Ok(())
     }
 
     /// The number of values that are chosen in a block of this length.
-    fn chosen_of(self, block: usize) -> usize {
-        self.share.of(block as u64) as usize
+    fn selected_count(self, block: usize) -> usize {
+        self.fraction.selected_count(block as u64) as usize
     }
 
     /// The place of each block, and its bytes.
     fn blocks(self, bytes: &[u8], values: usize) -> impl Iterator<Item = (usize, &[u8])> {
-        let each = block_bytes(self.chosen_of(BLOCK));
-        (0..values).step_by(BLOCK).zip(bytes.chunks(each))
+        let bytes_per_block = block_bytes(self.selected_count(BLOCK));
+        (0..values).step_by(BLOCK).zip(bytes.chunks(bytes_per_block))
     }
 }
 
-fn index_bytes(chosen: usize) -> usize {
-    chosen.min(MASK_BYTES)
+fn index_bytes(selected_count: usize) -> usize {
+    selected_count.min(MASK_BYTES)
 }
 
-pub(super) fn block_bytes(chosen: usize) -> usize {
-    index_bytes(chosen) + size_of::<f32>() * chosen
+pub(super) fn block_bytes(selected_count: usize) -> usize {
+    index_bytes(selected_count) + size_of::<f32>() * selected_count
 }
 
 /// What is wrong with the indices of a block.
-enum Wrong {
+enum BlockIndexError {
     /// An index is not above the one before.
-    Order,
+    NotAscending,
     /// An index is beyond the block.
-    Beyond { of: usize },
+    OutOfRange { block_len: usize },
     /// Another number of values is marked than chosen.
-    Marked { found: u32, of: usize },
+    CountMismatch { found: u32, block_len: usize },
 }
 
-impl Wrong {
-    fn at(self, start: usize) -> CodecError {
+impl BlockIndexError {
+    fn into_codec_error(self, start: usize) -> CodecError {
         match self {
-            Self::Order => CodecError::Order { start },
-            Self::Beyond { of } => CodecError::Index { number: start as u64, values: start + of },
-            Self::Marked { found, of } => CodecError::Count { found: found.into(), values: of },
+            Self::NotAscending => CodecError::UnsortedIndices { start },
+            Self::OutOfRange { block_len } => {
+                CodecError::IndexOutOfRange { number: start as u64, values: start + block_len }
+            }
+            Self::CountMismatch { found, block_len } => {
+                CodecError::InvalidCount { found: found.into(), values: block_len }
+            }
         }
     }
 }
 
-/// The places of the chosen values in a block of `of`, a bit for each.
-fn places(bytes: &[u8], chosen: usize, of: usize) -> Result<u64, Wrong> {
-    let mut places = 0_u64;
-    if chosen < MASK_BYTES {
-        for &index in &bytes[..chosen] {
-            if usize::from(index) >= of {
-                return Err(Wrong::Beyond { of });
+/// The places of the chosen values in a block of `block_len`, a bit for each.
+fn read_index_mask(bytes: &[u8], selected_count: usize, block_len: usize) -> Result<u64, BlockIndexError> {
+    let mut index_mask = 0_u64;
+    if selected_count < MASK_BYTES {
+        for &index in &bytes[..selected_count] {
+            if usize::from(index) >= block_len {
+                return Err(BlockIndexError::OutOfRange { block_len });
             }
-            if places >> index != 0 {
-                return Err(Wrong::Order);
+            if index_mask >> index != 0 {
+                return Err(BlockIndexError::NotAscending);
             }
-            places |= 1 << index;
+            index_mask |= 1 << index;
         }
-        return Ok(places);
+        return Ok(index_mask);
     }
-    let (mask, _) = bytes.split_first_chunk().ok_or(Wrong::Marked { found: 0, of })?;
-    places = u64::from_le_bytes(*mask);
-    if places.count_ones() as usize != chosen {
-        return Err(Wrong::Marked { found: places.count_ones(), of });
+    let (mask, _) =
+        bytes.split_first_chunk().ok_or(BlockIndexError::CountMismatch { found: 0, block_len })?;
+    index_mask = u64::from_le_bytes(*mask);
+    if index_mask.count_ones() as usize != selected_count {
+        return Err(BlockIndexError::CountMismatch { found: index_mask.count_ones(), block_len });
     }
-    match BLOCK - places.leading_zeros() as usize > of {
-        true => Err(Wrong::Beyond { of }),
-        false => Ok(places),
+    match BLOCK - index_mask.leading_zeros() as usize > block_len {
+        true => Err(BlockIndexError::OutOfRange { block_len }),
+        false => Ok(index_mask),
     }
 }
 
 #[multiversion(targets("x86_64+avx2"))]
-fn write_blocks(values: &[[f32; BLOCK]], reference: &mut [[f32; BLOCK]], chosen: usize, out: &mut [u8]) {
-    let out = out.chunks_exact_mut(block_bytes(chosen));
+fn write_blocks(
+    values: &[[f32; BLOCK]],
+    reference: &mut [[f32; BLOCK]],
+    selected_count: usize,
+    out: &mut [u8],
+) {
+    let out = out.chunks_exact_mut(block_bytes(selected_count));
     for ((values, reference), out) in values.iter().zip(reference).zip(out) {
-        let places = choose(&distances(values, reference), chosen);
-        write_block(values, reference, places, out);
+        let index_mask = select_largest(&distances(values, reference), selected_count);
+        write_block(values, reference, index_mask, out);
     }
 }
 
 /// Writes the last block of a variable, which is shorter. The values that it lacks count as nearer than any.
-fn write_last(values: &[f32], reference: &mut [f32], chosen: usize, out: &mut [u8]) {
+fn write_partial_block(values: &[f32], reference: &mut [f32], selected_count: usize, out: &mut [u8]) {
     let mut distances = [-1; BLOCK];
     for ((distance, value), reference) in distances.iter_mut().zip(values).zip(&*reference) {
         *distance = magnitude(value - reference);
     }
-    write_block(values, reference, choose(&distances, chosen), out);
+    write_block(values, reference, select_largest(&distances, selected_count), out);
 }
 
 /// The distance of the reference from each value, as whole numbers in the order of the magnitudes, NaN last.
@@ -170,48 +183,48 @@ fn magnitude(value: f32) -> i32 {
 
 /// The places of the largest distances; of equal ones the first.
 #[inline(always)]
-fn choose(distances: &[i32; BLOCK], chosen: usize) -> u64 {
-    if chosen <= SOUGHT_MAX {
-        return seek(distances, chosen);
+fn select_largest(distances: &[i32; BLOCK], selected_count: usize) -> u64 {
+    if selected_count <= LINEAR_SCAN_MAX {
+        return select_largest_by_scan(distances, selected_count);
     }
     let mut ordered = *distances;
-    let (_, &mut least, _) = ordered.select_nth_unstable(BLOCK - chosen);
-    let mut places = mask(distances, |distance| distance > least);
-    let mut equal = mask(distances, |distance| distance == least);
-    for _ in places.count_ones() as usize..chosen {
-        places |= equal & equal.wrapping_neg();
+    let (_, &mut threshold, _) = ordered.select_nth_unstable(BLOCK - selected_count);
+    let mut index_mask = mask(distances, |distance| distance > threshold);
+    let mut equal = mask(distances, |distance| distance == threshold);
+    for _ in index_mask.count_ones() as usize..selected_count {
+        index_mask |= equal & equal.wrapping_neg();
         equal &= equal - 1;
     }
-    places
+    index_mask
 }
 
 /// The same, one after the other.
 #[inline(always)]
-fn seek(distances: &[i32; BLOCK], chosen: usize) -> u64 {
-    let mut left = *distances;
-    let mut places = 0_u64;
-    for _ in 0..chosen {
-        let largest = left.iter().fold(-1, |largest, &distance| largest.max(distance));
-        let first = mask(&left, |distance| distance == largest).trailing_zeros();
-        places |= 1 << first;
-        left[first as usize] = -1;
+fn select_largest_by_scan(distances: &[i32; BLOCK], selected_count: usize) -> u64 {
+    let mut remaining = *distances;
+    let mut index_mask = 0_u64;
+    for _ in 0..selected_count {
+        let largest = remaining.iter().fold(-1, |largest, &distance| largest.max(distance));
+        let first = mask(&remaining, |distance| distance == largest).trailing_zeros();
+        index_mask |= 1 << first;
+        remaining[first as usize] = -1;
     }
-    places
+    index_mask
 }
 
 #[inline(always)]
-fn write_block(values: &[f32], reference: &mut [f32], places: u64, out: &mut [u8]) {
-    let chosen = places.count_ones() as usize;
-    let (indices, written) = out.split_at_mut(index_bytes(chosen));
-    let is_marked = chosen >= MASK_BYTES;
-    if is_marked {
-        indices.copy_from_slice(&places.to_le_bytes());
+fn write_block(values: &[f32], reference: &mut [f32], index_mask: u64, out: &mut [u8]) {
+    let selected_count = index_mask.count_ones() as usize;
+    let (indices, written) = out.split_at_mut(index_bytes(selected_count));
+    let has_mask = selected_count >= MASK_BYTES;
+    if has_mask {
+        indices.copy_from_slice(&index_mask.to_le_bytes());
     }
-    let mut left = places;
+    let mut remaining = index_mask;
     for (number, out) in written.as_chunks_mut().0.iter_mut().enumerate() {
-        let index = left.trailing_zeros() as usize;
-        left &= left - 1;
-        if !is_marked {
+        let index = remaining.trailing_zeros() as usize;
+        remaining &= remaining - 1;
+        if !has_mask {
             indices[number] = index as u8;
         }
         *out = values[index].to_le_bytes();

@@ -5,7 +5,7 @@ use std::ops::Range;
 use bytemuck::cast_slice;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{Previous, Table};
+use super::{PreviousRows, Table};
 use crate::embedding::record::{self, RecordKind};
 use crate::embedding::record_map::RecordMap;
 use crate::embedding::spec::TableSpec;
@@ -18,7 +18,7 @@ impl Table {
     /// The table as it is now, without what it retains of the previous step. This copies no rows.
     #[must_use]
     pub fn snapshot(&self) -> Self {
-        self.part(self.buckets())
+        self.snapshot_buckets(self.buckets())
     }
 
     /// A snapshot of some of the buckets.
@@ -26,11 +26,11 @@ impl Table {
     /// # Panics
     /// If this part does not have them.
     #[must_use]
-    pub fn part(&self, buckets: Range<u32>) -> Self {
-        let own = |maps: &[RecordMap]| {
+    pub fn snapshot_buckets(&self, buckets: Range<u32>) -> Self {
+        let clone_buckets = |maps: &[RecordMap]| {
             maps[(buckets.start - self.buckets.start) as usize..][..buckets.len()].to_vec()
         };
-        let (rows, candidates) = (own(&self.rows), own(&self.candidates));
+        let (rows, candidates) = (clone_buckets(&self.rows), clone_buckets(&self.candidates));
         Self {
             spec: self.spec.clone(),
             buckets,
@@ -56,14 +56,14 @@ impl Table {
             return self.stored_rows();
         }
         let liveness = self.liveness(kind, self.step);
-        self.maps(kind).iter().flat_map(RecordMap::iter).filter(|stored| liveness.holds(stored)).count()
+        self.maps(kind).iter().flat_map(RecordMap::iter).filter(|stored| liveness.is_live(stored)).count()
             as u64
     }
 
     /// Whether no live row contains NaN or infinity.
     pub fn is_finite(&self) -> bool {
         let liveness = self.liveness(RecordKind::Row, self.step);
-        let mut live = self.rows.iter().flat_map(RecordMap::iter).filter(|stored| liveness.holds(stored));
+        let mut live = self.rows.iter().flat_map(RecordMap::iter).filter(|stored| liveness.is_live(stored));
         live.all(|stored| self.layout.weights(stored).iter().all(|weight| weight.is_finite()))
     }
 
@@ -75,7 +75,7 @@ impl Table {
     fn records_at(&self, kind: RecordKind, step: u64) -> impl Iterator<Item = Vec<u32>> + Send {
         let liveness = self.liveness(kind, step);
         let mut sorted = self.maps(kind).iter().flat_map(move |map| {
-            let live = map.iter().filter(|stored| liveness.holds(stored));
+            let live = map.iter().filter(|stored| liveness.is_live(stored));
             let mut live = Vec::from_iter(live.map(|stored| (record::id(stored), stored)));
             live.sort_unstable_by_key(|&(id, _)| id);
             live
@@ -86,7 +86,7 @@ impl Table {
         })
     }
 
-    /// Everything that [`TableCopies`](crate::embedding::TableCopies) needs to rebuild this part.
+    /// Everything that [`TableAssembler`](crate::embedding::TableAssembler) needs to rebuild this part.
     pub fn blocks(&self) -> Box<dyn Iterator<Item = TableBlock> + Send + '_> {
         let previous_step = self.previous.as_ref().map(|previous| previous.step);
         let block = |kind| move |words| TableBlock::Records { kind, words };
@@ -111,7 +111,7 @@ impl Table {
         step: u64,
         previous_step: Option<u64>,
     ) -> Self {
-        let previous = previous_step.map(|step| Previous { step, records: Vec::new() });
+        let previous = previous_step.map(|step| PreviousRows { step, records: Vec::new() });
         Self { previous, ..Self::new(spec, buckets, seed, step) }
     }
 
@@ -122,10 +122,10 @@ impl Table {
             if !self.owns(id) {
                 continue;
             }
-            let place = self.place(id);
+            let bucket_index = self.bucket_index(id);
             match kind {
-                RecordKind::Row => self.rows[place].entry(id).0.copy_from_slice(stored),
-                RecordKind::Candidate => self.candidates[place].entry(id).0.copy_from_slice(stored),
+                RecordKind::Row => self.rows[bucket_index].entry(id).0.copy_from_slice(stored),
+                RecordKind::Candidate => self.candidates[bucket_index].entry(id).0.copy_from_slice(stored),
                 RecordKind::Previous => {
                     self.previous.iter_mut().for_each(|previous| previous.records.extend(stored))
                 }
@@ -136,13 +136,13 @@ impl Table {
     /// A hash of the live records in a few buckets. Successive turns cover the whole table.
     pub fn digest(&self, turn: u64) -> u64 {
         let groups = self.rows.len().div_ceil(DIGEST_BUCKETS).max(1);
-        let of_kind = |kind| {
+        let live_records = |kind| {
             let liveness = self.liveness(kind, self.step);
             let maps = self.maps(kind).chunks(DIGEST_BUCKETS).nth(turn as usize % groups).unwrap_or_default();
-            maps.iter().flat_map(RecordMap::iter).filter(move |stored| liveness.holds(stored))
+            maps.iter().flat_map(RecordMap::iter).filter(move |stored| liveness.is_live(stored))
         };
-        let hashes = of_kind(RecordKind::Row)
-            .chain(of_kind(RecordKind::Candidate))
+        let hashes = live_records(RecordKind::Row)
+            .chain(live_records(RecordKind::Candidate))
             .map(|stored| xxh3_64(cast_slice(stored)));
         hashes.fold(self.seed ^ self.step, u64::wrapping_add)
     }

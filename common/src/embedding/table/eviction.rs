@@ -4,7 +4,7 @@
 
 use super::Table;
 use crate::blob::even_part;
-use crate::embedding::record::{self, COUNT, RecordKind};
+use crate::embedding::record::{self, COUNT_OFFSET, RecordKind};
 use crate::embedding::record_map::RecordMap;
 use crate::embedding::spec::TableSpec;
 
@@ -29,19 +29,19 @@ impl Liveness {
         Self { is_candidate: kind == RecordKind::Candidate, expired_through }
     }
 
-    pub(super) fn holds(self, stored: &[u32]) -> bool {
-        let is_admitted = self.is_candidate && stored[COUNT] == 0;
+    pub(super) fn is_live(self, stored: &[u32]) -> bool {
+        let is_admitted = self.is_candidate && stored[COUNT_OFFSET] == 0;
         !is_admitted && self.expired_through.is_none_or(|step| record::last_step(stored) > step)
     }
 
-    fn always_holds(self) -> bool {
+    fn is_always_live(self) -> bool {
         !self.is_candidate && self.expired_through.is_none()
     }
 }
 
 /// The position of the sweep.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Sweep {
+pub(super) struct SweepCursor {
     next: usize,
     /// The records that it may still visit.
     budget: usize,
@@ -54,18 +54,18 @@ impl Table {
             return;
         }
         let liveness = [RecordKind::Row, RecordKind::Candidate].map(|kind| self.liveness(kind, self.step));
-        let (Sweep { next, budget }, buckets) = (&mut self.sweep, self.rows.len());
+        let (SweepCursor { next, budget }, buckets) = (&mut self.sweep, self.rows.len());
         *budget += SWEPT_PER_UPDATE + SWEPT_PER_ID * ids;
         for _ in 0..buckets {
             let maps = [&mut self.rows[*next], &mut self.candidates[*next]];
             let Some(rest) = budget.checked_sub(1 + maps[0].len() + maps[1].len()) else { return };
             for (map, liveness) in maps.into_iter().zip(liveness) {
                 // Rebuilding a map that a snapshot shares would take memory instead of freeing it.
-                if !(liveness.always_holds()
+                if !(liveness.is_always_live()
                     || map.is_shared()
-                    || map.iter().all(|stored| liveness.holds(stored)))
+                    || map.iter().all(|stored| liveness.is_live(stored)))
                 {
-                    map.retain(|stored| liveness.holds(stored));
+                    map.retain(|stored| liveness.is_live(stored));
                 }
             }
             (*next, *budget) = ((*next + 1) % buckets, rest);
@@ -76,17 +76,17 @@ impl Table {
     /// Enforces the row limit on the buckets of these ids, after their update.
     pub(super) fn evict(&mut self, ids: &[u64]) {
         let Some(max_rows) = self.spec.max_rows else { return };
-        let [of_row, of_candidate] =
+        let [row_liveness, candidate_liveness] =
             [RecordKind::Row, RecordKind::Candidate].map(|kind| self.liveness(kind, self.step));
-        let before = self.liveness(RecordKind::Row, self.step - 1);
+        let previous_liveness = self.liveness(RecordKind::Row, self.step - 1);
         for &id in ids {
-            let (place, limit) = (
-                self.place(id),
+            let (bucket_index, limit) = (
+                self.bucket_index(id),
                 even_part(max_rows, self.spec.bucket_count(), self.spec.bucket_of(id)).len(),
             );
-            shrink(&mut self.candidates[place], limit, of_candidate, |_| {});
-            shrink(&mut self.rows[place], limit, of_row, |row| {
-                if let Some(previous) = self.previous.as_mut().filter(|_| before.holds(row)) {
+            shrink(&mut self.candidates[bucket_index], limit, candidate_liveness, |_| {});
+            shrink(&mut self.rows[bucket_index], limit, row_liveness, |row| {
+                if let Some(previous) = self.previous.as_mut().filter(|_| previous_liveness.is_live(row)) {
                     previous.records.extend_from_slice(&row[..self.layout.words(RecordKind::Previous)]);
                 }
             });
@@ -100,16 +100,16 @@ fn shrink(map: &mut RecordMap, limit: usize, liveness: Liveness, mut on_removal:
         return;
     }
     let recency = |stored: &[u32]| (record::last_step(stored), record::id(stored));
-    let mut live = Vec::from_iter(map.iter().filter(|stored| liveness.holds(stored)).map(recency));
-    let oldest_kept = match live.len().saturating_sub(limit) {
+    let mut live = Vec::from_iter(map.iter().filter(|stored| liveness.is_live(stored)).map(recency));
+    let oldest_retained = match live.len().saturating_sub(limit) {
         0 => (0, 0),
         excess => *live.select_nth_unstable(excess + limit / HEADROOM_DIVISOR).1,
     };
     map.retain(|stored| {
-        let is_kept = liveness.holds(stored) && recency(stored) >= oldest_kept;
-        if !is_kept {
+        let is_retained = liveness.is_live(stored) && recency(stored) >= oldest_retained;
+        if !is_retained {
             on_removal(stored);
         }
-        is_kept
+        is_retained
     });
 }

@@ -9,7 +9,7 @@ fn initial_values_never_repeat_across_ids_tables_or_seeds() {
     let (ids, mut rows) = (Vec::from_iter((1..500).flat_map(|id| [id, id << 32])), Vec::new());
     for (name, run_seed) in [("user", 1), ("item", 1), ("item", 2)] {
         let spec = TableSpec { name: name.into(), ..spec(4, SGD) };
-        rows.extend(Table::whole(spec.clone(), spec.default_seed(run_seed), 0).lookup(&ids));
+        rows.extend(Table::unsharded(spec.clone(), spec.default_seed(run_seed), 0).lookup(&ids));
     }
     let pairs = BTreeSet::from_iter(rows.windows(2).map(|pair| (pair[0].to_bits(), pair[1].to_bits())));
     assert_eq!(pairs.len(), rows.len() - 1);
@@ -21,34 +21,34 @@ fn initial_values_never_repeat_across_ids_tables_or_seeds() {
 }
 
 #[test]
-fn buckets_and_initial_values_are_those_that_saved_tables_rely_on() {
+fn buckets_and_initial_values_stay_compatible_with_saved_tables() {
     let spec = TableSpec::new("item", 3, 1.0, SGD);
     assert_eq!([0, 42, u64::MAX].map(|id| spec.bucket_of(id)), [3618, 3037, 3661]);
     assert_eq!(
-        empty(&spec).lookup(&[42]),
+        empty_table(&spec).lookup(&[42]),
         [5_694_259, 1_666_870, 7_807_253].map(|units| units as f32 / (1 << 23) as f32)
     );
 }
 
 #[test]
 fn the_first_gradient_is_applied_to_the_row_that_was_looked_up() {
-    let mut table = empty(&spec(3, SGD));
+    let mut table = empty_table(&spec(3, SGD));
     let initial = table.lookup(&[42]);
     assert!(!initial.contains(&0.0));
     step(&mut table, &[1, 42]);
-    assert_eq!(table.lookup(&[42]), Vec::from_iter(initial.iter().map(|w| w - RATE)));
+    assert_eq!(table.lookup(&[42]), Vec::from_iter(initial.iter().map(|w| w - LEARNING_RATE)));
 }
 
 #[test]
 fn an_id_is_admitted_in_the_nth_step_that_contains_it() {
-    let mut table = empty(&TableSpec { admit_after: 3, ..spec(1, SGD) });
+    let mut table = empty_table(&TableSpec { admit_after: 3, ..spec(1, SGD) });
     let initial = table.lookup(&[5])[0];
     for ids in [&[5][..], &[], &[5]] {
         step(&mut table, ids);
         assert_eq!((table.lookup(&[5])[0], table.stored_rows()), (initial, 0));
     }
     step(&mut table, &[5]);
-    assert_eq!((table.lookup(&[5])[0], table.count(RecordKind::Candidate)), (initial - RATE, 0));
+    assert_eq!((table.lookup(&[5])[0], table.count(RecordKind::Candidate)), (initial - LEARNING_RATE, 0));
 }
 
 #[test]
@@ -56,14 +56,14 @@ fn an_expired_id_that_returns_behaves_like_a_new_id() {
     for optimizer in all_optimizers(0.0) {
         for (admit_after, has_snapshot) in [(1, false), (1, true), (3, false), (3, true)] {
             let spec = TableSpec { admit_after, expire_after: Some(2), ..spec(3, optimizer) };
-            let mut table = empty(&spec);
+            let mut table = empty_table(&spec);
             // With admission, id 1 gets a row and id 2 remains a candidate.
             [&[1][..], &[1, 2], &[1, 2], &[]].iter().for_each(|ids| step(&mut table, ids));
             assert!(columns(&table).ids.contains(&1), "it expires one step later");
             step(&mut table, &[]);
             // A snapshot keeps the sweep away, so that the old records are still in memory.
             let _snapshot = has_snapshot.then(|| table.snapshot());
-            let mut fresh = Table::whole(spec, SEED, table.step());
+            let mut fresh = Table::unsharded(spec, SEED, table.step());
             for _ in 0..5 {
                 assert_eq!(
                     (table.lookup(&[1, 2]), columns(&table)),
@@ -78,7 +78,7 @@ fn an_expired_id_that_returns_behaves_like_a_new_id() {
 
 #[test]
 fn the_least_recently_updated_row_is_evicted_and_then_the_lowest_id() {
-    let mut table = empty(&TableSpec { max_rows: Some(3), ..spec(1, SGD) });
+    let mut table = empty_table(&TableSpec { max_rows: Some(3), ..spec(1, SGD) });
     for (ids, remaining) in [(&[7, 8, 9][..], [7, 8, 9]), (&[1, 7], [1, 7, 9]), (&[2], [1, 2, 7])] {
         step(&mut table, ids);
         assert_eq!(columns(&table).ids, remaining);
@@ -87,7 +87,7 @@ fn the_least_recently_updated_row_is_evicted_and_then_the_lowest_id() {
 
 #[test]
 fn eviction_cannot_race_with_a_lookup() {
-    let mut table = empty(&TableSpec { max_rows: Some(2), ..spec(3, SGD) });
+    let mut table = empty_table(&TableSpec { max_rows: Some(2), ..spec(3, SGD) });
     let initial = table.lookup(&[1, 2]);
     step(&mut table, &[1, 2]);
     // Other threads read only snapshots, and a restarted worker reads the previous step.

@@ -39,7 +39,7 @@ fn a_large_lookup_is_split_and_reassembled() {
         )
     });
     assert_eq!(replies[0].len() + replies[1].len(), 50 * DIM_MAX as usize, "each id is requested once");
-    assert!(lookup.assemble(&replies) == [empty(&specs[0]).lookup(&ids)]);
+    assert!(lookup.assemble(&replies) == [empty_table(&specs[0]).lookup(&ids)]);
     let unsplit = RowRequest { table: TableId(0), ids: (0..17).collect() };
     assert!(
         shard_tables(&specs[0], ShardId(0), 1)
@@ -56,7 +56,7 @@ fn malformed_gradients_and_blocks_are_rejected() {
     let (own, foreign): (Vec<u64>, Vec<u64>) = (0..20).partition(|&id| specs[0].bucket_of(id) == 0);
     let rows = |table, ids: &[u64], floats| RowGradients {
         table: TableId(table),
-        rate: None,
+        learning_rate: None,
         ids: ids.to_vec(),
         gradients: vec![0.0; floats],
     };

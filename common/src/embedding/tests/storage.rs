@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 use super::*;
 use crate::embedding::record;
 use crate::embedding::record_map::RecordMap;
-use crate::rng::{Purpose, Rng};
+use crate::rng::{Rng, RngPurpose};
 
 #[test]
 fn a_record_map_and_its_clones_behave_like_separate_maps() {
     for seed in 0..40 {
-        let (mut rng, ids) = (Rng::new(seed, Purpose::Simulation(0)), 4 << (seed % 8));
+        let (mut rng, ids) = (Rng::new(seed, RngPurpose::Simulation(0)), 4 << (seed % 8));
         let mut maps = vec![(RecordMap::new(3), BTreeMap::new())];
         for value in 1..3000 {
             let chosen = rng.below(maps.len() as u64) as usize;
@@ -52,7 +52,7 @@ fn a_large_table_takes_at_most_30_percent_more_than_its_rows() {
     for optimizer in all_optimizers(0.0) {
         for (dim, expire_after) in plain.into_iter().chain([(8, Some(1000))]) {
             let mut table =
-                empty(&TableSpec { buckets: Some(buckets), expire_after, ..spec(dim, optimizer) });
+                empty_table(&TableSpec { buckets: Some(buckets), expire_after, ..spec(dim, optimizer) });
             let raw = (4 * (dim as usize + optimizer.state_len(dim as usize)) + 16) as f64;
             for rows in (1..=16).map(|steps| steps * batch) {
                 step(&mut table, &Vec::from_iter(rows - batch..rows));
@@ -71,8 +71,13 @@ fn a_large_table_takes_at_most_30_percent_more_than_its_rows() {
 fn expiry_and_the_row_limit_bound_the_memory_for_ever_new_ids() {
     for (expire_after, max_rows) in [(Some(20), None), (None, Some(2000))] {
         for admit_after in [1, 2] {
-            let mut table =
-                empty(&TableSpec { buckets: Some(16), admit_after, expire_after, max_rows, ..spec(1, SGD) });
+            let mut table = empty_table(&TableSpec {
+                buckets: Some(16),
+                admit_after,
+                expire_after,
+                max_rows,
+                ..spec(1, SGD)
+            });
             for first in (0..30_000).step_by(100) {
                 step(&mut table, &Vec::from_iter(first..first + 100));
                 assert!(table.bytes() < 2000 * 50, "{} bytes: {:?}", table.bytes(), table.spec());

@@ -12,11 +12,11 @@
 //! counts s(tau), and the sum over a buffer of K is divided by K and not by the sum of the s. So a buffer of
 //! stale differences moves the model less.
 
-use super::{ReduceError, Term, combine};
+use super::{ReduceError, ScaledTerm, combine};
 
 /// The contribution of one worker or client to a scaled mean.
 #[derive(Clone, Copy, Debug)]
-pub struct Scaled<'a> {
+pub struct ScaledContribution<'a> {
     /// A gradient, or a difference of models.
     pub values: &'a [f32],
     /// Its weight, for example for its staleness. It may be 0.
@@ -35,7 +35,7 @@ pub struct Scaled<'a> {
 /// number. Then `mean` is as it was.
 pub fn scaled_mean<'a, I>(contributions: I, divisor: f32, mean: &mut [f32]) -> Result<(), ReduceError>
 where
-    I: IntoIterator<Item = Scaled<'a>>,
+    I: IntoIterator<Item = ScaledContribution<'a>>,
     I::IntoIter: Clone,
 {
     let contributions = contributions.into_iter();
@@ -54,7 +54,7 @@ where
         mean.copy_from_slice(first.values);
         return Ok(());
     }
-    combine(contributions.map(|x| Term { values: x.values, factor: x.scale }), divisor, mean);
+    combine(contributions.map(|x| ScaledTerm { values: x.values, factor: x.scale }), divisor, mean);
     Ok(())
 }
 
@@ -65,23 +65,23 @@ mod tests {
     use super::super::{BLOCK, Contribution, weighted_mean};
     use super::*;
     use crate::plan::StalenessScaling;
-    use crate::rng::{self, Purpose, Rng};
+    use crate::rng::{self, Rng, RngPurpose};
 
-    type Given = Vec<(Vec<f32>, f32)>;
+    type Inputs = Vec<(Vec<f32>, f32)>;
 
-    fn mean(given: &[(Vec<f32>, f32)], divisor: f32) -> Result<Vec<f32>, ReduceError> {
-        let mut mean = vec![f32::NAN; given.first().map_or(0, |(values, _)| values.len())];
-        let contributions = given.iter().map(|(values, scale)| Scaled { values, scale: *scale });
+    fn mean(inputs: &[(Vec<f32>, f32)], divisor: f32) -> Result<Vec<f32>, ReduceError> {
+        let mut mean = vec![f32::NAN; inputs.first().map_or(0, |(values, _)| values.len())];
+        let contributions = inputs.iter().map(|(values, scale)| ScaledContribution { values, scale: *scale });
         scaled_mean(contributions, divisor, &mut mean)?;
         Ok(mean)
     }
 
     /// The definition, one value at a time.
-    fn oracle(given: &[(Vec<f32>, f32)], divisor: f32) -> Vec<f32> {
+    fn oracle(inputs: &[(Vec<f32>, f32)], divisor: f32) -> Vec<f32> {
         let mut means = Vec::new();
-        for i in 0..given[0].0.len() {
-            let mut sum = given[0].1 * given[0].0[i];
-            for (values, scale) in &given[1..] {
+        for i in 0..inputs[0].0.len() {
+            let mut sum = inputs[0].1 * inputs[0].0[i];
+            for (values, scale) in &inputs[1..] {
                 sum += scale * values[i];
             }
             means.push(sum / divisor);
@@ -90,11 +90,11 @@ mod tests {
     }
 
     /// Normal values, and the scales of random stalenesses as FedBuff has them.
-    fn random(seed: u64, contributions: usize, len: usize) -> Given {
-        let mut staleness = Rng::new(seed, Purpose::Delivery);
+    fn random_inputs(seed: u64, contributions: usize, len: usize) -> Inputs {
+        let mut staleness = Rng::new(seed, RngPurpose::Delivery);
         let contribution = |i: usize| {
             let mut values = vec![0.0; len];
-            rng::normal(seed, Purpose::InitialValues(&i.to_string()), 0, 1.0, &mut values);
+            rng::normal(seed, RngPurpose::InitialValues(&i.to_string()), 0, 1.0, &mut values);
             (values, StalenessScaling::Polynomial { exponent: 0.5 }.factor(staleness.below(20)))
         };
         (0..contributions).map(contribution).collect()
@@ -105,22 +105,22 @@ mod tests {
     }
 
     #[test]
-    fn a_buffer_by_hand() {
+    fn matches_hand_computed_mean() {
         // Stalenesses 0 and 3 have the scales 1 and 1/2. The divisor is 2, the number of contributions, and
         // not 1.5.
-        let given = vec![(vec![1.0, -2.0], 1.0), (vec![4.0, 8.0], 0.5)];
-        assert_eq!(mean(&given, 2.0), Ok(vec![1.5, 1.0]));
+        let inputs = vec![(vec![1.0, -2.0], 1.0), (vec![4.0, 8.0], 0.5)];
+        assert_eq!(mean(&inputs, 2.0), Ok(vec![1.5, 1.0]));
     }
 
     #[test]
-    fn whole_blocks_and_remainders_have_the_bits_of_a_scalar_loop() {
+    fn blocked_kernel_matches_scalar_loop_bitwise() {
         for len in [0, 1, 63, 64, BLOCK - 1, BLOCK, BLOCK + 1, 3 * BLOCK + 17] {
             for contributions in [1, 2, 3, 8] {
-                let given = random(len as u64, contributions, len);
+                let inputs = random_inputs(len as u64, contributions, len);
                 let divisor = 10.0;
                 assert_eq!(
-                    bits(&mean(&given, divisor).unwrap()),
-                    bits(&oracle(&given, divisor)),
+                    bits(&mean(&inputs, divisor).unwrap()),
+                    bits(&oracle(&inputs, divisor)),
                     "{contributions} of {len}"
                 );
             }
@@ -137,15 +137,15 @@ mod tests {
     }
 
     #[test]
-    fn the_order_is_kept() {
-        let given = vec![(vec![1e8], 1.0), (vec![-1e8], 1.0), (vec![1.0], 1.0)];
-        let reversed: Given = given.iter().rev().cloned().collect();
-        assert_eq!(mean(&given, 4.0), Ok(vec![0.25])); // (1e8 - 1e8) + 1
+    fn contributions_are_summed_in_order() {
+        let inputs = vec![(vec![1e8], 1.0), (vec![-1e8], 1.0), (vec![1.0], 1.0)];
+        let reversed: Inputs = inputs.iter().rev().cloned().collect();
+        assert_eq!(mean(&inputs, 4.0), Ok(vec![0.25])); // (1e8 - 1e8) + 1
         assert_eq!(mean(&reversed, 4.0), Ok(vec![0.0])); // (1 - 1e8) + 1e8, where 1 is lost
     }
 
     #[test]
-    fn what_has_no_mean_is_an_error() {
+    fn invalid_contributions_or_divisors_are_rejected() {
         assert_eq!(mean(&[], 1.0), Err(ReduceError::Empty));
         for divisor in [0.0, -1.0, f32::INFINITY, f32::NAN] {
             let error = mean(&[(vec![1.0], 1.0)], divisor).unwrap_err();
@@ -154,16 +154,20 @@ mod tests {
         let error = mean(&[(vec![1.0; 3], 1.0), (vec![1.0; 2], 1.0)], 1.0).unwrap_err();
         assert_eq!(error.to_string(), "contribution 1 has 2 elements, expected 3");
         let mut untouched = [5.0; 2];
-        assert!(scaled_mean([Scaled { values: &[1.0; 3], scale: 1.0 }], 1.0, &mut untouched).is_err());
-        assert!(scaled_mean([Scaled { values: &[1.0; 2], scale: 1.0 }], 0.0, &mut untouched).is_err());
+        assert!(
+            scaled_mean([ScaledContribution { values: &[1.0; 3], scale: 1.0 }], 1.0, &mut untouched).is_err()
+        );
+        assert!(
+            scaled_mean([ScaledContribution { values: &[1.0; 2], scale: 1.0 }], 0.0, &mut untouched).is_err()
+        );
         assert_eq!(untouched, [5.0; 2]);
     }
 
     proptest! {
         #[test]
-        fn with_counts_as_scales_it_is_the_weighted_mean(seed: u64, counts in prop::collection::vec(1_u64..1000, 1..8)) {
+        fn counts_as_scales_give_the_weighted_mean(seed: u64, counts in prop::collection::vec(1_u64..1000, 1..8)) {
             let total = counts.iter().sum::<u64>() as f32;
-            let mut given = random(seed, counts.len(), BLOCK + 3);
+            let mut given = random_inputs(seed, counts.len(), BLOCK + 3);
             given.iter_mut().zip(&counts).for_each(|((_, scale), &count)| *scale = count as f32);
             let mut expected = vec![f32::NAN; BLOCK + 3];
             let contributions = given.iter().zip(&counts);
@@ -173,12 +177,12 @@ mod tests {
         }
 
         #[test]
-        fn cutting_into_slices_changes_no_bits(
+        fn sliced_mean_is_bitwise_identical(
             seed: u64, contributions in 1_usize..6, len in 1_usize..2_000, cut in 0_usize..2_000,
         ) {
             let cut = cut.min(len);
-            let (given, divisor) = (random(seed, contributions, len), contributions as f32);
-            let part = |range: std::ops::Range<usize>| -> Given {
+            let (given, divisor) = (random_inputs(seed, contributions, len), contributions as f32);
+            let part = |range: std::ops::Range<usize>| -> Inputs {
                 given.iter().map(|(values, scale)| (values[range.clone()].to_vec(), *scale)).collect()
             };
             let mut pieces = mean(&part(0..cut), divisor).unwrap();
@@ -187,8 +191,8 @@ mod tests {
         }
 
         #[test]
-        fn a_mean_is_near_the_exact_one(seed: u64, contributions in 1_usize..20) {
-            let (given, divisor) = (random(seed, contributions, 50), contributions as f64);
+        fn rounding_error_is_bounded(seed: u64, contributions in 1_usize..20) {
+            let (given, divisor) = (random_inputs(seed, contributions, 50), contributions as f64);
             for (i, &found) in mean(&given, divisor as f32).unwrap().iter().enumerate() {
                 let exact = given.iter().map(|(x, s)| f64::from(*s) * f64::from(x[i])).sum::<f64>() / divisor;
                 let size = given.iter().map(|(x, s)| f64::from(*s) * f64::from(x[i].abs())).sum::<f64>() / divisor;

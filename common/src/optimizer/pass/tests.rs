@@ -3,45 +3,47 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use super::super::conformance::{bits, cases, numbers};
-use super::super::{Optimizer, State, Update};
-use super::{BLOCK, Gradient, READ_BLOCK, TOLD, Together};
-use crate::rng::{Purpose, Rng};
+use super::super::conformance::{bits, optimizer_cases, random_values};
+use super::super::{Optimizer, OptimizerState, SliceUpdate};
+use super::{BLOCK, CHANGE_TRACKING_BLOCK, GradientBlockSize, UpdateGradient, VISITOR_BLOCK};
+use crate::rng::{Rng, RngPurpose};
 
 #[test]
-fn an_update_apart_has_the_same_bits_and_leaves_the_state_before() {
-    for optimizer in cases() {
+fn out_of_place_update_is_identical_and_preserves_previous_state() {
+    for optimizer in optimizer_cases() {
         // Less than a block, whole blocks, and a remainder.
         for len in [0, 1, BLOCK - 1, BLOCK, BLOCK + 1, 2 * BLOCK + 300] {
-            let mut rng = Rng::new(6, Purpose::Delivery);
-            let mut current = numbers(&mut rng, len);
-            let (mut in_place, mut apart) = (State::new(&optimizer, len), State::new(&optimizer, len));
-            for rate in [0.1, 0.05, 0.025] {
-                let gradient = numbers(&mut rng, len);
+            let mut rng = Rng::new(6, RngPurpose::Delivery);
+            let mut current = random_values(&mut rng, len);
+            let (mut in_place, mut out_of_place) =
+                (OptimizerState::new(&optimizer, len), OptimizerState::new(&optimizer, len));
+            for learning_rate in [0.1, 0.05, 0.025] {
+                let gradient = random_values(&mut rng, len);
                 let (mut expected, mut found) = (vec![f32::NAN; len], vec![f32::NAN; len]);
                 let (current_values, next, state) = (&current, &mut expected, &mut in_place);
-                let update = Update {
+                let update = SliceUpdate {
                     current: Some(current_values),
                     next,
-                    gradient: Gradient::Whole(&gradient),
+                    gradient: UpdateGradient::Materialized(&gradient),
                     state,
-                    rate,
+                    learning_rate,
                 };
                 optimizer.update(update);
-                let before = apart.clone();
-                apart.vectors = before.vectors.iter().map(|v| Arc::new(vec![f32::NAN; v.len()])).collect();
+                let before = out_of_place.clone();
+                out_of_place.vectors =
+                    before.vectors.iter().map(|v| Arc::new(vec![f32::NAN; v.len()])).collect();
                 let copy: Vec<Vec<u32>> = before.vectors.iter().map(|v| bits(v)).collect();
-                let (next, state) = (&mut found, &mut apart);
-                let update = Update {
+                let (next, state) = (&mut found, &mut out_of_place);
+                let update = SliceUpdate {
                     current: Some(&current),
                     next,
-                    gradient: Gradient::Whole(&gradient),
+                    gradient: UpdateGradient::Materialized(&gradient),
                     state,
-                    rate,
+                    learning_rate,
                 };
                 optimizer.begin(Some(&before.vectors), update).apply();
                 assert_eq!(bits(&found), bits(&expected), "{optimizer}, {len} values");
-                assert_eq!(apart, in_place, "{optimizer}, {len} values");
+                assert_eq!(out_of_place, in_place, "{optimizer}, {len} values");
                 assert_eq!(before.vectors.iter().map(|v| bits(v)).collect::<Vec<_>>(), copy, "{optimizer}");
                 current = found;
             }
@@ -50,56 +52,62 @@ fn an_update_apart_has_the_same_bits_and_leaves_the_state_before() {
 }
 
 /// A slice's update, cut at these places and computed from the last part to the first.
-fn in_parts(optimizer: &Optimizer, before: Option<&[Arc<Vec<f32>>]>, update: Update<'_>, cuts: &[usize]) {
+fn apply_in_parts(
+    optimizer: &Optimizer,
+    before: Option<&[Arc<Vec<f32>>]>,
+    update: SliceUpdate<'_>,
+    cuts: &[usize],
+) {
     let mut rest = optimizer.begin(before, update);
     for &at in cuts.iter().rev() {
-        let (kept, last) = rest.cut(at);
+        let (head, last) = rest.split_at(at);
         last.apply();
-        rest = kept;
+        rest = head;
     }
     rest.apply();
 }
 
 #[test]
-fn parts_gradients_made_on_the_way_and_values_in_their_place_have_the_bits_of_one_update() {
-    for optimizer in cases() {
+fn split_lazy_and_in_place_updates_are_bitwise_identical() {
+    for optimizer in optimizer_cases() {
         for cuts in [&[][..], &[0], &[64, 64, 1000], &[BLOCK - 64, BLOCK + 64, 2 * BLOCK]] {
             let len = 2 * BLOCK + 300;
-            let mut rng = Rng::new(8, Purpose::Delivery);
-            let current = numbers(&mut rng, len);
-            let (mut whole, mut cut) = (State::new(&optimizer, len), State::new(&optimizer, len));
-            for (together, is_state_apart, is_in_place) in every_way() {
-                let (gradient, rate) = (numbers(&mut rng, len), 0.1);
+            let mut rng = Rng::new(8, RngPurpose::Delivery);
+            let current = random_values(&mut rng, len);
+            let (mut whole, mut cut) =
+                (OptimizerState::new(&optimizer, len), OptimizerState::new(&optimizer, len));
+            for (block_size, is_state_out_of_place, is_in_place) in all_update_variants() {
+                let (gradient, learning_rate) = (random_values(&mut rng, len), 0.1);
                 let (mut expected, mut found) = (vec![f32::NAN; len], vec![f32::NAN; len]);
-                optimizer.update(Update {
+                optimizer.update(SliceUpdate {
                     current: Some(&current),
                     next: &mut expected,
-                    gradient: Gradient::Whole(&gradient),
+                    gradient: UpdateGradient::Materialized(&gradient),
                     state: &mut whole,
-                    rate,
+                    learning_rate,
                 });
-                let made = |range: Range<usize>, now: &[f32], block: &mut [f32]| {
+                let lazy = |range: Range<usize>, now: &[f32], block: &mut [f32]| {
                     assert_eq!(bits(now), bits(&current[range.clone()]));
                     block.copy_from_slice(&gradient[range]);
                 };
                 let before = cut.clone();
-                if is_state_apart {
+                if is_state_out_of_place {
                     cut.vectors = before.vectors.iter().map(|v| Arc::new(vec![f32::NAN; v.len()])).collect();
                 }
                 if is_in_place {
                     found.copy_from_slice(&current);
                 }
-                let update = Update {
+                let update = SliceUpdate {
                     current: (!is_in_place).then_some(&current),
                     next: &mut found,
-                    gradient: match together {
-                        Some(together) => Gradient::Made { make: &made, together },
-                        None => Gradient::Whole(&gradient),
+                    gradient: match block_size {
+                        Some(block_size) => UpdateGradient::Lazy { compute: &lazy, block_size },
+                        None => UpdateGradient::Materialized(&gradient),
                     },
                     state: &mut cut,
-                    rate,
+                    learning_rate,
                 };
-                in_parts(&optimizer, is_state_apart.then_some(&before.vectors), update, cuts);
+                apply_in_parts(&optimizer, is_state_out_of_place.then_some(&before.vectors), update, cuts);
                 assert_eq!(bits(&found), bits(&expected), "{optimizer} cut at {cuts:?}");
                 assert_eq!(cut, whole, "{optimizer} cut at {cuts:?}");
             }
@@ -108,62 +116,67 @@ fn parts_gradients_made_on_the_way_and_values_in_their_place_have_the_bits_of_on
 }
 
 /// Whether the gradient is made on the way, the state is written apart, and the values change in their place.
-fn every_way() -> impl Iterator<Item = (Option<Together>, bool, bool)> {
-    let made = [None, Some(Together::Few), Some(Together::Many)];
-    made.into_iter().flat_map(|made| (0..4).map(move |way| (made, way & 1 != 0, way & 2 != 0)))
+fn all_update_variants() -> impl Iterator<Item = (Option<GradientBlockSize>, bool, bool)> {
+    let lazy = [None, Some(GradientBlockSize::Small), Some(GradientBlockSize::Large)];
+    lazy.into_iter().flat_map(|lazy| (0..4).map(move |way| (lazy, way & 1 != 0, way & 2 != 0)))
 }
 
 #[test]
-fn values_that_are_read_as_they_come_are_those_of_the_update() {
-    for optimizer in cases() {
-        for len in [0, 1, READ_BLOCK, 2 * READ_BLOCK + 77] {
-            let mut rng = Rng::new(9, Purpose::Delivery);
-            let current = numbers(&mut rng, len);
-            let (mut whole, mut read) = (State::new(&optimizer, len), State::new(&optimizer, len));
-            for (together, is_state_apart, is_in_place) in every_way() {
-                let mut gradient = numbers(&mut rng, len);
+fn visitor_sees_the_updated_parameters() {
+    for optimizer in optimizer_cases() {
+        for len in [0, 1, VISITOR_BLOCK, 2 * VISITOR_BLOCK + 77] {
+            let mut rng = Rng::new(9, RngPurpose::Delivery);
+            let current = random_values(&mut rng, len);
+            let (mut whole, mut read) =
+                (OptimizerState::new(&optimizer, len), OptimizerState::new(&optimizer, len));
+            for (block_size, is_state_out_of_place, is_in_place) in all_update_variants() {
+                let mut gradient = random_values(&mut rng, len);
                 // What most optimizers leave as it was.
-                gradient.iter_mut().skip(TOLD).take(3 * TOLD).for_each(|value| *value = 0.0);
+                gradient
+                    .iter_mut()
+                    .skip(CHANGE_TRACKING_BLOCK)
+                    .take(3 * CHANGE_TRACKING_BLOCK)
+                    .for_each(|value| *value = 0.0);
                 let (mut expected, mut found) = (vec![f32::NAN; len], current.clone());
-                optimizer.update(Update {
+                optimizer.update(SliceUpdate {
                     current: Some(&current),
                     next: &mut expected,
-                    gradient: Gradient::Whole(&gradient),
+                    gradient: UpdateGradient::Materialized(&gradient),
                     state: &mut whole,
-                    rate: 0.1,
+                    learning_rate: 0.1,
                 });
-                let made = |range: Range<usize>, _: &[f32], block: &mut [f32]| {
+                let lazy = |range: Range<usize>, _: &[f32], block: &mut [f32]| {
                     block.copy_from_slice(&gradient[range]);
                 };
                 let before = read.clone();
-                if is_state_apart {
+                if is_state_out_of_place {
                     read.vectors = before.vectors.iter().map(|v| Arc::new(vec![f32::NAN; v.len()])).collect();
                 }
-                let update = Update {
+                let update = SliceUpdate {
                     current: (!is_in_place).then_some(&current),
                     next: &mut found,
-                    gradient: match together {
-                        Some(together) => Gradient::Made { make: &made, together },
-                        None => Gradient::Whole(&gradient),
+                    gradient: match block_size {
+                        Some(block_size) => UpdateGradient::Lazy { compute: &lazy, block_size },
+                        None => UpdateGradient::Materialized(&gradient),
                     },
                     state: &mut read,
-                    rate: 0.1,
+                    learning_rate: 0.1,
                 };
-                let (mut shown, mut rest) = (vec![f32::NAN; len], len);
-                let pass = optimizer.begin(is_state_apart.then_some(&before.vectors), update);
-                pass.apply_and_read(|at, values, same| {
+                let (mut visited, mut rest) = (vec![f32::NAN; len], len);
+                let pass = optimizer.begin(is_state_out_of_place.then_some(&before.vectors), update);
+                pass.apply_and_visit(|at, values, same| {
                     assert_eq!(at + values.len(), rest, "each once, the last first");
                     rest = at;
                     assert!(at.is_multiple_of(crate::placement::BLOCK as usize));
-                    for (i, after) in values.chunks(TOLD).enumerate() {
-                        let before = &current[at + i * TOLD..][..after.len()];
+                    for (i, after) in values.chunks(CHANGE_TRACKING_BLOCK).enumerate() {
+                        let before = &current[at + i * CHANGE_TRACKING_BLOCK..][..after.len()];
                         assert_eq!(bits(before) == bits(after), same >> i & 1 == 1, "{optimizer}, {at}, {i}");
                     }
-                    shown[at..at + values.len()].copy_from_slice(values);
+                    visited[at..at + values.len()].copy_from_slice(values);
                 });
                 assert_eq!(rest, 0, "{optimizer}, {len} values");
                 assert_eq!(bits(&found), bits(&expected), "{optimizer}, {len} values");
-                assert_eq!(bits(&shown), bits(&expected), "{optimizer}, {len} values");
+                assert_eq!(bits(&visited), bits(&expected), "{optimizer}, {len} values");
                 assert_eq!(read, whole, "{optimizer}, {len} values");
             }
         }
@@ -171,20 +184,20 @@ fn values_that_are_read_as_they_come_are_those_of_the_update() {
 }
 
 #[test]
-fn an_update_leaves_a_clone_of_the_state_as_it_was() {
+fn update_does_not_modify_a_cloned_state() {
     for optimizer in Optimizer::all() {
         let (current, mut next) = ([1.0; 3], [f32::NAN; 3]);
-        let mut state = State::new(&optimizer, 3);
+        let mut state = OptimizerState::new(&optimizer, 3);
         let (clone, gradient) = (state.clone(), [2.0; 3]);
         assert_eq!(state.is_shared(), optimizer.state_vectors() > 0);
-        optimizer.update(Update {
+        optimizer.update(SliceUpdate {
             current: Some(&current),
             next: &mut next,
-            gradient: Gradient::Whole(&gradient),
+            gradient: UpdateGradient::Materialized(&gradient),
             state: &mut state,
-            rate: 0.1,
+            learning_rate: 0.1,
         });
-        assert_eq!(clone, State::new(&optimizer, 3), "{optimizer}");
+        assert_eq!(clone, OptimizerState::new(&optimizer, 3), "{optimizer}");
         assert!(!state.is_shared());
     }
 }

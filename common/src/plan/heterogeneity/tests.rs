@@ -8,12 +8,12 @@ fn emulated(step_time: &str) -> Heterogeneity {
     Heterogeneity { step_time: Some(step_time.parse().unwrap()), ..Heterogeneity::default() }
 }
 
-fn slow(at: u64, emulation: &Heterogeneity, workers: u32) -> Vec<u32> {
+fn slow_ranks(at: u64, emulation: &Heterogeneity, workers: u32) -> Vec<u32> {
     (0..workers).filter(|&w| emulation.is_slow(WorkerId(w), workers, Step(at))).collect()
 }
 
 #[test]
-fn means_and_deviations_are_as_given() {
+fn step_times_have_the_configured_mean_and_deviation() {
     for (text, deviation, tolerance) in [
         ("const:20ms", 0.0, 1e-9),
         ("exp:20ms", 1.0, 0.03),
@@ -41,39 +41,39 @@ fn means_and_deviations_are_as_given() {
 }
 
 #[test]
-fn no_step_time_is_no_emulation() {
+fn step_time_is_not_emulated_by_default() {
     assert_eq!(Heterogeneity::default().step_time_us(1, WorkerId(0), 1, Step(0)), None);
     assert_eq!(Heterogeneity::default().check(1), Ok(()));
 }
 
 #[test]
-fn the_last_ranks_are_slow_for_ever() {
+fn permanent_pattern_slows_the_last_ranks() {
     let emulation = Heterogeneity { slow_workers: 2, slow_factor: 3.5, ..emulated("const:20ms") };
     for step in [0, 1, 17, u64::MAX] {
-        assert_eq!(slow(step, &emulation, 5), [3, 4]);
+        assert_eq!(slow_ranks(step, &emulation, 5), [3, 4]);
     }
     let time = |worker| emulation.step_time_us(1, WorkerId(worker), 5, Step(9));
     assert_eq!((time(0), time(4)), (Some(20_000), Some(70_000)));
     let all = Heterogeneity { slow_workers: 5, ..emulation };
-    assert_eq!(slow(3, &all, 5), [0, 1, 2, 3, 4]);
+    assert_eq!(slow_ranks(3, &all, 5), [0, 1, 2, 3, 4]);
 }
 
 #[test]
-fn one_in_turn_is_slow_for_five_steps() {
+fn rotate_pattern_slows_each_worker_in_turn() {
     let pattern = "rotate:5".parse().unwrap();
     let emulation = Heterogeneity { slow_workers: 1, slow_pattern: pattern, ..emulated("const:20ms") };
     let mut counts = [0; 4];
     for step in 0..20 {
-        assert_eq!(slow(step, &emulation, 4), [step as u32 / 5], "step {step}");
-        slow(step, &emulation, 4).iter().for_each(|&w| counts[w as usize] += 1);
+        assert_eq!(slow_ranks(step, &emulation, 4), [step as u32 / 5], "step {step}");
+        slow_ranks(step, &emulation, 4).iter().for_each(|&w| counts[w as usize] += 1);
     }
     assert_eq!(counts, [5; 4]);
     let two = Heterogeneity { slow_workers: 2, ..emulation };
-    assert_eq!([0, 5, 10, 15].map(|step| slow(step, &two, 5)), [[0, 1], [2, 3], [0, 4], [1, 2]]);
+    assert_eq!([0, 5, 10, 15].map(|step| slow_ranks(step, &two, 5)), [[0, 1], [2, 3], [0, 4], [1, 2]]);
 }
 
 #[test]
-fn flags_are_read_and_written() {
+fn settings_round_trip_through_text() {
     let (mean_us, sigma) = (20_000, 0.5);
     assert_eq!("const:20ms".parse(), Ok(StepTime::Const { mean_us }));
     assert_eq!("exp:500us".parse(), Ok(StepTime::Exp { mean_us: 500 }));
@@ -95,7 +95,7 @@ fn flags_are_read_and_written() {
 }
 
 #[test]
-fn what_cannot_be_meant_gets_a_sentence() {
+fn invalid_flags_have_descriptive_errors() {
     let time = |text: &str| text.parse::<StepTime>().unwrap_err();
     for text in ["", "20ms", "const", "const:20ms:1", "lognormal:20ms", "uniform:20ms"] {
         assert!(time(text).contains("use const:20ms, exp:20ms or lognormal:20ms:0.5"), "{text}");
@@ -118,7 +118,7 @@ fn what_cannot_be_meant_gets_a_sentence() {
 }
 
 #[test]
-fn files_are_read_and_written() {
+fn settings_round_trip_through_toml() {
     let full = Heterogeneity {
         step_time: Some(StepTime::Lognormal { mean_us: 20_000, sigma: 0.5 }),
         slow_workers: 1,
@@ -141,7 +141,7 @@ fn files_are_read_and_written() {
 }
 
 #[test]
-fn what_is_out_of_range_is_named_by_its_flag() {
+fn range_errors_name_the_flag() {
     let base = emulated("exp:20ms");
     let rotate = SlowPattern::Rotate { steps: 0 };
     for (flag, wrong) in [
@@ -157,15 +157,15 @@ fn what_is_out_of_range_is_named_by_its_flag() {
         ("--server-link-rate", Heterogeneity { server_link_rate: Some(LinkRate(1)), ..base }),
         ("--link-rate", Heterogeneity { link_rate: Some(LinkRate(1)), ..base }),
     ] {
-        let sentence = wrong.check(3).unwrap_err().to_string();
-        assert!(sentence.split('`').nth(1) == Some(flag), "{sentence}");
+        let message = wrong.check(3).unwrap_err().to_string();
+        assert!(message.split('`').nth(1) == Some(flag), "{message}");
     }
     assert_eq!(Heterogeneity { slow_workers: 3, dropout: 0.99, ..base }.check(3), Ok(()));
 }
 
 proptest! {
     #[test]
-    fn a_time_depends_on_its_arguments_alone(seed: u64, worker in 0_u32..64, step: u64) {
+    fn step_time_is_determined_by_seed_worker_and_step(seed: u64, worker in 0_u32..64, step: u64) {
         let emulation = emulated("lognormal:20ms:1.5");
         let time = |seed, worker, step| emulation.step_time_us(seed, WorkerId(worker), 64, Step(step));
         prop_assert_eq!(time(seed, worker, step), time(seed, worker, step));
@@ -176,7 +176,7 @@ proptest! {
     }
 
     #[test]
-    fn slow_steps_are_the_same_draws_times_the_factor(seed: u64, step in 0_u64..1000, factor in 1.0..100.0_f64) {
+    fn slow_factor_scales_the_same_samples(seed: u64, step in 0_u64..1000, factor in 1.0..100.0_f64) {
         let plain = emulated("exp:20ms");
         let slow = Heterogeneity { slow_workers: 1, slow_factor: factor, ..plain };
         let time = |emulation: Heterogeneity, w| emulation.step_time_us(seed, WorkerId(w), 2, Step(step)).unwrap();
@@ -186,11 +186,11 @@ proptest! {
     }
 
     #[test]
-    fn as_many_are_slow_as_the_plan_says(workers in 1_u32..40, slow_workers in 0_u32..40, step: u64, steps in 1_u64..9) {
+    fn slow_worker_count_matches_the_plan(workers in 1_u32..40, slow_workers in 0_u32..40, step: u64, steps in 1_u64..9) {
         let slow_workers = slow_workers.min(workers);
         for slow_pattern in [SlowPattern::Permanent, SlowPattern::Rotate { steps }] {
             let emulation = Heterogeneity { slow_workers, slow_pattern, ..Heterogeneity::default() };
-            prop_assert_eq!(slow(step, &emulation, workers).len() as u32, slow_workers);
+            prop_assert_eq!(slow_ranks(step, &emulation, workers).len() as u32, slow_workers);
         }
     }
 }

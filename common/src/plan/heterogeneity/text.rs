@@ -14,13 +14,13 @@ impl FromStr for StepTime {
     fn from_str(text: &str) -> Result<Self, String> {
         let parts: Vec<&str> = text.trim().split(':').collect();
         let time = match parts[..] {
-            ["const", time] => Self::Const { mean_us: time.parse::<Time>()?.0 },
-            ["exp", time] => Self::Exp { mean_us: time.parse::<Time>()?.0 },
+            ["const", time] => Self::Const { mean_us: time.parse::<Microseconds>()?.0 },
+            ["exp", time] => Self::Exp { mean_us: time.parse::<Microseconds>()?.0 },
             ["lognormal", time, sigma] => {
-                let wrong =
+                let error =
                     || format!("invalid sigma {sigma:?}; hint: use a number, as in lognormal:20ms:0.5");
-                let sigma = sigma.parse().map_err(|_| wrong())?;
-                Self::Lognormal { mean_us: time.parse::<Time>()?.0, sigma }
+                let sigma = sigma.parse().map_err(|_| error())?;
+                Self::Lognormal { mean_us: time.parse::<Microseconds>()?.0, sigma }
             }
             _ => {
                 return Err(format!(
@@ -35,9 +35,9 @@ impl FromStr for StepTime {
 impl fmt::Display for StepTime {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match *self {
-            Self::Const { mean_us } => write!(f, "const:{}", Time(mean_us)),
-            Self::Exp { mean_us } => write!(f, "exp:{}", Time(mean_us)),
-            Self::Lognormal { mean_us, sigma } => write!(f, "lognormal:{}:{sigma:?}", Time(mean_us)),
+            Self::Const { mean_us } => write!(f, "const:{}", Microseconds(mean_us)),
+            Self::Exp { mean_us } => write!(f, "exp:{}", Microseconds(mean_us)),
+            Self::Lognormal { mean_us, sigma } => write!(f, "lognormal:{}:{sigma:?}", Microseconds(mean_us)),
         }
     }
 }
@@ -47,11 +47,11 @@ impl FromStr for SlowPattern {
 
     /// Reads `permanent` or `rotate:5`.
     fn from_str(text: &str) -> Result<Self, String> {
-        let wrong = || format!("invalid slow pattern {text:?}; hint: use permanent or rotate:5");
+        let error = || format!("invalid slow pattern {text:?}; hint: use permanent or rotate:5");
         let pattern = match text.trim().split_once(':') {
             None if text.trim() == "permanent" => Self::Permanent,
-            Some(("rotate", steps)) => Self::Rotate { steps: steps.parse().map_err(|_| wrong())? },
-            _ => return Err(wrong()),
+            Some(("rotate", steps)) => Self::Rotate { steps: steps.parse().map_err(|_| error())? },
+            _ => return Err(error()),
         };
         pattern.check().map(|()| pattern)
     }
@@ -66,28 +66,29 @@ impl fmt::Display for SlowPattern {
     }
 }
 
-const BITS: [(&str, u64); 4] = [("gbit", 1_000_000_000), ("mbit", 1_000_000), ("kbit", 1_000), ("bit", 1)];
-const MICROSECONDS: [(&str, u64); 3] = [("us", 1), ("ms", 1_000), ("s", 1_000_000)];
+const BANDWIDTH_UNITS: [(&str, u64); 4] =
+    [("gbit", 1_000_000_000), ("mbit", 1_000_000), ("kbit", 1_000), ("bit", 1)];
+const TIME_UNITS: [(&str, u64); 3] = [("us", 1), ("ms", 1_000), ("s", 1_000_000)];
 
 impl FromStr for LinkRate {
     type Err = String;
 
     /// Reads `500kbit`, `100mbit` or `1gbit`, each per second; the range is checked.
     fn from_str(text: &str) -> Result<Self, String> {
-        let wrong = || {
+        let error = || {
             format!(
                 "invalid bandwidth {text:?}; hint: use a whole number with a unit, such as 500kbit, 100mbit \
                  or 1gbit"
             )
         };
-        let rate = Self(with_unit(text, &BITS).ok_or_else(wrong)?);
+        let rate = Self(parse_with_unit(text, &BANDWIDTH_UNITS).ok_or_else(error)?);
         rate.check().map(|()| rate)
     }
 }
 
 impl fmt::Display for LinkRate {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let unit = BITS.iter().find(|(_, size)| self.0.is_multiple_of(*size));
+        let unit = BANDWIDTH_UNITS.iter().find(|(_, size)| self.0.is_multiple_of(*size));
         let (unit, size) = unit.expect("1 divides every number");
         write!(f, "{}{unit}", self.0 / size)
     }
@@ -97,20 +98,20 @@ impl FromStr for LinkLatency {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        text.parse().map(|Time(us)| Self(us))
+        text.parse().map(|Microseconds(us)| Self(us))
     }
 }
 
 impl fmt::Display for LinkLatency {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        Time(self.0).fmt(f)
+        Microseconds(self.0).fmt(f)
     }
 }
 
 /// A time in microseconds, written in the largest unit that fits.
-pub(super) struct Time(pub(super) u64);
+pub(super) struct Microseconds(pub(super) u64);
 
-impl FromStr for Time {
+impl FromStr for Microseconds {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -122,16 +123,16 @@ impl FromStr for Time {
     }
 }
 
-impl fmt::Display for Time {
+impl fmt::Display for Microseconds {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let unit = MICROSECONDS.iter().rev().find(|(_, size)| self.0.is_multiple_of(*size));
+        let unit = TIME_UNITS.iter().rev().find(|(_, size)| self.0.is_multiple_of(*size));
         let (unit, size) = unit.expect("1 divides every number");
         write!(f, "{}{unit}", self.0 / size)
     }
 }
 
 /// A whole number with its unit. The first unit that the text ends with is taken, so `bit` comes last.
-fn with_unit(text: &str, units: &[(&str, u64)]) -> Option<u64> {
+fn parse_with_unit(text: &str, units: &[(&str, u64)]) -> Option<u64> {
     let found = units.iter().find_map(|(unit, size)| Some((text.trim().strip_suffix(unit)?, size)));
     let (number, size) = found?;
     number.parse::<u64>().ok()?.checked_mul(*size)

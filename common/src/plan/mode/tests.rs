@@ -7,7 +7,7 @@ use super::*;
 const HINGE: StalenessScaling = StalenessScaling::Hinge { a: 10.0, b: 4.0 };
 
 #[test]
-fn factors_are_those_of_the_papers() {
+fn scaling_factors_match_the_papers() {
     let factors = |scaling: &str, staleness: [u64; 4]| {
         let scaling: StalenessScaling = scaling.parse().unwrap();
         staleness.map(|staleness| scaling.factor(staleness))
@@ -21,7 +21,7 @@ fn factors_are_those_of_the_papers() {
 }
 
 #[test]
-fn flags_are_read_and_written() {
+fn scalings_round_trip_through_text() {
     for text in ["none", "inverse", "polynomial:0.5", "polynomial:2", "hinge:10:4", "hinge:0.25:0"] {
         assert_eq!(text.parse::<StalenessScaling>().unwrap().to_string(), text);
     }
@@ -38,7 +38,7 @@ fn flags_are_read_and_written() {
 }
 
 #[test]
-fn files_are_read_and_written() {
+fn modes_round_trip_through_toml() {
     for scaling in ["none", "inverse", "polynomial:0.5", "hinge:10:4"] {
         let text = format!("name = \"async\"\nscaling = \"{scaling}\"\n");
         let mode: Mode = toml::from_str(&text).unwrap();
@@ -51,7 +51,7 @@ fn files_are_read_and_written() {
 }
 
 #[test]
-fn a_second_gradient_in_flight_is_written_and_one_is_not() {
+fn in_flight_is_serialized_only_when_not_the_default() {
     for (text, in_flight) in [("", 1), ("in_flight = 2\n", 2)] {
         let text = format!("name = \"ssp\"\nstaleness = 3\nscaling = \"none\"\n{text}");
         let mode: Mode = toml::from_str(&text).unwrap();
@@ -63,25 +63,26 @@ fn a_second_gradient_in_flight_is_written_and_one_is_not() {
 }
 
 #[test]
-fn two_in_flight_take_a_bound_of_one() {
+fn two_in_flight_require_a_positive_staleness_bound() {
     let (scaling, compensation) = (StalenessScaling::None, None);
     let ssp = |staleness, in_flight| Mode::Ssp { staleness, scaling, compensation, in_flight };
     for mode in [ssp(Some(0), 1), ssp(Some(1), 2), ssp(None, 2)] {
         assert_eq!(mode.check_in_flight(), Ok(()), "{mode:?}");
     }
-    let sentence = |mode: Mode| mode.check_in_flight().unwrap_err().to_string();
+    let error_message = |mode: Mode| mode.check_in_flight().unwrap_err().to_string();
     assert!(
-        sentence(ssp(Some(0), 2)).starts_with("`--in-flight` cannot be 2; hint: in ssp, use `--staleness 1`")
+        error_message(ssp(Some(0), 2))
+            .starts_with("`--in-flight` cannot be 2; hint: in ssp, use `--staleness 1`")
     );
     for in_flight in [0, 3] {
-        let wrong = sentence(Mode::Async { scaling, compensation, in_flight });
+        let wrong = error_message(Mode::Async { scaling, compensation, in_flight });
         assert_eq!(wrong, format!("`--in-flight` cannot be {in_flight}; hint: use 1 or 2"));
     }
 }
 
 proptest! {
     #[test]
-    fn every_lambda_is_read_as_it_was_written(lambda in 0.0_f32..=f32::MAX, small in 0.0_f32..1.0, bound: Option<u32>) {
+    fn compensation_lambda_round_trips_through_toml(lambda in 0.0_f32..=f32::MAX, small in 0.0_f32..1.0, bound: Option<u32>) {
         for lambda in [lambda, small, small * 1e-38, 0.0, f32::MIN_POSITIVE] {
             let (scaling, compensation) = (StalenessScaling::Inverse, Some(lambda));
             let staleness = bound.map(u64::from);
@@ -100,7 +101,7 @@ proptest! {
     }
 
     #[test]
-    fn the_staler_the_less(exponent in 0.0..4.0_f64, a in 0.0..100.0_f64, b in 0.0..50.0_f64, staleness in 0_u64..1000) {
+    fn scaling_factor_never_grows_with_staleness(exponent in 0.0..4.0_f64, a in 0.0..100.0_f64, b in 0.0..50.0_f64, staleness in 0_u64..1000) {
         use StalenessScaling as S;
         for scaling in [S::None, S::Inverse, S::Polynomial { exponent }, S::Hinge { a, b }] {
             let (now, later) = (scaling.factor(staleness), scaling.factor(staleness + 1));

@@ -19,7 +19,7 @@ fn any_partition() -> impl Strategy<Value = Partition> {
 
 proptest! {
     #[test]
-    fn what_is_written_is_read(partition in any_partition()) {
+    fn partitions_round_trip_through_text_and_toml(partition in any_partition()) {
         let read: Result<Partition, _> = partition.to_string().parse();
         prop_assert_eq!(read.as_ref(), Ok(&partition));
         let text = toml::to_string(&partition).unwrap();
@@ -27,7 +27,7 @@ proptest! {
     }
 
     #[test]
-    fn any_text_is_a_partition_or_a_sentence(text in "[a-z:0-9. -]{0,20}") {
+    fn arbitrary_text_parses_or_has_a_descriptive_error(text in "[a-z:0-9. -]{0,20}") {
         if let Err(error) = text.parse::<Partition>() {
             prop_assert!(error.to_string().contains("partition"), "{}", error);
         }
@@ -35,7 +35,7 @@ proptest! {
 }
 
 #[test]
-fn toml_names_the_rule_and_refuses_what_it_does_not_know() {
+fn toml_selects_the_rule_by_name_and_rejects_unknown_fields() {
     let read = |text| toml::from_str::<Partition>(text).map_err(|e| e.to_string());
     assert_eq!(read("name = \"iid\""), Ok(Partition::Iid));
     assert_eq!(read("name = \"shards\"\nper_client = 2"), Ok(Partition::Shards { per_client: 2 }));
@@ -48,7 +48,7 @@ fn toml_names_the_rule_and_refuses_what_it_does_not_know() {
 }
 
 #[test]
-fn what_cannot_be_read_is_said_with_an_example() {
+fn parse_errors_include_an_example() {
     let error = |text: &str| text.parse::<Partition>().unwrap_err().to_string();
     assert!(error("random").starts_with("unknown partition \"random\"; hint: use iid, shards:2, "));
     assert!(error("iid:2").starts_with("unknown partition \"iid:2\"; "));
@@ -77,7 +77,7 @@ fn what_cannot_be_read_is_said_with_an_example() {
 }
 
 #[test]
-fn impossible_numbers_are_found_without_the_data() {
+fn infeasible_counts_are_rejected_without_the_data() {
     let check = |text: &str, clients, examples| -> Result<(), String> {
         text.parse::<Partition>().unwrap().check(clients, examples).map_err(|e| e.to_string())
     };

@@ -17,13 +17,13 @@ use quinn_proto::RttEstimator;
 
 /// The queueing delay from which a loss counts, as a fraction of the round-trip time without a queue. CUBIC reduces
 /// its window to 0.7, which then still fills the path.
-const QUEUE_MAX: f64 = 1.0 / 0.7 - 1.0;
+const QUEUE_DELAY_RATIO_MAX: f64 = 1.0 / 0.7 - 1.0;
 /// The lower limit of that fraction, for paths with short buffers. Less cannot be told apart from jitter.
-const QUEUE_MIN: f64 = 1.0 / 16.0;
+const QUEUE_DELAY_RATIO_MIN: f64 = 1.0 / 16.0;
 /// The fraction of packets that may be lost at random.
 const RANDOM_LOSS_MAX: f64 = 0.02;
 /// The second window changes by one byte for this many that are acknowledged.
-const EXTRA_DIVISOR: u64 = 8;
+const EXTRA_WINDOW_DIVISOR: u64 = 8;
 
 pub(super) struct Factory(pub(super) Arc<CubicConfig>);
 
@@ -32,20 +32,20 @@ impl ControllerFactory for Factory {
         let rounds = Default::default();
         let path = PathState {
             mtu,
-            queue: 0.0,
-            longest_queue: 0.0,
+            queue_delay_ratio: 0.0,
+            peak_queue_delay_ratio: 0.0,
             has_overflowed: false,
-            round_began: now,
+            round_started_at: now,
             rounds,
         };
-        Box::new(Tolerant { cubic: Arc::clone(&self.0).build(now, mtu), extra: 0, path })
+        Box::new(LossTolerantCubic { cubic: Arc::clone(&self.0).build(now, mtu), extra_window: 0, path })
     }
 }
 
-struct Tolerant {
+struct LossTolerantCubic {
     cubic: Box<dyn Controller>,
     /// The second window, in bytes.
-    extra: u64,
+    extra_window: u64,
     path: PathState,
 }
 
@@ -54,34 +54,34 @@ struct Tolerant {
 struct PathState {
     mtu: u16,
     /// The current and the longest queueing delay, as fractions of the round-trip time without a queue.
-    queue: f64,
-    longest_queue: f64,
-    /// Whether a buffer has been full, so that `longest_queue` is its size.
+    queue_delay_ratio: f64,
+    peak_queue_delay_ratio: f64,
+    /// Whether a buffer has been full, so that `peak_queue_delay_ratio` is its size.
     has_overflowed: bool,
-    round_began: Instant,
+    round_started_at: Instant,
     /// The current round trip, and the one before.
-    rounds: [Round; 2],
+    rounds: [RoundTripBytes; 2],
 }
 
 /// The bytes whose fate became known in one round trip.
 #[derive(Clone, Copy, Default)]
-struct Round {
+struct RoundTripBytes {
     acknowledged: u64,
     lost: u64,
 }
 
 impl PathState {
-    fn acknowledged(&mut self, now: Instant, sent: Instant, bytes: u64, rtt: &RttEstimator) {
-        if sent > self.round_began {
-            (self.round_began, self.rounds) = (now, [Round::default(), self.rounds[0]]);
+    fn record_ack(&mut self, now: Instant, sent: Instant, bytes: u64, rtt: &RttEstimator) {
+        if sent > self.round_started_at {
+            (self.round_started_at, self.rounds) = (now, [RoundTripBytes::default(), self.rounds[0]]);
         }
         self.rounds[0].acknowledged += bytes;
-        self.queue = rtt.get().div_duration_f64(rtt.min().max(Duration::from_micros(1))) - 1.0;
-        self.longest_queue = self.longest_queue.max(self.queue);
+        self.queue_delay_ratio = rtt.get().div_duration_f64(rtt.min().max(Duration::from_micros(1))) - 1.0;
+        self.peak_queue_delay_ratio = self.peak_queue_delay_ratio.max(self.queue_delay_ratio);
     }
 
     /// Records a loss, and returns whether there are more than chance explains.
-    fn lost(&mut self, bytes: u64, window: u64) -> bool {
+    fn record_loss(&mut self, bytes: u64, window: u64) -> bool {
         self.rounds[0].lost += bytes;
         let packets = |bytes: u64| bytes as f64 / f64::from(self.mtu);
         let lost = packets(self.rounds.iter().map(|round| round.lost).sum());
@@ -96,28 +96,32 @@ impl PathState {
     /// The queueing delay that is a sign of congestion. A short buffer must count too, or other flows through it would
     /// starve.
     fn queue_limit(&self) -> f64 {
-        if self.has_overflowed { (0.75 * self.longest_queue).clamp(QUEUE_MIN, QUEUE_MAX) } else { QUEUE_MAX }
+        if self.has_overflowed {
+            (0.75 * self.peak_queue_delay_ratio).clamp(QUEUE_DELAY_RATIO_MIN, QUEUE_DELAY_RATIO_MAX)
+        } else {
+            QUEUE_DELAY_RATIO_MAX
+        }
     }
 }
 
-impl Controller for Tolerant {
+impl Controller for LossTolerantCubic {
     fn on_ack(&mut self, now: Instant, sent: Instant, bytes: u64, app_limited: bool, rtt: &RttEstimator) {
-        self.path.acknowledged(now, sent, bytes, rtt);
+        self.path.record_ack(now, sent, bytes, rtt);
         self.cubic.on_ack(now, sent, bytes, app_limited, rtt);
-        if self.path.queue > self.path.queue_limit() {
-            self.extra = self.extra.saturating_sub(bytes / EXTRA_DIVISOR);
-        } else if !app_limited && self.path.queue <= self.path.queue_limit() / 2.0 {
-            self.extra += bytes / EXTRA_DIVISOR;
+        if self.path.queue_delay_ratio > self.path.queue_limit() {
+            self.extra_window = self.extra_window.saturating_sub(bytes / EXTRA_WINDOW_DIVISOR);
+        } else if !app_limited && self.path.queue_delay_ratio <= self.path.queue_limit() / 2.0 {
+            self.extra_window += bytes / EXTRA_WINDOW_DIVISOR;
         }
     }
 
     fn on_congestion_event(&mut self, now: Instant, sent: Instant, is_persistent: bool, lost_bytes: u64) {
         // An event without a loss is an explicit congestion notification from a router.
-        let is_certain = self.path.lost(lost_bytes, self.window()) || is_persistent || lost_bytes == 0;
+        let is_certain = self.path.record_loss(lost_bytes, self.window()) || is_persistent || lost_bytes == 0;
         if is_certain {
-            self.extra = if is_persistent { 0 } else { self.extra / 2 };
+            self.extra_window = if is_persistent { 0 } else { self.extra_window / 2 };
         }
-        if is_certain || self.path.queue > self.path.queue_limit() {
+        if is_certain || self.path.queue_delay_ratio > self.path.queue_limit() {
             self.cubic.on_congestion_event(now, sent, is_persistent, lost_bytes);
         }
     }
@@ -128,7 +132,7 @@ impl Controller for Tolerant {
     }
 
     fn window(&self) -> u64 {
-        self.cubic.window() + self.extra
+        self.cubic.window() + self.extra_window
     }
 
     fn initial_window(&self) -> u64 {

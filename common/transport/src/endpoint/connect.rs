@@ -8,12 +8,12 @@ use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 use windlass_common::ids::ServerId;
 
 use super::Endpoint;
-use crate::address::{is_local, resolve, tunneled};
+use crate::address::{is_local, resolve, tunnel_target};
 use crate::connection::Connection;
-use crate::error::{ConnectionLost, DENIED, TransportError, alert, objection, printable};
+use crate::error::{ConnectionLost, DENIED, TransportError, alert, describe_alert, printable};
 use crate::incoming::DEFERRED;
 use crate::notices;
-use crate::quic_config::{self, Path};
+use crate::quic_config::{self, PathKind};
 use crate::role::Role;
 use crate::tls::Service;
 use crate::tunnel::Dialer;
@@ -23,12 +23,12 @@ use crate::tunnel::Dialer;
 ///
 /// A peer may be there and slow, since hundreds connect to it at once. If all of them gave up after a second,
 /// it would answer nothing but attempts that have been given up.
-const UNANSWERED: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(4));
+const ATTEMPT_TIMEOUT_RANGE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(4));
 /// The pause after an attempt that failed at once. It begins with the first value and doubles up to the
 /// second.
-const PAUSE: (Duration, Duration) = (Duration::from_millis(50), Duration::from_millis(500));
+const RETRY_BACKOFF_RANGE: (Duration, Duration) = (Duration::from_millis(50), Duration::from_millis(500));
 /// A server that has not answered for this long is reported, while the attempts continue.
-const REPORT_AFTER: Duration = Duration::from_secs(6);
+const UNANSWERED_REPORT_DELAY: Duration = Duration::from_secs(6);
 /// How long a server on this node may take to answer.
 const LOOPBACK_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -47,9 +47,9 @@ impl Endpoint {
         &self,
         address: SocketAddr,
         expected: Role,
-        within: Duration,
+        time_limit: Duration,
     ) -> Result<Connection, TransportError> {
-        self.connect_to(&address.to_string(), expected, within).await
+        self.connect_to(&address.to_string(), expected, time_limit).await
     }
 
     /// As [`connect`](Self::connect), to what [`resolve`] takes. A name is resolved before each attempt, since
@@ -60,64 +60,70 @@ impl Endpoint {
     /// Those of [`connect`](Self::connect) and [`resolve`].
     pub async fn connect_to(
         &self,
-        place: &str,
+        host_port: &str,
         expected: Role,
-        within: Duration,
+        time_limit: Duration,
     ) -> Result<Connection, TransportError> {
-        let mut deadline = Instant::now() + within;
-        let (mut pause, mut patience) = (PAUSE.0, UNANSWERED.0);
-        let mut last = "no response".to_owned();
-        let mut report_at = Some(Instant::now() + REPORT_AFTER);
+        let mut deadline = Instant::now() + time_limit;
+        let (mut backoff, mut attempt_timeout) = (RETRY_BACKOFF_RANGE.0, ATTEMPT_TIMEOUT_RANGE.0);
+        let mut last_error = "no response".to_owned();
+        let mut report_at = Some(Instant::now() + UNANSWERED_REPORT_DELAY);
         loop {
-            let left = deadline.saturating_duration_since(Instant::now());
-            let tunneled = tunneled(place).await;
-            let dialer = tunneled.as_deref().map(|place| self.dialer(place)).transpose()?;
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            let tunneled = tunnel_target(host_port).await;
+            let dialer = tunneled.as_deref().map(|host_port| self.dialer(host_port)).transpose()?;
             let address = match &dialer {
                 Some(dialer) => dialer.server,
-                None => resolve(place, left).await.map_err(|error| match error {
+                None => resolve(host_port, remaining).await.map_err(|error| match error {
                     TransportError::Resolve { text, reason, .. } => {
-                        TransportError::Resolve { text, within, reason }
+                        TransportError::Resolve { text, time_limit, reason }
                     }
                     other => other,
                 })?,
             };
-            match timeout_at(deadline, self.attempt((address, dialer.as_ref()), expected, patience)).await {
+            match timeout_at(deadline, self.attempt((address, dialer.as_ref()), expected, attempt_timeout))
+                .await
+            {
                 Ok(Ok(connection)) => return Ok(connection),
-                Ok(Err(Failure::Final(TransportError::Refused { reason, .. })))
-                    if let Some(place) = tunneled =>
+                Ok(Err(AttemptFailure::Fatal(TransportError::Rejected { reason, .. })))
+                    if let Some(host_port) = tunneled =>
                 {
-                    return Err(TransportError::RefusedInTunnel { place, reason });
+                    return Err(TransportError::RejectedInTunnel { host_port, reason });
                 }
-                Ok(Err(Failure::Final(error))) => return Err(error),
-                Ok(Err(Failure::NoAnswer)) => {
+                Ok(Err(AttemptFailure::Fatal(error))) => return Err(error),
+                Ok(Err(AttemptFailure::NoAnswer)) => {
                     if let Some(connection) = self.attempt_on_this_node(address, expected).await {
                         return Ok(connection);
                     }
                     if dialer.is_none() && report_at.take_if(|at| *at <= Instant::now()).is_some() {
                         tracing::info!(%address, %expected, "no answer over UDP so far; is the port open?");
-                        notices::leave(&format!("{}{expected}", notices::UNANSWERED), &address.to_string());
+                        notices::post(
+                            &format!("{}{expected}", notices::UNANSWERED_PREFIX),
+                            &address.to_string(),
+                        );
                     }
-                    (pause, patience) = (PAUSE.0, (patience * 2).min(UNANSWERED.1));
+                    (backoff, attempt_timeout) =
+                        (RETRY_BACKOFF_RANGE.0, (attempt_timeout * 2).min(ATTEMPT_TIMEOUT_RANGE.1));
                 }
-                Ok(Err(Failure::Deferred)) => {
-                    last = "it was still loading".to_owned();
-                    sleep(PAUSE.1).await;
-                    deadline = Instant::now() + within;
+                Ok(Err(AttemptFailure::Deferred)) => {
+                    last_error = "it was still loading".to_owned();
+                    sleep(RETRY_BACKOFF_RANGE.1).await;
+                    deadline = Instant::now() + time_limit;
                 }
-                Ok(Err(Failure::Passing(reason))) => {
+                Ok(Err(AttemptFailure::Transient(reason))) => {
                     tracing::debug!(%address, %expected, reason, "trying again to connect");
-                    last = reason;
-                    sleep_until(deadline.min(Instant::now() + pause)).await;
-                    pause = (pause * 2).min(PAUSE.1);
+                    last_error = reason;
+                    sleep_until(deadline.min(Instant::now() + backoff)).await;
+                    backoff = (backoff * 2).min(RETRY_BACKOFF_RANGE.1);
                 }
                 Err(_) => {}
             }
             if Instant::now() >= deadline {
                 let failure = dialer.and_then(|dialer| dialer.failure.lock().clone());
-                let reason = failure.map_or(last, |failure| failure.to_string());
+                let reason = failure.map_or(last_error, |failure| failure.to_string());
                 return Err(match tunneled {
-                    Some(place) => TransportError::Tunnel { place, reason },
-                    None => TransportError::Unreachable { expected, address, within, reason },
+                    Some(host_port) => TransportError::Tunnel { host_port, reason },
+                    None => TransportError::Unreachable { expected, address, time_limit, reason },
                 });
             }
         }
@@ -140,108 +146,109 @@ impl Endpoint {
         &self,
         (address, dialer): (SocketAddr, Option<&Dialer>),
         expected: Role,
-        patience: Duration,
-    ) -> Result<Connection, Failure> {
-        let judge = |error| Failure::judge(error, address, expected);
-        let connecting = self.begin((address, dialer), &expected.dns_name()).map_err(Failure::Final)?;
+        attempt_timeout: Duration,
+    ) -> Result<Connection, AttemptFailure> {
+        let classify = |error| AttemptFailure::classify(error, address, expected);
+        let connecting =
+            self.start_handshake((address, dialer), &expected.dns_name()).map_err(AttemptFailure::Fatal)?;
         let mut connecting = connecting.map_err(|error| match error {
-            quinn::ConnectError::EndpointStopping => Failure::Final(TransportError::Closed),
-            quinn::ConnectError::CidsExhausted => Failure::Passing(error.to_string()),
-            other => Failure::refused(address, expected, other.to_string()),
+            quinn::ConnectError::EndpointStopping => AttemptFailure::Fatal(TransportError::Closed),
+            quinn::ConnectError::CidsExhausted => AttemptFailure::Transient(error.to_string()),
+            other => AttemptFailure::rejected(address, expected, other.to_string()),
         })?;
         // Only an attempt that nothing has answered is replaced. A peer that is alive but slow is given its
         // time.
-        timeout(patience, connecting.handshake_data())
+        timeout(attempt_timeout, connecting.handshake_data())
             .await
-            .map_err(|_| Failure::NoAnswer)?
-            .map_err(judge)?;
-        let connection = connecting.await.map_err(judge)?;
+            .map_err(|_| AttemptFailure::NoAnswer)?
+            .map_err(classify)?;
+        let connection = connecting.await.map_err(classify)?;
         // In TLS 1.3 the connecting side is done before the other has seen its certificate. The accepting
         // side's welcome, an empty one-way stream, says that the certificate was good. So a refusal is known
         // here and not at first use.
-        connection.accept_uni().await.map_err(judge)?;
+        connection.accept_uni().await.map_err(classify)?;
         let connection = Connection::new(connection, Arc::clone(&self.link), &self.limits)
-            .map_err(|reason| Failure::refused(address, expected, reason.to_string()))?;
+            .map_err(|reason| AttemptFailure::rejected(address, expected, reason.to_string()))?;
         if connection.peer() != expected {
             let reason = format!("its certificate is for {}", connection.peer());
-            return Err(Failure::refused(address, expected, reason));
+            return Err(AttemptFailure::rejected(address, expected, reason));
         }
         Ok(connection)
     }
 
     /// The tunnel to this `host:port`. It replaces one to another place.
-    fn dialer(&self, place: &str) -> Result<Dialer, TransportError> {
+    fn dialer(&self, host_port: &str) -> Result<Dialer, TransportError> {
         let mut current = self.dialer.lock();
         match &*current {
-            Some((to, dialer)) if to == place => Ok(dialer.clone()),
+            Some((to, dialer)) if to == host_port => Ok(dialer.clone()),
             _ => Ok(current
-                .insert((place.to_owned(), Dialer::new(place, &self.identity, &self.limits)?))
+                .insert((host_port.to_owned(), Dialer::new(host_port, &self.identity, &self.limits)?))
                 .1
                 .clone()),
         }
     }
 
     /// Begins a handshake over the path that leads to this address.
-    fn begin(
+    fn start_handshake(
         &self,
         (address, dialer): (SocketAddr, Option<&Dialer>),
         name: &str,
     ) -> Result<Result<quinn::Connecting, quinn::ConnectError>, TransportError> {
         let config = |path| quic_config::client_config(&self.identity, &self.limits, path, self.service);
         Ok(match dialer {
-            Some(dialer) => dialer.endpoint.connect_with(config(Path::Tunnel)?, address, name),
+            Some(dialer) => dialer.endpoint.connect_with(config(PathKind::Tunnel)?, address, name),
             None if self.service == Service::Registry => {
-                self.outgoing(address)?.connect_with(config(Path::Far)?, address, name)
+                self.outgoing(address)?.connect_with(config(PathKind::Remote)?, address, name)
             }
             None if is_local(address) => self.outgoing(address)?.connect(address, name),
-            None => self.outgoing(address)?.connect_with(self.far.0.clone(), address, name),
+            None => self.outgoing(address)?.connect_with(self.remote_configs.0.clone(), address, name),
         })
     }
 }
 
 /// Why an attempt failed, which decides whether to try again.
-enum Failure {
+enum AttemptFailure {
     NoAnswer,
     Deferred,
-    Passing(String),
-    Final(TransportError),
+    Transient(String),
+    Fatal(TransportError),
 }
 
-impl Failure {
-    fn refused(address: SocketAddr, expected: Role, reason: String) -> Self {
-        Self::Final(TransportError::Refused { expected, address, reason })
+impl AttemptFailure {
+    fn rejected(address: SocketAddr, expected: Role, reason: String) -> Self {
+        Self::Fatal(TransportError::Rejected { expected, address, reason })
     }
 
-    fn judge(error: quinn::ConnectionError, address: SocketAddr, expected: Role) -> Self {
+    fn classify(error: quinn::ConnectionError, address: SocketAddr, expected: Role) -> Self {
         use quinn::ConnectionError as E;
         match error {
             E::TransportError(error) => match alert(error.code) {
                 Some(number) => {
-                    let reason = format!("{} ({})", objection(number, "its certificate"), error.reason);
-                    Self::refused(address, expected, reason)
+                    let reason = format!("{} ({})", describe_alert(number, "its certificate"), error.reason);
+                    Self::rejected(address, expected, reason)
                 }
-                None => Self::Passing(error.to_string()),
+                None => Self::Transient(error.to_string()),
             },
             E::ConnectionClosed(close) => match alert(close.error_code) {
                 Some(number) => {
                     let reason = format!(
                         "it rejected this process: {}",
-                        objection(number, "this process's certificate")
+                        describe_alert(number, "this process's certificate")
                     );
-                    Self::refused(address, expected, reason)
+                    Self::rejected(address, expected, reason)
                 }
-                None => Self::Passing("it is not accepting connections yet".to_owned()),
+                None => Self::Transient("it is not accepting connections yet".to_owned()),
             },
             E::VersionMismatch => {
-                Self::refused(address, expected, "it uses a different QUIC version".to_owned())
+                Self::rejected(address, expected, "it uses a different QUIC version".to_owned())
             }
             E::ApplicationClosed(close) if close.error_code == DEFERRED => Self::Deferred,
             E::ApplicationClosed(close) if close.error_code == DENIED => {
-                Self::Final(TransportError::Denied(printable(&close.reason)))
+                Self::Fatal(TransportError::Denied(printable(&close.reason)))
             }
-            E::LocallyClosed => Self::Final(TransportError::Closed),
+            E::LocallyClosed => Self::Fatal(TransportError::Closed),
             E::TimedOut => Self::NoAnswer,
-            other => Self::Passing(ConnectionLost::from(other).to_string()),
+            other => Self::Transient(ConnectionLost::from(other).to_string()),
         }
     }
 }

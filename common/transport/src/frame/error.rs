@@ -61,7 +61,7 @@ pub enum FrameError {
     },
     /// A sparse payload has no runs, or too many.
     #[error("a sparse payload has {found} runs, expected 1 to {limit}")]
-    Runs {
+    InvalidRunCount {
         /// How many there are said to be.
         found: u32,
         /// The most that there may be.
@@ -69,10 +69,10 @@ pub enum FrameError {
     },
     /// A payload leaves out what its reader should have, but the reader has nothing.
     #[error("a sparse payload omits bytes that the receiver does not have")]
-    Lacking,
+    MissingBase,
     /// A sparse payload is longer than what was read of it.
     #[error("a payload is longer than its header specifies")]
-    GoesOn,
+    PayloadTooLong,
     /// A lost packet is still missing long after those that follow it.
     #[error("more than {limit} bytes have arrived after a lost packet that was never sent again")]
     GapNotFilled {
@@ -99,7 +99,7 @@ pub enum FrameError {
     },
     /// The peer has given the stream up.
     #[error("the peer reset the stream (code {code})")]
-    Abandoned {
+    Reset {
         /// The peer's number for the reason.
         code: u64,
     },
@@ -110,17 +110,17 @@ pub enum FrameError {
     #[error("an earlier frame was abandoned partway, so the stream cannot continue")]
     Interrupted,
     /// The peer took nothing of what was sent to it for too long.
-    #[error("the peer has not read any data for {} s", within.as_secs_f64())]
-    NotTaken {
+    #[error("the peer has not read any data for {} s", time_limit.as_secs_f64())]
+    WriteStalled {
         /// How long nothing moved: the patience of the stream.
-        within: Duration,
+        time_limit: Duration,
     },
     /// The peer stopped in the middle of a frame, and nothing more came for too long.
     #[error(
         "the peer stopped inside the {part} of a frame, after {found} of {expected} bytes, and sent nothing more for {} s",
-        within.as_secs_f64()
+        time_limit.as_secs_f64()
     )]
-    Halted {
+    ReadStalled {
         /// The part.
         part: FramePart,
         /// Bytes that had come.
@@ -128,13 +128,13 @@ pub enum FrameError {
         /// Bytes that it should have.
         expected: usize,
         /// How long nothing came: the patience of the stream.
-        within: Duration,
+        time_limit: Duration,
     },
     /// The peer did not confirm in time.
-    #[error("the peer did not confirm the end of the stream within {} s", within.as_secs_f64())]
+    #[error("the peer did not confirm the end of the stream within {} s", time_limit.as_secs_f64())]
     Unconfirmed {
         /// The deadline that passed.
-        within: Duration,
+        time_limit: Duration,
     },
     /// The connection ended.
     #[error(transparent)]
@@ -144,7 +144,7 @@ pub enum FrameError {
 impl From<quinn::WriteError> for FrameError {
     fn from(error: quinn::WriteError) -> Self {
         match error {
-            quinn::WriteError::Stopped(code) => Self::Abandoned { code: code.into_inner() },
+            quinn::WriteError::Stopped(code) => Self::Reset { code: code.into_inner() },
             quinn::WriteError::ConnectionLost(lost) => Self::Lost(lost.into()),
             quinn::WriteError::ClosedStream | quinn::WriteError::ZeroRttRejected => Self::Finished,
         }
@@ -154,7 +154,7 @@ impl From<quinn::WriteError> for FrameError {
 impl From<quinn::ReadError> for FrameError {
     fn from(error: quinn::ReadError) -> Self {
         match error {
-            quinn::ReadError::Reset(code) => Self::Abandoned { code: code.into_inner() },
+            quinn::ReadError::Reset(code) => Self::Reset { code: code.into_inner() },
             quinn::ReadError::ConnectionLost(lost) => Self::Lost(lost.into()),
             quinn::ReadError::ClosedStream
             | quinn::ReadError::IllegalOrderedRead

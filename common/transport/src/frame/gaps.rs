@@ -22,11 +22,11 @@ use super::error::FrameError;
 /// each packet.
 const RUNS_MAX: usize = 512;
 /// Fewest bytes that are left out. A shorter gap is sent, since the reader begins anew after each gap.
-pub const GAP_MIN: usize = 1024;
+pub const GAP_BYTES_MIN: usize = 1024;
 /// Bytes that are compared with zeros together: a part.
-const TOGETHER: usize = 256;
+const BLOCK_BYTES: usize = 256;
 /// Fewest parts in a run of zeros that is left out.
-const PARTS_MIN: usize = GAP_MIN / TOGETHER;
+const GAP_BLOCKS_MIN: usize = GAP_BYTES_MIN / BLOCK_BYTES;
 
 /// How many bytes are sent, and how many after them are left out.
 pub(super) type Run = [u64; 2];
@@ -44,37 +44,37 @@ impl SparsePayload {
     /// ones if there are too many.
     pub fn push(&mut self, bytes: &Bytes, gaps: impl IntoIterator<Item = Range<usize>>) {
         let mut sent = 0;
-        for gap in gaps.into_iter().filter(|gap| gap.len() >= GAP_MIN) {
+        for gap in gaps.into_iter().filter(|gap| gap.len() >= GAP_BYTES_MIN) {
             // The bytes before the gap and those after it may need a run each.
             if self.runs.len() + 2 > RUNS_MAX {
                 break;
             }
-            self.travels(bytes.slice(sent..gap.start));
+            self.push_literal(bytes.slice(sent..gap.start));
             match self.runs.last_mut() {
-                Some([_, left_out]) => *left_out += gap.len() as u64,
+                Some([_, omitted]) => *omitted += gap.len() as u64,
                 None => self.runs.push([0, gap.len() as u64]),
             }
             sent = gap.end;
         }
-        self.travels(bytes.slice(sent..));
+        self.push_literal(bytes.slice(sent..));
     }
 
     /// Appends these bytes without their long runs of zeros.
     pub(super) fn push_without_zeros(&mut self, bytes: &Bytes) {
-        self.push(bytes, zeros(bytes));
+        self.push(bytes, zero_runs(bytes));
     }
 
     /// How many bytes are sent.
-    pub fn travelling(&self) -> usize {
+    pub fn wire_bytes(&self) -> usize {
         self.chunks.iter().map(Bytes::len).sum()
     }
 
-    fn travels(&mut self, bytes: Bytes) {
+    fn push_literal(&mut self, bytes: Bytes) {
         if bytes.is_empty() {
             return;
         }
         match self.runs.last_mut() {
-            Some([travelling, 0]) => *travelling += bytes.len() as u64,
+            Some([sent_bytes, 0]) => *sent_bytes += bytes.len() as u64,
             _ => self.runs.push([bytes.len() as u64, 0]),
         }
         self.chunks.push(bytes);
@@ -93,28 +93,28 @@ impl SparsePayload {
 }
 
 /// How many bytes of a payload in one piece are sent when its long runs of zeros are left out.
-pub fn travelling(payload: &[u8]) -> usize {
-    payload.len() - zeros(payload).take(RUNS_MAX - 1).map(|zeros| zeros.len()).sum::<usize>()
+pub fn sparse_wire_bytes(payload: &[u8]) -> usize {
+    payload.len() - zero_runs(payload).take(RUNS_MAX - 1).map(|zeros| zeros.len()).sum::<usize>()
 }
 
 /// Finds the long runs of zeros, in whole parts.
-fn zeros(bytes: &[u8]) -> impl Iterator<Item = Range<usize>> {
-    const ZEROS: [u8; TOGETHER] = [0; TOGETHER];
+fn zero_runs(bytes: &[u8]) -> impl Iterator<Item = Range<usize>> {
+    const ZEROS: [u8; BLOCK_BYTES] = [0; BLOCK_BYTES];
     // The first 8 bytes rule out most parts.
-    let is_0 = move |number| {
-        let part = bytes.get(number * TOGETHER..(number + 1) * TOGETHER);
+    let is_zero = move |number| {
+        let part = bytes.get(number * BLOCK_BYTES..(number + 1) * BLOCK_BYTES);
         part.is_some_and(|part| part[..8] == ZEROS[..8] && part == ZEROS)
     };
-    let runs = long_runs(bytes.len() / TOGETHER, PARTS_MIN, is_0);
-    runs.map(|parts| parts.start * TOGETHER..parts.end * TOGETHER)
+    let runs = long_runs(bytes.len() / BLOCK_BYTES, GAP_BLOCKS_MIN, is_zero);
+    runs.map(|parts| parts.start * BLOCK_BYTES..parts.end * BLOCK_BYTES)
 }
 
 /// Reads how many runs follow.
-pub(super) fn count(bytes: [u8; 4]) -> Result<usize, FrameError> {
+pub(super) fn parse_run_count(bytes: [u8; 4]) -> Result<usize, FrameError> {
     let found = u32::from_le_bytes(bytes);
     match found as usize {
         count @ 1..=RUNS_MAX => Ok(count),
-        _ => Err(FrameError::Runs { found, limit: RUNS_MAX }),
+        _ => Err(FrameError::InvalidRunCount { found, limit: RUNS_MAX }),
     }
 }
 
@@ -127,18 +127,18 @@ mod tests {
     fn every_long_run_of_zeros_is_found() {
         const PARTS: usize = 12;
         for chosen in 0..1_u32 << PARTS {
-            let is_0 = |part: usize| chosen >> part & 1 == 1;
-            let mut bytes = vec![0; PARTS * TOGETHER + 30];
-            for part in (0..PARTS).filter(|part| !is_0(*part)) {
+            let is_zero = |part: usize| chosen >> part & 1 == 1;
+            let mut bytes = vec![0; PARTS * BLOCK_BYTES + 30];
+            for part in (0..PARTS).filter(|part| !is_zero(*part)) {
                 // Only the first or the last byte of the part is not 0.
-                bytes[part * TOGETHER + if part % 2 == 0 { 0 } else { TOGETHER - 1 }] = 1;
+                bytes[part * BLOCK_BYTES + if part % 2 == 0 { 0 } else { BLOCK_BYTES - 1 }] = 1;
             }
             let all: Vec<usize> = (0..PARTS).collect();
-            let runs = all.chunk_by(|one, next| is_0(*one) == is_0(*next));
-            let long = runs.filter(|run| is_0(run[0]) && run.len() * TOGETHER >= GAP_MIN);
+            let runs = all.chunk_by(|one, next| is_zero(*one) == is_zero(*next));
+            let long = runs.filter(|run| is_zero(run[0]) && run.len() * BLOCK_BYTES >= GAP_BYTES_MIN);
             let expected: Vec<_> =
-                long.map(|run| run[0] * TOGETHER..(run[run.len() - 1] + 1) * TOGETHER).collect();
-            assert_eq!(zeros(&bytes).collect::<Vec<_>>(), expected, "{chosen:012b}");
+                long.map(|run| run[0] * BLOCK_BYTES..(run[run.len() - 1] + 1) * BLOCK_BYTES).collect();
+            assert_eq!(zero_runs(&bytes).collect::<Vec<_>>(), expected, "{chosen:012b}");
         }
     }
 }

@@ -9,9 +9,9 @@ pub(super) const MAGIC: [u8; 4] = *b"WNDL";
 
 /// What is left out of a payload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Form {
+pub(super) enum PayloadFormat {
     /// Nothing.
-    Whole = 0,
+    Dense = 0,
     /// Long runs of zeros.
     WithoutZeros = 1,
     /// What the reader has already.

@@ -12,7 +12,7 @@ use crate::shared_memory::{RecordReader, WindowSlot};
 
 /// The most bytes that may wait for a gap to be filled, which is 14 round trips of 150 ms at 1 Gbit/s. Flow control
 /// does not limit them, since quinn considers them read.
-const EARLY_BYTES_MAX: usize = 256 << 20;
+const OUT_OF_ORDER_BYTES_MAX: usize = 256 << 20;
 /// Each chunk counts as at least a packet, whose memory it holds.
 const CHUNK_BYTES_MIN: usize = 1200;
 
@@ -62,25 +62,25 @@ impl OrderedStream {
 #[derive(Debug, Default)]
 struct Reassembly {
     /// The offset of the next chunk to return.
-    next: u64,
+    next_offset: u64,
     chunks: BTreeMap<u64, Bytes>,
-    held_bytes: usize,
+    buffered_bytes: usize,
 }
 
 impl Reassembly {
     fn insert(&mut self, offset: u64, bytes: Bytes) -> Result<(), FrameError> {
-        self.held_bytes += bytes.len().max(CHUNK_BYTES_MIN);
+        self.buffered_bytes += bytes.len().max(CHUNK_BYTES_MIN);
         self.chunks.insert(offset, bytes);
-        if self.held_bytes > EARLY_BYTES_MAX {
-            return Err(FrameError::GapNotFilled { limit: EARLY_BYTES_MAX });
+        if self.buffered_bytes > OUT_OF_ORDER_BYTES_MAX {
+            return Err(FrameError::GapNotFilled { limit: OUT_OF_ORDER_BYTES_MAX });
         }
         Ok(())
     }
 
     fn pop(&mut self) -> Option<Bytes> {
-        let bytes = self.chunks.first_entry().filter(|first| *first.key() == self.next)?.remove();
-        self.next += bytes.len() as u64;
-        self.held_bytes -= bytes.len().max(CHUNK_BYTES_MIN);
+        let bytes = self.chunks.first_entry().filter(|first| *first.key() == self.next_offset)?.remove();
+        self.next_offset += bytes.len() as u64;
+        self.buffered_bytes -= bytes.len().max(CHUNK_BYTES_MIN);
         Some(bytes)
     }
 }
@@ -101,6 +101,6 @@ mod tests {
             ["", "", "abcd", "ef"]
         );
         let fitting = (7..).take_while(|&offset| reassembly.insert(offset, "x".into()).is_ok()).count();
-        assert_eq!(fitting, EARLY_BYTES_MAX / CHUNK_BYTES_MIN);
+        assert_eq!(fitting, OUT_OF_ORDER_BYTES_MAX / CHUNK_BYTES_MIN);
     }
 }

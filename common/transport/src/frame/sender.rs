@@ -9,13 +9,13 @@ use tokio::time::{sleep_until, timeout};
 
 use super::error::FrameError;
 use super::gaps::SparsePayload;
-use super::patience::patient;
-use super::prefix::{FRAME_VERSION, Form, MAGIC, PREFIX_BYTES};
-use crate::meter::Counters;
-use crate::pacing::Link;
+use super::prefix::{FRAME_VERSION, MAGIC, PREFIX_BYTES, PayloadFormat};
+use super::stall_timeout::with_stall_timeout;
+use crate::meter::FrameCounters;
+use crate::pacing::EmulatedLink;
 use crate::priority::Priority;
 use crate::shared_memory::{RecordWriter, WindowSlot};
-use crate::turns::Turns;
+use crate::write_queue::WriteQueue;
 
 /// Bytes allocated at a time for prefixes and headers.
 const SCRATCH_BYTES: usize = 4096;
@@ -26,28 +26,28 @@ pub struct FrameSender {
     stream: quinn::SendStream,
     /// `None` if the connection had no shared memory when the stream was opened.
     records: Option<RecordWriter>,
-    counters: Arc<Counters>,
-    link: Arc<Link>,
-    turns: Arc<Turns>,
+    counters: Arc<FrameCounters>,
+    link: Arc<EmulatedLink>,
+    write_queue: Arc<WriteQueue>,
     is_urgent: AtomicBool,
     is_metered: bool,
     scratch: BytesMut,
     chunks: Vec<Bytes>,
-    patience: Option<Duration>,
-    leaves_out_zeros: bool,
+    stall_timeout: Option<Duration>,
+    omits_zeros: bool,
     /// Reused for payloads without their zeros.
     without_zeros: SparsePayload,
     /// Payload bytes sent so far of a frame that is sent in pieces.
-    begun: Option<u64>,
+    open_frame_bytes: Option<u64>,
     interrupted: bool,
 }
 
 impl FrameSender {
     pub(crate) fn new(
         stream: quinn::SendStream,
-        counters: Arc<Counters>,
-        link: Arc<Link>,
-        turns: Arc<Turns>,
+        counters: Arc<FrameCounters>,
+        link: Arc<EmulatedLink>,
+        write_queue: Arc<WriteQueue>,
         window: &WindowSlot,
     ) -> Self {
         Self {
@@ -55,28 +55,28 @@ impl FrameSender {
             stream,
             counters,
             link,
-            turns,
+            write_queue,
             is_urgent: AtomicBool::new(false),
             is_metered: true,
             scratch: BytesMut::new(),
             chunks: Vec::new(),
-            patience: None,
-            leaves_out_zeros: false,
+            stall_timeout: None,
+            omits_zeros: false,
             without_zeros: SparsePayload::default(),
-            begun: None,
+            open_frame_bytes: None,
             interrupted: false,
         }
     }
 
     /// Gives up a frame when the peer has taken nothing of it for this long. A slow peer is waited for, as
     /// long as it goes on.
-    pub fn set_patience(&mut self, within: Duration) {
-        self.patience = Some(within);
+    pub fn set_stall_timeout(&mut self, time_limit: Duration) {
+        self.stall_timeout = Some(time_limit);
     }
 
     /// From now on long runs of zeros in payloads are left out. The reader puts them back.
-    pub fn leave_out_zeros(&mut self) {
-        self.leaves_out_zeros = true;
+    pub fn omit_zeros(&mut self) {
+        self.omits_zeros = true;
     }
 
     /// Sets whether payloads count in the connection's [`Meter`](crate::Meter) from now on. At first they do.
@@ -102,7 +102,7 @@ impl FrameSender {
     /// acknowledged them.
     ///
     /// Returns when quinn has taken all of it. While the peer's window is full, that waits until the
-    /// connection ends or the [patience](Self::set_patience) of the stream is over. The future must not be
+    /// connection ends or the [patience](Self::set_stall_timeout) of the stream is over. The future must not be
     /// dropped midway: afterwards, as after an error, the stream returns only [`FrameError::Interrupted`].
     ///
     /// # Errors
@@ -115,7 +115,7 @@ impl FrameSender {
     ) -> Result<(), FrameError> {
         let payload_bytes = self.put(header, payload)?;
         self.write_out().await?;
-        self.count(payload_bytes);
+        self.record_frame(payload_bytes);
         Ok(())
     }
 
@@ -124,7 +124,7 @@ impl FrameSender {
     #[must_use]
     pub fn stage(&mut self, parts: &[&[u8]]) -> Bytes {
         let is_shared =
-            !self.leaves_out_zeros && self.records.as_mut().is_some_and(|records| records.stage(parts));
+            !self.omits_zeros && self.records.as_mut().is_some_and(|records| records.stage(parts));
         if is_shared { Bytes::new() } else { parts.concat().into() }
     }
 
@@ -137,10 +137,10 @@ impl FrameSender {
         header: &[u8],
         mut payload: SparsePayload,
     ) -> Result<(), FrameError> {
-        self.put_header(header, Form::Changes)?;
-        let payload_bytes = self.put_gapped(&mut payload);
+        self.put_header(header, PayloadFormat::Changes)?;
+        let payload_bytes = self.put_sparse(&mut payload);
         self.write_out().await?;
-        self.count(payload_bytes);
+        self.record_frame(payload_bytes);
         Ok(())
     }
 
@@ -156,7 +156,7 @@ impl FrameSender {
         header: &[u8],
         payload: impl IntoIterator<Item = Bytes>,
     ) -> Result<(), FrameError> {
-        self.begun = Some(self.put(header, payload)?);
+        self.open_frame_bytes = Some(self.put(header, payload)?);
         self.write_out().await
     }
 
@@ -165,9 +165,9 @@ impl FrameSender {
     /// # Errors
     /// As [`send`](Self::send), and if no frame has been begun.
     pub async fn chunk(&mut self, bytes: Bytes) -> Result<(), FrameError> {
-        let sent = self.begun.filter(|_| !self.interrupted).ok_or(FrameError::Interrupted)?;
+        let sent = self.open_frame_bytes.filter(|_| !self.interrupted).ok_or(FrameError::Interrupted)?;
         self.chunks.clear();
-        self.begun = Some(sent + self.put_payload([bytes]));
+        self.open_frame_bytes = Some(sent + self.put_payload([bytes]));
         self.write_out().await
     }
 
@@ -176,13 +176,13 @@ impl FrameSender {
     /// # Errors
     /// If no frame has been begun, or one was given up in its middle.
     pub fn end(&mut self) -> Result<(), FrameError> {
-        let sent = self.begun.filter(|_| !self.interrupted).ok_or(FrameError::Interrupted)?;
-        self.begun = None;
-        self.count(sent);
+        let sent = self.open_frame_bytes.filter(|_| !self.interrupted).ok_or(FrameError::Interrupted)?;
+        self.open_frame_bytes = None;
+        self.record_frame(sent);
         Ok(())
     }
 
-    fn count(&self, payload_bytes: u64) {
+    fn record_frame(&self, payload_bytes: u64) {
         if self.is_metered {
             self.counters.payload_sent.fetch_add(payload_bytes, Ordering::Relaxed);
         }
@@ -191,18 +191,21 @@ impl FrameSender {
 
     /// Makes prefix, header and payload the next chunks to write. Returns the payload's length.
     fn put(&mut self, header: &[u8], payload: impl IntoIterator<Item = Bytes>) -> Result<u64, FrameError> {
-        self.put_header(header, if self.leaves_out_zeros { Form::WithoutZeros } else { Form::Whole })?;
+        self.put_header(
+            header,
+            if self.omits_zeros { PayloadFormat::WithoutZeros } else { PayloadFormat::Dense },
+        )?;
         Ok(self.put_payload(payload))
     }
 
     /// Writes prefix and header into the scratch buffer.
-    fn put_header(&mut self, header: &[u8], form: Form) -> Result<(), FrameError> {
-        if self.interrupted || self.begun.is_some() {
+    fn put_header(&mut self, header: &[u8], format: PayloadFormat) -> Result<(), FrameError> {
+        if self.interrupted || self.open_frame_bytes.is_some() {
             return Err(FrameError::Interrupted);
         }
         let too_long = FrameError::HeaderTooLong { found: header.len(), limit: u32::MAX as usize };
         let length = u32::try_from(header.len()).map_err(|_| too_long)?;
-        self.put_prefix(length, form);
+        self.put_prefix(length, format);
         self.scratch.put_slice(header);
         self.chunks.clear();
         Ok(())
@@ -211,11 +214,11 @@ impl FrameSender {
     /// Makes the content of the scratch buffer and this payload the next chunks to write. Returns the
     /// payload's length.
     fn put_payload(&mut self, payload: impl IntoIterator<Item = Bytes>) -> u64 {
-        if self.leaves_out_zeros {
-            let mut gapped = std::mem::take(&mut self.without_zeros);
-            payload.into_iter().for_each(|chunk| gapped.push_without_zeros(&chunk));
-            let payload_bytes = self.put_gapped(&mut gapped);
-            self.without_zeros = gapped;
+        if self.omits_zeros {
+            let mut sparse = std::mem::take(&mut self.without_zeros);
+            payload.into_iter().for_each(|chunk| sparse.push_without_zeros(&chunk));
+            let payload_bytes = self.put_sparse(&mut sparse);
+            self.without_zeros = sparse;
             return payload_bytes;
         }
         self.chunks.push(self.scratch.split().freeze());
@@ -225,7 +228,7 @@ impl FrameSender {
     }
 
     /// The same for a sparse payload. Its gaps count.
-    fn put_gapped(&mut self, payload: &mut SparsePayload) -> u64 {
+    fn put_sparse(&mut self, payload: &mut SparsePayload) -> u64 {
         let payload_bytes = payload.put_runs(&mut self.scratch);
         self.chunks.push(self.scratch.split().freeze());
         self.chunks.append(&mut payload.chunks);
@@ -237,35 +240,35 @@ impl FrameSender {
     async fn write_out(&mut self) -> Result<(), FrameError> {
         self.interrupted = true;
         let up = &self.link.up;
-        let turn = (&*self.turns, self.is_urgent.load(Ordering::Relaxed));
+        let turn = (&*self.write_queue, self.is_urgent.load(Ordering::Relaxed));
         if let Some(records) = &mut self.records {
-            write_records(&mut self.stream, turn, self.patience, records, &mut self.chunks).await?;
+            write_records(&mut self.stream, turn, self.stall_timeout, records, &mut self.chunks).await?;
         } else if up.has_rate() {
             let mut unreserved: usize = self.chunks.iter().map(Bytes::len).sum();
             let (mut reserved, mut reserved_until) = (0, None);
             for chunk in &mut self.chunks {
                 while !chunk.is_empty() {
                     if reserved == 0 {
-                        reserved = up.piece(unreserved);
-                        (unreserved, reserved_until) = (unreserved - reserved, up.take(reserved));
+                        reserved = up.piece_bytes(unreserved);
+                        (unreserved, reserved_until) = (unreserved - reserved, up.reserve(reserved));
                     }
                     let slice = chunk.split_to(chunk.len().min(reserved).min(up.slice_bytes()));
                     reserved -= slice.len();
                     if let Some(until) = reserved_until {
                         sleep_until(until - up.duration(reserved)).await;
                     }
-                    write(&mut self.stream, turn, self.patience, &mut [slice]).await?;
+                    write(&mut self.stream, turn, self.stall_timeout, &mut [slice]).await?;
                 }
             }
         } else {
-            write(&mut self.stream, turn, self.patience, &mut self.chunks).await?;
+            write(&mut self.stream, turn, self.stall_timeout, &mut self.chunks).await?;
         }
         self.interrupted = false;
         self.chunks.clear();
         Ok(())
     }
 
-    fn put_prefix(&mut self, header_length: u32, form: Form) {
+    fn put_prefix(&mut self, header_length: u32, format: PayloadFormat) {
         // The buffer can be used again once the peer has acknowledged its content. Until then more is
         // allocated.
         let needed = PREFIX_BYTES + header_length as usize;
@@ -274,7 +277,7 @@ impl FrameSender {
         }
         self.scratch.put_slice(&MAGIC);
         self.scratch.put_u16_le(FRAME_VERSION);
-        self.scratch.put_u16_le(form as u16);
+        self.scratch.put_u16_le(format as u16);
         self.scratch.put_u32_le(header_length);
         self.scratch.put_u32_le(0);
     }
@@ -284,7 +287,7 @@ impl FrameSender {
     /// # Errors
     /// When it was ended before, or a frame was given up in its middle.
     pub fn finish(&mut self) -> Result<(), FrameError> {
-        if self.interrupted || self.begun.is_some() {
+        if self.interrupted || self.open_frame_bytes.is_some() {
             return Err(FrameError::Interrupted);
         }
         self.stream.finish().map_err(|_| FrameError::Finished)
@@ -296,9 +299,11 @@ impl FrameSender {
     ///
     /// # Errors
     /// At the deadline, or when the peer gave the stream up or the connection ended.
-    pub async fn received(&mut self, within: Duration) -> Result<(), FrameError> {
+    pub async fn received(&mut self, time_limit: Duration) -> Result<(), FrameError> {
         check_stopped(
-            timeout(within, self.stream.stopped()).await.map_err(|_| FrameError::Unconfirmed { within })?,
+            timeout(time_limit, self.stream.stopped())
+                .await
+                .map_err(|_| FrameError::Unconfirmed { time_limit })?,
         )
     }
 }
@@ -306,8 +311,8 @@ impl FrameSender {
 /// As [`write()`], with the payload in shared memory. The first chunk holds the prefix and the header.
 async fn write_records(
     stream: &mut quinn::SendStream,
-    turn: (&Turns, bool),
-    patience: Option<Duration>,
+    turn: (&WriteQueue, bool),
+    stall_timeout: Option<Duration>,
     records: &mut RecordWriter,
     mut chunks: &mut [Bytes],
 ) -> Result<(), FrameError> {
@@ -315,12 +320,12 @@ async fn write_records(
     loop {
         records.take_batch(&mut chunks);
         if !records.try_output() {
-            write(stream, turn, patience, &mut records.output).await?;
+            write(stream, turn, stall_timeout, &mut records.output).await?;
             records.output.clear();
             // Without the box, the future of every frame would be as large as this one.
-            Box::pin(wait_for_pages(stream, patience, records)).await?;
+            Box::pin(wait_for_pages(stream, stall_timeout, records)).await?;
         }
-        write(stream, turn, patience, &mut records.output).await?;
+        write(stream, turn, stall_timeout, &mut records.output).await?;
         records.output.clear();
         if chunks.is_empty() {
             return Ok(());
@@ -330,7 +335,7 @@ async fn write_records(
 
 async fn wait_for_pages(
     stream: &quinn::SendStream,
-    patience: Option<Duration>,
+    stall_timeout: Option<Duration>,
     records: &mut RecordWriter,
 ) -> Result<(), FrameError> {
     let waiting = async {
@@ -339,14 +344,15 @@ async fn wait_for_pages(
             stopped = stream.stopped() => check_stopped(stopped).and(Err(FrameError::Finished)),
         }
     };
-    patient(patience, None, waiting, |within| FrameError::NotTaken { within }).await
+    with_stall_timeout(stall_timeout, None, waiting, |time_limit| FrameError::WriteStalled { time_limit })
+        .await
 }
 
 /// Succeeds if a stream has stopped because the peer has received all of it.
 fn check_stopped(stopped: Result<Option<quinn::VarInt>, quinn::StoppedError>) -> Result<(), FrameError> {
     match stopped {
         Ok(None) => Ok(()),
-        Ok(Some(code)) => Err(FrameError::Abandoned { code: code.into_inner() }),
+        Ok(Some(code)) => Err(FrameError::Reset { code: code.into_inner() }),
         Err(quinn::StoppedError::ConnectionLost(lost)) => Err(FrameError::Lost(lost.into())),
         Err(quinn::StoppedError::ZeroRttRejected) => Err(FrameError::Finished),
     }
@@ -355,14 +361,14 @@ fn check_stopped(stopped: Result<Option<quinn::VarInt>, quinn::StoppedError>) ->
 /// Writes all of the chunks. The patience begins anew each time that the peer has taken some of them.
 async fn write(
     stream: &mut quinn::SendStream,
-    (turns, is_urgent): (&Turns, bool),
-    patience: Option<Duration>,
+    (write_queue, is_urgent): (&WriteQueue, bool),
+    stall_timeout: Option<Duration>,
     mut chunks: &mut [Bytes],
 ) -> Result<(), FrameError> {
     while !chunks.is_empty() {
-        let not_taken = |within| FrameError::NotTaken { within };
-        let writing = turns.write(is_urgent, stream.write_chunks(chunks));
-        let written = patient(patience, None, writing, not_taken).await?;
+        let stall_error = |time_limit| FrameError::WriteStalled { time_limit };
+        let writing = write_queue.write(is_urgent, stream.write_chunks(chunks));
+        let written = with_stall_timeout(stall_timeout, None, writing, stall_error).await?;
         chunks = &mut chunks[written.chunks..];
     }
     Ok(())

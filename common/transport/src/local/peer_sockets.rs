@@ -28,7 +28,7 @@ use crate::incoming::{Handshake, Incoming};
 use crate::limits::Limits;
 use crate::local::one_datagram;
 use crate::local::runtime_thread::RuntimeThread;
-use crate::pacing::Link;
+use crate::pacing::EmulatedLink;
 use crate::quic_config;
 use crate::resets::ResetKeys;
 
@@ -36,34 +36,34 @@ use crate::resets::ResetKeys;
 /// that it has replaced and that are still closing.
 const CONNECTIONS_MAX: usize = 16;
 /// How long a peer socket waits for its first connection. The peer has been asked to come again at once.
-const FIRST_WITHIN: Duration = Duration::from_secs(1);
+const FIRST_CONNECTION_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long the end of a peer's thread waits until the peer has heard that its connections are closed.
-const FAREWELL: Duration = Duration::from_secs(1);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Tasks of a peer's thread while there is no connection: the endpoint's driver and [`serve`].
-const TASKS_AT_REST: usize = 2;
+const IDLE_TASK_COUNT: usize = 2;
 
 /// What every peer socket is made from.
 #[derive(Debug)]
-pub(crate) struct Template {
+pub(crate) struct PeerSocketConfig {
     /// The endpoint's own socket.
     pub(crate) socket: UdpSocket,
     pub(crate) config: EndpointConfig,
     pub(crate) keys: ResetKeys,
     pub(crate) server: ServerConfig,
     pub(crate) limits: Limits,
-    pub(crate) link: Arc<Link>,
+    pub(crate) link: Arc<EmulatedLink>,
 }
 
 /// The peer sockets of an endpoint, and the threads that serve them.
 #[derive(Debug)]
 pub(crate) struct PeerSockets {
-    template: Template,
-    most: AtomicUsize,
+    template: PeerSocketConfig,
+    limit: AtomicUsize,
     open: Mutex<Vec<PeerSocket>>,
     /// Peers that have had a connection on the endpoint's own socket. What such a peer sends must go on
     /// arriving there, whatever it begins next. What looks like a new connection may be a late packet of one
     /// that exists.
-    elsewhere: Mutex<BTreeSet<SocketAddr>>,
+    main_socket_peers: Mutex<BTreeSet<SocketAddr>>,
     accepted: mpsc::Sender<Incoming>,
     waiting: tokio::sync::Mutex<mpsc::Receiver<Incoming>>,
 }
@@ -73,20 +73,20 @@ struct PeerSocket {
     peer: SocketAddr,
     endpoint: quinn::Endpoint,
     /// The peer's thread. Dropping this closes the endpoint and ends the thread.
-    _aside: RuntimeThread,
+    _thread: RuntimeThread,
 }
 
 impl PeerSockets {
-    /// There are no peer sockets yet, and none is opened before [`set`](Self::set) allows any.
-    pub(crate) fn new(template: Template) -> Self {
+    /// There are no peer sockets yet, and none is opened before [`set_limit`](Self::set_limit) allows any.
+    pub(crate) fn new(template: PeerSocketConfig) -> Self {
         let (accepted, waiting) = mpsc::channel(template.limits.incoming);
-        let (most, open, elsewhere) = Default::default();
-        Self { template, most, open, elsewhere, accepted, waiting: waiting.into() }
+        let (limit, open, main_socket_peers) = Default::default();
+        Self { template, limit, open, main_socket_peers, accepted, waiting: waiting.into() }
     }
 
     /// Sets how many peers may have a socket at once.
-    pub(crate) fn set(&self, most: usize) {
-        self.most.store(most, Ordering::Relaxed);
+    pub(crate) fn set_limit(&self, limit: usize) {
+        self.limit.store(limit, Ordering::Relaxed);
     }
 
     /// The next connection that is made on a peer socket. The future may be dropped.
@@ -95,8 +95,8 @@ impl PeerSockets {
     }
 
     /// Whether peer sockets may be open.
-    pub(crate) fn are_used(&self) -> bool {
-        self.most.load(Ordering::Relaxed) > 0
+    pub(crate) fn is_enabled(&self) -> bool {
+        self.limit.load(Ordering::Relaxed) > 0
     }
 
     /// The number of connections on all peer sockets.
@@ -105,23 +105,23 @@ impl PeerSockets {
     }
 
     /// Notes that a peer has a connection on the endpoint's own socket. It never gets one of its own.
-    pub(crate) fn keep_off(&self, peer: SocketAddr) {
-        self.elsewhere.lock().unwrap_or_else(PoisonError::into_inner).insert(canonical(peer));
+    pub(crate) fn pin_to_main_socket(&self, peer: SocketAddr) {
+        self.main_socket_peers.lock().unwrap_or_else(PoisonError::into_inner).insert(canonical(peer));
     }
 
     /// Opens a socket for a peer that has none. The peer must then be asked to come again. False if the peer
     /// gets none.
     pub(crate) fn open(self: &Arc<Self>, peer: SocketAddr, own: SocketAddr) -> bool {
-        if self.elsewhere.lock().unwrap_or_else(PoisonError::into_inner).contains(&canonical(peer)) {
+        if self.main_socket_peers.lock().unwrap_or_else(PoisonError::into_inner).contains(&canonical(peer)) {
             return false;
         }
         let mut open = self.lock();
-        let most = self.most.load(Ordering::Relaxed);
+        let limit = self.limit.load(Ordering::Relaxed);
         if open.iter().any(|socket| socket.peer == peer) {
             // The peer has not heard yet that it is to come again.
             return true;
         }
-        if open.len() >= most {
+        if open.len() >= limit {
             return false;
         }
         match self.template.open(peer, own, self) {
@@ -138,7 +138,7 @@ impl PeerSockets {
 
     /// Allows no further peer socket. Returns the endpoints that are to be closed and to become idle.
     pub(crate) fn close(&self) -> Vec<quinn::Endpoint> {
-        self.set(0);
+        self.set_limit(0);
         self.lock().iter().map(|socket| socket.endpoint.clone()).collect()
     }
 
@@ -147,25 +147,25 @@ impl PeerSockets {
     }
 }
 
-impl Template {
+impl PeerSocketConfig {
     fn open(&self, peer: SocketAddr, own: SocketAddr, sockets: &Arc<PeerSockets>) -> io::Result<PeerSocket> {
-        let socket = quic_config::connected(&self.socket, own, peer, &self.limits)?;
-        let beside = socket.try_clone()?;
+        let socket = quic_config::connect_peer_socket(&self.socket, own, peer, &self.limits)?;
+        let socket_clone = socket.try_clone()?;
         let config = self.keys.configure(self.config.clone());
         let (server, sockets) = (self.server.clone(), Arc::downgrade(sockets));
-        let (endpoint, aside) = RuntimeThread::start("peer socket", move || async move {
+        let (endpoint, thread) = RuntimeThread::start("peer socket", move || async move {
             let runtime = Arc::new(TokioRuntime);
-            let socket = one_datagram::of_one(&*runtime, socket, peer)?;
+            let socket = one_datagram::wrap_peer_socket(&*runtime, socket, peer)?;
             let endpoint = quinn::Endpoint::new_with_abstract_socket(config, Some(server), socket, runtime)?;
-            tokio::spawn(serve(sockets, endpoint.clone(), (beside, peer)));
+            tokio::spawn(serve(sockets, endpoint.clone(), (socket_clone, peer)));
             let closed = endpoint.clone();
             let end = async move {
                 closed.close(0u32.into(), quic_config::SHUTTING_DOWN);
-                let _ = timeout(FAREWELL, closed.wait_idle()).await;
+                let _ = timeout(CLOSE_TIMEOUT, closed.wait_idle()).await;
             };
             io::Result::Ok((endpoint, end))
         })?;
-        Ok(PeerSocket { peer, endpoint, _aside: aside })
+        Ok(PeerSocket { peer, endpoint, _thread: thread })
     }
 }
 
@@ -176,13 +176,13 @@ async fn serve(
     (socket, peer): (UdpSocket, SocketAddr),
 ) {
     let Some((accepted, link, limits)) = sockets.upgrade().map(|sockets| {
-        let Template { limits, link, .. } = &sockets.template;
+        let PeerSocketConfig { limits, link, .. } = &sockets.template;
         (sockets.accepted.clone(), Arc::clone(link), limits.clone())
     }) else {
         return;
     };
-    let mut patience = FIRST_WITHIN;
-    while let Some(incoming) = next(&endpoint, patience).await {
+    let mut accept_timeout = FIRST_CONNECTION_TIMEOUT;
+    while let Some(incoming) = next_handshake(&endpoint, accept_timeout).await {
         if incoming.remote_address() != peer {
             // This packet came before the socket was connected.
             incoming.ignore();
@@ -192,11 +192,15 @@ async fn serve(
             incoming.refuse();
             continue;
         }
-        patience = limits.handshake;
-        let (inner, address) = (Handshake::Begun(incoming.accept()), canonical(peer));
+        accept_timeout = limits.handshake_timeout;
+        let (inner, address) = (Handshake::Started(incoming.accept()), canonical(peer));
         let (limits, link) = (limits.clone(), Arc::clone(&link));
-        let place = Handle::current();
-        if accepted.send(Incoming { inner, address, limits, link, place, has_lane: true }).await.is_err() {
+        let runtime = Handle::current();
+        if accepted
+            .send(Incoming { inner, address, limits, link, runtime, has_peer_socket: true })
+            .await
+            .is_err()
+        {
             break;
         }
     }
@@ -206,7 +210,7 @@ async fn serve(
     // the peer sends when it comes again. If the endpoint is being shut down, connections are still open, and
     // the peer has to hear of the end first.
     if endpoint.open_connections() == 0
-        && let Err(error) = quic_config::turn_away(&socket)
+        && let Err(error) = quic_config::disconnect_peer_socket(&socket)
     {
         tracing::warn!(%peer, %error, "could not release the socket of this peer, so it may be unable to reconnect");
     }
@@ -214,12 +218,12 @@ async fn serve(
 }
 
 /// The next handshake on a peer socket. `None` once there is no connection, and no task that still holds one.
-async fn next(endpoint: &quinn::Endpoint, patience: Duration) -> Option<quinn::Incoming> {
+async fn next_handshake(endpoint: &quinn::Endpoint, accept_timeout: Duration) -> Option<quinn::Incoming> {
     loop {
         let tasks = || Handle::current().metrics().num_alive_tasks();
-        match timeout(patience, endpoint.accept()).await {
+        match timeout(accept_timeout, endpoint.accept()).await {
             Ok(incoming) => return incoming,
-            Err(_) if endpoint.open_connections() == 0 && tasks() <= TASKS_AT_REST => return None,
+            Err(_) if endpoint.open_connections() == 0 && tasks() <= IDLE_TASK_COUNT => return None,
             Err(_) => {}
         }
     }

@@ -12,7 +12,7 @@ use tokio::sync::oneshot;
 /// Work on a thread of its own. Dropping this tells the thread to end, and does not wait for it.
 #[derive(Debug)]
 pub struct RuntimeThread {
-    _ends: oneshot::Sender<()>,
+    _shutdown: oneshot::Sender<()>,
 }
 
 impl RuntimeThread {
@@ -29,27 +29,27 @@ impl RuntimeThread {
         F: Future<Output = Result<(T, End), E>>,
         End: Future<Output = ()>,
     {
-        let (ends, ended) = oneshot::channel::<()>();
-        let (tell, told) = std::sync::mpsc::sync_channel(1);
+        let (shutdown_tx, shutdown_rx) = oneshot::channel::<()>();
+        let (result_tx, result_rx) = std::sync::mpsc::sync_channel(1);
         // Everything is made on the thread that drops it.
         let run = move || {
             let runtime = match Builder::new_current_thread().enable_all().build() {
                 Ok(runtime) => runtime,
-                Err(error) => return drop(tell.send(Err(error.into()))),
+                Err(error) => return drop(result_tx.send(Err(error.into()))),
             };
             runtime.block_on(async {
                 match begin().await {
-                    Ok((begun, end)) => {
-                        let _ = tell.send(Ok(begun));
-                        let _ = ended.await;
+                    Ok((output, end)) => {
+                        let _ = result_tx.send(Ok(output));
+                        let _ = shutdown_rx.await;
                         end.await;
                     }
-                    Err(error) => drop(tell.send(Err(error))),
+                    Err(error) => drop(result_tx.send(Err(error))),
                 }
             });
         };
         thread::Builder::new().name(name.into()).spawn(run)?;
-        let begun = told.recv().map_err(io::Error::other)??;
-        Ok((begun, Self { _ends: ends }))
+        let output = result_rx.recv().map_err(io::Error::other)??;
+        Ok((output, Self { _shutdown: shutdown_tx }))
     }
 }

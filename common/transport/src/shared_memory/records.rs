@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
-use super::window::{Owner, Window, WindowSlot};
+use super::window::{PageOwner, Window, WindowSlot};
 use crate::frame::FrameError;
 
 const INLINE: u8 = 0;
@@ -29,7 +29,7 @@ const SCRATCH_BYTES: usize = 2048;
 #[derive(Debug)]
 pub(crate) struct RecordWriter {
     window: Arc<Window>,
-    owner: Owner,
+    owner: PageOwner,
     scratch: BytesMut,
     /// The first page and the length of a payload that is in the window before its header is sent.
     staged: Option<(u32, usize)>,
@@ -70,10 +70,10 @@ impl RecordWriter {
 
     /// Takes the next record's bytes from the front of `chunks`.
     pub(crate) fn take_batch(&mut self, chunks: &mut &mut [Bytes]) {
-        let mut room = SHARED_BYTES_MAX;
-        while let Some(chunk) = chunks.first_mut().filter(|_| room > 0) {
-            let part = chunk.split_to(chunk.len().min(room));
-            room -= part.len();
+        let mut capacity = SHARED_BYTES_MAX;
+        while let Some(chunk) = chunks.first_mut().filter(|_| capacity > 0) {
+            let part = chunk.split_to(chunk.len().min(capacity));
+            capacity -= part.len();
             self.batch.push(part);
             if chunk.is_empty() {
                 chunks.split_off_first_mut();
@@ -95,7 +95,7 @@ impl RecordWriter {
 
     /// Outputs the batch once the reader has made room, or else inline. All earlier output must have been written.
     pub(crate) async fn output_when_possible(&mut self) {
-        while self.window.wait_for_room(self.owner, self.batch_bytes()).await {
+        while self.window.wait_for_capacity(self.owner, self.batch_bytes()).await {
             if self.try_output() {
                 return;
             }
@@ -128,7 +128,7 @@ impl RecordWriter {
 #[derive(Debug)]
 pub(crate) struct RecordReader {
     window: WindowSlot,
-    owner: Owner,
+    owner: PageOwner,
     /// Whether the stream consists of records, once its first byte has arrived.
     has_records: Option<bool>,
     input: Bytes,

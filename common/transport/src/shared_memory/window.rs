@@ -31,9 +31,9 @@ pub(crate) type WindowSlot = Arc<OnceLock<Arc<Window>>>;
 
 /// The stream that a page belongs to. It is never 0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Owner(u64);
+pub(super) struct PageOwner(u64);
 
-impl From<quinn::StreamId> for Owner {
+impl From<quinn::StreamId> for PageOwner {
     fn from(stream: quinn::StreamId) -> Self {
         Self(u64::from(stream) + 1)
     }
@@ -57,18 +57,27 @@ pub(crate) struct Window {
     /// A byte on this socket wakes a sender that waits for pages.
     doorbell: UnixStream,
     /// Held while pages are chosen and filled.
-    writing: Mutex<()>,
+    write_lock: Mutex<()>,
     /// Passes the doorbell on to all streams that wait.
-    rung: tokio::sync::Notify,
-    closed_streams: Mutex<VecDeque<Owner>>,
+    doorbell_notify: tokio::sync::Notify,
+    closed_streams: Mutex<VecDeque<PageOwner>>,
     bytes_sent: AtomicU64,
     bytes_received: AtomicU64,
 }
 
 impl Window {
     pub(super) fn new(mapping: Mapping, side: Side, doorbell: UnixStream) -> Arc<Self> {
-        let (writing, rung, closed_streams, bytes_sent, bytes_received) = Default::default();
-        Arc::new(Self { mapping, side, doorbell, writing, rung, closed_streams, bytes_sent, bytes_received })
+        let (write_lock, doorbell_notify, closed_streams, bytes_sent, bytes_received) = Default::default();
+        Arc::new(Self {
+            mapping,
+            side,
+            doorbell,
+            write_lock,
+            doorbell_notify,
+            closed_streams,
+            bytes_sent,
+            bytes_received,
+        })
     }
 
     /// Tells the server that the worker can read from the window.
@@ -87,10 +96,10 @@ impl Window {
 
     /// Copies the parts into consecutive pages, and returns the first of them, or `None` if there is no room. The lowest
     /// pages are preferred, because they are most likely in a cache.
-    pub(super) fn write(&self, owner: Owner, parts: &[impl AsRef<[u8]>]) -> Option<u32> {
+    pub(super) fn write(&self, owner: PageOwner, parts: &[impl AsRef<[u8]>]) -> Option<u32> {
         let bytes: usize = parts.iter().map(|part| part.as_ref().len()).sum();
-        let _writing = self.writing.lock();
-        let pages = self.free_pages(bytes)?;
+        let _writing = self.write_lock.lock();
+        let pages = self.find_free_pages(bytes)?;
         let mut position = (self.outgoing() * PAGES + pages.start) * PAGE_BYTES;
         for part in parts {
             self.mapping.write(position, part.as_ref());
@@ -103,30 +112,30 @@ impl Window {
 
     /// Waits until there is room for these bytes. Returns false as soon as the stream has no unread pages of its own,
     /// because waiting for the reader of another stream could deadlock.
-    pub(super) async fn wait_for_room(&self, owner: Owner, bytes: usize) -> bool {
+    pub(super) async fn wait_for_capacity(&self, owner: PageOwner, bytes: usize) -> bool {
         loop {
-            let rung = self.rung.notified();
+            let rung = self.doorbell_notify.notified();
             self.mapping.words()[WAITING_WORDS + self.outgoing()].store(1, SeqCst);
             let has_unread = self.owners(self.outgoing()).iter().any(|word| word.load(SeqCst) == owner.0);
-            let has_room = self.free_pages(bytes).is_some();
+            let has_room = self.find_free_pages(bytes).is_some();
             if has_room || !has_unread {
                 return has_room;
             }
             tokio::select! {
                 () = rung => {}
-                is_open = self.listen() => if !is_open { return false },
+                is_open = self.wait_for_doorbell() => if !is_open { return false },
             }
         }
     }
 
     /// Waits for the doorbell on behalf of all streams. Returns false if the peer has dropped the window.
-    async fn listen(&self) -> bool {
+    async fn wait_for_doorbell(&self) -> bool {
         while self.doorbell.readable().await.is_ok() {
             match self.doorbell.try_read(&mut [0; 64]) {
                 Err(error) if error.kind() == std::io::ErrorKind::WouldBlock => {}
                 Ok(0) | Err(_) => break,
                 Ok(_) => {
-                    self.rung.notify_waiters();
+                    self.doorbell_notify.notify_waiters();
                     return true;
                 }
             }
@@ -135,7 +144,7 @@ impl Window {
     }
 
     /// The bytes that the peer has announced, or `None` if it has not written them. Dropping them frees their pages.
-    pub(super) fn read(self: &Arc<Self>, owner: Owner, first_page: u32, bytes: usize) -> Option<Bytes> {
+    pub(super) fn read(self: &Arc<Self>, owner: PageOwner, first_page: u32, bytes: usize) -> Option<Bytes> {
         let first = first_page as usize;
         let pages = first..first.checked_add(bytes.div_ceil(PAGE_BYTES))?;
         let words = self.owners(self.incoming()).get(pages.clone())?;
@@ -144,11 +153,16 @@ impl Window {
         }
         self.bytes_received.fetch_add(bytes as u64, Relaxed);
         let start = (self.incoming() * PAGES + first) * PAGE_BYTES;
-        Some(Bytes::from_owner(Lease { window: Arc::clone(self), owner, pages, data: start..start + bytes }))
+        Some(Bytes::from_owner(PageLease {
+            window: Arc::clone(self),
+            owner,
+            pages,
+            data: start..start + bytes,
+        }))
     }
 
     /// Notes that nothing more is read from this stream.
-    pub(super) fn close_stream(&self, owner: Owner) {
+    pub(super) fn close_stream(&self, owner: PageOwner) {
         let mut closed = self.closed_streams.lock();
         closed.truncate(CLOSED_STREAMS_MAX - 1);
         closed.push_front(owner);
@@ -162,11 +176,11 @@ impl Window {
         self.free(0..PAGES, |owner| closed.contains(&owner));
     }
 
-    fn free(&self, pages: Range<usize>, is_done: impl Fn(Owner) -> bool) {
+    fn free(&self, pages: Range<usize>, is_done: impl Fn(PageOwner) -> bool) {
         for word in &self.owners(self.incoming())[pages] {
             // An error means that the page stays as it is.
-            let _ =
-                word.fetch_update(SeqCst, SeqCst, |owner| (owner != 0 && is_done(Owner(owner))).then_some(0));
+            let _ = word
+                .fetch_update(SeqCst, SeqCst, |owner| (owner != 0 && is_done(PageOwner(owner))).then_some(0));
         }
         if self.mapping.words()[WAITING_WORDS + self.incoming()].swap(0, SeqCst) != 0 {
             // If this fails, the peer is gone, or has earlier bytes to wake it.
@@ -175,7 +189,7 @@ impl Window {
         }
     }
 
-    fn free_pages(&self, bytes: usize) -> Option<Range<usize>> {
+    fn find_free_pages(&self, bytes: usize) -> Option<Range<usize>> {
         let count = bytes.div_ceil(PAGE_BYTES).max(1);
         let is_free = |run: &[AtomicU64]| run.iter().all(|word| word.load(SeqCst) == 0);
         self.owners(self.outgoing()).windows(count).position(is_free).map(|first| first..first + count)
@@ -195,20 +209,20 @@ impl Window {
 }
 
 /// Pages that are being read.
-struct Lease {
+struct PageLease {
     window: Arc<Window>,
-    owner: Owner,
+    owner: PageOwner,
     pages: Range<usize>,
     data: Range<usize>,
 }
 
-impl AsRef<[u8]> for Lease {
+impl AsRef<[u8]> for PageLease {
     fn as_ref(&self) -> &[u8] {
         self.window.mapping.read(&self.data)
     }
 }
 
-impl Drop for Lease {
+impl Drop for PageLease {
     fn drop(&mut self) {
         self.window.free(self.pages.clone(), |owner| owner == self.owner);
     }

@@ -20,7 +20,9 @@ use tokio_tungstenite::{WebSocketStream, client_async_with_config};
 use tower_service::Service;
 
 use super::socket::TunnelSocket;
-use super::{PATH, Queued, Received, SCHEME, address_of, outer_tls, relay, websocket_config};
+use super::{
+    PATH, QueuedDatagram, ReceivedDatagram, SCHEME, outer_tls, relay, synthetic_address, websocket_config,
+};
 use crate::error::TransportError;
 use crate::identity::Identity;
 use crate::limits::Limits;
@@ -59,19 +61,24 @@ pub(crate) struct Dialer {
 
 impl Dialer {
     /// Prepares a tunnel to `host:port`. It is open only while there are datagrams to send.
-    pub(crate) fn new(place: &str, identity: &Identity, limits: &Limits) -> Result<Self, TransportError> {
+    pub(crate) fn new(host_port: &str, identity: &Identity, limits: &Limits) -> Result<Self, TransportError> {
         let (token, (socket, incoming)) = (random_token(), TunnelSocket::new());
-        let (server, failure) = (address_of(token), Arc::default());
+        let (server, failure) = (synthetic_address(token), Arc::default());
         let queues = (socket.route(server), incoming);
-        let endpoint = quic_config::over(socket, quic_config::endpoint_config(limits)?, identity, limits)?;
-        tokio::spawn(keep_open(place.to_owned(), identity.clone(), token, queues, Arc::clone(&failure)));
+        let endpoint = quic_config::with_abstract_socket(
+            socket,
+            quic_config::endpoint_config(limits)?,
+            identity,
+            limits,
+        )?;
+        tokio::spawn(keep_open(host_port.to_owned(), identity.clone(), token, queues, Arc::clone(&failure)));
         Ok(Self { endpoint, server, failure })
     }
 }
 
 /// The proxy that `HTTPS_PROXY` and its relatives select for `host:port`, without its credentials.
-pub fn proxy_for(place: &str) -> Option<String> {
-    intercept(place).map(|(_, proxy)| without_credentials(proxy.uri()))
+pub fn proxy_for(host_port: &str) -> Option<String> {
+    intercept(host_port).map(|(_, proxy)| without_credentials(proxy.uri()))
 }
 
 /// If the user name contains `@`, the library leaves the rest of it in the address, with the password.
@@ -84,35 +91,35 @@ fn without_credentials(proxy: &Uri) -> String {
 ///
 /// # Errors
 /// Names the stage that has failed.
-pub async fn probe(place: &str, identity: &Identity) -> Result<(), TunnelError> {
-    open(place, identity, random_token()).await.map(drop)
+pub async fn probe(host_port: &str, identity: &Identity) -> Result<(), TunnelError> {
+    open(host_port, identity, random_token()).await.map(drop)
 }
 
 fn random_token() -> u128 {
     u128::from_le_bytes(generate(&SystemRandom::new()).expect("TLS needs random numbers too").expose())
 }
 
-fn intercept(place: &str) -> Option<(Uri, Intercept)> {
-    let destination: Uri = format!("https://{place}").parse().ok()?;
+fn intercept(host_port: &str) -> Option<(Uri, Intercept)> {
+    let destination: Uri = format!("https://{host_port}").parse().ok()?;
     Matcher::from_env().intercept(&destination).map(|proxy| (destination, proxy))
 }
 
 /// Ends when the endpoint has been dropped.
 async fn keep_open(
-    place: String,
+    host_port: String,
     identity: Identity,
     token: u128,
-    (mut outgoing, incoming): (mpsc::Receiver<Queued>, mpsc::Sender<Received>),
+    (mut outgoing, incoming): (mpsc::Receiver<QueuedDatagram>, mpsc::Sender<ReceivedDatagram>),
     failure: Arc<Mutex<Option<TunnelError>>>,
 ) {
     // The datagram that ends a pause is lost, and QUIC sends it again.
     let mut was_busy = false;
     while (was_busy && !outgoing.is_closed()) || outgoing.recv().await.is_some() {
         let next_attempt = Instant::now() + ATTEMPT_INTERVAL;
-        let opened = open(&place, &identity, token).await;
+        let opened = open(&host_port, &identity, token).await;
         *failure.lock() = opened.as_ref().err().cloned();
         was_busy = match opened {
-            Ok(stream) => relay(stream, &mut outgoing, (address_of(token), &incoming)).await.is_err(),
+            Ok(stream) => relay(stream, &mut outgoing, (synthetic_address(token), &incoming)).await.is_err(),
             Err(_) => false,
         };
         sleep_until(next_attempt).await;
@@ -120,20 +127,20 @@ async fn keep_open(
 }
 
 async fn open(
-    place: &str,
+    host_port: &str,
     identity: &Identity,
     token: u128,
 ) -> Result<WebSocketStream<TlsStream<TcpStream>>, TunnelError> {
-    let stream = match intercept(place) {
+    let stream = match intercept(host_port) {
         Some((destination, proxy)) => through_proxy(destination, &proxy).await?,
-        None => stage(TunnelError::Connect, TcpStream::connect(place)).await?,
+        None => stage(TunnelError::Connect, TcpStream::connect(host_port)).await?,
     };
     stream.set_nodelay(true).map_err(|error| TunnelError::Connect(error.to_string()))?;
-    let host = place.rsplit_once(':').map_or(place, |(host, _)| host).trim_matches(['[', ']']);
+    let host = host_port.rsplit_once(':').map_or(host_port, |(host, _)| host).trim_matches(['[', ']']);
     let name = ServerName::try_from(host.to_owned()).map_err(|error| TunnelError::Tls(error.to_string()))?;
     let config = outer_tls::client(identity).map_err(|error| TunnelError::Tls(error.to_string()))?;
     let stream = stage(TunnelError::Tls, TlsConnector::from(Arc::new(config)).connect(name, stream)).await?;
-    let request = format!("{SCHEME}{place}{PATH}{token:032x}");
+    let request = format!("{SCHEME}{host_port}{PATH}{token:032x}");
     Ok(stage(TunnelError::WebSocket, client_async_with_config(request, stream, Some(websocket_config())))
         .await?
         .0)

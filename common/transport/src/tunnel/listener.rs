@@ -16,7 +16,7 @@ use tokio_tungstenite::accept_hdr_async_with_config;
 use tokio_tungstenite::tungstenite::handshake::server::{Request, Response};
 
 use super::socket::TunnelSocket;
-use super::{PATH, Received, WebCertificate, address_of, outer_tls, relay, websocket_config};
+use super::{PATH, ReceivedDatagram, WebCertificate, outer_tls, relay, synthetic_address, websocket_config};
 use crate::endpoint::Endpoint;
 use crate::error::TransportError;
 use crate::identity::Identity;
@@ -27,16 +27,16 @@ use crate::quic_config;
 /// lock a site out.
 pub const UNAUTHENTICATED_MAX: usize = 256;
 /// The pause after the system has failed to accept a connection, for example for lack of file descriptors.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The number of authenticated QUIC connections from each synthetic address.
-type Trusted = Arc<Mutex<HashMap<SocketAddr, usize>>>;
+type TrustedPeers = Arc<Mutex<HashMap<SocketAddr, usize>>>;
 
 /// The server's end of all tunnels. Dropping it closes them.
 #[derive(Debug)]
 pub struct TunnelListener {
     endpoint: Endpoint,
-    trusted: Trusted,
+    trusted: TrustedPeers,
     task: AbortHandle,
 }
 
@@ -44,7 +44,7 @@ pub struct TunnelListener {
 #[derive(Debug)]
 pub struct TunnelTrust {
     peer: SocketAddr,
-    trusted: Trusted,
+    trusted: TrustedPeers,
 }
 
 /// A TCP connection, which is closed when this is dropped.
@@ -71,11 +71,11 @@ impl TunnelListener {
         let (socket, incoming) = TunnelSocket::new();
         let config = quic_config::resetting_config(identity, limits)?;
         let endpoint = Endpoint::for_tunnels(
-            quic_config::over(socket.clone(), config, identity, limits)?,
+            quic_config::with_abstract_socket(socket.clone(), config, identity, limits)?,
             identity,
             limits,
         )?;
-        let (trusted, grace) = (Trusted::default(), limits.handshake);
+        let (trusted, grace) = (TrustedPeers::default(), limits.handshake_timeout);
         let serve =
             move |stream, peer| serve(stream, tls.clone(), Arc::clone(&socket), incoming.clone(), peer);
         let task = tokio::spawn(accept(listener, serve, Arc::clone(&trusted), grace)).abort_handle();
@@ -131,7 +131,7 @@ fn listen(address: SocketAddr) -> std::io::Result<TcpListener> {
 async fn accept<F: Future<Output: Send> + Send + 'static>(
     listener: TcpListener,
     serve: impl Fn(TcpStream, Arc<OnceLock<SocketAddr>>) -> F,
-    trusted: Trusted,
+    trusted: TrustedPeers,
     grace: Duration,
 ) {
     let (mut open, mut sweep) = (Vec::new(), interval(grace / 10));
@@ -144,7 +144,7 @@ async fn accept<F: Future<Output: Send> + Send + 'static>(
                     let task = tokio::spawn(serve(stream, Arc::clone(&peer))).abort_handle();
                     open.push(OpenTunnel { peer, trusted_at: Instant::now(), task });
                 }
-                Err(_) => sleep(ACCEPT_PAUSE).await,
+                Err(_) => sleep(ACCEPT_RETRY_DELAY).await,
             },
         }
         close_unauthenticated(&mut open, &trusted.lock(), grace);
@@ -173,7 +173,7 @@ async fn serve(
     stream: TcpStream,
     tls: TlsAcceptor,
     socket: Arc<TunnelSocket>,
-    incoming: mpsc::Sender<Received>,
+    incoming: mpsc::Sender<ReceivedDatagram>,
     peer: Arc<OnceLock<SocketAddr>>,
 ) -> Option<()> {
     stream.set_nodelay(true).ok()?;
@@ -181,7 +181,7 @@ async fn serve(
         let token =
             request.uri().path().strip_prefix(PATH).and_then(|hex| u128::from_str_radix(hex, 16).ok());
         let not_found = || http::Response::builder().status(404).body(None).expect("the status exists");
-        peer.get_or_init(|| address_of(token.unwrap_or_default()));
+        peer.get_or_init(|| synthetic_address(token.unwrap_or_default()));
         token.map(|_| response).ok_or_else(not_found)
     };
     let stream = tls.accept(stream).await.ok()?;

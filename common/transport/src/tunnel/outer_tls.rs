@@ -60,7 +60,7 @@ pub(super) fn client(identity: &Identity) -> Result<ClientConfig, Error> {
     let builder = ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions()?;
     Ok(builder
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(StudyOrWeb { study }))
+        .with_custom_certificate_verifier(Arc::new(StudyOrWebVerifier { study }))
         .with_no_client_auth())
 }
 
@@ -75,11 +75,11 @@ fn verifier(
 
 /// Accepts the study's own server, or a certificate for the host name that the system's roots trust.
 #[derive(Debug)]
-struct StudyOrWeb {
+struct StudyOrWebVerifier {
     study: Arc<WebPkiServerVerifier>,
 }
 
-impl ServerCertVerifier for StudyOrWeb {
+impl ServerCertVerifier for StudyOrWebVerifier {
     fn verify_server_cert(
         &self,
         certificate: &CertificateDer<'_>,
@@ -89,8 +89,8 @@ impl ServerCertVerifier for StudyOrWeb {
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         let name = ServerName::try_from(Role::Server(ServerId(0)).dns_name()).expect("a role is a DNS name");
-        self.study.verify_server_cert(certificate, intermediates, &name, ocsp, now).or_else(|of_study| {
-            let web = verifier(rustls_native_certs::load_native_certs().certs).map_err(|_| of_study)?;
+        self.study.verify_server_cert(certificate, intermediates, &name, ocsp, now).or_else(|study_error| {
+            let web = verifier(rustls_native_certs::load_native_certs().certs).map_err(|_| study_error)?;
             web.verify_server_cert(certificate, intermediates, host, ocsp, now)
         })
     }

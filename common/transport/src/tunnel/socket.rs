@@ -14,24 +14,24 @@ use quinn::{AsyncUdpSocket, UdpPoller};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-use super::{QUEUE_MAX, Queued, Received};
+use super::{QUEUE_MAX, QueuedDatagram, ReceivedDatagram};
 
 /// A socket with one tunnel to each peer. Like a network, it drops what it cannot deliver.
 #[derive(Debug)]
 pub(super) struct TunnelSocket {
-    routes: Mutex<HashMap<SocketAddr, mpsc::Sender<Queued>>>,
-    incoming: Mutex<mpsc::Receiver<Received>>,
+    routes: Mutex<HashMap<SocketAddr, mpsc::Sender<QueuedDatagram>>>,
+    incoming: Mutex<mpsc::Receiver<ReceivedDatagram>>,
 }
 
 impl TunnelSocket {
     /// Returns the socket, and the queue for the datagrams that it receives.
-    pub(super) fn new() -> (Arc<Self>, mpsc::Sender<Received>) {
+    pub(super) fn new() -> (Arc<Self>, mpsc::Sender<ReceivedDatagram>) {
         let (sender, incoming) = mpsc::channel(QUEUE_MAX);
         (Arc::new(Self { routes: Mutex::default(), incoming: incoming.into() }), sender)
     }
 
     /// Returns the queue of the datagrams for this peer, and closes its earlier one.
-    pub(super) fn route(&self, peer: SocketAddr) -> mpsc::Receiver<Queued> {
+    pub(super) fn route(&self, peer: SocketAddr) -> mpsc::Receiver<QueuedDatagram> {
         let (sender, outgoing) = mpsc::channel(QUEUE_MAX);
         let mut routes = self.routes.lock();
         routes.retain(|_, sender| !sender.is_closed());
@@ -46,9 +46,9 @@ impl AsyncUdpSocket for TunnelSocket {
     }
 
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
-        if let Some(Ok(place)) = self.routes.lock().get(&transmit.destination).map(mpsc::Sender::try_reserve)
+        if let Some(Ok(permit)) = self.routes.lock().get(&transmit.destination).map(mpsc::Sender::try_reserve)
         {
-            place.send((Instant::now(), Bytes::copy_from_slice(transmit.contents)));
+            permit.send((Instant::now(), Bytes::copy_from_slice(transmit.contents)));
         }
         Ok(())
     }

@@ -7,22 +7,25 @@ use bytes::Bytes;
 use rkyv::util::AlignedVec;
 use windlass_transport::{Limits, Priority};
 
-use crate::support::{LONG, Run, SERVER, bounded, standing_runtime};
+use crate::support::{LONG_TIMEOUT, Run, SERVER, bounded, manually_driven_runtime};
 
 const BYTES: usize = 3 << 20;
 
 /// How many packets are lost of a payload whose reader does nothing for a while, and then reads.
-async fn lost(socket_buffer: usize) -> u64 {
-    let run = Run::with(Limits { socket_buffer, ..Limits::default() });
-    let (tell, told) = std::sync::mpsc::channel();
-    let of_reader = run.clone();
+async fn count_lost_packets(socket_buffer: usize) -> u64 {
+    let run = Run::with_limits(Limits { socket_buffer, ..Limits::default() });
+    let (address_tx, address_rx) = std::sync::mpsc::channel();
+    let reader_run = run.clone();
     let reader = thread::spawn(move || {
-        let runtime = standing_runtime();
+        let runtime = manually_driven_runtime();
         let (mut receiver, _open) = runtime.block_on(async {
-            let (server, address) = of_reader.listen();
-            tell.send(address).unwrap();
+            let (server, address) = reader_run.listen();
+            address_tx.send(address).unwrap();
             let connection = server.accept().await.unwrap().finish().await.unwrap();
-            assert!(0 < connection.held() && connection.held() as usize <= socket_buffer);
+            assert!(
+                0 < connection.socket_buffer_bytes()
+                    && connection.socket_buffer_bytes() as usize <= socket_buffer
+            );
             let (sender, mut receiver) = connection.accept_stream().await.unwrap();
             assert!(receiver.header(16, &mut AlignedVec::new()).await.unwrap().is_some());
             (receiver, (sender, connection, server))
@@ -33,7 +36,7 @@ async fn lost(socket_buffer: usize) -> u64 {
         assert!(payload.iter().all(|byte| *byte == 7));
     });
     let client = run.client();
-    let connection = client.connect(told.recv().unwrap(), SERVER, LONG).await.unwrap();
+    let connection = client.connect(address_rx.recv().unwrap(), SERVER, LONG_TIMEOUT).await.unwrap();
     let (mut sender, _receiver) = connection.open_stream(Priority::Normal).await.unwrap();
     sender.send(b"head", [Bytes::from(vec![7; BYTES])]).await.unwrap();
     while !reader.is_finished() {
@@ -44,10 +47,10 @@ async fn lost(socket_buffer: usize) -> u64 {
 }
 
 #[tokio::test]
-async fn nothing_is_lost_however_little_the_socket_holds() {
+async fn no_packets_are_lost_with_small_socket_buffers() {
     bounded(async {
         for socket_buffer in [200 << 10, 1 << 20, 4 << 20] {
-            assert_eq!(lost(socket_buffer).await, 0, "{socket_buffer} bytes");
+            assert_eq!(count_lost_packets(socket_buffer).await, 0, "{socket_buffer} bytes");
         }
     })
     .await;

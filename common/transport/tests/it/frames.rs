@@ -8,13 +8,15 @@ use rkyv::util::AlignedVec;
 use windlass_transport::quic_config::{self, quinn};
 use windlass_transport::{FrameError, FramePart, FrameReceiver, Limits, Pool, Priority, bytes_of};
 
-use crate::support::{LONG, Run, SERVER, accept_all, bounded, loopback, pair, standing_runtime};
+use crate::support::{
+    LONG_TIMEOUT, Run, SERVER, accept_all, bounded, loopback, manually_driven_runtime, pair,
+};
 
-const LIMIT: usize = 1000;
+const HEADER_LIMIT: usize = 1000;
 
 pub(crate) async fn header(receiver: &mut FrameReceiver) -> Result<Option<Vec<u8>>, FrameError> {
     let mut buffer = AlignedVec::new();
-    Ok(receiver.header(LIMIT, &mut buffer).await?.map(<[u8]>::to_vec))
+    Ok(receiver.header(HEADER_LIMIT, &mut buffer).await?.map(<[u8]>::to_vec))
 }
 
 #[tokio::test]
@@ -33,7 +35,7 @@ async fn frames_of_every_size_arrive_as_sent_and_are_counted() {
                 let (mut sender, mut receiver) = connection.accept_stream().await.unwrap();
                 let mut buffer = AlignedVec::new();
                 let mut values = vec![0f32; 1_250_000];
-                while let Some(head) = receiver.header(LIMIT, &mut buffer).await.unwrap() {
+                while let Some(head) = receiver.header(HEADER_LIMIT, &mut buffer).await.unwrap() {
                     let length = u32::from_le_bytes(head[..4].try_into().unwrap()) as usize;
                     let payload = &mut bytemuck::cast_slice_mut::<f32, u8>(&mut values)[..length];
                     // The header's bytes stay readable while the payload is read.
@@ -59,7 +61,7 @@ async fn frames_of_every_size_arrive_as_sent_and_are_counted() {
         sender.finish().unwrap();
         assert_eq!(sender.send(&[], []).await.unwrap_err(), FrameError::Finished);
         assert_eq!(header(&mut receiver).await.unwrap(), None);
-        sender.received(LONG).await.unwrap();
+        sender.received(LONG_TIMEOUT).await.unwrap();
         answering.await.unwrap();
 
         let total: u64 = sizes.iter().map(|size| *size as u64).sum();
@@ -74,7 +76,7 @@ async fn frames_of_every_size_arrive_as_sent_and_are_counted() {
         }
         // The floats return to the pool when the peer has them all and this test lets go.
         drop((big, floats));
-        assert_eq!(pool.kept_bytes() / 5_000_000, 1);
+        assert_eq!(pool.retained_bytes() / 5_000_000, 1);
     })
     .await;
 }
@@ -119,10 +121,10 @@ async fn small_windows_slow_the_sender_and_lose_nothing() {
 
 /// Hundreds that connect at once would overrun a socket before anybody could tell them to send less.
 #[tokio::test]
-async fn whoever_has_connected_sends_little_until_more_is_allowed() {
+async fn initial_receive_window_limits_new_peer() {
     const BYTES: u64 = 1_000_000;
     bounded(async {
-        let pair = pair(Limits { first_window: 10_000, ..Limits::default() }).await;
+        let pair = pair(Limits { initial_receive_window: 10_000, ..Limits::default() }).await;
         let (mut sender, _back) = pair.opened.open_stream(Priority::Normal).await.unwrap();
         let payload = Bytes::from(vec![7; BYTES as usize]);
         let sending = tokio::spawn(async move { sender.send(b"head", [payload]).await.map(|()| sender) });
@@ -162,10 +164,10 @@ pub(crate) async fn raw(bytes: &[u8]) -> (FrameReceiver, impl Sized + use<>) {
 }
 
 #[tokio::test]
-async fn each_malformed_kin_of_a_frame_is_told_apart() {
-    let changed = |place: usize, to: u8| {
+async fn each_malformed_frame_has_distinct_error() {
+    let changed = |offset: usize, to: u8| {
         let mut bytes = frame(b"head");
-        bytes[place] = to;
+        bytes[offset] = to;
         bytes
     };
     let truncated = |part, found, expected| FrameError::Truncated { part, found, expected };
@@ -185,7 +187,7 @@ async fn each_malformed_kin_of_a_frame_is_told_apart() {
         (changed(6, 3), FrameError::Reserved { found: (3, 0) }, "reserved fields are (3, 0) instead of 0"),
         (changed(12, 9), FrameError::Reserved { found: (0, 9) }, "reserved fields are (0, 9) instead of 0"),
         (
-            frame(&[0; LIMIT + 1]),
+            frame(&[0; HEADER_LIMIT + 1]),
             FrameError::HeaderTooLong { found: 1001, limit: 1000 },
             "1001 bytes, over the limit of 1000",
         ),
@@ -208,32 +210,32 @@ async fn each_malformed_kin_of_a_frame_is_told_apart() {
         (frame(b"head")[..19].to_vec(), truncated(FramePart::Header, 3, 4), "after 3 of 4 bytes"),
     ];
     bounded(async {
-        for (bytes, expected, sentence) in cases {
-            let (mut receiver, _scene) = raw(&bytes).await;
+        for (bytes, expected, message) in cases {
+            let (mut receiver, _guards) = raw(&bytes).await;
             let error = header(&mut receiver).await.unwrap_err();
             assert_eq!(error, expected);
-            assert!(error.to_string().contains(sentence), "\"{error}\" does not say \"{sentence}\"");
+            assert!(error.to_string().contains(message), "\"{error}\" does not say \"{message}\"");
             assert_eq!(header(&mut receiver).await.unwrap_err(), expected, "a spoilt stream stays spoilt");
         }
-        let (mut receiver, _scene) = raw(&frame(&[7; LIMIT])).await;
-        assert_eq!(header(&mut receiver).await.unwrap().unwrap(), vec![7; LIMIT]);
+        let (mut receiver, _guards) = raw(&frame(&[7; HEADER_LIMIT])).await;
+        assert_eq!(header(&mut receiver).await.unwrap().unwrap(), vec![7; HEADER_LIMIT]);
         assert_eq!(header(&mut receiver).await.unwrap(), None);
     })
     .await;
 }
 
 #[tokio::test]
-async fn a_payload_cut_off_is_told_and_the_stream_stays_spoilt() {
+async fn truncated_payload_poisons_stream() {
     bounded(async {
         let bytes = [frame(b"head"), vec![1; 10]].concat();
-        let (mut receiver, _scene) = raw(&bytes).await;
+        let (mut receiver, _guards) = raw(&bytes).await;
         assert_eq!(header(&mut receiver).await.unwrap().unwrap(), b"head");
         let cut = FrameError::Truncated { part: FramePart::Payload, found: 10, expected: 11 };
         assert_eq!(receiver.payload(&mut [0; 11]).await.unwrap_err(), cut);
         // It must not look like a clean end.
         assert_eq!(header(&mut receiver).await.unwrap_err(), FrameError::Interrupted);
 
-        let (mut receiver, _scene) = raw(&bytes).await;
+        let (mut receiver, _guards) = raw(&bytes).await;
         header(&mut receiver).await.unwrap();
         assert_eq!(receiver.skip_payload(11).await.unwrap_err(), cut);
         assert_eq!(receiver.payload(&mut [0; 1]).await.unwrap_err(), FrameError::Interrupted);
@@ -242,7 +244,7 @@ async fn a_payload_cut_off_is_told_and_the_stream_stays_spoilt() {
 }
 
 #[tokio::test]
-async fn a_header_may_be_given_up_at_any_byte_and_taken_up_again() {
+async fn header_read_is_cancel_safe() {
     bounded(async {
         let run = Run::new();
         let (server, address) = run.listen();
@@ -272,7 +274,7 @@ async fn a_header_may_be_given_up_at_any_byte_and_taken_up_again() {
 }
 
 #[tokio::test]
-async fn operations_given_up_midway_spoil_their_stream() {
+async fn canceled_operations_poison_stream() {
     bounded(async {
         let limits = Limits { stream_window: 65_536, receive_window: 65_536, ..Limits::default() };
         let pair = pair(Limits { send_window: 65_536, ..limits }).await;
@@ -294,7 +296,7 @@ async fn operations_given_up_midway_spoil_their_stream() {
 }
 
 #[tokio::test]
-async fn a_frame_in_pieces_is_the_same_frame() {
+async fn chunked_frame_equals_whole_frame() {
     bounded(async {
         let pair = pair(Limits::default()).await;
         let (mut sender, _back) = pair.opened.open_stream(Priority::Normal).await.unwrap();
@@ -337,7 +339,7 @@ async fn a_frame_in_pieces_is_the_same_frame() {
 }
 
 #[tokio::test]
-async fn a_piece_given_up_midway_spoils_its_stream() {
+async fn canceled_chunk_poisons_stream() {
     bounded(async {
         let limits = Limits { stream_window: 65_536, receive_window: 65_536, ..Limits::default() };
         let pair = pair(Limits { send_window: 65_536, ..limits }).await;
@@ -355,7 +357,7 @@ async fn a_piece_given_up_midway_spoils_its_stream() {
 }
 
 #[tokio::test]
-async fn a_stream_given_up_by_one_side_is_told_to_the_other() {
+async fn dropped_stream_is_reported_to_peer() {
     bounded(async {
         let pair = pair(Limits::default()).await;
         let (mut sender, receiver) = pair.opened.open_stream(Priority::Low(0)).await.unwrap();
@@ -364,59 +366,59 @@ async fn a_stream_given_up_by_one_side_is_told_to_the_other() {
         assert_eq!(header(&mut back).await.unwrap().unwrap(), b"hello");
         drop((back, receiver));
         for given_up in [&mut sender, &mut forth] {
-            let told = loop {
+            let reported = loop {
                 // The news takes a moment; sending goes on until it has come.
                 if let Err(error) = given_up.send(b"anybody?", []).await {
                     break error;
                 }
                 tokio::task::yield_now().await;
             };
-            assert_eq!(told, FrameError::Abandoned { code: 0 });
-            assert_eq!(given_up.received(LONG).await.unwrap_err(), told);
+            assert_eq!(reported, FrameError::Reset { code: 0 });
+            assert_eq!(given_up.received(LONG_TIMEOUT).await.unwrap_err(), reported);
         }
     })
     .await;
 }
 
 #[test]
-fn the_end_of_a_stream_is_not_waited_for_beyond_the_deadline() {
+fn waiting_for_stream_end_times_out() {
     let run = Run::new();
-    let (here, there) = (standing_runtime(), standing_runtime());
+    let (here, there) = (manually_driven_runtime(), manually_driven_runtime());
     let (server, address) = there.block_on(async { run.listen() });
     let (connected, until_connected) = tokio::sync::oneshot::channel::<()>();
     let (stand_still, until_still) = tokio::sync::oneshot::channel();
     // The peer's runtime runs until both sides have the connection, and then stands still.
     std::thread::spawn(move || {
-        let kept = there.block_on(bounded(async {
+        let guards = there.block_on(bounded(async {
             let connection = server.accept().await.unwrap().finish().await.unwrap();
             until_connected.await.unwrap();
             (server, connection)
         }));
-        stand_still.send((there, kept)).unwrap();
+        stand_still.send((there, guards)).unwrap();
     });
     here.block_on(bounded(async {
         let client = run.client();
-        let connection = client.connect(address, SERVER, LONG).await.unwrap();
+        let connection = client.connect(address, SERVER, LONG_TIMEOUT).await.unwrap();
         connected.send(()).unwrap();
-        let kept = until_still.await.unwrap();
+        let guards = until_still.await.unwrap();
         let (mut sender, _receiver) = connection.open_stream(Priority::Normal).await.unwrap();
         sender.send(b"head", [Bytes::from(vec![0; 1000])]).await.unwrap();
         sender.finish().unwrap();
         let error = sender.received(Duration::from_millis(100)).await.unwrap_err();
         assert_eq!(error.to_string(), "the peer did not confirm the end of the stream within 0.1 s");
         // A runtime may not be dropped inside another one.
-        std::thread::spawn(move || drop(kept)).join().unwrap();
+        std::thread::spawn(move || drop(guards)).join().unwrap();
     }));
 }
 
 #[tokio::test]
-async fn what_the_peers_transport_received_is_readable_after_the_close() {
+async fn received_data_is_readable_after_close() {
     bounded(async {
         let pair = pair(Limits::default()).await;
         let (mut sender, _receiver) = pair.opened.open_stream(Priority::Normal).await.unwrap();
         sender.send(b"last words", [Bytes::from(vec![5; 1_000_000])]).await.unwrap();
         sender.finish().unwrap();
-        sender.received(LONG).await.unwrap();
+        sender.received(LONG_TIMEOUT).await.unwrap();
         pair.opened.close(0, "done");
         pair.accepted.closed().await;
         let (_forth, mut receiver) = pair.accepted.accept_stream().await.unwrap();
@@ -469,7 +471,7 @@ async fn closing_after_the_answers_delivers_all() {
 }
 
 #[tokio::test]
-async fn a_reset_stream_is_no_clean_end() {
+async fn reset_stream_is_an_error() {
     bounded(async {
         let run = Run::new();
         let (server, address) = run.listen();
@@ -482,7 +484,7 @@ async fn a_reset_stream_is_no_clean_end() {
         let (_sender, mut receiver) = accepted.accept_stream().await.unwrap();
         assert_eq!(header(&mut receiver).await.unwrap().unwrap(), b"head");
         send.reset(quinn::VarInt::from_u32(9)).unwrap();
-        assert_eq!(header(&mut receiver).await.unwrap_err(), FrameError::Abandoned { code: 9 });
+        assert_eq!(header(&mut receiver).await.unwrap_err(), FrameError::Reset { code: 9 });
     })
     .await;
 }

@@ -1,7 +1,7 @@
 //! Payloads arrive as they were sent where long runs of zeros do not travel, and wrong runs are refused.
 
 use bytes::Bytes;
-use windlass_transport::{FrameError, FramePart, Limits, Priority, SparsePayload, travelling};
+use windlass_transport::{FrameError, FramePart, Limits, Priority, SparsePayload, sparse_wire_bytes};
 
 use crate::frames::{frame, header, raw};
 use crate::support::{bounded, pair};
@@ -14,16 +14,16 @@ fn payload(len: usize, zeros: &[(usize, usize)]) -> Vec<u8> {
 }
 
 #[tokio::test]
-async fn zeros_are_there_again_and_have_not_travelled() {
+async fn omitted_zeros_are_restored() {
     bounded(async {
         let pair = pair(Limits::default()).await;
         let (mut sender, _back) = pair.opened.open_stream(Priority::Normal).await.unwrap();
-        sender.leave_out_zeros();
+        sender.omit_zeros();
         sender.send(b"first", []).await.unwrap();
         let (_forth, mut receiver) = pair.accepted.accept_stream().await.unwrap();
         header(&mut receiver).await.unwrap().unwrap();
         let many: Vec<_> = (0..1000).map(|i| (i * 2000, 1400)).collect();
-        for (len, zeros, most) in [
+        for (len, zeros, wire_bytes_max) in [
             (1, vec![], 1),
             (100_000, vec![], 100_000),
             (100_000, vec![(0, 100_000)], 4 * 256),
@@ -39,7 +39,11 @@ async fn zeros_are_there_again_and_have_not_travelled() {
             for cuts in [vec![0, len], vec![0, len / 3, len / 3, len / 2, len]] {
                 let chunks = cuts.windows(2).map(|cut| bytes.slice(cut[0]..cut[1]));
                 let mut found = vec![0xaa; len];
-                assert!(travelling(&bytes) <= most, "{} of {len}, {zeros:?}", travelling(&bytes));
+                assert!(
+                    sparse_wire_bytes(&bytes) <= wire_bytes_max,
+                    "{} of {len}, {zeros:?}",
+                    sparse_wire_bytes(&bytes)
+                );
                 // At once, and in pieces; read in one piece, in several, and not at all.
                 let sending = async {
                     sender.send(b"whole", chunks.clone()).await.unwrap();
@@ -79,22 +83,22 @@ async fn zeros_are_there_again_and_have_not_travelled() {
 }
 
 #[tokio::test]
-async fn what_the_reader_has_stays_and_has_not_travelled() {
+async fn unchanged_bytes_are_preserved_and_not_sent() {
     bounded(async {
         let pair = pair(Limits::default()).await;
         let (mut sender, _back) = pair.opened.open_stream(Priority::Normal).await.unwrap();
         let (old, new) = (payload(100_000, &[]), Bytes::from(payload(100_000, &[(0, 100_000)])));
-        let gapped = |cuts: &[usize]| {
-            let (mut gapped, mut at) = (SparsePayload::default(), 0);
+        let sparse = |cuts: &[usize]| {
+            let (mut sparse, mut at) = (SparsePayload::default(), 0);
             // Two pieces, each with some gaps.
             for piece in [0..30_000, 30_000..100_000] {
                 let gaps = cuts.chunks(2).map(|cut| cut[0]..cut[1]);
                 let within = gaps.filter(|gap| piece.contains(&gap.start));
                 let gaps: Vec<_> = within.map(|gap| gap.start - at..gap.end - at).collect();
-                gapped.push(&new.slice(piece.clone()), gaps);
+                sparse.push(&new.slice(piece.clone()), gaps);
                 at = piece.end;
             }
-            gapped
+            sparse
         };
         let all: &[&[usize]] = &[
             &[],
@@ -105,8 +109,8 @@ async fn what_the_reader_has_stays_and_has_not_travelled() {
         ];
         let sending = async {
             for &cuts in all {
-                sender.send_changes(b"changes", gapped(cuts)).await.unwrap();
-                sender.send_changes(b"changes", gapped(cuts)).await.unwrap();
+                sender.send_changes(b"changes", sparse(cuts)).await.unwrap();
+                sender.send_changes(b"changes", sparse(cuts)).await.unwrap();
             }
             sender.send(b"whole", [new.clone()]).await.unwrap();
             sender.send_changes(b"nothing", SparsePayload::default()).await.unwrap();
@@ -135,7 +139,7 @@ async fn what_the_reader_has_stays_and_has_not_travelled() {
         tokio::join!(sending, reading);
         for &cuts in all {
             let gaps: usize = cuts.chunks(2).map(|cut| cut[1] - cut[0]).sum();
-            assert_eq!(gapped(cuts).travelling(), 100_000 - gaps);
+            assert_eq!(sparse(cuts).wire_bytes(), 100_000 - gaps);
         }
         assert_eq!(pair.opened.stats().payload_sent as usize, (2 * all.len() + 1) * 100_000);
     })
@@ -143,18 +147,18 @@ async fn what_the_reader_has_stays_and_has_not_travelled() {
 }
 
 #[tokio::test]
-async fn what_a_reader_does_not_have_may_not_be_left_out() {
+async fn changes_without_base_are_rejected() {
     bounded(async {
-        let (mut receiver, _scene) = raw(&in_runs(2, 1, &[[1, 8]], b"1")).await;
+        let (mut receiver, _guards) = raw(&sparse_frame(2, 1, &[[1, 8]], b"1")).await;
         header(&mut receiver).await.unwrap().unwrap();
-        assert_eq!(receiver.payload(&mut [0; 9]).await.unwrap_err(), FrameError::Lacking);
+        assert_eq!(receiver.payload(&mut [0; 9]).await.unwrap_err(), FrameError::MissingBase);
         assert_eq!(header(&mut receiver).await.unwrap_err(), FrameError::Interrupted);
     })
     .await;
 }
 
 /// A frame of this form whose payload begins with these runs.
-fn in_runs(form: u8, count: u32, runs: &[[u64; 2]], bytes: &[u8]) -> Vec<u8> {
+fn sparse_frame(form: u8, count: u32, runs: &[[u64; 2]], bytes: &[u8]) -> Vec<u8> {
     let mut frame = frame(b"head");
     frame[6] = form;
     frame.extend(count.to_le_bytes());
@@ -164,34 +168,36 @@ fn in_runs(form: u8, count: u32, runs: &[[u64; 2]], bytes: &[u8]) -> Vec<u8> {
 }
 
 #[tokio::test]
-async fn runs_that_cannot_be_are_refused() {
+async fn invalid_runs_are_rejected() {
     bounded(async {
         for found in [0, 513, u32::MAX] {
-            let (mut receiver, _scene) = raw(&in_runs(1, found, &[], &[])).await;
+            let (mut receiver, _guards) = raw(&sparse_frame(1, found, &[], &[])).await;
             header(&mut receiver).await.unwrap().unwrap();
             let error = receiver.payload(&mut [0; 9]).await.unwrap_err();
-            assert_eq!(error, FrameError::Runs { found, limit: 512 });
+            assert_eq!(error, FrameError::InvalidRunCount { found, limit: 512 });
             assert!(error.to_string().contains(&format!("has {found} runs")), "{error}");
             assert_eq!(header(&mut receiver).await.unwrap_err(), FrameError::Interrupted);
         }
         // More than the header tells of: bytes, zeros, and a run.
         for runs in [&[[5, 0]][..], &[[4, u64::MAX]], &[[4, 0], [0, 1]]] {
-            let (mut receiver, _scene) = raw(&in_runs(1, runs.len() as u32, runs, b"12345")).await;
+            let (mut receiver, _guards) = raw(&sparse_frame(1, runs.len() as u32, runs, b"12345")).await;
             header(&mut receiver).await.unwrap().unwrap();
             receiver.payload(&mut [0; 4]).await.unwrap();
             for _ in 0..2 {
-                assert_eq!(header(&mut receiver).await.unwrap_err(), FrameError::GoesOn, "{runs:?}");
+                assert_eq!(header(&mut receiver).await.unwrap_err(), FrameError::PayloadTooLong, "{runs:?}");
             }
         }
         // Fewer: the stream ends where more runs would be, or within them.
-        for (bytes, found) in [(in_runs(1, 1, &[[2, 3]], b"12"), 5), (in_runs(1, 2, &[[2, 3]], &[]), 0)] {
-            let (mut receiver, _scene) = raw(&bytes).await;
+        for (bytes, found) in
+            [(sparse_frame(1, 1, &[[2, 3]], b"12"), 5), (sparse_frame(1, 2, &[[2, 3]], &[]), 0)]
+        {
+            let (mut receiver, _guards) = raw(&bytes).await;
             header(&mut receiver).await.unwrap().unwrap();
             let cut = FrameError::Truncated { part: FramePart::Payload, found, expected: 9 };
             assert_eq!(receiver.payload(&mut [0; 9]).await.unwrap_err(), cut);
         }
         // Runs of nothing are passed over.
-        let (mut receiver, _scene) = raw(&in_runs(1, 3, &[[0, 0], [1, 0], [0, 2]], b"1")).await;
+        let (mut receiver, _guards) = raw(&sparse_frame(1, 3, &[[0, 0], [1, 0], [0, 2]], b"1")).await;
         header(&mut receiver).await.unwrap().unwrap();
         let mut found = [7; 3];
         receiver.payload(&mut found).await.unwrap();

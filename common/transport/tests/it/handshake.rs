@@ -8,7 +8,9 @@ use windlass_transport::{
     ConnectionLost, Endpoint, Limits, Priority, Role, RunAuthority, TransportError, quic_config, resolve,
 };
 
-use crate::support::{LONG, Run, SERVER, WORKER, accept_all, bounded, loopback, pair, standing_runtime};
+use crate::support::{
+    LONG_TIMEOUT, Run, SERVER, WORKER, accept_all, bounded, loopback, manually_driven_runtime, pair,
+};
 
 #[tokio::test]
 async fn both_sides_know_each_other_by_certificate() {
@@ -36,7 +38,7 @@ async fn a_server_may_connect_to_a_server_and_from_its_own_port() {
         let (one, two) = (bind(1), bind(2));
         let mut accepted = accept_all(&two);
         let address = two.local_address().unwrap();
-        let opened = one.connect(address, Role::Server(ServerId(2)), LONG).await.unwrap();
+        let opened = one.connect(address, Role::Server(ServerId(2)), LONG_TIMEOUT).await.unwrap();
         let accepted = accepted.recv().await.unwrap().unwrap();
         assert_eq!(accepted.peer(), Role::Server(ServerId(1)));
         assert_eq!(accepted.remote_address(), one.local_address().unwrap());
@@ -46,13 +48,13 @@ async fn a_server_may_connect_to_a_server_and_from_its_own_port() {
 }
 
 #[tokio::test]
-async fn a_worker_of_another_run_is_refused_and_disturbs_nobody() {
+async fn worker_of_another_run_is_rejected_without_affecting_others() {
     bounded(async {
         let (run, other) = (Run::new(), Run::new());
         let (server, address) = run.listen();
         let mut accepted = accept_all(&server);
-        let error = other.client().connect(address, SERVER, LONG).await.unwrap_err();
-        assert!(matches!(error, TransportError::Refused { .. }), "{error:?}");
+        let error = other.client().connect(address, SERVER, LONG_TIMEOUT).await.unwrap_err();
+        assert!(matches!(error, TransportError::Rejected { .. }), "{error:?}");
         let text = error.to_string();
         let expected = format!(
             "server-0 at {address}: its certificate was issued by another run's certificate authority"
@@ -61,20 +63,24 @@ async fn a_worker_of_another_run_is_refused_and_disturbs_nobody() {
         let text = accepted.recv().await.unwrap().unwrap_err().to_string();
         assert!(text.contains("the handshake with 127.0.0.1:"), "{text}");
 
-        run.client().connect(address, SERVER, LONG).await.unwrap();
+        run.client().connect(address, SERVER, LONG_TIMEOUT).await.unwrap();
         assert_eq!(accepted.recv().await.unwrap().unwrap().peer(), WORKER);
     })
     .await;
 }
 
 #[tokio::test]
-async fn another_server_than_expected_is_refused_at_once() {
+async fn unexpected_server_is_rejected_immediately() {
     bounded(async {
         let run = Run::new();
         let (server, address) = run.listen();
         let _accepted = accept_all(&server);
-        let text =
-            run.client().connect(address, Role::Server(ServerId(1)), LONG).await.unwrap_err().to_string();
+        let text = run
+            .client()
+            .connect(address, Role::Server(ServerId(1)), LONG_TIMEOUT)
+            .await
+            .unwrap_err()
+            .to_string();
         assert!(
             text.starts_with(&format!("server-1 at {address}: its certificate is not valid for this peer")),
             "{text}"
@@ -85,14 +91,14 @@ async fn another_server_than_expected_is_refused_at_once() {
 }
 
 #[tokio::test]
-async fn a_worker_cannot_pose_as_one_who_accepts() {
+async fn worker_cannot_impersonate_server() {
     bounded(async {
         let run = Run::new();
         let posing = Endpoint::bind(loopback(), &run.worker, &run.limits).unwrap();
         let _accepted = accept_all(&posing);
         let address = posing.local_address().unwrap();
-        let error = run.client().connect(address, WORKER, LONG).await.unwrap_err();
-        assert!(matches!(error, TransportError::Refused { .. }), "{error:?}");
+        let error = run.client().connect(address, WORKER, LONG_TIMEOUT).await.unwrap_err();
+        assert!(matches!(error, TransportError::Rejected { .. }), "{error:?}");
     })
     .await;
 }
@@ -112,7 +118,7 @@ async fn garbage_and_plaintext_are_ignored() {
         {
             socket.send_to(datagram, address).unwrap();
         }
-        let opened = run.client().connect(address, SERVER, LONG).await.unwrap();
+        let opened = run.client().connect(address, SERVER, LONG_TIMEOUT).await.unwrap();
         let connection = loop {
             // The look-alike may show up as a failed handshake, and as nothing else.
             if let Ok(connection) = accepted.recv().await.unwrap() {
@@ -126,7 +132,7 @@ async fn garbage_and_plaintext_are_ignored() {
 }
 
 #[tokio::test]
-async fn connecting_to_nobody_fails_at_the_deadline_and_says_where() {
+async fn connect_timeout_reports_address() {
     bounded(async {
         let run = Run::new();
         let silent = UdpSocket::bind(loopback()).unwrap();
@@ -147,7 +153,7 @@ async fn connecting_before_the_server_is_up_succeeds_once_it_is() {
         let placeholder = tokio::net::UdpSocket::bind(loopback()).await.unwrap();
         let address = placeholder.local_addr().unwrap();
         let client = run.client();
-        let connecting = tokio::spawn(async move { client.connect(address, SERVER, LONG).await });
+        let connecting = tokio::spawn(async move { client.connect(address, SERVER, LONG_TIMEOUT).await });
         // The client has certainly begun when something has arrived where nobody answers.
         placeholder.recv_from(&mut [0; 2000]).await.unwrap();
         drop(placeholder);
@@ -160,14 +166,14 @@ async fn connecting_before_the_server_is_up_succeeds_once_it_is() {
 }
 
 #[tokio::test]
-async fn a_full_server_refuses_until_it_has_room() {
+async fn full_server_rejects_until_connection_closes() {
     bounded(async {
         let mut run = Run::new();
         run.limits.connections = 1;
         let (server, address) = run.listen();
         let mut accepted = accept_all(&server);
         let first = run.client();
-        let connection = first.connect(address, SERVER, LONG).await.unwrap();
+        let connection = first.connect(address, SERVER, LONG_TIMEOUT).await.unwrap();
         let second = run.client();
         let error = second.connect(address, SERVER, Duration::from_millis(300)).await.unwrap_err();
         let expected = format!(
@@ -178,13 +184,13 @@ async fn a_full_server_refuses_until_it_has_room() {
         connection.close(7, "making room");
         let lost = accepted.recv().await.unwrap().unwrap().closed().await;
         assert_eq!(lost.to_string(), "the peer closed the connection: making room (code 7)");
-        second.connect(address, SERVER, LONG).await.unwrap();
+        second.connect(address, SERVER, LONG_TIMEOUT).await.unwrap();
     })
     .await;
 }
 
 #[tokio::test]
-async fn the_last_free_places_are_given_after_a_proof_of_address() {
+async fn last_connection_slots_require_address_validation() {
     bounded(async {
         let mut run = Run::new();
         run.limits.connections = 3;
@@ -192,7 +198,7 @@ async fn the_last_free_places_are_given_after_a_proof_of_address() {
         let mut accepted = accept_all(&server);
         let mut kept = Vec::new();
         for _ in 0..3 {
-            kept.push(run.client().connect(address, SERVER, LONG).await.unwrap());
+            kept.push(run.client().connect(address, SERVER, LONG_TIMEOUT).await.unwrap());
             kept.push(accepted.recv().await.unwrap().unwrap());
         }
         let error = run.client().connect(address, SERVER, Duration::from_millis(300)).await.unwrap_err();
@@ -202,7 +208,7 @@ async fn the_last_free_places_are_given_after_a_proof_of_address() {
 }
 
 #[tokio::test]
-async fn a_peer_that_is_let_in_and_sent_away_at_once_learns_both() {
+async fn peer_closed_right_after_accept_sees_close_reason() {
     bounded(async {
         let run = Run::new();
         let (server, address) = run.listen();
@@ -212,7 +218,7 @@ async fn a_peer_that_is_let_in_and_sent_away_at_once_learns_both() {
                 async {
                     server.accept().await.unwrap().finish().await.unwrap().close(4, "not in this plan\n")
                 },
-                client.connect(address, SERVER, LONG),
+                client.connect(address, SERVER, LONG_TIMEOUT),
             );
             let lost = opened.unwrap().closed().await;
             assert_eq!(lost.to_string(), "the peer closed the connection: not in this plan  (code 4)");
@@ -222,7 +228,7 @@ async fn a_peer_that_is_let_in_and_sent_away_at_once_learns_both() {
 }
 
 #[tokio::test]
-async fn a_port_in_use_is_named() {
+async fn bind_error_names_address() {
     let run = Run::new();
     let (_server, address) = run.listen();
     let text = Endpoint::bind(address, &run.server, &run.limits).unwrap_err().to_string();
@@ -246,8 +252,8 @@ fn an_endpoint_outside_a_runtime_is_an_error() {
 }
 
 #[tokio::test]
-async fn contradicting_limits_are_refused_when_the_endpoint_is_made() {
-    let run = Run::with(Limits { connections: 1000, ..Limits::default() });
+async fn invalid_limits_are_rejected_on_bind() {
+    let run = Run::with_limits(Limits { connections: 1000, ..Limits::default() });
     let text = Endpoint::bind(loopback(), &run.server, &run.limits).unwrap_err().to_string();
     assert!(
         text.starts_with("1000 connections with windows of 104 MiB each could hold 104000 MiB"),
@@ -256,17 +262,17 @@ async fn contradicting_limits_are_refused_when_the_endpoint_is_made() {
 }
 
 #[tokio::test]
-async fn an_unfinished_handshake_keeps_nobody_waiting() {
+async fn unfinished_handshake_does_not_block_others() {
     bounded(async {
         let run = Run::new();
         let (server, address) = run.listen();
         let slow = run.client();
-        let slow = tokio::spawn(async move { slow.connect(address, SERVER, LONG).await });
+        let slow = tokio::spawn(async move { slow.connect(address, SERVER, LONG_TIMEOUT).await });
         // This one is left lying while another is served.
         let first = server.accept().await.unwrap();
         let mut accepted = accept_all(&server);
         let client = run.client();
-        let _opened = client.connect(address, SERVER, LONG).await.unwrap();
+        let _opened = client.connect(address, SERVER, LONG_TIMEOUT).await.unwrap();
         assert_eq!(accepted.recv().await.unwrap().unwrap().peer(), WORKER);
         drop(first);
         slow.await.unwrap().unwrap();
@@ -275,10 +281,10 @@ async fn an_unfinished_handshake_keeps_nobody_waiting() {
 }
 
 /// Sends the first packet of a real handshake from a socket that sends nothing else, and waits for the response.
-async fn fall_silent(run: &Run, server: SocketAddr) -> tokio::net::UdpSocket {
+async fn start_stalled_handshake(run: &Run, server: SocketAddr) -> tokio::net::UdpSocket {
     let catcher = tokio::net::UdpSocket::bind(loopback()).await.unwrap();
     let (client, address) = (run.client(), catcher.local_addr().unwrap());
-    let connecting = tokio::spawn(async move { client.connect(address, SERVER, LONG).await });
+    let connecting = tokio::spawn(async move { client.connect(address, SERVER, LONG_TIMEOUT).await });
     let mut packet = [0; 2000];
     let length = catcher.recv(&mut packet).await.unwrap();
     connecting.abort();
@@ -290,35 +296,40 @@ async fn fall_silent(run: &Run, server: SocketAddr) -> tokio::net::UdpSocket {
 #[tokio::test]
 async fn only_64_handshakes_begin_for_peers_that_have_not_proved_their_address() {
     bounded(async {
-        let mut run = Run::with(Limits { handshake: LONG, idle: LONG, ..Limits::default() });
+        let mut run = Run::with_limits(Limits {
+            handshake_timeout: LONG_TIMEOUT,
+            idle_timeout: LONG_TIMEOUT,
+            ..Limits::default()
+        });
         (run.limits.connections, run.limits.window_when_full) = (2048, Some(1 << 20));
         let (server, address) = run.listen();
-        let (mut begun, mut silent) = (Vec::new(), Vec::new());
+        let (mut started, mut silent) = (Vec::new(), Vec::new());
         tokio::select! {
-            () = async { loop { begun.push(server.accept().await) } } => {}
-            () = async { for _ in 0..100 { silent.push(fall_silent(&run, address).await) } } => {}
+            () = async { loop { started.push(server.accept().await) } } => {}
+            () = async { for _ in 0..100 { silent.push(start_stalled_handshake(&run, address).await) } } => {}
         }
-        assert_eq!(begun.len(), 64);
+        assert_eq!(started.len(), 64);
 
         let mut accepted = accept_all(&server);
-        let _opened = run.client().connect(address, SERVER, LONG).await.unwrap();
+        let _opened = run.client().connect(address, SERVER, LONG_TIMEOUT).await.unwrap();
         assert_eq!(accepted.recv().await.unwrap().unwrap().peer(), WORKER);
     })
     .await;
 }
 
 #[tokio::test]
-async fn a_peer_that_falls_silent_in_its_handshake_is_given_up_alone() {
+async fn stalled_handshake_times_out_without_affecting_others() {
     bounded(async {
-        let run = Run::with(Limits { handshake: Duration::from_millis(500), ..Limits::default() });
+        let run =
+            Run::with_limits(Limits { handshake_timeout: Duration::from_millis(500), ..Limits::default() });
         let (server, address) = run.listen();
         let mut accepted = accept_all(&server);
-        let catcher = fall_silent(&run, address).await;
+        let catcher = start_stalled_handshake(&run, address).await;
         let catch_address = catcher.local_addr().unwrap();
 
         // The server has answered it, and is now waiting for it; a proper client gets through meanwhile.
         let client = run.client();
-        let _opened = client.connect(address, SERVER, LONG).await.unwrap();
+        let _opened = client.connect(address, SERVER, LONG_TIMEOUT).await.unwrap();
         let (mut served, mut given_up) = (false, None);
         while given_up.is_none() {
             match accepted.recv().await.unwrap() {
@@ -334,7 +345,7 @@ async fn a_peer_that_falls_silent_in_its_handshake_is_given_up_alone() {
 }
 
 #[tokio::test]
-async fn a_peer_that_speaks_another_protocol_is_refused_on_both_sides() {
+async fn protocol_mismatch_fails_on_both_sides() {
     use quic_config::quinn;
     bounded(async {
         let run = Run::new();
@@ -364,7 +375,7 @@ async fn a_peer_that_speaks_another_protocol_is_refused_on_both_sides() {
 }
 
 #[tokio::test]
-async fn shutting_down_tells_the_peers_and_ends_every_wait() {
+async fn shutdown_notifies_peers_and_ends_all_waits() {
     bounded(async {
         let pair = pair(Limits::default()).await;
         let address = pair.server.local_address().unwrap();
@@ -379,8 +390,8 @@ async fn shutting_down_tells_the_peers_and_ends_every_wait() {
         assert_eq!(lost, ConnectionLost::ClosedByPeer { code: 0, reason });
         assert!(pair.opened.is_closed());
         assert_eq!(pair.opened.open_stream(Priority::Normal).await.unwrap_err(), lost);
-        assert_eq!(pair.accepted.closed().await, ConnectionLost::ClosedHere);
-        let error = pair.server.connect(address, SERVER, LONG).await.unwrap_err();
+        assert_eq!(pair.accepted.closed().await, ConnectionLost::ClosedLocally);
+        let error = pair.server.connect(address, SERVER, LONG_TIMEOUT).await.unwrap_err();
         assert!(matches!(error, TransportError::Closed), "{error:?}");
     })
     .await;
@@ -388,8 +399,8 @@ async fn shutting_down_tells_the_peers_and_ends_every_wait() {
 
 #[test]
 fn a_peer_that_vanishes_is_noticed_after_the_idle_timeout() {
-    let run = Run::with(Limits { idle: Duration::from_secs(2), ..Limits::default() });
-    let (here, there) = (standing_runtime(), standing_runtime());
+    let run = Run::with_limits(Limits { idle_timeout: Duration::from_secs(2), ..Limits::default() });
+    let (here, there) = (manually_driven_runtime(), manually_driven_runtime());
     let (server, address) = here.block_on(async { run.listen() });
     let client = there.block_on(async { run.client() });
     // The client's runtime stands still as soon as both have the connection: nothing is said, nothing
@@ -397,7 +408,7 @@ fn a_peer_that_vanishes_is_noticed_after_the_idle_timeout() {
     let (accepted, until_accepted) = tokio::sync::oneshot::channel::<()>();
     let peer = std::thread::spawn(move || {
         let connection = there.block_on(bounded(async {
-            let connection = client.connect(address, SERVER, LONG).await.unwrap();
+            let connection = client.connect(address, SERVER, LONG_TIMEOUT).await.unwrap();
             until_accepted.await.unwrap();
             connection
         }));
@@ -408,14 +419,14 @@ fn a_peer_that_vanishes_is_noticed_after_the_idle_timeout() {
         accepted.send(()).unwrap();
         connection.closed().await
     }));
-    assert_eq!(lost, ConnectionLost::Silent);
+    assert_eq!(lost, ConnectionLost::TimedOut);
     drop(peer.join().unwrap());
 }
 
 #[tokio::test]
-async fn keep_alives_hold_a_connection_that_has_nothing_to_say() {
+async fn keep_alives_hold_idle_connection_open() {
     bounded(async {
-        let pair = pair(Limits { idle: Duration::from_secs(2), ..Limits::default() }).await;
+        let pair = pair(Limits { idle_timeout: Duration::from_secs(2), ..Limits::default() }).await;
         // The idle timeout is long enough that a busy machine still sends the keep-alives in time.
         let wait = tokio::time::timeout(Duration::from_secs(5), pair.opened.closed()).await;
         assert!(wait.is_err(), "the connection ended: {wait:?}");
@@ -424,16 +435,16 @@ async fn keep_alives_hold_a_connection_that_has_nothing_to_say() {
 }
 
 #[tokio::test]
-async fn addresses_are_resolved_or_named() {
+async fn addresses_resolve_or_report_errors() {
     bounded(async {
         for text in ["127.0.0.1:7171", "[::1]:7171"] {
-            assert_eq!(resolve(text, LONG).await.unwrap().to_string(), text);
+            assert_eq!(resolve(text, LONG_TIMEOUT).await.unwrap().to_string(), text);
         }
-        assert!(resolve("localhost:7171", LONG).await.unwrap().ip().is_loopback());
+        assert!(resolve("localhost:7171", LONG_TIMEOUT).await.unwrap().ip().is_loopback());
         for text in
             ["", "localhost", ":7171", "localhost:", "localhost:port", "localhost:70000", "a b:1", "::1:7171"]
         {
-            let error = resolve(text, LONG).await.unwrap_err().to_string();
+            let error = resolve(text, LONG_TIMEOUT).await.unwrap_err().to_string();
             assert_eq!(
                 error,
                 format!("invalid address \"{text}\"; hint: use host:port, such as 127.0.0.1:7171")
@@ -446,7 +457,7 @@ async fn addresses_are_resolved_or_named() {
 }
 
 #[tokio::test]
-async fn roles_beyond_the_first_are_told_apart() {
+async fn peer_roles_are_distinguished() {
     bounded(async {
         let authority = RunAuthority::new("run").unwrap();
         let limits = Limits::default();
@@ -456,7 +467,7 @@ async fn roles_beyond_the_first_are_told_apart() {
         for role in [Role::Observer, Role::Worker(WorkerId(0)), Role::Worker(WorkerId(u32::MAX))] {
             let client = Endpoint::client(&authority.issue(role).unwrap(), &limits).unwrap();
             // If it were closed at once, the server might hear of that before it is done.
-            let _opened = client.connect(address, SERVER, LONG).await.unwrap();
+            let _opened = client.connect(address, SERVER, LONG_TIMEOUT).await.unwrap();
             assert_eq!(accepted.recv().await.unwrap().unwrap().peer(), role);
         }
     })

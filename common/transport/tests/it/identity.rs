@@ -16,14 +16,14 @@ fn parts(identity: &Identity) -> [String; 3] {
 }
 
 #[test]
-fn an_identity_survives_its_file() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("server-0.pem");
+fn identity_round_trips_through_file() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("server-0.pem");
     let identity = RunAuthority::new("first run").unwrap().issue(SERVER).unwrap();
     identity.save(&path).unwrap();
     let loaded = Identity::load(&path).unwrap();
     assert_eq!((loaded.role(), loaded.to_pem()), (SERVER, identity.to_pem()));
-    assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 1, "no partial file is left");
+    assert_eq!(std::fs::read_dir(directory.path()).unwrap().count(), 1, "no partial file is left");
 
     #[cfg(unix)]
     {
@@ -35,8 +35,8 @@ fn an_identity_survives_its_file() {
 
 #[test]
 fn an_identity_file_is_never_replaced() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("server-0.pem");
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("server-0.pem");
     std::fs::write(&path, "precious").unwrap();
     let error = RunAuthority::new("run").unwrap().issue(SERVER).unwrap().save(&path).unwrap_err();
     let expected = format!(
@@ -45,11 +45,11 @@ fn an_identity_file_is_never_replaced() {
     );
     assert_eq!(error.to_string(), expected);
     assert_eq!(std::fs::read_to_string(&path).unwrap(), "precious");
-    assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 1, "no partial file is left");
+    assert_eq!(std::fs::read_dir(directory.path()).unwrap().count(), 1, "no partial file is left");
 }
 
 #[test]
-fn each_lack_is_named() {
+fn each_invalid_identity_has_specific_error() {
     let authority = RunAuthority::new("one").unwrap();
     let [certificate, key, ca] = parts(&authority.issue(SERVER).unwrap());
     let [other_certificate, other_key, other_ca] =
@@ -83,9 +83,9 @@ fn each_lack_is_named() {
 }
 
 #[test]
-fn a_missing_file_and_a_huge_one_are_named() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("worker-3.pem");
+fn missing_and_oversized_files_are_reported() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("worker-3.pem");
     let text = Identity::load(&path).unwrap_err().to_string();
     assert!(text.starts_with(&format!("identity file {}: it could not be read: ", path.display())), "{text}");
     std::fs::write(&path, vec![b'x'; 100_000]).unwrap();
@@ -94,7 +94,7 @@ fn a_missing_file_and_a_huge_one_are_named() {
 }
 
 #[test]
-fn nothing_secret_is_shown_by_debug() {
+fn debug_output_hides_secrets() {
     let authority = RunAuthority::new("run").unwrap();
     let identity = authority.issue(WORKER).unwrap();
     assert_eq!(format!("{identity:?}"), "Identity { role: worker-3, key: hidden }");

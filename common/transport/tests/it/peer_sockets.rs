@@ -10,7 +10,7 @@ use rkyv::util::AlignedVec;
 use windlass_common::ids::{ServerId, WorkerId};
 use windlass_transport::{Connection, Endpoint, Limits, Priority, Role, RunAuthority};
 
-use crate::support::{LONG, Run, SERVER, bounded, loopback};
+use crate::support::{LONG_TIMEOUT, Run, SERVER, bounded, loopback};
 
 /// Serves every connection in a task of its own, which sends each first frame back, and says on what thread.
 fn echo(endpoint: &Endpoint) -> tokio::sync::mpsc::Receiver<String> {
@@ -50,12 +50,12 @@ async fn the_first_peers_get_a_thread_each_and_the_others_share() {
     bounded(async {
         let run = Run::new();
         let (server, address) = run.listen();
-        server.set_lanes(2);
+        server.set_peer_sockets_max(2);
         let mut threads = echo(&server);
         let clients: Vec<_> = (0..3).map(|_| run.client()).collect();
         let mut open = Vec::new();
         for (i, client) in clients.iter().enumerate() {
-            let connection = client.connect(address, SERVER, LONG).await.unwrap();
+            let connection = client.connect(address, SERVER, LONG_TIMEOUT).await.unwrap();
             assert_eq!(connection.remote_address(), address);
             exchange(&connection).await;
             assert_eq!(threads.recv().await.unwrap() == "peer socket", i < 2, "client {i}");
@@ -63,13 +63,13 @@ async fn the_first_peers_get_a_thread_each_and_the_others_share() {
         }
         // It comes again from the same port, first beside its connection and then instead of it.
         for _ in 0..2 {
-            let again = clients[0].connect(address, SERVER, LONG).await.unwrap();
+            let again = clients[0].connect(address, SERVER, LONG_TIMEOUT).await.unwrap();
             exchange(&again).await;
             assert_eq!(threads.recv().await.unwrap(), "peer socket");
             open[0].close(0, "replaced");
             open[0] = again;
         }
-        server.shutdown(LONG).await;
+        server.shutdown(LONG_TIMEOUT).await;
         for connection in &open {
             let text = connection.closed().await.to_string();
             assert!(text.contains("the process is shutting down"), "{text}");
@@ -80,33 +80,33 @@ async fn the_first_peers_get_a_thread_each_and_the_others_share() {
 }
 
 #[tokio::test]
-async fn none_has_one_unless_they_are_asked_for() {
+async fn peer_sockets_are_disabled_by_default() {
     bounded(async {
         let run = Run::new();
         let (server, address) = run.listen();
         let mut threads = echo(&server);
         let client = run.client();
-        exchange(&client.connect(address, SERVER, LONG).await.unwrap()).await;
+        exchange(&client.connect(address, SERVER, LONG_TIMEOUT).await.unwrap()).await;
         assert_ne!(threads.recv().await.unwrap(), "peer socket");
     })
     .await;
 }
 
 #[tokio::test]
-async fn the_address_is_still_taken_and_free_when_the_endpoint_is_gone() {
+async fn address_stays_bound_until_endpoint_is_dropped() {
     bounded(async {
         let run = Run::new();
         let (server, address) = run.listen();
-        server.set_lanes(8);
+        server.set_peer_sockets_max(8);
         let mut threads = echo(&server);
         let client = run.client();
-        let connection = client.connect(address, SERVER, LONG).await.unwrap();
+        let connection = client.connect(address, SERVER, LONG_TIMEOUT).await.unwrap();
         exchange(&connection).await;
         assert_eq!(threads.recv().await.unwrap(), "peer socket");
         assert!(UdpSocket::bind(address).is_err(), "two processes would have one address");
         let other = Endpoint::bind(address, &run.server, &Limits::default()).unwrap_err().to_string();
         assert!(other.contains("the port is in use"), "{other}");
-        server.shutdown(LONG).await;
+        server.shutdown(LONG_TIMEOUT).await;
         drop((server, threads));
         // Its sockets are closed by tasks and threads that end now.
         while UdpSocket::bind(address).is_err() {
@@ -118,11 +118,12 @@ async fn the_address_is_still_taken_and_free_when_the_endpoint_is_gone() {
 
 /// What it sends must come to the endpoint again, though somebody still holds what has ended on the peer socket.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_comes_again_after_its_lane_was_closed_is_heard() {
+async fn peer_reconnects_after_its_socket_closes() {
     bounded(async {
-        let run = Run::with(Limits { handshake: Duration::from_millis(300), ..Limits::default() });
+        let run =
+            Run::with_limits(Limits { handshake_timeout: Duration::from_millis(300), ..Limits::default() });
         let (server, address) = run.listen();
-        server.set_lanes(1);
+        server.set_peer_sockets_max(1);
         let (held, mut connections) = tokio::sync::mpsc::unbounded_channel();
         let accepting = server.clone();
         tokio::spawn(async move {
@@ -137,15 +138,15 @@ async fn who_comes_again_after_its_lane_was_closed_is_heard() {
             }
         });
         let client = run.client();
-        client.connect(address, SERVER, LONG).await.unwrap().close(0, "for a while");
+        client.connect(address, SERVER, LONG_TIMEOUT).await.unwrap().close(0, "for a while");
         let (_first, is_on_peer_socket) = connections.recv().await.unwrap();
         assert!(is_on_peer_socket);
         // There is room for one: when another has a peer socket, the first is closed.
         while {
-            run.client().connect(address, SERVER, LONG).await.unwrap().close(0, "tried");
+            run.client().connect(address, SERVER, LONG_TIMEOUT).await.unwrap().close(0, "tried");
             !connections.recv().await.unwrap().1
         } {}
-        client.connect(address, SERVER, LONG).await.unwrap();
+        client.connect(address, SERVER, LONG_TIMEOUT).await.unwrap();
     })
     .await;
 }
@@ -159,21 +160,21 @@ fn two_servers(authority: &RunAuthority) -> ([Role; 2], [Endpoint; 2]) {
 
 /// What one sends to the other must not come to a peer socket that knows nothing of it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn two_that_listen_connect_to_each_other() {
+async fn two_servers_connect_to_each_other() {
     bounded(async {
         let authority = RunAuthority::new("test").unwrap();
         let (roles, both) = two_servers(&authority);
         let addresses = [0, 1].map(|i| both[i].local_address().unwrap());
         let mut threads = [0, 1].map(|i| echo(&both[i]));
         // One has joined before it knew whether there are peer sockets.
-        let joined = both[1].connect(addresses[0], roles[0], LONG).await.unwrap();
-        both.iter().for_each(|endpoint| endpoint.set_lanes(8));
+        let joined = both[1].connect(addresses[0], roles[0], LONG_TIMEOUT).await.unwrap();
+        both.iter().for_each(|endpoint| endpoint.set_peer_sockets_max(8));
         exchange(&joined).await;
         threads[0].recv().await.unwrap();
         let mut open = vec![joined];
         for round in 0..3 {
             for (i, other) in [(0, 1), (1, 0)] {
-                let connection = both[i].connect(addresses[other], roles[other], LONG).await.unwrap();
+                let connection = both[i].connect(addresses[other], roles[other], LONG_TIMEOUT).await.unwrap();
                 exchange(&connection).await;
                 assert_eq!(threads[other].recv().await.unwrap(), "peer socket", "round {round}");
                 open.push(connection);
@@ -188,29 +189,29 @@ async fn two_that_listen_connect_to_each_other() {
 /// It would take what comes for the connection that there is. A late packet of that looks like a beginning,
 /// too.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_has_a_connection_on_the_endpoints_own_socket_gets_no_lane() {
+async fn peer_on_main_socket_gets_no_peer_socket() {
     bounded(async {
         let authority = RunAuthority::new("test").unwrap();
         let (roles, both) = two_servers(&authority);
         let addresses = [0, 1].map(|i| both[i].local_address().unwrap());
         let mut threads = [0, 1].map(|i| echo(&both[i]));
-        let joined = both[1].connect(addresses[0], roles[0], LONG).await.unwrap();
-        both[1].set_lanes(8);
+        let joined = both[1].connect(addresses[0], roles[0], LONG_TIMEOUT).await.unwrap();
+        both[1].set_peer_sockets_max(8);
         // It comes from where the other has joined.
-        let back = both[0].connect(addresses[1], roles[1], LONG).await.unwrap();
+        let back = both[0].connect(addresses[1], roles[1], LONG_TIMEOUT).await.unwrap();
         exchange(&back).await;
         assert_ne!(threads[1].recv().await.unwrap(), "peer socket");
         exchange(&joined).await;
         assert_ne!(threads[0].recv().await.unwrap(), "peer socket");
         // So it is where the other was the first to come.
-        both[0].set_lanes(8);
+        both[0].set_peer_sockets_max(8);
         let client =
             Endpoint::client(&authority.issue(Role::Worker(WorkerId(0))).unwrap(), &Limits::default())
                 .unwrap();
-        both[1].set_lanes(0);
-        let first = client.connect(addresses[1], roles[1], LONG).await.unwrap();
-        both[1].set_lanes(8);
-        let second = client.connect(addresses[1], roles[1], LONG).await.unwrap();
+        both[1].set_peer_sockets_max(0);
+        let first = client.connect(addresses[1], roles[1], LONG_TIMEOUT).await.unwrap();
+        both[1].set_peer_sockets_max(8);
+        let second = client.connect(addresses[1], roles[1], LONG_TIMEOUT).await.unwrap();
         for connection in [&second, &first] {
             exchange(connection).await;
             assert_ne!(threads[1].recv().await.unwrap(), "peer socket");

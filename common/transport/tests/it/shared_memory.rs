@@ -10,7 +10,7 @@ use futures_util::future::join_all;
 use rkyv::util::AlignedVec;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
-use windlass_common::rng::{Purpose, Rng};
+use windlass_common::rng::{Rng, RngPurpose};
 use windlass_transport::{FrameError, FrameReceiver, FrameSender, Limits, Priority};
 
 use super::support::{Pair, bounded, pair};
@@ -55,12 +55,12 @@ async fn frames_of_any_form_arrive_on_concurrent_streams() {
     let (pair, mut tasks) = (connected(1).await, Vec::new());
     for seed in 0..4 {
         for (mut sender, mut receiver) in stream(&pair).await {
-            let mut rng = Rng::new(seed, Purpose::Simulation(0));
+            let mut rng = Rng::new(seed, RngPurpose::Simulation(0));
             let payloads =
                 Vec::from_iter((0..46).map(|index| payload(rng.below(1 << (index % 23)) as usize)));
             let expected = payloads.clone();
             if seed == 0 {
-                sender.leave_out_zeros();
+                sender.omit_zeros();
             }
             tasks.push(tokio::spawn(async move {
                 for mut back in payloads {
@@ -133,9 +133,9 @@ async fn a_sender_sleeps_on_a_full_window_until_its_connection_ends() {
 async fn a_reader_that_frees_no_pages_times_the_sender_out() {
     let pair = connected(1).await;
     let [(mut sender, _unread), _] = stream(&pair).await;
-    sender.set_patience(Duration::from_millis(100));
+    sender.set_stall_timeout(Duration::from_millis(100));
     let sent = bounded(sender.send(b"frame", [payload(2 * WINDOW)])).await;
-    assert!(matches!(sent, Err(FrameError::NotTaken { .. })));
+    assert!(matches!(sent, Err(FrameError::WriteStalled { .. })));
 }
 
 #[tokio::test]

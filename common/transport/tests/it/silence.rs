@@ -10,12 +10,14 @@ use windlass_transport::{
     ConnectionLost, FrameError, FramePart, FrameReceiver, Limits, Priority, SparsePayload,
 };
 
-use crate::support::{LONG, Run, SERVER, accept_all, bounded, loopback, pair, standing_runtime};
+use crate::support::{
+    LONG_TIMEOUT, Run, SERVER, accept_all, bounded, loopback, manually_driven_runtime, pair,
+};
 
-const PATIENCE: Duration = Duration::from_millis(400);
+const STALL_TIMEOUT: Duration = Duration::from_millis(400);
 const WINDOW: u64 = 65_536;
 
-fn small() -> Limits {
+fn small_window_limits() -> Limits {
     Limits { stream_window: WINDOW, ..Limits::default() }
 }
 
@@ -26,23 +28,27 @@ async fn header(receiver: &mut FrameReceiver) -> Result<Option<Vec<u8>>, FrameEr
 
 #[test]
 fn every_wait_ends_after_the_idle_timeout_of_a_peer_that_is_dead() {
-    let run = Run::with(Limits { idle: Duration::from_secs(1), streams: 2, ..small() });
-    let (here, there) = (standing_runtime(), standing_runtime());
+    let run = Run::with_limits(Limits {
+        idle_timeout: Duration::from_secs(1),
+        streams: 2,
+        ..small_window_limits()
+    });
+    let (here, there) = (manually_driven_runtime(), manually_driven_runtime());
     let (server, address) = here.block_on(async { run.listen() });
     let client = there.block_on(async { run.client() });
     let (accepted, until_accepted) = tokio::sync::oneshot::channel::<()>();
     let (stands, until_it_stands) = tokio::sync::oneshot::channel::<()>();
     // The client's runtime stands still in the middle of a frame.
     let peer = std::thread::spawn(move || {
-        let kept = there.block_on(bounded(async {
-            let connection = client.connect(address, SERVER, LONG).await.unwrap();
+        let guards = there.block_on(bounded(async {
+            let connection = client.connect(address, SERVER, LONG_TIMEOUT).await.unwrap();
             let (mut sender, receiver) = connection.open_stream(Priority::Normal).await.unwrap();
             sender.send(b"head", [Bytes::from_static(&[0; 10])]).await.unwrap();
             until_accepted.await.unwrap();
             (connection, sender, receiver)
         }));
         stands.send(()).unwrap();
-        (there, client, kept)
+        (there, client, guards)
     });
     let ends = here.block_on(bounded(async {
         let connection = server.accept().await.unwrap().finish().await.unwrap();
@@ -65,11 +71,11 @@ fn every_wait_ends_after_the_idle_timeout_of_a_peer_that_is_dead() {
             async { lost(receiver.payload(&mut into).await) },
             async { lost(skipped.skip_payload(1).await) },
             async { lost(sender.send(b"head", [payload]).await) },
-            async { lost(last.received(LONG).await) },
+            async { lost(last.received(LONG_TIMEOUT).await) },
         );
         [ends.0, ends.1, ends.2, ends.3, ends.4, ends.5, ends.6, ends.7]
     }));
-    assert!(ends.iter().all(|end| *end == ConnectionLost::Silent), "{ends:?}");
+    assert!(ends.iter().all(|end| *end == ConnectionLost::TimedOut), "{ends:?}");
     drop(peer.join().unwrap());
 }
 
@@ -81,67 +87,67 @@ fn lost<T: std::fmt::Debug>(result: Result<T, FrameError>) -> ConnectionLost {
 }
 
 #[tokio::test]
-async fn a_frame_of_which_nothing_is_taken_is_given_up() {
+async fn unread_frame_times_out() {
     bounded(async {
-        let pair = pair(small()).await;
+        let pair = pair(small_window_limits()).await;
         let (mut sender, _back) = pair.opened.open_stream(Priority::Normal).await.unwrap();
-        sender.set_patience(PATIENCE);
+        sender.set_stall_timeout(STALL_TIMEOUT);
         let error = sender.send(b"head", [Bytes::from(vec![0; 1_000_000])]).await.unwrap_err();
-        assert_eq!(error, FrameError::NotTaken { within: PATIENCE });
+        assert_eq!(error, FrameError::WriteStalled { time_limit: STALL_TIMEOUT });
         assert_eq!(error.to_string(), "the peer has not read any data for 0.4 s");
         assert_eq!(sender.send(b"head", []).await.unwrap_err(), FrameError::Interrupted);
         let (mut sender, _back) = pair.opened.open_stream(Priority::Normal).await.unwrap();
-        sender.set_patience(PATIENCE);
+        sender.set_stall_timeout(STALL_TIMEOUT);
         let mut changes = SparsePayload::default();
         changes.push(&Bytes::from(vec![0; 1_000_000]), std::iter::once(0..2000));
         let error = sender.send_changes(b"head", changes).await.unwrap_err();
-        assert_eq!(error, FrameError::NotTaken { within: PATIENCE });
+        assert_eq!(error, FrameError::WriteStalled { time_limit: STALL_TIMEOUT });
     })
     .await;
 }
 
 #[tokio::test]
-async fn so_is_a_piece_of_one() {
+async fn unread_chunk_times_out() {
     bounded(async {
-        let pair = pair(small()).await;
-        let not_taken = Err(FrameError::NotTaken { within: PATIENCE });
+        let pair = pair(small_window_limits()).await;
+        let write_stalled = Err(FrameError::WriteStalled { time_limit: STALL_TIMEOUT });
         let (mut sender, _back) = pair.opened.open_stream(Priority::Normal).await.unwrap();
-        sender.set_patience(PATIENCE);
+        sender.set_stall_timeout(STALL_TIMEOUT);
         sender.begin(b"head", []).await.unwrap();
         // Between the pieces the sender may take its time.
-        tokio::time::sleep(PATIENCE * 2).await;
+        tokio::time::sleep(STALL_TIMEOUT * 2).await;
         sender.chunk(Bytes::from(vec![0; 1000])).await.unwrap();
-        assert_eq!(sender.chunk(Bytes::from(vec![0; 1_000_000])).await, not_taken);
+        assert_eq!(sender.chunk(Bytes::from(vec![0; 1_000_000])).await, write_stalled);
         assert_eq!(sender.end(), Err(FrameError::Interrupted));
         let (mut sender, _back) = pair.opened.open_stream(Priority::Normal).await.unwrap();
-        sender.set_patience(PATIENCE);
-        assert_eq!(sender.begin(&vec![0; 1_000_000], []).await, not_taken);
+        sender.set_stall_timeout(STALL_TIMEOUT);
+        assert_eq!(sender.begin(&vec![0; 1_000_000], []).await, write_stalled);
         assert_eq!(sender.chunk(Bytes::new()).await, Err(FrameError::Interrupted));
     })
     .await;
 }
 
 #[tokio::test]
-async fn a_peer_that_is_slow_and_goes_on_is_waited_for() {
+async fn slow_peer_making_progress_does_not_time_out() {
     bounded(async {
-        let pair = pair(small()).await;
+        let pair = pair(small_window_limits()).await;
         let (mut sender, _back) = pair.opened.open_stream(Priority::Normal).await.unwrap();
-        sender.set_patience(PATIENCE * 2);
-        let begun = std::time::Instant::now();
+        sender.set_stall_timeout(STALL_TIMEOUT * 2);
+        let started = std::time::Instant::now();
         let reading = async {
             let (_forth, mut receiver) = pair.accepted.accept_stream().await.unwrap();
-            receiver.set_patience(PATIENCE * 2);
+            receiver.set_stall_timeout(STALL_TIMEOUT * 2);
             header(&mut receiver).await.unwrap().unwrap();
             // Far longer than the patience in all, and never so long without a step.
             for _ in 0..20 {
-                tokio::time::sleep(PATIENCE / 4).await;
+                tokio::time::sleep(STALL_TIMEOUT / 4).await;
                 receiver.payload(&mut vec![0; WINDOW as usize]).await.unwrap();
             }
         };
         let payload = Bytes::from(vec![0; 20 * WINDOW as usize]);
         let (sent, ()) = tokio::join!(sender.send(b"head", [payload]), reading);
         sent.unwrap();
-        assert!(begun.elapsed() > PATIENCE * 3);
+        assert!(started.elapsed() > STALL_TIMEOUT * 3);
     })
     .await;
 }
@@ -149,7 +155,7 @@ async fn a_peer_that_is_slow_and_goes_on_is_waited_for() {
 #[tokio::test]
 async fn a_frame_waits_as_long_as_payload_arrives_on_another_stream() {
     bounded(async {
-        let pair = pair(small()).await;
+        let pair = pair(small_window_limits()).await;
         let open = async || {
             let (mut sender, back) = pair.opened.open_stream(Priority::Normal).await.unwrap();
             sender.begin(b"head", []).await.unwrap();
@@ -159,12 +165,12 @@ async fn a_frame_waits_as_long_as_payload_arrives_on_another_stream() {
         };
         let ((_stalled, mut waiting, _ends), (mut sender, mut receiver, _other_ends)) =
             (open().await, open().await);
-        waiting.set_patience(PATIENCE * 2);
+        waiting.set_stall_timeout(STALL_TIMEOUT * 2);
         let (mut byte, mut other_byte) = ([0], [0]);
         let mut waiting = std::pin::pin!(waiting.payload(&mut byte));
         let other_stream = async {
             for _ in 0..20 {
-                tokio::time::sleep(PATIENCE / 4).await;
+                tokio::time::sleep(STALL_TIMEOUT / 4).await;
                 sender.chunk(Bytes::from_static(b"x")).await.unwrap();
                 receiver.payload(&mut other_byte).await.unwrap();
             }
@@ -173,7 +179,7 @@ async fn a_frame_waits_as_long_as_payload_arrives_on_another_stream() {
             early = &mut waiting => panic!("{early:?}"),
             () = other_stream => {}
         }
-        assert!(matches!(waiting.await, Err(FrameError::Halted { .. })));
+        assert!(matches!(waiting.await, Err(FrameError::ReadStalled { .. })));
     })
     .await;
 }
@@ -189,47 +195,48 @@ async fn raw(bytes: &[u8]) -> (FrameReceiver, impl Sized + use<>) {
     send.write_all(bytes).await.unwrap();
     let accepted = accepted.recv().await.unwrap().unwrap();
     let (sender, mut receiver) = accepted.accept_stream().await.unwrap();
-    receiver.set_patience(PATIENCE);
+    receiver.set_stall_timeout(STALL_TIMEOUT);
     (receiver, (server, plain, connection, send, receive, accepted, sender))
 }
 
 #[tokio::test]
-async fn a_frame_that_stands_still_midway_is_given_up_and_says_where() {
-    let halted = |part, found, expected| FrameError::Halted { part, found, expected, within: PATIENCE };
+async fn stalled_frame_times_out_and_reports_position() {
+    let read_stalled =
+        |part, found, expected| FrameError::ReadStalled { part, found, expected, time_limit: STALL_TIMEOUT };
     let frame = b"WNDL\x02\0\0\0\x04\0\0\0\0\0\0\0head12345";
     bounded(async {
-        let (mut receiver, _scene) = raw(&frame[..7]).await;
+        let (mut receiver, _guards) = raw(&frame[..7]).await;
         let error = header(&mut receiver).await.unwrap_err();
-        assert_eq!(error, halted(FramePart::Prefix, 7, 16));
-        let sentence = "the peer stopped inside the prefix of a frame, after 7 of 16 bytes, and sent nothing more for 0.4 s";
-        assert_eq!(error.to_string(), sentence);
-        let (mut receiver, _scene) = raw(&frame[..18]).await;
-        assert_eq!(header(&mut receiver).await.unwrap_err(), halted(FramePart::Header, 2, 4));
-        let (mut receiver, _scene) = raw(frame).await;
+        assert_eq!(error, read_stalled(FramePart::Prefix, 7, 16));
+        let message = "the peer stopped inside the prefix of a frame, after 7 of 16 bytes, and sent nothing more for 0.4 s";
+        assert_eq!(error.to_string(), message);
+        let (mut receiver, _guards) = raw(&frame[..18]).await;
+        assert_eq!(header(&mut receiver).await.unwrap_err(), read_stalled(FramePart::Header, 2, 4));
+        let (mut receiver, _guards) = raw(frame).await;
         assert_eq!(header(&mut receiver).await.unwrap().unwrap(), b"head");
-        assert_eq!(receiver.payload(&mut [0; 9]).await.unwrap_err(), halted(FramePart::Payload, 5, 9));
-        let (mut receiver, _scene) = raw(frame).await;
+        assert_eq!(receiver.payload(&mut [0; 9]).await.unwrap_err(), read_stalled(FramePart::Payload, 5, 9));
+        let (mut receiver, _guards) = raw(frame).await;
         header(&mut receiver).await.unwrap().unwrap();
-        assert_eq!(receiver.changes(&mut [0; 9]).await.unwrap_err(), halted(FramePart::Payload, 5, 9));
-        let (mut receiver, _scene) = raw(frame).await;
+        assert_eq!(receiver.changes(&mut [0; 9]).await.unwrap_err(), read_stalled(FramePart::Payload, 5, 9));
+        let (mut receiver, _guards) = raw(frame).await;
         header(&mut receiver).await.unwrap().unwrap();
         let collected = receiver.with_payload(9, &mut Vec::new(), <[u8]>::len).await;
-        assert_eq!(collected.unwrap_err(), halted(FramePart::Payload, 5, 9));
-        let (mut receiver, _scene) = raw(frame).await;
+        assert_eq!(collected.unwrap_err(), read_stalled(FramePart::Payload, 5, 9));
+        let (mut receiver, _guards) = raw(frame).await;
         header(&mut receiver).await.unwrap().unwrap();
-        assert_eq!(receiver.skip_payload(6).await.unwrap_err(), halted(FramePart::Payload, 5, 6));
+        assert_eq!(receiver.skip_payload(6).await.unwrap_err(), read_stalled(FramePart::Payload, 5, 6));
         assert_eq!(header(&mut receiver).await.unwrap_err(), FrameError::Interrupted);
     })
     .await;
 }
 
 #[tokio::test]
-async fn between_frames_the_patience_of_a_stream_does_not_count() {
+async fn stall_timeout_does_not_apply_between_frames() {
     bounded(async {
-        let (mut receiver, _scene) = raw(b"WNDL\x02\0\0\0\x04\0\0\0\0\0\0\0head").await;
+        let (mut receiver, _guards) = raw(b"WNDL\x02\0\0\0\x04\0\0\0\0\0\0\0head").await;
         header(&mut receiver).await.unwrap().unwrap();
         // That nothing happens can only be seen by waiting.
-        let waiting = tokio::time::timeout(PATIENCE * 3, header(&mut receiver)).await;
+        let waiting = tokio::time::timeout(STALL_TIMEOUT * 3, header(&mut receiver)).await;
         assert!(waiting.is_err(), "{waiting:?}");
     })
     .await;
@@ -238,7 +245,7 @@ async fn between_frames_the_patience_of_a_stream_does_not_count() {
 /// What bounds each wait of the transport: a deadline that is an argument or a limit, the patience of the
 /// stream, or the connection alone. Whoever adds a wait has to say here which it is, and to test it.
 #[test]
-fn each_wait_is_known() {
+fn every_public_async_fn_has_known_bound() {
     let sources = [
         include_str!("../../src/address.rs"),
         include_str!("../../src/connection.rs"),
@@ -248,11 +255,11 @@ fn each_wait_is_known() {
         include_str!("../../src/frame/sender.rs"),
         include_str!("../../src/incoming.rs"),
     ];
-    let of_line = |line: &str| {
+    let function_name = |line: &str| {
         let rest = line.trim_start().strip_prefix("pub async fn ")?;
         Some(rest.chars().take_while(|c| c.is_alphanumeric() || *c == '_').collect::<String>())
     };
-    let found: BTreeSet<String> = sources.iter().flat_map(|s| s.lines()).filter_map(of_line).collect();
+    let found: BTreeSet<String> = sources.iter().flat_map(|s| s.lines()).filter_map(function_name).collect();
     let by_deadline = [
         "connect",
         "connect_to",
@@ -264,7 +271,7 @@ fn each_wait_is_known() {
         "received",
         "accept_shared_memory",
     ];
-    let by_patience = [
+    let by_stall_timeout = [
         "send",
         "send_changes",
         "begin",
@@ -277,6 +284,6 @@ fn each_wait_is_known() {
         "with_payload",
     ];
     let by_connection = ["accept", "accept_stream", "open_stream", "closed", "offer_shared_memory"];
-    let known = by_deadline.iter().chain(&by_patience).chain(&by_connection);
+    let known = by_deadline.iter().chain(&by_stall_timeout).chain(&by_connection);
     assert_eq!(found, known.map(|name| (*name).to_owned()).collect());
 }

@@ -9,7 +9,7 @@ use windlass_transport::{Connection, Endpoint, Identity, Limits, Role, RunAuthor
 pub(crate) const SERVER: Role = Role::Server(ServerId(0));
 pub(crate) const WORKER: Role = Role::Worker(WorkerId(3));
 /// Longer than any test: what is given this much time must end for a better reason.
-pub(crate) const LONG: Duration = Duration::from_secs(3600);
+pub(crate) const LONG_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// Bounds a test in time.
 pub(crate) async fn bounded<T>(test: impl Future<Output = T>) -> T {
@@ -30,10 +30,10 @@ pub(crate) struct Run {
 
 impl Run {
     pub(crate) fn new() -> Self {
-        Self::with(Limits::default())
+        Self::with_limits(Limits::default())
     }
 
-    pub(crate) fn with(limits: Limits) -> Self {
+    pub(crate) fn with_limits(limits: Limits) -> Self {
         let authority = RunAuthority::new("test").unwrap();
         Self { server: authority.issue(SERVER).unwrap(), worker: authority.issue(WORKER).unwrap(), limits }
     }
@@ -75,17 +75,17 @@ pub(crate) struct Pair {
 }
 
 pub(crate) async fn pair(limits: Limits) -> Pair {
-    let run = Run::with(limits);
+    let run = Run::with_limits(limits);
     let (server, address) = run.listen();
     let client = run.client();
     let (accepted, opened) =
         tokio::join!(async { server.accept().await.unwrap().finish().await.unwrap() }, async {
-            client.connect(address, SERVER, LONG).await.unwrap()
+            client.connect(address, SERVER, LONG_TIMEOUT).await.unwrap()
         },);
     Pair { server, client, accepted, opened }
 }
 
 /// A runtime that stands still, like a stopped process, whenever it is not inside `block_on`.
-pub(crate) fn standing_runtime() -> tokio::runtime::Runtime {
+pub(crate) fn manually_driven_runtime() -> tokio::runtime::Runtime {
     tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap()
 }

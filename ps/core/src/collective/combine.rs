@@ -6,11 +6,11 @@ use std::sync::Arc;
 use windlass_common::blob::Blob;
 use windlass_common::codec::Codec;
 use windlass_common::ids::WorkerId;
-use windlass_common::kernels::elementwise::{self, Element, Reduction};
+use windlass_common::kernels::elementwise::{self, ElementType, Reduction};
 use windlass_common::plan::Codecs;
-use windlass_common::wire::{Chunk, Operation, Reject, Segment};
+use windlass_common::wire::{Chunk, CollectiveOp, Reject, Segment};
 
-use super::{Contribution, sum};
+use super::{ChunkContribution, sum};
 
 /// Splits the payload of a checked chunk into its decoded elements and its opaque bytes. Elements in f32 are not
 /// copied.
@@ -42,7 +42,7 @@ pub(crate) fn decode(chunk: &Chunk, payload: Blob, codec: Codec) -> Result<(Arc<
 /// The result of a complete chunk, or `None` if a contribution is flagged as not finite. It consumes their elements.
 /// `nodes` has the node of each worker, or is empty if they are added in order of rank.
 pub(super) fn reduce(
-    contributions: &mut BTreeMap<WorkerId, Contribution>,
+    contributions: &mut BTreeMap<WorkerId, ChunkContribution>,
     nodes: &[u32],
     codecs: Codecs,
 ) -> Option<Blob> {
@@ -51,10 +51,12 @@ pub(super) fn reduce(
     let (codec, is_summable) = (operation.codecs(codecs).pull, operation.summable_elements().is_some());
     let total: f64 = contributions.values().map(|own| sum::size_and_weight(&own.chunk).1).sum();
     let divisor = match *operation {
-        Operation::Combine { element: Element::F32, reduction: Reduction::Sum, .. } => None,
-        Operation::Combine { element: Element::F32, reduction: Reduction::Mean, .. } => Some(total as f32),
-        Operation::Combine { element, reduction, .. } => {
-            return Some(tensors(contributions, element, reduction));
+        CollectiveOp::Combine { element: ElementType::F32, reduction: Reduction::Sum, .. } => None,
+        CollectiveOp::Combine { element: ElementType::F32, reduction: Reduction::Mean, .. } => {
+            Some(total as f32)
+        }
+        CollectiveOp::Combine { element, reduction, .. } => {
+            return Some(reduce_tensors(contributions, element, reduction));
         }
         _ => Some(total as f32),
     };
@@ -75,7 +77,11 @@ pub(super) fn reduce(
 }
 
 /// The reduction of the members' opaque bytes, which have equal lengths, in order of rank.
-fn tensors(contributions: &BTreeMap<WorkerId, Contribution>, element: Element, reduction: Reduction) -> Blob {
+fn reduce_tensors(
+    contributions: &BTreeMap<WorkerId, ChunkContribution>,
+    element: ElementType,
+    reduction: Reduction,
+) -> Blob {
     let tensors = Vec::from_iter(contributions.values().map(|own| &*own.opaque));
     let len = tensors.first().map_or(0, |first| first.len());
     Blob::filled(len, |out| elementwise::reduce(element, reduction, &tensors, out))

@@ -20,11 +20,11 @@ use crate::{SessionId, Time};
 
 /// How long a chunk waits for the node's other workers. After that, the shard must know who is missing, because it
 /// enforces timeouts and reports stalls.
-const WAIT_MAX_S: u64 = 2;
+const COLLECT_TIMEOUT_S: u64 = 2;
 
 /// One worker's chunk.
 #[derive(Clone, Debug)]
-pub struct Summand {
+pub struct WorkerChunk {
     /// Where the result goes.
     pub session: SessionId,
     /// The sender.
@@ -43,7 +43,7 @@ pub struct Summand {
 #[derive(Clone, Debug)]
 pub enum Event {
     /// A worker has sent a chunk.
-    Summand(Box<Summand>),
+    WorkerChunk(Box<WorkerChunk>),
     /// The shard has sent a result, with its payload.
     Result(Box<ChunkResult>, Vec<Blob>),
     /// The shard has rejected a sum, or the stream to it has broken.
@@ -68,7 +68,7 @@ pub struct NodeSums {
     call: CallId,
     is_declined: bool,
     /// The chunks that wait for workers, by index, with the time of their first summand.
-    collecting: BTreeMap<u32, (Time, BTreeMap<WorkerId, Summand>)>,
+    collecting: BTreeMap<u32, (Time, BTreeMap<WorkerId, WorkerChunk>)>,
     /// The chunks that wait for their results, with the streams that these go to.
     forwarded: BTreeMap<u32, Vec<SessionId>>,
 }
@@ -76,9 +76,9 @@ pub struct NodeSums {
 impl NodeSums {
     /// Handles one event.
     pub fn handle(&mut self, now: Time, event: Event, out: &mut Vec<Effect>) {
-        let is_late = |(since, _): &(Time, _)| now.seconds_since(*since) >= WAIT_MAX_S;
+        let is_late = |(since, _): &(Time, _)| now.seconds_since(*since) >= COLLECT_TIMEOUT_S;
         match event {
-            Event::Summand(summand) => self.collect(now, *summand, out),
+            Event::WorkerChunk(summand) => self.collect(now, *summand, out),
             Event::Result(result, payload) if result.call == self.call => {
                 let reply = || Reply::ChunkResult { result: result.clone(), payload: payload.clone() };
                 let sessions = self.forwarded.remove(&result.index).unwrap_or_default();
@@ -90,14 +90,14 @@ impl NodeSums {
         }
     }
 
-    fn collect(&mut self, now: Time, summand: Summand, out: &mut Vec<Effect>) {
+    fn collect(&mut self, now: Time, summand: WorkerChunk, out: &mut Vec<Effect>) {
         let (call, index, members) = (summand.chunk.call.id, summand.chunk.index, summand.members.clone());
         if call > self.call {
             self.decline(out);
             (self.call, self.is_declined) = (call, false);
         }
         if call < self.call || self.is_declined {
-            return out.push(declined(summand.session, call));
+            return out.push(decline_reply(summand.session, call));
         }
         let (_, summands) = self.collecting.entry(index).or_insert_with(|| (now, BTreeMap::new()));
         summands.insert(summand.worker, summand);
@@ -105,7 +105,7 @@ impl NodeSums {
             let summands = Vec::from_iter(std::mem::take(summands).into_values());
             self.collecting.remove(&index);
             self.forwarded.entry(index).or_default().extend(summands.iter().map(|own| own.session));
-            match add_up(summands) {
+            match sum_chunks(summands) {
                 Some(forward) => out.push(forward),
                 None => self.decline(out),
             }
@@ -120,21 +120,21 @@ impl NodeSums {
         for (_, summands) in std::mem::take(&mut self.collecting).into_values() {
             sessions.extend(summands.values().map(|own| own.session));
         }
-        out.extend(sessions.into_iter().map(|session| declined(session, self.call)));
+        out.extend(sessions.into_iter().map(|session| decline_reply(session, self.call)));
         self.is_declined = true;
     }
 }
 
-fn declined(session: SessionId, call: CallId) -> Effect {
+fn decline_reply(session: SessionId, call: CallId) -> Effect {
     let reason = Reject::InvalidCall { reason: "the node's server cannot add up this call".into() };
     Effect::Reply(session, Reply::CallFailed { call, reason })
 }
 
 /// Returns `None` if the chunks do not match.
-fn add_up(summands: Vec<Summand>) -> Option<Effect> {
+fn sum_chunks(summands: Vec<WorkerChunk>) -> Option<Effect> {
     let (len, _) = sum::size_and_weight(&summands.first()?.chunk);
     let (mut chunks, mut terms, mut notes) = (Vec::new(), Vec::new(), Vec::new());
-    for Summand { worker, incarnation, chunk, payload, .. } in summands {
+    for WorkerChunk { worker, incarnation, chunk, payload, .. } in summands {
         let (_, weight) = sum::size_and_weight(&chunk);
         terms.extend((weight > 0.0).then(|| (Arc::clone(payload.words()), weight as f32)));
         notes.extend_from_slice(&payload[payload.len() - chunk.note_bytes()..]);

@@ -8,12 +8,12 @@ use std::sync::Arc;
 
 use windlass_common::ids::WorkerId;
 use windlass_common::kernels::reduce::accumulate;
-use windlass_common::wire::{Chunk, Operation};
+use windlass_common::wire::{Chunk, CollectiveOp};
 
-use super::Contribution;
+use super::ChunkContribution;
 
 /// Elements, possibly followed by other data, and their factor.
-type Term = (Arc<Vec<f32>>, f32);
+type WeightedTerm = (Arc<Vec<f32>>, f32);
 
 /// The sum that a node's server has sent in place of its workers' elements.
 #[derive(Clone, Debug)]
@@ -25,13 +25,13 @@ pub(crate) struct PartialSum {
 /// The number of elements that a chunk adds up, and its weight.
 pub(super) fn size_and_weight(chunk: &Chunk) -> (usize, f64) {
     match chunk.call.operation {
-        Operation::Combine { .. } => (chunk.opaque.bytes as usize / 4, 1.0),
+        CollectiveOp::Combine { .. } => (chunk.opaque.bytes as usize / 4, 1.0),
         _ => (chunk.elements() as usize, chunk.weight),
     }
 }
 
 /// Adds the first `len` elements of the terms in order. Returns `None` if there is no term.
-pub(super) fn add(terms: Vec<Term>, len: usize, divisor: Option<f32>) -> Option<Vec<f32>> {
+pub(super) fn add(terms: Vec<WeightedTerm>, len: usize, divisor: Option<f32>) -> Option<Vec<f32>> {
     let mut terms = terms.into_iter();
     let (first, factor) = terms.next()?;
     let mut sum = Arc::unwrap_or_clone(first);
@@ -42,11 +42,13 @@ pub(super) fn add(terms: Vec<Term>, len: usize, divisor: Option<f32>) -> Option<
 }
 
 /// Takes the elements of those contributions that have a weight.
-pub(super) fn take_terms<'a>(contributions: impl Iterator<Item = &'a mut Contribution>) -> Vec<Term> {
-    let term = |own: &mut Contribution| {
+pub(super) fn take_terms<'a>(
+    contributions: impl Iterator<Item = &'a mut ChunkContribution>,
+) -> Vec<WeightedTerm> {
+    let term = |own: &mut ChunkContribution| {
         let (_, weight) = size_and_weight(&own.chunk);
         let elements = match own.chunk.call.operation {
-            Operation::Combine { .. } => Arc::clone(std::mem::take(&mut own.opaque).words()),
+            CollectiveOp::Combine { .. } => Arc::clone(std::mem::take(&mut own.opaque).words()),
             _ => std::mem::take(&mut own.elements),
         };
         (weight > 0.0).then_some((elements, weight as f32))
@@ -56,15 +58,15 @@ pub(super) fn take_terms<'a>(contributions: impl Iterator<Item = &'a mut Contrib
 
 /// Takes one sum for each node that has a weight.
 pub(super) fn take_node_terms(
-    contributions: &mut BTreeMap<WorkerId, Contribution>,
+    contributions: &mut BTreeMap<WorkerId, ChunkContribution>,
     nodes: &[u32],
     len: usize,
-) -> Vec<Term> {
+) -> Vec<WeightedTerm> {
     let mut by_node = BTreeMap::<_, Vec<_>>::new();
     for (worker, own) in contributions {
         by_node.entry(nodes.get(worker.index())).or_default().push(own);
     }
-    let term = |mut members: Vec<&mut Contribution>| {
+    let term = |mut members: Vec<&mut ChunkContribution>| {
         let mut received = Vec::from_iter(members.iter_mut().filter_map(|own| own.partial_sum.take()));
         let has_weight = members.iter().any(|own| size_and_weight(&own.chunk).1 > 0.0);
         let sum = match received.pop() {
@@ -79,10 +81,10 @@ pub(super) fn take_node_terms(
 /// A worker whose partial sum does not cover exactly the contributions of its node. That happens if a member has abandoned
 /// the call and finished.
 pub(super) fn find_outdated(
-    contributions: &BTreeMap<WorkerId, Contribution>,
+    contributions: &BTreeMap<WorkerId, ChunkContribution>,
     nodes: &[u32],
 ) -> Option<WorkerId> {
-    let is_outdated = |(worker, own): &(&WorkerId, &Contribution)| {
+    let is_outdated = |(worker, own): &(&WorkerId, &ChunkContribution)| {
         let node = contributions.keys().filter(|other| nodes.get(other.index()) == nodes.get(worker.index()));
         own.partial_sum.as_ref().is_some_and(|partial| node.ne(&partial.members))
     };

@@ -7,17 +7,17 @@ use std::collections::BTreeMap;
 
 use windlass_common::ids::{ShardId, Step, WorkerId};
 use windlass_common::plan::Plan;
-use windlass_common::wire::{Order, Phase, WorkCounts, WorkerState};
+use windlass_common::wire::{Phase, ShardCommand, WorkCounts, WorkerState};
 
 use super::{Coordinator, Effect, RunState};
 use crate::Time;
 
 /// A rollback waits at most this many seconds for the checkpoint that is being written.
-pub const ROLLBACK_WITHIN_S: u64 = 5;
+pub const ROLLBACK_DELAY_MAX_S: u64 = 5;
 
 /// The state of the coordinator in an averaging run.
 #[derive(Debug)]
-pub(super) struct Averaging {
+pub(super) struct RestartPointTracker {
     /// The work in the last restart point that has been ordered, and the flush that follows that order.
     restart_point: (WorkCounts, u64),
     /// Whether shard 0 has been asked for a restart point, and has not reported one yet.
@@ -28,7 +28,7 @@ pub(super) struct Averaging {
     is_dropped: bool,
 }
 
-impl Averaging {
+impl RestartPointTracker {
     /// The state of a run that starts from this state; `None` unless it is an averaging run.
     pub(super) fn new(plan: &Plan, state: &RunState) -> Option<Self> {
         let counts = WorkCounts { steps: Step(state.steps), examples: state.examples, records: 0 };
@@ -45,13 +45,13 @@ impl Averaging {
 }
 
 impl Coordinator {
-    pub(super) fn note_restart_point(&mut self, counts: WorkCounts, flush: u64) {
+    pub(super) fn record_restart_point(&mut self, counts: WorkCounts, flush: u64) {
         if let Some(averaging) = &mut self.averaging {
             (averaging.restart_point, averaging.is_dropped) = ((counts, flush), false);
         }
     }
 
-    pub(super) fn restart_point_reported(&mut self, is_wanted: bool) {
+    pub(super) fn on_restart_point(&mut self, is_wanted: bool) {
         if let Some(averaging) = self.averaging.as_mut().filter(|_| is_wanted) {
             (averaging.is_requested, averaging.is_ready) = (false, true);
             self.checkpoints.clear_request();
@@ -70,24 +70,24 @@ impl Coordinator {
         if averaging.is_ready && self.flushes.is_done(averaging.restart_point.1) {
             averaging.is_ready = false;
             self.open_checkpoint(now);
-            self.cut(BTreeMap::new(), out);
+            self.order_cut(BTreeMap::new(), out);
         } else if !averaging.is_ready && !averaging.is_requested && self.checkpoints.is_due(now, 0) {
             // Shard 0 counts the steps between checkpoints itself, so that the signal comes with a definite call.
             averaging.is_requested = true;
-            out.push(Effect::Order { shard: ShardId(0), order: Order::WantCheckpoint });
+            out.push(Effect::Order { shard: ShardId(0), order: ShardCommand::RequestCheckpoint });
         }
     }
 
     /// Has the shards free a restart point that can no longer become a checkpoint. Shard 0 offers it only until it
     /// counts another step, and reports that step after any such offer.
-    pub(super) fn drop_passed_restart_point(&mut self, out: &mut Vec<Effect>) {
+    pub(super) fn drop_stale_restart_point(&mut self, out: &mut Vec<Effect>) {
         let Some(averaging) = self.averaging.as_mut().filter(|own| !own.is_ready && !own.is_dropped) else {
             return;
         };
         let (counts, flush) = averaging.restart_point;
         if self.flushes.is_done(flush) && self.progress.steps() > counts.steps.0 {
             averaging.is_dropped = true;
-            self.to_all_shards(&Order::DropRestartPoint, out);
+            self.broadcast_order(&ShardCommand::DropRestartPoint, out);
         }
     }
 
@@ -98,27 +98,27 @@ impl Coordinator {
     }
 
     /// Rolls the run back, as soon as the checkpoint that is being written is complete.
-    pub(super) fn roll_back_soon(&mut self, now: Time, why: String) {
-        self.rollback.get_or_insert((why, now));
+    pub(super) fn schedule_rollback(&mut self, now: Time, reason: String) {
+        self.pending_rollback.get_or_insert((reason, now));
     }
 
     pub(super) fn is_rolling_back(&self) -> bool {
-        self.rollback.is_some()
+        self.pending_rollback.is_some()
     }
 
     pub(super) fn roll_back_if_due(&mut self, now: Time, out: &mut Vec<Effect>) {
-        let Some((why, since)) = &self.rollback else { return };
+        let Some((reason, since)) = &self.pending_rollback else { return };
         let is_saving =
-            self.averaging.as_ref().is_some_and(|Averaging { restart_point, is_ready, .. }| {
+            self.averaging.as_ref().is_some_and(|RestartPointTracker { restart_point, is_ready, .. }| {
                 *is_ready || self.checkpoints.is_running() || !self.flushes.is_done(restart_point.1)
             });
-        if self.checkpoints.is_last() {
+        if self.checkpoints.is_shutting_down() {
             // The run is shutting down. Shard 0 gets a second to report that its restart point is still current.
             if !is_saving && now >= since.plus_seconds(1) {
-                self.end_without_checkpoint(&why.clone(), out);
+                self.end_without_checkpoint(&reason.clone(), out);
             }
-        } else if !is_saving || now >= since.plus_seconds(ROLLBACK_WITHIN_S) {
-            self.server_gone(why.clone(), out);
+        } else if !is_saving || now >= since.plus_seconds(ROLLBACK_DELAY_MAX_S) {
+            self.recover_or_fail(reason.clone(), out);
         }
     }
 }

@@ -3,13 +3,13 @@
 use windlass_common::exit::FailureKind;
 use windlass_common::ids::{ClientId, MembershipVersion, ServerId, ShardId, Step, WorkerId};
 use windlass_common::plan::Plan;
-use windlass_common::records::Placed;
+use windlass_common::records::LineagePlacement;
 use windlass_common::wire::{
-    Body, Entry, Member, Meter, Order, Question, RankNotice, Report, Site, Stop, Task, Traffic, Validation,
-    WorkerReport,
+    Body, ClientTask, CohortEntry, ControlRequest, Member, RankNotice, Report, ServerMeter, ShardCommand,
+    Site, StopReason, Traffic, Validation, WorkerReport,
 };
 
-use super::checkpoints::Complete;
+use super::checkpoints::CheckpointParts;
 use super::replica_placement::ReplicaInfo;
 use crate::SessionId;
 
@@ -19,12 +19,12 @@ pub enum Event {
     /// The sites that have enrolled in a study, at the start and whenever they change.
     Roster(Vec<Site>),
     /// A federation has already waited for its sites while it pooled their feature statistics, and this many came.
-    Pooled {
+    StatisticsPooled {
         /// The number of sites.
         sites: usize,
     },
     /// A combiner has received a model from the server above.
-    Install(Box<super::GlobalModel>),
+    InstallModel(Box<super::GlobalModel>),
     /// A server offers its shards.
     ServerJoined {
         /// Its control stream.
@@ -92,7 +92,7 @@ pub enum Event {
         metrics: Vec<(String, f64)>,
     },
     /// The process of a worker has ended.
-    Exited {
+    WorkerExited {
         /// The control stream of the observer that started it.
         session: SessionId,
         /// The worker.
@@ -100,10 +100,10 @@ pub enum Event {
         /// Its process id.
         process: u32,
         /// How it ended, in words.
-        how: String,
+        exit_reason: String,
     },
     /// A rank of a process group has sent a notice.
-    Rank {
+    RankNotice {
         /// Its control stream.
         session: SessionId,
         /// What it reports.
@@ -115,13 +115,13 @@ pub enum Event {
         session: SessionId,
     },
     /// A worker waits at a barrier, publishes or posts.
-    Asked {
+    WorkerRequest {
         /// Its control stream.
         session: SessionId,
         /// The number of the request, for its answer.
         number: u64,
         /// The request.
-        question: Question,
+        question: ControlRequest,
     },
     /// A worker has left of its own will.
     WorkerLeft {
@@ -131,21 +131,21 @@ pub enum Event {
         report: WorkerReport,
     },
     /// A worker has closed its connection because it cannot take part, for example with data that does not fit
-    /// the plan. [`Event::Lost`] follows, as for every session.
-    Withdrew {
+    /// the plan. [`Event::SessionLost`] follows, as for every session.
+    WorkerWithdrew {
         /// Its session.
         session: SessionId,
         /// Its reason.
-        why: String,
+        reason: String,
     },
     /// A control stream has ended.
-    Lost {
+    SessionLost {
         /// The stream.
         session: SessionId,
         /// Why it ended, in words.
-        why: String,
+        reason: String,
         /// Whether it ended because nothing was heard. Otherwise the other side or an error has ended it.
-        silent: bool,
+        is_timeout: bool,
     },
     /// A worker or the coordinator's own process ends the run.
     Abort {
@@ -169,7 +169,7 @@ pub enum Event {
         server: ServerId,
     },
     /// An observer wants a checkpoint now.
-    Checkpoint {
+    CheckpointRequested {
         /// Its control stream.
         session: SessionId,
     },
@@ -181,14 +181,14 @@ pub enum Event {
         server: ServerId,
     },
     /// The manifest of a checkpoint is in the store, or could not be written.
-    CheckpointKept {
+    CheckpointSaved {
         /// Its number.
         number: u64,
         /// Why it could not be written.
-        kept: Result<(), String>,
+        result: Result<(), String>,
     },
     /// A client has dropped out of a round.
-    Dropped {
+    ClientDropped {
         /// The control stream of its worker.
         session: SessionId,
         /// The client.
@@ -197,7 +197,7 @@ pub enum Event {
         step: Step,
     },
     /// A client has dropped out of a round, because its update contains NaN or infinity.
-    NonFinite {
+    NonFiniteUpdate {
         /// The control stream of its worker.
         session: SessionId,
         /// The client.
@@ -206,7 +206,7 @@ pub enum Event {
         step: Step,
     },
     /// An observer wants training to end early.
-    Conclude {
+    EarlyStopRequested {
         /// Its control stream.
         session: SessionId,
     },
@@ -218,18 +218,18 @@ pub enum Event {
         report: Report,
     },
     /// A server has sent its counts.
-    Measured {
+    ServerMetrics {
         /// The server.
         server: ServerId,
         /// The counts since its start.
-        meter: Meter,
+        meter: ServerMeter,
     },
-    /// Where the shards are is written down, or could not be. Answers [`Effect::Placed`] at once.
-    Placed(Result<Placed, String>),
+    /// Where the shards are is written down, or could not be. Answers [`Effect::SavePlacement`] at once.
+    PlacementSaved(Result<LineagePlacement, String>),
     /// The result is on disk, or could not be written.
-    Stored(Result<(), String>),
+    ResultSaved(Result<(), String>),
     /// A log of the run cannot be written, for this reason, or can be again: then it is empty.
-    Unwritten(String),
+    LogWriteError(String),
     /// Time has passed; sent several times a second.
     Tick,
 }
@@ -242,7 +242,7 @@ pub enum Effect {
         /// The shard.
         shard: ShardId,
         /// The order.
-        order: Order,
+        order: ShardCommand,
     },
     /// Send a message on a control stream.
     Send {
@@ -252,11 +252,11 @@ pub enum Effect {
         body: Body,
     },
     /// A worker has joined, left or been lost. For the log of the run.
-    Membership {
+    WorkerEvent {
         /// The worker.
         worker: WorkerId,
         /// What has happened, in words.
-        what: String,
+        description: String,
     },
     /// The script of a worker has measured something. For the log of the run.
     Metrics {
@@ -268,7 +268,7 @@ pub enum Effect {
         metrics: Vec<(String, f64)>,
     },
     /// An update has been discarded. For the log of the run.
-    Rejection {
+    UpdateRejected {
         /// The worker that computed it.
         worker: WorkerId,
         /// Its client.
@@ -276,19 +276,19 @@ pub enum Effect {
         /// The open step or round.
         step: Step,
         /// The reason, in words.
-        why: String,
+        reason: String,
     },
     /// The sites of a study have changed. For the log of the run.
-    Sites(Vec<Site>),
+    SitesChanged(Vec<Site>),
     /// A site has evaluated a global model. For the log of the run.
-    Validation {
+    SiteValidation {
         /// The site.
         worker: WorkerId,
         /// Its result.
         validation: Validation,
     },
     /// The results for a global model are final. For the log of the run.
-    Validated {
+    ValidationSummary {
         /// Their weighted mean.
         mean: Validation,
         /// The number of sites that have evaluated the model.
@@ -297,45 +297,45 @@ pub enum Effect {
         has_quorum: bool,
     },
     /// Whether a combiner can contribute to the rounds above it has changed.
-    Readiness(super::Readiness),
+    Readiness(super::CombinerReadiness),
     /// The set of workers has changed. For the log of the run.
-    Members {
+    MembersChanged {
         /// The new membership version.
         membership: MembershipVersion,
         /// The workers that take part, in order of rank.
         members: Vec<Member>,
         /// The clients that are assigned to another worker from now on.
-        moved: Vec<Task>,
+        moved: Vec<ClientTask>,
     },
     /// All planned processes are there, and step 0 begins. For the log of the run.
     Started,
     /// A round is open for these clients. For the log of the run.
-    Opened {
+    RoundOpened {
         /// The round.
         step: Step,
         /// The clients asked, and the workers that train them.
-        tasks: Vec<Task>,
+        tasks: Vec<ClientTask>,
     },
     /// Clients of the open round have been assigned to other workers. For the log of the run.
-    Dealt {
+    TasksReassigned {
         /// The round.
         step: Step,
         /// The clients asked, and the workers that train them.
-        tasks: Vec<Task>,
+        tasks: Vec<ClientTask>,
     },
     /// A client has dropped out of a round. For the log of the run.
-    Dropped {
+    ClientDropped {
         /// The round.
         step: Step,
         /// The client.
         client: ClientId,
     },
     /// A step or round is closed with these pushes; with none it is abandoned. For the log of the run.
-    Closed {
+    StepClosed {
         /// The step or round.
         step: Step,
         /// The pushes, in the order of their reduction.
-        cohort: Vec<Entry>,
+        cohort: Vec<CohortEntry>,
     },
     /// It has been decided what a checkpoint holds, and the shards are about to be told. For the counts of
     /// the run.
@@ -344,7 +344,7 @@ pub enum Effect {
         number: u64,
     },
     /// Every shard's part of a checkpoint is in the store: write its manifest.
-    KeepCheckpoint(Box<Complete>),
+    WriteManifest(Box<CheckpointParts>),
     /// A checkpoint is complete, or has failed. For the log of the run.
     Checkpointed {
         /// Its number.
@@ -353,27 +353,27 @@ pub enum Effect {
         failure: Option<String>,
     },
     /// This coordinator is done, and another one starts the run again with this plan. Every process joins again.
-    Redefine(Box<Plan>),
+    RestartWithPlan(Box<Plan>),
     /// This coordinator is done, and another one goes on with the run in a new lineage. Every process joins
     /// again.
     RollBack {
         /// The reason, in words.
-        why: String,
+        reason: String,
         /// Whether the run goes on from the copies on servers, and not from the last checkpoint.
-        keeps: bool,
+        is_failover: bool,
     },
-    /// The replica placement has been decided. Write it down: processes are told after [`Event::Placed`]
+    /// The replica placement has been decided. Write it down: processes are told after [`Event::PlacementSaved`]
     /// alone.
-    Placed(Placed),
+    SavePlacement(LineagePlacement),
     /// The standby of a shard is complete. For the log of the run.
-    Replicated {
+    StandbySynced {
         /// The shard.
         shard: ShardId,
         /// The server that has the standby.
         standby: ServerId,
     },
     /// Every shard has delivered its part of the result. Write it.
-    Store,
+    SaveResult,
     /// The run has ended, and every connected process has been told.
-    End(Stop),
+    End(StopReason),
 }

@@ -14,59 +14,63 @@ use super::rounds::Rounds;
 use super::{Coordinator, TimedError};
 
 /// A training that has not begun after this many seconds is mentioned.
-const GATHERING_S: u64 = 5;
+const STARTUP_WARNING_S: u64 = 5;
 /// A shard that has not reported for this many microseconds is mentioned.
-const SHARD_SILENT_US: u64 = 3_000_000;
+const SILENT_SHARD_WARNING_US: u64 = 3_000_000;
 /// A worker that has not been heard for this many microseconds has missed a heartbeat, and may be gone.
-const UNHEARD_US: u64 = 3_000_000;
+const MISSED_HEARTBEAT_WARNING_US: u64 = 3_000_000;
 /// A worker that others have waited for this many microseconds is mentioned, if that is unusual for the run.
-const HOLDING_US: u64 = 3_000_000;
+const STRAGGLER_WARNING_US: u64 = 3_000_000;
 /// A wait is unusual if it takes this many times as long as an average step.
-const HOLDING_STEPS: u64 = 3;
+const STRAGGLER_WARNING_STEPS: u64 = 3;
 /// A standby that could not be filled for this many seconds is mentioned. At first its server may not be ready.
-const UNFILLED_S: u64 = 3;
+const STANDBY_SYNC_WARNING_S: u64 = 3;
 /// A queue of this many requests is mentioned.
-const QUEUE_LONG: u32 = 128;
+const QUEUE_WARNING_LENGTH: u32 = 128;
 
 /// What the run waits for; empty while it goes on.
-pub(super) fn waiting(of: &Coordinator) -> String {
-    match (of.phase, &of.failure) {
+pub(super) fn wait_reason(coordinator: &Coordinator) -> String {
+    match (coordinator.phase, &coordinator.failure) {
         (_, Some(reason)) => reason.clone(),
-        (Phase::Gathering, _) if of.plan.study.is_some() => {
-            of.describe_wait(of.awaited_sites(of.now).max(of.quorum()))
+        (Phase::Gathering, _) if coordinator.plan.study.is_some() => {
+            coordinator.describe_wait(coordinator.awaited_sites(coordinator.now).max(coordinator.quorum()))
         }
-        (Phase::Gathering, _) if of.startup.is_loading() => {
-            let names: Vec<String> = of.loading().map(|id| id.to_string()).collect();
+        (Phase::Gathering, _) if coordinator.startup.is_loading() => {
+            let names: Vec<String> = coordinator.loading_workers().map(|id| id.to_string()).collect();
             format!("loading the data on {}", names.join(", "))
         }
-        (Phase::Gathering, _) => match missing(of) {
-            _ if let Some(why) = of.placement.write_error() => why.to_owned(),
+        (Phase::Gathering, _) => match missing_processes(coordinator) {
+            _ if let Some(why) = coordinator.placement.write_error() => why.to_owned(),
             missing if missing.is_empty() => {
                 "all processes have joined; waiting for the servers to be ready".into()
             }
             missing => format!("waiting for {missing} to join"),
         },
         (Phase::Finishing, _) => {
-            let names: Vec<String> = of.missing_results().map(|shard| shard.to_string()).collect();
+            let names: Vec<String> = coordinator.missing_results().map(|shard| shard.to_string()).collect();
             match names.is_empty() {
-                true if of.completion.store_error().is_some() => unwritten(of),
+                true if coordinator.completion.store_error().is_some() => write_error_message(coordinator),
                 true => "writing the final model".into(),
                 false => format!("waiting for the final parameters of {}", names.join(", ")),
             }
         }
         (Phase::Done | Phase::Failed, _) => String::new(),
-        (Phase::Training, _) if of.awaits_upstream() && !of.lacks_quorum() => {
+        (Phase::Training, _) if coordinator.awaits_upstream() && !coordinator.lacks_quorum() => {
             "waiting for the upstream server".into()
         }
-        (Phase::Training, _) if of.lacks_quorum() && of.plan.study.is_some() => of.describe_wait(of.quorum()),
-        (Phase::Training, _) if of.lacks_quorum() => "too few sites are present; waiting for a quorum".into(),
-        (Phase::Training, _) => match of.plan.cluster.membership {
-            Membership::Elastic { .. } if of.workers.values().any(|w| w.member) => String::new(),
+        (Phase::Training, _) if coordinator.lacks_quorum() && coordinator.plan.study.is_some() => {
+            coordinator.describe_wait(coordinator.quorum())
+        }
+        (Phase::Training, _) if coordinator.lacks_quorum() => {
+            "too few sites are present; waiting for a quorum".into()
+        }
+        (Phase::Training, _) => match coordinator.plan.cluster.membership {
+            Membership::Elastic { .. } if coordinator.workers.values().any(|w| w.is_member) => String::new(),
             Membership::Elastic { .. } => "no workers are active; waiting for one to join".into(),
             Membership::Fixed => {
-                let needed = needed(of);
-                let name = |id: &WorkerId| match of.workers.get(id) {
-                    Some(worker) => format!("{id} ({})", worker.why_lost),
+                let needed = required_lost_workers(coordinator);
+                let name = |id: &WorkerId| match coordinator.workers.get(id) {
+                    Some(worker) => format!("{id} ({})", worker.lost_reason),
                     None => id.to_string(),
                 };
                 let names: Vec<String> = needed.iter().map(name).collect();
@@ -80,32 +84,35 @@ pub(super) fn waiting(of: &Coordinator) -> String {
 }
 
 /// Which file of the run cannot be written, and what becomes of that; empty if all can.
-pub(super) fn unwritten(of: &Coordinator) -> String {
-    match (of.completion.store_error(), of.unwritten_log.as_str()) {
-        (Some(why), _) => format!(
-            "the trained model cannot be saved yet: {why}; free up disk space to let the run finish, or \
+pub(super) fn write_error_message(coordinator: &Coordinator) -> String {
+    match (coordinator.completion.store_error(), coordinator.log_write_error.as_str()) {
+        (Some(reason), _) => format!(
+            "the trained model cannot be saved yet: {reason}; free up disk space to let the run finish, or \
              press Ctrl-C to exit without the model"
         ),
         (None, "") => String::new(),
-        (None, why) => format!("{why}; training continues without this file until disk space is available"),
+        (None, reason) => {
+            format!("{reason}; training continues without this file until disk space is available")
+        }
     }
 }
 
 /// The planned servers and workers that are not there, in words. With elastic membership it says how many
 /// workers are missing.
-pub(super) fn missing(of: &Coordinator) -> String {
+pub(super) fn missing_processes(coordinator: &Coordinator) -> String {
     // If the copies at hand are enough, the run goes on without the other servers.
-    let is_away = |s: &ServerId| !of.is_placed() && !of.servers.contains_key(s);
-    let servers = (0..of.plan.cluster.servers).map(ServerId).filter(is_away);
+    let is_away = |s: &ServerId| !coordinator.is_placed() && !coordinator.servers.contains_key(s);
+    let servers = (0..coordinator.plan.cluster.servers).map(ServerId).filter(is_away);
     let mut names: Vec<String> = servers.map(|s| s.to_string()).collect();
-    let is_alone = !of.workers.values().any(Worker::is_active);
-    let is_awaited = |w: &Worker| !w.is_active() && (is_alone || !of.is_excused(w));
-    let absent = of.workers.iter().filter(|(_, w)| is_awaited(w)).map(|(id, _)| *id);
-    match of.plan.cluster.membership {
+    let has_no_active_workers = !coordinator.workers.values().any(Worker::is_active);
+    let is_awaited =
+        |w: &Worker| !w.is_active() && (has_no_active_workers || !coordinator.can_start_without(w));
+    let absent = coordinator.workers.iter().filter(|(_, w)| is_awaited(w)).map(|(id, _)| *id);
+    match coordinator.plan.cluster.membership {
         Membership::Fixed => names.extend(absent.map(|w| w.to_string())),
         Membership::Elastic { .. } => {
-            let present = of.workers.values().filter(|w| w.is_active()).count();
-            match of.workers_to_begin().saturating_sub(present) {
+            let present = coordinator.workers.values().filter(|w| w.is_active()).count();
+            match coordinator.workers_needed_to_start().saturating_sub(present) {
                 0 => {}
                 1 => names.push("1 more worker".into()),
                 more => names.push(format!("{more} more workers")),
@@ -117,219 +124,232 @@ pub(super) fn missing(of: &Coordinator) -> String {
 
 /// The lost workers that have to come back for the run to go on. If rounds go on without lost workers, these
 /// are the ones that the open round waits for, once it waits for nothing else and lacks its quorum.
-fn needed(of: &Coordinator) -> Vec<WorkerId> {
+fn required_lost_workers(coordinator: &Coordinator) -> Vec<WorkerId> {
     let is_lost = |w: &Worker| matches!(w.state, WorkerState::Silent | WorkerState::Dead);
-    let rounds = of.rounds.as_ref().filter(|_| of.plan.goes_on_without_workers());
-    match rounds.filter(|_| of.workers.values().any(Worker::is_active)) {
-        None => of.workers.iter().filter(|(_, w)| is_lost(w)).map(|(&id, _)| id).collect(),
+    let rounds = coordinator.rounds.as_ref().filter(|_| coordinator.plan.goes_on_without_workers());
+    match rounds.filter(|_| coordinator.workers.values().any(Worker::is_active)) {
+        None => coordinator.workers.iter().filter(|(_, w)| is_lost(w)).map(|(&id, _)| id).collect(),
         // With a quorum the round would be over as soon as it waits for lost workers alone.
-        Some(rounds) if rounds.awaited().all(|id| of.workers.get(&id).is_some_and(is_lost)) => {
-            rounds.awaited().collect()
+        Some(rounds)
+            if rounds.awaited_workers().all(|id| coordinator.workers.get(&id).is_some_and(is_lost)) =>
+        {
+            rounds.awaited_workers().collect()
         }
         Some(_) => Vec::new(),
     }
 }
 
 /// What is wrong and what to do, in one or more sentences for each matter.
-pub(super) fn advice(of: &Coordinator, status: &Status) -> Vec<String> {
+pub(super) fn advice(coordinator: &Coordinator, status: &Status) -> Vec<String> {
     match status.phase {
         // Sites come and go as a matter of course, and the organizer cannot restart them.
-        _ if of.plan.study.is_some() => of_checkpoints(status).into_iter().chain(of_log(status)).collect(),
-        Phase::Gathering => of_gathering(of, status).into_iter().collect(),
+        _ if coordinator.plan.study.is_some() => {
+            checkpoint_advice(status).into_iter().chain(log_advice(status)).collect()
+        }
+        Phase::Gathering => startup_advice(coordinator, status).into_iter().collect(),
         Phase::Training => {
-            let workers = status.workers.iter().filter_map(|w| of_worker(of, status, w));
+            let workers = status.workers.iter().filter_map(|w| worker_advice(coordinator, status, w));
             workers
-                .chain(of_members(of))
-                .chain(of_silent_shards(of, status))
-                .chain(of_queues(status))
-                .chain(of_checkpoints(status))
-                .chain(of_log(status))
-                .chain(of_standbys(of, status))
-                .chain(of_unfilled_standbys(of))
+                .chain(no_workers_advice(coordinator))
+                .chain(silent_shard_advice(coordinator, status))
+                .chain(queue_advice(status))
+                .chain(checkpoint_advice(status))
+                .chain(log_advice(status))
+                .chain(missing_standby_advice(coordinator, status))
+                .chain(unsynced_standby_advice(coordinator))
                 .collect()
         }
         Phase::Finishing | Phase::Done | Phase::Failed => Vec::new(),
     }
 }
 
-fn of_gathering(of: &Coordinator, status: &Status) -> Option<String> {
-    let waited = of.now.seconds_since(of.startup.began());
-    if waited < GATHERING_S || of.startup.is_loading() {
+fn startup_advice(coordinator: &Coordinator, status: &Status) -> Option<String> {
+    let waited = coordinator.now.seconds_since(coordinator.startup.started_at());
+    if waited < STARTUP_WARNING_S || coordinator.startup.is_loading() {
         return None;
     }
-    let left = of.plan.cluster.join_deadline_s.saturating_sub(waited);
-    Some(match missing(of).is_empty() {
-        false if of.has_quorum_of(|_, worker| worker.is_ready()) => format!(
+    let remaining_s = coordinator.plan.cluster.join_deadline_s.saturating_sub(waited);
+    Some(match missing_processes(coordinator).is_empty() {
+        false if coordinator.has_quorum_of(|_, worker| worker.is_ready()) => format!(
             "Training has not started after {waited} s: {}. A quorum is present, so it will start without the \
-             missing sites in {left} s.",
+             missing sites in {remaining_s} s.",
             status.waiting
         ),
         true => format!(
             "Training has not started after {waited} s: {}. Check whether a server is stopped or \
-             overloaded. The run will fail in {left} s.",
+             overloaded. The run will fail in {remaining_s} s.",
             status.waiting
         ),
         false => format!(
             "Training has not started after {waited} s: {}. Start the missing processes or check their \
-             logs. The run will fail in {left} s.",
+             logs. The run will fail in {remaining_s} s.",
             status.waiting
         ),
     })
 }
 
-fn of_checkpoints(status: &Status) -> Option<String> {
+fn checkpoint_advice(status: &Status) -> Option<String> {
     let CheckpointStatus { newest, failure, .. } = &status.checkpoints;
-    let kept = match newest {
+    let fallback = match newest {
         Some(newest) => format!("the latest checkpoint is {}", newest.number),
         None => "there is no checkpoint yet".to_owned(),
     };
-    let what = "Check the checkpoint location. Training continues in the meantime.";
-    (!failure.is_empty()).then(|| format!("{}; {kept}. {what}", capital(failure)))
+    let remedy = "Check the checkpoint location. Training continues in the meantime.";
+    (!failure.is_empty()).then(|| format!("{}; {fallback}. {remedy}", capitalize(failure)))
 }
 
-fn of_log(status: &Status) -> Option<String> {
-    (!status.unwritten.is_empty()).then(|| format!("{}.", capital(&status.unwritten)))
+fn log_advice(status: &Status) -> Option<String> {
+    (!status.unwritten.is_empty()).then(|| format!("{}.", capitalize(&status.unwritten)))
 }
 
 /// Names the shards without a standby, though they should have one.
-fn of_standbys(of: &Coordinator, status: &Status) -> Option<String> {
-    let bare = status.placement.iter().filter(|replica| replica.standby.is_none());
-    let bare: Vec<String> = bare.map(|replica| replica.shard.to_string()).collect();
-    let away: Vec<String> = (0..of.plan.cluster.servers)
+fn missing_standby_advice(coordinator: &Coordinator, status: &Status) -> Option<String> {
+    let unreplicated = status.placement.iter().filter(|replica| replica.standby.is_none());
+    let unreplicated: Vec<String> = unreplicated.map(|replica| replica.shard.to_string()).collect();
+    let away: Vec<String> = (0..coordinator.plan.cluster.servers)
         .map(ServerId)
-        .filter(|server| !of.servers.contains_key(server))
+        .filter(|server| !coordinator.servers.contains_key(server))
         .map(|server| server.to_string())
         .collect();
-    let what = match away.is_empty() {
+    let remedy = match away.is_empty() {
         true => "All other servers have been drained.".to_owned(),
         false => format!("Restart {}.", away.join(", ")),
     };
-    (!bare.is_empty()).then(|| {
+    (!unreplicated.is_empty()).then(|| {
         format!(
             "{} has no standby, so a failure of its server would lose all progress since the latest \
-             checkpoint. {what}",
-            capital(&bare.join(", "))
+             checkpoint. {remedy}",
+            capitalize(&unreplicated.join(", "))
         )
     })
 }
 
 /// Names the standbys that have not been filled for some time, and why.
-fn of_unfilled_standbys(of: &Coordinator) -> impl Iterator<Item = String> {
-    let late =
-        of.placement.standby_errors().filter(|(_, error)| of.now.seconds_since(error.at) >= UNFILLED_S);
-    late.map(|(shard, TimedError { at: since, reason: why })| {
-        let primary = of.primary(*shard);
+fn unsynced_standby_advice(coordinator: &Coordinator) -> impl Iterator<Item = String> {
+    let late = coordinator
+        .placement
+        .standby_errors()
+        .filter(|(_, error)| coordinator.now.seconds_since(error.at) >= STANDBY_SYNC_WARNING_S);
+    late.map(|(shard, TimedError { at: since, reason  })| {
+        let primary = coordinator.primary(*shard);
         format!(
-            "The standby of {shard} has failed to sync for {} s ({why}). Until a retry succeeds, a failure \
+            "The standby of {shard} has failed to sync for {} s ({reason}). Until a retry succeeds, a failure \
              of {primary} would lose all progress since the latest checkpoint. Check that {primary} can \
              reach that address over UDP, or set another with --advertise.",
-            of.now.seconds_since(*since)
+            coordinator.now.seconds_since(*since)
         )
     })
 }
 
-fn of_worker(of: &Coordinator, status: &Status, worker: &WorkerStatus) -> Option<String> {
+fn worker_advice(coordinator: &Coordinator, status: &Status, worker: &WorkerStatus) -> Option<String> {
     let id = worker.worker;
-    let known = of.workers.get(&id)?;
-    let (name, why) = (capital(&id.to_string()), &known.why_lost);
-    let is_fixed = of.plan.cluster.membership == Membership::Fixed;
-    let waiters = match waiters(status, id) {
+    let known = coordinator.workers.get(&id)?;
+    let (name, reason) = (capitalize(&id.to_string()), &known.lost_reason);
+    let is_fixed = coordinator.plan.cluster.membership == Membership::Fixed;
+    let waiters = match describe_waiters(status, id) {
         waiters if waiters.is_empty() => String::new(),
         waiters => format!(" {waiters} for it."),
     };
     match worker.state {
-        WorkerState::Dead if is_fixed => {
-            Some(format!("{name} is dead ({why}).{waiters} {}", back(of, id, "Restart it")))
-        }
+        WorkerState::Dead if is_fixed => Some(format!(
+            "{name} is dead ({reason}).{waiters} {}",
+            rejoin_advice(coordinator, id, "Restart it")
+        )),
         WorkerState::Silent if is_fixed => {
-            let since = worker.silent_us.map_or_else(String::new, |us| format!(" for {}", seconds(us)));
-            let what = "Resume it (kill -CONT), or kill and restart it";
+            let since =
+                worker.silent_us.map_or_else(String::new, |us| format!(" for {}", format_seconds(us)));
+            let remedy = "Resume it (kill -CONT), or kill and restart it";
             Some(format!(
                 "{name} has not responded{since}: its process is stopped, hung or unreachable.{waiters} {}",
-                back(of, id, what)
+                rejoin_advice(coordinator, id, remedy)
             ))
         }
-        WorkerState::Dead if of.workers.values().any(|w| w.member) => Some(format!(
-            "{name} is dead ({why}), and training continues without it. Restart it to add it back."
+        WorkerState::Dead if coordinator.workers.values().any(|w| w.is_member) => Some(format!(
+            "{name} is dead ({reason}), and training continues without it. Restart it to add it back."
         )),
-        WorkerState::Silent if of.workers.values().any(|w| w.member) => Some(format!(
-            "{name} was removed from the run ({why}), and training continues without it. It rejoins if it \
+        WorkerState::Silent if coordinator.workers.values().any(|w| w.is_member) => Some(format!(
+            "{name} was removed from the run ({reason}), and training continues without it. It rejoins if it \
              recovers. If it is hung, kill and restart it."
         )),
-        WorkerState::Dead => Some(format!("{name} is dead ({why}).")),
-        WorkerState::Silent => Some(format!("{name} was removed from the run ({why}).")),
+        WorkerState::Dead => Some(format!("{name} is dead ({reason}).")),
+        WorkerState::Silent => Some(format!("{name} was removed from the run ({reason}).")),
         WorkerState::Active => match worker.silent_us {
-            Some(us) if us >= UNHEARD_US && status.phase == Phase::Training => Some(format!(
-                "{name} has sent no heartbeat for {}: it is dead, stopped or unreachable, or its node is \
+            Some(us) if us >= MISSED_HEARTBEAT_WARNING_US && status.phase == Phase::Training => {
+                Some(format!(
+                    "{name} has sent no heartbeat for {}: it is dead, stopped or unreachable, or its node is \
                  overloaded.{waiters} It is considered lost after {} s.",
-                seconds(us),
-                of.plan.cluster.lease_s
-            )),
-            _ if of.is_idle(known) => None,
-            _ => of_holding(of, status, worker),
+                    format_seconds(us),
+                    coordinator.plan.cluster.lease_s
+                ))
+            }
+            _ if coordinator.is_idle(known) => None,
+            _ => straggler_advice(coordinator, status, worker),
         },
         WorkerState::Expected | WorkerState::Left => None,
     }
 }
 
 /// Says until when a lost worker may come back to its place, and what happens if it does not.
-fn back(of: &Coordinator, id: WorkerId, how: &str) -> String {
-    if of.lacks_quorum() {
+fn rejoin_advice(coordinator: &Coordinator, id: WorkerId, remedy: &str) -> String {
+    if coordinator.lacks_quorum() {
         return format!(
-            "Too few sites are present for a quorum. {how} with the same identity within {} s, or the run will fail.",
-            of.quorum_deadline().seconds_since(of.now)
+            "Too few sites are present for a quorum. {remedy} with the same identity within {} s, or the run will fail.",
+            coordinator.quorum_deadline().seconds_since(coordinator.now)
         );
     }
-    let gone = of.workers.get(&id).map_or(0, |w| of.now.seconds_since(w.lost_at));
-    let left = of.plan.cluster.rejoin_deadline_s.saturating_sub(gone);
-    if !of.plan.goes_on_without_workers() || !of.workers.values().any(Worker::is_active) {
+    let absent_s = coordinator.workers.get(&id).map_or(0, |w| coordinator.now.seconds_since(w.lost_at));
+    let remaining_s = coordinator.plan.cluster.rejoin_deadline_s.saturating_sub(absent_s);
+    if !coordinator.plan.goes_on_without_workers() || !coordinator.workers.values().any(Worker::is_active) {
         return format!(
-            "{how} with the same identity within {left} s, or the run will fail. `windlass train` restarts \
+            "{remedy} with the same identity within {remaining_s} s, or the run will fail. `windlass train` restarts \
              dead processes automatically."
         );
     }
-    let deadline = of.rounds.as_ref().and_then(Rounds::deadline);
-    let left = deadline.map_or(left, |deadline| left.min(deadline.seconds_since(of.now)));
-    match needed(of).contains(&id) {
+    let deadline = coordinator.rounds.as_ref().and_then(Rounds::deadline);
+    let remaining_s =
+        deadline.map_or(remaining_s, |deadline| remaining_s.min(deadline.seconds_since(coordinator.now)));
+    match required_lost_workers(coordinator).contains(&id) {
         true => format!(
-            "The current round has no quorum without its clients and will be abandoned in {left} s. {how} \
+            "The current round has no quorum without its clients and will be abandoned in {remaining_s} s. {remedy} \
              with the same identity."
         ),
         false => {
             format!(
-                "Rounds continue without its clients. {how} with the same identity to include them again."
+                "Rounds continue without its clients. {remedy} with the same identity to include them again."
             )
         }
     }
 }
 
 /// Says what to do about a worker that is alive, if others wait for it unusually long.
-fn of_holding(of: &Coordinator, status: &Status, worker: &WorkerStatus) -> Option<String> {
+fn straggler_advice(coordinator: &Coordinator, status: &Status, worker: &WorkerStatus) -> Option<String> {
     let id = worker.worker;
     let blocked = status.blocked.iter().filter(|b| b.wait.workers().contains(&id));
     let longest = blocked.max_by_key(|b| b.since_us)?;
-    let stall_deadline_s = of.plan.cluster.stall_deadline_s;
-    let elapsed_us = of.now.0.saturating_sub(of.startup.began().0);
+    let stall_deadline_s = coordinator.plan.cluster.stall_deadline_s;
+    let elapsed_us = coordinator.now.0.saturating_sub(coordinator.startup.started_at().0);
     let step_us = elapsed_us.saturating_sub(longest.since_us) / longest.step.0.max(1);
-    let usual_us = step_us.saturating_mul(HOLDING_STEPS).min(stall_deadline_s.saturating_mul(500_000));
-    if longest.since_us < HOLDING_US.max(usual_us) {
+    let usual_us =
+        step_us.saturating_mul(STRAGGLER_WARNING_STEPS).min(stall_deadline_s.saturating_mul(500_000));
+    if longest.since_us < STRAGGLER_WARNING_US.max(usual_us) {
         return None;
     }
-    let limit = match of.plan.is_federation() && of.rounds.as_ref().is_some_and(Rounds::is_open) {
-        true => "Only `--round-deadline` limits how long a round waits for it.".to_owned(),
-        false => format!("It times out after {stall_deadline_s} s without a step."),
-    };
+    let limit =
+        match coordinator.plan.is_federation() && coordinator.rounds.as_ref().is_some_and(Rounds::is_open) {
+            true => "Only `--round-deadline` limits how long a round waits for it.".to_owned(),
+            false => format!("It times out after {stall_deadline_s} s without a step."),
+        };
     Some(format!(
         "{} for {id}, which has been blocking for {}. It is alive and at step {}, so it is slow or hung: \
          check its log. {limit}",
-        waiters(status, id),
-        seconds(longest.since_us),
+        describe_waiters(status, id),
+        format_seconds(longest.since_us),
         worker.step,
     ))
 }
 
 /// The workers that wait for this one, with the verb; empty if there are none.
-fn waiters(status: &Status, id: WorkerId) -> String {
+fn describe_waiters(status: &Status, id: WorkerId) -> String {
     let blocked = status.blocked.iter().filter(|b| b.wait.workers().contains(&id));
     let mut waiters: Vec<WorkerId> = blocked.map(|b| b.worker).collect();
     waiters.sort_unstable();
@@ -337,48 +357,50 @@ fn waiters(status: &Status, id: WorkerId) -> String {
     let names: Vec<String> = waiters.iter().map(ToString::to_string).collect();
     match names.len() {
         0 => String::new(),
-        1 => format!("{} is waiting", capital(&names[0])),
-        _ => format!("{} are waiting", capital(&listed(&names))),
+        1 => format!("{} is waiting", capitalize(&names[0])),
+        _ => format!("{} are waiting", capitalize(&format_list(&names))),
     }
 }
 
 /// Says so if no worker takes part.
-fn of_members(of: &Coordinator) -> Option<String> {
-    let is_elastic = of.plan.cluster.membership != Membership::Fixed;
-    let has_finished = of.workers.values().any(|w| w.state == WorkerState::Left && w.report.finished);
-    let deserted = is_elastic && !has_finished && of.workers.values().all(|w| !w.member);
-    deserted.then(|| {
-        let last = of.workers.values().map(|w| w.lost_at).max().unwrap_or(of.now);
-        let left = of.plan.cluster.rejoin_deadline_s.saturating_sub(of.now.seconds_since(last));
+fn no_workers_advice(coordinator: &Coordinator) -> Option<String> {
+    let is_elastic = coordinator.plan.cluster.membership != Membership::Fixed;
+    let has_finished =
+        coordinator.workers.values().any(|w| w.state == WorkerState::Left && w.report.finished);
+    let has_no_members = is_elastic && !has_finished && coordinator.workers.values().all(|w| !w.is_member);
+    has_no_members.then(|| {
+        let last = coordinator.workers.values().map(|w| w.lost_at).max().unwrap_or(coordinator.now);
+        let remaining_s = coordinator.plan.cluster.rejoin_deadline_s.saturating_sub(coordinator.now.seconds_since(last));
         format!(
-            "No workers are active, so training is paused. Start one within {left} s, or the run will fail."
+            "No workers are active, so training is paused. Start one within {remaining_s} s, or the run will fail."
         )
     })
 }
 
-fn of_silent_shards(of: &Coordinator, status: &Status) -> Vec<String> {
+fn silent_shard_advice(coordinator: &Coordinator, status: &Status) -> Vec<String> {
     let mut silent: BTreeMap<ServerId, Vec<&ShardStatus>> = BTreeMap::new();
-    for shard in status.shards.iter().filter(|s| s.silent_us >= SHARD_SILENT_US) {
-        silent.entry(of.plan.cluster.server_of(shard.shard)).or_default().push(shard);
+    for shard in status.shards.iter().filter(|s| s.silent_us >= SILENT_SHARD_WARNING_US) {
+        silent.entry(coordinator.plan.cluster.server_of(shard.shard)).or_default().push(shard);
     }
     let sentence = |(server, shards): (ServerId, Vec<&ShardStatus>)| {
         let names: Vec<String> = shards.iter().map(|s| s.shard.to_string()).collect();
         let verb = if names.len() == 1 { "has" } else { "have" };
         let since = shards.iter().map(|s| s.silent_us).min().unwrap_or_default();
-        let address = of.servers.get(&server).map(|s| &s.address).filter(|address| !address.is_empty());
+        let address =
+            coordinator.servers.get(&server).map(|s| &s.address).filter(|address| !address.is_empty());
         let at = address.map_or_else(String::new, |address| format!(" at {address}"));
         format!(
             "{} {verb} not reported for {}: check whether {server}{at} is stopped, overloaded or \
              unreachable. The run cannot continue without it.",
-            capital(&listed(&names)),
-            seconds(since)
+            capitalize(&format_list(&names)),
+            format_seconds(since)
         )
     };
     silent.into_iter().map(sentence).collect()
 }
 
-fn of_queues(status: &Status) -> impl Iterator<Item = String> {
-    status.shards.iter().filter(|s| s.queue >= QUEUE_LONG).map(|s| {
+fn queue_advice(status: &Status) -> impl Iterator<Item = String> {
+    status.shards.iter().filter(|s| s.queue >= QUEUE_WARNING_LENGTH).map(|s| {
         format!(
             "{} requests are queued for {}: its server is slower than the workers. If this persists, use \
              more servers or shards, or fewer workers, in the next run.",
@@ -387,19 +409,19 @@ fn of_queues(status: &Status) -> impl Iterator<Item = String> {
     })
 }
 
-fn seconds(us: u64) -> String {
+fn format_seconds(us: u64) -> String {
     format!("{} s", us / 1_000_000)
 }
 
 /// Names as people list them.
-fn listed(names: &[String]) -> String {
+fn format_list(names: &[String]) -> String {
     match names {
         [before @ .., last] if !before.is_empty() => format!("{} and {last}", before.join(", ")),
         _ => names.concat(),
     }
 }
 
-fn capital(text: &str) -> String {
+fn capitalize(text: &str) -> String {
     let mut letters = text.chars();
     letters.next().map_or_else(String::new, |first| first.to_uppercase().chain(letters).collect())
 }

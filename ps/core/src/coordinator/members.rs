@@ -10,12 +10,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use windlass_common::ids::{Incarnation, Sequence, ShardId, Stage, Step, WorkerId};
 use windlass_common::plan::Membership;
 use windlass_common::wire::{
-    Body, Member, Order, Phase, Reject, Resume, Task, Traffic, WorkerReport, WorkerState,
+    Body, ClientTask, Member, Phase, Reject, ResumePoint, ShardCommand, Traffic, WorkerReport, WorkerState,
 };
 
-use super::publishing::Publishing;
+use super::publishing::PendingPublish;
 use super::{Coordinator, Effect};
-use crate::rules::{self, Apply, Rejoin};
+use crate::rules::{self, ApplyRule, RejoinRule};
 use crate::{SessionId, Time};
 
 /// This many bytes between two heartbeats are a transfer in progress, which no timeout interrupts.
@@ -27,56 +27,56 @@ pub(crate) struct Worker {
     pub(super) state: WorkerState,
     pub(super) session: Option<SessionId>,
     /// Its process id, by its own account.
-    pub(super) process: u32,
+    pub(super) pid: u32,
     pub(super) incarnation: Incarnation,
     /// Whether steps and rounds count on it.
-    pub(super) member: bool,
+    pub(super) is_member: bool,
     /// Whether it has yet to load its data.
     pub(super) is_loading: bool,
     /// Whether it makes no further push.
     pub(super) is_done: bool,
     /// Once it has finished the current stage: the flush after which all its pushes have been reported.
-    pub(super) finished: Option<u64>,
+    pub(super) finish_flush: Option<u64>,
     /// The stage after the last barrier that this incarnation has reached.
-    pub(super) reached: Stage,
+    pub(super) reached_stage: Stage,
     /// The number of its request to pass a barrier, and the stage that ends there.
     pub(super) barrier: Option<(u64, Stage)>,
-    pub(super) publishing: Option<Publishing>,
+    pub(super) pending_publish: Option<PendingPublish>,
     /// Whether it has reported that it cannot take part.
     has_withdrawn: bool,
     /// The answers of the shards, until all of them know this incarnation.
-    pub(super) pending: Option<Pending>,
+    pub(super) pending_admission: Option<PendingAdmission>,
     /// The push at which all shards have settled this incarnation.
-    pub(super) settled_at: Option<Sequence>,
+    pub(super) settled_sequence: Option<Sequence>,
     /// When it was last heard of, once it has been welcomed.
-    pub(super) heard: Option<Time>,
+    pub(super) last_heartbeat_at: Option<Time>,
     /// The step that it says it is at, and since when.
     pub(super) step: Step,
-    pub(super) stepped: Time,
+    pub(super) last_step_at: Time,
     /// Steps that it says it has made by itself between pushes.
     local_steps: u64,
     /// What it has measured on its connections, and when they last carried a transfer.
     pub(super) traffic: Option<Traffic>,
-    pub(super) transferred: Time,
+    pub(super) last_transfer_at: Time,
     /// What its script measures, by name.
     pub(super) metrics: BTreeMap<String, f64>,
     pub(super) lost_at: Time,
     /// The last time at which its next process was known to be loading.
-    pub(super) starting_at: Time,
-    pub(super) why_lost: String,
+    pub(super) last_loading_at: Time,
+    pub(super) lost_reason: String,
     pub(super) report: WorkerReport,
 }
 
 /// The answers of the shards about an incarnation that is new to them.
 #[derive(Debug, Default)]
-pub(super) struct Pending {
+pub(super) struct PendingAdmission {
     /// The worker's next push on each shard.
-    admitted: BTreeMap<ShardId, Resume>,
+    next_push_by_shard: BTreeMap<ShardId, ResumePoint>,
     /// The lowest clock of the other workers, on the shard where that is largest.
-    slowest: Option<Step>,
-    next: Option<Resume>,
-    settled: BTreeSet<ShardId>,
-    void: u64,
+    slowest_clock: Option<Step>,
+    resume_point: Option<ResumePoint>,
+    settled_shards: BTreeSet<ShardId>,
+    void_count: u64,
 }
 
 impl Worker {
@@ -84,40 +84,40 @@ impl Worker {
         Self {
             state: WorkerState::Expected,
             session: None,
-            process: 0,
+            pid: 0,
             incarnation: Incarnation(0),
-            member: false,
+            is_member: false,
             is_loading: false,
             is_done: false,
-            finished: None,
-            reached: Stage(0),
+            finish_flush: None,
+            reached_stage: Stage(0),
             barrier: None,
-            publishing: None,
+            pending_publish: None,
             has_withdrawn: false,
-            pending: None,
-            settled_at: None,
-            heard: None,
+            pending_admission: None,
+            settled_sequence: None,
+            last_heartbeat_at: None,
             step: Step(0),
-            stepped: now,
+            last_step_at: now,
             local_steps: 0,
             traffic: None,
-            transferred: Time(0),
+            last_transfer_at: Time(0),
             metrics: BTreeMap::new(),
             lost_at: now,
-            starting_at: Time(0),
-            why_lost: String::new(),
+            last_loading_at: Time(0),
+            lost_reason: String::new(),
             report: WorkerReport::default(),
         }
     }
 
     /// A worker that had incarnations before the run was restored.
-    pub(super) fn expected_again(now: Time, incarnation: Incarnation) -> Self {
+    pub(super) fn restored(now: Time, incarnation: Incarnation) -> Self {
         Self { incarnation, ..Self::expected(now) }
     }
 
     /// When the rejoin timeout of a lost worker began.
     pub(super) fn awaited_since(&self) -> Time {
-        self.lost_at.max(self.starting_at)
+        self.lost_at.max(self.last_loading_at)
     }
 
     pub(super) fn is_active(&self) -> bool {
@@ -130,7 +130,7 @@ impl Worker {
 
     /// Whether it takes part and every shard knows it.
     pub(super) fn is_ready(&self) -> bool {
-        self.is_active() && self.pending.is_none()
+        self.is_active() && self.pending_admission.is_none()
     }
 
     /// Whether it takes part, every shard knows it, and it is yet to push.
@@ -142,14 +142,14 @@ impl Worker {
     /// from now on.
     pub(super) fn fence(&mut self) {
         self.incarnation = self.incarnation.next();
-        self.pending = Some(Pending::default());
-        self.settled_at = None;
-        (self.barrier, self.publishing) = (None, None);
+        self.pending_admission = Some(PendingAdmission::default());
+        self.settled_sequence = None;
+        (self.barrier, self.pending_publish) = (None, None);
     }
 }
 
 impl Coordinator {
-    pub(super) fn worker_at(&self, session: SessionId) -> Option<WorkerId> {
+    pub(super) fn worker_for_session(&self, session: SessionId) -> Option<WorkerId> {
         self.workers.iter().find(|(_, w)| w.session == Some(session)).map(|(&id, _)| id)
     }
 
@@ -161,90 +161,99 @@ impl Coordinator {
     /// planned workers.
     pub(super) fn members(&self) -> Vec<WorkerId> {
         match self.is_elastic() {
-            true => self.workers.iter().filter(|(_, w)| w.member).map(|(&id, _)| id).collect(),
+            true => self.workers.iter().filter(|(_, w)| w.is_member).map(|(&id, _)| id).collect(),
             false => self.plan.cluster.worker_ids().collect(),
         }
     }
 
     /// The workers that take part, that every shard knows and that are yet to push, in order of rank.
-    pub(super) fn ready(&self) -> Vec<WorkerId> {
+    pub(super) fn ready_workers(&self) -> Vec<WorkerId> {
         let is_idle = self.stages.is_idle();
         self.workers.iter().filter(|(_, w)| w.is_training() && !is_idle).map(|(&id, _)| id).collect()
     }
 
     /// The number of workers that training needs to begin: those planned, minus any that are excused.
-    pub(super) fn workers_to_begin(&self) -> usize {
-        let excused = self.workers.values().filter(|w| self.is_excused(w)).count();
+    pub(super) fn workers_needed_to_start(&self) -> usize {
+        let excused = self.workers.values().filter(|w| self.can_start_without(w)).count();
         let planned = (self.plan.cluster.workers as usize).saturating_sub(excused);
-        self.federated.awaited_of(planned).max(1)
+        self.federated.awaited_site_count(planned).max(1)
     }
 
     /// Whether training may begin without a worker that has joined and has gone again of its own accord. A worker
     /// that crashed is still awaited, since it may be restarted.
-    pub(super) fn is_excused(&self, worker: &Worker) -> bool {
+    pub(super) fn can_start_without(&self, worker: &Worker) -> bool {
         let is_optional = self.is_elastic() || self.plan.goes_on_without_workers();
         worker.state == WorkerState::Left || (worker.has_withdrawn && is_optional)
     }
 
     /// Handles a worker that has closed its connection because it cannot take part.
-    pub(super) fn withdrew(&mut self, now: Time, session: SessionId, why: &str, out: &mut Vec<Effect>) {
-        if let Some(id) = self.worker_at(session) {
-            self.withdraw(now, id, why, out);
+    pub(super) fn on_worker_withdrew(
+        &mut self,
+        now: Time,
+        session: SessionId,
+        reason: &str,
+        out: &mut Vec<Effect>,
+    ) {
+        if let Some(id) = self.worker_for_session(session) {
+            self.withdraw(now, id, reason, out);
         }
     }
 
     /// Takes out a worker that is not expected to come back soon.
-    pub(super) fn withdraw(&mut self, now: Time, id: WorkerId, why: &str, out: &mut Vec<Effect>) {
+    pub(super) fn withdraw(&mut self, now: Time, id: WorkerId, reason: &str, out: &mut Vec<Effect>) {
         self.workers.entry(id).and_modify(|worker| worker.has_withdrawn = true);
-        self.give_up_sites(|worker| worker.has_withdrawn);
-        self.gone(now, id, WorkerState::Dead, why, out);
+        self.exclude_sites(|worker| worker.has_withdrawn);
+        self.on_worker_lost(now, id, WorkerState::Dead, reason, out);
         if self.phase == Phase::Gathering {
             self.start_if_ready(now, out);
         }
     }
 
-    pub(super) fn worker_joined(
+    pub(super) fn on_worker_joined(
         &mut self,
         now: Time,
         session: SessionId,
         id: WorkerId,
-        (process, is_loading): (u32, bool),
+        (pid, is_loading): (u32, bool),
         out: &mut Vec<Effect>,
     ) {
-        if self.is_over() {
-            out.push(Effect::Send { session, body: Body::Refused(Reject::Ended) });
+        if self.is_past_training() {
+            out.push(Effect::Send { session, body: Body::ControlRejected(Reject::Ended) });
             return;
         }
         if self.federated.is_revoked(id) {
-            out.push(Effect::Send { session, body: Body::Refused(Reject::Revoked) });
+            out.push(Effect::Send { session, body: Body::ControlRejected(Reject::Revoked) });
             return;
         }
         if self.is_irreplaceable(id) || self.is_rolling_back() {
             // The rollback closes this connection, and the worker then joins the next lineage.
-            self.roll_back_soon(now, format!("{id} has restarted"));
+            self.schedule_rollback(now, format!("{id} has restarted"));
             return;
         }
         let Some(worker) = self.workers.get_mut(&id) else {
-            out.push(Effect::Send { session, body: Body::Refused(Reject::UnknownWorker { worker: id }) });
+            out.push(Effect::Send {
+                session,
+                body: Body::ControlRejected(Reject::UnknownWorker { worker: id }),
+            });
             return;
         };
-        self.startup.worker_joined(id);
+        self.startup.on_worker_joined(id);
         let incarnation = worker.incarnation.next();
         if let Some(earlier) = worker.session.take() {
             let found = worker.incarnation;
             let reason = Reject::StaleIncarnation { worker: id, found, current: incarnation };
-            out.push(Effect::Send { session: earlier, body: Body::Refused(reason) });
+            out.push(Effect::Send { session: earlier, body: Body::ControlRejected(reason) });
         }
         *worker = Worker {
             state: WorkerState::Active,
             session: Some(session),
-            process,
+            pid,
             incarnation,
-            member: true,
+            is_member: true,
             is_loading,
             is_done: worker.is_done,
-            finished: worker.finished,
-            pending: Some(Pending::default()),
+            finish_flush: worker.finish_flush,
+            pending_admission: Some(PendingAdmission::default()),
             report: worker.report,
             traffic: worker.traffic,
             ..Worker::expected(now)
@@ -252,106 +261,109 @@ impl Coordinator {
         let is_done = worker.is_done || worker.has_finished();
         self.leave_open_step(id);
         if is_done {
-            self.closing.done(id);
+            self.step_tracker.mark_done(id);
         }
         if let Some(rounds) = &mut self.rounds {
-            rounds.take_back(id);
+            rounds.readmit(id);
             if self.plan.is_federation() {
-                rounds.ask_again(id);
+                rounds.resume_waiting_for(id);
             }
         }
         // The organizer of a study reads these events in the terminal.
-        let what = match self.plan.study {
+        let description = match self.plan.study {
             Some(_) if is_done && !self.is_study_over() => {
                 "joined, but counts as out of epochs until this server restarts".into()
             }
             Some(_) => "joined".into(),
             None => format!("joined as incarnation {incarnation}"),
         };
-        out.push(Effect::Membership { worker: id, what });
-        let moved = self.deal_hosts();
+        out.push(Effect::WorkerEvent { worker: id, description });
+        let moved = self.reassign_clients();
         if self.is_placed() {
-            self.admit(&moved, out);
+            self.broadcast_membership(&moved, out);
         }
-        self.tell_hosts(&moved, Some(id), out);
-        self.deal_tasks(out);
+        self.send_client_assignments(&moved, Some(id), out);
+        self.reassign_round_tasks(out);
     }
 
     /// Tells every shard which workers take part now. Each shard answers for the workers that it did not
     /// know. `moved` are the clients that are assigned to another worker from now on.
-    pub(super) fn admit(&mut self, moved: &[Task], out: &mut Vec<Effect>) {
+    pub(super) fn broadcast_membership(&mut self, moved: &[ClientTask], out: &mut Vec<Effect>) {
         let known = self.workers.iter().filter(|(_, w)| w.incarnation > Incarnation(0));
         let (members, departed): (Vec<_>, Vec<_>) = match self.is_elastic() {
-            true => known.partition(|(_, w)| w.member),
+            true => known.partition(|(_, w)| w.is_member),
             false => known.filter(|(_, w)| w.state != WorkerState::Left).partition(|_| true),
         };
         if members.is_empty() && departed.is_empty() {
             return;
         }
-        let named = |workers: Vec<(&WorkerId, &Worker)>| -> Vec<Member> {
+        let to_members = |workers: Vec<(&WorkerId, &Worker)>| -> Vec<Member> {
             let member = |(&worker, w): (&WorkerId, &Worker)| Member { worker, incarnation: w.incarnation };
             workers.into_iter().map(member).collect()
         };
-        let (members, departed) = (named(members), named(departed));
+        let (members, departed) = (to_members(members), to_members(departed));
         self.membership = self.membership.next();
         let membership = self.membership;
-        out.push(Effect::Members { membership, members: members.clone(), moved: moved.to_vec() });
-        self.to_all_shards(&Order::Membership { membership, members, departed }, out);
+        out.push(Effect::MembersChanged { membership, members: members.clone(), moved: moved.to_vec() });
+        self.broadcast_order(&ShardCommand::Membership { membership, members, departed }, out);
     }
 
-    pub(super) fn admitted(
+    pub(super) fn on_worker_admitted(
         &mut self,
         shard: ShardId,
         (id, incarnation): (WorkerId, Incarnation),
-        next: Resume,
+        next: ResumePoint,
         slowest: Option<Step>,
         out: &mut Vec<Effect>,
     ) {
         let shards = self.plan.cluster.shards() as usize;
-        let is_open = self.phase == Phase::Training;
+        let is_training = self.phase == Phase::Training;
         // A worker that did not take part at the checkpoint begins with the slowest of those that did.
-        let slowest_then = self.restore.as_ref().filter(|r| !r.members.contains(&id)).map(|r| r.slowest);
-        let (step, apply) = (self.closing.open(), rules::rules(&self.plan).0);
+        let restored_slowest =
+            self.restore.as_ref().filter(|r| !r.members.contains(&id)).map(|r| r.slowest_clock);
+        let (step, apply) = (self.step_tracker.open_step(), rules::mode_rules(&self.plan).0);
         let is_elastic = self.is_elastic();
         let Some(worker) = self.workers.get_mut(&id).filter(|w| w.incarnation == incarnation) else { return };
-        let Some(pending) = &mut worker.pending else { return };
-        pending.admitted.insert(shard, next);
-        pending.slowest = pending.slowest.max(slowest);
-        if pending.admitted.len() < shards || pending.next.is_some() {
+        let Some(pending) = &mut worker.pending_admission else { return };
+        pending.next_push_by_shard.insert(shard, next);
+        pending.slowest_clock = pending.slowest_clock.max(slowest);
+        if pending.next_push_by_shard.len() < shards || pending.resume_point.is_some() {
             return;
         }
-        let resumes = pending.admitted.values().copied();
-        let is_first = self.rejoin == Rejoin::AtFirst;
-        let mut next = if is_first { resumes.min() } else { resumes.max() }.expect("there is a shard");
-        if is_elastic && worker.member && is_open {
+        let resumes = pending.next_push_by_shard.values().copied();
+        let resends_missing = self.rejoin_rule == RejoinRule::ResendMissing;
+        let mut next = if resends_missing { resumes.min() } else { resumes.max() }.expect("there is a shard");
+        if is_elastic && worker.is_member && is_training {
             next.step = match apply {
                 // The open step has its cohort already.
-                Apply::Hold { .. } => step.next(),
+                ApplyRule::Hold { .. } => step.next(),
                 // The worker begins with the others: nobody waits for steps at which it was not there.
-                Apply::Immediate { .. } | Apply::Mix { .. } => {
-                    next.step.max(pending.slowest.unwrap_or_default())
+                ApplyRule::Immediate { .. } | ApplyRule::Mix { .. } => {
+                    next.step.max(pending.slowest_clock.unwrap_or_default())
                 }
-                Apply::HoldAll | Apply::Round { .. } | Apply::Buffer { .. } => next.step,
+                ApplyRule::HoldAll | ApplyRule::Round { .. } | ApplyRule::Buffer { .. } => next.step,
             };
         }
-        if let (Phase::Gathering, Apply::Hold { .. }) = (self.phase, apply) {
+        if let (Phase::Gathering, ApplyRule::Hold { .. }) = (self.phase, apply) {
             // This worker had joined for a step that was yet to come, in a run that has been restored since.
             // It is there when the open step goes on, and takes part in it.
             next.step = step;
         }
-        if let (Some(slowest), Apply::Immediate { .. } | Apply::Mix { .. }) = (slowest_then, apply) {
+        if let (Some(slowest), ApplyRule::Immediate { .. } | ApplyRule::Mix { .. }) =
+            (restored_slowest, apply)
+        {
             next.step = next.step.max(slowest);
         }
-        if let (true, Apply::Hold { .. }) = (self.stages.is_idle(), apply) {
+        if let (true, ApplyRule::Hold { .. }) = (self.stages.is_idle(), apply) {
             // The open step is the first of the next training.
             next.step = step;
         }
-        pending.next = Some(next);
-        let order = Order::Settle { worker: id, incarnation, next, void_missing: !is_first };
-        self.to_all_shards(&order, out);
+        pending.resume_point = Some(next);
+        let order = ShardCommand::Settle { worker: id, incarnation, next, void_missing: !resends_missing };
+        self.broadcast_order(&order, out);
     }
 
-    pub(super) fn settled(
+    pub(super) fn on_worker_settled(
         &mut self,
         now: Time,
         shard: ShardId,
@@ -361,23 +373,23 @@ impl Coordinator {
     ) {
         let shards = self.plan.cluster.shards() as usize;
         let Some(worker) = self.workers.get_mut(&id).filter(|w| w.incarnation == incarnation) else { return };
-        let Some(pending) = &mut worker.pending else { return };
-        let (Some(next), true) = (pending.next, pending.settled.insert(shard)) else { return };
-        pending.void += void;
-        if pending.settled.len() < shards {
+        let Some(pending) = &mut worker.pending_admission else { return };
+        let (Some(next), true) = (pending.resume_point, pending.settled_shards.insert(shard)) else { return };
+        pending.void_count += void;
+        if pending.settled_shards.len() < shards {
             return;
         }
-        let void = pending.void;
-        worker.pending = None;
-        worker.settled_at = Some(next.sequence);
+        let void = pending.void_count;
+        worker.pending_admission = None;
+        worker.settled_sequence = Some(next.sequence);
         if !worker.is_active() {
-            let what =
+            let description =
                 format!("settled at push {}; {void} of its pushes are void on some shard", next.sequence);
-            out.extend(self.plan.study.is_none().then_some(Effect::Membership { worker: id, what }));
+            out.extend(self.plan.study.is_none().then_some(Effect::WorkerEvent { worker: id, description }));
         } else if let Some(session) = worker.session {
-            (worker.heard, worker.step, worker.stepped) = (Some(now), next.step, now);
-            let clients = self.hosts.clients_of(id);
-            out.push(Effect::Send { session, body: self.welcome(Some(id), next, clients) });
+            (worker.last_heartbeat_at, worker.step, worker.last_step_at) = (Some(now), next.step, now);
+            let clients = self.client_assignment.clients_of(id);
+            out.push(Effect::Send { session, body: self.welcome_message(Some(id), next, clients) });
         }
         match self.phase {
             Phase::Gathering => self.start_if_ready(now, out),
@@ -391,27 +403,32 @@ impl Coordinator {
     }
 
     pub(super) fn open_round_if_none(&mut self, now: Time, out: &mut Vec<Effect>) {
-        if self.rounds.as_ref().is_some_and(|rounds| rounds.is_none_open()) {
+        if self.rounds.as_ref().is_some_and(|rounds| rounds.needs_new_round()) {
             self.open_round(now, out);
         }
     }
 
     /// Assigns the clients anew among the workers that take part, once the training has begun. Returns the
     /// clients that have moved.
-    pub(super) fn deal_hosts(&mut self) -> Vec<Task> {
+    pub(super) fn reassign_clients(&mut self) -> Vec<ClientTask> {
         match self.is_elastic() && self.phase == Phase::Training {
-            true => self.hosts.deal_anew(&self.members()),
+            true => self.client_assignment.deal_anew(&self.members()),
             false => Vec::new(),
         }
     }
 
     /// If clients have moved, tells each worker its own, except `beside`, which is about to be welcomed.
-    pub(super) fn tell_hosts(&self, moved: &[Task], beside: Option<WorkerId>, out: &mut Vec<Effect>) {
+    pub(super) fn send_client_assignments(
+        &self,
+        moved: &[ClientTask],
+        except: Option<WorkerId>,
+        out: &mut Vec<Effect>,
+    ) {
         if moved.is_empty() {
             return;
         }
-        let mut clients = self.hosts.by_worker();
-        for (&id, worker) in self.workers.iter().filter(|(id, w)| w.is_ready() && Some(**id) != beside) {
+        let mut clients = self.client_assignment.by_worker();
+        for (&id, worker) in self.workers.iter().filter(|(id, w)| w.is_ready() && Some(**id) != except) {
             if let Some(session) = worker.session {
                 let clients = clients.get_mut(id.index()).map(std::mem::take).unwrap_or_default();
                 out.push(Effect::Send { session, body: Body::AssignClients { clients } });
@@ -420,29 +437,29 @@ impl Coordinator {
     }
 
     /// Assigns the clients of the open round that no worker trains any more to workers that take part.
-    pub(super) fn deal_tasks(&mut self, out: &mut Vec<Effect>) {
+    pub(super) fn reassign_round_tasks(&mut self, out: &mut Vec<Effect>) {
         if !self.is_elastic() || self.phase != Phase::Training {
             return;
         }
         self.retire_from_round(self.now, out);
-        self.ask_arrivals(out);
+        self.add_new_sites_to_round(out);
         let members = self.members();
         let Some(rounds) = &mut self.rounds else { return };
-        if let Some((step, tasks)) = rounds.deal_anew(&self.hosts, &members) {
-            out.push(Effect::Dealt { step, tasks: tasks.clone() });
-            self.to_all_shards(&Order::Open { step, tasks }, out);
+        if let Some((step, tasks)) = rounds.reassign_tasks(&self.client_assignment, &members) {
+            out.push(Effect::TasksReassigned { step, tasks: tasks.clone() });
+            self.broadcast_order(&ShardCommand::Open { step, tasks }, out);
         }
     }
 
     /// Notes that a worker has pushed. In a round it may be at one step for long, and is not stalled.
-    pub(super) fn has_moved(&mut self, now: Time, worker: WorkerId) {
+    pub(super) fn record_worker_progress(&mut self, now: Time, worker: WorkerId) {
         if let Some(worker) = self.workers.get_mut(&worker) {
-            worker.stepped = now;
+            worker.last_step_at = now;
         }
     }
 
     /// Notes that a worker is alive. One that was silent takes part again if it has not been given up.
-    pub(super) fn heard(
+    pub(super) fn on_heartbeat(
         &mut self,
         now: Time,
         session: SessionId,
@@ -450,25 +467,25 @@ impl Coordinator {
         traffic: Traffic,
         out: &mut Vec<Effect>,
     ) {
-        let Some(id) = self.worker_at(session) else { return };
+        let Some(id) = self.worker_for_session(session) else { return };
         let Some(worker) = self.workers.get_mut(&id) else { return };
         if worker.state == WorkerState::Silent {
             worker.state = WorkerState::Active;
             if let Some(rounds) = self.rounds.as_mut().filter(|_| self.plan.is_federation()) {
-                rounds.take_back(id);
-                rounds.ask_again(id);
+                rounds.readmit(id);
+                rounds.resume_waiting_for(id);
             }
-            out.push(Effect::Membership { worker: id, what: "is responding again".into() });
+            out.push(Effect::WorkerEvent { worker: id, description: "is responding again".into() });
         }
-        worker.heard = Some(now);
+        worker.last_heartbeat_at = Some(now);
         let total = |traffic: Traffic| traffic.bytes_up.saturating_add(traffic.bytes_down);
         if total(traffic).saturating_sub(worker.traffic.replace(traffic).map_or(0, total))
             >= TRANSFER_BYTES_MIN
         {
-            worker.transferred = now;
+            worker.last_transfer_at = now;
         }
         if (worker.step, worker.local_steps) != (step, local_steps) {
-            (worker.step, worker.local_steps, worker.stepped) = (step, local_steps, now);
+            (worker.step, worker.local_steps, worker.last_step_at) = (step, local_steps, now);
         }
     }
 }

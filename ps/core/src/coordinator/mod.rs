@@ -2,9 +2,8 @@
 
 mod averaging;
 mod checkpoints;
-mod closing;
+mod completion;
 mod departures;
-mod ending;
 mod event;
 mod explain;
 mod federated;
@@ -20,6 +19,7 @@ mod rounds;
 mod stages;
 mod start;
 mod status;
+mod step_tracker;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -29,31 +29,35 @@ use windlass_common::ids::{
     ClientId, Incarnation, Lineage, MembershipVersion, ServerId, ShardId, Stage, Step, WorkerId,
 };
 use windlass_common::plan::{Mode, Plan};
-use windlass_common::wire::{Body, Entry, Order, Phase, Report, Resume, Stop, Welcome, WorkerReport};
+use windlass_common::wire::{
+    Body, CohortEntry, Phase, Report, ResumePoint, ShardCommand, StopReason, Welcome, WorkerReport,
+};
 
-pub use averaging::ROLLBACK_WITHIN_S;
-pub use checkpoints::{AGAIN_AFTER_S, Complete, INTERVAL_PER_COST, RunState, TAKEN_WITHIN_S};
+pub use averaging::ROLLBACK_DELAY_MAX_S;
+pub use checkpoints::{
+    CHECKPOINT_CUT_TIMEOUT_S, CHECKPOINT_INTERVAL_FACTOR, CHECKPOINT_RETRY_S, CheckpointParts, RunState,
+};
 pub use event::{Effect, Event};
-pub use federated::{GlobalModel, RESIDUALS_AWAITED_S, Readiness, StudySize, waiting_for_sites};
+pub use federated::{CombinerReadiness, GlobalModel, STUDY_RESIDUAL_TIMEOUT_S, StudySize, waiting_for_sites};
 pub use replica_placement::{FAILOVER_JOIN_TIMEOUT_S, PLACEMENT_RETRY_S, ReplicaInfo};
-pub use windlass_common::records::Placed;
+pub use windlass_common::records::LineagePlacement;
 
-use crate::coordinator::averaging::Averaging;
-use crate::coordinator::checkpoints::Checkpoints;
-use crate::coordinator::closing::Closing;
-use crate::coordinator::ending::Completion;
-use crate::coordinator::federated::Federated;
-use crate::coordinator::flushes::Flushes;
+use crate::coordinator::averaging::RestartPointTracker;
+use crate::coordinator::checkpoints::CheckpointScheduler;
+use crate::coordinator::completion::Completion;
+use crate::coordinator::federated::FederationState;
+use crate::coordinator::flushes::FlushTracker;
 use crate::coordinator::members::Worker;
 use crate::coordinator::observers::Observers;
-use crate::coordinator::posts::Posts;
-use crate::coordinator::progress::Progress;
+use crate::coordinator::posts::PostStore;
+use crate::coordinator::progress::ProgressTracker;
 use crate::coordinator::replica_placement::ReplicaPlacement;
 use crate::coordinator::rounds::Rounds;
-use crate::coordinator::stages::Stages;
+use crate::coordinator::stages::StageTracker;
 use crate::coordinator::start::Startup;
 use crate::coordinator::status::ShardReports;
-use crate::rules::{self, Rejoin};
+use crate::coordinator::step_tracker::StepTracker;
+use crate::rules::{self, RejoinRule};
 use crate::shard::ShardState;
 use crate::{SessionId, Time};
 
@@ -61,16 +65,16 @@ use crate::{SessionId, Time};
 pub const OBSERVERS_MAX: usize = 64;
 /// After a worker has left because the training reached its goal, the coordinator must hear from the shards
 /// that it did within this many seconds.
-pub const FINISHED_WITHIN_S: u64 = 10;
+pub const FINISH_CONFIRMATION_TIMEOUT_S: u64 = 10;
 /// Seconds within which the shards deliver the result.
-pub const RESULT_WITHIN_S: u64 = 120;
+pub const RESULT_TIMEOUT_S: u64 = 120;
 /// Seconds between two attempts to write the result.
-pub const STORE_RETRY_S: u64 = 1;
+pub const RESULT_SAVE_RETRY_S: u64 = 1;
 /// The pushes held for a step are complete within this many seconds after a pull has begun to wait for
 /// nothing else. Otherwise they never will be, and the step is abandoned.
-pub const CLOSED_WITHIN_S: u64 = 3;
+pub const STEP_CLOSE_TIMEOUT_S: u64 = 3;
 /// Seconds between two notices of what is still missing, to the workers that have joined.
-pub const NOT_YET_NOTICE_S: u64 = 2;
+pub const STARTUP_NOTICE_INTERVAL_S: u64 = 2;
 
 /// Makes the decisions that concern the whole run.
 #[derive(Debug)]
@@ -78,7 +82,7 @@ pub struct Coordinator {
     plan: Plan,
     lineage: Lineage,
     /// The state to resume from, or `None` for a new run.
-    restore: Option<Restore>,
+    restore: Option<RestorePoint>,
     phase: Phase,
     membership: MembershipVersion,
     /// The time of the last event.
@@ -87,31 +91,31 @@ pub struct Coordinator {
     servers: BTreeMap<ServerId, Server>,
     placement: ReplicaPlacement,
     workers: BTreeMap<WorkerId, Worker>,
-    rejoin: Rejoin,
+    rejoin_rule: RejoinRule,
     /// The client assignment.
-    hosts: ClientAssignment,
+    client_assignment: ClientAssignment,
     observers: Observers,
-    closing: Closing,
+    step_tracker: StepTracker,
     rounds: Option<Rounds>,
-    federated: Federated,
-    progress: Progress,
+    federated: FederationState,
+    progress: ProgressTracker,
     shard_reports: ShardReports,
-    checkpoints: Checkpoints,
+    checkpoints: CheckpointScheduler,
     completion: Completion,
     failure: Option<String>,
     /// Whether it has failed by a worker's own fault, and would again.
-    repeats: bool,
+    is_failure_permanent: bool,
     /// Why a log of the run cannot be written; empty while it can.
-    unwritten_log: String,
-    stages: Stages,
-    flushes: Flushes,
-    posts: Posts,
+    log_write_error: String,
+    stages: StageTracker,
+    flushes: FlushTracker,
+    posts: PostStore,
     /// The number of publications in this lineage.
-    publications: u64,
+    publication_count: u64,
     /// `None` in a pushing run.
-    averaging: Option<Averaging>,
+    averaging: Option<RestartPointTracker>,
     /// Why the run is about to roll back, and since when.
-    rollback: Option<(String, Time)>,
+    pending_rollback: Option<(String, Time)>,
     /// Whether a rank of a process group has reached the end of its script.
     is_rank_exiting: bool,
 }
@@ -133,28 +137,28 @@ struct TimedError {
 
 /// The state that a run goes on from.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Restore {
+pub struct RestorePoint {
     /// The replica placement of the earlier lineage, if the run goes on from the copies on servers.
-    pub placed: Option<Placed>,
+    pub previous_placement: Option<LineagePlacement>,
     /// The checkpoint, or the last one before the copies; `None` if there is none.
     pub checkpoint: Option<u64>,
     /// When the checkpoint was written, in microseconds since 1970, if that is known.
-    pub at_us: u64,
+    pub saved_at_us: u64,
     /// What the coordinator remembers of the run.
     pub state: RunState,
     /// The workers that took part then.
     pub members: BTreeSet<WorkerId>,
     /// The lowest clock of those workers.
-    pub slowest: Step,
+    pub slowest_clock: Step,
     /// The number of the next checkpoint, above that of any that was begun.
-    pub next: u64,
+    pub next_checkpoint: u64,
     /// The newer checkpoints that are damaged, in words; empty if there are none.
-    pub damaged: String,
+    pub damaged_checkpoints: String,
     /// The stage of the run.
     pub stage: Stage,
 }
 
-impl Restore {
+impl RestorePoint {
     /// Goes on from this checkpoint. `shards` is what each of its shards knew of the workers.
     pub fn new(checkpoint: u64, mut state: RunState, shards: &[ShardState], next: u64) -> Self {
         let mut members = BTreeSet::new();
@@ -166,8 +170,9 @@ impl Restore {
                 members.insert(row.worker);
             }
         }
-        let then = shards.first().into_iter().flat_map(|shard| &shard.workers).filter(|row| row.member);
-        let slowest = then.map(|row| row.clock).min().unwrap_or_default();
+        let member_rows =
+            shards.first().into_iter().flat_map(|shard| &shard.workers).filter(|row| row.member);
+        let slowest_clock = member_rows.map(|row| row.clock).min().unwrap_or_default();
         for shard in shards {
             state.examples = state.examples.max(shard.examples);
         }
@@ -181,27 +186,27 @@ impl Restore {
         let checkpoint = Some(checkpoint);
         // A failover may catch the shards in different stages. No worker has passed that barrier then.
         let stage = shards.iter().map(|shard| shard.stage).min().unwrap_or_default();
-        Self { checkpoint, members, slowest, stage, ..Self::from_the_beginning(state, next) }
+        Self { checkpoint, members, slowest_clock, stage, ..Self::from_scratch(state, next) }
     }
 
     /// Goes on from the initial values, if no checkpoint was complete.
-    pub fn from_the_beginning(state: RunState, next: u64) -> Self {
+    pub fn from_scratch(state: RunState, next_checkpoint: u64) -> Self {
         Self {
-            placed: None,
+            previous_placement: None,
             checkpoint: None,
-            at_us: 0,
+            saved_at_us: 0,
             state,
             members: BTreeSet::new(),
-            slowest: Step(0),
-            next,
-            damaged: String::new(),
+            slowest_clock: Step(0),
+            next_checkpoint,
+            damaged_checkpoints: String::new(),
             stage: Stage(0),
         }
     }
 
     /// Goes on from the copies on servers. How far they are is known when the servers have joined.
-    pub fn from_copies(placed: Placed, lives: RunState, next: u64) -> Self {
-        Self { placed: Some(placed), ..Self::from_the_beginning(lives, next) }
+    pub fn from_replicas(placed: LineagePlacement, state: RunState, next: u64) -> Self {
+        Self { previous_placement: Some(placed), ..Self::from_scratch(state, next) }
     }
 }
 
@@ -213,11 +218,11 @@ impl Coordinator {
 
     /// Makes a coordinator that waits for the planned servers and workers, and then goes on with a run in a
     /// new lineage.
-    pub fn restored(plan: Plan, lineage: Lineage, restore: Restore, now: Time) -> Self {
+    pub fn restored(plan: Plan, lineage: Lineage, restore: RestorePoint, now: Time) -> Self {
         Self::in_lineage(plan, lineage, Some(restore), now)
     }
 
-    fn in_lineage(plan: Plan, lineage: Lineage, restore: Option<Restore>, now: Time) -> Self {
+    fn in_lineage(plan: Plan, lineage: Lineage, restore: Option<RestorePoint>, now: Time) -> Self {
         let mut state = restore.as_ref().map(|r| r.state.clone()).unwrap_or_default();
         // A study that has ended continues if it has been given more rounds.
         state.concluded &= plan.study_rounds() <= state.study_rounds;
@@ -228,9 +233,9 @@ impl Coordinator {
         let planned: Vec<WorkerId> = plan.cluster.worker_ids().collect();
         let worker = |id: WorkerId| {
             let incarnation = state.incarnations.get(&id).copied().unwrap_or_default();
-            (id, Worker::expected_again(now, incarnation))
+            (id, Worker::restored(now, incarnation))
         };
-        let checkpoints = Checkpoints::new(&plan, lineage, restore.as_ref(), now);
+        let checkpoints = CheckpointScheduler::new(&plan, lineage, restore.as_ref(), now);
         Self {
             lineage,
             phase: Phase::Gathering,
@@ -240,27 +245,27 @@ impl Coordinator {
             servers: BTreeMap::new(),
             placement: ReplicaPlacement::default(),
             workers: plan.cluster.possible_workers().map(worker).collect(),
-            rejoin: rules::rejoin(&plan),
-            hosts: plan.hosts(&planned),
+            rejoin_rule: rules::rejoin_rule(&plan),
+            client_assignment: plan.hosts(&planned),
             observers: Observers::default(),
-            closing: Closing::new(&plan, state.open),
+            step_tracker: StepTracker::new(&plan, state.open),
             rounds,
-            federated: Federated::new(&plan, &state),
-            progress: Progress::from(state.examples, state.steps),
+            federated: FederationState::new(&plan, &state),
+            progress: ProgressTracker::restored(state.examples, state.steps),
             shard_reports: ShardReports::default(),
-            stages: Stages::new(&plan, restore.as_ref().map_or(Stage(0), |restore| restore.stage)),
-            flushes: Flushes::new(plan.cluster.shards()),
-            posts: Posts::default(),
-            publications: 0,
-            averaging: Averaging::new(&plan, &state),
-            rollback: None,
+            stages: StageTracker::new(&plan, restore.as_ref().map_or(Stage(0), |restore| restore.stage)),
+            flushes: FlushTracker::new(plan.cluster.shards()),
+            posts: PostStore::default(),
+            publication_count: 0,
+            averaging: RestartPointTracker::new(&plan, &state),
+            pending_rollback: None,
             is_rank_exiting: false,
             checkpoints,
             restore,
             completion: Completion::default(),
             failure: None,
-            repeats: false,
-            unwritten_log: String::new(),
+            is_failure_permanent: false,
+            log_write_error: String::new(),
             plan,
         }
     }
@@ -300,53 +305,63 @@ impl Coordinator {
                 | Event::Report { report: Report::Arrived { .. } | Report::Records(_), .. }
         );
         match event {
-            Event::Roster(sites) => self.roster_changed(now, sites, out),
-            Event::Pooled { sites } => self.federated.await_at_most(sites),
-            Event::Install(model) => self.install(now, &model, out),
-            Event::Asked { session, number, question } => self.asked(session, number, question, out),
+            Event::Roster(sites) => self.on_roster_changed(now, sites, out),
+            Event::StatisticsPooled { sites } => self.federated.limit_awaited_sites(sites),
+            Event::InstallModel(model) => self.install_global_model(now, &model, out),
+            Event::WorkerRequest { session, number, question } => {
+                self.on_worker_request(session, number, question, out)
+            }
             Event::ServerJoined { session, server, address, copies } => {
-                self.server_joined(session, server, (address, copies), out)
+                self.on_server_joined(session, server, (address, copies), out)
             }
             Event::WorkerJoined { session, worker, process, is_loading } => {
-                self.worker_joined(now, session, worker, (process, is_loading), out)
+                self.on_worker_joined(now, session, worker, (process, is_loading), out)
             }
-            Event::WorkerStarting { session, worker } => self.worker_starting(now, session, worker),
-            Event::ServerLoading => self.server_loading(now),
-            Event::WorkerLoaded { session } => self.worker_loaded(now, session, out),
-            Event::ObserverJoined { session } => self.observer_joined(session, self.is_placed(), out),
-            Event::WatcherJoined { session } => self.observer_joined(session, true, out),
-            Event::Rank { session, notice } => self.rank_noticed(session, notice, out),
-            Event::WorkerDone { session } => self.worker_done(now, session, out),
-            Event::WorkerLeft { session, report } => self.worker_left(now, session, report, out),
+            Event::WorkerStarting { session, worker } => self.on_worker_starting(now, session, worker),
+            Event::ServerLoading => self.on_server_loading(now),
+            Event::WorkerLoaded { session } => self.on_worker_loaded(now, session, out),
+            Event::ObserverJoined { session } => self.on_observer_joined(session, self.is_placed(), out),
+            Event::WatcherJoined { session } => self.on_observer_joined(session, true, out),
+            Event::RankNotice { session, notice } => self.on_rank_notice(session, notice, out),
+            Event::WorkerDone { session } => self.on_worker_done(now, session, out),
+            Event::WorkerLeft { session, report } => self.on_worker_left(now, session, report, out),
             Event::Heartbeat { session, step, local_steps, traffic } => {
-                self.heard(now, session, (step, local_steps), traffic, out)
+                self.on_heartbeat(now, session, (step, local_steps), traffic, out)
             }
             Event::ResultArriving => self.completion.extend_collection(now),
-            Event::Metrics { session, metrics } => self.measured(session, metrics, out),
-            Event::Exited { session, worker, process, how } => {
-                self.exited(now, session, worker, process, &how, out)
+            Event::Metrics { session, metrics } => self.on_worker_metrics(session, metrics, out),
+            Event::WorkerExited { session, worker, process, exit_reason } => {
+                self.on_worker_exited(now, session, worker, process, &exit_reason, out)
             }
-            Event::Withdrew { session, why } => self.withdrew(now, session, &why, out),
-            Event::Lost { session, why, silent } => self.lost(now, session, &why, silent, out),
-            Event::Abort { session, reason, kind } => self.aborted(now, session, (reason, kind), out),
+            Event::WorkerWithdrew { session, reason: why } => {
+                self.on_worker_withdrew(now, session, &why, out)
+            }
+            Event::SessionLost { session, reason: why, is_timeout } => {
+                self.on_session_lost(now, session, &why, is_timeout, out)
+            }
+            Event::Abort { session, reason, kind } => self.on_abort(now, session, (reason, kind), out),
             Event::ShutDown { reason } => self.shut_down(now, reason, out),
-            Event::ServerShutDown { session, server } => self.server_shut_down(now, session, server, out),
-            Event::Checkpoint { session } => self.checkpoint_asked(now, session, out),
+            Event::ServerShutDown { session, server } => self.on_server_shutdown(now, session, server, out),
+            Event::CheckpointRequested { session } => self.on_checkpoint_requested(now, session, out),
             Event::Drain { session, server } => self.drain(session, server, out),
-            Event::CheckpointKept { number, kept } => self.checkpoint_kept(now, number, kept, out),
-            Event::Dropped { session, client, step } => self.dropped(now, session, client, step, out),
-            Event::NonFinite { session, client, step } => self.non_finite(now, session, (client, step), out),
-            Event::Conclude { session } => self.conclude(now, session, out),
-            Event::Report { shard, report } => self.report(now, shard, report, out),
-            Event::Measured { server, meter } => self.progress.measured(server, meter),
-            Event::Placed(placed) => self.placed(now, placed, out),
-            // A run that has failed meanwhile stays failed.
-            Event::Stored(Ok(())) if self.phase == Phase::Finishing => {
-                self.end(Phase::Done, Stop::Completed, out)
+            Event::CheckpointSaved { number, result } => self.on_checkpoint_saved(now, number, result, out),
+            Event::ClientDropped { session, client, step } => {
+                self.on_client_dropped(now, session, client, step, out)
             }
-            Event::Stored(Ok(())) => {}
-            Event::Stored(Err(why)) => self.not_stored(now, why),
-            Event::Unwritten(why) => self.unwritten_log = why,
+            Event::NonFiniteUpdate { session, client, step } => {
+                self.on_non_finite_update(now, session, (client, step), out)
+            }
+            Event::EarlyStopRequested { session } => self.on_early_stop_requested(now, session, out),
+            Event::Report { shard, report } => self.on_shard_report(now, shard, report, out),
+            Event::ServerMetrics { server, meter } => self.progress.record_server_metrics(server, meter),
+            Event::PlacementSaved(placed) => self.on_placement_saved(now, placed, out),
+            // A run that has failed meanwhile stays failed.
+            Event::ResultSaved(Ok(())) if self.phase == Phase::Finishing => {
+                self.end(Phase::Done, StopReason::Completed, out)
+            }
+            Event::ResultSaved(Ok(())) => {}
+            Event::ResultSaved(Err(why)) => self.on_result_save_failed(now, why),
+            Event::LogWriteError(why) => self.log_write_error = why,
             Event::Tick => self.tick(now, out),
         }
         if !is_routine {
@@ -354,51 +369,55 @@ impl Coordinator {
         }
     }
 
-    fn report(&mut self, now: Time, shard: ShardId, report: Report, out: &mut Vec<Effect>) {
+    fn on_shard_report(&mut self, now: Time, shard: ShardId, report: Report, out: &mut Vec<Effect>) {
         match report {
             Report::Admitted { worker, incarnation, next, slowest } => {
-                self.admitted(shard, (worker, incarnation), next, slowest, out)
+                self.on_worker_admitted(shard, (worker, incarnation), next, slowest, out)
             }
             Report::Settled { worker, incarnation, void } => {
-                self.settled(now, shard, (worker, incarnation), void, out)
+                self.on_worker_settled(now, shard, (worker, incarnation), void, out)
             }
-            Report::Arrived { entry, incarnation, step, squares } => {
+            Report::Arrived { entry, incarnation, step, squared_norm } => {
                 // If a worker makes its pushes again, those of an earlier incarnation are void by now.
-                let is_void = self.rejoin == Rejoin::Redo && self.incarnation(entry.worker) != incarnation;
+                let is_void =
+                    self.rejoin_rule == RejoinRule::Redo && self.incarnation(entry.worker) != incarnation;
                 if !is_void {
                     if self.plan.mode.local().is_some() {
-                        self.federated.guard.arrived(shard, entry, squares);
+                        self.federated.guard.record_arrival(shard, entry, squared_norm);
                     }
-                    let is_complete = self.closing.arrived(shard, entry, step) && self.admits(entry, out);
+                    let is_complete = self.step_tracker.record_arrival(shard, entry, step)
+                        && self.validate_update(entry, out);
                     if let Some(rounds) = &mut self.rounds {
-                        rounds.heard(now);
+                        rounds.start_deadline(now);
                         if is_complete {
-                            rounds.pushed(entry);
+                            rounds.record_push(entry);
                         }
                     }
-                    self.has_moved(now, entry.worker);
+                    self.record_worker_progress(now, entry.worker);
                     self.close_if_due(now, out);
                 }
             }
             Report::Records(records) => {
-                self.progress.records(shard, &records);
-                self.guard_records(shard, &records, out);
+                self.progress.add_records(shard, &records);
+                self.track_rejections(shard, &records, out);
             }
-            Report::Paused { checkpoint, next } => self.paused(shard, checkpoint, next, out),
-            Report::Taken { checkpoint } => self.taken(shard, checkpoint),
-            Report::Kept { checkpoint, part } => self.kept(now, shard, checkpoint, part, out),
+            Report::Paused { checkpoint, next } => self.on_shard_paused(shard, checkpoint, next, out),
+            Report::CheckpointTaken { checkpoint } => self.on_part_captured(shard, checkpoint),
+            Report::CheckpointSaved { checkpoint, part } => {
+                self.on_part_saved(now, shard, checkpoint, part, out)
+            }
             Report::Shard(report) => {
                 let report = self.with_barrier_waits(shard, report);
-                self.shard_reports.report(now, shard, report);
+                self.shard_reports.record(now, shard, report);
             }
-            Report::Flushed { number } => self.flushes.report(shard, number),
-            Report::RestartPoint { is_wanted } => self.restart_point_reported(is_wanted),
+            Report::Flushed { number } => self.flushes.acknowledge(shard, number),
+            Report::RestartPoint { is_requested } => self.on_restart_point(is_requested),
             // It is only logged.
             Report::EvaluationPoint { .. } => {}
-            Report::Replicated => self.replicated(shard, out),
-            Report::NotReplicated { why } => self.not_replicated(now, shard, why),
-            Report::StandbyLost { why } => self.standby_lost(shard, &why, out),
-            Report::Final { .. } => self.result_delivered(shard, out),
+            Report::Replicated => self.on_standby_synced(shard, out),
+            Report::ReplicationFailed { reason } => self.on_standby_sync_failed(now, shard, reason),
+            Report::StandbyLost { reason } => self.on_standby_lost(shard, &reason, out),
+            Report::Final { .. } => self.on_result_delivered(shard, out),
         }
     }
 
@@ -411,48 +430,50 @@ impl Coordinator {
             return;
         }
         let members = self.members();
-        let retired = self.retired();
+        let retired = self.retired_workers();
         let Some(rounds) = &mut self.rounds else { return };
-        if let Some((step, tasks)) = rounds.open(now, &self.hosts, &members, &retired) {
-            out.push(Effect::Opened { step, tasks: tasks.clone() });
-            self.to_all_shards(&Order::Open { step, tasks }, out);
+        if let Some((step, tasks)) = rounds.open_next(now, &self.client_assignment, &members, &retired) {
+            out.push(Effect::RoundOpened { step, tasks: tasks.clone() });
+            self.broadcast_order(&ShardCommand::Open { step, tasks }, out);
         } else if rounds.ended_early() {
             // Shards notice the planned end by themselves.
-            self.to_all_shards(&Order::Conclude, out);
+            self.broadcast_order(&ShardCommand::Conclude, out);
         }
     }
 
     /// Closes the open step if its cohort is complete, or if the round is over without that.
     fn close_if_due(&mut self, now: Time, out: &mut Vec<Effect>) {
         let cohort = match &self.rounds {
-            Some(rounds) => rounds.verdict(now, |id| self.workers.get(&id).is_none_or(|w| !w.is_active())),
+            Some(rounds) => {
+                rounds.ready_cohort(now, |id| self.workers.get(&id).is_none_or(|w| !w.is_active()))
+            }
             // The shards have been told that the training is over, or are about to be.
-            None if self.completion.all_done() || self.federated.is_concluded() => None,
-            None => self.closing.verdict(|| !self.ready().is_empty()),
+            None if self.completion.is_concluded() || self.federated.is_concluded() => None,
+            None => self.step_tracker.ready_cohort(|| !self.ready_workers().is_empty()),
         };
-        let cohort = cohort.and_then(|cohort| self.unless_waiting(now, cohort));
-        if let Some(cohort) = cohort.and_then(|cohort| self.without_outliers(cohort, out)) {
-            self.close(now, cohort, out);
+        let cohort = cohort.and_then(|cohort| self.enforce_quorum(now, cohort));
+        if let Some(cohort) = cohort.and_then(|cohort| self.reject_outliers(cohort, out)) {
+            self.close_step(now, cohort, out);
         }
     }
 
     /// Closes the open step with no push if the pulls that wait for it have waited in vain.
     fn abandon_if_stuck(&mut self, now: Time, out: &mut Vec<Effect>) {
-        let since = self.shard_reports.closing_since(self.closing.open());
-        let is_stuck = since.is_some_and(|since| now >= since.plus_seconds(CLOSED_WITHIN_S));
-        if is_stuck && self.phase == Phase::Training && self.closing.may_be_abandoned() {
-            self.close(now, Vec::new(), out);
+        let since = self.shard_reports.awaiting_close_since(self.step_tracker.open_step());
+        let is_stuck = since.is_some_and(|since| now >= since.plus_seconds(STEP_CLOSE_TIMEOUT_S));
+        if is_stuck && self.phase == Phase::Training && self.step_tracker.may_be_abandoned() {
+            self.close_step(now, Vec::new(), out);
         }
     }
 
-    fn close(&mut self, now: Time, cohort: Vec<Entry>, out: &mut Vec<Effect>) {
+    fn close_step(&mut self, now: Time, cohort: Vec<CohortEntry>, out: &mut Vec<Effect>) {
         // Workers keep pushing until they learn that the run has failed.
         if self.has_ended() {
             return;
         }
-        let (step, ready) = (self.closing.open(), self.ready());
+        let (step, ready) = (self.step_tracker.open_step(), self.ready_workers());
         let has_reached_target = self.summarize_validations(out);
-        self.closing.close(&cohort, &ready);
+        self.step_tracker.close(&cohort, &ready);
         self.federated.guard.accept(&cohort);
         if let Some(rounds) = &mut self.rounds {
             rounds.close();
@@ -460,16 +481,16 @@ impl Coordinator {
                 self.conclude_study();
             }
         }
-        out.push(Effect::Closed { step, cohort: cohort.clone() });
-        self.to_all_shards(&Order::Close { step, cohort: cohort.clone() }, out);
+        out.push(Effect::StepClosed { step, cohort: cohort.clone() });
+        self.broadcast_order(&ShardCommand::Close { step, cohort: cohort.clone() }, out);
         self.open_round(now, out);
-        self.guard_closed(&cohort, out);
+        self.check_round_divergence(&cohort, out);
         if self.rounds.is_none() {
             self.advance_study(now, out);
         }
     }
 
-    fn dropped(
+    fn on_client_dropped(
         &mut self,
         now: Time,
         session: SessionId,
@@ -477,22 +498,22 @@ impl Coordinator {
         step: Step,
         out: &mut Vec<Effect>,
     ) {
-        let Some(worker) = self.worker_at(session) else { return };
+        let Some(worker) = self.worker_for_session(session) else { return };
         let Some(rounds) = &mut self.rounds else {
             // Without rounds nothing waits for the client, so the dropout is only counted.
             if self.plan.mode.local().is_some() && client.0 < self.plan.clients.count {
-                out.push(Effect::Dropped { step, client });
+                out.push(Effect::ClientDropped { step, client });
             }
             return;
         };
-        if rounds.dropped(client, worker, step) {
-            rounds.heard(now);
-            out.push(Effect::Dropped { step, client });
+        if rounds.record_dropout(client, worker, step) {
+            rounds.start_deadline(now);
+            out.push(Effect::ClientDropped { step, client });
             self.close_if_due(now, out);
         }
     }
 
-    fn conclude(&mut self, now: Time, session: SessionId, out: &mut Vec<Effect>) {
+    fn on_early_stop_requested(&mut self, now: Time, session: SessionId, out: &mut Vec<Effect>) {
         if self.phase != Phase::Training || !self.observers.contains(&session) {
             return;
         }
@@ -500,18 +521,18 @@ impl Coordinator {
             self.stop_training(out);
             return;
         };
-        if rounds.are_over() {
+        if rounds.is_finished() {
             return;
         }
         rounds.conclude();
-        match rounds.are_over() {
+        match rounds.is_finished() {
             // Nobody takes part, so that no round is open by whose end the shards would hear of it.
             true => self.open_round(now, out),
             false => self.close_if_due(now, out),
         }
     }
 
-    fn welcome(&self, worker: Option<WorkerId>, next: Resume, clients: Vec<ClientId>) -> Body {
+    fn welcome_message(&self, worker: Option<WorkerId>, next: ResumePoint, clients: Vec<ClientId>) -> Body {
         Body::Welcome(Welcome {
             plan: self.plan.to_text(),
             plan_hash: self.plan.hash(),
@@ -520,61 +541,61 @@ impl Coordinator {
             next,
             clients,
             checkpoints: String::new(),
-            begins: self.begins(),
+            initial_state: self.initial_state(),
             stage: self.stages.info(),
             validates_only: worker.is_some_and(|id| self.federated.is_validator(id)),
         })
     }
 
     fn tick(&mut self, now: Time, out: &mut Vec<Effect>) {
-        self.await_starting(now, out);
+        self.extend_join_timeouts(now, out);
         match self.phase {
-            Phase::Gathering if self.startup.is_loading() => self.await_loading(now, out),
-            Phase::Gathering => self.gather(now, out),
+            Phase::Gathering if self.startup.is_loading() => self.tick_loading(now, out),
+            Phase::Gathering => self.tick_gathering(now, out),
             Phase::Training => {
                 self.expire_leases(now, out);
-                self.watch(now, out);
+                self.check_worker_timeouts(now, out);
                 if self.rounds.is_some() && self.phase == Phase::Training {
                     self.close_if_due(now, out);
                 }
                 self.abandon_if_stuck(now, out);
                 self.checkpoint_if_due(now, out);
             }
-            Phase::Finishing => self.finish(now, out),
+            Phase::Finishing => self.tick_finishing(now, out),
             Phase::Done | Phase::Failed => {}
         }
         self.send_status(out);
     }
 
     /// A process has failed. That ends the run, unless it is a site of a federation.
-    fn aborted(
+    fn on_abort(
         &mut self,
         now: Time,
         session: Option<SessionId>,
         (reason, kind): (String, Option<FailureKind>),
         out: &mut Vec<Effect>,
     ) {
-        let worker = session.and_then(|session| self.worker_at(session));
+        let worker = session.and_then(|session| self.worker_for_session(session));
         if let Some(id) = worker.filter(|_| self.plan.is_federation()) {
-            let why = match kind {
+            let summary = match kind {
                 Some(FailureKind::Diverged) => "its training diverged",
                 _ => "it reported an error, whose message is in its own log",
             };
-            self.withdraw(now, id, why, out);
-        } else if session.is_none_or(|s| self.is_current(s)) {
-            self.repeats |= worker.is_some() && !self.has_ended();
-            self.fail_as(reason, kind, out);
+            self.withdraw(now, id, summary, out);
+        } else if session.is_none_or(|s| self.is_current_session(s)) {
+            self.is_failure_permanent |= worker.is_some() && !self.has_ended();
+            self.fail_with_kind(reason, kind, out);
         }
     }
 
     /// Whether a session belongs to a process that takes part now, and not to an earlier incarnation.
-    fn is_current(&self, session: SessionId) -> bool {
+    fn is_current_session(&self, session: SessionId) -> bool {
         self.workers.values().any(|w| w.session == Some(session))
             || self.servers.values().any(|s| s.session == session)
             || self.observers.contains(&session)
     }
 
-    fn is_over(&self) -> bool {
+    fn is_past_training(&self) -> bool {
         matches!(self.phase, Phase::Finishing | Phase::Done | Phase::Failed)
     }
 
@@ -583,32 +604,32 @@ impl Coordinator {
     }
 
     fn fail(&mut self, reason: String, out: &mut Vec<Effect>) {
-        self.fail_as(reason, None, out);
+        self.fail_with_kind(reason, None, out);
     }
 
-    fn fail_as(&mut self, reason: String, kind: Option<FailureKind>, out: &mut Vec<Effect>) {
+    fn fail_with_kind(&mut self, reason: String, kind: Option<FailureKind>, out: &mut Vec<Effect>) {
         if self.has_ended() {
             return;
         }
         self.failure = Some(reason.clone());
-        self.end(Phase::Failed, Stop::Failed { reason, kind }, out);
+        self.end(Phase::Failed, StopReason::Failed { reason, kind }, out);
     }
 
-    fn end(&mut self, phase: Phase, stop: Stop, out: &mut Vec<Effect>) {
+    fn end(&mut self, phase: Phase, stop: StopReason, out: &mut Vec<Effect>) {
         self.phase = phase;
         self.send_status(out);
         let sessions = self.workers.values().filter_map(|w| w.session).chain(self.observers.sessions());
         out.extend(sessions.map(|session| Effect::Send { session, body: Body::Stop(stop.clone()) }));
         // Without a strategy, a run that has reached its target is interrupted, and its checkpoint is the result.
         let has_result = self.stages.is_stopping() && self.plan.training.share.is_none();
-        let body = || Body::Stop(if has_result { Stop::Completed } else { stop.clone() });
+        let body = || Body::Stop(if has_result { StopReason::Completed } else { stop.clone() });
         out.extend(
             self.servers.values().map(|server| Effect::Send { session: server.session, body: body() }),
         );
         out.push(Effect::End(stop));
     }
 
-    fn to_all_shards(&self, order: &Order, out: &mut Vec<Effect>) {
+    fn broadcast_order(&self, order: &ShardCommand, out: &mut Vec<Effect>) {
         let shards = (0..self.plan.cluster.shards()).map(ShardId);
         out.extend(shards.map(|shard| Effect::Order { shard, order: order.clone() }));
     }

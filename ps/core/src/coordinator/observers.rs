@@ -1,6 +1,6 @@
 //! Keeps the processes that watch a run informed.
 
-use windlass_common::wire::{Body, Reject, Resume};
+use windlass_common::wire::{Body, Reject, ResumePoint};
 
 use super::{Coordinator, Effect, OBSERVERS_MAX};
 use crate::SessionId;
@@ -30,25 +30,33 @@ impl Observers {
 
 impl Coordinator {
     /// Welcomes an observer, or, if not `at_once`, leaves that until the shards are placed.
-    pub(super) fn observer_joined(&mut self, session: SessionId, at_once: bool, out: &mut Vec<Effect>) {
+    pub(super) fn on_observer_joined(
+        &mut self,
+        session: SessionId,
+        welcome_now: bool,
+        out: &mut Vec<Effect>,
+    ) {
         if self.has_ended() {
-            out.push(Effect::Send { session, body: Body::Refused(Reject::Ended) });
+            out.push(Effect::Send { session, body: Body::ControlRejected(Reject::Ended) });
             return;
         }
         if self.observers.sessions.len() >= OBSERVERS_MAX {
-            let reason = Reject::TooManyObservers { most: OBSERVERS_MAX as u32 };
-            out.push(Effect::Send { session, body: Body::Refused(reason) });
+            let reason = Reject::TooManyObservers { limit: OBSERVERS_MAX as u32 };
+            out.push(Effect::Send { session, body: Body::ControlRejected(reason) });
             return;
         }
         self.observers.sessions.push(session);
-        match at_once {
+        match welcome_now {
             true => self.welcome_observer(session, out),
             false => self.observers.waiting.push(session),
         }
     }
 
     fn welcome_observer(&self, session: SessionId, out: &mut Vec<Effect>) {
-        out.push(Effect::Send { session, body: self.welcome(None, Resume::default(), Vec::new()) });
+        out.push(Effect::Send {
+            session,
+            body: self.welcome_message(None, ResumePoint::default(), Vec::new()),
+        });
         // The run may be over before the next status is sent.
         out.push(Effect::Send { session, body: Body::Status(Box::new(self.status())) });
     }

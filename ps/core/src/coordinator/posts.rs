@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use windlass_common::ids::WorkerId;
 use windlass_common::wire::{
-    Answer, POST_KEY_BYTES_MAX, POST_KEYS_MAX, POST_VALUE_BYTES_MAX, POSTS_BYTES_MAX, Reject,
+    ControlResponse, POST_KEY_BYTES_MAX, POST_KEYS_MAX, POST_VALUE_BYTES_MAX, POSTS_BYTES_MAX, Reject,
 };
 
 use super::Coordinator;
@@ -12,9 +12,9 @@ use super::members::Worker;
 
 /// Each worker's keys and values, the most recently posted last.
 #[derive(Debug, Default)]
-pub(super) struct Posts(BTreeMap<WorkerId, VecDeque<(String, Vec<u8>)>>);
+pub(super) struct PostStore(BTreeMap<WorkerId, VecDeque<(String, Vec<u8>)>>);
 
-impl Posts {
+impl PostStore {
     fn insert(&mut self, worker: WorkerId, key: String, value: Vec<u8>) {
         let posts = self.0.entry(worker).or_default();
         posts.retain(|(known, _)| *known != key);
@@ -31,13 +31,18 @@ impl Posts {
 
 impl Coordinator {
     /// Stores a value, and returns those of all workers. A worker without one has an empty value if it may still post.
-    pub(super) fn post(&mut self, id: WorkerId, key: &str, value: Vec<u8>) -> Result<Answer, Reject> {
-        let too_long = |what: &str, found: usize, most: usize| {
-            let reason = format!("{what} {found} bytes, over the limit of {most}");
-            if found > most { Err(Reject::InvalidCall { reason }) } else { Ok(()) }
+    pub(super) fn post(
+        &mut self,
+        id: WorkerId,
+        key: &str,
+        value: Vec<u8>,
+    ) -> Result<ControlResponse, Reject> {
+        let check_length = |what: &str, found: usize, limit: usize| {
+            let reason = format!("{what} {found} bytes, over the limit of {limit}");
+            if found > limit { Err(Reject::InvalidCall { reason }) } else { Ok(()) }
         };
-        too_long("the key of a post has", key.len(), POST_KEY_BYTES_MAX)?;
-        too_long("the value of a post has", value.len(), POST_VALUE_BYTES_MAX)?;
+        check_length("the key of a post has", key.len(), POST_KEY_BYTES_MAX)?;
+        check_length("the value of a post has", value.len(), POST_VALUE_BYTES_MAX)?;
         self.posts.insert(id, key.to_owned(), value);
         let latest = |(&id, worker): (&WorkerId, &Worker)| {
             let is_blocked = worker.has_finished() && !self.stages.is_idle();
@@ -46,7 +51,7 @@ impl Coordinator {
         };
         let values = Vec::from_iter(self.workers.iter().map(latest));
         let total = values.iter().flatten().map(|value| value.len()).sum();
-        too_long("the posts of all workers have", total, POSTS_BYTES_MAX)?;
-        Ok(Answer::Posts(values.into_iter().map(|value| value.map(<[u8]>::to_vec)).collect()))
+        check_length("the posts of all workers have", total, POSTS_BYTES_MAX)?;
+        Ok(ControlResponse::Posts(values.into_iter().map(|value| value.map(<[u8]>::to_vec)).collect()))
     }
 }

@@ -1,21 +1,26 @@
 //! Handles the requests of workers that are the ranks of a `torch.distributed` job.
 
 use windlass_common::ids::{ShardId, WorkerId};
-use windlass_common::wire::{ModelVariable, Order, Phase, RankNotice, Reject};
+use windlass_common::wire::{ModelVariable, Phase, RankNotice, Reject, ShardCommand};
 
 use super::{Coordinator, Effect};
 use crate::SessionId;
 
 impl Coordinator {
-    pub(super) fn rank_noticed(&mut self, session: SessionId, notice: RankNotice, out: &mut Vec<Effect>) {
-        let Some(worker) = self.worker_at(session).filter(|_| self.plan.is_process_group()) else { return };
+    pub(super) fn on_rank_notice(&mut self, session: SessionId, notice: RankNotice, out: &mut Vec<Effect>) {
+        let Some(worker) = self.worker_for_session(session).filter(|_| self.plan.is_process_group()) else {
+            return;
+        };
         match notice {
             RankNotice::Stepped(work) => {
-                out.push(Effect::Order { shard: ShardId(0), order: Order::Count { worker, work } });
+                out.push(Effect::Order {
+                    shard: ShardId(0),
+                    order: ShardCommand::CountWork { worker, work },
+                });
             }
             RankNotice::Exiting => {
                 self.is_rank_exiting = true;
-                self.to_all_shards(&Order::LeftGroups { worker }, out);
+                self.broadcast_order(&ShardCommand::LeftGroups { worker }, out);
             }
         }
     }
@@ -30,12 +35,17 @@ impl Coordinator {
         match self.plan.with_model(variables) {
             Ok(plan) if self.phase == Phase::Training && !self.is_rolling_back() => {
                 self.phase = Phase::Failed;
-                out.push(Effect::Redefine(Box::new(plan)));
+                out.push(Effect::RestartWithPlan(Box::new(plan)));
             }
             // The worker is about to lose its connection anyway.
             Ok(_) => {}
             Err(error) => {
-                self.answer(worker, request, Err(Reject::InvalidCall { reason: error.to_string() }), out);
+                self.send_answer(
+                    worker,
+                    request,
+                    Err(Reject::InvalidCall { reason: error.to_string() }),
+                    out,
+                );
             }
         }
     }

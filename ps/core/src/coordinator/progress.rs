@@ -4,36 +4,36 @@ use std::collections::BTreeMap;
 
 use windlass_common::ids::{Examples, MembershipVersion, ServerId, ShardId, Step, WorkerId};
 use windlass_common::plan::{Goal, Plan};
-use windlass_common::wire::{CheckpointStatus, Meter, Outcome, Phase, Record, Status};
+use windlass_common::wire::{CheckpointStatus, Outcome, Phase, ServerMeter, SettledPushRecord, Status};
 
 /// The loss shown is a mean over about this many pushes.
-const LOSS_PUSHES: f32 = 50.0;
+const LOSS_WINDOW_PUSHES: f32 = 50.0;
 /// The staleness shown is a mean over about this many pushes of a worker.
-const STALENESS_PUSHES: f32 = 20.0;
+const STALENESS_WINDOW_PUSHES: f32 = 20.0;
 
 /// The progress of the run. Counts are those of shard 0, since every push goes to every shard.
 #[derive(Debug, Default)]
-pub(crate) struct Progress {
+pub(crate) struct ProgressTracker {
     examples: Examples,
     /// Examples applied on the shard that has most. If shards apply pushes by themselves, those that are void
     /// on some shard are missing there.
-    examples_most: Examples,
+    leading_shard_examples: Examples,
     steps: u64,
     pushes: u64,
     loss: Option<f32>,
-    /// The pushes that `loss` is the mean of, up to [`LOSS_PUSHES`].
-    loss_pushes: f32,
+    /// The pushes that `loss` is the mean of, up to [`LOSS_WINDOW_PUSHES`].
+    loss_sample_count: f32,
     first_applied_us: Option<u64>,
     clocks: BTreeMap<WorkerId, Step>,
-    /// The mean staleness of each worker's pushes, over about [`STALENESS_PUSHES`].
+    /// The mean staleness of each worker's pushes, over about [`STALENESS_WINDOW_PUSHES`].
     staleness: BTreeMap<WorkerId, f32>,
-    meters: BTreeMap<ServerId, Meter>,
+    meters: BTreeMap<ServerId, ServerMeter>,
 }
 
-impl Progress {
+impl ProgressTracker {
     /// The progress of a run that has been restored.
-    pub(crate) fn from(examples: Examples, steps: u64) -> Self {
-        Self { examples, examples_most: examples, steps, ..Self::default() }
+    pub(crate) fn restored(examples: Examples, steps: u64) -> Self {
+        Self { examples, leading_shard_examples: examples, steps, ..Self::default() }
     }
 
     /// Examples applied on shard 0.
@@ -46,9 +46,9 @@ impl Progress {
         self.steps
     }
 
-    pub(crate) fn records(&mut self, shard: ShardId, records: &[Record]) {
+    pub(crate) fn add_records(&mut self, shard: ShardId, records: &[SettledPushRecord]) {
         let applied = records.iter().map(|r| r.examples_applied).max().unwrap_or_default();
-        self.examples_most = self.examples_most.max(applied);
+        self.leading_shard_examples = self.leading_shard_examples.max(applied);
         if shard != ShardId(0) {
             return;
         }
@@ -61,28 +61,30 @@ impl Progress {
             self.clocks.insert(record.worker, clock);
             self.examples = self.examples.max(record.examples_applied);
             if let Outcome::Applied { version, staleness } = record.outcome {
-                let newest = staleness as f32;
-                let mean = self.staleness.entry(record.worker).or_insert(newest);
-                *mean += (newest - *mean) / STALENESS_PUSHES;
+                let latest = staleness as f32;
+                let mean = self.staleness.entry(record.worker).or_insert(latest);
+                *mean += (latest - *mean) / STALENESS_WINDOW_PUSHES;
                 self.steps = self.steps.max(version.0);
                 self.first_applied_us.get_or_insert(record.at_us);
                 if record.examples == 0 {
                     continue;
                 }
                 let mean = self.loss.filter(|mean| mean.is_finite());
-                self.loss_pushes = mean.map_or(1.0, |_| LOSS_PUSHES.min(self.loss_pushes + 1.0));
-                self.loss =
-                    Some(mean.map_or(record.loss, |mean| mean + (record.loss - mean) / self.loss_pushes));
+                self.loss_sample_count =
+                    mean.map_or(1.0, |_| LOSS_WINDOW_PUSHES.min(self.loss_sample_count + 1.0));
+                self.loss = Some(
+                    mean.map_or(record.loss, |mean| mean + (record.loss - mean) / self.loss_sample_count),
+                );
             }
         }
     }
 
     /// Examples applied on the shard that is furthest, which is the first to tell workers of the end.
-    pub(crate) fn examples_most(&self) -> Examples {
-        self.examples_most
+    pub(crate) fn leading_shard_examples(&self) -> Examples {
+        self.leading_shard_examples
     }
 
-    pub(crate) fn measured(&mut self, server: ServerId, meter: Meter) {
+    pub(crate) fn record_server_metrics(&mut self, server: ServerId, meter: ServerMeter) {
         self.meters.insert(server, meter);
     }
 
@@ -103,7 +105,7 @@ impl Progress {
         plan: &Plan,
         rounds: u64,
     ) -> Status {
-        let sum = |part: fn(&Meter) -> u64| self.meters.values().map(part).sum();
+        let sum = |part: fn(&ServerMeter) -> u64| self.meters.values().map(part).sum();
         Status {
             phase,
             membership,
@@ -122,7 +124,7 @@ impl Progress {
             metrics: Vec::new(),
             sites: Vec::new(),
             first_applied_us: self.first_applied_us,
-            meter: Meter {
+            meter: ServerMeter {
                 payload_up: sum(|m| m.payload_up),
                 payload_down: sum(|m| m.payload_down),
                 wire_up: sum(|m| m.wire_up),

@@ -1,13 +1,13 @@
 //! Orders the shards to assign what a worker has uploaded, at a moment that no checkpoint straddles.
 
 use windlass_common::ids::WorkerId;
-use windlass_common::wire::{Answer, Order, PublicationId, WorkCounts};
+use windlass_common::wire::{ControlResponse, PublicationId, ShardCommand, WorkCounts};
 
 use super::{Coordinator, Effect};
 
 /// A worker's request to publish.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Publishing {
+pub(super) struct PendingPublish {
     /// The number of the request, for its answer.
     pub(super) request: u64,
     pub(super) upload: u64,
@@ -20,31 +20,37 @@ pub(super) struct Publishing {
 impl Coordinator {
     /// Orders the publications that are waiting, and answers those that every shard has assigned.
     pub(super) fn advance_publications(&mut self, out: &mut Vec<Effect>) {
-        let publishers = self.workers.iter().filter_map(|(&id, worker)| Some((id, worker.publishing?)));
+        let publishers = self.workers.iter().filter_map(|(&id, worker)| Some((id, worker.pending_publish?)));
         for (id, publishing) in Vec::from_iter(publishers) {
             let next = match publishing.flush {
                 None if self.is_cutting() => Some(publishing),
-                None => {
-                    Some(Publishing { flush: Some(self.order_assignment(id, publishing, out)), ..publishing })
-                }
+                None => Some(PendingPublish {
+                    flush: Some(self.order_assignment(id, publishing, out)),
+                    ..publishing
+                }),
                 Some(flush) if self.flushes.is_done(flush) => {
-                    self.answer(id, publishing.request, Ok(Answer::Published), out);
+                    self.send_answer(id, publishing.request, Ok(ControlResponse::Published), out);
                     None
                 }
                 Some(_) => Some(publishing),
             };
-            self.workers.entry(id).and_modify(|worker| worker.publishing = next);
+            self.workers.entry(id).and_modify(|worker| worker.pending_publish = next);
         }
     }
 
-    fn order_assignment(&mut self, worker: WorkerId, publishing: Publishing, out: &mut Vec<Effect>) -> u64 {
-        let Publishing { upload, has_state, counts, .. } = publishing;
-        self.publications += 1;
-        let publication = PublicationId { lineage: self.lineage, number: self.publications };
-        self.to_all_shards(&Order::Assign { worker, upload, publication, counts }, out);
+    fn order_assignment(
+        &mut self,
+        worker: WorkerId,
+        publishing: PendingPublish,
+        out: &mut Vec<Effect>,
+    ) -> u64 {
+        let PendingPublish { upload, has_state, counts, .. } = publishing;
+        self.publication_count += 1;
+        let publication = PublicationId { lineage: self.lineage, number: self.publication_count };
+        self.broadcast_order(&ShardCommand::Assign { worker, upload, publication, counts }, out);
         let flush = self.flush(out);
         if has_state {
-            self.note_restart_point(counts, flush);
+            self.record_restart_point(counts, flush);
         }
         flush
     }

@@ -16,15 +16,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 use windlass_common::ids::{Incarnation, Lineage, ServerId, ShardId, Step};
 use windlass_common::plan::Mode;
-use windlass_common::records::Placed;
-use windlass_common::wire::{Begins, Body, Entry, Order, Phase, Reject, ReplicaStatus, Replicas, Resume};
+use windlass_common::records::LineagePlacement;
+use windlass_common::wire::{
+    Body, CohortEntry, InitialState, Phase, Reject, ReplicaStatus, Replicas, ResumePoint, ShardCommand,
+};
 
 use super::checkpoints::RunState;
-use super::closing::Closing;
-use super::progress::Progress;
+use super::progress::ProgressTracker;
 use super::rounds::Rounds;
-use super::stages::Stages;
-use super::{Coordinator, Effect, Restore, Server, TimedError};
+use super::stages::StageTracker;
+use super::step_tracker::StepTracker;
+use super::{Coordinator, Effect, RestorePoint, Server, TimedError};
 use crate::shard::ShardState;
 use crate::{SessionId, Time};
 
@@ -47,11 +49,11 @@ pub struct ReplicaInfo {
     /// Whether no further round was to be opened.
     pub concluded: bool,
     /// The pushes with which the coordinator closed the step before the open one.
-    pub closed: Vec<Entry>,
+    pub closed: Vec<CohortEntry>,
 }
 
 /// Whether this server's copy is known to hold all that its shard has shown, since `placed` was decided last.
-fn is_sound(placed: &Placed, server: ServerId, copy: &ReplicaInfo) -> bool {
+fn is_up_to_date(placed: &LineagePlacement, server: ServerId, copy: &ReplicaInfo) -> bool {
     if copy.lineage == placed.lineage {
         return true;
     }
@@ -101,8 +103,9 @@ impl Coordinator {
     /// Whether a server has no shards, so that nothing is lost with it: it has been drained, or the run has
     /// gone on without it.
     pub(super) fn has_no_shards(&self, server: ServerId) -> bool {
-        let has = |replicas: &Replicas| replicas.primary == server || replicas.standby == Some(server);
-        self.plan.cluster.replicas > 0 && self.is_placed() && !self.placement.shards.iter().any(has)
+        let uses_server =
+            |replicas: &Replicas| replicas.primary == server || replicas.standby == Some(server);
+        self.plan.cluster.replicas > 0 && self.is_placed() && !self.placement.shards.iter().any(uses_server)
     }
 
     /// The server that has the primary of a shard.
@@ -118,7 +121,7 @@ impl Coordinator {
         self.servers.get(&server).map(|server| server.session)
     }
 
-    pub(super) fn server_joined(
+    pub(super) fn on_server_joined(
         &mut self,
         session: SessionId,
         server: ServerId,
@@ -126,82 +129,98 @@ impl Coordinator {
         out: &mut Vec<Effect>,
     ) {
         if self.has_ended() {
-            out.push(Effect::Send { session, body: Body::Refused(Reject::Ended) });
+            out.push(Effect::Send { session, body: Body::ControlRejected(Reject::Ended) });
             return;
         }
         let servers = self.plan.cluster.servers;
         if server.0 >= servers {
             let reason = Reject::UnknownServer { server: server.0, servers };
-            out.push(Effect::Send { session, body: Body::Refused(reason) });
+            out.push(Effect::Send { session, body: Body::ControlRejected(reason) });
             return;
         }
         // Before the placement no process has been told anything. The loss of this server's earlier process
         // was only noticed late.
-        let is_again = self.plan.cluster.replicas > 0 && (!self.is_placed() || self.has_no_shards(server));
-        if let Some(before) = self.servers.get(&server).filter(|_| !is_again) {
-            let reason = format!("{server} joined a second time, from {address} after {}", before.address);
-            self.server_gone(reason, out);
+        let may_rejoin = self.plan.cluster.replicas > 0 && (!self.is_placed() || self.has_no_shards(server));
+        if let Some(previous) = self.servers.get(&server).filter(|_| !may_rejoin) {
+            let reason = format!("{server} joined a second time, from {address} after {}", previous.address);
+            self.recover_or_fail(reason, out);
             return;
         }
         if self.is_placed() && self.placement.drained.contains(&server) {
             self.servers.insert(server, Server { session, address, copies });
-            out.push(Effect::Send { session, body: self.welcome(None, Resume::default(), Vec::new()) });
+            out.push(Effect::Send {
+                session,
+                body: self.welcome_message(None, ResumePoint::default(), Vec::new()),
+            });
             return;
         }
         if self.is_placed() {
             // The run has gone on without this server.
-            self.server_gone(format!("{server} at {address} has rejoined"), out);
+            self.recover_or_fail(format!("{server} at {address} has rejoined"), out);
             return;
         }
         self.servers.insert(server, Server { session, address, copies });
         if self.plan.cluster.replicas == 0 {
-            out.push(Effect::Send { session, body: self.welcome(None, Resume::default(), Vec::new()) });
+            out.push(Effect::Send {
+                session,
+                body: self.welcome_message(None, ResumePoint::default(), Vec::new()),
+            });
         }
         self.place_if_possible(self.now, out);
     }
 
     /// Decides the replica placement, once all servers are there that are needed for it.
     pub(super) fn place_if_possible(&mut self, now: Time, out: &mut Vec<Effect>) {
-        let is_soon = |error: &TimedError| now < error.at.plus_seconds(PLACEMENT_RETRY_S);
-        if self.is_placed() || self.has_ended() || self.placement.write_error.as_ref().is_some_and(is_soon) {
+        let is_backing_off = |error: &TimedError| now < error.at.plus_seconds(PLACEMENT_RETRY_S);
+        if self.is_placed()
+            || self.has_ended()
+            || self.placement.write_error.as_ref().is_some_and(is_backing_off)
+        {
             return;
         }
-        let is_complete = self.servers.len() == self.plan.cluster.servers as usize;
-        let before = self.restore.as_ref().and_then(|restore| restore.placed.as_ref());
-        let placed = match before {
-            Some(before)
-                if is_complete || now >= self.startup.began().plus_seconds(FAILOVER_JOIN_TIMEOUT_S) =>
+        let has_all_servers = self.servers.len() == self.plan.cluster.servers as usize;
+        let previous = self.restore.as_ref().and_then(|restore| restore.previous_placement.as_ref());
+        let placed = match previous {
+            Some(previous)
+                if has_all_servers
+                    || now >= self.startup.started_at().plus_seconds(FAILOVER_JOIN_TIMEOUT_S) =>
             {
-                self.with_copies(before, is_complete)
+                self.placement_from_replicas(previous, has_all_servers)
             }
-            None if is_complete => {
+            None if has_all_servers => {
                 let placement = self.plan.cluster.replica_placement();
                 let (lineage, from) = (self.lineage, vec![None; placement.len()]);
-                Ok(Some(Placed { lineage, placement, from, drained: Vec::new() }))
+                Ok(Some(LineagePlacement { lineage, placement, from, drained: Vec::new() }))
             }
             _ => Ok(None),
         };
         match placed {
             Ok(None) => {}
             // Without standbys everybody knows it from the plan.
-            Ok(Some(placed)) if self.plan.cluster.replicas == 0 => self.placed(now, Ok(placed), out),
-            Ok(Some(placed)) => out.push(Effect::Placed(placed)),
-            Err(why) => self.server_gone(why, out),
+            Ok(Some(placed)) if self.plan.cluster.replicas == 0 => {
+                self.on_placement_saved(now, Ok(placed), out)
+            }
+            Ok(Some(placed)) => out.push(Effect::SavePlacement(placed)),
+            Err(reason) => self.recover_or_fail(reason, out),
         }
     }
 
     /// Where the shards are if the run goes on with the copies that servers have; `None` while one may yet
     /// come.
-    fn with_copies(&self, before: &Placed, is_complete: bool) -> Result<Option<Placed>, String> {
+    fn placement_from_replicas(
+        &self,
+        previous: &LineagePlacement,
+        has_all_servers: bool,
+    ) -> Result<Option<LineagePlacement>, String> {
         let mut chosen = BTreeMap::<ShardId, (ServerId, &ReplicaInfo)>::new();
         for (&server, copy) in self.servers.iter().flat_map(|(id, s)| s.copies.iter().map(move |c| (id, c))) {
             // Sound copies hold all that was shown, and the primary's may hold more.
             let rank = |server, copy: &ReplicaInfo| {
-                (copy.lineage, !before.drained.contains(&server), copy.is_primary)
+                (copy.lineage, !previous.drained.contains(&server), copy.is_primary)
             };
             let is_better =
                 chosen.get(&copy.shard).is_none_or(|&(at, other)| rank(at, other) < rank(server, copy));
-            if is_sound(before, server, copy) && is_better {
+            if is_up_to_date(previous, server, copy) && is_better {
                 chosen.insert(copy.shard, (server, copy));
             }
         }
@@ -209,8 +228,8 @@ impl Coordinator {
         let lacking: Vec<String> =
             (0..shards).map(ShardId).filter(|s| !chosen.contains_key(s)).map(|s| s.to_string()).collect();
         if !lacking.is_empty() {
-            let why = format!("no server has a complete copy of {}", lacking.join(", "));
-            return if is_complete { Err(why) } else { Ok(None) };
+            let reason = format!("no server has a complete copy of {}", lacking.join(", "));
+            return if has_all_servers { Err(reason) } else { Ok(None) };
         }
         let open = chosen.values().map(|(_, copy)| copy.state.open).max().unwrap_or_default();
         let is_one_behind = |copy: &ReplicaInfo| copy.state.open == open || copy.state.open.next() == open;
@@ -218,52 +237,62 @@ impl Coordinator {
             return Err("the copies of the shards are too many steps apart".into());
         }
         let placement =
-            self.placement_for(chosen.values().map(|(server, _)| *server).collect(), &before.drained);
+            self.placement_for(chosen.values().map(|(server, _)| *server).collect(), &previous.drained);
         let from = chosen.values().map(|(_, copy)| Some(copy.lineage)).collect();
-        Ok(Some(Placed { lineage: self.lineage, placement, from, drained: before.drained.clone() }))
+        Ok(Some(LineagePlacement {
+            lineage: self.lineage,
+            placement,
+            from,
+            drained: previous.drained.clone(),
+        }))
     }
 
     /// The connected servers that may get shards.
-    fn candidates<'a>(&'a self, drained: &'a [ServerId]) -> impl Iterator<Item = ServerId> + 'a {
+    fn eligible_servers<'a>(&'a self, drained: &'a [ServerId]) -> impl Iterator<Item = ServerId> + 'a {
         let servers = self.servers.keys().copied();
         servers.filter(|server| self.plan.cluster.may_own_shards(*server) && !drained.contains(server))
     }
 
     /// The standby of a shard is the next server that is there.
     fn placement_for(&self, primaries: Vec<ServerId>, drained: &[ServerId]) -> Vec<Replicas> {
-        let there = Vec::from_iter(self.candidates(drained));
+        let eligible = Vec::from_iter(self.eligible_servers(drained));
         let replicas = |primary| {
-            let after = there.iter().find(|server| **server > primary);
-            let standby = after.or(there.first()).copied().filter(|server| *server != primary);
+            let after = eligible.iter().find(|server| **server > primary);
+            let standby = after.or(eligible.first()).copied().filter(|server| *server != primary);
             Replicas { primary, standby }
         };
         primaries.into_iter().map(replicas).collect()
     }
 
     /// It is written down where the shards are, or could not be: then nobody is told, and it is tried again.
-    pub(super) fn placed(&mut self, now: Time, placed: Result<Placed, String>, out: &mut Vec<Effect>) {
+    pub(super) fn on_placement_saved(
+        &mut self,
+        now: Time,
+        placed: Result<LineagePlacement, String>,
+        out: &mut Vec<Effect>,
+    ) {
         if self.has_ended() {
             return;
         }
         match (placed, self.placement.draining.take()) {
-            (Ok(placed), None) => self.go_on_at(now, placed, out),
+            (Ok(placed), None) => self.apply_placement(now, placed, out),
             (Err(reason), None) => self.placement.write_error = Some(TimedError { at: now, reason }),
             (Ok(placed), Some((_, server))) => {
                 self.placement.drained = placed.drained;
                 if !self.has_no_shards(server) {
-                    self.server_gone(format!("{server} is drained"), out);
+                    self.recover_or_fail(format!("{server} is drained"), out);
                 }
             }
             (Err(reason), Some((session, server))) => {
                 let reason = Reject::CannotDrain { server, reason };
-                out.push(Effect::Send { session, body: Body::Refused(reason) });
+                out.push(Effect::Send { session, body: Body::ControlRejected(reason) });
             }
         }
     }
 
     /// The servers of the shards are these: whoever is there is told.
-    fn go_on_at(&mut self, now: Time, placed: Placed, out: &mut Vec<Effect>) {
-        let copies = self.copies_for(&placed);
+    fn apply_placement(&mut self, now: Time, placed: LineagePlacement, out: &mut Vec<Effect>) {
+        let copies = self.selected_replicas(&placed);
         (self.placement.shards, self.placement.drained) = (placed.placement, placed.drained);
         self.placement.write_error = None;
         let open = copies.iter().map(|copy| copy.state.open).max().unwrap_or_default();
@@ -273,7 +302,7 @@ impl Coordinator {
         if self.plan.cluster.replicas > 0 {
             let sessions = self.servers.values().map(|server| server.session);
             out.extend(sessions.map(|session| {
-                let body = self.welcome(None, Resume::default(), Vec::new());
+                let body = self.welcome_message(None, ResumePoint::default(), Vec::new());
                 Effect::Send { session, body }
             }));
         }
@@ -283,15 +312,15 @@ impl Coordinator {
         {
             for behind in copies.iter().filter(|copy| copy.state.open < open) {
                 let (step, cohort) = (behind.state.open, ahead.closed.clone());
-                out.push(Effect::Order { shard: behind.shard, order: Order::Close { step, cohort } });
+                out.push(Effect::Order { shard: behind.shard, order: ShardCommand::Close { step, cohort } });
             }
         }
-        self.admit(&[], out);
+        self.broadcast_membership(&[], out);
         self.welcome_waiting_observers(out);
     }
 
     /// The copies that the primaries go on with, if there are any.
-    fn copies_for(&self, placed: &Placed) -> Vec<ReplicaInfo> {
+    fn selected_replicas(&self, placed: &LineagePlacement) -> Vec<ReplicaInfo> {
         let chosen = (0..).map(ShardId).zip(placed.placement.iter().zip(&placed.from));
         let copy = |(shard, (replicas, from)): (ShardId, (&Replicas, &Option<Lineage>))| {
             let copies = &self.servers.get(&replicas.primary)?.copies;
@@ -301,50 +330,52 @@ impl Coordinator {
     }
 
     fn restore_from(&mut self, now: Time, copies: &[ReplicaInfo], open: Step) {
-        let Some(before) = self.restore.take() else { return };
+        let Some(previous) = self.restore.take() else { return };
         let states: Vec<ShardState> = copies.iter().map(|copy| copy.state.clone()).collect();
         let is_round = self.rounds.is_some();
         let state = RunState {
             open: if is_round { open } else { Step(0) },
             rounds: if is_round { open.0 } else { 0 },
             concluded: copies.iter().any(|copy| copy.concluded),
-            ..before.state.clone()
+            ..previous.state.clone()
         };
-        let restore = Restore {
-            checkpoint: before.checkpoint,
-            at_us: before.at_us,
-            placed: before.placed,
-            ..Restore::new(0, state, &states, before.next)
+        let restore = RestorePoint {
+            checkpoint: previous.checkpoint,
+            saved_at_us: previous.saved_at_us,
+            previous_placement: previous.previous_placement,
+            ..RestorePoint::new(0, state, &states, previous.next_checkpoint)
         };
         let state = &restore.state;
         let is_elastic = self.is_elastic();
         for (id, worker) in &mut self.workers {
             let last = state.incarnations.get(id).copied().unwrap_or_default();
             // A worker that has joined meanwhile needs an incarnation that no copy knows.
-            let least = if worker.pending.is_some() { last.next() } else { last };
-            worker.incarnation = worker.incarnation.max(least);
+            let incarnation_min = if worker.pending_admission.is_some() { last.next() } else { last };
+            worker.incarnation = worker.incarnation.max(incarnation_min);
             if is_elastic && !worker.is_active() && last > Incarnation(0) {
                 // This worker may have been lost at the same time, with a push that only some shards have. It
                 // is settled like any that departs.
                 worker.fence();
             }
         }
-        self.closing = Closing::new(&self.plan, state.open);
+        self.step_tracker = StepTracker::new(&self.plan, state.open);
         if let Mode::Fedavg(fedavg) = &self.plan.mode {
             self.rounds = Some(Rounds::new(&self.plan, fedavg, state.rounds, state.concluded));
         }
-        self.progress = Progress::from(state.examples, state.steps);
+        self.progress = ProgressTracker::restored(state.examples, state.steps);
         self.checkpoints.after_failover(&self.plan, &restore, now);
-        self.stages = Stages::new(&self.plan, restore.stage);
+        self.stages = StageTracker::new(&self.plan, restore.stage);
         self.restore = Some(restore);
     }
 
     /// The state that the shards begin with. The shell adds how much of each shard is in the log of the run.
-    pub fn begins(&self) -> Begins {
+    pub fn initial_state(&self) -> InitialState {
         match &self.restore {
-            Some(Restore { placed: Some(_), .. }) => Begins::Copies { logged: Vec::new() },
-            Some(Restore { checkpoint: Some(number), .. }) => Begins::Checkpoint(*number),
-            _ => Begins::Anew,
+            Some(RestorePoint { previous_placement: Some(_), .. }) => {
+                InitialState::Copies { logged: Vec::new() }
+            }
+            Some(RestorePoint { checkpoint: Some(number), .. }) => InitialState::Checkpoint(*number),
+            _ => InitialState::Fresh,
         }
     }
 
@@ -360,24 +391,24 @@ impl Coordinator {
             return;
         }
         let shards = (0..).map(ShardId).zip(&self.placement.shards);
-        let bare = shards
+        let unsynced = shards
             .filter(|(_, replicas)| replicas.primary == server)
             .find(|(s, _)| !self.placement.synced.contains(s));
-        let others = self.candidates(&self.placement.drained).filter(|other| *other != server).count();
+        let others = self.eligible_servers(&self.placement.drained).filter(|other| *other != server).count();
         let reason = if self.plan.cluster.replicas == 0 {
             "its shards have no standbys; hint: start the run with `--replicas 1`".into()
         } else if server == ServerId(0) {
             "it runs the coordinator".into()
         } else if self.phase != Phase::Training || others == 0 {
             "no other server can take over its shards".into()
-        } else if let Some((shard, _)) = bare {
+        } else if let Some((shard, _)) = unsynced {
             format!("the standby of {shard} is still syncing; hint: try again in a moment")
         } else {
             String::new()
         };
         if !reason.is_empty() {
             let reason = Reject::CannotDrain { server, reason };
-            out.push(Effect::Send { session, body: Body::Refused(reason) });
+            out.push(Effect::Send { session, body: Body::ControlRejected(reason) });
             return;
         }
         let (lineage, placement, mut drained) =
@@ -386,7 +417,12 @@ impl Coordinator {
             drained.push(server);
         }
         self.placement.draining = Some((session, server));
-        out.push(Effect::Placed(Placed { lineage, from: vec![None; placement.len()], placement, drained }));
+        out.push(Effect::SavePlacement(LineagePlacement {
+            lineage,
+            from: vec![None; placement.len()],
+            placement,
+            drained,
+        }));
     }
 
     /// The servers of each shard, if there are standbys.
@@ -403,24 +439,24 @@ impl Coordinator {
             .collect()
     }
 
-    pub(super) fn standby_lost(&mut self, shard: ShardId, why: &str, out: &mut Vec<Effect>) {
+    pub(super) fn on_standby_lost(&mut self, shard: ShardId, reason: &str, out: &mut Vec<Effect>) {
         let standby = self.placement.shards.get(shard.index()).and_then(|replicas| replicas.standby);
-        let whose = standby.map_or_else(String::new, |server| format!(" on {server}"));
-        self.server_gone(format!("the standby of {shard}{whose} is lost: {why}"), out);
+        let location = standby.map_or_else(String::new, |server| format!(" on {server}"));
+        self.recover_or_fail(format!("the standby of {shard}{location} is lost: {reason}"), out);
     }
 
     /// Notes that the standby of a shard could not be filled.
-    pub(super) fn not_replicated(&mut self, now: Time, shard: ShardId, why: String) {
+    pub(super) fn on_standby_sync_failed(&mut self, now: Time, shard: ShardId, reason: String) {
         let at = self.placement.standby_errors.get(&shard).map_or(now, |error| error.at);
-        self.placement.standby_errors.insert(shard, TimedError { at, reason: why });
+        self.placement.standby_errors.insert(shard, TimedError { at, reason });
     }
 
     /// Notes that the standby of a shard is complete.
-    pub(super) fn replicated(&mut self, shard: ShardId, out: &mut Vec<Effect>) {
+    pub(super) fn on_standby_synced(&mut self, shard: ShardId, out: &mut Vec<Effect>) {
         self.placement.standby_errors.remove(&shard);
         if self.placement.synced.insert(shard) {
             let standby = self.placement.shards.get(shard.index()).and_then(|replicas| replicas.standby);
-            out.push(Effect::Replicated { shard, standby: standby.unwrap_or_default() });
+            out.push(Effect::StandbySynced { shard, standby: standby.unwrap_or_default() });
         }
     }
 }

@@ -22,7 +22,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use windlass_common::cohort::{self, ClientAssignment};
 use windlass_common::ids::{ClientId, Step, WorkerId};
 use windlass_common::plan::{Fedavg, Hosting, Plan, Sampler};
-use windlass_common::wire::{Entry, Task};
+use windlass_common::wire::{ClientTask, CohortEntry};
 
 use crate::Time;
 
@@ -31,38 +31,39 @@ use crate::Time;
 pub(crate) struct Rounds {
     fedavg: Fedavg,
     seed: u64,
-    clients: u32,
-    sizes: Vec<u32>,
-    open: Option<Open>,
-    closed: u64,
-    concluded: bool,
+    client_count: u32,
+    client_sizes: Vec<u32>,
+    open_round: Option<OpenRound>,
+    closed_count: u64,
+    is_concluded: bool,
     /// Whether a round has been opened since the workers joined. Before that they still load their data.
-    is_warm: bool,
+    has_opened_round: bool,
     /// Workers that were away for too long. Nothing waits for their clients.
-    given_up: BTreeSet<WorkerId>,
+    excluded_workers: BTreeSet<WorkerId>,
 }
 
 /// The round that is open.
 #[derive(Debug)]
-struct Open {
+struct OpenRound {
     /// One for each client that was asked, in order of the clients.
-    tasks: Vec<Task>,
+    tasks: Vec<ClientTask>,
     /// Clients that will not push.
-    dropped: BTreeSet<ClientId>,
+    dropped_clients: BTreeSet<ClientId>,
     /// Clients that nothing waits for, because their workers are away.
-    away: BTreeSet<ClientId>,
+    absent_clients: BTreeSet<ClientId>,
     /// The pushes that every shard has, of workers that the clients are assigned to.
-    complete: BTreeSet<Entry>,
+    complete_pushes: BTreeSet<CohortEntry>,
     /// The clients that may still push, by the worker that they are assigned to. No worker is without any.
-    missing: BTreeMap<WorkerId, BTreeSet<ClientId>>,
+    awaited_clients: BTreeMap<WorkerId, BTreeSet<ClientId>>,
     deadline: Option<Time>,
 }
 
-impl Open {
-    fn new(tasks: Vec<Task>, away: BTreeSet<ClientId>, deadline: Option<Time>) -> Self {
-        let (dropped, complete, missing) = Default::default();
-        let mut open = Self { tasks, dropped, away, complete, missing, deadline };
-        open.count_missing();
+impl OpenRound {
+    fn new(tasks: Vec<ClientTask>, absent_clients: BTreeSet<ClientId>, deadline: Option<Time>) -> Self {
+        let (dropped_clients, complete_pushes, awaited_clients) = Default::default();
+        let mut open =
+            Self { tasks, dropped_clients, absent_clients, complete_pushes, awaited_clients, deadline };
+        open.recompute_awaited();
         open
     }
 
@@ -72,165 +73,175 @@ impl Open {
         found.ok().map(|index| self.tasks[index].worker)
     }
 
-    fn is_excused(&self, client: ClientId) -> bool {
-        self.dropped.contains(&client) || self.away.contains(&client)
+    fn is_dropped_or_absent(&self, client: ClientId) -> bool {
+        self.dropped_clients.contains(&client) || self.absent_clients.contains(&client)
     }
 
     /// Counts the missing clients anew. This is for changes that are rarer than pushes.
-    fn count_missing(&mut self) {
-        let pushed: BTreeSet<ClientId> = self.complete.iter().map(|entry| entry.client).collect();
-        self.missing.clear();
-        for &Task { client, worker } in &self.tasks {
-            if !pushed.contains(&client) && !self.is_excused(client) {
-                self.missing.entry(worker).or_default().insert(client);
+    fn recompute_awaited(&mut self) {
+        let pushed: BTreeSet<ClientId> = self.complete_pushes.iter().map(|entry| entry.client).collect();
+        self.awaited_clients.clear();
+        for &ClientTask { client, worker } in &self.tasks {
+            if !pushed.contains(&client) && !self.is_dropped_or_absent(client) {
+                self.awaited_clients.entry(worker).or_default().insert(client);
             }
         }
     }
 
     /// Notes that a client of this worker is not waited for any more.
-    fn waits_no_more_for(&mut self, client: ClientId, worker: WorkerId) {
-        if let Some(clients) = self.missing.get_mut(&worker) {
+    fn stop_waiting_for(&mut self, client: ClientId, worker: WorkerId) {
+        if let Some(clients) = self.awaited_clients.get_mut(&worker) {
             clients.remove(&client);
             if clients.is_empty() {
-                self.missing.remove(&worker);
+                self.awaited_clients.remove(&worker);
             }
         }
     }
 }
 
 impl Rounds {
-    pub(crate) fn new(plan: &Plan, fedavg: &Fedavg, closed: u64, concluded: bool) -> Self {
+    pub(crate) fn new(plan: &Plan, fedavg: &Fedavg, closed_count: u64, is_concluded: bool) -> Self {
         Self {
             fedavg: fedavg.clone(),
             seed: plan.seed,
-            clients: plan.clients.count,
-            sizes: plan.clients.sizes.clone(),
-            open: None,
-            closed,
-            concluded,
-            is_warm: false,
-            given_up: BTreeSet::new(),
+            client_count: plan.clients.count,
+            client_sizes: plan.clients.sizes.clone(),
+            open_round: None,
+            closed_count,
+            is_concluded,
+            has_opened_round: false,
+            excluded_workers: BTreeSet::new(),
         }
     }
 
     /// Whether no further round is to be opened.
     pub(crate) fn is_concluded(&self) -> bool {
-        self.concluded
+        self.is_concluded
     }
 
     /// Rounds closed.
-    pub(crate) fn closed(&self) -> u64 {
-        self.closed
+    pub(crate) fn closed_count(&self) -> u64 {
+        self.closed_count
     }
 
     /// Whether no round is open and none will be.
-    pub(crate) fn are_over(&self) -> bool {
-        self.open.is_none() && (self.concluded || self.closed >= self.fedavg.rounds)
+    pub(crate) fn is_finished(&self) -> bool {
+        self.open_round.is_none() && (self.is_concluded || self.closed_count >= self.fedavg.rounds)
     }
 
     /// Makes the open round the last.
     pub(crate) fn conclude(&mut self) {
-        self.concluded = true;
+        self.is_concluded = true;
     }
 
     /// Whether the rounds ended before the planned number.
     pub(crate) fn ended_early(&self) -> bool {
-        self.are_over() && self.closed < self.fedavg.rounds
+        self.is_finished() && self.closed_count < self.fedavg.rounds
     }
 
     /// Whether a round is to be opened as soon as a worker can take part in it.
-    pub(crate) fn is_none_open(&self) -> bool {
-        self.open.is_none() && !self.are_over()
+    pub(crate) fn needs_new_round(&self) -> bool {
+        self.open_round.is_none() && !self.is_finished()
     }
 
     /// Opens the next round, if there is one and a worker to take part in it. Returns the clients that it
     /// asks.
-    pub(crate) fn open(
+    pub(crate) fn open_next(
         &mut self,
         now: Time,
-        hosts: &ClientAssignment,
+        assignment: &ClientAssignment,
         members: &[WorkerId],
         retired: &[WorkerId],
-    ) -> Option<(Step, Vec<Task>)> {
-        if self.are_over() || members.is_empty() {
+    ) -> Option<(Step, Vec<ClientTask>)> {
+        if self.is_finished() || members.is_empty() {
             return None;
         }
         let Fedavg { sampler, asked, hosting, deadline_ms, .. } = &self.fedavg;
-        let chosen = cohort::choose(sampler, self.seed, self.closed, self.clients, &self.sizes, *asked);
+        let chosen = cohort::sample_cohort(
+            sampler,
+            self.seed,
+            self.closed_count,
+            self.client_count,
+            &self.client_sizes,
+            *asked,
+        );
         let tasks = match retired {
-            [] => cohort::deal(*hosting, &chosen, &self.sizes, hosts, members),
-            _ => self.draw_without(retired, hosts, members)?,
+            [] => cohort::assign_tasks(*hosting, &chosen, &self.client_sizes, assignment, members),
+            _ => self.sample_excluding(retired, assignment, members)?,
         };
         // The time of the first round begins with the first push or dropout.
-        let deadline = deadline_ms.filter(|_| self.is_warm).map(|ms| after(now, ms));
-        let is_away = |w: WorkerId| self.given_up.contains(&w) || members.binary_search(&w).is_err();
-        let in_vain = tasks.iter().filter(|t| is_away(t.worker)).map(|t| t.client).collect();
-        self.open = Some(Open::new(tasks.clone(), in_vain, deadline));
-        self.is_warm = true;
-        Some((Step(self.closed), tasks))
+        let deadline = deadline_ms.filter(|_| self.has_opened_round).map(|ms| deadline_after(now, ms));
+        let is_away = |w: WorkerId| self.excluded_workers.contains(&w) || members.binary_search(&w).is_err();
+        let absent = tasks.iter().filter(|t| is_away(t.worker)).map(|t| t.client).collect();
+        self.open_round = Some(OpenRound::new(tasks.clone(), absent, deadline));
+        self.has_opened_round = true;
+        Some((Step(self.closed_count), tasks))
     }
 
     /// The tasks of a round in which these workers take no part; `None` if no client can be trained.
-    fn draw_without(
+    fn sample_excluding(
         &self,
         retired: &[WorkerId],
-        hosts: &ClientAssignment,
+        assignment: &ClientAssignment,
         members: &[WorkerId],
-    ) -> Option<Vec<Task>> {
+    ) -> Option<Vec<ClientTask>> {
         let Fedavg { sampler, asked, hosting, .. } = &self.fedavg;
         let trains = |worker: &WorkerId| retired.binary_search(worker).is_err();
         let members = Vec::from_iter(members.iter().copied().filter(trains));
-        let is_available = |&client: &ClientId| *hosting == Hosting::Balanced || trains(&hosts.of(client));
-        let available = Vec::from_iter((0..self.clients).map(ClientId).filter(is_available));
+        let is_available =
+            |&client: &ClientId| *hosting == Hosting::Balanced || trains(&assignment.of(client));
+        let available = Vec::from_iter((0..self.client_count).map(ClientId).filter(is_available));
         if members.is_empty() || available.is_empty() {
             return None;
         }
-        let sizes =
-            Vec::from_iter(available.iter().filter_map(|client| self.sizes.get(client.index()).copied()));
+        let sizes = Vec::from_iter(
+            available.iter().filter_map(|client| self.client_sizes.get(client.index()).copied()),
+        );
         // A list names clients by their number among all clients.
         let sampler = if matches!(sampler, Sampler::List { .. }) { &Sampler::Uniform } else { sampler };
         let count = available.len() as u32;
-        let places = cohort::choose(sampler, self.seed, self.closed, count, &sizes, count.min(*asked));
-        let chosen = Vec::from_iter(places.into_iter().map(|place| available[place.index()]));
-        Some(cohort::deal(*hosting, &chosen, &self.sizes, hosts, &members))
+        let indices =
+            cohort::sample_cohort(sampler, self.seed, self.closed_count, count, &sizes, count.min(*asked));
+        let chosen = Vec::from_iter(indices.into_iter().map(|position| available[position.index()]));
+        Some(cohort::assign_tasks(*hosting, &chosen, &self.client_sizes, assignment, &members))
     }
 
     /// Withdraws the tasks of these workers, in order of rank, unless they have pushed for them. Returns the round's
     /// tasks if they have changed. With none left, the round has never been open.
-    pub(crate) fn retire(&mut self, retired: &[WorkerId]) -> Option<(Step, Vec<Task>)> {
-        let open = self.open.as_mut().filter(|_| !retired.is_empty())?;
-        let pushed: BTreeSet<ClientId> = open.complete.iter().map(|entry| entry.client).collect();
+    pub(crate) fn retire(&mut self, retired: &[WorkerId]) -> Option<(Step, Vec<ClientTask>)> {
+        let open = self.open_round.as_mut().filter(|_| !retired.is_empty())?;
+        let pushed: BTreeSet<ClientId> = open.complete_pushes.iter().map(|entry| entry.client).collect();
         let asked = open.tasks.len();
         open.tasks
             .retain(|task| retired.binary_search(&task.worker).is_err() || pushed.contains(&task.client));
         if open.tasks.len() == asked {
             return None;
         }
-        open.count_missing();
+        open.recompute_awaited();
         let tasks = open.tasks.clone();
-        self.open.take_if(|open| open.tasks.is_empty());
-        Some((Step(self.closed), tasks))
+        self.open_round.take_if(|open| open.tasks.is_empty());
+        Some((Step(self.closed_count), tasks))
     }
 
     /// Ends a stage. The time of the next round begins with its first push, as that of the first round does.
     pub(crate) fn pause(&mut self) {
-        (self.open, self.is_warm) = (None, false);
+        (self.open_round, self.has_opened_round) = (None, false);
     }
 
     /// Whether a worker was away for so long that nothing waits for it.
-    pub(crate) fn has_given_up(&self, worker: WorkerId) -> bool {
-        self.given_up.contains(&worker)
+    pub(crate) fn is_excluded(&self, worker: WorkerId) -> bool {
+        self.excluded_workers.contains(&worker)
     }
 
     /// Assigns the clients of the open round whose workers have left to others, which train them from the
     /// start. A client whose data no other worker has will not push. Returns the tasks of the round, if they
     /// have changed.
-    pub(crate) fn deal_anew(
+    pub(crate) fn reassign_tasks(
         &mut self,
-        hosts: &ClientAssignment,
+        assignment: &ClientAssignment,
         members: &[WorkerId],
-    ) -> Option<(Step, Vec<Task>)> {
-        let open = self.open.as_mut().filter(|_| !members.is_empty())?;
+    ) -> Option<(Step, Vec<ClientTask>)> {
+        let open = self.open_round.as_mut().filter(|_| !members.is_empty())?;
         let is_member = |worker: WorkerId| members.binary_search(&worker).is_ok();
         let mut loads = vec![0_usize; members.len()];
         for task in &open.tasks {
@@ -240,169 +251,174 @@ impl Rounds {
         }
         let mut has_changed = false;
         for task in open.tasks.iter_mut().filter(|t| !is_member(t.worker)) {
-            if open.dropped.contains(&task.client) {
+            if open.dropped_clients.contains(&task.client) {
                 continue;
             }
-            let host = hosts.of(task.client);
+            let host = assignment.of(task.client);
             if self.fedavg.hosting == Hosting::Fixed && !is_member(host) {
-                open.away.insert(task.client);
+                open.absent_clients.insert(task.client);
                 continue;
             }
             // A federation gives up a site that withdraws before its clients are assigned to others.
-            open.away.remove(&task.client);
+            open.absent_clients.remove(&task.client);
             task.worker = match self.fedavg.hosting {
                 Hosting::Fixed => host,
                 Hosting::Balanced => {
-                    let least = (0..loads.len()).min_by_key(|&w| (loads[w], w)).expect("there is a member");
-                    loads[least] += 1;
-                    members[least]
+                    let least_loaded =
+                        (0..loads.len()).min_by_key(|&w| (loads[w], w)).expect("there is a member");
+                    loads[least_loaded] += 1;
+                    members[least_loaded]
                 }
             };
             has_changed = true;
         }
-        open.count_missing();
-        has_changed.then(|| (Step(self.closed), open.tasks.clone()))
+        open.recompute_awaited();
+        has_changed.then(|| (Step(self.closed_count), open.tasks.clone()))
     }
 
     /// Gives up a worker that was away for too long. From now on its clients are asked in vain.
-    pub(crate) fn give_up(&mut self, worker: WorkerId) {
-        if self.given_up.insert(worker)
-            && let Some(open) = &mut self.open
+    pub(crate) fn exclude(&mut self, worker: WorkerId) {
+        if self.excluded_workers.insert(worker)
+            && let Some(open) = &mut self.open_round
         {
-            let its = open.tasks.iter().filter(|t| t.worker == worker).map(|t| t.client);
-            open.away.extend(its);
-            open.missing.remove(&worker);
+            let clients = open.tasks.iter().filter(|t| t.worker == worker).map(|t| t.client);
+            open.absent_clients.extend(clients);
+            open.awaited_clients.remove(&worker);
         }
     }
 
     /// Notes that a worker has come back. From the next round on its clients are waited for again.
-    pub(crate) fn take_back(&mut self, worker: WorkerId) {
-        self.given_up.remove(&worker);
+    pub(crate) fn readmit(&mut self, worker: WorkerId) {
+        self.excluded_workers.remove(&worker);
     }
 
     /// Makes the open round wait for the clients of a worker that has come back.
-    pub(crate) fn ask_again(&mut self, worker: WorkerId) {
-        if let Some(open) = &mut self.open {
+    pub(crate) fn resume_waiting_for(&mut self, worker: WorkerId) {
+        if let Some(open) = &mut self.open_round {
             for task in open.tasks.iter().filter(|task| task.worker == worker) {
-                open.away.remove(&task.client);
+                open.absent_clients.remove(&task.client);
             }
-            open.count_missing();
+            open.recompute_awaited();
         }
     }
 
     /// Adds these workers' own clients to the open round. Returns its tasks if they have changed.
-    pub(crate) fn ask_also(&mut self, workers: &[WorkerId]) -> Option<(Step, Vec<Task>)> {
-        let open = self.open.as_mut()?;
+    pub(crate) fn add_workers(&mut self, workers: &[WorkerId]) -> Option<(Step, Vec<ClientTask>)> {
+        let open = self.open_round.as_mut()?;
         let asked = open.tasks.len();
         for &worker in workers {
-            let task = Task { client: ClientId(worker.0), worker };
-            if let Err(place) = open.tasks.binary_search(&task) {
-                open.tasks.insert(place, task);
-                open.dropped.remove(&task.client);
-                open.away.remove(&task.client);
+            let task = ClientTask { client: ClientId(worker.0), worker };
+            if let Err(position) = open.tasks.binary_search(&task) {
+                open.tasks.insert(position, task);
+                open.dropped_clients.remove(&task.client);
+                open.absent_clients.remove(&task.client);
             }
         }
-        open.count_missing();
-        (open.tasks.len() > asked).then(|| (Step(self.closed), open.tasks.clone()))
+        open.recompute_awaited();
+        (open.tasks.len() > asked).then(|| (Step(self.closed_count), open.tasks.clone()))
     }
 
     /// Drops the open round, and makes this one the next.
     pub(crate) fn skip_to(&mut self, step: Step) {
-        (self.open, self.closed) = (None, step.0);
+        (self.open_round, self.closed_count) = (None, step.0);
     }
 
-    /// Stops the time of the open round. It starts again from zero with [`Self::heard`].
+    /// Stops the time of the open round. It starts again from zero with [`Self::start_deadline`].
     pub(crate) fn suspend_deadline(&mut self) {
-        self.open.iter_mut().for_each(|open| open.deadline = None);
+        self.open_round.iter_mut().for_each(|open| open.deadline = None);
     }
 
     pub(crate) fn is_open(&self) -> bool {
-        self.open.is_some()
+        self.open_round.is_some()
     }
 
     /// Notes that a client has pushed in the open round, or dropped out of it.
-    pub(crate) fn heard(&mut self, now: Time) {
-        if let (Some(open), Some(ms)) = (&mut self.open, self.fedavg.deadline_ms) {
-            open.deadline.get_or_insert(after(now, ms));
+    pub(crate) fn start_deadline(&mut self, now: Time) {
+        if let (Some(open), Some(ms)) = (&mut self.open_round, self.fedavg.deadline_ms) {
+            open.deadline.get_or_insert(deadline_after(now, ms));
         }
     }
 
     /// The latest time at which the open round is over.
     pub(crate) fn deadline(&self) -> Option<Time> {
-        self.open.as_ref()?.deadline
+        self.open_round.as_ref()?.deadline
     }
 
     /// Notes that a client will not push in this round. Returns whether that is news: the round is open, and
     /// has asked this client of this worker.
-    pub(crate) fn dropped(&mut self, client: ClientId, worker: WorkerId, step: Step) -> bool {
-        if step == Step(self.closed)
-            && let Some(open) = &mut self.open
+    pub(crate) fn record_dropout(&mut self, client: ClientId, worker: WorkerId, step: Step) -> bool {
+        if step == Step(self.closed_count)
+            && let Some(open) = &mut self.open_round
             && open.worker_of(client) == Some(worker)
         {
-            open.waits_no_more_for(client, worker);
-            return !open.away.contains(&client) && open.dropped.insert(client);
+            open.stop_waiting_for(client, worker);
+            return !open.absent_clients.contains(&client) && open.dropped_clients.insert(client);
         }
         false
     }
 
     /// Notes that every shard has this push. It does not count if its client is assigned to another worker by
     /// now.
-    pub(crate) fn pushed(&mut self, entry: Entry) {
-        if let Some(open) = &mut self.open
+    pub(crate) fn record_push(&mut self, entry: CohortEntry) {
+        if let Some(open) = &mut self.open_round
             && open.worker_of(entry.client) == Some(entry.worker)
         {
-            open.complete.insert(entry);
-            open.waits_no_more_for(entry.client, entry.worker);
+            open.complete_pushes.insert(entry);
+            open.stop_waiting_for(entry.client, entry.worker);
         }
     }
 
     /// Notes that what a worker has pushed in the open round is void.
-    pub(crate) fn void(&mut self, worker: WorkerId) {
-        if let Some(open) = &mut self.open {
-            open.complete.retain(|entry| entry.worker != worker);
-            open.count_missing();
+    pub(crate) fn void_pushes(&mut self, worker: WorkerId) {
+        if let Some(open) = &mut self.open_round {
+            open.complete_pushes.retain(|entry| entry.worker != worker);
+            open.recompute_awaited();
         }
     }
 
     /// The workers whose clients the open round waits for.
-    pub(crate) fn awaited(&self) -> impl Iterator<Item = WorkerId> {
-        self.open.iter().flat_map(|open| open.missing.keys().copied())
+    pub(crate) fn awaited_workers(&self) -> impl Iterator<Item = WorkerId> {
+        self.open_round.iter().flat_map(|open| open.awaited_clients.keys().copied())
     }
 
     /// The pushes to close the open round with, as the table of this module says; `None` if it stays open.
     /// `is_lost` says which workers are away.
     ///
     /// A lost worker may come back, so its clients are given up only if there is a quorum without them.
-    pub(crate) fn verdict(&self, now: Time, is_lost: impl Fn(WorkerId) -> bool) -> Option<Vec<Entry>> {
-        let Open { complete, missing, deadline, tasks, .. } = self.open.as_ref()?;
+    pub(crate) fn ready_cohort(
+        &self,
+        now: Time,
+        is_lost: impl Fn(WorkerId) -> bool,
+    ) -> Option<Vec<CohortEntry>> {
+        let OpenRound { complete_pushes, awaited_clients, deadline, tasks, .. } = self.open_round.as_ref()?;
         let [cohort, quorum] = [self.fedavg.cohort, self.fedavg.quorum].map(|n| n.min(tasks.len() as u32));
-        let has_quorum = complete.len() >= quorum as usize;
-        let is_over = complete.len() >= cohort as usize
+        let has_quorum = complete_pushes.len() >= quorum as usize;
+        let is_over = complete_pushes.len() >= cohort as usize
             || deadline.is_some_and(|deadline| now >= deadline)
-            || missing.is_empty()
-            || (has_quorum && missing.keys().all(|&worker| is_lost(worker)));
+            || awaited_clients.is_empty()
+            || (has_quorum && awaited_clients.keys().all(|&worker| is_lost(worker)));
         match (is_over, has_quorum) {
             (false, _) => None,
-            (true, true) => Some(complete.iter().take(cohort as usize).copied().collect()),
+            (true, true) => Some(complete_pushes.iter().take(cohort as usize).copied().collect()),
             (true, false) => Some(Vec::new()),
         }
     }
 
     /// Closes the open round.
     pub(crate) fn close(&mut self) {
-        self.open = None;
-        self.closed += 1;
+        self.open_round = None;
+        self.closed_count += 1;
     }
 }
 
-fn after(now: Time, ms: u64) -> Time {
+fn deadline_after(now: Time, ms: u64) -> Time {
     Time(now.0.saturating_add(ms.saturating_mul(1000)))
 }
 
 #[cfg(test)]
 mod tests {
     use windlass_common::ids::Sequence;
-    use windlass_common::plan::{Hosting, LocalWork, Sampler, Weights};
+    use windlass_common::plan::{ClientWeighting, Hosting, LocalWork, Sampler};
 
     use super::*;
 
@@ -414,20 +430,20 @@ mod tests {
             quorum,
             deadline_ms,
             sampler: Sampler::RoundRobin,
-            weights: Weights::Examples,
+            weights: ClientWeighting::Examples,
             hosting: Hosting::Fixed,
             local: LocalWork::default(),
         };
         let mut rounds = Rounds {
             fedavg,
             seed: 1,
-            clients: 6,
-            sizes: vec![1; 6],
-            open: None,
-            closed: 0,
-            concluded: false,
-            is_warm: false,
-            given_up: BTreeSet::new(),
+            client_count: 6,
+            client_sizes: vec![1; 6],
+            open_round: None,
+            closed_count: 0,
+            is_concluded: false,
+            has_opened_round: false,
+            excluded_workers: BTreeSet::new(),
         };
         open(&mut rounds, 0).unwrap();
         rounds
@@ -435,32 +451,33 @@ mod tests {
 
     const MEMBERS: [WorkerId; 2] = [WorkerId(0), WorkerId(1)];
 
-    fn open(rounds: &mut Rounds, now: u64) -> Option<(Step, Vec<Task>)> {
-        rounds.open(Time(now), &ClientAssignment::dealt(6, &MEMBERS), &MEMBERS, &[])
+    fn open(rounds: &mut Rounds, now: u64) -> Option<(Step, Vec<ClientTask>)> {
+        rounds.open_next(Time(now), &ClientAssignment::dealt(6, &MEMBERS), &MEMBERS, &[])
     }
 
     fn push(rounds: &mut Rounds, clients: &[u32]) {
-        let entry = |&c: &u32| Entry { client: ClientId(c), worker: WorkerId(c % 2), sequence: Sequence(0) };
-        clients.iter().map(entry).for_each(|entry| rounds.pushed(entry));
+        let entry =
+            |&c: &u32| CohortEntry { client: ClientId(c), worker: WorkerId(c % 2), sequence: Sequence(0) };
+        clients.iter().map(entry).for_each(|entry| rounds.record_push(entry));
     }
 
     /// The number of pushes that the round would be closed with if these clients, and no others, had pushed.
-    fn verdict(rounds: &mut Rounds, now: u64, clients: &[u32]) -> Option<usize> {
-        MEMBERS.iter().for_each(|&worker| rounds.void(worker));
+    fn cohort_size_after(rounds: &mut Rounds, now: u64, clients: &[u32]) -> Option<usize> {
+        MEMBERS.iter().for_each(|&worker| rounds.void_pushes(worker));
         push(rounds, clients);
-        rounds.verdict(Time(now), |_| false).map(|cohort| cohort.len())
+        rounds.ready_cohort(Time(now), |_| false).map(|cohort| cohort.len())
     }
 
     #[test]
     fn a_round_is_over_with_its_cohort_or_at_its_deadline() {
         let mut rounds = rounds(3, 4, 2, Some(5));
         assert_eq!(rounds.deadline(), None, "nobody has been heard");
-        rounds.heard(Time(0));
-        assert_eq!(verdict(&mut rounds, 4_999, &[0, 1]), None);
-        assert_eq!(verdict(&mut rounds, 0, &[0, 1, 3]), Some(3), "the fourth is not waited for");
-        assert_eq!(verdict(&mut rounds, 5_000, &[0, 1]), Some(2));
-        assert_eq!(verdict(&mut rounds, 5_000, &[0]), Some(0), "without a quorum it is abandoned");
-        rounds.heard(Time(1_000));
+        rounds.start_deadline(Time(0));
+        assert_eq!(cohort_size_after(&mut rounds, 4_999, &[0, 1]), None);
+        assert_eq!(cohort_size_after(&mut rounds, 0, &[0, 1, 3]), Some(3), "the fourth is not waited for");
+        assert_eq!(cohort_size_after(&mut rounds, 5_000, &[0, 1]), Some(2));
+        assert_eq!(cohort_size_after(&mut rounds, 5_000, &[0]), Some(0), "without a quorum it is abandoned");
+        rounds.start_deadline(Time(1_000));
         assert_eq!(rounds.deadline(), Some(Time(5_000)), "it is the first word that counts");
         rounds.close();
         open(&mut rounds, 7_000).unwrap();
@@ -468,40 +485,40 @@ mod tests {
     }
 
     #[test]
-    fn nobody_is_waited_for_who_will_not_push() {
+    fn dropped_clients_are_not_awaited() {
         let mut rounds = rounds(3, 3, 2, None);
-        rounds.dropped(ClientId(2), WorkerId(0), Step(0));
-        rounds.dropped(ClientId(1), WorkerId(0), Step(0)); // Not its client.
-        rounds.dropped(ClientId(1), WorkerId(1), Step(1)); // Not this round.
-        assert_eq!(verdict(&mut rounds, 0, &[0]), None);
-        assert_eq!(verdict(&mut rounds, 0, &[0, 1]), Some(2));
-        rounds.dropped(ClientId(1), WorkerId(1), Step(0));
-        assert_eq!(verdict(&mut rounds, 0, &[0]), Some(0));
+        rounds.record_dropout(ClientId(2), WorkerId(0), Step(0));
+        rounds.record_dropout(ClientId(1), WorkerId(0), Step(0)); // Not its client.
+        rounds.record_dropout(ClientId(1), WorkerId(1), Step(1)); // Not this round.
+        assert_eq!(cohort_size_after(&mut rounds, 0, &[0]), None);
+        assert_eq!(cohort_size_after(&mut rounds, 0, &[0, 1]), Some(2));
+        rounds.record_dropout(ClientId(1), WorkerId(1), Step(0));
+        assert_eq!(cohort_size_after(&mut rounds, 0, &[0]), Some(0));
     }
 
     #[test]
-    fn who_is_away_is_given_up_only_with_a_quorum() {
+    fn lost_worker_is_skipped_only_with_quorum() {
         let mut rounds = rounds(3, 3, 2, None);
         let is_lost = |worker| worker == WorkerId(0);
         push(&mut rounds, &[1]);
-        assert_eq!(rounds.verdict(Time(0), is_lost), None);
+        assert_eq!(rounds.ready_cohort(Time(0), is_lost), None);
         push(&mut rounds, &[0]);
-        assert_eq!(rounds.verdict(Time(0), is_lost).map(|c| c.len()), Some(2));
+        assert_eq!(rounds.ready_cohort(Time(0), is_lost).map(|c| c.len()), Some(2));
     }
 
     #[test]
-    fn who_is_given_up_is_asked_in_vain_until_it_is_back() {
+    fn excluded_worker_is_not_awaited_until_it_rejoins() {
         let mut rounds = rounds(3, 3, 2, None);
-        rounds.give_up(WorkerId(0));
+        rounds.exclude(WorkerId(0));
         assert_eq!(
-            verdict(&mut rounds, 0, &[1]),
+            cohort_size_after(&mut rounds, 0, &[1]),
             Some(0),
             "clients 0 and 2 are never heard, and one is no quorum"
         );
         rounds.close();
-        rounds.take_back(WorkerId(0));
+        rounds.readmit(WorkerId(0));
         open(&mut rounds, 0).unwrap();
-        assert_eq!(verdict(&mut rounds, 0, &[3]), None, "clients 4 and 5 are waited for");
+        assert_eq!(cohort_size_after(&mut rounds, 0, &[3]), None, "clients 4 and 5 are waited for");
     }
 
     #[test]
@@ -510,9 +527,9 @@ mod tests {
         rounds.close();
         assert_eq!(open(&mut rounds, 0).unwrap().0, Step(1));
         rounds.conclude();
-        assert!(!rounds.are_over());
+        assert!(!rounds.is_finished());
         rounds.close();
-        assert!(rounds.are_over() && !rounds.ended_early());
+        assert!(rounds.is_finished() && !rounds.ended_early());
         let mut early = self::rounds(3, 3, 3, None);
         early.conclude();
         early.close();
@@ -520,25 +537,25 @@ mod tests {
     }
 
     #[test]
-    fn clients_of_who_has_gone_are_dealt_anew() {
+    fn clients_of_departed_worker_are_reassigned() {
         let mut rounds = rounds(3, 3, 3, None);
-        assert_eq!(rounds.deal_anew(&ClientAssignment::dealt(6, &MEMBERS), &MEMBERS), None);
+        assert_eq!(rounds.reassign_tasks(&ClientAssignment::dealt(6, &MEMBERS), &MEMBERS), None);
         assert_eq!(
-            rounds.deal_anew(&ClientAssignment::dealt(6, &MEMBERS), &[]),
+            rounds.reassign_tasks(&ClientAssignment::dealt(6, &MEMBERS), &[]),
             None,
             "there is nobody to take them"
         );
-        let mut hosts = ClientAssignment::dealt(6, &MEMBERS);
-        hosts.deal_anew(&MEMBERS[1..]);
-        let (step, tasks) = rounds.deal_anew(&hosts, &MEMBERS[1..]).unwrap();
+        let mut assignment = ClientAssignment::dealt(6, &MEMBERS);
+        assignment.deal_anew(&MEMBERS[1..]);
+        let (step, tasks) = rounds.reassign_tasks(&assignment, &MEMBERS[1..]).unwrap();
         assert_eq!((step, tasks.len()), (Step(0), 3));
         assert!(tasks.iter().all(|t| t.worker == WorkerId(1)));
-        assert_eq!(verdict(&mut rounds, 0, &[0, 1]), None, "client 2 is waited for");
+        assert_eq!(cohort_size_after(&mut rounds, 0, &[0, 1]), None, "client 2 is waited for");
 
         let mut own = self::rounds(3, 3, 3, None);
-        assert_eq!(own.deal_anew(&ClientAssignment::own(6), &MEMBERS[..1]), None);
+        assert_eq!(own.reassign_tasks(&ClientAssignment::own(6), &MEMBERS[..1]), None);
         assert_eq!(
-            verdict(&mut own, 0, &[0, 2]),
+            cohort_size_after(&mut own, 0, &[0, 2]),
             Some(0),
             "nobody else has the data of client 1, and two are no quorum"
         );

@@ -6,31 +6,32 @@
 //! or leave.
 
 use windlass_common::ids::{ShardId, Stage, WorkerId};
-use windlass_common::plan::{Every, Mode, Plan};
+use windlass_common::plan::{Cadence, Mode, Plan};
 use windlass_common::wire::{
-    Answer, Body, Order, Phase, Question, Reject, ShardReport, StageInfo, Wait, WorkerState,
+    Body, ControlRequest, ControlResponse, Phase, Reject, ShardCommand, ShardReport, StageInfo, WaitReason,
+    WorkerState,
 };
 
 use super::members::Worker;
-use super::publishing::Publishing;
+use super::publishing::PendingPublish;
 use super::{Coordinator, Effect};
-use crate::shard::BLOCKED_MAX;
+use crate::shard::REPORTED_WAITS_MAX;
 use crate::{SessionId, Time};
 
 /// The stage of a run.
 #[derive(Debug)]
-pub(super) struct Stages {
+pub(super) struct StageTracker {
     stage: Stage,
     world: Vec<WorkerId>,
     /// The flush that follows the order to enter the stage. Workers pass the barrier when it is done.
-    entered: u64,
+    entry_flush: u64,
     /// Whether an observer has asked the workers to stop training.
     is_stopping: bool,
 }
 
-impl Stages {
+impl StageTracker {
     pub(super) fn new(plan: &Plan, stage: Stage) -> Self {
-        Self { stage, world: plan.cluster.worker_ids().collect(), entered: 0, is_stopping: false }
+        Self { stage, world: plan.cluster.worker_ids().collect(), entry_flush: 0, is_stopping: false }
     }
 
     /// Whether an observer has asked for training to end early.
@@ -49,40 +50,43 @@ impl Stages {
 }
 
 impl Coordinator {
-    pub(super) fn asked(
+    pub(super) fn on_worker_request(
         &mut self,
         session: SessionId,
         request: u64,
-        question: Question,
+        question: ControlRequest,
         out: &mut Vec<Effect>,
     ) {
-        let Some(id) = self.worker_at(session) else { return };
-        let Some(worker) = self.workers.get_mut(&id).filter(|worker| worker.pending.is_none()) else {
+        let Some(id) = self.worker_for_session(session) else { return };
+        let Some(worker) = self.workers.get_mut(&id).filter(|worker| worker.pending_admission.is_none())
+        else {
             return;
         };
         match question {
-            Question::Post { key, value } => {
+            ControlRequest::Post { key, value } => {
                 let answer = self.post(id, &key, value);
-                self.answer(id, request, answer, out);
+                self.send_answer(id, request, answer, out);
             }
-            Question::Publish { upload, has_state, counts, upload_us } => {
+            ControlRequest::Publish { upload, has_state, counts, upload_us } => {
                 if has_state && self.averaging.is_some() {
-                    self.checkpoints.uploaded_in(upload_us);
+                    self.checkpoints.record_upload_time(upload_us);
                 }
-                worker.publishing = Some(Publishing { request, upload, has_state, counts, flush: None });
+                worker.pending_publish =
+                    Some(PendingPublish { request, upload, has_state, counts, flush: None });
             }
-            Question::Validated { round, examples, metrics } => {
-                self.validated(id, round, (examples, metrics), out);
-                self.answer(id, request, Ok(Answer::Recorded), out);
+            ControlRequest::Validated { round, examples, metrics } => {
+                self.on_validation(id, round, (examples, metrics), out);
+                self.send_answer(id, request, Ok(ControlResponse::Recorded), out);
             }
-            Question::DefineModel(variables) => self.define_model((id, request), variables, out),
-            Question::Barrier { stage, .. } if stage > self.stages.stage => {
+            ControlRequest::DefineModel(variables) => self.define_model((id, request), variables, out),
+            ControlRequest::Barrier { stage, .. } if stage > self.stages.stage => {
                 let current = self.stages.stage.training();
                 let reason = format!("{id} has skipped ahead of the run, which is at training {current}");
-                self.answer(id, request, Err(Reject::InvalidCall { reason }), out);
+                self.send_answer(id, request, Err(Reject::InvalidCall { reason }), out);
             }
-            Question::Barrier { stage, report } => {
-                (worker.barrier, worker.reached) = (Some((request, stage)), worker.reached.max(stage.next()));
+            ControlRequest::Barrier { stage, report } => {
+                (worker.barrier, worker.reached_stage) =
+                    (Some((request, stage)), worker.reached_stage.max(stage.next()));
                 if report.active_us > 0 {
                     worker.report = report;
                 }
@@ -93,11 +97,11 @@ impl Coordinator {
         }
     }
 
-    pub(super) fn answer(
+    pub(super) fn send_answer(
         &self,
         id: WorkerId,
         number: u64,
-        answer: Result<Answer, Reject>,
+        answer: Result<ControlResponse, Reject>,
         out: &mut Vec<Effect>,
     ) {
         if let Some(session) = self.workers.get(&id).and_then(|worker| worker.session) {
@@ -110,20 +114,23 @@ impl Coordinator {
         if self.workers.get(&id).is_none_or(Worker::has_finished) {
             return;
         }
-        self.closing.done(id);
-        self.to_all_shards(&Order::Finished { worker: id }, out);
+        self.step_tracker.mark_done(id);
+        self.broadcast_order(&ShardCommand::Finished { worker: id }, out);
         let flush = self.flush(out);
-        self.workers.entry(id).and_modify(|worker| worker.finished = Some(flush));
+        self.workers.entry(id).and_modify(|worker| worker.finish_flush = Some(flush));
     }
 
     /// Whether the coordinator has heard of every push of the workers that have finished.
     pub(super) fn are_finishes_flushed(&self) -> bool {
-        self.workers.values().filter_map(|worker| worker.finished).all(|flush| self.flushes.is_done(flush))
+        self.workers
+            .values()
+            .filter_map(|worker| worker.finish_flush)
+            .all(|flush| self.flushes.is_done(flush))
     }
 
     /// Whether a worker is between two trainings, or after the last.
     pub(super) fn is_idle(&self, worker: &Worker) -> bool {
-        self.stages.stage.is_idle() && worker.reached >= self.stages.stage
+        self.stages.stage.is_idle() && worker.reached_stage >= self.stages.stage
     }
 
     /// Whether a worker's process may end without a word, and then counts as having left after finishing.
@@ -148,55 +155,55 @@ impl Coordinator {
         self.advance_study(now, out);
         if self.averaging.is_some() {
             self.checkpoint_if_due(now, out);
-            self.drop_passed_restart_point(out);
+            self.drop_stale_restart_point(out);
         }
         self.roll_back_if_due(now, out);
     }
 
     /// The workers whose clients no round may ask, in order of rank.
-    pub(super) fn retired(&self) -> Vec<WorkerId> {
+    pub(super) fn retired_workers(&self) -> Vec<WorkerId> {
         // Where all sites are asked, one that is away keeps its task, so that it can join the open round.
-        let asks_all =
+        let selects_all =
             matches!(&self.plan.mode, Mode::Fedavg(fedavg) if fedavg.asked == self.plan.clients.count);
         // A study asks only the sites that are present, and adds those that arrive.
-        let redraws =
-            self.plan.study.is_some() || (self.plan.is_open() && !(self.plan.is_federation() && asks_all));
+        let resamples =
+            self.plan.study.is_some() || (self.plan.is_open() && !(self.plan.is_federation() && selects_all));
         let is_retired = |id: WorkerId, worker: &Worker| {
-            let has_finished = worker.finished.is_some_and(|flush| self.flushes.is_done(flush));
+            let has_finished = worker.finish_flush.is_some_and(|flush| self.flushes.is_done(flush));
             // In an open-ended run no other worker takes over the client of one that is away.
-            let is_away = redraws && (self.is_given_up(id) || (self.is_elastic() && !worker.member));
+            let is_away = resamples && (self.is_excluded(id) || (self.is_elastic() && !worker.is_member));
             has_finished || is_away
         };
         self.workers.iter().filter(|(id, worker)| is_retired(**id, worker)).map(|(&id, _)| id).collect()
     }
 
-    pub(super) fn is_given_up(&self, id: WorkerId) -> bool {
-        self.rounds.as_ref().is_some_and(|rounds| rounds.has_given_up(id))
+    pub(super) fn is_excluded(&self, id: WorkerId) -> bool {
+        self.rounds.as_ref().is_some_and(|rounds| rounds.is_excluded(id))
     }
 
     /// Takes the workers that no longer train out of the open round. A round that loses all its clients is drawn
     /// again, and does not count.
     pub(super) fn retire_from_round(&mut self, now: Time, out: &mut Vec<Effect>) {
-        let retired = self.retired();
+        let retired = self.retired_workers();
         let Some((step, tasks)) = self.rounds.as_mut().and_then(|rounds| rounds.retire(&retired)) else {
             return;
         };
         let is_empty = tasks.is_empty();
-        out.push(Effect::Dealt { step, tasks: tasks.clone() });
-        self.to_all_shards(&Order::Open { step, tasks }, out);
+        out.push(Effect::TasksReassigned { step, tasks: tasks.clone() });
+        self.broadcast_order(&ShardCommand::Open { step, tasks }, out);
         if is_empty {
             self.open_round(now, out);
         }
     }
 
     /// The workers that the barrier at the end of this stage still waits for.
-    fn barrier_awaits(&self) -> impl Iterator<Item = WorkerId> {
+    fn missing_at_barrier(&self) -> impl Iterator<Item = WorkerId> {
         let is_awaited = |id: WorkerId, worker: &Worker| {
             let is_away = match self.is_elastic() {
-                true => !worker.member,
-                false => self.is_given_up(id) || (self.has_all() && !worker.is_active()),
+                true => !worker.is_member,
+                false => self.is_excluded(id) || (self.is_training_complete() && !worker.is_active()),
             };
-            let has_arrived = worker.reached > self.stages.stage && worker.is_active();
+            let has_arrived = worker.reached_stage > self.stages.stage && worker.is_active();
             !is_away && !has_arrived && !worker.has_left()
         };
         self.workers.iter().filter(move |(id, worker)| is_awaited(**id, worker)).map(|(&id, _)| id)
@@ -217,14 +224,14 @@ impl Coordinator {
         if let Some(worker) = left.filter(|_| self.stages.stage.is_idle() && needs_all) {
             for (id, request) in waiters {
                 let reason = Reject::Absent { worker, waiting: "to begin the next training".into() };
-                self.answer(id, request, Err(reason), out);
+                self.send_answer(id, request, Err(reason), out);
                 self.workers.entry(id).and_modify(|waiter| waiter.barrier = None);
             }
             return;
         }
-        let is_settled = self.workers.values().all(|worker| worker.pending.is_none());
+        let is_settled = self.workers.values().all(|worker| worker.pending_admission.is_none());
         let is_quiet = is_settled && self.are_finishes_flushed() && !self.is_cutting();
-        if !waiters.is_empty() && is_quiet && self.barrier_awaits().next().is_none() {
+        if !waiters.is_empty() && is_quiet && self.missing_at_barrier().next().is_none() {
             self.enter_next_stage(now, out);
         }
     }
@@ -236,21 +243,21 @@ impl Coordinator {
         }
         let stage = self.stages.stage.next();
         self.stages.stage = stage;
-        self.to_all_shards(&Order::Enter { stage }, out);
+        self.broadcast_order(&ShardCommand::EnterStage { stage }, out);
         for worker in self.workers.values_mut() {
-            (worker.finished, worker.stepped) = (None, now);
+            (worker.finish_flush, worker.last_step_at) = (None, now);
             // The next training continues without a worker that has left, so its leaving does not end the run.
             worker.report.finished &= stage.is_idle();
         }
-        self.closing.restart(&self.ready());
+        self.step_tracker.restart(&self.ready_workers());
         let done = self.workers.iter().filter(|(_, worker)| worker.is_done).map(|(&id, _)| id);
         Vec::from_iter(done).into_iter().for_each(|id| self.finish_stage(id, out));
         if let Some(rounds) = &mut self.rounds {
             rounds.pause();
         }
         self.open_round(now, out);
-        self.stages.entered = self.flush(out);
-        if !stage.is_idle() && self.averaging.is_none() && self.plan.checkpoints.every != Every::Never {
+        self.stages.entry_flush = self.flush(out);
+        if !stage.is_idle() && self.averaging.is_none() && self.plan.checkpoints.every != Cadence::Never {
             self.checkpoints.request();
             self.checkpoint_if_due(now, out);
         }
@@ -258,20 +265,20 @@ impl Coordinator {
 
     /// Applies a buffer that will not fill any more.
     pub(super) fn apply_trailing_pushes(&mut self, now: Time, out: &mut Vec<Effect>) {
-        if let Some(cohort) = self.closing.trailing().filter(|_| !self.has_all()) {
-            self.close(now, cohort, out);
+        if let Some(cohort) = self.step_tracker.trailing_pushes().filter(|_| !self.is_training_complete()) {
+            self.close_step(now, cohort, out);
         }
     }
 
     /// Answers the workers that wait for the end of a stage that is over.
     fn release_barriers(&mut self, out: &mut Vec<Effect>) {
-        if !self.flushes.is_done(self.stages.entered) {
+        if !self.flushes.is_done(self.stages.entry_flush) {
             return;
         }
         for worker in self.workers.values_mut() {
             let passed = worker.barrier.take_if(|(_, stage)| *stage < self.stages.stage);
             if let (Some((number, _)), Some(session)) = (passed, worker.session) {
-                let answer = Ok(Answer::Passed(self.stages.info()));
+                let answer = Ok(ControlResponse::BarrierPassed(self.stages.info()));
                 out.push(Effect::Send { session, body: Body::Answer { number, answer } });
             }
         }
@@ -280,8 +287,8 @@ impl Coordinator {
     /// Adds the workers that wait at a barrier to the report of shard 0, so that the status names whom they wait for.
     pub(super) fn with_barrier_waits(&self, shard: ShardId, mut report: ShardReport) -> ShardReport {
         if shard == ShardId(0) {
-            let wait = || Wait::Result { training: self.barrier_awaits().collect() };
-            let waiters = self.barrier_waiters().take(BLOCKED_MAX);
+            let wait = || WaitReason::Result { training: self.missing_at_barrier().collect() };
+            let waiters = self.barrier_waiters().take(REPORTED_WAITS_MAX);
             report.blocked.extend(waiters.map(|(id, _)| (id, self.workers[&id].step, wait())));
         }
         report
@@ -291,9 +298,9 @@ impl Coordinator {
     pub(super) fn stop_training(&mut self, out: &mut Vec<Effect>) {
         self.stages.is_stopping = true;
         if self.averaging.is_some() {
-            out.push(Effect::Order { shard: ShardId(0), order: Order::WantStop });
+            out.push(Effect::Order { shard: ShardId(0), order: ShardCommand::RequestStop });
         }
-        let welcomed = self.workers.values().filter(|worker| worker.pending.is_none());
+        let welcomed = self.workers.values().filter(|worker| worker.pending_admission.is_none());
         let sessions = welcomed.filter_map(|worker| worker.session);
         out.extend(sessions.map(|session| Effect::Send { session, body: Body::Stopping }));
     }
@@ -302,7 +309,7 @@ impl Coordinator {
 impl Worker {
     /// Whether nothing waits for it in the current stage.
     pub(super) fn has_finished(&self) -> bool {
-        self.finished.is_some()
+        self.finish_flush.is_some()
     }
 
     /// Whether it will reach no further barrier.

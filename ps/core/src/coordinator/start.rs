@@ -3,81 +3,84 @@
 use std::collections::BTreeMap;
 
 use windlass_common::ids::WorkerId;
-use windlass_common::wire::{Body, Order, Phase, WorkerState};
+use windlass_common::wire::{Body, Phase, ShardCommand, WorkerState};
 
-use super::{Coordinator, Effect, NOT_YET_NOTICE_S, explain};
+use super::{Coordinator, Effect, STARTUP_NOTICE_INTERVAL_S, explain};
 use crate::{SessionId, Time};
 
 /// The timers of a run that waits for its processes.
 #[derive(Debug)]
 pub(super) struct Startup {
-    began: Time,
+    started_at: Time,
     /// When enough workers had joined, while the start waits for some of them to load their data.
     loading_since: Option<Time>,
     /// The workers whose processes are loading before they join: the session that reports it, and since when.
-    starting: BTreeMap<WorkerId, (SessionId, Time)>,
+    starting_workers: BTreeMap<WorkerId, (SessionId, Time)>,
     /// When the waiting processes were last told which others are missing.
     notified_at: Time,
 }
 
 impl Startup {
     pub(super) fn new(now: Time) -> Self {
-        Self { began: now, loading_since: None, starting: BTreeMap::new(), notified_at: now }
+        Self { started_at: now, loading_since: None, starting_workers: BTreeMap::new(), notified_at: now }
     }
 
     /// When the join timeout began.
-    pub(super) fn began(&self) -> Time {
-        self.began
+    pub(super) fn started_at(&self) -> Time {
+        self.started_at
     }
 
     pub(super) fn is_loading(&self) -> bool {
         self.loading_since.is_some()
     }
 
-    pub(super) fn worker_joined(&mut self, id: WorkerId) {
-        self.starting.remove(&id);
+    pub(super) fn on_worker_joined(&mut self, id: WorkerId) {
+        self.starting_workers.remove(&id);
     }
 
-    pub(super) fn reporter_lost(&mut self, session: SessionId) {
-        self.starting.retain(|_, (reporter, _)| *reporter != session);
+    pub(super) fn on_reporter_lost(&mut self, session: SessionId) {
+        self.starting_workers.retain(|_, (reporter, _)| *reporter != session);
     }
 }
 
 impl Coordinator {
     /// The connected workers that are still loading their data.
-    pub(super) fn loading(&self) -> impl Iterator<Item = WorkerId> {
+    pub(super) fn loading_workers(&self) -> impl Iterator<Item = WorkerId> {
         self.workers.iter().filter(|(_, w)| w.is_active() && w.is_loading).map(|(&id, _)| id)
     }
 
-    pub(super) fn worker_starting(&mut self, now: Time, session: SessionId, id: WorkerId) {
+    pub(super) fn on_worker_starting(&mut self, now: Time, session: SessionId, id: WorkerId) {
         if self.workers.contains_key(&id) {
-            self.startup.starting.insert(id, (session, now));
+            self.startup.starting_workers.insert(id, (session, now));
         }
     }
 
     /// Restarts the join timeout. The server stops reporting after the stall timeout.
-    pub(super) fn server_loading(&mut self, now: Time) {
+    pub(super) fn on_server_loading(&mut self, now: Time) {
         if self.phase == Phase::Gathering {
-            self.startup.began = now;
+            self.startup.started_at = now;
         }
     }
 
     /// Restarts the join and rejoin timeouts while a worker's process is loading, up to the stall timeout.
-    pub(super) fn await_starting(&mut self, now: Time, out: &mut Vec<Effect>) {
+    pub(super) fn extend_join_timeouts(&mut self, now: Time, out: &mut Vec<Effect>) {
         let timeout = self.plan.cluster.stall_deadline_s;
-        let overdue =
-            self.startup.starting.extract_if(.., |_, (_, since)| now >= since.plus_seconds(timeout)).min();
+        let overdue = self
+            .startup
+            .starting_workers
+            .extract_if(.., |_, (_, since)| now >= since.plus_seconds(timeout))
+            .min();
         if let (Some((id, _)), Phase::Gathering, false) = (overdue, self.phase, self.plan.is_federation()) {
-            return self.fail(not_loaded(id, timeout), out);
+            return self.fail(load_timeout_message(id, timeout), out);
         }
-        for &id in self.startup.starting.keys() {
-            self.startup.began = now;
-            self.workers.entry(id).and_modify(|worker| worker.starting_at = now);
+        for &id in self.startup.starting_workers.keys() {
+            self.startup.started_at = now;
+            self.workers.entry(id).and_modify(|worker| worker.last_loading_at = now);
         }
     }
 
-    pub(super) fn worker_loaded(&mut self, now: Time, session: SessionId, out: &mut Vec<Effect>) {
-        let Some(id) = self.worker_at(session) else { return };
+    pub(super) fn on_worker_loaded(&mut self, now: Time, session: SessionId, out: &mut Vec<Effect>) {
+        let Some(id) = self.worker_for_session(session) else { return };
         self.workers.entry(id).and_modify(|worker| worker.is_loading = false);
         if self.phase == Phase::Gathering {
             self.start_if_ready(now, out);
@@ -90,11 +93,11 @@ impl Coordinator {
         if self.plan.study.is_some() {
             return self.start_study_if_due(now, out);
         }
-        let needed = if self.startup.loading_since.is_some() { 1 } else { self.workers_to_begin() };
+        let needed = if self.startup.loading_since.is_some() { 1 } else { self.workers_needed_to_start() };
         if self.workers.values().filter(|w| w.is_ready()).count() < needed {
             return;
         }
-        if self.loading().next().is_some() {
+        if self.loading_workers().next().is_some() {
             self.startup.loading_since.get_or_insert(now);
             return;
         }
@@ -104,16 +107,16 @@ impl Coordinator {
     pub(super) fn start(&mut self, now: Time, out: &mut Vec<Effect>) {
         self.startup.loading_since = None;
         self.phase = Phase::Training;
-        self.closing.begin(&self.ready());
-        self.give_up_sites(|worker| worker.state == WorkerState::Expected);
+        self.step_tracker.begin(&self.ready_workers());
+        self.exclude_sites(|worker| worker.state == WorkerState::Expected);
         out.push(Effect::Started);
-        let moved = self.deal_hosts();
+        let moved = self.reassign_clients();
         if !moved.is_empty() {
-            self.admit(&moved, out);
-            self.tell_hosts(&moved, None, out);
+            self.broadcast_membership(&moved, out);
+            self.send_client_assignments(&moved, None, out);
         }
         if !self.awaits_upstream() {
-            self.to_all_shards(&Order::Start, out);
+            self.broadcast_order(&ShardCommand::Start, out);
         }
         self.open_round(now, out);
         // In a run that goes on again, they may have said so before.
@@ -121,67 +124,72 @@ impl Coordinator {
     }
 
     /// Waits for the planned processes to join.
-    pub(super) fn gather(&mut self, now: Time, out: &mut Vec<Effect>) {
+    pub(super) fn tick_gathering(&mut self, now: Time, out: &mut Vec<Effect>) {
         self.place_if_possible(now, out);
         if self.has_ended() {
             return;
         }
-        let missing = match (explain::missing(self), self.placement.write_error()) {
-            (_, Some(why)) => why.to_owned(),
+        let missing = match (explain::missing_processes(self), self.placement.write_error()) {
+            (_, Some(error)) => error.to_owned(),
             (missing, None) if missing.is_empty() => "a shard is not ready: not all servers".to_owned(),
             (missing, None) => missing,
         };
-        let deadline = self.plan.cluster.join_deadline_s;
+        let timeout_s = self.plan.cluster.join_deadline_s;
         if self.plan.study.is_some() {
             self.start_study_if_due(now, out);
-        } else if now >= self.startup.began.plus_seconds(deadline) {
+        } else if now >= self.startup.started_at.plus_seconds(timeout_s) {
             if self.has_quorum_of(|_, worker| worker.is_ready()) {
                 self.startup.loading_since = Some(now);
                 return self.start_if_ready(now, out);
             }
             let reason = match self.placement.write_error() {
-                Some(why) => format!("training could not start within {deadline} s: {why}"),
-                None => format!("{missing} did not join within {deadline} s"),
+                Some(error) => format!("training could not start within {timeout_s} s: {error}"),
+                None => format!("{missing} did not join within {timeout_s} s"),
             };
             self.fail(reason, out);
             return;
         }
-        if self.phase == Phase::Gathering && now.seconds_since(self.startup.notified_at) >= NOT_YET_NOTICE_S {
+        if self.phase == Phase::Gathering
+            && now.seconds_since(self.startup.notified_at) >= STARTUP_NOTICE_INTERVAL_S
+        {
             self.startup.notified_at = now;
             // Where there are standbys, servers are welcomed when it is written down which shards they have.
             let waits = self.plan.cluster.replicas > 0 && !self.is_placed();
             let servers = self.servers.values().filter(|_| waits).map(|s| s.session);
             for session in self.workers.values().filter_map(|w| w.session).chain(servers) {
-                out.push(Effect::Send { session, body: Body::NotYet { missing: missing.clone() } });
+                out.push(Effect::Send { session, body: Body::NotReady { missing: missing.clone() } });
             }
         }
     }
 
     /// Loading can take much longer than joining, so it is limited by the stall timeout.
-    pub(super) fn await_loading(&mut self, now: Time, out: &mut Vec<Effect>) {
+    pub(super) fn tick_loading(&mut self, now: Time, out: &mut Vec<Effect>) {
         self.start_if_ready(now, out);
         let Some(since) = self.startup.loading_since else { return };
         let timeout = self.plan.cluster.stall_deadline_s;
-        let first = self.loading().next();
+        let first = self.loading_workers().next();
         match first {
             Some(id) if now >= since.plus_seconds(timeout) => {
                 match self.has_quorum_of(|_, worker| worker.is_ready() && !worker.is_loading) {
-                    true => {
-                        self.dismiss(now, id, &format!("it did not load its data within {timeout} s"), out)
-                    }
-                    false => self.fail(not_loaded(id, timeout), out),
+                    true => self.disconnect_site(
+                        now,
+                        id,
+                        &format!("it did not load its data within {timeout} s"),
+                        out,
+                    ),
+                    false => self.fail(load_timeout_message(id, timeout), out),
                 }
             }
             Some(_) => {}
             None if self.workers.values().any(|worker| worker.state == WorkerState::Dead) => {
-                self.give_up_the_lost(now, self.plan.cluster.rejoin_deadline_s, out);
+                self.expire_lost_workers(now, self.plan.cluster.rejoin_deadline_s, out);
             }
             // All workers have left, so the run waits for them to join again.
-            None => (self.startup.loading_since, self.startup.began) = (None, now),
+            None => (self.startup.loading_since, self.startup.started_at) = (None, now),
         }
     }
 }
 
-fn not_loaded(id: WorkerId, timeout: u64) -> String {
+fn load_timeout_message(id: WorkerId, timeout: u64) -> String {
     format!("{id} did not load its data within {timeout} s; hint: raise `--stall-timeout`")
 }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use windlass_common::ids::{ShardId, Step, WorkerId};
 use windlass_common::wire::{
-    Blocked, METRICS_MAX, ShardReport, ShardStatus, Status, TableStatus, Wait, WorkerStatus,
+    BlockedPull, METRICS_MAX, ShardReport, ShardStatus, Status, TableStatus, WaitReason, WorkerStatus,
 };
 
 use super::rounds::Rounds;
@@ -15,39 +15,44 @@ use crate::{SessionId, Time};
 #[derive(Debug, Default)]
 pub(super) struct ShardReports {
     shards: BTreeMap<ShardId, (Time, ShardReport)>,
-    blocked: BTreeMap<(ShardId, WorkerId), (Time, Step, Wait)>,
+    blocked: BTreeMap<(ShardId, WorkerId), (Time, Step, WaitReason)>,
     /// Workers that others wait for, and since when without a break.
-    holding: BTreeMap<WorkerId, Time>,
+    blocking_workers: BTreeMap<WorkerId, Time>,
 }
 
 impl ShardReports {
-    pub(super) fn report(&mut self, now: Time, shard: ShardId, report: ShardReport) {
-        let before: BTreeMap<_, _> = self.blocked.extract_if(.., |(of, _), _| *of == shard).collect();
+    pub(super) fn record(&mut self, now: Time, shard: ShardId, report: ShardReport) {
+        let before: BTreeMap<_, _> =
+            self.blocked.extract_if(.., |(reporter, _), _| *reporter == shard).collect();
         for (worker, step, wait) in &report.blocked {
             let key = (shard, *worker);
             let since = match before.get(&key) {
-                Some((since, for_step, for_what)) if for_step == step && for_what == wait => *since,
+                Some((since, previous_step, previous_wait))
+                    if previous_step == step && previous_wait == wait =>
+                {
+                    *since
+                }
                 _ => now,
             };
             self.blocked.insert(key, (since, *step, wait.clone()));
         }
         self.shards.insert(shard, (now, report));
-        let named: BTreeSet<WorkerId> =
+        let awaited: BTreeSet<WorkerId> =
             self.blocked.values().flat_map(|(_, _, wait)| wait.workers()).copied().collect();
-        self.holding.retain(|worker, _| named.contains(worker));
-        for worker in named {
-            self.holding.entry(worker).or_insert(now);
+        self.blocking_workers.retain(|worker, _| awaited.contains(worker));
+        for worker in awaited {
+            self.blocking_workers.entry(worker).or_insert(now);
         }
     }
 
     /// Workers that others wait for, and since when.
-    pub(super) fn holding(&self) -> impl Iterator<Item = (WorkerId, Time)> {
-        self.holding.iter().map(|(&worker, &since)| (worker, since))
+    pub(super) fn blocking_workers(&self) -> impl Iterator<Item = (WorkerId, Time)> {
+        self.blocking_workers.iter().map(|(&worker, &since)| (worker, since))
     }
 
     /// Since when a pull has waited for nothing but the closing of this step.
-    pub(super) fn closing_since(&self, open: Step) -> Option<Time> {
-        let waits = self.blocked.values().filter(|(_, _, wait)| *wait == Wait::Close { step: open });
+    pub(super) fn awaiting_close_since(&self, open: Step) -> Option<Time> {
+        let waits = self.blocked.values().filter(|(_, _, wait)| *wait == WaitReason::Close { step: open });
         waits.map(|(since, ..)| *since).min()
     }
 
@@ -55,8 +60,8 @@ impl ShardReports {
         let status = |(&shard, (at, s)): (&ShardId, &(Time, ShardReport))| ShardStatus {
             shard,
             version: s.version,
-            open: s.open,
-            queue: s.queue,
+            open: s.open_step,
+            queue: s.queue_length,
             held: s.held,
             parked: s.parked,
             bytes: s.bytes,
@@ -68,35 +73,36 @@ impl ShardReports {
     fn tables(&self) -> Vec<TableStatus> {
         let mut parts = self.shards.values().map(|(_, report)| &report.tables);
         let mut tables = parts.next().cloned().unwrap_or_default();
-        for of_shard in parts {
-            for (table, part) in tables.iter_mut().zip(of_shard) {
+        for shard_tables in parts {
+            for (table, part) in tables.iter_mut().zip(shard_tables) {
                 (table.rows, table.bytes) = (table.rows + part.rows, table.bytes + part.bytes);
             }
         }
         tables
     }
 
-    fn blocked(&self, now: Time) -> Vec<Blocked> {
-        let blocked = |(&(shard, worker), (since, step, wait)): (&_, &(Time, Step, Wait))| Blocked {
-            shard,
-            worker,
-            step: *step,
-            wait: wait.clone(),
-            since_us: now.0.saturating_sub(since.0),
-        };
+    fn blocked(&self, now: Time) -> Vec<BlockedPull> {
+        let blocked =
+            |(&(shard, worker), (since, step, wait)): (&_, &(Time, Step, WaitReason))| BlockedPull {
+                shard,
+                worker,
+                step: *step,
+                wait: wait.clone(),
+                since_us: now.0.saturating_sub(since.0),
+            };
         self.blocked.iter().map(blocked).filter(|b| b.since_us >= 1_000_000).collect()
     }
 }
 
 impl Coordinator {
     /// Notes what the script of a worker measures.
-    pub(super) fn measured(
+    pub(super) fn on_worker_metrics(
         &mut self,
         session: SessionId,
         mut metrics: Vec<(String, f64)>,
         out: &mut Vec<Effect>,
     ) {
-        let Some(id) = self.worker_at(session) else { return };
+        let Some(id) = self.worker_for_session(session) else { return };
         let Some(worker) = self.workers.get_mut(&id) else { return };
         // The log of the run is JSON, which has no other numbers.
         metrics.retain(|(_, value)| value.is_finite());
@@ -110,24 +116,24 @@ impl Coordinator {
     /// The status of the run at the time of the last event.
     pub fn status(&self) -> Status {
         let now = self.now;
-        let clients = self.hosts.by_worker();
+        let clients = self.client_assignment.by_worker();
         let workers = self.workers.iter().map(|(&worker, w)| WorkerStatus {
             worker,
             state: w.state,
             incarnation: w.incarnation,
-            member: w.member,
+            member: w.is_member,
             clock: self.progress.clock(worker),
             step: w.step,
-            silent_us: w.heard.map(|heard| now.0.saturating_sub(heard.0)),
+            silent_us: w.last_heartbeat_at.map(|heard| now.0.saturating_sub(heard.0)),
             staleness: self.progress.staleness(worker),
             bytes_up: w.traffic.map_or(0, |traffic| traffic.bytes_up),
             bytes_down: w.traffic.map_or(0, |traffic| traffic.bytes_down),
             round_trip_us: w.traffic.map(|traffic| traffic.round_trip_us),
             packet_loss: w.traffic.map(|traffic| traffic.packet_loss),
-            clients: clients.get(worker.index()).map_or(0, |its| its.len() as u32),
+            clients: clients.get(worker.index()).map_or(0, |assigned| assigned.len() as u32),
         });
-        let buffers = if self.plan.study.is_some() { self.closing.open().0 } else { 0 };
-        let rounds = self.rounds.as_ref().map_or(buffers, Rounds::closed);
+        let buffers = if self.plan.study.is_some() { self.step_tracker.open_step().0 } else { 0 };
+        let rounds = self.rounds.as_ref().map_or(buffers, Rounds::closed_count);
         let mut metrics = BTreeMap::<&String, Vec<f64>>::new();
         for (name, value) in self.workers.values().flat_map(|worker| &worker.metrics) {
             metrics.entry(name).or_default().push(*value);
@@ -142,9 +148,9 @@ impl Coordinator {
             blocked: self.shard_reports.blocked(now),
             checkpoints: self.checkpoints.status(),
             placement: self.replica_statuses(),
-            repeats: self.repeats,
-            unwritten: explain::unwritten(self),
-            waiting: explain::waiting(self),
+            repeats: self.is_failure_permanent,
+            unwritten: explain::write_error_message(self),
+            waiting: explain::wait_reason(self),
             ..self.progress.status(self.phase, self.membership, &self.plan, rounds)
         };
         status.advice = explain::advice(self, &status);
@@ -158,7 +164,7 @@ mod tests {
 
     fn report(missing: &[u32], step: u64) -> ShardReport {
         let missing = missing.iter().copied().map(WorkerId).collect();
-        let wait = Wait::Pushes { step: Step(step), missing };
+        let wait = WaitReason::Pushes { step: Step(step), missing };
         ShardReport {
             blocked: vec![(WorkerId(0), Step(step + 1), wait)],
             parked: 1,
@@ -167,21 +173,22 @@ mod tests {
     }
 
     #[test]
-    fn who_holds_others_up_is_known_since_when() {
+    fn blocking_workers_are_tracked_with_start_time() {
         let second = |n: u64| Time(n * 1_000_000);
         let mut shard_reports = ShardReports::default();
-        let holding =
-            |s: &ShardReports| s.holding().map(|(w, at)| (w.0, at.0 / 1_000_000)).collect::<Vec<_>>();
-        shard_reports.report(second(1), ShardId(0), report(&[1, 2], 5));
-        shard_reports.report(second(2), ShardId(1), report(&[2], 5));
+        let holding = |s: &ShardReports| {
+            s.blocking_workers().map(|(w, at)| (w.0, at.0 / 1_000_000)).collect::<Vec<_>>()
+        };
+        shard_reports.record(second(1), ShardId(0), report(&[1, 2], 5));
+        shard_reports.record(second(2), ShardId(1), report(&[2], 5));
         assert_eq!(holding(&shard_reports), [(1, 1), (2, 1)]);
         assert!(shard_reports.blocked(second(1)).is_empty(), "a moment is no wait");
-        shard_reports.report(second(3), ShardId(0), report(&[2], 5));
+        shard_reports.record(second(3), ShardId(0), report(&[2], 5));
         assert_eq!(holding(&shard_reports), [(2, 1)]);
         let blocked = shard_reports.blocked(second(5));
         assert_eq!(blocked.iter().map(|b| b.since_us).collect::<Vec<_>>(), [2_000_000, 3_000_000]);
-        shard_reports.report(second(6), ShardId(1), ShardReport::default());
-        shard_reports.report(second(6), ShardId(0), ShardReport::default());
+        shard_reports.record(second(6), ShardId(1), ShardReport::default());
+        shard_reports.record(second(6), ShardId(0), ShardReport::default());
         assert_eq!(holding(&shard_reports), []);
         assert_eq!(
             shard_reports.shards(second(8)).iter().map(|s| s.silent_us).collect::<Vec<_>>(),

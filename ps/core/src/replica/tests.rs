@@ -2,35 +2,35 @@
 
 use std::collections::VecDeque;
 
-use windlass_common::rng::{Purpose, Rng};
+use windlass_common::rng::{Rng, RngPurpose};
 
 use super::*;
 
 #[test]
-fn nothing_is_shown_before_what_was_told_before_it_is_confirmed() {
-    let told = |step| Effect::Report(Report::Taken { checkpoint: step });
-    let number = |released: &Released| match released {
-        Released::Effect(Effect::Report(Report::Taken { checkpoint })) => *checkpoint,
+fn effects_wait_until_preceding_log_entries_are_confirmed() {
+    let report = |step| Effect::Report(Report::CheckpointTaken { checkpoint: step });
+    let number = |released: &DeferredOutput| match released {
+        DeferredOutput::Effect(Effect::Report(Report::CheckpointTaken { checkpoint })) => *checkpoint,
         other => panic!("{other:?}"),
     };
     for seed in 0..50 {
-        let mut rng = Rng::new(seed, Purpose::Simulation(10));
-        let mut gate = Gate::default();
-        let is_let_through = |passed: Passed| matches!(passed, Passed::Now(_));
-        assert!(is_let_through(gate.pass(told(0), |_| true)), "a gate that is open lets all through");
-        gate.number();
-        assert!(is_let_through(gate.pass(told(0), |_| true)));
-        gate.shut();
-        let (mut last, mut confirmed, mut waiting, mut shown) = (1, 0, VecDeque::new(), 0);
+        let mut rng = Rng::new(seed, RngPurpose::Simulation(10));
+        let mut gate = ReplicationGate::default();
+        let is_let_through = |passed: GateDecision| matches!(passed, GateDecision::Proceed(_));
+        assert!(is_let_through(gate.submit(report(0), |_| true)), "a gate that is open lets all through");
+        gate.next_entry_number();
+        assert!(is_let_through(gate.submit(report(0), |_| true)));
+        gate.close();
+        let (mut last, mut confirmed, mut waiting, mut released_count) = (1, 0, VecDeque::new(), 0);
         for effect in 1..200 {
             match rng.below(3) {
                 0 => {
-                    last = gate.number();
+                    last = gate.next_entry_number();
                 }
                 1 => {
                     confirmed = rng.below(last + 2).max(confirmed).min(last);
                     let mut out = Vec::new();
-                    gate.confirmed(confirmed, &mut out);
+                    gate.confirm(confirmed, &mut out);
                     for released in &out {
                         let (needed, expected) = waiting.pop_front().unwrap();
                         assert_eq!(number(released), expected, "in their order");
@@ -38,18 +38,20 @@ fn nothing_is_shown_before_what_was_told_before_it_is_confirmed() {
                             needed <= confirmed,
                             "{expected} needs {needed}, and {confirmed} is confirmed"
                         );
-                        shown += 1;
+                        released_count += 1;
                     }
                     assert!(waiting.front().is_none_or(|(needed, _)| *needed > confirmed), "and at once");
                 }
-                _ => match gate.pass(told(effect), |_| true) {
-                    Passed::Now(_) => assert!(confirmed >= last, "nothing that was told is unconfirmed"),
-                    Passed::Waits => waiting.push_back((last, effect)),
-                    Passed::Begun(..) => panic!("these are no values"),
+                _ => match gate.submit(report(effect), |_| true) {
+                    GateDecision::Proceed(_) => {
+                        assert!(confirmed >= last, "nothing that was told is unconfirmed")
+                    }
+                    GateDecision::Defer => waiting.push_back((last, effect)),
+                    GateDecision::SendAllButTail(..) => panic!("these are no values"),
                 },
             }
-            assert_eq!(gate.waiting(), waiting.len());
+            assert_eq!(gate.deferred_count(), waiting.len());
         }
-        assert!(shown > 10, "seed {seed}: {shown}");
+        assert!(released_count > 10, "seed {seed}: {released_count}");
     }
 }

@@ -3,80 +3,89 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use windlass_common::ids::{Step, WorkerId};
-use windlass_common::kernels::reduce::{Contribution, Scaled};
-use windlass_common::plan::{Aggregate, Stale, Weights};
-use windlass_common::wire::{Entry, Outcome, Record};
+use windlass_common::kernels::reduce::{Contribution, ScaledContribution};
+use windlass_common::plan::{AggregationRule, ClientWeighting, StaleGradientPolicy};
+use windlass_common::wire::{CohortEntry, Outcome, SettledPushRecord};
 
-use super::{Effect, Held, Reply, Shard};
+use super::{Effect, HeldPush, Reply, Shard};
 use crate::Time;
-use crate::rules::{self, Apply};
-use crate::store::{Combined, PushedGradient};
+use crate::rules::{self, ApplyRule};
+use crate::store::{PushedGradient, StepGradient};
 
 impl<B: PushedGradient> Shard<B> {
     /// Applies the open step with the pushes of this cohort. Other pushes that were for this step alone are
     /// late.
-    pub(super) fn close(&mut self, now: Time, cohort: &[Entry], out: &mut Vec<Effect>) {
+    pub(super) fn close_step(&mut self, now: Time, cohort: &[CohortEntry], out: &mut Vec<Effect>) {
         let held = std::mem::take(&mut self.held);
-        let chosen: BTreeSet<&Entry> = cohort.iter().collect();
-        let (members, rest): (BTreeMap<_, _>, BTreeMap<_, _>) =
+        let chosen: BTreeSet<&CohortEntry> = cohort.iter().collect();
+        let (members, leftover): (BTreeMap<_, _>, BTreeMap<_, _>) =
             held.into_iter().partition(|(entry, _)| chosen.contains(entry));
         assert_eq!(members.len(), cohort.len(), "a step is closed when each of its cohort has pushed");
-        let mean = match self.is_held_for_all() {
+        let mean = match self.closes_steps_locally() {
             true => self.log_step(now, &members, out),
             false => None,
         };
-        self.note_closed(cohort);
-        self.close_with(now, members, rest, mean.as_deref().map(Vec::as_slice), out);
+        self.set_last_cohort(cohort);
+        self.apply_step(now, members, leftover, mean.as_deref().map(Vec::as_slice), out);
     }
 
     /// Makes a step of these pushes, or of `mean` if that is known already. The pushes in `rest` stay held
     /// for a later step, or are late.
-    pub(super) fn close_with(
+    pub(super) fn apply_step(
         &mut self,
         now: Time,
-        members: BTreeMap<Entry, Held<B>>,
-        rest: BTreeMap<Entry, Held<B>>,
+        members: BTreeMap<CohortEntry, HeldPush<B>>,
+        leftover: BTreeMap<CohortEntry, HeldPush<B>>,
         mean: Option<&[f32]>,
         out: &mut Vec<Effect>,
     ) {
-        if self.is_held_for_all() {
-            self.previous = Some(self.snapshot().as_pulled());
+        if self.closes_steps_locally() {
+            self.previous_snapshot = Some(self.snapshot().as_pulled());
             self.tables.retain_previous();
         }
-        let first = members.values().next().and_then(|held| held.push.rate);
-        let rate = first.unwrap_or_else(|| self.rate());
+        let requested_rate = members.values().next().and_then(|held| held.push.learning_rate);
+        let learning_rate = requested_rate.unwrap_or_else(|| self.learning_rate());
         match mean {
-            Some(mean) => self.store.apply(Combined::Mean(&[Contribution { values: mean, count: 1 }]), rate),
+            Some(mean) => self
+                .store
+                .apply(StepGradient::Mean(&[Contribution { values: mean, count: 1 }]), learning_rate),
             None if self.is_combiner => self.export_mean(&members, out),
-            None => self.combine(&members, rate),
+            None => self.aggregate_and_update(&members, learning_rate),
         }
-        self.apply_pushed_rows(members.values(), |own| own.unwrap_or(rate));
-        self.made.examples.0 += members.values().map(|h| h.push.work).sum::<u64>();
-        self.made.at = now;
-        self.open = self.open.next();
+        self.apply_pushed_rows(members.values(), |table_rate| table_rate.unwrap_or(learning_rate));
+        self.counters.examples.0 += members.values().map(|h| h.push.work).sum::<u64>();
+        self.counters.updated_at = now;
+        self.open_step = self.open_step.next();
         self.tasks.clear();
-        self.anew.clear();
+        self.unannounced_tasks.clear();
         for (entry, push) in &members {
             let clock = self.clock_after(push);
             self.settle_applied(now, push, entry.worker, clock, out);
         }
-        if matches!(self.apply, Apply::Buffer { stale: Stale::Kept, .. }) && !self.is_finished() {
-            self.held = rest;
+        if matches!(self.apply_rule, ApplyRule::Buffer { stale: StaleGradientPolicy::Kept, .. })
+            && !self.is_finished()
+        {
+            self.held = leftover;
         } else {
-            self.settle_late(now, &rest, out);
+            self.settle_late(now, &leftover, out);
         }
         self.after_apply(now, out);
     }
 
     /// The clock of a worker when the step that its push was held for has been closed.
-    fn clock_after(&self, held: &Held<B>) -> Step {
-        match self.apply {
-            Apply::Buffer { .. } => held.push.step.next(),
-            _ => self.open,
+    fn clock_after(&self, held: &HeldPush<B>) -> Step {
+        match self.apply_rule {
+            ApplyRule::Buffer { .. } => held.push.step.next(),
+            _ => self.open_step,
         }
     }
 
-    pub(super) fn settle_late(&mut self, now: Time, held: &BTreeMap<Entry, Held<B>>, out: &mut Vec<Effect>) {
+    pub(super) fn settle_late(
+        &mut self,
+        now: Time,
+        held: &BTreeMap<CohortEntry, HeldPush<B>>,
+        out: &mut Vec<Effect>,
+    ) {
         for (entry, push) in held {
             let step = self.clock_after(push);
             self.settle(now, push, entry.worker, Outcome::Late { step }, step, out);
@@ -84,55 +93,65 @@ impl<B: PushedGradient> Shard<B> {
     }
 
     /// Makes one optimizer step with these pushes; with none the values stay.
-    fn combine(&mut self, members: &BTreeMap<Entry, Held<B>>, rate: f32) {
+    fn aggregate_and_update(&mut self, members: &BTreeMap<CohortEntry, HeldPush<B>>, learning_rate: f32) {
         if members.is_empty() {
             return;
         }
         let version = self.store.version();
-        match self.apply {
-            Apply::Buffer { size, scaling, .. } => {
-                let scale = |h: &Held<B>| rules::scaled_rate(scaling, 1.0, version.0 - h.push.base.0);
+        match self.apply_rule {
+            ApplyRule::Buffer { size, scaling, .. } => {
+                let scale = |h: &HeldPush<B>| {
+                    rules::scaled_learning_rate(scaling, 1.0, version.0 - h.push.base_version.0)
+                };
                 let examples: u64 = members.values().map(|h| u64::from(h.push.examples)).sum();
                 // Workers that train by themselves for a time have done more or less in it.
-                let weight = |h: &Held<B>| match self.by_work {
+                let weight = |h: &HeldPush<B>| match self.is_weighted_by_examples {
                     true => (f64::from(h.push.examples) * members.len() as f64 / examples as f64) as f32,
                     false => 1.0,
                 };
-                let pushes: Vec<Scaled<'_>> = members
+                let pushes: Vec<ScaledContribution<'_>> = members
                     .values()
-                    .map(|h| Scaled { scale: scale(h) * weight(h), values: h.values() })
+                    .map(|h| ScaledContribution { scale: scale(h) * weight(h), values: h.elements() })
                     .collect();
-                self.store.apply(Combined::Sum(&pushes, size as f32), rate);
+                self.store.apply(StepGradient::ScaledSum(&pushes, size as f32), learning_rate);
             }
-            Apply::Round { .. } => {
-                let pushes: Vec<_> = members.values().map(|h| self.weighted(h)).collect();
+            ApplyRule::Round { .. } => {
+                let pushes: Vec<_> = members.values().map(|h| self.weighted_contribution(h)).collect();
                 let combined = match self.aggregation.rule {
-                    Aggregate::Mean => Combined::Mean(&pushes),
-                    Aggregate::Median => Combined::Trimmed(&pushes, usize::MAX),
-                    Aggregate::Trimmed(count) => Combined::Trimmed(&pushes, count as usize),
+                    AggregationRule::Mean => StepGradient::Mean(&pushes),
+                    AggregationRule::Median => StepGradient::TrimmedMean(&pushes, usize::MAX),
+                    AggregationRule::Trimmed(count) => StepGradient::TrimmedMean(&pushes, count as usize),
                 };
-                self.store.apply(combined, rate);
+                self.store.apply(combined, learning_rate);
             }
-            Apply::HoldAll | Apply::Hold { .. } | Apply::Immediate { .. } | Apply::Mix { .. } => {
-                let pushes: Vec<_> = members.values().map(|h| h.contribution(Weights::Examples)).collect();
-                self.store.apply(Combined::Mean(&pushes), rate);
+            ApplyRule::HoldAll
+            | ApplyRule::Hold { .. }
+            | ApplyRule::Immediate { .. }
+            | ApplyRule::Mix { .. } => {
+                let pushes: Vec<_> =
+                    members.values().map(|h| h.contribution(ClientWeighting::Examples)).collect();
+                self.store.apply(StepGradient::Mean(&pushes), learning_rate);
             }
         }
     }
 
     /// A client's push with its weight in the mean of a round.
-    pub(super) fn weighted<'a>(&self, held: &'a Held<B>) -> Contribution<'a> {
-        let weights = if let Apply::Round { weights } = self.apply { weights } else { Weights::Examples };
+    pub(super) fn weighted_contribution<'a>(&self, held: &'a HeldPush<B>) -> Contribution<'a> {
+        let weights = if let ApplyRule::Round { weights } = self.apply_rule {
+            weights
+        } else {
+            ClientWeighting::Examples
+        };
         let Contribution { values, count } = held.contribution(weights);
         Contribution { values, count: count.min(self.aggregation.weight_max.map_or(count, u64::from)) }
     }
 
     /// Settles a held push that the coordinator has rejected. Its worker may have left since.
-    pub(super) fn reject(&mut self, now: Time, entry: Entry, out: &mut Vec<Effect>) {
+    pub(super) fn reject_held_push(&mut self, now: Time, entry: CohortEntry, out: &mut Vec<Effect>) {
         if let Some(push) = self.held.remove(&entry) {
             let clock = self.clock_after(&push);
             self.settle(now, &push, entry.worker, Outcome::Rejected, clock, out);
-            if let Apply::Buffer { .. } = self.apply {
+            if let ApplyRule::Buffer { .. } = self.apply_rule {
                 self.release_parked(now, out);
             }
         }
@@ -141,13 +160,13 @@ impl<B: PushedGradient> Shard<B> {
     pub(super) fn settle_applied(
         &mut self,
         now: Time,
-        held: &Held<B>,
+        held: &HeldPush<B>,
         worker: WorkerId,
         clock: Step,
         out: &mut Vec<Effect>,
     ) {
         let version = self.store.version();
-        let staleness = version.0 - 1 - held.push.base.0;
+        let staleness = version.0 - 1 - held.push.base_version.0;
         self.settle(now, held, worker, Outcome::Applied { version, staleness }, clock, out);
     }
 
@@ -155,7 +174,7 @@ impl<B: PushedGradient> Shard<B> {
     pub(super) fn settle(
         &mut self,
         now: Time,
-        held: &Held<B>,
+        held: &HeldPush<B>,
         worker: WorkerId,
         outcome: Outcome,
         clock: Step,
@@ -163,42 +182,42 @@ impl<B: PushedGradient> Shard<B> {
     ) {
         let push = &held.push;
         self.ledger.settle(worker, push.sequence, outcome, clock);
-        self.made.pushes += 1;
-        let record = Record {
-            number: self.made.pushes,
+        self.counters.pushes += 1;
+        let record = SettledPushRecord {
+            number: self.counters.pushes,
             at_us: now.0,
             membership: held.membership,
             worker,
             incarnation: held.incarnation,
             sequence: push.sequence,
             step: push.step,
-            base: push.base,
+            base: push.base_version,
             client: push.client,
             examples: push.examples,
             work: push.work,
-            examples_applied: self.made.examples,
+            examples_applied: self.counters.examples,
             loss: push.loss,
             outcome,
         };
-        self.record(record, out);
+        self.emit_record(record, out);
         let reply = Reply::Settled { sequence: push.sequence, outcome };
         out.push(Effect::Reply { session: held.session, reply });
     }
 
     pub(super) fn after_apply(&mut self, now: Time, out: &mut Vec<Effect>) {
         self.log_digest_if_due(out);
-        self.keep_snapshot_if_due(out);
+        self.retain_snapshot_if_due(out);
         if self.is_finished() {
             self.snapshots.end(out);
         }
         self.release_parked(now, out);
     }
 
-    pub(super) fn keep_snapshot_if_due(&mut self, out: &mut Vec<Effect>) {
+    pub(super) fn retain_snapshot_if_due(&mut self, out: &mut Vec<Effect>) {
         let position = self.position();
         if self.snapshots.is_due(position) {
-            let snapshot = self.snapshot().values_alone();
-            self.snapshots.keep(position, snapshot, &self.tables, out);
+            let snapshot = self.snapshot().parameters_only();
+            self.snapshots.insert(position, snapshot, &self.tables, out);
         }
     }
 }

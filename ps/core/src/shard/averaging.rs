@@ -5,54 +5,56 @@
 //! because checkpoints hold exactly that. It is freed once training has continued past it.
 
 use windlass_common::ids::{ClientId, Examples, Sequence, ShardId, Stage, Step, Version, WorkerId};
-use windlass_common::plan::{Every, Plan};
-use windlass_common::wire::{CallWork, Outcome, Record, Report, Signals, WorkCounts};
+use windlass_common::plan::{Cadence, Plan};
+use windlass_common::wire::{CallWork, Outcome, Report, SettledPushRecord, Signals, WorkCounts};
 
-use super::{Effect, Image, ScriptState, Shard};
+use super::{Effect, ScriptState, Shard, ShardImage};
 use crate::Time;
 use crate::store::PushedGradient;
 
 /// The state of a shard in an averaging run.
 #[derive(Debug)]
-pub(super) struct Averaging {
+pub(super) struct AveragingState {
     /// The work so far. Only shard 0 counts between publications.
     pub(super) counts: WorkCounts,
-    pub(super) restart_point: Image,
-    every: Every,
+    pub(super) restart_point: ShardImage,
+    checkpoint_interval: Cadence,
     /// The steps at the last restart point that became a checkpoint.
-    checkpointed: Step,
+    last_checkpoint_step: Step,
     is_checkpoint_requested: bool,
     pub(super) is_stopping: bool,
 }
 
-impl Averaging {
+impl AveragingState {
     /// The state of a run that starts from this image; `None` unless it is an averaging run.
-    pub(super) fn new(plan: &Plan, image: impl FnOnce() -> Image) -> Option<Self> {
+    pub(super) fn new(plan: &Plan, image: impl FnOnce() -> ShardImage) -> Option<Self> {
         let restart_point = plan.is_averaging().then(image)?;
         let state = &restart_point.state;
         let counts = WorkCounts { steps: state.open, examples: state.examples, records: state.pushes };
         Some(Self {
             counts,
             restart_point,
-            every: plan.checkpoints.every,
-            checkpointed: counts.steps,
+            checkpoint_interval: plan.checkpoints.every,
+            last_checkpoint_step: counts.steps,
             is_checkpoint_requested: false,
             is_stopping: false,
         })
     }
 
     fn wants_checkpoint(&self) -> bool {
-        let steps = self.counts.steps.0.saturating_sub(self.checkpointed.0);
-        self.is_checkpoint_requested || matches!(self.every, Every::Steps(every) if steps >= every)
+        let steps = self.counts.steps.0.saturating_sub(self.last_checkpoint_step.0);
+        self.is_checkpoint_requested
+            || matches!(self.checkpoint_interval, Cadence::Steps(every) if steps >= every)
     }
 
     /// Reports the restart point, which satisfies the wish for a checkpoint if there is one.
     fn report_restart_point(&mut self, out: &mut Vec<Effect>) {
-        let is_wanted = self.wants_checkpoint();
-        if is_wanted {
-            (self.checkpointed, self.is_checkpoint_requested) = (self.restart_point.state.open, false);
+        let is_requested = self.wants_checkpoint();
+        if is_requested {
+            (self.last_checkpoint_step, self.is_checkpoint_requested) =
+                (self.restart_point.state.open, false);
         }
-        out.push(Effect::Report(Report::RestartPoint { is_wanted }));
+        out.push(Effect::Report(Report::RestartPoint { is_requested }));
     }
 
     /// Asks the workers for a restart point, unless the last one still has all their work.
@@ -88,7 +90,7 @@ impl<B: PushedGradient> Shard<B> {
             records: before.records + recorded.len() as u64,
         };
         for (number, work) in (before.records + 1..).zip(recorded) {
-            out.push(Effect::Record(self.record_of(now, number, work, (before, counts))));
+            out.push(Effect::Record(self.work_record(now, number, work, (before, counts))));
         }
         let Some(averaging) = &mut self.averaging else { return Default::default() };
         averaging.counts = counts;
@@ -101,14 +103,14 @@ impl<B: PushedGradient> Shard<B> {
     }
 
     /// The record of a worker's work, which reads like that of a push in sync.
-    fn record_of(
+    fn work_record(
         &self,
         now: Time,
         number: u64,
         (worker, sequence, work): (WorkerId, u64, CallWork),
         (before, after): (WorkCounts, WorkCounts),
-    ) -> Record {
-        Record {
+    ) -> SettledPushRecord {
+        SettledPushRecord {
             number,
             at_us: now.0,
             membership: self.ledger.membership(),
@@ -128,8 +130,9 @@ impl<B: PushedGradient> Shard<B> {
 
     /// Frees the optimizer state and the parameters of the restart point, and retains only its counts.
     pub(super) fn drop_restart_point(&mut self) {
-        let Some(Averaging { restart_point, .. }) = &mut self.averaging else { return };
-        *restart_point = Image { state: std::mem::take(&mut restart_point.state), ..Image::default() };
+        let Some(AveragingState { restart_point, .. }) = &mut self.averaging else { return };
+        *restart_point =
+            ShardImage { state: std::mem::take(&mut restart_point.state), ..ShardImage::default() };
         self.publications.state = ScriptState::default();
     }
 

@@ -5,10 +5,10 @@ use std::sync::Arc;
 
 use windlass_common::blob::Blob;
 use windlass_common::ids::{GroupId, Step, WorkerId};
-use windlass_common::wire::{Chunk, Envelope, NodeSum, Operation, Reject, Wait};
+use windlass_common::wire::{Chunk, CollectiveOp, Envelope, NodeSum, Reject, WaitReason};
 
 use super::{Effect, Reply, ScriptRequest, ScriptRequestKind, Shard, rows};
-use crate::collective::{self, Contribution, GroupCalls, PartialSum, Presence};
+use crate::collective::{self, ChunkContribution, GroupCalls, MemberState, PartialSum};
 use crate::ledger::Ledger;
 use crate::store::PushedGradient;
 use crate::{SessionId, Time};
@@ -17,31 +17,31 @@ use crate::{SessionId, Time};
 pub const GROUPS_MAX: usize = 4096;
 
 impl<B: PushedGradient> Shard<B> {
-    pub(super) fn script_request(&mut self, now: Time, request: ScriptRequest, out: &mut Vec<Effect>) {
+    pub(super) fn handle_script_request(&mut self, now: Time, request: ScriptRequest, out: &mut Vec<Effect>) {
         let ScriptRequest { session, from, kind } = request;
-        let heard = self.hear(from.run, from.lineage, from.worker, from.incarnation);
-        let handled = heard.and_then(|()| match kind {
+        let checked = self.check_sender(from.run, from.lineage, from.worker, from.incarnation);
+        let handled = checked.and_then(|()| match kind {
             ScriptRequestKind::Chunk(chunk, payload) => {
                 let call = chunk.call.id;
-                if let Err(reason) = self.chunk(now, session, from.worker, (*chunk, payload), out) {
+                if let Err(reason) = self.handle_chunk(now, session, from.worker, (*chunk, payload), out) {
                     out.push(Effect::Reply { session, reply: Reply::CallFailed { call, reason } });
                 }
                 Ok(())
             }
             ScriptRequestKind::NodeSum(sum, payload) => {
-                self.node_sum(now, session, from, (sum, payload), out)
+                self.handle_node_sum(now, session, from, (sum, payload), out)
             }
-            ScriptRequestKind::Upload(upload) => self.upload(session, from.worker, upload, out),
+            ScriptRequestKind::Upload(upload) => self.handle_upload(session, from.worker, upload, out),
             ScriptRequestKind::Lookup(step, request) => self
                 .lookup(from.worker, step, &request)
                 .map(|reply| out.push(Effect::Reply { session, reply })),
             ScriptRequestKind::FetchTable(id) => {
-                let table = self.tables.get(id).map_err(rows::invalid)?.snapshot();
+                let table = self.tables.get(id).map_err(rows::invalid_rows)?.snapshot();
                 out.push(Effect::Reply { session, reply: Reply::Table([(id, table)].into_iter().collect()) });
                 Ok(())
             }
             ScriptRequestKind::Fetch(wanted) => {
-                self.fetch(session, from.worker, wanted, out);
+                self.handle_fetch(session, from.worker, wanted, out);
                 Ok(())
             }
         });
@@ -50,7 +50,7 @@ impl<B: PushedGradient> Shard<B> {
         }
     }
 
-    fn chunk(
+    fn handle_chunk(
         &mut self,
         now: Time,
         session: SessionId,
@@ -58,14 +58,14 @@ impl<B: PushedGradient> Shard<B> {
         (chunk, payload): (Chunk, Blob),
         out: &mut Vec<Effect>,
     ) -> Result<(), Reject> {
-        chunk.check(worker, self.shape.codecs).map_err(invalid)?;
+        chunk.check(worker, self.shape.codecs).map_err(invalid_call)?;
         let (group, index, codec) =
             (chunk.call.group.id, chunk.index, chunk.call.operation.codecs(self.shape.codecs).push);
         let (elements, opaque) = collective::decode(&chunk, payload, codec)?;
         let (partial_sum, sessions) = (None, vec![session]);
         self.contribute(
             worker,
-            Contribution { chunk, elements, opaque, partial_sum, sessions, arrived: now },
+            ChunkContribution { chunk, elements, opaque, partial_sum, sessions, arrived_at: now },
             out,
         )?;
         self.complete_chunk(now, group, index, out);
@@ -73,7 +73,7 @@ impl<B: PushedGradient> Shard<B> {
     }
 
     /// Counts a node's sum as one contribution of each of its workers.
-    fn node_sum(
+    fn handle_node_sum(
         &mut self,
         now: Time,
         session: SessionId,
@@ -81,17 +81,17 @@ impl<B: PushedGradient> Shard<B> {
         (sum, payload): (NodeSum, Blob),
         out: &mut Vec<Effect>,
     ) -> Result<(), Reject> {
-        sum.check(self.shape.codecs).map_err(invalid)?;
-        if self.summed_nodes.is_empty() || sum.payload_bytes() != payload.len() as u64 {
-            return Err(invalid("a node's sum does not fit the plan or its payload".into()));
+        sum.check(self.shape.codecs).map_err(invalid_call)?;
+        if self.worker_nodes.is_empty() || sum.payload_bytes() != payload.len() as u64 {
+            return Err(invalid_call("a node's sum does not fit the plan or its payload".into()));
         }
         let (.., first) = &sum.chunks[0];
         let (group, index, mut notes) =
             (first.call.group.id, first.index, &payload[sum.sum_bytes() as usize..]);
         let members = Vec::from_iter(sum.chunks.iter().map(|&(worker, ..)| worker));
         let added = sum.chunks.into_iter().try_for_each(|(worker, incarnation, chunk)| {
-            self.hear(from.run, from.lineage, worker, incarnation)?;
-            let contribution = Contribution {
+            self.check_sender(from.run, from.lineage, worker, incarnation)?;
+            let contribution = ChunkContribution {
                 opaque: notes.split_off(..chunk.note_bytes()).unwrap_or_default().into(),
                 chunk,
                 elements: Arc::default(),
@@ -100,7 +100,7 @@ impl<B: PushedGradient> Shard<B> {
                     elements: Arc::clone(payload.words()),
                 }),
                 sessions: vec![session],
-                arrived: now,
+                arrived_at: now,
             };
             self.contribute(worker, contribution, out)
         });
@@ -113,14 +113,15 @@ impl<B: PushedGradient> Shard<B> {
     fn contribute(
         &mut self,
         worker: WorkerId,
-        contribution: Contribution,
+        contribution: ChunkContribution,
         out: &mut Vec<Effect>,
     ) -> Result<(), Reject> {
         let chunk = &contribution.chunk;
         let (call, group) = (&chunk.call, chunk.call.group.id);
         // Calls are neither replicated nor part of a cut. They are safe only where every failure rolls back.
-        if call.operation == Operation::UpdateRows && (self.averaging.is_none() || group != GroupId::WORLD) {
-            return Err(invalid(
+        if call.operation == CollectiveOp::UpdateRows && (self.averaging.is_none() || group != GroupId::WORLD)
+        {
+            return Err(invalid_call(
                 "only all workers of an averaging run can update rows in a collective call".into(),
             ));
         }
@@ -130,9 +131,9 @@ impl<B: PushedGradient> Shard<B> {
             return Err(Reject::OutOfStep { worker, tag: call.tag.clone() });
         }
         if self.groups.len() >= GROUPS_MAX && !self.groups.contains_key(&group) {
-            return Err(invalid(format!("the limit of {GROUPS_MAX} groups is reached")));
+            return Err(invalid_call(format!("the limit of {GROUPS_MAX} groups is reached")));
         }
-        self.groups.entry(group).or_insert_with(|| GroupCalls::new(&self.summed_nodes)).add(
+        self.groups.entry(group).or_insert_with(|| GroupCalls::new(&self.worker_nodes)).add(
             worker,
             contribution,
             out,
@@ -148,8 +149,8 @@ impl<B: PushedGradient> Shard<B> {
     }
 
     fn complete_chunk(&mut self, now: Time, group: GroupId, index: u32, out: &mut Vec<Effect>) {
-        let Some(calls) = self.groups.get_mut(&group).filter(|_| self.started) else { return };
-        let presence = presence(&self.ledger, &self.exiting, self.stage.is_idle());
+        let Some(calls) = self.groups.get_mut(&group).filter(|_| self.has_started) else { return };
+        let presence = member_states(&self.ledger, &self.exiting_workers, self.stage.is_idle());
         let Some(complete) = calls.take_if_complete(index, presence, out) else { return };
         if let Some(gradients) = complete.row_gradients() {
             self.apply_summed_rows(gradients);
@@ -158,40 +159,50 @@ impl<B: PushedGradient> Shard<B> {
             (GroupId::WORLD, 0) => self.count_work(now, &Vec::from_iter(complete.work()), out),
             _ => Default::default(),
         };
-        self.groups.entry(group).or_default().answer(now, complete, self.shape.codecs, progress, out);
+        self.groups.entry(group).or_default().reduce_and_reply(
+            now,
+            complete,
+            self.shape.codecs,
+            progress,
+            out,
+        );
     }
 
     /// Fails the calls that have outlasted their timeouts.
     pub(super) fn expire_calls(&mut self, now: Time, out: &mut Vec<Effect>) {
-        let presence = presence(&self.ledger, &self.exiting, self.stage.is_idle());
+        let presence = member_states(&self.ledger, &self.exiting_workers, self.stage.is_idle());
         self.groups.values_mut().for_each(|calls| calls.expire(now, &presence, out));
     }
 
     /// Forgets the calls, uploads and fetches of a worker's earlier incarnation.
     pub(super) fn forget_requests_of(&mut self, worker: WorkerId) {
         // Before the start no call has completed, and calls do not need a worker that has finished.
-        let is_needed = self.started && !self.ledger.is_done(worker);
-        self.groups.values_mut().for_each(|calls| calls.rejoined(worker, is_needed));
+        let is_needed = self.has_started && !self.ledger.is_done(worker);
+        self.groups.values_mut().for_each(|calls| calls.on_worker_rejoined(worker, is_needed));
         self.publications.forget(worker);
     }
 
     /// The workers that wait in a call, with their steps and what they wait for.
-    pub(super) fn waiting_calls(&self) -> impl Iterator<Item = (WorkerId, Step, Wait)> {
-        let waiting =
-            |calls| GroupCalls::waiting(calls, presence(&self.ledger, &self.exiting, self.stage.is_idle()));
+    pub(super) fn waiting_calls(&self) -> impl Iterator<Item = (WorkerId, Step, WaitReason)> {
+        let waiting = |calls| {
+            GroupCalls::waiting_members(
+                calls,
+                member_states(&self.ledger, &self.exiting_workers, self.stage.is_idle()),
+            )
+        };
         let all = self.groups.values().flat_map(waiting);
         all.map(|(worker, (own, wait))| {
-            (worker, own.chunk.step, if self.started { wait } else { Wait::Start })
+            (worker, own.chunk.step, if self.has_started { wait } else { WaitReason::Start })
         })
     }
 
     /// Shows the workers that wait in a call or a fetch that this shard is alive.
     pub(super) fn notify_waiting_calls(&self, out: &mut Vec<Effect>) {
-        let mut sessions: BTreeSet<SessionId> = self.publications.fetching().collect();
+        let mut sessions: BTreeSet<SessionId> = self.publications.fetching_sessions().collect();
         for calls in self.groups.values() {
             sessions.extend(calls.sessions());
         }
-        out.extend(sessions.into_iter().map(|session| Effect::Reply { session, reply: Reply::Alive }));
+        out.extend(sessions.into_iter().map(|session| Effect::Reply { session, reply: Reply::KeepAlive }));
     }
 
     /// The bytes that collective calls hold on this shard.
@@ -200,19 +211,19 @@ impl<B: PushedGradient> Shard<B> {
     }
 }
 
-fn invalid(reason: String) -> Reject {
+fn invalid_call(reason: String) -> Reject {
     Reject::InvalidCall { reason }
 }
 
-fn presence<'a>(
+fn member_states<'a>(
     ledger: &'a Ledger,
     exiting: &'a BTreeSet<WorkerId>,
     is_idle: bool,
-) -> impl Fn(WorkerId) -> Presence {
+) -> impl Fn(WorkerId) -> MemberState {
     move |worker| match (ledger.is_done(worker), ledger.is_member(worker)) {
-        (true, _) if !is_idle => Presence::Finished,
-        (false, true) if exiting.contains(&worker) => Presence::Exiting,
-        (false, true) => Presence::Present,
-        _ => Presence::Gone,
+        (true, _) if !is_idle => MemberState::Finished,
+        (false, true) if exiting.contains(&worker) => MemberState::Exiting,
+        (false, true) => MemberState::Present,
+        _ => MemberState::Gone,
     }
 }

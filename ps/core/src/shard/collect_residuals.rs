@@ -18,63 +18,63 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use windlass_common::ids::{ClientId, Incarnation, Sequence, WorkerId};
 use windlass_common::plan::{Mode, Plan};
-use windlass_common::wire::{Reject, Report, Resume};
+use windlass_common::wire::{Reject, Report, ResumePoint};
 
-use super::{Effect, Image, Reply, ResidualsPart, ResidualsSent, Shard};
+use super::{Effect, Reply, ResidualsMessage, ResidualsPart, Shard, ShardImage};
 use crate::residuals::{Residual, ResidualTable, Residuals};
 use crate::store::PushedGradient;
 use crate::{SessionId, Time};
 
 /// Seconds that a part of a checkpoint waits for the next piece of a residual. A worker answers with its next
 /// request, so it may compute for this long. That is longer than
-/// [`TAKEN_WITHIN_S`](crate::coordinator::TAKEN_WITHIN_S), since nothing stands still meanwhile.
-pub const GIVEN_WITHIN_S: u64 = 60;
+/// [`CHECKPOINT_CUT_TIMEOUT_S`](crate::coordinator::CHECKPOINT_CUT_TIMEOUT_S), since nothing stands still meanwhile.
+pub const RESIDUAL_TIMEOUT_S: u64 = 60;
 
 /// What a shard knows of residuals.
 #[derive(Debug)]
 pub(super) struct ResidualCollector {
     pub(super) table: ResidualTable,
     /// Number of clients.
-    clients: u32,
+    client_count: u32,
     /// Whether workers choose the clients that they train.
-    is_at_will: bool,
-    lives: BTreeMap<WorkerId, WorkerLife>,
+    workers_choose_clients: bool,
+    incarnations: BTreeMap<WorkerId, IncarnationState>,
     /// The incarnations that have given all their residuals for some checkpoint.
-    known: BTreeMap<WorkerId, Incarnation>,
-    keeping: Option<Collecting>,
+    fully_collected: BTreeMap<WorkerId, Incarnation>,
+    collection: Option<PendingCollection>,
     /// The workers that have finished the current training. They send no requests, so they cannot be asked.
-    excused: BTreeSet<WorkerId>,
+    finished_workers: BTreeSet<WorkerId>,
 }
 
 /// What a shard knows of a worker's present incarnation.
 #[derive(Debug, Default)]
-struct WorkerLife {
+struct IncarnationState {
     /// The push that it began with.
-    first: Sequence,
+    first_sequence: Sequence,
     /// The clients whose residuals it has, as far as there are any.
-    has: BTreeSet<ClientId>,
+    known_clients: BTreeSet<ClientId>,
     /// Whether it has been sent all residuals that the worker gave before.
-    is_told: bool,
+    is_restored: bool,
 }
 
 /// A part of a checkpoint that waits for residuals.
 #[derive(Debug)]
-struct Collecting {
+struct PendingCollection {
     checkpoint: u64,
     /// When the part was taken, or a piece of a residual last arrived.
-    since: Time,
-    image: Box<Image>,
-    owed: BTreeMap<WorkerId, Owed>,
+    last_progress_at: Time,
+    image: Box<ShardImage>,
+    outstanding: BTreeMap<WorkerId, OutstandingRequest>,
 }
 
 /// What a worker has yet to give.
 #[derive(Debug)]
-struct Owed {
+struct OutstandingRequest {
     /// The first of its pushes that is not in the part, and the first step of which no push is.
-    next: Resume,
+    next: ResumePoint,
     /// The sessions on which it was asked. An answer counts on each of them: if a later request cancelled an earlier
     /// one, part of an answer could be dropped and its end accepted.
-    asked: BTreeSet<SessionId>,
+    sessions: BTreeSet<SessionId>,
 }
 
 impl ResidualCollector {
@@ -82,216 +82,233 @@ impl ResidualCollector {
     pub(super) fn new(plan: &Plan, residuals: Residuals) -> Option<Self> {
         plan.codecs.push.is_biased().then(|| Self {
             table: ResidualTable::new(plan.mode.is_hosting_balanced(), residuals),
-            clients: plan.clients.count,
-            is_at_will: matches!(plan.mode, Mode::Fedbuff { .. } | Mode::Fedasync { .. }),
-            lives: BTreeMap::new(),
-            known: BTreeMap::new(),
-            keeping: None,
-            excused: BTreeSet::new(),
+            client_count: plan.clients.count,
+            workers_choose_clients: matches!(plan.mode, Mode::Fedbuff { .. } | Mode::Fedasync { .. }),
+            incarnations: BTreeMap::new(),
+            fully_collected: BTreeMap::new(),
+            collection: None,
+            finished_workers: BTreeSet::new(),
         })
     }
 
     /// Notes that a push has been taken in.
-    pub(super) fn taken(&mut self, client: ClientId, worker: WorkerId, sequence: Sequence) {
-        self.table.taken(client, worker, sequence);
-        let life = self.lives.entry(worker).or_default();
-        if !life.has.contains(&client) {
-            life.has.insert(client);
+    pub(super) fn record_push(&mut self, client: ClientId, worker: WorkerId, sequence: Sequence) {
+        self.table.record_push(client, worker, sequence);
+        let state = self.incarnations.entry(worker).or_default();
+        if !state.known_clients.contains(&client) {
+            state.known_clients.insert(client);
         }
     }
 
     /// Notes that a worker has a new incarnation, which goes on with this push.
-    pub(super) fn begins(&mut self, worker: WorkerId, first: Sequence) {
-        self.lives.insert(worker, WorkerLife { first, ..WorkerLife::default() });
+    pub(super) fn start_incarnation(&mut self, worker: WorkerId, first_sequence: Sequence) {
+        self.incarnations.insert(worker, IncarnationState { first_sequence, ..IncarnationState::default() });
     }
 
     /// Forgets the checkpoint and the incarnations of the lineage that ends.
     pub(super) fn leave_lineage(&mut self) {
-        self.keeping = None;
-        self.table.give_up();
-        self.known.clear();
-        self.lives.clear();
+        self.collection = None;
+        self.table.abort_checkpoint();
+        self.fully_collected.clear();
+        self.incarnations.clear();
     }
 }
 
 impl<B: PushedGradient> Shard<B> {
     /// Keeps a part of a checkpoint until the residuals have come. It is complete at once if there are none
     /// to give.
-    pub(super) fn keep(&mut self, now: Time, checkpoint: u64, mut image: Box<Image>, out: &mut Vec<Effect>) {
-        let Some(left) = &mut self.left else {
-            out.push(Effect::Image { checkpoint, image });
+    pub(super) fn start_residual_collection(
+        &mut self,
+        now: Time,
+        checkpoint: u64,
+        mut image: Box<ShardImage>,
+        out: &mut Vec<Effect>,
+    ) {
+        let Some(collector) = &mut self.residuals else {
+            out.push(Effect::SaveImage { checkpoint, image });
             return;
         };
         // All residuals are added when the workers have answered.
         image.residuals.clear();
-        let unsettled: BTreeMap<WorkerId, Sequence> = self.ledger.unsettled().collect();
-        left.table.cut(|worker| unsettled.get(&worker).copied().unwrap_or_default());
-        let step = self.open;
-        let is_owing = |worker: &WorkerId| !left.excused.contains(worker) && !self.stage.is_idle();
-        let owed = self.ledger.members().filter(is_owing).map(|worker| {
+        let unsettled: BTreeMap<WorkerId, Sequence> = self.ledger.first_unsettled().collect();
+        collector.table.begin_checkpoint(|worker| unsettled.get(&worker).copied().unwrap_or_default());
+        let step = self.open_step;
+        let must_send =
+            |worker: &WorkerId| !collector.finished_workers.contains(worker) && !self.stage.is_idle();
+        let owed = self.ledger.members().filter(must_send).map(|worker| {
             let sequence = unsettled.get(&worker).copied().unwrap_or_default();
-            (worker, Owed { next: Resume { sequence, step }, asked: BTreeSet::new() })
+            (worker, OutstandingRequest { next: ResumePoint { sequence, step }, sessions: BTreeSet::new() })
         });
-        left.keeping = Some(Collecting { checkpoint, since: now, image, owed: owed.collect() });
+        collector.collection =
+            Some(PendingCollection { checkpoint, last_progress_at: now, image, outstanding: owed.collect() });
         let parked: Vec<_> = self.parked.iter().map(|(&worker, parked)| (worker, parked.session)).collect();
         for (worker, session) in parked {
-            self.ask_to_give(worker, session, out);
+            self.request_residuals(worker, session, out);
         }
-        self.whole_if_given(out);
+        self.finish_collection_if_complete(out);
     }
 
     /// Asks a worker for the residuals that it owes, before it is sent anything else by this shard.
-    pub(super) fn ask_to_give(&mut self, worker: WorkerId, session: SessionId, out: &mut Vec<Effect>) {
-        let Some(left) = &mut self.left else { return };
-        let Some(Collecting { checkpoint, owed, .. }) = &mut left.keeping else { return };
-        let Some(owed) = owed.get_mut(&worker) else { return };
-        if !owed.asked.insert(session) {
+    pub(super) fn request_residuals(&mut self, worker: WorkerId, session: SessionId, out: &mut Vec<Effect>) {
+        let Some(collector) = &mut self.residuals else { return };
+        let Some(PendingCollection { checkpoint, outstanding, .. }) = &mut collector.collection else {
+            return;
+        };
+        let Some(outstanding) = outstanding.get_mut(&worker) else { return };
+        if !outstanding.sessions.insert(session) {
             return;
         }
         // Until the worker has answered, the table may lack some of its residuals.
-        let known = left.known.remove(&worker);
+        let known = collector.fully_collected.remove(&worker);
         let all = known.is_none() || known != self.ledger.incarnation(worker);
-        let reply = Reply::CollectResiduals { checkpoint: *checkpoint, next: owed.next, all };
+        let reply = Reply::CollectResiduals { checkpoint: *checkpoint, next: outstanding.next, all };
         out.push(Effect::Reply { session, reply });
     }
 
     /// Takes in what a worker gives for a checkpoint. It is dropped if no checkpoint waits for it.
-    pub(super) fn given(&mut self, now: Time, given: ResidualsSent, out: &mut Vec<Effect>) {
-        let ResidualsSent { session, run, lineage, worker, incarnation, checkpoint, part } = given;
-        if self.hear(run, lineage, worker, incarnation).is_err() {
+    pub(super) fn handle_residuals(&mut self, now: Time, message: ResidualsMessage, out: &mut Vec<Effect>) {
+        let ResidualsMessage { session, run, lineage, worker, incarnation, checkpoint, part } = message;
+        if self.check_sender(run, lineage, worker, incarnation).is_err() {
             return;
         }
-        let (values, by_client) = (self.shape.values(), self.by_client);
-        let Some(left) = &mut self.left else { return };
-        let Some(keeping) = left.keeping.as_mut().filter(|k| k.checkpoint == checkpoint) else { return };
-        if keeping.owed.get(&worker).is_none_or(|owed| !owed.asked.contains(&session)) {
+        let (parameter_count, is_federated) = (self.shape.parameter_count(), self.is_federated);
+        let Some(collector) = &mut self.residuals else { return };
+        let Some(collection) = collector.collection.as_mut().filter(|k| k.checkpoint == checkpoint) else {
+            return;
+        };
+        if collection.outstanding.get(&worker).is_none_or(|owed| !owed.sessions.contains(&session)) {
             return;
         }
         match part {
             ResidualsPart::Residual { client, residual } => {
-                let is_its_own = if by_client { client.0 < left.clients } else { client.0 == worker.0 };
-                let (expected, found) = (4 * values, 4 * residual.len() as u64);
-                let reason = match is_its_own {
+                let is_valid_client =
+                    if is_federated { client.0 < collector.client_count } else { client.0 == worker.0 };
+                let (expected, found) = (4 * parameter_count, 4 * residual.len() as u64);
+                let reason = match is_valid_client {
                     false => Reject::WrongClient { client, worker },
                     true if expected != found => Reject::WrongPayload { expected, found },
                     true => {
-                        left.table.renew(client, worker, residual);
+                        collector.table.update(client, worker, residual);
                         return;
                     }
                 };
                 out.push(Effect::Reply { session, reply: Reply::Rejected { sequence: None, reason } });
             }
-            ResidualsPart::Arriving => keeping.since = now,
-            ResidualsPart::All => {
-                keeping.owed.remove(&worker);
-                left.known.insert(worker, incarnation);
-                self.whole_if_given(out);
+            ResidualsPart::InProgress => collection.last_progress_at = now,
+            ResidualsPart::Complete => {
+                collection.outstanding.remove(&worker);
+                collector.fully_collected.insert(worker, incarnation);
+                self.finish_collection_if_complete(out);
             }
-            ResidualsPart::GoneOn => {
+            ResidualsPart::Overwritten => {
                 let why = format!(
                     "{worker} has pushed again and overwritten the residual that the checkpoint needs"
                 );
-                self.comes_to_nothing(why, out);
+                self.fail_collection(why, out);
             }
         }
     }
 
-    fn whole_if_given(&mut self, out: &mut Vec<Effect>) {
-        let Some(left) = &mut self.left else { return };
-        if let Some(Collecting { checkpoint, mut image, .. }) = left.keeping.take_if(|k| k.owed.is_empty()) {
-            left.table.complete();
-            image.residuals = left.table.image();
-            out.push(Effect::Image { checkpoint, image });
+    fn finish_collection_if_complete(&mut self, out: &mut Vec<Effect>) {
+        let Some(collector) = &mut self.residuals else { return };
+        if let Some(PendingCollection { checkpoint, mut image, .. }) =
+            collector.collection.take_if(|k| k.outstanding.is_empty())
+        {
+            collector.table.complete_checkpoint();
+            image.residuals = collector.table.snapshot();
+            out.push(Effect::SaveImage { checkpoint, image });
         }
     }
 
     /// Completes checkpoints without the residuals of a worker that has finished the current training.
-    pub(super) fn excuse_from_residuals(&mut self, worker: WorkerId, out: &mut Vec<Effect>) {
-        let Some(left) = &mut self.left else { return };
-        left.excused.insert(worker);
-        if let Some(keeping) = &mut left.keeping {
-            keeping.owed.remove(&worker);
+    pub(super) fn skip_residuals_of(&mut self, worker: WorkerId, out: &mut Vec<Effect>) {
+        let Some(collector) = &mut self.residuals else { return };
+        collector.finished_workers.insert(worker);
+        if let Some(collection) = &mut collector.collection {
+            collection.outstanding.remove(&worker);
         }
-        self.whole_if_given(out);
+        self.finish_collection_if_complete(out);
     }
 
     /// Starts a training without the residuals of the one before.
     pub(super) fn reset_residuals(&mut self, out: &mut Vec<Effect>) {
-        self.comes_to_nothing("the next training began before all residuals had arrived".into(), out);
-        if let Some(left) = &mut self.left {
-            left.table.clear();
-            left.known.clear();
-            left.excused.clear();
+        self.fail_collection("the next training began before all residuals had arrived".into(), out);
+        if let Some(collector) = &mut self.residuals {
+            collector.table.clear();
+            collector.fully_collected.clear();
+            collector.finished_workers.clear();
         }
     }
 
     /// Gives up the part of a checkpoint, and reports why.
-    fn comes_to_nothing(&mut self, why: String, out: &mut Vec<Effect>) {
-        if let Some(checkpoint) = self.give_up_keeping() {
-            out.push(Effect::Report(Report::Kept { checkpoint, part: Err(why) }));
+    fn fail_collection(&mut self, reason: String, out: &mut Vec<Effect>) {
+        if let Some(checkpoint) = self.abort_collection() {
+            out.push(Effect::Report(Report::CheckpointSaved { checkpoint, part: Err(reason) }));
         }
     }
 
-    fn give_up_keeping(&mut self) -> Option<u64> {
-        let left = self.left.as_mut()?;
-        let keeping = left.keeping.take()?;
-        left.table.give_up();
-        Some(keeping.checkpoint)
+    fn abort_collection(&mut self) -> Option<u64> {
+        let collector = self.residuals.as_mut()?;
+        let collection = collector.collection.take()?;
+        collector.table.abort_checkpoint();
+        Some(collection.checkpoint)
     }
 
     /// Notes that the coordinator has given up a checkpoint.
-    pub(super) fn keep_no_more(&mut self, checkpoint: u64) {
-        let is_it =
-            |left: &ResidualCollector| left.keeping.as_ref().is_some_and(|k| k.checkpoint == checkpoint);
-        if self.left.as_ref().is_some_and(is_it) {
-            self.give_up_keeping();
+    pub(super) fn cancel_collection_for(&mut self, checkpoint: u64) {
+        let is_same_checkpoint = |collector: &ResidualCollector| {
+            collector.collection.as_ref().is_some_and(|k| k.checkpoint == checkpoint)
+        };
+        if self.residuals.as_ref().is_some_and(is_same_checkpoint) {
+            self.abort_collection();
         }
     }
 
     /// Gives up a part that has waited too long for a worker, or whose worker has left.
-    pub(super) fn look_who_owes(&mut self, now: Time, out: &mut Vec<Effect>) {
-        let Some(Collecting { since, owed, .. }) = self.left.as_ref().and_then(|left| left.keeping.as_ref())
+    pub(super) fn expire_collection(&mut self, now: Time, out: &mut Vec<Effect>) {
+        let Some(PendingCollection { last_progress_at, outstanding, .. }) =
+            self.residuals.as_ref().and_then(|collector| collector.collection.as_ref())
         else {
             return;
         };
-        let gone = owed.keys().find(|worker| !self.ledger.is_member(**worker));
-        let why = match gone {
+        let gone = outstanding.keys().find(|worker| !self.ledger.is_member(**worker));
+        let reason = match gone {
             Some(worker) => format!("{worker} left before sending its residuals"),
-            None if now.seconds_since(*since) < GIVEN_WITHIN_S => return,
+            None if now.seconds_since(*last_progress_at) < RESIDUAL_TIMEOUT_S => return,
             None => {
-                let late: Vec<String> = owed.keys().map(ToString::to_string).collect();
+                let late: Vec<String> = outstanding.keys().map(ToString::to_string).collect();
                 let late = late.join(", ");
-                format!("{late} did not send residuals within {GIVEN_WITHIN_S} s")
+                format!("{late} did not send residuals within {RESIDUAL_TIMEOUT_S} s")
             }
         };
-        self.comes_to_nothing(why, out);
+        self.fail_collection(reason, out);
     }
 
     /// Sends a worker the residuals of these clients, if its incarnation may not have them. Values for the
     /// clients follow.
-    pub(super) fn recall(
+    pub(super) fn restore_residuals(
         &mut self,
         worker: WorkerId,
         session: SessionId,
         clients: &[ClientId],
         out: &mut Vec<Effect>,
     ) {
-        let by_client = self.by_client;
-        let Some(left) = &mut self.left else { return };
-        let life = left.lives.entry(worker).or_default();
+        let is_federated = self.is_federated;
+        let Some(collector) = &mut self.residuals else { return };
+        let state = collector.incarnations.entry(worker).or_default();
         let own = [ClientId(worker.0)];
-        let clients: Vec<ClientId> = match (by_client, left.is_at_will) {
-            (false, _) if life.is_told => return,
+        let clients: Vec<ClientId> = match (is_federated, collector.workers_choose_clients) {
+            (false, _) if state.is_restored => return,
             (false, _) => own.to_vec(),
-            (true, true) if life.is_told => return,
-            (true, true) => left.table.given_by(worker).collect(),
+            (true, true) if state.is_restored => return,
+            (true, true) => collector.table.clients_of(worker).collect(),
             (true, false) => clients.to_vec(),
         };
-        life.is_told = true;
+        state.is_restored = true;
         let mut residuals: Vec<(ClientId, Residual)> = Vec::new();
         for client in clients {
-            if life.has.insert(client) {
-                let found = left.table.find(client, worker, life.first);
+            if state.known_clients.insert(client) {
+                let found = collector.table.find(client, worker, state.first_sequence);
                 residuals.extend(found.map(|residual| (client, residual.clone())));
             }
         }
@@ -301,7 +318,7 @@ impl<B: PushedGradient> Shard<B> {
     }
 
     /// Number of values in the residuals that the shard keeps.
-    pub(super) fn left_out(&self) -> u64 {
-        self.left.as_ref().map_or(0, |left| left.table.values())
+    pub(super) fn residual_element_count(&self) -> u64 {
+        self.residuals.as_ref().map_or(0, |collector| collector.table.element_count())
     }
 }

@@ -19,19 +19,19 @@ use windlass_common::ids::{Examples, Lineage, RunId, Sequence, ShardId, Stage, S
 use windlass_common::plan::{Plan, PlanError};
 use windlass_common::wire::{PublicationId, Report};
 
-use super::averaging::Averaging;
+use super::averaging::AveragingState;
 use super::collect_residuals::ResidualCollector;
 use super::publications::{Publications, ScriptState};
 use super::{Effect, Request, Shard};
 use crate::Time;
-use crate::ledger::{Ledger, Row};
+use crate::ledger::{Ledger, LedgerRow};
 use crate::residuals::Residuals;
-use crate::rules::{self, Apply};
-use crate::store::{Made, PushedGradient, SliceState};
+use crate::rules::{self, ApplyRule};
+use crate::store::{PushedGradient, SliceState, UpdateCounters};
 
 /// A shard's part of a checkpoint.
 #[derive(Clone, Debug, Default)]
-pub struct Image {
+pub struct ShardImage {
     /// Its state apart from the values.
     pub state: ShardState,
     /// Its slices, in the order of its shape.
@@ -60,7 +60,7 @@ pub struct ShardState {
     /// Pushes that count on other shards and not on this one.
     pub partial: u64,
     /// The clock of each worker, and the outcomes of its last pushes.
-    pub workers: Vec<Row>,
+    pub workers: Vec<LedgerRow>,
     /// The stage of the run.
     #[serde(default)]
     pub stage: Stage,
@@ -81,13 +81,13 @@ impl ShardState {
 
 /// How far a shard is with a checkpoint.
 #[derive(Debug, Default)]
-pub(super) enum Cut {
+pub(super) enum CutState {
     #[default]
     None,
     /// The shard has paused, and does not know yet what belongs to the checkpoint.
     Paused { checkpoint: u64 },
     /// The checkpoint is taken when all pushes before these have been settled.
-    Until { checkpoint: u64, before: BTreeMap<WorkerId, Sequence> },
+    Draining { checkpoint: u64, before: BTreeMap<WorkerId, Sequence> },
 }
 
 impl<B: PushedGradient> Shard<B> {
@@ -103,32 +103,37 @@ impl<B: PushedGradient> Shard<B> {
         run: RunId,
         lineage: Lineage,
         id: ShardId,
-        image: Image,
+        image: ShardImage,
     ) -> Result<Self, PlanError> {
-        let Image { state, slices, residuals, script, tables } = image;
+        let ShardImage { state, slices, residuals, script, tables } = image;
         let mut shard = Self::with_slices(plan, (run, lineage, id), state.version, slices)?;
         shard.tables.replace(tables);
         shard.ledger = Ledger::restored(rules::outcomes_max(plan), &state.workers);
-        shard.left = ResidualCollector::new(plan, residuals);
-        shard.open = state.open;
-        shard.made = Made { examples: state.examples, pushes: state.pushes, at: Time(state.made_us) };
-        shard.partial = state.partial;
-        shard.snapshots.go_on_at(shard.position());
-        shard.keep_snapshot_if_due(&mut Vec::new());
+        shard.residuals = ResidualCollector::new(plan, residuals);
+        shard.open_step = state.open;
+        shard.counters = UpdateCounters {
+            examples: state.examples,
+            pushes: state.pushes,
+            updated_at: Time(state.made_us),
+        };
+        shard.partial_pushes = state.partial;
+        shard.snapshots.resume_at(shard.position());
+        shard.retain_snapshot_if_due(&mut Vec::new());
         if shard.is_finished() {
             shard.snapshots.end(&mut Vec::new());
         }
         shard.stage = state.stage;
         shard.publications = Publications::restored(state.publication, state.assignments, script);
-        shard.averaging = Averaging::new(plan, || shard.image());
+        shard.averaging = AveragingState::new(plan, || shard.image());
         Ok(shard)
     }
 
     /// What a checkpoint would hold of this shard now.
-    pub fn image(&self) -> Image {
-        let residuals = self.left.as_ref().map(|left| left.table.image()).unwrap_or_default();
+    pub fn image(&self) -> ShardImage {
+        let residuals =
+            self.residuals.as_ref().map(|collector| collector.table.snapshot()).unwrap_or_default();
         let script = self.publications.state.clone();
-        Image {
+        ShardImage {
             state: self.state(),
             slices: self.store.slices(),
             residuals,
@@ -140,17 +145,17 @@ impl<B: PushedGradient> Shard<B> {
     /// The state of the shard apart from its values.
     pub fn state(&self) -> ShardState {
         // Pushes that were held for the open step alone are made for it again.
-        let held = |worker| match self.apply {
-            Apply::Buffer { .. } => None,
+        let held = |worker| match self.apply_rule {
+            ApplyRule::Buffer { .. } => None,
             _ => self.held.iter().find(|(e, _)| e.worker == worker).map(|(_, h)| h.push.step),
         };
         ShardState {
             version: self.store.version(),
-            open: self.open,
-            examples: self.made.examples,
-            pushes: self.made.pushes,
-            made_us: self.made.at.0,
-            partial: self.partial,
+            open: self.open_step,
+            examples: self.counters.examples,
+            pushes: self.counters.pushes,
+            made_us: self.counters.updated_at.0,
+            partial: self.partial_pushes,
             workers: self.ledger.rows(held),
             stage: self.stage,
             publication: self.publications.last,
@@ -159,76 +164,76 @@ impl<B: PushedGradient> Shard<B> {
     }
 
     pub(super) fn pause(&mut self, checkpoint: u64, out: &mut Vec<Effect>) {
-        self.cut = Cut::Paused { checkpoint };
-        let next = self.ledger.unsettled().collect();
+        self.cut = CutState::Paused { checkpoint };
+        let next = self.ledger.first_unsettled().collect();
         out.push(Effect::Report(Report::Paused { checkpoint, next }));
     }
 
-    pub(super) fn cut(
+    pub(super) fn begin_cut(
         &mut self,
         now: Time,
         checkpoint: u64,
         before: &[(WorkerId, Sequence)],
         out: &mut Vec<Effect>,
     ) {
-        self.cut = Cut::Until { checkpoint, before: before.iter().copied().collect() };
-        self.take_aside(now, out);
+        self.cut = CutState::Draining { checkpoint, before: before.iter().copied().collect() };
+        self.replay_deferred(now, out);
         self.take_cut_if_due(now, out);
     }
 
-    pub(super) fn go_on(&mut self, now: Time, of: u64, out: &mut Vec<Effect>) {
-        if let Cut::Paused { checkpoint } | Cut::Until { checkpoint, .. } = self.cut
-            && checkpoint == of
+    pub(super) fn cancel_checkpoint(&mut self, now: Time, canceled: u64, out: &mut Vec<Effect>) {
+        if let CutState::Paused { checkpoint } | CutState::Draining { checkpoint, .. } = self.cut
+            && checkpoint == canceled
         {
-            self.cut = Cut::None;
-            self.take_aside(now, out);
+            self.cut = CutState::None;
+            self.replay_deferred(now, out);
         }
-        self.keep_no_more(of);
+        self.cancel_collection_for(canceled);
     }
 
     /// Whether a push is set aside because it does not belong to the checkpoint that is being taken. Only a
     /// worker's next push is: any other has no effect, and is answered at once.
-    pub(super) fn is_aside(&self, worker: WorkerId, sequence: Sequence) -> bool {
-        let next = self.ledger.next(worker).unwrap_or_default().sequence;
+    pub(super) fn must_defer(&self, worker: WorkerId, sequence: Sequence) -> bool {
+        let next = self.ledger.next_push(worker).unwrap_or_default().sequence;
         sequence == next && !self.is_before_cut(worker, sequence)
     }
 
     /// Whether a push may take effect before the checkpoint that is being taken, if there is one.
     pub(super) fn is_before_cut(&self, worker: WorkerId, sequence: Sequence) -> bool {
         match &self.cut {
-            Cut::None => true,
-            Cut::Paused { .. } => false,
-            Cut::Until { before, .. } => before.get(&worker).is_some_and(|before| sequence < *before),
+            CutState::None => true,
+            CutState::Paused { .. } => false,
+            CutState::Draining { before, .. } => before.get(&worker).is_some_and(|before| sequence < *before),
         }
     }
 
     /// Takes a checkpoint of an averaging run, which holds the last restart point.
     pub(super) fn cut_at_restart_point(&self, checkpoint: u64, out: &mut Vec<Effect>) {
         let Some(averaging) = &self.averaging else { return };
-        out.push(Effect::Image { checkpoint, image: Box::new(averaging.restart_point.clone()) });
-        out.push(Effect::Report(Report::Taken { checkpoint }));
+        out.push(Effect::SaveImage { checkpoint, image: Box::new(averaging.restart_point.clone()) });
+        out.push(Effect::Report(Report::CheckpointTaken { checkpoint }));
     }
 
     /// Takes the checkpoint if all pushes that belong to it are settled here.
     pub(super) fn take_cut_if_due(&mut self, now: Time, out: &mut Vec<Effect>) {
-        let Cut::Until { checkpoint, before } = &self.cut else { return };
-        let settled: BTreeMap<WorkerId, Sequence> = self.ledger.unsettled().collect();
+        let CutState::Draining { checkpoint, before } = &self.cut else { return };
+        let settled: BTreeMap<WorkerId, Sequence> = self.ledger.first_unsettled().collect();
         let is_settled = |(w, s): (&WorkerId, &Sequence)| settled.get(w).is_some_and(|next| next >= s);
         if !before.iter().all(is_settled) {
             return;
         }
         let checkpoint = *checkpoint;
-        self.cut = Cut::None;
+        self.cut = CutState::None;
         let image = Box::new(self.image());
-        self.keep(now, checkpoint, image, out);
-        out.push(Effect::Report(Report::Taken { checkpoint }));
-        self.take_aside(now, out);
+        self.start_residual_collection(now, checkpoint, image, out);
+        out.push(Effect::Report(Report::CheckpointTaken { checkpoint }));
+        self.replay_deferred(now, out);
     }
 
     /// Handles the requests that were set aside. Those that still have to wait are set aside again.
-    fn take_aside(&mut self, now: Time, out: &mut Vec<Effect>) {
-        for (_, request) in std::mem::take(&mut self.aside) {
-            self.request(now, request, out);
+    fn replay_deferred(&mut self, now: Time, out: &mut Vec<Effect>) {
+        for (_, request) in std::mem::take(&mut self.deferred_requests) {
+            self.handle_request(now, request, out);
         }
         // The last one that was missing may have done its part meanwhile.
         self.close_if_all_have_pushed(now, out);
@@ -236,10 +241,10 @@ impl<B: PushedGradient> Shard<B> {
 
     /// Sets a request aside. Each worker has one at a time. A request of an earlier incarnation came over a
     /// stream that is gone, and a second one of the same incarnation is a copy.
-    pub(super) fn set_aside(&mut self, request: Request<B>) {
-        let waiting = self.aside.get(&request.worker);
+    pub(super) fn defer(&mut self, request: Request<B>) {
+        let waiting = self.deferred_requests.get(&request.worker);
         if waiting.is_none_or(|waiting| waiting.incarnation < request.incarnation) {
-            self.aside.insert(request.worker, request);
+            self.deferred_requests.insert(request.worker, request);
         }
     }
 }

@@ -7,14 +7,14 @@ use windlass_common::ids::{
     WorkerId,
 };
 use windlass_common::wire::{
-    CallId, Chunk, ChunkResult, Envelope, Fetch, NodeSum, Order, Outcome, PublicationId, Pull, Push, Record,
-    Reject, Report, Resume, RowRequest, Wait, WorkCounts,
+    CallId, Chunk, ChunkResult, Envelope, Fetch, NodeSum, Outcome, PublicationId, Pull, Push, Reject, Report,
+    ResumePoint, RowRequest, SettledPushRecord, ShardCommand, WaitReason, WorkCounts,
 };
 
 use crate::SessionId;
 use crate::residuals::Residual;
-use crate::shard::{Image, ScriptState, Upload};
-use crate::store::{SliceValues, Snapshot};
+use crate::shard::{ScriptState, ShardImage, Upload};
+use crate::store::{SharedSlice, Snapshot};
 
 /// What can happen to a shard. `B` holds the gradient of a push.
 #[derive(Debug)]
@@ -22,7 +22,7 @@ pub enum Event<B> {
     /// A worker asks for something.
     Request(Request<B>),
     /// A worker sends a residual for a checkpoint.
-    ResidualsSent(ResidualsSent),
+    Residuals(ResidualsMessage),
     /// A worker takes part in a collective call, publishes, fetches or looks up rows.
     Script(ScriptRequest),
     /// An observer asks for the values at an evaluation point.
@@ -42,12 +42,12 @@ pub enum Event<B> {
         request: RowRequest,
     },
     /// A stream has ended, and no answer can be sent there any more.
-    Closed {
+    SessionClosed {
         /// The stream.
         session: SessionId,
     },
     /// The coordinator gives an order.
-    Order(Order),
+    Order(ShardCommand),
     /// Time has passed; sent about once a second.
     Tick,
 }
@@ -103,7 +103,7 @@ pub enum ScriptRequestKind {
 
 /// A part of a worker's residuals for a checkpoint.
 #[derive(Clone, Debug)]
-pub struct ResidualsSent {
+pub struct ResidualsMessage {
     /// The stream on which the worker was asked.
     pub session: SessionId,
     /// The run that the worker takes part in.
@@ -131,11 +131,11 @@ pub enum ResidualsPart {
         residual: Residual,
     },
     /// Another piece of a residual has arrived.
-    Arriving,
+    InProgress,
     /// All residuals have been sent.
-    All,
+    Complete,
     /// The worker no longer has the residuals as they were then.
-    GoneOn,
+    Overwritten,
 }
 
 /// What a shard asks for.
@@ -144,9 +144,9 @@ pub enum Effect {
     /// Pass this to the program that hosts the study.
     Export {
         /// What it is.
-        what: super::Exported,
+        kind: super::ExportKind,
         /// The shard's slices, end to end.
-        pieces: Vec<SliceValues>,
+        pieces: Vec<SharedSlice>,
     },
     /// Send an answer to a worker or an observer.
     Reply {
@@ -157,20 +157,20 @@ pub enum Effect {
     },
     /// Send a report to the coordinator.
     Report(Report),
-    /// Send the standby what [`next_entry`](super::Shard::next_entry) gives, before anything that comes after
+    /// Send the standby what [`next_log_entry`](super::Shard::next_log_entry) gives, before anything that comes after
     /// this is shown.
     Replicate,
     /// Write a record to the log of the run.
-    Record(Record),
+    Record(SettledPushRecord),
     /// Write the shard's part of a checkpoint, and tell the coordinator whether it is written.
-    Image {
+    SaveImage {
         /// The number of the checkpoint.
         checkpoint: u64,
         /// The shard's part.
-        image: Box<Image>,
+        image: Box<ShardImage>,
     },
     /// Deliver the result to the coordinator: the values after all workers have left.
-    Final {
+    FinalResult {
         /// The values.
         snapshot: Snapshot,
         /// The embedding tables.
@@ -198,7 +198,7 @@ pub enum Reply {
         outcome: Outcome,
     },
     /// Values: the slices asked for that have changed in `snapshot` since `have`.
-    Values {
+    Parameters {
         /// The step they are for.
         step: Step,
         /// The values.
@@ -218,7 +218,7 @@ pub enum Reply {
         /// The checkpoint.
         checkpoint: u64,
         /// The first push that is not in the checkpoint.
-        next: Resume,
+        next: ResumePoint,
         /// Whether residuals that the worker has sent before are wanted again.
         all: bool,
     },
@@ -237,7 +237,7 @@ pub enum Reply {
         /// The step it asked for.
         step: Step,
         /// What it waits for.
-        wait: Wait,
+        wait: WaitReason,
     },
     /// The request is refused and has had no effect.
     Rejected {
@@ -261,7 +261,7 @@ pub enum Reply {
         reason: Reject,
     },
     /// A call or a fetch is still waiting.
-    Alive,
+    KeepAlive,
     /// The shard has an upload.
     Uploaded {
         /// The work that it has counted, in an averaging run.
@@ -272,7 +272,7 @@ pub enum Reply {
         /// The last publication.
         publication: PublicationId,
         /// The shard's parameters.
-        slices: Vec<SliceValues>,
+        slices: Vec<SharedSlice>,
         /// Its part of the script's state.
         state: ScriptState,
     },
@@ -281,7 +281,7 @@ pub enum Reply {
     /// A snapshot of the table that was asked for.
     Table(Tables),
     /// The evaluation point has not been reached.
-    NotReached {
+    SnapshotPending {
         /// Its number.
         point: u64,
         /// The position of the shard, in examples or rounds.

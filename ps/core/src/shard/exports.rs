@@ -6,15 +6,15 @@ use std::sync::Arc;
 use windlass_common::blob::{Blob, even_part};
 use windlass_common::ids::Step;
 use windlass_common::kernels::reduce::{Contribution, weighted_mean};
-use windlass_common::wire::Entry;
+use windlass_common::wire::CohortEntry;
 
-use super::{Effect, Held, ScriptState, Shard};
+use super::{Effect, HeldPush, ScriptState, Shard};
 use crate::Time;
-use crate::store::{PushedGradient, SliceValues};
+use crate::store::{PushedGradient, SharedSlice};
 
 /// What a shard exports.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub enum Exported {
+pub enum ExportKind {
     /// The parameters that this round starts from.
     Model(Step),
     /// The weighted mean of a combiner's updates.
@@ -32,13 +32,18 @@ pub enum Exported {
 
 impl<B: PushedGradient> Shard<B> {
     pub(super) fn export_model(&self, out: &mut Vec<Effect>) {
-        out.push(Effect::Export { what: Exported::Model(self.open), pieces: self.store.values() });
+        out.push(Effect::Export { kind: ExportKind::Model(self.open_step), pieces: self.store.parameters() });
     }
 
     /// Exports the mean of a round instead of applying it. The parameters stay, under a new version.
-    pub(super) fn export_mean(&mut self, members: &BTreeMap<Entry, Held<B>>, out: &mut Vec<Effect>) {
-        let updates: Vec<Contribution<'_>> = members.values().map(|held| self.weighted(held)).collect();
-        let mut mean = vec![0.0; self.shape.values() as usize];
+    pub(super) fn export_mean(
+        &mut self,
+        members: &BTreeMap<CohortEntry, HeldPush<B>>,
+        out: &mut Vec<Effect>,
+    ) {
+        let updates: Vec<Contribution<'_>> =
+            members.values().map(|held| self.weighted_contribution(held)).collect();
+        let mut mean = vec![0.0; self.shape.parameter_count() as usize];
         if weighted_mean(updates.iter().copied(), &mut mean).is_err() {
             // The round was abandoned.
             return;
@@ -48,27 +53,27 @@ impl<B: PushedGradient> Shard<B> {
             members.values().zip(&updates).map(|(held, u)| f64::from(held.push.loss) * u.count as f64);
         let loss = (losses.sum::<f64>() / examples as f64) as f32;
         let work = members.values().map(|held| held.push.work).sum();
-        let what = Exported::Mean { step: self.open, examples, work, loss };
-        out.push(Effect::Export { what, pieces: vec![Arc::new(mean)] });
-        self.store.assign(self.store.values(), self.store.version().next());
+        let kind = ExportKind::Mean { step: self.open_step, examples, work, loss };
+        out.push(Effect::Export { kind, pieces: vec![Arc::new(mean)] });
+        self.store.assign(self.store.parameters(), self.store.version().next());
     }
 
     /// Adopts the model for a round of the server above. Updates of an earlier round are late.
-    pub(super) fn install(
+    pub(super) fn install_global_model(
         &mut self,
         now: Time,
         step: Step,
         (slices, state): (Vec<Vec<f32>>, &[u8]),
         out: &mut Vec<Effect>,
     ) {
-        self.open = step;
+        self.open_step = step;
         self.tasks.clear();
-        self.anew.clear();
+        self.unannounced_tasks.clear();
         let held = std::mem::take(&mut self.held);
         self.settle_late(now, &held, out);
         let total = state.len() as u64;
-        let part = Blob::from(&state[even_part(total, self.shards, self.shape.shard.0)]);
-        let slices: Vec<SliceValues> = slices.into_iter().map(Arc::new).collect();
+        let part = Blob::from(&state[even_part(total, self.shard_count, self.shape.shard.0)]);
+        let slices: Vec<SharedSlice> = slices.into_iter().map(Arc::new).collect();
         self.assign_between_steps(self.publications.last, slices, Some(ScriptState { part, total }));
     }
 }

@@ -3,130 +3,146 @@
 use std::collections::BTreeMap;
 
 use windlass_common::ids::{ClientId, Incarnation, Version, WorkerId};
-use windlass_common::wire::{Member, Order, Outcome, Record, Report, Resume, Task};
+use windlass_common::wire::{
+    ClientTask, Member, Outcome, Report, ResumePoint, SettledPushRecord, ShardCommand,
+};
 
 use super::{Effect, Shard};
 use crate::Time;
-use crate::rules::{Apply, Rejoin};
+use crate::rules::{ApplyRule, RejoinRule};
 use crate::store::PushedGradient;
 
 impl<B: PushedGradient> Shard<B> {
-    pub(super) fn order(&mut self, now: Time, order: Order, out: &mut Vec<Effect>) {
-        let is_of_checkpoints = matches!(order, Order::Pause { .. } | Order::Cut { .. } | Order::GoOn { .. });
+    pub(super) fn handle_order(&mut self, now: Time, order: ShardCommand, out: &mut Vec<Effect>) {
+        let is_checkpoint_order = matches!(
+            order,
+            ShardCommand::Pause { .. } | ShardCommand::Cut { .. } | ShardCommand::CancelCheckpoint { .. }
+        );
         // A standby has no uploads, so an assignment has a log entry of its own.
-        let is_local = matches!(order, Order::Finalize | Order::Assign { .. } | Order::Flush { .. });
-        if !is_of_checkpoints && !is_local {
+        let is_local = matches!(
+            order,
+            ShardCommand::Finalize | ShardCommand::Assign { .. } | ShardCommand::Flush { .. }
+        );
+        if !is_checkpoint_order && !is_local {
             self.log_order(now, &order, out);
         }
         match order {
-            Order::Membership { membership, members, departed } => {
+            ShardCommand::Membership { membership, members, departed } => {
                 let changed = self.ledger.set_members(membership, &members, &departed);
                 for Member { worker, incarnation } in changed {
                     self.forget_requests_of(worker);
                     // This pull was parked for an earlier incarnation of the worker.
                     self.parked.remove(&worker);
-                    if self.rejoin == Rejoin::Redo {
+                    if self.rejoin_rule == RejoinRule::Redo {
                         self.void_held(now, worker, out);
                     }
-                    let mut next = self.ledger.next(worker).unwrap_or_default();
-                    if self.apply == Apply::HoldAll {
+                    let mut next = self.ledger.next_push(worker).unwrap_or_default();
+                    if self.apply_rule == ApplyRule::HoldAll {
                         // Others may have gone on without a worker that had done its part, and need it again
                         // since the run has gone back. What is open waits for it.
-                        next.step = next.step.max(self.open);
+                        next.step = next.step.max(self.open_step);
                     }
-                    if let Some(left) = &mut self.left {
-                        left.begins(worker, next.sequence);
+                    if let Some(collector) = &mut self.residuals {
+                        collector.start_incarnation(worker, next.sequence);
                     }
-                    let slowest = self.ledger.slowest_beside(worker);
+                    let slowest = self.ledger.slowest_clock_excluding(worker);
                     out.push(Effect::Report(Report::Admitted { worker, incarnation, next, slowest }));
                 }
                 // A worker that comes back may push once more what it had computed before, so its values are
                 // kept.
-                if let Apply::Immediate { .. } = self.apply {
+                if let ApplyRule::Immediate { .. } = self.apply_rule {
                     let ledger = &self.ledger;
-                    self.bases.retain(|worker| ledger.is_member(worker));
+                    self.base_snapshots.retain(|worker| ledger.is_member(worker));
                 }
-                self.look_who_owes(now, out);
+                self.expire_collection(now, out);
                 self.release_parked(now, out);
             }
-            Order::Settle { worker, incarnation, next, void_missing } => {
+            ShardCommand::Settle { worker, incarnation, next, void_missing } => {
                 let void = match void_missing {
                     true => self.void_up_to(now, worker, incarnation, next, out),
                     false => 0,
                 };
-                if let Some(left) = &mut self.left {
-                    left.begins(worker, next.sequence);
+                if let Some(collector) = &mut self.residuals {
+                    collector.start_incarnation(worker, next.sequence);
                 }
                 out.push(Effect::Report(Report::Settled { worker, incarnation, void }));
             }
-            Order::Done { worker } => {
-                self.ledger.done(worker);
+            ShardCommand::Done { worker } => {
+                self.ledger.mark_done(worker);
                 self.close_if_all_have_pushed(now, out);
                 self.release_parked(now, out);
             }
-            Order::Finished { worker } => {
-                self.excuse_from_residuals(worker, out);
-                self.ledger.done(worker);
+            ShardCommand::Finished { worker } => {
+                self.skip_residuals_of(worker, out);
+                self.ledger.mark_done(worker);
                 self.close_if_all_have_pushed(now, out);
                 self.release_parked(now, out);
             }
-            Order::LeftGroups { worker } => drop(self.exiting.insert(worker)),
-            Order::Count { worker, work } => {
+            ShardCommand::LeftGroups { worker } => drop(self.exiting_workers.insert(worker)),
+            ShardCommand::CountWork { worker, work } => {
                 let sequence = self.averaging.as_ref().map_or(0, |run| run.counts.records);
                 self.count_work(now, &[(worker, sequence, work)], out);
             }
-            Order::Enter { stage } => self.enter(now, stage, out),
-            Order::Assign { worker, upload, publication, counts } => {
-                self.assign(now, (worker, upload), publication, counts, out);
+            ShardCommand::EnterStage { stage } => self.enter_stage(now, stage, out),
+            ShardCommand::Assign { worker, upload, publication, counts } => {
+                self.assign_upload(now, (worker, upload), publication, counts, out);
             }
-            Order::Flush { number } => out.push(Effect::Report(Report::Flushed { number })),
-            Order::WantCheckpoint => self.averaging.iter_mut().for_each(|run| run.request_checkpoint(out)),
-            Order::DropRestartPoint => self.drop_restart_point(),
-            Order::WantStop => self.averaging.iter_mut().for_each(|run| run.is_stopping = true),
-            Order::Cut { checkpoint, .. } if self.averaging.is_some() => {
+            ShardCommand::Flush { number } => out.push(Effect::Report(Report::Flushed { number })),
+            ShardCommand::RequestCheckpoint => {
+                self.averaging.iter_mut().for_each(|run| run.request_checkpoint(out))
+            }
+            ShardCommand::DropRestartPoint => self.drop_restart_point(),
+            ShardCommand::RequestStop => self.averaging.iter_mut().for_each(|run| run.is_stopping = true),
+            ShardCommand::Cut { checkpoint, .. } if self.averaging.is_some() => {
                 self.cut_at_restart_point(checkpoint, out)
             }
-            Order::Start => {
-                self.started = true;
+            ShardCommand::Start => {
+                self.has_started = true;
                 self.release_parked(now, out);
             }
-            Order::Open { step, tasks } => {
-                if step == self.open {
+            ShardCommand::Open { step, tasks } => {
+                if step == self.open_step {
                     let before = std::mem::replace(&mut self.tasks, tasks);
                     self.tasks.sort_unstable();
                     if !before.is_empty() {
-                        let is_new = |t: &&Task| before.binary_search(t).is_err();
-                        self.anew.extend(self.tasks.iter().filter(is_new));
+                        let is_new = |t: &&ClientTask| before.binary_search(t).is_err();
+                        self.unannounced_tasks.extend(self.tasks.iter().filter(is_new));
                     }
                     self.release_parked(now, out);
                 }
             }
-            Order::Close { step, cohort } => {
+            ShardCommand::Close { step, cohort } => {
                 // If the run ends after a number of examples, the coordinator learns of the end later than
                 // the shard. By then it may have closed a step with pushes that are late here.
-                if step == self.open && !self.is_finished() {
-                    self.close(now, &cohort, out);
+                if step == self.open_step && !self.is_finished() {
+                    self.close_step(now, &cohort, out);
                 }
             }
-            Order::Reject { entry } => self.reject(now, entry, out),
-            Order::Export => self.export_model(out),
-            Order::Install { step, slices, state } => self.install(now, step, (slices, &state), out),
-            Order::Conclude => {
-                self.concluded = true;
+            ShardCommand::Reject { entry } => self.reject_held_push(now, entry, out),
+            ShardCommand::Export => self.export_model(out),
+            ShardCommand::Install { step, slices, state } => {
+                self.install_global_model(now, step, (slices, &state), out)
+            }
+            ShardCommand::Conclude => {
+                self.is_concluded = true;
                 // No further push comes that could complete their step.
                 let held = std::mem::take(&mut self.held);
                 self.settle_late(now, &held, out);
                 self.after_apply(now, out);
             }
-            Order::Finalize => {
-                let snapshot = self.snapshot().values_alone();
+            ShardCommand::Finalize => {
+                let snapshot = self.snapshot().parameters_only();
                 self.report_final_tables(out);
-                out.push(Effect::Final { snapshot, tables: self.tables.snapshot(), partial: self.partial });
+                out.push(Effect::FinalResult {
+                    snapshot,
+                    tables: self.tables.snapshot(),
+                    partial: self.partial_pushes,
+                });
             }
-            Order::Logged { records } => self.logged(records),
-            Order::Pause { checkpoint } => self.pause(checkpoint, out),
-            Order::Cut { checkpoint, before } => self.cut(now, checkpoint, &before, out),
-            Order::GoOn { checkpoint } => self.go_on(now, checkpoint, out),
+            ShardCommand::Logged { records } => self.confirm_records(records),
+            ShardCommand::Pause { checkpoint } => self.pause(checkpoint, out),
+            ShardCommand::Cut { checkpoint, before } => self.begin_cut(now, checkpoint, &before, out),
+            ShardCommand::CancelCheckpoint { checkpoint } => self.cancel_checkpoint(now, checkpoint, out),
         }
         self.take_cut_if_due(now, out);
         self.complete_chunks(now, out);
@@ -138,18 +154,18 @@ impl<B: PushedGradient> Shard<B> {
         now: Time,
         worker: WorkerId,
         incarnation: Incarnation,
-        next: Resume,
+        next: ResumePoint,
         out: &mut Vec<Effect>,
     ) -> u64 {
         let missing = self.ledger.void_up_to(worker, next);
         // If the coordinator closes steps for all shards, a push that one of them lacks counts on none.
-        if self.rejoin == Rejoin::AfterLast {
-            self.partial += missing.len() as u64;
+        if self.rejoin_rule == RejoinRule::SkipMissing {
+            self.partial_pushes += missing.len() as u64;
         }
-        for Resume { sequence, step } in &missing {
-            self.made.pushes += 1;
-            let record = Record {
-                number: self.made.pushes,
+        for ResumePoint { sequence, step } in &missing {
+            self.counters.pushes += 1;
+            let record = SettledPushRecord {
+                number: self.counters.pushes,
                 at_us: now.0,
                 membership: self.ledger.membership(),
                 worker,
@@ -160,11 +176,11 @@ impl<B: PushedGradient> Shard<B> {
                 client: ClientId(worker.0),
                 examples: 0,
                 work: 0,
-                examples_applied: self.made.examples,
+                examples_applied: self.counters.examples,
                 loss: 0.0,
                 outcome: Outcome::Void,
             };
-            self.record(record, out);
+            self.emit_record(record, out);
         }
         self.release_parked(now, out);
         missing.len() as u64
@@ -178,13 +194,13 @@ impl<B: PushedGradient> Shard<B> {
             held.into_iter().partition(|(entry, _)| entry.worker == worker);
         self.held = rest;
         for push in void.values() {
-            if let Some(left) = &mut self.left {
-                left.table.undone(push.push.client, worker, push.push.sequence);
+            if let Some(collector) = &mut self.residuals {
+                collector.table.undo_push(push.push.client, worker, push.push.sequence);
             }
             let clock = self.ledger.clock(worker).unwrap_or_default();
             self.settle(now, push, worker, Outcome::Void, clock, out);
-            if let Apply::Hold { .. } = self.apply {
-                self.ledger.go_back(worker, push.push.step);
+            if let ApplyRule::Hold { .. } = self.apply_rule {
+                self.ledger.rewind_step(worker, push.push.step);
             }
         }
     }

@@ -12,8 +12,8 @@ use windlass_common::ids::{Version, WorkerId};
 use windlass_common::wire::{Fetch, PublicationId, Reject, StateSize, WorkCounts};
 
 use super::{Effect, Reply, Shard};
-use crate::rules::Apply;
-use crate::store::{Made, PushedGradient, SliceValues};
+use crate::rules::ApplyRule;
+use crate::store::{PushedGradient, SharedSlice, UpdateCounters};
 use crate::{SessionId, Time};
 
 /// A shard's part of a script's opaque state.
@@ -38,7 +38,7 @@ pub struct Upload {
     /// The running number of the worker's uploads.
     pub number: u64,
     /// The shard's slices, in order.
-    pub slices: Vec<SliceValues>,
+    pub slices: Vec<SharedSlice>,
     /// The new state; `None` keeps the stored one.
     pub state: Option<ScriptState>,
     /// The shard's part of the embedding tables that are replaced.
@@ -66,21 +66,21 @@ impl Publications {
     /// Drops the upload and the fetch of a worker's earlier incarnation.
     pub(super) fn forget(&mut self, worker: WorkerId) {
         self.uploads.remove(&worker);
-        self.fetches.retain(|_, (of, _)| *of != worker);
+        self.fetches.retain(|_, (requester, _)| *requester != worker);
     }
 
     /// Drops the fetch of a stream that has ended.
-    pub(super) fn closed(&mut self, session: SessionId) {
+    pub(super) fn on_session_closed(&mut self, session: SessionId) {
         self.fetches.remove(&session);
     }
 
-    pub(super) fn fetching(&self) -> impl Iterator<Item = SessionId> {
+    pub(super) fn fetching_sessions(&self) -> impl Iterator<Item = SessionId> {
         self.fetches.keys().copied()
     }
 }
 
 impl<B: PushedGradient> Shard<B> {
-    pub(super) fn upload(
+    pub(super) fn handle_upload(
         &mut self,
         session: SessionId,
         worker: WorkerId,
@@ -89,9 +89,10 @@ impl<B: PushedGradient> Shard<B> {
     ) -> Result<(), Reject> {
         let lengths = upload.slices.iter().map(|slice| slice.len() as u64);
         let is_even = |state: &ScriptState| {
-            state.part.len() == even_part(state.total, self.shards, self.shape.shard.0).len()
+            state.part.len() == even_part(state.total, self.shard_count, self.shape.shard.0).len()
         };
-        if !lengths.eq(self.shape.parts.iter().map(|part| part.values)) || !upload.state.iter().all(is_even) {
+        if !lengths.eq(self.shape.parts.iter().map(|part| part.elements)) || !upload.state.iter().all(is_even)
+        {
             let reason = format!("the upload does not have the lengths of {}", self.shape.shard);
             return Err(Reject::InvalidCall { reason });
         }
@@ -105,7 +106,7 @@ impl<B: PushedGradient> Shard<B> {
     }
 
     /// Executes the order to assign a worker's upload.
-    pub(super) fn assign(
+    pub(super) fn assign_upload(
         &mut self,
         now: Time,
         (worker, number): (WorkerId, u64),
@@ -128,8 +129,8 @@ impl<B: PushedGradient> Shard<B> {
         }
         self.store.assign(slices, Version(counts.steps.0));
         self.publications.last = publication;
-        self.open = counts.steps;
-        self.made = Made { examples: counts.examples, pushes: counts.records, at: now };
+        self.open_step = counts.steps;
+        self.counters = UpdateCounters { examples: counts.examples, pushes: counts.records, updated_at: now };
         if let Some(state) = state {
             self.publications.state = state;
             self.set_restart_point(out);
@@ -141,13 +142,14 @@ impl<B: PushedGradient> Shard<B> {
     pub(super) fn assign_between_steps(
         &mut self,
         publication: PublicationId,
-        slices: Vec<SliceValues>,
+        slices: Vec<SharedSlice>,
         state: Option<ScriptState>,
     ) {
         self.store.assign(slices, self.store.version().next());
-        if let Apply::Mix { .. } = self.apply {
+        if let ApplyRule::Mix { .. } = self.apply_rule {
             // Otherwise, a stale push would mix the replaced parameters back in.
-            self.bases.replace(&self.store.snapshot(self.open, self.made).values_alone());
+            self.base_snapshots
+                .replace(&self.store.snapshot(self.open_step, self.counters).parameters_only());
         }
         self.publications.last = publication;
         self.publications.assignments += 1;
@@ -156,7 +158,7 @@ impl<B: PushedGradient> Shard<B> {
         }
     }
 
-    pub(super) fn fetch(
+    pub(super) fn handle_fetch(
         &mut self,
         session: SessionId,
         worker: WorkerId,
@@ -168,12 +170,12 @@ impl<B: PushedGradient> Shard<B> {
     }
 
     pub(super) fn answer_fetches(&mut self, out: &mut Vec<Effect>) {
-        if !self.started {
+        if !self.has_started {
             return;
         }
         for (session, (_, wanted)) in std::mem::take(&mut self.publications.fetches) {
             let Publications { last: publication, ref state, .. } = self.publications;
-            let slices = if wanted.parameters { self.store.values() } else { Vec::new() };
+            let slices = if wanted.parameters { self.store.parameters() } else { Vec::new() };
             let state = if wanted.state { state.clone() } else { ScriptState::default() };
             out.push(Effect::Reply { session, reply: Reply::Fetched { publication, slices, state } });
         }

@@ -16,29 +16,33 @@ use windlass_common::codec::Patch;
 use windlass_common::embedding::Tables;
 use windlass_common::ids::{Lineage, RunId, ShardId, Version, WorkerId};
 use windlass_common::kernels::reduce;
-use windlass_common::optimizer::State;
-use windlass_common::plan::{Plan, PlanError, Weights};
+use windlass_common::optimizer::OptimizerState;
+use windlass_common::plan::{ClientWeighting, Plan, PlanError};
 use windlass_common::recycler::Recycler;
 use windlass_common::wire::{
-    Entry, LogEntry, Order, Outcome, Previous, PublicationId, Push, Record, ShardCopy, StateSize,
+    CohortEntry, LogEntry, Outcome, PreviousSnapshot, PublicationId, Push, SettledPushRecord, ShardCommand,
+    ShardCopy, StateSize,
 };
 
 use super::publications::{Publications, ScriptState};
-use super::{Effect, Held, NOBODY, Shard};
+use super::{Effect, HeldPush, NO_SESSION, Shard};
 use crate::Time;
 use crate::ledger::Ledger;
 use crate::rules;
-use crate::store::{Compensated, Made, PushedGradient, Shape, SliceState, SliceValues, Store, spare};
+use crate::store::{
+    CompensatedPush, ParameterStore, PushedGradient, ShardShape, SharedSlice, SliceState, UpdateCounters,
+    take_or_allocate,
+};
 
 /// Versions between two comparisons of the digests of primary and standby.
-pub const DIGEST_EVERY: u64 = 1000;
+pub const DIGEST_INTERVAL_VERSIONS: u64 = 1000;
 
 /// Buffers with gradients made for the standby that are kept for reuse. Others are freed.
-const MADE_MAX: usize = 8;
+const SPARE_GRADIENTS_MAX: usize = 8;
 
 /// The floats of a log entry.
 #[derive(Clone, Debug)]
-pub enum LoggedFloats<B> {
+pub enum LogPayload<B> {
     /// There are none.
     None,
     /// A gradient, sent as its worker encoded it.
@@ -49,7 +53,7 @@ pub enum LoggedFloats<B> {
     WithTables(Vec<Arc<Vec<f32>>>, Tables),
 }
 
-impl<B> LoggedFloats<B> {
+impl<B> LogPayload<B> {
     fn with_tables(pieces: Vec<Arc<Vec<f32>>>, tables: Tables) -> Self {
         if tables.is_empty() { Self::Pieces(pieces) } else { Self::WithTables(pieces, tables) }
     }
@@ -60,109 +64,118 @@ impl<B> LoggedFloats<B> {
 #[allow(missing_docs)]
 pub enum ReplicationError {
     #[error("its digest at version {version} is {found:016x}, but the primary's is {expected:016x}")]
-    Digest { version: Version, expected: u64, found: u64 },
+    DigestMismatch { version: Version, expected: u64, found: u64 },
     #[error("it is at version {found}, but the primary is at {expected}")]
-    Version { expected: Version, found: Version },
+    VersionMismatch { expected: Version, found: Version },
     #[error("it rejected a push that the primary accepted: {0}")]
-    Refused(String),
+    Rejected(String),
     #[error("received {found} floats, expected {expected}")]
-    Length { expected: u64, found: u64 },
+    LengthMismatch { expected: u64, found: u64 },
     #[error("it received an update before the full state")]
-    Empty,
+    MissingState,
 }
 
 /// The replication log of a shard, and what is kept for the log of the run.
 #[derive(Debug)]
 pub(super) struct ReplicationLog<B> {
     /// Whether the run has standbys. Then the shard keeps what one may need later.
-    is_kept: bool,
+    is_enabled: bool,
     /// Whether a standby is being sent the log.
-    is_told: bool,
+    is_streaming: bool,
     /// Entries that have not been sent yet.
-    untold: VecDeque<(LogEntry, LoggedFloats<B>)>,
+    unsent: VecDeque<(LogEntry, LogPayload<B>)>,
     /// Records that the log of the run is not known to hold.
-    pub(super) records: VecDeque<Record>,
+    pub(super) unconfirmed_records: VecDeque<SettledPushRecord>,
     /// The pushes with which the coordinator closed the last step.
-    closed: Vec<Entry>,
+    last_cohort: Vec<CohortEntry>,
     /// Buffers for gradients made for the standby. The last ones may still be on their way.
-    made: Recycler<Vec<f32>>,
+    spare_gradients: Recycler<Vec<f32>>,
 }
 
 impl<B> ReplicationLog<B> {
     pub(super) fn new(plan: &Plan) -> Self {
         Self {
-            is_kept: plan.cluster.replicas > 0,
-            is_told: false,
-            untold: VecDeque::new(),
-            records: VecDeque::new(),
-            closed: Vec::new(),
-            made: Recycler::default(),
+            is_enabled: plan.cluster.replicas > 0,
+            is_streaming: false,
+            unsent: VecDeque::new(),
+            unconfirmed_records: VecDeque::new(),
+            last_cohort: Vec::new(),
+            spare_gradients: Recycler::default(),
         }
     }
 
     /// Keeps a buffer for reuse once it has been sent.
-    fn keep(&mut self, buffer: SliceValues) {
-        self.made.give(buffer);
-        self.made.leave(MADE_MAX);
+    fn recycle(&mut self, buffer: SharedSlice) {
+        self.spare_gradients.recycle(buffer);
+        self.spare_gradients.trim_free(SPARE_GRADIENTS_MAX);
     }
 }
 
 impl<B: PushedGradient> Shard<B> {
     /// The next log entry. There is one for each [`Effect::Replicate`].
-    pub fn next_entry(&mut self) -> Option<(LogEntry, LoggedFloats<B>)> {
-        self.log.untold.pop_front()
+    pub fn next_log_entry(&mut self) -> Option<(LogEntry, LogPayload<B>)> {
+        self.log.unsent.pop_front()
     }
 
     /// Begins a log for a standby: the whole state, and from then on each change.
     pub fn begin_replication(&mut self, out: &mut Vec<Effect>) {
-        self.log.untold.clear();
-        self.log.is_told = true;
-        let (whole, floats) = self.whole();
-        self.tell(
-            LogEntry::Whole(Box::new(whole)),
-            LoggedFloats::with_tables(floats, self.tables.clone()),
+        self.log.unsent.clear();
+        self.log.is_streaming = true;
+        let (full_state, floats) = self.full_state();
+        self.append_to_log(
+            LogEntry::FullCopy(Box::new(full_state)),
+            LogPayload::with_tables(floats, self.tables.clone()),
             out,
         );
-        let held: Vec<_> =
-            self.held.iter().filter_map(|(e, h)| Some((h.logged(e.worker), h.gradient.clone()?))).collect();
+        let held: Vec<_> = self
+            .held
+            .iter()
+            .filter_map(|(e, h)| Some((h.to_logged(e.worker), h.gradient.clone()?)))
+            .collect();
         // If a step takes one push of every worker, their mean follows when all have come.
-        if self.is_held_for_all() {
+        if self.closes_steps_locally() {
             return;
         }
         for (logged, gradient) in held {
-            self.tell(LogEntry::Held(logged), LoggedFloats::Gradient(gradient), out);
+            self.append_to_log(LogEntry::Held(logged), LogPayload::Gradient(gradient), out);
         }
     }
 
     /// Ends the log, since the standby is gone.
     pub fn end_replication(&mut self) {
-        self.log.is_told = false;
-        self.log.untold.clear();
+        self.log.is_streaming = false;
+        self.log.unsent.clear();
     }
 
     /// Logs that the standby has the whole state. From here on the primary shows only what it has confirmed.
-    pub fn all_logged(&mut self, out: &mut Vec<Effect>) {
-        self.tell(LogEntry::Full, LoggedFloats::None, out);
+    pub fn log_sync_complete(&mut self, out: &mut Vec<Effect>) {
+        self.append_to_log(LogEntry::InSync, LogPayload::None, out);
     }
 
-    fn tell(&mut self, log_entry: LogEntry, floats: LoggedFloats<B>, out: &mut Vec<Effect>) {
-        if self.log.is_told {
-            self.log.untold.push_back((log_entry, floats));
+    fn append_to_log(&mut self, log_entry: LogEntry, floats: LogPayload<B>, out: &mut Vec<Effect>) {
+        if self.log.is_streaming {
+            self.log.unsent.push_back((log_entry, floats));
             out.push(Effect::Replicate);
         }
     }
 
-    pub(super) fn log_order(&mut self, now: Time, order: &Order, out: &mut Vec<Effect>) {
-        if self.log.is_told {
-            self.tell(LogEntry::Order { at_us: now.0, order: order.clone() }, LoggedFloats::None, out);
+    pub(super) fn log_order(&mut self, now: Time, order: &ShardCommand, out: &mut Vec<Effect>) {
+        if self.log.is_streaming {
+            self.append_to_log(LogEntry::Order { at_us: now.0, order: order.clone() }, LogPayload::None, out);
         }
     }
 
-    pub(super) fn log_push(&mut self, now: Time, held: &Held<B>, worker: WorkerId, out: &mut Vec<Effect>) {
-        if let (true, Some(gradient)) = (self.log.is_told, held.gradient.clone()) {
+    pub(super) fn log_push(
+        &mut self,
+        now: Time,
+        held: &HeldPush<B>,
+        worker: WorkerId,
+        out: &mut Vec<Effect>,
+    ) {
+        if let (true, Some(gradient)) = (self.log.is_streaming, held.gradient.clone()) {
             let log_entry =
-                LogEntry::Push { at_us: now.0, logged: held.logged(worker), is_compensated: false };
-            self.tell(log_entry, LoggedFloats::Gradient(gradient), out);
+                LogEntry::Push { at_us: now.0, logged: held.to_logged(worker), is_compensated: false };
+            self.append_to_log(log_entry, LogPayload::Gradient(gradient), out);
         }
     }
 
@@ -171,48 +184,50 @@ impl<B: PushedGradient> Shard<B> {
     pub(super) fn log_compensated(
         &mut self,
         now: Time,
-        held: &Held<B>,
+        held: &HeldPush<B>,
         worker: WorkerId,
-        push: Compensated<'_>,
+        push: CompensatedPush<'_>,
         out: &mut Vec<Effect>,
     ) {
-        if !self.log.is_told {
+        if !self.log.is_streaming {
             return;
         }
-        let mut shared = spare(&mut self.log.made, self.shape.values() as usize);
-        let made = Arc::get_mut(&mut shared).expect("a spare buffer has no readers");
-        self.store.write_compensated(push, made);
-        let log_entry = LogEntry::Push { at_us: now.0, logged: held.logged(worker), is_compensated: true };
-        self.tell(log_entry, LoggedFloats::Pieces(vec![shared.clone()]), out);
-        self.log.keep(shared);
+        let mut shared =
+            take_or_allocate(&mut self.log.spare_gradients, self.shape.parameter_count() as usize);
+        let corrected = Arc::get_mut(&mut shared).expect("a spare buffer has no readers");
+        self.store.write_compensated(push, corrected);
+        let log_entry = LogEntry::Push { at_us: now.0, logged: held.to_logged(worker), is_compensated: true };
+        self.append_to_log(log_entry, LogPayload::Pieces(vec![shared.clone()]), out);
+        self.log.recycle(shared);
     }
 
     /// Logs the mean of a step's pushes, and returns it. `None` if there is no standby or no push.
     pub(super) fn log_step(
         &mut self,
         now: Time,
-        members: &BTreeMap<Entry, Held<B>>,
+        members: &BTreeMap<CohortEntry, HeldPush<B>>,
         out: &mut Vec<Effect>,
-    ) -> Option<SliceValues> {
-        if !self.log.is_told || members.is_empty() {
+    ) -> Option<SharedSlice> {
+        if !self.log.is_streaming || members.is_empty() {
             return None;
         }
-        let mut shared = spare(&mut self.log.made, self.shape.values() as usize);
+        let mut shared =
+            take_or_allocate(&mut self.log.spare_gradients, self.shape.parameter_count() as usize);
         let mean = Arc::get_mut(&mut shared).expect("a spare buffer has no readers");
-        let parts = members.values().map(|h| h.contribution(Weights::Examples));
+        let parts = members.values().map(|h| h.contribution(ClientWeighting::Examples));
         reduce::weighted_mean(parts, mean).expect("pushes are checked when they arrive");
-        let pushes = members.iter().map(|(entry, held)| held.logged(entry.worker)).collect();
+        let pushes = members.iter().map(|(entry, held)| held.to_logged(entry.worker)).collect();
         let payload_bytes = 4 * shared.len() as u64;
         let log_entry = LogEntry::Step { at_us: now.0, pushes, payload_bytes };
-        self.tell(log_entry, LoggedFloats::Pieces(vec![shared.clone()]), out);
-        self.log.keep(shared.clone());
+        self.append_to_log(log_entry, LogPayload::Pieces(vec![shared.clone()]), out);
+        self.log.recycle(shared.clone());
         Some(shared)
     }
 
     pub(super) fn log_assignment(
         &mut self,
         publication: PublicationId,
-        slices: &[SliceValues],
+        slices: &[SharedSlice],
         state: Option<&ScriptState>,
         tables: Tables,
         out: &mut Vec<Effect>,
@@ -220,23 +235,23 @@ impl<B: PushedGradient> Shard<B> {
         let floats = Vec::from_iter(slices.iter().chain(state.map(|state| state.part.words())).cloned());
         let payload_bytes = floats.iter().map(|floats| 4 * floats.len() as u64).sum();
         let log_entry = LogEntry::Assign { publication, state: state.map(ScriptState::size), payload_bytes };
-        self.tell(log_entry, LoggedFloats::with_tables(floats, tables), out);
+        self.append_to_log(log_entry, LogPayload::with_tables(floats, tables), out);
     }
 
     /// Repeats an assignment on the standby.
-    fn follow_assignment(
+    fn replay_assignment(
         &mut self,
         publication: PublicationId,
         size: Option<StateSize>,
         floats: &[f32],
     ) -> Result<(), ReplicationError> {
         let (mut rest, state) = split_state(floats, size.unwrap_or_default())?;
-        let (expected, found) = (self.shape.values(), rest.len() as u64);
+        let (expected, found) = (self.shape.parameter_count(), rest.len() as u64);
         if expected != found {
-            return Err(ReplicationError::Length { expected, found });
+            return Err(ReplicationError::LengthMismatch { expected, found });
         }
         let slices = self.shape.parts.iter().map(|part| {
-            let (slice, later) = rest.split_at(part.values as usize);
+            let (slice, later) = rest.split_at(part.elements as usize);
             rest = later;
             Arc::new(slice.to_vec())
         });
@@ -246,53 +261,53 @@ impl<B: PushedGradient> Shard<B> {
 
     pub(super) fn log_digest_if_due(&mut self, out: &mut Vec<Effect>) {
         let version = self.store.version();
-        if self.log.is_told && version.0.is_multiple_of(DIGEST_EVERY) {
+        if self.log.is_streaming && version.0.is_multiple_of(DIGEST_INTERVAL_VERSIONS) {
             let digest = self.digest();
-            self.tell(LogEntry::Digest { version, digest }, LoggedFloats::None, out);
+            self.append_to_log(LogEntry::Digest { version, digest }, LogPayload::None, out);
         }
     }
 
     /// Reports what became of a push, and keeps the record until the log of the run is known to hold it.
-    pub(super) fn record(&mut self, mut record: Record, out: &mut Vec<Effect>) {
+    pub(super) fn emit_record(&mut self, mut record: SettledPushRecord, out: &mut Vec<Effect>) {
         // In the event log, versions count optimizer steps.
         let assignments = self.publications.assignments;
         record.base.0 = record.base.0.saturating_sub(assignments);
         if let Outcome::Applied { version, .. } = &mut record.outcome {
             version.0 -= assignments;
         }
-        if self.log.is_kept {
-            self.log.records.push_back(record);
+        if self.log.is_enabled {
+            self.log.unconfirmed_records.push_back(record);
         }
         out.push(Effect::Record(record));
     }
 
-    pub(super) fn logged(&mut self, records: u64) {
-        while self.log.records.front().is_some_and(|record| record.number <= records) {
-            self.log.records.pop_front();
+    pub(super) fn confirm_records(&mut self, records: u64) {
+        while self.log.unconfirmed_records.front().is_some_and(|record| record.number <= records) {
+            self.log.unconfirmed_records.pop_front();
         }
     }
 
     /// Notes the pushes with which the coordinator has closed a step.
-    pub(super) fn note_closed(&mut self, cohort: &[Entry]) {
-        if self.log.is_kept {
-            cohort.clone_into(&mut self.log.closed);
+    pub(super) fn set_last_cohort(&mut self, cohort: &[CohortEntry]) {
+        if self.log.is_enabled {
+            cohort.clone_into(&mut self.log.last_cohort);
         }
     }
 
     /// The pushes with which the coordinator closed the step before the open one.
-    pub fn closed(&self) -> &[Entry] {
-        &self.log.closed
+    pub fn last_cohort(&self) -> &[CohortEntry] {
+        &self.log.last_cohort
     }
 
     /// Whether the run has standbys. Then payloads are kept as their workers encoded them, since each may go
     /// to a standby.
     pub fn is_replicated(&self) -> bool {
-        self.log.is_kept
+        self.log.is_enabled
     }
 
     /// Whether the coordinator opens no further round.
     pub fn is_concluded(&self) -> bool {
-        self.concluded
+        self.is_concluded
     }
 
     /// The lineage that the shard is in.
@@ -307,20 +322,22 @@ impl<B: PushedGradient> Shard<B> {
             lanes[lane] = (lanes[lane] ^ value).wrapping_mul(0xff51_afd7_ed55_8ccd).rotate_left(31);
         };
         for slice in self.store.slices() {
-            let vectors = std::iter::once(&slice.values).chain(&slice.state.vectors);
+            let vectors = std::iter::once(&slice.parameters).chain(&slice.optimizer_state.vectors);
             for vector in vectors.chain(&slice.reference) {
                 for chunk in vector.chunks(8) {
                     chunk.iter().enumerate().for_each(|(lane, x)| add(lane, x.to_bits().into()));
                 }
             }
-            add(0, slice.state.updates);
+            add(0, slice.optimizer_state.updates);
         }
-        self.tables.iter().for_each(|(_, table)| add(2, table.digest(self.store.version().0 / DIGEST_EVERY)));
-        let clocks = self.ledger.unsettled().flat_map(|(worker, sequence)| {
+        self.tables
+            .iter()
+            .for_each(|(_, table)| add(2, table.digest(self.store.version().0 / DIGEST_INTERVAL_VERSIONS)));
+        let clocks = self.ledger.first_unsettled().flat_map(|(worker, sequence)| {
             let clock = self.ledger.clock(worker).unwrap_or_default();
             [worker.0.into(), sequence.0, clock.0]
         });
-        [self.store.version().0, self.open.0, self.made.examples.0, self.made.pushes]
+        [self.store.version().0, self.open_step.0, self.counters.examples.0, self.counters.pushes]
             .into_iter()
             .chain(clocks)
             .for_each(|value| add(1, value));
@@ -329,55 +346,55 @@ impl<B: PushedGradient> Shard<B> {
             .fold(0, |all: u64, lane| (all ^ lane).wrapping_mul(0xc4ce_b9fe_1a85_ec53) ^ (all >> 29))
     }
 
-    fn whole(&mut self) -> (ShardCopy, Vec<Arc<Vec<f32>>>) {
+    fn full_state(&mut self) -> (ShardCopy, Vec<Arc<Vec<f32>>>) {
         let slices = self.store.slices();
-        let updates = slices.iter().map(|s| s.state.updates).collect();
+        let updates = slices.iter().map(|s| s.optimizer_state.updates).collect();
         let mut floats = Vec::new();
-        for SliceState { values, state, reference } in slices {
-            floats.push(values);
-            floats.extend(state.vectors);
+        for SliceState { parameters, optimizer_state, reference } in slices {
+            floats.push(parameters);
+            floats.extend(optimizer_state.vectors);
             floats.extend(reference);
         }
-        if let Some(previous) = &self.previous {
-            floats.extend(previous.values().cloned());
+        if let Some(previous) = &self.previous_snapshot {
+            floats.extend(previous.parameters().cloned());
         }
-        let state = &self.publications.state;
-        floats.extend((!state.part.is_empty()).then(|| Arc::clone(state.part.words())));
-        let previous = self.previous.as_ref().map(|p| Previous {
+        let optimizer_state = &self.publications.state;
+        floats.extend((!optimizer_state.part.is_empty()).then(|| Arc::clone(optimizer_state.part.words())));
+        let previous = self.previous_snapshot.as_ref().map(|p| PreviousSnapshot {
             version: p.version,
             step: p.step,
             examples: p.examples,
             pushes: p.pushes,
-            made_us: p.made.0,
+            updated_at_us: p.updated_at.0,
         });
         // The standby settles the held pushes when it gets the mean of their step.
         let mut ledger = self.ledger.clone();
-        if self.is_held_for_all() {
-            self.held.iter().for_each(|(entry, held)| ledger.take_back(entry.worker, held.push.step));
+        if self.closes_steps_locally() {
+            self.held.iter().for_each(|(entry, held)| ledger.undo_held_push(entry.worker, held.push.step));
         }
-        let whole = ShardCopy {
+        let full_state = ShardCopy {
             version: self.store.version(),
-            open: self.open,
-            examples: self.made.examples,
-            pushes: self.made.pushes,
-            made_us: self.made.at.0,
-            partial: self.partial,
-            started: self.started,
-            concluded: self.concluded,
+            open_step: self.open_step,
+            examples: self.counters.examples,
+            pushes: self.counters.pushes,
+            updated_at_us: self.counters.updated_at.0,
+            partial: self.partial_pushes,
+            started: self.has_started,
+            concluded: self.is_concluded,
             membership: ledger.membership(),
             tasks: self.tasks.clone(),
-            closed: self.log.closed.clone(),
+            last_cohort: self.log.last_cohort.clone(),
             workers: ledger.clocks(),
-            records: self.log.records.iter().copied().collect(),
+            records: self.log.unconfirmed_records.iter().copied().collect(),
             updates,
             previous,
             stage: self.stage,
             publication: self.publications.last,
             assignments: self.publications.assignments,
-            state: state.size(),
+            state: optimizer_state.size(),
             payload_bytes: floats.iter().map(|f| 4 * f.len() as u64).sum(),
         };
-        (whole, floats)
+        (full_state, floats)
     }
 
     /// Makes a copy of another server's shard from its whole state, with the floats that came with it.
@@ -387,54 +404,62 @@ impl<B: PushedGradient> Shard<B> {
     ///
     /// # Panics
     /// If the plan cannot be placed; a checked plan can.
-    pub(crate) fn copied(
+    pub(crate) fn from_full_state(
         plan: &Plan,
         (run, lineage, id): (RunId, Lineage, ShardId),
-        whole: ShardCopy,
+        full_state: ShardCopy,
         floats: &[f32],
         tables: Tables,
     ) -> Result<Self, ReplicationError> {
-        let placed = |error: PlanError| ReplicationError::Refused(error.to_string());
-        let shape = Shape::new(&plan.placement().map_err(placed)?, id, plan.codecs);
-        let (floats, state) = split_state(floats, whole.state)?;
+        let plan_error = |error: PlanError| ReplicationError::Rejected(error.to_string());
+        let shape = ShardShape::new(&plan.placement().map_err(plan_error)?, id, plan.codecs);
+        let (floats, state) = split_state(floats, full_state.state)?;
         let vectors = plan.optimizer.state_names().len();
-        let has_reference = Patch::of(plan.codecs.pull).is_some();
-        let (values, has_previous) = (shape.values(), whole.previous.is_some());
-        let expected = values * (1 + vectors as u64 + u64::from(has_reference) + u64::from(has_previous));
-        if expected != floats.len() as u64 || whole.updates.len() != shape.parts.len() {
-            return Err(ReplicationError::Length { expected, found: floats.len() as u64 });
+        let has_reference = Patch::for_codec(plan.codecs.pull).is_some();
+        let (parameters, has_previous) = (shape.parameter_count(), full_state.previous.is_some());
+        let expected = parameters * (1 + vectors as u64 + u64::from(has_reference) + u64::from(has_previous));
+        if expected != floats.len() as u64 || full_state.updates.len() != shape.parts.len() {
+            return Err(ReplicationError::LengthMismatch { expected, found: floats.len() as u64 });
         }
         let mut rest = floats;
         let mut take = |len: u64| {
-            let (now, later) = rest.split_at(len as usize);
+            let (head, later) = rest.split_at(len as usize);
             rest = later;
-            now.to_vec()
+            head.to_vec()
         };
         let parts = shape.parts;
-        let slices = parts.iter().zip(&whole.updates).map(|(part, &updates)| {
-            let values = Arc::new(take(part.values));
-            let vectors = (0..vectors).map(|_| Arc::new(take(part.values))).collect();
-            let reference = has_reference.then(|| Arc::new(take(part.values)));
-            SliceState { values, state: State { vectors, updates }, reference }
+        let slices = parts.iter().zip(&full_state.updates).map(|(part, &updates)| {
+            let parameters = Arc::new(take(part.elements));
+            let vectors = (0..vectors).map(|_| Arc::new(take(part.elements))).collect();
+            let reference = has_reference.then(|| Arc::new(take(part.elements)));
+            SliceState { parameters, optimizer_state: OptimizerState { vectors, updates }, reference }
         });
         let slices = slices.collect();
-        let mut shard = Self::with_slices(plan, (run, lineage, id), whole.version, slices).map_err(placed)?;
+        let mut shard =
+            Self::with_slices(plan, (run, lineage, id), full_state.version, slices).map_err(plan_error)?;
         shard.tables.replace(tables);
-        shard.stage = whole.stage;
-        shard.publications = Publications::restored(whole.publication, whole.assignments, state);
-        shard.previous = whole.previous.map(|p| {
-            let slices = parts.iter().map(|&part| (part, Arc::new(take(part.values)))).collect();
-            let made = Made { examples: p.examples, pushes: p.pushes, at: Time(p.made_us) };
-            Store::shown_before(p.version, p.step, made, slices)
+        shard.stage = full_state.stage;
+        shard.publications = Publications::restored(full_state.publication, full_state.assignments, state);
+        shard.previous_snapshot = full_state.previous.map(|p| {
+            let slices = parts.iter().map(|&part| (part, Arc::new(take(part.elements)))).collect();
+            let counters =
+                UpdateCounters { examples: p.examples, pushes: p.pushes, updated_at: Time(p.updated_at_us) };
+            ParameterStore::snapshot_from_slices(p.version, p.step, counters, slices)
         });
-        shard.ledger = Ledger::copied(rules::outcomes_max(plan), whole.membership, whole.workers);
-        (shard.open, shard.partial) = (whole.open, whole.partial);
-        shard.made = Made { examples: whole.examples, pushes: whole.pushes, at: Time(whole.made_us) };
-        (shard.started, shard.concluded, shard.tasks) = (whole.started, whole.concluded, whole.tasks);
-        shard.log.closed = whole.closed;
-        shard.log.records = whole.records.into();
-        shard.snapshots.go_on_at(shard.position());
-        shard.keep_snapshot_if_due(&mut Vec::new());
+        shard.ledger =
+            Ledger::from_clocks(rules::outcomes_max(plan), full_state.membership, full_state.workers);
+        (shard.open_step, shard.partial_pushes) = (full_state.open_step, full_state.partial);
+        shard.counters = UpdateCounters {
+            examples: full_state.examples,
+            pushes: full_state.pushes,
+            updated_at: Time(full_state.updated_at_us),
+        };
+        (shard.has_started, shard.is_concluded, shard.tasks) =
+            (full_state.started, full_state.concluded, full_state.tasks);
+        shard.log.last_cohort = full_state.last_cohort;
+        shard.log.unconfirmed_records = full_state.records.into();
+        shard.snapshots.resume_at(shard.position());
+        shard.retain_snapshot_if_due(&mut Vec::new());
         if shard.is_finished() {
             shard.snapshots.end(&mut Vec::new());
         }
@@ -442,63 +467,67 @@ impl<B: PushedGradient> Shard<B> {
     }
 
     /// Applies a log entry. The effects are dropped, since a copy answers no worker.
-    pub(crate) fn follow(
+    pub(crate) fn replay_entry(
         &mut self,
         log_entry: LogEntry,
         floats: B,
         tables: Tables,
     ) -> Result<(), ReplicationError> {
-        let mut unheard = Vec::new();
+        let mut discarded = Vec::new();
         match log_entry {
             LogEntry::Held(logged) => {
                 let Push { client, sequence, .. } = logged.push;
-                let entry = Entry { client, worker: logged.worker, sequence };
-                self.held.insert(entry, Held::of(logged, Some(floats)));
+                let entry = CohortEntry { client, worker: logged.worker, sequence };
+                self.held.insert(entry, HeldPush::from_logged(logged, Some(floats)));
             }
             LogEntry::Push { at_us, logged, .. } => {
                 let worker = logged.worker;
-                let held = Held::of(logged, Some(floats));
-                self.push(Time(at_us), held, worker, &mut unheard)
-                    .map_err(|reason| ReplicationError::Refused(reason.to_string()))?;
+                let held = HeldPush::from_logged(logged, Some(floats));
+                self.handle_push(Time(at_us), held, worker, &mut discarded)
+                    .map_err(|reason| ReplicationError::Rejected(reason.to_string()))?;
             }
             LogEntry::Step { at_us, pushes, .. } => {
-                let (expected, found) = (self.shape.values(), floats.count() as u64);
+                let (expected, found) = (self.shape.parameter_count(), floats.count() as u64);
                 if expected != found {
-                    return Err(ReplicationError::Length { expected, found });
+                    return Err(ReplicationError::LengthMismatch { expected, found });
                 }
                 let mut members = BTreeMap::new();
                 for logged in pushes {
                     let (worker, push) = (logged.worker, &logged.push);
-                    let entry = Entry { client: push.client, worker, sequence: push.sequence };
-                    let is_next = self.ledger.next(worker).is_some_and(|next| next.sequence == push.sequence);
+                    let entry = CohortEntry { client: push.client, worker, sequence: push.sequence };
+                    let is_next =
+                        self.ledger.next_push(worker).is_some_and(|next| next.sequence == push.sequence);
                     if !is_next {
                         let what = format!("push {} of {worker} is out of order", push.sequence);
-                        return Err(ReplicationError::Refused(what));
+                        return Err(ReplicationError::Rejected(what));
                     }
-                    self.tables.check_gradients(&push.rows).map_err(ReplicationError::Refused)?;
-                    self.ledger.take(worker, push.step.next());
-                    if let Some(left) = &mut self.left {
-                        left.taken(push.client, worker, push.sequence);
+                    self.tables.check_gradients(&push.rows).map_err(ReplicationError::Rejected)?;
+                    self.ledger.accept_push(worker, push.step.next());
+                    if let Some(collector) = &mut self.residuals {
+                        collector.record_push(push.client, worker, push.sequence);
                     }
-                    members.insert(entry, Held::of(logged, None));
+                    members.insert(entry, HeldPush::from_logged(logged, None));
                 }
-                self.close_with(Time(at_us), members, BTreeMap::new(), Some(floats.floats()), &mut unheard);
+                self.apply_step(Time(at_us), members, BTreeMap::new(), Some(floats.floats()), &mut discarded);
             }
-            LogEntry::Order { at_us, order } => self.order(Time(at_us), order, &mut unheard),
+            LogEntry::Order { at_us, order } => self.handle_order(Time(at_us), order, &mut discarded),
             LogEntry::Assign { publication, state, .. } => {
                 self.tables.replace(tables);
-                self.follow_assignment(publication, state, floats.floats())?
+                self.replay_assignment(publication, state, floats.floats())?
             }
             LogEntry::Digest { version, digest: expected } => {
                 if version != self.store.version() {
-                    return Err(ReplicationError::Version { expected: version, found: self.store.version() });
+                    return Err(ReplicationError::VersionMismatch {
+                        expected: version,
+                        found: self.store.version(),
+                    });
                 }
                 let found = self.digest();
                 if expected != found {
-                    return Err(ReplicationError::Digest { version, expected, found });
+                    return Err(ReplicationError::DigestMismatch { version, expected, found });
                 }
             }
-            LogEntry::Whole(_) | LogEntry::Full => {}
+            LogEntry::FullCopy(_) | LogEntry::InSync => {}
         }
         Ok(())
     }
@@ -509,26 +538,26 @@ impl<B: PushedGradient> Shard<B> {
     #[must_use]
     pub fn into_lineage(mut self, lineage: Lineage, logged: u64, out: &mut Vec<Effect>) -> Self {
         self.lineage = lineage;
-        self.started = false;
-        self.told = Time(0);
+        self.has_started = false;
+        self.last_report_at = Time(0);
         self.groups.clear();
         let Publications { last, assignments, state, .. } = std::mem::take(&mut self.publications);
         self.publications = Publications::restored(last, assignments, state);
-        self.ledger.nobody_takes_part();
+        self.ledger.clear_membership();
         self.parked.clear();
-        self.aside.clear();
-        self.anew.clear();
-        self.bases.clear();
+        self.deferred_requests.clear();
+        self.unannounced_tasks.clear();
+        self.base_snapshots.clear();
         self.tasks.clear();
-        self.cut = super::Cut::None;
-        if let Some(left) = &mut self.left {
-            left.leave_lineage();
+        self.cut = super::CutState::None;
+        if let Some(collector) = &mut self.residuals {
+            collector.leave_lineage();
         }
         self.end_replication();
-        self.held.values_mut().for_each(|held| held.session = NOBODY);
-        self.snapshots.forget_all();
-        self.logged(logged);
-        out.extend(self.log.records.iter().copied().map(Effect::Record));
+        self.held.values_mut().for_each(|held| held.session = NO_SESSION);
+        self.snapshots.clear_waiters();
+        self.confirm_records(logged);
+        out.extend(self.log.unconfirmed_records.iter().copied().map(Effect::Record));
         self
     }
 }
@@ -536,7 +565,7 @@ impl<B: PushedGradient> Shard<B> {
 /// Splits the script's state off the end of a log entry's floats.
 fn split_state(floats: &[f32], size: StateSize) -> Result<(&[f32], ScriptState), ReplicationError> {
     let (expected, found) = (size.part.div_ceil(4), floats.len() as u64);
-    let start = found.checked_sub(expected).ok_or(ReplicationError::Length { expected, found })?;
+    let start = found.checked_sub(expected).ok_or(ReplicationError::LengthMismatch { expected, found })?;
     let (before, words) = floats.split_at(start as usize);
     let part = Blob::from_words(words.to_vec(), size.part as usize);
     Ok((before, ScriptState { part, total: size.total }))

@@ -9,14 +9,14 @@ use crate::Time;
 use crate::store::PushedGradient;
 
 /// Seconds between two reports.
-pub const STANDING_EVERY_S: u64 = 1;
+pub const SHARD_REPORT_INTERVAL_S: u64 = 1;
 /// Most parked pulls that a report describes.
-pub const BLOCKED_MAX: usize = 16;
+pub const REPORTED_WAITS_MAX: usize = 16;
 
 impl<B: PushedGradient> Shard<B> {
-    pub(super) fn tell_standing_if_due(&mut self, now: Time, out: &mut Vec<Effect>) {
-        if now.seconds_since(self.told) >= STANDING_EVERY_S {
-            self.told = now;
+    pub(super) fn report_if_due(&mut self, now: Time, out: &mut Vec<Effect>) {
+        if now.seconds_since(self.last_report_at) >= SHARD_REPORT_INTERVAL_S {
+            self.last_report_at = now;
             out.push(Effect::Report(Report::Shard(self.shard_report())));
         }
     }
@@ -24,7 +24,7 @@ impl<B: PushedGradient> Shard<B> {
     /// Reports the exact size of the embedding tables for the run's summary. No later report replaces it.
     pub(super) fn report_final_tables(&mut self, out: &mut Vec<Effect>) {
         if !self.tables.is_empty() {
-            self.told = Time(u64::MAX);
+            self.last_report_at = Time(u64::MAX);
             let report = ShardReport { tables: self.table_statuses(true), ..self.shard_report() };
             out.push(Effect::Report(Report::Shard(report)));
         }
@@ -33,31 +33,37 @@ impl<B: PushedGradient> Shard<B> {
     /// The state of the shard. The shell adds the length of its queue.
     fn shard_report(&self) -> ShardReport {
         let missing = OnceCell::new();
-        let blocked = self.parked.iter().take(BLOCKED_MAX).filter_map(|(&worker, parked)| {
+        let blocked = self.parked.iter().take(REPORTED_WAITS_MAX).filter_map(|(&worker, parked)| {
             let step = parked.pull.step;
-            let wait = self.wait(worker, step, || missing.get_or_init(|| self.missing()).clone())?;
+            let wait =
+                self.wait_reason(worker, step, || missing.get_or_init(|| self.missing_pushes()).clone())?;
             Some((worker, step, wait))
         });
         let tables = self.table_statuses(false);
-        let of_values = self.store.bytes() + tables.iter().map(|table| table.bytes).sum::<u64>();
-        let gradients = self.held.len() as u64 * self.shape.values() * 4;
+        let parameter_bytes = self.store.bytes() + tables.iter().map(|table| table.bytes).sum::<u64>();
+        let gradient_bytes = self.held.len() as u64 * self.shape.parameter_count() * 4;
         // In f32 the gradient's own bytes are the encoded push.
-        let written = match self.is_replicated() && self.shape.codecs.push != Codec::F32 {
+        let encoded_bytes = match self.is_replicated() && self.shape.codecs.push != Codec::F32 {
             true => self.held.values().map(|held| held.push.payload_bytes).sum(),
             false => 0,
         };
-        let kept = self.snapshots.len() as u64 * self.shape.values() * 4;
-        let of_script = self.call_bytes() + self.publications.state.part.len() as u64;
-        let counted = self.averaging.as_ref().map(|averaging| averaging.counts.steps);
+        let snapshot_bytes = self.snapshots.len() as u64 * self.shape.parameter_count() * 4;
+        let script_bytes = self.call_bytes() + self.publications.state.part.len() as u64;
+        let counted_steps = self.averaging.as_ref().map(|averaging| averaging.counts.steps);
         ShardReport {
             version: self.store.version(),
-            open: counted.unwrap_or(self.open),
-            queue: 0,
+            open_step: counted_steps.unwrap_or(self.open_step),
+            queue_length: 0,
             held: u32::try_from(self.held.len()).unwrap_or(u32::MAX),
-            bytes: of_values + gradients + written + kept + 4 * self.left_out() + of_script,
+            bytes: parameter_bytes
+                + gradient_bytes
+                + encoded_bytes
+                + snapshot_bytes
+                + 4 * self.residual_element_count()
+                + script_bytes,
             tables,
             parked: u32::try_from(self.parked.len()).unwrap_or(u32::MAX),
-            blocked: blocked.chain(self.waiting_calls()).take(BLOCKED_MAX).collect(),
+            blocked: blocked.chain(self.waiting_calls()).take(REPORTED_WAITS_MAX).collect(),
         }
     }
 }

@@ -6,19 +6,19 @@ use windlass_common::embedding::{RecordKind, Table};
 use windlass_common::ids::{Step, WorkerId};
 use windlass_common::wire::{Reject, RowGradients, RowRequest, TableStatus};
 
-use super::{Effect, Held, Reply, Shard};
+use super::{Effect, HeldPush, Reply, Shard};
 use crate::SessionId;
 use crate::store::PushedGradient;
 
 impl<B: PushedGradient> Shard<B> {
     pub(super) fn check_rows(&self, gradients: &[RowGradients]) -> Result<(), Reject> {
-        self.tables.check_gradients(gradients).map_err(invalid)
+        self.tables.check_gradients(gradients).map_err(invalid_rows)
     }
 
     /// Looks up rows for a worker's step. That never waits: the pull or the call before it has obeyed the release rule.
     pub(super) fn lookup(&self, worker: WorkerId, step: Step, request: &RowRequest) -> Result<Reply, Reject> {
-        let table = self.tables.check_request(request).map_err(invalid)?;
-        let is_applied = self.previous.as_ref().is_some_and(|previous| previous.step == step);
+        let table = self.tables.check_request(request).map_err(invalid_rows)?;
+        let is_applied = self.previous_snapshot.as_ref().is_some_and(|previous| previous.step == step);
         // A restarted worker computes its push again for the shards that lack it.
         let is_repeated = is_applied && !self.has_stopped(worker);
         Ok(Reply::Rows(if is_repeated {
@@ -38,7 +38,7 @@ impl<B: PushedGradient> Shard<B> {
     ) {
         let reply = match self.snapshots.tables(point).map(|tables| tables.check_request(request)) {
             Some(Ok(table)) => Reply::Rows(table.lookup(&request.ids)),
-            Some(Err(reason)) => Reply::Rejected { sequence: None, reason: invalid(reason) },
+            Some(Err(reason)) => Reply::Rejected { sequence: None, reason: invalid_rows(reason) },
             None => Reply::NoSnapshot { next: None },
         };
         out.push(Effect::Reply { session, reply });
@@ -47,8 +47,8 @@ impl<B: PushedGradient> Shard<B> {
     /// Takes a step with the mean of these pushes' row gradients, weighted like their dense gradients.
     pub(super) fn apply_pushed_rows<'a>(
         &mut self,
-        pushes: impl Iterator<Item = &'a Held<B>> + Clone,
-        rate: impl Fn(Option<f32>) -> f32,
+        pushes: impl Iterator<Item = &'a HeldPush<B>> + Clone,
+        learning_rate: impl Fn(Option<f32>) -> f32,
     ) where
         B: 'a,
     {
@@ -57,13 +57,14 @@ impl<B: PushedGradient> Shard<B> {
         }
         let examples: u64 = pushes.clone().map(|held| u64::from(held.push.examples)).sum();
         let members = Vec::from_iter(pushes.map(|held| (&held.push.rows[..], held.push.examples as f32)));
-        self.tables.update(&members, examples as f32, rate);
+        self.tables.update(&members, examples as f32, learning_rate);
     }
 
     /// Takes a step with the sum of the row gradients of a collective call. Its members have weighted them.
     pub(super) fn apply_summed_rows<'a>(&mut self, gradients: impl Iterator<Item = &'a [RowGradients]>) {
-        let (members, default_rate) = (Vec::from_iter(gradients.map(|rows| (rows, 1.0))), self.rate());
-        self.tables.update(&members, 1.0, |rate| rate.unwrap_or(default_rate));
+        let (members, default_rate) =
+            (Vec::from_iter(gradients.map(|rows| (rows, 1.0))), self.learning_rate());
+        self.tables.update(&members, 1.0, |learning_rate| learning_rate.unwrap_or(default_rate));
     }
 
     /// The size of each table. An exact count leaves out expired rows, but has to read all rows.
@@ -77,6 +78,6 @@ impl<B: PushedGradient> Shard<B> {
     }
 }
 
-pub(super) fn invalid(reason: String) -> Reject {
+pub(super) fn invalid_rows(reason: String) -> Reject {
     Reject::InvalidRows { reason }
 }

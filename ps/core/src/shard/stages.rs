@@ -8,31 +8,31 @@ use crate::store::PushedGradient;
 
 impl<B: PushedGradient> Shard<B> {
     /// Enters a stage. Every worker waits at the barrier, so no call and no push is in flight.
-    pub(super) fn enter(&mut self, now: Time, stage: Stage, out: &mut Vec<Effect>) {
+    pub(super) fn enter_stage(&mut self, now: Time, stage: Stage, out: &mut Vec<Effect>) {
         self.stage = stage;
         self.groups.clear();
-        self.ledger.none_is_done();
+        self.ledger.clear_done();
         if stage.is_idle() {
             // The coordinator has applied every push that all shards hold.
             let held = std::mem::take(&mut self.held);
             self.settle_late(now, &held, out);
             self.tasks.clear();
-            self.anew.clear();
+            self.unannounced_tasks.clear();
             self.release_parked(now, out);
         } else if self.averaging.is_none() {
             self.store.reset_optimizer();
             self.ledger.align_clocks();
-            self.previous = None;
+            self.previous_snapshot = None;
             self.reset_residuals(out);
         }
     }
 
     /// The step of a worker that counts its own steps. After the first training it does not know its step, since
     /// all clocks have been aligned, and asks for step 0.
-    pub(super) fn own_step(&self, worker: WorkerId, asked: Step) -> Step {
-        match self.ledger.next(worker) {
-            Some(next) if self.stage > Stage(0) => asked.max(next.step),
-            _ => asked,
+    pub(super) fn worker_step(&self, worker: WorkerId, requested: Step) -> Step {
+        match self.ledger.next_push(worker) {
+            Some(next) if self.stage > Stage(0) => requested.max(next.step),
+            _ => requested,
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use std::fmt::Debug;
 
-use windlass_common::optimizer::Pass;
+use windlass_common::optimizer::UpdatePass;
 use windlass_common::placement::BLOCK;
 
 /// Fewest values for a thread. A slice of less than twice as many is updated by one thread.
@@ -11,7 +11,7 @@ use windlass_common::placement::BLOCK;
 /// best of hundreds. SGD: 256 Ki values take 39 us and 57 us, 512 Ki 132 and 118, 1 Mi 419 and 301, 4 Mi 2.3
 /// ms and 1.4. Adam: 128 Ki take 48 us and 58 us, 256 Ki 98 and 85, 1 Mi 798 and 666. Waking the other thread
 /// takes about 15 us.
-pub(super) const PART_MIN: usize = 512 << 10;
+pub(super) const ELEMENTS_PER_THREAD_MIN: usize = 512 << 10;
 
 /// Threads that a shard is lent. It has none of its own besides the one that runs it.
 pub trait ForkJoin: Debug + Send + Sync {
@@ -24,23 +24,23 @@ pub trait ForkJoin: Debug + Send + Sync {
 
 /// Computes the update, with as many threads as its size is worth. Parts begin at multiples of [`BLOCK`]
 /// values. However many there are, the bits are the same.
-pub(super) fn apply(pass: Pass<'_>, hands: Option<&dyn ForkJoin>) {
-    match hands {
-        Some(hands) => divide(pass, hands, hands.count()),
+pub(super) fn apply(pass: UpdatePass<'_>, pool: Option<&dyn ForkJoin>) {
+    match pool {
+        Some(pool) => split_and_apply(pass, pool, pool.count()),
         None => pass.apply(),
     }
 }
 
-fn divide(pass: Pass<'_>, hands: &dyn ForkJoin, threads: usize) {
-    let threads = threads.min(pass.values() / PART_MIN);
+fn split_and_apply(pass: UpdatePass<'_>, pool: &dyn ForkJoin, threads: usize) {
+    let threads = threads.min(pass.parameter_count() / ELEMENTS_PER_THREAD_MIN);
     if threads < 2 {
         return pass.apply();
     }
     let half = threads / 2;
-    let at = (pass.values() / threads * half).next_multiple_of(BLOCK as usize);
-    let (one, other) = pass.cut(at);
+    let split_index = (pass.parameter_count() / threads * half).next_multiple_of(BLOCK as usize);
+    let (one, other) = pass.split_at(split_index);
     let (mut one, mut other) = (Some(one), Some(other));
-    hands.both(&mut || one.take().into_iter().for_each(|part| divide(part, hands, half)), &mut || {
-        other.take().into_iter().for_each(|part| divide(part, hands, threads - half));
+    pool.both(&mut || one.take().into_iter().for_each(|part| split_and_apply(part, pool, half)), &mut || {
+        other.take().into_iter().for_each(|part| split_and_apply(part, pool, threads - half));
     });
 }

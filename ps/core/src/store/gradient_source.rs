@@ -52,29 +52,29 @@ impl<M: AsRef<[u8]>> LazyGradient<M> {
     ///
     /// # Panics
     /// If slices in this codec have no [`pieces`](Codec::pieces).
-    pub fn new(codec: Codec, places: Vec<Range<usize>>, bytes: M) -> Result<Self, CodecError> {
+    pub fn new(codec: Codec, ranges: Vec<Range<usize>>, bytes: M) -> Result<Self, CodecError> {
         let (all, mut end) = (bytes.as_ref(), 0);
-        let mut slices = Vec::with_capacity(places.len());
-        for place in places {
-            assert!(codec.pieces(place.len()).is_some(), "{codec} is decoded piece by piece");
-            let expected = codec.fixed_bytes(place.len() as u64).expect("pieces have a known length");
-            let begins = end;
+        let mut slices = Vec::with_capacity(ranges.len());
+        for range in ranges {
+            assert!(codec.pieces(range.len()).is_some(), "{codec} is decoded piece by piece");
+            let expected = codec.fixed_bytes(range.len() as u64).expect("pieces have a known length");
+            let start = end;
             end += usize::try_from(expected).expect("an encoded slice is in memory");
-            let slice = all.get(begins..end);
-            let short = CodecError::Payload { expected, found: all.len().saturating_sub(begins) };
-            codec.check(slice.ok_or(short)?, place.len())?;
-            slices.push((place, begins..end));
+            let slice = all.get(start..end);
+            let short = CodecError::TruncatedPayload { expected, found: all.len().saturating_sub(start) };
+            codec.check(slice.ok_or(short)?, range.len())?;
+            slices.push((range, start..end));
         }
         if end != all.len() {
-            return Err(CodecError::Payload { expected: end as u64, found: all.len() });
+            return Err(CodecError::TruncatedPayload { expected: end as u64, found: all.len() });
         }
-        slices.sort_unstable_by_key(|(place, _)| place.start);
+        slices.sort_unstable_by_key(|(range, _)| range.start);
         Ok(Self { codec, bytes, slices })
     }
 
     /// The number of values.
-    pub fn values(&self) -> usize {
-        self.slices.iter().map(|(place, _)| place.len()).sum()
+    pub fn element_count(&self) -> usize {
+        self.slices.iter().map(|(range, _)| range.len()).sum()
     }
 
     /// The encoded bytes.
@@ -87,19 +87,19 @@ impl<M: AsRef<[u8]>> LazyGradient<M> {
     /// # Panics
     /// If a place is not in `floats`.
     pub fn decode(&self, floats: &mut [f32]) {
-        for (place, bytes) in &self.slices {
+        for (range, bytes) in &self.slices {
             let bytes = &self.bytes()[bytes.clone()];
-            self.codec.decode_part(bytes, place.len(), 0, &mut floats[place.clone()]);
+            self.codec.decode_part(bytes, range.len(), 0, &mut floats[range.clone()]);
         }
     }
 }
 
 impl<M: AsRef<[u8]> + Sync> GradientSource for LazyGradient<M> {
-    fn write(&self, of_shard: Range<usize>, block: &mut [f32]) {
-        let after = self.slices.partition_point(|(place, _)| place.start <= of_shard.start);
-        let (place, bytes) = &self.slices[after - 1];
+    fn write(&self, shard_range: Range<usize>, block: &mut [f32]) {
+        let after = self.slices.partition_point(|(range, _)| range.start <= shard_range.start);
+        let (range, bytes) = &self.slices[after - 1];
         let bytes = &self.bytes()[bytes.clone()];
-        self.codec.decode_part(bytes, place.len(), of_shard.start - place.start, block);
+        self.codec.decode_part(bytes, range.len(), shard_range.start - range.start, block);
     }
 }
 
@@ -111,24 +111,24 @@ impl<M> fmt::Debug for LazyGradient<M> {
 
 #[cfg(test)]
 mod tests {
-    use windlass_common::codec::Scratch;
-    use windlass_common::rng::Purpose;
+    use windlass_common::codec::CodecScratch;
+    use windlass_common::rng::RngPurpose;
 
     use super::*;
 
-    const PLACES: [Range<usize>; 3] = [1100..1164, 0..1000, 1000..1100];
+    const SLICE_RANGES: [Range<usize>; 3] = [1100..1164, 0..1000, 1000..1100];
 
     /// The encoded slices for these places, and the values that they are decoded to, in the order of the
     /// shard.
-    fn written(codec: Codec) -> (Vec<u8>, Vec<f32>) {
+    fn encode_slices(codec: Codec) -> (Vec<u8>, Vec<f32>) {
         let (mut bytes, mut values) = (Vec::new(), vec![f32::NAN; 1164]);
-        for place in PLACES {
-            let floats: Vec<f32> = place.clone().map(|i| (i as f32).sin()).collect();
-            let purpose = Purpose::PushRounding { source: 0, variable: 0, step: 0 };
-            let chosen = codec.prepare(&floats, 1, purpose, &mut Scratch::default());
-            let begins = bytes.len();
+        for range in SLICE_RANGES {
+            let floats: Vec<f32> = range.clone().map(|i| (i as f32).sin()).collect();
+            let purpose = RngPurpose::PushRounding { source: 0, variable: 0, step: 0 };
+            let chosen = codec.prepare(&floats, 1, purpose, &mut CodecScratch::default());
+            let start = bytes.len();
             chosen.append(codec, (0, &floats), None, &mut bytes);
-            codec.decode_payload([floats.len()], &bytes[begins..], &mut values[place]).unwrap();
+            codec.decode_payload([floats.len()], &bytes[start..], &mut values[range]).unwrap();
         }
         (bytes, values)
     }
@@ -136,18 +136,18 @@ mod tests {
     const CODECS: [&str; 5] = ["f32", "bf16", "f16", "int8", "int8-stochastic"];
 
     #[test]
-    fn every_block_is_what_the_payload_is_decoded_to() {
+    fn decoded_blocks_match_full_decode() {
         for codec in CODECS {
             let codec = codec.parse().unwrap();
-            let (bytes, expected) = written(codec);
-            let undecoded = LazyGradient::new(codec, PLACES.to_vec(), &bytes).unwrap();
-            assert_eq!((undecoded.values(), undecoded.bytes()), (1164, &bytes[..]));
+            let (bytes, expected) = encode_slices(codec);
+            let undecoded = LazyGradient::new(codec, SLICE_RANGES.to_vec(), &bytes).unwrap();
+            assert_eq!((undecoded.element_count(), undecoded.bytes()), (1164, &bytes[..]));
             let mut all = vec![f32::NAN; 1164];
             undecoded.decode(&mut all);
             assert_eq!(all, expected, "{codec}");
-            for place in PLACES {
-                for from in place.clone().step_by(64) {
-                    for until in [from + 1, from + 64, place.end].into_iter().filter(|&end| end <= place.end)
+            for range in SLICE_RANGES {
+                for from in range.clone().step_by(64) {
+                    for until in [from + 1, from + 64, range.end].into_iter().filter(|&end| end <= range.end)
                     {
                         let mut block = vec![f32::NAN; until - from];
                         undecoded.write(from..until, &mut block);
@@ -159,22 +159,22 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_decoded_is_refused_at_once() {
+    fn invalid_payload_is_rejected_on_construction() {
         for codec in CODECS {
             let codec = codec.parse().unwrap();
-            let (mut bytes, _) = written(codec);
-            let refused = |bytes: &[u8]| LazyGradient::new(codec, PLACES.to_vec(), bytes).is_err();
+            let (mut bytes, _) = encode_slices(codec);
+            let is_rejected = |bytes: &[u8]| LazyGradient::new(codec, SLICE_RANGES.to_vec(), bytes).is_err();
             for len in [0, 1, bytes.len() - 1] {
-                assert!(refused(&bytes[..len]), "{codec}, {len} bytes");
+                assert!(is_rejected(&bytes[..len]), "{codec}, {len} bytes");
             }
             bytes.push(0);
-            assert!(refused(&bytes), "{codec}, one byte too many");
+            assert!(is_rejected(&bytes), "{codec}, one byte too many");
         }
         let int8 = "int8".parse().unwrap();
         for (at, byte) in [(3, 0xff), (4, 0x80), (4 + 64 + 4 * 16, 0x80)] {
-            let (mut bytes, _) = written(int8);
+            let (mut bytes, _) = encode_slices(int8);
             bytes[at] = byte;
-            assert!(LazyGradient::new(int8, PLACES.to_vec(), bytes).is_err(), "byte {at} is {byte}");
+            assert!(LazyGradient::new(int8, SLICE_RANGES.to_vec(), bytes).is_err(), "byte {at} is {byte}");
         }
     }
 }

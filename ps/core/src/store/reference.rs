@@ -20,27 +20,27 @@ use std::sync::Arc;
 use windlass_common::codec::Patch;
 use windlass_common::ids::Version;
 use windlass_common::recycler::Recycler;
-use windlass_common::wire::Part;
+use windlass_common::wire::PayloadSlice;
 
-use super::{Encoded, SliceValues, Snapshot, SnapshotSlice, spare};
+use super::{EncodedBytes, SharedSlice, Snapshot, SnapshotSlice, take_or_allocate};
 
 /// Most patches that are kept. Together they always have fewer bytes than the reference.
 pub const PATCHES_MAX: usize = 64;
 
 /// Values that are copied at a time when the reference is written apart: whole blocks that fit into the
 /// nearest cache.
-const COPIED: usize = 4096;
+const COPY_CHUNK_ELEMENTS: usize = 4096;
 
 /// What workers are sent of a shard, and how it follows the values.
 #[derive(Debug)]
 pub(super) struct Reference {
     patch: Patch,
-    parts: Vec<Part>,
-    slices: Vec<SliceValues>,
+    parts: Vec<PayloadSlice>,
+    slices: Vec<SharedSlice>,
     /// For each slice, buffers that may still be read.
     spares: Vec<Recycler<Vec<f32>>>,
     /// The last patches, up to that of the newest version. Each has all slices, end to end.
-    patches: VecDeque<Encoded>,
+    patches: VecDeque<EncodedBytes>,
     patches_max: usize,
     /// Memory of patches that are no longer kept.
     spare_patches: Recycler<Vec<u8>>,
@@ -48,59 +48,62 @@ pub(super) struct Reference {
 
 impl Reference {
     /// Begins with this reference, without patches that lead to it.
-    pub(super) fn new(patch: Patch, parts: Vec<Part>, slices: Vec<SliceValues>) -> Self {
-        let values: u64 = parts.iter().map(|part| part.values).sum();
-        let each: u64 = parts.iter().map(|part| patch.bytes(part.values)).sum();
-        let fewer = (4 * values).saturating_sub(1) / each.max(1);
-        let patches_max = usize::try_from(fewer).unwrap_or(usize::MAX).min(PATCHES_MAX);
+    pub(super) fn new(patch: Patch, parts: Vec<PayloadSlice>, slices: Vec<SharedSlice>) -> Self {
+        let values: u64 = parts.iter().map(|part| part.elements).sum();
+        let patch_bytes: u64 = parts.iter().map(|part| patch.bytes(part.elements)).sum();
+        let break_even_count = (4 * values).saturating_sub(1) / patch_bytes.max(1);
+        let patches_max = usize::try_from(break_even_count).unwrap_or(usize::MAX).min(PATCHES_MAX);
         let spares = slices.iter().map(|_| Recycler::default()).collect();
         let (patches, spare_patches) = (VecDeque::new(), Recycler::default());
         Self { patch, parts, slices, spares, patches, patches_max, spare_patches }
     }
 
     /// Sets memory aside, so that the first checkpoint is as fast as the others.
-    pub(super) fn make_room(&mut self) {
+    pub(super) fn preallocate(&mut self) {
         for (spares, slice) in self.spares.iter_mut().zip(&self.slices) {
             // Not zeros: the system maps memory of zeros only when it is first written.
-            spares.give(Arc::new(vec![f32::NAN; slice.len()]));
+            spares.recycle(Arc::new(vec![f32::NAN; slice.len()]));
         }
     }
 
     /// Follows the values of the next version. The reference changes in place, unless something refers to it
     /// as it was.
-    pub(super) fn follow<'a>(&mut self, values: impl Iterator<Item = &'a SliceValues>, spares_max: usize) {
-        let mut written = self.memory();
-        let bytes = Arc::get_mut(&mut written).expect("nobody reads it");
+    pub(super) fn advance<'a>(&mut self, values: impl Iterator<Item = &'a SharedSlice>, spares_max: usize) {
+        let mut encoded_patch = self.take_patch_buffer();
+        let bytes = Arc::get_mut(&mut encoded_patch).expect("nobody reads it");
         for ((values, reference), spares) in values.zip(&mut self.slices).zip(&mut self.spares) {
             if let Some(reference) = Arc::get_mut(reference) {
                 self.patch.write(values, reference, bytes);
                 continue;
             }
-            let mut next = spare(spares, values.len());
-            let apart = Arc::get_mut(&mut next).expect("a spare buffer has no readers");
-            let pieces = values.chunks(COPIED).zip(reference.chunks(COPIED)).zip(apart.chunks_mut(COPIED));
+            let mut next = take_or_allocate(spares, values.len());
+            let next_buffer = Arc::get_mut(&mut next).expect("a spare buffer has no readers");
+            let pieces = values
+                .chunks(COPY_CHUNK_ELEMENTS)
+                .zip(reference.chunks(COPY_CHUNK_ELEMENTS))
+                .zip(next_buffer.chunks_mut(COPY_CHUNK_ELEMENTS));
             for ((values, before), reference) in pieces {
                 reference.copy_from_slice(before);
                 self.patch.write(values, reference, bytes);
             }
-            spares.give(std::mem::replace(reference, next));
-            spares.leave(spares_max);
+            spares.recycle(std::mem::replace(reference, next));
+            spares.trim_free(spares_max);
         }
-        self.patches.push_back(written);
+        self.patches.push_back(encoded_patch);
         while self.patches.len() > self.patches_max {
-            self.patches.pop_front().into_iter().for_each(|patch| self.spare_patches.give(patch));
+            self.patches.pop_front().into_iter().for_each(|patch| self.spare_patches.recycle(patch));
         }
     }
 
     /// Empty memory for a patch.
-    fn memory(&mut self) -> Encoded {
-        let mut memory = self.spare_patches.take().unwrap_or_default();
+    fn take_patch_buffer(&mut self) -> EncodedBytes {
+        let mut buffer = self.spare_patches.take().unwrap_or_default();
         // A patch that is still being sent is freed when it has arrived.
-        self.spare_patches.leave(1);
-        if let Some(bytes) = Arc::get_mut(&mut memory) {
+        self.spare_patches.trim_free(1);
+        if let Some(bytes) = Arc::get_mut(&mut buffer) {
             bytes.clear();
         }
-        memory
+        buffer
     }
 
     /// The kind of its patches.
@@ -109,7 +112,7 @@ impl Reference {
     }
 
     /// The whole reference, in order.
-    pub(super) fn slices(&self) -> &[SliceValues] {
+    pub(super) fn slices(&self) -> &[SharedSlice] {
         &self.slices
     }
 
@@ -120,16 +123,16 @@ impl Reference {
     }
 
     /// What can be sent of it now.
-    pub(super) fn shown(&self) -> Shown {
+    pub(super) fn snapshot(&self) -> ReferenceSnapshot {
         let mut end = 0;
         let places = self.parts.iter().map(|part| {
             let start = end;
-            end += self.patch.bytes(part.values) as usize;
+            end += self.patch.bytes(part.elements) as usize;
             start..end
         });
-        Shown {
+        ReferenceSnapshot {
             slices: self.slices.as_slice().into(),
-            places: places.collect(),
+            patch_ranges: places.collect(),
             patches: self.patches.iter().cloned().collect(),
         }
     }
@@ -137,16 +140,16 @@ impl Reference {
 
 /// A reference at one version, and the patches that lead to it.
 #[derive(Clone, Debug)]
-pub(super) struct Shown {
-    slices: Arc<[SliceValues]>,
+pub(super) struct ReferenceSnapshot {
+    slices: Arc<[SharedSlice]>,
     /// Where the bytes of each slice are in a patch.
-    places: Arc<[Range<usize>]>,
-    patches: Arc<[Encoded]>,
+    patch_ranges: Arc<[Range<usize>]>,
+    patches: Arc<[EncodedBytes]>,
 }
 
-impl Shown {
+impl ReferenceSnapshot {
     /// The patches that lead here from the version `behind` versions ago, if they are all there.
-    fn since(&self, behind: u64) -> Option<&[Encoded]> {
+    fn patches_since(&self, behind: u64) -> Option<&[EncodedBytes]> {
         let first = self.patches.len().checked_sub(usize::try_from(behind).ok()?)?;
         Some(&self.patches[first..])
     }
@@ -154,28 +157,31 @@ impl Shown {
 
 /// What a worker is sent of one slice.
 #[derive(Clone, Debug)]
-pub enum SentSlice<'a> {
+pub enum PulledSlice<'a> {
     /// The whole slice.
-    Whole(SliceValues),
+    Whole(SharedSlice),
     /// These bytes of each patch, to be applied one after the other to the version that the worker has.
-    Patches(&'a [Encoded], Range<usize>),
+    Patches(&'a [EncodedBytes], Range<usize>),
 }
 
 impl Snapshot {
     /// What a worker is sent of these values if they go as patches: of the slices asked for those that have
     /// changed since the version that it has. An empty request asks for all.
-    pub fn sent_since<'a>(
+    pub fn pulled_slices_since<'a>(
         &'a self,
         have: Option<Version>,
         requested: &'a [u32],
-    ) -> impl Iterator<Item = (Part, SentSlice<'a>)> + 'a {
+    ) -> impl Iterator<Item = (PayloadSlice, PulledSlice<'a>)> + 'a {
         let behind = have.and_then(|have| self.version.0.checked_sub(have.0));
-        let patches = behind.zip(self.sent.as_ref()).and_then(|(behind, sent)| sent.since(behind));
+        let patches =
+            behind.zip(self.reference.as_ref()).and_then(|(behind, sent)| sent.patches_since(behind));
         self.slices_since(have, requested).map(move |(index, slice)| {
-            let sent = match (&self.sent, patches) {
-                (Some(sent), Some(patches)) => SentSlice::Patches(patches, sent.places[index].clone()),
-                (Some(sent), None) => SentSlice::Whole(sent.slices[index].clone()),
-                (None, _) => SentSlice::Whole(slice.values.clone()),
+            let sent = match (&self.reference, patches) {
+                (Some(sent), Some(patches)) => {
+                    PulledSlice::Patches(patches, sent.patch_ranges[index].clone())
+                }
+                (Some(sent), None) => PulledSlice::Whole(sent.slices[index].clone()),
+                (None, _) => PulledSlice::Whole(slice.parameters.clone()),
             };
             (slice.part, sent)
         })
@@ -185,26 +191,26 @@ impl Snapshot {
     /// patches, and otherwise the values before they were encoded. They can be sent again, as a whole.
     #[must_use]
     pub fn as_pulled(self) -> Self {
-        match &self.sent {
-            Some(sent) => self.showing(sent.slices.iter()),
+        match &self.reference {
+            Some(sent) => self.with_parameters(sent.slices.iter()),
             None => self,
         }
     }
 
     /// The values alone, for readers that are no workers. What workers are sent is not kept with them.
     #[must_use]
-    pub fn values_alone(self) -> Self {
-        self.showing(self.values())
+    pub fn parameters_only(self) -> Self {
+        self.with_parameters(self.parameters())
     }
 
     /// These values at this version.
-    fn showing<'a>(&self, values: impl Iterator<Item = &'a SliceValues>) -> Self {
+    fn with_parameters<'a>(&self, values: impl Iterator<Item = &'a SharedSlice>) -> Self {
         let slices = self.slices.iter().zip(values).map(|(slice, values)| SnapshotSlice {
-            values: values.clone(),
-            written: Arc::default(),
+            parameters: values.clone(),
+            encoded: Arc::default(),
             ..*slice
         });
-        Self { slices: slices.collect(), sent: None, ..self.clone() }
+        Self { slices: slices.collect(), reference: None, ..self.clone() }
     }
 }
 

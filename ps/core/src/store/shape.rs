@@ -5,29 +5,29 @@ use std::ops::Range;
 use windlass_common::ids::ShardId;
 use windlass_common::placement::Placement;
 use windlass_common::plan::{BATCH_MAX, Codecs, WORK_MAX};
-use windlass_common::wire::{Codec, Part, Pull, Push, Reject};
+use windlass_common::wire::{Codec, PayloadSlice, Pull, Push, Reject};
 
 /// The slices of a shard, which is all that is needed to check a request.
 #[derive(Clone, Debug)]
-pub struct Shape {
+pub struct ShardShape {
     /// The shard.
     pub shard: ShardId,
     /// Its slices in the order of their numbers, each with its number within the run's placement and its
     /// length.
-    pub parts: Vec<Part>,
+    pub parts: Vec<PayloadSlice>,
     /// The codecs of pushes to the shard and of its answers to workers.
     pub codecs: Codecs,
 }
 
-impl Shape {
+impl ShardShape {
     /// The shape of one shard of a placement.
     pub fn new(placement: &Placement, shard: ShardId, codecs: Codecs) -> Self {
         Self { shard, parts: parts_of(placement, shard), codecs }
     }
 
     /// The number of values of all slices.
-    pub fn values(&self) -> u64 {
-        self.parts.iter().map(|p| p.values).sum()
+    pub fn parameter_count(&self) -> u64 {
+        self.parts.iter().map(|p| p.elements).sum()
     }
 
     /// Checks that a push announces every slice of this shard once, in any order and with its length, and a
@@ -37,25 +37,25 @@ impl Shape {
     /// Names the first slice that is not right.
     pub fn check_push(&self, push: &Push) -> Result<(), Reject> {
         if push.parts != self.parts {
-            self.places(&push.parts)?;
+            self.ranges_of(&push.parts)?;
         }
         check_codec(self.codecs.push, push.codec)?;
-        let (least, most) = push.codec.payload_bytes(self.parts.iter().map(|p| p.values));
+        let (min, max) = push.codec.payload_bytes(self.parts.iter().map(|p| p.elements));
         let found = push.payload_bytes;
-        if !(least..=most).contains(&found) {
-            return Err(match least == most {
-                true => Reject::WrongPayload { expected: least, found },
-                false => Reject::PayloadRange { least, most, found },
+        if !(min..=max).contains(&found) {
+            return Err(match min == max {
+                true => Reject::WrongPayload { expected: min, found },
+                false => Reject::PayloadRange { min, max, found },
             });
         }
         if push.examples == 0 {
             return Err(Reject::NoExamples);
         }
         if push.examples > BATCH_MAX {
-            return Err(Reject::TooManyExamples { found: push.examples, most: BATCH_MAX });
+            return Err(Reject::TooManyExamples { found: push.examples, limit: BATCH_MAX });
         }
         if push.work > WORK_MAX {
-            return Err(Reject::WrongWork { found: push.work, most: WORK_MAX });
+            return Err(Reject::WrongWork { found: push.work, limit: WORK_MAX });
         }
         Ok(())
     }
@@ -65,23 +65,23 @@ impl Shape {
     ///
     /// # Errors
     /// Names the first slice that is not right.
-    pub fn places(&self, parts: &[Part]) -> Result<Vec<Range<usize>>, Reject> {
+    pub fn ranges_of(&self, parts: &[PayloadSlice]) -> Result<Vec<Range<usize>>, Reject> {
         let mut end = 0;
-        let own = self.parts.iter().map(|part| {
-            end += part.values as usize;
-            Some(end - part.values as usize..end)
+        let unclaimed = self.parts.iter().map(|part| {
+            end += part.elements as usize;
+            Some(end - part.elements as usize..end)
         });
-        let mut own: Vec<Option<Range<usize>>> = own.collect();
-        let mut places = Vec::with_capacity(own.len());
+        let mut unclaimed: Vec<Option<Range<usize>>> = unclaimed.collect();
+        let mut ranges = Vec::with_capacity(unclaimed.len());
         // A list longer than the shard's is not gone through to its end.
-        for part in parts.iter().take(own.len()) {
-            let index = self.find(part.slice, Some(part.values))?;
-            places.extend(own[index].take());
+        for part in parts.iter().take(unclaimed.len()) {
+            let index = self.slice_index(part.slice, Some(part.elements))?;
+            ranges.extend(unclaimed[index].take());
         }
-        let expected = own.len() as u64;
-        let found = if parts.len() == own.len() { places.len() } else { parts.len() } as u64;
+        let expected = unclaimed.len() as u64;
+        let found = if parts.len() == unclaimed.len() { ranges.len() } else { parts.len() } as u64;
         match found == expected {
-            true => Ok(places),
+            true => Ok(ranges),
             false => Err(Reject::Incomplete { shard: self.shard, expected, found }),
         }
     }
@@ -99,13 +99,13 @@ impl Shape {
     /// # Errors
     /// Says what is wrong with it.
     pub fn check_slice(&self, slice: u32, values: Option<u64>) -> Result<(), Reject> {
-        self.find(slice, values).map(|_| ())
+        self.slice_index(slice, values).map(|_| ())
     }
 
-    fn find(&self, slice: u32, values: Option<u64>) -> Result<usize, Reject> {
+    fn slice_index(&self, slice: u32, values: Option<u64>) -> Result<usize, Reject> {
         let found = self.parts.binary_search_by_key(&slice, |part| part.slice);
         let index = found.map_err(|_| Reject::UnknownSlice { shard: self.shard, slice })?;
-        let expected = self.parts[index].values;
+        let expected = self.parts[index].elements;
         match values {
             Some(found) if found != expected => Err(Reject::WrongLength { slice, expected, found }),
             _ => Ok(index),
@@ -113,9 +113,9 @@ impl Shape {
     }
 }
 
-pub(super) fn parts_of(placement: &Placement, shard: ShardId) -> Vec<Part> {
+pub(super) fn parts_of(placement: &Placement, shard: ShardId) -> Vec<PayloadSlice> {
     let all = (0_u32..).zip(placement.slices());
-    all.filter(|(_, s)| s.shard == shard).map(|(slice, s)| Part { slice, values: s.len }).collect()
+    all.filter(|(_, s)| s.shard == shard).map(|(slice, s)| PayloadSlice { slice, elements: s.len }).collect()
 }
 
 fn check_codec(expected: Codec, found: Codec) -> Result<(), Reject> {

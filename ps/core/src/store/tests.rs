@@ -4,27 +4,27 @@ use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use proptest::prelude::*;
-use windlass_common::kernels::reduce::{Contribution, Scaled};
-use windlass_common::layout::{Initial, Variable};
+use windlass_common::kernels::reduce::{Contribution, ScaledContribution};
+use windlass_common::layout::{Initializer, Variable};
 use windlass_common::plan::Codecs;
 use windlass_common::wire::Reject;
 
-use super::fork_join::PART_MIN;
-use super::stored::WRITTEN_MAX;
+use super::fork_join::ELEMENTS_PER_THREAD_MIN;
+use super::stored_slice::EAGER_ENCODE_ELEMENTS_MAX;
 use super::*;
 
 /// Two slices, whose lengths are no multiples of any block.
 const LENGTHS: [u64; 2] = [1337, 70];
 
-fn store(optimizer: Optimizer, every: Every) -> Store {
-    store_of(LENGTHS, optimizer, every)
+fn store(optimizer: Optimizer, interval: Cadence) -> ParameterStore {
+    store_with_lengths(LENGTHS, optimizer, interval)
 }
 
-fn store_of(lengths: [u64; 2], optimizer: Optimizer, every: Every) -> Store {
-    let variable = |(name, len)| Variable::new(name, &[len], Initial::HeNormal { fan_in: 2 });
+fn store_with_lengths(lengths: [u64; 2], optimizer: Optimizer, interval: Cadence) -> ParameterStore {
+    let variable = |(name, len)| Variable::new(name, &[len], Initializer::HeNormal { fan_in: 2 });
     let layout = Layout::new(["a", "b"].into_iter().zip(lengths).map(variable).collect()).unwrap();
     let placement = Placement::new(&layout, 1).unwrap();
-    Store::new(&layout, &placement, ShardId(0), optimizer, 7, every)
+    ParameterStore::new(&layout, &placement, ShardId(0), optimizer, 7, interval)
 }
 
 /// Every optimizer, plain and with whatever weight decay it can have.
@@ -39,18 +39,19 @@ fn gradient(update: u32) -> Vec<f32> {
     (0..len).map(|i| ((i * 37 + update * 101) % 211) as f32 / 64.0 - 1.5).collect()
 }
 
-fn apply(store: &mut Store, update: u32) {
+fn apply(store: &mut ParameterStore, update: u32) {
     let (one, two) = (gradient(update), gradient(update + 1));
     let one = Contribution { values: &one, count: 1 + u64::from(update % 3) };
     let both = [one, Contribution { values: &two, count: 2 }];
-    store.apply(Combined::Mean(if update.is_multiple_of(2) { &both[..1] } else { &both }), 0.01);
+    store.apply(StepGradient::Mean(if update.is_multiple_of(2) { &both[..1] } else { &both }), 0.01);
 }
 
 /// The bits of each slice's values and of each vector of its state, and how often it was updated.
 fn bits(slices: &[SliceState]) -> Vec<(Vec<Vec<u32>>, u64)> {
-    let of = |vector: &SliceValues| vector.iter().map(|x| x.to_bits()).collect();
-    let all = |s: &SliceState| [&s.values].into_iter().chain(&s.state.vectors).map(of).collect();
-    slices.iter().map(|s| (all(s), s.state.updates)).collect()
+    let of = |vector: &SharedSlice| vector.iter().map(|x| x.to_bits()).collect();
+    let all =
+        |s: &SliceState| [&s.parameters].into_iter().chain(&s.optimizer_state.vectors).map(of).collect();
+    slices.iter().map(|s| (all(s), s.optimizer_state.updates)).collect()
 }
 
 #[test]
@@ -58,32 +59,32 @@ fn each_variable_is_updated_by_its_own_rule() {
     let adamw: Optimizer = "adamw:weight_decay=0.5".parse().unwrap();
     let plain: Optimizer = "adamw:weight_decay=0".parse().unwrap();
     let layout =
-        |name| Layout::new(vec![Variable::new(name, &[70], Initial::HeNormal { fan_in: 2 })]).unwrap();
+        |name| Layout::new(vec![Variable::new(name, &[70], Initializer::HeNormal { fan_in: 2 })]).unwrap();
     let (a, b) = (layout("a"), layout("b"));
     let both = Layout::new([a.variables(), b.variables()].concat()).unwrap();
     let store = |layout: &Layout, optimizer| {
         let placement = Placement::new(layout, 1).unwrap();
-        (Store::new(layout, &placement, ShardId(0), optimizer, 7, Every::Never), placement)
+        (ParameterStore::new(layout, &placement, ShardId(0), optimizer, 7, Cadence::Never), placement)
     };
     let (mut mixed, placement) = store(&both, adamw);
     let own = UpdateRule::Optimizer { rate: 0.5, weight_decay: Some(0.0) };
-    mixed.update_by(&placement, &[own, UpdateRule::Change]);
-    let (mut alone, _) = store(&a, plain);
-    let before = mixed.slices()[1].values.to_vec();
+    mixed.set_update_rules(&placement, &[own, UpdateRule::Change]);
+    let (mut baseline, _) = store(&a, plain);
+    let before = mixed.slices()[1].parameters.to_vec();
     for update in 0..3 {
         let gradient = &gradient(update)[..140];
-        mixed.apply(Combined::Mean(&[Contribution { values: gradient, count: 1 }]), 0.25);
-        alone.apply(Combined::Mean(&[Contribution { values: &gradient[..70], count: 1 }]), 0.125);
+        mixed.apply(StepGradient::Mean(&[Contribution { values: gradient, count: 1 }]), 0.25);
+        baseline.apply(StepGradient::Mean(&[Contribution { values: &gradient[..70], count: 1 }]), 0.125);
     }
-    assert_eq!(bits(&mixed.slices())[0], bits(&alone.slices())[0]);
+    assert_eq!(bits(&mixed.slices())[0], bits(&baseline.slices())[0]);
     let changed = |i: usize| (0..3).fold(before[i], |value, update| value - gradient(update)[70 + i]);
-    assert!((0..70).all(|i| mixed.slices()[1].values[i].to_bits() == changed(i).to_bits()));
+    assert!((0..70).all(|i| mixed.slices()[1].parameters[i].to_bits() == changed(i).to_bits()));
 }
 
 #[test]
-fn what_was_handed_out_is_not_changed_by_what_is_applied_later() {
+fn later_updates_do_not_modify_shared_slices() {
     for optimizer in optimizers() {
-        let mut store = store(optimizer, Every::Steps(1));
+        let mut store = store(optimizer, Cadence::Steps(1));
         for update in 0..4 {
             apply(&mut store, update);
             let slices = store.slices();
@@ -97,33 +98,36 @@ fn what_was_handed_out_is_not_changed_by_what_is_applied_later() {
 }
 
 #[test]
-fn a_checkpoint_under_way_changes_no_bits() {
+fn concurrent_checkpoint_does_not_affect_results() {
     for optimizer in optimizers() {
-        for every in [Every::Never, Every::Steps(3)] {
-            let (mut alone, mut kept) = (store(optimizer, Every::Never), store(optimizer, every));
+        for interval in [Cadence::Never, Cadence::Steps(3)] {
+            let (mut baseline, mut retained) = (store(optimizer, Cadence::Never), store(optimizer, interval));
             // Up to two checkpoints are being written at a time, each during five updates.
             let mut images: Vec<(u32, Vec<SliceState>)> = Vec::new();
             for update in 0..30 {
-                images.retain(|(begun, _)| update - begun < 5);
+                images.retain(|(started, _)| update - started < 5);
                 if update % 3 == 2 {
-                    images.push((update, kept.slices()));
+                    images.push((update, retained.slices()));
                 }
-                apply(&mut alone, update);
-                apply(&mut kept, update);
-                assert_eq!(bits(&kept.slices()), bits(&alone.slices()), "{optimizer}, update {update}");
+                apply(&mut baseline, update);
+                apply(&mut retained, update);
+                assert_eq!(
+                    bits(&retained.slices()),
+                    bits(&baseline.slices()),
+                    "{optimizer}, update {update}"
+                );
             }
         }
     }
 }
 
 #[test]
-fn a_push_that_is_decoded_while_it_is_applied_has_the_bits_of_one_that_was_before() {
+fn lazy_and_eager_decoding_are_bitwise_identical() {
     for optimizer in optimizers() {
         for codec in ["bf16", "int8"] {
             let codec: Codec = codec.parse().unwrap();
-            let (mut before, mut while_applied) =
-                (store(optimizer, Every::Never), store(optimizer, Every::Never));
-            while_applied.send_in(codec);
+            let (mut before, mut lazy) = (store(optimizer, Cadence::Never), store(optimizer, Cadence::Never));
+            lazy.set_pull_codec(codec);
             for update in 0..8 {
                 let [one, other] = LENGTHS.map(|len| len as usize);
                 let (mut bytes, floats) = (Vec::new(), gradient(update));
@@ -134,41 +138,41 @@ fn a_push_that_is_decoded_while_it_is_applied_has_the_bits_of_one_that_was_befor
                 let undecoded = LazyGradient::new(codec, vec![one..one + other, 0..one], &bytes).unwrap();
                 let mut decoded = vec![f32::NAN; one + other];
                 undecoded.decode(&mut decoded);
-                before.apply(Combined::Mean(&[Contribution { values: &decoded, count: 3 }]), 0.01);
+                before.apply(StepGradient::Mean(&[Contribution { values: &decoded, count: 3 }]), 0.01);
                 // Now and then somebody reads the values, which then do not change in place, or asks for
                 // their bytes.
-                let shown = while_applied.snapshot(Step(0), Made::default());
+                let shown = lazy.snapshot(Step(0), UpdateCounters::default());
                 if update % 3 == 0 {
-                    assert!(shown.on_wire_since(None, &[], codec).count() > 0);
+                    assert!(shown.encoded_since(None, &[], codec).count() > 0);
                 }
                 let shown = (update % 4 == 0).then_some(shown);
-                while_applied.apply(Combined::Alone(&undecoded), 0.01);
+                lazy.apply(StepGradient::Encoded(&undecoded), 0.01);
                 drop(shown);
-                assert_eq!(bits(&while_applied.slices()), bits(&before.slices()), "{optimizer}, {codec}");
+                assert_eq!(bits(&lazy.slices()), bits(&before.slices()), "{optimizer}, {codec}");
             }
         }
     }
 }
 
 /// The addresses of the first slice's values and vectors.
-fn places(slices: &[SliceState]) -> impl Iterator<Item = *const f32> {
-    [&slices[0].values].into_iter().chain(&slices[0].state.vectors).map(|v| v.as_ptr())
+fn buffer_addresses(slices: &[SliceState]) -> impl Iterator<Item = *const f32> {
+    [&slices[0].parameters].into_iter().chain(&slices[0].optimizer_state.vectors).map(|v| v.as_ptr())
 }
 
 #[test]
-fn a_checkpoint_takes_no_memory_but_what_was_set_aside() {
+fn checkpoint_uses_only_preallocated_buffers() {
     for optimizer in optimizers() {
-        let mut store = store(optimizer, Every::Steps(1));
+        let mut store = store(optimizer, Cadence::Steps(1));
         apply(&mut store, 0);
         let stored = &store.slices[0];
-        let set_aside = stored.spares.iter().map(|spare| spare.as_ptr());
-        let own: BTreeSet<_> = places(&store.slices()).chain(set_aside).collect();
+        let preallocated = stored.spares.iter().map(|spare| spare.as_ptr());
+        let own: BTreeSet<_> = buffer_addresses(&store.slices()).chain(preallocated).collect();
         assert_eq!(own.len(), 3 + 2 * optimizer.state_vectors(), "{optimizer}");
         for checkpoint in 0..5 {
             let slices = store.slices();
             for update in 0..4 {
                 apply(&mut store, 4 * checkpoint + update);
-                assert!(places(&store.slices()).all(|place| own.contains(&place)), "{optimizer}");
+                assert!(buffer_addresses(&store.slices()).all(|place| own.contains(&place)), "{optimizer}");
             }
             drop(slices);
             apply(&mut store, checkpoint);
@@ -183,17 +187,17 @@ fn a_checkpoint_takes_no_memory_but_what_was_set_aside() {
 }
 
 #[test]
-fn nothing_is_set_aside_where_no_checkpoints_are_kept() {
+fn nothing_is_preallocated_without_checkpoints() {
     for optimizer in Optimizer::all() {
-        let mut store = store(optimizer, Every::Never);
-        let before: Vec<*const f32> = places(&store.slices()).collect();
+        let mut store = store(optimizer, Cadence::Never);
+        let before: Vec<*const f32> = buffer_addresses(&store.slices()).collect();
         for update in 0..4 {
             apply(&mut store, update);
         }
-        let after: Vec<*const f32> = places(&store.slices()).collect();
+        let after: Vec<*const f32> = buffer_addresses(&store.slices()).collect();
         assert_eq!(after, before, "{optimizer} changes values and state in place");
         assert_eq!(store.slices[0].spares.len(), 0, "{optimizer}");
-        let read = store.snapshot(Step(0), Made::default());
+        let read = store.snapshot(Step(0), UpdateCounters::default());
         apply(&mut store, 4);
         drop(read);
         assert_ne!(store.slices[0].current.as_ptr(), before[0], "{optimizer}: what is read stays");
@@ -202,50 +206,51 @@ fn nothing_is_set_aside_where_no_checkpoints_are_kept() {
 }
 
 /// What workers are sent of each slice.
-fn on_wire(snapshot: &Snapshot, codec: Codec) -> Vec<Vec<u8>> {
-    let bytes = |(_, sent): (Part, WireValues)| match sent {
-        WireValues::Values(values, _) => values.iter().flat_map(|value| value.to_le_bytes()).collect(),
-        WireValues::Bytes(bytes) => bytes.bytes.clone(),
+fn wire_bytes(snapshot: &Snapshot, codec: Codec) -> Vec<Vec<u8>> {
+    let bytes = |(_, sent): (PayloadSlice, WireSlice)| match sent {
+        WireSlice::Raw(values, _) => values.iter().flat_map(|value| value.to_le_bytes()).collect(),
+        WireSlice::Encoded(bytes) => bytes.bytes.clone(),
     };
-    snapshot.on_wire_since(None, &[], codec).map(bytes).collect()
+    snapshot.encoded_since(None, &[], codec).map(bytes).collect()
 }
 
 /// Which slices have been encoded.
-fn are_written(store: &Store) -> [bool; 2] {
-    [0, 1].map(|slice| store.slices[slice].written.is_there())
+fn are_encoded(store: &ParameterStore) -> [bool; 2] {
+    [0, 1].map(|slice| store.slices[slice].encoded.is_encoded())
 }
 
 #[test]
-fn values_are_written_as_they_are_made_while_somebody_asks_for_them() {
+fn parameters_are_encoded_eagerly_while_being_pulled() {
     for codec in Codec::all().into_iter().filter(|codec| codec.is_for_values_alone()) {
         for optimizer in optimizers() {
-            let (mut asked, mut alone) = (store(optimizer, Every::Never), store(optimizer, Every::Never));
-            asked.send_in(codec);
-            let base = asked.snapshot(Step(0), Made::default());
+            let (mut asked, mut baseline) =
+                (store(optimizer, Cadence::Never), store(optimizer, Cadence::Never));
+            asked.set_pull_codec(codec);
+            let base = asked.snapshot(Step(0), UpdateCounters::default());
             let (one, two) = (gradient(1), gradient(2));
             let pushes = [&one, &two].map(|values| Contribution { values, count: 1 });
-            let scaled = [&one, &two].map(|values| Scaled { values, scale: 0.75 });
-            let mut kept = Vec::new();
+            let scaled = [&one, &two].map(|values| ScaledContribution { values, scale: 0.75 });
+            let mut retained = Vec::new();
             for update in 0..12 {
                 let combined = match update % 4 {
-                    0 => Some(Combined::Mean(&pushes[..1])),
-                    1 => Some(Combined::Sum(&scaled, 2.0)),
-                    2 => Some(Combined::Compensated(Compensated {
+                    0 => Some(StepGradient::Mean(&pushes[..1])),
+                    1 => Some(StepGradient::ScaledSum(&scaled, 2.0)),
+                    2 => Some(StepGradient::Compensated(CompensatedPush {
                         gradient: &two,
-                        pulled: &base,
+                        base_snapshot: &base,
                         lambda: 0.5,
                     })),
                     _ => None,
                 };
-                for store in [&mut asked, &mut alone] {
+                for store in [&mut asked, &mut baseline] {
                     match combined {
                         Some(combined) => store.apply(combined, 0.01),
                         None => store.mix(&base, &one, 0.5),
                     }
                 }
-                assert_eq!(are_written(&asked), [update > 0; 2], "{codec}, {optimizer}, update {update}");
-                let snapshot = asked.snapshot(Step(0), Made::default());
-                let expected: Vec<Vec<u8>> = alone
+                assert_eq!(are_encoded(&asked), [update > 0; 2], "{codec}, {optimizer}, update {update}");
+                let snapshot = asked.snapshot(Step(0), UpdateCounters::default());
+                let expected: Vec<Vec<u8>> = baseline
                     .slices
                     .iter()
                     .map(|slice| {
@@ -254,42 +259,42 @@ fn values_are_written_as_they_are_made_while_somebody_asks_for_them() {
                         bytes
                     })
                     .collect();
-                let sent = on_wire(&snapshot, codec);
+                let sent = wire_bytes(&snapshot, codec);
                 assert_eq!(sent, expected, "{codec}, {optimizer}, update {update}");
                 // Some versions are kept for a while, with values and bytes.
                 if update % 3 == 0 {
-                    kept.push((snapshot, sent));
+                    retained.push((snapshot, sent));
                 }
-                kept.iter().for_each(|(snapshot, sent)| assert_eq!(&on_wire(snapshot, codec), sent));
+                retained.iter().for_each(|(snapshot, sent)| assert_eq!(&wire_bytes(snapshot, codec), sent));
                 if update == 8 {
-                    kept.clear();
+                    retained.clear();
                 }
             }
-            assert_eq!(bits(&asked.slices()), bits(&alone.slices()), "{codec}, {optimizer}");
-            drop(kept);
+            assert_eq!(bits(&asked.slices()), bits(&baseline.slices()), "{codec}, {optimizer}");
+            drop(retained);
             apply(&mut asked, 0);
             apply(&mut asked, 1);
-            assert_eq!(are_written(&asked), [true; 2], "expected once more");
+            assert_eq!(are_encoded(&asked), [true; 2], "expected once more");
             apply(&mut asked, 2);
-            assert_eq!(are_written(&asked), [false; 2], "nobody asks any more");
+            assert_eq!(are_encoded(&asked), [false; 2], "nobody asks any more");
         }
     }
 }
 
 /// The bytes of the first slice in a codec, and the ranges that are said not to have changed since a version.
-fn first(store: &mut Store, codec: Codec, have: Version) -> (Vec<u8>, Vec<Range<usize>>) {
-    let snapshot = store.snapshot(Step(0), Made::default());
-    let sent = snapshot.on_wire_since(None, &[], codec).next().unwrap().1;
-    (on_wire(&snapshot, codec).remove(0), sent.same_since(have, codec, 1).collect())
+fn pull_first_slice(store: &mut ParameterStore, codec: Codec, have: Version) -> (Vec<u8>, Vec<Range<usize>>) {
+    let snapshot = store.snapshot(Step(0), UpdateCounters::default());
+    let sent = snapshot.encoded_since(None, &[], codec).next().unwrap().1;
+    (wire_bytes(&snapshot, codec).remove(0), sent.unchanged_ranges(have, codec, 1).collect())
 }
 
 #[test]
-fn what_is_said_to_be_as_it_was_is() {
+fn ranges_reported_as_unchanged_are_unchanged() {
     const LEN: usize = 20_031;
     for codec in Codec::all().into_iter().filter(|codec| codec.is_for_values_alone()) {
-        let mut store = store_of([LEN as u64, 70], Optimizer::default(), Every::Never);
-        store.send_in(codec);
-        let mut shown = vec![(0, first(&mut store, codec, Version(0)).0)];
+        let mut store = store_with_lengths([LEN as u64, 70], Optimizer::default(), Cadence::Never);
+        store.set_pull_codec(codec);
+        let mut shown = vec![(0, pull_first_slice(&mut store, codec, Version(0)).0)];
         // The version in which each third has last changed. None is known before values are encoded as they
         // are made.
         let mut changed = [1; 3];
@@ -298,7 +303,7 @@ fn what_is_said_to_be_as_it_was_is() {
             let (mut gradient, third) = (vec![0.5; LEN + 70], version % 3);
             gradient[third * (LEN / 3)..][..LEN / 3].fill(0.0);
             gradient[third * (LEN / 3) + 5000] = 0.5;
-            store.apply(Combined::Mean(&[Contribution { values: &gradient, count: 1 }]), 0.25);
+            store.apply(StepGradient::Mean(&[Contribution { values: &gradient, count: 1 }]), 0.25);
             let others = (0..3).filter(|&other| other != third);
             others.for_each(|other| changed[other] = version);
             // Nobody asks for some versions, so the last of them and the next one are not encoded as they are
@@ -310,10 +315,10 @@ fn what_is_said_to_be_as_it_was_is() {
                 continue;
             }
             for (have, before) in &shown {
-                let (bytes, same) = first(&mut store, codec, Version(*have as u64));
-                let mut anew = Vec::new();
-                codec.encode_alone(&store.slices[0].current, &mut anew);
-                assert!(bytes == anew, "{codec}, {version}");
+                let (bytes, same) = pull_first_slice(&mut store, codec, Version(*have as u64));
+                let mut reencoded = Vec::new();
+                codec.encode_alone(&store.slices[0].current, &mut reencoded);
+                assert!(bytes == reencoded, "{codec}, {version}");
                 for same in &same {
                     assert!(bytes[same.clone()] == before[same.clone()], "{codec}");
                 }
@@ -324,24 +329,24 @@ fn what_is_said_to_be_as_it_was_is() {
                     "{codec}, {version} after {have}: {found} of {expected}"
                 );
             }
-            shown.push((version, first(&mut store, codec, Version(0)).0));
+            shown.push((version, pull_first_slice(&mut store, codec, Version(0)).0));
         }
     }
 }
 
 #[test]
-fn of_who_is_far_behind_nothing_is_known() {
-    let mut store = store_of([20_000, 70], Optimizer::default(), Every::Never);
-    store.send_in(Codec::Bf16);
+fn no_unchanged_ranges_for_very_old_versions() {
+    let mut store = store_with_lengths([20_000, 70], Optimizer::default(), Cadence::Never);
+    store.set_pull_codec(Codec::Bf16);
     let mut gradient = vec![0.5; 20_070];
     gradient[..10_000].fill(0.0);
-    let same = |store: &mut Store, have| {
-        let (_, same) = first(store, Codec::Bf16, Version(have));
+    let same = |store: &mut ParameterStore, have| {
+        let (_, same) = pull_first_slice(store, Codec::Bf16, Version(have));
         same.iter().map(|same| same.len()).sum::<usize>()
     };
     same(&mut store, 0);
     for version in 1..300 {
-        store.apply(Combined::Mean(&[Contribution { values: &gradient, count: 1 }]), 0.25);
+        store.apply(StepGradient::Mean(&[Contribution { values: &gradient, count: 1 }]), 0.25);
         // Before the first update nothing was encoded as it was made.
         for behind in [1, 2, 254, 255].into_iter().filter(|behind| *behind < version) {
             let half = same(&mut store, version - behind);
@@ -354,50 +359,54 @@ fn of_who_is_far_behind_nothing_is_known() {
 }
 
 #[test]
-fn who_asks_for_f32_is_sent_the_values_where_workers_are_sent_others() {
+fn f32_pull_is_exact_regardless_of_worker_codec() {
     for codec in ["bf16", "int8"].map(|name| name.parse::<Codec>().unwrap()) {
-        let mut store = store(Optimizer::default(), Every::Never);
-        store.send_in(codec);
+        let mut store = store(Optimizer::default(), Cadence::Never);
+        store.set_pull_codec(codec);
         for update in 0..3 {
-            on_wire(&store.snapshot(Step(0), Made::default()), codec);
+            wire_bytes(&store.snapshot(Step(0), UpdateCounters::default()), codec);
             apply(&mut store, update);
         }
-        assert_eq!(are_written(&store), [true; 2], "{codec}");
+        assert_eq!(are_encoded(&store), [true; 2], "{codec}");
         let expected: Vec<Vec<u8>> = store
             .slices
             .iter()
             .map(|slice| slice.current.iter().flat_map(|value| value.to_le_bytes()).collect())
             .collect();
-        assert!(on_wire(&store.snapshot(Step(0), Made::default()), Codec::F32) == expected, "{codec}");
+        assert!(
+            wire_bytes(&store.snapshot(Step(0), UpdateCounters::default()), Codec::F32) == expected,
+            "{codec}"
+        );
     }
 }
 
 #[test]
-fn large_slices_are_written_by_who_asks() {
-    let mut store = store_of([WRITTEN_MAX as u64 + 64, 70], Optimizer::default(), Every::Never);
-    store.send_in(Codec::Bf16);
-    let gradient = vec![0.5; WRITTEN_MAX + 64 + 70];
+fn large_slices_are_encoded_on_demand() {
+    let mut store =
+        store_with_lengths([EAGER_ENCODE_ELEMENTS_MAX as u64 + 64, 70], Optimizer::default(), Cadence::Never);
+    store.set_pull_codec(Codec::Bf16);
+    let gradient = vec![0.5; EAGER_ENCODE_ELEMENTS_MAX + 64 + 70];
     for _ in 0..3 {
-        on_wire(&store.snapshot(Step(0), Made::default()), Codec::Bf16);
-        store.apply(Combined::Mean(&[Contribution { values: &gradient, count: 1 }]), 0.01);
+        wire_bytes(&store.snapshot(Step(0), UpdateCounters::default()), Codec::Bf16);
+        store.apply(StepGradient::Mean(&[Contribution { values: &gradient, count: 1 }]), 0.01);
     }
-    assert_eq!(are_written(&store), [false, true]);
+    assert_eq!(are_encoded(&store), [false, true]);
 }
 
 /// Starts a thread for each piece of work, and counts the pieces.
 #[derive(Debug)]
-struct Threads {
+struct CountingThreads {
     count: usize,
-    works: AtomicUsize,
+    forks: AtomicUsize,
 }
 
-impl ForkJoin for Threads {
+impl ForkJoin for CountingThreads {
     fn count(&self) -> usize {
         self.count
     }
 
     fn both(&self, one: &mut (dyn FnMut() + Send), other: &mut (dyn FnMut() + Send)) {
-        self.works.fetch_add(1, Ordering::Relaxed);
+        self.forks.fetch_add(1, Ordering::Relaxed);
         std::thread::scope(|scope| {
             scope.spawn(other);
             one();
@@ -406,109 +415,110 @@ impl ForkJoin for Threads {
 }
 
 #[test]
-fn threads_change_no_bits() {
+fn parallel_update_is_bitwise_identical() {
     // One slice is too short for two threads. The other is long enough for three, and no multiple of a block.
-    let lengths = [2 * PART_MIN as u64 - 1, 3 * PART_MIN as u64 + 77];
+    let lengths = [2 * ELEMENTS_PER_THREAD_MIN as u64 - 1, 3 * ELEMENTS_PER_THREAD_MIN as u64 + 77];
     let len = lengths.iter().sum::<u64>() as usize;
     let gradients: Vec<Vec<f32>> = (0..3_usize)
         .map(|push| (0..len).map(|i| ((i * 37 + push * 101) % 211) as f32 / 64.0 - 1.5).collect())
         .collect();
     let pushes: Vec<_> =
         gradients.iter().zip(1..).map(|(values, count)| Contribution { values, count }).collect();
-    let scaled: Vec<_> = gradients.iter().map(|values| Scaled { values, scale: 0.75 }).collect();
+    let scaled: Vec<_> = gradients.iter().map(|values| ScaledContribution { values, scale: 0.75 }).collect();
     // Optimizers whose state has no, one and two vectors.
     for optimizer in ["sgd", "momentum", "adam"].map(|name| name.parse::<Optimizer>().unwrap()) {
-        let mut alone = store_of(lengths, optimizer, Every::Never);
-        let mut helped: Vec<(Store, Arc<Threads>)> = [1, 2, 3, 5]
+        let mut baseline = store_with_lengths(lengths, optimizer, Cadence::Never);
+        let mut parallel: Vec<(ParameterStore, Arc<CountingThreads>)> = [1, 2, 3, 5]
             .map(|count| {
-                let threads = Arc::new(Threads { count, works: AtomicUsize::new(0) });
-                let mut store = store_of(lengths, optimizer, Every::Never);
-                store.lend(threads.clone());
+                let threads = Arc::new(CountingThreads { count, forks: AtomicUsize::new(0) });
+                let mut store = store_with_lengths(lengths, optimizer, Cadence::Never);
+                store.set_thread_pool(threads.clone());
                 (store, threads)
             })
             .into();
-        let pulled = alone.snapshot(Step(0), Made::default());
-        let compensated = Compensated { gradient: &gradients[1], pulled: &pulled, lambda: 0.5 };
+        let pulled = baseline.snapshot(Step(0), UpdateCounters::default());
+        let compensated = CompensatedPush { gradient: &gradients[1], base_snapshot: &pulled, lambda: 0.5 };
         for combined in [
-            Combined::Mean(&pushes[..1]),
-            Combined::Mean(&pushes),
-            Combined::Sum(&scaled, 3.0),
-            Combined::Compensated(compensated),
+            StepGradient::Mean(&pushes[..1]),
+            StepGradient::Mean(&pushes),
+            StepGradient::ScaledSum(&scaled, 3.0),
+            StepGradient::Compensated(compensated),
         ] {
-            alone.apply(combined, 0.01);
-            let expected = bits(&alone.slices());
-            for (store, threads) in &mut helped {
+            baseline.apply(combined, 0.01);
+            let expected = bits(&baseline.slices());
+            for (store, threads) in &mut parallel {
                 // While somebody holds slices, the state is written apart. This happens in one of the two
                 // updates.
-                let held = matches!(combined, Combined::Sum(..)).then(|| store.slices());
+                let held = matches!(combined, StepGradient::ScaledSum(..)).then(|| store.slices());
                 store.apply(combined, 0.01);
                 drop(held);
                 assert!(bits(&store.slices()) == expected, "{optimizer}, {} threads", threads.count);
             }
         }
-        let works = helped.iter().map(|(_, threads)| threads.works.load(Ordering::Relaxed));
+        let works = parallel.iter().map(|(_, threads)| threads.forks.load(Ordering::Relaxed));
         // In each update the second slice is divided into two or three parts. The first is left whole.
         assert_eq!(works.collect::<Vec<_>>(), [0, 4, 8, 8], "{optimizer}");
     }
 }
 
 #[test]
-fn a_push_is_compensated_by_the_values_of_its_version_however_it_is_written() {
+fn fused_and_unfused_delay_compensation_match() {
     for optimizer in optimizers() {
-        let (mut fused, mut apart) = (store(optimizer, Every::Never), store(optimizer, Every::Never));
+        let (mut fused, mut unfused) = (store(optimizer, Cadence::Never), store(optimizer, Cadence::Never));
         for update in 0..12 {
-            let pulled = fused.snapshot(Step(0), Made::default());
+            let pulled = fused.snapshot(Step(0), UpdateCounters::default());
             let before = fused.slices();
             // The values have not changed since then, or have been updated once or twice.
             (0..update % 3).for_each(|n| apply(&mut fused, 50 + n));
-            (0..update % 3).for_each(|n| apply(&mut apart, 50 + n));
+            (0..update % 3).for_each(|n| apply(&mut unfused, 50 + n));
             let gradient = gradient(update);
-            let push = Compensated { gradient: &gradient, pulled: &pulled, lambda: 0.5 };
+            let push = CompensatedPush { gradient: &gradient, base_snapshot: &pulled, lambda: 0.5 };
             let mut written = vec![f32::NAN; gradient.len()];
-            apart.write_compensated(push, &mut written);
+            unfused.write_compensated(push, &mut written);
             let values = |slices: &[SliceState]| -> Vec<f32> {
-                slices.iter().flat_map(|s| s.values.iter().copied()).collect()
+                slices.iter().flat_map(|s| s.parameters.iter().copied()).collect()
             };
             let (then, now) = (values(&before), values(&fused.slices()));
             for (i, (made, g)) in written.iter().zip(&gradient).enumerate() {
                 assert_eq!(*made, g + 0.5 * g * g * (now[i] - then[i]), "{optimizer}, value {i}");
             }
-            fused.apply(Combined::Compensated(push), 0.01);
-            apart.apply(Combined::Mean(&[Contribution { values: &written, count: 1 }]), 0.01);
-            assert_eq!(bits(&fused.slices()), bits(&apart.slices()), "{optimizer}, update {update}");
+            fused.apply(StepGradient::Compensated(push), 0.01);
+            unfused.apply(StepGradient::Mean(&[Contribution { values: &written, count: 1 }]), 0.01);
+            assert_eq!(bits(&fused.slices()), bits(&unfused.slices()), "{optimizer}, update {update}");
         }
     }
 }
 
 #[test]
-fn small_buckets_of_a_large_model_set_no_memory_aside() {
+fn small_buckets_of_large_model_preallocate_nothing() {
     let room = |elements: usize| {
-        let layout = Layout::new(vec![Variable::new("w", &[elements as u64], Initial::Zeros)]).unwrap();
+        let layout = Layout::new(vec![Variable::new("w", &[elements as u64], Initializer::Zeros)]).unwrap();
         let placement = Placement::on_servers(&layout, 1, 8).unwrap();
-        Store::new(&layout, &placement, ShardId(0), Optimizer::default(), 1, Every::Seconds(60)).room
+        ParameterStore::new(&layout, &placement, ShardId(0), Optimizer::default(), 1, Cadence::Seconds(60))
+            .spares_to_preallocate
     };
-    assert!(room(SMALL_MAX) > 0);
-    assert_eq!(room(2 * SMALL_MAX), 0);
+    assert!(room(SMALL_SERVER_PARAMETERS_MAX) > 0);
+    assert_eq!(room(2 * SMALL_SERVER_PARAMETERS_MAX), 0);
 }
 
-fn shape(lengths: &[u64]) -> Shape {
+fn shape(lengths: &[u64]) -> ShardShape {
     let variables = lengths.iter().enumerate();
-    let variables = variables.map(|(i, &len)| Variable::new(format!("v{i}"), &[len], Initial::Zeros));
+    let variables = variables.map(|(i, &len)| Variable::new(format!("v{i}"), &[len], Initializer::Zeros));
     let placement = Placement::new(&Layout::new(variables.collect()).unwrap(), 1).unwrap();
-    Shape::new(&placement, ShardId(0), Codecs::default())
+    ShardShape::new(&placement, ShardId(0), Codecs::default())
 }
 
 proptest! {
     #[test]
-    fn parts_in_any_order_have_their_places(
+    fn parts_in_any_order_map_to_their_ranges(
         lengths in prop::collection::vec(1_u64..3000, 1..8),
         keys in prop::collection::vec(any::<u32>(), 8),
     ) {
         let shape = shape(&lengths);
         let mut order: Vec<usize> = (0..lengths.len()).collect();
         order.sort_by_key(|&i| keys[i]);
-        let parts: Vec<Part> = order.iter().map(|&i| shape.parts[i]).collect();
-        let places = shape.places(&parts).unwrap();
+        let parts: Vec<PayloadSlice> = order.iter().map(|&i| shape.parts[i]).collect();
+        let places = shape.ranges_of(&parts).unwrap();
         for (place, &i) in places.iter().zip(&order) {
             let start = lengths[..i].iter().sum::<u64>() as usize;
             prop_assert_eq!(place, &(start..start + lengths[i] as usize));
@@ -518,18 +528,18 @@ proptest! {
 }
 
 #[test]
-fn parts_that_are_missing_double_or_of_others_are_refused() {
+fn missing_duplicate_or_unknown_parts_are_rejected() {
     let shape = shape(&[100, 2000, 30]);
     let [a, b, c] = [0, 1, 2].map(|i| shape.parts[i]);
     let incomplete = |found| Reject::Incomplete { shard: ShardId(0), expected: 3, found };
-    assert_eq!(shape.places(&[c, a]), Err(incomplete(2)));
-    assert_eq!(shape.places(&[c, a, c]), Err(incomplete(2)));
-    assert_eq!(shape.places(&[a, a, a]), Err(incomplete(1)));
-    assert_eq!(shape.places(&[c, b, a, b]), Err(incomplete(4)));
-    assert_eq!(shape.places(&[]), Err(incomplete(0)));
+    assert_eq!(shape.ranges_of(&[c, a]), Err(incomplete(2)));
+    assert_eq!(shape.ranges_of(&[c, a, c]), Err(incomplete(2)));
+    assert_eq!(shape.ranges_of(&[a, a, a]), Err(incomplete(1)));
+    assert_eq!(shape.ranges_of(&[c, b, a, b]), Err(incomplete(4)));
+    assert_eq!(shape.ranges_of(&[]), Err(incomplete(0)));
     let unknown = Reject::UnknownSlice { shard: ShardId(0), slice: 7 };
-    assert_eq!(shape.places(&[c, Part { slice: 7, values: 30 }, a]), Err(unknown));
+    assert_eq!(shape.ranges_of(&[c, PayloadSlice { slice: 7, elements: 30 }, a]), Err(unknown));
     let wrong = Reject::WrongLength { slice: 1, expected: 2000, found: 1999 };
-    assert_eq!(shape.places(&[c, Part { values: 1999, ..b }, a]), Err(wrong));
-    assert_eq!(shape.places(&[c, a, b]), Ok(vec![2100..2130, 0..100, 100..2100]));
+    assert_eq!(shape.ranges_of(&[c, PayloadSlice { elements: 1999, ..b }, a]), Err(wrong));
+    assert_eq!(shape.ranges_of(&[c, a, b]), Ok(vec![2100..2130, 0..100, 100..2100]));
 }

@@ -6,23 +6,23 @@ use std::time::Instant;
 
 use windlass_common::ids::ShardId;
 use windlass_common::records::{CurvePoint, Event};
-use windlass_common::wire::{Body, Meter, Profile};
+use windlass_common::wire::{Body, Profile, ServerMeter};
 use windlass_ps_core::SessionId;
 use windlass_transport::Role;
 
-use super::{Session, Thread};
+use super::{ControlSession, CoordinatorThread};
 use crate::clock;
-use crate::coordinator::evaluation_points::Arrival;
+use crate::coordinator::evaluation_points::ShardArrival;
 use crate::coordinator::profiles::LastStatus;
 
-impl Thread {
+impl CoordinatorThread {
     /// Tells servers and workers that the coordinator is alive, and asks for a sample if somebody watches. Sent by
     /// this thread itself, since it is this thread that must be alive.
-    pub(super) fn tell_alive(&mut self) {
+    pub(super) fn send_keepalive(&mut self) {
         let is_watched = self.sessions.values().any(|session| session.wants_profiles);
         if is_watched {
             self.meters.sample();
-            self.profiles.asked(Instant::now());
+            self.profiles.on_sample_requested(Instant::now());
         }
         let body = if is_watched { Body::Sample } else { Body::Alive };
         self.broadcast(&body, |session| {
@@ -32,16 +32,16 @@ impl Thread {
 
     /// Does what is due at a tick.
     pub(super) fn tick_telemetry(&mut self) {
-        self.take_profiles(self.meters.profiles());
+        self.record_profiles(self.meters.profiles());
         if let Some(profiles) = self.profiles.take_due(Instant::now()) {
             self.broadcast(&Body::Profiles(profiles), |session| session.wants_profiles);
         }
         if self.curve.is_due(clock::now()) {
-            self.log_point();
+            self.log_curve_point();
         }
     }
 
-    pub(super) fn take_profiles(&mut self, profiles: Vec<Profile>) {
+    pub(super) fn record_profiles(&mut self, profiles: Vec<Profile>) {
         for mut profile in profiles {
             if !profile.rounds.is_empty() {
                 let (source, rounds) = (profile.source, std::mem::take(&mut profile.rounds));
@@ -54,9 +54,9 @@ impl Thread {
     /// Writes down the state in which the run ends. The run is whole without it.
     pub(super) fn end_telemetry(&mut self) {
         self.meters.sample();
-        self.take_profiles(self.meters.profiles());
-        if self.curve.has_moved() {
-            self.log_point();
+        self.record_profiles(self.meters.profiles());
+        if self.curve.has_new_pushes() {
+            self.log_curve_point();
         }
         let last = LastStatus { status: self.core.status(), profiles: self.profiles.all() };
         if let Err(error) = self.directory.write_status(&last) {
@@ -65,22 +65,30 @@ impl Thread {
     }
 
     /// Logs what the run had cost at an evaluation point, once this is the last shard to reach it.
-    pub(super) fn log_evaluation_point(&mut self, shard: ShardId, point: u64, at_us: u64, meter: Meter) {
-        let (server, examples_wasted) = (self.core.primary(shard), self.tally.wasted());
-        let arrival = Arrival { point, shard, server, at_us, meter, examples_wasted };
+    pub(super) fn log_evaluation_point(
+        &mut self,
+        shard: ShardId,
+        point: u64,
+        at_us: u64,
+        meter: ServerMeter,
+    ) {
+        let (server, examples_wasted) = (self.core.primary(shard), self.tally.wasted_examples());
+        let arrival = ShardArrival { point, shard, server, at_us, meter, examples_wasted };
         if let Some(line) = self.evaluation_points.add(arrival, self.plan.cluster.shards()) {
             self.log.write(&line);
         }
     }
 
-    fn log_point(&mut self) {
-        let point = self.curve.point(clock::now(), &self.plan, &self.core.status());
-        let (rate, examples_wasted) = (self.profiles.rate().or(point.rate), self.tally.wasted());
+    fn log_curve_point(&mut self) {
+        let point = self.curve.take_point(clock::now(), &self.plan, &self.core.status());
+        let (rate, examples_wasted) =
+            (self.profiles.learning_rate().or(point.rate), self.tally.wasted_examples());
         self.log_event(Event::Progress(CurvePoint { rate, examples_wasted, ..point }));
     }
 
-    pub(super) fn broadcast(&mut self, body: &Body, is_for: impl Fn(&Session) -> bool) {
-        let sessions = self.sessions.iter().filter(|(_, session)| session.is_welcome && is_for(session));
+    pub(super) fn broadcast(&mut self, body: &Body, is_recipient: impl Fn(&ControlSession) -> bool) {
+        let sessions =
+            self.sessions.iter().filter(|(_, session)| session.is_admitted && is_recipient(session));
         for session in sessions.map(|(id, _)| *id).collect::<Vec<SessionId>>() {
             self.send(session, body.clone());
         }

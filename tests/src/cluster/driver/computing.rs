@@ -1,28 +1,30 @@
 //! Computes a worker's gradients, with two in flight ahead of the answers, and pushes them in turn.
 
 use windlass_common::ids::{ClientId, Step, Version};
-use windlass_common::rng::{Purpose, Rng};
+use windlass_common::rng::{Rng, RngPurpose};
 use windlass_worker_core::{Effect, Event, Work};
 
-use super::{Driver, Gradients, MISSING, Pushed, State, Way, Wish};
+use super::{
+    ComputeMode, Driver, DriverRequest, DriverState, MISSING_PARAMETER, RecordedPush, RecordedPushes,
+};
 use crate::problem::{self, Problem};
 
 /// A gradient that has been begun.
 #[derive(Debug)]
-pub(super) struct Computing {
+pub(super) struct PendingGradient {
     step: Step,
     /// The buffer whose values it is computed on, and their version on each shard.
     buffer: usize,
-    bases: Vec<Version>,
+    base_versions: Vec<Version>,
     /// Whether it belongs to another step or lineage than the next push.
-    is_in_vain: bool,
+    is_obsolete: bool,
 }
 
 /// A gradient that is to be pushed.
 #[derive(Debug)]
-pub(super) struct Computed {
+pub(super) struct UnsentGradient {
     step: Step,
-    bases: Vec<Version>,
+    base_versions: Vec<Version>,
     work: Work,
     /// Whether the push also asks for values.
     pull: bool,
@@ -30,62 +32,69 @@ pub(super) struct Computed {
 
 impl Driver {
     /// Every shard has answered: pushes the gradient that was computed meanwhile, or begins with the next.
-    pub(super) fn ready(
+    pub(super) fn handle_ready(
         &mut self,
         step: Step,
-        gradients: &mut Gradients,
+        gradients: &mut RecordedPushes,
         effects: &mut Vec<Effect>,
-        wishes: &mut Vec<Wish>,
+        requests: &mut Vec<DriverRequest>,
     ) {
-        if self.core.is_ahead() {
+        if self.core.has_pipelined_gradient() {
             if let Some(computed) = self.computed.take() {
-                self.push(computed, effects, gradients, wishes);
+                self.push(computed, effects, gradients, requests);
             }
             return;
         }
         if self.computed.take().is_some() || self.computing.is_some() {
-            wishes.push(Wish::ThrownAway);
+            requests.push(DriverRequest::GradientDiscarded);
         }
         if let Some(computing) = &mut self.computing {
-            computing.is_in_vain = true;
+            computing.is_obsolete = true;
             return;
         }
-        self.ask_whom_to_train(step, wishes);
-        self.go_on(effects, wishes);
+        self.select_clients(step, requests);
+        self.compute_or_pull(effects, requests);
     }
 
     /// The values for a round are there. Chooses the clients that are trained on them.
-    fn ask_whom_to_train(&mut self, step: Step, wishes: &mut Vec<Wish>) {
-        let Way::Rounds { seed, dropout, .. } = self.way else { return };
+    fn select_clients(&mut self, step: Step, requests: &mut Vec<DriverRequest>) {
+        let ComputeMode::Rounds { seed, dropout, .. } = self.compute_mode else { return };
         let clients = self.core.clients();
         assert!(!clients.is_empty(), "{} is given values in a round in which it has a client", self.id);
-        let gone = |client: &ClientId| {
-            let purpose = Purpose::Dropout { client: client.0, round: step.0 };
+        let drops_out = |client: &ClientId| {
+            let purpose = RngPurpose::Dropout { client: client.0, round: step.0 };
             Rng::new(seed, purpose).unit() < dropout
         };
-        self.rest = clients.iter().copied().filter(|client| !gone(client)).collect();
-        wishes.extend(clients.iter().copied().filter(gone).map(|client| Wish::Dropped(client, step)));
+        self.remaining_clients = clients.iter().copied().filter(|client| !drops_out(client)).collect();
+        requests.extend(
+            clients
+                .iter()
+                .copied()
+                .filter(drops_out)
+                .map(|client| DriverRequest::ClientDropped(client, step)),
+        );
     }
 
     /// Computes what comes next, or asks for the next values.
-    pub(super) fn go_on(&mut self, effects: &mut Vec<Effect>, wishes: &mut Vec<Wish>) {
-        if matches!(self.way, Way::Rounds { .. }) && self.rest.is_empty() {
+    pub(super) fn compute_or_pull(&mut self, effects: &mut Vec<Effect>, requests: &mut Vec<DriverRequest>) {
+        if matches!(self.compute_mode, ComputeMode::Rounds { .. }) && self.remaining_clients.is_empty() {
             self.core.handle(Event::Pull, effects);
         } else {
-            self.begin(self.core.step(), wishes);
+            self.start_gradient(self.core.step(), requests);
         }
     }
 
     /// Begins with a gradient for this step, on the newest values.
-    fn begin(&mut self, step: Step, wishes: &mut Vec<Wish>) {
-        let buffer = self.core.newest();
-        let bases = self.versions[buffer].clone();
-        let before = self.computing.replace(Computing { step, buffer, bases, is_in_vain: false });
+    fn start_gradient(&mut self, step: Step, requests: &mut Vec<DriverRequest>) {
+        let buffer = self.core.latest_buffer();
+        let base_versions = self.versions[buffer].clone();
+        let before =
+            self.computing.replace(PendingGradient { step, buffer, base_versions, is_obsolete: false });
         assert!(before.is_none(), "{} computes one gradient at a time: {before:?}", self.id);
         if self.plan.has_tables() {
-            self.look_up(step, wishes);
+            self.look_up(step, requests);
         } else {
-            wishes.push(Wish::Compute);
+            requests.push(DriverRequest::Compute);
         }
     }
 
@@ -94,52 +103,57 @@ impl Driver {
     pub(crate) fn compute(
         &mut self,
         problem: &dyn Problem,
-        gradients: &mut Gradients,
-        wishes: &mut Vec<Wish>,
+        gradients: &mut RecordedPushes,
+        requests: &mut Vec<DriverRequest>,
     ) {
-        if self.part.is_some() && self.computing.is_none() {
+        if self.step_limit.is_some() && self.computing.is_none() {
             // It had done its part before it was ready with this.
             return;
         }
         let computing = self.computing.take().expect("who has computed has begun to");
-        if computing.is_in_vain {
-            self.begin(self.core.step(), wishes);
+        if computing.is_obsolete {
+            self.start_gradient(self.core.step(), requests);
             return;
         }
-        let Computing { step, buffer, bases, .. } = computing;
-        let values = &self.values[buffer];
-        let is_there = |value: &f32| value.to_bits() != MISSING.to_bits();
-        assert!(values.iter().all(is_there), "{} has all values before it computes", self.id);
-        let (work, pull) = match self.way.clone() {
-            Way::Batch => {
-                let loss = problem.gradient(self.id, step, values, &mut self.result);
+        let PendingGradient { step, buffer, base_versions, .. } = computing;
+        let values = &self.parameters[buffer];
+        let is_received = |value: &f32| value.to_bits() != MISSING_PARAMETER.to_bits();
+        assert!(values.iter().all(is_received), "{} has all values before it computes", self.id);
+        let (work, pull) = match self.compute_mode.clone() {
+            ComputeMode::Batch => {
+                let loss = problem.gradient(self.id, step, values, &mut self.next_gradient);
                 let examples = problem.examples(self.id, step);
                 (Work { client: ClientId(self.id.0), examples, work: examples.into(), loss }, true)
             }
-            Way::Rounds { rate, .. } => {
-                let client = self.rest.pop_front().expect("who computes has a client to train");
-                (self.train(problem, client, step, rate), false)
+            ComputeMode::Rounds { learning_rate, .. } => {
+                let client = self.remaining_clients.pop_front().expect("who computes has a client to train");
+                (self.train(problem, client, step, learning_rate), false)
             }
-            Way::AtWill { seed, rate, hosted } => {
-                let mut draw = Rng::new(seed, Purpose::NextClient { worker: self.id.0, step: step.0 });
-                let client = hosted[draw.below(hosted.len() as u64) as usize];
-                (self.train(problem, client, step, rate), true)
+            ComputeMode::RandomClient { seed, learning_rate, hosted_clients } => {
+                let mut rng = Rng::new(seed, RngPurpose::NextClient { worker: self.id.0, step: step.0 });
+                let client = hosted_clients[rng.below(hosted_clients.len() as u64) as usize];
+                (self.train(problem, client, step, learning_rate), true)
             }
         };
-        let computed = Computed { step, bases, work, pull };
+        let computed = UnsentGradient { step, base_versions, work, pull };
         if self.core.is_busy() {
             self.computed = Some(computed);
             return;
         }
         let mut effects = Vec::new();
-        self.push(computed, &mut effects, gradients, wishes);
-        self.carry_on(effects, gradients, wishes);
+        self.push(computed, &mut effects, gradients, requests);
+        self.drain_effects(effects, gradients, requests);
     }
 
-    fn train(&mut self, problem: &dyn Problem, client: ClientId, round: Step, rate: f32) -> Work {
-        let problem::Trained { push, work, loss } =
-            problem::train(problem, client, round, rate, &self.values[self.core.newest()]);
-        self.result = push;
+    fn train(&mut self, problem: &dyn Problem, client: ClientId, round: Step, learning_rate: f32) -> Work {
+        let problem::LocalUpdate { pseudo_gradient, work, loss } = problem::train(
+            problem,
+            client,
+            round,
+            learning_rate,
+            &self.parameters[self.core.latest_buffer()],
+        );
+        self.next_gradient = pseudo_gradient;
         Work { client, examples: problem.client(client).examples, work, loss }
     }
 
@@ -147,24 +161,25 @@ impl Driver {
     /// has come to is not.
     fn has_diverged(&self, work: Work) -> bool {
         let is_finite = |values: &[f32]| values.iter().all(|value| value.is_finite());
-        !work.loss.is_finite() || !matches!(self.way, Way::Batch) && !is_finite(&self.result)
+        !work.loss.is_finite()
+            || !matches!(self.compute_mode, ComputeMode::Batch) && !is_finite(&self.next_gradient)
     }
 
     /// Pushes the computed gradient, and begins with the next one if that need not wait for the answer.
     fn push(
         &mut self,
-        computed: Computed,
+        computed: UnsentGradient,
         effects: &mut Vec<Effect>,
-        gradients: &mut Gradients,
-        wishes: &mut Vec<Wish>,
+        gradients: &mut RecordedPushes,
+        requests: &mut Vec<DriverRequest>,
     ) {
-        let Computed { step, bases, work, pull } = computed;
+        let UnsentGradient { step, base_versions, work, pull } = computed;
         if self.has_diverged(work) {
-            self.state = State::Diverged;
-            wishes.push(Wish::Abort { reason: format!("{}: the training diverged", self.id) });
+            self.state = DriverState::Diverged;
+            requests.push(DriverRequest::Abort { reason: format!("{}: the training diverged", self.id) });
             return;
         }
-        std::mem::swap(&mut self.result, &mut self.gradient);
+        std::mem::swap(&mut self.next_gradient, &mut self.gradient);
         let computed = self.gradient.clone();
         self.encode(work.client);
         let mut sent = Vec::new();
@@ -176,18 +191,20 @@ impl Driver {
         effects.extend(sent);
         let Some(sequence) = sequence else {
             assert!(self.plan.has_tables(), "only a worker that rejoined during a lookup drops its push");
-            return wishes.push(Wish::ThrownAway);
+            return requests.push(DriverRequest::GradientDiscarded);
         };
         assert_eq!(step, self.core.step(), "{} pushes what it has computed for another step", self.id);
         self.steps += 1;
-        self.last = Some(step);
+        self.last_pushed_step = Some(step);
         let (key, rows) = ((self.id, self.incarnation, sequence), std::mem::take(&mut self.rows));
-        let (encoded, gradient, process) = (self.gradient.clone(), self.sent.clone(), self.process);
-        let pushed = Pushed { computed, encoded, gradient, rows, bases, work, step, process };
+        let (with_residual, decoded, process) =
+            (self.gradient.clone(), self.decoded_gradient.clone(), self.process);
+        let pushed =
+            RecordedPush { computed, with_residual, decoded, rows, base_versions, work, step, process };
         let before = gradients.insert(key, pushed);
         assert_eq!(before, None, "a life computes each push once: {key:?}");
         if self.in_flight > 1 {
-            self.begin(step.next(), wishes);
+            self.start_gradient(step.next(), requests);
         }
     }
 }

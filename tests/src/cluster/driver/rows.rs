@@ -5,7 +5,7 @@ use windlass_common::ids::{ShardId, Step};
 use windlass_common::wire::{Envelope, RowGradients};
 use windlass_ps_core::shard::{ScriptRequest, ScriptRequestKind};
 
-use super::{Driver, Wish};
+use super::{Driver, DriverRequest};
 use crate::problem::RowBatch;
 
 /// One table's part of a push.
@@ -34,18 +34,18 @@ impl PendingLookup {
 
 impl Driver {
     /// Asks for the rows of a step. The computation starts when all have arrived.
-    pub(super) fn look_up(&mut self, step: Step, wishes: &mut Vec<Wish>) {
-        let (batches, shards) = (RowBatch::of_step(&self.plan, self.id, step), self.sessions.len());
+    pub(super) fn look_up(&mut self, step: Step, requests: &mut Vec<DriverRequest>) {
+        let (batches, shards) = (RowBatch::for_step(&self.plan, self.id, step), self.sessions.len());
         let wanted = Vec::from_iter(batches.iter().map(|batch| (batch.table, &batch.ids[..])));
         let lookup =
             Lookup::new(&self.plan.model.tables, shards as u32, &wanted).expect("the tables are the plan's");
         self.lookup = Some(PendingLookup { batches, lookup, replies: vec![Vec::new(); shards] });
-        self.send_lookup(wishes);
-        self.compute_if_answered(wishes);
+        self.send_lookup(requests);
+        self.compute_if_answered(requests);
     }
 
     /// Sends the pending lookup, if there is one. Like the real client, a worker that has rejoined repeats all of it.
-    pub(super) fn send_lookup(&mut self, wishes: &mut Vec<Wish>) {
+    pub(super) fn send_lookup(&mut self, requests: &mut Vec<DriverRequest>) {
         let &mut Self { run, lineage, id: worker, incarnation, .. } = self;
         let Some(pending) = &mut self.lookup else { return };
         let from = Envelope { run, lineage, worker, incarnation, ..Envelope::default() };
@@ -53,17 +53,17 @@ impl Driver {
             pending.replies[shard.index()].clear();
             for (request, _) in pending.lookup.requests(shard) {
                 let kind = ScriptRequestKind::Lookup(self.core.step(), request.clone());
-                wishes.push(Wish::Lookup(shard, ScriptRequest { session, from, kind }));
+                requests.push(DriverRequest::Lookup(shard, ScriptRequest { session, from, kind }));
             }
         }
     }
 
-    pub(super) fn take_rows(&mut self, shard: ShardId, rows: &[f32], wishes: &mut Vec<Wish>) {
+    pub(super) fn receive_rows(&mut self, shard: ShardId, rows: &[f32], requests: &mut Vec<DriverRequest>) {
         self.lookup.as_mut().expect("rows answer a lookup").replies[shard.index()].extend(rows);
-        self.compute_if_answered(wishes);
+        self.compute_if_answered(requests);
     }
 
-    fn compute_if_answered(&mut self, wishes: &mut Vec<Wish>) {
+    fn compute_if_answered(&mut self, requests: &mut Vec<DriverRequest>) {
         let is_answered =
             |pending: &mut PendingLookup| !(0..pending.replies.len()).any(|shard| pending.awaits(shard));
         let Some(PendingLookup { batches, lookup, replies }) = self.lookup.take_if(is_answered) else {
@@ -76,7 +76,7 @@ impl Driver {
         let gradients = self.rows.iter().map(|rows| rows.gradients.clone()).collect();
         self.routed_rows = route_gradients(&self.plan.model.tables, replies.len() as u32, gradients)
             .expect("the gradients fit their tables");
-        wishes.push(Wish::Compute);
+        requests.push(DriverRequest::Compute);
     }
 
     /// Whether the worker waits for rows.

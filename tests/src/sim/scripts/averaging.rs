@@ -2,15 +2,15 @@
 
 use windlass_common::blob::bytes_of_floats;
 use windlass_common::ids::{Stage, WorkerId};
-use windlass_common::kernels::elementwise::{Element, Reduction};
-use windlass_common::plan::Every;
+use windlass_common::kernels::elementwise::{ElementType, Reduction};
+use windlass_common::plan::Cadence;
 use windlass_common::wire::{CallWork, Reject, Signals};
 use windlass_worker_core::collective::{Collective, Compressor, Gathered, InPlace, Reduce, Tensors};
 
 use super::client::Client;
 use super::oracle::{Action, Operation, Oracle};
 use super::rows::check_downloads;
-use crate::audit::assert_same;
+use crate::audit::assert_bitwise_eq;
 use crate::pieces::lend;
 
 /// The index of the operation at which a script with this state continues, and each worker's residuals.
@@ -26,7 +26,7 @@ pub(super) fn parse_state(state: &[u8]) -> (usize, Vec<&[u8]>) {
 }
 
 /// Length-prefixed records: each worker's residuals, and then as many bytes as there are operations done.
-fn state(next: usize, workers: u32, residuals: &Gathered) -> Vec<u8> {
+fn encode_state(next: usize, workers: u32, residuals: &Gathered) -> Vec<u8> {
     let of = |rank| {
         residuals.contributions.iter().find(|(worker, _)| worker.0 == rank).map(|(_, own)| own.clone())
     };
@@ -38,9 +38,9 @@ pub(super) async fn run(mut client: Client<'_>, oracle: &Oracle) {
     let (config, rank) = (client.config, client.rank);
     let (parameters, state) = client.fetch().await;
     let (start, residuals) = parse_state(&state);
-    assert_same(&parameters, &oracle.before(start).parameters, "the parameters of a restart point");
+    assert_bitwise_eq(&parameters, &oracle.before(start).parameters, "the parameters of a restart point");
     client.gather(&[], None).await.expect("all workers start");
-    for (training, lengths) in config.lengths.iter().enumerate() {
+    for (training, lengths) in config.operation_counts.iter().enumerate() {
         let mut compressor = Compressor::new(config.plan.codecs.push, config.plan.seed, rank);
         let resumed = start.checked_sub(1).map(|last| oracle.operations[last].training);
         if resumed == Some(training) {
@@ -55,19 +55,23 @@ pub(super) async fn run(mut client: Client<'_>, oracle: &Oracle) {
         let (expected, longest) = (oracle.after_training(training), lengths.iter().max());
         let is_skipped = resumed.is_some_and(|resumed| training < resumed);
         if !is_skipped && lengths.iter().position(|length| Some(length) == longest) == Some(rank.index()) {
-            client.notes.borrow_mut().published_examples = expected.examples;
+            client.observations.borrow_mut().published_examples = expected.examples;
             client.publish(&expected.parameters, None).await;
         }
         client.set_training(false);
-        client.pass(Stage::of_training(training as u32)).await;
+        client.pass_barrier(Stage::of_training(training as u32)).await;
         if !is_skipped {
-            assert_same(&client.fetch().await.0, &expected.parameters, "the parameters after a training");
+            assert_bitwise_eq(
+                &client.fetch().await.0,
+                &expected.parameters,
+                "the parameters after a training",
+            );
             check_downloads(&mut client, &expected.tables).await;
         }
         let idle = client.gather(&[rank.0 as u8], None).await.expect("idle workers make calls");
         assert_eq!(idle.contributions.len(), lengths.len(), "every idle worker takes part");
-        if training + 1 < config.lengths.len() {
-            client.pass(Stage::of_training(training as u32).next()).await;
+        if training + 1 < config.operation_counts.len() {
+            client.pass_barrier(Stage::of_training(training as u32).next()).await;
         }
     }
     client.end((config.plan.seed / 3 + u64::from(rank.0)) % 3).await;
@@ -77,25 +81,27 @@ async fn perform(client: &mut Client<'_>, oracle: &Oracle, index: usize, compres
     let operation = &oracle.operations[index];
     let Operation { participants, action, after, .. } = operation;
     let (rank, first, last) = (client.rank, participants[0], participants[participants.len() - 1]);
-    let place = participants.iter().position(|&worker| worker == rank).expect("it takes part");
+    let position = participants.iter().position(|&worker| worker == rank).expect("it takes part");
     if let Some(rows) = &operation.rows {
-        rows.perform(client, place, oracle.before(index)).await;
+        rows.perform(client, position, oracle.before(index)).await;
     }
     let (gathered, expected): (Gathered, Vec<Vec<u8>>) = match action {
         Action::Mean { inputs, work, mean } => {
             let note = |worker: &WorkerId| vec![index as u8; worker.index() * index % 5];
-            let (elements, weight) = &inputs[place];
+            let (elements, weight) = &inputs[position];
             // Only tensors must be cut alike on all workers.
             let lengths = match work {
-                Some(_) => client.config.tensors(),
-                None => vec![elements.len() / (2 + place), elements.len() - elements.len() / (2 + place)],
+                Some(_) => client.config.tensor_lengths(),
+                None => {
+                    vec![elements.len() / (2 + position), elements.len() - elements.len() / (2 + position)]
+                }
             };
             let pieces = Vec::from_iter(lengths.iter().scan(0, |end, len| {
                 *end += len;
                 Some(&elements[*end - len..*end])
             }));
             let work = work.as_ref().map(|(all, is_step)| CallWork {
-                examples: all[place],
+                examples: all[position],
                 loss: 0.5,
                 is_step: *is_step,
             });
@@ -108,7 +114,7 @@ async fn perform(client: &mut Client<'_>, oracle: &Oracle, index: usize, compres
             };
             let (context, mut out) = (client.context(None, "averaging"), vec![7.0; elements.len()]);
             // Workers that reduce in place and workers that do not take part in the same call.
-            let gathered = if work.is_some() && !(index + place).is_multiple_of(3) {
+            let gathered = if work.is_some() && !(index + position).is_multiple_of(3) {
                 let call = InPlace { lengths, weight: *weight, work };
                 let (call, (lent, returned)) =
                     (Collective::reduce_in_place(context, call, compressor), lend(&pieces));
@@ -121,7 +127,7 @@ async fn perform(client: &mut Client<'_>, oracle: &Oracle, index: usize, compres
             let is_finite = out.iter().all(|x| x.is_finite());
             assert_eq!(gathered.as_ref().map(|gathered| gathered.is_finite), Ok(is_finite));
             match mean {
-                Some(mean) => assert_same(
+                Some(mean) => assert_bitwise_eq(
                     &out,
                     mean,
                     &format!("the mean of operation {index} on {rank} ({gathered:?})"),
@@ -134,7 +140,8 @@ async fn perform(client: &mut Client<'_>, oracle: &Oracle, index: usize, compres
             (gathered.expect("the calls match"), participants.iter().map(note).collect())
         }
         Action::Gather { inputs, receivers } => {
-            let gathered = client.gather(&inputs[place], receivers.clone()).await.expect("the calls match");
+            let gathered =
+                client.gather(&inputs[position], receivers.clone()).await.expect("the calls match");
             let receives = receivers.as_ref().is_none_or(|receivers| receivers.contains(&rank));
             (gathered, inputs.iter().map(|bytes| if receives { bytes.clone() } else { Vec::new() }).collect())
         }
@@ -147,11 +154,11 @@ async fn perform(client: &mut Client<'_>, oracle: &Oracle, index: usize, compres
         }
         Action::Message(_) => return,
         Action::Sum { members, inputs, sum } => {
-            let Some(place) = members.iter().position(|&member| member == rank) else { return };
+            let Some(position) = members.iter().position(|&member| member == rank) else { return };
             let (context, mut data) =
-                (client.context(Some(members), "adding"), bytes_of_floats(&inputs[place].0).to_vec());
+                (client.context(Some(members), "adding"), bytes_of_floats(&inputs[position].0).to_vec());
             let tensors =
-                Tensors::Combine { data: &mut data, element: Element::F32, reduction: Reduction::Sum };
+                Tensors::Combine { data: &mut data, element: ElementType::F32, reduction: Reduction::Sum };
             client.call(Collective::tensors(context, tensors, None)).await.expect("the calls match");
             assert!(data == bytes_of_floats(sum), "the sum of operation {index} on {rank}");
             return client.count("script all-reduces in subgroups");
@@ -182,23 +189,23 @@ async fn perform(client: &mut Client<'_>, oracle: &Oracle, index: usize, compres
     let mut published = None;
     if has_state {
         let residuals = client.gather(&compressor.save(), Some(vec![first])).await.expect("the calls match");
-        published = Some(state(index + 1, client.config.plan.cluster.workers, &residuals));
+        published = Some(encode_state(index + 1, client.config.plan.cluster.workers, &residuals));
     }
     if rank == first && (has_state || (evaluate && operation.follows_signals)) {
-        client.notes.borrow_mut().published_examples = after.examples;
+        client.observations.borrow_mut().published_examples = after.examples;
         if has_state && checkpoint {
-            client.notes.borrow_mut().checkpointed_steps = after.steps;
+            client.observations.borrow_mut().checkpointed_steps = after.steps;
         }
         client.publish(&after.parameters, published.as_deref()).await;
         if has_state && checkpoint {
-            client.notes.borrow_mut().saved = index + 1;
+            client.observations.borrow_mut().checkpointed_operation = index + 1;
         }
     }
 }
 
 /// Checks that all workers get the same signals, and that these follow the plan.
 fn check_signals(client: &Client<'_>, index: usize, operation: &Operation, signals: Signals) {
-    let (config, after, notes) = (client.config, &operation.after, &mut *client.notes.borrow_mut());
+    let (config, after, notes) = (client.config, &operation.after, &mut *client.observations.borrow_mut());
     if let Some(of_others) = notes.signals.insert(index, signals) {
         assert_eq!(signals, of_others, "the signals of operation {index}");
         return;
@@ -211,9 +218,9 @@ fn check_signals(client: &Client<'_>, index: usize, operation: &Operation, signa
     );
     let is_due = match config.plan.checkpoints.every {
         _ if config.requests_checkpoints => return,
-        Every::Seconds(_) => return,
-        Every::Steps(every) => after.steps >= notes.checkpointed_steps + every,
-        Every::Never => false,
+        Cadence::Seconds(_) => return,
+        Cadence::Steps(every) => after.steps >= notes.checkpointed_steps + every,
+        Cadence::Never => false,
     };
     assert_eq!(signals.checkpoint, is_due, "the checkpoint signal of operation {index}");
 }

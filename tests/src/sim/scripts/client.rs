@@ -12,19 +12,19 @@ use windlass_common::embedding::Tables;
 use windlass_common::ids::{ClientId, GroupId, ServerId, ShardId, Stage, Step, WorkerId};
 use windlass_common::slice_map::SliceMap;
 use windlass_common::wire::{
-    self, Answer, Body, CallId, Envelope, Fetch, Group, OnFinished, Question, Reject, Signals, StageInfo,
-    WorkerReport,
+    self, Body, CallId, ControlRequest, ControlResponse, Envelope, Fetch, Group, OnFinished, Reject, Signals,
+    StageInfo, WorkerReport,
 };
 use windlass_ps_core::SessionId;
 use windlass_ps_core::coordinator;
-use windlass_ps_core::node_sums::Summand;
+use windlass_ps_core::node_sums::WorkerChunk;
 use windlass_ps_core::shard::{self, Reply, Request, ScriptRequest, ScriptRequestKind, ScriptState, Upload};
-use windlass_worker_core::collective::{Collective, Context, Gathered, Piece};
+use windlass_worker_core::collective::{CallContext, Collective, Gathered, Piece};
 use windlass_worker_core::{self as core, AckPolicy, Work, Worker};
 
 use super::config::Config;
 use super::node_sums::SumKey;
-use crate::sim::Counts;
+use crate::sim::EventCounts;
 
 /// What reaches a worker.
 #[derive(Debug)]
@@ -39,7 +39,7 @@ pub(super) enum Incoming {
 pub(super) enum Outgoing {
     Control(coordinator::Event),
     Shard(ShardId, SessionId, shard::Event<Vec<f32>>),
-    Summand(SumKey, Box<Summand>),
+    Summand(SumKey, Box<WorkerChunk>),
 }
 
 /// The messages of one process.
@@ -53,26 +53,26 @@ pub(super) struct Mailbox {
 
 /// What the scripts and the world note for each other's checks.
 #[derive(Debug, Default)]
-pub(super) struct Notes {
-    pub(super) counts: Counts,
-    pub(super) sessions: u64,
+pub(super) struct Observations {
+    pub(super) counts: EventCounts,
+    pub(super) session_count: u64,
     /// Of an averaging run in this lineage: the signals of each operation, the steps at the last checkpoint, and the
     /// examples at the last publication.
     pub(super) signals: BTreeMap<usize, Signals>,
     pub(super) checkpointed_steps: u64,
     pub(super) published_examples: u64,
     /// The operation after the last publication that was to become a checkpoint.
-    pub(super) saved: usize,
+    pub(super) checkpointed_operation: usize,
     /// Of a pushing run: each worker's pushes in each training, and the parameters after each training.
     pub(super) pushes: BTreeMap<(usize, WorkerId), usize>,
     pub(super) results: BTreeMap<usize, Vec<f32>>,
     pub(super) has_killed: bool,
 }
 
-impl Notes {
-    pub(super) fn session(&mut self) -> SessionId {
-        self.sessions += 1;
-        SessionId(self.sessions)
+impl Observations {
+    pub(super) fn new_session(&mut self) -> SessionId {
+        self.session_count += 1;
+        SessionId(self.session_count)
     }
 }
 
@@ -81,19 +81,19 @@ pub(super) struct Client<'a> {
     pub(super) config: &'a Config,
     pub(super) rank: WorkerId,
     pub(super) stage: StageInfo,
-    pub(super) notes: Rc<RefCell<Notes>>,
+    pub(super) observations: Rc<RefCell<Observations>>,
     mailbox: Rc<RefCell<Mailbox>>,
     control: SessionId,
     envelope: Envelope,
-    cuts: SliceMap,
+    slice_map: SliceMap,
     core: Worker,
     /// The streams for calls and for pushes, by shard.
-    calls: Vec<SessionId>,
-    links: Vec<SessionId>,
+    call_sessions: Vec<SessionId>,
+    push_sessions: Vec<SessionId>,
     /// The group of the last call.
     group: GroupId,
     sequences: BTreeMap<(Stage, GroupId), u64>,
-    requests: u64,
+    request_count: u64,
 }
 
 impl<'a> Client<'a> {
@@ -101,7 +101,7 @@ impl<'a> Client<'a> {
         config: &'a Config,
         (rank, control): (WorkerId, SessionId),
         mailbox: Rc<RefCell<Mailbox>>,
-        notes: Rc<RefCell<Notes>>,
+        observations: Rc<RefCell<Observations>>,
     ) -> Self {
         let (plan, process) = (&config.plan, control.0 as u32);
         let joined =
@@ -113,41 +113,42 @@ impl<'a> Client<'a> {
             }
         };
         let shards = plan.cluster.shards() as usize;
-        let mut core = Worker::new(shards, AckPolicy::of(plan));
+        let mut core = Worker::new(shards, AckPolicy::from_plan(plan));
         let admitted =
-            core::Event::Admitted { lineage: envelope.lineage, next: welcome.next, from_copies: false };
+            core::Event::Admitted { lineage: envelope.lineage, next: welcome.next, from_replicas: false };
         core.handle(admitted, &mut Vec::new());
-        let cuts =
+        let slice_map =
             SliceMap::new(&plan.layout().expect("it is checked"), &plan.placement().expect("it is checked"));
-        let [calls, links] = [(); 2].map(|()| (0..shards).map(|_| notes.borrow_mut().session()).collect());
+        let [call_sessions, push_sessions] =
+            [(); 2].map(|()| (0..shards).map(|_| observations.borrow_mut().new_session()).collect());
         let (stage, sequences) = (welcome.stage, BTreeMap::new());
         Self {
             config,
             rank,
             stage,
-            notes,
+            observations,
             mailbox,
             control,
             envelope,
-            cuts,
+            slice_map,
             core,
-            calls,
-            links,
+            call_sessions,
+            push_sessions,
             group: GroupId::WORLD,
             sequences,
-            requests: 0,
+            request_count: 0,
         }
     }
 
     pub(super) fn count(&self, what: &'static str) {
-        self.notes.borrow_mut().counts.add(what, 1);
+        self.observations.borrow_mut().counts.add(what, 1);
     }
 
     pub(super) fn set_training(&self, is_training: bool) {
         self.mailbox.borrow_mut().is_training = is_training;
     }
 
-    fn tell(&self, event: coordinator::Event) {
+    fn send_to_coordinator(&self, event: coordinator::Event) {
         self.mailbox.borrow_mut().outgoing.push(Outgoing::Control(event));
     }
 
@@ -160,13 +161,15 @@ impl<'a> Client<'a> {
     async fn receive(&mut self) -> (Incoming, Option<ShardId>) {
         let incoming = receive(&self.mailbox).await;
         let Incoming::Broken(session) = incoming else { return (incoming, None) };
-        let shard = self.calls.iter().position(|&known| known == session);
-        shard.into_iter().for_each(|shard| self.calls[shard] = self.notes.borrow_mut().session());
+        let shard = self.call_sessions.iter().position(|&known| known == session);
+        shard
+            .into_iter()
+            .for_each(|shard| self.call_sessions[shard] = self.observations.borrow_mut().new_session());
         (incoming, shard.map(|shard| ShardId(shard as u32)))
     }
 
     /// The context of the next call of the world group, or of a group of these members.
-    pub(super) fn context(&mut self, members: Option<&[WorkerId]>, tag: &str) -> Context {
+    pub(super) fn context(&mut self, members: Option<&[WorkerId]>, tag: &str) -> CallContext {
         let group = match members {
             None => {
                 Group { id: GroupId::WORLD, members: self.stage.world.clone(), on_finished: OnFinished::Skip }
@@ -179,12 +182,12 @@ impl<'a> Client<'a> {
         };
         // Groups do not share streams.
         if std::mem::replace(&mut self.group, group.id) != group.id {
-            self.calls.fill_with(|| self.notes.borrow_mut().session());
+            self.call_sessions.fill_with(|| self.observations.borrow_mut().new_session());
         }
         let next = self.sequences.entry((self.stage.stage, group.id)).or_default();
         let id = CallId { stage: self.stage.stage, sequence: std::mem::replace(next, *next + 1) };
         let (plan, chunking) = (&self.config.plan, self.config.chunking);
-        Context {
+        CallContext {
             group,
             id,
             tag: tag.into(),
@@ -193,34 +196,36 @@ impl<'a> Client<'a> {
             codecs: plan.codecs,
             chunking,
             timeout_us: None,
-            node: self.summing().map(|(_, workers)| workers).unwrap_or_default(),
+            node: self.summing_server().map(|(_, workers)| workers).unwrap_or_default(),
         }
     }
 
-    fn summing(&self) -> Option<(ServerId, Vec<WorkerId>)> {
-        self.config.plan.summing_server(self.rank).filter(|_| self.config.displaced != Some(self.rank))
+    fn summing_server(&self) -> Option<(ServerId, Vec<WorkerId>)> {
+        self.config.plan.summing_server(self.rank).filter(|_| self.config.displaced_worker != Some(self.rank))
     }
 
     /// Opens a stream to this node's server for each shard of another server.
-    fn open_sums(&self) -> BTreeMap<SessionId, SumKey> {
-        let (Some((server, _)), cluster) = (self.summing(), self.config.plan.cluster) else {
+    fn open_sum_streams(&self) -> BTreeMap<SessionId, SumKey> {
+        let (Some((server, _)), cluster) = (self.summing_server(), self.config.plan.cluster) else {
             return BTreeMap::new();
         };
         let shards = (0..cluster.shards()).map(ShardId).filter(|&shard| cluster.server_of(shard) != server);
         shards
-            .map(|shard| (self.notes.borrow_mut().session(), SumKey { server, shard, group: self.group }))
+            .map(|shard| {
+                (self.observations.borrow_mut().new_session(), SumKey { server, shard, group: self.group })
+            })
             .collect()
     }
 
     fn send_chunks(&self, call: &mut Collective<'_>, sums: &BTreeMap<SessionId, SumKey>) {
         let (summands, Envelope { worker, incarnation, .. }) =
             (call.summands().map(<[_]>::to_vec), self.envelope);
-        for (shard, &direct) in (0..).map(ShardId).zip(&self.calls) {
+        for (shard, &direct) in (0..).map(ShardId).zip(&self.call_sessions) {
             while let Some((chunk, parts)) = call.next_chunk(shard, u32::MAX) {
                 let payload = Blob::concat(&parts);
                 match sums.iter().find(|(_, key)| key.shard == shard).zip(summands.clone()) {
                     Some(((&session, &key), members)) => {
-                        let summand = Summand { session, worker, incarnation, members, chunk, payload };
+                        let summand = WorkerChunk { session, worker, incarnation, members, chunk, payload };
                         self.mailbox.borrow_mut().outgoing.push(Outgoing::Summand(key, Box::new(summand)));
                     }
                     None => self.request(shard, direct, ScriptRequestKind::Chunk(Box::new(chunk), payload)),
@@ -240,7 +245,7 @@ impl<'a> Client<'a> {
         pieces: Vec<Piece>,
         note: &[u8],
     ) -> Result<Gathered, Reject> {
-        let (mut pieces, mut sums) = (pieces.into_iter(), self.open_sums());
+        let (mut pieces, mut sums) = (pieces.into_iter(), self.open_sum_streams());
         while !call.is_done() {
             if !call.is_supplied() {
                 let supplied = match pieces.next() {
@@ -251,7 +256,7 @@ impl<'a> Client<'a> {
             }
             self.send_chunks(&mut call, &sums);
             if !call.is_supplied() {
-                if !(0..self.calls.len() as u32).any(|shard| call.has_in_flight(ShardId(shard))) {
+                if !(0..self.call_sessions.len() as u32).any(|shard| call.has_in_flight(ShardId(shard))) {
                     continue;
                 }
                 self.count("script chunks sent early");
@@ -265,7 +270,7 @@ impl<'a> Client<'a> {
                     call.resend(key.shard);
                 }
                 (Incoming::Reply(session, reply), _)
-                    if self.calls.contains(&session) || sums.contains_key(&session) =>
+                    if self.call_sessions.contains(&session) || sums.contains_key(&session) =>
                 {
                     match reply {
                         Reply::ChunkResult { result, payload } => {
@@ -300,18 +305,18 @@ impl<'a> Client<'a> {
         &mut self,
         request: impl Fn(&Self, ShardId) -> ScriptRequestKind,
     ) -> Vec<Reply> {
-        let mut replies = Vec::from_iter(self.calls.iter().map(|_| None));
+        let mut replies = Vec::from_iter(self.call_sessions.iter().map(|_| None));
         let mut streams = BTreeMap::new();
         let mut unsent = Vec::from_iter((0..replies.len() as u32).map(ShardId));
         while replies.iter().any(Option::is_none) {
             for shard in unsent.drain(..) {
-                let session = self.notes.borrow_mut().session();
+                let session = self.observations.borrow_mut().new_session();
                 streams.insert(session, shard);
                 self.request(shard, session, request(self, shard));
             }
             match self.receive().await.0 {
                 Incoming::Broken(session) => unsent.extend(streams.remove(&session)),
-                Incoming::Reply(_, Reply::Alive) | Incoming::Control(..) => {}
+                Incoming::Reply(_, Reply::KeepAlive) | Incoming::Control(..) => {}
                 Incoming::Reply(session, reply) => {
                     if let Some(shard) = streams.remove(&session) {
                         replies[shard.index()] = Some(reply);
@@ -322,12 +327,16 @@ impl<'a> Client<'a> {
         replies.into_iter().flatten().collect()
     }
 
-    async fn ask(&mut self, question: Question) -> Result<Answer, Reject> {
-        self.requests += 1;
-        self.tell(coordinator::Event::Asked { session: self.control, number: self.requests, question });
+    async fn ask_coordinator(&mut self, question: ControlRequest) -> Result<ControlResponse, Reject> {
+        self.request_count += 1;
+        self.send_to_coordinator(coordinator::Event::WorkerRequest {
+            session: self.control,
+            number: self.request_count,
+            question,
+        });
         loop {
             if let Incoming::Control(_, Body::Answer { number, answer }) = self.receive().await.0 {
-                assert_eq!(number, self.requests, "a question is answered once");
+                assert_eq!(number, self.request_count, "a question is answered once");
                 return answer;
             }
         }
@@ -343,11 +352,11 @@ impl<'a> Client<'a> {
         state: Option<&[u8]>,
         tables: &Tables,
     ) {
-        let (number, shards) = (self.requests + 1, self.calls.len() as u32);
+        let (number, shards) = (self.request_count + 1, self.call_sessions.len() as u32);
         let upload = |client: &Self, shard: ShardId| {
             let slices = client
-                .cuts
-                .of(shard.index())
+                .slice_map
+                .shard_slices(shard.index())
                 .iter()
                 .map(|slice| Arc::new(values[slice.flat.clone()].to_vec()));
             let part = |state: &[u8]| ScriptState {
@@ -360,7 +369,7 @@ impl<'a> Client<'a> {
                 state: state.map(part),
                 tables: tables
                     .iter()
-                    .map(|(id, table)| (id, table.part(table.spec().buckets_of(shard, shards))))
+                    .map(|(id, table)| (id, table.snapshot_buckets(table.spec().buckets_of(shard, shards))))
                     .collect(),
             })
         };
@@ -368,15 +377,20 @@ impl<'a> Client<'a> {
             panic!("an upload is rejected")
         };
         let answer = self
-            .ask(Question::Publish { upload: number, has_state: state.is_some(), counts, upload_us: 0 })
+            .ask_coordinator(ControlRequest::Publish {
+                upload: number,
+                has_state: state.is_some(),
+                counts,
+                upload_us: 0,
+            })
             .await;
-        assert_eq!(answer, Ok(Answer::Published));
+        assert_eq!(answer, Ok(ControlResponse::Published));
         self.core.invalidate();
         self.count("script publications");
     }
 
     pub(super) async fn fetch(&mut self) -> (Vec<f32>, Vec<u8>) {
-        let (mut values, mut bytes) = (vec![0.0; self.config.tensors().iter().sum()], Vec::new());
+        let (mut values, mut bytes) = (vec![0.0; self.config.tensor_lengths().iter().sum()], Vec::new());
         for (shard, reply) in self
             .ask_shards(|_, _| ScriptRequestKind::Fetch(Fetch { parameters: true, state: true }))
             .await
@@ -386,8 +400,8 @@ impl<'a> Client<'a> {
             let Reply::Fetched { slices, state, .. } = reply else {
                 panic!("a fetch is answered with {reply:?}")
             };
-            self.cuts
-                .of(shard)
+            self.slice_map
+                .shard_slices(shard)
                 .iter()
                 .zip(slices)
                 .for_each(|(cut, slice)| values[cut.flat.clone()].copy_from_slice(&slice));
@@ -397,9 +411,10 @@ impl<'a> Client<'a> {
     }
 
     /// Passes the barrier at the end of a stage.
-    pub(super) async fn pass(&mut self, stage: Stage) {
-        let answer = self.ask(Question::Barrier { stage, report: WorkerReport::default() }).await;
-        let Ok(Answer::Passed(info)) = answer else {
+    pub(super) async fn pass_barrier(&mut self, stage: Stage) {
+        let answer =
+            self.ask_coordinator(ControlRequest::Barrier { stage, report: WorkerReport::default() }).await;
+        let Ok(ControlResponse::BarrierPassed(info)) = answer else {
             panic!("{} is not let past stage {stage}: {answer:?}", self.rank)
         };
         assert!(info.stage > stage, "a barrier ends its stage");
@@ -428,7 +443,7 @@ impl<'a> Client<'a> {
                         self.send(shard, push.map(|push| (push, gradient)), pull)
                     }
                     core::Effect::Ready { .. } => return Some(seen),
-                    core::Effect::Taken(_) if !pull => return Some(seen),
+                    core::Effect::PushCompleted(_) if !pull => return Some(seen),
                     core::Effect::Finished => return None,
                     core::Effect::Failed(reason) => {
                         panic!("a request of {} is rejected: {reason}", self.rank)
@@ -437,13 +452,13 @@ impl<'a> Client<'a> {
                 }
             }
             let Incoming::Reply(session, reply) = self.receive().await.0 else { continue };
-            let Some(shard) = self.links.iter().position(|&link| link == session) else { continue };
+            let Some(shard) = self.push_sessions.iter().position(|&link| link == session) else { continue };
             let reply = match reply {
                 Reply::Held { sequence, .. } => core::Reply::Held { sequence },
                 Reply::Settled { sequence, outcome } => core::Reply::Settled { sequence, outcome },
-                Reply::Values { step, snapshot, clients, .. } => {
-                    seen.extend(snapshot.values().next().map(|slice| slice[0]));
-                    core::Reply::Values { step, version: snapshot.version, clients }
+                Reply::Parameters { step, snapshot, clients, .. } => {
+                    seen.extend(snapshot.parameters().next().map(|slice| slice[0]));
+                    core::Reply::Parameters { step, version: snapshot.version, clients }
                 }
                 Reply::Finished { .. } => core::Reply::Finished,
                 Reply::Rejected { reason, .. } => core::Reply::Rejected(reason),
@@ -455,20 +470,20 @@ impl<'a> Client<'a> {
 
     fn send(&self, shard: usize, push: Option<(core::Push, f32)>, pull: Option<core::Pull>) {
         let (parts, codec) =
-            (Vec::from_iter(self.cuts.of(shard).iter().map(|cut| cut.part)), wire::Codec::F32);
-        let elements: u64 = parts.iter().map(|part| part.values).sum();
-        let push = push.map(|(core::Push { sequence, step, base, work }, gradient)| {
+            (Vec::from_iter(self.slice_map.shard_slices(shard).iter().map(|cut| cut.part)), wire::Codec::F32);
+        let elements: u64 = parts.iter().map(|part| part.elements).sum();
+        let push = push.map(|(core::Push { sequence, step, base: base_version, work }, gradient)| {
             let Work { client, examples, work, loss } = work;
-            let (rate, payload_bytes) = (None, 4 * elements);
+            let (learning_rate, payload_bytes) = (None, 4 * elements);
             let push = wire::Push {
                 sequence,
                 step,
-                base,
+                base_version,
                 client,
                 examples,
                 work,
                 loss,
-                rate,
+                learning_rate,
                 codec,
                 parts,
                 payload_bytes,
@@ -476,29 +491,29 @@ impl<'a> Client<'a> {
             };
             (push, vec![gradient; elements as usize])
         });
-        let pull = pull.map(|core::Pull { step, have }| wire::Pull {
+        let pull = pull.map(|core::Pull { step, cached_version }| wire::Pull {
             step,
-            have,
+            cached_version,
             slices: Vec::new(),
             codec,
             in_place: false,
         });
         let (Envelope { run, lineage, membership, worker, incarnation }, session) =
-            (self.envelope, self.links[shard]);
+            (self.envelope, self.push_sessions[shard]);
         let request = Request { session, run, lineage, worker, membership, incarnation, push, pull };
         let outgoing = Outgoing::Shard(ShardId(shard as u32), session, shard::Event::Request(request));
         self.mailbox.borrow_mut().outgoing.push(outgoing);
     }
 
     /// Ends the script of an idle worker in one of three ways: with the result, by leaving, or without a word.
-    pub(super) async fn end(mut self, way: u64) {
-        if way == 0 {
-            self.tell(coordinator::Event::WorkerDone { session: self.control });
-            assert_eq!(self.drive(core::Event::Result, 0.0, true).await, None);
+    pub(super) async fn end(mut self, exit_kind: u64) {
+        if exit_kind == 0 {
+            self.send_to_coordinator(coordinator::Event::WorkerDone { session: self.control });
+            assert_eq!(self.drive(core::Event::PullFinal, 0.0, true).await, None);
         }
-        if way < 2 {
+        if exit_kind < 2 {
             let report = WorkerReport { finished: true, ..WorkerReport::default() };
-            self.tell(coordinator::Event::WorkerLeft { session: self.control, report });
+            self.send_to_coordinator(coordinator::Event::WorkerLeft { session: self.control, report });
         } else {
             self.count("script exits while idle");
         }

@@ -4,16 +4,16 @@ use std::fmt;
 
 use windlass_common::codec::Codec;
 use windlass_common::ids::WorkerId;
-use windlass_common::layout::{Initial, Variable};
+use windlass_common::layout::{Initializer, Variable};
 use windlass_common::plan::{
-    Checkpoints, Clients, Cluster, Codecs, Data, Every, FORMAT, Fedavg, Hosting, Membership, Mode, Model,
-    OWN_MODEL, Plan, ROUNDS_MAX, Share, Stale, StalenessScaling, Training,
+    CUSTOM_MODEL, Cadence, Checkpoints, Clients, Cluster, Codecs, Data, FORMAT, Fedavg, Hosting, Membership,
+    Mode, Model, Plan, ROUNDS_MAX, ShareStrategy, StaleGradientPolicy, StalenessScaling, Training,
 };
-use windlass_common::rng::{Purpose, Rng};
+use windlass_common::rng::{Rng, RngPurpose};
 use windlass_worker_core::collective::Chunking;
 
-use crate::cluster::{constant, fedavg, local, pull_codecs};
-use crate::sim::draw_tables;
+use crate::cluster::{constant_schedule, fedavg, local_work, pull_codecs};
+use crate::sim::random_tables;
 
 /// A run of scripts, and what goes wrong in it.
 #[derive(Clone, Debug)]
@@ -21,23 +21,23 @@ pub struct Config {
     pub(super) plan: Plan,
     pub(super) chunking: Chunking,
     /// For each training, the operations or pushes that each worker makes in it.
-    pub(super) lengths: Vec<Vec<usize>>,
+    pub(super) operation_counts: Vec<Vec<usize>>,
     /// Whether rank 0 of a pushing run also publishes between its pushes.
     pub(super) publishes_midway: bool,
     /// Of 1,000 requests to shards, how many break their stream, and how many are duplicated.
-    pub(super) breaks: u64,
-    pub(super) duplicates: u64,
+    pub(super) breaks_per_mille: u64,
+    pub(super) duplicates_per_mille: u64,
     /// The most workers or servers that are killed.
-    pub(super) kills: u32,
+    pub(super) kills_max: u32,
     /// Whether an observer asks for checkpoints.
     pub(super) requests_checkpoints: bool,
     /// A worker that runs on another node than the plan says, as it may after a resume.
-    pub(super) displaced: Option<WorkerId>,
+    pub(super) displaced_worker: Option<WorkerId>,
 }
 
 /// The random numbers of one part of a simulation. They do not overlap with those of the cluster of the same seed.
 pub(super) fn rng(seed: u64, part: u64) -> Rng {
-    Rng::new(seed, Purpose::Simulation(1 << 60 | part))
+    Rng::new(seed, RngPurpose::Simulation(1 << 60 | part))
 }
 
 pub(in crate::sim) fn pick<T: Clone>(rng: &mut Rng, choices: &[T]) -> T {
@@ -46,39 +46,39 @@ pub(in crate::sim) fn pick<T: Clone>(rng: &mut Rng, choices: &[T]) -> T {
 
 impl Config {
     /// The run of this seed. Half of all are averaging runs.
-    pub fn drawn(seed: u64) -> Self {
+    pub fn random(seed: u64) -> Self {
         let rng = &mut rng(seed, 0);
         let (workers, is_averaging) = (1 + rng.below(4) as u32, rng.below(2) == 0);
-        Self::draw(seed, rng, workers, is_averaging)
+        Self::sample(seed, rng, workers, is_averaging)
     }
 
     /// An averaging run whose nodes add up their workers' chunks. Some nodes have one worker, or no server.
-    pub fn drawn_with_node_sums(seed: u64) -> Self {
+    pub fn random_with_node_sums(seed: u64) -> Self {
         let rng = &mut rng(seed, 1 << 50);
         let layouts: [&[u32]; 6] =
             [&[0, 1, 1], &[0, 0, 1, 1], &[0, 1, 0, 1], &[0, 1, 1, 1], &[0, 0, 1, 2, 2], &[0, 1, 0, 0, 1]];
         let nodes = pick(rng, &layouts).to_vec();
-        let mut config = Self::draw(seed, rng, nodes.len() as u32, true);
+        let mut config = Self::sample(seed, rng, nodes.len() as u32, true);
         let plan = &mut config.plan;
         (plan.topology.nodes, plan.cluster.servers) = (nodes, 2 + rng.below(2) as u32);
-        plan.model = model(rng, plan.cluster.shards());
+        plan.model = random_model(rng, plan.cluster.shards());
         if rng.below(8) > 0 {
             plan.codecs = Codecs::default();
         }
         plan.check().expect("a drawn plan is valid");
         config.chunking.summed_from = Some(pick(rng, &[1, 65]));
-        config.displaced = (rng.below(8) == 0).then(|| WorkerId(rng.below(3) as u32));
+        config.displaced_worker = (rng.below(8) == 0).then(|| WorkerId(rng.below(3) as u32));
         config
     }
 
-    fn draw(seed: u64, rng: &mut Rng, workers: u32, is_averaging: bool) -> Self {
-        let mut plan = plan(seed, rng, workers);
+    fn sample(seed: u64, rng: &mut Rng, workers: u32, is_averaging: bool) -> Self {
+        let mut plan = random_plan(seed, rng, workers);
         if is_averaging {
             let pulls = Vec::from_iter(pull_codecs().into_iter().filter(|codec| codec.is_for_values_alone()));
             let coded = Codecs { push: pick(rng, &Codec::all()), pull: pick(rng, &pulls) };
             plan.codecs = pick(rng, &[Codecs::default(), coded, coded]);
         } else {
-            (plan.training.share, plan.mode) = (Some(Share::Updates), mode(rng, workers));
+            (plan.training.share, plan.mode) = (Some(ShareStrategy::Updates), random_mode(rng, workers));
             let elastic = Membership::Elastic { workers_max: workers };
             plan.cluster.membership = pick(rng, &[Membership::Fixed, Membership::Fixed, elastic]);
             if plan.mode.name() != "fedasync" && rng.below(4) == 0 {
@@ -103,39 +103,39 @@ impl Config {
                 summed_from: None,
                 server_nodes: 1,
             },
-            lengths: (0..=rng.below(3)).map(|_| training(rng)).collect(),
+            operation_counts: (0..=rng.below(3)).map(|_| training(rng)).collect(),
             publishes_midway: rng.below(3) == 0,
-            breaks: pick(rng, &[0, 10, 60]),
-            duplicates: pick(rng, &[0, 30, 200]),
-            kills: pick(rng, &[0, 0, 1, 3]),
+            breaks_per_mille: pick(rng, &[0, 10, 60]),
+            duplicates_per_mille: pick(rng, &[0, 30, 200]),
+            kills_max: pick(rng, &[0, 0, 1, 3]),
             requests_checkpoints: rng.below(3) == 0,
-            displaced: None,
+            displaced_worker: None,
         }
     }
 
-    /// The [drawn](Self::drawn) run with embedding tables and without codecs, if it is an averaging run.
-    pub fn drawn_with_tables(seed: u64) -> Option<Self> {
-        let mut config = Some(Self::drawn(seed)).filter(|config| config.plan.is_averaging())?;
-        (config.plan.model.tables, config.plan.codecs) = (draw_tables(seed), Codecs::default());
+    /// The [drawn](Self::random) run with embedding tables and without codecs, if it is an averaging run.
+    pub fn random_with_tables(seed: u64) -> Option<Self> {
+        let mut config = Some(Self::random(seed)).filter(|config| config.plan.is_averaging())?;
+        (config.plan.model.tables, config.plan.codecs) = (random_tables(seed), Codecs::default());
         config.plan.check().expect("a drawn plan is valid");
         Some(config)
     }
 
     /// The number of elements in each variable.
-    pub(super) fn tensors(&self) -> Vec<usize> {
+    pub(super) fn tensor_lengths(&self) -> Vec<usize> {
         self.plan.model.variables.iter().map(|variable| variable.len() as usize).collect()
     }
 }
 
-fn model(rng: &mut Rng, shards: u32) -> Model {
-    let variable = |index| Variable::new(format!("v{index}"), &[1 + rng.below(150)], Initial::Zeros);
-    Model::new(OWN_MODEL, (0..=shards).map(variable).collect())
+fn random_model(rng: &mut Rng, shards: u32) -> Model {
+    let variable = |index| Variable::new(format!("v{index}"), &[1 + rng.below(150)], Initializer::Zeros);
+    Model::new(CUSTOM_MODEL, (0..=shards).map(variable).collect())
 }
 
-fn plan(seed: u64, rng: &mut Rng, workers: u32) -> Plan {
+fn random_plan(seed: u64, rng: &mut Rng, workers: u32) -> Plan {
     let (servers, shards_per_server) = (1 + rng.below(2) as u32, 1 + rng.below(2) as u32);
-    let model = model(rng, servers * shards_per_server);
-    let steps = Every::Steps(1 + rng.below(4));
+    let model = random_model(rng, servers * shards_per_server);
+    let steps = Cadence::Steps(1 + rng.below(4));
     Plan {
         format: FORMAT,
         aggregation: Default::default(),
@@ -168,14 +168,14 @@ fn plan(seed: u64, rng: &mut Rng, workers: u32) -> Plan {
             overlap: true,
             process_group: None,
             interval: None,
-            share: Some(Share::Average),
+            share: Some(ShareStrategy::Average),
         },
         codecs: Codecs::default(),
         optimizer: "sgd".parse().expect("it is an optimizer"),
-        schedule: constant(1.0),
+        schedule: constant_schedule(1.0),
         checkpoints: Checkpoints {
             adaptive: false,
-            every: pick(rng, &[Every::Never, Every::Seconds(1), steps, steps, steps]),
+            every: pick(rng, &[Cadence::Never, Cadence::Seconds(1), steps, steps, steps]),
             keep: 2,
         },
         data: Data {
@@ -190,16 +190,16 @@ fn plan(seed: u64, rng: &mut Rng, workers: u32) -> Plan {
     }
 }
 
-fn mode(rng: &mut Rng, workers: u32) -> Mode {
-    let (scaling, buffer, local) = (StalenessScaling::None, 1 << rng.below(3), local(0.1));
+fn random_mode(rng: &mut Rng, workers: u32) -> Mode {
+    let (scaling, buffer, local) = (StalenessScaling::None, 1 << rng.below(3), local_work(0.1));
     let rounds = |cohort| Mode::Fedavg(Fedavg { hosting: Hosting::Fixed, ..fedavg(ROUNDS_MAX, cohort, 0.1) });
     let modes = [
         Mode::Sync { backup: 0 },
         Mode::Sync { backup: workers / 2 },
         Mode::Async { scaling, compensation: None, in_flight: 1 },
         Mode::Ssp { staleness: Some(rng.below(3)), scaling, compensation: None, in_flight: 1 },
-        Mode::Softsync { buffer, scaling, stale: Stale::Kept },
-        Mode::Softsync { buffer, scaling, stale: Stale::Late },
+        Mode::Softsync { buffer, scaling, stale: StaleGradientPolicy::Kept },
+        Mode::Softsync { buffer, scaling, stale: StaleGradientPolicy::Late },
         rounds(workers),
         rounds(workers.div_ceil(2)),
         Mode::Fedbuff { buffer, scaling, local },
@@ -213,21 +213,21 @@ impl fmt::Display for Config {
         let Self {
             plan,
             chunking,
-            lengths,
+            operation_counts,
             publishes_midway,
-            breaks,
-            duplicates,
-            kills,
+            breaks_per_mille,
+            duplicates_per_mille,
+            kills_max,
             requests_checkpoints,
-            displaced,
+            displaced_worker,
         } = self;
         let Plan { seed, mode, cluster, codecs, optimizer, checkpoints, .. } = plan;
         let kind = if plan.is_averaging() { "averaging" } else { "pushing" };
         write!(
             f,
             "scripts of seed {seed}: {kind} in {mode}, {:?}, {}x{} shards, {optimizer}, {} up, {} down, checkpoints \
-             {} (requested: {requests_checkpoints}), lengths {lengths:?}, publishes midway: {publishes_midway}, \
-             {chunking:?}, {breaks} breaks and {duplicates} duplicates in 1000, {kills} kills",
+             {} (requested: {requests_checkpoints}), lengths {operation_counts:?}, publishes midway: {publishes_midway}, \
+             {chunking:?}, {breaks_per_mille} breaks and {duplicates_per_mille} duplicates in 1000, {kills_max} kills",
             cluster.membership,
             cluster.servers,
             cluster.shards_per_server,
@@ -237,7 +237,7 @@ impl fmt::Display for Config {
         )?;
         plan.summed_nodes()
             .iter()
-            .try_for_each(|nodes| write!(f, ", nodes {nodes:?}, displaced: {displaced:?}"))?;
+            .try_for_each(|nodes| write!(f, ", nodes {nodes:?}, displaced: {displaced_worker:?}"))?;
         plan.model.tables.iter().try_for_each(|table| write!(f, ", {table:?}"))
     }
 }

@@ -16,12 +16,12 @@ mod world;
 pub use config::Config;
 pub(super) use config::pick;
 
-use super::Counts;
+use super::EventCounts;
 
 /// Plays a run to its end, and returns how often things happened. With `is_logged` it prints every event.
 ///
 /// # Panics
 /// If a result differs from the oracle's, a checkpoint is inconsistent, or the run fails or hangs.
-pub fn verified(config: &Config, is_logged: bool) -> Counts {
-    world::World::new(config, is_logged).play()
+pub fn simulate_and_verify(config: &Config, is_logged: bool) -> EventCounts {
+    world::World::new(config, is_logged).simulate()
 }

@@ -29,7 +29,7 @@ impl SumTask {
             Incoming::Reply(_, Reply::ChunkResult { result, payload }) => {
                 Some(Event::Result(result, payload))
             }
-            Incoming::Reply(_, Reply::Alive) => None,
+            Incoming::Reply(_, Reply::KeepAlive) => None,
             _ => self.stream.take().map(|_| Event::ShardFailed),
         }
     }

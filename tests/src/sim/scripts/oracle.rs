@@ -1,9 +1,9 @@
 //! Draws the operations of an averaging script, and computes their results in one process without chunks or shards.
 
-use windlass_common::codec::{Codec, Scratch};
+use windlass_common::codec::{Codec, CodecScratch};
 use windlass_common::ids::WorkerId;
 use windlass_common::plan::Codecs;
-use windlass_common::rng::{Purpose, Rng};
+use windlass_common::rng::{Rng, RngPurpose};
 
 use super::config::{Config, pick, rng};
 use super::rows::RowAction;
@@ -47,12 +47,12 @@ pub(super) struct Operation {
     /// Whether the script follows the signals of this call, and whether it publishes its state without any.
     pub(super) follows_signals: bool,
     pub(super) publishes_state: bool,
-    pub(super) after: Progress,
+    pub(super) after: ExpectedState,
 }
 
 /// The parameters, and the work that has led to them.
 #[derive(Clone, Debug)]
-pub(super) struct Progress {
+pub(super) struct ExpectedState {
     pub(super) parameters: Vec<f32>,
     pub(super) tables: Vec<TableOracle>,
     pub(super) steps: u64,
@@ -63,37 +63,41 @@ pub(super) struct Progress {
 #[derive(Debug)]
 pub(super) struct Oracle {
     pub(super) operations: Vec<Operation>,
-    initial: Progress,
+    initial: ExpectedState,
 }
 
 impl Oracle {
     pub(super) fn new(config: &Config) -> Self {
-        let (rng, elements) = (&mut rng(config.plan.seed, 1), config.tensors().iter().sum());
-        let initial = Progress {
+        let (rng, elements) = (&mut rng(config.plan.seed, 1), config.tensor_lengths().iter().sum());
+        let initial = ExpectedState {
             parameters: vec![0.0; elements],
-            tables: TableOracle::all_of(&config.plan),
+            tables: TableOracle::all_from_plan(&config.plan),
             steps: 0,
             examples: 0,
         };
         let (mut operations, mut progress) = (Vec::new(), initial.clone());
-        for (training, lengths) in config.lengths.iter().enumerate().filter(|_| config.plan.is_averaging()) {
+        for (training, lengths) in
+            config.operation_counts.iter().enumerate().filter(|_| config.plan.is_averaging())
+        {
             let mut feedback = vec![(0, vec![0.0; elements]); lengths.len()];
-            for place in 0..lengths.iter().copied().max().unwrap_or(0) {
-                let ranks = (0..).map(WorkerId).zip(lengths).filter(|(_, length)| place < **length);
+            for index in 0..lengths.iter().copied().max().unwrap_or(0) {
+                let ranks = (0..).map(WorkerId).zip(lengths).filter(|(_, length)| index < **length);
                 let participants = Vec::from_iter(ranks.map(|(rank, _)| rank));
                 let action = match rng.below(10) {
-                    0 => exact_mean(config, rng, &participants),
-                    4 if config.plan.summed_nodes().is_some() => all_reduce(config, rng, &participants),
-                    1 => gather(rng, &participants),
-                    2 if participants.len() > 1 => Action::Message(bytes(rng)),
+                    0 => random_exact_mean(config, rng, &participants),
+                    4 if config.plan.summed_nodes().is_some() => {
+                        random_all_reduce(config, rng, &participants)
+                    }
+                    1 => random_gather(rng, &participants),
+                    2 if participants.len() > 1 => Action::Message(random_bytes(rng)),
                     3 if participants.len() > 1 => Action::Mismatch { elements: rng.below(600) as usize },
-                    _ => step(config, rng, &participants, &mut feedback, &mut progress),
+                    _ => random_gradient_step(config, rng, &participants, &mut feedback, &mut progress),
                 };
                 let (follows_signals, publishes_state) = (rng.below(5) > 0, rng.below(10) == 0);
                 let has_rows =
                     config.plan.has_tables() && matches!(action, Action::Mean { work: Some(_), .. });
                 let rows = has_rows.then(|| {
-                    RowAction::draw(
+                    RowAction::sample_and_apply(
                         &config.plan,
                         operations.len() as u64,
                         &participants,
@@ -116,48 +120,48 @@ impl Oracle {
     }
 
     /// The state of the run before the operation with this index.
-    pub(super) fn before(&self, index: usize) -> &Progress {
+    pub(super) fn before(&self, index: usize) -> &ExpectedState {
         index.checked_sub(1).map_or(&self.initial, |last| &self.operations[last].after)
     }
 
     /// The state of the run at the end of a training.
-    pub(super) fn after_training(&self, training: usize) -> &Progress {
+    pub(super) fn after_training(&self, training: usize) -> &ExpectedState {
         self.before(self.operations.partition_point(|operation| operation.training <= training))
     }
 }
 
-fn bytes(rng: &mut Rng) -> Vec<u8> {
+fn random_bytes(rng: &mut Rng) -> Vec<u8> {
     let len = pick(rng, &[0, 0, 1, 16, 17, 150]);
     (0..len).map(|_| rng.bits() as u8).collect()
 }
 
 /// Elements and their weight. Those of weight 0 are NaN, which must not matter.
-fn input(rng: &mut Rng, len: usize) -> (Vec<f32>, f64) {
+fn random_input(rng: &mut Rng, len: usize) -> (Vec<f32>, f64) {
     let weight = pick(rng, &[0.0, 0.3, 1.0, 3.0, 7.0]);
     ((0..len).map(|_| if weight == 0.0 { f32::NAN } else { rng.unit() as f32 - 0.5 }).collect(), weight)
 }
 
-fn exact_mean(config: &Config, rng: &mut Rng, participants: &[WorkerId]) -> Action {
+fn random_exact_mean(config: &Config, rng: &mut Rng, participants: &[WorkerId]) -> Action {
     let len = pick(rng, &[0, 1, 64, 65, 1500]);
-    let inputs = Vec::from_iter(participants.iter().map(|_| input(rng, len)));
+    let inputs = Vec::from_iter(participants.iter().map(|_| random_input(rng, len)));
     Action::Mean { mean: Some(uncompressed_mean(config, participants, &inputs)), inputs, work: None }
 }
 
-fn gather(rng: &mut Rng, participants: &[WorkerId]) -> Action {
+fn random_gather(rng: &mut Rng, participants: &[WorkerId]) -> Action {
     let receivers = (rng.below(2) == 0).then(|| vec![pick(rng, participants)]);
-    Action::Gather { inputs: participants.iter().map(|_| bytes(rng)).collect(), receivers }
+    Action::Gather { inputs: participants.iter().map(|_| random_bytes(rng)).collect(), receivers }
 }
 
 /// A reduce of gradients. `feedback` has each worker's number of encoded gradients, and its residual.
-fn step(
+fn random_gradient_step(
     config: &Config,
     rng: &mut Rng,
     participants: &[WorkerId],
     feedback: &mut [(u64, Vec<f32>)],
-    progress: &mut Progress,
+    progress: &mut ExpectedState,
 ) -> Action {
     let (len, codecs) = (progress.parameters.len(), config.plan.codecs);
-    let mut inputs = Vec::from_iter(participants.iter().map(|_| input(rng, len)));
+    let mut inputs = Vec::from_iter(participants.iter().map(|_| random_input(rng, len)));
     if rng.below(12) == 0 {
         inputs[0].0[rng.below(len as u64) as usize] = f32::INFINITY;
     }
@@ -199,11 +203,11 @@ fn step(
 /// Encodes and decodes each tensor as a whole.
 fn round_trip(config: &Config, codec: Codec, (rank, step): (WorkerId, u64), elements: &[f32]) -> Vec<f32> {
     let (mut decoded, mut start) = (vec![0.0; elements.len()], 0);
-    for (variable, len) in (0..).zip(config.tensors()) {
+    for (variable, len) in (0..).zip(config.tensor_lengths()) {
         let (tensor, mut bytes) = (&elements[start..start + len], Vec::new());
-        let purpose = Purpose::PushRounding { source: rank.0, variable, step };
+        let purpose = RngPurpose::PushRounding { source: rank.0, variable, step };
         codec
-            .prepare(tensor, config.plan.seed, purpose, &mut Scratch::default())
+            .prepare(tensor, config.plan.seed, purpose, &mut CodecScratch::default())
             .encode(0, tensor, &mut bytes);
         codec.decode(&bytes, &mut decoded[start..start + len]).expect("an encoding can be decoded");
         start += len;
@@ -211,7 +215,7 @@ fn round_trip(config: &Config, codec: Codec, (rank, step): (WorkerId, u64), elem
     decoded
 }
 
-fn all_reduce(config: &Config, rng: &mut Rng, participants: &[WorkerId]) -> Action {
+fn random_all_reduce(config: &Config, rng: &mut Rng, participants: &[WorkerId]) -> Action {
     let (omitted, len) = (WorkerId(rng.below(6) as u32), pick(rng, &[1, 64, 205]));
     let members = Vec::from_iter(participants.iter().copied().filter(|&worker| worker != omitted));
     let inputs = Vec::from_iter(members.iter().map(|_| ((0..len).map(|_| rng.unit() as f32).collect(), 1.0)));

@@ -8,14 +8,14 @@ use windlass_ps_core::shard::{Reply, ScriptRequestKind};
 use windlass_worker_core::collective::Collective;
 
 use super::client::Client;
-use super::oracle::Progress;
-use crate::audit::assert_same;
+use super::oracle::ExpectedState;
+use crate::audit::assert_bitwise_eq;
 use crate::oracle::TableOracle;
 use crate::problem::RowBatch;
-use crate::tables::Contents;
+use crate::tables::TableContents;
 
 /// The learning rate of the plan, and of the single step that a loaded table has had.
-const RATE: f32 = 1.0;
+const LEARNING_RATE: f32 = 1.0;
 
 /// What the participants of an operation do with the tables before it.
 #[derive(Clone, Debug)]
@@ -28,23 +28,23 @@ pub(super) enum RowAction {
 
 impl RowAction {
     /// Draws the action of the operation with this index, and applies it to the oracle's tables.
-    pub(super) fn draw(
+    pub(super) fn sample_and_apply(
         plan: &Plan,
         index: u64,
         participants: &[WorkerId],
         tables: &mut [TableOracle],
     ) -> Self {
-        let batches = |&rank: &WorkerId| RowBatch::of_step(plan, rank, Step(index));
+        let batches = |&rank: &WorkerId| RowBatch::for_step(plan, rank, Step(index));
         if (plan.seed + index).is_multiple_of(11) {
             let loaded = batches(&participants[0]).into_iter().map(|batch| {
                 let (spec, oracle) =
                     (&plan.model.tables[batch.table.index()], &mut tables[batch.table.index()]);
-                let mut table = Table::whole(spec.clone(), index, 0);
+                let mut table = Table::unsharded(spec.clone(), index, 0);
                 *oracle = TableOracle::new(spec, index);
                 let rows = batch.gradients(&oracle.lookup(&batch.ids));
-                oracle.step(&oracle.sum(&[(&rows, 1.0)]), RATE);
+                oracle.step(&oracle.sum(&[(&rows, 1.0)]), LEARNING_RATE);
                 let (ids, sums) = sum_duplicates(&rows.ids, &rows.gradients, spec.dim as usize);
-                table.update(&ids, &sums, RATE);
+                table.update(&ids, &sums, LEARNING_RATE);
                 (batch.table, table)
             });
             return Self::Load(loaded.collect());
@@ -55,21 +55,21 @@ impl RowAction {
             let gradients = Vec::from_iter(own.map(|batch| batch.gradients(&table.lookup(&batch.ids))));
             if let Some(first) = gradients.first() {
                 let sum = table.sum(&Vec::from_iter(gradients.iter().map(|rows| (rows, 1.0))));
-                table.step(&sum, first.rate.unwrap_or(RATE));
+                table.step(&sum, first.learning_rate.unwrap_or(LEARNING_RATE));
             }
         }
         Self::Update(batches)
     }
 
     /// Plays the part of the participant at this place.
-    pub(super) async fn perform(&self, client: &mut Client<'_>, place: usize, before: &Progress) {
+    pub(super) async fn perform(&self, client: &mut Client<'_>, position: usize, before: &ExpectedState) {
         match self {
-            Self::Update(batches) => update(client, &batches[place], &before.tables).await,
+            Self::Update(batches) => update(client, &batches[position], &before.tables).await,
             Self::Load(tables) => {
                 // Another worker may still be publishing a restart point, which takes the tables that the shards have.
                 client.gather(&[], None).await.expect("all are ready for the tables");
-                if place == 0 {
-                    client.notes.borrow_mut().published_examples = before.examples;
+                if position == 0 {
+                    client.observations.borrow_mut().published_examples = before.examples;
                     client.publish_with_tables(&before.parameters, None, tables).await;
                     client.count("script tables loaded");
                 }
@@ -83,7 +83,11 @@ async fn update(client: &mut Client<'_>, batches: &[RowBatch], expected: &[Table
     let (plan, mut gradients) = (&client.config.plan, Vec::new());
     for batch in batches {
         let rows = look_up(client, batch).await;
-        assert_same(&rows, &expected[batch.table.index()].lookup(&batch.ids), "the rows of a script's batch");
+        assert_bitwise_eq(
+            &rows,
+            &expected[batch.table.index()].lookup(&batch.ids),
+            "the rows of a script's batch",
+        );
         gradients.push(batch.gradients(&rows));
     }
     let routed = route_gradients(&plan.model.tables, plan.cluster.shards(), gradients)
@@ -127,5 +131,5 @@ pub(super) fn assert_tables<'a>(
     what: &str,
 ) {
     let expected = Vec::from_iter(expected.iter().map(TableOracle::contents));
-    assert_eq!(Contents::join(parts.map(Contents::all_of)), expected, "{what}");
+    assert_eq!(TableContents::join(parts.map(TableContents::from_tables)), expected, "{what}");
 }

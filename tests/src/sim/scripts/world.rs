@@ -11,33 +11,33 @@ use windlass_common::embedding::Tables;
 use windlass_common::ids::{Lineage, RunId, ServerId, ShardId, WorkerId};
 use windlass_common::rng::Rng;
 use windlass_common::slice_map::SliceMap;
-use windlass_common::wire::{Envelope, Order, Report, Stop};
-use windlass_ps_core::coordinator::{self, Complete, Coordinator, Restore, RunState};
-use windlass_ps_core::node_sums::{self, Summand};
-use windlass_ps_core::shard::{self, Image, Shard};
-use windlass_ps_core::store::SliceValues;
+use windlass_common::wire::{Envelope, Report, ShardCommand, StopReason};
+use windlass_ps_core::coordinator::{self, CheckpointParts, Coordinator, RestorePoint, RunState};
+use windlass_ps_core::node_sums::{self, WorkerChunk};
+use windlass_ps_core::shard::{self, Shard, ShardImage};
+use windlass_ps_core::store::SharedSlice;
 use windlass_ps_core::{SessionId, Time};
 
-use super::client::{Client, Incoming, Mailbox, Notes, Outgoing};
+use super::client::{Client, Incoming, Mailbox, Observations, Outgoing};
 use super::config::{Config, pick, rng};
 use super::node_sums::{SumKey, SumTask};
 use super::oracle::Oracle;
 use super::rows::assert_tables;
 use super::{averaging, pushing};
-use crate::audit::assert_same;
-use crate::sim::Counts;
-use crate::sim::queue::Queue;
+use crate::audit::assert_bitwise_eq;
+use crate::sim::EventCounts;
+use crate::sim::queue::EventQueue;
 
 const RUN: RunId = RunId(7);
-const TICK_US: u64 = 200_000;
+const TICK_INTERVAL_US: u64 = 200_000;
 /// No run takes this long.
-const HANG_US: u64 = 600_000_000;
+const HANG_TIMEOUT_US: u64 = 600_000_000;
 /// The control streams of the observer and of the servers. Workers count theirs from 1.
-const OBSERVER: SessionId = SessionId(1 << 40);
-const SERVERS: u64 = OBSERVER.0 + 1;
+const OBSERVER_SESSION: SessionId = SessionId(1 << 40);
+const FIRST_SERVER_SESSION: u64 = OBSERVER_SESSION.0 + 1;
 
 #[derive(Debug)]
-enum Happening {
+enum ScriptSimEvent {
     Tick,
     Start(WorkerId),
     ToCoordinator(coordinator::Event),
@@ -45,7 +45,7 @@ enum Happening {
     ToSums(SumKey, node_sums::Event),
     /// To the process with this control stream, or to the sums with this stream to a shard.
     ToWorker(SessionId, Incoming),
-    Manifest(Box<Complete>),
+    ManifestWritten(Box<CheckpointParts>),
 }
 
 /// One direction of a stream, in which messages keep their order.
@@ -66,12 +66,12 @@ struct Process<'a> {
 pub(super) struct World<'a> {
     config: &'a Config,
     oracle: Rc<Oracle>,
-    notes: Rc<RefCell<Notes>>,
+    observations: Rc<RefCell<Observations>>,
     is_logged: bool,
     rng: Rng,
     now: u64,
     /// What is going to happen in this lineage.
-    queue: Queue<Happening>,
+    queue: EventQueue<ScriptSimEvent>,
     /// The longest delay of each channel, and when its last message arrives.
     channels: BTreeMap<Channel, (u64, u64)>,
     coordinator: Coordinator,
@@ -79,17 +79,17 @@ pub(super) struct World<'a> {
     sums: BTreeMap<SumKey, SumTask>,
     /// The server of a node that has been lost in this lineage.
     lost_node: Option<ServerId>,
-    cuts: SliceMap,
+    slice_map: SliceMap,
     /// The processes by their control streams, and the process of each other stream.
     processes: BTreeMap<SessionId, Process<'a>>,
-    owners: BTreeMap<SessionId, SessionId>,
-    images: BTreeMap<u64, BTreeMap<ShardId, Image>>,
-    latest: Option<Complete>,
-    kills: u32,
+    stream_owners: BTreeMap<SessionId, SessionId>,
+    images: BTreeMap<u64, BTreeMap<ShardId, ShardImage>>,
+    latest_checkpoint: Option<CheckpointParts>,
+    remaining_kills: u32,
     /// Whether a worker, or else a server, has been killed in this lineage of an averaging run.
     killed_worker: Option<bool>,
     recorded_examples: u64,
-    results: BTreeMap<ShardId, (Vec<SliceValues>, Tables)>,
+    results: BTreeMap<ShardId, (Vec<SharedSlice>, Tables)>,
     is_over: bool,
 }
 
@@ -99,25 +99,25 @@ impl<'a> World<'a> {
         let mut world = Self {
             config,
             oracle: Rc::new(Oracle::new(config)),
-            notes: Rc::default(),
+            observations: Rc::default(),
             is_logged,
             rng: rng(plan.seed, 2),
             now: 0,
-            queue: Queue::new(),
+            queue: EventQueue::new(),
             channels: BTreeMap::new(),
             coordinator: Coordinator::new(plan.clone(), Time(0)),
             shards: Vec::new(),
             sums: BTreeMap::new(),
             lost_node: None,
-            cuts: SliceMap::new(
+            slice_map: SliceMap::new(
                 &plan.layout().expect("it is checked"),
                 &plan.placement().expect("it is checked"),
             ),
             processes: BTreeMap::new(),
-            owners: BTreeMap::new(),
+            stream_owners: BTreeMap::new(),
             images: BTreeMap::new(),
-            latest: None,
-            kills: config.kills,
+            latest_checkpoint: None,
+            remaining_kills: config.kills_max,
             killed_worker: None,
             recorded_examples: 0,
             results: BTreeMap::new(),
@@ -127,50 +127,53 @@ impl<'a> World<'a> {
         world
     }
 
-    pub(super) fn play(mut self) -> Counts {
+    pub(super) fn simulate(mut self) -> EventCounts {
         while !self.is_over {
-            let (at, happening) = self.queue.pop().expect("there is always a next tick");
+            let (at, sim_event) = self.queue.pop().expect("there is always a next tick");
             self.now = at;
-            assert!(at < HANG_US, "the run hangs: {:?}", self.coordinator.status().blocked);
-            if self.is_logged && !matches!(happening, Happening::Tick) {
-                println!("{:10.6} {:.330}", at as f64 / 1e6, format!("{happening:?}"));
+            assert!(at < HANG_TIMEOUT_US, "the run hangs: {:?}", self.coordinator.status().blocked);
+            if self.is_logged && !matches!(sim_event, ScriptSimEvent::Tick) {
+                println!("{:10.6} {:.330}", at as f64 / 1e6, format!("{sim_event:?}"));
             }
-            match happening {
-                Happening::Tick => self.tick(),
-                Happening::Start(rank) => self.start(rank),
-                Happening::ToCoordinator(event) => self.coordinate(event),
-                Happening::ToShard(shard, event) => self.serve(shard, event),
-                Happening::ToSums(key, event) => self.add_up(key, event),
-                Happening::ToWorker(control, incoming) => self.receive(control, incoming),
-                Happening::Manifest(complete) => {
-                    let number = self.latest.insert(*complete).number;
-                    self.coordinate(coordinator::Event::CheckpointKept { number, kept: Ok(()) });
+            match sim_event {
+                ScriptSimEvent::Tick => self.tick(),
+                ScriptSimEvent::Start(rank) => self.start(rank),
+                ScriptSimEvent::ToCoordinator(event) => self.handle_coordinator_event(event),
+                ScriptSimEvent::ToShard(shard, event) => self.handle_shard_event(shard, event),
+                ScriptSimEvent::ToSums(key, event) => self.handle_node_sum_event(key, event),
+                ScriptSimEvent::ToWorker(control, incoming) => self.receive(control, incoming),
+                ScriptSimEvent::ManifestWritten(complete) => {
+                    let number = self.latest_checkpoint.insert(*complete).number;
+                    self.handle_coordinator_event(coordinator::Event::CheckpointSaved {
+                        number,
+                        result: Ok(()),
+                    });
                 }
             }
         }
-        self.notes.take().counts
+        self.observations.take().counts
     }
 
     fn count(&self, what: &'static str) {
-        self.notes.borrow_mut().counts.add(what, 1);
+        self.observations.borrow_mut().counts.add(what, 1);
     }
 
     /// Schedules something within this many microseconds, in no particular order.
-    fn later(&mut self, within_us: u64, happening: Happening) {
-        self.queue.push(self.now + self.rng.below(within_us), happening);
+    fn schedule_within(&mut self, within_us: u64, sim_event: ScriptSimEvent) {
+        self.queue.push(self.now + self.rng.below(within_us), sim_event);
     }
 
-    fn send(&mut self, channel: Channel, happening: Happening) {
+    fn send(&mut self, channel: Channel, sim_event: ScriptSimEvent) {
         let draw = || (pick(&mut self.rng, &[100, 100, 3000, 40_000]), 0);
         let (delay, last) = self.channels.entry(channel).or_insert_with(draw);
         *last = (self.now + self.rng.below(*delay)).max(*last);
-        self.queue.push(*last, happening);
+        self.queue.push(*last, sim_event);
     }
 
     /// Starts the servers from the latest checkpoint, and all scripts.
     fn begin_lineage(&mut self) {
         let (plan, lineage) = (&self.config.plan, self.coordinator.lineage());
-        let shard = |id| match &self.latest {
+        let shard = |id| match &self.latest_checkpoint {
             Some(latest) => Shard::restored(plan, RUN, lineage, id, self.images[&latest.number][&id].clone()),
             None => Shard::new(plan, RUN, lineage, id),
         };
@@ -178,23 +181,23 @@ impl<'a> World<'a> {
         self.shards = shards.collect::<Result<_, _>>().expect("the plan is checked");
         let state = self.shards[0].state();
         self.recorded_examples = state.examples.0;
-        let notes = &mut *self.notes.borrow_mut();
-        (notes.checkpointed_steps, notes.published_examples) = (state.open.0, state.examples.0);
-        notes.signals.clear();
-        (self.queue, self.sums, self.lost_node) = (Queue::new(), BTreeMap::new(), None);
-        self.queue.push(self.now, Happening::Tick);
+        let observations = &mut *self.observations.borrow_mut();
+        (observations.checkpointed_steps, observations.published_examples) = (state.open.0, state.examples.0);
+        observations.signals.clear();
+        (self.queue, self.sums, self.lost_node) = (EventQueue::new(), BTreeMap::new(), None);
+        self.queue.push(self.now, ScriptSimEvent::Tick);
         for server in (0..plan.cluster.servers).map(ServerId) {
             let (session, address, copies) =
-                (SessionId(SERVERS + u64::from(server.0)), String::new(), Vec::new());
+                (SessionId(FIRST_SERVER_SESSION + u64::from(server.0)), String::new(), Vec::new());
             let joined = coordinator::Event::ServerJoined { session, server, address, copies };
-            self.queue.push(self.now, Happening::ToCoordinator(joined));
+            self.queue.push(self.now, ScriptSimEvent::ToCoordinator(joined));
         }
         self.queue.push(
             self.now,
-            Happening::ToCoordinator(coordinator::Event::WatcherJoined { session: OBSERVER }),
+            ScriptSimEvent::ToCoordinator(coordinator::Event::WatcherJoined { session: OBSERVER_SESSION }),
         );
         for rank in plan.cluster.worker_ids() {
-            self.queue.push(self.now + self.rng.below(300_000), Happening::Start(rank));
+            self.queue.push(self.now + self.rng.below(300_000), ScriptSimEvent::Start(rank));
         }
     }
 
@@ -202,18 +205,18 @@ impl<'a> World<'a> {
         let killed_worker =
             self.killed_worker.take().unwrap_or_else(|| panic!("the run rolls back for no fault: {why}"));
         let next = self.images.keys().next_back().map_or(1, |last| last + 1);
-        let (restore, start) = match &self.latest {
-            None => (Restore::from_the_beginning(RunState::default(), next), 0),
-            Some(Complete { number, state, .. }) => {
+        let (restore, start) = match &self.latest_checkpoint {
+            None => (RestorePoint::from_scratch(RunState::default(), next), 0),
+            Some(CheckpointParts { number, state, .. }) => {
                 let images = &self.images[number];
                 let states = Vec::from_iter(images.values().map(|image| image.state.clone()));
                 (
-                    Restore::new(*number, state.clone(), &states, next),
+                    RestorePoint::new(*number, state.clone(), &states, next),
                     averaging::parse_state(&script_state(images)).0,
                 )
             }
         };
-        let saved = std::mem::replace(&mut self.notes.borrow_mut().saved, start);
+        let saved = std::mem::replace(&mut self.observations.borrow_mut().checkpointed_operation, start);
         assert!(
             !killed_worker || start >= saved,
             "a rollback to {start} loses the checkpoint of operation {saved}"
@@ -227,35 +230,37 @@ impl<'a> World<'a> {
         self.begin_lineage();
         // The launcher reports the ends of the old processes when the new ones may already be training.
         for (control, Process { rank: worker, .. }) in std::mem::take(&mut self.processes) {
-            let (process, how) = (control.0 as u32, "it was restarted".into());
-            self.later(
+            let (process, exit_reason) = (control.0 as u32, "it was restarted".into());
+            self.schedule_within(
                 600_000,
-                Happening::ToCoordinator(coordinator::Event::Exited {
-                    session: OBSERVER,
+                ScriptSimEvent::ToCoordinator(coordinator::Event::WorkerExited {
+                    session: OBSERVER_SESSION,
                     worker,
                     process,
-                    how,
+                    exit_reason,
                 }),
             );
         }
     }
 
     fn tick(&mut self) {
-        self.queue.push(self.now + TICK_US, Happening::Tick);
+        self.queue.push(self.now + TICK_INTERVAL_US, ScriptSimEvent::Tick);
         for shard in (0..self.shards.len() as u32).map(ShardId) {
-            self.serve(shard, shard::Event::Tick);
+            self.handle_shard_event(shard, shard::Event::Tick);
         }
         for key in Vec::from_iter(self.sums.keys().copied()) {
-            self.add_up(key, node_sums::Event::Tick);
+            self.handle_node_sum_event(key, node_sums::Event::Tick);
         }
-        self.coordinate(coordinator::Event::Tick);
+        self.handle_coordinator_event(coordinator::Event::Tick);
     }
 
     fn start(&mut self, rank: WorkerId) {
         let (config, control, mailbox) =
-            (self.config, self.notes.borrow_mut().session(), Rc::<RefCell<_>>::default());
-        let (client, oracle) =
-            (Client::join(config, (rank, control), mailbox.clone(), self.notes.clone()), self.oracle.clone());
+            (self.config, self.observations.borrow_mut().new_session(), Rc::<RefCell<_>>::default());
+        let (client, oracle) = (
+            Client::join(config, (rank, control), mailbox.clone(), self.observations.clone()),
+            self.oracle.clone(),
+        );
         let script = Box::pin(async move {
             match config.plan.is_averaging() {
                 true => averaging::run(client.await, &oracle).await,
@@ -270,37 +275,37 @@ impl<'a> World<'a> {
         let Some((&key, task)) = self.sums.iter_mut().find(|(_, task)| task.stream == Some(stream)) else {
             return self.deliver(stream, Some(incoming));
         };
-        task.receive(incoming).into_iter().for_each(|event| self.add_up(key, event));
+        task.receive(incoming).into_iter().for_each(|event| self.handle_node_sum_event(key, event));
     }
 
     /// Sends a chunk to the server of its node. It may be duplicated, or break its stream.
-    fn send_summand(&mut self, control: SessionId, key: SumKey, summand: Box<Summand>) {
-        let (session, event) = (summand.session, node_sums::Event::Summand(summand));
-        self.owners.insert(session, control);
-        if self.rng.below(1000) < self.config.duplicates {
-            self.later(200_000, Happening::ToSums(key, event.clone()));
+    fn send_summand(&mut self, control: SessionId, key: SumKey, summand: Box<WorkerChunk>) {
+        let (session, event) = (summand.session, node_sums::Event::WorkerChunk(summand));
+        self.stream_owners.insert(session, control);
+        if self.rng.below(1000) < self.config.duplicates_per_mille {
+            self.schedule_within(200_000, ScriptSimEvent::ToSums(key, event.clone()));
         }
-        let breaks = self.rng.below(1000) < self.config.breaks;
+        let breaks = self.rng.below(1000) < self.config.breaks_per_mille;
         if !breaks || self.rng.below(2) == 0 {
-            self.send(Channel::Up(session), Happening::ToSums(key, event));
+            self.send(Channel::Up(session), ScriptSimEvent::ToSums(key, event));
         }
         if breaks {
-            self.send(Channel::Down(session), Happening::ToWorker(control, Incoming::Broken(session)));
+            self.send(Channel::Down(session), ScriptSimEvent::ToWorker(control, Incoming::Broken(session)));
         }
     }
 
-    fn add_up(&mut self, key: SumKey, event: node_sums::Event) {
+    fn handle_node_sum_event(&mut self, key: SumKey, event: node_sums::Event) {
         if self.lost_node == Some(key.server) {
             return;
         }
         let (task, mut effects) = (self.sums.entry(key).or_default(), Vec::new());
         task.core.handle(Time(self.now), event, &mut effects);
-        let stream = *task.stream.get_or_insert_with(|| self.notes.borrow_mut().session());
+        let stream = *task.stream.get_or_insert_with(|| self.observations.borrow_mut().new_session());
         for effect in effects {
             match effect {
                 node_sums::Effect::Reply(session, reply) => {
-                    let is_faultless =
-                        self.config.breaks + self.config.duplicates == 0 && self.config.kills == 0;
+                    let is_faultless = self.config.breaks_per_mille + self.config.duplicates_per_mille == 0
+                        && self.config.kills_max == 0;
                     assert!(
                         !is_faultless || matches!(reply, shard::Reply::ChunkResult { .. }),
                         "{key:?} is held up"
@@ -332,7 +337,7 @@ impl<'a> World<'a> {
     fn reply(&mut self, session: SessionId, reply: shard::Reply) {
         self.send(
             Channel::Down(session),
-            Happening::ToWorker(self.owners[&session], Incoming::Reply(session, reply)),
+            ScriptSimEvent::ToWorker(self.stream_owners[&session], Incoming::Reply(session, reply)),
         );
     }
 
@@ -343,40 +348,51 @@ impl<'a> World<'a> {
         let has_ended = script.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_ready();
         let (rank, is_training) = (*rank, mailbox.borrow().is_training);
         let outgoing = std::mem::take(&mut mailbox.borrow_mut().outgoing);
-        let is_killed = is_training && self.kills > 0 && self.rng.below(60) == 0;
+        let is_killed = is_training && self.remaining_kills > 0 && self.rng.below(60) == 0;
         let sent =
             if is_killed { self.rng.below(outgoing.len() as u64 + 1) as usize } else { outgoing.len() };
         for outgoing in outgoing.into_iter().take(sent) {
             match outgoing {
-                Outgoing::Control(event) => self.send(Channel::Up(control), Happening::ToCoordinator(event)),
+                Outgoing::Control(event) => {
+                    self.send(Channel::Up(control), ScriptSimEvent::ToCoordinator(event))
+                }
                 Outgoing::Shard(shard, session, event) => self.request(control, shard, session, event),
                 Outgoing::Summand(key, summand) => self.send_summand(control, key, summand),
             }
         }
         if has_ended || is_killed {
             self.processes.remove(&control);
-            self.lose(control);
+            self.lose_session(control);
         }
         if is_killed {
             self.kill(rank);
         }
         if self.config.requests_checkpoints && self.rng.below(40) == 0 {
-            self.later(1000, Happening::ToCoordinator(coordinator::Event::Checkpoint { session: OBSERVER }));
+            self.schedule_within(
+                1000,
+                ScriptSimEvent::ToCoordinator(coordinator::Event::CheckpointRequested {
+                    session: OBSERVER_SESSION,
+                }),
+            );
         }
     }
 
-    fn lose(&mut self, session: SessionId) {
-        let lost = coordinator::Event::Lost { session, why: "its process has ended".into(), silent: false };
-        self.send(Channel::Up(session), Happening::ToCoordinator(lost));
+    fn lose_session(&mut self, session: SessionId) {
+        let lost = coordinator::Event::SessionLost {
+            session,
+            reason: "its process has ended".into(),
+            is_timeout: false,
+        };
+        self.send(Channel::Up(session), ScriptSimEvent::ToCoordinator(lost));
     }
 
     /// A worker has been killed, and in an averaging run sometimes a server or its whole node too.
     fn kill(&mut self, rank: WorkerId) {
-        self.kills -= 1;
+        self.remaining_kills -= 1;
         self.count("script workers killed");
-        self.notes.borrow_mut().has_killed = true;
+        self.observations.borrow_mut().has_killed = true;
         if !self.config.plan.is_averaging() {
-            return self.later(500_000, Happening::Start(rank));
+            return self.schedule_within(500_000, ScriptSimEvent::Start(rank));
         }
         let kills_server = self.rng.below(3) == 0;
         self.killed_worker = Some(!kills_server && self.killed_worker != Some(false));
@@ -385,13 +401,13 @@ impl<'a> World<'a> {
             self.lost_node = Some(server);
             let lost = self.processes.extract_if(.., |_, process| workers.contains(&process.rank));
             for session in Vec::from_iter(lost.map(|(control, _)| control)) {
-                self.lose(session);
+                self.lose_session(session);
             }
-            self.lose(SessionId(SERVERS + u64::from(server.0)));
+            self.lose_session(SessionId(FIRST_SERVER_SESSION + u64::from(server.0)));
         } else if kills_server {
             self.count("script servers killed");
             let server = self.rng.below(self.config.plan.cluster.servers.into());
-            self.lose(SessionId(SERVERS + server));
+            self.lose_session(SessionId(FIRST_SERVER_SESSION + server));
         }
     }
 
@@ -403,29 +419,35 @@ impl<'a> World<'a> {
         session: SessionId,
         event: shard::Event<Vec<f32>>,
     ) {
-        self.owners.insert(session, control);
+        self.stream_owners.insert(session, control);
         let shard::Event::Script(request) = &event else {
-            return self.send(Channel::Up(session), Happening::ToShard(shard, event));
+            return self.send(Channel::Up(session), ScriptSimEvent::ToShard(shard, event));
         };
         let is_fetch = matches!(request.kind, shard::ScriptRequestKind::Fetch(_));
-        if !is_fetch && self.rng.below(1000) < self.config.duplicates {
+        if !is_fetch && self.rng.below(1000) < self.config.duplicates_per_mille {
             self.count("script duplicates");
-            self.later(200_000, Happening::ToShard(shard, shard::Event::Script(request.clone())));
+            self.schedule_within(
+                200_000,
+                ScriptSimEvent::ToShard(shard, shard::Event::Script(request.clone())),
+            );
         }
-        let breaks = self.rng.below(1000) < self.config.breaks;
+        let breaks = self.rng.below(1000) < self.config.breaks_per_mille;
         if !breaks || self.rng.below(2) == 0 {
-            self.send(Channel::Up(session), Happening::ToShard(shard, event));
+            self.send(Channel::Up(session), ScriptSimEvent::ToShard(shard, event));
         }
         if breaks {
             self.count("script streams broken");
-            self.send(Channel::Up(session), Happening::ToShard(shard, shard::Event::Closed { session }));
-            self.send(Channel::Down(session), Happening::ToWorker(control, Incoming::Broken(session)));
+            self.send(
+                Channel::Up(session),
+                ScriptSimEvent::ToShard(shard, shard::Event::SessionClosed { session }),
+            );
+            self.send(Channel::Down(session), ScriptSimEvent::ToWorker(control, Incoming::Broken(session)));
         }
     }
 
-    fn serve(&mut self, id: ShardId, event: shard::Event<Vec<f32>>) {
+    fn handle_shard_event(&mut self, id: ShardId, event: shard::Event<Vec<f32>>) {
         let begins_training =
-            matches!(event, shard::Event::Order(Order::Enter { stage }) if !stage.is_idle());
+            matches!(event, shard::Event::Order(ShardCommand::EnterStage { stage }) if !stage.is_idle());
         let (shard, mut effects) = (&mut self.shards[id.index()], Vec::new());
         shard.handle(Time(self.now), event, &mut effects);
         // A window of each worker's chunks and of results, in the world group and in every pair.
@@ -433,9 +455,9 @@ impl<'a> World<'a> {
         let chunks = 2 * u64::from(chunking.window) * (workers + 1);
         assert!(shard.call_bytes() <= chunks * (4 * chunking.elements as u64 + 200), "{id} holds too much");
         if begins_training && !self.config.plan.is_averaging() {
-            let Image { slices, state, .. } = shard.image();
+            let ShardImage { slices, state, .. } = shard.image();
             assert!(
-                slices.iter().all(|slice| slice.state.updates == 0),
+                slices.iter().all(|slice| slice.optimizer_state.updates == 0),
                 "a training starts with a new optimizer"
             );
             assert!(
@@ -456,18 +478,18 @@ impl<'a> World<'a> {
                     self.recorded_examples += if id == ShardId(0) { record.work } else { 0 };
                     Report::Records(vec![record])
                 }
-                shard::Effect::Image { checkpoint, image } => {
+                shard::Effect::SaveImage { checkpoint, image } => {
                     self.images.entry(checkpoint).or_default().insert(id, *image);
-                    let report = Report::Kept { checkpoint, part: Ok(String::new()) };
+                    let report = Report::CheckpointSaved { checkpoint, part: Ok(String::new()) };
                     let disk = pick(&mut self.rng, &[1000, 300_000]);
-                    self.later(
+                    self.schedule_within(
                         disk,
-                        Happening::ToCoordinator(coordinator::Event::Report { shard: id, report }),
+                        ScriptSimEvent::ToCoordinator(coordinator::Event::Report { shard: id, report }),
                     );
                     continue;
                 }
-                shard::Effect::Final { snapshot, tables, partial } => {
-                    self.results.insert(id, (snapshot.values().cloned().collect(), tables));
+                shard::Effect::FinalResult { snapshot, tables, partial } => {
+                    self.results.insert(id, (snapshot.parameters().cloned().collect(), tables));
                     Report::Final {
                         version: snapshot.version,
                         examples: snapshot.examples,
@@ -478,18 +500,21 @@ impl<'a> World<'a> {
             };
             self.send(
                 Channel::Reports(id),
-                Happening::ToCoordinator(coordinator::Event::Report { shard: id, report }),
+                ScriptSimEvent::ToCoordinator(coordinator::Event::Report { shard: id, report }),
             );
         }
     }
 
-    fn coordinate(&mut self, event: coordinator::Event) {
+    fn handle_coordinator_event(&mut self, event: coordinator::Event) {
         let mut effects = Vec::new();
         self.coordinator.handle(Time(self.now), event, &mut effects);
         for effect in effects {
             match effect {
                 coordinator::Effect::Order { shard, order } => {
-                    self.send(Channel::Orders(shard), Happening::ToShard(shard, shard::Event::Order(order)));
+                    self.send(
+                        Channel::Orders(shard),
+                        ScriptSimEvent::ToShard(shard, shard::Event::Order(order)),
+                    );
                 }
                 coordinator::Effect::Send { session, body } => {
                     let Some(&Process { rank: worker, .. }) = self.processes.get(&session) else { continue };
@@ -498,23 +523,28 @@ impl<'a> World<'a> {
                     let envelope = Envelope { run: RUN, lineage, worker, incarnation, ..Envelope::default() };
                     self.send(
                         Channel::Down(session),
-                        Happening::ToWorker(session, Incoming::Control(envelope, body)),
+                        ScriptSimEvent::ToWorker(session, Incoming::Control(envelope, body)),
                     );
                 }
-                coordinator::Effect::Closed { step, cohort } if self.config.plan.mode.name() == "fedavg" => {
+                coordinator::Effect::StepClosed { step, cohort }
+                    if self.config.plan.mode.name() == "fedavg" =>
+                {
                     assert!(!cohort.is_empty(), "round {step} is abandoned");
                 }
-                coordinator::Effect::KeepCheckpoint(complete) => {
+                coordinator::Effect::WriteManifest(complete) => {
                     self.check_checkpoint(&complete);
-                    self.later(20_000, Happening::Manifest(complete));
+                    self.schedule_within(20_000, ScriptSimEvent::ManifestWritten(complete));
                 }
-                coordinator::Effect::RollBack { why, .. } => return self.roll_back(&why),
-                coordinator::Effect::Store => {
+                coordinator::Effect::RollBack { reason, .. } => return self.roll_back(&reason),
+                coordinator::Effect::SaveResult => {
                     self.check_result();
-                    self.later(1000, Happening::ToCoordinator(coordinator::Event::Stored(Ok(()))));
+                    self.schedule_within(
+                        1000,
+                        ScriptSimEvent::ToCoordinator(coordinator::Event::ResultSaved(Ok(()))),
+                    );
                 }
                 coordinator::Effect::End(stop) => {
-                    assert_eq!(stop, Stop::Completed);
+                    assert_eq!(stop, StopReason::Completed);
                     self.is_over = true;
                 }
                 _ => {}
@@ -523,28 +553,28 @@ impl<'a> World<'a> {
     }
 
     /// The parameters in these slices of every shard.
-    fn join_slices(&self, shards: impl Iterator<Item = Vec<SliceValues>>) -> Vec<f32> {
-        let mut parameters = vec![0.0; self.config.tensors().iter().sum()];
+    fn join_slices(&self, shards: impl Iterator<Item = Vec<SharedSlice>>) -> Vec<f32> {
+        let mut parameters = vec![0.0; self.config.tensor_lengths().iter().sum()];
         for (shard, slices) in shards.enumerate() {
-            for (cut, slice) in self.cuts.of(shard).iter().zip(slices) {
+            for (cut, slice) in self.slice_map.shard_slices(shard).iter().zip(slices) {
                 parameters[cut.flat.clone()].copy_from_slice(&slice);
             }
         }
         parameters
     }
 
-    fn check_checkpoint(&self, Complete { number, state: run, .. }: &Complete) {
+    fn check_checkpoint(&self, CheckpointParts { number, state: run, .. }: &CheckpointParts) {
         self.count("script checkpoints");
         let images = &self.images[number];
-        let key = |image: &Image| (image.state.publication, image.state.stage, image.script.total);
+        let key = |image: &ShardImage| (image.state.publication, image.state.stage, image.script.total);
         assert!(images.values().is_sorted_by(|a, b| key(a) == key(b)), "checkpoint {number} is torn");
         if !self.config.plan.is_averaging() {
             return;
         }
         let expected = self.oracle.before(averaging::parse_state(&script_state(images)).0);
         let slices =
-            images.values().map(|image| image.slices.iter().map(|slice| slice.values.clone()).collect());
-        assert_same(
+            images.values().map(|image| image.slices.iter().map(|slice| slice.parameters.clone()).collect());
+        assert_bitwise_eq(
             &self.join_slices(slices),
             &expected.parameters,
             &format!("checkpoint {number} and its state"),
@@ -567,16 +597,16 @@ impl<'a> World<'a> {
     fn check_result(&self) {
         let parameters = self.join_slices(self.results.values().map(|(slices, _)| slices.clone()));
         if !self.config.plan.is_averaging() {
-            let notes = self.notes.borrow();
-            let fetched = notes.results.get(&(self.config.lengths.len() - 1));
-            assert!(fetched.is_some() || notes.has_killed, "the run ends before its last training");
+            let observations = self.observations.borrow();
+            let fetched = observations.results.get(&(self.config.operation_counts.len() - 1));
+            assert!(fetched.is_some() || observations.has_killed, "the run ends before its last training");
             return fetched
                 .into_iter()
-                .for_each(|fetched| assert_same(&parameters, fetched, "the final model"));
+                .for_each(|fetched| assert_bitwise_eq(&parameters, fetched, "the final model"));
         }
         let (expected, status) =
             (self.oracle.before(self.oracle.operations.len()), self.coordinator.status());
-        assert_same(&parameters, &expected.parameters, "the final model");
+        assert_bitwise_eq(&parameters, &expected.parameters, "the final model");
         assert_tables(self.results.values().map(|(_, tables)| tables), &expected.tables, "the final tables");
         assert_eq!(
             (status.steps, status.examples.0),
@@ -587,6 +617,6 @@ impl<'a> World<'a> {
     }
 }
 
-fn script_state(images: &BTreeMap<ShardId, Image>) -> Vec<u8> {
+fn script_state(images: &BTreeMap<ShardId, ShardImage>) -> Vec<u8> {
     images.values().flat_map(|image| image.script.part.iter().copied()).collect()
 }

@@ -3,22 +3,22 @@
 use std::fmt;
 use std::ops::Range;
 
-use windlass_common::layout::{Initial, Variable};
+use windlass_common::layout::{Initializer, Variable};
 use windlass_common::plan::{
-    Aggregate, EVALUATE_NEVER, Every, Fedavg, Hosting, Membership, Mode, Model, Partition, Plan, ROUNDS_MAX,
-    SITES_MAX, StalenessScaling, Study,
+    AggregationRule, Cadence, EVALUATE_NEVER, Fedavg, Hosting, Membership, Mode, Model, Partition, Plan,
+    ROUNDS_MAX, SITES_MAX, StalenessScaling, Study,
 };
-use windlass_common::rng::{Purpose, Rng};
+use windlass_common::rng::{Rng, RngPurpose};
 use windlass_common::wire::{Codec, SiteKind};
 
-use crate::cluster::{constant, fedavg, local};
+use crate::cluster::{constant_schedule, fedavg, local_work};
 use crate::sim::{self, scripts::pick};
 
 /// The model has three variables with two parameters each, so that it can have three shards.
-pub(super) const PARAMETERS: usize = 6;
+pub(super) const PARAMETER_COUNT: usize = 6;
 /// The learning rate of the server's SGD.
 pub(super) const LEARNING_RATE: f32 = 0.5;
-pub(super) const SECOND: u64 = 1_000_000;
+pub(super) const SECOND_US: u64 = 1_000_000;
 
 /// A simulated study.
 #[derive(Clone, Debug)]
@@ -28,14 +28,14 @@ pub struct Config {
     /// The rounds of the study, the server steps in fedbuff, or the rounds of the server above a combiner.
     pub(super) rounds: u64,
     /// The rounds that are added when the study has ended.
-    pub(super) more_rounds: u64,
+    pub(super) extra_rounds: u64,
     pub(super) sites: Vec<SiteConfig>,
     /// Each fault, after the number of messages that precede it.
     pub(super) faults: Vec<(u64, Fault)>,
     /// Whether half of the checkpoints cannot be written.
     pub(super) has_faulty_disk: bool,
     /// Whether nothing at all goes wrong, and every site is there from the start to the end.
-    pub(super) is_calm: bool,
+    pub(super) is_fault_free: bool,
 }
 
 #[derive(Clone, Debug)]
@@ -47,16 +47,16 @@ pub(super) struct SiteConfig {
     pub(super) examples: u32,
     pub(super) epoch_us: u64,
     /// What is wrong with the updates of these epochs.
-    pub(super) flaw: Option<(Flaw, Range<u64>)>,
+    pub(super) flaw: Option<(UpdateFlaw, Range<u64>)>,
 }
 
 /// What is wrong with an update.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Flaw {
+pub(super) enum UpdateFlaw {
     /// One element is NaN, and the site sends the update.
     Nan,
     /// One element is NaN, and the site discards the update.
-    NoticedNan,
+    DiscardedNan,
     /// It is 1e9 times too large.
     Outsized,
 }
@@ -66,20 +66,20 @@ pub(super) enum Fault {
     /// A site's process ends. It is started again after this time, or never.
     Crash {
         site: usize,
-        how: Disconnect,
-        lasts: Option<u64>,
+        disconnect: Disconnect,
+        downtime_us: Option<u64>,
     },
     /// A site cannot reach the server for this long.
     Outage {
         site: usize,
-        how: Disconnect,
-        lasts: u64,
+        disconnect: Disconnect,
+        downtime_us: u64,
     },
     Revoke {
         site: usize,
     },
     KillServer {
-        lasts: u64,
+        downtime_us: u64,
     },
 }
 
@@ -93,37 +93,38 @@ pub(super) enum Disconnect {
 
 impl Config {
     /// The study of this seed. Of five, three use fedavg, one uses fedbuff, and one is a combiner.
-    pub fn drawn(seed: u64) -> Self {
-        let rng = &mut Rng::new(seed, Purpose::Simulation(u64::from_be_bytes(*b"study\0\0\0")));
-        let (planned, rounds, is_calm) = (1 + rng.below(5) as u32, 1 + rng.below(5), rng.below(8) == 0);
-        let plan = draw_plan(rng, (planned, rounds), is_calm);
-        let count = planned as usize + if is_calm { rng.below(2) } else { pick(rng, &[0, 0, 1, 2]) } as usize;
+    pub fn random(seed: u64) -> Self {
+        let rng = &mut Rng::new(seed, RngPurpose::Simulation(u64::from_be_bytes(*b"study\0\0\0")));
+        let (planned, rounds, is_fault_free) = (1 + rng.below(5) as u32, 1 + rng.below(5), rng.below(8) == 0);
+        let plan = random_plan(rng, (planned, rounds), is_fault_free);
+        let count =
+            planned as usize + if is_fault_free { rng.below(2) } else { pick(rng, &[0, 0, 1, 2]) } as usize;
         let has_rounds = matches!(plan.mode, Mode::Fedavg(_));
-        let mut sites = Vec::from_iter((0..count).map(|_| draw_site(rng, rounds, is_calm)));
+        let mut sites = Vec::from_iter((0..count).map(|_| random_site(rng, rounds, is_fault_free)));
         for site in sites.iter_mut().skip(planned as usize) {
-            if has_rounds && (is_calm || rng.below(2) == 0) {
+            if has_rounds && (is_fault_free || rng.below(2) == 0) {
                 (site.kind, site.epochs, site.flaw) = (SiteKind::Validator, u64::MAX, None);
             }
         }
-        let has_faulty_disk = !is_calm && rng.below(12) == 0;
+        let has_faulty_disk = !is_fault_free && rng.below(12) == 0;
         let messages = count as u64 * (rounds + 2) * (4 + 4 * u64::from(plan.cluster.shards()));
-        let faults = 0..if is_calm { 0 } else { rng.below(6) };
-        let mut faults = Vec::from_iter(faults.map(|_| (rng.below(messages), draw_fault(rng, count))));
+        let faults = 0..if is_fault_free { 0 } else { rng.below(6) };
+        let mut faults = Vec::from_iter(faults.map(|_| (rng.below(messages), random_fault(rng, count))));
         faults.sort_by_key(|&(at, _)| at);
-        let may_resume = !is_calm && !plan.is_combiner();
-        let more_rounds = if may_resume { pick(rng, &[0, 0, 0, 0, 1, 2]) } else { 0 };
-        Self { seed, plan, rounds, more_rounds, sites, faults, has_faulty_disk, is_calm }
+        let may_resume = !is_fault_free && !plan.is_combiner();
+        let extra_rounds = if may_resume { pick(rng, &[0, 0, 0, 0, 1, 2]) } else { 0 };
+        Self { seed, plan, rounds, extra_rounds, sites, faults, has_faulty_disk, is_fault_free }
     }
 }
 
 /// A plan as `windlass serve` builds it, with short timeouts.
-fn draw_plan(rng: &mut Rng, (planned, rounds): (u32, u64), is_calm: bool) -> Plan {
+fn random_plan(rng: &mut Rng, (planned, rounds): (u32, u64), is_fault_free: bool) -> Plan {
     let mut plan = sim::Config::new(0, Mode::Sync { backup: 0 }, planned, 1000).plan();
     // Empty slots cost time, so most studies have few.
     let slots = if rng.below(32) == 0 { SITES_MAX } else { 8 };
-    let variable = |name| Variable::new(name, &[2], Initial::Zeros);
+    let variable = |name| Variable::new(name, &[2], Initializer::Zeros);
     plan.model = Model::new("simulated", ["a", "b", "c"].map(variable).into());
-    (plan.schedule, plan.training.evaluate_every) = (constant(LEARNING_RATE.into()), EVALUATE_NEVER);
+    (plan.schedule, plan.training.evaluate_every) = (constant_schedule(LEARNING_RATE.into()), EVALUATE_NEVER);
     (plan.clients.count, plan.clients.partition, plan.clients.sizes) = (slots, Partition::Own, Vec::new());
     let cluster = &mut plan.cluster;
     cluster.shards_per_server = 1 + rng.below(3) as u32;
@@ -131,17 +132,17 @@ fn draw_plan(rng: &mut Rng, (planned, rounds): (u32, u64), is_calm: bool) -> Pla
     (cluster.lease_s, cluster.join_deadline_s, cluster.rejoin_deadline_s) = (3, 4, 5);
     cluster.stall_deadline_s = 6;
     plan.aggregation.norm_max = pick(rng, &[Some(100.0), Some(100.0), Some(100.0), None]);
-    plan.checkpoints.every = Every::Steps(1);
+    plan.checkpoints.every = Cadence::Steps(1);
     // With a biased codec, a checkpoint needs an answer from every site.
     plan.codecs.push = if rng.below(6) == 0 { Codec::Int4 } else { Codec::F32 };
 
     let (kind, mut study) = (rng.below(5), Study::default());
     if kind == 0 {
         let buffer = 1 + rng.below(planned.into()) as u32;
-        plan.mode = Mode::Fedbuff { buffer, scaling: StalenessScaling::None, local: local(0.1) };
+        plan.mode = Mode::Fedbuff { buffer, scaling: StalenessScaling::None, local: local_work(0.1) };
         (plan.training.passes, study.steps) = (f64::INFINITY, Some(rounds));
     } else {
-        let deadline_ms = pick(rng, &[None, None, None, Some(150), Some(2000)]).filter(|_| !is_calm);
+        let deadline_ms = pick(rng, &[None, None, None, Some(150), Some(2000)]).filter(|_| !is_fault_free);
         let rounds = if kind == 1 { ROUNDS_MAX } else { rounds };
         plan.mode = Mode::Fedavg(Fedavg {
             quorum: 1,
@@ -150,22 +151,30 @@ fn draw_plan(rng: &mut Rng, (planned, rounds): (u32, u64), is_calm: bool) -> Pla
             ..fedavg(rounds, slots, 0.1)
         });
         study.quorum = Some(1 + rng.below(planned.into()) as u32).filter(|_| rng.below(3) == 0);
-        let rule = pick(rng, &[Aggregate::Mean, Aggregate::Mean, Aggregate::Median, Aggregate::Trimmed(1)]);
+        let rule = pick(
+            rng,
+            &[
+                AggregationRule::Mean,
+                AggregationRule::Mean,
+                AggregationRule::Median,
+                AggregationRule::Trimmed(1),
+            ],
+        );
         if kind == 1 {
-            (study.is_combiner, plan.checkpoints.every) = (true, Every::Never);
+            (study.is_combiner, plan.checkpoints.every) = (true, Cadence::Never);
         } else if study.quorum.unwrap_or(planned) >= rule.updates_min() {
             plan.aggregation.rule = rule;
         }
-        study.target = Some(0.25).filter(|_| kind > 1 && !is_calm && rng.below(6) == 0);
+        study.target = Some(0.25).filter(|_| kind > 1 && !is_fault_free && rng.below(6) == 0);
         plan.aggregation.weight_max =
-            Some(40).filter(|_| plan.aggregation.rule == Aggregate::Mean && rng.below(3) == 0);
+            Some(40).filter(|_| plan.aggregation.rule == AggregationRule::Mean && rng.below(3) == 0);
     }
     plan.study = Some(study);
     plan.check().unwrap_or_else(|error| panic!("{error}"));
     plan
 }
 
-fn draw_site(rng: &mut Rng, rounds: u64, is_calm: bool) -> SiteConfig {
+fn random_site(rng: &mut Rng, rounds: u64, is_fault_free: bool) -> SiteConfig {
     let mut site = SiteConfig {
         kind: SiteKind::Trainer,
         enrolls_at: rng.below(20_000),
@@ -174,43 +183,52 @@ fn draw_site(rng: &mut Rng, rounds: u64, is_calm: bool) -> SiteConfig {
         epoch_us: pick(rng, &[5_000, 30_000, 100_000, 100_000, 400_000]),
         flaw: None,
     };
-    if is_calm {
+    if is_fault_free {
         return site;
     }
     site.enrolls_at *= pick(rng, &[1, 1, 1, 1, 50, 500]);
     site.epochs = pick(rng, &[u64::MAX, u64::MAX, rounds, rounds, rounds.div_ceil(2)]);
     if rng.below(40) == 0 {
-        site.epoch_us = 8 * SECOND;
+        site.epoch_us = 8 * SECOND_US;
     }
     if rng.below(5) == 0 {
-        let (flaw, first) =
-            (pick(rng, &[Flaw::Nan, Flaw::NoticedNan, Flaw::Outsized, Flaw::Outsized]), rng.below(3));
+        let (flaw, first) = (
+            pick(
+                rng,
+                &[UpdateFlaw::Nan, UpdateFlaw::DiscardedNan, UpdateFlaw::Outsized, UpdateFlaw::Outsized],
+            ),
+            rng.below(3),
+        );
         site.flaw = Some((flaw, first..first + 1 + rng.below(5)));
     }
     site
 }
 
-fn draw_fault(rng: &mut Rng, sites: usize) -> Fault {
+fn random_fault(rng: &mut Rng, sites: usize) -> Fault {
     let site = rng.below(sites as u64) as usize;
-    let lasts = pick(rng, &[1000, 50_000, 50_000, SECOND, 4 * SECOND, 12 * SECOND]);
+    let downtime_us = pick(rng, &[1000, 50_000, 50_000, SECOND_US, 4 * SECOND_US, 12 * SECOND_US]);
     match rng.below(10) {
         0..3 => {
-            let how = pick(rng, &[Disconnect::Closed, Disconnect::Aborted, Disconnect::Silent]);
-            Fault::Crash { site, how, lasts: Some(lasts).filter(|_| rng.below(5) > 0) }
+            let disconnect = pick(rng, &[Disconnect::Closed, Disconnect::Aborted, Disconnect::Silent]);
+            Fault::Crash { site, disconnect, downtime_us: Some(downtime_us).filter(|_| rng.below(5) > 0) }
         }
-        3..6 => Fault::Outage { site, how: pick(rng, &[Disconnect::Closed, Disconnect::Silent]), lasts },
+        3..6 => Fault::Outage {
+            site,
+            disconnect: pick(rng, &[Disconnect::Closed, Disconnect::Silent]),
+            downtime_us,
+        },
         6 => Fault::Revoke { site },
-        _ => Fault::KillServer { lasts },
+        _ => Fault::KillServer { downtime_us },
     }
 }
 
 impl fmt::Display for Config {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { seed, plan, rounds, more_rounds, sites, faults, has_faulty_disk, .. } = self;
+        let Self { seed, plan, rounds, extra_rounds, sites, faults, has_faulty_disk, .. } = self;
         let (planned, shards) = (plan.cluster.workers, plan.cluster.shards());
         write!(
             f,
-            "seed {seed}: a study of {planned} sites, {shards} shards, {rounds}+{more_rounds} rounds, "
+            "seed {seed}: a study of {planned} sites, {shards} shards, {rounds}+{extra_rounds} rounds, "
         )?;
         match &plan.mode {
             Mode::Fedavg(fedavg) => write!(f, "deadline {:?} ms", fedavg.deadline_ms)?,

@@ -15,12 +15,12 @@ mod world;
 
 pub use config::Config;
 
-use super::Counts;
+use super::EventCounts;
 
 /// Plays a study to its end, and returns how often things happened. With `is_logged` it prints every event.
 ///
 /// # Panics
 /// If a model differs from the oracle's, a rule of studies is broken, or the study hangs although it has a quorum.
-pub fn verified(config: &Config, is_logged: bool) -> Counts {
-    world::World::new(config, is_logged).play()
+pub fn simulate_and_verify(config: &Config, is_logged: bool) -> EventCounts {
+    world::World::new(config, is_logged).simulate()
 }

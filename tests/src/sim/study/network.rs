@@ -5,14 +5,14 @@ use std::collections::BTreeMap;
 use windlass_common::ids::{Incarnation, Lineage, ShardId};
 use windlass_common::rng::Rng;
 use windlass_common::wire::Body;
-use windlass_ps_core::coordinator::{self, Complete, Readiness};
+use windlass_ps_core::coordinator::{self, CheckpointParts, CombinerReadiness};
 use windlass_ps_core::{SessionId, shard};
 
-use crate::sim::queue::Queue;
+use crate::sim::queue::EventQueue;
 
 /// Something that is about to happen.
 #[derive(Debug)]
-pub(super) enum Happening {
+pub(super) enum StudySimEvent {
     /// It is lost if the server has ended since this lineage.
     Server(Lineage, ToServer),
     /// It is lost if the site no longer has this connection.
@@ -37,7 +37,7 @@ pub(super) enum ToServer {
     Coordinator(coordinator::Event),
     Shard(ShardId, shard::Event<Vec<f32>>),
     /// The manifest of a checkpoint has been written, or could not be.
-    Manifest(Box<Complete>),
+    Manifest(Box<CheckpointParts>),
     /// The open round's deadline has come.
     Deadline,
     Uplink(ToUplink),
@@ -45,7 +45,7 @@ pub(super) enum ToServer {
 
 #[derive(Debug)]
 pub(super) enum ToUplink {
-    Readiness(Readiness),
+    Readiness(CombinerReadiness),
     Closed {
         round: u64,
     },
@@ -73,36 +73,36 @@ pub(super) enum Stream {
 pub(super) struct Network {
     pub(super) now: u64,
     pub(super) rng: Rng,
-    queue: Queue<Happening>,
+    queue: EventQueue<StudySimEvent>,
     /// When the last message on each stream arrives.
-    last: BTreeMap<Stream, u64>,
+    last_arrivals: BTreeMap<Stream, u64>,
 }
 
 impl Network {
     pub(super) fn new(rng: Rng) -> Self {
-        Self { now: 0, rng, queue: Queue::new(), last: BTreeMap::new() }
+        Self { now: 0, rng, queue: EventQueue::new(), last_arrivals: BTreeMap::new() }
     }
 
     /// A delay that is usually short, and sometimes longer than an epoch.
-    pub(super) fn delay(&mut self) -> u64 {
+    pub(super) fn sample_delay(&mut self) -> u64 {
         let most = if self.rng.below(25) == 0 { 100_000 } else { 2_000 };
         1 + self.rng.below(most)
     }
 
-    pub(super) fn send(&mut self, stream: Stream, happening: Happening) {
-        let arrival = self.now + self.delay();
-        let last = self.last.entry(stream).or_default();
+    pub(super) fn send(&mut self, stream: Stream, event: StudySimEvent) {
+        let arrival = self.now + self.sample_delay();
+        let last = self.last_arrivals.entry(stream).or_default();
         *last = arrival.max(*last);
-        self.queue.push(*last, happening);
+        self.queue.push(*last, event);
     }
 
-    pub(super) fn after(&mut self, delay: u64, happening: Happening) {
-        self.queue.push(self.now + delay, happening);
+    pub(super) fn schedule_after(&mut self, delay: u64, event: StudySimEvent) {
+        self.queue.push(self.now + delay, event);
     }
 
-    pub(super) fn pop(&mut self) -> Happening {
-        let (at, happening) = self.queue.pop().expect("there is always another tick");
+    pub(super) fn pop(&mut self) -> StudySimEvent {
+        let (at, event) = self.queue.pop().expect("there is always another tick");
         self.now = at;
-        happening
+        event
     }
 }

@@ -8,13 +8,13 @@ mod validation;
 use std::collections::{BTreeMap, BTreeSet};
 
 use windlass_common::ids::{Sequence, ShardId, Step, WorkerId};
-use windlass_common::plan::{Aggregate, Mode};
-use windlass_common::wire::{Entry, Order, Presence, Site, SiteCounts, SiteKind, Validation};
+use windlass_common::plan::{AggregationRule, Mode};
+use windlass_common::wire::{CohortEntry, Presence, ShardCommand, Site, SiteCounts, SiteKind, Validation};
 use windlass_ps_core::coordinator::Effect;
 
-use super::config::{Config, PARAMETERS};
+use super::config::{Config, PARAMETER_COUNT};
 use super::update::Update;
-use crate::sim::Counts;
+use crate::sim::EventCounts;
 
 pub(super) struct Oracle<'a> {
     config: &'a Config,
@@ -25,12 +25,12 @@ pub(super) struct Oracle<'a> {
     /// The sites that have reported that they have no further epoch.
     out_of_epochs: BTreeSet<usize>,
     /// The update that was last sent under each number.
-    sent: BTreeMap<(WorkerId, Sequence), Update>,
+    sent_updates: BTreeMap<(WorkerId, Sequence), Update>,
     /// The model that each step starts from.
     models: BTreeMap<Step, Vec<f32>>,
-    open: Step,
+    open_step: Step,
     /// For a combiner, the models from the server above, by their rounds.
-    offered: BTreeMap<Option<u64>, Vec<f32>>,
+    upstream_models: BTreeMap<Option<u64>, Vec<f32>>,
     /// For a combiner, the mean of each round, and its weight.
     means: BTreeMap<Step, (Vec<f32>, u64)>,
     /// Whether the study has had a reason to end before its last round.
@@ -39,15 +39,15 @@ pub(super) struct Oracle<'a> {
     has_concluded: bool,
     /// The step of each update in the current model, and whether that update was outsized.
     accepted: Vec<(Step, bool)>,
-    recent: SinceRestart,
+    since_restart: StateSinceRestart,
 }
 
 /// What has happened since the server was last started.
 #[derive(Default)]
-struct SinceRestart {
+struct StateSinceRestart {
     /// The sites that this server knows to be out of epochs. A restarted site learns that only with its next model.
     finished: BTreeSet<usize>,
-    rejected: BTreeSet<Entry>,
+    rejected: BTreeSet<CohortEntry>,
     rejections: BTreeMap<WorkerId, u32>,
     /// Whether the open round has lost an update to a rejection.
     is_round_spoiled: bool,
@@ -67,45 +67,49 @@ impl<'a> Oracle<'a> {
             enrolled: BTreeSet::new(),
             revoked: BTreeSet::new(),
             out_of_epochs: BTreeSet::new(),
-            sent: BTreeMap::new(),
-            models: BTreeMap::from([(Step(0), vec![0.0; PARAMETERS])]),
-            open: Step(0),
-            offered: BTreeMap::new(),
+            sent_updates: BTreeMap::new(),
+            models: BTreeMap::from([(Step(0), vec![0.0; PARAMETER_COUNT])]),
+            open_step: Step(0),
+            upstream_models: BTreeMap::new(),
             means: BTreeMap::new(),
             may_end_early: false,
             has_concluded: false,
             accepted: Vec::new(),
-            recent: SinceRestart::default(),
+            since_restart: StateSinceRestart::default(),
         }
     }
 
     /// Checks one effect of the coordinator, and follows it.
-    pub(super) fn check(&mut self, effect: &Effect, counts: &mut Counts) {
+    pub(super) fn check(&mut self, effect: &Effect, counts: &mut EventCounts) {
         match effect {
-            Effect::Closed { step, cohort } => self.check_closed(*step, cohort, counts),
-            Effect::Order { shard: ShardId(0), order: Order::Reject { entry } } => {
+            Effect::StepClosed { step, cohort } => self.check_closed(*step, cohort, counts),
+            Effect::Order { shard: ShardId(0), order: ShardCommand::Reject { entry } } => {
                 self.check_rejected(*entry, counts)
             }
-            Effect::Order { shard: ShardId(0), order: Order::Install { step, .. } } => {
-                self.installed(*step, counts)
+            Effect::Order { shard: ShardId(0), order: ShardCommand::Install { step, .. } } => {
+                self.check_installed(*step, counts)
             }
-            Effect::Order { shard: ShardId(0), order: Order::Conclude } => self.check_concluded(counts),
-            Effect::Order { shard: ShardId(0), order: Order::Done { worker } } => {
-                self.recent.finished.extend(self.out_of_epochs.get(&(worker.0 as usize)))
+            Effect::Order { shard: ShardId(0), order: ShardCommand::Conclude } => {
+                self.check_concluded(counts)
             }
-            Effect::Rejection { worker, .. } => {
-                *self.recent.rejections.entry(*worker).or_default() += 1;
-                self.recent.is_round_spoiled = true;
+            Effect::Order { shard: ShardId(0), order: ShardCommand::Done { worker } } => {
+                self.since_restart.finished.extend(self.out_of_epochs.get(&(worker.0 as usize)))
             }
-            Effect::Validation { worker, validation } => self.check_validation(*worker, validation),
-            Effect::Validated { mean, sites, has_quorum } => self.check_mean(mean, *sites, *has_quorum),
+            Effect::UpdateRejected { worker, .. } => {
+                *self.since_restart.rejections.entry(*worker).or_default() += 1;
+                self.since_restart.is_round_spoiled = true;
+            }
+            Effect::SiteValidation { worker, validation } => self.check_validation(*worker, validation),
+            Effect::ValidationSummary { mean, sites, has_quorum } => {
+                self.check_mean(mean, *sites, *has_quorum)
+            }
             _ => {}
         }
     }
 
     /// The current model.
     pub(super) fn model(&self) -> &[f32] {
-        self.model_at(self.open)
+        self.model_at(self.open_step)
     }
 
     pub(super) fn model_at(&self, step: Step) -> &[f32] {
@@ -148,22 +152,26 @@ impl<'a> Oracle<'a> {
         self.note_exhaustion();
     }
 
-    pub(super) fn sent(&mut self, worker: WorkerId, sequence: Sequence, update: &Update) {
-        self.sent.insert((worker, sequence), update.clone());
+    pub(super) fn record_sent_update(&mut self, worker: WorkerId, sequence: Sequence, update: &Update) {
+        self.sent_updates.insert((worker, sequence), update.clone());
     }
 
     /// The server above a combiner has sent the model of a round, or the final model.
-    pub(super) fn offer(&mut self, round: Option<u64>, parameters: &[f32]) {
-        self.offered.insert(round, parameters.to_vec());
+    pub(super) fn record_upstream_model(&mut self, round: Option<u64>, parameters: &[f32]) {
+        self.upstream_models.insert(round, parameters.to_vec());
     }
 
     /// The server has started from a checkpoint at this step.
     pub(super) fn server_started(&mut self, open: Step) {
         if self.has_rounds() && !self.config.plan.is_combiner() {
-            assert!(open.0 + 1 >= self.open.0, "a restart goes back from round {} to {open}", self.open);
+            assert!(
+                open.0 + 1 >= self.open_step.0,
+                "a restart goes back from round {} to {open}",
+                self.open_step
+            );
         }
         self.accepted.retain(|(step, _)| *step < open);
-        (self.open, self.recent) = (open, SinceRestart::default());
+        (self.open_step, self.since_restart) = (open, StateSinceRestart::default());
     }
 
     pub(super) fn add_rounds(&mut self, count: u64) {
@@ -186,7 +194,7 @@ impl<'a> Oracle<'a> {
     }
 
     /// The number of sites that train, including planned ones that have yet to enroll.
-    fn members(&self) -> usize {
+    fn member_count(&self) -> usize {
         let revoked = self.revoked.iter().filter(|&&site| self.is_trainer(site)).count();
         self.trainers().count().max((self.config.plan.cluster.workers as usize).saturating_sub(revoked))
     }
@@ -195,8 +203,10 @@ impl<'a> Oracle<'a> {
         let plan = &self.config.plan;
         match (plan.study.and_then(|study| study.quorum), plan.aggregation.rule) {
             (Some(quorum), _) => quorum as usize,
-            (None, Aggregate::Trimmed(count)) => (self.members() / 2 + 1).max(2 * count as usize + 1),
-            (None, _) => self.members() / 2 + 1,
+            (None, AggregationRule::Trimmed(count)) => {
+                (self.member_count() / 2 + 1).max(2 * count as usize + 1)
+            }
+            (None, _) => self.member_count() / 2 + 1,
         }
     }
 }

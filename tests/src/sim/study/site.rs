@@ -4,18 +4,18 @@ mod requests;
 
 use windlass_common::ids::{ClientId, Incarnation, Lineage, Step, WorkerId};
 use windlass_common::plan::Plan;
-use windlass_common::wire::{Body, Question, Reject, SiteKind, Welcome, WorkerReport};
+use windlass_common::wire::{Body, ControlRequest, Reject, SiteKind, Welcome, WorkerReport};
 use windlass_ps_core::coordinator::Event;
 use windlass_ps_core::{SessionId, shard};
 use windlass_worker_core::{self as worker, AckPolicy, Effect, Reply, Work, Worker};
 
-use super::config::{Disconnect, Flaw, PARAMETERS, SECOND};
-use super::network::{Happening, Stream, ToServer, ToSite};
+use super::config::{Disconnect, PARAMETER_COUNT, SECOND_US, UpdateFlaw};
+use super::network::{Stream, StudySimEvent, ToServer, ToSite};
 use super::update::{Update, metrics};
 use super::world::World;
 
 /// The pause before a site that was turned away connects again.
-const REJOIN_PAUSE: u64 = SECOND / 5;
+const REJOIN_DELAY_US: u64 = SECOND_US / 5;
 
 #[derive(Debug)]
 pub(super) struct Site {
@@ -40,7 +40,7 @@ struct Process {
     parameters: Vec<f32>,
     update: Option<Update>,
     /// The last result, which is sent again after rejoining.
-    validation: Option<Question>,
+    validation: Option<ControlRequest>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -62,8 +62,8 @@ enum Activity {
 
 impl Process {
     fn new(plan: &Plan, activity: Activity) -> Self {
-        let core = Worker::new(plan.cluster.shards() as usize, AckPolicy::of(plan));
-        Self { core, activity, parameters: vec![f32::NAN; PARAMETERS], update: None, validation: None }
+        let core = Worker::new(plan.cluster.shards() as usize, AckPolicy::from_plan(plan));
+        Self { core, activity, parameters: vec![f32::NAN; PARAMETER_COUNT], update: None, validation: None }
     }
 }
 
@@ -121,8 +121,8 @@ impl World<'_> {
         let site = &mut self.sites[index];
         site.attempt += 1;
         site.offline_until = site.offline_until.max(self.net.now + pause);
-        let connect = Happening::Connect { site: index, attempt: site.attempt };
-        self.net.after(site.offline_until - self.net.now, connect);
+        let connect = StudySimEvent::Connect { site: index, attempt: site.attempt };
+        self.net.schedule_after(site.offline_until - self.net.now, connect);
     }
 
     pub(super) fn connect(&mut self, index: usize, attempt: u64) {
@@ -131,9 +131,9 @@ impl World<'_> {
             return;
         }
         match site.process.activity {
-            Activity::Validating { is_final } => self.validated(index, is_final),
+            Activity::Validating { is_final } => self.handle_validated(index, is_final),
             Activity::Starting | Activity::Exchanging { .. } if self.server.is_none() => {
-                self.reconnect_after(index, SECOND);
+                self.reconnect_after(index, SECOND_US);
             }
             Activity::Starting | Activity::Exchanging { .. } => {
                 let (session, worker) = (SessionId(self.sessions.len() as u64), WorkerId(index as u32));
@@ -142,7 +142,7 @@ impl World<'_> {
                 site.session = Some(session);
                 self.sessions.push(index);
                 // It is not delayed, since a handshake keeps it from overtaking the site's previous request to join.
-                self.coordinate(Event::WorkerJoined { session, worker, process, is_loading });
+                self.handle_coordinator_event(Event::WorkerJoined { session, worker, process, is_loading });
             }
             // A site rejoins only with its next request.
             Activity::Off | Activity::Training | Activity::Left => {}
@@ -150,7 +150,7 @@ impl World<'_> {
     }
 
     /// Sends a message to the coordinator, unless the site has no connection.
-    pub(super) fn say(&mut self, site: usize, event: impl FnOnce(SessionId) -> Event) {
+    pub(super) fn send_to_coordinator(&mut self, site: usize, event: impl FnOnce(SessionId) -> Event) {
         if let Some(session) = self.sites[site].session {
             self.send_to_server(Stream::Up(session, None), ToServer::Coordinator(event(session)));
         }
@@ -161,53 +161,53 @@ impl World<'_> {
             return;
         }
         match message {
-            ToSite::Reply(shard, reply) => self.shard_replied(site, shard.index(), reply),
+            ToSite::Reply(shard, reply) => self.handle_shard_reply(site, shard.index(), reply),
             ToSite::Control(body, lineage, incarnation) => match *body {
-                Body::Welcome(welcome) => self.welcomed(site, &welcome, (lineage, incarnation)),
+                Body::Welcome(welcome) => self.handle_welcome(site, &welcome, (lineage, incarnation)),
                 Body::Answer { number, .. } => match self.sites[site].process.activity {
-                    Activity::Validating { is_final } if number == 1 => self.validated(site, is_final),
+                    Activity::Validating { is_final } if number == 1 => self.handle_validated(site, is_final),
                     _ => {}
                 },
-                Body::Refused(Reject::Revoked) => {
+                Body::ControlRejected(Reject::Revoked) => {
                     self.disconnect(site, Disconnect::Closed);
                     self.restart_process(site, None);
                 }
-                Body::Refused(reason) => self.turned_away(site, &reason),
+                Body::ControlRejected(reason) => self.handle_rejection(site, &reason),
                 _ => {}
             },
         }
     }
 
-    fn turned_away(&mut self, site: usize, reason: &Reject) {
+    fn handle_rejection(&mut self, site: usize, reason: &Reject) {
         use Reject::{Ended, LeaseExpired, NotAdmitted, StaleIncarnation, Stalled};
         match reason {
             // The coordinator is about to give the reason.
             StaleIncarnation { .. } | NotAdmitted { .. } => {}
             Ended | LeaseExpired { .. } | Stalled { .. } => {
                 self.disconnect(site, Disconnect::Closed);
-                self.reconnect_after(site, REJOIN_PAUSE);
+                self.reconnect_after(site, REJOIN_DELAY_US);
             }
             _ => panic!("site {site} fails: {reason}"),
         }
     }
 
-    fn welcomed(&mut self, index: usize, welcome: &Welcome, admitted: (Lineage, Incarnation)) {
+    fn handle_welcome(&mut self, index: usize, welcome: &Welcome, admitted: (Lineage, Incarnation)) {
         assert_eq!(welcome.validates_only, self.config.sites[index].kind == SiteKind::Validator);
         let (site, mut effects) = (&mut self.sites[index], Vec::new());
         site.admitted = Some(admitted);
-        let event = worker::Event::Admitted { lineage: admitted.0, next: welcome.next, from_copies: false };
+        let event = worker::Event::Admitted { lineage: admitted.0, next: welcome.next, from_replicas: false };
         site.process.core.handle(event, &mut effects);
         if site.process.activity == Activity::Starting {
-            self.say(index, |session| Event::WorkerLoaded { session });
+            self.send_to_coordinator(index, |session| Event::WorkerLoaded { session });
             return self.request(index, worker::Event::Pull);
         }
         if let Some(question) = site.process.validation.clone() {
-            self.say(index, |session| Event::Asked { session, number: 0, question });
+            self.send_to_coordinator(index, |session| Event::WorkerRequest { session, number: 0, question });
         }
         if self.sites[index].process.core.is_done() {
-            self.say(index, |session| Event::WorkerDone { session });
+            self.send_to_coordinator(index, |session| Event::WorkerDone { session });
         }
-        self.follow(index, effects);
+        self.perform_site_effects(index, effects);
     }
 
     fn request(&mut self, index: usize, event: worker::Event) {
@@ -216,43 +216,43 @@ impl World<'_> {
         process.activity = Activity::Exchanging { pushed };
         process.core.handle(event, &mut effects);
         match self.sites[index].session {
-            Some(_) => self.follow(index, effects),
+            Some(_) => self.perform_site_effects(index, effects),
             None => self.reconnect_after(index, 0),
         }
     }
 
-    fn shard_replied(&mut self, index: usize, shard: usize, reply: shard::Reply) {
+    fn handle_shard_reply(&mut self, index: usize, shard: usize, reply: shard::Reply) {
         let process = &mut self.sites[index].process;
         let reply = match reply {
             shard::Reply::Held { sequence, .. } => Reply::Held { sequence },
             shard::Reply::Settled { sequence, outcome } => Reply::Settled { sequence, outcome },
             shard::Reply::Finished { .. } => Reply::Finished,
-            shard::Reply::Values { step, snapshot, have, clients, .. } => {
+            shard::Reply::Parameters { step, snapshot, have, clients, .. } => {
                 for (part, elements) in snapshot.changed_since(have, &[]) {
-                    let slice = self.slices.of(shard).iter().find(|slice| slice.part == part);
-                    let place = slice.expect("a shard sends its own slices").flat.clone();
-                    process.parameters[place].copy_from_slice(&elements);
+                    let slice = self.slice_map.shard_slices(shard).iter().find(|slice| slice.part == part);
+                    let range = slice.expect("a shard sends its own slices").flat.clone();
+                    process.parameters[range].copy_from_slice(&elements);
                 }
-                Reply::Values { step, version: snapshot.version, clients }
+                Reply::Parameters { step, version: snapshot.version, clients }
             }
             shard::Reply::CollectResiduals { checkpoint, next, all } => {
                 Reply::CollectResiduals { checkpoint, next, all }
             }
-            shard::Reply::Rejected { reason, .. } => return self.turned_away(index, &reason),
+            shard::Reply::Rejected { reason, .. } => return self.handle_rejection(index, &reason),
             other => panic!("site {index} did not ask for {other:?}"),
         };
         let mut effects = Vec::new();
         process.core.handle(worker::Event::Reply { shard, reply }, &mut effects);
-        self.follow(index, effects);
+        self.perform_site_effects(index, effects);
     }
 
-    fn follow(&mut self, index: usize, effects: Vec<Effect>) {
+    fn perform_site_effects(&mut self, index: usize, effects: Vec<Effect>) {
         for effect in effects {
             let Process { core, activity, parameters, .. } = &self.sites[index].process;
             match effect {
                 Effect::Send { shard, push, pull } => self.send_request(index, shard, (push, pull)),
-                Effect::SendResiduals { shard, checkpoint, of, .. } => {
-                    self.send_residuals(index, shard, checkpoint, of)
+                Effect::SendResiduals { shard, checkpoint, as_of, .. } => {
+                    self.send_residuals(index, shard, checkpoint, as_of)
                 }
                 Effect::Ready { step } if *activity == (Activity::Exchanging { pushed: Some(step) }) => {
                     self.counts.add("updates sent again", 1);
@@ -272,35 +272,38 @@ impl World<'_> {
 
     fn validate(&mut self, index: usize, is_final: bool) {
         let process = &mut self.sites[index].process;
-        let version = match AckPolicy::of(&self.plan) {
+        let version = match AckPolicy::from_plan(&self.plan) {
             AckPolicy::HeldInRound => process.core.step().0,
             _ => process.core.version().unwrap_or_default().0,
         };
         let round = Some(version).filter(|_| !is_final);
         let metrics = metrics(index, round, &process.parameters);
         let question =
-            Question::Validated { round, examples: self.config.sites[index].examples.into(), metrics };
+            ControlRequest::Validated { round, examples: self.config.sites[index].examples.into(), metrics };
         (process.activity, process.validation) = (Activity::Validating { is_final }, Some(question.clone()));
-        self.say(index, |session| Event::Asked { session, number: 1, question });
+        self.send_to_coordinator(index, |session| Event::WorkerRequest { session, number: 1, question });
     }
 
     /// Continues after the coordinator has recorded a validation, or the connection has broken.
-    fn validated(&mut self, index: usize, is_final: bool) {
+    fn handle_validated(&mut self, index: usize, is_final: bool) {
         let (site, config) = (&mut self.sites[index], &self.config.sites[index]);
         let (client, step) = (ClientId(index as u32), site.process.core.step());
         if is_final {
             site.process.activity = Activity::Left;
             let report = WorkerReport { finished: true, ..WorkerReport::default() };
-            self.say(index, |session| Event::WorkerLeft { session, report });
+            self.send_to_coordinator(index, |session| Event::WorkerLeft { session, report });
             self.disconnect(index, Disconnect::Closed);
             self.send_roster();
         } else if config.kind == SiteKind::Validator {
-            self.say(index, |session| Event::Dropped { session, client, step });
+            self.send_to_coordinator(index, |session| Event::ClientDropped { session, client, step });
             self.request(index, worker::Event::Pull);
         } else if site.epochs_done < site.epochs {
             site.process.activity = Activity::Training;
             let duration = config.epoch_us / 2 + self.net.rng.below(config.epoch_us / 2);
-            self.net.after(duration, Happening::Trained { site: index, process: site.process_number });
+            self.net.schedule_after(
+                duration,
+                StudySimEvent::Trained { site: index, process: site.process_number },
+            );
         } else {
             self.oracle.ran_out_of_epochs(index);
             self.ask_for_result(index);
@@ -308,11 +311,11 @@ impl World<'_> {
     }
 
     fn ask_for_result(&mut self, site: usize) {
-        self.say(site, |session| Event::WorkerDone { session });
-        self.request(site, worker::Event::Result);
+        self.send_to_coordinator(site, |session| Event::WorkerDone { session });
+        self.request(site, worker::Event::PullFinal);
     }
 
-    pub(super) fn trained(&mut self, index: usize, process: u32) {
+    pub(super) fn handle_trained(&mut self, index: usize, process: u32) {
         let (site, config) = (&mut self.sites[index], &self.config.sites[index]);
         if site.process_number != process {
             return;
@@ -320,10 +323,10 @@ impl World<'_> {
         let flaw = config.flaw.as_ref().filter(|(_, epochs)| epochs.contains(&site.epochs_done));
         let flaw = flaw.map(|(flaw, _)| *flaw);
         site.epochs_done += 1;
-        site.process.update = Some(Update::drawn(&mut self.net.rng, flaw, &site.process.parameters));
-        if flaw == Some(Flaw::NoticedNan) {
+        site.process.update = Some(Update::random(&mut self.net.rng, flaw, &site.process.parameters));
+        if flaw == Some(UpdateFlaw::DiscardedNan) {
             let (client, step) = (ClientId(index as u32), site.process.core.step());
-            self.say(index, |session| Event::NonFinite { session, client, step });
+            self.send_to_coordinator(index, |session| Event::NonFiniteUpdate { session, client, step });
             return self.request(index, worker::Event::Pull);
         }
         self.push(index);

@@ -2,26 +2,26 @@
 
 use windlass_common::rng::Rng;
 
-use super::config::{Flaw, PARAMETERS};
+use super::config::{PARAMETER_COUNT, UpdateFlaw};
 
 /// What a site has computed in an epoch.
 #[derive(Clone, Debug)]
 pub(super) struct Update {
     pub(super) elements: Vec<f32>,
-    pub(super) flaw: Option<Flaw>,
-    pub(super) computed_on: Vec<f32>,
+    pub(super) flaw: Option<UpdateFlaw>,
+    pub(super) base_parameters: Vec<f32>,
 }
 
 impl Update {
     /// The norms of healthy updates differ by a factor of less than 3.
-    pub(super) fn drawn(rng: &mut Rng, flaw: Option<Flaw>, parameters: &[f32]) -> Self {
-        let scale = if flaw == Some(Flaw::Outsized) { 1e9 } else { 1.0 };
+    pub(super) fn random(rng: &mut Rng, flaw: Option<UpdateFlaw>, parameters: &[f32]) -> Self {
+        let scale = if flaw == Some(UpdateFlaw::Outsized) { 1e9 } else { 1.0 };
         let element = |_| (0.5 + rng.unit() as f32) * if rng.below(2) == 0 { scale } else { -scale };
-        let mut elements = Vec::from_iter((0..PARAMETERS).map(element));
-        if flaw == Some(Flaw::Nan) {
-            elements[rng.below(PARAMETERS as u64) as usize] = f32::NAN;
+        let mut elements = Vec::from_iter((0..PARAMETER_COUNT).map(element));
+        if flaw == Some(UpdateFlaw::Nan) {
+            elements[rng.below(PARAMETER_COUNT as u64) as usize] = f32::NAN;
         }
-        Self { elements, flaw, computed_on: parameters.to_vec() }
+        Self { elements, flaw, base_parameters: parameters.to_vec() }
     }
 }
 

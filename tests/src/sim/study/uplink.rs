@@ -1,26 +1,26 @@
 //! Plays the part of a combiner's uplink, and of the server above it.
 
 use windlass_common::ids::Step;
-use windlass_ps_core::coordinator::{Event, GlobalModel, Readiness};
+use windlass_ps_core::coordinator::{CombinerReadiness, Event, GlobalModel};
 
-use super::config::{PARAMETERS, SECOND};
-use super::network::{Happening, ToServer, ToUplink};
+use super::config::{PARAMETER_COUNT, SECOND_US};
+use super::network::{StudySimEvent, ToServer, ToUplink};
 use super::world::World;
 
 /// What a combiner's host knows.
 #[derive(Debug, Default)]
 pub(super) struct Uplink {
-    readiness: Readiness,
+    readiness: CombinerReadiness,
     /// The last round that the combiner has closed.
     closed: Option<u64>,
-    state: State,
+    state: UplinkState,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
-enum State {
+enum UplinkState {
     /// It is no member of the study above.
     #[default]
-    Away,
+    Disconnected,
     /// It waits for the server above.
     Pulling,
     /// It waits for the combiner to close this round.
@@ -28,7 +28,7 @@ enum State {
 }
 
 impl World<'_> {
-    pub(super) fn tell_uplink(&mut self, message: ToUplink) {
+    pub(super) fn handle_uplink_message(&mut self, message: ToUplink) {
         match message {
             ToUplink::Readiness(readiness) => self.server().uplink.readiness = readiness,
             ToUplink::Closed { round } => self.server().uplink.closed = Some(round),
@@ -37,33 +37,43 @@ impl World<'_> {
         let Uplink { readiness, closed, state } = self.server().uplink;
         match (state, readiness) {
             // The server above may restart and repeat the round, or go through rounds without this combiner.
-            (State::Training(round), _) if closed == Some(round) => self.pull_upstream(&[0, 1, 1, 1, 1, 2]),
-            (State::Away, Readiness::Ready | Readiness::Finished) => self.pull_upstream(&[0, 0, 0, 1]),
-            (State::Training(_), Readiness::Finished) => self.pull_upstream(&[self.config.rounds]),
-            (State::Training(_), Readiness::Waiting) => self.server().uplink.state = State::Away,
+            (UplinkState::Training(round), _) if closed == Some(round) => {
+                self.pull_upstream(&[0, 1, 1, 1, 1, 2])
+            }
+            (UplinkState::Disconnected, CombinerReadiness::Ready | CombinerReadiness::Finished) => {
+                self.pull_upstream(&[0, 0, 0, 1])
+            }
+            (UplinkState::Training(_), CombinerReadiness::Finished) => {
+                self.pull_upstream(&[self.config.rounds])
+            }
+            (UplinkState::Training(_), CombinerReadiness::Waiting) => {
+                self.server().uplink.state = UplinkState::Disconnected
+            }
             _ => {}
         }
     }
 
     /// Asks the server above for a model. It has closed one of these numbers of rounds by then.
     fn pull_upstream(&mut self, rounds: &[u64]) {
-        let rounds = if self.config.is_calm { &[] } else { rounds };
+        let rounds = if self.config.is_fault_free { &[] } else { rounds };
         let has_closed = Some(self.upstream_round) == self.server().uplink.closed;
         let chosen = rounds.get(self.net.rng.below(rounds.len().max(1) as u64) as usize);
         self.upstream_round += chosen.copied().unwrap_or(has_closed.into());
-        self.server().uplink.state = State::Pulling;
-        let delay = if self.net.rng.below(10) == 0 { SECOND } else { self.net.delay() };
-        self.net.after(delay, Happening::Server(self.lineage, ToServer::Uplink(ToUplink::Pulled)));
+        self.server().uplink.state = UplinkState::Pulling;
+        let delay = if self.net.rng.below(10) == 0 { SECOND_US } else { self.net.sample_delay() };
+        self.net
+            .schedule_after(delay, StudySimEvent::Server(self.lineage, ToServer::Uplink(ToUplink::Pulled)));
     }
 
     /// A round that the combiner has closed is installed again, as when the uplink has yet to hear of that.
     fn install_upstream_model(&mut self) {
         let number = self.upstream_round.min(self.config.rounds);
         let round = Some(number).filter(|&round| round < self.config.rounds);
-        self.server().uplink.state = round.map_or(State::Pulling, State::Training);
-        let parameters = Vec::from_iter((0..PARAMETERS).map(|index| (10 * number + 1) as f32 + index as f32));
-        self.oracle.offer(round, &parameters);
+        self.server().uplink.state = round.map_or(UplinkState::Pulling, UplinkState::Training);
+        let parameters =
+            Vec::from_iter((0..PARAMETER_COUNT).map(|index| (10 * number + 1) as f32 + index as f32));
+        self.oracle.record_upstream_model(round, &parameters);
         let model = GlobalModel { round: round.map(Step), parameters, state: Vec::new() };
-        self.coordinate(Event::Install(Box::new(model)));
+        self.handle_coordinator_event(Event::InstallModel(Box::new(model)));
     }
 }

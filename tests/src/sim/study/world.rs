@@ -2,21 +2,21 @@
 
 use windlass_common::ids::{Lineage, RunId};
 use windlass_common::plan::{Mode, Plan};
-use windlass_common::rng::{Purpose, Rng};
+use windlass_common::rng::{Rng, RngPurpose};
 use windlass_common::slice_map::SliceMap;
-use windlass_common::wire::Stop;
+use windlass_common::wire::StopReason;
 use windlass_ps_core::coordinator::RunState;
 
-use super::config::{Config, SECOND};
-use super::network::{Happening, Network, ToServer};
+use super::config::{Config, SECOND_US};
+use super::network::{Network, StudySimEvent, ToServer};
 use super::oracle::Oracle;
 use super::server::{Checkpoint, Server};
 use super::site::Site;
-use crate::sim::Counts;
+use crate::sim::EventCounts;
 
 pub(super) const RUN: RunId = RunId(0x57d);
 /// A study in which nothing but ticks happen for this long waits forever. No timeout, outage or epoch is as long.
-const QUIET_MAX: u64 = 14 * SECOND;
+const INACTIVITY_TIMEOUT_US: u64 = 14 * SECOND_US;
 /// A study with more messages than this is going in circles.
 const MESSAGES_MAX: u64 = 200_000;
 
@@ -24,7 +24,7 @@ pub(super) struct World<'a> {
     pub(super) config: &'a Config,
     /// The current plan, which gains rounds when the study is resumed.
     pub(super) plan: Plan,
-    pub(super) slices: SliceMap,
+    pub(super) slice_map: SliceMap,
     pub(super) net: Network,
     pub(super) sites: Vec<Site>,
     /// The site of each session that has been opened.
@@ -36,12 +36,12 @@ pub(super) struct World<'a> {
     /// Whether no checkpoint has failed or been overdue. Otherwise a restart may repeat rounds, and even the end.
     pub(super) may_restart: bool,
     /// The membership version and the incarnations in the decision log.
-    pub(super) decided: RunState,
+    pub(super) saved_membership: RunState,
     /// The open round of the server above a combiner.
     pub(super) upstream_round: u64,
     pub(super) oracle: Oracle<'a>,
-    pub(super) stop: Option<Stop>,
-    pub(super) counts: Counts,
+    pub(super) stop: Option<StopReason>,
+    pub(super) counts: EventCounts,
     pub(super) is_logged: bool,
 }
 
@@ -51,44 +51,44 @@ impl<'a> World<'a> {
         let (layout, placement) = (plan.layout(), plan.placement());
         Self {
             config,
-            slices: SliceMap::new(&layout.expect("it is checked"), &placement.expect("it is checked")),
-            net: Network::new(Rng::new(config.seed, Purpose::Delivery)),
+            slice_map: SliceMap::new(&layout.expect("it is checked"), &placement.expect("it is checked")),
+            net: Network::new(Rng::new(config.seed, RngPurpose::Delivery)),
             sites: config.sites.iter().map(|site| Site::new(&plan, site.epochs)).collect(),
             sessions: Vec::new(),
             server: None,
             lineage: Lineage(0),
             checkpoint: None,
             may_restart: true,
-            decided: RunState::default(),
+            saved_membership: RunState::default(),
             upstream_round: 0,
             oracle: Oracle::new(config),
             stop: None,
-            counts: Counts::default(),
+            counts: EventCounts::default(),
             is_logged,
             plan,
         }
     }
 
-    pub(super) fn play(mut self) -> Counts {
+    pub(super) fn simulate(mut self) -> EventCounts {
         self.start_server();
-        self.net.after(SECOND, Happening::Tick);
+        self.net.schedule_after(SECOND_US, StudySimEvent::Tick);
         for (index, site) in self.config.sites.iter().enumerate() {
-            self.net.after(site.enrolls_at, Happening::Enroll(index));
+            self.net.schedule_after(site.enrolls_at, StudySimEvent::Enroll(index));
         }
         let mut faults = self.config.faults.iter().peekable();
-        let (mut messages, mut active_at, mut more_rounds) = (0, 0, self.config.more_rounds);
-        while self.stop.is_none() && self.net.now < active_at + QUIET_MAX {
+        let (mut messages, mut active_at, mut more_rounds) = (0, 0, self.config.extra_rounds);
+        while self.stop.is_none() && self.net.now < active_at + INACTIVITY_TIMEOUT_US {
             while let Some(&(_, fault)) = faults.next_if(|(at, _)| *at <= messages) {
                 self.inject(fault);
             }
-            let happening = self.net.pop();
-            if !matches!(happening, Happening::Tick) {
+            let sim_event = self.net.pop();
+            if !matches!(sim_event, StudySimEvent::Tick) {
                 (messages, active_at) = (messages + 1, self.net.now);
                 assert!(messages < MESSAGES_MAX, "the study goes in circles");
-                self.log(&happening);
+                self.log(&sim_event);
             }
-            self.happen(happening);
-            if more_rounds > 0 && self.may_restart && self.stop == Some(Stop::Completed) {
+            self.handle_event(sim_event);
+            if more_rounds > 0 && self.may_restart && self.stop == Some(StopReason::Completed) {
                 self.add_rounds(std::mem::take(&mut more_rounds));
             }
         }
@@ -103,25 +103,25 @@ impl<'a> World<'a> {
         }
     }
 
-    fn happen(&mut self, happening: Happening) {
-        match happening {
-            Happening::Server(lineage, message) if lineage == self.lineage && self.server.is_some() => {
+    fn handle_event(&mut self, sim_event: StudySimEvent) {
+        match sim_event {
+            StudySimEvent::Server(lineage, message) if lineage == self.lineage && self.server.is_some() => {
                 match message {
-                    ToServer::Coordinator(event) => self.coordinate(event),
-                    ToServer::Shard(shard, event) => self.serve(shard, event),
+                    ToServer::Coordinator(event) => self.handle_coordinator_event(event),
+                    ToServer::Shard(shard, event) => self.handle_shard_event(shard, event),
                     ToServer::Manifest(complete) => self.write_manifest(*complete),
                     ToServer::Deadline => self.tick_coordinator(),
-                    ToServer::Uplink(message) => self.tell_uplink(message),
+                    ToServer::Uplink(message) => self.handle_uplink_message(message),
                 }
             }
-            Happening::Server(..) => {}
-            Happening::Site(site, session, message) => self.receive(site, session, message),
-            Happening::Enroll(site) => self.enroll(site),
-            Happening::Connect { site, attempt } => self.connect(site, attempt),
-            Happening::Trained { site, process } => self.trained(site, process),
-            Happening::StartServer => self.start_server(),
-            Happening::Tick => {
-                self.net.after(SECOND, Happening::Tick);
+            StudySimEvent::Server(..) => {}
+            StudySimEvent::Site(site, session, message) => self.receive(site, session, message),
+            StudySimEvent::Enroll(site) => self.enroll(site),
+            StudySimEvent::Connect { site, attempt } => self.connect(site, attempt),
+            StudySimEvent::Trained { site, process } => self.handle_trained(site, process),
+            StudySimEvent::StartServer => self.start_server(),
+            StudySimEvent::Tick => {
+                self.net.schedule_after(SECOND_US, StudySimEvent::Tick);
                 self.tick_server();
             }
         }
@@ -138,17 +138,17 @@ impl<'a> World<'a> {
         }
         self.stop = None;
         self.oracle.add_rounds(count);
-        self.kill_server(SECOND);
+        self.kill_server(SECOND_US);
         (0..self.sites.len()).for_each(|site| self.rerun_script(site));
     }
 
     fn check_end(&mut self) {
         let end = match &self.stop {
-            Some(Stop::Completed) => {
+            Some(StopReason::Completed) => {
                 self.oracle.check_completed();
                 "studies completed"
             }
-            Some(Stop::Failed { reason, kind }) => {
+            Some(StopReason::Failed { reason, kind }) => {
                 self.oracle.check_failed(reason, *kind);
                 "studies diverged"
             }
@@ -162,6 +162,6 @@ impl<'a> World<'a> {
 }
 
 /// The elements of `whole` that belong to a shard.
-pub(super) fn part_of(slices: &SliceMap, shard: usize, whole: &[f32]) -> Vec<f32> {
-    slices.of(shard).iter().flat_map(|slice| &whole[slice.flat.clone()]).copied().collect()
+pub(super) fn shard_elements(slices: &SliceMap, shard: usize, whole: &[f32]) -> Vec<f32> {
+    slices.shard_slices(shard).iter().flat_map(|slice| &whole[slice.flat.clone()]).copied().collect()
 }

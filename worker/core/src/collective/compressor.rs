@@ -1,11 +1,11 @@
 //! Encodes the gradients of reduces, with error feedback if the codec is biased (Karimireddy et al. 2019).
 
 use windlass_common::blob::bytes_of_floats;
-use windlass_common::codec::{Chosen, Codec, Rounding, Scratch};
+use windlass_common::codec::{Codec, CodecScratch, PreparedCodec, Rounding};
 use windlass_common::ids::WorkerId;
-use windlass_common::rng::Purpose;
+use windlass_common::rng::RngPurpose;
 
-use super::cutting::Span;
+use super::chunking::PieceSpan;
 
 /// The codec state of one worker's gradient reduces.
 #[derive(Clone, Debug)]
@@ -20,18 +20,19 @@ pub struct Compressor {
     residual: Vec<f32>,
     /// Of the call in progress: its tensors' lengths, the gradient plus the residual, and the next residual.
     next_lengths: Vec<usize>,
-    sum: Vec<f32>,
+    corrected_gradient: Vec<f32>,
     next_residual: Vec<f32>,
     /// Whether the residual belongs to those tensors.
     has_residual: bool,
-    chosen: Vec<Chosen>,
-    scratch: Scratch,
+    prepared_codecs: Vec<PreparedCodec>,
+    scratch: CodecScratch,
 }
 
 impl Compressor {
     /// The state of a worker that has sent no gradient yet.
     pub fn new(codec: Codec, seed: u64, worker: WorkerId) -> Self {
-        let (lengths, residual, next_lengths, sum, next_residual, chosen, scratch) = Default::default();
+        let (lengths, residual, next_lengths, corrected_gradient, next_residual, prepared_codecs, scratch) =
+            Default::default();
         Self {
             codec,
             seed,
@@ -40,10 +41,10 @@ impl Compressor {
             lengths,
             residual,
             next_lengths,
-            sum,
+            corrected_gradient,
             next_residual,
             has_residual: false,
-            chosen,
+            prepared_codecs,
             scratch,
         }
     }
@@ -67,7 +68,7 @@ impl Compressor {
     /// # Errors
     /// If the bytes are not a saved state. Then nothing changes.
     pub fn restore(&mut self, bytes: &[u8]) -> Result<(), String> {
-        let parsed = if bytes.is_empty() { Some(Default::default()) } else { parse(bytes) };
+        let parsed = if bytes.is_empty() { Some(Default::default()) } else { parse_saved_state(bytes) };
         (self.calls, self.lengths, self.residual) = parsed.ok_or("these bytes are not saved residuals")?;
         Ok(())
     }
@@ -75,11 +76,11 @@ impl Compressor {
     /// Begins a call with tensors of these lengths.
     pub(super) fn begin(&mut self, lengths: &[usize]) {
         (self.next_lengths, self.has_residual) = (lengths.to_vec(), self.lengths == lengths);
-        self.chosen.clear();
+        self.prepared_codecs.clear();
         if self.codec.is_biased() {
             let total = lengths.iter().sum();
-            self.sum.clear();
-            self.sum.reserve_exact(total);
+            self.corrected_gradient.clear();
+            self.corrected_gradient.reserve_exact(total);
             self.next_residual.resize(total, 0.0);
         }
     }
@@ -88,41 +89,49 @@ impl Compressor {
     pub(super) fn prepare(&mut self, piece: &[f32]) -> bool {
         let mut tensor = piece;
         if self.codec.is_biased() {
-            let start = self.sum.len();
+            let start = self.corrected_gradient.len();
             match self.has_residual {
-                true => {
-                    self.sum.extend(tensor.iter().zip(&self.residual[start..]).map(|(own, left)| own + left))
-                }
-                false => self.sum.extend_from_slice(tensor),
+                true => self.corrected_gradient.extend(
+                    tensor
+                        .iter()
+                        .zip(&self.residual[start..])
+                        .map(|(gradient, residual)| gradient + residual),
+                ),
+                false => self.corrected_gradient.extend_from_slice(tensor),
             }
-            tensor = &self.sum[start..];
+            tensor = &self.corrected_gradient[start..];
         }
         if !is_finite(tensor) {
             return false;
         }
-        let variable = self.chosen.len() as u32;
-        let purpose = Purpose::PushRounding { source: self.worker.0, variable, step: self.calls };
-        self.chosen.push(match tensor {
-            [] => Chosen::F32,
+        let variable = self.prepared_codecs.len() as u32;
+        let purpose = RngPurpose::PushRounding { source: self.worker.0, variable, step: self.calls };
+        self.prepared_codecs.push(match tensor {
+            [] => PreparedCodec::F32,
             _ => self.codec.prepare(tensor, self.seed, purpose, &mut self.scratch),
         });
         true
     }
 
     /// Appends the encoding of a span of a prepared tensor. Encoding it again gives the same bytes.
-    pub(super) fn encode(&mut self, span: &Span, piece: &[f32], payload: &mut Vec<u8>) {
-        let (chosen, start) = (self.chosen[span.piece], span.range.start as u64);
+    pub(super) fn encode(&mut self, span: &PieceSpan, piece: &[f32], payload: &mut Vec<u8>) {
+        let (chosen, start) = (self.prepared_codecs[span.piece], span.range.start as u64);
         if self.codec.is_biased() {
-            let residual = &mut self.next_residual[span.flat()];
-            chosen.encode_with_residual(start, &self.sum[span.flat()], residual, payload);
+            let residual = &mut self.next_residual[span.flat_range()];
+            chosen.encode_with_residual(
+                start,
+                &self.corrected_gradient[span.flat_range()],
+                residual,
+                payload,
+            );
         } else {
             chosen.encode(start, &piece[span.range.clone()], payload);
         }
     }
 
     /// Ends a call. Only a gradient that has counted changes the state.
-    pub(super) fn finish(&mut self, has_counted: bool) {
-        if !has_counted {
+    pub(super) fn finish(&mut self, was_applied: bool) {
+        if !was_applied {
             return;
         }
         self.calls += 1;
@@ -139,7 +148,7 @@ pub(super) fn is_finite(elements: &[f32]) -> bool {
     elements.iter().fold(true, |is_finite, element| is_finite & element.is_finite())
 }
 
-fn parse(bytes: &[u8]) -> Option<(u64, Vec<usize>, Vec<f32>)> {
+fn parse_saved_state(bytes: &[u8]) -> Option<(u64, Vec<usize>, Vec<f32>)> {
     let (calls, rest) = bytes.split_first_chunk()?;
     let (tensors, rest) = rest.split_first_chunk()?;
     let (lengths, rest) = rest.split_at_checked((u64::from_le_bytes(*tensors) as usize).checked_mul(8)?)?;

@@ -6,14 +6,14 @@ use windlass_common::blob::bytes_of_floats;
 use windlass_common::codec::Codec;
 use windlass_common::wire::{CallWork, Segment};
 
+use super::chunking::PieceSpan;
 use super::compressor::{Compressor, is_finite};
-use super::cutting::Span;
 
 /// One tensor of an in-place reduce. The call owns it, and overwrites it with the mean.
 pub type Piece = Box<dyn AsMut<[f32]> + Send>;
 
 /// Where the elements come from, and where their mean goes.
-pub(super) enum Buffers<'a> {
+pub(super) enum ReduceBuffers<'a> {
     Separate {
         pieces: &'a [&'a [f32]],
         out: &'a mut [f32],
@@ -22,8 +22,8 @@ pub(super) enum Buffers<'a> {
     InPlace(Vec<Piece>),
 }
 
-impl Buffers<'_> {
-    fn supplied(&self) -> usize {
+impl ReduceBuffers<'_> {
+    fn supplied_count(&self) -> usize {
         match self {
             Self::Separate { pieces, .. } => pieces.len(),
             Self::InPlace(pieces) => pieces.len(),
@@ -38,7 +38,7 @@ impl Buffers<'_> {
     }
 
     /// The memory of a chunk's spans, which lie in different pieces in ascending order.
-    fn bytes_of(&mut self, spans: &[Span]) -> Vec<&[u8]> {
+    fn bytes_of(&mut self, spans: &[PieceSpan]) -> Vec<&[u8]> {
         let (Some(first), Some(last)) = (spans.first(), spans.last()) else { return Vec::new() };
         let pieces = match self {
             Self::Separate { pieces, .. } => pieces[first.piece..=last.piece].to_vec(),
@@ -52,27 +52,27 @@ impl Buffers<'_> {
             .collect()
     }
 
-    fn output(&mut self, span: &Span) -> &mut [f32] {
+    fn output(&mut self, span: &PieceSpan) -> &mut [f32] {
         match self {
-            Self::Separate { out, .. } => &mut out[span.flat()],
+            Self::Separate { out, .. } => &mut out[span.flat_range()],
             Self::InPlace(pieces) => &mut (*pieces[span.piece]).as_mut()[span.range.clone()],
         }
     }
 }
 
-impl fmt::Debug for Buffers<'_> {
+impl fmt::Debug for ReduceBuffers<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Buffers({} pieces)", self.supplied())
+        write!(f, "Buffers({} pieces)", self.supplied_count())
     }
 }
 
 /// The elements of a reduce.
 #[derive(Debug)]
-pub(super) struct Elements<'a> {
-    buffers: Buffers<'a>,
+pub(super) struct ReduceElements<'a> {
+    buffers: ReduceBuffers<'a>,
     lengths: Vec<usize>,
     /// The spans of each chunk.
-    chunks: Vec<Vec<Span>>,
+    chunks: Vec<Vec<PieceSpan>>,
     /// `None` if the call is exact.
     compressor: Option<&'a mut Compressor>,
     pub(super) weight: f64,
@@ -83,10 +83,10 @@ pub(super) struct Elements<'a> {
     is_mean_finite: bool,
 }
 
-impl<'a> Elements<'a> {
+impl<'a> ReduceElements<'a> {
     pub(super) fn new(
-        buffers: Buffers<'a>,
-        (lengths, chunks): (Vec<usize>, Vec<Vec<Span>>),
+        buffers: ReduceBuffers<'a>,
+        (lengths, chunks): (Vec<usize>, Vec<Vec<PieceSpan>>),
         (weight, work): (f64, Option<CallWork>),
         mut compressor: Option<&'a mut Compressor>,
     ) -> Self {
@@ -103,15 +103,15 @@ impl<'a> Elements<'a> {
             are_all_finite,
             is_mean_finite,
         };
-        (0..elements.buffers.supplied()).for_each(|piece| elements.prepare(piece));
+        (0..elements.buffers.supplied_count()).for_each(|piece| elements.prepare(piece));
         elements
     }
 
     /// Takes the next piece of an in-place reduce.
     pub(super) fn supply(&mut self, mut piece: Piece) -> Result<(), String> {
-        let (index, found) = (self.buffers.supplied(), (*piece).as_mut().len());
+        let (index, found) = (self.buffers.supplied_count(), (*piece).as_mut().len());
         match &mut self.buffers {
-            Buffers::InPlace(pieces) if self.lengths.get(index) == Some(&found) => pieces.push(piece),
+            ReduceBuffers::InPlace(pieces) if self.lengths.get(index) == Some(&found) => pieces.push(piece),
             _ => return Err(format!("the call has no tensor {index} of {found} elements")),
         }
         self.prepare(index);
@@ -126,12 +126,12 @@ impl<'a> Elements<'a> {
 
     /// Whether all pieces have been supplied.
     pub(super) fn is_complete(&self) -> bool {
-        self.buffers.supplied() == self.lengths.len()
+        self.buffers.supplied_count() == self.lengths.len()
     }
 
     /// Whether the pieces of this chunk have been supplied.
-    pub(super) fn has(&self, index: u32) -> bool {
-        self.chunks[index as usize].last().is_none_or(|span| span.piece < self.buffers.supplied())
+    pub(super) fn is_chunk_supplied(&self, index: u32) -> bool {
+        self.chunks[index as usize].last().is_none_or(|span| span.piece < self.buffers.supplied_count())
     }
 
     /// Returns the segments of a chunk and the parts of their encoding. Only a codec writes to `payload`, since an exact
@@ -151,7 +151,7 @@ impl<'a> Elements<'a> {
             return (Vec::from_iter((elements > 0).then_some(Segment { elements, bytes })), parts);
         };
         payload.clear();
-        let segment = |span: &Span| {
+        let segment = |span: &PieceSpan| {
             let before = payload.len();
             if has_elements {
                 compressor.encode(span, buffers.input(span.piece), payload);
@@ -170,8 +170,8 @@ impl<'a> Elements<'a> {
         for span in &self.chunks[index as usize] {
             let out = self.buffers.output(span);
             let split = bytes.split_at_checked(codec.bytes_max(out.len() as u64) as usize);
-            let (own, rest) = split.ok_or_else(|| format!("the mean of chunk {index} is too short"))?;
-            codec.decode(own, out).map_err(|error| error.to_string())?;
+            let (encoded, rest) = split.ok_or_else(|| format!("the mean of chunk {index} is too short"))?;
+            codec.decode(encoded, out).map_err(|error| error.to_string())?;
             self.is_mean_finite &= is_finite(out);
             bytes = rest;
         }

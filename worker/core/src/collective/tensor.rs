@@ -3,8 +3,8 @@
 use std::ops::Range;
 
 use windlass_common::ids::WorkerId;
-use windlass_common::kernels::elementwise::{Element, Reduction};
-use windlass_common::wire::{ChunkResult, Operation};
+use windlass_common::kernels::elementwise::{ElementType, Reduction};
+use windlass_common::wire::{ChunkResult, CollectiveOp};
 
 use super::Chunking;
 
@@ -16,7 +16,7 @@ pub enum Tensors<'a> {
         /// This member's elements.
         data: &'a mut [u8],
         /// Their type.
-        element: Element,
+        element: ElementType,
         /// How they are combined.
         reduction: Reduction,
     },
@@ -48,13 +48,13 @@ impl Tensors<'_> {
         if fits { Ok(()) } else { Err("a buffer has the wrong length for this call".into()) }
     }
 
-    pub(super) fn operation(&self, receivers: Option<Vec<WorkerId>>) -> Operation {
+    pub(super) fn operation(&self, receivers: Option<Vec<WorkerId>>) -> CollectiveOp {
         let bytes = self.bytes() as u64;
         match *self {
             Self::Combine { element, reduction, .. } => {
-                Operation::Combine { bytes, element, reduction, receivers }
+                CollectiveOp::Combine { bytes, element, reduction, receivers }
             }
-            Self::Copy { senders, .. } => Operation::Copy { bytes, senders: senders as u32, receivers },
+            Self::Copy { senders, .. } => CollectiveOp::Copy { bytes, senders: senders as u32, receivers },
         }
     }
 
@@ -68,11 +68,11 @@ impl Tensors<'_> {
     fn chunk_bytes(&self, chunking: Chunking) -> usize {
         match self {
             Self::Combine { element, .. } => chunking.bytes.next_multiple_of(element.bytes()),
-            Self::Copy { senders, .. } => chunking.later_bytes(*senders),
+            Self::Copy { senders, .. } => chunking.bytes_per_sender(*senders),
         }
     }
 
-    pub(super) fn chunks(&self, chunking: Chunking) -> usize {
+    pub(super) fn chunk_count(&self, chunking: Chunking) -> usize {
         self.bytes().div_ceil(self.chunk_bytes(chunking)).max(1)
     }
 
@@ -99,7 +99,7 @@ impl Tensors<'_> {
         chunking: Chunking,
     ) -> Result<(), String> {
         let range = self.range(index, chunking);
-        let wrong = || format!("the result of chunk {} does not fit the call", result.index);
+        let mismatch = || format!("the result of chunk {} does not fit the call", result.index);
         match self {
             Self::Combine { .. } if payload.is_empty() => {}
             Self::Combine { data, .. } if payload.len() == range.len() => {
@@ -108,11 +108,12 @@ impl Tensors<'_> {
             Self::Copy { outputs, .. } if payload.len() == outputs.len() * range.len() => {
                 let senders = result.opaque.iter().filter(|(_, opaque)| opaque.bytes > 0);
                 for ((sender, _), part) in senders.zip(payload.chunks_exact(range.len().max(1))) {
-                    let (_, out) = outputs.iter_mut().find(|(of, _)| of == sender).ok_or_else(wrong)?;
+                    let (_, out) =
+                        outputs.iter_mut().find(|(worker, _)| worker == sender).ok_or_else(mismatch)?;
                     out[range.clone()].copy_from_slice(part);
                 }
             }
-            Self::Combine { .. } | Self::Copy { .. } => return Err(wrong()),
+            Self::Combine { .. } | Self::Copy { .. } => return Err(mismatch()),
         }
         Ok(())
     }

@@ -1,8 +1,8 @@
 //! Tests what is sent of gradients, and what becomes of residuals.
 
 use windlass_common::ids::ShardId;
-use windlass_common::kernels::sparse::{Pattern, Sparse, Values};
-use windlass_common::layout::{Initial, Variable};
+use windlass_common::kernels::sparse::{MatrixElements, SparseMatrix, SparsityPattern};
+use windlass_common::layout::{Initializer, Variable};
 
 use super::*;
 
@@ -10,7 +10,7 @@ const SHARDS: [u32; 3] = [1, 2, 5];
 const CLIENT: ClientId = ClientId(3);
 
 fn layout() -> Layout {
-    let variable = |name, values| Variable::new(name, &[values], Initial::Zeros);
+    let variable = |name, values| Variable::new(name, &[values], Initializer::Zeros);
     Layout::new(vec![variable("a", 5000), variable("b", 10), variable("c", 3000)]).unwrap()
 }
 
@@ -45,7 +45,7 @@ fn decoded(payloads: &[Payload], placement: &Placement, codec: Codec) -> Vec<f32
 }
 
 #[test]
-fn shards_decode_the_same_however_many_they_are() {
+fn decoded_gradient_is_independent_of_shard_count() {
     for codec in Codec::all().map(|codec| codec.to_string()) {
         let sent = SHARDS.map(|shards| {
             let (mut encoder, placement, codec) = encoder(&codec, shards);
@@ -53,18 +53,18 @@ fn shards_decode_the_same_however_many_they_are() {
                 let mut gradient = gradient(step);
                 let payloads = encoder.encode(&mut gradient, CLIENT, Step(step));
                 let sent = payloads.map_or_else(|| gradient.clone(), |p| decoded(&p, &placement, codec));
-                encoder.settle(Feedback::Taken);
+                encoder.apply_feedback(ResidualFeedback::Committed);
                 sent.into_iter().map(f32::to_bits).collect::<Vec<_>>()
             });
             steps.collect::<Vec<_>>()
         });
-        assert!(sent.iter().all(|of| *of == sent[0]), "{codec}");
+        assert!(sent.iter().all(|item| *item == sent[0]), "{codec}");
     }
 }
 
 /// Karimireddy et al. 2019, algorithm 1, to the bit.
 #[test]
-fn a_residual_is_what_was_not_sent_and_is_added_to_the_next_gradient() {
+fn compression_error_is_added_to_next_gradient() {
     for codec in Codec::all().into_iter().filter(|codec| codec.is_biased()) {
         let (mut encoder, placement, _) = encoder(&codec.to_string(), 2);
         let mut residual = vec![0.0; 8010];
@@ -77,67 +77,71 @@ fn a_residual_is_what_was_not_sent_and_is_added_to_the_next_gradient() {
             residual = p.iter().zip(&sent).map(|(p, sent)| p - sent).collect();
             if step % 3 == 2 {
                 // What a shard does not count goes into the residual.
-                encoder.settle(Feedback::Unused { shard: 1 });
+                encoder.apply_feedback(ResidualFeedback::Unused { shard: 1 });
                 for slice in placement.of_shard(ShardId(1)) {
                     let from = layout().range(slice.variable).start + slice.start as usize;
                     (from..from + slice.len as usize).for_each(|i| residual[i] += sent[i]);
                 }
             }
-            encoder.settle(Feedback::Taken);
+            encoder.apply_feedback(ResidualFeedback::Committed);
         }
     }
 }
 
 #[test]
-fn a_residual_belongs_to_the_client_and_to_the_history() {
+fn residual_is_per_client_and_lineage() {
     let (mut encoder, ..) = encoder("sign", 2);
     let push = |encoder: &mut Encoder, client, feedback| {
         let mut p = gradient(0);
         encoder.encode(&mut p, ClientId(client), Step(0));
-        encoder.settle(feedback);
+        encoder.apply_feedback(feedback);
         p
     };
-    let first = push(&mut encoder, 0, Feedback::Taken);
+    let first = push(&mut encoder, 0, ResidualFeedback::Committed);
     assert_eq!(first, gradient(0));
-    assert_eq!(push(&mut encoder, 1, Feedback::Taken), first, "another client has no residual");
-    let second = push(&mut encoder, 0, Feedback::Undone);
+    assert_eq!(push(&mut encoder, 1, ResidualFeedback::Committed), first, "another client has no residual");
+    let second = push(&mut encoder, 0, ResidualFeedback::Undone);
     assert_ne!(second, first);
-    assert_eq!(push(&mut encoder, 0, Feedback::Taken), second, "a push that is made again is the same");
-    assert_ne!(push(&mut encoder, 0, Feedback::Forget), second);
-    assert_eq!(push(&mut encoder, 0, Feedback::Taken), first, "residuals go with their history");
+    assert_eq!(
+        push(&mut encoder, 0, ResidualFeedback::Committed),
+        second,
+        "a push that is made again is the same"
+    );
+    assert_ne!(push(&mut encoder, 0, ResidualFeedback::Reset), second);
+    assert_eq!(push(&mut encoder, 0, ResidualFeedback::Committed), first, "residuals go with their history");
 }
 
 #[test]
-fn codecs_without_bias_add_nothing() {
+fn unbiased_codecs_have_no_residual() {
     for codec in ["bf16", "f16", "int8-stochastic"] {
         let (mut encoder, ..) = encoder(codec, 2);
         for step in 0..2 {
             let mut p = gradient(step);
             encoder.encode(&mut p, CLIENT, Step(step)).unwrap();
-            encoder.settle(Feedback::Taken);
+            encoder.apply_feedback(ResidualFeedback::Committed);
             assert_eq!(p, gradient(step), "{codec}");
         }
     }
 }
 
 #[test]
-fn memory_of_payloads_is_used_again_when_nobody_reads_them() {
+fn released_payload_buffers_are_reused() {
     let (mut encoder, ..) = encoder("int8", 2);
     let addresses = |payloads: &[Payload]| payloads.iter().map(|p| p.as_ptr() as usize).collect::<Vec<_>>();
     let first = encoder.encode(&mut gradient(0), CLIENT, Step(0)).unwrap();
-    let kept = addresses(&first);
+    let first_addresses = addresses(&first);
     let second = encoder.encode(&mut gradient(1), CLIENT, Step(1)).unwrap();
-    assert!(addresses(&second).iter().all(|a| !kept.contains(a)), "the first is still read");
+    assert!(addresses(&second).iter().all(|a| !first_addresses.contains(a)), "the first is still read");
     drop(first);
     let third = encoder.encode(&mut gradient(2), CLIENT, Step(2)).unwrap();
-    assert!(addresses(&third).iter().all(|a| kept.contains(a)));
+    assert!(addresses(&third).iter().all(|a| first_addresses.contains(a)));
 }
 
 /// Slices are encoded in any order, each from a copy of its values.
-fn slice_by_slice(encoder: &mut Encoder, gradient: &mut [f32], step: u64) -> Vec<Payload> {
+fn encode_by_slice(encoder: &mut Encoder, gradient: &mut [f32], step: u64) -> Vec<Payload> {
     encoder.begin_slices(CLIENT, Step(step));
-    let pieces: Vec<Vec<Range<usize>>> = (0..encoder.places.shards())
-        .map(|shard| encoder.places.of(shard).iter().map(|piece| piece.flat.clone()).collect())
+    let pieces: Vec<Vec<Range<usize>>> = (0..encoder.slice_map.shards())
+        .map(|shard| encoder.slice_map.shard_slices(shard).iter().map(|piece| piece.flat.clone()).collect())
         .collect();
     let mut payloads = Vec::new();
     for (shard, pieces) in pieces.into_iter().enumerate().rev() {
@@ -156,18 +160,18 @@ fn slice_by_slice(encoder: &mut Encoder, gradient: &mut [f32], step: u64) -> Vec
 
 /// Parts are encoded from the last to the first, each from a copy of its values; variables begin at 0, 5000
 /// and 5010.
-fn part_by_part(encoder: &mut Encoder, gradient: &mut [f32], step: u64) -> Vec<Payload> {
-    const CUTS: [&[usize]; 3] =
+fn encode_by_part(encoder: &mut Encoder, gradient: &mut [f32], step: u64) -> Vec<Payload> {
+    const BOUNDARIES: [&[usize]; 3] =
         [&[0, 8010], &[0, 64, 2112, 5010, 5010 + 2944, 8010], &[0, 4992, 5000, 5010 + 64, 8010]];
     encoder.begin_parts(CLIENT, Step(step));
-    for cut in CUTS[step as usize % CUTS.len()].windows(2).rev() {
+    for cut in BOUNDARIES[step as usize % BOUNDARIES.len()].windows(2).rev() {
         encoder.encode_part(cut[0], &mut gradient[cut[0]..cut[1]]);
     }
     encoder.end_parts()
 }
 
 #[test]
-fn in_slices_and_in_parts_the_same_is_sent_with_the_same_residual() {
+fn incremental_encoding_matches_whole_encoding() {
     for codec in Codec::all().into_iter().filter(|codec| codec.is_elementwise() && *codec != Codec::F32) {
         for shards in SHARDS {
             let mut encoders = [(); 3].map(|()| encoder(&codec.to_string(), shards).0);
@@ -175,28 +179,32 @@ fn in_slices_and_in_parts_the_same_is_sent_with_the_same_residual() {
                 let mut gradients = [(); 3].map(|()| gradient(step));
                 let [whole, sliced, in_parts] = &mut encoders;
                 let [one, two, three] = &mut gradients;
-                assert!(Encoder::takes_parts(codec), "{codec}");
+                assert!(Encoder::supports_parts(codec), "{codec}");
                 let expected = whole.encode(one, CLIENT, Step(step)).unwrap();
                 // The ways to encode may follow each other.
                 let in_slices = match step {
                     5 => sliced.encode(two, CLIENT, Step(step)).unwrap(),
-                    _ => slice_by_slice(sliced, two, step),
+                    _ => encode_by_slice(sliced, two, step),
                 };
                 if step == 4 {
                     // A push that was begun and not ended is dropped.
                     in_parts.begin_parts(CLIENT, Step(step));
                     in_parts.encode_part(5000, &mut [1e9; 10]);
                 }
-                let in_parts = part_by_part(in_parts, three, step);
+                let in_parts = encode_by_part(in_parts, three, step);
                 for found in [in_slices, in_parts] {
                     assert_eq!(found, expected, "{codec}, {shards} shards, step {step}");
                 }
-                assert!(gradients.iter().all(|of| *of == gradients[0]), "{codec}: the residual is added");
+                assert!(gradients.iter().all(|item| *item == gradients[0]), "{codec}: the residual is added");
                 for encoder in &mut encoders {
                     if step == 2 {
-                        encoder.settle(Feedback::Unused { shard: 0 });
+                        encoder.apply_feedback(ResidualFeedback::Unused { shard: 0 });
                     }
-                    encoder.settle(if step == 3 { Feedback::Undone } else { Feedback::Taken });
+                    encoder.apply_feedback(if step == 3 {
+                        ResidualFeedback::Undone
+                    } else {
+                        ResidualFeedback::Committed
+                    });
                 }
             }
         }
@@ -204,18 +212,18 @@ fn in_slices_and_in_parts_the_same_is_sent_with_the_same_residual() {
 }
 
 #[test]
-fn a_product_is_sent_as_its_factors_and_the_rest_as_it_is() {
+fn products_are_factored_and_other_variables_are_dense() {
     // The variable of 5000 values has 100 rows of 50.
     const TERMS: usize = 10;
     let left: Vec<f32> = (0..TERMS * 100).map(|i| (i % 8) as f32).collect();
     let right: Vec<f32> = (0..TERMS * 50).map(|i| (i % 5) as f32).collect();
-    let [mut of_left, mut of_right] = [Pattern::default(), Pattern::default()];
-    of_left.find(Values::Floats(&left), 100);
-    of_left.turn();
-    of_right.find(Values::Floats(&right), 50);
-    let product = Product {
-        left: Sparse { values: Values::Floats(&left), pattern: &of_left },
-        right: Sparse { values: &right, pattern: &of_right },
+    let [mut left_pattern, mut right_pattern] = [SparsityPattern::default(), SparsityPattern::default()];
+    left_pattern.index_rows(MatrixElements::Floats(&left), 100);
+    left_pattern.index_columns();
+    right_pattern.index_rows(MatrixElements::Floats(&right), 50);
+    let product = FactoredGradient {
+        left: SparseMatrix { values: MatrixElements::Floats(&left), pattern: &left_pattern },
+        right: SparseMatrix { values: &right, pattern: &right_pattern },
     };
     let mut expected = gradient(1);
     for (row, values) in expected[..5000].chunks_mut(50).enumerate() {
@@ -226,8 +234,8 @@ fn a_product_is_sent_as_its_factors_and_the_rest_as_it_is() {
     }
     for shards in SHARDS {
         let (mut encoder, placement, codec) = encoder("factors", shards);
-        assert!(encoder.takes_product(0..5000, TERMS, 50), "{shards} shards");
-        assert!(!encoder.takes_product(0..5000, 60, 50), "that would be more bytes than the values");
+        assert!(encoder.supports_product(0..5000, TERMS, 50), "{shards} shards");
+        assert!(!encoder.supports_product(0..5000, 60, 50), "that would be more bytes than the values");
         for _ in 0..2 {
             // A push that was begun and not ended is dropped.
             encoder.begin_parts(CLIENT, Step(1));
@@ -241,25 +249,25 @@ fn a_product_is_sent_as_its_factors_and_the_rest_as_it_is() {
             // Each shard is sent the right factor.
             assert!(bytes < 4 * 8010 - if shards == 1 { 6000 } else { 0 } + 100 * shards as usize, "{bytes}");
             assert!(decoded(&payloads, &placement, codec) == expected, "{shards} shards");
-            encoder.settle(Feedback::Taken);
+            encoder.apply_feedback(ResidualFeedback::Committed);
         }
     }
-    assert!(!encoder("f32", 1).0.takes_product(0..5000, TERMS, 50));
+    assert!(!encoder("f32", 1).0.supports_product(0..5000, TERMS, 50));
 }
 
 #[test]
-fn all_of_a_push_that_does_not_count_is_its_residual() {
+fn unused_push_returns_entirely_to_residual() {
     for codec in Codec::all().into_iter().filter(|codec| codec.is_biased()) {
         for shards in SHARDS {
             let (mut encoder, ..) = encoder(&codec.to_string(), shards);
-            taken(&mut encoder, 3, 0);
+            push_and_commit(&mut encoder, 3, 0);
             let mut p = gradient(1);
             encoder.encode(&mut p, CLIENT, Step(1));
             // A second report changes nothing.
             for shard in (0..shards as usize).chain(0..shards as usize) {
-                encoder.settle(Feedback::Unused { shard });
+                encoder.apply_feedback(ResidualFeedback::Unused { shard });
             }
-            encoder.settle(Feedback::Taken);
+            encoder.apply_feedback(ResidualFeedback::Committed);
             for (residual, p) in encoder.residuals[&CLIENT].values.iter().zip(&p) {
                 assert!((residual - p).abs() <= f32::EPSILON * p.abs().max(1.0), "{codec}: {residual} {p}");
             }
@@ -268,17 +276,17 @@ fn all_of_a_push_that_does_not_count_is_its_residual() {
 }
 
 #[test]
-fn a_push_that_never_was_has_no_part_in_the_next_residual() {
+fn undone_push_does_not_affect_residual() {
     for codec in Codec::all().into_iter().filter(|codec| codec.is_biased()) {
         let (mut encoder, placement, _) = encoder(&codec.to_string(), 2);
-        taken(&mut encoder, 3, 0);
+        push_and_commit(&mut encoder, 3, 0);
         encoder.encode(&mut gradient(1), CLIENT, Step(1));
         // One shard reports that the push does not count, before it turns out that the push never was.
-        encoder.settle(Feedback::Unused { shard: 0 });
-        encoder.settle(Feedback::Undone);
+        encoder.apply_feedback(ResidualFeedback::Unused { shard: 0 });
+        encoder.apply_feedback(ResidualFeedback::Undone);
         let mut p = gradient(2);
         let payloads = encoder.encode(&mut p, CLIENT, Step(1)).unwrap();
-        encoder.settle(Feedback::Taken);
+        encoder.apply_feedback(ResidualFeedback::Committed);
         let sent = decoded(&payloads, &placement, codec);
         let expected: Vec<f32> = p.iter().zip(sent).map(|(p, sent)| p - sent).collect();
         assert!(*encoder.residuals[&CLIENT].values == *expected, "{codec}");
@@ -286,75 +294,99 @@ fn a_push_that_never_was_has_no_part_in_the_next_residual() {
 }
 
 /// Pushes for a client in a step, whose push is taken; what was encoded.
-fn taken(encoder: &mut Encoder, client: u32, step: u64) -> Vec<f32> {
+fn push_and_commit(encoder: &mut Encoder, client: u32, step: u64) -> Vec<f32> {
     let mut p = gradient(step);
     encoder.encode(&mut p, ClientId(client), Step(step));
-    encoder.settle(Feedback::Taken);
+    encoder.apply_feedback(ResidualFeedback::Committed);
     p
 }
 
 #[test]
-fn another_encoder_goes_on_with_what_was_given() {
+fn new_encoder_resumes_from_exported_residuals() {
     for (codec, shards) in ["topk:1%", "int8"].into_iter().flat_map(|codec| SHARDS.map(|n| (codec, n))) {
         let (mut encoder, ..) = encoder(codec, shards);
         let (mut other, ..) = self::encoder(codec, shards);
-        (0..3).for_each(|step| drop(taken(&mut encoder, 3, step)));
-        taken(&mut encoder, 4, 0);
+        (0..3).for_each(|step| drop(push_and_commit(&mut encoder, 3, step)));
+        push_and_commit(&mut encoder, 4, 0);
         for shard in 0..shards as usize {
-            let given = encoder.give(shard, ResidualVersion::Now, false);
-            assert_eq!(given.len(), 2, "each client's");
-            for (client, values) in given {
-                assert!(other.recall(shard, client, &values).is_ok());
-                assert!(other.recall(shard, client, &values[1..]).is_err(), "it is too short");
+            let exported = encoder.export_residuals(shard, ResidualVersion::Current, false);
+            assert_eq!(exported.len(), 2, "each client's");
+            for (client, values) in exported {
+                assert!(other.restore_residual(shard, client, &values).is_ok());
+                assert!(other.restore_residual(shard, client, &values[1..]).is_err(), "it is too short");
             }
-            assert!(encoder.give(shard, ResidualVersion::Now, false).is_empty(), "the shard has it");
-            assert_eq!(encoder.give(shard, ResidualVersion::Now, true).len(), 2, "it wants it again");
+            assert!(
+                encoder.export_residuals(shard, ResidualVersion::Current, false).is_empty(),
+                "the shard has it"
+            );
+            assert_eq!(
+                encoder.export_residuals(shard, ResidualVersion::Current, true).len(),
+                2,
+                "it wants it again"
+            );
         }
-        assert_eq!(taken(&mut encoder, 3, 3), taken(&mut other, 3, 3));
-        assert_eq!(encoder.give(0, ResidualVersion::Now, false).len(), 1, "one has changed");
+        assert_eq!(push_and_commit(&mut encoder, 3, 3), push_and_commit(&mut other, 3, 3));
+        assert_eq!(encoder.export_residuals(0, ResidualVersion::Current, false).len(), 1, "one has changed");
         // An encoder that knows the residual ignores what a shard sends.
-        let expected = taken(&mut encoder, 3, 4);
-        let zeros = vec![0.0; other.places.of(0).iter().map(|piece| piece.flat.len()).sum()];
-        assert!(other.recall(0, CLIENT, &zeros).is_ok());
-        assert_eq!(taken(&mut other, 3, 4), expected);
+        let expected = push_and_commit(&mut encoder, 3, 4);
+        let zeros = vec![0.0; other.slice_map.shard_slices(0).iter().map(|piece| piece.flat.len()).sum()];
+        assert!(other.restore_residual(0, CLIENT, &zeros).is_ok());
+        assert_eq!(push_and_commit(&mut other, 3, 4), expected);
     }
 }
 
 /// A shard may ask for a checkpoint before it has told what it knows.
 #[test]
-fn a_shard_that_has_not_told_yet_is_given_nothing_where_another_has() {
+fn partly_restored_residual_is_exported_only_to_restored_shards() {
     let (mut encoder, ..) = encoder("topk:1%", 2);
     let (mut other, ..) = self::encoder("topk:1%", 2);
-    taken(&mut encoder, 3, 0);
-    let told = [0, 1].map(|shard| encoder.give(shard, ResidualVersion::Now, true).remove(0));
-    let [first, second] = &told;
-    assert!(other.recall(0, first.0, &first.1).is_ok());
+    push_and_commit(&mut encoder, 3, 0);
+    let exported =
+        [0, 1].map(|shard| encoder.export_residuals(shard, ResidualVersion::Current, true).remove(0));
+    let [first, second] = &exported;
+    assert!(other.restore_residual(0, first.0, &first.1).is_ok());
     for all in [true, false] {
-        assert_eq!(other.give(1, ResidualVersion::Now, all), [], "it would be zeros");
-        assert_eq!(other.give(0, ResidualVersion::Now, all).len(), usize::from(all), "it has told it itself");
+        assert_eq!(other.export_residuals(1, ResidualVersion::Current, all), [], "it would be zeros");
+        assert_eq!(
+            other.export_residuals(0, ResidualVersion::Current, all).len(),
+            usize::from(all),
+            "it has told it itself"
+        );
     }
-    assert!(other.recall(1, second.0, &second.1).is_ok());
-    assert_eq!(other.give(1, ResidualVersion::Now, true), std::slice::from_ref(second));
-    taken(&mut other, 3, 1);
+    assert!(other.restore_residual(1, second.0, &second.1).is_ok());
+    assert_eq!(other.export_residuals(1, ResidualVersion::Current, true), std::slice::from_ref(second));
+    push_and_commit(&mut other, 3, 1);
     assert_eq!(
-        [0, 1].map(|shard| other.give(shard, ResidualVersion::Now, false).len()),
+        [0, 1].map(|shard| other.export_residuals(shard, ResidualVersion::Current, false).len()),
         [1, 1],
         "it is its own now"
     );
 }
 
 #[test]
-fn in_a_round_what_was_before_it_is_known_until_the_next() {
+fn pre_round_residual_is_retained_until_next_round() {
     let (encoder, ..) = encoder("sign", 2);
-    let mut encoder = encoder.in_rounds();
-    taken(&mut encoder, 3, 0);
-    let before = encoder.give(0, ResidualVersion::Now, true);
-    let first = taken(&mut encoder, 3, 1);
-    taken(&mut encoder, 4, 1);
-    assert_eq!(encoder.give(0, ResidualVersion::Before(Step(1)), true), before, "client 4 had no residual");
-    assert_eq!(encoder.give(0, ResidualVersion::Before(Step(2)), true).len(), 2, "round 1 is over by then");
-    assert_eq!(taken(&mut encoder, 3, 1), first, "the first came to nothing");
-    let after = encoder.give(0, ResidualVersion::Now, true);
-    taken(&mut encoder, 4, 2);
-    assert_eq!(encoder.give(0, ResidualVersion::Before(Step(2)), true), after, "round 2 is not in it");
+    let mut encoder = encoder.with_rounds();
+    push_and_commit(&mut encoder, 3, 0);
+    let before = encoder.export_residuals(0, ResidualVersion::Current, true);
+    let first = push_and_commit(&mut encoder, 3, 1);
+    push_and_commit(&mut encoder, 4, 1);
+    assert_eq!(
+        encoder.export_residuals(0, ResidualVersion::Before(Step(1)), true),
+        before,
+        "client 4 had no residual"
+    );
+    assert_eq!(
+        encoder.export_residuals(0, ResidualVersion::Before(Step(2)), true).len(),
+        2,
+        "round 1 is over by then"
+    );
+    assert_eq!(push_and_commit(&mut encoder, 3, 1), first, "the first came to nothing");
+    let after = encoder.export_residuals(0, ResidualVersion::Current, true);
+    push_and_commit(&mut encoder, 4, 2);
+    assert_eq!(
+        encoder.export_residuals(0, ResidualVersion::Before(Step(2)), true),
+        after,
+        "round 2 is not in it"
+    );
 }

@@ -4,7 +4,7 @@ use super::*;
 use crate::oracle;
 
 #[test]
-fn gradients_agree_with_finite_differences_of_a_slow_network() {
+fn gradients_match_finite_differences() {
     // 600 examples are cut into two parts. Layers of 32 outputs or more leave out inputs that are 0.
     // Otherwise they are computed in tiles, unless they have too many inputs.
     for (sizes, examples) in [
@@ -28,7 +28,7 @@ fn gradients_agree_with_finite_differences_of_a_slow_network() {
 }
 
 #[test]
-fn the_2nn_gradient_agrees_with_finite_differences_of_a_slow_network() {
+fn gradient_of_2nn_matches_finite_differences() {
     let sizes = [784, 200, 200, 10];
     oracle::check_model(&mut Mlp::new(&sizes), 2, 20, |parameters, features, labels| {
         oracle::mlp_loss(&sizes, parameters, features, labels)
@@ -36,15 +36,15 @@ fn the_2nn_gradient_agrees_with_finite_differences_of_a_slow_network() {
 }
 
 #[test]
-fn features_that_are_0_are_left_out_where_they_are_most_and_the_layer_is_wide() {
+fn wide_layers_skip_zeros_in_sparse_inputs() {
     for (outputs, others_are, expected) in [(32, 0.0, true), (31, 0.0, false), (32, 0.5, false)] {
         let mut model = Mlp::new(&[10, outputs, 3]);
         let features: Vec<f32> = (0..40).map(|i| if i % 4 == 0 { 1.0 } else { others_are }).collect();
-        let values = oracle::parameters(&model, 3);
+        let parameters = oracle::parameters(&model, 3);
         let batch = Batch::new(&features, &[0, 1, 2, 0]);
-        let mut gradient = vec![f32::NAN; values.len()];
-        model.gradient(&values, batch, &mut gradient);
-        assert_eq!(model.incoming[0].is_sparse, expected, "{outputs} outputs, others are {others_are}");
+        let mut gradient = vec![f32::NAN; parameters.len()];
+        model.gradient(&parameters, batch, &mut gradient);
+        assert_eq!(model.input_caches[0].is_sparse, expected, "{outputs} outputs, others are {others_are}");
         // A weight that no example reads has no gradient, and the others have.
         let is_read = |feature: usize| features[feature..].iter().step_by(10).any(|&value| value != 0.0);
         for (feature, row) in gradient[..10 * outputs].chunks(outputs).enumerate() {
@@ -54,7 +54,7 @@ fn features_that_are_0_are_left_out_where_they_are_most_and_the_layer_is_wide() 
 }
 
 #[test]
-fn a_step_takes_off_the_gradient_times_the_rate() {
+fn sgd_step_subtracts_the_scaled_gradient() {
     // Features that are mostly 0 and not, layers in tiles and not, and a batch that is cut.
     for (sizes, one_in, examples) in [
         (&[30, 40, 33, 3][..], 4, 10),
@@ -69,27 +69,27 @@ fn a_step_takes_off_the_gradient_times_the_rate() {
 }
 
 #[test]
-fn buffers_hold_nothing_over_from_other_batches() {
+fn reused_buffers_do_not_affect_results() {
     oracle::check_reuse(|| Box::new(Mlp::new(&[12, 33, 40, 4])));
 }
 
 #[test]
-fn features_may_lie_in_any_order() {
+fn non_contiguous_features_are_supported() {
     // The first layer is computed in tiles.
     let mut model = Mlp::new(&[12, 40, 3]);
-    let values = oracle::parameters(&model, 3);
+    let parameters = oracle::parameters(&model, 3);
     let (features, labels) = oracle::examples(model.input(), 9);
     let batch = Batch::new(&features, &labels);
-    let (mut expected, mut found) = (vec![f32::NAN; values.len()], vec![f32::NAN; values.len()]);
-    let loss = model.gradient(&values, batch, &mut expected);
-    let turned = oracle::turned(batch);
-    let batch = Batch { features: Features::Floats(turned.t()), labels: &labels };
-    assert!((model.gradient(&values, batch, &mut found) - loss).abs() < 1e-6);
-    oracle::close(&found, &expected.iter().map(|&g| f64::from(g)).collect::<Vec<_>>(), "gradient");
+    let (mut expected, mut found) = (vec![f32::NAN; parameters.len()], vec![f32::NAN; parameters.len()]);
+    let loss = model.gradient(&parameters, batch, &mut expected);
+    let transposed = oracle::transposed_features(batch);
+    let batch = Batch { features: Features::Floats(transposed.t()), labels: &labels };
+    assert!((model.gradient(&parameters, batch, &mut found) - loss).abs() < 1e-6);
+    oracle::assert_close(&found, &expected.iter().map(|&g| f64::from(g)).collect::<Vec<_>>(), "gradient");
 }
 
 #[test]
-fn bytes_give_the_gradient_of_what_they_mean() {
+fn byte_features_match_float_features() {
     // Features that are mostly 0 and not, a layer for which that makes no difference, and a batch that is
     // cut.
     for (sizes, one_in, examples) in
@@ -108,6 +108,6 @@ fn divergence_is_not_hidden() {
 
 #[test]
 #[should_panic(expected = "not defined")]
-fn the_mean_over_no_examples_is_refused() {
+fn empty_batch_panics() {
     Mlp::new(&[2, 2]).gradient(&[0.0; 6], Batch::new(&[], &[]), &mut [0.0; 6]);
 }

@@ -6,9 +6,9 @@ use std::time::Instant;
 use tokio::sync::{mpsc, oneshot};
 use windlass_worker_core::collective::{Gathered, InPlace, Piece};
 
-use super::{BlockingClient, Inner, here};
+use super::{BlockingClient, InterruptibleClient, reclaim_client};
 use crate::client::error::ClientError;
-use crate::client::group::Supply;
+use crate::client::group::ReduceInput;
 
 /// A reduce of an averaging run that overwrites its tensors with their mean.
 ///
@@ -16,34 +16,37 @@ use crate::client::group::Supply;
 /// before that, the client can only be closed.
 #[derive(Debug)]
 pub struct InPlaceReduce {
-    supply: mpsc::UnboundedSender<Supply>,
-    state: State,
+    input_sender: mpsc::UnboundedSender<ReduceInput>,
+    state: ReduceState,
 }
 
 #[derive(Debug)]
-enum State {
-    Unsent(Request),
+enum ReduceState {
+    Unsent(ReduceRequest),
     Running(oneshot::Receiver<Result<Gathered, ClientError>>),
 }
 
 #[derive(Debug)]
-struct Request {
+struct ReduceRequest {
     input: InPlace,
     tag: String,
-    supplied: mpsc::UnboundedReceiver<Supply>,
+    input_receiver: mpsc::UnboundedReceiver<ReduceInput>,
 }
 
-impl Request {
-    async fn run(self, inner: &mut Inner) -> Result<Gathered, ClientError> {
-        inner.interrupted.or(inner.client.reduce_in_place(self.input, &self.tag, self.supplied)).await
+impl ReduceRequest {
+    async fn run(self, inner: &mut InterruptibleClient) -> Result<Gathered, ClientError> {
+        inner.interrupt.race(inner.client.reduce_in_place(self.input, &self.tag, self.input_receiver)).await
     }
 }
 
 impl InPlaceReduce {
     /// Describes the call, but sends nothing yet. `tag` completes the phrase "worker 1 is ...".
     pub fn new(input: InPlace, tag: &str) -> Self {
-        let (supply, supplied) = mpsc::unbounded_channel();
-        Self { supply, state: State::Unsent(Request { input, tag: tag.to_owned(), supplied }) }
+        let (input_sender, input_receiver) = mpsc::unbounded_channel();
+        Self {
+            input_sender,
+            state: ReduceState::Unsent(ReduceRequest { input, tag: tag.to_owned(), input_receiver }),
+        }
     }
 
     /// Hands over the next tensors, which another thread then exchanges.
@@ -52,14 +55,15 @@ impl InPlaceReduce {
     /// If the client can no longer be used. Errors of the exchange are returned by [`finish`](Self::finish).
     pub fn send(&mut self, client: &mut BlockingClient, pieces: Vec<Piece>) -> Result<(), ClientError> {
         self.supply_all(pieces);
-        if let State::Running(_) = self.state {
+        if let ReduceState::Running(_) = self.state {
             return Ok(());
         }
         let (done, result) = oneshot::channel();
-        let State::Unsent(request) = std::mem::replace(&mut self.state, State::Running(result)) else {
+        let ReduceState::Unsent(request) = std::mem::replace(&mut self.state, ReduceState::Running(result))
+        else {
             unreachable!("the call was not running")
         };
-        client.behind(|mut inner| async move {
+        client.spawn_exchange(|mut inner| async move {
             // The receiver is gone if the call has been abandoned.
             let _ = done.send(request.run(&mut inner).await);
             inner
@@ -78,19 +82,19 @@ impl InPlaceReduce {
     ) -> Result<Gathered, ClientError> {
         client.timeline.catches_up(Instant::now());
         self.supply_all(pieces);
-        let _ = self.supply.send(Supply::Note(note.to_vec()));
+        let _ = self.input_sender.send(ReduceInput::Note(note.to_vec()));
         let driver = Arc::clone(&client.driver);
-        let inner = here(&mut client.place, &driver)?;
+        let inner = reclaim_client(&mut client.slot, &driver)?;
         match self.state {
-            State::Unsent(request) => driver.drive(request.run(inner)),
-            State::Running(mut result) => result.try_recv().map_err(|_| ClientError::Interrupted)?,
+            ReduceState::Unsent(request) => driver.drive(request.run(inner)),
+            ReduceState::Running(mut result) => result.try_recv().map_err(|_| ClientError::Interrupted)?,
         }
     }
 
     fn supply_all(&self, pieces: Vec<Piece>) {
         for piece in pieces {
             // If the call has failed, its result says why.
-            let _ = self.supply.send(Supply::Piece(piece));
+            let _ = self.input_sender.send(ReduceInput::Piece(piece));
         }
     }
 }

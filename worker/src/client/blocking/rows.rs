@@ -5,7 +5,7 @@ use windlass_common::ids::TableId;
 use windlass_common::wire::RowGradients;
 use windlass_worker_core::collective::Gathered;
 
-use super::{BlockingClient, here};
+use super::{BlockingClient, reclaim_client};
 use crate::client::error::ClientError;
 
 impl BlockingClient {
@@ -14,8 +14,8 @@ impl BlockingClient {
     /// # Errors
     /// As there.
     pub fn lookup(&mut self, wanted: &[(TableId, &[u64])]) -> Result<Vec<Vec<f32>>, ClientError> {
-        let inner = here(&mut self.place, &self.driver)?;
-        self.driver.drive(inner.interrupted.or(inner.client.lookup(wanted)))
+        let inner = reclaim_client(&mut self.slot, &self.driver)?;
+        self.driver.drive(inner.interrupt.race(inner.client.lookup(wanted)))
     }
 
     /// As [`Client::attach_rows`](crate::client::Client::attach_rows).
@@ -31,8 +31,8 @@ impl BlockingClient {
     /// # Errors
     /// As there.
     pub fn update_rows(&mut self, gradients: Vec<RowGradients>, tag: &str) -> Result<Gathered, ClientError> {
-        let inner = here(&mut self.place, &self.driver)?;
-        self.driver.drive(inner.interrupted.or(inner.client.update_rows(gradients, tag)))
+        let inner = reclaim_client(&mut self.slot, &self.driver)?;
+        self.driver.drive(inner.interrupt.race(inner.client.update_rows(gradients, tag)))
     }
 
     /// As [`Client::fetch_table`](crate::client::Client::fetch_table).
@@ -40,8 +40,8 @@ impl BlockingClient {
     /// # Errors
     /// As there.
     pub fn fetch_table(&mut self, table: TableId) -> Result<Vec<Table>, ClientError> {
-        let inner = here(&mut self.place, &self.driver)?;
-        self.driver.drive(inner.interrupted.or(inner.client.fetch_table(table)))
+        let inner = reclaim_client(&mut self.slot, &self.driver)?;
+        self.driver.drive(inner.interrupt.race(inner.client.fetch_table(table)))
     }
 
     /// As [`Client::publish_with_tables`](crate::client::Client::publish_with_tables).
@@ -50,11 +50,11 @@ impl BlockingClient {
     /// As there.
     pub fn publish_with_tables(
         &mut self,
-        values: &[&[f32]],
+        parameters: &[&[f32]],
         state: Option<&[&[u8]]>,
         tables: &Tables,
     ) -> Result<(), ClientError> {
-        let inner = here(&mut self.place, &self.driver)?;
-        self.driver.drive(inner.interrupted.or(inner.client.publish_with_tables(values, state, tables)))
+        let inner = reclaim_client(&mut self.slot, &self.driver)?;
+        self.driver.drive(inner.interrupt.race(inner.client.publish_with_tables(parameters, state, tables)))
     }
 }

@@ -7,7 +7,7 @@ use windlass_common::ids::WorkerId;
 use windlass_common::wire::{self, CallWork, ModelVariable, WorkerReport};
 use windlass_worker_core::collective::{Compressor, Gathered, Reduce, Tensors};
 
-use super::{BlockingClient, here};
+use super::{BlockingClient, reclaim_client};
 use crate::client::error::ClientError;
 use crate::client::group::Group;
 use crate::client::io_driver::IoDriver;
@@ -32,8 +32,8 @@ impl BlockingClient {
     /// # Errors
     /// As there.
     pub fn reduce(&mut self, input: Reduce<'_>, out: &mut [f32], tag: &str) -> Result<Gathered, ClientError> {
-        let inner = here(&mut self.place, &self.driver)?;
-        self.driver.drive(inner.interrupted.or(inner.client.reduce(input, out, tag)))
+        let inner = reclaim_client(&mut self.slot, &self.driver)?;
+        self.driver.drive(inner.interrupt.race(inner.client.reduce(input, out, tag)))
     }
 
     /// As [`Client::gather`](crate::client::Client::gather).
@@ -46,8 +46,8 @@ impl BlockingClient {
         receivers: Option<&[WorkerId]>,
         tag: &str,
     ) -> Result<Gathered, ClientError> {
-        let inner = here(&mut self.place, &self.driver)?;
-        self.driver.drive(inner.interrupted.or(inner.client.gather(bytes, receivers, tag)))
+        let inner = reclaim_client(&mut self.slot, &self.driver)?;
+        self.driver.drive(inner.interrupt.race(inner.client.gather(bytes, receivers, tag)))
     }
 
     /// As [`Client::residuals`](crate::client::Client::residuals).
@@ -55,7 +55,7 @@ impl BlockingClient {
     /// # Errors
     /// If the client can no longer be used.
     pub fn residuals(&mut self) -> Result<Vec<u8>, ClientError> {
-        let inner = here(&mut self.place, &self.driver)?;
+        let inner = reclaim_client(&mut self.slot, &self.driver)?;
         Ok(self.driver.drive(inner.client.residuals()))
     }
 
@@ -64,7 +64,7 @@ impl BlockingClient {
     /// # Errors
     /// As there.
     pub fn restore_residuals(&mut self, bytes: &[u8]) -> Result<(), ClientError> {
-        let inner = here(&mut self.place, &self.driver)?;
+        let inner = reclaim_client(&mut self.slot, &self.driver)?;
         self.driver.drive(inner.client.restore_residuals(bytes))
     }
 
@@ -72,18 +72,22 @@ impl BlockingClient {
     ///
     /// # Errors
     /// As there.
-    pub fn publish(&mut self, values: &[&[f32]], state: Option<&[&[u8]]>) -> Result<(), ClientError> {
-        let inner = here(&mut self.place, &self.driver)?;
-        self.driver.drive(inner.interrupted.or(inner.client.publish(values, state)))
+    pub fn publish(&mut self, parameters: &[&[f32]], state: Option<&[&[u8]]>) -> Result<(), ClientError> {
+        let inner = reclaim_client(&mut self.slot, &self.driver)?;
+        self.driver.drive(inner.interrupt.race(inner.client.publish(parameters, state)))
     }
 
     /// As [`Client::fetch`](crate::client::Client::fetch).
     ///
     /// # Errors
     /// As there.
-    pub fn fetch(&mut self, values: Option<&mut [f32]>, with_state: bool) -> Result<Vec<u8>, ClientError> {
-        let inner = here(&mut self.place, &self.driver)?;
-        self.driver.drive(inner.interrupted.or(inner.client.fetch(values, with_state)))
+    pub fn fetch(
+        &mut self,
+        parameters: Option<&mut [f32]>,
+        with_state: bool,
+    ) -> Result<Vec<u8>, ClientError> {
+        let inner = reclaim_client(&mut self.slot, &self.driver)?;
+        self.driver.drive(inner.interrupt.race(inner.client.fetch(parameters, with_state)))
     }
 
     /// As [`Client::forget_pull`](crate::client::Client::forget_pull).
@@ -99,8 +103,8 @@ impl BlockingClient {
     /// # Errors
     /// As there.
     pub fn finish_training(&mut self, index: u32, report: WorkerReport) -> Result<(), ClientError> {
-        let inner = here(&mut self.place, &self.driver)?;
-        self.driver.drive(inner.interrupted.or(inner.client.finish_training(index, report)))
+        let inner = reclaim_client(&mut self.slot, &self.driver)?;
+        self.driver.drive(inner.interrupt.race(inner.client.finish_training(index, report)))
     }
 
     /// As [`Client::begin_training`](crate::client::Client::begin_training).
@@ -108,8 +112,8 @@ impl BlockingClient {
     /// # Errors
     /// As there.
     pub fn begin_training(&mut self, index: u32, report: WorkerReport) -> Result<(), ClientError> {
-        let inner = here(&mut self.place, &self.driver)?;
-        self.driver.drive(inner.interrupted.or(inner.client.begin_training(index, report)))
+        let inner = reclaim_client(&mut self.slot, &self.driver)?;
+        self.driver.drive(inner.interrupt.race(inner.client.begin_training(index, report)))
     }
 
     /// As [`Client::post`](crate::client::Client::post).
@@ -117,8 +121,8 @@ impl BlockingClient {
     /// # Errors
     /// As there.
     pub fn post(&mut self, key: &str, value: &[u8]) -> Result<Vec<Option<Vec<u8>>>, ClientError> {
-        let inner = here(&mut self.place, &self.driver)?;
-        self.driver.drive(inner.interrupted.or(inner.client.post(key, value)))
+        let inner = reclaim_client(&mut self.slot, &self.driver)?;
+        self.driver.drive(inner.interrupt.race(inner.client.post(key, value)))
     }
 
     /// As [`Client::report_step`](crate::client::Client::report_step).
@@ -126,7 +130,7 @@ impl BlockingClient {
     /// # Errors
     /// As there.
     pub fn report_step(&mut self, work: CallWork) -> Result<(), ClientError> {
-        let inner = here(&mut self.place, &self.driver)?;
+        let inner = reclaim_client(&mut self.slot, &self.driver)?;
         self.driver.drive(inner.client.report_step(work))
     }
 
@@ -135,7 +139,7 @@ impl BlockingClient {
     /// # Errors
     /// As there.
     pub fn leave_groups(&mut self) -> Result<(), ClientError> {
-        let inner = here(&mut self.place, &self.driver)?;
+        let inner = reclaim_client(&mut self.slot, &self.driver)?;
         self.driver.drive(inner.client.leave_groups())
     }
 
@@ -144,16 +148,16 @@ impl BlockingClient {
     /// # Errors
     /// As there.
     pub fn define_model(&mut self, variables: Vec<ModelVariable>) -> Result<(), ClientError> {
-        let inner = here(&mut self.place, &self.driver)?;
-        self.driver.drive(inner.interrupted.or(inner.client.define_model(variables)))
+        let inner = reclaim_client(&mut self.slot, &self.driver)?;
+        self.driver.drive(inner.interrupt.race(inner.client.define_model(variables)))
     }
 
     /// As [`Client::set_rate`](crate::client::Client::set_rate).
     ///
     /// # Errors
     /// If the client can no longer be used.
-    pub fn set_rate(&mut self, rate: Option<f32>) -> Result<(), ClientError> {
-        self.client().map(|client| client.set_rate(rate))
+    pub fn set_rate(&mut self, learning_rate: Option<f32>) -> Result<(), ClientError> {
+        self.client().map(|client| client.set_rate(learning_rate))
     }
 }
 
@@ -182,7 +186,7 @@ impl BlockingGroup {
         compressor: &mut Compressor,
         tag: &str,
     ) -> Result<Gathered, ClientError> {
-        self.check_process()?;
+        self.check_not_forked()?;
         self.driver.drive(self.group.reduce(input, out, compressor, tag))
     }
 
@@ -196,7 +200,7 @@ impl BlockingGroup {
         receivers: Option<&[WorkerId]>,
         tag: &str,
     ) -> Result<Gathered, ClientError> {
-        self.check_process()?;
+        self.check_not_forked()?;
         self.driver.drive(self.group.gather(bytes, receivers, tag))
     }
 
@@ -210,13 +214,13 @@ impl BlockingGroup {
         receivers: Option<&[WorkerId]>,
         tag: &str,
     ) -> Result<(), ClientError> {
-        self.check_process()?;
+        self.check_not_forked()?;
         self.driver.drive(self.group.exchange(tensors, receivers, tag))
     }
 
-    fn check_process(&self) -> Result<(), ClientError> {
+    fn check_not_forked(&self) -> Result<(), ClientError> {
         match self.driver.is_forked() {
-            true => Err(ClientError::Forked { process: self.driver.process }),
+            true => Err(ClientError::Forked { process: self.driver.process_id }),
             false => Ok(()),
         }
     }

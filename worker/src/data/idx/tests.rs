@@ -27,29 +27,29 @@ fn gzip(bytes: &[u8]) -> Vec<u8> {
     encoder.finish().unwrap()
 }
 
-fn parse_bytes(bytes: &[u8], kind: Kind) -> Result<Content, DataError> {
+fn parse_bytes(bytes: &[u8], kind: IdxKind) -> Result<IdxContent, DataError> {
     let name = Path::new("some-file");
-    parse(name, Source::new(name, bytes, bytes.len() as u64)?, kind)
+    parse(name, FileSource::new(name, bytes, bytes.len() as u64)?, kind)
 }
 
 fn error(bytes: &[u8]) -> String {
-    parse_bytes(bytes, Kind::Images).unwrap_err().to_string()
+    parse_bytes(bytes, IdxKind::Images).unwrap_err().to_string()
 }
 
 #[test]
-fn a_sound_file_is_read_compressed_or_not() {
-    let expected = Content { examples: 3, features: 4, bytes: (1..=12).collect() };
-    assert_eq!(parse_bytes(&images(), Kind::Images).unwrap(), expected);
-    assert_eq!(parse_bytes(&gzip(&images()), Kind::Images).unwrap(), expected);
-    let expected = Content { examples: 3, features: 1, bytes: vec![0, 2, 1] };
-    assert_eq!(parse_bytes(&labels(), Kind::Labels).unwrap(), expected);
+fn valid_file_is_read_with_or_without_gzip() {
+    let expected = IdxContent { examples: 3, features: 4, bytes: (1..=12).collect() };
+    assert_eq!(parse_bytes(&images(), IdxKind::Images).unwrap(), expected);
+    assert_eq!(parse_bytes(&gzip(&images()), IdxKind::Images).unwrap(), expected);
+    let expected = IdxContent { examples: 3, features: 1, bytes: vec![0, 2, 1] };
+    assert_eq!(parse_bytes(&labels(), IdxKind::Labels).unwrap(), expected);
     // Two gzip members make one file.
     let two = [gzip(&labels()[..5]), gzip(&labels()[5..])].concat();
-    assert_eq!(parse_bytes(&two, Kind::Labels).unwrap(), expected);
+    assert_eq!(parse_bytes(&two, IdxKind::Labels).unwrap(), expected);
 }
 
 #[test]
-fn the_nearest_malformed_kin_are_refused_with_what_was_found() {
+fn malformed_files_are_rejected_with_details() {
     assert_eq!(error(&labels()), "some-file starts with 0x00000801, but IDX images start with 0x00000803");
     assert_eq!(error(&images()[..27]), "some-file ends after 27 bytes, but its header specifies 28");
     assert_eq!(error(&images()[..15]), "some-file ends after 15 bytes, but its header specifies 16");
@@ -72,22 +72,22 @@ fn the_nearest_malformed_kin_are_refused_with_what_was_found() {
 }
 
 #[test]
-fn damage_to_a_compressed_file_is_found() {
-    let sound = gzip(&images());
-    for cut in 2..sound.len() {
-        assert!(error(&sound[..cut]).contains("not a valid gzip file"), "cut at {cut}");
+fn gzip_corruption_is_detected() {
+    let valid = gzip(&images());
+    for cut in 2..valid.len() {
+        assert!(error(&valid[..cut]).contains("not a valid gzip file"), "cut at {cut}");
     }
     // The checksum is in the last eight bytes, with the length.
-    let mut damaged = sound.clone();
+    let mut damaged = valid.clone();
     *damaged.last_mut().unwrap() ^= 1;
     assert!(error(&damaged).contains("not a valid gzip file"));
-    assert!(error(&[sound, vec![0x55; 8]].concat()).contains("not a valid gzip file"));
+    assert!(error(&[valid, vec![0x55; 8]].concat()).contains("not a valid gzip file"));
 }
 
 proptest! {
     #[test]
-    fn any_bytes_are_an_error_or_a_whole_file(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
-        for kind in [Kind::Images, Kind::Labels] {
+    fn arbitrary_bytes_are_rejected_or_fully_parsed(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
+        for kind in [IdxKind::Images, IdxKind::Labels] {
             if let Ok(content) = parse_bytes(&bytes, kind) {
                 prop_assert_eq!(content.bytes.len() as u64, content.examples * content.features);
             }
@@ -96,14 +96,14 @@ proptest! {
 
     /// A changed header can fit a shorter file: two of the three examples are a valid file too.
     #[test]
-    fn a_mutated_file_is_an_error_or_every_byte_of_it_is_read(
+    fn mutated_file_is_rejected_or_fully_parsed(
         place in 0_usize..28, byte: u8, compressed: bool, cut in 0_usize..40,
     ) {
         let mut plain = images();
         plain[place] = byte;
         let mut bytes = if compressed { gzip(&plain) } else { plain.clone() };
         bytes.truncate(cut.max(1) + bytes.len().saturating_sub(20));
-        if let Ok(content) = parse_bytes(&bytes, Kind::Images) {
+        if let Ok(content) = parse_bytes(&bytes, IdxKind::Images) {
             let expected = if compressed { &plain } else { &bytes };
             prop_assert_eq!(&content.bytes, &expected[16..]);
             prop_assert_eq!(content.examples * content.features, content.bytes.len() as u64);
@@ -115,32 +115,32 @@ proptest! {
         let mut bytes = gzip(&images());
         let place = place % bytes.len();
         bytes[place] = byte;
-        let _ = parse_bytes(&bytes, Kind::Images);
+        let _ = parse_bytes(&bytes, IdxKind::Images);
     }
 }
 
-fn folder(files: &[(&str, Vec<u8>)]) -> tempfile::TempDir {
-    let folder = tempfile::tempdir().unwrap();
+fn directory_with(files: &[(&str, Vec<u8>)]) -> tempfile::TempDir {
+    let directory = tempfile::tempdir().unwrap();
     for (name, bytes) in files {
-        std::fs::write(folder.path().join(name), bytes).unwrap();
+        std::fs::write(directory.path().join(name), bytes).unwrap();
     }
-    folder
+    directory
 }
 
-fn load_folder(files: &[(&str, Vec<u8>)]) -> Result<(Dataset, Dataset), String> {
-    let folder = folder(files);
-    let found = find(folder.path()).map_err(|e| e.to_string())?.ok_or("nothing")?;
-    let data = load(&found, folder.path()).and_then(|data| data.with_classes_of(&Schema::default()));
+fn load_directory(files: &[(&str, Vec<u8>)]) -> Result<(Dataset, Dataset), String> {
+    let directory = directory_with(files);
+    let found = find(directory.path()).map_err(|e| e.to_string())?.ok_or("nothing")?;
+    let data = load(&found, directory.path()).and_then(|data| data.with_schema_classes(&Schema::default()));
     data.map(|data| (data.train, data.test)).map_err(|e| e.to_string())
 }
 
 #[test]
-fn names_of_several_kinds_are_understood() {
+fn file_name_variants_are_recognized() {
     for prefix in ["t10k", "test", "emnist-digits-test"] {
         for ending in ["", ".gz"] {
             let test_images = format!("{prefix}-images-idx3-ubyte{ending}");
             let test_labels = format!("{prefix}-labels-idx1-ubyte");
-            let (train, test) = load_folder(&[
+            let (train, test) = load_directory(&[
                 ("emnist-digits-train-images-idx3-ubyte", gzip(&images())),
                 ("train-labels.idx1-ubyte", labels()),
                 (&test_images, images()),
@@ -154,7 +154,7 @@ fn names_of_several_kinds_are_understood() {
     }
 }
 
-fn four() -> Vec<(&'static str, Vec<u8>)> {
+fn mnist_files() -> Vec<(&'static str, Vec<u8>)> {
     vec![
         ("train-images-idx3-ubyte", images()),
         ("train-labels-idx1-ubyte", labels()),
@@ -164,25 +164,25 @@ fn four() -> Vec<(&'static str, Vec<u8>)> {
 }
 
 #[test]
-fn a_folder_is_not_taken_for_a_file() {
-    let folder = folder(&four());
-    std::fs::create_dir(folder.path().join("train-images.idx3-ubyte")).unwrap();
-    assert!(load(&find(folder.path()).unwrap().unwrap(), folder.path()).is_ok());
+fn subdirectories_are_ignored() {
+    let directory = directory_with(&mnist_files());
+    std::fs::create_dir(directory.path().join("train-images.idx3-ubyte")).unwrap();
+    assert!(load(&find(directory.path()).unwrap().unwrap(), directory.path()).is_ok());
 }
 
 #[test]
-fn a_missing_or_doubtful_file_is_named() {
+fn missing_or_ambiguous_file_is_named() {
     for missing in 0..4 {
-        let mut files = four();
+        let mut files = mnist_files();
         let (name, _) = files.remove(missing);
-        assert!(load_folder(&files).unwrap_err().contains(&format!("no {name} or {name}.gz in ")));
+        assert!(load_directory(&files).unwrap_err().contains(&format!("no {name} or {name}.gz in ")));
     }
-    assert_eq!(load_folder(&[]).unwrap_err(), "nothing");
-    let mut files = four();
+    assert_eq!(load_directory(&[]).unwrap_err(), "nothing");
+    let mut files = mnist_files();
     files.push(("train-images-idx3-ubyte.gz", vec![]));
-    assert!(load_folder(&files).is_ok(), "the plain file is taken");
+    assert!(load_directory(&files).is_ok(), "the plain file is taken");
     files.push(("other-train-images-idx3-ubyte", images()));
-    let error = load_folder(&files).unwrap_err();
+    let error = load_directory(&files).unwrap_err();
     assert!(
         error.contains("other-train-images") && error.contains("could be the training images"),
         "{error}"
@@ -190,11 +190,11 @@ fn a_missing_or_doubtful_file_is_named() {
 }
 
 #[test]
-fn files_that_do_not_belong_together_are_refused() {
+fn mismatched_files_are_rejected() {
     let with = |place: usize, bytes| {
-        let mut files = four();
+        let mut files = mnist_files();
         files[place].1 = bytes;
-        load_folder(&files).unwrap_err()
+        load_directory(&files).unwrap_err()
     };
     assert!(with(1, file(0x0801, &[2], &[0, 1])).contains("has 3 images"));
     assert!(with(2, file(0x0803, &[3, 1, 2], &[0; 6])).contains("has 2 features per example"));

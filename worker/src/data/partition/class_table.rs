@@ -2,12 +2,12 @@
 
 use std::fmt;
 
-use super::Dealt;
+use super::ClientPartitions;
 
 /// Most clients that are all shown.
 const CLIENTS_SHOWN_MAX: usize = 20;
 /// If there are more clients, only this many are shown after the summary.
-const FIRST_SHOWN: usize = 10;
+const PREVIEW_CLIENTS: usize = 10;
 /// Most classes that have columns.
 const CLASSES_SHOWN_MAX: usize = 20;
 
@@ -36,15 +36,15 @@ impl ClassTable {
     ///
     /// # Panics
     /// If an example has no label, a label is not below `classes`, or there are no classes.
-    pub fn new(dealt: &Dealt, labels: &[u32], classes: usize) -> Self {
+    pub fn new(partitions: &ClientPartitions, labels: &[u32], classes: usize) -> Self {
         assert!(classes > 0, "examples have classes");
-        let mut counts = vec![0; dealt.clients.len() * classes];
-        for (row, examples) in counts.chunks_exact_mut(classes).zip(&dealt.clients) {
+        let mut counts = vec![0; partitions.clients.len() * classes];
+        for (row, examples) in counts.chunks_exact_mut(classes).zip(&partitions.clients) {
             for &example in examples {
                 row[labels[example as usize] as usize] += 1;
             }
         }
-        Self { counts, classes, unused: dealt.unused.len() }
+        Self { counts, classes, unused: partitions.unused.len() }
     }
 
     /// Number of clients.
@@ -69,30 +69,30 @@ impl ClassTable {
 
     /// Examples of each client.
     pub fn sizes(&self) -> Vec<u64> {
-        self.rows().map(size).collect()
+        self.rows().map(example_count).collect()
     }
 
     /// The spread of the clients' sizes; `None` without clients.
     pub fn size_spread(&self) -> Option<Spread> {
-        Spread::of(self.sizes())
+        Spread::from_counts(self.sizes())
     }
 
     /// The spread of the number of classes that a client has examples of; `None` without clients.
     pub fn class_spread(&self) -> Option<Spread> {
-        Spread::of(self.rows().map(|row| held(row) as u64).collect())
+        Spread::from_counts(self.rows().map(|row| classes_present(row) as u64).collect())
     }
 }
 
-fn size(row: &[u32]) -> u64 {
+fn example_count(row: &[u32]) -> u64 {
     row.iter().map(|&count| u64::from(count)).sum()
 }
 
-fn held(row: &[u32]) -> usize {
+fn classes_present(row: &[u32]) -> usize {
     row.iter().filter(|&&count| count > 0).count()
 }
 
 impl Spread {
-    fn of(mut numbers: Vec<u64>) -> Option<Self> {
+    fn from_counts(mut numbers: Vec<u64>) -> Option<Self> {
         numbers.sort_unstable();
         let (&min, &max) = (numbers.first()?, numbers.last()?);
         let middle = numbers.len() / 2;
@@ -127,9 +127,9 @@ impl fmt::Display for ClassTable {
         for class in 0..columns {
             write!(f, "{class:>width$}")?;
         }
-        let shown = if self.clients() <= CLIENTS_SHOWN_MAX { self.clients() } else { FIRST_SHOWN };
+        let shown = if self.clients() <= CLIENTS_SHOWN_MAX { self.clients() } else { PREVIEW_CLIENTS };
         for (client, row) in self.rows().enumerate().take(shown) {
-            write!(f, "\n{client:>6}  {:>8}  {:>7} ", size(row), held(row))?;
+            write!(f, "\n{client:>6}  {:>8}  {:>7} ", example_count(row), classes_present(row))?;
             for &count in &row[..columns] {
                 match count {
                     0 => write!(f, "{:>width$}", ".")?,
@@ -152,8 +152,9 @@ mod tests {
 
     #[test]
     fn few_clients_are_shown_one_by_one() {
-        let dealt = Dealt { clients: vec![vec![0, 3, 4], vec![1, 2, 5], vec![6]], unused: vec![7] };
-        let table = ClassTable::new(&dealt, &LABELS, 3);
+        let partitions =
+            ClientPartitions { clients: vec![vec![0, 3, 4], vec![1, 2, 5], vec![6]], unused: vec![7] };
+        let table = ClassTable::new(&partitions, &LABELS, 3);
         assert_eq!(table.rows().collect::<Vec<_>>(), [[3, 0, 0], [0, 1, 2], [0, 1, 0]]);
         assert_eq!((table.clients(), table.classes(), table.unused()), (3, 3, 1));
         let expected = "\
@@ -168,10 +169,10 @@ client  examples  classes  0 1 2
     }
 
     #[test]
-    fn of_many_clients_the_first_are_shown() {
+    fn long_client_list_is_truncated() {
         let clients: Vec<Vec<u32>> =
             (0..25).map(|client| vec![client % 8; 1 + client as usize / 24]).collect();
-        let table = ClassTable::new(&Dealt { clients, unused: vec![] }, &LABELS, 3).to_string();
+        let table = ClassTable::new(&ClientPartitions { clients, unused: vec![] }, &LABELS, 3).to_string();
         let lines: Vec<&str> = table.lines().collect();
         assert_eq!(lines[..2], ["25 clients, 26 examples", "examples per client: 1 to 2, median 1"]);
         assert_eq!((lines.len(), lines[14]), (3 + 1 + 10 + 1, "and 15 more clients"));
@@ -179,15 +180,15 @@ client  examples  classes  0 1 2
 
     #[test]
     fn many_classes_have_no_columns() {
-        let dealt = Dealt { clients: vec![vec![0, 1], vec![2]], unused: vec![] };
-        let table = ClassTable::new(&dealt, &LABELS, 62);
+        let partitions = ClientPartitions { clients: vec![vec![0, 1], vec![2]], unused: vec![] };
+        let table = ClassTable::new(&partitions, &LABELS, 62);
         assert_eq!(table.to_string().lines().last(), Some("     1         1        1 "));
         assert_eq!(table.size_spread(), Some(Spread { min: 1, median: 1.5, max: 2 }));
     }
 
     #[test]
-    fn nothing_is_shown_as_nothing() {
-        let table = ClassTable::new(&Dealt { clients: vec![], unused: vec![] }, &LABELS, 3);
+    fn empty_table_shows_only_totals() {
+        let table = ClassTable::new(&ClientPartitions { clients: vec![], unused: vec![] }, &LABELS, 3);
         assert_eq!((table.to_string().as_str(), table.size_spread()), ("0 clients, 0 examples", None));
     }
 }

@@ -1,28 +1,28 @@
 //! Deals each example to the client that a CSV column names.
 
-use super::DealError;
+use super::DataPartitionError;
 use crate::data::Groups;
 
 /// One client for each distinct value of the column among the training examples, in sorted order of the
 /// values.
-pub(super) fn deal(
+pub(super) fn partition(
     groups: Option<&Groups>,
     column: &str,
     clients: usize,
-) -> Result<Vec<Vec<u32>>, DealError> {
+) -> Result<Vec<Vec<u32>>, DataPartitionError> {
     let groups = groups
         .filter(|groups| groups.column == column)
-        .ok_or_else(|| DealError::NoColumn { column: column.to_owned() })?;
+        .ok_or_else(|| DataPartitionError::NoColumn { column: column.to_owned() })?;
     let values = groups.names.len();
     if values != clients {
-        return Err(DealError::ColumnClients { column: column.to_owned(), values, clients });
+        return Err(DataPartitionError::ColumnClients { column: column.to_owned(), values, clients });
     }
-    let mut dealt = vec![Vec::new(); clients];
+    let mut partitions = vec![Vec::new(); clients];
     // Data sets with more examples than 32 bits can number are refused when they are loaded.
     for (example, &group) in (0_u32..).zip(&groups.of_example) {
-        dealt[group as usize].push(example);
+        partitions[group as usize].push(example);
     }
-    Ok(dealt)
+    Ok(partitions)
 }
 
 #[cfg(test)]
@@ -30,14 +30,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn values_become_clients_if_they_are_as_many() {
+    fn each_distinct_value_becomes_a_client() {
         let groups = Groups {
             column: "writer".into(),
             of_example: vec![1, 0, 1, 2],
             names: vec!["ann".into(), "bob".into(), "cy".into()],
         };
-        assert_eq!(deal(Some(&groups), "writer", 3).unwrap(), [vec![1], vec![0, 2], vec![3]]);
-        let error = |groups, column, clients| deal(groups, column, clients).unwrap_err().to_string();
+        assert_eq!(partition(Some(&groups), "writer", 3).unwrap(), [vec![1], vec![0, 2], vec![3]]);
+        let error = |groups, column, clients| partition(groups, column, clients).unwrap_err().to_string();
         assert_eq!(
             error(Some(&groups), "writer", 4),
             "column writer has 3 distinct values in the training data, but there are 4 clients; hint: \

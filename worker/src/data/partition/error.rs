@@ -7,7 +7,7 @@ use windlass_common::plan::{
 /// Why examples cannot be dealt.
 #[derive(Debug, PartialEq, thiserror::Error)]
 #[allow(missing_docs)]
-pub enum DealError {
+pub enum DataPartitionError {
     #[error(transparent)]
     Partition(#[from] PartitionError),
     #[error("partition own does not split a dataset: each worker's data belongs to its one client")]

@@ -9,16 +9,16 @@ use windlass_common::rng::Rng;
 ///
 /// A deviate of a small shape is often too small for f64: of shape 0.001 every second one is below 10^-301.
 /// Its logarithm is not. `libm` gives the same bits on every machine.
-fn ln_gamma_deviate(rng: &mut Rng, shape: f64) -> f64 {
+fn sample_log_gamma(rng: &mut Rng, shape: f64) -> f64 {
     if shape < 1.0 {
         // Section 6: a deviate of shape + 1, times U^(1/shape).
-        let larger = ln_gamma_deviate(rng, shape + 1.0);
+        let larger = sample_log_gamma(rng, shape + 1.0);
         return larger + libm::log(rng.unit()) / shape;
     }
     let d = shape - 1.0 / 3.0;
     let c = 1.0 / libm::sqrt(9.0 * d);
     loop {
-        let x = normal_deviate(rng);
+        let x = sample_normal(rng);
         let root = 1.0 + c * x;
         if root <= 0.0 {
             continue;
@@ -32,37 +32,37 @@ fn ln_gamma_deviate(rng: &mut Rng, shape: f64) -> f64 {
 }
 
 /// One standard normal deviate (Box and Muller 1958). The second one of the pair is not used.
-fn normal_deviate(rng: &mut Rng) -> f64 {
+fn sample_normal(rng: &mut Rng) -> f64 {
     let radius = libm::sqrt(-2.0 * libm::log(rng.unit()));
     radius * libm::cos(2.0 * PI * rng.unit())
 }
 
 /// Dirichlet shares before they are divided by their sum, so that they can be renormalised over some of them.
 #[derive(Debug)]
-pub(super) struct LnShares(Vec<f64>);
+pub(super) struct DirichletLogWeights(Vec<f64>);
 
-impl LnShares {
+impl DirichletLogWeights {
     /// One draw from the Dirichlet distribution with these concentrations, all above 0.
-    pub(super) fn draw(rng: &mut Rng, concentrations: impl Iterator<Item = f64>) -> Self {
-        Self(concentrations.map(|concentration| ln_gamma_deviate(rng, concentration)).collect())
+    pub(super) fn sample(rng: &mut Rng, concentrations: impl Iterator<Item = f64>) -> Self {
+        Self(concentrations.map(|concentration| sample_log_gamma(rng, concentration)).collect())
     }
 
     /// Replaces the content of `ends` by the running sums of the shares, renormalised over the open ones. The
     /// last open share ends at exactly 1, and a closed one ends where the one before it does.
     ///
     /// At least one share must be open.
-    pub(super) fn cumulate(&self, is_open: impl Fn(usize) -> bool, ends: &mut Vec<f64>) {
-        let open = self.0.iter().enumerate().filter(|&(place, _)| is_open(place));
+    pub(super) fn write_cdf(&self, is_open: impl Fn(usize) -> bool, cdf: &mut Vec<f64>) {
+        let open = self.0.iter().enumerate().filter(|&(index, _)| is_open(index));
         let largest = open.clone().fold(f64::NEG_INFINITY, |largest, (_, &ln)| largest.max(ln));
         let total: f64 = open.clone().map(|(_, &ln)| libm::exp(ln - largest)).sum();
-        let last_open = open.map(|(place, _)| place).last().expect("a share is open");
-        ends.clear();
+        let last_open = open.map(|(index, _)| index).last().expect("a share is open");
+        cdf.clear();
         let mut sum = 0.0;
-        for (place, &ln) in self.0.iter().enumerate() {
-            if is_open(place) {
+        for (index, &ln) in self.0.iter().enumerate() {
+            if is_open(index) {
                 sum += libm::exp(ln - largest);
             }
-            ends.push(if place < last_open { (sum / total).min(1.0) } else { 1.0 });
+            cdf.push(if index < last_open { (sum / total).min(1.0) } else { 1.0 });
         }
     }
 }
@@ -70,25 +70,25 @@ impl LnShares {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use windlass_common::rng::Purpose;
+    use windlass_common::rng::RngPurpose;
 
     fn rng(seed: u64) -> Rng {
-        Rng::new(seed, Purpose::PartitionPart(0))
+        Rng::new(seed, RngPurpose::PartitionPart(0))
     }
 
-    fn shares(rng: &mut Rng, concentrations: &[f64]) -> Vec<f64> {
-        let mut ends = vec![];
-        LnShares::draw(rng, concentrations.iter().copied()).cumulate(|_| true, &mut ends);
-        let starts = std::iter::once(0.0).chain(ends.iter().copied());
-        ends.iter().zip(starts).map(|(end, start)| end - start).collect()
+    fn sample_fractions(rng: &mut Rng, concentrations: &[f64]) -> Vec<f64> {
+        let mut cdf = vec![];
+        DirichletLogWeights::sample(rng, concentrations.iter().copied()).write_cdf(|_| true, &mut cdf);
+        let starts = std::iter::once(0.0).chain(cdf.iter().copied());
+        cdf.iter().zip(starts).map(|(end, start)| end - start).collect()
     }
 
     #[test]
-    fn gamma_deviates_have_mean_and_variance_equal_to_their_shape() {
+    fn gamma_mean_and_variance_equal_the_shape() {
         for shape in [0.05, 0.5, 1.0, 2.5, 40.0] {
             let mut rng = rng(3);
             let n = 100_000;
-            let values: Vec<f64> = (0..n).map(|_| ln_gamma_deviate(&mut rng, shape).exp()).collect();
+            let values: Vec<f64> = (0..n).map(|_| sample_log_gamma(&mut rng, shape).exp()).collect();
             let mean = values.iter().sum::<f64>() / f64::from(n);
             let variance = values.iter().map(|v| (v - mean).powi(2)).sum::<f64>() / f64::from(n);
             // Four standard errors: of the mean sqrt(a / n), of the variance sqrt((2 a^2 + 6 a) / n).
@@ -100,22 +100,23 @@ mod tests {
     }
 
     #[test]
-    fn the_logarithm_of_an_exponential_deviate_has_the_mean_of_theory() {
+    fn log_gamma_mean_matches_digamma() {
         // Shape 1: minus the Euler-Mascheroni constant; shape 0.001 as digamma(0.001) = -1000.5756.
         for (shape, expected, deviation) in [(1.0, -0.577_215_7, 1.2825), (0.001, -1000.5756, 1000.0)] {
             let mut rng = rng(5);
             let n = 50_000;
-            let mean = (0..n).map(|_| ln_gamma_deviate(&mut rng, shape)).sum::<f64>() / f64::from(n);
+            let mean = (0..n).map(|_| sample_log_gamma(&mut rng, shape)).sum::<f64>() / f64::from(n);
             assert!((mean - expected).abs() < 4.0 * deviation / f64::from(n).sqrt(), "shape {shape}: {mean}");
         }
     }
 
     #[test]
-    fn dirichlet_shares_have_the_means_and_variances_of_their_concentrations() {
+    fn dirichlet_moments_match_the_concentrations() {
         let prior = [0.5, 0.3, 0.2];
         for total in [0.1, 1.0, 10.0] {
             let (mut rng, n) = (rng(7), 40_000);
-            let draws: Vec<Vec<f64>> = (0..n).map(|_| shares(&mut rng, &prior.map(|p| total * p))).collect();
+            let draws: Vec<Vec<f64>> =
+                (0..n).map(|_| sample_fractions(&mut rng, &prior.map(|p| total * p))).collect();
             for (class, p) in prior.into_iter().enumerate() {
                 let mean = draws.iter().map(|q| q[class]).sum::<f64>() / f64::from(n);
                 let variance = draws.iter().map(|q| (q[class] - p).powi(2)).sum::<f64>() / f64::from(n);
@@ -127,23 +128,23 @@ mod tests {
     }
 
     #[test]
-    fn the_smallest_concentration_gives_everything_to_one() {
+    fn tiny_concentration_gives_a_one_hot_sample() {
         for seed in 0..100 {
-            let shares = shares(&mut rng(seed), &[1e-9; 10]);
+            let shares = sample_fractions(&mut rng(seed), &[1e-9; 10]);
             assert!(shares.iter().any(|&share| share > 1.0 - 1e-9), "{shares:?}");
         }
     }
 
     #[test]
-    fn closed_shares_have_no_width_and_the_others_fill_their_place() {
-        let drawn = LnShares(vec![0.0, 2.0_f64.ln(), -1e12, 3.0_f64.ln()]);
-        let mut ends = vec![];
-        drawn.cumulate(|_| true, &mut ends);
-        assert!((ends[0] - 1.0 / 6.0).abs() < 1e-12 && ends[1] == ends[2] && ends[3] == 1.0, "{ends:?}");
-        drawn.cumulate(|place| place != 3 && place != 0, &mut ends);
-        assert_eq!(ends, [0.0, 1.0, 1.0, 1.0]);
+    fn cdf_is_renormalized_over_open_entries() {
+        let weights = DirichletLogWeights(vec![0.0, 2.0_f64.ln(), -1e12, 3.0_f64.ln()]);
+        let mut cdf = vec![];
+        weights.write_cdf(|_| true, &mut cdf);
+        assert!((cdf[0] - 1.0 / 6.0).abs() < 1e-12 && cdf[1] == cdf[2] && cdf[3] == 1.0, "{cdf:?}");
+        weights.write_cdf(|index| index != 3 && index != 0, &mut cdf);
+        assert_eq!(cdf, [0.0, 1.0, 1.0, 1.0]);
         // The last open share has the whole, however small it was.
-        drawn.cumulate(|place| place == 2, &mut ends);
-        assert_eq!(ends, [0.0, 0.0, 1.0, 1.0]);
+        weights.write_cdf(|index| index == 2, &mut cdf);
+        assert_eq!(cdf, [0.0, 0.0, 1.0, 1.0]);
     }
 }

@@ -1,6 +1,6 @@
 //! Deals examples at random: one permutation, cut evenly or into given sizes.
 
-use windlass_common::rng::{Purpose, Rng};
+use windlass_common::rng::{Rng, RngPurpose};
 
 /// Deals the examples 0 to `examples` - 1 at random to `clients` clients, whose shares differ by at most one.
 ///
@@ -9,22 +9,22 @@ use windlass_common::rng::{Purpose, Rng};
 ///
 /// # Panics
 /// If there are no clients, or more examples than 32 bits can number.
-pub fn deal_iid(seed: u64, examples: usize, clients: usize) -> Vec<Vec<u32>> {
+pub fn partition_iid(seed: u64, examples: usize, clients: usize) -> Vec<Vec<u32>> {
     assert!(clients > 0, "examples are dealt to at least one client");
     let count = u32::try_from(examples).expect("examples are numbered with 32 bits");
     let mut order: Vec<u32> = (0..count).collect();
-    Rng::new(seed, Purpose::Partition).shuffle(&mut order);
-    cut(&order, &even_sizes(examples, clients))
+    Rng::new(seed, RngPurpose::Partition).shuffle(&mut order);
+    split_by_sizes(&order, &even_sizes(examples, clients))
 }
 
 /// `total` in `parts` sizes that differ by at most one, the larger ones first.
 pub(super) fn even_sizes(total: usize, parts: usize) -> Vec<usize> {
-    let (share, larger) = (total / parts, total % parts);
-    (0..parts).map(|part| share + usize::from(part < larger)).collect()
+    let (base_size, larger) = (total / parts, total % parts);
+    (0..parts).map(|part| base_size + usize::from(part < larger)).collect()
 }
 
 /// Cuts the items into consecutive parts of these sizes.
-pub(super) fn cut(items: &[u32], sizes: &[usize]) -> Vec<Vec<u32>> {
+pub(super) fn split_by_sizes(items: &[u32], sizes: &[usize]) -> Vec<Vec<u32>> {
     let mut rest = items;
     sizes
         .iter()
@@ -40,7 +40,7 @@ pub(super) fn cut(items: &[u32], sizes: &[usize]) -> Vec<Vec<u32>> {
 pub(super) fn shuffled_classes(seed: u64, labels: &[u32], classes: usize) -> Vec<Vec<u32>> {
     // Data sets with more examples than 32 bits can number are refused when they are loaded.
     let mut order: Vec<u32> = (0..labels.len() as u32).collect();
-    Rng::new(seed, Purpose::Partition).shuffle(&mut order);
+    Rng::new(seed, RngPurpose::Partition).shuffle(&mut order);
     let mut examples = vec![Vec::new(); classes];
     for example in order {
         examples[labels[example as usize] as usize].push(example);
@@ -55,8 +55,8 @@ mod tests {
 
     proptest! {
         #[test]
-        fn nothing_is_lost_or_doubled(seed: u64, examples in 0_usize..2000, clients in 1_usize..100) {
-            let parts = deal_iid(seed, examples, clients);
+        fn every_example_is_assigned_once(seed: u64, examples in 0_usize..2000, clients in 1_usize..100) {
+            let parts = partition_iid(seed, examples, clients);
             prop_assert_eq!(parts.len(), clients);
             let sizes: Vec<usize> = parts.iter().map(Vec::len).collect();
             prop_assert!(sizes.iter().max().unwrap() - sizes.iter().min().unwrap() <= 1);
@@ -67,13 +67,13 @@ mod tests {
     }
 
     #[test]
-    fn the_seed_decides_who_gets_what() {
-        assert_eq!(deal_iid(1, 600, 100), deal_iid(1, 600, 100));
-        assert_ne!(deal_iid(1, 600, 100), deal_iid(2, 600, 100));
+    fn seed_determines_the_partition() {
+        assert_eq!(partition_iid(1, 600, 100), partition_iid(1, 600, 100));
+        assert_ne!(partition_iid(1, 600, 100), partition_iid(2, 600, 100));
         // The permutation is the same for any number of clients.
-        assert_eq!(deal_iid(1, 600, 7).concat(), deal_iid(1, 600, 100).concat());
-        assert_ne!(deal_iid(1, 600, 1)[0], (0..600).collect::<Vec<_>>());
+        assert_eq!(partition_iid(1, 600, 7).concat(), partition_iid(1, 600, 100).concat());
+        assert_ne!(partition_iid(1, 600, 1)[0], (0..600).collect::<Vec<_>>());
         // Runs of earlier versions have dealt the examples like this.
-        assert_eq!(deal_iid(7, 12, 3).concat(), [1, 8, 9, 7, 4, 2, 5, 10, 11, 0, 6, 3]);
+        assert_eq!(partition_iid(7, 12, 3).concat(), [1, 8, 9, 7, 4, 2, 5, 10, 11, 0, 6, 3]);
     }
 }

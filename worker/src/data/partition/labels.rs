@@ -1,8 +1,8 @@
 //! Deals the examples of each label to the clients that own the label.
 
-use windlass_common::rng::{Purpose, Rng};
+use windlass_common::rng::{Rng, RngPurpose};
 
-use super::iid::{cut, even_sizes, shuffled_classes};
+use super::iid::{even_sizes, shuffled_classes, split_by_sizes};
 
 /// Each client owns `per_client` labels. The examples of each label are split evenly among its owners, in the
 /// order of the clients and the larger parts first.
@@ -10,7 +10,7 @@ use super::iid::{cut, even_sizes, shuffled_classes};
 /// As in NIID-Bench, client i owns label i mod C and others at random. C counts the labels that occur. With
 /// fewer clients than labels, client i owns every label that is i modulo the number of clients, so that every
 /// label has an owner. That needs clients * `per_client` to be at least C.
-pub(super) fn deal(
+pub(super) fn partition(
     seed: u64,
     labels: &[u32],
     classes: usize,
@@ -21,25 +21,25 @@ pub(super) fn deal(
     examples.retain(|examples| !examples.is_empty());
     let mut owners = vec![Vec::new(); examples.len()];
     for client in 0..clients {
-        for label in owned(seed, examples.len(), client, clients, per_client) {
+        for label in client_labels(seed, examples.len(), client, clients, per_client) {
             owners[label].push(client);
         }
     }
-    let mut dealt = vec![Vec::new(); clients];
+    let mut partitions = vec![Vec::new(); clients];
     for (examples, owners) in examples.iter().zip(&owners) {
-        let parts = cut(examples, &even_sizes(examples.len(), owners.len()));
+        let parts = split_by_sizes(examples, &even_sizes(examples.len(), owners.len()));
         for (&client, part) in owners.iter().zip(parts) {
-            dealt[client].extend(part);
+            partitions[client].extend(part);
         }
     }
-    dealt
+    partitions
 }
 
 /// The labels of one client.
-fn owned(seed: u64, labels: usize, client: usize, clients: usize, per_client: usize) -> Vec<usize> {
+fn client_labels(seed: u64, labels: usize, client: usize, clients: usize, per_client: usize) -> Vec<usize> {
     let mut owned: Vec<usize> = (client % labels..labels).step_by(clients.min(labels)).collect();
     let mut others: Vec<usize> = (0..labels).filter(|label| !owned.contains(label)).collect();
-    Rng::new(seed, Purpose::PartitionPart(client as u64)).shuffle(&mut others);
+    Rng::new(seed, RngPurpose::PartitionPart(client as u64)).shuffle(&mut others);
     owned.extend(others.into_iter().take(per_client - owned.len()));
     owned
 }
@@ -57,7 +57,7 @@ mod tests {
             prop_assume!(per_client <= labels && clients * per_client >= labels);
             let mut owners = vec![0; labels];
             for client in 0..clients {
-                let mut owned = owned(seed, labels, client, clients, per_client);
+                let mut owned = client_labels(seed, labels, client, clients, per_client);
                 owned.iter().for_each(|&label| owners[label] += 1);
                 owned.sort_unstable();
                 owned.dedup();
@@ -70,7 +70,7 @@ mod tests {
     #[test]
     fn the_owners_of_a_label_have_equal_parts() {
         let labels: Vec<u32> = (0..1000).map(|i| i % 10).collect();
-        for (client, own) in deal(5, &labels, 10, 20, 1).iter().enumerate() {
+        for (client, own) in partition(5, &labels, 10, 20, 1).iter().enumerate() {
             assert_eq!(own.len(), 50);
             assert!(own.iter().all(|&example| example as usize % 10 == client % 10));
         }

@@ -19,16 +19,23 @@ mod tests;
 use windlass_common::plan::Partition;
 
 pub use class_table::{ClassTable, Spread};
-pub use error::DealError;
+pub use error::DataPartitionError;
 pub use hold_out::hold_out;
-pub use iid::deal_iid;
+pub use iid::partition_iid;
 pub use noise::FeatureNoise;
 
 use super::Dataset;
 
+// Earlier names, which released programs may use.
+#[doc(hidden)]
+pub use self::{
+    ClientPartitions as Dealt, DataPartitionError as DealError, partition_dataset as deal,
+    partition_iid as deal_iid,
+};
+
 /// The training examples of each client. Every example is in exactly one place.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Dealt {
+pub struct ClientPartitions {
     /// For each client the numbers of its examples, in ascending order. With [`Partition::Iid`] they are in
     /// the order of the permutation that was cut, on which runs of earlier versions depend.
     pub clients: Vec<Vec<u32>>,
@@ -37,7 +44,7 @@ pub struct Dealt {
     pub unused: Vec<u32>,
 }
 
-impl Dealt {
+impl ClientPartitions {
     /// Gives the examples 0 to `examples` - 1 to one client, as with [`Partition::Own`].
     pub fn whole(examples: u32) -> Self {
         Self { clients: vec![(0..examples).collect()], unused: vec![] }
@@ -50,36 +57,44 @@ impl Dealt {
 ///
 /// # Errors
 /// Says what is not possible with this data and this many clients, and what would be. [`Partition::Own`] is
-/// an error, since each worker has its data already, see [`Dealt::whole`].
-pub fn deal(partition: &Partition, seed: u64, train: &Dataset, clients: u32) -> Result<Dealt, DealError> {
+/// an error, since each worker has its data already, see [`ClientPartitions::whole`].
+pub fn partition_dataset(
+    partition: &Partition,
+    seed: u64,
+    train: &Dataset,
+    clients: u32,
+) -> Result<ClientPartitions, DataPartitionError> {
     partition.check(clients, train.len() as u64)?;
     let (labels, classes, count) = (train.labels(), train.classes(), clients as usize);
-    let dealt = match partition {
-        Partition::Iid => deal_iid(seed, train.len(), count),
-        Partition::Shards { per_client } => shards::deal(seed, labels, count, *per_client as usize),
+    let partitions = match partition {
+        Partition::Iid => partition_iid(seed, train.len(), count),
+        Partition::Shards { per_client } => shards::partition(seed, labels, count, *per_client as usize),
         Partition::Dirichlet { alpha } => {
-            let mut dealt = dirichlet::deal(seed, labels, classes, count, *alpha);
-            dealt.unused.sort_unstable();
-            return Ok(Dealt { clients: ascending(dealt.clients), ..dealt });
+            let mut partitions = dirichlet::partition(seed, labels, classes, count, *alpha);
+            partitions.unused.sort_unstable();
+            return Ok(ClientPartitions { clients: sort_each(partitions.clients), ..partitions });
         }
-        Partition::DirichletClass { beta } => dirichlet_class::deal(seed, labels, classes, count, *beta)
-            .map_err(|reached| DealError::Draws { partition: partition.clone(), clients, reached })?,
-        Partition::Lognormal { sigma } => lognormal::deal(seed, train.len(), count, *sigma),
+        Partition::DirichletClass { beta } => {
+            dirichlet_class::partition(seed, labels, classes, count, *beta).map_err(|reached| {
+                DataPartitionError::Draws { partition: partition.clone(), clients, reached }
+            })?
+        }
+        Partition::Lognormal { sigma } => lognormal::partition(seed, train.len(), count, *sigma),
         Partition::Labels { per_client } => {
             check_labels(*per_client, clients, labels_present(train))?;
-            labels::deal(seed, labels, classes, count, *per_client as usize)
+            labels::partition(seed, labels, classes, count, *per_client as usize)
         }
-        Partition::Column { column } => column::deal(train.groups(), column, count)?,
-        Partition::Own => return Err(DealError::Own),
+        Partition::Column { column } => column::partition(train.groups(), column, count)?,
+        Partition::Own => return Err(DataPartitionError::Own),
     };
-    if let Some(client) = dealt.iter().position(Vec::is_empty) {
-        return Err(DealError::NoExamples { partition: partition.clone(), client, clients });
+    if let Some(client) = partitions.iter().position(Vec::is_empty) {
+        return Err(DataPartitionError::NoExamples { partition: partition.clone(), client, clients });
     }
-    let dealt = if *partition == Partition::Iid { dealt } else { ascending(dealt) };
-    Ok(Dealt { clients: dealt, unused: vec![] })
+    let partitions = if *partition == Partition::Iid { partitions } else { sort_each(partitions) };
+    Ok(ClientPartitions { clients: partitions, unused: vec![] })
 }
 
-fn ascending(mut clients: Vec<Vec<u32>>) -> Vec<Vec<u32>> {
+fn sort_each(mut clients: Vec<Vec<u32>>) -> Vec<Vec<u32>> {
     clients.iter_mut().for_each(|examples| examples.sort_unstable());
     clients
 }
@@ -90,12 +105,12 @@ fn labels_present(train: &Dataset) -> usize {
     present.into_iter().filter(|&present| present).count()
 }
 
-fn check_labels(per_client: u32, clients: u32, labels: usize) -> Result<(), DealError> {
+fn check_labels(per_client: u32, clients: u32, labels: usize) -> Result<(), DataPartitionError> {
     if per_client as usize > labels {
-        return Err(DealError::TooManyLabels { per_client, labels });
+        return Err(DataPartitionError::TooManyLabels { per_client, labels });
     }
     if u64::from(clients) * u64::from(per_client) < labels as u64 {
-        return Err(DealError::Unowned { per_client, clients, labels });
+        return Err(DataPartitionError::Unowned { per_client, clients, labels });
     }
     Ok(())
 }

@@ -1,10 +1,10 @@
 //! Adds Gaussian noise to the features, whose variance grows from client to client.
 
-use windlass_common::rng::{self, Purpose};
+use windlass_common::rng::{self, RngPurpose};
 
 /// Values that are made at a time, on the stack. The number is even, because normal deviates are made in
 /// pairs.
-const CHUNK: usize = 256;
+const CHUNK_ELEMENTS: usize = 256;
 
 /// Gaussian noise on the features. That of client k of K (from 0) has variance sigma (k + 1) / K (Li et al.
 /// 2022, NIID-Bench, "noise-based feature imbalance").
@@ -31,10 +31,16 @@ impl FeatureNoise {
         if deviation == 0.0 {
             return;
         }
-        let mut noise = [0.0; CHUNK];
-        for (part, values) in (0_u64..).zip(features.chunks_mut(CHUNK)) {
+        let mut noise = [0.0; CHUNK_ELEMENTS];
+        for (part, values) in (0_u64..).zip(features.chunks_mut(CHUNK_ELEMENTS)) {
             let noise = &mut noise[..values.len()];
-            rng::normal(seed, Purpose::FeatureNoise { example }, part * CHUNK as u64, deviation, noise);
+            rng::normal(
+                seed,
+                RngPurpose::FeatureNoise { example },
+                part * CHUNK_ELEMENTS as u64,
+                deviation,
+                noise,
+            );
             for (value, &noise) in values.iter_mut().zip(&*noise) {
                 *value += noise;
             }
@@ -61,12 +67,12 @@ mod tests {
         assert_ne!(noise(1, 3, 7), noise(2, 3, 7));
         let mut whole = vec![0.0; 785];
         let deviation = NOISE.variance(3).sqrt();
-        rng::normal(1, Purpose::FeatureNoise { example: 7 }, 0, deviation, &mut whole);
+        rng::normal(1, RngPurpose::FeatureNoise { example: 7 }, 0, deviation, &mut whole);
         assert_eq!(noise(1, 3, 7), whole, "the chunks are parts of one stream");
     }
 
     #[test]
-    fn its_variance_grows_with_the_client() {
+    fn noise_variance_grows_with_the_client_index() {
         for (client, expected) in [(0, 0.04), (4, 0.2), (9, 0.4)] {
             assert!((NOISE.variance(client) - expected).abs() < 1e-12);
             let values: Vec<f32> = (0..100).flat_map(|example| noise(5, client, example)).collect();
@@ -77,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn it_is_added_to_what_is_there() {
+    fn noise_is_additive() {
         let (mut features, zero) = (vec![0.5; 785], FeatureNoise { sigma: 0.0, clients: 3 });
         zero.add(1, 2, 7, &mut features);
         assert_eq!(features, vec![0.5; 785]);

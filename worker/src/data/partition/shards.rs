@@ -1,19 +1,19 @@
 //! Deals shards of the examples, sorted by label, to clients.
 
-use windlass_common::rng::{Purpose, Rng};
+use windlass_common::rng::{Rng, RngPurpose};
 
-use super::iid::{cut, even_sizes};
+use super::iid::{even_sizes, split_by_sizes};
 
 /// Sorts the examples by label, and within a label by number. Cuts them into clients * `per_client` shards
 /// whose sizes differ by at most one, the larger ones first. Deals `per_client` shards to each client, in an
 /// order that depends on the seed alone (McMahan et al. 2017).
-pub(super) fn deal(seed: u64, labels: &[u32], clients: usize, per_client: usize) -> Vec<Vec<u32>> {
+pub(super) fn partition(seed: u64, labels: &[u32], clients: usize, per_client: usize) -> Vec<Vec<u32>> {
     // Data sets with more examples than 32 bits can number are refused when they are loaded.
     let mut sorted: Vec<u32> = (0..labels.len() as u32).collect();
     sorted.sort_by_key(|&example| labels[example as usize]);
-    let shards = cut(&sorted, &even_sizes(labels.len(), clients * per_client));
+    let shards = split_by_sizes(&sorted, &even_sizes(labels.len(), clients * per_client));
     let mut order: Vec<usize> = (0..shards.len()).collect();
-    Rng::new(seed, Purpose::Partition).shuffle(&mut order);
+    Rng::new(seed, RngPurpose::Partition).shuffle(&mut order);
     order
         .chunks_exact(per_client)
         .map(|own| own.iter().flat_map(|&shard| &shards[shard]).copied().collect())
@@ -28,12 +28,12 @@ mod tests {
     fn a_client_has_whole_shards_of_the_sorted_examples() {
         let labels = [1, 0, 1, 0, 2, 2, 1, 0];
         // In sorted order 1 3 7 | 0 2 6 | 4 5, as three shards of 3, 3 and 2.
-        let mut dealt = deal(4, &labels, 3, 1);
-        dealt.sort_unstable();
-        assert_eq!(dealt, [vec![0, 2, 6], vec![1, 3, 7], vec![4, 5]]);
+        let mut partitions = partition(4, &labels, 3, 1);
+        partitions.sort_unstable();
+        assert_eq!(partitions, [vec![0, 2, 6], vec![1, 3, 7], vec![4, 5]]);
         // Four shards, two for each client: 1 3 | 7 0 | 2 6 | 4 5.
         let shards = [[1, 3], [7, 0], [2, 6], [4, 5]];
-        for client in deal(4, &labels, 2, 2) {
+        for client in partition(4, &labels, 2, 2) {
             assert!(client.chunks(2).all(|shard| shards.iter().any(|s| s == shard)), "{client:?}");
         }
     }

@@ -4,9 +4,9 @@ use std::path::Path;
 
 use windlass_common::plan::{RatingColumns, RatingSchema};
 
-use super::records::Records;
+use super::records::RatingRecords;
 use crate::data::DataError;
-use crate::data::header::Index;
+use crate::data::header::NameIndex;
 use crate::data::table::quote;
 use crate::data::text::decode;
 
@@ -42,7 +42,8 @@ pub fn adapt_columns(schema: &RatingSchema, file: &Path) -> RatingColumns {
     let flags = [&columns.user, &columns.item, &columns.rating].map(Option::as_deref);
     let usual = |role| {
         let used = [find_name(&fields, 0, None)];
-        find_name(&fields, role, None).filter(|&found| rival_of_title(&fields, found, &used).is_none())
+        find_name(&fields, role, None)
+            .filter(|&found| find_competing_id_column(&fields, found, &used).is_none())
     };
     let named = [0, 1, 2].map(|role| {
         let Some(position) = flags[role].and_then(parse_position) else {
@@ -95,7 +96,7 @@ pub(super) struct ColumnPositions {
 impl ColumnPositions {
     /// `records` must be at its first record.
     pub(super) fn find(
-        records: &Records<'_>,
+        records: &RatingRecords<'_>,
         columns: &RatingColumns,
         needs_rating: bool,
     ) -> Result<Self, DataError> {
@@ -112,7 +113,7 @@ impl ColumnPositions {
             let by_default = flags[role].is_none().then_some(role);
             (numbered[role].or(if has_header { named[role] } else { by_default }))
                 .filter(|&position| position < fields.len())
-                .ok_or_else(|| missing_column(records, &fields, role, flags[role]))
+                .ok_or_else(|| missing_column_error(records, &fields, role, flags[role]))
         };
         let (user, item, rating) =
             (position(0)?, position(1)?, needs_rating.then(|| position(RATING)).transpose()?);
@@ -134,7 +135,7 @@ impl ColumnPositions {
         }
         if has_header
             && flags[ITEM].is_none()
-            && let Some(rival) = rival_of_title(&fields, item, &[Some(user), rating])
+            && let Some(rival) = find_competing_id_column(&fields, item, &[Some(user), rating])
         {
             return Err(records.error(
                 format!("the items may be in {:?} or in {:?}", quote(rival), quote(&fields[item])),
@@ -145,7 +146,7 @@ impl ColumnPositions {
     }
 
     /// Whether the current record has the header's names in any order, as it does in concatenated files.
-    pub(super) fn is_header(&self, records: &Records<'_>) -> bool {
+    pub(super) fn is_header(&self, records: &RatingRecords<'_>) -> bool {
         let is_name =
             |field: &str| self.fields.iter().any(|name| name == field.trim_start_matches('\u{feff}'));
         self.has_header && records.record.iter().all(|field| is_name(&decode(field)))
@@ -162,12 +163,12 @@ impl ColumnPositions {
 }
 
 /// Skips a pipe, which can be read only once.
-fn first_record(file: &Path) -> Option<Records<'_>> {
-    let mut records = file.is_file().then(|| Records::open(file))?.ok()?;
+fn first_record(file: &Path) -> Option<RatingRecords<'_>> {
+    let mut records = file.is_file().then(|| RatingRecords::open(file))?.ok()?;
     records.advance().ok()?.then_some(records)
 }
 
-fn fields_of(records: &Records<'_>) -> Vec<String> {
+fn fields_of(records: &RatingRecords<'_>) -> Vec<String> {
     records.record.iter().map(|field| decode(field).into_owned()).collect()
 }
 
@@ -176,7 +177,11 @@ fn parse_position(flag: &str) -> Option<usize> {
 }
 
 /// An unused column such as `hotel_id`, if `item` is a title, which may be that of a review. A plain `id` numbers the rows.
-fn rival_of_title<'a>(fields: &'a [String], item: usize, used: &[Option<usize>]) -> Option<&'a String> {
+fn find_competing_id_column<'a>(
+    fields: &'a [String],
+    item: usize,
+    used: &[Option<usize>],
+) -> Option<&'a String> {
     if normalize(&fields[item]) != "title" {
         return None;
     }
@@ -192,7 +197,7 @@ fn find_name(fields: &[String], role: usize, name: Option<&str>) -> Option<usize
     let normalized = Vec::from_iter(fields.iter().map(|field| normalize(field)));
     let position = |name: &str| normalized.iter().position(|field| field == name);
     match name {
-        Some(name) => Index::of(fields).find(name).or_else(|| position(&normalize(name))),
+        Some(name) => NameIndex::new(fields).find(name).or_else(|| position(&normalize(name))),
         None => ROLES[role].1.split(' ').find_map(position),
     }
 }
@@ -206,7 +211,12 @@ fn normalize(name: &str) -> String {
         .collect()
 }
 
-fn missing_column(records: &Records<'_>, fields: &[String], role: usize, flag: Option<&str>) -> DataError {
+fn missing_column_error(
+    records: &RatingRecords<'_>,
+    fields: &[String],
+    role: usize,
+    flag: Option<&str>,
+) -> DataError {
     let (name, listed) =
         (ROLES[role].0, String::from_iter(format!("{fields:?}").chars().take(LISTED_CHARS_MAX)));
     let sought = flag.map_or_else(String::new, |flag| format!(" {flag:?}"));

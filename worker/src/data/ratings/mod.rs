@@ -50,7 +50,7 @@ impl Ratings {
             ratings.items.push(key_of(&item));
             ratings.values.extend(rating);
         }
-        if ratings.values.is_empty() { Err(no_ratings(file)) } else { Ok(ratings) }
+        if ratings.values.is_empty() { Err(no_ratings_error(file)) } else { Ok(ratings) }
     }
 
     /// The ratings at these positions.
@@ -141,14 +141,14 @@ impl RatingFiles {
     /// If there is no such file.
     pub fn part(directory: &Path, part: &str) -> Result<PathBuf, DataError> {
         let missing = || {
-            invalid(
+            ratings_error(
                 directory,
                 None,
                 format!("the directory has no {part}.csv"),
                 "pass the ratings file itself",
             )
         };
-        table::find(directory, part)?.ok_or_else(missing)
+        table::find_split_file(directory, part)?.ok_or_else(missing)
     }
 }
 
@@ -208,18 +208,23 @@ impl RatingData {
         let validation = (sought > 0).then(|| train.hold_out(sought as usize));
         if !plan.data.fingerprint.is_empty() && train.fingerprint() != plan.data.fingerprint {
             let problem = "these are not the ratings that the run was planned with";
-            return Err(invalid(path, None, problem, "pass the original data with `--data`"));
+            return Err(ratings_error(path, None, problem, "pass the original data with `--data`"));
         }
         Ok(Self { train, validation, test })
     }
 }
 
-fn invalid(file: &Path, line: Option<u64>, problem: impl Into<String>, hint: impl Into<String>) -> DataError {
+fn ratings_error(
+    file: &Path,
+    line: Option<u64>,
+    problem: impl Into<String>,
+    hint: impl Into<String>,
+) -> DataError {
     DataError::Ratings { file: file.to_owned(), line, problem: problem.into(), hint: hint.into() }
 }
 
-fn no_ratings(file: &Path) -> DataError {
-    invalid(file, None, "the file has no ratings", "each line needs a user, an item and a rating")
+fn no_ratings_error(file: &Path) -> DataError {
+    ratings_error(file, None, "the file has no ratings", "each line needs a user, an item and a rating")
 }
 
 #[cfg(test)]

@@ -6,8 +6,8 @@ use std::path::Path;
 use windlass_common::plan::RatingColumns;
 
 use super::columns::ColumnPositions;
-use super::no_ratings;
-use super::records::Records;
+use super::no_ratings_error;
+use super::records::RatingRecords;
 use crate::data::DataError;
 use crate::data::error::REPEATED_HEADER_HINT;
 use crate::data::text::decode;
@@ -30,7 +30,7 @@ pub struct RatingRow<'a> {
 
 /// An open ratings file.
 pub struct RatingReader<'a> {
-    records: Records<'a>,
+    records: RatingRecords<'a>,
     positions: ColumnPositions,
     /// Whether the current record has yet to be returned.
     is_pending: bool,
@@ -93,9 +93,9 @@ impl<'a> RatingReader<'a> {
     }
 
     fn new(file: &'a Path, columns: &RatingColumns, needs_rating: bool) -> Result<Self, DataError> {
-        let mut records = Records::open(file)?;
+        let mut records = RatingRecords::open(file)?;
         if !records.advance()? {
-            return Err(no_ratings(file));
+            return Err(no_ratings_error(file));
         }
         let positions = ColumnPositions::find(&records, columns, needs_rating)?;
         Ok(Self { is_pending: !positions.has_header, records, positions })

@@ -5,28 +5,28 @@ use std::path::Path;
 
 use csv::ByteRecord;
 
-use super::invalid;
+use super::ratings_error;
 use crate::data::DataError;
 use crate::data::header::{is_blank, reader};
 use crate::data::rows::{csv_error, first_line, has_open_quote};
-use crate::data::source::Source;
-use crate::data::text::{Text, decode, read_error};
+use crate::data::source::FileSource;
+use crate::data::text::{NormalizedText, decode, read_error};
 
 /// Earlier separators win, because later ones also occur within fields, as in titles and lists of genres.
 const SEPARATORS: [&str; 5] = ["\t", "::", ";", ",", "|"];
 
 /// The records of a file that are not blank. All have as many fields as the first.
-pub(super) struct Records<'a> {
+pub(super) struct RatingRecords<'a> {
     pub(super) file: &'a Path,
     /// The current record.
     pub(super) record: ByteRecord,
     /// The line on which it begins.
     pub(super) line: u64,
-    width: Option<usize>,
-    format: Format<'a>,
+    field_count: Option<usize>,
+    format: RecordFormat<'a>,
 }
 
-enum Format<'a> {
+enum RecordFormat<'a> {
     Csv {
         reader: Box<csv::Reader<Box<dyn Read + 'a>>>,
         separator: u8,
@@ -39,16 +39,16 @@ enum Format<'a> {
     },
 }
 
-impl<'a> Records<'a> {
+impl<'a> RatingRecords<'a> {
     pub(super) fn open(file: &'a Path) -> Result<Self, DataError> {
-        let text = Text::open(file, Source::open(file)?)?;
-        let separator = detect_separator(text.start());
+        let text = NormalizedText::open(file, FileSource::open(file)?)?;
+        let separator = detect_separator(text.prefix());
         let text: Box<dyn Read + 'a> = Box::new(text.into_reader());
         let format = match separator.map(str::as_bytes) {
-            Some(&[separator]) => Format::Csv { reader: Box::new(reader(text, separator)), separator },
-            _ => Format::Lines { reader: BufReader::new(text), separator, buffer: Vec::new() },
+            Some(&[separator]) => RecordFormat::Csv { reader: Box::new(reader(text, separator)), separator },
+            _ => RecordFormat::Lines { reader: BufReader::new(text), separator, buffer: Vec::new() },
         };
-        Ok(Self { file, record: ByteRecord::new(), line: 0, width: None, format })
+        Ok(Self { file, record: ByteRecord::new(), line: 0, field_count: None, format })
     }
 
     /// Moves to the next record. Returns false at the end of the file.
@@ -57,7 +57,7 @@ impl<'a> Records<'a> {
             if is_blank(&self.record) {
                 continue;
             }
-            let (found, expected) = (self.record.len(), *self.width.get_or_insert(self.record.len()));
+            let (found, expected) = (self.record.len(), *self.field_count.get_or_insert(self.record.len()));
             if found != expected {
                 let problem = format!("expected {expected} fields as on the first line, but found {found}");
                 return Err(
@@ -71,17 +71,17 @@ impl<'a> Records<'a> {
 
     /// An error in the current record.
     pub(super) fn error(&self, problem: impl Into<String>, hint: impl Into<String>) -> DataError {
-        invalid(self.file, Some(self.line), problem, hint)
+        ratings_error(self.file, Some(self.line), problem, hint)
     }
 
     fn read(&mut self) -> Result<bool, DataError> {
         match &mut self.format {
-            Format::Csv { reader, separator } => {
+            RecordFormat::Csv { reader, separator } => {
                 let has_record =
                     reader.read_byte_record(&mut self.record).map_err(|error| csv_error(self.file, error))?;
                 self.line = first_line(&self.record, reader.position().line());
                 // A review may span lines and contain commas, so a complete record with further columns is trusted.
-                let width = self.width.unwrap_or(usize::MAX);
+                let width = self.field_count.unwrap_or(usize::MAX);
                 let is_trusted =
                     width > 3 && self.record.len() == width && !self.record.as_slice().ends_with(b"\n");
                 if !is_trusted && has_open_quote(&self.record, *separator, width) {
@@ -89,7 +89,7 @@ impl<'a> Records<'a> {
                 }
                 Ok(has_record)
             }
-            Format::Lines { reader, separator, buffer } => {
+            RecordFormat::Lines { reader, separator, buffer } => {
                 buffer.clear();
                 reader.read_until(b'\n', buffer).map_err(|error| read_error(self.file, error))?;
                 self.line += 1;

@@ -2,10 +2,10 @@
 //! column.
 
 use super::*;
-use crate::data::Gathered;
+use crate::data::BatchBuffer;
 use proptest::prelude::*;
 
-static NONE: Schema = Schema {
+static EMPTY_SCHEMA: Schema = Schema {
     classes: Vec::new(),
     features: Vec::new(),
     booleans: std::collections::BTreeSet::new(),
@@ -17,21 +17,21 @@ static NONE: Schema = Schema {
     to_be_pooled: false,
     ratings: None,
 };
-pub(super) const LABEL: Columns<'static> =
-    Columns { label: "label", group: None, schema: &NONE, merge: true };
-const WRITER: Columns<'static> = Columns { group: Some("writer"), ..LABEL };
+pub(super) const LABEL_ONLY: ColumnOptions<'static> =
+    ColumnOptions { label: "label", group: None, schema: &EMPTY_SCHEMA, merges_numeric_labels: true };
+const GROUPED_BY_WRITER: ColumnOptions<'static> = ColumnOptions { group: Some("writer"), ..LABEL_ONLY };
 
-fn read(text: impl AsRef<[u8]>) -> Result<Table, DataError> {
-    read_columns(text, LABEL)
+fn read(text: impl AsRef<[u8]>) -> Result<CsvTable, DataError> {
+    read_columns(text, LABEL_ONLY)
 }
 
-fn read_columns(text: impl AsRef<[u8]>, columns: Columns<'_>) -> Result<Table, DataError> {
+fn read_columns(text: impl AsRef<[u8]>, columns: ColumnOptions<'_>) -> Result<CsvTable, DataError> {
     let (name, bytes) = (Path::new("some.csv"), text.as_ref());
-    Table::read(
+    CsvTable::read(
         name,
-        || Source::new(name, bytes, bytes.len() as u64),
+        || FileSource::new(name, bytes, bytes.len() as u64),
         columns,
-        Role { has_owners: true, has_labels: true, wanted: None },
+        FileRole { has_owners: true, has_labels: true, expected: None },
     )
 }
 
@@ -39,21 +39,21 @@ fn error(text: impl AsRef<[u8]>) -> String {
     read(text).unwrap_err().to_string()
 }
 
-fn write(folder: &Path, name: &str, text: &str) -> PathBuf {
-    let path = folder.join(name);
+fn write(directory: &Path, name: &str, text: &str) -> PathBuf {
+    let path = directory.join(name);
     std::fs::write(&path, text).unwrap();
     path
 }
 
-fn dataset(table: Table) -> Dataset {
-    let names = table.names(&NONE);
-    table.into_dataset(Wanted::all_in(&names)).unwrap()
+fn dataset(table: CsvTable) -> Dataset {
+    let names = table.names(&EMPTY_SCHEMA);
+    table.into_dataset(ExpectedSchema::from_names(&names)).unwrap()
 }
 
 #[test]
 fn columns_are_read_as_numbers_and_labels() {
     let table = read("\u{feff}a, label ,\"b\"\n1, dog ,-2.5e1\r\n3,cat,4\n5,dog,\"6\"\n").unwrap();
-    assert_eq!(table.columns, ["a", "b"]);
+    assert_eq!(table.feature_names, ["a", "b"]);
     assert_eq!(table.values, [1.0, -25.0, 3.0, 4.0, 5.0, 6.0]);
     let classes = table.labels.ranks();
     assert_eq!((classes["cat"], classes["dog"], classes.len()), (0, 1, 2));
@@ -61,7 +61,7 @@ fn columns_are_read_as_numbers_and_labels() {
 }
 
 #[test]
-fn what_is_wrong_is_named_with_line_and_column() {
+fn errors_report_line_and_column() {
     let found = error("a,label,b\n1,x,2\n1,x,two\n");
     assert!(found.starts_with("some.csv line 3, column b: \"two\" is not a finite number; "), "{found}");
     for bad in ["inf", "1e99", "0x1", "1 2"] {
@@ -94,7 +94,7 @@ fn what_is_wrong_is_named_with_line_and_column() {
 }
 
 #[test]
-fn a_number_to_be_predicted_is_not_a_class() {
+fn regression_target_exceeds_class_limit() {
     let rows: String = (0..=CLASSES_MAX).map(|i| format!("0,{i}.5\n")).collect();
     let error = error(format!("a,label\n{rows}"));
     assert!(error.starts_with("some.csv line 65538: label 65536.5 exceeds the limit"), "{error}");
@@ -102,9 +102,9 @@ fn a_number_to_be_predicted_is_not_a_class() {
 
 #[test]
 fn training_and_test_share_columns_and_classes() {
-    let folder = tempfile::tempdir().unwrap();
-    let train = write(folder.path(), "train.csv", "a,b,label\n1,2,x\n3,4,z\n5,6,y\n");
-    let load = |text| load_pair(&train, &write(folder.path(), "test.csv", text), LABEL);
+    let directory = tempfile::tempdir().unwrap();
+    let train = write(directory.path(), "train.csv", "a,b,label\n1,2,x\n3,4,z\n5,6,y\n");
+    let load = |text| load_train_and_test(&train, &write(directory.path(), "test.csv", text), LABEL_ONLY);
     let (train_set, test_set, _) = load("label,a,b\nz,1,2\nx,3,4\n").unwrap();
     assert_eq!((train_set.labels(), test_set.labels()), (&[0, 2, 1][..], &[2, 0][..]));
     assert_eq!((train_set.classes(), test_set.classes()), (3, 3));
@@ -116,17 +116,18 @@ fn training_and_test_share_columns_and_classes() {
 }
 
 #[test]
-fn one_file_is_cut_in_the_same_way_every_time() {
-    let folder = tempfile::tempdir().unwrap();
+fn single_file_split_is_deterministic() {
+    let directory = tempfile::tempdir().unwrap();
     let rows: String = (0..60).map(|i| format!("{i},{}\n", i % 3)).collect();
-    let file = write(folder.path(), "data.csv", &format!("a,class\n{rows}"));
-    let (train, test, names) = load_one(&file, Columns { label: "class", ..LABEL }).unwrap();
+    let file = write(directory.path(), "data.csv", &format!("a,class\n{rows}"));
+    let (train, test, names) =
+        load_with_holdout(&file, ColumnOptions { label: "class", ..LABEL_ONLY }).unwrap();
     assert_eq!((train.len(), test.len()), (50, 10));
     let values = |dataset: &Dataset| {
-        let mut gathered = Gathered::default();
+        let mut gathered = BatchBuffer::default();
         let all: Vec<u32> = (0..dataset.len() as u32).collect();
         dataset.gather(&all, &mut gathered);
-        let Gathered { floats, labels, .. } = gathered;
+        let BatchBuffer { floats, labels, .. } = gathered;
         assert!(floats.is_sorted());
         assert!(floats.iter().zip(&labels).all(|(value, &label)| *value as u32 % 3 == label));
         floats
@@ -134,32 +135,41 @@ fn one_file_is_cut_in_the_same_way_every_time() {
     let mut all = [values(&train), values(&test)].concat();
     all.sort_by(f32::total_cmp);
     assert_eq!(all, (0..60).map(|i| i as f32).collect::<Vec<_>>());
-    assert_eq!(load_one(&file, Columns { label: "class", ..LABEL }).unwrap(), (train, test, names));
+    assert_eq!(
+        load_with_holdout(&file, ColumnOptions { label: "class", ..LABEL_ONLY }).unwrap(),
+        (train, test, names)
+    );
 
-    let two = write(folder.path(), "two.csv", "a,label\n1,0\n2,1\n");
-    let (train, test, _) = load_one(&two, LABEL).unwrap();
+    let two = write(directory.path(), "two.csv", "a,label\n1,0\n2,1\n");
+    let (train, test, _) = load_with_holdout(&two, LABEL_ONLY).unwrap();
     assert_eq!((train.len(), test.len()), (1, 1));
-    let one = write(folder.path(), "one.csv", "a,label\n1,0\n");
-    assert!(load_one(&one, LABEL).unwrap_err().to_string().contains("at least 2"));
+    let one = write(directory.path(), "one.csv", "a,label\n1,0\n");
+    assert!(load_with_holdout(&one, LABEL_ONLY).unwrap_err().to_string().contains("at least 2"));
 }
 
 #[test]
-fn a_group_column_is_read_and_is_no_feature() {
-    let table = read_columns("writer,a,label,b\n10,1,x,2\n 9 ,3,y,4\n10,5,x,6\n", WRITER).unwrap();
-    assert_eq!((&table.columns[..], table.values.len()), (&["a".to_owned(), "b".into()][..], 6));
+fn group_column_is_read_but_is_not_a_feature() {
+    let table = read_columns("writer,a,label,b\n10,1,x,2\n 9 ,3,y,4\n10,5,x,6\n", GROUPED_BY_WRITER).unwrap();
+    assert_eq!((&table.feature_names[..], table.values.len()), (&["a".to_owned(), "b".into()][..], 6));
     let dataset = dataset(table);
     let groups = dataset.groups().unwrap();
     assert_eq!((groups.column.as_str(), &groups.of_example[..]), ("writer", &[1, 0, 1][..]));
     assert_eq!(groups.names, ["9", "10"]);
 
     let error = |text, columns| read_columns(text, columns).unwrap_err().to_string();
-    assert_eq!(error("a,label\n", WRITER), "some.csv has no column writer; its columns are a, label");
-    assert_eq!(error("writer,a,label\n ,1,x\n", WRITER), "some.csv line 2: column writer is empty");
     assert_eq!(
-        error("writer,label\n", WRITER),
+        error("a,label\n", GROUPED_BY_WRITER),
+        "some.csv has no column writer; its columns are a, label"
+    );
+    assert_eq!(
+        error("writer,a,label\n ,1,x\n", GROUPED_BY_WRITER),
+        "some.csv line 2: column writer is empty"
+    );
+    assert_eq!(
+        error("writer,label\n", GROUPED_BY_WRITER),
         "some.csv contains no columns besides the label and the client"
     );
-    let same = Columns { group: Some("label"), ..LABEL };
+    let same = ColumnOptions { group: Some("label"), ..LABEL_ONLY };
     assert_eq!(
         error("a,label\n", same),
         "some.csv: column label holds the labels, so it cannot also identify clients"
@@ -168,17 +178,17 @@ fn a_group_column_is_read_and_is_no_feature() {
 
 #[test]
 fn only_training_examples_have_groups() {
-    let folder = tempfile::tempdir().unwrap();
-    let train = write(folder.path(), "train.csv", "a,writer,label\n1,w,x\n3,v,y\n");
+    let directory = tempfile::tempdir().unwrap();
+    let train = write(directory.path(), "train.csv", "a,writer,label\n1,w,x\n3,v,y\n");
     for text in ["a,label\n1,x\n", "writer,a,label\nu,1,x\n"] {
-        let test = write(folder.path(), "test.csv", text);
-        let (train_set, test_set, _) = load_pair(&train, &test, WRITER).unwrap();
+        let test = write(directory.path(), "test.csv", text);
+        let (train_set, test_set, _) = load_train_and_test(&train, &test, GROUPED_BY_WRITER).unwrap();
         assert_eq!(train_set.groups().unwrap().of_example, [1, 0]);
         assert_eq!((test_set.groups(), test_set.feature_count()), (None, 1));
     }
     let rows: String = (0..12).map(|i| format!("{i},w{i},x\n")).collect();
-    let one = write(folder.path(), "one.csv", &format!("a,writer,label\n{rows}"));
-    let (train_set, test_set, _) = load_one(&one, WRITER).unwrap();
+    let one = write(directory.path(), "one.csv", &format!("a,writer,label\n{rows}"));
+    let (train_set, test_set, _) = load_with_holdout(&one, GROUPED_BY_WRITER).unwrap();
     assert_eq!((train_set.groups().unwrap().names.len(), test_set.groups()), (10, None));
 }
 
@@ -186,7 +196,7 @@ proptest! {
     #[test]
     fn any_text_is_an_error_or_a_table(text in "[a-c,\"\n0-9.-]{0,60}") {
         if let Ok(table) = read(format!("a,label,b\n{text}")) {
-            prop_assert_eq!(table.values.len(), 2 * table.labels.of_row.len());
+            prop_assert_eq!(table.values.len(), 2 * table.labels.row_codes.len());
         }
     }
 

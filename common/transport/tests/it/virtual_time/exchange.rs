@@ -9,36 +9,36 @@ use std::time::Duration;
 
 use rkyv::util::AlignedVec;
 use windlass_common::ids::{ClientId, Examples, Sequence, Step, Version, WorkerId};
-use windlass_common::wire::{Body, Codec, Envelope, Header, Outcome, Part, Pull, Push, Values};
+use windlass_common::wire::{Body, Codec, Envelope, Header, Outcome, PayloadSlice, Pull, PullReply, Push};
 use windlass_transport::{
-    Connection, Endpoint, FrameError, FrameReceiver, FrameSender, Meter, Priority, Role, bytes_of,
+    Connection, ConnectionStats, Endpoint, FrameError, FrameReceiver, FrameSender, Priority, Role, bytes_of,
 };
 
-use super::network::{Conditions, Network, Sent};
-use super::scene::{SERVER, WORKERS, address, endpoint, worker};
+use super::endpoints::{SERVER, WORKERS, address, endpoint, worker};
+use super::network::{Conditions, Network, SentDatagram};
 
 /// Values of the model, and pushes of each worker.
-pub(crate) const VALUES: usize = 20_000;
+pub(crate) const PARAMETER_COUNT: usize = 20_000;
 pub(crate) const PUSHES: u64 = 12;
 /// Longer than anything takes, in virtual time.
-const LONG: Duration = Duration::from_secs(3600);
+const LONG_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// What happened, and when: virtual microseconds, who, what.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Noted {
+pub(crate) struct TraceEvent {
     at_us: u128,
-    who: Role,
-    what: String,
+    role: Role,
+    description: String,
 }
 
 /// All that a run was.
 #[derive(Debug)]
-pub(crate) struct Course {
-    pub(crate) noted: Vec<Noted>,
-    pub(crate) sent: Vec<Sent>,
-    pub(crate) overtaken: u64,
+pub(crate) struct RunTrace {
+    pub(crate) events: Vec<TraceEvent>,
+    pub(crate) sent: Vec<SentDatagram>,
+    pub(crate) reordered: u64,
     /// The values at the end.
-    pub(crate) values: Vec<f32>,
+    pub(crate) parameters: Vec<f32>,
     /// What the server settled, in order.
     pub(crate) settled: Vec<(u32, u64)>,
     /// Pushes that came once more after they had been settled.
@@ -46,27 +46,27 @@ pub(crate) struct Course {
     /// How often workers connected.
     pub(crate) connections: u64,
     /// Each worker's last connection.
-    pub(crate) meters: Vec<Meter>,
+    pub(crate) meters: Vec<ConnectionStats>,
     /// The virtual time of it all.
-    pub(crate) took: Duration,
+    pub(crate) elapsed: Duration,
 }
 
-impl Course {
+impl RunTrace {
     /// What a reader of two courses compares: every event and every datagram, in order, with times and sizes.
-    pub(crate) fn transcript(&self) -> (&[Noted], &[Sent]) {
-        (&self.noted, &self.sent)
+    pub(crate) fn transcript(&self) -> (&[TraceEvent], &[SentDatagram]) {
+        (&self.events, &self.sent)
     }
 }
 
 struct Shared {
     network: Arc<Network>,
-    noted: Mutex<Vec<Noted>>,
+    events: Mutex<Vec<TraceEvent>>,
     model: Mutex<Model>,
 }
 
 #[derive(Default)]
 struct Model {
-    values: Vec<f32>,
+    parameters: Vec<f32>,
     /// The next number of each worker.
     next: BTreeMap<u32, u64>,
     settled: Vec<(u32, u64)>,
@@ -74,27 +74,27 @@ struct Model {
 }
 
 impl Shared {
-    fn note(&self, who: Role, what: String) {
-        self.noted.lock().unwrap().push(Noted { at_us: self.network.now_us(), who, what });
+    fn record(&self, role: Role, description: String) {
+        self.events.lock().unwrap().push(TraceEvent { at_us: self.network.now_us(), role, description });
     }
 }
 
 /// A gradient of whole numbers, so that their sum has the same bits in every order.
 pub(crate) fn gradient(worker: u32, sequence: u64) -> Vec<f32> {
-    (0..VALUES as u64).map(|i| ((i * 31 + sequence * 7 + u64::from(worker)) % 17) as f32).collect()
+    (0..PARAMETER_COUNT as u64).map(|i| ((i * 31 + sequence * 7 + u64::from(worker)) % 17) as f32).collect()
 }
 
 /// Lets every worker make its pushes over such a network, in a runtime whose clock stands still while
 /// anything can go on.
-pub(crate) fn run(seed: u64, conditions: &Conditions) -> Course {
+pub(crate) fn run(seed: u64, conditions: &Conditions) -> RunTrace {
     let runtime =
         tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
     runtime.block_on(async {
-        let network = Network::begin(seed, conditions.clone());
-        let model = Model { values: vec![0.0; VALUES], ..Model::default() };
+        let network = Network::start(seed, conditions.clone());
+        let model = Model { parameters: vec![0.0; PARAMETER_COUNT], ..Model::default() };
         let shared = Arc::new(Shared {
             network: Arc::clone(&network),
-            noted: Mutex::default(),
+            events: Mutex::default(),
             model: Mutex::new(model),
         });
         let server = endpoint(&network, seed, SERVER);
@@ -107,17 +107,18 @@ pub(crate) fn run(seed: u64, conditions: &Conditions) -> Course {
             .collect();
         let (mut connections, mut meters) = (0, Vec::new());
         for worker in workers {
-            let (opened, meter) = tokio::time::timeout(LONG, worker).await.unwrap().unwrap();
+            let (opened, meter) = tokio::time::timeout(LONG_TIMEOUT, worker).await.unwrap().unwrap();
             connections += opened;
             meters.push(meter);
         }
-        server.shutdown(LONG).await;
-        let took = Duration::from_micros(network.now_us() as u64);
+        server.shutdown(LONG_TIMEOUT).await;
+        let elapsed = Duration::from_micros(network.now_us() as u64);
         let model = shared.model.lock().unwrap();
-        let noted = shared.noted.lock().unwrap().clone();
-        let (sent, overtaken) = (network.sent(), network.overtaken());
-        let (values, settled, repeated) = (model.values.clone(), model.settled.clone(), model.repeated);
-        Course { noted, sent, overtaken, values, settled, repeated, connections, meters, took }
+        let events = shared.events.lock().unwrap().clone();
+        let (sent, reordered) = (network.sent(), network.reordered());
+        let (parameters, settled, repeated) =
+            (model.parameters.clone(), model.settled.clone(), model.repeated);
+        RunTrace { events, sent, reordered, parameters, settled, repeated, connections, meters, elapsed }
     })
 }
 
@@ -136,29 +137,34 @@ fn push(worker: u32, sequence: u64) -> Body {
     let push = Push {
         sequence: Sequence(sequence),
         step,
-        base: Version(sequence),
+        base_version: Version(sequence),
         client: ClientId(worker),
         examples: 64,
         work: 64,
         loss: 1.0,
-        rate: None,
+        learning_rate: None,
         codec: Codec::F32,
-        parts: vec![Part { slice: 0, values: VALUES as u64 }],
-        payload_bytes: VALUES as u64 * 4,
+        parts: vec![PayloadSlice { slice: 0, elements: PARAMETER_COUNT as u64 }],
+        payload_bytes: PARAMETER_COUNT as u64 * 4,
         rows: Vec::new(),
     };
-    let pull =
-        Pull { step: Step(sequence + 1), have: None, slices: Vec::new(), codec: Codec::F32, in_place: false };
+    let pull = Pull {
+        step: Step(sequence + 1),
+        cached_version: None,
+        slices: Vec::new(),
+        codec: Codec::F32,
+        in_place: false,
+    };
     Body::Push { push, pull: Some(pull) }
 }
 
 /// The next frame's header, or `None` where the stream ends.
-async fn next(receiver: &mut FrameReceiver) -> Result<Option<Header>, FrameError> {
+async fn next_header(receiver: &mut FrameReceiver) -> Result<Option<Header>, FrameError> {
     let mut buffer = AlignedVec::new();
     Ok(receiver.header(1 << 16, &mut buffer).await?.map(|bytes| Header::decode(bytes).unwrap()))
 }
 
-async fn floats(receiver: &mut FrameReceiver, payload_bytes: u64) -> Result<Vec<f32>, FrameError> {
+async fn read_floats(receiver: &mut FrameReceiver, payload_bytes: u64) -> Result<Vec<f32>, FrameError> {
     let mut values = vec![0.0_f32; payload_bytes as usize / 4];
     receiver.payload(bytemuck::cast_slice_mut(&mut values)).await?;
     Ok(values)
@@ -169,12 +175,12 @@ async fn serve(endpoint: Endpoint, shared: Arc<Shared>) {
         let shared = Arc::clone(&shared);
         tokio::spawn(async move {
             let Ok(connection) = incoming.finish().await else { return };
-            shared.note(SERVER, format!("{} has connected", connection.peer()));
+            shared.record(SERVER, format!("{} has connected", connection.peer()));
             while let Ok((sender, receiver)) = connection.accept_stream().await {
                 let (peer, shared) = (connection.peer(), Arc::clone(&shared));
                 tokio::spawn(async move {
                     let ended = session(sender, receiver, peer, &shared).await;
-                    shared.note(SERVER, format!("the session of {peer} has ended: {ended:?}"));
+                    shared.record(SERVER, format!("the session of {peer} has ended: {ended:?}"));
                 });
             }
         });
@@ -187,59 +193,59 @@ async fn session(
     peer: Role,
     shared: &Shared,
 ) -> Result<(), FrameError> {
-    while let Some(header) = next(&mut receiver).await? {
+    while let Some(header) = next_header(&mut receiver).await? {
         let WorkerId(worker) = header.worker;
-        assert_eq!(peer, super::scene::worker(worker));
+        assert_eq!(peer, super::endpoints::worker(worker));
         let payload_bytes = header.body.payload_bytes();
         let Body::Push { push: Push { sequence, .. }, pull: Some(pull) } = header.body else {
             panic!("workers push and pull")
         };
-        let received = floats(&mut receiver, payload_bytes).await?;
+        let received = read_floats(&mut receiver, payload_bytes).await?;
         assert!(received == gradient(worker, sequence.0), "worker {worker}, push {sequence}");
-        shared.note(SERVER, format!("push {sequence} of {peer}, {payload_bytes} bytes"));
-        let (version, values) = shared.model.lock().unwrap().take(worker, sequence.0, &received);
+        shared.record(SERVER, format!("push {sequence} of {peer}, {payload_bytes} bytes"));
+        let (version, values) = shared.model.lock().unwrap().apply_push(worker, sequence.0, &received);
         let outcome = Outcome::Applied { version: Version(version), staleness: 0 };
         sender.send(&encoded(worker, Body::Settled { sequence, outcome }), []).await?;
-        let answer = Values {
+        let answer = PullReply {
             step: pull.step,
             version: Version(version),
             examples: Examples(version * 64),
             pushes: version,
-            at_us: 0,
+            updated_at_us: 0,
             held_us: 0,
             clients: Vec::new(),
             codec: Codec::F32,
-            parts: vec![Part { slice: 0, values: VALUES as u64 }],
-            payload_bytes: VALUES as u64 * 4,
+            parts: vec![PayloadSlice { slice: 0, elements: PARAMETER_COUNT as u64 }],
+            payload_bytes: PARAMETER_COUNT as u64 * 4,
         };
-        sender.send(&encoded(worker, Body::Values(answer)), [bytes_of(Arc::new(values))]).await?;
+        sender.send(&encoded(worker, Body::Parameters(answer)), [bytes_of(Arc::new(values))]).await?;
     }
     Ok(())
 }
 
 impl Model {
     /// Applies a push unless it has been; its values and their version either way.
-    fn take(&mut self, worker: u32, sequence: u64, gradient: &[f32]) -> (u64, Vec<f32>) {
+    fn apply_push(&mut self, worker: u32, sequence: u64, gradient: &[f32]) -> (u64, Vec<f32>) {
         let next = self.next.entry(worker).or_default();
         assert!(sequence == *next || sequence + 1 == *next, "push {sequence} where {next} is expected");
         if sequence == *next {
             *next += 1;
             self.settled.push((worker, sequence));
-            for (value, gradient) in self.values.iter_mut().zip(gradient) {
+            for (value, gradient) in self.parameters.iter_mut().zip(gradient) {
                 *value += gradient;
             }
         } else {
             self.repeated += 1;
         }
-        (self.settled.len() as u64, self.values.clone())
+        (self.settled.len() as u64, self.parameters.clone())
     }
 }
 
 type Link = (Connection, FrameSender, FrameReceiver);
 
 /// Makes all pushes of a worker, over as many connections as it takes.
-async fn train(endpoint: Endpoint, number: u32, shared: Arc<Shared>) -> (u64, Meter) {
-    let who = worker(number);
+async fn train(endpoint: Endpoint, number: u32, shared: Arc<Shared>) -> (u64, ConnectionStats) {
+    let role = worker(number);
     let mut link: Option<Link> = None;
     let (mut sequence, mut connections) = (0, 0);
     let mut meter = None;
@@ -247,9 +253,9 @@ async fn train(endpoint: Endpoint, number: u32, shared: Arc<Shared>) -> (u64, Me
         let open = match &mut link {
             Some(open) => open,
             None => {
-                let connection = endpoint.connect(address(SERVER), SERVER, LONG).await.unwrap();
+                let connection = endpoint.connect(address(SERVER), SERVER, LONG_TIMEOUT).await.unwrap();
                 connections += 1;
-                shared.note(who, "connected".into());
+                shared.record(role, "connected".into());
                 let Ok((sender, receiver)) = connection.open_stream(Priority::Normal).await else { continue };
                 link.insert((connection, sender, receiver))
             }
@@ -257,13 +263,13 @@ async fn train(endpoint: Endpoint, number: u32, shared: Arc<Shared>) -> (u64, Me
         match push_pull(open, number, sequence, &shared).await {
             Ok(()) => sequence += 1,
             Err(lost) => {
-                shared.note(who, format!("push {sequence} is not acknowledged: {lost}"));
+                shared.record(role, format!("push {sequence} is not acknowledged: {lost}"));
                 link = None;
             }
         }
         meter = link.as_ref().map(|(connection, ..)| connection.stats()).or(meter);
     }
-    endpoint.shutdown(LONG).await;
+    endpoint.shutdown(LONG_TIMEOUT).await;
     (connections, meter.unwrap())
 }
 
@@ -273,17 +279,17 @@ async fn push_pull(link: &mut Link, number: u32, sequence: u64, shared: &Shared)
     sender.send(&encoded(number, push(number, sequence)), [payload]).await?;
     loop {
         // Only the end of the connection ends a stream here.
-        let Some(header) = next(receiver).await? else { return Err(connection.closed().await.into()) };
+        let Some(header) = next_header(receiver).await? else { return Err(connection.closed().await.into()) };
         match header.body {
             Body::Settled { sequence: settled, outcome } => {
                 assert_eq!(settled, Sequence(sequence));
-                shared.note(worker(number), format!("push {sequence}: {outcome:?}"));
+                shared.record(worker(number), format!("push {sequence}: {outcome:?}"));
             }
-            Body::Values(values) => {
-                let received = floats(receiver, values.payload_bytes).await?;
+            Body::Parameters(values) => {
+                let received = read_floats(receiver, values.payload_bytes).await?;
                 // Whole numbers below 2^24: the sum is exact.
                 let sum: u64 = received.iter().map(|value| *value as u64).sum();
-                shared.note(
+                shared.record(
                     worker(number),
                     format!("values {}: {} sum to {sum}", values.version, received.len()),
                 );

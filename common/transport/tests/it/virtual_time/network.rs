@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until};
-use windlass_common::rng::{Purpose, Rng};
+use windlass_common::rng::{Rng, RngPurpose};
 use windlass_transport::quic_config::quinn::udp::{RecvMeta, Transmit};
 use windlass_transport::quic_config::quinn::{AsyncUdpSocket, UdpPoller};
 
@@ -30,11 +30,11 @@ pub(crate) struct Conditions {
     pub(crate) duplication: f64,
     /// The share that is held back, so that later ones overtake it.
     pub(crate) reordering: f64,
-    pub(crate) held_back: Duration,
+    pub(crate) reorder_delay: Duration,
     /// The least and the most that a datagram takes.
     pub(crate) delay: (Duration, Duration),
     /// When nothing passes: from, to, since the beginning.
-    pub(crate) cuts: Vec<(Duration, Duration)>,
+    pub(crate) outages: Vec<(Duration, Duration)>,
     pub(crate) bottleneck: Option<Bottleneck>,
 }
 
@@ -62,15 +62,15 @@ impl Bottleneck {
 }
 
 impl Conditions {
-    pub(crate) fn good() -> Self {
+    pub(crate) fn fault_free() -> Self {
         let delay = Duration::from_millis(5);
         Self {
             loss: 0.0,
             duplication: 0.0,
             reordering: 0.0,
-            held_back: Duration::ZERO,
+            reorder_delay: Duration::ZERO,
             delay: (delay, delay),
-            cuts: Vec::new(),
+            outages: Vec::new(),
             bottleneck: None,
         }
     }
@@ -78,29 +78,29 @@ impl Conditions {
 
 /// What became of a datagram when it was sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Fate {
-    Passed,
+pub(crate) enum DeliveryOutcome {
+    Delivered,
     Lost,
-    Doubled,
-    HeldBack,
-    Cut,
+    Duplicated,
+    Delayed,
+    LostInOutage,
 }
 
 /// A datagram that was sent: microseconds since the beginning, from and to which port, bytes of UDP payload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Sent {
+pub(crate) struct SentDatagram {
     pub(crate) at_us: u128,
     pub(crate) from: u16,
     pub(crate) to: u16,
     pub(crate) bytes: usize,
-    pub(crate) fate: Fate,
+    pub(crate) outcome: DeliveryOutcome,
 }
 
 /// All links and sockets. Each pair of addresses has a link in each direction, made when it is first used.
 pub(crate) struct Network {
     seed: u64,
     conditions: Conditions,
-    began: Instant,
+    started_at: Instant,
     state: Mutex<State>,
     posted: Notify,
 }
@@ -110,10 +110,10 @@ struct State {
     links: BTreeMap<(SocketAddr, SocketAddr), Link>,
     inboxes: BTreeMap<SocketAddr, Inbox>,
     /// By the time at which they are due and, at one time, by the order in which they were sent.
-    on_their_way: BTreeMap<(Instant, u64), Datagram>,
+    in_flight: BTreeMap<(Instant, u64), Datagram>,
     posted: u64,
-    sent: Vec<Sent>,
-    overtaken: u64,
+    sent: Vec<SentDatagram>,
+    reordered: u64,
     /// When the bottleneck is free again, by whether it leads to port 1.
     free_at: BTreeMap<bool, Instant>,
 }
@@ -141,11 +141,11 @@ struct Inbox {
 
 impl Network {
     /// Begins now; a task of the present runtime delivers.
-    pub(crate) fn begin(seed: u64, conditions: Conditions) -> Arc<Self> {
+    pub(crate) fn start(seed: u64, conditions: Conditions) -> Arc<Self> {
         let network = Arc::new(Self {
             seed,
             conditions,
-            began: Instant::now(),
+            started_at: Instant::now(),
             state: Mutex::default(),
             posted: Notify::new(),
         });
@@ -160,26 +160,26 @@ impl Network {
 
     /// Microseconds since the beginning.
     pub(crate) fn now_us(&self) -> u128 {
-        self.began.elapsed().as_micros()
+        self.started_at.elapsed().as_micros()
     }
 
     /// Every datagram so far.
-    pub(crate) fn sent(&self) -> Vec<Sent> {
+    pub(crate) fn sent(&self) -> Vec<SentDatagram> {
         self.state().sent.clone()
     }
 
     /// How often a later datagram came first.
-    pub(crate) fn overtaken(&self) -> u64 {
-        self.state().overtaken
+    pub(crate) fn reordered(&self) -> u64 {
+        self.state().reordered
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap()
     }
 
-    fn is_cut(&self, at: Instant) -> bool {
-        let at = at - self.began;
-        self.conditions.cuts.iter().any(|(from, to)| (*from..*to).contains(&at))
+    fn is_down(&self, at: Instant) -> bool {
+        let at = at - self.started_at;
+        self.conditions.outages.iter().any(|(from, to)| (*from..*to).contains(&at))
     }
 
     /// Decides what becomes of a datagram. Each draws the same number of random numbers, whatever becomes of
@@ -194,52 +194,63 @@ impl Network {
         });
         let link = state.links.entry((datagram.from, datagram.to)).or_insert_with(|| {
             let link = u64::from(from) << 16 | u64::from(to);
-            Link { rng: Rng::new(self.seed, Purpose::Link { link }), last: now, held_until: None }
+            Link { rng: Rng::new(self.seed, RngPurpose::Link { link }), last: now, held_until: None }
         });
         let draw: [f64; 4] = std::array::from_fn(|_| link.rng.unit());
-        let (least, most) = conditions.delay;
+        let (delay_min, delay_max) = conditions.delay;
         let mut due =
-            (now + queued.unwrap_or_default() + least + (most - least).mul_f64(draw[3])).max(link.last);
+            (now + queued.unwrap_or_default() + delay_min + (delay_max - delay_min).mul_f64(draw[3]))
+                .max(link.last);
         let mut overtakes = false;
-        let fate = if self.is_cut(now) {
-            Fate::Cut
+        let outcome = if self.is_down(now) {
+            DeliveryOutcome::LostInOutage
         } else if draw[0] < conditions.loss || queued.is_none() {
-            Fate::Lost
+            DeliveryOutcome::Lost
         } else if draw[1] < conditions.reordering {
-            due += conditions.held_back;
+            due += conditions.reorder_delay;
             link.held_until = Some(due);
-            Fate::HeldBack
+            DeliveryOutcome::Delayed
         } else {
             link.last = due;
             overtakes = link.held_until.take_if(|held| due < *held).is_some();
-            if draw[2] < conditions.duplication { Fate::Doubled } else { Fate::Passed }
+            if draw[2] < conditions.duplication {
+                DeliveryOutcome::Duplicated
+            } else {
+                DeliveryOutcome::Delivered
+            }
         };
-        state.overtaken += u64::from(overtakes);
-        state.sent.push(Sent { at_us: (now - self.began).as_micros(), from, to, bytes, fate });
-        let copies = match fate {
-            Fate::Cut | Fate::Lost => 0,
-            Fate::Passed | Fate::HeldBack => 1,
-            Fate::Doubled => 2,
+        state.reordered += u64::from(overtakes);
+        state.sent.push(SentDatagram {
+            at_us: (now - self.started_at).as_micros(),
+            from,
+            to,
+            bytes,
+            outcome,
+        });
+        let copies = match outcome {
+            DeliveryOutcome::LostInOutage | DeliveryOutcome::Lost => 0,
+            DeliveryOutcome::Delivered | DeliveryOutcome::Delayed => 1,
+            DeliveryOutcome::Duplicated => 2,
         };
         for _ in 0..copies {
             state.posted += 1;
             let number = state.posted;
-            state.on_their_way.insert((due, number), datagram.clone());
+            state.in_flight.insert((due, number), datagram.clone());
         }
         self.posted.notify_one();
     }
 
     /// Takes what is due now to the sockets, and says when the next one is.
-    fn take_round(&self) -> Option<Instant> {
+    fn deliver_due(&self) -> Option<Instant> {
         let now = Instant::now();
         let mut state = self.state();
-        while let Some(next) = state.on_their_way.first_entry() {
+        while let Some(next) = state.in_flight.first_entry() {
             if next.key().0 > now {
                 return Some(next.key().0);
             }
             let datagram = next.remove();
             let Some(inbox) = state.inboxes.get_mut(&datagram.to) else { continue };
-            if self.is_cut(now) || inbox.bytes + datagram.bytes.len() > INBOX_BYTES {
+            if self.is_down(now) || inbox.bytes + datagram.bytes.len() > INBOX_BYTES {
                 continue;
             }
             inbox.bytes += datagram.bytes.len();
@@ -255,7 +266,7 @@ impl Network {
 /// Runs until the runtime ends. Which branch is looked at first is no matter of chance.
 async fn deliver(network: Arc<Network>) {
     loop {
-        match network.take_round() {
+        match network.deliver_due() {
             Some(next) => {
                 tokio::select! {
                     biased;

@@ -9,8 +9,8 @@ use tokio::time::Instant;
 use windlass_common::plan::LinkRate;
 use windlass_transport::{Connection, Endpoint, FrameReceiver, FrameSender, Priority};
 
+use super::endpoints::{SERVER, address, endpoint, worker};
 use super::network::{Conditions, Network};
-use super::scene::{SERVER, address, endpoint, worker};
 
 const RATE: Option<LinkRate> = Some(LinkRate(100_000_000));
 const MB: usize = 1_000_000;
@@ -18,7 +18,7 @@ const MB: usize = 1_000_000;
 /// Runs a test on a network without faults or delay, and fails it after a minute of virtual time.
 async fn on_network(test: impl AsyncFnOnce(Arc<Network>)) {
     let network =
-        Network::begin(1, Conditions { delay: (Duration::ZERO, Duration::ZERO), ..Conditions::good() });
+        Network::start(1, Conditions { delay: (Duration::ZERO, Duration::ZERO), ..Conditions::fault_free() });
     tokio::time::timeout(Duration::from_secs(60), test(network)).await.expect("the test ends in time");
 }
 
@@ -73,32 +73,32 @@ async fn read(receiver: &mut FrameReceiver) {
 
 /// The two ends of a stream, the opener's first.
 struct Stream {
-    here: (FrameSender, FrameReceiver),
-    there: (FrameSender, FrameReceiver),
+    client: (FrameSender, FrameReceiver),
+    server: (FrameSender, FrameReceiver),
 }
 
 impl Stream {
     /// A stream that has carried something both ways, so that the connection has found its MTU and its pace.
     async fn open(from: &Connection, to: &Connection) -> Self {
-        let mut here = from.open_stream(Priority::Normal).await.unwrap();
-        let (there, ()) = tokio::join!(async { to.accept_stream().await.unwrap() }, send(&mut here.0, MB));
-        let mut stream = Self { here, there };
-        read(&mut stream.there.1).await;
+        let mut client = from.open_stream(Priority::Normal).await.unwrap();
+        let (server, ()) = tokio::join!(async { to.accept_stream().await.unwrap() }, send(&mut client.0, MB));
+        let mut stream = Self { client, server };
+        read(&mut stream.server.1).await;
         stream.down(MB).await;
         stream
     }
 
     async fn up(&mut self, bytes: usize) {
-        tokio::join!(send(&mut self.here.0, bytes), read(&mut self.there.1));
+        tokio::join!(send(&mut self.client.0, bytes), read(&mut self.server.1));
     }
 
     async fn down(&mut self, bytes: usize) {
-        tokio::join!(send(&mut self.there.0, bytes), read(&mut self.here.1));
+        tokio::join!(send(&mut self.server.0, bytes), read(&mut self.client.1));
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_is_sent_and_what_is_read_take_the_time_of_the_link() {
+async fn sends_and_reads_are_limited_by_link_rate() {
     on_network(async |network| {
         let pair = pair(&network).await;
         // A stream that was there before the rate has it, too.
@@ -107,7 +107,7 @@ async fn what_is_sent_and_what_is_read_take_the_time_of_the_link() {
         assert_time_of_two_megabytes("sent", async || stream.up(2 * MB).await).await;
         assert_time_of_two_megabytes("read", async || stream.down(2 * MB).await).await;
         assert_time_of_two_megabytes("sent in pieces", async || {
-            let Stream { here: (sender, _), there: (_, receiver) } = &mut stream;
+            let Stream { client: (sender, _), server: (_, receiver) } = &mut stream;
             let sending = async {
                 let payload = payload(2 * MB);
                 sender.begin(&(2 * MB as u32).to_le_bytes(), []).await.unwrap();
@@ -125,7 +125,7 @@ async fn what_is_sent_and_what_is_read_take_the_time_of_the_link() {
         })
         .await;
         assert_time_of_two_megabytes("skipped", async || {
-            let Stream { here: (_, receiver), there: (sender, _) } = &mut stream;
+            let Stream { client: (_, receiver), server: (sender, _) } = &mut stream;
             tokio::join!(send(sender, 2 * MB), async {
                 receiver.header(4, &mut AlignedVec::new()).await.unwrap().unwrap();
                 receiver.skip_payload(2 * MB).await.unwrap();
@@ -137,7 +137,7 @@ async fn what_is_sent_and_what_is_read_take_the_time_of_the_link() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn two_links_carry_the_same_bytes_at_once_and_each_both_ways() {
+async fn links_are_pipelined_and_full_duplex() {
     on_network(async |network| {
         let pair = pair(&network).await;
         pair.client.set_link_rate(RATE);
@@ -145,7 +145,7 @@ async fn two_links_carry_the_same_bytes_at_once_and_each_both_ways() {
         let mut stream = Stream::open(&pair.opened, &pair.accepted).await;
         assert_time_of_two_megabytes("over two links", async || stream.up(2 * MB).await).await;
         assert_time_of_two_megabytes("both ways at once", async || {
-            let Stream { here: (up, down), there: (answer, request) } = &mut stream;
+            let Stream { client: (up, down), server: (answer, request) } = &mut stream;
             tokio::join!(send(up, 2 * MB), read(request), send(answer, 2 * MB), read(down));
         })
         .await;
@@ -194,24 +194,24 @@ async fn all_connections_of_an_endpoint_share_its_link() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_header_that_is_given_up_again_and_again_comes_when_the_link_has_carried_it() {
+async fn repeatedly_canceled_header_read_is_still_paced() {
     on_network(async |network| {
         let pair = pair(&network).await;
         let mut stream = Stream::open(&pair.opened, &pair.accepted).await;
         pair.server.set_link_rate(Some(LinkRate(100_000)));
-        let (sender, receiver) = (&mut stream.here.0, &mut stream.there.1);
+        let (sender, receiver) = (&mut stream.client.0, &mut stream.server.1);
         let header: Vec<u8> = (0..4_000).map(|i| i as u8).collect();
         sender.send(&header, []).await.unwrap();
-        let (mut buffer, mut given_up, start) = (AlignedVec::new(), 0, Instant::now());
+        let (mut buffer, mut cancellations, start) = (AlignedVec::new(), 0, Instant::now());
         loop {
             let reading = receiver.header(4_000, &mut buffer);
             match tokio::time::timeout(Duration::from_millis(20), reading).await {
                 Ok(done) => break assert_eq!(done.unwrap().unwrap(), header),
-                Err(_) => given_up += 1,
+                Err(_) => cancellations += 1,
             }
         }
         // 4,016 bytes take 0.32 s.
-        assert!(given_up > 0 && start.elapsed() >= Duration::from_millis(310), "{:?}", start.elapsed());
+        assert!(cancellations > 0 && start.elapsed() >= Duration::from_millis(310), "{:?}", start.elapsed());
         // Without a rate the next 5 MB take no 400 s.
         pair.server.set_link_rate(None);
         stream.up(5 * MB).await;

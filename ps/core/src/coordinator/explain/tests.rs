@@ -1,12 +1,14 @@
 //! Brings a coordinator into each situation and reads what it says.
 
 use windlass_common::ids::{ClientId, Incarnation, Sequence, ShardId, Step, Version};
-use windlass_common::plan::{Clients, Fedavg, Hosting, LocalWork, Mode, Plan, Sampler, Weights};
-use windlass_common::wire::{Entry, Order, Report, Resume, ShardReport, Wait, WorkerReport};
+use windlass_common::plan::{ClientWeighting, Clients, Fedavg, Hosting, LocalWork, Mode, Plan, Sampler};
+use windlass_common::wire::{
+    CohortEntry, Report, ResumePoint, ShardCommand, ShardReport, WaitReason, WorkerReport,
+};
 
 use super::*;
 use crate::coordinator::{Effect, Event};
-use crate::{SessionId, Time, sample};
+use crate::{SessionId, Time, fixtures};
 
 const FIXED: Membership = Membership::Fixed;
 const ELASTIC: Membership = Membership::Elastic { workers_max: 6 };
@@ -15,7 +17,7 @@ const OBSERVER: SessionId = SessionId(900);
 
 fn plan(membership: Membership, mode: Mode) -> Plan {
     let clients = if membership == FIXED { 3 } else { 6 };
-    let mut plan = sample::plan(mode, SERVERS, 3);
+    let mut plan = fixtures::plan(mode, SERVERS, 3);
     plan.cluster.membership = membership;
     plan.clients = Clients::one_per_worker(clients);
     plan.check().unwrap();
@@ -30,27 +32,32 @@ fn fedavg(quorum: u32) -> Mode {
         quorum,
         deadline_ms: None,
         sampler: Sampler::RoundRobin,
-        weights: Weights::Examples,
+        weights: ClientWeighting::Examples,
         hosting: Hosting::Fixed,
         local: LocalWork::default(),
     })
 }
 
 /// A coordinator with shards that admit and settle at once. Worker n has session n, server n session 100 + n.
-struct Run {
+struct TestRun {
     coordinator: Coordinator,
     now: Time,
 }
 
-impl Run {
+impl TestRun {
     fn gathering(plan: Plan) -> Self {
         let now = Time(1_000_000_000);
         let mut run = Self { coordinator: Coordinator::new(plan, now), now };
         for server in 0..SERVERS {
             let (session, address) = (SessionId(u64::from(100 + server)), format!("host{server}:7171"));
-            run.tell(Event::ServerJoined { session, server: ServerId(server), address, copies: Vec::new() });
+            run.handle(Event::ServerJoined {
+                session,
+                server: ServerId(server),
+                address,
+                copies: Vec::new(),
+            });
         }
-        run.tell(Event::ObserverJoined { session: OBSERVER });
+        run.handle(Event::ObserverJoined { session: OBSERVER });
         run
     }
 
@@ -60,14 +67,14 @@ impl Run {
         for worker in 0..3 {
             run.join(worker);
         }
-        run.live(1, &[0, 1, 2]);
+        run.advance(1, &[0, 1, 2]);
         assert_eq!(run.coordinator.status().phase, Phase::Training);
         run
     }
 
     fn join(&mut self, worker: u32) {
         let session = SessionId(worker.into());
-        self.tell(Event::WorkerJoined {
+        self.handle(Event::WorkerJoined {
             session,
             worker: WorkerId(worker),
             process: 1000 + worker,
@@ -75,7 +82,7 @@ impl Run {
         });
     }
 
-    fn tell(&mut self, event: Event) {
+    fn handle(&mut self, event: Event) {
         let mut events = vec![event];
         while let Some(event) = events.pop() {
             let mut effects = Vec::new();
@@ -87,14 +94,14 @@ impl Run {
             for (shard, order) in orders {
                 let report = |report| Event::Report { shard, report };
                 match order {
-                    Order::Membership { members, departed, .. } => {
+                    ShardCommand::Membership { members, departed, .. } => {
                         events.extend(members.into_iter().chain(departed).map(|m| {
                             let (worker, incarnation) = (m.worker, m.incarnation);
-                            let next = Resume::default();
+                            let next = ResumePoint::default();
                             report(Report::Admitted { worker, incarnation, next, slowest: None })
                         }));
                     }
-                    Order::Settle { worker, incarnation, .. } => {
+                    ShardCommand::Settle { worker, incarnation, .. } => {
                         events.push(report(Report::Settled { worker, incarnation, void: 0 }))
                     }
                     _ => {}
@@ -104,27 +111,27 @@ impl Run {
     }
 
     /// Lets this many seconds pass, in which these workers are alive and both shards report this state.
-    fn live(&mut self, seconds: u64, workers: &[u32]) {
-        self.live_with(seconds, workers, &ShardReport::default());
+    fn advance(&mut self, seconds: u64, workers: &[u32]) {
+        self.advance_with_report(seconds, workers, &ShardReport::default());
     }
 
-    fn live_with(&mut self, seconds: u64, workers: &[u32], report: &ShardReport) {
+    fn advance_with_report(&mut self, seconds: u64, workers: &[u32], report: &ShardReport) {
         for _ in 0..seconds {
             self.now = self.now.plus_seconds(1);
-            self.hear(workers);
+            self.send_heartbeats(workers);
             for shard in 0..SERVERS {
                 let report = Report::Shard(report.clone());
-                self.tell(Event::Report { shard: ShardId(shard), report });
+                self.handle(Event::Report { shard: ShardId(shard), report });
             }
-            self.tell(Event::Tick);
+            self.handle(Event::Tick);
         }
     }
 
     /// A heartbeat of each of these workers arrives.
-    fn hear(&mut self, workers: &[u32]) {
+    fn send_heartbeats(&mut self, workers: &[u32]) {
         for &worker in workers {
             let session = SessionId(worker.into());
-            self.tell(Event::Heartbeat {
+            self.handle(Event::Heartbeat {
                 session,
                 step: Step(4),
                 local_steps: 0,
@@ -134,17 +141,23 @@ impl Run {
     }
 
     fn kill(&mut self, worker: u32) {
-        let how = "its process was ended by SIGKILL".to_owned();
+        let exit_reason = "its process was ended by SIGKILL".to_owned();
         let process = 1000 + worker;
-        self.tell(Event::Exited { session: OBSERVER, worker: WorkerId(worker), process, how });
+        self.handle(Event::WorkerExited {
+            session: OBSERVER,
+            worker: WorkerId(worker),
+            process,
+            exit_reason,
+        });
     }
 
     /// The push of this worker's client for the first round arrives on every shard.
     fn push(&mut self, worker: u32) {
-        let entry = Entry { client: ClientId(worker), worker: WorkerId(worker), sequence: Sequence(0) };
+        let entry = CohortEntry { client: ClientId(worker), worker: WorkerId(worker), sequence: Sequence(0) };
         for shard in 0..SERVERS {
-            let report = Report::Arrived { entry, incarnation: Incarnation(1), step: Step(0), squares: 0.0 };
-            self.tell(Event::Report { shard: ShardId(shard), report });
+            let report =
+                Report::Arrived { entry, incarnation: Incarnation(1), step: Step(0), squared_norm: 0.0 };
+            self.handle(Event::Report { shard: ShardId(shard), report });
         }
     }
 
@@ -158,13 +171,14 @@ impl Run {
 }
 
 /// The report of a shard on which `waiters` wait for step 4 because the pushes of `missing` are not there.
-fn waits(waiters: &[u32], missing: &[u32]) -> ShardReport {
+fn blocked_report(waiters: &[u32], missing: &[u32]) -> ShardReport {
     let missing: Vec<WorkerId> = missing.iter().copied().map(WorkerId).collect();
-    let wait = |&w: &u32| (WorkerId(w), Step(5), Wait::Pushes { step: Step(4), missing: missing.clone() });
+    let wait =
+        |&w: &u32| (WorkerId(w), Step(5), WaitReason::Pushes { step: Step(4), missing: missing.clone() });
     let blocked: Vec<_> = waiters.iter().map(wait).collect();
     ShardReport {
         version: Version(4),
-        open: Step(4),
+        open_step: Step(4),
         parked: waiters.len() as u32,
         blocked,
         ..ShardReport::default()
@@ -175,15 +189,15 @@ fn waits(waiters: &[u32], missing: &[u32]) -> ShardReport {
 fn a_healthy_run_gives_no_advice() {
     for mode in [Mode::Sync { backup: 0 }, fedavg(2)] {
         for membership in [FIXED, ELASTIC] {
-            let mut run = Run::gathering(plan(membership, mode.clone()));
-            run.live(4, &[]);
+            let mut run = TestRun::gathering(plan(membership, mode.clone()));
+            run.advance(4, &[]);
             assert_eq!(run.advice(), [""; 0], "a moment of gathering is usual");
             for worker in 0..3 {
                 run.join(worker);
             }
             for _ in 0..5 {
-                run.live(1, &[0, 1, 2]);
-                run.live_with(1, &[0, 1, 2], &waits(&[0], &[1, 2]));
+                run.advance(1, &[0, 1, 2]);
+                run.advance_with_report(1, &[0, 1, 2], &blocked_report(&[0], &[1, 2]));
                 assert_eq!((run.waiting(), run.advice()), (String::new(), Vec::new()));
             }
         }
@@ -191,127 +205,127 @@ fn a_healthy_run_gives_no_advice() {
 }
 
 #[test]
-fn who_is_missing_at_the_start_is_named() {
-    let mut run = Run::gathering(plan(
+fn missing_workers_are_named_at_startup() {
+    let mut run = TestRun::gathering(plan(
         FIXED,
         Mode::Async { scaling: Default::default(), compensation: None, in_flight: 1 },
     ));
     run.join(1);
-    run.live(10, &[]);
+    run.advance(10, &[]);
     assert_eq!(run.waiting(), "waiting for worker 0, worker 2 to join");
     let sentence = "Training has not started after 10 s: waiting for worker 0, worker 2 to join. Start the missing \
          processes or check their logs. The run will fail in 50 s.";
     assert_eq!(run.advice(), [sentence]);
 
-    let mut run = Run::gathering(plan(ELASTIC, Mode::Sync { backup: 0 }));
+    let mut run = TestRun::gathering(plan(ELASTIC, Mode::Sync { backup: 0 }));
     run.join(5);
-    run.live(10, &[]);
+    run.advance(10, &[]);
     assert_eq!(run.waiting(), "waiting for 2 more workers to join");
 }
 
 #[test]
 fn a_dead_worker_is_waited_for_in_a_fixed_membership() {
-    let mut run = Run::training(plan(FIXED, Mode::Sync { backup: 0 }));
+    let mut run = TestRun::training(plan(FIXED, Mode::Sync { backup: 0 }));
     run.kill(1);
-    run.live_with(3, &[0, 2], &waits(&[0, 2], &[1]));
+    run.advance_with_report(3, &[0, 2], &blocked_report(&[0, 2], &[1]));
     assert_eq!(run.waiting(), "waiting for worker 1 (its process was ended by SIGKILL) to rejoin");
     let sentence = "Worker 1 is dead (its process was ended by SIGKILL). Worker 0 and worker 2 are waiting for it. \
          Restart it with the same identity within 27 s, or the run will fail. `windlass train` restarts \
          dead processes automatically.";
     assert_eq!(run.advice(), [sentence]);
     run.join(1);
-    run.live(1, &[0, 1, 2]);
+    run.advance(1, &[0, 1, 2]);
     assert_eq!((run.waiting(), run.advice()), (String::new(), Vec::new()));
 }
 
 #[test]
 fn a_silent_worker_is_waited_for_until_it_wakes_up() {
-    let mut run = Run::training(plan(FIXED, Mode::Sync { backup: 0 }));
-    run.live_with(7, &[0, 2], &waits(&[0, 2], &[1]));
+    let mut run = TestRun::training(plan(FIXED, Mode::Sync { backup: 0 }));
+    run.advance_with_report(7, &[0, 2], &blocked_report(&[0, 2], &[1]));
     assert_eq!(run.waiting(), "waiting for worker 1 (no heartbeat for 5 s) to rejoin");
     let sentence = "Worker 1 has not responded for 7 s: its process is stopped, hung or unreachable. Worker 0 and \
          worker 2 are waiting for it. Resume it (kill -CONT), or kill and restart it with the same identity \
          within 28 s, or the run will fail. `windlass train` restarts dead processes automatically.";
     assert_eq!(run.advice(), [sentence]);
-    run.live(1, &[0, 1, 2]);
+    run.advance(1, &[0, 1, 2]);
     assert_eq!((run.waiting(), run.advice()), (String::new(), Vec::new()));
 }
 
 #[test]
-fn a_worker_that_misses_a_heartbeat_is_not_said_to_live() {
-    let mut run = Run::training(plan(FIXED, Mode::Sync { backup: 0 }));
-    run.live_with(4, &[0, 2], &waits(&[0], &[1]));
+fn missed_heartbeat_is_reported() {
+    let mut run = TestRun::training(plan(FIXED, Mode::Sync { backup: 0 }));
+    run.advance_with_report(4, &[0, 2], &blocked_report(&[0], &[1]));
     let sentence = "Worker 1 has sent no heartbeat for 4 s: it is dead, stopped or unreachable, or its node is \
          overloaded. Worker 0 is waiting for it. It is considered lost after 5 s.";
     assert_eq!(run.advice(), [sentence]);
 }
 
 #[test]
-fn an_elastic_run_goes_on_without_who_has_gone() {
-    let mut run = Run::training(plan(ELASTIC, Mode::Sync { backup: 0 }));
+fn elastic_run_continues_without_lost_workers() {
+    let mut run = TestRun::training(plan(ELASTIC, Mode::Sync { backup: 0 }));
     run.kill(1);
-    run.live(6, &[0]);
+    run.advance(6, &[0]);
     assert_eq!(run.waiting(), "");
     let dead = "Worker 1 is dead (its process was ended by SIGKILL), and training continues without it. Restart it \
          to add it back.";
     let silent = "Worker 2 was removed from the run (no heartbeat for 5 s), and training continues without it. It \
          rejoins if it recovers. If it is hung, kill and restart it.";
     assert_eq!(run.advice(), [dead, silent]);
-    run.tell(Event::WorkerLeft { session: SessionId(0), report: WorkerReport::default() });
-    run.live(4, &[]);
+    run.handle(Event::WorkerLeft { session: SessionId(0), report: WorkerReport::default() });
+    run.advance(4, &[]);
     assert_eq!(run.waiting(), "no workers are active; waiting for one to join");
     let nobody = "No workers are active, so training is paused. Start one within 26 s, or the run will fail."
         .to_owned();
     assert_eq!(run.advice().last(), Some(&nobody));
     assert!(!run.advice()[0].contains("continues without it"), "{:?}", run.advice());
     run.join(4);
-    run.live(1, &[4]);
+    run.advance(1, &[4]);
     assert!(!run.advice().contains(&nobody));
 }
 
 #[test]
-fn who_left_of_its_own_will_is_no_trouble() {
-    let mut run = Run::training(plan(
+fn voluntary_departure_produces_no_advice() {
+    let mut run = TestRun::training(plan(
         ELASTIC,
         Mode::Async { scaling: Default::default(), compensation: None, in_flight: 1 },
     ));
-    run.tell(Event::WorkerLeft { session: SessionId(2), report: WorkerReport::default() });
-    run.live(3, &[0, 1]);
+    run.handle(Event::WorkerLeft { session: SessionId(2), report: WorkerReport::default() });
+    run.advance(3, &[0, 1]);
     assert_eq!((run.waiting(), run.advice()), (String::new(), Vec::new()));
 }
 
 #[test]
-fn a_worker_that_lives_and_holds_others_up_is_named_when_that_is_unusual() {
-    let mut run = Run::training(plan(FIXED, Mode::Sync { backup: 0 }));
+fn unusually_slow_straggler_is_named() {
+    let mut run = TestRun::training(plan(FIXED, Mode::Sync { backup: 0 }));
     // A step takes a fifth of a second, so three seconds are unusual.
-    run.live_with(3, &[0, 1, 2], &waits(&[0, 2], &[1]));
+    run.advance_with_report(3, &[0, 1, 2], &blocked_report(&[0, 2], &[1]));
     assert_eq!(run.advice(), [""; 0]);
-    run.live_with(1, &[0, 1, 2], &waits(&[0, 2], &[1]));
+    run.advance_with_report(1, &[0, 1, 2], &blocked_report(&[0, 2], &[1]));
     let sentence = "Worker 0 and worker 2 are waiting for worker 1, which has been blocking for 3 s. It is alive and at step \
          4, so it is slow or hung: check its log. It times out after 600 s without a step.";
     assert_eq!(run.advice(), [sentence]);
 
     // A step takes twenty seconds, so ten are nothing.
-    let mut slow = Run::training(plan(FIXED, Mode::Sync { backup: 0 }));
-    slow.live(100, &[0, 1, 2]);
-    slow.live_with(11, &[0, 1, 2], &waits(&[0, 2], &[1]));
+    let mut slow = TestRun::training(plan(FIXED, Mode::Sync { backup: 0 }));
+    slow.advance(100, &[0, 1, 2]);
+    slow.advance_with_report(11, &[0, 1, 2], &blocked_report(&[0, 2], &[1]));
     assert_eq!(slow.advice(), [""; 0]);
-    slow.live_with(60, &[0, 1, 2], &waits(&[0, 2], &[1]));
+    slow.advance_with_report(60, &[0, 1, 2], &blocked_report(&[0, 2], &[1]));
     assert!(slow.advice()[0].contains("waiting for worker 1, which has been blocking for 70 s."));
 }
 
 #[test]
 fn a_silent_shard_and_a_long_queue_are_named() {
-    let mut run = Run::training(plan(
+    let mut run = TestRun::training(plan(
         FIXED,
         Mode::Async { scaling: Default::default(), compensation: None, in_flight: 1 },
     ));
     for _ in 0..4 {
         run.now = run.now.plus_seconds(1);
-        run.hear(&[0, 1, 2]);
-        let report = Report::Shard(ShardReport { queue: 200, ..ShardReport::default() });
-        run.tell(Event::Report { shard: ShardId(0), report });
-        run.tell(Event::Tick);
+        run.send_heartbeats(&[0, 1, 2]);
+        let report = Report::Shard(ShardReport { queue_length: 200, ..ShardReport::default() });
+        run.handle(Event::Report { shard: ShardId(0), report });
+        run.handle(Event::Tick);
     }
     let silent = "Shard 1 has not reported for 4 s: check whether server 1 at host1:7171 is stopped, overloaded or \
          unreachable. The run cannot continue without it.";
@@ -321,12 +335,12 @@ fn a_silent_shard_and_a_long_queue_are_named() {
 }
 
 #[test]
-fn rounds_go_on_without_a_lost_worker_where_a_quorum_is_enough() {
-    let mut run = Run::training(plan(FIXED, fedavg(2)));
+fn rounds_with_quorum_continue_without_lost_worker() {
+    let mut run = TestRun::training(plan(FIXED, fedavg(2)));
     run.kill(1);
     // The other two train. Those that are done also wait for the one that is not.
-    for report in [waits(&[], &[]), waits(&[0], &[1, 2])] {
-        run.live_with(3, &[0, 2], &report);
+    for report in [blocked_report(&[], &[]), blocked_report(&[0], &[1, 2])] {
+        run.advance_with_report(3, &[0, 2], &report);
         assert_eq!(run.waiting(), "");
         assert!(run.advice()[0].contains("Rounds continue without its clients. Restart it"));
     }
@@ -338,12 +352,12 @@ fn rounds_go_on_without_a_lost_worker_where_a_quorum_is_enough() {
 }
 
 #[test]
-fn a_round_without_a_quorum_waits_for_the_lost() {
-    let mut run = Run::training(plan(FIXED, fedavg(2)));
+fn round_without_quorum_waits_for_lost_workers() {
+    let mut run = TestRun::training(plan(FIXED, fedavg(2)));
     run.kill(1);
     run.kill(2);
     run.push(0);
-    run.live_with(3, &[0], &waits(&[0], &[1, 2]));
+    run.advance_with_report(3, &[0], &blocked_report(&[0], &[1, 2]));
     let (why, waiting) =
         ("its process was ended by SIGKILL", "too few sites are present; waiting for a quorum");
     assert_eq!(run.waiting(), waiting);
@@ -353,7 +367,7 @@ fn a_round_without_a_quorum_waits_for_the_lost() {
     );
     assert_eq!(run.advice()[0], sentence);
     run.join(2);
-    run.live(1, &[0, 2]);
+    run.advance(1, &[0, 2]);
     assert_eq!(run.waiting(), "", "worker 2 makes the quorum");
     assert!(run.advice()[0].contains("Rounds continue without its clients."));
     run.kill(2);
@@ -363,10 +377,10 @@ fn a_round_without_a_quorum_waits_for_the_lost() {
 }
 
 #[test]
-fn a_round_that_needs_everybody_waits_for_the_lost() {
-    let mut run = Run::training(plan(FIXED, fedavg(3)));
+fn round_requiring_all_clients_waits_for_lost_workers() {
+    let mut run = TestRun::training(plan(FIXED, fedavg(3)));
     run.kill(1);
-    run.live(1, &[0, 2]);
+    run.advance(1, &[0, 2]);
     assert_eq!(run.waiting(), "waiting for worker 1 (its process was ended by SIGKILL) to rejoin");
     assert!(run.advice()[0].contains("within 29 s, or the run will fail"));
 }

@@ -7,7 +7,7 @@
 
 use windlass_common::ids::{ClientId, WorkerId};
 use windlass_common::plan::Mode;
-use windlass_common::wire::{Entry, Phase, Reject, WorkerState};
+use windlass_common::wire::{CohortEntry, Phase, Reject, WorkerState};
 
 use crate::Time;
 use crate::coordinator::members::Worker;
@@ -26,7 +26,7 @@ impl Coordinator {
 
     /// Whether this is a federation in which the sites that `counts` selects have enough clients for a quorum.
     pub(crate) fn has_quorum_of(&self, counts: impl Fn(WorkerId, &Worker) -> bool) -> bool {
-        let hosts = (0..self.plan.clients.count).map(|client| self.hosts.of(ClientId(client)));
+        let hosts = (0..self.plan.clients.count).map(|client| self.client_assignment.of(ClientId(client)));
         let hosts = hosts.filter(|id| self.federated.trains(*id));
         let selected = hosts.filter(|id| self.workers.get(id).is_some_and(|worker| counts(*id, worker)));
         self.plan.is_federation() && selected.take(self.quorum()).count() == self.quorum()
@@ -38,7 +38,7 @@ impl Coordinator {
             return self.is_study_exhausted();
         }
         let may_train = |id, worker: &Worker| {
-            let is_away = self.is_given_up(id) || (self.is_elastic() && !worker.member);
+            let is_away = self.is_excluded(id) || (self.is_elastic() && !worker.is_member);
             !worker.has_finished() && worker.state != WorkerState::Left && !is_away
         };
         self.plan.is_federation()
@@ -48,7 +48,7 @@ impl Coordinator {
 
     fn needs_rounds(&self) -> bool {
         let is_concluded = self.rounds.as_ref().is_some_and(Rounds::is_concluded);
-        !(self.has_all() || is_concluded || self.stages.is_idle() || self.is_exhausted())
+        !(self.is_training_complete() || is_concluded || self.stages.is_idle() || self.is_exhausted())
     }
 
     /// Whether a federation cannot train until a site arrives.
@@ -62,12 +62,12 @@ impl Coordinator {
     /// When the run stops waiting for sites to return. A site whose process is loading extends that.
     pub(crate) fn quorum_deadline(&self) -> Time {
         let since = self.federated.waiting_since.unwrap_or(self.now);
-        let since = self.workers.values().map(|worker| worker.starting_at).fold(since, Time::max);
+        let since = self.workers.values().map(|worker| worker.last_loading_at).fold(since, Time::max);
         since.plus_seconds(self.plan.cluster.rejoin_deadline_s)
     }
 
     /// The pushes with which a round that is over is closed, or `None` if it has to wait for a quorum instead.
-    pub(crate) fn unless_waiting(&mut self, now: Time, cohort: Vec<Entry>) -> Option<Vec<Entry>> {
+    pub(crate) fn enforce_quorum(&mut self, now: Time, cohort: Vec<CohortEntry>) -> Option<Vec<CohortEntry>> {
         if !self.plan.is_federation() || self.rounds.is_none() || cohort.len() >= self.quorum() {
             return Some(cohort);
         }
@@ -82,13 +82,13 @@ impl Coordinator {
     }
 
     /// Gives up sites that have been away for too long, and ends a run that has waited too long for a quorum.
-    pub(crate) fn watch_sites(&mut self, now: Time, out: &mut Vec<Effect>) {
+    pub(crate) fn check_site_timeouts(&mut self, now: Time, out: &mut Vec<Effect>) {
         let timeout = self.plan.cluster.rejoin_deadline_s;
         let is_overdue = |w: &Worker| w.is_lost() && now >= w.awaited_since().plus_seconds(timeout);
-        self.give_up_sites(is_overdue);
+        self.exclude_sites(is_overdue);
         if !self.lacks_quorum() && self.workers.values().any(Worker::is_active) {
             if let (Some(_), Some(rounds)) = (self.federated.waiting_since.take(), &mut self.rounds) {
-                rounds.heard(now);
+                rounds.start_deadline(now);
             }
             return;
         }
@@ -96,15 +96,15 @@ impl Coordinator {
         if now < self.quorum_deadline() || self.plan.study.is_some() {
             return;
         }
-        if self.has_all() {
+        if self.is_training_complete() {
             // The last sites were lost before they could report that they had finished.
             self.phase = Phase::Finishing;
-            self.settle_the_lost(out);
+            self.fence_lost_workers(out);
             return self.finalize_if_settled(out);
         }
         let absent = self.workers.iter().filter(|(_, worker)| worker.is_lost());
         let absent: String =
-            absent.map(|(id, worker)| format!("; {id} was lost ({})", worker.why_lost)).collect();
+            absent.map(|(id, worker)| format!("; {id} was lost ({})", worker.lost_reason)).collect();
         let quorum = self.quorum();
         self.fail(
             format!("too few sites for a quorum of {quorum} were present for {timeout} s{absent}"),
@@ -113,25 +113,25 @@ impl Coordinator {
     }
 
     /// Stops waiting for these sites until they join again.
-    pub(crate) fn give_up_sites(&mut self, is_given_up: impl Fn(&Worker) -> bool) {
+    pub(crate) fn exclude_sites(&mut self, is_excluded: impl Fn(&Worker) -> bool) {
         if let Some(rounds) = self.rounds.as_mut().filter(|_| self.plan.is_federation()) {
-            let sites = self.workers.iter().filter(|(_, worker)| is_given_up(worker));
-            sites.for_each(|(&id, _)| rounds.give_up(id));
+            let sites = self.workers.iter().filter(|(_, worker)| is_excluded(worker));
+            sites.for_each(|(&id, _)| rounds.exclude(id));
         }
     }
 
     /// Disconnects a site that holds up the start or the end of training.
-    pub(crate) fn dismiss(&mut self, now: Time, id: WorkerId, why: &str, out: &mut Vec<Effect>) {
-        let still_s = self.plan.cluster.stall_deadline_s;
-        self.refuse(id, Reject::Stalled { worker: id, still_s }, out);
-        self.withdraw(now, id, why, out);
+    pub(crate) fn disconnect_site(&mut self, now: Time, id: WorkerId, reason: &str, out: &mut Vec<Effect>) {
+        let stalled_s = self.plan.cluster.stall_deadline_s;
+        self.reject_worker(id, Reject::Stalled { worker: id, stalled_s }, out);
+        self.withdraw(now, id, reason, out);
     }
 
     /// Ends the training of the remaining sites if they are too few for a quorum. Returns whether they are.
     pub(crate) fn stop_if_exhausted(&mut self, out: &mut Vec<Effect>) -> bool {
         let is_exhausted = self.is_exhausted();
         if is_exhausted && self.plan.study.is_none() {
-            self.ready().into_iter().for_each(|id| self.finish_stage(id, out));
+            self.ready_workers().into_iter().for_each(|id| self.finish_stage(id, out));
         }
         is_exhausted
     }

@@ -4,7 +4,7 @@
 //! only once the previous one is in a checkpoint, so a restart of the server costs no site an epoch. Likewise it gives
 //! out the final model only once its end is in a checkpoint, because a site that has left does not return.
 
-use windlass_common::wire::{Order, Phase, Reject, Site, SiteStatus};
+use windlass_common::wire::{Phase, Reject, ShardCommand, Site, SiteStatus};
 
 use crate::Time;
 use crate::coordinator::members::Worker;
@@ -13,25 +13,25 @@ use crate::coordinator::{Coordinator, Effect};
 
 /// A study waits only this many seconds for a checkpoint that needs its sites' residuals. A site sends them with its
 /// next request, which may follow a long epoch, or need the next round to be open.
-pub const RESIDUALS_AWAITED_S: u64 = 5;
+pub const STUDY_RESIDUAL_TIMEOUT_S: u64 = 5;
 
 impl Coordinator {
-    pub(crate) fn roster_changed(&mut self, now: Time, sites: Vec<Site>, out: &mut Vec<Effect>) {
-        out.push(Effect::Sites(sites.clone()));
+    pub(crate) fn on_roster_changed(&mut self, now: Time, sites: Vec<Site>, out: &mut Vec<Effect>) {
+        out.push(Effect::SitesChanged(sites.clone()));
         // Revoking a site also closes its connection, and that news may arrive before the roster does.
         for site in sites.iter().filter(|site| site.is_revoked && !self.federated.is_revoked(site.worker)) {
             if let Some(worker) = self.workers.get_mut(&site.worker).filter(|worker| worker.is_lost()) {
-                worker.why_lost = "it was revoked".into();
-                out.push(Effect::Membership {
+                worker.lost_reason = "it was revoked".into();
+                out.push(Effect::WorkerEvent {
                     worker: site.worker,
-                    what: format!("offline: {}", worker.why_lost),
+                    description: format!("offline: {}", worker.lost_reason),
                 });
             }
         }
         self.federated.sites = sites.into_iter().map(|site| (site.worker, site)).collect();
         let revoked = self.workers.iter().filter(|(id, w)| self.federated.is_revoked(**id) && w.is_active());
         for id in Vec::from_iter(revoked.map(|(&id, _)| id)) {
-            self.refuse(id, Reject::Revoked, out);
+            self.reject_worker(id, Reject::Revoked, out);
             self.withdraw(now, id, "it was revoked", out);
         }
         if self.phase == Phase::Training {
@@ -55,27 +55,28 @@ impl Coordinator {
         }
         self.checkpoint_if_due(now, out);
         let needs_residuals = self.plan.codecs.push.is_biased();
-        let is_overdue = |since: Time| needs_residuals && now >= since.plus_seconds(RESIDUALS_AWAITED_S);
+        let is_overdue = |since: Time| needs_residuals && now >= since.plus_seconds(STUDY_RESIDUAL_TIMEOUT_S);
         self.checkpoints.running_since().is_some_and(|since| !is_overdue(since))
     }
 
     /// Adds the sites that have joined to the open round.
-    pub(crate) fn ask_arrivals(&mut self, out: &mut Vec<Effect>) {
-        let present = self.workers.iter().filter(|(_, worker)| worker.member && !worker.has_finished());
+    pub(crate) fn add_new_sites_to_round(&mut self, out: &mut Vec<Effect>) {
+        let present = self.workers.iter().filter(|(_, worker)| worker.is_member && !worker.has_finished());
         let present = Vec::from_iter(present.map(|(&id, _)| id));
         let rounds = self.rounds.as_mut().filter(|_| self.plan.study.is_some());
-        if let Some((step, tasks)) = rounds.and_then(|rounds| rounds.ask_also(&present)) {
-            out.push(Effect::Dealt { step, tasks: tasks.clone() });
-            self.to_all_shards(&Order::Open { step, tasks }, out);
+        if let Some((step, tasks)) = rounds.and_then(|rounds| rounds.add_workers(&present)) {
+            out.push(Effect::TasksReassigned { step, tasks: tasks.clone() });
+            self.broadcast_order(&ShardCommand::Open { step, tasks }, out);
         }
     }
 
     fn has_all_steps(&self) -> bool {
-        self.plan.study_rounds().is_some_and(|rounds| self.closing.open().0 >= rounds)
+        self.plan.study_rounds().is_some_and(|rounds| self.step_tracker.open_step().0 >= rounds)
     }
 
     pub(crate) fn is_study_over(&self) -> bool {
-        let is_concluded = self.federated.is_concluded || self.rounds.as_ref().is_some_and(Rounds::are_over);
+        let is_concluded =
+            self.federated.is_concluded || self.rounds.as_ref().is_some_and(Rounds::is_finished);
         is_concluded || self.has_all_steps() || self.is_study_exhausted()
     }
 
@@ -96,22 +97,27 @@ impl Coordinator {
         }
         if self.plan.is_combiner() {
             self.report_readiness(out);
-        } else if !self.completion.all_done() && self.is_study_over() {
+        } else if !self.completion.is_concluded() && self.is_study_over() {
             self.conclude_study();
             if self.awaits_checkpoint(now, out) {
                 return;
             }
             self.end_training(out);
         }
-        if !self.completion.all_done() {
+        if !self.completion.is_concluded() {
             return self.open_round_if_none(now, out);
         }
         let timeout = self.plan.cluster.stall_deadline_s;
-        if now >= self.completion.await_leaving(now).plus_seconds(timeout) {
+        if now >= self.completion.start_leave_timer(now).plus_seconds(timeout) {
             // They can fetch the final model from the registry.
             let remaining = self.workers.iter().filter(|(_, worker)| worker.is_active()).map(|(&id, _)| id);
             for id in Vec::from_iter(remaining) {
-                self.dismiss(now, id, &format!("it held up the end of training for {timeout} s"), out);
+                self.disconnect_site(
+                    now,
+                    id,
+                    &format!("it held up the end of training for {timeout} s"),
+                    out,
+                );
             }
         }
         if !self.workers.values().any(Worker::is_active) {

@@ -77,7 +77,7 @@ impl Coordinator {
     pub(crate) fn awaited_sites(&self, now: Time) -> usize {
         let (cluster, since) = (&self.plan.cluster, self.federated.quorum_since.unwrap_or(now));
         let is_within = |seconds| now < since.plus_seconds(seconds);
-        let mut returning = self.sites_in_an_epoch(now.0.saturating_sub(since.0) / 1000);
+        let mut returning = self.sites_still_training(now.0.saturating_sub(since.0) / 1000);
         let awaits_planned = match &self.restore {
             Some(restore) if restore.state.open.0 > 0 => {
                 returning.extend(restore.members.iter().filter(|_| is_within(cluster.rejoin_deadline_s)));
@@ -89,12 +89,12 @@ impl Coordinator {
         };
         let planned = if awaits_planned { self.study_size().awaited } else { 0 };
         let missing = self.absent_sites().filter(|site| returning.contains(&site.worker)).count();
-        self.federated.awaited_of(planned).max(self.present_sites() + missing)
+        self.federated.awaited_site_count(planned).max(self.present_sites() + missing)
     }
 
     /// The sites that have been training since before the server's restart. They rejoin only when their epoch ends, so
     /// they get as long as a round would give them.
-    fn sites_in_an_epoch(&self, waited_ms: u64) -> BTreeSet<WorkerId> {
+    fn sites_still_training(&self, waited_ms: u64) -> BTreeSet<WorkerId> {
         let (Some(restore), Mode::Fedavg(fedavg)) = (&self.restore, &self.plan.mode) else {
             return BTreeSet::new();
         };

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use windlass_common::ids::WorkerId;
-use windlass_common::wire::{Order, Validation};
+use windlass_common::wire::{ShardCommand, Validation};
 
 use crate::coordinator::{Coordinator, Effect};
 
@@ -12,7 +12,7 @@ pub(super) type Validations = BTreeMap<WorkerId, Validation>;
 
 impl Coordinator {
     /// Records a site's result for the model of a round, or for the final model.
-    pub(crate) fn validated(
+    pub(crate) fn on_validation(
         &mut self,
         worker: WorkerId,
         round: Option<u64>,
@@ -22,13 +22,14 @@ impl Coordinator {
         // The log of the run is JSON, which has only finite numbers. A percentage could reach any target.
         metrics
             .retain(|(name, value)| value.is_finite() && (name != "accuracy" || (0.0..=1.0).contains(value)));
-        let newest = self.closing.open().0;
-        let validation = Validation { round: round.unwrap_or(newest), examples, metrics };
+        let latest = self.step_tracker.open_step().0;
+        let validation = Validation { round: round.unwrap_or(latest), examples, metrics };
         // A restarted combiner counts from 0 until it has a model, and its final model has a number of its own.
-        let is_renumbered = self.plan.is_combiner() && (self.awaits_upstream() || self.completion.all_done());
-        if is_renumbered && round >= Some(newest) {
+        let is_renumbered =
+            self.plan.is_combiner() && (self.awaits_upstream() || self.completion.is_concluded());
+        if is_renumbered && round >= Some(latest) {
             self.federated.upstream.early_validations.insert(worker, validation);
-        } else if validation.round <= newest {
+        } else if validation.round <= latest {
             self.record_validation(worker, validation, out);
         }
     }
@@ -44,14 +45,14 @@ impl Coordinator {
             self.federated.validations.get(&worker).is_some_and(|known| known.round == validation.round);
         if !is_known && validation.examples > 0 {
             self.federated.validations.insert(worker, validation.clone());
-            out.push(Effect::Validation { worker, validation });
+            out.push(Effect::SiteValidation { worker, validation });
         }
     }
 
     /// Reports the weighted mean for the current model, just before that is replaced or delivered. Returns whether
     /// the model has reached the target of a study.
     pub(crate) fn summarize_validations(&self, out: &mut Vec<Effect>) -> bool {
-        let round = self.closing.open().0;
+        let round = self.step_tracker.open_step().0;
         let current =
             || self.federated.validations.iter().filter(|(_, validation)| validation.round == round);
         let sites = current().count() as u32;
@@ -64,10 +65,10 @@ impl Coordinator {
         let mean = Validation::mean(round, current().map(|(_, validation)| validation));
         let target = self.plan.study.and_then(|study| study.target).filter(|_| accuracies >= self.quorum());
         let has_reached = target.zip(mean.metric("accuracy")).is_some_and(|(target, found)| found >= target);
-        out.push(Effect::Validated { mean, sites, has_quorum });
+        out.push(Effect::ValidationSummary { mean, sites, has_quorum });
         if has_quorum && self.plan.study.is_some() && !self.plan.is_combiner() {
             // It may turn out to be the best model.
-            self.to_all_shards(&Order::Export, out);
+            self.broadcast_order(&ShardCommand::Export, out);
         }
         has_reached
     }

@@ -2,33 +2,36 @@
 
 mod tables;
 
-use windlass_common::embedding::TableCopies;
+use windlass_common::embedding::TableAssembler;
 use windlass_common::ids::{
     ClientId, Incarnation, Lineage, MembershipVersion, RunId, Sequence, ShardId, Step, TableId, Version,
     WorkerId,
 };
-use windlass_common::layout::{Initial, Variable};
+use windlass_common::layout::{Initializer, Variable};
 use windlass_common::optimizer::{Adam, Optimizer};
-use windlass_common::plan::{Fedavg, Hosting, LocalWork, Mode, Plan, Sampler, StalenessScaling, Weights};
-use windlass_common::rng::{Purpose, Rng};
+use windlass_common::plan::{
+    ClientWeighting, Fedavg, Hosting, LocalWork, Mode, Plan, Sampler, StalenessScaling,
+};
+use windlass_common::rng::{Rng, RngPurpose};
 use windlass_common::wire::{
-    Entry, LogEntry, Member, Order, Outcome, Pull, Push, Record, Report, RowGradients, Task,
+    ClientTask, CohortEntry, LogEntry, Member, Outcome, Pull, Push, Report, RowGradients, SettledPushRecord,
+    ShardCommand,
 };
 
 use super::*;
-use crate::replica::{Gate, Passed, Refused, Released, Standby};
+use crate::replica::{DeferredOutput, GateDecision, ReplicationGate, Standby, StandbyError};
 use crate::shard::{Event, Reply, Request};
-use crate::{SessionId, Time, sample};
+use crate::{SessionId, Time, fixtures};
 
 const WORKERS: u32 = 3;
 const SHARD: ShardId = ShardId(0);
 
 fn plan(mode: Mode) -> Plan {
-    let mut plan = sample::plan(mode, 2, WORKERS);
+    let mut plan = fixtures::plan(mode, 2, WORKERS);
     plan.cluster.replicas = 1;
     plan.optimizer = Optimizer::Adam(Adam::default());
     plan.data.train_examples = 1_000_000;
-    let variable = |name| Variable::new(name, &[512], Initial::Zeros);
+    let variable = |name| Variable::new(name, &[512], Initializer::Zeros);
     plan.model.variables = vec![variable("weight"), variable("bias")];
     plan.check().unwrap();
     plan
@@ -42,7 +45,7 @@ fn modes() -> [Mode; 6] {
         quorum: 1,
         deadline_ms: None,
         sampler: Sampler::RoundRobin,
-        weights: Weights::Examples,
+        weights: ClientWeighting::Examples,
         hosting: Hosting::Fixed,
         local: LocalWork::default(),
     };
@@ -62,74 +65,78 @@ fn modes() -> [Mode; 6] {
 }
 
 /// What drives a primary: workers that push, come back in other lives, and a coordinator.
-struct Script {
+struct RandomWorkload {
     plan: Plan,
     rng: Rng,
     lineage: Lineage,
-    lives: Vec<u32>,
+    incarnations: Vec<u32>,
     membership: u64,
     now: u64,
 }
 
-impl Script {
+impl RandomWorkload {
     fn new(plan: &Plan, seed: u64) -> Self {
-        let rng = Rng::new(seed, Purpose::Simulation(9));
+        let rng = Rng::new(seed, RngPurpose::Simulation(9));
         Self {
             plan: plan.clone(),
             rng,
             lineage: Lineage(0),
-            lives: vec![1; WORKERS as usize],
+            incarnations: vec![1; WORKERS as usize],
             membership: 0,
             now: 0,
         }
     }
 
-    fn membership(&mut self) -> Order {
+    fn membership(&mut self) -> ShardCommand {
         self.membership += 1;
-        let member = |(worker, life): (u32, &u32)| Member {
+        let member = |(worker, incarnation): (u32, &u32)| Member {
             worker: WorkerId(worker),
-            incarnation: Incarnation(*life),
+            incarnation: Incarnation(*incarnation),
         };
-        let members = (0..).zip(&self.lives).map(member).collect();
-        Order::Membership { membership: MembershipVersion(self.membership), members, departed: Vec::new() }
+        let members = (0..).zip(&self.incarnations).map(member).collect();
+        ShardCommand::Membership {
+            membership: MembershipVersion(self.membership),
+            members,
+            departed: Vec::new(),
+        }
     }
 
     /// Everybody takes part, and the training begins.
     fn begin(&mut self, shard: &mut Shard<Vec<f32>>, out: &mut Vec<Effect>) {
         let order = self.membership();
-        for order in [order, Order::Start] {
+        for order in [order, ShardCommand::Start] {
             shard.handle(Time(self.now), Event::Order(order), out);
         }
     }
 
-    fn open(&self, shard: &Shard<Vec<f32>>) -> Order {
-        let tasks = (0..WORKERS).map(|w| Task { client: ClientId(w), worker: WorkerId(w) }).collect();
-        Order::Open { step: shard.state().open, tasks }
+    fn open_round_order(&self, shard: &Shard<Vec<f32>>) -> ShardCommand {
+        let tasks = (0..WORKERS).map(|w| ClientTask { client: ClientId(w), worker: WorkerId(w) }).collect();
+        ShardCommand::Open { step: shard.state().open, tasks }
     }
 
     /// The next thing that happens. What a worker pushes follows from where the shard has it.
-    fn next(&mut self, shard: &mut Shard<Vec<f32>>, out: &mut Vec<Effect>) {
+    fn step(&mut self, shard: &mut Shard<Vec<f32>>, out: &mut Vec<Effect>) {
         self.now += 1 + self.rng.below(1000);
         let now = Time(self.now);
         let worker = self.rng.below(WORKERS.into()) as u32;
         match self.rng.below(20) {
             0 => {
-                self.lives[worker as usize] += 1;
+                self.incarnations[worker as usize] += 1;
                 let order = self.membership();
                 shard.handle(now, Event::Order(order), out);
             }
             1 => {
                 let records = shard.state().pushes / 2;
-                shard.handle(now, Event::Order(Order::Logged { records }), out);
+                shard.handle(now, Event::Order(ShardCommand::Logged { records }), out);
             }
             2 | 3 => self.request(shard, worker, false, out),
             4 | 5 => {
-                let held: Vec<Entry> = shard.held.keys().copied().collect();
+                let held: Vec<CohortEntry> = shard.held.keys().copied().collect();
                 let (step, count) = (shard.state().open, self.rng.below(held.len() as u64 + 1) as usize);
                 if let Mode::Fedavg(_) = self.plan.mode {
                     let cohort = held[..count].to_vec();
-                    shard.handle(now, Event::Order(Order::Close { step, cohort }), out);
-                    let open = self.open(shard);
+                    shard.handle(now, Event::Order(ShardCommand::Close { step, cohort }), out);
+                    let open = self.open_round_order(shard);
                     shard.handle(now, Event::Order(open), out);
                 }
             }
@@ -140,9 +147,9 @@ impl Script {
 
     fn row_gradients(&mut self, shard: &Shard<Vec<f32>>) -> Vec<RowGradients> {
         let rows = shard.tables.iter().zip(&self.plan.model.tables).map(|((table, part), spec)| {
-            let ids = Vec::from_iter(tables::own_ids(part).into_iter().filter(|_| self.rng.below(3) == 0));
+            let ids = Vec::from_iter(tables::owned_ids(part).into_iter().filter(|_| self.rng.below(3) == 0));
             let gradients = (0..ids.len() * spec.dim as usize).map(|_| self.rng.unit() as f32).collect();
-            RowGradients { table, rate: None, ids, gradients }
+            RowGradients { table, learning_rate: None, ids, gradients }
         });
         rows.collect()
     }
@@ -161,23 +168,23 @@ impl Script {
             _ => row.step,
         };
         let lag = self.rng.below(3).min(state.version.0);
-        let base = if let Mode::Sync { .. } = self.plan.mode {
+        let base_version = if let Mode::Sync { .. } = self.plan.mode {
             state.version
         } else {
             Version(state.version.0 - lag)
         };
-        let values = shard.shape().values();
+        let values = shard.shape().parameter_count();
         let gradient: Vec<f32> = (0..values).map(|_| self.rng.unit() as f32 - 0.5).collect();
-        let lengths = shard.shape().parts.iter().map(|part| part.values);
+        let lengths = shard.shape().parts.iter().map(|part| part.elements);
         let push = Push {
             sequence,
             step,
-            base,
+            base_version,
             client: ClientId(worker),
             examples: 1 + self.rng.below(5) as u32,
             work: 1,
             loss: 0.5,
-            rate: None,
+            learning_rate: None,
             codec: self.plan.codecs.push,
             parts: shard.shape().parts.clone(),
             payload_bytes: self.plan.codecs.push.payload_bytes(lengths).1,
@@ -185,7 +192,7 @@ impl Script {
         };
         let pull = Pull {
             step: step.next(),
-            have: None,
+            cached_version: None,
             slices: Vec::new(),
             codec: self.plan.codecs.pull,
             in_place: false,
@@ -196,7 +203,7 @@ impl Script {
             lineage: self.lineage,
             worker: WorkerId(worker),
             membership: MembershipVersion(self.membership),
-            incarnation: Incarnation(self.lives[worker as usize]),
+            incarnation: Incarnation(self.incarnations[worker as usize]),
             push: is_push.then_some((push, gradient)),
             pull: Some(pull),
         };
@@ -205,46 +212,46 @@ impl Script {
 }
 
 /// A primary with its standby, which is told at once what there is to tell.
-struct Pair {
+struct ReplicaPair {
     plan: Plan,
     primary: Shard<Vec<f32>>,
     standby: Standby<Vec<f32>>,
-    gate: Gate,
-    records: Vec<Record>,
+    gate: ReplicationGate,
+    records: Vec<SettledPushRecord>,
 }
 
-impl Pair {
+impl ReplicaPair {
     fn new(plan: &Plan) -> Self {
         let primary = Shard::new(plan, RunId(7), Lineage(0), SHARD).unwrap();
         let standby = Standby::new(RunId(7), Lineage(0), SHARD);
-        Self { plan: plan.clone(), primary, standby, gate: Gate::default(), records: Vec::new() }
+        Self { plan: plan.clone(), primary, standby, gate: ReplicationGate::default(), records: Vec::new() }
     }
 
-    fn tell(&mut self, effects: &[Effect]) {
+    fn replicate(&mut self, effects: &[Effect]) {
         for effect in effects {
             match effect {
                 Effect::Replicate => {
-                    let (mut log_entry, floats) = self.primary.next_entry().expect("one for each");
-                    let number = self.gate.number();
+                    let (mut log_entry, floats) = self.primary.next_log_entry().expect("one for each");
+                    let number = self.gate.next_entry_number();
                     // Whoever sends it on has the push as it was written, and of all else the floats.
-                    let is_gradient = matches!(floats, LoggedFloats::Gradient(_));
-                    let written = log_entry.written().map(|push| push.payload_bytes);
-                    assert_eq!(written.is_some(), is_gradient, "{log_entry:?}");
+                    let is_gradient = matches!(floats, LogPayload::Gradient(_));
+                    let encoded_bytes = log_entry.encoded_push_mut().map(|push| push.payload_bytes);
+                    assert_eq!(encoded_bytes.is_some(), is_gradient, "{log_entry:?}");
                     assert_eq!(
                         log_entry.payload_bytes(),
-                        written.unwrap_or(4 * len(&floats)),
+                        encoded_bytes.unwrap_or(4 * element_count(&floats)),
                         "{log_entry:?}"
                     );
-                    let mut copies = TableCopies::new(&self.plan, SHARD);
-                    if let LoggedFloats::WithTables(_, tables) = &floats {
+                    let mut copies = TableAssembler::new(&self.plan, SHARD);
+                    if let LogPayload::WithTables(_, tables) = &floats {
                         tables.blocks().for_each(|(id, block)| copies.add(id, block).unwrap());
                     }
-                    let taken = self.standby.take(
+                    let taken = self.standby.apply_entry(
                         &self.plan,
                         Lineage(0),
                         number,
                         log_entry,
-                        end_to_end(floats),
+                        flatten(floats),
                         copies.take(),
                     );
                     assert_eq!(taken, Ok(number));
@@ -253,7 +260,7 @@ impl Pair {
                 _ => {}
             }
         }
-        if let Some(standby) = self.standby.full() {
+        if let Some(standby) = self.standby.synced_shard() {
             assert_eq!(
                 standby.digest(),
                 self.primary.digest(),
@@ -263,70 +270,74 @@ impl Pair {
         }
     }
 
-    fn fill(&mut self) {
+    fn sync_standby(&mut self) {
         let mut effects = Vec::new();
         self.primary.begin_replication(&mut effects);
-        self.primary.all_logged(&mut effects);
-        self.tell(&effects);
-        assert!(self.standby.full().is_some());
+        self.primary.log_sync_complete(&mut effects);
+        self.replicate(&effects);
+        assert!(self.standby.synced_shard().is_some());
     }
 }
 
-fn end_to_end(floats: LoggedFloats<Vec<f32>>) -> Vec<f32> {
+fn flatten(floats: LogPayload<Vec<f32>>) -> Vec<f32> {
     match floats {
-        LoggedFloats::None => Vec::new(),
-        LoggedFloats::Gradient(gradient) => gradient,
-        LoggedFloats::Pieces(pieces) | LoggedFloats::WithTables(pieces, _) => {
+        LogPayload::None => Vec::new(),
+        LogPayload::Gradient(gradient) => gradient,
+        LogPayload::Pieces(pieces) | LogPayload::WithTables(pieces, _) => {
             pieces.iter().flat_map(|p| p.iter().copied()).collect()
         }
     }
 }
 
-fn len(floats: &LoggedFloats<Vec<f32>>) -> u64 {
+fn element_count(floats: &LogPayload<Vec<f32>>) -> u64 {
     match floats {
-        LoggedFloats::None => 0,
-        LoggedFloats::Gradient(gradient) => gradient.len() as u64,
-        LoggedFloats::Pieces(pieces) | LoggedFloats::WithTables(pieces, _) => {
+        LogPayload::None => 0,
+        LogPayload::Gradient(gradient) => gradient.len() as u64,
+        LogPayload::Pieces(pieces) | LogPayload::WithTables(pieces, _) => {
             pieces.iter().map(|p| p.len() as u64).sum()
         }
     }
 }
 
 /// A primary that has done so many things, the standby being begun after some of them.
-fn played(plan: &Plan, seed: u64, filled_after: u64, events: u64) -> (Pair, Script) {
-    let (mut pair, mut script) = (Pair::new(plan), Script::new(plan, seed));
+fn simulate(plan: &Plan, seed: u64, synced_after: u64, events: u64) -> (ReplicaPair, RandomWorkload) {
+    let (mut pair, mut workload) = (ReplicaPair::new(plan), RandomWorkload::new(plan, seed));
     let mut effects = Vec::new();
-    script.begin(&mut pair.primary, &mut effects);
+    workload.begin(&mut pair.primary, &mut effects);
     if let Mode::Fedavg(_) = plan.mode {
-        let open = script.open(&pair.primary);
+        let open = workload.open_round_order(&pair.primary);
         pair.primary.handle(Time(0), Event::Order(open), &mut effects);
     }
-    pair.tell(&effects);
+    pair.replicate(&effects);
     for number in 0..events {
-        if number == filled_after {
-            pair.fill();
+        if number == synced_after {
+            pair.sync_standby();
         }
         let mut effects = Vec::new();
-        script.next(&mut pair.primary, &mut effects);
-        pair.tell(&effects);
+        workload.step(&mut pair.primary, &mut effects);
+        pair.replicate(&effects);
     }
-    (pair, script)
+    (pair, workload)
 }
 
 /// What goes on in a new lineage: each worker in another life, what is missing pushed again.
-fn go_on(shard: Shard<Vec<f32>>, script: &mut Script, logged: u64) -> (Vec<u64>, Vec<Record>) {
+fn resume_in_new_lineage(
+    shard: Shard<Vec<f32>>,
+    workload: &mut RandomWorkload,
+    logged: u64,
+) -> (Vec<u64>, Vec<SettledPushRecord>) {
     let mut effects = Vec::new();
     let mut shard = shard.into_lineage(Lineage(1), logged, &mut effects);
-    script.lineage = Lineage(1);
-    script.lives.iter_mut().for_each(|life| *life += 1);
-    script.begin(&mut shard, &mut effects);
+    workload.lineage = Lineage(1);
+    workload.incarnations.iter_mut().for_each(|incarnation| *incarnation += 1);
+    workload.begin(&mut shard, &mut effects);
     let mut digests = Vec::new();
     for _ in 0..30 {
-        if let Mode::Fedavg(_) = script.plan.mode {
-            let open = script.open(&shard);
-            shard.handle(Time(script.now), Event::Order(open), &mut effects);
+        if let Mode::Fedavg(_) = workload.plan.mode {
+            let open = workload.open_round_order(&shard);
+            shard.handle(Time(workload.now), Event::Order(open), &mut effects);
         }
-        script.next(&mut shard, &mut effects);
+        workload.step(&mut shard, &mut effects);
         digests.push(shard.digest());
     }
     let record = |effect: &Effect| if let Effect::Record(record) = effect { Some(*record) } else { None };
@@ -334,15 +345,15 @@ fn go_on(shard: Shard<Vec<f32>>, script: &mut Script, logged: u64) -> (Vec<u64>,
 }
 
 #[test]
-fn a_standby_is_equal_to_its_primary_in_each_mode_and_can_be_promoted_after_anything() {
+fn standby_matches_primary_and_can_be_promoted_at_any_point() {
     for mode in modes() {
         let plan = plan(mode);
         for seed in 0..12 {
             for events in (6..70).step_by(4) {
-                let (pair, mut script) = played(&plan, seed, seed % 6, events);
-                let (_, mut again) = played(&plan, seed, seed % 6, events);
-                let (told, logged) = (pair.records.clone(), pair.primary.state().pushes / 2);
-                let promoted = pair.standby.into_full().expect("it has all");
+                let (pair, mut workload) = simulate(&plan, seed, seed % 6, events);
+                let (_, mut twin_workload) = simulate(&plan, seed, seed % 6, events);
+                let (reported, logged) = (pair.records.clone(), pair.primary.state().pushes / 2);
+                let promoted = pair.standby.into_synced_shard().expect("it has all");
                 // Where pushes are held until all have come, a promoted copy holds none.
                 if !pair.primary.held.keys().eq(promoted.held.keys()) {
                     assert_eq!(plan.mode, Mode::Sync { backup: 0 });
@@ -355,12 +366,14 @@ fn a_standby_is_equal_to_its_primary_in_each_mode_and_can_be_promoted_after_anyt
                     "{:?} seed {seed} after {events}",
                     plan.mode
                 );
-                let (digests, records) = go_on(promoted, &mut script, logged);
-                let (expected, same) = go_on(pair.primary, &mut again, logged);
+                let (digests, records) = resume_in_new_lineage(promoted, &mut workload, logged);
+                let (expected, expected_records) =
+                    resume_in_new_lineage(pair.primary, &mut twin_workload, logged);
                 assert_eq!(digests, expected, "{:?} seed {seed} after {events}", plan.mode);
-                assert_eq!(records, same, "{:?} seed {seed} after {events}", plan.mode);
+                assert_eq!(records, expected_records, "{:?} seed {seed} after {events}", plan.mode);
                 // What the log may lack comes again, and first.
-                let missing: Vec<Record> = told.into_iter().filter(|r| r.number > logged).collect();
+                let missing: Vec<SettledPushRecord> =
+                    reported.into_iter().filter(|r| r.number > logged).collect();
                 assert!(records.starts_with(&missing), "{:?} seed {seed} after {events}", plan.mode);
             }
         }
@@ -368,15 +381,15 @@ fn a_standby_is_equal_to_its_primary_in_each_mode_and_can_be_promoted_after_anyt
 }
 
 #[test]
-fn a_standby_has_what_workers_were_sent_where_values_go_down_in_patches() {
+fn standby_has_same_reference_with_patch_pulls() {
     for mode in modes() {
         let mut plan = plan(mode);
         plan.codecs.pull = "topk:2%".parse().unwrap();
-        for filled_after in [3, 40] {
-            let (pair, mut script) = played(&plan, 1, filled_after, 70);
-            let (_, mut again) = played(&plan, 1, filled_after, 70);
+        for synced_after in [3, 40] {
+            let (pair, mut workload) = simulate(&plan, 1, synced_after, 70);
+            let (_, mut twin_workload) = simulate(&plan, 1, synced_after, 70);
             let logged = pair.primary.state().pushes;
-            let standby = pair.standby.into_full().expect("it has all");
+            let standby = pair.standby.into_synced_shard().expect("it has all");
             let references = |shard: &Shard<Vec<f32>>| -> Vec<Vec<u32>> {
                 let reference = |slice: SliceState| slice.reference.expect("there is one");
                 let slices = shard.store.slices().into_iter().map(reference);
@@ -384,12 +397,12 @@ fn a_standby_has_what_workers_were_sent_where_values_go_down_in_patches() {
             };
             let found = references(&standby);
             assert_eq!(found, references(&pair.primary), "{:?}", plan.mode);
-            let values = standby.store.slices().into_iter().map(|slice| slice.values);
+            let values = standby.store.slices().into_iter().map(|slice| slice.parameters);
             let values: Vec<Vec<u32>> = values.map(|v| v.iter().map(|x| x.to_bits()).collect()).collect();
             assert_ne!(found, values, "{:?}: and it is not the values", plan.mode);
             if plan.mode != (Mode::Sync { backup: 0 }) {
-                let (digests, _) = go_on(standby, &mut script, logged);
-                let (expected, _) = go_on(pair.primary, &mut again, logged);
+                let (digests, _) = resume_in_new_lineage(standby, &mut workload, logged);
+                let (expected, _) = resume_in_new_lineage(pair.primary, &mut twin_workload, logged);
                 assert_eq!(digests, expected, "{:?}", plan.mode);
             }
         }
@@ -397,61 +410,65 @@ fn a_standby_has_what_workers_were_sent_where_values_go_down_in_patches() {
 }
 
 #[test]
-fn a_standby_is_told_of_encoded_pushes_with_their_own_length() {
+fn encoded_pushes_are_replicated_with_encoded_length() {
     for mode in modes() {
         let mut plan = plan(mode);
         plan.codecs.push = "int8".parse().unwrap();
-        let (pair, _) = played(&plan, 1, 3, 70);
-        assert_eq!(pair.standby.full().expect("it has all").digest(), pair.primary.digest());
+        let (pair, _) = simulate(&plan, 1, 3, 70);
+        assert_eq!(pair.standby.synced_shard().expect("it has all").digest(), pair.primary.digest());
     }
 }
 
 #[test]
-fn a_held_push_takes_the_memory_of_its_gradient_and_for_a_standby_of_its_bytes() {
+fn held_push_memory_includes_encoded_bytes_only_when_replicated() {
     let [_, _, _, fedavg, _, _] = modes();
-    for (replicas, codec, of_bytes) in [(1, "int8", 1), (1, "f32", 0), (0, "int8", 0)] {
+    for (replicas, codec, encoded_copies) in [(1, "int8", 1), (1, "f32", 0), (0, "int8", 0)] {
         let mut plan = plan(fedavg.clone());
         plan.cluster.replicas = replicas;
         plan.codecs.push = codec.parse().unwrap();
-        let (mut shard, mut script) =
-            (Shard::new(&plan, RunId(7), Lineage(0), SHARD).unwrap(), Script::new(&plan, 1));
-        script.begin(&mut shard, &mut Vec::new());
-        let open = script.open(&shard);
+        let (mut shard, mut workload) =
+            (Shard::new(&plan, RunId(7), Lineage(0), SHARD).unwrap(), RandomWorkload::new(&plan, 1));
+        workload.begin(&mut shard, &mut Vec::new());
+        let open = workload.open_round_order(&shard);
         shard.handle(Time(0), Event::Order(open), &mut Vec::new());
         let mut bytes = |shard: &mut Shard<Vec<f32>>| {
-            script.now += 2_000_000;
+            workload.now += 2_000_000;
             let mut out = Vec::new();
-            shard.handle(Time(script.now), Event::Tick, &mut out);
+            shard.handle(Time(workload.now), Event::Tick, &mut out);
             let report = out.iter().find_map(|effect| match effect {
                 Effect::Report(Report::Shard(report)) => Some(report.bytes),
                 _ => None,
             });
-            script.request(shard, 0, true, &mut Vec::new());
+            workload.request(shard, 0, true, &mut Vec::new());
             report.expect("it says how it stands each second")
         };
         let (before, after) = (bytes(&mut shard), bytes(&mut shard));
-        let values = shard.shape().values();
-        let (_, written) = plan.codecs.push.payload_bytes([values]);
-        assert_eq!(after - before, 4 * values + of_bytes * written, "{replicas} standbys, {codec}");
+        let values = shard.shape().parameter_count();
+        let (_, encoded_bytes) = plan.codecs.push.payload_bytes([values]);
+        assert_eq!(
+            after - before,
+            4 * values + encoded_copies * encoded_bytes,
+            "{replicas} standbys, {codec}"
+        );
     }
 }
 
 #[test]
-fn compensation_makes_a_difference_to_a_primary_and_its_standby() {
+fn delay_compensation_changes_replicated_state() {
     let [_, plain, _, _, compensated, _] = modes();
-    let digest = |mode| played(&plan(mode), 1, 3, 70).0.primary.digest();
+    let digest = |mode| simulate(&plan(mode), 1, 3, 70).0.primary.digest();
     let none = Mode::Async { scaling: StalenessScaling::None, compensation: None, in_flight: 1 };
     assert_ne!(plain, none);
     assert_ne!(digest(compensated), digest(none));
 }
 
 #[test]
-fn scripts_do_all_that_there_is_to_tell() {
+fn random_workloads_cover_applied_late_and_void_pushes() {
     for mode in modes() {
         let plan = plan(mode);
         let (mut late, mut void, mut applied) = (0, 0, 0);
         for seed in 0..12 {
-            let (pair, _) = played(&plan, seed, 3, 70);
+            let (pair, _) = simulate(&plan, seed, 3, 70);
             for record in pair.records {
                 match record.outcome {
                     windlass_common::wire::Outcome::Applied { .. } => applied += 1,
@@ -468,97 +485,107 @@ fn scripts_do_all_that_there_is_to_tell() {
 }
 
 #[test]
-fn a_standby_takes_nothing_of_another_lineage_nor_what_leaves_something_out() {
+fn standby_rejects_wrong_lineage_and_log_gaps() {
     let plan = plan(modes()[1].clone());
-    let mut pair = Pair::new(&plan);
-    pair.fill();
+    let mut pair = ReplicaPair::new(&plan);
+    pair.sync_standby();
     let mut take = |lineage, number, log_entry| {
-        pair.standby.take(&plan, Lineage(lineage), number, log_entry, Vec::new(), Default::default())
+        pair.standby.apply_entry(&plan, Lineage(lineage), number, log_entry, Vec::new(), Default::default())
     };
-    let order = || LogEntry::Order { at_us: 0, order: Order::Start };
+    let order = || LogEntry::Order { at_us: 0, order: ShardCommand::Start };
     for lineage in [1, 2] {
         let (current, found) = (Lineage(0), Lineage(lineage));
-        assert_eq!(take(lineage, 3, order()), Err(Refused::Lineage { shard: SHARD, current, found }));
+        assert_eq!(
+            take(lineage, 3, order()),
+            Err(StandbyError::WrongLineage { shard: SHARD, current, found })
+        );
     }
-    assert_eq!(take(0, 2, order()), Err(Refused::Gap { expected: 3, found: 2 }));
-    assert_eq!(take(0, 4, order()), Err(Refused::Gap { expected: 3, found: 4 }));
+    assert_eq!(take(0, 2, order()), Err(StandbyError::Gap { expected: 3, found: 2 }));
+    assert_eq!(take(0, 4, order()), Err(StandbyError::Gap { expected: 3, found: 4 }));
     assert_eq!(take(0, 3, order()), Ok(3));
-    assert!(pair.standby.full().is_some(), "what is refused changes nothing");
+    assert!(pair.standby.synced_shard().is_some(), "what is refused changes nothing");
     let digest = pair.primary.digest() ^ 1;
     let mut take = |number, log_entry| {
-        pair.standby.take(&plan, Lineage(0), number, log_entry, Vec::new(), Default::default())
+        pair.standby.apply_entry(&plan, Lineage(0), number, log_entry, Vec::new(), Default::default())
     };
-    assert!(matches!(take(4, LogEntry::Digest { version: Version(0), digest }), Err(Refused::Entry(_))));
-    assert!(pair.standby.full().is_none(), "one that is other than its primary is of no use");
+    assert!(matches!(take(4, LogEntry::Digest { version: Version(0), digest }), Err(StandbyError::Entry(_))));
+    assert!(pair.standby.synced_shard().is_none(), "one that is other than its primary is of no use");
     let mut empty = Standby::<Vec<f32>>::new(RunId(7), Lineage(0), SHARD);
     assert_eq!(
-        empty.take(&plan, Lineage(0), 1, order(), Vec::new(), Default::default()),
-        Err(ReplicationError::Empty.into())
+        empty.apply_entry(&plan, Lineage(0), 1, order(), Vec::new(), Default::default()),
+        Err(ReplicationError::MissingState.into())
     );
-    assert!(empty.into_full().is_none());
+    assert!(empty.into_synced_shard().is_none());
 }
 
 #[test]
-fn a_copy_that_has_not_been_told_that_it_has_all_is_not_full() {
+fn standby_is_unsynced_until_sync_complete_entry() {
     let plan = plan(modes()[3].clone());
-    let (mut pair, mut script) = played(&plan, 3, 1000, 20);
+    let (mut pair, mut workload) = simulate(&plan, 3, 1000, 20);
     let mut effects = Vec::new();
     pair.primary.begin_replication(&mut effects);
-    pair.tell(&effects);
-    assert!(pair.standby.full().is_none());
+    pair.replicate(&effects);
+    assert!(pair.standby.synced_shard().is_none());
     let mut effects = Vec::new();
-    script.next(&mut pair.primary, &mut effects);
-    pair.primary.all_logged(&mut effects);
-    pair.tell(&effects);
-    assert!(pair.standby.full().is_some());
+    workload.step(&mut pair.primary, &mut effects);
+    pair.primary.log_sync_complete(&mut effects);
+    pair.replicate(&effects);
+    assert!(pair.standby.synced_shard().is_some());
     // Begun anew, it has not all until it is told so again.
     let mut effects = Vec::new();
     pair.primary.begin_replication(&mut effects);
-    pair.gate = Gate::default();
-    pair.tell(&effects);
-    assert!(pair.standby.full().is_none());
+    pair.gate = ReplicationGate::default();
+    pair.replicate(&effects);
+    assert!(pair.standby.synced_shard().is_none());
 }
 
 #[test]
-fn nobody_waits_for_a_point_beyond_the_end_on_a_copy() {
+fn promoted_standby_reports_no_snapshot_after_training_ends() {
     let [_, _, _, fedavg, ..] = modes();
-    let mut pair = Pair::new(&plan(fedavg));
-    pair.primary.handle(Time(0), Event::Order(Order::Conclude), &mut Vec::new());
-    pair.fill();
-    let mut copy = pair.standby.into_full().expect("it has all").into_lineage(Lineage(1), 0, &mut Vec::new());
+    let mut pair = ReplicaPair::new(&plan(fedavg));
+    pair.primary.handle(Time(0), Event::Order(ShardCommand::Conclude), &mut Vec::new());
+    pair.sync_standby();
+    let mut copy =
+        pair.standby.into_synced_shard().expect("it has all").into_lineage(Lineage(1), 0, &mut Vec::new());
     let (session, mut effects) = (SessionId(9), Vec::new());
     copy.handle(Time(1), Event::PullSnapshot { session, point: 1 << 40 }, &mut effects);
-    let is_told =
+    let is_no_snapshot =
         |e: &Effect| matches!(e, Effect::Reply { reply: crate::shard::Reply::NoSnapshot { next: None }, .. });
-    assert!(effects.iter().any(is_told), "{effects:?}");
+    assert!(effects.iter().any(is_no_snapshot), "{effects:?}");
 }
 
 #[test]
-fn a_worker_gets_keep_alives_while_its_values_wait_for_a_standby_to_be_filled() {
-    let snapshot = Pair::new(&plan(modes()[1].clone())).primary.snapshot();
+fn worker_gets_keep_alives_during_standby_sync() {
+    let snapshot = ReplicaPair::new(&plan(modes()[1].clone())).primary.snapshot();
     let (slices, clients) = (Vec::new(), Vec::new());
-    let reply = Reply::Values { step: Step(1), snapshot, have: None, slices, clients, in_place: false };
-    let (mut gate, mut sent) = (Gate::default(), Vec::new());
-    gate.number();
-    gate.shut();
-    assert!(matches!(gate.pass(Effect::Reply { session: SessionId(3), reply }, |_| true), Passed::Waits));
+    let reply = Reply::Parameters { step: Step(1), snapshot, have: None, slices, clients, in_place: false };
+    let (mut gate, mut sent) = (ReplicationGate::default(), Vec::new());
+    gate.next_entry_number();
+    gate.close();
+    assert!(matches!(
+        gate.submit(Effect::Reply { session: SessionId(3), reply }, |_| true),
+        GateDecision::Defer
+    ));
     (1..=60).for_each(|second| gate.tick(Time(second * 1_000_000), &mut sent));
     assert_eq!(sent.len(), 30);
     for effect in sent {
-        let passed = gate.pass(effect, |_| true);
-        assert!(matches!(passed, Passed::Now(Effect::Reply { session: SessionId(3), reply: Reply::Alive })));
+        let passed = gate.submit(effect, |_| true);
+        assert!(matches!(
+            passed,
+            GateDecision::Proceed(Effect::Reply { session: SessionId(3), reply: Reply::KeepAlive })
+        ));
     }
 }
 
 #[test]
-fn values_are_begun_past_acknowledgements_and_nothing_else() {
-    let mut pair = Pair::new(&plan(modes()[1].clone()));
+fn parameter_replies_overtake_only_acknowledgments() {
+    let mut pair = ReplicaPair::new(&plan(modes()[1].clone()));
     let snapshot = pair.primary.snapshot();
     let session = SessionId(3);
     let to = |reply| Effect::Reply { session, reply };
     let values = || {
         let (snapshot, step) = (snapshot.clone(), Step(1));
-        to(Reply::Values {
+        to(Reply::Parameters {
             step,
             snapshot,
             have: None,
@@ -568,37 +595,45 @@ fn values_are_begun_past_acknowledgements_and_nothing_else() {
         })
     };
     let settled = || to(Reply::Settled { sequence: Sequence(0), outcome: Outcome::Void });
-    let recall = || to(Reply::RestoreResidual { residuals: Vec::new() });
+    let restore_residual = || to(Reply::RestoreResidual { residuals: Vec::new() });
     let unconfirmed = || {
-        let mut gate = Gate::default();
-        gate.number();
-        gate.confirmed(1, &mut Vec::new());
-        gate.shut();
-        gate.number();
+        let mut gate = ReplicationGate::default();
+        gate.next_entry_number();
+        gate.confirm(1, &mut Vec::new());
+        gate.close();
+        gate.next_entry_number();
         gate
     };
     let mut gate = unconfirmed();
-    assert!(matches!(gate.pass(settled(), |_| true), Passed::Waits));
+    assert!(matches!(gate.submit(settled(), |_| true), GateDecision::Defer));
     assert!(
-        matches!(gate.pass(values(), |_| true), Passed::Begun(to, Reply::Values { .. }) if to == session)
+        matches!(gate.submit(values(), |_| true), GateDecision::SendAllButTail(to, Reply::Parameters { .. }) if to == session)
     );
-    assert!(matches!(gate.pass(values(), |_| true), Passed::Waits), "in the middle of others");
-    let mut shown = Vec::new();
-    gate.confirmed(2, &mut shown);
-    let [Released::Effect(first), Released::End(ended), Released::Effect(last)] = shown.as_slice() else {
-        panic!("{shown:?}");
+    assert!(matches!(gate.submit(values(), |_| true), GateDecision::Defer), "in the middle of others");
+    let mut released = Vec::new();
+    gate.confirm(2, &mut released);
+    let [DeferredOutput::Effect(first), DeferredOutput::ReplyTail(ended), DeferredOutput::Effect(last)] =
+        released.as_slice()
+    else {
+        panic!("{released:?}");
     };
     assert_eq!(*ended, session);
     let is_settled = matches!(first, Effect::Reply { reply: Reply::Settled { .. }, .. });
-    assert!(is_settled && matches!(last, Effect::Reply { reply: Reply::Values { .. }, .. }));
-    gate.number();
-    assert!(matches!(gate.pass(values(), |_| true), Passed::Begun(..)), "what was shown bars nothing");
+    assert!(is_settled && matches!(last, Effect::Reply { reply: Reply::Parameters { .. }, .. }));
+    gate.next_entry_number();
+    assert!(
+        matches!(gate.submit(values(), |_| true), GateDecision::SendAllButTail(..)),
+        "what was shown bars nothing"
+    );
 
     let mut gate = unconfirmed();
-    assert!(matches!(gate.pass(recall(), |_| true), Passed::Waits));
-    assert!(matches!(gate.pass(values(), |_| true), Passed::Waits), "what it says is to be known before");
+    assert!(matches!(gate.submit(restore_residual(), |_| true), GateDecision::Defer));
     assert!(
-        matches!(unconfirmed().pass(values(), |to| to != session), Passed::Waits),
+        matches!(gate.submit(values(), |_| true), GateDecision::Defer),
+        "what it says is to be known before"
+    );
+    assert!(
+        matches!(unconfirmed().submit(values(), |to| to != session), GateDecision::Defer),
         "they are not to be begun"
     );
 }

@@ -7,27 +7,27 @@ use std::time::{Duration, Instant};
 use std::{fs, thread};
 
 use tempfile::TempDir;
-use windlass_checkpoint::Content;
+use windlass_checkpoint::ByteSource;
 use windlass_common::blob::bytes_of_floats;
 use windlass_common::ids::{GroupId, ServerId, WorkerId};
-use windlass_common::kernels::elementwise::{Element, Reduction};
-use windlass_common::layout::{Initial, Variable};
+use windlass_common::kernels::elementwise::{ElementType, Reduction};
+use windlass_common::layout::{Initializer, Variable};
 use windlass_common::plan::{
-    Checkpoints, Clients, Cluster, Data, Every, FORMAT, LinkRate, Membership, Mode, Model, OWN_MODEL, Plan,
-    Share, Topology, Training,
+    CUSTOM_MODEL, Cadence, Checkpoints, Clients, Cluster, Data, FORMAT, LinkRate, Membership, Mode, Model,
+    Plan, ShareStrategy, Topology, Training,
 };
-use windlass_common::wire::{CallWork, Group, OnFinished, Status, Wait, WorkerReport};
+use windlass_common::wire::{CallWork, Group, OnFinished, Status, WaitReason, WorkerReport};
 use windlass_process_tests::relay::{Faults, Relay};
 use windlass_process_tests::{Running, reserve_address, start};
-use windlass_ps::{Progress, begin_with};
-use windlass_tests::cluster::constant;
+use windlass_ps::{InitialProgress, write_initial_checkpoint};
+use windlass_tests::cluster::constant_schedule;
 use windlass_tests::pieces::lend;
 use windlass_transport::{Role, RunAuthority};
 use windlass_worker::client::{
-    BlockingClient, ClientError, Departure, InPlace, InPlaceReduce, JoinOptions, Next, Patience, Reduce,
-    Tensors,
+    BlockingClient, ClientError, Departure, InPlace, InPlaceReduce, JoinOptions, Next, Reduce, Tensors,
+    Timeouts,
 };
-use windlass_worker::observer::{Observer, Seen, StatusStream};
+use windlass_worker::observer::{Observer, StatusEvent, StatusStream};
 
 const PARAMETERS: usize = 5000;
 const WITHIN: Duration = Duration::from_secs(60);
@@ -65,12 +65,12 @@ fn plan(servers: u32, shards_per_server: u32, workers: u32) -> Plan {
             overlap: true,
             process_group: None,
             interval: None,
-            share: Some(Share::Average),
+            share: Some(ShareStrategy::Average),
         },
         codecs: Default::default(),
         optimizer: "sgd".parse().unwrap(),
-        schedule: constant(1.0),
-        checkpoints: Checkpoints { every: Every::Steps(2), adaptive: false, keep: 2 },
+        schedule: constant_schedule(1.0),
+        checkpoints: Checkpoints { every: Cadence::Steps(2), adaptive: false, keep: 2 },
         data: Data {
             path: String::new(),
             label_column: String::new(),
@@ -79,7 +79,7 @@ fn plan(servers: u32, shards_per_server: u32, workers: u32) -> Plan {
             fingerprint: String::new(),
             schema: Default::default(),
         },
-        model: Model::new(OWN_MODEL, vec![Variable::new("w", &[PARAMETERS as u64], Initial::Zeros)]),
+        model: Model::new(CUSTOM_MODEL, vec![Variable::new("w", &[PARAMETERS as u64], Initializer::Zeros)]),
     }
 }
 
@@ -100,9 +100,18 @@ impl Run {
         let directory = folder.path().join("run");
         fs::create_dir(&directory).unwrap();
         let checkpoints = directory.join("checkpoints").display().to_string();
-        let (parameters, state) = (Content::floats(&[1.0; PARAMETERS]), Content::Memory(b"initial"));
-        begin_with(&directory, &checkpoints, &plan, parameters, state, Vec::new(), Progress::default())
-            .unwrap();
+        let (parameters, state) =
+            (ByteSource::from_floats(&[1.0; PARAMETERS]), ByteSource::Memory(b"initial"));
+        write_initial_checkpoint(
+            &directory,
+            &checkpoints,
+            &plan,
+            parameters,
+            state,
+            Vec::new(),
+            InitialProgress::default(),
+        )
+        .unwrap();
         let (address, authority) = (reserve_address(), RunAuthority::new("run").unwrap());
         let mut run = Self { servers: Vec::new(), relay: None, plan, address, authority, folder };
         run.start_servers();
@@ -138,7 +147,7 @@ impl Run {
         thread::scope(|scope| {
             let threads = Vec::from_iter((0..self.plan.cluster.workers).map(|rank| {
                 let identity = self.authority.issue(Role::Worker(WorkerId(rank))).unwrap();
-                let (coordinator, patience) = (self.address.to_string(), Patience::default());
+                let (coordinator, patience) = (self.address.to_string(), Timeouts::default());
                 let (options, script) =
                     (JoinOptions { coordinator, identity, connect_deadline: WITHIN, patience }, &script);
                 scope.spawn(move || script(BlockingClient::join(options, pending()).unwrap(), rank))
@@ -153,7 +162,7 @@ impl Run {
         let observing = async {
             let identity = self.authority.issue(Role::Observer).unwrap();
             let mut statuses = Observer::watch(&self.address.to_string(), &identity, WITHIN).await.unwrap();
-            while !matches!(statuses.next().await.unwrap(), Seen::Status(status) if fits(&status)) {}
+            while !matches!(statuses.next().await.unwrap(), StatusEvent::Status(status) if fits(&status)) {}
             then(&mut statuses).await;
             statuses.next().await.unwrap();
         };
@@ -288,7 +297,7 @@ fn a_lost_worker_rolls_the_run_back_to_a_publication_that_other_shards_can_resum
         assert!(fetch(&mut client) == (2.0, bytes(0, 3_000_001)));
         if rank == 2 {
             let missing = vec![WorkerId(2)];
-            let wait = Wait::Call { tag: "averaging gradients".into(), missing };
+            let wait = WaitReason::Call { tag: "averaging gradients".into(), missing };
             let is_named = |status: &Status| status.blocked.iter().any(|blocked| blocked.wait == wait);
             run.observe(is_named, async |observer| observer.conclude().await.unwrap());
         }
@@ -318,7 +327,7 @@ fn a_call_continues_over_a_new_connection() {
         thread::scope(|scope| {
             // This call works in place, so sending a chunk again after its result would count the other worker twice.
             let tensors =
-                Tensors::Combine { data: &mut sum, element: Element::U8, reduction: Reduction::Sum };
+                Tensors::Combine { data: &mut sum, element: ElementType::U8, reduction: Reduction::Sum };
             scope.spawn(move || group.exchange(tensors, None, "adding").unwrap());
             client.reduce(exact(&[&own], 1.0), &mut out, "averaging").unwrap();
         });
@@ -385,7 +394,7 @@ fn nodes_send_one_sum_also_for_overlapping_groups_and_after_a_worker_has_finishe
                         let mut data = bytes_of_floats(own).to_vec();
                         let tensors = Tensors::Combine {
                             data: &mut data,
-                            element: Element::F32,
+                            element: ElementType::F32,
                             reduction: Reduction::Sum,
                         };
                         group.exchange(tensors, None, "adding").unwrap();
@@ -442,7 +451,7 @@ fn a_call_that_its_node_stops_adding_up_has_the_same_result() {
 fn a_standby_has_the_publication_when_its_primary_dies() {
     let mut plan = plan(2, 1, 1);
     (plan.training.share, plan.cluster.replicas, plan.checkpoints.every) =
-        (Some(Share::Updates), 1, Every::Never);
+        (Some(ShareStrategy::Updates), 1, Cadence::Never);
     let mut run = Run::start(plan);
 
     run.workers(|mut client, _| {

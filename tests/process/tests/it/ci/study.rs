@@ -13,7 +13,7 @@ use tokio::net::{TcpStream, UdpSocket};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use windlass_common::ids::{ServerId, ShardId};
-use windlass_common::rng::{Purpose, Rng};
+use windlass_common::rng::{Rng, RngPurpose};
 use windlass_common::wire::{Body, Envelope, HEADER_BYTES_MAX, Header, Reject};
 use windlass_process_tests::messages::{corrupt, one_of_each};
 use windlass_process_tests::{Ended, Running, count_of, lines, log, reserve_address, start, until};
@@ -124,7 +124,7 @@ impl Study {
                 matches!(
                     response,
                     Some(
-                        Body::Refused(Reject::NotAllowed { .. })
+                        Body::ControlRejected(Reject::NotAllowed { .. })
                             | Body::Rejected { reason: Reject::NotAllowed { .. }, .. }
                     )
                 ),
@@ -291,7 +291,7 @@ async fn a_site_that_sends_corrupted_messages_cannot_end_the_study() {
         else {
             continue;
         };
-        misbehave(&connection, site.role(), &mut Rng::new(seed, Purpose::Disturbance)).await;
+        misbehave(&connection, site.role(), &mut Rng::new(seed, RngPurpose::Disturbance)).await;
         connection.close(0, "");
     }
     study.wait_for_rounds(study.rounds() + 3).await;

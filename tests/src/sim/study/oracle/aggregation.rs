@@ -1,8 +1,8 @@
 //! Combines the updates of a cohort in the slow, obvious way.
 
-use windlass_common::plan::{Aggregate, Mode, Plan};
+use windlass_common::plan::{AggregationRule, Mode, Plan};
 
-use crate::sim::study::config::PARAMETERS;
+use crate::sim::study::config::PARAMETER_COUNT;
 
 /// What these updates combine to, and the sum of their weights. Each comes with its site's number of examples.
 pub(super) fn combine(plan: &Plan, updates: &[(&[f32], u32)]) -> (Vec<f32>, u64) {
@@ -13,15 +13,15 @@ pub(super) fn combine(plan: &Plan, updates: &[(&[f32], u32)]) -> (Vec<f32>, u64)
         let column = Vec::from_iter(updates.iter().map(|(update, _)| update[index]));
         match (&plan.mode, plan.aggregation.rule) {
             (Mode::Fedbuff { buffer, .. }, _) => column.iter().sum::<f32>() / *buffer as f32,
-            (_, Aggregate::Mean) if column.len() == 1 => column[0],
-            (_, Aggregate::Mean) => {
+            (_, AggregationRule::Mean) if column.len() == 1 => column[0],
+            (_, AggregationRule::Mean) => {
                 column.iter().zip(&weights).map(|(x, &weight)| weight as f32 * x).sum::<f32>() / total as f32
             }
-            (_, Aggregate::Median) => mean_of_middle(column, (updates.len() - 1) / 2),
-            (_, Aggregate::Trimmed(count)) => mean_of_middle(column, count as usize),
+            (_, AggregationRule::Median) => mean_of_middle(column, (updates.len() - 1) / 2),
+            (_, AggregationRule::Trimmed(count)) => mean_of_middle(column, count as usize),
         }
     };
-    ((0..PARAMETERS).map(element).collect(), total.into())
+    ((0..PARAMETER_COUNT).map(element).collect(), total.into())
 }
 
 fn mean_of_middle(mut column: Vec<f32>, trim: usize) -> f32 {

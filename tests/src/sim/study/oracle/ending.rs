@@ -3,14 +3,14 @@
 use windlass_common::exit::FailureKind;
 
 use super::Oracle;
-use crate::sim::Counts;
+use crate::sim::EventCounts;
 use crate::sim::study::site::Site;
 
 impl Oracle<'_> {
     /// Whether this many sites without epochs leave too few for a quorum.
     fn is_exhausted_by(&self, finished: usize) -> bool {
         let is_buffered = matches!(self.config.plan.mode, windlass_common::plan::Mode::Fedbuff { .. });
-        finished > 0 && self.members() - finished < if is_buffered { 1 } else { self.quorum() }
+        finished > 0 && self.member_count() - finished < if is_buffered { 1 } else { self.quorum() }
     }
 
     pub(super) fn note_exhaustion(&mut self) {
@@ -18,26 +18,28 @@ impl Oracle<'_> {
         self.may_end_early |= self.is_exhausted_by(finished);
     }
 
-    pub(super) fn check_concluded(&mut self, counts: &mut Counts) {
+    pub(super) fn check_concluded(&mut self, counts: &mut EventCounts) {
         if self.config.plan.is_combiner() {
-            assert!(self.offered.contains_key(&None), "a combiner ends without the final model");
-        } else if self.open.0 < self.rounds {
-            assert!(self.may_end_early, "the study ends after {} of {} rounds", self.open, self.rounds);
+            assert!(self.upstream_models.contains_key(&None), "a combiner ends without the final model");
+        } else if self.open_step.0 < self.rounds {
+            assert!(self.may_end_early, "the study ends after {} of {} rounds", self.open_step, self.rounds);
             counts.add("studies ended early", 1);
         }
         self.has_concluded = true;
     }
 
     pub(in crate::sim::study) fn check_completed(&self) {
-        if self.config.is_calm && self.has_rounds() {
+        if self.config.is_fault_free && self.has_rounds() {
             self.check_all_validated();
         }
     }
 
     pub(in crate::sim::study) fn check_failed(&self, reason: &str, kind: Option<FailureKind>) {
         let has_diverged = match self.has_rounds() {
-            true => self.recent.spoiled_rounds == 3,
-            false => self.recent.rejections.values().filter(|&&count| count >= 3).count() >= self.quorum(),
+            true => self.since_restart.spoiled_rounds == 3,
+            false => {
+                self.since_restart.rejections.values().filter(|&&count| count >= 3).count() >= self.quorum()
+            }
         };
         assert!(kind == Some(FailureKind::Diverged) && has_diverged, "the study fails: {reason}");
         assert!(!self.has_concluded, "the study fails after the final model was given out");
@@ -46,15 +48,15 @@ impl Oracle<'_> {
     /// Nothing happens any more.
     pub(in crate::sim::study) fn check_waiting(&self, sites: &[Site]) {
         let running = self.trainers().filter(|&site| sites[site].is_running());
-        let (finished, training): (Vec<usize>, Vec<usize>) =
-            running.partition(|&site| sites[site].awaits_result() || self.recent.finished.contains(&site));
+        let (finished, training): (Vec<usize>, Vec<usize>) = running
+            .partition(|&site| sites[site].awaits_result() || self.since_restart.finished.contains(&site));
         assert!(training.len() < self.quorum(), "the study hangs although sites {training:?} are a quorum");
         assert!(
             !self.is_exhausted_by(finished.len()),
             "the study hangs although sites {finished:?} have finished"
         );
         // A combiner gets the final model from the registry above.
-        let is_over = self.has_concluded || self.open.0 >= self.rounds;
+        let is_over = self.has_concluded || self.open_step.0 >= self.rounds;
         assert!(!is_over || self.config.plan.is_combiner(), "the study hangs after its last round");
     }
 }

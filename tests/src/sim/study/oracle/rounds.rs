@@ -2,39 +2,40 @@
 
 use windlass_common::ids::Step;
 use windlass_common::plan::Mode;
-use windlass_common::wire::Entry;
+use windlass_common::wire::CohortEntry;
 
 use super::{Oracle, aggregation};
-use crate::sim::Counts;
-use crate::sim::study::config::{Flaw, LEARNING_RATE};
+use crate::sim::EventCounts;
+use crate::sim::study::config::{LEARNING_RATE, UpdateFlaw};
 use crate::sim::study::update::Update;
 
 impl Oracle<'_> {
-    fn update(&self, entry: &Entry) -> &Update {
-        &self.sent[&(entry.worker, entry.sequence)]
+    fn update(&self, entry: &CohortEntry) -> &Update {
+        &self.sent_updates[&(entry.worker, entry.sequence)]
     }
 
-    pub(super) fn check_rejected(&mut self, entry: Entry, counts: &mut Counts) {
+    pub(super) fn check_rejected(&mut self, entry: CohortEntry, counts: &mut EventCounts) {
         let flaw =
             self.update(&entry).flaw.unwrap_or_else(|| panic!("{entry:?} is healthy and was rejected"));
         counts.add(
-            if flaw == Flaw::Outsized { "outsized updates rejected" } else { "NaN updates rejected" },
+            if flaw == UpdateFlaw::Outsized { "outsized updates rejected" } else { "NaN updates rejected" },
             1,
         );
-        self.recent.rejected.insert(entry);
+        self.since_restart.rejected.insert(entry);
     }
 
-    pub(super) fn check_closed(&mut self, step: Step, cohort: &[Entry], counts: &mut Counts) {
-        assert_eq!(step, self.open, "steps close in order");
+    pub(super) fn check_closed(&mut self, step: Step, cohort: &[CohortEntry], counts: &mut EventCounts) {
+        assert_eq!(step, self.open_step, "steps close in order");
         assert!(!self.has_concluded, "step {step} closes after the final model was given out");
         assert!(step.0 < self.rounds, "step {step} is beyond the end");
         assert!(
-            self.recent.last_round.is_none_or(|last| step.0 <= last),
+            self.since_restart.last_round.is_none_or(|last| step.0 <= last),
             "the target was reached before {step}"
         );
-        assert!(self.recent.spoiled_rounds < 3, "training continues after three spoiled rounds");
-        let is_spoiled = std::mem::take(&mut self.recent.is_round_spoiled) && cohort.is_empty();
-        self.recent.spoiled_rounds = if is_spoiled { self.recent.spoiled_rounds + 1 } else { 0 };
+        assert!(self.since_restart.spoiled_rounds < 3, "training continues after three spoiled rounds");
+        let is_spoiled = std::mem::take(&mut self.since_restart.is_round_spoiled) && cohort.is_empty();
+        self.since_restart.spoiled_rounds =
+            if is_spoiled { self.since_restart.spoiled_rounds + 1 } else { 0 };
         match &self.config.plan.mode {
             Mode::Fedbuff { buffer, .. } => assert_eq!(cohort.len(), *buffer as usize),
             Mode::Fedavg(fedavg) if cohort.is_empty() => {
@@ -51,28 +52,33 @@ impl Oracle<'_> {
         self.apply(cohort);
     }
 
-    fn check_round(&self, round: Step, cohort: &[Entry]) {
+    fn check_round(&self, round: Step, cohort: &[CohortEntry]) {
         assert!(cohort.len() >= self.quorum(), "round {round} lacks a quorum of {}", self.quorum());
         assert!(cohort.is_sorted_by(|a, b| a.worker < b.worker), "a site counts twice in round {round}");
         for entry in cohort {
-            assert_eq!(self.update(entry).computed_on, self.model(), "{entry:?} is not for round {round}");
+            assert_eq!(
+                self.update(entry).base_parameters,
+                self.model(),
+                "{entry:?} is not for round {round}"
+            );
         }
-        if self.config.is_calm {
-            assert_eq!(cohort.len(), self.members(), "round {round} does not wait for every site");
+        if self.config.is_fault_free {
+            assert_eq!(cohort.len(), self.member_count(), "round {round} does not wait for every site");
         }
     }
 
-    fn check_members(&self, cohort: &[Entry]) {
+    fn check_members(&self, cohort: &[CohortEntry]) {
         for entry in cohort {
             assert!(self.trainers().any(|site| site == entry.worker.index()), "{entry:?} may not train");
-            assert!(!self.recent.rejected.contains(entry), "{entry:?} was rejected");
-            assert_ne!(self.update(entry).flaw, Some(Flaw::Nan), "{entry:?} is not finite");
+            assert!(!self.since_restart.rejected.contains(entry), "{entry:?} was rejected");
+            assert_ne!(self.update(entry).flaw, Some(UpdateFlaw::Nan), "{entry:?} is not finite");
         }
     }
 
     /// An outsized update may count only if it is compared mostly with others like it.
-    fn check_norms(&mut self, cohort: &[Entry]) {
-        let outsized = cohort.iter().filter(|entry| self.update(entry).flaw == Some(Flaw::Outsized)).count();
+    fn check_norms(&mut self, cohort: &[CohortEntry]) {
+        let outsized =
+            cohort.iter().filter(|entry| self.update(entry).flaw == Some(UpdateFlaw::Outsized)).count();
         if outsized > 0 && self.config.plan.aggregation.norm_max.is_some() {
             let has_own_median = self.has_rounds() && cohort.len() >= 3;
             let is_usual = match has_own_median {
@@ -82,19 +88,19 @@ impl Oracle<'_> {
                         || (self.accepted.len() < 3 && 2 * outsized > cohort.len())
                 }
             };
-            assert!(is_usual, "an outsized update counts in step {}", self.open);
+            assert!(is_usual, "an outsized update counts in step {}", self.open_step);
         }
-        self.accepted.extend((0..cohort.len()).map(|index| (self.open, index < outsized)));
+        self.accepted.extend((0..cohort.len()).map(|index| (self.open_step, index < outsized)));
     }
 
-    fn apply(&mut self, cohort: &[Entry]) {
+    fn apply(&mut self, cohort: &[CohortEntry]) {
         let mut model = self.model().to_vec();
         if !cohort.is_empty() {
-            let examples = |entry: &Entry| self.config.sites[entry.worker.index()].examples;
+            let examples = |entry: &CohortEntry| self.config.sites[entry.worker.index()].examples;
             let updates = Vec::from_iter(cohort.iter().map(|e| (&self.update(e).elements[..], examples(e))));
             let (mean, weight) = aggregation::combine(&self.config.plan, &updates);
             if self.config.plan.is_combiner() {
-                self.means.insert(self.open, (mean, weight));
+                self.means.insert(self.open_step, (mean, weight));
             } else {
                 model
                     .iter_mut()
@@ -102,16 +108,16 @@ impl Oracle<'_> {
                     .for_each(|(parameter, change)| *parameter -= LEARNING_RATE * change);
             }
         }
-        self.open = self.open.next();
-        self.models.insert(self.open, model);
+        self.open_step = self.open_step.next();
+        self.models.insert(self.open_step, model);
     }
 
     /// A combiner has adopted the latest model from the server above, as that of this step.
-    pub(super) fn installed(&mut self, step: Step, counts: &mut Counts) {
-        assert!(step >= self.open, "a combiner goes back from round {} to {step}", self.open);
-        counts.add("rounds skipped by combiners", u64::from(step > self.open));
-        let model = self.offered.get(&None).unwrap_or_else(|| &self.offered[&Some(step.0)]);
+    pub(super) fn check_installed(&mut self, step: Step, counts: &mut EventCounts) {
+        assert!(step >= self.open_step, "a combiner goes back from round {} to {step}", self.open_step);
+        counts.add("rounds skipped by combiners", u64::from(step > self.open_step));
+        let model = self.upstream_models.get(&None).unwrap_or_else(|| &self.upstream_models[&Some(step.0)]);
         self.models.insert(step, model.clone());
-        self.open = step;
+        self.open_step = step;
     }
 }

@@ -9,16 +9,16 @@ impl Oracle<'_> {
     pub(super) fn check_validation(&mut self, worker: WorkerId, validation: &Validation) {
         if !self.has_rounds() {
             // After a restart, a site may report a lost model whose number has been used again. Its last result counts.
-            self.recent.validations.retain(|&(_, site), _| site != worker);
+            self.since_restart.validations.retain(|&(_, site), _| site != worker);
         }
-        let earlier = self.recent.validations.insert((validation.round, worker), validation.clone());
+        let earlier = self.since_restart.validations.insert((validation.round, worker), validation.clone());
         assert_eq!(earlier, None, "{worker} validates a model twice");
     }
 
     pub(super) fn check_mean(&mut self, mean: &Validation, sites: u32, has_quorum: bool) {
         let round = mean.round;
-        assert!(self.recent.summarized.insert(round), "round {round} is summarized twice");
-        let results = self.recent.validations.iter().filter(|((of, _), _)| *of == round);
+        assert!(self.since_restart.summarized.insert(round), "round {round} is summarized twice");
+        let results = self.since_restart.validations.iter().filter(|((of, _), _)| *of == round);
         let results = Vec::from_iter(results.map(|((_, worker), result)| (worker.index(), result)));
         let (mut examples, mut correct) = (0, 0.0);
         for &(site, result) in &results {
@@ -46,7 +46,7 @@ impl Oracle<'_> {
             results.iter().filter(|(site, _)| self.trainers().any(|trainer| trainer == *site)).count();
         assert_eq!(has_quorum, trainers >= self.quorum(), "whether a quorum has evaluated round {round}");
         if has_quorum && self.target.is_some_and(|target| accuracy >= target) {
-            self.recent.last_round.get_or_insert(round);
+            self.since_restart.last_round.get_or_insert(round);
             self.may_end_early = true;
         }
     }
@@ -54,7 +54,7 @@ impl Oracle<'_> {
     /// Every site has evaluated every model. The start does not wait for a validator, so that may miss the first ones.
     pub(super) fn check_all_validated(&self) {
         for site in 0..self.config.sites.len() {
-            let rounds = self.recent.validations.keys().filter(|(_, worker)| worker.index() == site);
+            let rounds = self.since_restart.validations.keys().filter(|(_, worker)| worker.index() == site);
             let rounds = Vec::from_iter(rounds.map(|&(round, _)| round));
             let first = if self.is_trainer(site) { 0 } else { rounds.first().copied().unwrap_or(u64::MAX) };
             assert_eq!(
@@ -63,6 +63,6 @@ impl Oracle<'_> {
                 "the models that site {site} has evaluated"
             );
         }
-        assert_eq!(self.recent.summarized.len() as u64, self.rounds + 1, "the number of mean results");
+        assert_eq!(self.since_restart.summarized.len() as u64, self.rounds + 1, "the number of mean results");
     }
 }

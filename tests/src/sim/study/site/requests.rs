@@ -3,11 +3,11 @@
 use windlass_common::ids::{MembershipVersion, ShardId, WorkerId};
 use windlass_common::wire::{self, Codec};
 use windlass_ps_core::SessionId;
-use windlass_ps_core::shard::{Event, Request, ResidualsPart, ResidualsSent};
+use windlass_ps_core::shard::{Event, Request, ResidualsMessage, ResidualsPart};
 use windlass_worker_core::{Pull, Push, ResidualVersion, Work};
 
 use crate::sim::study::network::{Stream, ToServer};
-use crate::sim::study::world::{RUN, World, part_of};
+use crate::sim::study::world::{RUN, World, shard_elements};
 
 impl World<'_> {
     pub(super) fn send_request(
@@ -18,32 +18,32 @@ impl World<'_> {
     ) {
         let (site, worker) = (&self.sites[index], WorkerId(index as u32));
         let (Some(session), Some((lineage, incarnation))) = (site.session, site.admitted) else { return };
-        let push = push.map(|Push { sequence, step, base, work }| {
+        let push = push.map(|Push { sequence, step, base: base_version, work }| {
             let update = site.process.update.as_ref().expect("a site trains before it pushes");
-            self.oracle.sent(worker, sequence, update);
+            self.oracle.record_sent_update(worker, sequence, update);
             let Work { client, examples, work, loss } = work;
-            let parts = Vec::from_iter(self.slices.of(shard).iter().map(|slice| slice.part));
-            let (rate, codec) = (None, self.plan.codecs.push);
-            let (payload_bytes, _) = codec.payload_bytes(parts.iter().map(|part| part.values));
+            let parts = Vec::from_iter(self.slice_map.shard_slices(shard).iter().map(|slice| slice.part));
+            let (learning_rate, codec) = (None, self.plan.codecs.push);
+            let (payload_bytes, _) = codec.payload_bytes(parts.iter().map(|part| part.elements));
             let push = wire::Push {
                 sequence,
                 step,
-                base,
+                base_version,
                 client,
                 examples,
                 work,
                 loss,
-                rate,
+                learning_rate,
                 codec,
                 parts,
                 payload_bytes,
                 rows: Vec::new(),
             };
-            (push, part_of(&self.slices, shard, &update.elements))
+            (push, shard_elements(&self.slice_map, shard, &update.elements))
         });
-        let pull = pull.map(|Pull { step, have }| wire::Pull {
+        let pull = pull.map(|Pull { step, cached_version }| wire::Pull {
             step,
-            have,
+            cached_version,
             slices: Vec::new(),
             codec: Codec::F32,
             in_place: false,
@@ -63,9 +63,13 @@ impl World<'_> {
     ) {
         let (site, worker) = (&self.sites[index], WorkerId(index as u32));
         let (Some(session), Some((lineage, incarnation))) = (site.session, site.admitted) else { return };
-        let part = if of == ResidualVersion::GoneOn { ResidualsPart::GoneOn } else { ResidualsPart::All };
-        let sent = ResidualsSent { session, run: RUN, lineage, worker, incarnation, checkpoint, part };
-        self.send_to_shard(session, shard, Event::ResidualsSent(sent));
+        let part = if of == ResidualVersion::Unavailable {
+            ResidualsPart::Overwritten
+        } else {
+            ResidualsPart::Complete
+        };
+        let sent = ResidualsMessage { session, run: RUN, lineage, worker, incarnation, checkpoint, part };
+        self.send_to_shard(session, shard, Event::Residuals(sent));
     }
 
     fn send_to_shard(&mut self, session: SessionId, shard: usize, event: Event<Vec<f32>>) {

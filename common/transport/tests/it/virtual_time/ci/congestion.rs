@@ -11,8 +11,8 @@ use tokio::time::{Instant, sleep, timeout};
 use windlass_transport::CongestionControl::{self, Bbr, Cubic, Tolerant};
 use windlass_transport::{Connection, FrameReceiver, FrameSender, Limits, Priority};
 
-use crate::virtual_time::network::{Bottleneck, Conditions, Fate, Network};
-use crate::virtual_time::scene::{SERVER, address, endpoint_with, worker};
+use crate::virtual_time::endpoints::{SERVER, address, endpoint_with, worker};
+use crate::virtual_time::network::{Bottleneck, Conditions, DeliveryOutcome, Network};
 
 const CHUNK: usize = 1 << 19;
 static DATA: [u8; CHUNK] = [1; CHUNK];
@@ -29,7 +29,7 @@ struct Path {
 const WAN: Path = Path { mbit: 100.0, round_trip_ms: 80, queue: 1.0, loss: 0.0 };
 
 impl Path {
-    fn play<T>(self, test: impl AsyncFnOnce(Arc<Network>) -> T) -> T {
+    fn simulate<T>(self, test: impl AsyncFnOnce(Arc<Network>) -> T) -> T {
         let round_trip = Duration::from_millis(self.round_trip_ms);
         let conditions = Conditions {
             loss: self.loss,
@@ -38,10 +38,10 @@ impl Path {
                 bits_per_s: self.mbit * 1e6,
                 queue: round_trip.mul_f64(self.queue),
             }),
-            ..Conditions::good()
+            ..Conditions::fault_free()
         };
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
-        runtime.unwrap().block_on(async { test(Network::begin(1, conditions)).await })
+        runtime.unwrap().block_on(async { test(Network::start(1, conditions)).await })
     }
 
     fn bytes_per_s(self) -> f64 {
@@ -92,8 +92,13 @@ async fn flood((opened, accepted): &(Connection, Connection), received: &AtomicU
 }
 
 /// The fraction of the link that each of these flows gets, after it has run for `warm_up_s`.
-fn shares(path: Path, controllers: &[CongestionControl], warm_up_s: u64, measured_s: u64) -> Vec<f64> {
-    path.play(async |network| {
+fn link_fractions(
+    path: Path,
+    controllers: &[CongestionControl],
+    warm_up_s: u64,
+    measured_s: u64,
+) -> Vec<f64> {
+    path.simulate(async |network| {
         let pairs = connect(&network, controllers).await;
         let received = Vec::from_iter(pairs.iter().map(|_| AtomicU64::new(0)));
         let flows = join_all(pairs.iter().zip(&received).map(|(pair, received)| flood(pair, received)));
@@ -112,7 +117,7 @@ fn shares(path: Path, controllers: &[CongestionControl], warm_up_s: u64, measure
 fn train(path: Path, controller: CongestionControl) -> (f64, f64) {
     const STEPS: usize = 10;
     const CHUNKS: usize = 16;
-    path.play(async |network| {
+    path.simulate(async |network| {
         let (opened, accepted) = connect(&network, &[controller]).await.remove(0);
         let (mut sender, mut receiver) = opened.open_stream(Priority::Normal).await.unwrap();
         let serving = async {
@@ -135,7 +140,8 @@ fn train(path: Path, controller: CongestionControl) -> (f64, f64) {
         let began = Instant::now();
         join(serving, training).await;
         let sent = network.sent();
-        let dropped: usize = sent.iter().filter(|sent| sent.fate == Fate::Lost).map(|sent| sent.bytes).sum();
+        let dropped: usize =
+            sent.iter().filter(|sent| sent.outcome == DeliveryOutcome::Lost).map(|sent| sent.bytes).sum();
         (
             (STEPS * CHUNKS * CHUNK) as f64 / began.elapsed().as_secs_f64() / path.bytes_per_s(),
             dropped as f64 / sent.iter().map(|sent| sent.bytes).sum::<usize>() as f64,
@@ -144,7 +150,7 @@ fn train(path: Path, controller: CongestionControl) -> (f64, f64) {
 }
 
 #[test]
-fn random_loss_barely_slows_training_and_little_is_sent_twice() {
+fn random_loss_barely_slows_training() {
     for mbit in [10.0, 100.0] {
         for loss in [0.0, 0.001, 0.01] {
             let (speed, dropped) = train(Path { mbit, loss, ..WAN }, Tolerant);
@@ -157,7 +163,7 @@ fn random_loss_barely_slows_training_and_little_is_sent_twice() {
 }
 
 #[test]
-fn little_is_sent_twice_on_very_slow_links() {
+fn retransmissions_are_rare_on_very_slow_links() {
     for (mbit, queue) in [(1.0, 1.0), (2.0, 1.0), (10.0, 0.25)] {
         let (_, dropped) = train(Path { mbit, queue, ..WAN }, Tolerant);
         assert!(dropped < 0.1, "{mbit} Mbit/s, queue {queue}: {dropped}");
@@ -167,33 +173,34 @@ fn little_is_sent_twice_on_very_slow_links() {
 #[test]
 fn the_other_controllers_can_be_selected() {
     let [cubic, bbr] =
-        [Cubic, Bbr].map(|controller| shares(Path { loss: 0.01, ..WAN }, &[controller], 5, 5)[0]);
+        [Cubic, Bbr].map(|controller| link_fractions(Path { loss: 0.01, ..WAN }, &[controller], 5, 5)[0]);
     assert!(cubic < 0.1 && bbr > 0.5, "{cubic} {bbr}");
 }
 
 #[test]
 fn a_cubic_flow_keeps_a_quarter_of_the_link() {
     for (mbit, queue) in [(10.0, 1.0), (10.0, 0.25), (100.0, 1.0), (100.0, 0.25)] {
-        let shares = shares(Path { mbit, queue, ..WAN }, &[Tolerant, Cubic], 10, 20);
+        let shares = link_fractions(Path { mbit, queue, ..WAN }, &[Tolerant, Cubic], 10, 20);
         assert!(shares.iter().all(|&share| share > 0.25), "{mbit} Mbit/s, queue {queue}: {shares:?}");
     }
 }
 
 #[test]
 fn the_windows_fill_a_gigabit_link_with_a_round_trip_of_150_ms() {
-    let share = shares(Path { mbit: 1000.0, round_trip_ms: 150, ..WAN }, &[Tolerant], 4, 2)[0];
+    let share = link_fractions(Path { mbit: 1000.0, round_trip_ms: 150, ..WAN }, &[Tolerant], 4, 2)[0];
     assert!(share > 0.85, "{share}");
 }
 
 #[test]
 fn a_burst_of_loss_that_leaves_thousands_of_gaps_does_not_end_the_connection() {
-    let share = shares(Path { mbit: 1000.0, round_trip_ms: 150, queue: 0.1, ..WAN }, &[Tolerant], 4, 2)[0];
+    let share =
+        link_fractions(Path { mbit: 1000.0, round_trip_ms: 150, queue: 0.1, ..WAN }, &[Tolerant], 4, 2)[0];
     assert!(share > 0.6, "{share}");
 }
 
 #[test]
 fn streams_share_a_full_connection_evenly_and_a_stream_that_is_not_read_delays_no_other() {
-    Path { mbit: 10.0, ..WAN }.play(async |network| {
+    Path { mbit: 10.0, ..WAN }.simulate(async |network| {
         let limits = Limits { stream_window: 1 << 20, send_window: 1 << 18, ..Limits::default() };
         let [server, client] =
             [SERVER, worker(0)].map(|role| endpoint_with(&network, 1, role, limits.clone()));
@@ -227,7 +234,8 @@ mod slow {
         }
         for (mbit, queue) in [(10.0, 1.0), (10.0, 0.25), (100.0, 1.0), (100.0, 0.25)] {
             let path = Path { mbit, queue, ..WAN };
-            let left = [Tolerant, Cubic, Bbr].map(|controller| shares(path, &[controller, Cubic], 10, 20)[1]);
+            let left = [Tolerant, Cubic, Bbr]
+                .map(|controller| link_fractions(path, &[controller, Cubic], 10, 20)[1]);
             println!(
                 "{mbit} Mbit/s, queue {queue}: share of a CUBIC flow beside tolerant, cubic, bbr: {left:.2?}"
             );

@@ -21,8 +21,8 @@ fn plan_with_table(mode: Mode) -> Plan {
 
 /// The rows of the previous step and of the open one.
 fn rows(shard: &Shard<Vec<f32>>) -> [Vec<f32>; 2] {
-    let request = RowRequest { table: TableId(0), ids: own_ids(shard.tables.get(TableId(0)).unwrap()) };
-    [Step(shard.open.0.saturating_sub(1)), shard.open].map(|step| {
+    let request = RowRequest { table: TableId(0), ids: owned_ids(shard.tables.get(TableId(0)).unwrap()) };
+    [Step(shard.open_step.0.saturating_sub(1)), shard.open_step].map(|step| {
         match shard.lookup(WorkerId(0), step, &request) {
             Ok(Reply::Rows(rows)) => rows,
             other => panic!("{other:?}"),
@@ -30,17 +30,17 @@ fn rows(shard: &Shard<Vec<f32>>) -> [Vec<f32>; 2] {
     })
 }
 
-pub(super) fn own_ids(table: &Table) -> Vec<u64> {
+pub(super) fn owned_ids(table: &Table) -> Vec<u64> {
     (0..20).filter(|&id| table.owns(id)).collect()
 }
 
 #[test]
-fn a_standby_answers_lookups_like_its_primary_whenever_it_was_filled() {
+fn standby_lookups_match_primary_regardless_of_sync_time() {
     for plan in modes().into_iter().take(3).map(plan_with_table) {
-        for (seed, filled_after) in (0..20).flat_map(|seed| [(seed, 0), (seed, 30), (seed, 59)]) {
-            let (pair, _) = played(&plan, seed, filled_after, 60);
+        for (seed, synced_after) in (0..20).flat_map(|seed| [(seed, 0), (seed, 30), (seed, 59)]) {
+            let (pair, _) = simulate(&plan, seed, synced_after, 60);
             assert_eq!(
-                rows(pair.standby.full().unwrap()),
+                rows(pair.standby.synced_shard().unwrap()),
                 rows(&pair.primary),
                 "{:?}, seed {seed}",
                 plan.mode
@@ -52,24 +52,30 @@ fn a_standby_answers_lookups_like_its_primary_whenever_it_was_filled() {
 #[test]
 fn a_published_table_replaces_that_of_the_standby_too() {
     let plan = plan_with_table(Mode::Sync { backup: 0 });
-    let ((mut pair, _), mut effects) = (played(&plan, 1, 0, 60), Vec::new());
-    let other = played(&plan, 2, 0, 60).0.primary;
+    let ((mut pair, _), mut effects) = (simulate(&plan, 1, 0, 60), Vec::new());
+    let other = simulate(&plan, 2, 0, 60).0.primary;
     assert_ne!(rows(&pair.primary)[1], rows(&other)[1]);
     let upload =
-        Upload { number: 1, slices: other.store.values(), state: None, tables: other.tables.snapshot() };
-    pair.primary.upload(SessionId(0), WorkerId(0), upload, &mut effects).unwrap();
-    pair.primary.assign(Time(0), (WorkerId(0), 1), Default::default(), Default::default(), &mut effects);
-    pair.tell(&effects);
-    assert_eq!(rows(pair.standby.full().unwrap())[1], rows(&other)[1]);
+        Upload { number: 1, slices: other.store.parameters(), state: None, tables: other.tables.snapshot() };
+    pair.primary.handle_upload(SessionId(0), WorkerId(0), upload, &mut effects).unwrap();
+    pair.primary.assign_upload(
+        Time(0),
+        (WorkerId(0), 1),
+        Default::default(),
+        Default::default(),
+        &mut effects,
+    );
+    pair.replicate(&effects);
+    assert_eq!(rows(pair.standby.synced_shard().unwrap())[1], rows(&other)[1]);
 }
 
 #[test]
 fn a_push_with_invalid_rows_is_neither_applied_nor_replicated() {
-    let ((mut pair, mut script), mut effects) =
-        (played(&plan_with_table(modes()[1].clone()), 1, 0, 30), Vec::new());
+    let ((mut pair, mut workload), mut effects) =
+        (simulate(&plan_with_table(modes()[1].clone()), 1, 0, 30), Vec::new());
     let digest = pair.primary.digest();
-    script.plan.model.tables[0].dim += 1;
-    script.request(&mut pair.primary, 0, true, &mut effects);
+    workload.plan.model.tables[0].dim += 1;
+    workload.request(&mut pair.primary, 0, true, &mut effects);
     assert!(
         matches!(
             effects[..],

@@ -1,0 +1,55 @@
+//! Bounds how long a frame may make no progress.
+
+use std::future::{Future, poll_fn};
+use std::pin::pin;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::task::{Poll, ready};
+use std::time::Duration;
+
+use tokio::time::sleep;
+
+use super::error::FrameError;
+
+/// How often within the patience a waiting stream checks the progress of the others.
+const PROGRESS_CHECKS: u32 = 8;
+
+/// Waits until a piece has moved, but no longer than the patience of the stream, if it has one. The patience starts
+/// again when `progress` changes, since the stream may only be waiting for others of a higher priority.
+pub(super) async fn with_stall_timeout<T, E>(
+    stall_timeout: Option<Duration>,
+    progress: Option<&AtomicU64>,
+    operation: impl Future<Output = Result<T, E>>,
+    stall_error: impl FnOnce(Duration) -> FrameError,
+) -> Result<T, FrameError>
+where
+    FrameError: From<E>,
+{
+    let (mut operation, mut timer) = (pin!(operation), pin!(None));
+    let result = poll_fn(|cx| {
+        if let Poll::Ready(result) = operation.as_mut().poll(cx) {
+            return Poll::Ready(Ok(result));
+        }
+        // Mostly a piece moves at once. So there is a timer only after one has not.
+        let Some(time_limit) = stall_timeout else { return Poll::Pending };
+        if timer.is_none() {
+            timer.set(Some(wait_for_stall(time_limit, progress)));
+        }
+        ready!(timer.as_mut().as_pin_mut().expect("it was set").poll(cx));
+        Poll::Ready(Err(time_limit))
+    });
+    match result.await {
+        Ok(result) => Ok(result?),
+        Err(time_limit) => Err(stall_error(time_limit)),
+    }
+}
+
+/// Returns once `progress` has not changed for this long.
+async fn wait_for_stall(time_limit: Duration, progress: Option<&AtomicU64>) {
+    let Some(progress) = progress else { return sleep(time_limit).await };
+    let (mut seen, mut unchanged) = (progress.load(Ordering::Relaxed), 0);
+    while unchanged < PROGRESS_CHECKS {
+        sleep(time_limit / PROGRESS_CHECKS).await;
+        let now = progress.load(Ordering::Relaxed);
+        unchanged = if std::mem::replace(&mut seen, now) == now { unchanged + 1 } else { 0 };
+    }
+}

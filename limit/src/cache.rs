@@ -1,0 +1,75 @@
+//! Stores the measured costs of pushes in the user's cache folder, for later runs.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use serde::{Deserialize, Serialize};
+use windlass_common::plan::Plan;
+
+use crate::PushCpuCosts;
+use crate::costs::has_limit;
+
+/// Measured costs of a push.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+pub struct CachedCosts {
+    /// The costs.
+    pub costs: PushCpuCosts,
+    /// Cores of the machine.
+    pub cores: usize,
+    /// When they were measured, in microseconds since 1970.
+    pub at_us: u64,
+}
+
+/// The file that they are stored in: `windlass/limits.json` in `$XDG_CACHE_HOME` or else `~/.cache`. `None`
+/// if neither is known.
+pub fn cache_path() -> Option<PathBuf> {
+    let env_path = |name: &str| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
+    let cache = env_path("XDG_CACHE_HOME").or_else(|| Some(env_path("HOME")?.join(".cache")))?;
+    Some(cache.join("windlass").join("limits.json"))
+}
+
+/// Everything that the costs of a push depend on.
+fn cache_key(plan: &Plan, cores: usize) -> String {
+    let (cluster, training, codecs) = (&plan.cluster, &plan.training, &plan.codecs);
+    format!(
+        "{} of data {} with noise {}, batch {}, {} workers of {} threads, {} shards, {}, {} up, {} down, {cores} cores",
+        plan.model.name,
+        plan.data.fingerprint,
+        plan.clients.feature_noise,
+        training.batch,
+        cluster.workers,
+        training.compute_threads,
+        cluster.shards(),
+        plan.optimizer,
+        codecs.push,
+        codecs.pull
+    )
+}
+
+fn read_cache(file: &Path) -> BTreeMap<String, CachedCosts> {
+    let text = fs::read_to_string(file).unwrap_or_default();
+    serde_json::from_str(&text).unwrap_or_default()
+}
+
+/// Stores the costs of a push of this plan. They replace earlier ones of such plans.
+///
+/// # Errors
+/// If the file cannot be written.
+pub fn save_costs(file: &Path, plan: &Plan, cached: CachedCosts) -> std::io::Result<()> {
+    let mut all = read_cache(file);
+    all.insert(cache_key(plan, cached.cores), cached);
+    let text = serde_json::to_string_pretty(&all).map_err(std::io::Error::other)?;
+    if let Some(directory) = file.parent() {
+        fs::create_dir_all(directory)?;
+    }
+    let temporary = file.with_extension("json.new");
+    fs::write(&temporary, text + "\n")?;
+    fs::rename(&temporary, file)
+}
+
+/// The stored costs for plans like this one on a machine with this many cores, if they limit it. A file that
+/// cannot be read counts as empty.
+pub fn load_costs(file: &Path, plan: &Plan, cores: usize) -> Option<CachedCosts> {
+    has_limit(plan).then(|| read_cache(file).remove(&cache_key(plan, cores)))?
+}

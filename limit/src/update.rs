@@ -1,0 +1,371 @@
+//! Encodes, decodes and applies pushes and values as workers and shards do, without a network.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use bytemuck::cast_slice;
+use bytes::Bytes;
+use parking_lot::Mutex;
+use windlass_common::codec::{CodecScratch, Patch};
+use windlass_common::ids::{ClientId, ShardId, Step, Version};
+use windlass_common::kernels::floats::AlignedFloats;
+use windlass_common::kernels::reduce::Contribution;
+use windlass_common::layout::Layout;
+use windlass_common::placement::{Placement, Slice};
+use windlass_common::plan::{Cadence, Mode, Plan};
+use windlass_common::rng::RngPurpose;
+use windlass_common::wire::Codec;
+use windlass_ps_core::rules::{ApplyRule, mode_rules};
+use windlass_ps_core::store::{LazyGradient, ParameterStore, StepGradient, UpdateCounters, WireSlice};
+use windlass_transport::{GAP_BYTES_MIN, SparsePayload, bytes_of, sparse_wire_bytes};
+use windlass_worker_core::{Encoder, Payload, ResidualFeedback};
+
+use crate::gradient::ComputedGradient;
+
+/// The stores of all shards of a plan. Several threads may push to them.
+#[derive(Clone)]
+pub(crate) struct Stores(Arc<Mutex<Vec<ParameterStore>>>);
+
+impl Stores {
+    pub(crate) fn new(plan: &Plan, layout: &Layout) -> anyhow::Result<Self> {
+        let patch = Patch::for_codec(plan.codecs.pull);
+        Self::with_setup(plan, layout, |store| {
+            if let Some(patch) = patch {
+                store.enable_patches(patch, None);
+            }
+        })
+    }
+
+    fn with_setup(
+        plan: &Plan,
+        layout: &Layout,
+        prepare: impl Fn(&mut ParameterStore),
+    ) -> anyhow::Result<Self> {
+        let placement = plan.placement()?;
+        let store = |shard| {
+            let mut store = ParameterStore::new(
+                layout,
+                &placement,
+                ShardId(shard),
+                plan.optimizer,
+                plan.seed,
+                Cadence::Never,
+            );
+            prepare(&mut store);
+            store
+        };
+        Ok(Self(Arc::new(Mutex::new((0..placement.shards()).map(store).collect()))))
+    }
+}
+
+/// The codecs of a plan, with the stores that are pushed to.
+pub(crate) struct UpdateWorkload<'a> {
+    layout: &'a Layout,
+    stores: Stores,
+    up: PushWorkload,
+    down: PullWorkload,
+    patches: Option<PatchWorkload>,
+}
+
+impl<'a> UpdateWorkload<'a> {
+    pub(crate) fn new(
+        plan: &Plan,
+        layout: &'a Layout,
+        values: &[f32],
+        stores: Stores,
+    ) -> anyhow::Result<Self> {
+        let placement = plan.placement()?;
+        let encoder = Encoder::from_plan(plan, layout, &placement);
+        let up = PushWorkload::new(encoder, mode_rules(plan).0, plan.codecs.push, layout, &placement);
+        let down = PullWorkload::new(plan.codecs.pull, values.len());
+        let patches =
+            Patch::for_codec(plan.codecs.pull).map(|patch| PatchWorkload::new(patch, plan, layout, values));
+        Ok(Self { layout, stores, up, down, patches })
+    }
+
+    /// Makes one push and the pull for it. Returns how many bytes of both are sent.
+    pub(crate) fn run_once(
+        &mut self,
+        computed: &ComputedGradient,
+        values: &[f32],
+    ) -> anyhow::Result<[usize; 2]> {
+        let up = match computed.payloads() {
+            Some(payloads) => self.up.apply(payloads, &mut self.stores.0.lock())?,
+            None => self.up.push(computed.values(), &self.stores)?,
+        };
+        Ok(match &mut self.patches {
+            Some(patches) => [up, patches.apply()?],
+            None => [up, self.down.pull(self.layout, values)?],
+        })
+    }
+}
+
+/// So small that the values do not change.
+const NEGLIGIBLE_LEARNING_RATE: f32 = 1e-9;
+/// So large that the values change.
+const REALISTIC_LEARNING_RATE: f32 = 0.1;
+
+/// Encodes a push as a worker does, in parts if the codec can, and decodes and applies it as a shard does.
+struct PushWorkload {
+    codec: Codec,
+    encoder: Encoder,
+    /// The range of each variable among all values.
+    variables: Vec<Range<usize>>,
+    /// The ranges of each shard's slices among the shard's values, in order.
+    shards: Vec<Vec<Range<usize>>>,
+    /// Whether shards decode pushes while they apply them.
+    decodes_lazily: bool,
+    /// The decoded values of each shard, if shards decode before they apply.
+    decoded: Vec<Vec<f32>>,
+    /// Memory for the values that are encoded at once.
+    part: AlignedFloats,
+    step: Step,
+    learning_rate: f32,
+}
+
+impl PushWorkload {
+    fn new(encoder: Encoder, apply: ApplyRule, codec: Codec, layout: &Layout, placement: &Placement) -> Self {
+        let ranges = |shard| {
+            let mut end = 0;
+            let next_range = |slice: &Slice| {
+                end += slice.len as usize;
+                end - slice.len as usize..end
+            };
+            placement.of_shard(shard).iter().map(next_range).collect()
+        };
+        let shards = || (0..placement.shards()).map(ShardId);
+        Self {
+            codec,
+            encoder,
+            variables: layout.ranges().collect(),
+            shards: shards().map(ranges).collect(),
+            decodes_lazily: apply.decodes_during_update(codec),
+            decoded: shards().map(|shard| vec![1e-6; placement.values_of(shard) as usize]).collect(),
+            part: AlignedFloats::default(),
+            step: Step(0),
+            learning_rate: NEGLIGIBLE_LEARNING_RATE,
+        }
+    }
+
+    /// Encodes a gradient for each shard and applies it. Returns how many bytes are sent.
+    fn push(&mut self, gradient: &[f32], stores: &Stores) -> anyhow::Result<usize> {
+        let bytes = match self.encode(gradient) {
+            Some(payloads) => self.apply(&payloads, &mut stores.0.lock())?,
+            None => {
+                for (decoded, store) in self.decoded.iter().zip(&mut *stores.0.lock()) {
+                    store.apply(
+                        StepGradient::Mean(&[Contribution { values: decoded, count: 1 }]),
+                        self.learning_rate,
+                    );
+                }
+                sparse_wire_bytes(cast_slice(gradient))
+            }
+        };
+        self.encoder.apply_feedback(ResidualFeedback::Committed);
+        self.step = self.step.next();
+        Ok(bytes)
+    }
+
+    /// Decodes and applies the payload for each shard. Returns how many bytes are sent.
+    fn apply(&mut self, payloads: &[Payload], stores: &mut [ParameterStore]) -> anyhow::Result<usize> {
+        let parts = self.shards.iter().zip(&mut self.decoded).zip(stores).zip(payloads);
+        for (((ranges, decoded), store), payload) in parts {
+            let payload = &payload[..];
+            if self.decodes_lazily {
+                let undecoded = LazyGradient::new(self.codec, ranges.clone(), payload)?;
+                store.apply(StepGradient::Encoded(&undecoded), self.learning_rate);
+                continue;
+            }
+            self.codec.decode_places(ranges.iter().cloned(), payload, decoded)?;
+            store
+                .apply(StepGradient::Mean(&[Contribution { values: decoded, count: 1 }]), self.learning_rate);
+        }
+        Ok(payloads.iter().map(|payload| sparse_wire_bytes(payload)).sum())
+    }
+
+    /// The payloads for all shards; `None` if the codec sends values as they are in memory.
+    fn encode(&mut self, gradient: &[f32]) -> Option<Vec<Payload>> {
+        let Self { encoder, part, variables, step, .. } = self;
+        if !Encoder::supports_parts(self.codec) {
+            if self.codec != Codec::F32 {
+                part.make(gradient.len());
+                part.copy_from_slice(gradient);
+            }
+            return encoder.encode(part, ClientId(0), *step);
+        }
+        encoder.begin_parts(ClientId(0), *step);
+        for variable in variables {
+            for from in variable.clone().step_by(ENCODE_CHUNK_ELEMENTS) {
+                let range = from..variable.end.min(from + ENCODE_CHUNK_ELEMENTS);
+                part.make(range.len());
+                part.copy_from_slice(&gradient[range]);
+                encoder.encode_part(from, part);
+            }
+        }
+        Some(encoder.end_parts())
+    }
+}
+
+/// Values that a worker encodes together, about.
+const ENCODE_CHUNK_ELEMENTS: usize = 32_768;
+
+/// Encodes values as a shard does, and decodes them as a worker does.
+struct PullWorkload {
+    codec: Codec,
+    scratch: CodecScratch,
+    bytes: Vec<u8>,
+    out: AlignedFloats,
+}
+
+impl PullWorkload {
+    fn new(codec: Codec, values: usize) -> Self {
+        Self { codec, scratch: CodecScratch::default(), bytes: Vec::new(), out: AlignedFloats::zeros(values) }
+    }
+
+    /// Encodes and decodes all variables, and returns the number of encoded bytes. Values that are sent as
+    /// they are in memory are neither encoded nor decoded.
+    fn pull(&mut self, layout: &Layout, values: &[f32]) -> anyhow::Result<usize> {
+        if self.codec == Codec::F32 {
+            return Ok(size_of_val(values));
+        }
+        let mut sum = 0;
+        for (number, range) in (0..).zip(layout.ranges()) {
+            let variable = &values[range.clone()];
+            self.bytes.clear();
+            let purpose = RngPurpose::PushRounding { source: 0, variable: number, step: 0 };
+            let chosen = self.codec.prepare(variable, 1, purpose, &mut self.scratch);
+            chosen.append(self.codec, (0, variable), None, &mut self.bytes);
+            sum += self.bytes.len();
+            self.codec.decode(&self.bytes, &mut self.out[range])?;
+        }
+        Ok(sum)
+    }
+}
+
+/// The number of versions between two pulls of a worker. While it computes, each of the other workers makes
+/// one, or several of them together do.
+fn versions_between_pulls(plan: &Plan) -> u32 {
+    let workers = plan.cluster.workers;
+    match plan.mode {
+        Mode::Sync { .. } => 1,
+        Mode::Softsync { buffer, .. } => workers.div_ceil(buffer.max(1)),
+        _ => workers,
+    }
+}
+
+/// How many bytes of an answer's values are sent if unchanged ones need not be, once this many gradients have
+/// been applied. `None` if all of them are sent.
+pub(crate) fn changed_pull_bytes(
+    plan: &Plan,
+    layout: &Layout,
+    mut compute: impl FnMut(&mut [f32]),
+) -> anyhow::Result<Option<usize>> {
+    let (apply, codec, placement) = (mode_rules(plan).0, plan.codecs.pull, plan.placement()?);
+    if !apply.encodes_during_update(codec) || plan.cluster.replicas > 0 {
+        return Ok(None);
+    }
+    let stores = Stores::with_setup(plan, layout, |store| store.set_pull_codec(codec))?;
+    // A codec without loss does not encode here, so its gradients are sent in bf16, which has the same zeros.
+    let is_exact = matches!(plan.codecs.push, Codec::F32 | Codec::Factors);
+    let push = if is_exact { Codec::Bf16 } else { plan.codecs.push };
+    let encoder = Encoder::new(push, plan.seed, layout, &placement);
+    let mut pushing = PushWorkload::new(encoder, apply, push, layout, &placement);
+    pushing.learning_rate = REALISTIC_LEARNING_RATE;
+    let (mut gradient, between) =
+        (AlignedFloats::zeros(layout.total() as usize), u64::from(versions_between_pulls(plan)));
+    let mut wire_bytes = 0;
+    // From the second version on it is known what changes.
+    for _ in 0..between + 2 {
+        compute(&mut gradient);
+        pushing.push(&gradient, &stores)?;
+        wire_bytes = 0;
+        for store in stores.0.lock().iter_mut() {
+            let snapshot = store.snapshot(Step(0), UpdateCounters::default());
+            let cached_version = Version(snapshot.version.0.saturating_sub(between));
+            for (_, values) in snapshot.encoded_since(None, &[], codec) {
+                let unchanged: Vec<_> =
+                    values.unchanged_ranges(cached_version, codec, GAP_BYTES_MIN).collect();
+                let bytes = match values {
+                    WireSlice::Raw(values, _) => bytes_of(values),
+                    WireSlice::Encoded(values) => Bytes::copy_from_slice(&values.bytes),
+                };
+                let mut payload = SparsePayload::default();
+                payload.push(&bytes, unchanged);
+                wire_bytes += payload.wire_bytes();
+            }
+        }
+    }
+    Ok(Some(wire_bytes))
+}
+
+/// Patches to the pulled values. They are written as part of each update, so only applying them is measured.
+struct PatchWorkload {
+    patch: Patch,
+    /// The patch for each variable.
+    bytes: Vec<Vec<u8>>,
+    slices: Vec<Vec<f32>>,
+    /// The number of patches that a worker is sent at once.
+    versions: usize,
+}
+
+impl PatchWorkload {
+    fn new(patch: Patch, plan: &Plan, layout: &Layout, values: &[f32]) -> Self {
+        let variables: Vec<&[f32]> = layout.ranges().map(|range| &values[range]).collect();
+        let write = |variable: &&[f32]| {
+            let mut bytes = Vec::new();
+            patch.write(variable, &mut vec![0.0; variable.len()], &mut bytes);
+            bytes
+        };
+        let bytes = variables.iter().map(write).collect();
+        let slices = variables.iter().map(|variable| variable.to_vec()).collect();
+        Self { patch, bytes, slices, versions: versions_between_pulls(plan) as usize }
+    }
+
+    /// Applies the patches that a worker is sent. Returns their bytes.
+    fn apply(&mut self) -> anyhow::Result<usize> {
+        for (bytes, slice) in self.bytes.iter().zip(&mut self.slices) {
+            for _ in 0..self.versions {
+                self.patch.apply(bytes, slice)?;
+            }
+        }
+        Ok(self.bytes.iter().map(Vec::len).sum::<usize>() * self.versions)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use windlass_common::layout::{Initializer, Variable};
+    use windlass_common::optimizer::Optimizer;
+    use windlass_common::plan::StalenessScaling;
+    use windlass_worker_core::ResidualVersion;
+
+    use super::*;
+
+    #[test]
+    fn residual_stays_bounded_over_repeated_measurements() {
+        let layout = Layout::new(vec![Variable::new("w", &[40, 50], Initializer::Zeros)]).unwrap();
+        let placement = Placement::new(&layout, 1).unwrap();
+        let gradient: Vec<f32> = (0..2000_u16).map(|i| f32::from(i % 13) - 6.0).collect();
+        for codec in Codec::all().into_iter().filter(|codec| codec.is_biased()) {
+            for apply in [
+                ApplyRule::HoldAll,
+                ApplyRule::Immediate { scaling: StalenessScaling::None, compensation: None },
+            ] {
+                let encoder = Encoder::new(codec, 1, &layout, &placement);
+                let mut pushing = PushWorkload::new(encoder, apply, codec, &layout, &placement);
+                let sgd = "sgd".parse::<Optimizer>().unwrap();
+                let store = ParameterStore::new(&layout, &placement, ShardId(0), sgd, 1, Cadence::Never);
+                let stores = Stores(Arc::new(Mutex::new(vec![store])));
+                for _ in 0..301 {
+                    pushing.push(&gradient, &stores).unwrap();
+                }
+                // One codec sends one value in a hundred each time, so that a value waits for its turn among
+                // 2000.
+                let residual =
+                    pushing.encoder.export_residuals(0, ResidualVersion::Current, true).remove(0).1;
+                let largest = residual.iter().fold(0.0, |largest: f32, residual| largest.max(residual.abs()));
+                assert!(0.0 < largest && largest < 301.0 * 6.0, "{codec}: {largest}");
+            }
+        }
+    }
+}

@@ -1,0 +1,267 @@
+//! Notices when a training is over or cannot go on, and collects its result.
+//!
+//! A worker that has done its part may say so and wait for the result. When all have, the training is over, be
+//! its goal reached or not, and each is sent the result.
+//!
+//! A worker that is told `Finished` leaves, and nothing waits for its clock any more. When every worker has
+//! left or is lost, and at least one has left, the lost workers are settled under an incarnation that nobody
+//! has, and each shard delivers its result. The loss of a server before that is handled as during the
+//! training.
+
+use std::collections::BTreeSet;
+
+use windlass_common::ids::{ServerId, ShardId, WorkerId};
+use windlass_common::plan::Membership;
+use windlass_common::wire::{Phase, ShardCommand, WorkerState};
+
+use super::members::Worker;
+use super::{
+    Coordinator, Effect, FINISH_CONFIRMATION_TIMEOUT_S, RESULT_SAVE_RETRY_S, RESULT_TIMEOUT_S, TimedError,
+};
+use crate::{SessionId, Time};
+
+/// Why there is no result.
+pub(super) fn save_error_message(reason: &str) -> String {
+    format!("could not write the final model: {reason}")
+}
+
+/// The progress of a run from the end of training to its saved model.
+#[derive(Debug, Default)]
+pub(super) struct Completion {
+    is_concluded: bool,
+    leaving_since: Option<Time>,
+    /// When collecting the final parameters began, or last made progress.
+    collecting_since: Option<Time>,
+    delivered_shards: BTreeSet<ShardId>,
+    store_error: Option<TimedError>,
+}
+
+impl Completion {
+    /// Whether the shards have been told that no worker will push again.
+    pub(super) fn is_concluded(&self) -> bool {
+        self.is_concluded
+    }
+
+    /// Returns when the wait for the workers to leave began. The first call begins it.
+    pub(super) fn start_leave_timer(&mut self, now: Time) -> Time {
+        *self.leaving_since.get_or_insert(now)
+    }
+
+    /// Restarts the timeout for the final parameters, which are still arriving.
+    pub(super) fn extend_collection(&mut self, now: Time) {
+        self.collecting_since = self.collecting_since.map(|_| now);
+    }
+
+    /// Why the final model could not be saved.
+    pub(super) fn store_error(&self) -> Option<&str> {
+        self.store_error.as_ref().map(|error| error.reason.as_str())
+    }
+}
+
+impl Coordinator {
+    /// Whether a shard of this server has not delivered its part of the result.
+    pub(super) fn awaits_result_from(&self, server: ServerId) -> bool {
+        self.missing_results().any(|shard| self.primary(shard) == server)
+    }
+
+    /// The shards that have not delivered their final parameters.
+    pub(super) fn missing_results(&self) -> impl Iterator<Item = ShardId> {
+        (0..self.plan.cluster.shards())
+            .map(ShardId)
+            .filter(|shard| !self.completion.delivered_shards.contains(shard))
+    }
+
+    pub(super) fn on_result_delivered(&mut self, shard: ShardId, out: &mut Vec<Effect>) {
+        self.completion.delivered_shards.insert(shard);
+        if self.phase == Phase::Finishing && self.missing_results().next().is_none() {
+            out.push(Effect::SaveResult);
+        }
+    }
+
+    /// Makes the current parameters the result.
+    pub(super) fn conclude_training(&mut self, out: &mut Vec<Effect>) {
+        self.completion.is_concluded = true;
+        self.broadcast_order(&ShardCommand::Conclude, out);
+    }
+
+    /// Collects the result when no worker is active. Once a worker was told that the training has reached its
+    /// goal, none needs to come back.
+    pub(super) fn finish_if_all_gone(&mut self, out: &mut Vec<Effect>) {
+        if self.phase == Phase::Training
+            && self.plan.study.is_none()
+            && !self.is_rolling_back()
+            && self.first_finished().is_some()
+            && self.workers.values().all(|w| !w.is_active())
+        {
+            if self.stages.is_idle() && !self.completion.is_concluded {
+                // Workers have left without asking for the result, and observers still wait for snapshots.
+                self.conclude_training(out);
+            }
+            self.phase = Phase::Finishing;
+            self.fence_lost_workers(out);
+            self.finalize_if_settled(out);
+        }
+    }
+
+    /// A worker makes no further push. If that is true of all, the training is over.
+    pub(super) fn on_worker_done(&mut self, now: Time, session: SessionId, out: &mut Vec<Effect>) {
+        let Some(id) = self.worker_for_session(session) else { return };
+        let Some(worker) = self.workers.get_mut(&id) else { return };
+        if std::mem::replace(&mut worker.is_done, true) {
+            return;
+        }
+        out.push(Effect::WorkerEvent { worker: id, description: "finished training".into() });
+        self.step_tracker.mark_done(id);
+        self.broadcast_order(&ShardCommand::Done { worker: id }, out);
+        if self.plan.training.share.is_some() || self.plan.study.is_some() {
+            self.finish_stage(id, out);
+        }
+        self.conclude_if_all_done(out);
+        if self.phase == Phase::Training {
+            self.close_if_due(now, out);
+        }
+    }
+
+    /// Ends the training when every worker that takes part has done its part. Once the goal is reached, none that
+    /// is lost needs to come back for that.
+    pub(super) fn conclude_if_all_done(&mut self, out: &mut Vec<Effect>) {
+        let is_training_complete = self.is_training_complete();
+        let members = self.workers.iter().filter(|(id, w)| {
+            (w.is_member || !self.is_elastic()) && (w.is_active() || !self.is_excluded(**id))
+        });
+        let mut members = members.map(|(_, worker)| worker);
+        let has_ended =
+            |w: &Worker| w.is_done || w.state == WorkerState::Left || is_training_complete && !w.is_active();
+        let is_result_requested = self.plan.study.is_none() && self.workers.values().any(|w| w.is_done);
+        let is_result_requested = is_result_requested && self.are_finishes_flushed();
+        if self.phase == Phase::Training
+            && !self.completion.is_concluded
+            && is_result_requested
+            && members.all(has_ended)
+        {
+            if self.plan.training.share.is_some() {
+                self.apply_trailing_pushes(self.now, out);
+            }
+            self.conclude_training(out);
+        }
+    }
+
+    /// The first worker by rank that has left after the training had reached its goal.
+    fn first_finished(&self) -> Option<WorkerId> {
+        let has_finished = |w: &Worker| w.state == WorkerState::Left && w.report.finished;
+        self.workers.iter().find(|(_, w)| has_finished(w)).map(|(&id, _)| id)
+    }
+
+    pub(super) fn finalize_if_settled(&self, out: &mut Vec<Effect>) {
+        if self.workers.values().all(|w| w.pending_admission.is_none()) {
+            self.summarize_validations(out);
+            self.broadcast_order(&ShardCommand::Finalize, out);
+        }
+    }
+
+    /// The result could not be written. That is tried again for as long as it takes, since the trained values
+    /// are nowhere else.
+    pub(super) fn on_result_save_failed(&mut self, now: Time, reason: String) {
+        if self.phase == Phase::Finishing {
+            self.completion.store_error = Some(TimedError { at: now, reason });
+        }
+    }
+
+    /// Collects the result, and writes it again if that has failed.
+    pub(super) fn tick_finishing(&mut self, now: Time, out: &mut Vec<Effect>) {
+        if let Some(TimedError { at, .. }) = &mut self.completion.store_error {
+            if now >= at.plus_seconds(RESULT_SAVE_RETRY_S) {
+                *at = now;
+                out.push(Effect::SaveResult);
+            }
+            return;
+        }
+        self.check_shutdown_deadline(now, out);
+        let since = *self.completion.collecting_since.get_or_insert(now);
+        if now >= since.plus_seconds(RESULT_TIMEOUT_S) {
+            let reason = format!("{} for {RESULT_TIMEOUT_S} s", self.status().waiting);
+            self.fail(reason, out);
+        }
+    }
+
+    /// Gives up workers that are away for too long, both during the training and after its end.
+    pub(super) fn check_worker_timeouts(&mut self, now: Time, out: &mut Vec<Effect>) {
+        self.conclude_if_all_done(out);
+        let timeout_s = self.plan.cluster.rejoin_deadline_s;
+        match self.plan.cluster.membership {
+            _ if self.plan.is_federation() => self.check_site_timeouts(now, out),
+            Membership::Fixed => self.expire_lost_workers(now, timeout_s, out),
+            Membership::Elastic { .. } => self.fail_if_no_workers(now, timeout_s, out),
+        }
+        let (Some(left), Phase::Training, None) = (self.first_finished(), self.phase, self.plan.study) else {
+            return;
+        };
+        if self.stages.is_idle() && !self.completion.is_concluded {
+            // Idle workers may take as long as they like.
+            return;
+        }
+        let since = self.completion.start_leave_timer(now);
+        let transferred = self.workers.values().map(|worker| worker.last_transfer_at).fold(since, Time::max);
+        let is_finished = self.is_training_complete();
+        if !is_finished && now >= since.plus_seconds(FINISH_CONFIRMATION_TIMEOUT_S) {
+            self.fail(format!("{left} left before training finished"), out);
+        } else if now >= transferred.plus_seconds(timeout_s.max(FINISH_CONFIRMATION_TIMEOUT_S)) {
+            // These workers are connected and do not leave. The result need not wait for them.
+            for (id, worker) in self.workers.iter_mut().filter(|(_, w)| w.is_active()) {
+                worker.state = WorkerState::Dead;
+                worker.session = None;
+                worker.lost_at = now;
+                worker.lost_reason = "it did not leave at the end".into();
+                let description = "dead: it did not leave at the end".into();
+                out.push(Effect::WorkerEvent { worker: *id, description });
+            }
+            self.finish_if_all_gone(out);
+        }
+    }
+
+    /// Whether the training has all its rounds or examples, or nobody is left who would go on with it.
+    pub(super) fn is_training_complete(&self) -> bool {
+        match &self.rounds {
+            _ if self.completion.is_concluded => true,
+            Some(rounds) => rounds.is_finished(),
+            None => self.progress.leading_shard_examples() >= self.plan.examples_target(),
+        }
+    }
+
+    pub(super) fn expire_lost_workers(&mut self, now: Time, timeout_s: u64, out: &mut Vec<Effect>) {
+        let is_lost = |w: &Worker| matches!(w.state, WorkerState::Silent | WorkerState::Dead);
+        let is_overdue = |w: &Worker| is_lost(w) && now >= w.awaited_since().plus_seconds(timeout_s);
+        let has_active_worker = self.workers.values().any(Worker::is_active);
+        if let Some(rounds) =
+            self.rounds.as_mut().filter(|_| has_active_worker && self.plan.goes_on_without_workers())
+        {
+            for (&id, _) in self.workers.iter().filter(|(_, w)| is_overdue(w)) {
+                rounds.exclude(id);
+            }
+        } else if let Some((id, worker)) = self.workers.iter().find(|(_, w)| is_overdue(w)) {
+            let reason = &worker.lost_reason;
+            self.fail(format!("{id} was lost ({reason}) and did not rejoin within {timeout_s} s"), out);
+        }
+    }
+
+    /// With elastic membership a training without workers waits for one to join, but not for ever.
+    fn fail_if_no_workers(&mut self, now: Time, timeout_s: u64, out: &mut Vec<Effect>) {
+        if self.workers.values().any(|w| w.is_member) || self.first_finished().is_some() {
+            return;
+        }
+        if self.is_training_complete() {
+            // Workers that were given up at the end could not report that they had finished.
+            self.phase = Phase::Finishing;
+            self.finalize_if_settled(out);
+            return;
+        }
+        let last =
+            self.workers.iter().filter(|(_, w)| !w.lost_reason.is_empty()).max_by_key(|(_, w)| w.lost_at);
+        let since = self.workers.values().map(Worker::awaited_since).max().unwrap_or(now);
+        if now >= since.plus_seconds(timeout_s) {
+            let last =
+                last.map_or_else(String::new, |(id, w)| format!(" ({id} was the last: {})", w.lost_reason));
+            self.fail(format!("no workers remain{last}, and none joined within {timeout_s} s"), out);
+        }
+    }
+}

@@ -1,0 +1,105 @@
+//! Tells modes apart: colour by name, dash pattern by row, marker by both.
+
+use super::escape::{escape, px};
+use crate::series::Series;
+
+/// The style sheet has as many colours.
+pub(crate) const COLOR_COUNT: usize = 12;
+
+const DASH_PATTERNS: [&str; 12] = [
+    "",
+    "8 3",
+    "2 2.5",
+    "10 3 2 3",
+    "5 2.5",
+    "14 4",
+    "10 2 2 2 2 2",
+    "4 2 1.5 2",
+    "16 3 4 3",
+    "1.5 4",
+    "7 5",
+    "12 2 5 2",
+];
+
+/// The class that sets the colour of everything within.
+pub(crate) fn series_color(row: &Series) -> String {
+    format!("c{}", row.color_index % COLOR_COUNT)
+}
+
+/// The attribute for the dash pattern of a line.
+pub(crate) fn dash(row: &Series) -> String {
+    nth_dash(row.index)
+}
+
+/// The attribute for one of the dash patterns; the first is a solid line.
+pub(crate) fn nth_dash(index: usize) -> String {
+    match DASH_PATTERNS[index % DASH_PATTERNS.len()] {
+        "" => String::new(),
+        pattern => format!(" stroke-dasharray=\"{pattern}\""),
+    }
+}
+
+/// The marker of a row, `radius` wide to each side.
+pub(crate) fn marker(row: &Series, x: f64, y: f64, radius: f64) -> String {
+    // A learning rate that was set by hand for this row, and the names from the seventh on, have hollow markers.
+    let is_hollow =
+        (row.mode.rate_was_chosen && row.mode.tuning.is_none()) != ((row.color_index / 6) % 2 == 1);
+    let class = if is_hollow { "hollow" } else { "fill" };
+    let (left, right, top, bottom) = (px(x - radius), px(x + radius), px(y - radius), px(y + radius));
+    let (x, y, radius) = (px(x), px(y), px(radius));
+    let path = match row.color_index % 6 {
+        0 => return format!("<circle class=\"{class}\" cx=\"{x}\" cy=\"{y}\" r=\"{radius}\"/>"),
+        1 => format!("M{left} {top}H{right}V{bottom}H{left}z"),
+        2 => format!("M{x} {top}L{right} {bottom}H{left}z"),
+        3 => format!("M{x} {top}L{right} {y}L{x} {bottom}L{left} {y}z"),
+        4 => format!("M{left} {top}H{right}L{x} {bottom}z"),
+        _ => format!("M{left} {top}L{right} {y}L{left} {bottom}z"),
+    };
+    format!("<path class=\"{class}\" d=\"{path}\"/>")
+}
+
+/// The legend entry of a row: its line and marker.
+pub(crate) fn line_entry(row: &Series) -> String {
+    named_line_entry(row, &row.label)
+}
+
+/// The same, under another name.
+pub(crate) fn named_line_entry(row: &Series, name: &str) -> String {
+    swatch_entry(
+        &format!(
+            "<g class=\"{}\"><path class=\"mean\"{} d=\"M1 7H39\"/>{}</g>",
+            series_color(row),
+            dash(row),
+            marker(row, 20.0, 7.0, 4.0)
+        ),
+        40,
+        name,
+        "",
+    )
+}
+
+/// The legend entry of a row: its marker alone.
+pub(crate) fn marker_entry(row: &Series) -> String {
+    let marker = marker(row, 7.0, 7.0, 4.0);
+    swatch_entry(&format!("<g class=\"{}\">{marker}</g>", series_color(row)), 14, &row.label, "")
+}
+
+/// A legend entry with any swatch, `width` by 14.
+pub(crate) fn swatch_entry(swatch: &str, width: u32, label: &str, class: &str) -> String {
+    let class = if class.is_empty() { String::new() } else { format!(" class=\"{class}\"") };
+    format!(
+        "<li{class}><svg class=\"swatch\" width=\"{width}\" height=\"14\" viewBox=\"0 0 {width} 14\" \
+         aria-hidden=\"true\">{swatch}</svg>{}</li>",
+        escape(label)
+    )
+}
+
+/// The marker of a row for a table, in the colour of the row.
+pub(crate) fn badge(row: &Series) -> String {
+    format!(
+        "<svg class=\"swatch\" width=\"12\" height=\"12\" viewBox=\"0 0 12 12\" aria-hidden=\"true\"><g \
+         class=\"{}\">{}</g></svg>",
+        series_color(row),
+        marker(row, 6.0, 6.0, 4.0)
+    )
+}

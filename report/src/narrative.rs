@@ -1,0 +1,262 @@
+//! Describes the setup of a comparison, and its findings beyond the conclusion.
+
+use crate::data::{Comparison, EvaluationSet, LearningRateChoice, Outcome};
+use crate::format::{
+    Unit, compact_number, compact_percent, format_mean, format_value, pluralize, with_commas,
+};
+use crate::series::{ClientTotals, Series, mean_client_accuracy, series};
+use crate::settings::collect_settings;
+use crate::statistics::mean;
+
+/// The findings that the conclusion omits, a sentence or two each.
+pub(crate) fn findings(comparison: &Comparison) -> Vec<String> {
+    let all = series(comparison);
+    let mut findings = Vec::from_iter(compare_with_baselines(comparison, &all));
+    findings.extend(all.iter().filter_map(describe_lost_work));
+    findings.extend(describe_idle_time(&all));
+    findings.extend(describe_failures(&all));
+    findings
+}
+
+/// What was run and on what, as pairs of a name and its value.
+pub(crate) fn setup_facts(comparison: &Comparison) -> Vec<(&'static str, String)> {
+    let all = series(comparison);
+    let (shared, differing): (Vec<_>, Vec<_>) =
+        collect_settings(&all).into_iter().partition(|setting| setting.is_shared);
+    // What differs between the rows is in their table of settings.
+    let unless_differing = |names: &[&str], value: String| {
+        if differing.iter().any(|setting| names.contains(&setting.name)) { String::new() } else { value }
+    };
+    let processes =
+        format!("{}, {}", pluralize(comparison.workers, "worker"), pluralize(comparison.servers, "server"));
+    let unused = match comparison.unused_examples {
+        0 => String::new(),
+        unused => format!("{} not assigned to any client", pluralize(unused, "training example")),
+    };
+    let target = comparison
+        .target
+        .map(|target| format!("{} {} accuracy", compact_percent(target), comparison.evaluated_on.label()));
+    let shared = shared.iter().map(|setting| format!("{} {}", setting.name, setting.values[0].0));
+    let mut facts = vec![
+        ("Model", unless_differing(&["model", "command"], comparison.model.clone())),
+        ("Data", unless_differing(&["data", "validation"], describe_data(comparison))),
+        ("Partition", unless_differing(&["partition", "clients"], describe_partition(comparison))),
+        ("Unused data", unused),
+        ("Processes", unless_differing(&["workers", "servers"], processes)),
+        ("Budget", describe_budget(comparison)),
+        ("Seeds", comparison.seeds.iter().map(u64::to_string).collect::<Vec<_>>().join(", ")),
+        ("Learning rate", describe_learning_rate_choice(&comparison.rate_choice)),
+        ("Target", target.unwrap_or_default()),
+        ("Emulated", comparison.heterogeneity.clone()),
+        ("Machine", comparison.machine.clone()),
+        ("In all rows", Vec::from_iter(shared).join("; ")),
+    ];
+    facts.retain(|(_, value)| !value.is_empty());
+    facts
+}
+
+fn describe_data(comparison: &Comparison) -> String {
+    let train = pluralize(comparison.train_examples, "training example");
+    match comparison.data.as_str() {
+        // The plan of a script that does not report the size of its data holds 1 as a placeholder.
+        "" if comparison.train_examples <= 1 => String::new(),
+        "" => train,
+        name if comparison.evaluated_on == EvaluationSet::Validation => {
+            format!("{name}: {train}; evaluated on held-out training examples, not on the test set")
+        }
+        name if comparison.test_examples == 0 => format!("{name}: {train}"),
+        name => format!("{name}: {train}, {}", pluralize(comparison.test_examples, "test example")),
+    }
+}
+
+fn describe_partition(comparison: &Comparison) -> String {
+    match comparison.partition.as_str() {
+        "" => String::new(),
+        name => format!("{name}; {}", pluralize(comparison.clients, "client")),
+    }
+}
+
+fn describe_budget(comparison: &Comparison) -> String {
+    let epochs = match comparison.budget_passes {
+        1.0 => "1 epoch".to_owned(),
+        epochs => format!("{} epochs", compact_number(epochs)),
+    };
+    match comparison.budget_examples {
+        Some(examples) => format!("{} per run ({epochs})", pluralize(examples, "example")),
+        None if matches!(
+            comparison.rate_choice,
+            LearningRateChoice::Script | LearningRateChoice::Auto { script_metric: Some(_), .. }
+        ) =>
+        {
+            "set by the script".to_owned()
+        }
+        None => String::new(),
+    }
+}
+
+fn describe_learning_rate_choice(choice: &LearningRateChoice) -> String {
+    match choice {
+        LearningRateChoice::Common { rate } => format!("{} for all modes", compact_number(*rate)),
+        LearningRateChoice::PerMode => String::new(),
+        LearningRateChoice::Script => "set by the script".to_owned(),
+        LearningRateChoice::Auto {
+            grid,
+            validation_examples,
+            script_metric,
+            gradient_evaluations,
+            seconds,
+        } => {
+            format!(
+                "tuned where marked, over {} on {}; the search took {} examples and {}, which the results do not \
+             include",
+                grid.iter().map(|rate| compact_number(*rate)).collect::<Vec<_>>().join(", "),
+                script_metric
+                    .clone()
+                    .unwrap_or_else(|| pluralize(*validation_examples, "validation example")),
+                with_commas(*gradient_evaluations),
+                format_value(Unit::Seconds, *seconds)
+            )
+        }
+    }
+}
+
+fn compare_with_baselines(comparison: &Comparison, all: &[Series]) -> Option<String> {
+    let ends = all.iter().filter_map(|row| row.mean_at_end(|cost| cost.accuracy)).map(|mean| mean.value);
+    let (low, high) =
+        ends.fold((f64::INFINITY, f64::NEG_INFINITY), |(low, high), end| (low.min(end), high.max(end)));
+    if comparison.baselines.is_empty() || !low.is_finite() {
+        return None;
+    }
+    let described = comparison
+        .baselines
+        .iter()
+        .map(|baseline| format!("{} {}", baseline.name, format_value(Unit::Fraction, baseline.accuracy)));
+    let described = described.collect::<Vec<_>>().join(", ");
+    let (low, high) = (format_value(Unit::Fraction, low), format_value(Unit::Fraction, high));
+    let set = comparison.evaluated_on.label();
+    Some(match low == high {
+        true => format!("Final {set} accuracy was {low}. Baselines: {described}."),
+        false => format!("Final {set} accuracy ranged from {low} to {high}. Baselines: {described}."),
+    })
+}
+
+fn describe_lost_work(row: &Series) -> Option<String> {
+    let (wasted, fraction) = row.wasted_examples();
+    let pushes: u64 = row.runs().iter().map(|run| run.pushes_late).sum();
+    let clients = row.client_totals();
+    let total = |field: fn(&ClientTotals) -> u64| clients.iter().map(field).sum::<u64>();
+    let (asked, late, dropped) =
+        (total(|totals| totals.requested), total(|totals| totals.late), total(|totals| totals.dropped));
+    let unfinished = total(ClientTotals::unfinished);
+    if pushes + wasted + late + dropped + unfinished == 0 {
+        return None;
+    }
+    let runs = pluralize(row.runs().len() as u64, "run");
+    let fraction = fraction.map_or(String::new(), |fraction| {
+        format!(", {} of the total", format_value(Unit::Fraction, fraction))
+    });
+    let mut text = format!("Work lost in {} over {runs}: ", row.label);
+    if asked == 0 {
+        let noun = if pushes == 1 { "late push" } else { "late pushes" };
+        text.push_str(&format!(
+            "{} {noun} ({}{fraction})",
+            with_commas(pushes),
+            pluralize(wasted, "example")
+        ));
+        return Some(text + ".");
+    }
+    let wasted_note = match wasted {
+        0 => String::new(),
+        _ => format!(" ({} wasted{fraction})", pluralize(wasted, "example")),
+    };
+    let never = match row.never_aggregated_count() {
+        0 => "every client contributed in every run".to_owned(),
+        never => {
+            format!(
+                "up to {never} of {} never contributed in a run",
+                pluralize(clients.len() as u64, "client")
+            )
+        }
+    };
+    text.push_str(&format!(
+        "of {} requested, {} arrived late and {} never arrived{wasted_note}; {never}",
+        pluralize(asked, "update"),
+        with_commas(late),
+        with_commas(dropped + unfinished),
+    ));
+    let (worst, others) = row.split_least_aggregated();
+    if let (Some(worst), Some(others)) = (mean_client_accuracy(&worst), mean_client_accuracy(&others)) {
+        text.push_str(&format!(
+            ". Accuracy is {} on the 10% of clients that lost the most updates and {} on the others",
+            format_mean(Unit::Fraction, Some(worst)),
+            format_mean(Unit::Fraction, Some(others))
+        ));
+    }
+    Some(text + ".")
+}
+
+fn describe_idle_time(all: &[Series]) -> Option<String> {
+    let idle = |row: &Series| {
+        let shares: Vec<f64> = row.completed_runs().iter().flat_map(|run| run.idle_share.clone()).collect();
+        mean(&shares).map(|mean| mean.value)
+    };
+    let mut order: Vec<(&Series, f64)> = all.iter().filter_map(|row| Some((row, idle(row)?))).collect();
+    order.sort_by(|a, b| b.1.total_cmp(&a.1));
+    let (most, least) = (order.first()?, order.last()?);
+    if most.0.index == least.0.index {
+        return Some(format!("Workers were idle {} of the time.", format_value(Unit::Fraction, most.1)));
+    }
+    Some(format!(
+        "Worker idle time was highest in {} ({}) and lowest in {} ({}).",
+        most.0.label,
+        format_value(Unit::Fraction, most.1),
+        least.0.label,
+        format_value(Unit::Fraction, least.1)
+    ))
+}
+
+fn describe_failures(all: &[Series]) -> Option<String> {
+    let runs = all.iter().flat_map(|row| row.runs().iter().map(move |run| (row, run)));
+    let total = runs.clone().count();
+    let bad: Vec<String> = runs
+        .filter(|(_, run)| run.outcome != Outcome::Completed)
+        .map(|(row, run)| {
+            let word = match run.outcome {
+                Outcome::Completed => "completed",
+                Outcome::Diverged { .. } => "diverged",
+                Outcome::TimedOut { .. } => "timed out",
+                Outcome::Failed { .. } => "failed",
+            };
+            format!("{} with seed {} {word}", row.label, run.seed)
+        })
+        .collect();
+    match (bad.len(), total) {
+        (_, 0) => None,
+        (0, 1) => Some("The run completed.".to_owned()),
+        (0, 2) => Some("Both runs completed.".to_owned()),
+        (0, _) => Some(format!("All {total} runs completed.")),
+        (count, _) => Some(format!(
+            "{count} of {} did not complete: {}.",
+            pluralize(total as u64, "run"),
+            bad.join("; ")
+        )),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::sample;
+
+    fn text(comparison: &Comparison) -> String {
+        findings(comparison).join("\n")
+    }
+
+    #[test]
+    fn runs_that_did_not_complete_are_named() {
+        let mut comparison = sample::comparison(1, 2);
+        assert!(text(&comparison).contains("Both runs completed."));
+        comparison.modes[0].runs[1].outcome = Outcome::Failed { reason: "killed".into() };
+        assert!(text(&comparison).contains("1 of 2 runs did not complete: sync with seed 2 failed."));
+    }
+}

@@ -1,0 +1,58 @@
+//! Checks that each push was computed on the values that its worker had been sent for that step.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use windlass_common::ids::{Incarnation, Step, Version, WorkerId};
+use windlass_common::plan::{Mode, Plan};
+use windlass_common::wire::{Outcome, SettledPushRecord};
+
+use crate::cluster::{History, HistoryEntry, ShardAnswer};
+
+/// The values that one shard has sent a worker, and the worker's last push that counts.
+#[derive(Default)]
+struct SentVersions {
+    versions: BTreeSet<(Step, Version)>,
+    last_applied_push: Option<(Incarnation, Step)>,
+}
+
+/// Verifies one shard. Returns the number of pushes that were computed before the push before them was
+/// answered. With two gradients in flight these are all pushes but those with which a worker begins, or
+/// begins anew.
+///
+/// # Panics
+/// With a sentence, if a push was computed on other values than those for its step.
+pub(super) fn verify(plan: &Plan, shard: usize, history: &History) -> u64 {
+    let (Mode::Async { in_flight, .. } | Mode::Ssp { in_flight, .. }) = plan.mode else { return 0 };
+    let mut workers: BTreeMap<WorkerId, SentVersions> = BTreeMap::new();
+    let mut ahead = 0;
+    for entry in history.entries() {
+        match entry {
+            HistoryEntry::Restored { .. } => workers.clear(),
+            HistoryEntry::Answer { session, answer: ShardAnswer::Parameters { step, version, .. } } => {
+                if let Some(worker) = history.worker_of(*session) {
+                    workers.entry(worker).or_default().versions.insert((*step, *version));
+                }
+            }
+            HistoryEntry::Record(record) if matches!(record.outcome, Outcome::Applied { .. }) => {
+                let SettledPushRecord { worker, incarnation, step, base, .. } = *record;
+                let sent = workers.entry(worker).or_default();
+                let is_for = |step: Step| sent.versions.contains(&(step, base));
+                let follows = sent.last_applied_push.is_some_and(|(last_incarnation, last)| {
+                    last_incarnation == incarnation && last.next() == step
+                });
+                // The first push of an incarnation is computed on the values for the second, too.
+                let is_first = in_flight > 1 && !follows && is_for(step.next());
+                assert!(
+                    is_for(step) || is_first,
+                    "shard {shard} takes {record:?}, and has sent its worker the steps and versions {:?}",
+                    sent.versions
+                );
+                ahead += u64::from(in_flight > 1 && !is_first);
+                sent.versions.retain(|(sent_step, _)| *sent_step > step);
+                sent.last_applied_push = Some((incarnation, step));
+            }
+            _ => {}
+        }
+    }
+    ahead
+}

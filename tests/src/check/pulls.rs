@@ -1,0 +1,304 @@
+//! Checks the pulls on one shard: answered with values that the mode allows, and not later than they must be.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use windlass_common::ids::{ClientId, Incarnation, Lineage, Sequence, Step, Version, WorkerId};
+use windlass_common::plan::{Goal, Membership, Mode, Plan, StaleGradientPolicy};
+use windlass_common::wire::{ClientTask, Outcome, SettledPushRecord, ShardCommand};
+use windlass_ps_core::SessionId;
+
+use crate::audit::DeferredRequests;
+use crate::cluster::{History, HistoryEntry, RecordedImage, RestoreSource, ShardAnswer};
+
+/// The state of one shard, by what it was asked and has answered.
+#[derive(Default)]
+struct PullChecker {
+    is_started: bool,
+    is_concluded: bool,
+    /// Steps or rounds closed.
+    open_step: u64,
+    latest_version: Version,
+    examples: u64,
+    tasks: Vec<ClientTask>,
+    /// Tasks of the open round not yet announced to their workers, which had begun the round before.
+    unannounced_tasks: BTreeSet<ClientTask>,
+    held: BTreeSet<(WorkerId, Sequence, ClientId)>,
+    incarnations: BTreeMap<WorkerId, Incarnation>,
+    /// Workers that have done their part.
+    done: BTreeSet<WorkerId>,
+    parked: BTreeMap<WorkerId, (SessionId, Step)>,
+    deferred: DeferredRequests,
+    lineage: Lineage,
+    /// The push of the present request.
+    current_push: Option<(WorkerId, Sequence, ClientId)>,
+}
+
+/// Verifies one shard.
+///
+/// # Panics
+/// With a sentence, if something does not hold.
+pub(super) fn verify(plan: &Plan, shard: usize, history: &History) {
+    let mut state = PullChecker::default();
+    let shard = format!("shard {shard}");
+    for entry in history.entries() {
+        state.deferred.observe(entry);
+        match entry {
+            HistoryEntry::Image(_)
+            | HistoryEntry::RejoinedAfterCut(_)
+            | HistoryEntry::CheckpointTaken(_)
+            | HistoryEntry::Replicated { .. } => {}
+            HistoryEntry::Restored { lineage, image, from } => {
+                state.handle_restore(*lineage, image.as_deref(), *from)
+            }
+            HistoryEntry::Request(asked) => {
+                state.current_push = asked.push.map(|(sequence, _, client)| (asked.worker, sequence, client));
+                let is_current_member = state.incarnations.get(&asked.worker) == Some(&asked.incarnation)
+                    && asked.lineage == state.lineage;
+                if let Some(step) = asked.pull.filter(|_| is_current_member) {
+                    state.parked.insert(asked.worker, (asked.session, step));
+                }
+            }
+            HistoryEntry::Order(order) => state.handle_order(order),
+            HistoryEntry::MembershipChanged { joined, departed } => {
+                for member in joined {
+                    state.incarnations.insert(member.worker, member.incarnation);
+                    state.parked.remove(&member.worker);
+                }
+                state.incarnations.retain(|worker, _| !departed.contains(worker));
+                if plan.cluster.membership != Membership::Fixed {
+                    state.parked.retain(|worker, _| !departed.contains(worker));
+                }
+            }
+            HistoryEntry::SnapshotRequest { .. } => {}
+            HistoryEntry::SessionClosed(session) => {
+                state.parked.retain(|_, (parked_session, _)| parked_session != session)
+            }
+            HistoryEntry::Record(record) => state.handle_record(plan, record),
+            HistoryEntry::Answer { session, answer } => {
+                state.handle_answer(plan, &shard, history, *session, answer)
+            }
+            HistoryEntry::Handled { latest, .. } => {
+                state.latest_version = *latest;
+                if has_one_version_per_step(plan) {
+                    state.open_step = latest.0;
+                }
+                state.current_push = None;
+                state.assert_no_needless_waits(plan, &shard);
+            }
+        }
+    }
+}
+
+/// Whether each step makes a version. No step is abandoned then, since no worker leaves for good.
+fn has_one_version_per_step(plan: &Plan) -> bool {
+    matches!(plan.mode, Mode::Sync { .. }) && plan.cluster.membership == Membership::Fixed
+}
+
+impl PullChecker {
+    /// Handles a restore: no pull waits any more, and no worker takes part yet.
+    fn handle_restore(&mut self, lineage: Lineage, image: Option<&RecordedImage>, from: RestoreSource) {
+        let state = image.map(|image| &image.state);
+        let done = std::mem::take(&mut self.done);
+        *self = Self {
+            lineage,
+            done: if from == RestoreSource::Checkpoint { BTreeSet::new() } else { done },
+            open_step: self.open_step,
+            is_concluded: self.is_concluded && from != RestoreSource::Checkpoint,
+            latest_version: state.map_or(Version(0), |state| state.version),
+            examples: state.map_or(0, |state| state.examples.0),
+            ..Self::default()
+        };
+    }
+
+    fn handle_order(&mut self, order: &ShardCommand) {
+        match order {
+            ShardCommand::Start => self.is_started = true,
+            ShardCommand::Done { worker } => drop(self.done.insert(*worker)),
+            ShardCommand::Open { tasks, .. } => {
+                let is_new = |t: &&ClientTask| !self.tasks.is_empty() && !self.tasks.contains(t);
+                self.unannounced_tasks.extend(tasks.iter().filter(is_new));
+                self.tasks.clone_from(tasks);
+            }
+            ShardCommand::Close { step, .. } if step.0 == self.open_step => {
+                self.open_step += 1;
+                self.tasks.clear();
+                self.unannounced_tasks.clear();
+            }
+            ShardCommand::Conclude => self.is_concluded = true,
+            ShardCommand::Close { .. }
+            | ShardCommand::Membership { .. }
+            | ShardCommand::Settle { .. }
+            | ShardCommand::Finalize
+            | ShardCommand::Logged { .. }
+            | ShardCommand::Pause { .. }
+            | ShardCommand::Cut { .. }
+            | ShardCommand::CancelCheckpoint { .. } => {}
+            other => unreachable!("only scripts cause {other:?}"),
+        }
+    }
+
+    fn handle_record(&mut self, plan: &Plan, record: &SettledPushRecord) {
+        self.held.retain(|(worker, sequence, _)| (*worker, *sequence) != (record.worker, record.sequence));
+        self.examples = self.examples.max(record.examples_applied.0);
+        if let Outcome::Applied { version, .. } = record.outcome {
+            self.latest_version = version;
+            if has_one_version_per_step(plan) {
+                assert_eq!(record.step.0 + 1, version.0, "each step is one version: {record:?}");
+                self.open_step = version.0;
+            }
+        }
+    }
+
+    fn handle_answer(
+        &mut self,
+        plan: &Plan,
+        shard: &str,
+        history: &History,
+        session: SessionId,
+        answer: &ShardAnswer,
+    ) {
+        // Observers are checked elsewhere.
+        let Some(worker) = history.worker_of(session) else { return };
+        match answer {
+            ShardAnswer::Held(sequence) => {
+                if let Some(pushed) = self.current_push.filter(|p| (p.0, p.1) == (worker, *sequence)) {
+                    self.held.insert(pushed);
+                }
+            }
+            ShardAnswer::Parameters { step, version, clients } => {
+                let asked = self
+                    .parked
+                    .get(&worker)
+                    .filter(|(parked_session, _)| *parked_session == session)
+                    .map(|(_, step)| *step);
+                assert!(asked.is_some(), "{shard} gives {worker} values that it has not asked for");
+                let asked = asked.unwrap_or_default();
+                assert!(self.is_started, "{shard} gives {worker} values before everybody is there");
+                self.check_sent_parameters(plan, shard, worker, (asked, *step, *version), clients);
+                self.unannounced_tasks.retain(|task| task.worker != worker);
+                self.parked.remove(&worker);
+            }
+            ShardAnswer::Finished => {
+                let has_end = self.is_finished(plan) || self.done.contains(&worker);
+                assert!(has_end, "{shard} tells {worker} of an end that is not there");
+                assert!(self.is_started, "{shard} tells {worker} of the end before everybody is there");
+                self.parked.retain(|_, (parked_session, _)| *parked_session != session);
+            }
+            ShardAnswer::Rejected => self.parked.retain(|_, (parked_session, _)| *parked_session != session),
+            ShardAnswer::Settled(..)
+            | ShardAnswer::Waiting(_)
+            | ShardAnswer::NoSnapshot(_)
+            | ShardAnswer::NotReached => {}
+        }
+    }
+
+    /// Checks that the mode allows these values.
+    fn check_sent_parameters(
+        &self,
+        plan: &Plan,
+        shard: &str,
+        worker: WorkerId,
+        (asked, step, version): (Step, Step, Version),
+        clients: &[ClientId],
+    ) {
+        if asked == Step::RESULT {
+            assert!(self.is_concluded, "{shard} gives {worker} a result while others train");
+            assert_eq!(
+                version, self.latest_version,
+                "{shard} gives {worker} an older version for the result"
+            );
+            return;
+        }
+        let context =
+            format!("{shard} gives {worker}, who asks for step {asked}, version {version} for step {step}");
+        match &plan.mode {
+            Mode::Sync { .. } if !has_one_version_per_step(plan) => {
+                assert!(
+                    step.0 == self.open_step && step >= asked,
+                    "{context}, when step {} is open",
+                    self.open_step
+                );
+                assert_eq!(
+                    version, self.latest_version,
+                    "{context}, when {} is the newest",
+                    self.latest_version
+                );
+            }
+            Mode::Sync { .. } => {
+                assert_eq!(step.0, version.0, "{context}: not the values of that step");
+                let is_again = step == asked && step.0 + 1 == self.open_step;
+                assert!(
+                    step.0 == self.open_step || is_again,
+                    "{context}, when step {} is open",
+                    self.open_step
+                );
+                assert!(step >= asked, "{context}: too old");
+            }
+            Mode::Fedavg(_) => {
+                assert_eq!(step.0, self.open_step, "{context}, when another round is open");
+                assert_eq!(
+                    version, self.latest_version,
+                    "{context}, when {} is the newest",
+                    self.latest_version
+                );
+                assert_eq!(clients, self.remaining_clients(worker), "{context}, to train the wrong clients");
+            }
+            _ => {
+                assert_eq!(step, asked, "{context}");
+                assert_eq!(
+                    version, self.latest_version,
+                    "{context}, when {} is the newest",
+                    self.latest_version
+                );
+                assert!(clients.is_empty(), "{context}, to train {clients:?}");
+            }
+        }
+    }
+
+    fn remaining_clients(&self, worker: WorkerId) -> Vec<ClientId> {
+        let lacks = |t: &&ClientTask| {
+            t.worker == worker && !self.held.iter().any(|(w, _, client)| (*w, *client) == (worker, t.client))
+        };
+        let mut clients: Vec<ClientId> = self.tasks.iter().filter(lacks).map(|t| t.client).collect();
+        clients.sort_unstable();
+        clients
+    }
+
+    fn is_finished(&self, plan: &Plan) -> bool {
+        self.is_concluded
+            || match plan.goal() {
+                Goal::Examples(total) => self.examples >= total,
+                Goal::Rounds(total) => self.open_step >= total,
+            }
+    }
+
+    fn assert_no_needless_waits(&self, plan: &Plan, shard: &str) {
+        if !self.is_started {
+            return;
+        }
+        let held_of = |worker: WorkerId| self.held.iter().filter(|(w, ..)| *w == worker).count();
+        for (&worker, &(session, step)) in &self.parked {
+            if self.deferred.contains(worker, session) {
+                continue;
+            }
+            let must_wait = match &plan.mode {
+                _ if step == Step::RESULT => !self.is_concluded,
+                _ if self.is_finished(plan) => false,
+                Mode::Sync { .. } => step.0 > self.open_step,
+                Mode::Async { .. } | Mode::Ssp { staleness: None, .. } | Mode::Fedasync { .. } => false,
+                // This is checked elsewhere.
+                Mode::Ssp { .. } => true,
+                Mode::Softsync { buffer, stale: StaleGradientPolicy::Kept, .. }
+                | Mode::Fedbuff { buffer, .. } => held_of(worker) >= *buffer as usize,
+                Mode::Softsync { buffer, stale: StaleGradientPolicy::Late, .. } => {
+                    held_of(worker) > *buffer as usize
+                }
+                Mode::Fedavg(_) if step.0 > self.open_step => {
+                    !self.unannounced_tasks.iter().any(|t| t.worker == worker)
+                }
+                Mode::Fedavg(_) => self.remaining_clients(worker).is_empty(),
+            };
+            assert!(must_wait, "{worker} waits for step {step} on {shard} for nothing");
+        }
+    }
+}

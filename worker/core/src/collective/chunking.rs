@@ -1,0 +1,219 @@
+//! Decides how large the chunks of a call are, and which elements each one holds.
+
+use std::ops::Range;
+use std::time::Duration;
+
+use windlass_common::codec::Codec;
+use windlass_common::placement::BLOCK;
+use windlass_common::plan::Plan;
+use windlass_common::wire::{
+    CHUNK_ELEMENTS_MAX, CollectiveOp, NOTE_BYTES_MAX, SEGMENTS_MAX, WINDOW_BYTES_MAX, WINDOW_MAX,
+};
+
+/// The elements in a usual chunk, which are 128 KiB in f32. It stays in a core's cache, and on a slow link the first
+/// result comes back early.
+const DEFAULT_CHUNK_ELEMENTS: usize = 1 << 15;
+/// Headers list the members. With more than these, they would add over 1% to a usual chunk.
+const DEFAULT_CHUNK_MEMBERS_MAX: usize = 64;
+/// The chunks in flight to all nearby servers together, and the least for each. A result needs every member's chunk, so
+/// with more, the connections that get ahead take bandwidth from the one that all members wait for.
+const LAN_WINDOW_CHUNKS: u32 = 16;
+const SERVER_WINDOW_MIN: u32 = 4;
+/// The most for one nearby server. That is up to half of a connection's window, so other streams always have room.
+const LAN_SERVER_WINDOW_MAX: u32 = 8;
+/// A sum per node costs a round trip, which a call of less than 64 KiB does not make up for.
+const NODE_SUM_ELEMENTS_MIN: u64 = 1 << 14;
+/// A step waits for the node with the most chunks, so short calls have smaller ones, until each node has this many. With 2
+/// million parameters on six nodes, that makes a step 5% faster.
+const CHUNKS_PER_NODE_MIN: u64 = 32;
+const SHRINK_FACTOR_MAX: u64 = 4;
+const LINK_BYTES_PER_S: f64 = 1e9 / 8.0;
+
+/// The sizes of chunks, and how many are in flight.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Chunking {
+    /// The elements in a chunk of a reduce, a multiple of 64.
+    pub elements: usize,
+    /// Each member's bytes in chunk 0 of a gather, which is sent before the others' lengths are known.
+    pub first_bytes: usize,
+    /// The bytes of all members in a later chunk of a gather.
+    pub bytes: usize,
+    /// The chunks in flight to each shard.
+    pub window: u32,
+    /// If the run has sums per node, the fewest elements of a call that uses them. Its chunk 0 is then empty.
+    pub summed_from: Option<u64>,
+    /// The number of nodes with a server, or 1 if that is unknown.
+    pub server_nodes: u32,
+}
+
+/// The part of one piece that lies in one chunk.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct PieceSpan {
+    pub(super) piece: usize,
+    /// The elements, counted within the piece.
+    pub(super) range: Range<usize>,
+    /// Where the piece starts among the elements of all pieces.
+    offset: usize,
+}
+
+impl PieceSpan {
+    /// The elements, counted over all pieces.
+    pub(super) fn flat_range(&self) -> Range<usize> {
+        self.offset + self.range.start..self.offset + self.range.end
+    }
+}
+
+impl Chunking {
+    /// The sizes for a group with this push codec and number of members, with one chunk in flight. Chunks are larger
+    /// where their headers would otherwise be a noticeable part of the traffic.
+    pub fn new(push: Codec, members: usize) -> Self {
+        let is_compact = push
+            .fixed_bytes(DEFAULT_CHUNK_ELEMENTS as u64)
+            .is_none_or(|bytes| bytes < 2 * DEFAULT_CHUNK_ELEMENTS as u64);
+        let elements = if is_compact || members > DEFAULT_CHUNK_MEMBERS_MAX {
+            CHUNK_ELEMENTS_MAX as usize
+        } else {
+            DEFAULT_CHUNK_ELEMENTS
+        };
+        Self {
+            elements,
+            first_bytes: NOTE_BYTES_MAX,
+            bytes: 4 * elements,
+            window: 1,
+            summed_from: None,
+            server_nodes: 1,
+        }
+    }
+
+    /// Takes the nodes of this run into account.
+    pub fn on_nodes_of(self, plan: &Plan) -> Self {
+        let server_nodes = plan.topology.node_count().unwrap_or(1).min(plan.cluster.shard_servers());
+        Self { summed_from: plan.summed_nodes().map(|_| NODE_SUM_ELEMENTS_MIN), server_nodes, ..self }
+    }
+
+    /// The sizes for one call. Two nodes have the same traffic however the chunks are divided between them.
+    pub(super) fn fitted_to(self, operation: &CollectiveOp) -> Self {
+        let Some(elements) = operation.summable_elements().filter(|_| self.server_nodes > 2) else {
+            return self;
+        };
+        let balanced = CHUNKS_PER_NODE_MIN * u64::from(self.server_nodes) * self.elements as u64;
+        let shrink = balanced.div_ceil(elements.max(1)).next_power_of_two().min(SHRINK_FACTOR_MAX) as usize;
+        let window = WINDOW_MAX.min(self.window * shrink as u32);
+        Self { elements: self.elements / shrink, bytes: self.bytes / shrink, window, ..self }
+    }
+
+    /// Whether the nodes add up this call. Its chunk 0 then only establishes which members take part.
+    pub(super) fn is_summed(self, operation: &CollectiveOp) -> bool {
+        self.summed_from
+            .zip(operation.summable_elements())
+            .is_some_and(|(minimum, elements)| elements >= minimum)
+    }
+
+    /// Sets the window of a worker whose servers are this far away. It covers two round trips at 1 Gbit/s, so the
+    /// members of a call may have different windows.
+    pub fn with_window(self, servers: u32, shards_per_server: u32, round_trip: Duration) -> Self {
+        let near = (LAN_WINDOW_CHUNKS / servers).clamp(SERVER_WINDOW_MIN, LAN_SERVER_WINDOW_MAX);
+        let far_bytes = (2.0 * round_trip.as_secs_f64() * LINK_BYTES_PER_S) as usize;
+        let far = (far_bytes.min(WINDOW_BYTES_MAX) / self.bytes) as u32;
+        Self { window: (near.max(far) / shards_per_server).max(1), ..self }
+    }
+
+    /// Each member's bytes in a later chunk of a gather in which this many members have more to send.
+    pub(super) fn bytes_per_sender(self, senders: usize) -> usize {
+        (self.bytes / senders.max(1)).max(self.first_bytes.div_ceil(4))
+    }
+
+    /// Cuts pieces of these lengths into at least one chunk. With `is_coded`, a piece is only cut where a codec's
+    /// block ends. Otherwise the chunks do not depend on where pieces end.
+    pub(super) fn split(self, lengths: &[usize], is_coded: bool) -> Vec<Vec<PieceSpan>> {
+        let (mut chunks, mut chunk, mut capacity, mut offset) = (Vec::new(), Vec::new(), self.elements, 0);
+        for (piece, &len) in lengths.iter().enumerate() {
+            let mut start = 0;
+            while start < len {
+                let fits = match is_coded {
+                    true if chunk.len() == SEGMENTS_MAX => 0,
+                    true if len - start > capacity => capacity - capacity % BLOCK as usize,
+                    _ => capacity.min(len - start),
+                };
+                if fits == 0 {
+                    chunks.push(std::mem::take(&mut chunk));
+                    capacity = self.elements;
+                    continue;
+                }
+                chunk.push(PieceSpan { piece, range: start..start + fits, offset });
+                (start, capacity) = (start + fits, capacity - fits);
+            }
+            offset += len;
+        }
+        chunks.push(chunk);
+        chunks
+    }
+}
+
+/// A hash of the lengths of pieces (FNV-1a over words), by which members notice that theirs differ.
+pub(super) fn hash_lengths(lengths: &[usize]) -> u64 {
+    let mix = |hash: u64, &len: &usize| (hash ^ len as u64).wrapping_mul(0x0100_0000_01b3);
+    lengths.iter().fold(0xcbf2_9ce4_8422_2325, mix)
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn every_element_is_in_one_chunk(lengths in prop::collection::vec(0..500_usize, 0..12), is_coded: bool) {
+            let chunks = Chunking { elements: 128, ..Chunking::new(Codec::F32, 2) }.split(&lengths, is_coded);
+            let covered = chunks.iter().flatten().flat_map(PieceSpan::flat_range);
+            prop_assert!(covered.eq(0..lengths.iter().sum()));
+            for (index, chunk) in chunks.iter().enumerate() {
+                let elements: usize = chunk.iter().map(|span| span.range.len()).sum();
+                prop_assert!(elements <= 128 && (is_coded || elements == 128 || index + 1 == chunks.len()));
+                prop_assert!(!is_coded || chunk.iter().all(|span| span.range.start % 64 == 0));
+            }
+        }
+    }
+
+    #[test]
+    fn a_coded_chunk_has_a_bounded_number_of_segments() {
+        let chunks = Chunking::new(Codec::F32, 2).split(&[1; SEGMENTS_MAX + 1], true);
+        assert_eq!(Vec::from_iter(chunks.iter().map(Vec::len)), [SEGMENTS_MAX, 1]);
+    }
+
+    #[test]
+    fn a_short_call_over_many_nodes_has_smaller_chunks() {
+        let sizes = |(server_nodes, elements)| {
+            let chunking = Chunking { server_nodes, window: 100, ..Chunking::new(Codec::F32, 6) };
+            let fitted = chunking.fitted_to(&CollectiveOp::Mean { elements, tensors: None });
+            (fitted.bytes >> 10, fitted.window)
+        };
+        let cases = [(6, 0), (6, 2_000_000), (6, 4_000_000), (6, 7_000_000), (2, 1000)];
+        assert_eq!(cases.map(sizes), [(32, 256), (32, 256), (64, 200), (128, 100), (128, 100)]);
+    }
+
+    #[test]
+    fn the_window_grows_with_the_round_trip_time() {
+        let window = |(servers, shards, ms)| {
+            Chunking::new(Codec::F32, 2).with_window(servers, shards, Duration::from_millis(ms)).window
+        };
+        assert_eq!([(1, 1, 0), (1, 2, 0), (1, 32, 0), (4, 1, 0), (128, 1, 0)].map(window), [8, 4, 1, 4, 4]);
+        assert_eq!([(1, 1, 80), (1, 1, 150), (1, 4, 900)].map(window), [152, 256, 64]);
+    }
+
+    #[test]
+    fn compact_codecs_and_large_groups_have_larger_chunks_in_the_same_memory() {
+        for (codec, members, kib) in
+            [("f32", 64, 128), ("bf16", 2, 128), ("f32", 65, 512), ("int8", 2, 512), ("topk:1%", 2, 512)]
+        {
+            let chunking =
+                Chunking::new(codec.parse().unwrap(), members).with_window(1, 1, Duration::from_secs(1));
+            assert_eq!(
+                (chunking.bytes, chunking.bytes * chunking.window as usize),
+                (kib << 10, 32 << 20),
+                "{codec}"
+            );
+        }
+    }
+}

@@ -1,0 +1,145 @@
+//! Numbers the distinct words of a CSV column.
+
+use std::collections::HashMap;
+
+use windlass_common::plan::DecimalSeparator;
+
+use super::numbers::canonical_number;
+use super::text::decode;
+
+/// The distinct words of one column, numbered in the order of their first appearance.
+#[derive(Debug, Default)]
+pub(super) struct DictionaryColumn {
+    /// For each row the number of its word in `entries`.
+    pub(super) row_codes: Vec<u32>,
+    pub(super) entries: Vec<DictionaryEntry>,
+    code_by_cell: HashMap<Vec<u8>, u32>,
+}
+
+#[derive(Debug)]
+pub(super) struct DictionaryEntry {
+    pub(super) text: String,
+    pub(super) first_line: u64,
+}
+
+/// Why a cell was refused.
+#[derive(Debug, PartialEq)]
+pub(super) enum DictionaryError {
+    /// It is empty.
+    Empty,
+    /// It would be one distinct word too many.
+    TooMany { text: String },
+}
+
+impl DictionaryColumn {
+    /// Adds the cell of the next row. At most `distinct_max` distinct words are possible.
+    pub(super) fn add(&mut self, cell: &[u8], line: u64, distinct_max: usize) -> Result<(), DictionaryError> {
+        if let Some(&known) = self.code_by_cell.get(cell) {
+            self.row_codes.push(known);
+            return Ok(());
+        }
+        let text = decode(cell).into_owned();
+        if text.is_empty() {
+            return Err(DictionaryError::Empty);
+        }
+        if self.entries.len() >= distinct_max {
+            return Err(DictionaryError::TooMany { text });
+        }
+        let new = self.entries.len() as u32;
+        self.code_by_cell.insert(cell.to_owned(), new);
+        self.row_codes.push(new);
+        self.entries.push(DictionaryEntry { text, first_line: line });
+        Ok(())
+    }
+
+    /// Makes one word of those that differ in nothing but blanks around them. If all are numbers with these
+    /// decimals, 0 and 0.0 are one, too.
+    pub(super) fn merge_equivalent(&mut self, decimal: Option<DecimalSeparator>) {
+        let short = |word: &DictionaryEntry| canonical_number(&word.text, decimal?);
+        if let Some(numbers) = self.entries.iter().map(short).collect::<Option<Vec<String>>>() {
+            self.entries.iter_mut().zip(numbers).for_each(|(word, number)| word.text = number);
+        }
+        let (mut code_by_text, mut merged) = (HashMap::new(), Vec::new());
+        let remap = |word: DictionaryEntry| {
+            *code_by_text.entry(word.text.clone()).or_insert_with(|| {
+                merged.push(word);
+                merged.len() as u32 - 1
+            })
+        };
+        let remap: Vec<u32> = std::mem::take(&mut self.entries).into_iter().map(remap).collect();
+        if merged.len() < remap.len() {
+            self.row_codes.iter_mut().for_each(|word| *word = remap[*word as usize]);
+        }
+        (self.entries, self.code_by_cell) = (merged, HashMap::new());
+    }
+
+    /// The distinct words in sorted order: by value if all are whole numbers, otherwise as text.
+    pub(super) fn sorted(&self) -> Vec<&str> {
+        let mut sorted: Vec<&str> = self.entries.iter().map(|word| word.text.as_str()).collect();
+        sorted.sort_unstable();
+        if sorted.iter().all(|text| text.parse::<i64>().is_ok()) {
+            sorted.sort_by_key(|text| text.parse::<i64>().unwrap_or(0));
+        }
+        sorted
+    }
+
+    /// For each distinct word its position in sorted order.
+    pub(super) fn ranks(&self) -> HashMap<String, u32> {
+        let sorted = self.sorted().into_iter().enumerate();
+        sorted.map(|(rank, text)| (text.to_owned(), rank as u32)).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn words(cells: &[&str]) -> DictionaryColumn {
+        let mut words = DictionaryColumn::default();
+        for (row, cell) in cells.iter().enumerate() {
+            words.add(cell.as_bytes(), row as u64 + 2, 100).unwrap();
+        }
+        words
+    }
+
+    #[test]
+    fn entries_are_coded_by_appearance_and_ranked_by_sort_order() {
+        let mut words = words(&["dog", " cat ", "dog", "ape", "cat"]);
+        words.merge_equivalent(Some(DecimalSeparator::Point));
+        assert_eq!(words.row_codes, [0, 1, 0, 2, 1]);
+        assert_eq!(words.sorted(), ["ape", "cat", "dog"]);
+        assert_eq!(words.ranks()["dog"], 2);
+        assert_eq!(words.entries[1].first_line, 3);
+    }
+
+    #[test]
+    fn integers_are_sorted_numerically() {
+        assert_eq!(words(&["10", "9", "-1"]).sorted(), ["-1", "9", "10"]);
+        assert_eq!(words(&["10", "9", "x"]).sorted(), ["10", "9", "x"]);
+    }
+
+    #[test]
+    fn equal_numbers_merge_into_one_entry() {
+        let merged = |cells: &[&str]| {
+            let mut words = words(cells);
+            words.merge_equivalent(Some(DecimalSeparator::Point));
+            (words.row_codes, words.entries.into_iter().map(|word| word.text).collect::<Vec<_>>())
+        };
+        assert_eq!(
+            merged(&["0", "1.0", "0.0", "1", "2.50"]),
+            (vec![0, 1, 0, 1, 2], ["0", "1", "2.5"].map(Into::into).into())
+        );
+        // Among names, what looks like a number is a name.
+        assert_eq!(merged(&["1", "1.0", "none"]).0, [0, 1, 2]);
+        assert_eq!(merged(&["1", "01"]).0, [0, 1]);
+    }
+
+    #[test]
+    fn empty_cell_and_excess_entry_are_rejected() {
+        let mut words = words(&["a", "b"]);
+        assert_eq!(words.add(b"  ", 4, 2), Err(DictionaryError::Empty));
+        assert_eq!(words.add(b"c", 4, 2), Err(DictionaryError::TooMany { text: "c".into() }));
+        assert_eq!(words.add(b"a", 4, 2), Ok(()));
+        assert_eq!(words.row_codes, [0, 1, 0]);
+    }
+}

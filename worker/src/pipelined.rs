@@ -1,0 +1,87 @@
+//! Trains with two gradients in flight: while one is on its way, the next is computed on the values at hand.
+
+use std::time::{Duration, Instant};
+
+use windlass_common::ids::Step;
+use windlass_common::wire::WorkerReport;
+use windlass_process::Failure;
+
+use crate::client::{BlockingClient, Gradient, Next};
+use crate::emulation::Emulation;
+use crate::models::Model;
+use crate::training::{BatchLoader, check_loss, client_failure, microseconds};
+
+/// A gradient that has not been pushed.
+struct PendingGradient {
+    gradient: Gradient,
+    loss: f32,
+    examples: u32,
+}
+
+/// Trains on one batch of this worker's own data after the other.
+pub(crate) fn train(
+    client: &mut BlockingClient,
+    mut model: Box<dyn Model>,
+    mut batches: BatchLoader<'_>,
+) -> Result<WorkerReport, Failure> {
+    client.enable_pipelining().map_err(client_failure)?;
+    // The worker computes on one buffer while values come into the other.
+    let mut buffers = [client.values(), client.values()];
+    let mut report = WorkerReport::default();
+    let (mut waiting, mut holding) = (Duration::ZERO, Duration::ZERO);
+    let incoming = client.pipeline_state().map_err(client_failure)?.incoming_buffer;
+    let mut next = client.pull(&mut buffers[incoming]).map_err(client_failure)?;
+    let first = if let Next::Step(step) = next { step } else { Step(0) };
+    let mut emulation = Emulation::new(client.plan(), client.worker(), first).reporting_to(client.timeline());
+    let mut computed: Option<PendingGradient> = None;
+    let mut thrown_away = 0_u64;
+    let started = Instant::now();
+    while let Next::Step(step) = next {
+        let mut compute = |step, parameters: &[f32], client: &mut BlockingClient| {
+            let step_started = emulation.begin();
+            let (batch, examples) = batches.batch_for_step(step, client.assigned())?;
+            let mut gradient = client.gradient();
+            let loss = model.gradient(parameters, batch, &mut gradient);
+            emulation.finish(step_started);
+            Ok::<_, Failure>(PendingGradient { gradient, loss, examples })
+        };
+        let pipeline = client.pipeline_state().map_err(client_failure)?;
+        let PendingGradient { gradient, loss, examples } = match computed.take() {
+            Some(computed) if pipeline.is_gradient_usable => computed,
+            unusable => {
+                thrown_away += u64::from(unusable.is_some());
+                client.discard_pipelined_gradient().map_err(client_failure)?;
+                compute(step, &buffers[pipeline.latest_buffer], client)?
+            }
+        };
+        check_loss(loss, step)?;
+        report.steps += 1;
+        report.work += u64::from(examples);
+        let work = client.batch(examples, loss);
+        let incoming = std::mem::take(&mut buffers[pipeline.incoming_buffer]);
+        let exchange = client.push_pull_in_background(gradient, work, incoming).map_err(client_failure)?;
+        computed = Some(compute(step.next(), &buffers[pipeline.latest_buffer], client)?);
+        let wait_started = Instant::now();
+        let hold;
+        (next, buffers[pipeline.incoming_buffer], hold) =
+            client.finish_background(exchange).map_err(client_failure)?;
+        waiting += wait_started.elapsed();
+        holding += hold.since(wait_started);
+        if client.assigned() != batches.assigned() {
+            // It was computed on data that this worker no longer has.
+            thrown_away += u64::from(computed.take().is_some());
+        }
+    }
+    report.finished = true;
+    report.compute_us = microseconds(emulation.computing());
+    report.active_us = microseconds(started.elapsed());
+    report.exchange_us = microseconds(waiting);
+    report.held_us = microseconds(holding);
+    tracing::info!(
+        steps = report.steps,
+        thrown_away,
+        computing_s = emulation.computing().as_secs_f64(),
+        "finished"
+    );
+    Ok(report)
+}
