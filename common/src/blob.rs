@@ -15,16 +15,16 @@ pub struct Blob {
 }
 
 impl Blob {
-    /// The first `len` bytes of these words.
+    /// Creates a blob from the first `len` bytes of `words`.
     ///
     /// # Panics
-    /// If `words` is not the smallest number of words that holds `len` bytes.
+    /// If `words` does not have exactly `len.div_ceil(4)` elements.
     pub fn from_words(words: Vec<f32>, len: usize) -> Self {
         assert_eq!(words.len(), len.div_ceil(4), "the words of {len} bytes");
         Self { words: Arc::new(words), len }
     }
 
-    /// A copy of these pieces, concatenated.
+    /// Creates a blob by copying and concatenating `pieces`.
     pub fn concat(pieces: &[&[u8]]) -> Self {
         let mut builder = BlobBuilder::default();
         builder.words.reserve_exact(pieces.iter().map(|piece| piece.len()).sum::<usize>().div_ceil(4));
@@ -32,7 +32,7 @@ impl Blob {
         builder.finish()
     }
 
-    /// The `len` bytes that `fill` writes.
+    /// Creates a blob of `len` bytes, which `fill` initializes.
     pub fn filled(len: usize, fill: impl FnOnce(&mut [u8])) -> Self {
         let mut words = vec![0.0; len.div_ceil(4)];
         fill(&mut cast_slice_mut(&mut words)[..len]);
@@ -62,7 +62,7 @@ impl BlobBuilder {
         words.try_reserve_exact(bytes.div_ceil(4)).map(|()| Self { words, len: 0 })
     }
 
-    /// Copies these bytes to the end.
+    /// Appends a copy of `bytes`.
     pub fn append(&mut self, bytes: &[u8]) {
         let padding: &mut [u8] = &mut cast_slice_mut(&mut self.words)[self.len..];
         let (front, rest) = bytes.split_at(padding.len().min(bytes.len()));
@@ -75,7 +75,7 @@ impl BlobBuilder {
         self.len += bytes.len();
     }
 
-    /// The bytes so far.
+    /// Returns the appended bytes as a blob.
     pub fn finish(self) -> Blob {
         Blob::from_words(self.words, self.len)
     }
@@ -113,12 +113,12 @@ impl fmt::Debug for Blob {
     }
 }
 
-/// The bytes of these floats.
+/// Reinterprets `floats` as bytes.
 pub fn bytes_of_floats(floats: &[f32]) -> &[u8] {
     cast_slice(floats)
 }
 
-/// The bytes that part `index` holds when `total` bytes are split evenly into `parts`.
+/// Returns the byte range of part `index` when `total` bytes are split evenly into `parts` parts.
 pub fn even_part(total: u64, parts: u32, index: u32) -> Range<usize> {
     let boundary = |index: u32| (u128::from(total) * u128::from(index) / u128::from(parts)) as usize;
     boundary(index)..boundary(index + 1)

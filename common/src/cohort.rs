@@ -1,7 +1,10 @@
-//! Chooses which clients take part in a round, and which worker trains each of them.
+//! Samples the clients that take part in a round, and assigns each of them to a worker.
 //!
-//! The cohort follows from the plan and the round alone, and the assignment of its clients from the members
-//! as well. Neither depends on how many draws came before.
+//! `sample_cohort` draws a round's cohort, and `assign_tasks` distributes it among the workers.
+//! `ClientAssignment` records which worker holds each client's data.
+//!
+//! The cohort depends only on the plan and the round number. Its assignment also depends on which workers are
+//! members. Neither depends on earlier random draws.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
@@ -11,12 +14,12 @@ use crate::plan::{Hosting, Sampler};
 use crate::rng::{Rng, RngPurpose};
 use crate::wire::ClientTask;
 
-/// The clients asked in a round, in order.
+/// Samples the clients of a round, and returns them in ascending order.
 ///
 /// `sizes` holds the number of examples of each client. Only [`Sampler::BySize`] needs it.
 ///
 /// # Panics
-/// If more clients are asked than there are, or a list names none. A checked plan has neither.
+/// Panics if `sample_size` exceeds `clients`, or a list sampler is empty. Plan validation rules out both.
 pub fn sample_cohort(
     sampler: &Sampler,
     seed: u64,
@@ -30,7 +33,7 @@ pub fn sample_cohort(
     let mut chosen: Vec<u32> = match sampler {
         Sampler::Uniform => {
             let mut all: Vec<u32> = (0..clients).collect();
-            // Only the first `asked` places of a shuffle are needed.
+            // A partial shuffle is enough, because only the first `sample_size` positions are used.
             for i in 0..sample_size as usize {
                 let other = i + rng.below(u64::from(clients) - i as u64) as usize;
                 all.swap(i, other);
@@ -39,8 +42,9 @@ pub fn sample_cohort(
             all
         }
         Sampler::BySize => {
-            // Efraimidis and Spirakis 2006, "Weighted random sampling with a reservoir", algorithm A: the
-            // largest keys log(u) / size are a sample drawn one by one with chances proportional to size.
+            // Efraimidis and Spirakis 2006, "Weighted random sampling with a reservoir", algorithm A. Taking
+            // the largest keys log(u) / size is equivalent to sampling without replacement, with
+            // probabilities proportional to size.
             let key = |client: u32| libm::log(rng.unit()) / f64::from(sizes[client as usize].max(1));
             let mut keys: Vec<(f64, u32)> = (0..clients).map(key).zip(0..clients).collect();
             keys.sort_by(|a, b| b.0.total_cmp(&a.0).then(a.1.cmp(&b.1)));
@@ -57,10 +61,10 @@ pub fn sample_cohort(
     chosen.into_iter().map(ClientId).collect()
 }
 
-/// Assigns the clients of a round's cohort to workers. The result is in order of the clients.
+/// Assigns the clients of a round's cohort to workers. The tasks are ordered by client.
 ///
 /// # Panics
-/// If there is no member.
+/// Panics if hosting is balanced and `members` is empty.
 pub fn assign_tasks(
     hosting: Hosting,
     cohort: &[ClientId],
@@ -76,42 +80,43 @@ pub fn assign_tasks(
     }
 }
 
-/// The client assignment: which worker has the data of which client.
+/// A map from each client to the worker that holds its data.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClientAssignment {
     of: Vec<WorkerId>,
-    /// With `--partition own` the data are the worker's, and its client cannot be assigned to another.
+    /// Whether each worker brings its own data (`--partition own`), in which case clients cannot be
+    /// reassigned.
     own: bool,
 }
 
 impl ClientAssignment {
-    /// Assigns this many clients to the members in turn.
+    /// Assigns `clients` clients to the members in round-robin order.
     ///
     /// # Panics
-    /// If there is no member.
+    /// Panics if `members` is empty.
     pub fn dealt(clients: u32, members: &[WorkerId]) -> Self {
         let of = (0..clients as usize).map(|client| members[client % members.len()]).collect();
         Self { of, own: false }
     }
 
-    /// Assigns each client to the worker of the same number, whose data are its own.
+    /// Permanently assigns client i to worker i, for workers that bring their own data.
     pub fn own(clients: u32) -> Self {
         Self { of: (0..clients).map(WorkerId).collect(), own: true }
     }
 
-    /// The worker that has a client's data.
+    /// Returns the worker that holds a client's data.
     pub fn of(&self, client: ClientId) -> WorkerId {
         self.of[client.index()]
     }
 
-    /// The clients whose data a worker has, in order.
+    /// Returns the clients whose data a worker holds, in ascending order.
     pub fn clients_of(&self, worker: WorkerId) -> Vec<ClientId> {
         let assigned = self.of.iter().enumerate().filter(|(_, owner)| **owner == worker);
         assigned.map(|(client, _)| ClientId(client as u32)).collect()
     }
 
-    /// The clients of every worker, by its number, in order. For all workers together this takes no longer
-    /// than [`clients_of`](Self::clients_of) for one.
+    /// Returns each worker's clients in ascending order, indexed by worker id. This takes linear time for all
+    /// workers together, as [`clients_of`](Self::clients_of) does for one.
     pub fn by_worker(&self) -> Vec<Vec<ClientId>> {
         let workers = self.of.iter().map(|worker| worker.index() + 1).max().unwrap_or(0);
         let mut all = vec![Vec::new(); workers];
@@ -121,8 +126,9 @@ impl ClientAssignment {
         all
     }
 
-    /// Assigns the clients anew to these members, in order of rank. Their numbers of clients differ by one at
-    /// most, and as few clients as possible move. Returns those that moved.
+    /// Rebalances the clients across `members`, in rank order, and returns the clients that moved.
+    ///
+    /// Afterward, the members' client counts differ by at most one. As few clients as possible move.
     pub fn deal_anew(&mut self, members: &[WorkerId]) -> Vec<ClientTask> {
         if self.own || members.is_empty() {
             return Vec::new();
@@ -133,7 +139,7 @@ impl ClientAssignment {
                 *count += 1;
             }
         }
-        // If the clients do not come out even, the workers with the most clients keep one more.
+        // If the clients do not divide evenly, the workers that have the most clients keep one extra.
         let (base_count, mut remainder) = (self.of.len() / members.len(), self.of.len() % members.len());
         let mut order = members.to_vec();
         order.sort_by_key(|worker| (Reverse(counts[worker]), *worker));
@@ -159,10 +165,11 @@ impl ClientAssignment {
     }
 }
 
-/// The client that a worker trains at this step in modes without cohorts: any of its own, with equal chance.
+/// Samples the client that a worker trains at `step`, uniformly from those that it hosts. Modes without
+/// cohorts use this.
 ///
 /// # Panics
-/// If the worker has none.
+/// Panics if `hosted` is empty.
 pub fn next_client(seed: u64, worker: WorkerId, step: u64, hosted: &[ClientId]) -> ClientId {
     let mut rng = Rng::new(seed, RngPurpose::NextClient { worker: worker.0, step });
     hosted[rng.below(hosted.len() as u64) as usize]

@@ -4,10 +4,10 @@ use std::time::Duration;
 
 /// Each unit with its length in nanoseconds.
 const UNITS: [(&str, f64); 5] = [("us", 1e3), ("ms", 1e6), ("s", 1e9), ("min", 60e9), ("h", 3600e9)];
-/// The longest timeout that a flag accepts.
+/// The longest timeout that a flag accepts, in seconds.
 const TIMEOUT_MAX_S: u64 = 86_400;
 
-/// Why a text is not a usable duration.
+/// An error from parsing a duration, with a hint on how to fix it.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("invalid duration `{text}`; hint: {hint}")]
 pub struct DurationError {

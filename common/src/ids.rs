@@ -1,6 +1,6 @@
-//! Gives every id and count a type of its own, so that no two kinds of number can be mixed up.
+//! Defines a newtype for each id and counter, so that different kinds of number cannot be mixed up.
 
-// The resolvers that the archive macros make have no Debug and need none.
+// The resolver types that rkyv derives do not implement `Debug`, and do not need to.
 #![allow(missing_debug_implementations)]
 
 use std::fmt;
@@ -30,7 +30,7 @@ macro_rules! number {
                 usize::try_from(self.0).expect("an id of this process fits the address space")
             }
 
-            /// The one after this one.
+            /// Returns this number incremented by one.
             #[must_use]
             pub fn next(self) -> Self {
                 Self(self.0.checked_add(1).expect("a counter never wraps within a run"))
@@ -40,68 +40,70 @@ macro_rules! number {
 }
 
 number!(
-    /// A worker process, 0 to workers - 1. The number is also its rank in every reduction.
+    /// The id of a worker process, from 0 to workers - 1. It is also the worker's rank in every reduction.
     WorkerId(u32), "worker "
 );
 number!(
-    /// An owner of data, 0 to clients - 1; by default there is one per worker. The number is also its place
-    /// in every reduction over clients.
+    /// The id of a client (an owner of training data), from 0 to clients - 1. By default there is one client
+    /// per worker. Reductions over clients are ordered by this id.
     ClientId(u32), "client "
 );
 number!(
-    /// A parameter-server process. Server 0 also runs the coordinator.
+    /// The id of a parameter server process. Server 0 also runs the coordinator.
     ServerId(u32), "server "
 );
 number!(
-    /// A part of the model's values with one owner thread, numbered over all servers.
+    /// The id of a shard, which is a part of the model's parameters owned by one thread. Shards are numbered
+    /// across all servers.
     ShardId(u32), "shard "
 );
 number!(
-    /// A named tensor of the model, by its place in the plan.
+    /// The index of a variable (a named tensor of the model) in the plan.
     VariableId(u32), ""
 );
 number!(
-    /// An embedding table of the model, by its place in the plan.
+    /// The index of an embedding table in the plan.
     TableId(u32), "embedding table "
 );
 number!(
-    /// One optimizer step, counted from 0.
+    /// The index of an optimizer step, counted from 0.
     Step(u64), ""
 );
 
 impl Step {
-    /// Asked for instead of a step: the result, the values when every worker has done its part.
+    /// A sentinel step that requests the final parameters, after every worker has finished.
     pub const RESULT: Self = Self(u64::MAX);
 }
 
 number!(
-    /// The running number of a worker's pushes, counted from 0; never reused in a run.
+    /// The sequence number of a worker's push, counted from 0. It is never reused within a run.
     Sequence(u64), ""
 );
 number!(
-    /// How many updates a shard has applied, within a lineage.
+    /// The number of updates that a shard has applied, within a lineage.
     Version(u64), ""
 );
 number!(
-    /// The history of a run. It rises at every restore, so that messages of an abandoned history are
-    /// recognised.
+    /// The id of one history of parameter versions. It increases at every restore, so that messages from an
+    /// abandoned history can be recognized.
     Lineage(u32), ""
 );
 number!(
-    /// The membership version. It rises with every change of the members.
+    /// A counter that increases with every change to the set of member workers.
     MembershipVersion(u64), ""
 );
 number!(
-    /// One life of a worker. The number rises with every join, and the coordinator issues it.
+    /// The id of a worker's participation from one join to the next. The coordinator issues a higher number
+    /// at every join.
     Incarnation(u32), ""
 );
 number!(
-    /// Training examples, counted with repetition over passes.
+    /// A count of training examples, including repetitions across epochs.
     Examples(u64), ""
 );
 
 number!(
-    /// A set of workers that make collective calls together.
+    /// The id of a group of workers that make collective calls together.
     GroupId(u64), "group "
 );
 
@@ -111,33 +113,33 @@ impl GroupId {
 }
 
 number!(
-    /// A period between two barriers. A run alternates between its trainings and the idle periods after them: stage
-    /// 2n is training n, and stage 2n + 1 follows it.
+    /// The index of a period between two barriers. A run alternates between training phases and idle periods:
+    /// stage 2n is training phase n, and stage 2n + 1 is the idle period after it.
     Stage(u32), ""
 );
 
 impl Stage {
-    /// The stage of the training with this index.
+    /// Returns the stage of the training phase with this index.
     pub fn of_training(index: u32) -> Self {
         Self(index.saturating_mul(2))
     }
 
-    /// The index of the training that is running, or that has just finished.
+    /// Returns the index of the training phase that is running or has just finished.
     pub fn training(self) -> u32 {
         self.0 / 2
     }
 
-    /// Whether the stage lies between two trainings, or after the last.
+    /// Whether the stage lies between two training phases, or after the last one.
     pub fn is_idle(self) -> bool {
         self.0 % 2 == 1
     }
 }
 
-/// The former name of [`MembershipVersion`].
+/// A compatibility alias for [`MembershipVersion`].
 #[doc(hidden)]
 pub use MembershipVersion as Term;
 
-/// One training, from its first process to its last. Shown as 16 hexadecimal digits.
+/// The id of a run, which all of its processes share. It is displayed as 16 hexadecimal digits.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[derive(Archive, Serialize, Deserialize)]
 #[rkyv(attr(allow(missing_docs, missing_debug_implementations)))]

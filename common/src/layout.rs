@@ -1,32 +1,37 @@
-//! Describes the named tensors of a model, and where each lies when all are laid end to end.
+//! Describes a model's named tensors and their positions in the flat parameter buffer.
+//!
+//! A `Variable` is one tensor, with a name, a shape and an `Initializer`. A `Layout` is a validated list of
+//! variables, stored contiguously in order. Initial parameters are deterministic for a given seed, however a
+//! variable is sliced.
 
 use serde::{Deserialize, Serialize};
 
 use crate::ids::VariableId;
 use crate::rng::{self, RngPurpose};
 
-// Earlier names, which released programs may use.
+// Compatibility aliases that released programs may use.
 #[doc(hidden)]
 pub use self::{Initializer as Initial, PARAMETERS_MAX as VALUES_MAX};
 
-/// Most variables of one model.
+/// The maximum number of variables in a model.
 pub const VARIABLES_MAX: usize = 65_536;
-/// Most dimensions of one variable.
+/// The maximum number of dimensions of a variable.
 pub const DIMENSIONS_MAX: usize = 8;
-/// Longest name of a variable, in bytes.
+/// The maximum length of a variable's name, in bytes.
 pub const NAME_BYTES_MAX: usize = 256;
-/// Most values of one model, over all its variables (16 TiB as f32).
+/// The maximum number of parameters in a model, across all variables (16 TiB as f32).
 pub const PARAMETERS_MAX: u64 = 1 << 42;
 
-/// How a variable's values are chosen before the first step.
+/// The method that initializes a variable's parameters.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Initializer {
-    /// All zero.
+    /// Sets every parameter to zero.
     Zeros,
-    /// Normal with mean 0 and standard deviation sqrt(2 / fan_in) (He et al. 2015, equation 10).
+    /// Samples from a normal distribution with mean 0 and standard deviation `sqrt(2 / fan_in)` (He et al.
+    /// 2015, equation 10).
     HeNormal {
-        /// Inputs that each output of the layer sums over.
+        /// The number of inputs that each output of the layer sums over.
         fan_in: u64,
     },
 }
@@ -35,35 +40,36 @@ pub enum Initializer {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Variable {
-    /// Unique within the model, for example `dense1/weight`.
+    /// The variable's name, such as `dense1/weight`, which is unique within the model.
     pub name: String,
-    /// Sizes of the dimensions, row-major, the last one contiguous; none for a single value.
+    /// The size of each dimension, or empty for a scalar. Storage is row-major, so the last dimension is
+    /// contiguous.
     pub shape: Vec<u64>,
-    /// How its values are chosen before the first step.
+    /// The initializer for the variable's parameters.
     pub initial: Initializer,
 }
 
 impl Variable {
-    /// A variable of this name, shape and initial value.
+    /// Creates a variable with the given name, shape and initializer.
     pub fn new(name: impl Into<String>, shape: &[u64], initial: Initializer) -> Self {
         Self { name: name.into(), shape: shape.to_vec(), initial }
     }
 
-    /// Number of values. The layout's check rules out overflow.
+    /// Returns the number of parameters. Layout validation rules out overflow.
     pub fn len(&self) -> u64 {
         self.shape.iter().product()
     }
 
-    /// Whether it has no values. A checked layout has no such variable.
+    /// Whether the variable has no parameters. A valid layout contains no such variable.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// Fills `values` with the initial values from number `start` on. The same number always has the same
-    /// value, whatever part is asked for.
+    /// Fills `values` with the variable's initial parameters, beginning at index `start`. A parameter's
+    /// initial value does not depend on the range that is requested.
     ///
     /// # Panics
-    /// If `start` is odd; slices start at multiples of 64.
+    /// Panics if `start` is odd. Slices start at multiples of 64, so they never cause this.
     pub fn fill_initial(&self, seed: u64, start: u64, values: &mut [f32]) {
         match self.initial {
             Initializer::Zeros => values.fill(0.0),
@@ -75,7 +81,7 @@ impl Variable {
     }
 }
 
-/// Why a list of variables is not a model.
+/// The reason why a list of variables is not a valid model.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[allow(missing_docs)]
 pub enum LayoutError {
@@ -96,19 +102,20 @@ pub enum LayoutError {
     FanIn { name: String },
 }
 
-/// The variables of a model, laid end to end in the order given.
+/// A model's variables and their offsets in the flat parameter buffer, which stores them contiguously in
+/// order.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Layout {
     variables: Vec<Variable>,
-    /// Where each variable starts, and after the last one the total.
+    /// The start offset of each variable, followed by the total number of parameters.
     offsets: Vec<u64>,
 }
 
 impl Layout {
-    /// Checks the variables and lays them end to end.
+    /// Validates the variables and computes their offsets.
     ///
     /// # Errors
-    /// Names the first variable that is not acceptable.
+    /// Fails if the number of variables is out of range, or identifies the first invalid variable.
     pub fn new(variables: Vec<Variable>) -> Result<Self, LayoutError> {
         if variables.is_empty() || variables.len() > VARIABLES_MAX {
             return Err(LayoutError::Count { found: variables.len() });
@@ -145,31 +152,31 @@ impl Layout {
         &self.variables
     }
 
-    /// Number of values of all variables together.
+    /// Returns the total number of parameters across all variables.
     pub fn total(&self) -> u64 {
         *self.offsets.last().expect("a layout has at least one variable")
     }
 
-    /// Where the variable's values lie in the flat buffer of the whole model.
+    /// Returns the variable's range in the model's flat parameter buffer.
     ///
     /// # Panics
-    /// If the model has no such variable.
+    /// Panics if the model has no such variable.
     pub fn range(&self, variable: VariableId) -> std::ops::Range<usize> {
         let i = variable.index();
         self.offsets[i] as usize..self.offsets[i + 1] as usize
     }
 
-    /// Where the values of each variable lie, in order.
+    /// Returns each variable's range in the flat parameter buffer, in order.
     pub fn ranges(&self) -> impl Iterator<Item = std::ops::Range<usize>> {
         self.offsets.windows(2).map(|ends| ends[0] as usize..ends[1] as usize)
     }
 
-    /// The variable of this name.
+    /// Looks up a variable by name.
     pub fn find(&self, name: &str) -> Option<VariableId> {
         self.variables.iter().position(|v| v.name == name).map(|i| VariableId(i as u32))
     }
 
-    /// The initial values of the whole model, in layout order.
+    /// Returns the initial parameters of the whole model, in layout order.
     pub fn initial_values(&self, seed: u64) -> Vec<f32> {
         let mut values = vec![0.0; self.total() as usize];
         for (variable, range) in self.variables.iter().zip(self.ranges()) {

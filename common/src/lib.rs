@@ -1,7 +1,11 @@
-//! Defines what all processes of a run must agree on: ids, plan, placement, messages, optimizers, codecs,
-//! random numbers.
+//! Defines the types and computations that all processes of a run must agree on.
 //!
-//! Nothing here touches a socket, a thread, a clock, a file or the environment.
+//! - `plan` describes a run, `layout` describes the model's tensors, and `placement` assigns them to shards.
+//! - `ids` defines ids and counters, `wire` defines messages, and `codec` compresses their payloads.
+//! - `kernels`, `optimizer` and `embedding` aggregate and apply updates.
+//! - `rng` and `cohort` derive random numbers and client samples from the run's seed.
+//!
+//! This crate never accesses sockets, threads, clocks, files or the environment.
 
 pub mod blob;
 pub mod codec;

@@ -1,43 +1,43 @@
-//! Cuts variables into slices and assigns each slice to a shard.
+//! Splits variables into slices, and assigns each slice to a shard.
 //!
-//! A large variable is spread over all shards, so that each layer travels over all of them at once. A small
-//! one stays whole. Cuts fall on multiples of [`BLOCK`] values, and what cannot be spread evenly goes to the
-//! shard that has least so far. So the sizes of shards differ by at most one block (large variables) or one
-//! small variable.
+//! A `Placement` lists every `Slice`, and each parameter belongs to exactly one slice. A large variable is
+//! spread over all shards, so that each layer is transferred to all of them in parallel. A small variable is
+//! not split. Slices start at multiples of [`BLOCK`] parameters, and any remainder goes to the least loaded
+//! shards. Shard sizes therefore differ by at most one block (for large variables) or one small variable.
 //!
-//! If each server has several large shards, the model is first divided into that many consecutive *buckets*, and each
-//! bucket is spread over one shard of every server. A shard then has its whole push early in the exchange, and can
-//! reply while the other buckets are still being computed or sent.
+//! If each server has several large shards, the model is first divided into that many consecutive *buckets*,
+//! and each bucket is spread over one shard of every server. A shard then receives its whole push early in
+//! the exchange, and can reply while the other buckets are still being computed or sent.
 
 use std::ops::Range;
 
 use crate::ids::{ShardId, VariableId};
 use crate::layout::Layout;
 
-/// Slices start at multiples of this many values within their variable, so that codec blocks never straddle a
-/// cut.
+/// The alignment of slices within their variable, in parameters. It ensures that a codec block never
+/// straddles two slices.
 pub const BLOCK: u64 = 64;
-/// A variable of at most this many values is not cut.
+/// The size of the largest variable that is never split across shards, in parameters.
 pub const UNSPLIT_PARAMETERS_MAX: u64 = 1024;
-/// Most shards of one run.
+/// The maximum number of shards in a run.
 pub const SHARDS_MAX: u32 = 4096;
-/// A model is divided into buckets only if each shard gets this many values, which are 1 MiB in f32.
+/// The minimum number of parameters per shard (1 MiB in f32) for a model to be divided into buckets.
 pub const BUCKET_SHARD_PARAMETERS_MIN: u64 = 1 << 18;
 
 /// A contiguous part of one variable, owned by one shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Slice {
-    /// The shard that owns it.
+    /// The shard that owns the slice.
     pub shard: ShardId,
-    /// The variable it is a part of.
+    /// The variable that the slice is part of.
     pub variable: VariableId,
-    /// Its first value, counted within the variable; a multiple of [`BLOCK`].
+    /// The offset of the slice within its variable, which is a multiple of [`BLOCK`].
     pub start: u64,
-    /// How many values it has; never 0.
+    /// The number of parameters in the slice, which is never 0.
     pub len: u64,
 }
 
-/// Why a model cannot be placed.
+/// The reason why a model cannot be distributed over the shards.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[allow(missing_docs)]
 pub enum PlacementError {
@@ -50,12 +50,12 @@ pub enum PlacementError {
     Empty { shards: u32, values: u64, empty: ShardId },
 }
 
-/// Which shard owns which part of the model.
+/// The assignment of a model's parameters to shards.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Placement {
-    /// Ordered by shard, then variable, then start. The number of a slice is its position here.
+    /// All slices, ordered by shard, then variable, then start. A slice's number is its index in this list.
     slices: Vec<Slice>,
-    /// For each shard the range of its slices.
+    /// The range of each shard's slices in `slices`.
     ranges: Vec<Range<usize>>,
     buckets: u32,
 }
@@ -69,18 +69,19 @@ struct BucketSegment {
 }
 
 impl Placement {
-    /// Places the model's variables over this many shards, in one bucket.
+    /// Distributes the model's variables over `shards` shards, as a single bucket.
     ///
     /// # Errors
-    /// If there are no shards, too many, or more than the model can fill.
+    /// Fails if `shards` is 0 or exceeds `SHARDS_MAX`, or if a shard would be empty.
     pub fn new(layout: &Layout, shards: u32) -> Result<Self, PlacementError> {
         Self::on_servers(layout, shards, 1)
     }
 
-    /// Places the model's variables over the shards of this many servers. Each server has consecutive shards.
+    /// Distributes the model's variables over the shards of `servers` servers. Each server's shards have
+    /// consecutive ids.
     ///
     /// # Errors
-    /// As [`Self::new`].
+    /// Fails under the same conditions as [`Self::new`].
     pub fn on_servers(layout: &Layout, servers: u32, shards_per_server: u32) -> Result<Self, PlacementError> {
         let placement = Self::allowing_empty_shards(layout, servers, shards_per_server)?;
         match placement.ranges.iter().position(Range::is_empty) {
@@ -93,10 +94,11 @@ impl Placement {
         }
     }
 
-    /// As [`Self::on_servers`], for a model with embedding tables, which give work to a shard without slices.
+    /// Like [`Self::on_servers`], but allows shards without slices. If the model has embedding tables, such
+    /// shards still serve rows.
     ///
     /// # Errors
-    /// If there are no shards, or too many.
+    /// Fails if the number of shards is 0 or exceeds `SHARDS_MAX`.
     pub fn allowing_empty_shards(
         layout: &Layout,
         servers: u32,
@@ -152,12 +154,13 @@ impl Placement {
         &self.slices[self.ranges[shard.index()].clone()]
     }
 
-    /// How many values a shard owns.
+    /// Returns the number of parameters that a shard owns.
     pub fn values_of(&self, shard: ShardId) -> u64 {
         self.of_shard(shard).iter().map(|s| s.len).sum()
     }
 
-    /// Largest shard divided by mean shard; 1 is even.
+    /// Returns the ratio of the largest shard size to the mean shard size. A perfectly balanced placement has
+    /// a ratio of 1.
     pub fn imbalance(&self) -> f64 {
         let sizes: Vec<u64> = (0..self.shards()).map(|s| self.values_of(ShardId(s))).collect();
         let largest = sizes.iter().max().copied().unwrap_or(0) as f64;
@@ -183,7 +186,7 @@ fn divide_into_buckets(layout: &Layout, buckets: u32) -> Vec<Vec<BucketSegment>>
     segments
 }
 
-/// Places one bucket over this many shards.
+/// Distributes one bucket over `shards` shards.
 fn place_bucket(segments: &[BucketSegment], shards: u32) -> Vec<Slice> {
     let (mut load, mut slices) = (vec![0_u64; shards as usize], Vec::new());
     let (large, mut small): (Vec<BucketSegment>, Vec<BucketSegment>) =
@@ -191,7 +194,7 @@ fn place_bucket(segments: &[BucketSegment], shards: u32) -> Vec<Slice> {
     for segment in large {
         spread_across_shards(segment, &mut load, &mut slices);
     }
-    // The small pieces fill what the cuts left uneven, largest first.
+    // Place the small segments from largest to smallest, to even out the load that the large ones left.
     small.sort_by_key(|segment| (std::cmp::Reverse(segment.len), segment.variable));
     for BucketSegment { variable, start, len } in small {
         let shard = least_loaded(&load);
@@ -201,8 +204,8 @@ fn place_bucket(segments: &[BucketSegment], shards: u32) -> Vec<Slice> {
     slices
 }
 
-/// Gives each shard the same number of whole blocks. Of the remaining blocks one each goes to the shards that
-/// have least.
+/// Gives each shard the same number of whole blocks. The least loaded shards each get one of the remaining
+/// blocks.
 fn spread_across_shards(segment: BucketSegment, load: &mut [u64], slices: &mut Vec<Slice>) {
     let shards = load.len() as u64;
     let blocks = segment.len.div_ceil(BLOCK);

@@ -1,21 +1,25 @@
-//! Records spans of time for a profile: the sums of all, and the newest ones in a ring buffer.
+//! Records the time spans of a worker, shard or standby for profiling.
 //!
-//! The ring is always written. So a sample shows the same moment on every process, and has whole steps however
-//! long these take. Nothing is allocated per step, and no span travels unless a sample is asked for.
+//! A `ProfileRecorder` accumulates the total time per activity, and stores the latest spans in a ring buffer.
+//! The ring is written continuously, so a sample covers the same moment on every process and contains whole
+//! steps, however long they take. Nothing is allocated per step, and spans are sent only when a sample is
+//! requested.
 
 use std::collections::VecDeque;
 
 use crate::ids::Step;
 use crate::wire::{Activity, ActivityTimes, Profile, ProfileSource, Span};
 
-/// Spans in a sample of a worker: twelve steps.
+/// The maximum number of spans in a worker's sample, which is enough for twelve steps.
 pub const WORKER_SPANS_MAX: usize = 60;
-/// Spans in a sample of a shard or standby, which has one for the push of each worker.
+/// The maximum number of spans in a sample of a shard or standby, which records one span for each worker's
+/// push.
 const SHARD_SPANS_MAX: usize = 256;
-/// Rounds in one profile, which must fit into a message to the coordinator. Further ones are in its total alone.
+/// The maximum number of rounds in one profile, which must fit into a message to the coordinator. Further
+/// rounds count only toward the total.
 const ROUNDS_MAX: usize = 4096;
 
-/// The measurements of one worker, shard or standby.
+/// Collects the timing profile of one worker, shard or standby.
 #[derive(Debug)]
 pub struct ProfileRecorder {
     profile: Profile,
@@ -24,14 +28,15 @@ pub struct ProfileRecorder {
 }
 
 impl ProfileRecorder {
-    /// Has recorded nothing. `has_rounds` says that steps are federated rounds, each with sums of its own.
+    /// Creates an empty recorder. If `has_rounds` is set, steps are federated rounds, and each gets separate
+    /// totals.
     pub fn new(source: ProfileSource, has_rounds: bool) -> Self {
         let (total, rate, rounds, spans, open) = Default::default();
         let profile = Profile { source, total, rate, rounds, spans, open };
         Self { profile, ring: VecDeque::with_capacity(spans_max(source)), has_rounds }
     }
 
-    /// Adds a span.
+    /// Adds a span to the totals and to the ring buffer.
     pub fn record(&mut self, span: Span) {
         self.add_time(span.step, span.activity, span.end_us.saturating_sub(span.start_us));
         if self.ring.len() == spans_max(self.profile.source) {
@@ -40,18 +45,19 @@ impl ProfileRecorder {
         self.ring.push_back(span);
     }
 
-    /// Adds microseconds to the sums alone.
+    /// Adds a duration to the totals without recording a span.
     pub fn add_time(&mut self, step: Step, activity: Activity, duration_us: u64) {
         self.totals_mut(step).for_each(|times| *times.activity_us_mut(activity) += duration_us);
     }
 
-    /// Counts a push, which may bring a learning rate.
+    /// Counts a push, and records the learning rate that it specifies, if any.
     pub fn count_push(&mut self, step: Step, learning_rate: Option<f32>) {
         self.totals_mut(step).for_each(|times| times.pushes += 1);
         self.profile.rate = learning_rate;
     }
 
-    /// Puts the newest spans into the next profile, with the one that has not ended yet.
+    /// Moves the latest spans into the next profile, together with `open`, the span that is still in
+    /// progress.
     pub fn sample(&mut self, open: Option<Span>) {
         let spans = &mut self.profile.spans;
         spans.extend(self.ring.drain(..));
@@ -59,13 +65,13 @@ impl ProfileRecorder {
         self.profile.open = open;
     }
 
-    /// The profile to report now.
+    /// Returns the profile to report, and clears the rounds and spans. The total keeps accumulating.
     pub fn take_profile(&mut self) -> Profile {
         let next = Profile { rounds: Vec::new(), spans: Vec::new(), open: None, ..self.profile };
         std::mem::replace(&mut self.profile, next)
     }
 
-    /// The sums that this step counts in.
+    /// The totals that a step counts toward: those of its round, if recorded, and the overall ones.
     fn totals_mut(&mut self, step: Step) -> impl Iterator<Item = &mut ActivityTimes> {
         let Profile { total, rounds, .. } = &mut self.profile;
         let is_new = rounds.last().is_none_or(|(last, _)| *last != step);
@@ -77,7 +83,7 @@ impl ProfileRecorder {
     }
 }
 
-/// Most spans in a sample.
+/// The maximum number of spans in a sample from this source.
 pub fn spans_max(source: ProfileSource) -> usize {
     match source {
         ProfileSource::Worker(_) => WORKER_SPANS_MAX,
@@ -85,7 +91,7 @@ pub fn spans_max(source: ProfileSource) -> usize {
     }
 }
 
-/// Brings a profile up to date with a later one of the same source. It keeps the newest spans of both.
+/// Updates a profile with a later one from the same source, retaining the latest spans of the two.
 pub fn merge(profile: &mut Profile, mut later: Profile) {
     let retained = spans_max(later.source).saturating_sub(later.spans.len());
     later.spans.splice(..0, profile.spans.drain(profile.spans.len().saturating_sub(retained)..));

@@ -1,29 +1,31 @@
-//! Recycles buffers: keeps them while they may still be read, and lends them again once nobody reads them.
+//! Retains shared buffers while they may still have readers, and reuses them once all readers are gone.
 
 use std::sync::Arc;
 
-/// Most buffers kept while they are read, besides the free ones. Each worker that is being sent another version
-/// reads one. Without a limit, hundreds of workers would leave hundreds of buffers behind. An older buffer is
-/// freed by its last reader.
+/// The maximum number of buffers retained while in use, in addition to the free ones. Each worker that is
+/// receiving a different version uses one buffer, so without a limit, hundreds of workers would leave
+/// hundreds of buffers behind. Older buffers are freed by their last reader.
 const IN_USE_MAX: usize = 8;
 
-/// Shared buffers in the order in which they were given up.
+/// A pool of reference-counted buffers, in the order in which they were returned.
 #[derive(Clone, Debug, Default)]
 pub struct Recycler<T>(Vec<Arc<T>>);
 
 impl<T> Recycler<T> {
-    /// Takes a buffer that nobody reads any more. The newest is the most likely to be in a cache.
+    /// Takes the most recently returned buffer that has no readers, since it is the most likely to be in a
+    /// CPU cache.
     pub fn take(&mut self) -> Option<Arc<T>> {
         let free = self.0.iter_mut().rposition(|buffer| Arc::get_mut(buffer).is_some())?;
         Some(self.0.remove(free))
     }
 
-    /// Keeps a buffer that may still be read.
+    /// Returns a buffer to the pool. The buffer may still have readers.
     pub fn recycle(&mut self, buffer: Arc<T>) {
         self.0.push(buffer);
     }
 
-    /// Frees all buffers that nobody reads but for `most`, the oldest first.
+    /// Drops the oldest buffers until at most `free_max` are free, and at most `free_max + IN_USE_MAX` remain
+    /// in total.
     pub fn trim_free(&mut self, free_max: usize) {
         self.0.drain(..self.0.len().saturating_sub(free_max + IN_USE_MAX));
         if self.0.len() > free_max {
@@ -37,17 +39,17 @@ impl<T> Recycler<T> {
         }
     }
 
-    /// Number of buffers, read or free.
+    /// The number of buffers in the pool, whether in use or free.
     pub fn len(&self) -> usize {
         self.0.len()
     }
 
-    /// Whether there are none.
+    /// Whether the pool has no buffers.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// The buffers in their order.
+    /// Iterates over the buffers, oldest first.
     pub fn iter(&self) -> impl Iterator<Item = &Arc<T>> {
         self.0.iter()
     }
@@ -74,8 +76,8 @@ mod tests {
         assert_eq!(spares.take().as_deref(), Some(&4));
     }
 
-    /// Runs `rounds` rounds. In each a buffer is written, and read for `way` rounds, or for ever if `is_kept`
-    /// says so. Returns how many buffers were made.
+    /// Returns the number of buffers allocated over `rounds` rounds. Each round takes a buffer, which stays
+    /// in use for `read_rounds` rounds, or forever if `is_retained` returns true.
     fn count_allocations(rounds: usize, read_rounds: usize, is_retained: impl Fn(usize) -> bool) -> usize {
         let (mut spares, mut in_flight, mut retained, mut allocations) =
             (Recycler::default(), VecDeque::new(), Vec::new(), 0);

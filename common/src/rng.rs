@@ -1,35 +1,37 @@
-//! Makes random numbers that depend on what they are for, never on how many were drawn before.
+//! Generates reproducible random numbers that depend on their purpose, never on how many were drawn
+//! elsewhere.
 //!
-//! Each purpose has its own ChaCha8 stream. The 32-byte key is (seed, purpose, a, b), so that a stream
-//! depends on nothing but its name and can be opened at any position. ChaCha8 is fixed by its specification
-//! (Bernstein 2008, "ChaCha, a variant of Salsa20"), unlike the standard generators of most libraries.
+//! Each `RngPurpose` has its own ChaCha8 stream, which an `Rng` reads. The 32-byte key consists of the seed,
+//! a tag for the purpose and two indexes. A stream therefore depends only on its seed and purpose, and can be
+//! opened at any position. Unlike the default generators of most libraries, ChaCha8 is fixed by its
+//! specification (Bernstein 2008, "ChaCha, a variant of Salsa20").
 
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::{Rng as _, SeedableRng as _};
 
-// Earlier names, which released programs may use.
+// Aliases for compatibility with released programs.
 #[doc(hidden)]
 pub use self::RngPurpose as Purpose;
 
-/// What a stream of random numbers is for.
+/// Identifies an independent stream of random numbers by its use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RngPurpose<'a> {
-    /// The initial values of the variable with this name.
+    /// The initial parameters of the variable with this name.
     InitialValues(&'a str),
-    /// How the examples are dealt to the clients.
+    /// The partitioning of the examples among the clients.
     Partition,
-    /// The order of a worker's examples in one pass.
+    /// The order of a worker's examples in one epoch.
     Shuffle {
         /// The worker whose examples are permuted.
         worker: u32,
-        /// The pass over the data, from 0.
+        /// The epoch, from 0.
         pass: u64,
     },
-    /// One part of a partition whose rule draws more than once: a client's shares, a class's cut.
+    /// One of several draws of a partitioning scheme, such as a client's proportions or the split of a class.
     PartitionPart(u64),
     /// The noise added to the features of one example by the client that owns it.
     FeatureNoise {
-        /// The number of the example.
+        /// The index of the example.
         example: u32,
     },
     /// The order of a client's examples in one round.
@@ -51,7 +53,7 @@ pub enum RngPurpose<'a> {
         /// The round, from 0.
         round: u64,
     },
-    /// How many passes a client manages in a round.
+    /// The number of local epochs that a client completes in a round.
     Straggler {
         /// The client.
         client: u32,
@@ -62,10 +64,10 @@ pub enum RngPurpose<'a> {
     NextClient {
         /// The worker.
         worker: u32,
-        /// Its step, from 0.
+        /// The worker's step, from 0.
         step: u64,
     },
-    /// The stochastic rounding of a variable's values in a push.
+    /// The stochastic rounding of a variable's elements in a push.
     PushRounding {
         /// The worker, or in federated modes the client.
         source: u32,
@@ -74,36 +76,36 @@ pub enum RngPurpose<'a> {
         /// The step or round, from 0.
         step: u64,
     },
-    /// The stochastic rounding of a variable's values in a server's answer.
+    /// The stochastic rounding of a variable's parameters in a server's reply.
     ValuesRounding {
         /// The variable.
         variable: u32,
-        /// The version of the values.
+        /// The version of the parameters.
         version: u64,
     },
     /// How long an emulated step takes.
     StepTime {
         /// The worker.
         worker: u32,
-        /// Its step, from 0.
+        /// The worker's step, from 0.
         step: u64,
     },
     /// The order of delivery in a simulated cluster.
     Delivery,
-    /// What a faulty link does to the datagrams on it.
+    /// The faults injected into the datagrams of a link.
     Link {
         /// The link and its direction.
         link: u64,
     },
-    /// When and how processes are disturbed in a schedule of faults.
+    /// The times and kinds of the process faults in a fault schedule.
     Disturbance,
-    /// What a faulty store does with one operation.
+    /// The fault injected into one storage operation.
     Storage {
         /// The number of the operation, from 0.
         operation: u64,
     },
-    /// One part of the random choices for a simulated cluster: its configuration, its network, a worker's
-    /// steps.
+    /// One group of random choices for a simulated cluster, such as its configuration, its network or a
+    /// worker's steps.
     Simulation(u64),
 }
 
@@ -155,11 +157,11 @@ impl Rng {
         self.0.next_u64()
     }
 
-    /// A whole number below `bound`, without bias (Lemire 2019, "Fast Random Integer Generation in an
+    /// Draws an unbiased integer in `0..bound` (Lemire 2019, "Fast Random Integer Generation in an
     /// Interval").
     ///
     /// # Panics
-    /// If `bound` is 0: there is no such number.
+    /// If `bound` is 0, since the range is then empty.
     pub fn below(&mut self, bound: u64) -> u64 {
         assert!(bound > 0, "no number is below 0");
         let threshold = bound.wrapping_neg() % bound;
@@ -172,12 +174,12 @@ impl Rng {
         }
     }
 
-    /// A number in (0, 1), never 0, with 53 random bits.
+    /// Draws a uniform number in (0, 1) with 53 random bits. The result is never 0.
     pub fn unit(&mut self) -> f64 {
         ((self.bits() >> 11) as f64 + 0.5) * (1.0 / (1_u64 << 53) as f64)
     }
 
-    /// Puts the items into a random order (Fisher and Yates; Durstenfeld 1964).
+    /// Shuffles the items in place (Fisher and Yates; Durstenfeld 1964).
     pub fn shuffle<T>(&mut self, items: &mut [T]) {
         for i in (1..items.len()).rev() {
             let j = self.below(i as u64 + 1) as usize;
@@ -186,18 +188,19 @@ impl Rng {
     }
 }
 
-/// Fills `values` with the normal deviates number `start..start + values.len()` of a stream, times
-/// `deviation`.
+/// Fills `values` with the standard normal samples at positions `start..start + values.len()` of a stream,
+/// scaled by `deviation`.
 ///
-/// Each pair of deviates takes one pair of uniform numbers (Box and Muller 1958), so that any part of a
-/// variable can be made without the part before it. `libm` gives the same bits on every machine.
+/// Each pair of samples consumes one pair of uniform numbers (Box and Muller 1958), so any part of a variable
+/// can be generated without generating the preceding part. `libm` makes the results bitwise identical on
+/// every machine.
 ///
 /// # Panics
-/// If `start` is odd, since deviates are made in pairs.
+/// If `start` is odd, since samples are generated in pairs.
 pub fn normal(seed: u64, purpose: RngPurpose<'_>, start: u64, deviation: f64, values: &mut [f32]) {
     assert!(start.is_multiple_of(2), "normal deviates are made in pairs");
     let mut rng = Rng::new(seed, purpose);
-    // A pair of deviates takes two u64, which are four words of the generator.
+    // A pair of samples consumes two u64 numbers, which are four words of the generator.
     rng.0.set_word_pos(u128::from(start / 2) * 4);
     for pair in values.chunks_mut(2) {
         let radius = deviation * libm::sqrt(-2.0 * libm::log(rng.unit()));

@@ -1,8 +1,10 @@
 //! Computes the learning rate from the number of examples applied.
 //!
-//! A schedule is a function of the examples applied, over all workers and passes, and not of steps. So runs
-//! in different modes, or with different numbers of workers, go through the same rates over the same work. It
-//! is evaluated in f64 with `libm`, which gives the same bits on every machine, and rounded to f32 once.
+//! A `Schedule` consists of a linear warmup followed by a `ScheduleShape`. It is a function of the examples
+//! applied over all workers and epochs, rather than of steps. Runs in different modes, or with different
+//! numbers of workers, therefore use the same learning rate after the same amount of work. The schedule is
+//! evaluated in f64 with `libm`, which gives bitwise identical results on every machine, and is rounded to
+//! f32 once.
 
 #[cfg(test)]
 mod tests;
@@ -16,32 +18,32 @@ use serde::{Deserialize, Serialize};
 
 use crate::text::no_fields;
 
-/// Most drops of a step schedule.
+/// The maximum number of milestones in a step schedule.
 pub const MILESTONES_MAX: usize = 64;
 
-/// The share of the peak rate that a warm-up starts at.
+/// The fraction of the peak learning rate at which the warmup starts.
 ///
-/// Goyal et al. start at the rate of one worker, 1/n of the peak. A schedule does not know n, so the start is
-/// fixed.
+/// Goyal et al. start at the learning rate of a single worker, which is 1/n of the peak for n workers. A
+/// schedule does not know n, so it uses a fixed fraction.
 pub const WARM_UP_START_FRACTION: f64 = 0.1;
 
 const LEARNING_RATE_RANGE: RangeInclusive<f64> = 1e-30..=1e6;
 
-/// The learning rate over a run.
+/// The learning rate schedule of a run.
 ///
-/// The rate rises linearly from [`WARM_UP_START_FRACTION`] of the peak to the peak over the warm-up (Goyal et al.
-/// 2017, "Accurate, Large Minibatch SGD: Training ImageNet in 1 Hour", section 2.2, "gradual warmup"),
-/// without a jump, and then follows the shape.
+/// During the warmup, the learning rate rises linearly from [`WARM_UP_START_FRACTION`] of the peak to the
+/// peak (Goyal et al. 2017, "Accurate, Large Minibatch SGD: Training ImageNet in 1 Hour", section 2.2,
+/// "gradual warmup"). It then follows `shape`, with no discontinuity at the transition.
 ///
-/// Reading TOML does not check ranges: call [`Schedule::check`].
+/// Deserializing from TOML does not validate ranges, so call [`Schedule::check`] afterward.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Schedule {
-    /// The peak, reached when the warm-up ends.
+    /// The peak learning rate, which is reached at the end of the warmup.
     pub rate: f64,
-    /// The share of all examples over which the rate rises to the peak; in [0, 1).
+    /// The length of the warmup as a fraction of all examples, in [0, 1).
     pub warm_up: f64,
-    /// How the rate falls afterwards.
+    /// How the learning rate decays after the warmup.
     pub shape: ScheduleShape,
 }
 
@@ -51,31 +53,31 @@ impl Default for Schedule {
     }
 }
 
-/// How the rate changes after the warm-up.
+/// How the learning rate decays after the warmup.
 ///
-/// In TOML it is a table whose `name` chooses the shape. As a flag it is `constant`, `cosine`, `cosine:0.01`,
-/// `step` or `step:0.5,0.75:0.1`.
+/// In TOML, this is a table whose `name` selects the shape. On the command line, it is written as `constant`,
+/// `cosine`, `cosine:0.01`, `step` or `step:0.5,0.75:0.1`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "name", rename_all = "lowercase", deny_unknown_fields)]
 pub enum ScheduleShape {
-    /// Stays at the peak.
+    /// The learning rate stays at its peak.
     #[serde(deserialize_with = "no_fields")]
     Constant,
-    /// Drops at given shares of all examples. The default is that of He et al. 2016, "Deep Residual Learning
-    /// for Image Recognition", section 4.2: to a tenth at a half and at three quarters.
+    /// The learning rate is multiplied by a factor at each milestone. The default is a factor of 0.1 at 50%
+    /// and 75% of the run, as in He et al. 2016, "Deep Residual Learning for Image Recognition", section 4.2.
     Step {
-        /// The shares of all examples at which the rate drops, rising, each beyond the warm-up and below 1.
+        /// The milestones as fractions of all examples, in ascending order. Each must be after the warmup and
+        /// below 1.
         #[serde(default = "step_at")]
         at: Vec<f64>,
-        /// What the rate is multiplied by at each drop; in (0, 1].
+        /// The factor that multiplies the learning rate at each milestone, in (0, 1].
         #[serde(default = "step_factor")]
         factor: f64,
     },
-    /// Falls along half a cosine from the end of the warm-up to the end of the run (Loshchilov and Hutter
-    /// 2017, "SGDR: Stochastic Gradient Descent with Warm Restarts", equation 5, with one period and no
-    /// restart).
+    /// Cosine annealing from the end of the warmup to the end of the run (Loshchilov and Hutter 2017, "SGDR:
+    /// Stochastic Gradient Descent with Warm Restarts", equation 5, with one period and no restart).
     Cosine {
-        /// The share of the peak at the end of the run; in [0, 1].
+        /// The final learning rate as a fraction of the peak, in [0, 1].
         #[serde(default = "cosine_final_share")]
         final_share: f64,
     },
@@ -99,7 +101,7 @@ fn step_factor() -> f64 {
     0.1
 }
 
-/// Why a text or a set of numbers is no schedule.
+/// An error from parsing or validating a learning rate schedule.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
 #[allow(missing_docs)]
 pub enum ScheduleError {
@@ -131,12 +133,12 @@ pub enum ScheduleError {
 }
 
 impl Schedule {
-    /// The learning rate of an update when `applied` of `total` examples have been applied before it.
+    /// The learning rate for the next update, after `applied` of `total` examples have been applied.
     ///
-    /// It is above 0 at the first update, at the peak when the warm-up ends, and at its final value from
-    /// `total` on. The schedule must have passed [`Schedule::check`].
+    /// The learning rate is positive for the first update, peaks at the end of the warmup, and stays at its
+    /// final value once `applied` reaches `total`. The schedule must have passed [`Schedule::check`].
     pub fn rate(&self, applied: u64, total: u64) -> f32 {
-        // Beyond 2^53 examples f64 rounds their number, by less than one part in 10^15.
+        // The conversion to f64 rounds counts above 2^53, but by less than one part in 10^15.
         let (applied, total) = (applied as f64, total as f64);
         let warm_up = self.warm_up * total;
         let fraction = if applied < warm_up {
@@ -147,10 +149,10 @@ impl Schedule {
         (self.rate * fraction) as f32
     }
 
-    /// Checks that every number is in its range.
+    /// Checks that every setting is within its valid range.
     ///
     /// # Errors
-    /// Names the first that is not, with what was found and what would be right.
+    /// Reports the first invalid setting, with its value and the valid range.
     pub fn check(&self) -> Result<(), ScheduleError> {
         if !LEARNING_RATE_RANGE.contains(&self.rate) {
             return Err(ScheduleError::Rate { found: self.rate });
@@ -163,7 +165,7 @@ impl Schedule {
 }
 
 impl ScheduleShape {
-    /// The rate as a share of the peak, after the warm-up.
+    /// The learning rate after the warmup, as a fraction of the peak.
     fn fraction_of_peak(&self, applied: f64, warm_up: f64, total: f64) -> f64 {
         match self {
             Self::Constant => 1.0,
@@ -207,8 +209,8 @@ impl ScheduleShape {
 impl FromStr for ScheduleShape {
     type Err = ScheduleError;
 
-    /// Reads `constant`, `cosine`, `cosine:0.01`, `step`, `step:0.5,0.75` or `step:0.5,0.75:0.1`; ranges are
-    /// checked.
+    /// Parses `constant`, `cosine`, `cosine:0.01`, `step`, `step:0.5,0.75` or `step:0.5,0.75:0.1`, and
+    /// validates the ranges.
     fn from_str(text: &str) -> Result<Self, ScheduleError> {
         let number = |part: &str, example| {
             let error = || ScheduleError::Number { text: text.to_owned(), part: part.to_owned(), example };
@@ -237,7 +239,7 @@ impl FromStr for ScheduleShape {
 }
 
 impl fmt::Display for ScheduleShape {
-    /// Writes the form that [`FromStr`] reads, with every number.
+    /// Writes the format that [`FromStr`] parses, including settings that have their default values.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Constant => f.write_str("constant"),

@@ -1,4 +1,4 @@
-//! Tells where each slice of a placement lies in a flat buffer of the whole model.
+//! Maps each slice of a placement to its range in a flat buffer of the whole model.
 
 use std::ops::Range;
 
@@ -7,27 +7,27 @@ use crate::layout::Layout;
 use crate::placement::Placement;
 use crate::wire::PayloadSlice;
 
-/// A slice, and where it lies.
+/// The location of a slice in its shard, its variable and the flat buffer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SliceRange {
-    /// Its number in the placement, and how many values it has.
+    /// The slice's index in the placement, and its number of elements.
     pub part: PayloadSlice,
-    /// Its shard.
+    /// The shard that owns the slice.
     pub shard: usize,
-    /// Its index among the slices of its shard, which is their order in a payload.
+    /// The index among the slices of the shard, which is also the slice's position in a payload.
     pub index: usize,
-    /// The variable that it is a part of.
+    /// The variable that the slice belongs to.
     pub variable: VariableId,
-    /// Its first value, counted within the variable.
+    /// The offset of the slice's first element within the variable.
     pub start: u64,
-    /// Its values in the flat buffer.
+    /// The range of the slice's elements in the flat buffer.
     pub flat: Range<usize>,
 }
 
-/// A slice of the caller's buffer: its number in the placement, and its values.
+/// A slice's index in the placement, and its elements in the caller's buffer.
 pub type SliceBuffer<'a> = (u32, &'a mut [f32]);
 
-/// Where each slice lies in a flat buffer of the whole model.
+/// The location of each slice in a flat buffer of the whole model.
 #[derive(Clone, Debug)]
 pub struct SliceMap {
     /// The slices of each shard, in the order in which a payload holds them.
@@ -37,7 +37,7 @@ pub struct SliceMap {
 }
 
 impl SliceMap {
-    /// The slices of this placement of a model with this layout.
+    /// Builds the map from a model's layout and placement.
     pub fn new(layout: &Layout, placement: &Placement) -> Self {
         let mut shards = vec![Vec::new(); placement.shards() as usize];
         let mut flat_order = Vec::with_capacity(placement.slices().len());
@@ -71,8 +71,8 @@ impl SliceMap {
         &self.shards[shard]
     }
 
-    /// The slices that have values in this range of the flat buffer, in its order, with the range of those
-    /// values.
+    /// Iterates over the slices that overlap a range of the flat buffer, in buffer order, each with the range
+    /// of its overlap.
     pub fn overlapping(
         &self,
         range: Range<usize>,
@@ -89,7 +89,7 @@ impl SliceMap {
     /// Splits a flat buffer into each shard's slices.
     ///
     /// # Panics
-    /// If it is shorter than the model.
+    /// If the buffer is shorter than the model.
     pub fn split<'a>(&self, mut rest: &'a mut [f32]) -> Vec<Vec<SliceBuffer<'a>>> {
         let mut shards: Vec<_> = self.shards.iter().map(|slices| Vec::with_capacity(slices.len())).collect();
         for &(shard, index) in &self.flat_order {

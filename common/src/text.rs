@@ -1,6 +1,7 @@
-//! Helps serde read and write the values of a plan.
+//! Provides serde helpers for the settings of a plan.
 
-/// Reads a variant without fields. By itself serde accepts any field beside the name of such a variant.
+/// Deserializes a unit variant and rejects unknown fields. By default, serde accepts any field alongside the
+/// tag of such a variant.
 pub(crate) fn no_fields<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<(), D::Error> {
     #[derive(serde::Deserialize)]
     #[serde(deny_unknown_fields)]
@@ -8,8 +9,8 @@ pub(crate) fn no_fields<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Re
     <Nothing as serde::Deserialize>::deserialize(deserializer).map(|Nothing {}| ())
 }
 
-/// Has serde write these types as their `Display` does, and read what their `FromStr` reads, so that files have
-/// the same texts as flags.
+/// Implements serde's traits for these types through `Display` and `FromStr`, so that files use the same
+/// syntax as command-line flags.
 macro_rules! written_as_text {
     ($($type:ty),*) => {$(
         impl serde::Serialize for $type {

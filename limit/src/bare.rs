@@ -1,5 +1,8 @@
-//! Exchanges the same bytes over bare quinn: the same endpoints, windows and MTU, and nothing of Windlass
-//! above them.
+//! Benchmarks the traffic of pushes and pulls over plain quinn, without the Windlass protocol.
+//!
+//! The payload sizes, endpoint configuration, flow-control windows and MTU are the same as in a run. `serve`
+//! starts the server, `Client` stands in for a worker, and `measure_concurrently` times any operation on
+//! several threads and returns `ExchangeTimes`.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -12,44 +15,46 @@ use windlass_transport::{Identity, Limits, Role};
 
 use crate::cpu::cpu_time;
 
-/// The time that a series of exchanges took.
+/// The wall-clock and CPU time of a series of push-pull exchanges.
 #[derive(Clone, Copy, Debug)]
 pub struct ExchangeTimes {
-    /// Wall time.
+    /// The elapsed wall-clock time.
     pub wall: Duration,
-    /// Processor time of this process, servers and clients together.
+    /// The CPU time of this process, which includes both servers and clients.
     pub cpu: Duration,
-    /// Exchanges of all clients together.
+    /// The total number of exchanges over all clients.
     pub exchanges: u64,
 }
 
 impl ExchangeTimes {
-    /// Exchanges per second, all clients together.
+    /// Returns the total exchanges per second over all clients.
     pub fn per_second(&self) -> f64 {
         self.exchanges as f64 / self.wall.as_secs_f64()
     }
 
-    /// Processor seconds of one exchange, both ends together.
+    /// Returns the CPU seconds per exchange, summed over both ends.
     pub fn core_seconds(&self) -> f64 {
         self.cpu.as_secs_f64() / self.exchanges as f64
     }
 }
 
-/// Bytes of a push, and of the values pulled for it.
+/// The sizes of a push and of the parameters pulled in reply, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PayloadSizes {
-    /// From the worker.
+    /// The bytes that the worker sends.
     pub up: usize,
-    /// To the worker.
+    /// The bytes that the worker receives.
     pub down: usize,
 }
 
-/// Starts a server that reads a push from each stream and answers with the values of a pull, again and again.
-/// As in a run, clients share a thread only if there are more of them than cores. Client i is to use address
-/// i, and clients beyond the last address begin again with the first.
+/// Starts a server that repeatedly reads a push from each client and replies with a payload the size of a
+/// pull.
+///
+/// Returns one address per server thread. As in a run, clients share a thread only if they outnumber the
+/// cores. Client `i` should use address `i` modulo the number of addresses.
 ///
 /// # Errors
-/// If an endpoint cannot be made.
+/// If an endpoint cannot be created.
 pub fn serve(
     identity: &Identity,
     limits: &Limits,
@@ -89,14 +94,14 @@ async fn echo(connection: quinn::Connection, payload: PayloadSizes) -> anyhow::R
     }
 }
 
-/// This many bytes to send, in memory of their own as those of a run. A large buffer of zeros that was never
-/// written to is one page for the processor, so that copying it is faster than sending anything would be.
+/// Allocates a send buffer that is backed by physical memory, as in a real run. A large zeroed buffer that
+/// was never written maps to a single page, so copying it would be unrealistically fast.
 fn resident_buffer(bytes: usize) -> Bytes {
     Bytes::from(vec![1; bytes])
 }
 
-/// Runs `exchanges` push-pulls on each of several clients at once, each with a thread and a runtime as a
-/// worker has.
+/// Runs `exchanges` push-pulls on each of several clients concurrently. Like a worker, each client has its
+/// own thread and runtime.
 ///
 /// # Errors
 /// If a client cannot connect or loses its connection.
@@ -113,7 +118,7 @@ pub fn exchange(
     })
 }
 
-/// A client with a runtime like that of a worker.
+/// A benchmark client with its own runtime, like a worker's.
 #[derive(Debug)]
 pub struct Client {
     runtime: tokio::runtime::Runtime,
@@ -125,10 +130,10 @@ pub struct Client {
 }
 
 impl Client {
-    /// Connects to a server that exchanges the same numbers of bytes.
+    /// Connects to a server that was started with the same payload sizes.
     ///
     /// # Errors
-    /// If it cannot be reached.
+    /// If the server cannot be reached.
     pub fn connect(server: SocketAddr, identity: &Identity, payload: PayloadSizes) -> anyhow::Result<Self> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let (endpoint, send, receive) = runtime.block_on(async {
@@ -143,7 +148,7 @@ impl Client {
         Ok(Self { runtime, send, receive, gradient, parameters, _endpoint: endpoint })
     }
 
-    /// Makes one push-pull.
+    /// Sends one push and reads the reply.
     ///
     /// # Errors
     /// If the connection is lost.
@@ -157,11 +162,11 @@ impl Client {
     }
 }
 
-/// Prepares each client on a thread of its own, warms it up, and then has all of them call their function
-/// `exchanges` times at once.
+/// Times `exchanges` calls of an operation on each of `clients` threads. Each thread gets its operation from
+/// `prepare` and warms it up, and then all threads start together.
 ///
 /// # Errors
-/// If one of them fails.
+/// If any client fails.
 pub fn measure_concurrently<E: FnMut() -> anyhow::Result<()>>(
     clients: usize,
     exchanges: u64,

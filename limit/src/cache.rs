@@ -1,4 +1,4 @@
-//! Stores the measured costs of pushes in the user's cache folder, for later runs.
+//! Saves the measured costs of a push in the user's cache directory, for later runs.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -10,26 +10,26 @@ use windlass_common::plan::Plan;
 use crate::PushCpuCosts;
 use crate::costs::has_limit;
 
-/// Measured costs of a push.
+/// A cache entry with the measured costs of a push.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub struct CachedCosts {
-    /// The costs.
+    /// The CPU time for each stage of a push.
     pub costs: PushCpuCosts,
-    /// Cores of the machine.
+    /// The number of cores of the machine that was measured.
     pub cores: usize,
-    /// When they were measured, in microseconds since 1970.
+    /// When the costs were measured, in microseconds since the Unix epoch.
     pub at_us: u64,
 }
 
-/// The file that they are stored in: `windlass/limits.json` in `$XDG_CACHE_HOME` or else `~/.cache`. `None`
-/// if neither is known.
+/// Returns the path of the cache file, which is `windlass/limits.json` in `$XDG_CACHE_HOME` or else in
+/// `~/.cache`. Returns `None` if neither directory is known.
 pub fn cache_path() -> Option<PathBuf> {
     let env_path = |name: &str| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
     let cache = env_path("XDG_CACHE_HOME").or_else(|| Some(env_path("HOME")?.join(".cache")))?;
     Some(cache.join("windlass").join("limits.json"))
 }
 
-/// Everything that the costs of a push depend on.
+/// Builds a key from all settings that the costs of a push depend on.
 fn cache_key(plan: &Plan, cores: usize) -> String {
     let (cluster, training, codecs) = (&plan.cluster, &plan.training, &plan.codecs);
     format!(
@@ -52,7 +52,7 @@ fn read_cache(file: &Path) -> BTreeMap<String, CachedCosts> {
     serde_json::from_str(&text).unwrap_or_default()
 }
 
-/// Stores the costs of a push of this plan. They replace earlier ones of such plans.
+/// Saves the costs of a push for this plan, replacing any entry for an equivalent plan.
 ///
 /// # Errors
 /// If the file cannot be written.
@@ -68,8 +68,8 @@ pub fn save_costs(file: &Path, plan: &Plan, cached: CachedCosts) -> std::io::Res
     fs::rename(&temporary, file)
 }
 
-/// The stored costs for plans like this one on a machine with this many cores, if they limit it. A file that
-/// cannot be read counts as empty.
+/// Loads the cached costs for an equivalent plan on a machine with `cores` cores. Returns `None` if there are
+/// none, or if these costs do not limit the plan's throughput. An unreadable file is treated as empty.
 pub fn load_costs(file: &Path, plan: &Plan, cores: usize) -> Option<CachedCosts> {
     has_limit(plan).then(|| read_cache(file).remove(&cache_key(plan, cores)))?
 }

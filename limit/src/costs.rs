@@ -1,4 +1,9 @@
-//! Measures what a push costs at least: its gradient, its bytes over bare QUIC, and its codecs and update.
+//! Measures the minimum CPU cost of a push.
+//!
+//! `measure` times three stages separately and returns them as `PushCpuCosts`: computing the gradient,
+//! transferring the bytes over plain QUIC, and running the codecs and the update.
+//! `measure_combined_throughput` runs the stages together, and `links_pushes_per_s` computes the limit that
+//! emulated links impose.
 
 use std::time::{Duration, Instant};
 
@@ -16,8 +21,8 @@ use crate::bare::{self, PayloadSizes};
 use crate::gradient::{ComputedGradient, GradientWorkload, SampleBatches, threads};
 use crate::update::{Stores, UpdateWorkload, changed_pull_bytes};
 
-/// Pushes per second that emulated links allow, if the plan has any. Each worker's link carries this many
-/// bytes of a push up and of a pull down, both at once.
+/// Returns the pushes per second that the plan's emulated links allow, if it has any. Each push sends `up`
+/// bytes and pulls `down` bytes, and the links are full duplex.
 pub fn links_pushes_per_s(plan: &Plan, up: f64, down: f64) -> Option<f64> {
     let (links, cluster) = (&plan.heterogeneity, &plan.cluster);
     let ends = [(links.link_rate, cluster.workers), (links.server_link_rate, cluster.shard_servers())];
@@ -26,17 +31,17 @@ pub fn links_pushes_per_s(plan: &Plan, up: f64, down: f64) -> Option<f64> {
     (bytes_max > 0.0).then(|| bits_per_s as f64 / 8.0 / bytes_max)
 }
 
-/// The time for measuring each of the costs.
+/// The target duration of each measurement.
 const MEASUREMENT_DURATION: Duration = Duration::from_millis(1500);
-/// How often an operation is repeated for its measurement, at least and at most.
+/// The minimum and maximum number of repetitions in a measurement.
 const REPETITIONS_RANGE: (f64, f64) = (10.0, 4000.0);
 
-/// Measures the costs of a push of this plan on a machine with this many cores. It takes some seconds, every
-/// core, and the plan's data.
+/// Measures the CPU costs of a push for this plan on a machine with `cores` cores. The measurement takes
+/// several seconds, uses every core, and loads the plan's data.
 ///
 /// # Errors
-/// If workers of the plan train locally between pushes, its model is not built in, its data is missing, or no
-/// socket can be opened.
+/// If the plan's workers take local steps between pushes, its model is not built in, its data is missing, or
+/// no socket can be opened.
 pub fn measure(plan: &Plan, cores: usize) -> anyhow::Result<PushCpuCosts> {
     ensure!(
         plan.mode.local().is_none(),
@@ -53,12 +58,12 @@ pub fn measure(plan: &Plan, cores: usize) -> anyhow::Result<PushCpuCosts> {
     Ok(PushCpuCosts { gradient_s, wire_s, apply_s })
 }
 
-/// Processor seconds for all bytes of a push and of the values pulled for it, whether they have to be sent or
-/// not. Where the number of values does not determine the number of bytes, those of one gradient and its
-/// values are taken.
+/// Measures the CPU seconds to transfer a push and its pulled parameters in full, including bytes that a run
+/// could omit. If a codec's output size depends on the data, the size is taken from one sample gradient and
+/// its parameters.
 ///
 /// # Errors
-/// Those of [`measure`].
+/// The same as for [`measure`].
 pub fn dense_wire_s(plan: &Plan) -> anyhow::Result<f64> {
     let layout = plan.layout()?;
     let variables = || layout.variables().iter().map(|variable| variable.len());
@@ -81,13 +86,15 @@ pub fn dense_wire_s(plan: &Plan) -> anyhow::Result<f64> {
     measure_wire(plan, payload)
 }
 
-/// Pushes per second if as many workers as this machine has cores for do all of a push in turn: a gradient,
-/// its bytes over bare QUIC, the codecs, and an update of the values that they share. Each has a server's
-/// thread of its own. It is the limit of [`PushCpuCosts`] with what a run adds to it: caches that the three share,
-/// values that go from core to core, and threads that wait for each other.
+/// Measures the pushes per second when each worker runs all stages of a push in sequence.
+///
+/// The stages are the gradient, the transfer over plain QUIC, and the codecs with an update of the shared
+/// parameters. There are as many workers as the cores can support, and each has a dedicated server thread.
+/// Unlike the limit derived from [`PushCpuCosts`], the result includes effects of a real run: the stages
+/// share CPU caches, parameters move between cores, and threads wait for each other.
 ///
 /// # Errors
-/// Those of [`measure`].
+/// The same as for [`measure`].
 pub fn measure_combined_throughput(plan: &Plan, cores: usize) -> anyhow::Result<f64> {
     let layout = plan.layout()?;
     let parameters = AlignedFloats::from(&layout.initial_values(plan.seed)[..]);
@@ -123,7 +130,7 @@ pub fn measure_combined_throughput(plan: &Plan, cores: usize) -> anyhow::Result<
     Ok(run(repetitions_for(probe.wall / 20))?.per_second())
 }
 
-/// Processor seconds of a gradient, and one gradient.
+/// Returns the CPU seconds per gradient, and one sample gradient.
 fn measure_gradient(
     plan: &Plan,
     cores: usize,
@@ -148,7 +155,8 @@ fn measure_gradient(
     Ok((took.core_seconds(), sample_gradient))
 }
 
-/// The payload without the values that are not sent because workers have them already.
+/// Returns the payload sizes without the unchanged parameters, which are not sent because the worker already
+/// has them.
 fn without_unchanged_parameters(
     payload: PayloadSizes,
     plan: &Plan,
@@ -166,8 +174,8 @@ fn without_unchanged_parameters(
     Ok(PayloadSizes { down: down.unwrap_or(payload.down), ..payload })
 }
 
-/// Processor seconds of encoding and decoding a gradient and values, and of the update; and the bytes that
-/// are sent.
+/// Returns the CPU seconds to encode and decode a gradient and the parameters and to apply the update, along
+/// with the payload sizes.
 fn measure_codecs_and_update(
     plan: &Plan,
     cores: usize,
@@ -186,8 +194,8 @@ fn measure_codecs_and_update(
     Ok((took.core_seconds(), PayloadSizes { up, down }))
 }
 
-/// Processor seconds of one exchange of these bytes over bare QUIC, with as many workers at once as the plan
-/// has.
+/// Returns the CPU seconds per exchange of this payload over plain QUIC, with as many concurrent clients as
+/// the plan has workers.
 fn measure_wire(plan: &Plan, payload: PayloadSizes) -> anyhow::Result<f64> {
     let authority = RunAuthority::new("limit")?;
     let workers = (0..plan.cluster.workers).map(|w| authority.issue(Role::Worker(WorkerId(w))));
@@ -200,14 +208,14 @@ fn measure_wire(plan: &Plan, payload: PayloadSizes) -> anyhow::Result<f64> {
     Ok(took.context("could not exchange data over loopback")?.core_seconds())
 }
 
-/// How often an operation that takes this long is repeated in the time for its measurement.
+/// Returns how many times to repeat an operation of duration `took` to fill `MEASUREMENT_DURATION`.
 fn repetitions_for(took: Duration) -> u64 {
     (MEASUREMENT_DURATION.as_secs_f64() / took.as_secs_f64().max(1e-9))
         .clamp(REPETITIONS_RANGE.0, REPETITIONS_RANGE.1) as u64
 }
 
-/// Whether the costs of a push limit the pushes of this plan. They do not if workers train locally between
-/// pushes, or their computing is emulated.
+/// Returns whether the CPU costs of a push determine this plan's peak throughput. They do not if workers take
+/// local steps between pushes, if the step time is emulated, or if the model has embedding tables.
 pub fn has_limit(plan: &Plan) -> bool {
     let is_emulated = plan.heterogeneity.step_time.is_some();
     !is_emulated

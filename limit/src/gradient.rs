@@ -1,4 +1,7 @@
-//! Computes gradients of a plan's data as its workers do, without a client.
+//! Computes gradients on a plan's data as a worker does, but without connecting to a server.
+//!
+//! `GradientWorkload` cycles through the `SampleBatches` and writes each result to a `ComputedGradient`. With
+//! the factors codec, it encodes the gradient during the backward pass.
 
 use std::hint::black_box;
 use std::num::NonZeroUsize;
@@ -16,16 +19,17 @@ use windlass_worker::data::{self, BatchBuffer};
 use windlass_worker::models::{self, FlatBuffers, LayerHooks, Model};
 use windlass_worker_core::{Encoder, Payload};
 
-/// Compute threads of a worker.
+/// Returns the number of compute threads per worker.
 pub(crate) fn threads(plan: &Plan) -> NonZeroUsize {
     let threads = usize::try_from(plan.training.compute_threads).ok().and_then(NonZeroUsize::new);
     threads.unwrap_or(NonZeroUsize::MIN)
 }
 
-/// Batches that are used in turn, so that no processor learns where the zeros of a single one are.
+/// The number of batches to cycle through, so that the CPU cannot learn to predict where a single batch has
+/// its zeros.
 const BATCHES: usize = 16;
 
-/// The batches, from the plan's data.
+/// Sample batches drawn from the plan's data.
 pub(crate) struct SampleBatches([BatchBuffer; BATCHES]);
 
 impl SampleBatches {
@@ -45,8 +49,8 @@ impl SampleBatches {
     }
 }
 
-/// The result of computing a gradient: its values, or its payloads if the codec sends weight gradients as
-/// products.
+/// A computed gradient: its raw elements, or its encoded payloads if the codec sends weight gradients as
+/// products of factors.
 pub(crate) struct ComputedGradient {
     values: AlignedFloats,
     encoder: Option<Encoder>,
@@ -60,7 +64,7 @@ impl ComputedGradient {
         Ok(Self { values: AlignedFloats::zeros(layout.total() as usize), encoder, payloads: Vec::new() })
     }
 
-    /// The values. They are not encoded yet.
+    /// Returns the gradient's elements before encoding.
     pub(crate) fn values(&self) -> &[f32] {
         &self.values
     }
@@ -75,7 +79,7 @@ impl ComputedGradient {
 struct EncodingSink<'a> {
     encoder: &'a mut Encoder,
     whole: FlatBuffers<'a>,
-    /// The gradient has been encoded from here on.
+    /// The offset at which the encoded part of the gradient starts. Encoding proceeds from back to front.
     end: usize,
 }
 
@@ -112,7 +116,7 @@ impl LayerHooks for EncodingSink<'_> {
     }
 }
 
-/// Computes gradients of the batches in turn.
+/// A benchmark workload that computes gradients, cycling through the sample batches.
 pub(crate) struct GradientWorkload<'a> {
     model: Box<dyn Model>,
     batches: std::iter::Cycle<std::slice::Iter<'a, BatchBuffer>>,
@@ -129,7 +133,8 @@ impl<'a> GradientWorkload<'a> {
         black_box(self.model.gradient(values, batch, gradient));
     }
 
-    /// The same, as a worker of the plan does it.
+    /// Computes the next gradient as a worker would, encoding it during the backward pass if the codec is
+    /// `Factors`.
     pub(crate) fn compute_and_encode(&mut self, values: &[f32], computed: &mut ComputedGradient) {
         let Some(encoder) = &mut computed.encoder else { return self.compute(values, &mut computed.values) };
         let batch = self.batches.next().expect("they begin anew").batch();
@@ -137,7 +142,7 @@ impl<'a> GradientWorkload<'a> {
         let whole = FlatBuffers::new(values, &mut computed.values);
         let mut encoding = EncodingSink { encoder, whole, end: values.len() };
         black_box(self.model.gradient_with(&mut encoding, batch));
-        // The memory of these payloads is free then, and is used for the next ones.
+        // Drop the previous payloads first, so that their memory is reused for the new ones.
         computed.payloads.clear();
         computed.payloads = encoder.end_parts();
     }

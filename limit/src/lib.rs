@@ -1,4 +1,11 @@
-//! Measures how fast a machine and its links allow a training to be, so that runs can be compared with that.
+//! Measures the peak training throughput that a machine and its links allow, as a baseline for real runs.
+//!
+//! `measure` returns the `PushCpuCosts` of a plan: the CPU time for one gradient, for its transfer over plain
+//! QUIC (see `bare`), and for the codecs and the update. The benchmarks use the same models, codecs and
+//! parameter store as a run, but not its protocol. `has_limit` reports whether these costs bound a plan's
+//! throughput.
+//!
+//! A measurement takes several seconds, so `save_costs` and `load_costs` cache the result as `CachedCosts`.
 
 pub mod bare;
 mod cache;

@@ -1,4 +1,7 @@
-//! Encodes, decodes and applies pushes and values as workers and shards do, without a network.
+//! Runs the codecs and the optimizer update as workers and shards do, but without a network.
+//!
+//! `UpdateWorkload` encodes and decodes a gradient, applies it to the shards' `Stores`, and then processes
+//! the pulled parameters or patches. It also reports how many bytes a run would send in each direction.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -22,7 +25,7 @@ use windlass_worker_core::{Encoder, Payload, ResidualFeedback};
 
 use crate::gradient::ComputedGradient;
 
-/// The stores of all shards of a plan. Several threads may push to them.
+/// The parameter stores of all shards of a plan. Several threads may push to them.
 #[derive(Clone)]
 pub(crate) struct Stores(Arc<Mutex<Vec<ParameterStore>>>);
 
@@ -58,7 +61,7 @@ impl Stores {
     }
 }
 
-/// The codecs of a plan, with the stores that are pushed to.
+/// A benchmark workload that runs a plan's codecs and applies pushes to its parameter stores.
 pub(crate) struct UpdateWorkload<'a> {
     layout: &'a Layout,
     stores: Stores,
@@ -83,7 +86,7 @@ impl<'a> UpdateWorkload<'a> {
         Ok(Self { layout, stores, up, down, patches })
     }
 
-    /// Makes one push and the pull for it. Returns how many bytes of both are sent.
+    /// Processes one push and its pull. Returns the bytes that would be sent for each.
     pub(crate) fn run_once(
         &mut self,
         computed: &ComputedGradient,
@@ -100,24 +103,25 @@ impl<'a> UpdateWorkload<'a> {
     }
 }
 
-/// So small that the values do not change.
+/// A learning rate so small that the parameters do not change.
 const NEGLIGIBLE_LEARNING_RATE: f32 = 1e-9;
-/// So large that the values change.
+/// A learning rate large enough to change the parameters.
 const REALISTIC_LEARNING_RATE: f32 = 0.1;
 
-/// Encodes a push as a worker does, in parts if the codec can, and decodes and applies it as a shard does.
+/// Encodes a push as a worker does, in parts if the codec supports that, and then decodes and applies it as a
+/// shard does.
 struct PushWorkload {
     codec: Codec,
     encoder: Encoder,
-    /// The range of each variable among all values.
+    /// The range of each variable in the flat parameter vector.
     variables: Vec<Range<usize>>,
-    /// The ranges of each shard's slices among the shard's values, in order.
+    /// For each shard, the ranges of its slices within its own parameters, in order.
     shards: Vec<Vec<Range<usize>>>,
     /// Whether shards decode pushes while they apply them.
     decodes_lazily: bool,
-    /// The decoded values of each shard, if shards decode before they apply.
+    /// Each shard's decoded gradient, if shards decode a push before applying it.
     decoded: Vec<Vec<f32>>,
-    /// Memory for the values that are encoded at once.
+    /// A scratch buffer for the part of the gradient that is being encoded.
     part: AlignedFloats,
     step: Step,
     learning_rate: f32,
@@ -183,7 +187,7 @@ impl PushWorkload {
         Ok(payloads.iter().map(|payload| sparse_wire_bytes(payload)).sum())
     }
 
-    /// The payloads for all shards; `None` if the codec sends values as they are in memory.
+    /// Returns the payloads for all shards, or `None` if the codec sends the gradient's raw bytes.
     fn encode(&mut self, gradient: &[f32]) -> Option<Vec<Payload>> {
         let Self { encoder, part, variables, step, .. } = self;
         if !Encoder::supports_parts(self.codec) {
@@ -206,10 +210,10 @@ impl PushWorkload {
     }
 }
 
-/// Values that a worker encodes together, about.
+/// The approximate number of elements that a worker encodes at a time.
 const ENCODE_CHUNK_ELEMENTS: usize = 32_768;
 
-/// Encodes values as a shard does, and decodes them as a worker does.
+/// Encodes parameters as a shard does, and decodes them as a worker does.
 struct PullWorkload {
     codec: Codec,
     scratch: CodecScratch,
@@ -222,8 +226,8 @@ impl PullWorkload {
         Self { codec, scratch: CodecScratch::default(), bytes: Vec::new(), out: AlignedFloats::zeros(values) }
     }
 
-    /// Encodes and decodes all variables, and returns the number of encoded bytes. Values that are sent as
-    /// they are in memory are neither encoded nor decoded.
+    /// Encodes and decodes all variables, and returns the number of encoded bytes. Parameters that are sent
+    /// as raw `f32` need neither step.
     fn pull(&mut self, layout: &Layout, values: &[f32]) -> anyhow::Result<usize> {
         if self.codec == Codec::F32 {
             return Ok(size_of_val(values));
@@ -242,8 +246,8 @@ impl PullWorkload {
     }
 }
 
-/// The number of versions between two pulls of a worker. While it computes, each of the other workers makes
-/// one, or several of them together do.
+/// Returns the number of versions between two pulls by the same worker. While one worker computes, the
+/// others' pushes create versions, either one per push or one per group of pushes.
 fn versions_between_pulls(plan: &Plan) -> u32 {
     let workers = plan.cluster.workers;
     match plan.mode {
@@ -253,8 +257,8 @@ fn versions_between_pulls(plan: &Plan) -> u32 {
     }
 }
 
-/// How many bytes of an answer's values are sent if unchanged ones need not be, once this many gradients have
-/// been applied. `None` if all of them are sent.
+/// Returns the size of a pull reply that omits unchanged parameters, after applying the gradients that arrive
+/// between two pulls. Returns `None` if the plan always sends all parameters.
 pub(crate) fn changed_pull_bytes(
     plan: &Plan,
     layout: &Layout,
@@ -265,7 +269,8 @@ pub(crate) fn changed_pull_bytes(
         return Ok(None);
     }
     let stores = Stores::with_setup(plan, layout, |store| store.set_pull_codec(codec))?;
-    // A codec without loss does not encode here, so its gradients are sent in bf16, which has the same zeros.
+    // Lossless codecs do not encode in this benchmark, so their gradients are pushed as bf16, which has the
+    // same zeros.
     let is_exact = matches!(plan.codecs.push, Codec::F32 | Codec::Factors);
     let push = if is_exact { Codec::Bf16 } else { plan.codecs.push };
     let encoder = Encoder::new(push, plan.seed, layout, &placement);
@@ -274,7 +279,7 @@ pub(crate) fn changed_pull_bytes(
     let (mut gradient, between) =
         (AlignedFloats::zeros(layout.total() as usize), u64::from(versions_between_pulls(plan)));
     let mut wire_bytes = 0;
-    // From the second version on it is known what changes.
+    // The store only knows which parameters changed from the second version onward.
     for _ in 0..between + 2 {
         compute(&mut gradient);
         pushing.push(&gradient, &stores)?;
@@ -298,13 +303,14 @@ pub(crate) fn changed_pull_bytes(
     Ok(Some(wire_bytes))
 }
 
-/// Patches to the pulled values. They are written as part of each update, so only applying them is measured.
+/// A benchmark workload that applies patches to pulled parameters. Writing the patches is part of each
+/// update, so it is not measured here.
 struct PatchWorkload {
     patch: Patch,
     /// The patch for each variable.
     bytes: Vec<Vec<u8>>,
     slices: Vec<Vec<f32>>,
-    /// The number of patches that a worker is sent at once.
+    /// The number of patches in one pull reply.
     versions: usize,
 }
 
@@ -321,7 +327,7 @@ impl PatchWorkload {
         Self { patch, bytes, slices, versions: versions_between_pulls(plan) as usize }
     }
 
-    /// Applies the patches that a worker is sent. Returns their bytes.
+    /// Applies the patches of one pull reply, and returns their total size in bytes.
     fn apply(&mut self) -> anyhow::Result<usize> {
         for (bytes, slice) in self.bytes.iter().zip(&mut self.slices) {
             for _ in 0..self.versions {
@@ -359,8 +365,8 @@ mod tests {
                 for _ in 0..301 {
                     pushing.push(&gradient, &stores).unwrap();
                 }
-                // One codec sends one value in a hundred each time, so that a value waits for its turn among
-                // 2000.
+                // One codec sends only 1% of the 2,000 elements per push, so an element's residual grows
+                // until it is selected.
                 let residual =
                     pushing.encoder.export_residuals(0, ResidualVersion::Current, true).remove(0).1;
                 let largest = residual.iter().fold(0.0, |largest: f32, residual| largest.max(residual.abs()));

@@ -1,10 +1,10 @@
-//! Reads the clock for the cores, which have none.
+//! Supplies the current time to the cores, which never read a clock themselves.
 
 use std::time::Instant;
 
 use windlass_ps_core::Time;
 
-/// Now, in microseconds since 1970. It never goes back nor jumps.
+/// Returns the current time in microseconds since the Unix epoch. The clock is monotonic and never jumps.
 pub fn now() -> Time {
     Time(windlass_process::unix_us(Instant::now()))
 }

@@ -1,4 +1,16 @@
-//! The parameter server: threads, connections and disk around the cores that decide.
+//! The parameter server process, which provides threads, networking and storage for the state machines in
+//! `windlass_ps_core`.
+//!
+//! `serve` runs a server with the given `ServerOptions`. Server 0 hosts the coordinator, and the other
+//! servers join it (see `ServerRole`). The cores make the training decisions. This crate feeds them events
+//! and executes their effects.
+//!
+//! - `connections` reads requests from QUIC streams and writes replies.
+//! - `shard` and `coordinator` drive the cores. Each core handles one event at a time.
+//! - `replication` keeps standbys in sync, and `checkpoint` saves and restores state.
+//! - `run` manages startup and recovery. Each recovery starts a new lineage, which is recorded durably before
+//!   it is announced.
+//! - `study` embeds the server in a program that hosts a federated study.
 
 mod checkpoint;
 pub mod clock;

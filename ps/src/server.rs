@@ -1,4 +1,7 @@
-//! Starts a server with the role that its options give it, and serves until the run ends.
+//! Starts a server and serves until the run ends.
+//!
+//! `serve` binds the endpoint described by `ServerOptions` and runs the main loop for its `ServerRole`. The
+//! role must match the identity: server 0 is always the coordinator, and every other server joins it.
 
 use std::future::Future;
 use std::net::SocketAddr;
@@ -22,20 +25,22 @@ use crate::run::shard_server::{self, AdvertisedAddress, CoordinatorTimeouts};
 use crate::runtime::{InterruptSignal, PEER_IDLE_TIMEOUT, SHUTDOWN_TIMEOUT};
 use crate::shard::update_pool::UpdatePool;
 
-/// The options of a server.
+/// The configuration of a server process.
 #[derive(Clone, Debug)]
 pub struct ServerOptions {
-    /// The identity, which says which server it is.
+    /// The server's credentials, which determine its server ID.
     pub identity: Identity,
-    /// The address that it listens on.
+    /// The address to listen on.
     pub listen: SocketAddr,
-    /// The address at which others reach it, if not the one that it connects from.
+    /// The address at which peers reach this server, if it differs from the one that the server connects
+    /// from.
     pub advertise: Option<String>,
-    /// The role of the server.
+    /// Whether the server runs the coordinator or joins it.
     pub role: ServerRole,
-    /// How long it tries to reach the coordinator.
+    /// How long to keep trying to connect to the coordinator.
     pub connect_timeout: Duration,
-    /// Threads with which its shards apply large slices together. With 1, each shard applies them alone.
+    /// The number of threads that the shards share for updating large slices. With 1, each shard updates on
+    /// its own thread.
     pub apply_threads: usize,
 }
 
@@ -46,28 +51,29 @@ pub enum ServerRole {
     Coordinator {
         /// The run's plan.
         plan: Box<Plan>,
-        /// The directory for what the run leaves behind.
+        /// The directory for the run's logs and results.
         run_directory: PathBuf,
-        /// Whether the run in this directory is to go on.
+        /// Whether to resume the run in `run_directory`.
         resume: bool,
-        /// The location of the checkpoints, if not in the run directory: a folder that every server can
-        /// reach, or an object store.
+        /// The checkpoint location, if it is not in the run directory: either a directory that every server
+        /// can reach, or an object store.
         checkpoints: Option<String>,
     },
     /// Any other server, which joins the coordinator at this address.
     Shards {
-        /// `host:port`.
+        /// The coordinator's address, as `host:port`.
         coordinator: String,
     },
 }
 
-/// Serves until the run has ended. The coordinator waits for other processes no longer than the plan says.
-/// Any other server waits for the coordinator's next message no longer than [`PEER_IDLE_TIMEOUT`]. `ready` is
-/// called with the address once the server listens. When `interrupted` resolves, the run is ended in good
-/// order.
+/// Runs a server until the run ends.
+///
+/// The coordinator waits for other processes up to the plan's timeouts. Every other server waits at most
+/// [`PEER_IDLE_TIMEOUT`] for the coordinator's next message. `ready` is called with the bound address once
+/// the server is listening. When `interrupted` resolves, the run shuts down gracefully.
 ///
 /// # Errors
-/// Says why the run could not begin or go on, with the exit code for it.
+/// If the run cannot start or continue. The error includes the exit code.
 pub async fn serve(
     options: ServerOptions,
     ready: impl FnOnce(SocketAddr),
@@ -76,10 +82,10 @@ pub async fn serve(
     serve_with_idle_timeout(options, PEER_IDLE_TIMEOUT, ready, interrupted).await
 }
 
-/// As [`serve`], with another limit on how long peers may be silent.
+/// Like [`serve`], but with a custom timeout for silent peers.
 ///
 /// # Errors
-/// Those of [`serve`].
+/// The same as for [`serve`].
 pub async fn serve_with_idle_timeout(
     mut options: ServerOptions,
     idle_timeout: Duration,
@@ -97,8 +103,8 @@ pub async fn serve_with_idle_timeout(
     serve_on_endpoint(endpoint, address, options, idle_timeout, Box::pin(interrupted)).await
 }
 
-/// The part that does not depend on the caller's types. It is boxed, so that it is compiled once and not
-/// again into each program.
+/// The non-generic part of `serve`. The future is boxed so that it is compiled once, rather than again in
+/// each calling program.
 fn serve_on_endpoint<'a>(
     endpoint: Endpoint,
     address: SocketAddr,
@@ -186,7 +192,8 @@ fn serve_on_endpoint<'a>(
     })
 }
 
-/// Whether this is the address of no machine, on which a server may listen and nobody can reach it.
+/// Returns whether this is an address such as `0.0.0.0`, which a server can listen on but other nodes cannot
+/// connect to.
 fn is_wildcard_address(advertised: &str) -> bool {
     advertised.parse::<SocketAddr>().is_ok_and(|address| address.ip().to_canonical().is_unspecified())
 }

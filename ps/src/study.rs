@@ -1,4 +1,8 @@
 //! Runs the training server of a study inside the program that admits its sites.
+//!
+//! `serve_study` runs the coordinator and the shards on the host program's endpoint. Through a `StudyLink`,
+//! the host supplies the roster and receives each `StudyReport`. Before training, `pool_site_statistics` can
+//! collect the sites' feature statistics to complete the plan.
 
 use std::path::Path;
 

@@ -1,4 +1,4 @@
-//! That a server that follows does not wait for ever for a coordinator that lives and is silent.
+//! Checks that a shard server does not wait forever for a coordinator that is connected but unresponsive.
 #![allow(clippy::unwrap_used, reason = "what fails in a helper fails the test")]
 
 use std::future::pending;
@@ -75,7 +75,7 @@ fn plan() -> Plan {
     }
 }
 
-/// A control stream, as this test sees it: mostly that of the coordinator.
+/// The test's end of a control stream. In most tests it acts as the coordinator.
 struct ControlStream {
     sender: FrameSender,
     receiver: FrameReceiver,
@@ -114,8 +114,8 @@ impl ControlStream {
     }
 }
 
-/// A shard_server joins whoever `script` plays, is told to end after `interrupted`, and ends for the reason given
-/// back.
+/// Runs a shard server against a mock coordinator that follows `script`, and interrupts it when `interrupted`
+/// resolves. Returns the server's exit code and error message.
 async fn run_with_mock_coordinator<F: Future<Output = ()>>(
     limits: Limits,
     script: impl FnOnce(ControlStream) -> F,
@@ -175,7 +175,7 @@ async fn coordinator_times_out_only_after_keepalives_stop() {
             tokio::time::sleep(KEEPALIVE_INTERVAL).await;
             coordinator.send(Body::Alive).await;
         }
-        // It still reads.
+        // Stop sending, but keep reading.
         while coordinator.receive().await.is_some() {}
     };
     assert_timed_out(run_with_mock_coordinator(Limits::default(), falls_silent, pending()).await, Exit::Run);
@@ -186,7 +186,7 @@ async fn coordinator_times_out_only_after_keepalives_stop() {
 async fn coordinator_that_stops_reading_times_out() {
     let deaf = |mut coordinator: ControlStream| async move {
         coordinator.welcome().await;
-        // The result does not fit into the window.
+        // The final parameters do not fit in the stream's flow control window.
         coordinator.send(Body::Order { shard: ShardId(1), order: ShardCommand::Finalize }).await;
         loop {
             tokio::time::sleep(KEEPALIVE_INTERVAL).await;
@@ -213,7 +213,8 @@ async fn interrupted_shard_server_exits_despite_keepalives() {
     assert_eq!(message, "server 1 was interrupted");
 }
 
-/// The first words that server 1 hears when it joins a run of this plan and nobody else does.
+/// Returns the first `count` messages that server 1 receives when it is the only process to join a run of
+/// this plan.
 async fn first_messages_after_join(plan: Plan, count: usize) -> Vec<Body> {
     let authority = RunAuthority::new("scripted").unwrap();
     let issue = |number| -> Identity { authority.issue(Role::Server(ServerId(number))).unwrap() };
@@ -264,7 +265,7 @@ async fn first_messages_after_join(plan: Plan, count: usize) -> Vec<Body> {
 
 #[tokio::test]
 async fn idle_coordinator_sends_keepalives() {
-    // The workers are waited for; nothing else is due.
+    // The coordinator is waiting for workers, so it has nothing else to send.
     let received = first_messages_after_join(plan(), 3).await;
     assert!(matches!(received[..], [Body::Welcome(_), Body::Alive, Body::Alive]), "{received:?}");
 }

@@ -1,7 +1,7 @@
-//! Writes a report on made-up results: `cargo run -p windlass-report --example sample -- report.html`.
+//! Writes a report from synthetic results: `cargo run -p windlass-report --example sample -- report.html`.
 //!
-//! The kind of report follows from the file's ending: html, json, csv or txt. A file name that starts with
-//! `sweep` gets a sweep over workers.
+//! The file extension selects the format: html, json, csv or txt. If the file name starts with `sweep`, the
+//! report shows a sweep over the number of workers.
 
 use std::process::ExitCode;
 
@@ -45,7 +45,7 @@ fn main() -> ExitCode {
     }
 }
 
-/// Lets a run diverge a third of the way.
+/// Modifies a run so that it diverges a third of the way through training.
 fn diverge(run: &mut RunResult) {
     run.curve.truncate(16);
     for (i, point) in run.curve.iter_mut().enumerate().skip(10) {

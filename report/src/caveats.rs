@@ -1,4 +1,8 @@
-//! Finds what could make a reader draw the wrong conclusion from a comparison.
+//! Finds problems that could lead a reader to the wrong conclusion from a comparison.
+//!
+//! `caveats` returns a warning for each problem, such as unequal settings, budgets or seeds, untuned learning
+//! rates, oversubscribed CPUs or missing records. In a sweep, settings are compared only among rows with the
+//! same sweep value.
 
 use std::collections::BTreeSet;
 
@@ -8,14 +12,14 @@ use crate::series::{Series, series};
 use crate::settings::{collect_settings, row_names};
 use crate::sweep::split_by_sweep_value;
 
-/// Rows whose numbers of examples differ by more than this factor did not have the same budget.
+/// The largest ratio between two rows' example counts that still counts as the same budget.
 pub const BUDGET_TOLERANCE: f64 = 1.05;
 /// The settings that not every run records.
 const OPTIONAL_SETTINGS: [&str; 3] = ["machine", "command", "script hash"];
 /// Settings that a user may give each mode, but that can matter more than the mode.
 const CONFOUNDING_SETTINGS: [&str; 3] = ["optimizer", "push-codec", "pull-codec"];
 
-/// The warnings that follow from the rows of a comparison, most serious first.
+/// Returns the warnings for a comparison, most serious first.
 pub fn caveats(comparison: &Comparison) -> Vec<String> {
     let all = series(comparison);
     let rows = CaveatChecker { comparison, all: &all };
@@ -32,7 +36,8 @@ pub fn caveats(comparison: &Comparison) -> Vec<String> {
     warnings
 }
 
-/// Differences among rows that are ranked against each other, which in a sweep are those with the same value.
+/// Warns about differing settings among rows that are ranked against each other. In a sweep, those are the
+/// rows with the same sweep value.
 fn unequal_conditions(comparison: &Comparison) -> Vec<String> {
     let mut warnings: Vec<String> = Vec::new();
     for (_, part) in split_by_sweep_value(comparison) {
@@ -100,7 +105,8 @@ impl CaveatChecker<'_> {
         self.names_matching(|row| row.runs().iter().any(&test))
     }
 
-    /// What the runs actually processed, whatever their plans said.
+    /// Warns if the rows actually processed different numbers of examples, regardless of their planned
+    /// budgets.
     fn unequal_work(&self) -> Option<String> {
         let swept = self.comparison.sweep.as_ref().map(|sweep| sweep.flag.as_str());
         let varies_budget = matches!(swept, Some("epochs" | "rounds" | "data"));
@@ -129,7 +135,7 @@ impl CaveatChecker<'_> {
         })
     }
 
-    /// Runs, rounds and workers that achieved nothing.
+    /// Warns about runs that learned nothing, abandoned rounds, and workers that never contributed.
     fn wasted_runs(&self) -> Vec<String> {
         let mut warnings = Vec::from_iter(self.names_with_run(|run| run.learned_nothing).map(|rows| {
             format!(
@@ -211,7 +217,8 @@ impl CaveatChecker<'_> {
         })
     }
 
-    /// Outside the federated modes, a worker mixes the data of its clients.
+    /// Warns if the data is less skewed than its partition suggests, because outside the federated modes a
+    /// worker pools the data of its clients.
     fn diluted_skew(&self) -> Option<String> {
         let is_diluted = |row: &Series| {
             let clients = row.mode.setting("clients").and_then(|clients| clients.parse::<u64>().ok());

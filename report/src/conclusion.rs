@@ -1,4 +1,8 @@
 //! Ranks the rows of a report, and states the result in a few sentences.
+//!
+//! Rows are ranked by their final accuracy or loss, and by their cost to reach the target under each
+//! `RankingCriterion`. A row is ranked by cost only if all its runs reached the target. The text points out
+//! overlapping confidence intervals and single seeds.
 
 use crate::data::{Comparison, Cost, QualityMetric, Sweep};
 use crate::format::{Unit, compact_percent, format_mean, format_value, join_list, pluralize};
@@ -42,7 +46,7 @@ const EXAMPLES: RankingCriterion = RankingCriterion {
     field: |cost| cost.gradient_evaluations,
 };
 
-/// The main results, one sentence or two each.
+/// Returns the main results, in one or two sentences each.
 pub(crate) fn conclusion(comparison: &Comparison) -> Vec<String> {
     let all = series(comparison);
     if all.is_empty() {
@@ -70,7 +74,8 @@ pub(crate) fn conclusion(comparison: &Comparison) -> Vec<String> {
     sentences
 }
 
-/// The fastest mode at each value, or the best one if there is no target.
+/// Reports the fastest mode at each sweep value, or the mode with the best final result if there is no
+/// target.
 fn summarize_sweep(comparison: &Comparison, sweep: &Sweep, all: &[Series]) -> Vec<String> {
     let mut sentences =
         Vec::from_iter(sweep.varies_workers().then(|| summarize_scaling(sweep, all)).flatten());
@@ -144,7 +149,7 @@ fn describe_ranking(rows: &[&Series], criterion: RankingCriterion, target: &str)
         };
         format!("{} with {}{separate}", row.label, row.format_cost_to_target(unit, field))
     };
-    // A row that is only bounded from above, or not measured, could be the best.
+    // A row whose cost is only an upper bound, or was not measured, could be the best.
     let is_bounded = |row: &Series| {
         row.has_upper_bound()
             || unit == Unit::Seconds && row.runs().iter().any(|run| run.time_includes_loading)
@@ -184,7 +189,8 @@ fn describe_best_final_result(comparison: &Comparison, all: &[Series]) -> Option
     })
 }
 
-/// The first of at least two ranked rows, and the next one, preferably of another mode.
+/// Describes the winner and the runner-up, which is from another mode if possible. `order` must have at least
+/// two rows.
 fn describe_top_two(order: &[(&Series, Mean)], describe: impl Fn(&(&Series, Mean)) -> String) -> String {
     let first = &order[0];
     let second = order.iter().find(|(row, _)| row.mode.name != first.0.mode.name).unwrap_or(&order[1]);
@@ -196,7 +202,7 @@ fn describe_top_two(order: &[(&Series, Mean)], describe: impl Fn(&(&Series, Mean
     format!("{}, {link} {}.{remark}", describe(first), describe(second))
 }
 
-/// Names a row none of whose runs completed, since the rankings skip it.
+/// Reports a row that has no completed run, since the rankings skip such rows.
 fn describe_missing_result(row: &Series) -> Option<String> {
     if !row.completed_runs().is_empty() {
         return None;

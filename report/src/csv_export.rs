@@ -1,4 +1,7 @@
-//! Writes a comparison as CSV: one row for each run, each evaluation or each client.
+//! Exports a comparison as CSV, with one row per run, evaluation, client or sweep point.
+//!
+//! Unknown and non-finite numbers become empty cells. Every record goes through `csv_row`, which keeps
+//! spreadsheets from evaluating text as a formula.
 
 use csv::{QuoteStyle, WriterBuilder};
 
@@ -18,8 +21,8 @@ const COST_COLUMNS: [&str; 9] = [
     "accuracy",
 ];
 
-/// One row for each mode, rate and seed. What is not known is empty; the idle shares of the workers are
-/// joined by semicolons.
+/// Returns CSV with one row per mode, learning rate and seed. Unknown values are empty, and the workers' idle
+/// fractions are joined by semicolons.
 pub fn csv(comparison: &Comparison) -> String {
     let mut header =
         ["mode", "rate", "rate_was_chosen", "seed", "outcome", "reason"].map(String::from).to_vec();
@@ -92,7 +95,7 @@ pub fn csv(comparison: &Comparison) -> String {
     text
 }
 
-/// One row for each evaluation of each run.
+/// Returns CSV with one row per evaluation of each run.
 pub fn curves_csv(comparison: &Comparison) -> String {
     let mut header = ["mode", "rate", "seed"].map(String::from).to_vec();
     header.extend(COST_COLUMNS.map(String::from));
@@ -112,7 +115,7 @@ pub fn curves_csv(comparison: &Comparison) -> String {
     text
 }
 
-/// One row for each client of each federated run.
+/// Returns CSV with one row per client of each federated run.
 pub fn clients_csv(comparison: &Comparison) -> String {
     let header = [
         "mode",
@@ -143,7 +146,7 @@ pub fn clients_csv(comparison: &Comparison) -> String {
     text
 }
 
-/// One row for each mode and value of a sweep, with means over the seeds; `None` without a sweep.
+/// Returns CSV with one row per mode and sweep value, averaged over seeds, or `None` if there is no sweep.
 pub fn sweep_csv(comparison: &Comparison) -> Option<String> {
     let (sweep, all) = (comparison.sweep.as_ref()?, series(comparison));
     let mut text = csv_row(&[
@@ -212,7 +215,7 @@ fn cost_cells(cost: Option<&Cost>) -> Vec<String> {
     fields.map(number).to_vec()
 }
 
-/// The shortest text that reads back as the same number; empty if it is not finite.
+/// Formats a number as the shortest text that parses back to it, or as an empty string if it is not finite.
 fn number(value: f64) -> String {
     if value.is_finite() { value.to_string() } else { String::new() }
 }

@@ -1,59 +1,65 @@
-//! What a comparison of training modes has found.
+//! The serializable results of a comparison of training modes.
+//!
+//! A `Comparison` has one `ModeResult` per row of the report, and each row has one `RunResult` per seed. A
+//! run holds its learning curve, and its `Cost` at the target accuracy and at the end. NaN marks an unknown
+//! number, and is stored in JSON as null.
 
 use serde::{Deserialize, Deserializer, Serialize};
 
-/// A finished comparison: what was run, on what, and what came of it.
+/// The setup and results of a finished comparison.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Comparison {
     /// The heading of the report.
     pub title: String,
-    /// The command that repeats the comparison.
+    /// The command that reproduces the comparison.
     pub command: String,
     /// The model, such as `2nn`.
     pub model: String,
-    /// The data, such as `MNIST`.
+    /// The dataset, such as `MNIST`.
     pub data: String,
-    /// Examples that the modes train on.
+    /// The number of training examples.
     pub train_examples: u64,
-    /// Test examples that accuracy is measured on; 0 if that is unknown, or if it is measured on others.
+    /// The number of test examples that accuracy is measured on, or 0 if that is unknown or another set is
+    /// used.
     pub test_examples: u64,
     /// The examples that accuracy and loss are measured on.
     #[serde(default)]
     pub evaluated_on: EvaluationSet,
-    /// How the examples were dealt to the clients, in words.
+    /// A description of how the examples were partitioned among the clients.
     pub partition: String,
-    /// Owners of data; as many as workers where not federated.
+    /// The number of clients, which own the training data. It equals the number of workers if training is not
+    /// federated.
     pub clients: u64,
-    /// Worker processes.
+    /// The number of worker processes.
     pub workers: u64,
-    /// Server processes.
+    /// The number of server processes.
     pub servers: u64,
-    /// The test accuracy to reach, 0 to 1.
+    /// The target test accuracy, from 0 to 1.
     pub target: Option<f64>,
-    /// Passes over the training data that each run was given.
+    /// The training budget of each run, in epochs.
     #[serde(deserialize_with = "number_or_null")]
     pub budget_passes: f64,
-    /// The same in examples, if all runs have one budget and it is known.
+    /// The training budget in examples, if it is known and the same for all runs.
     #[serde(default)]
     pub budget_examples: Option<u64>,
     /// The setting that the comparison varies, if any.
     #[serde(default)]
     pub sweep: Option<Sweep>,
-    /// The seeds; each mode ran once with each.
+    /// The random seeds. Each mode ran once per seed.
     pub seeds: Vec<u64>,
-    /// How workers or clients differ in speed, in words; empty if they do not.
+    /// A description of how workers or clients differ in speed, or an empty string if they do not.
     pub heterogeneity: String,
-    /// The machine, in words.
+    /// A description of the machine.
     pub machine: String,
-    /// How the learning rates were found.
+    /// How the learning rates were chosen.
     pub rate_choice: LearningRateChoice,
-    /// The modes in the order in which they are shown. A mode may be there twice, with different rates.
+    /// The results of each mode, in display order. A mode may appear twice with different learning rates.
     pub modes: Vec<ModeResult>,
-    /// What the modes are held against.
+    /// The baselines that the modes are compared with.
     pub baselines: Vec<Baseline>,
-    /// Examples by client, then by class; empty if not known.
+    /// The number of examples, indexed by client and then by class. Empty if unknown.
     pub class_counts: Vec<Vec<u64>>,
-    /// Training examples that no client was dealt.
+    /// The number of training examples that were not assigned to any client.
     pub unused_examples: u64,
     /// Problems that may distort the results, a sentence or two each.
     #[serde(default)]
@@ -69,7 +75,7 @@ pub enum EvaluationSet {
     Test,
     /// Examples that were held out of the training set.
     Validation,
-    /// One or the other, depending on the run.
+    /// The test set in some runs, and the validation set in others.
     Mixed,
 }
 
@@ -93,18 +99,18 @@ pub struct Sweep {
     pub values: Vec<String>,
 }
 
-/// One setting of a row.
+/// One configuration setting of a report row.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Setting {
-    /// The flag that sets it, without its dashes, or a description if there is no such flag.
+    /// The setting's flag without its dashes, or a description if it has no flag.
     pub name: String,
-    /// Its value.
+    /// The setting's value, as text.
     pub value: String,
-    /// What it describes.
+    /// The setting's category.
     pub kind: SettingKind,
 }
 
-/// What a setting describes.
+/// The category of a setting.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum SettingKind {
@@ -118,7 +124,7 @@ pub enum SettingKind {
     Cluster,
     /// The training algorithm and its hyperparameters.
     Training,
-    /// It follows from other settings.
+    /// A value that is derived from other settings.
     Derived,
 }
 
@@ -129,30 +135,30 @@ pub struct LearningRateSearch {
     pub trials: Vec<(f64, Option<f64>)>,
 }
 
-/// How the learning rates were found.
+/// How the learning rates of a comparison were chosen.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum LearningRateChoice {
     /// The rows have different learning rates, and there was no search.
     #[default]
     PerMode,
-    /// One rate for all modes.
+    /// All modes use the same learning rate.
     Common {
-        /// The rate.
+        /// The shared learning rate.
         rate: f64,
     },
     /// The script has its own optimizer.
     Script,
-    /// Each mode's rate was chosen from a grid by its accuracy on validation examples.
+    /// Each mode's learning rate was chosen by a grid search on validation accuracy.
     Auto {
-        /// The rates that were tried.
+        /// The learning rates that were tried.
         grid: Vec<f64>,
-        /// Examples that the choice was made on; they are not test examples.
+        /// The number of validation examples used for the choice. They are separate from the test set.
         validation_examples: u64,
-        /// For a script, which of its metrics made the choice, in words.
+        /// For a script, a description of the metric that the choice was based on.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         script_metric: Option<String>,
-        /// Examples whose gradients the search computed.
+        /// The number of examples whose gradients the search computed.
         gradient_evaluations: u64,
         /// How long the search took.
         seconds: f64,
@@ -165,10 +171,10 @@ pub enum LearningRateChoice {
 pub struct ModeResult {
     /// The mode as on the command line, such as `ssp:4`.
     pub name: String,
-    /// The learning rate; no number if the script has its own.
+    /// The learning rate, or NaN if the script sets its own.
     #[serde(deserialize_with = "number_or_null")]
     pub rate: f64,
-    /// Whether the rate was chosen for this mode rather than common to all.
+    /// Whether the learning rate was chosen for this mode, rather than shared by all modes.
     pub rate_was_chosen: bool,
     /// The search that chose the learning rate, if there was one.
     pub tuning: Option<LearningRateSearch>,
@@ -178,11 +184,11 @@ pub struct ModeResult {
     pub batch_size: Option<u64>,
     /// Examples per optimizer step, over all gradients that the step averages.
     pub effective_batch_size: Option<u64>,
-    /// Worker processes; 0 if no run started.
+    /// The number of worker processes, or 0 if no run started.
     pub workers: u64,
-    /// Server processes.
+    /// The number of server processes.
     pub servers: u64,
-    /// The cores that all of these processes shared, if they ran on one machine.
+    /// The number of cores that the workers and servers shared, if they ran on one machine.
     pub cores: Option<u64>,
     /// Every setting that applies to the row, except the seed.
     pub settings: Vec<Setting>,
@@ -197,58 +203,58 @@ impl ModeResult {
     }
 }
 
-/// One run.
+/// The results of one training run.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct RunResult {
     /// The run directory; empty if the run could not start.
     pub directory: String,
-    /// The seed.
+    /// The run's random seed.
     pub seed: u64,
-    /// How it ended.
+    /// How the run ended.
     pub outcome: Outcome,
-    /// What it took to reach the target; none if that never happened or there is no target.
+    /// The cost of reaching the target accuracy, or `None` if there is no target or the run never reached it.
     pub at_target: Option<Cost>,
     /// Whether the first evaluation of a trained model was already past the target, so that `at_target` is the cost
     /// of that evaluation.
     pub target_is_upper_bound: bool,
-    /// What it had taken at its end.
+    /// The total cost at the end of the run.
     pub at_end: Option<Cost>,
-    /// Examples in applied updates.
+    /// The number of examples in applied updates.
     pub examples_applied: u64,
-    /// Those examples per second since the start of training.
+    /// The throughput since the start of training, in applied examples per second.
     #[serde(deserialize_with = "number_or_null")]
     pub examples_per_s: f64,
-    /// Federated rounds.
+    /// The number of federated rounds.
     pub rounds: u64,
-    /// Those of them that ended without a quorum, and changed nothing.
+    /// The number of rounds that ended without a quorum and left the model unchanged.
     pub rounds_abandoned: u64,
-    /// The workers none of whose pushes was applied; `None` if that was not recorded.
+    /// The workers that never had a push applied, or `None` if that was not recorded.
     pub absent_workers: Option<Vec<u64>>,
     /// Whether the clock started before the workers had loaded their data, as in earlier versions.
     pub time_includes_loading: bool,
     /// Whether the final model is no better than the initial one, or than always predicting one class.
     pub learned_nothing: bool,
-    /// What the run did not record.
+    /// Descriptions of the measurements that the run did not record.
     pub missing: Vec<String>,
-    /// The best test accuracy of all evaluations, 0 to 1.
+    /// The best test accuracy over all evaluations, from 0 to 1.
     #[serde(deserialize_with = "number_or_null")]
     pub best_accuracy: f64,
     /// Mean staleness of the applied pushes, in versions.
     #[serde(deserialize_with = "number_or_null")]
     pub staleness_mean: f64,
-    /// The 95th percentile of their staleness, in versions.
+    /// The 95th percentile of the staleness of applied pushes, in versions.
     #[serde(deserialize_with = "number_or_null")]
     pub staleness_p95: f64,
-    /// Share of its time, 0 to 1, in which each worker waited for the servers.
+    /// The fraction of time that each worker spent waiting for the servers, from 0 to 1.
     pub idle_share: Vec<f64>,
-    /// Pushes that came too late and changed nothing.
+    /// The number of pushes that arrived too late to be applied.
     pub pushes_late: u64,
-    /// Examples whose gradients went into late pushes: wasted work.
+    /// The number of examples in late pushes, which is wasted work.
     pub examples_late: u64,
-    /// What became of each client's work; empty where not federated.
+    /// The outcomes of each client's updates. Empty if the run is not federated.
     pub client_contributions: Vec<ClientContribution>,
-    /// The evaluations, in order of time.
+    /// The learning curve, with the evaluations in chronological order.
     pub curve: Vec<LearningCurvePoint>,
 }
 
@@ -256,66 +262,68 @@ pub struct RunResult {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Outcome {
-    /// It used its budget, or stopped at the target.
+    /// The run used its whole budget, or stopped at the target.
     #[default]
     Completed,
-    /// The loss or the values left the finite numbers, or grew without bound.
+    /// The loss or the parameters became NaN or infinite, or grew without bound.
     Diverged {
-        /// What was seen.
+        /// A description of the observed divergence.
         reason: String,
     },
-    /// It was stopped because it took too long.
+    /// The run was stopped because it exceeded its time limit.
     TimedOut {
-        /// The limit.
+        /// The time limit, in seconds.
         after_s: u64,
     },
-    /// It could not go on.
+    /// The run stopped because of an error.
     Failed {
-        /// What happened.
+        /// A description of the failure.
         reason: String,
     },
 }
 
-/// What became of one client's work in one run.
+/// The outcomes of one client's updates in one run.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct ClientContribution {
-    /// The client's number, which is its row in [`Comparison::class_counts`].
+    /// The client's index, which is its row in [`Comparison::class_counts`].
     pub client: u64,
-    /// How often it was asked for an update.
+    /// The number of updates requested from the client.
     pub asked: u64,
-    /// Updates that went into the model.
+    /// The number of updates that were aggregated into the model.
     pub aggregated: u64,
-    /// Updates that came after their round had been closed.
+    /// The number of updates that arrived after their round had closed.
     pub late: u64,
-    /// Updates that never came.
+    /// The number of updates that never arrived.
     pub dropped: u64,
-    /// Training examples that it holds.
+    /// The number of training examples that the client holds.
     pub examples: u64,
     /// Accuracy of the final model on this client's own test examples, 0 to 1, if measured.
     pub accuracy: Option<f64>,
 }
 
-/// One evaluation, with everything that had been spent until then. Bytes are `None` if they were not recorded.
+/// One evaluation, with the cumulative cost of training up to it. Byte counts are `None` if they were not
+/// recorded.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct LearningCurvePoint {
-    /// Since the first step began.
+    /// The seconds since the first step began.
     #[serde(deserialize_with = "number_or_null")]
     pub seconds: f64,
-    /// Steps, or rounds where federated.
+    /// The number of steps, or of rounds in federated modes.
     pub steps: u64,
-    /// Pushes, whatever became of them.
+    /// The number of pushes, whether or not they were applied.
     pub pushes: u64,
-    /// Examples whose gradients were computed, with repetition, also in vain.
+    /// The number of examples whose gradients were computed, including repetitions and discarded work.
     pub gradient_evaluations: u64,
-    /// Gradients or updates, without headers.
+    /// The bytes of pushed gradients or updates, excluding headers.
     pub payload_bytes_up: Option<u64>,
-    /// Values, without headers.
+    /// The bytes of pulled parameters, excluding headers.
     pub payload_bytes_down: Option<u64>,
-    /// UDP payload from workers to servers, with everything.
+    /// The bytes of UDP payload from workers to servers, including protocol overhead.
     pub wire_bytes_up: Option<u64>,
-    /// UDP payload from servers to workers, with everything.
+    /// The bytes of UDP payload from servers to workers, including protocol overhead.
     pub wire_bytes_down: Option<u64>,
-    /// If a worker simulates several clients: the payload if each update needed its own download of the model.
+    /// The payload bytes if each update needed its own download of the model. Set only if a worker simulates
+    /// several clients.
     #[serde(default)]
     pub separate_client_bytes: Option<u64>,
     /// Test accuracy, 0 to 1.
@@ -326,35 +334,36 @@ pub struct LearningCurvePoint {
     pub loss: f64,
 }
 
-/// What had been spent at some moment; not in whole numbers, because a crossing lies between two evaluations.
-/// NaN stands for what is unknown.
+/// The cumulative cost of training up to some point, with the accuracy and loss at that point.
+///
+/// Counts can be fractional, because the target is crossed between two evaluations. Unknown values are NaN.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Cost {
-    /// Since the first step began.
+    /// The seconds since the first step began.
     #[serde(deserialize_with = "number_or_null")]
     pub seconds: f64,
-    /// Steps, or rounds where federated.
+    /// The number of steps, or of rounds in federated modes.
     #[serde(deserialize_with = "number_or_null")]
     pub steps: f64,
-    /// Pushes, whatever became of them.
+    /// The number of pushes, whether or not they were applied.
     #[serde(deserialize_with = "number_or_null")]
     pub pushes: f64,
-    /// Examples whose gradients were computed, with repetition, also in vain.
+    /// The number of examples whose gradients were computed, including repetitions and discarded work.
     #[serde(deserialize_with = "number_or_null")]
     pub gradient_evaluations: f64,
-    /// Gradients or updates, without headers.
+    /// The bytes of pushed gradients or updates, excluding headers.
     #[serde(deserialize_with = "number_or_null")]
     pub payload_bytes_up: f64,
-    /// Values, without headers.
+    /// The bytes of pulled parameters, excluding headers.
     #[serde(deserialize_with = "number_or_null")]
     pub payload_bytes_down: f64,
-    /// UDP payload from workers to servers, with everything.
+    /// The bytes of UDP payload from workers to servers, including protocol overhead.
     #[serde(deserialize_with = "number_or_null")]
     pub wire_bytes_up: f64,
-    /// UDP payload from servers to workers, with everything.
+    /// The bytes of UDP payload from servers to workers, including protocol overhead.
     #[serde(deserialize_with = "number_or_null")]
     pub wire_bytes_down: f64,
-    /// As in [`LearningCurvePoint`].
+    /// The payload bytes if each update needed its own download of the model, as in [`LearningCurvePoint`].
     #[serde(default = "nan", deserialize_with = "number_or_null")]
     pub separate_client_bytes: f64,
     /// Test accuracy, 0 to 1.
@@ -366,12 +375,12 @@ pub struct Cost {
 }
 
 impl Cost {
-    /// Payload in both directions.
+    /// Returns the total payload bytes in both directions.
     pub fn payload_bytes(&self) -> f64 {
         self.payload_bytes_up + self.payload_bytes_down
     }
 
-    /// Bytes on the wire in both directions.
+    /// Returns the total bytes on the wire in both directions.
     pub fn wire_bytes(&self) -> f64 {
         self.wire_bytes_up + self.wire_bytes_down
     }
@@ -396,21 +405,21 @@ impl From<&LearningCurvePoint> for Cost {
     }
 }
 
-/// Something simpler that the modes are held against.
+/// The result of a simpler training method that the modes are compared with.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Baseline {
-    /// What it is, such as `pooled sequential SGD`.
+    /// The baseline's name, such as `pooled sequential SGD`.
     pub name: String,
-    /// Its test accuracy at the end, 0 to 1.
+    /// The final test accuracy, from 0 to 1.
     #[serde(deserialize_with = "number_or_null")]
     pub accuracy: f64,
-    /// Gradient evaluations and the test accuracy after them; may be empty.
+    /// The learning curve, as pairs of examples processed and test accuracy. It may be empty.
     pub curve: Vec<(u64, f64)>,
-    /// What one must know to read the figure.
+    /// The context that a reader needs to interpret the result.
     pub note: String,
 }
 
-/// What models are held against each other by.
+/// The metric by which models are compared.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum QualityMetric {
     Accuracy,
@@ -434,7 +443,7 @@ fn nan() -> f64 {
     f64::NAN
 }
 
-/// JSON writes NaN and infinity as null.
+/// Deserializes a number, reading null as NaN, because NaN and infinity are written to JSON as null.
 fn number_or_null<'de, D: Deserializer<'de>>(deserializer: D) -> Result<f64, D::Error> {
     Ok(Option::<f64>::deserialize(deserializer)?.unwrap_or(f64::NAN))
 }

@@ -2,21 +2,21 @@
 
 use crate::statistics::Mean;
 
-/// What a number counts, which decides how it is written.
+/// The unit of a number, which determines its formatting.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Unit {
     Seconds,
-    /// Seconds, written in the unit that suits them.
+    /// A time in seconds, displayed in a unit that suits its magnitude.
     Duration,
     Count,
     Bytes,
-    /// A share, 0 to 1, written in percent.
+    /// A fraction from 0 to 1, displayed as a percentage.
     Fraction,
     Plain,
     Loss,
 }
 
-/// A mean with its interval, such as `12.3 ± 0.4 s`.
+/// Formats a mean with its confidence interval, such as `12.3 ± 0.4 s`.
 pub(crate) fn format_mean(unit: Unit, mean: Option<Mean>) -> String {
     let Some(Mean { value, half_width, .. }) = mean else { return "–".to_owned() };
     let (divisor, suffix) = match unit {
@@ -39,14 +39,15 @@ pub(crate) fn format_mean(unit: Unit, mean: Option<Mean>) -> String {
     };
     let written = |number: f64| decimal_with_commas(number, decimals);
     match half_width {
-        // Equal values have no spread, not a small one.
+        // Identical values are shown with a spread of exactly 0, to distinguish them from a small spread that
+        // was rounded.
         Some(half) if half <= 1e-12 * value.abs() => format!("{} ± 0{suffix}", written(value)),
         Some(half) => format!("{} ± {}{suffix}", written(value), written(half)),
         None => format!("{}{suffix}", written(value)),
     }
 }
 
-/// A single value in its unit.
+/// Formats a single value with its unit.
 pub(crate) fn format_value(unit: Unit, value: f64) -> String {
     format_mean(unit, value.is_finite().then_some(Mean { value, half_width: None, runs: 1 }))
 }
@@ -71,12 +72,13 @@ pub fn duration(seconds: f64) -> String {
     }
 }
 
-/// A share that was set and not measured, in percent without digits that say nothing.
+/// Formats a fraction as a percentage without trailing zeros. It is meant for configured values rather than
+/// measured ones.
 pub(crate) fn compact_percent(fraction: f64) -> String {
     format!("{}%", compact_number(fraction * 100.0))
 }
 
-/// `1234567` as `1,234,567`.
+/// Formats an integer with thousands separators, such as `1,234,567`.
 pub fn with_commas(number: u64) -> String {
     let digits = number.to_string();
     let mut text = String::new();
@@ -89,7 +91,7 @@ pub fn with_commas(number: u64) -> String {
     text
 }
 
-/// A number of things, such as `1 server` or `2 servers`.
+/// Formats a count with its noun, such as `1 server` or `2 servers`.
 pub fn pluralize(number: impl Into<u64>, noun: &str) -> String {
     let number = number.into();
     let plural = if number == 1 { "" } else { "s" };
@@ -121,7 +123,8 @@ pub fn join_list(items: &[impl AsRef<str>]) -> String {
     }
 }
 
-/// A rate or another number as short as it goes, to five digits.
+/// Formats a number, such as a learning rate, with enough decimals for five significant digits and no
+/// trailing zeros.
 pub fn compact_number(number: f64) -> String {
     if !number.is_finite() {
         return "–".to_owned();
@@ -133,7 +136,7 @@ pub fn compact_number(number: f64) -> String {
     trim_trailing_zeros(&format!("{number:.decimals$}"))
 }
 
-/// A tick of an axis of counts: `0`, `500`, `20 k`, `1.5 M`.
+/// Formats a tick label for a count, such as `0`, `500`, `20 k` or `1.5 M`.
 pub(crate) fn count_tick(value: f64) -> String {
     match value.abs() {
         size if size >= 1e9 => format!("{} G", compact_number(value / 1e9)),
@@ -143,13 +146,14 @@ pub(crate) fn count_tick(value: f64) -> String {
     }
 }
 
-/// A tick of an axis of bytes: `200 kB`, `1 GB`.
+/// Formats a tick label for a size, such as `200 kB` or `1 GB`.
 pub(crate) fn byte_tick(value: f64) -> String {
     let (divisor, suffix) = byte_unit(value);
     format!("{}{suffix}", compact_number(value / divisor))
 }
 
-/// The unit that suits so many seconds: its own seconds, and its symbol after a space.
+/// Chooses a display unit for a duration. Returns the unit's length in seconds, and its symbol with a leading
+/// space.
 pub(crate) fn time_unit(seconds: f64) -> (f64, &'static str) {
     match seconds {
         7200.0.. => (3600.0, " h"),

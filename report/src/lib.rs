@@ -1,6 +1,10 @@
-//! Turns a finished comparison of training modes into a terminal table, CSV, JSON and one HTML page.
+//! Renders the results of training runs as reports and dashboard pages.
 //!
-//! Nothing here does IO: a [`Comparison`] goes in, and every function gives a `String` back.
+//! A [`Comparison`] holds the results of several training modes. `terminal`, `csv`, `json` and `html` render
+//! it, and `caveats` finds problems that could distort it. The cost to reach a target accuracy follows
+//! McMahan et al. (2017). The `live` module renders the dashboard from a `LiveRun`.
+//!
+//! This crate performs no I/O: its renderers take data and return strings.
 
 mod caveats;
 mod conclusion;
@@ -29,9 +33,9 @@ pub use html::html;
 pub use statistics::{Mean, TargetCrossing, confidence_interval, find_crossing, mean, t_quantile};
 pub use terminal::terminal;
 
-/// The comparison as JSON, which reads back into a [`Comparison`].
+/// Serializes the comparison as JSON that can be read back into a [`Comparison`].
 ///
-/// JSON has no NaN and no infinity: a diverged loss is written as `null` and read back as NaN.
+/// JSON cannot represent NaN or infinity, so a diverged loss is written as `null` and read back as NaN.
 pub fn json(comparison: &Comparison) -> String {
     serde_json::to_string_pretty(comparison).expect("the keys are strings, and writing to memory cannot fail")
 }

@@ -1,4 +1,7 @@
 //! Describes the setup of a comparison, and its findings beyond the conclusion.
+//!
+//! `findings` covers baselines, lost work, idle time and failed runs, and `setup_facts` lists the
+//! configuration. Both return plain text, which the terminal and HTML reports share.
 
 use crate::data::{Comparison, EvaluationSet, LearningRateChoice, Outcome};
 use crate::format::{
@@ -18,12 +21,12 @@ pub(crate) fn findings(comparison: &Comparison) -> Vec<String> {
     findings
 }
 
-/// What was run and on what, as pairs of a name and its value.
+/// Returns the setup of the comparison as name-value pairs.
 pub(crate) fn setup_facts(comparison: &Comparison) -> Vec<(&'static str, String)> {
     let all = series(comparison);
     let (shared, differing): (Vec<_>, Vec<_>) =
         collect_settings(&all).into_iter().partition(|setting| setting.is_shared);
-    // What differs between the rows is in their table of settings.
+    // Settings that differ between rows are shown in the settings table instead.
     let unless_differing = |names: &[&str], value: String| {
         if differing.iter().any(|setting| names.contains(&setting.name)) { String::new() } else { value }
     };

@@ -1,4 +1,7 @@
 //! Names, colors and aggregates the rows of a report.
+//!
+//! A `Series` wraps one `ModeResult`, and computes means over its runs and `ClientTotals` for its federated
+//! clients. Every row has a unique label, and rows with the same mode name have the same color.
 
 use std::collections::BTreeMap;
 
@@ -6,24 +9,26 @@ use crate::data::{Comparison, Cost, ModeResult, Outcome, RunResult, SettingKind}
 use crate::format::{Unit, compact_number, format_mean};
 use crate::statistics::{Mean, mean};
 
-/// Stands in for what a run did not record.
+/// The placeholder text for a measurement that a run did not record.
 pub(crate) const MISSING: &str = "missing";
 
-/// One row of the comparison.
+/// One row of the comparison, with its label and chart style.
 #[derive(Debug)]
 pub(crate) struct Series<'a> {
-    /// Its place in the comparison; dash pattern and marker follow from it.
+    /// The row's position in the comparison, which determines its dash pattern.
     pub(crate) index: usize,
-    /// The place of its name among the different names; the colour follows from it.
+    /// The position of the mode's name among the distinct names, which determines the color and the marker
+    /// shape.
     pub(crate) color_index: usize,
-    /// The mode, with what tells this row from others of that mode, except the learning rate and the sweep value.
+    /// The mode's name, plus whatever distinguishes this row from others of that mode, except the learning
+    /// rate and the sweep value.
     pub(crate) name: String,
-    /// A name that no other row has.
+    /// A display name that is unique among the rows.
     pub(crate) label: String,
     pub(crate) mode: &'a ModeResult,
 }
 
-/// What became of one client's work, over all runs of a mode.
+/// The outcomes of one client's updates, summed over all runs of a mode.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct ClientTotals {
     pub(crate) client: u64,
@@ -31,7 +36,7 @@ pub(crate) struct ClientTotals {
     pub(crate) aggregated: u64,
     pub(crate) late: u64,
     pub(crate) dropped: u64,
-    /// Mean over the runs that measured it.
+    /// The client's accuracy, averaged over the runs that measured it.
     pub(crate) accuracy: Option<f64>,
 }
 
@@ -41,13 +46,13 @@ impl ClientTotals {
         self.requested.saturating_sub(self.aggregated + self.late + self.dropped)
     }
 
-    /// Share of the asked updates that went into the model; none if it was never asked.
+    /// Returns the fraction of requested updates that were aggregated, or `None` if none were requested.
     pub(crate) fn aggregated_fraction(&self) -> Option<f64> {
         (self.requested > 0).then(|| self.aggregated as f64 / self.requested as f64)
     }
 }
 
-/// The rows of a comparison, in its order.
+/// Builds the rows of a comparison, in display order.
 pub(crate) fn series(comparison: &Comparison) -> Vec<Series<'_>> {
     let swept = comparison.sweep.as_ref().map(|sweep| sweep.flag.as_str());
     let mut modes: Vec<&str> = Vec::new();
@@ -83,7 +88,8 @@ pub(crate) fn series(comparison: &Comparison) -> Vec<Series<'_>> {
     all
 }
 
-/// What tells a row from the `twins` with its mode, which include it: one short setting, or else its directory.
+/// Returns a label that distinguishes `mode` among `twins`, which are all rows of that mode including itself.
+/// The label is the only differing setting if that is short, or else the run directory.
 fn distinguishing_label(
     mode: &ModeResult,
     twins: &[&ModeResult],
@@ -137,7 +143,7 @@ impl<'a> Series<'a> {
         self.mean_at_target(ratio).or(self.mean_at_end(ratio)).is_some_and(|ratio| ratio.value > OVERHEAD_MAX)
     }
 
-    /// Whether its workers simulate several clients each.
+    /// Whether the row's workers each simulate several clients.
     pub(crate) fn simulates_clients(&self) -> bool {
         self.runs().iter().flat_map(|run| &run.curve).any(|point| point.separate_client_bytes.is_some())
     }
@@ -156,7 +162,7 @@ impl<'a> Series<'a> {
         &self.mode.runs
     }
 
-    /// What the runs took to the target that reached it.
+    /// Returns the cost to reach the target for each run that reached it.
     pub(crate) fn costs_at_target(&self) -> Vec<&'a Cost> {
         self.runs().iter().filter_map(|run| run.at_target.as_ref()).collect()
     }
@@ -172,7 +178,7 @@ impl<'a> Series<'a> {
         mean(&costs).filter(|mean| mean.runs == costs.len())
     }
 
-    /// A mean over the ends of the runs that completed.
+    /// Returns the mean of a final cost or metric over the completed runs.
     pub(crate) fn mean_at_end(&self, field: fn(&Cost) -> f64) -> Option<Mean> {
         let ends = self.completed_runs().into_iter().filter_map(|run| run.at_end.as_ref());
         mean(&ends.map(field).collect::<Vec<_>>())
@@ -188,7 +194,8 @@ impl<'a> Series<'a> {
         self.runs().iter().any(|run| !run.client_contributions.is_empty())
     }
 
-    /// Examples computed for late pushes, and that as a share of all that were computed, over all runs.
+    /// Returns the number of examples in late pushes over all runs, and their fraction of all examples
+    /// processed.
     pub(crate) fn wasted_examples(&self) -> (u64, Option<f64>) {
         let wasted = self.runs().iter().map(|run| run.examples_late).sum();
         let known = self.runs().iter().filter_map(|run| Some((run.examples_late, run.at_end.as_ref()?)));
@@ -198,7 +205,7 @@ impl<'a> Series<'a> {
         (wasted, (all > 0.0).then_some(late / all))
     }
 
-    /// What became of each client's work over all runs, in order of clients.
+    /// Returns each client's update outcomes over all runs, ordered by client ID.
     pub(crate) fn client_totals(&self) -> Vec<ClientTotals> {
         let mut clients: BTreeMap<u64, (ClientTotals, Vec<f64>)> = BTreeMap::new();
         for part in self.runs().iter().flat_map(|run| &run.client_contributions) {
@@ -217,15 +224,15 @@ impl<'a> Series<'a> {
         clients.into_values().map(finish).collect()
     }
 
-    /// The most clients, in any one run, whose data never reached the model.
+    /// Returns the largest number of clients in any single run that never had an update aggregated.
     pub(crate) fn never_aggregated_count(&self) -> usize {
         let of =
             |run: &RunResult| run.client_contributions.iter().filter(|client| client.aggregated == 0).count();
         self.runs().iter().map(of).max().unwrap_or(0)
     }
 
-    /// The tenth of the asked clients whose updates were lost most, and the others; nobody where nothing was
-    /// lost.
+    /// Splits the clients that were ever selected into the 10% with the lowest fraction of aggregated
+    /// updates, and the rest. Both lists are empty if no update was lost.
     pub(crate) fn split_least_aggregated(&self) -> (Vec<ClientTotals>, Vec<ClientTotals>) {
         let mut asked: Vec<ClientTotals> =
             self.client_totals().into_iter().filter(|totals| totals.requested > 0).collect();
@@ -240,14 +247,14 @@ impl<'a> Series<'a> {
     }
 }
 
-/// The mean accuracy of the clients that it was measured on.
+/// Returns the mean accuracy over the clients for which it was measured.
 pub(crate) fn mean_client_accuracy(clients: &[ClientTotals]) -> Option<Mean> {
     mean(&clients.iter().filter_map(|totals| totals.accuracy).collect::<Vec<_>>())
         .map(|mean| Mean { half_width: None, ..mean })
 }
 
-/// A sentence about the rows that a figure has nothing to draw of, so that none is missing without a word;
-/// empty if there are none.
+/// Returns a caption sentence that lists the rows without data in a figure, so that no row is omitted
+/// silently. Empty if there are no such rows.
 pub(crate) fn missing_rows_note<'a>(reason: &str, rows: impl Iterator<Item = &'a Series<'a>>) -> String {
     let labels: Vec<&str> = rows.map(|row| row.label.as_str()).collect();
     if labels.is_empty() {
@@ -257,7 +264,7 @@ pub(crate) fn missing_rows_note<'a>(reason: &str, rows: impl Iterator<Item = &'a
     }
 }
 
-/// How a run ended, in words.
+/// Describes how a run ended.
 pub(crate) fn describe_outcome(outcome: &Outcome) -> String {
     match outcome {
         Outcome::Completed => "completed".to_owned(),

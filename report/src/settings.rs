@@ -56,7 +56,8 @@ impl SettingValues<'_> {
     }
 }
 
-/// Names some rows. In a sweep, all rows of a mode or of a value are named together.
+/// Returns display names for `rows`. In a sweep, a single name stands for all rows of a mode or of a sweep
+/// value if all of them are included.
 pub(crate) fn row_names(comparison: &Comparison, rows: &[&Series], all: &[Series]) -> Vec<String> {
     let has_all = |belongs: &dyn Fn(&Series) -> bool| {
         all.iter().filter(|one| belongs(one)).all(|one| rows.iter().any(|row| row.index == one.index))

@@ -1,4 +1,8 @@
-//! Sums up what several seeds have given, without hiding how many they were.
+//! Computes statistics over the runs with different seeds.
+//!
+//! A `Mean` always carries its number of runs, and has a 95% Student's t confidence interval if there are at
+//! least two. `find_crossing` locates the `TargetCrossing` at which a learning curve reaches a target
+//! accuracy, following McMahan et al. (2017).
 
 use crate::data::{Cost, LearningCurvePoint};
 
@@ -8,18 +12,19 @@ const T_QUANTILES_95: [f64; 30] = [
     2.120, 2.110, 2.101, 2.093, 2.086, 2.080, 2.074, 2.069, 2.064, 2.060, 2.056, 2.052, 2.048, 2.045, 2.042,
 ];
 
-/// A mean over runs.
+/// A mean over runs, with its confidence interval and sample size.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Mean {
     /// The mean.
     pub value: f64,
-    /// Half the width of the 95 % confidence interval; none for a single run.
+    /// The half-width of the 95% confidence interval, or `None` for a single run.
     pub half_width: Option<f64>,
-    /// The runs it is over.
+    /// The number of runs in the mean.
     pub runs: usize,
 }
 
-/// The mean of the finite values, and what can be said of its spread; none if there are no values.
+/// Returns the mean of the finite values with its confidence interval, or `None` if there are no finite
+/// values.
 pub fn mean(values: &[f64]) -> Option<Mean> {
     let finite: Vec<f64> = values.iter().copied().filter(|value| value.is_finite()).collect();
     let runs = finite.len();
@@ -30,8 +35,8 @@ pub fn mean(values: &[f64]) -> Option<Mean> {
     Some(Mean { value, half_width: confidence_interval(&finite).map(|(_, half_width)| half_width), runs })
 }
 
-/// The mean and the half-width of its 95 % Student t interval; none for fewer than two finite values, of
-/// which no spread can be known.
+/// Returns the mean and the half-width of its 95% Student's t interval. Returns `None` for fewer than two
+/// finite values, whose variance cannot be estimated.
 pub fn confidence_interval(values: &[f64]) -> Option<(f64, f64)> {
     let finite: Vec<f64> = values.iter().copied().filter(|value| value.is_finite()).collect();
     let count = finite.len() as f64;
@@ -43,12 +48,14 @@ pub fn confidence_interval(values: &[f64]) -> Option<(f64, f64)> {
     Some((mean, t_quantile(finite.len() - 1) * (variance / count).sqrt()))
 }
 
-/// The two-sided 95 % quantile of Student's t distribution; infinite for no degrees of freedom.
+/// Returns the two-sided 95% quantile of Student's t distribution, which is infinite for zero degrees of
+/// freedom.
 pub fn t_quantile(degrees_of_freedom: usize) -> f64 {
     match degrees_of_freedom {
         0 => f64::INFINITY,
         1..=30 => T_QUANTILES_95[degrees_of_freedom - 1],
-        // Cornish and Fisher's expansion around the normal quantile; off by less than 0.0001 from 31 on.
+        // This is the Cornish-Fisher expansion around the normal quantile. Its error is below 0.0001 for 31
+        // or more degrees of freedom.
         _ => {
             let (z, v) = (1.959_964_f64, degrees_of_freedom as f64);
             z + (z.powi(3) + z) / (4.0 * v)
@@ -57,21 +64,23 @@ pub fn t_quantile(degrees_of_freedom: usize) -> f64 {
     }
 }
 
-/// Where a curve reaches a target.
+/// The point at which a learning curve reaches the target accuracy.
 #[derive(Clone, Debug, PartialEq)]
 pub struct TargetCrossing {
-    /// What it took.
+    /// The cost of training up to the crossing.
     pub cost: Cost,
-    /// Whether the target may have been reached much earlier.
+    /// Whether `cost` is only an upper bound, because the target may have been reached much earlier.
     pub is_upper_bound: bool,
 }
 
-/// What it took to reach the target, by the rule of McMahan et al. (2017): the curve is made monotone by
-/// taking the best accuracy so far, and the crossing is interpolated between the two evaluations around it.
+/// Returns the cost to reach the target accuracy, or `None` if the curve never reaches it.
 ///
-/// Accuracy rises too steeply at first to interpolate from the untrained model. If the first evaluation of a trained
-/// model is past the target, its cost is returned as an upper bound. Evaluations without a finite accuracy are
-/// skipped. None if the target is never reached.
+/// Following McMahan et al. (2017), the curve is made monotone by taking the best accuracy so far, and the
+/// crossing is interpolated between the two evaluations around it.
+///
+/// Accuracy rises too steeply at first to interpolate from the untrained model. If the first evaluation of a
+/// trained model is past the target, its cost is returned as an upper bound. Evaluations without a finite
+/// accuracy are skipped.
 pub fn find_crossing(curve: &[LearningCurvePoint], target: f64) -> Option<TargetCrossing> {
     let mut before: Option<(&LearningCurvePoint, f64)> = None;
     for point in curve.iter().filter(|point| point.accuracy.is_finite()) {
@@ -82,7 +91,7 @@ pub fn find_crossing(curve: &[LearningCurvePoint], target: f64) -> Option<Target
         return Some(match before.filter(|(previous, _)| previous.steps > 0) {
             None => TargetCrossing { cost: Cost::from(point), is_upper_bound: point.steps > 0 },
             Some((previous, best)) => {
-                // Below the target before and not below it now, so the divisor is positive.
+                // `best` is below the target and this point is not, so the divisor is positive.
                 let fraction = (target - best) / (point.accuracy - best);
                 let cost = interpolate_cost(&Cost::from(previous), &Cost::from(point), fraction, target);
                 TargetCrossing { cost, is_upper_bound: false }
@@ -109,8 +118,8 @@ fn interpolate_cost(from: &Cost, to: &Cost, fraction: f64, accuracy: f64) -> Cos
     }
 }
 
-/// The mean of several curves `(x, y)`, each in order of x, from where all have begun. A curve that has ended keeps
-/// its last value, so the mean ends with that of the final results.
+/// Averages curves of `(x, y)` points sorted by x, starting at the first x by which all have begun. A curve
+/// that has ended keeps its last value, so the last point is the mean of the final results.
 pub(crate) fn mean_curve(curves: &[Vec<(f64, f64)>]) -> Vec<(f64, f64)> {
     let begin = curves.iter().map(|curve| curve.first().map_or(f64::INFINITY, |at| at.0));
     let begin = begin.fold(f64::NEG_INFINITY, f64::max);
@@ -125,7 +134,7 @@ pub(crate) fn mean_curve(curves: &[Vec<(f64, f64)>]) -> Vec<(f64, f64)> {
         .collect()
 }
 
-/// The value of a curve that is not empty, between its points on a straight line.
+/// Linearly interpolates a nonempty curve at `x`.
 fn value_at(curve: &[(f64, f64)], x: f64) -> f64 {
     let next = curve.partition_point(|at| at.0 < x).min(curve.len() - 1);
     let (to, from) = (curve[next], curve[next.saturating_sub(1)]);
@@ -184,7 +193,7 @@ mod tests {
 
     #[test]
     fn crossing_interpolates_from_best_accuracy_so_far() {
-        // The dip to 0.5 is filled up to 0.96: the crossing is half-way between steps 2 and 3.
+        // The dip to 0.5 counts as 0.96, the best so far, so the crossing is halfway between steps 2 and 3.
         let cost = find_crossing(&curve(&[0.90, 0.96, 0.5, 0.98]), 0.97).unwrap().cost;
         assert!((cost.steps - 2.5).abs() < 1e-9);
     }
@@ -199,7 +208,7 @@ mod tests {
         assert_eq!(found(&curve(&[0.5])), Some((0.0, false)), "the initial model costs nothing");
         assert_eq!(found(&curve(&[0.2, 0.9])), Some((1.0, true)), "the untrained model is no bracket");
         assert_eq!(found(&curve(&[0.2, 0.9])[1..]), Some((1.0, true)));
-        // Half-way between steps 1 and 3.
+        // The crossing is halfway between steps 1 and 3.
         assert_eq!(found(&curve(&[0.1, 0.25, f64::NAN, 0.75])), Some((2.0, false)));
         assert_eq!(find_crossing(&curve(&[f64::NAN]), 0.4), None);
     }

@@ -19,7 +19,7 @@ pub(crate) struct SweepLine<'a> {
 pub(crate) struct Scaling {
     /// The ratio of the throughputs.
     pub(crate) speedup: f64,
-    /// That ratio, divided by the ratio of the workers.
+    /// The speedup divided by the ratio of the worker counts.
     pub(crate) efficiency: f64,
 }
 
@@ -29,7 +29,8 @@ impl Sweep {
     }
 }
 
-/// The comparison at each value of its sweep, with that value. Without a sweep, it is the only part.
+/// Splits a comparison into one comparison per sweep value. Without a sweep, returns the whole comparison as
+/// the only part.
 pub(crate) fn split_by_sweep_value(comparison: &Comparison) -> Vec<(Option<&str>, Comparison)> {
     let Some(sweep) = &comparison.sweep else { return vec![(None, comparison.clone())] };
     let empty = Comparison { sweep: None, modes: Vec::new(), ..comparison.clone() };

@@ -1,18 +1,22 @@
-//! A table that is laid out for a terminal here and as HTML elsewhere.
+//! Defines the tables of a report, and lays them out for a terminal.
+//!
+//! The `html` module renders the same `Table` type. If a table is too wide, its least important columns are
+//! dropped and named in a note, and then its cells are wrapped.
 
-/// On which side a column's cells are flush.
+/// The horizontal alignment of a column's cells.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Align {
     Left,
     Right,
 }
 
-/// One column.
+/// The heading and layout options of a table column.
 #[derive(Debug)]
 pub(crate) struct Column {
     pub(crate) heading: String,
     pub(crate) align: Align,
-    /// Where the table is too wide, the columns with the highest number go first; 0 always stays.
+    /// The order in which columns are dropped from a table that is too wide, highest first. A column with 0
+    /// is never dropped.
     pub(crate) drop_priority: u8,
 }
 
@@ -56,8 +60,8 @@ impl Table {
         self
     }
 
-    /// The table within `width` columns of text: less important columns are left out, and a note says which;
-    /// then the widest columns of words are folded.
+    /// Renders the table within `width` characters. If necessary, less important columns are dropped and
+    /// listed in a note, and then the widest columns are wrapped.
     pub(crate) fn render_text(&self, width: usize) -> String {
         let mut shown: Vec<usize> = (0..self.columns.len()).collect();
         let mut omitted = Vec::new();
@@ -86,7 +90,7 @@ impl Table {
         text
     }
 
-    /// The column to leave out first; of equals the last one.
+    /// Returns the position in `shown` of the next column to drop. On a tie, it is the last one.
     fn least_important_column(&self, shown: &[usize]) -> Option<usize> {
         let indices = (0..shown.len()).filter(|index| self.columns[shown[*index]].drop_priority > 0);
         indices.max_by_key(|index| self.columns[shown[*index]].drop_priority)
@@ -101,7 +105,7 @@ impl Table {
         shown.iter().map(|at| self.natural_width(*at) + COLUMN_GAP).sum::<usize>().saturating_sub(COLUMN_GAP)
     }
 
-    /// Takes from the widest column until all fit, but leaves eight characters to each.
+    /// Shrinks the widest column repeatedly until the table fits, but never below eight characters.
     fn fit_widths(&self, shown: &[usize], width: usize) -> Vec<usize> {
         let mut widths: Vec<usize> = shown.iter().map(|at| self.natural_width(*at)).collect();
         let gaps = COLUMN_GAP * widths.len().saturating_sub(1);
@@ -112,7 +116,7 @@ impl Table {
         widths
     }
 
-    /// One row, on as many lines as its longest folded cell needs.
+    /// Renders one row, on as many lines as its longest wrapped cell needs.
     fn render_row(&self, shown: &[usize], widths: &[usize], cells: &[&str]) -> String {
         let wrapped_cells: Vec<Vec<String>> =
             cells.iter().zip(widths).map(|(cell, width)| wrap_text(cell, *width)).collect();
@@ -135,7 +139,7 @@ impl Table {
     }
 }
 
-/// Text on lines of at most `width` characters, broken between words where that is possible.
+/// Wraps text into lines of at most `width` characters, breaking between words where possible.
 pub(crate) fn wrap_text(text: &str, width: usize) -> Vec<String> {
     let width = width.max(1);
     let mut lines = vec![String::new()];

@@ -1,4 +1,7 @@
 //! Builds the tables of a report.
+//!
+//! `tables` returns the detailed tables for the terminal and HTML reports, and `overview` returns the
+//! terminal's summary. Tables without rows and columns without values are omitted.
 
 use crate::data::{Comparison, Cost, Outcome, QualityMetric, RunResult};
 use crate::format::{Unit, compact_percent, format_mean, format_value, with_commas};
@@ -8,7 +11,7 @@ use crate::statistics::mean;
 use crate::sweep::{sweep_lines, throughput};
 use crate::table::{Column, Row, Table};
 
-/// All tables that have something to say, in the order in which they are shown.
+/// Returns all nonempty tables, in display order.
 pub(crate) fn tables(comparison: &Comparison) -> Vec<Table> {
     let all = series(comparison);
     let all_tables = [
@@ -67,7 +70,7 @@ const SEPARATE_CLIENTS_NOTE: &str = "A worker that simulates several clients sha
                                 clients\" is calculated, not measured: the uploaded payload, plus one whole model for \
                                 each client that trains, without protocol overhead.";
 
-/// The columns that name a row, followed by these.
+/// Returns the columns that identify a row, followed by `others`.
 fn columns(comparison: &Comparison, others: impl IntoIterator<Item = Column>) -> Vec<Column> {
     let swept = comparison.sweep.as_ref().map_or("", |sweep| &sweep.flag);
     ["mode", swept, "lr"].map(|heading| Column::left(heading, 0)).into_iter().chain(others).collect()

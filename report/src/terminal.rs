@@ -6,9 +6,10 @@ use crate::narrative::{findings, setup_facts};
 use crate::table::wrap_text;
 use crate::tables::{overview, tables};
 
-/// The details, followed by the answer, which stays on the screen. Lines have at most `width` characters.
+/// Renders a comparison as text, with lines of at most `width` characters.
 ///
-/// Below about 60 columns even folded cells may stick out.
+/// The details come first, so that the conclusion stays on the screen. Below about 60 columns, tables may
+/// overflow even with wrapped cells.
 pub fn terminal(comparison: &Comparison, width: usize) -> String {
     let mut parts = Vec::from_iter(tables(comparison).iter().map(|table| table.render_text(width)));
     parts.push(findings(comparison).iter().map(|finding| hanging_indent("- ", finding, width)).collect());
@@ -32,7 +33,7 @@ pub fn terminal(comparison: &Comparison, width: usize) -> String {
     parts.join("\n")
 }
 
-/// Text behind a label, with the lines after the first set in under its beginning.
+/// Wraps `text` after `label`, indenting continuation lines by the width of the label.
 fn hanging_indent(label: &str, text: &str, width: usize) -> String {
     let indent = label.chars().count();
     let lines = wrap_text(text, width.saturating_sub(indent));

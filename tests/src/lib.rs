@@ -1,11 +1,17 @@
-//! Shows that a cluster trains what a single process would train, without a socket, a thread or a clock.
+//! Deterministic tests that check that a cluster trains the same model as a single process would.
 //!
-//! [`cluster`] runs the real cores with messages in memory; [`oracle`] says what must come out; [`scenario`]
-//! plays text files against one core. The tests themselves are in `tests/tests`, the text files in
-//! `tests/scenarios`, and patches that each break one rule in `tests/mutations`.
+//! The real cores run without sockets, threads or a real clock, so a seed reproduces any failure.
 //!
-//! `WINDLASS_SEED=17` replays one seed, `WINDLASS_SEED_TIMES=20` searches twenty times as many, and
-//! `UPDATE_SCENARIOS=1` rewrites the text files with what came out.
+//! - [`cluster`] connects the cores with in-memory messages. `sim` also simulates the network, the disk and
+//!   server faults.
+//! - [`oracle`] computes the expected results, and `check` verifies the invariants of a run.
+//! - [`scenario`] runs commands from text files against one core.
+//!
+//! The tests themselves are in `tests/tests`, and the scenario files are in `tests/scenarios`. Each patch in
+//! `tests/mutations` deliberately breaks one rule.
+//!
+//! `WINDLASS_SEED=17` replays one seed, `WINDLASS_SEED_TIMES=20` runs twenty times as many seeds, and
+//! `UPDATE_SCENARIOS=1` rewrites the scenario files with the actual output.
 
 pub mod audit;
 pub mod check;

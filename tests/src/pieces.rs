@@ -1,10 +1,10 @@
-//! Lends tensors to an in-place reduce, and collects what it has written into them.
+//! Lends tensors to an in-place reduce and collects them afterward, with the results written into them.
 
 use std::sync::mpsc::{self, Receiver, Sender};
 
 use windlass_worker_core::collective::Piece;
 
-/// A tensor that returns to its lender when the call drops it.
+/// A tensor that is sent back to its lender when the collective call drops it.
 struct LentTensor {
     index: usize,
     elements: Vec<f32>,
@@ -19,17 +19,17 @@ impl AsMut<[f32]> for LentTensor {
 
 impl Drop for LentTensor {
     fn drop(&mut self) {
-        // The lender is gone if its call has failed.
+        // The receiver has already been dropped if the call failed.
         let _ = self.lender.send((self.index, std::mem::take(&mut self.elements)));
     }
 }
 
-/// The tensors that calls have released.
+/// Receives the lent tensors as collective calls release them.
 #[derive(Debug)]
 pub struct ReturnedTensors(Receiver<(usize, Vec<f32>)>);
 
 impl ReturnedTensors {
-    /// Their elements, end to end and in the order in which they were lent.
+    /// Concatenates the returned tensors in the order in which they were lent.
     pub fn concat(self) -> Vec<f32> {
         let mut tensors = Vec::from_iter(self.0.try_iter());
         tensors.sort_by_key(|&(index, _)| index);
@@ -37,7 +37,8 @@ impl ReturnedTensors {
     }
 }
 
-/// Copies tensors into pieces that a call can own.
+/// Copies tensors into pieces that a collective call can own, and returns them with a receiver for the
+/// results.
 pub fn lend(tensors: &[&[f32]]) -> (Vec<Piece>, ReturnedTensors) {
     let (lender, returned) = mpsc::channel();
     let piece = |(index, tensor): (usize, &&[f32])| -> Piece {

@@ -1,6 +1,11 @@
-//! Poses problems to train on.
+//! Synthetic training problems for tests.
 //!
-//! A problem has a gradient for each worker, step and set of values, and for each client's local steps.
+//! A `Problem` defines a deterministic gradient for each worker, step and parameter vector, and for each
+//! local step of a client. The simulated workers and the oracles therefore compute identical gradients from
+//! identical parameters.
+//!
+//! `Quadratic` has exact arithmetic, while `NoisyQuadratic` and `MlpProblem` round, which exposes a wrong
+//! order of operations. `ClientOptima` has a known fixed point under federated averaging.
 
 mod client_optima;
 mod local;
@@ -21,26 +26,26 @@ pub use noisy_quadratic::NoisyQuadratic;
 pub use quadratic::Quadratic;
 pub use rows::RowBatch;
 
-/// What is trained, and on what.
+/// A model and its training data.
 pub trait Problem: Debug {
     /// The variables of the model.
     fn variables(&self) -> Vec<Variable>;
 
-    /// How many examples this worker's batch has in this step.
+    /// Returns the batch size of `worker` in `step`.
     fn examples(&self, worker: WorkerId, step: Step) -> u32;
 
-    /// Writes the mean gradient of this worker's batch at these values, in layout order, and returns the mean
-    /// loss. It depends on nothing else.
+    /// Writes the mean gradient of the worker's batch at the given parameters, in layout order, and returns
+    /// the mean loss. The result depends only on the arguments.
     fn gradient(&self, worker: WorkerId, step: Step, values: &[f32], gradient: &mut [f32]) -> f32;
 
-    /// The data of a client, and its work in a round. By default it makes one step on the batch of the worker
-    /// with its number.
+    /// Returns a client's data size and work per round. By default, a client takes one step on the batch of
+    /// the worker with the same ID.
     fn client(&self, client: ClientId) -> ClientWorkload {
         let examples = self.examples(WorkerId(client.0), Step(0));
         ClientWorkload { examples, steps: 1, batch: examples }
     }
 
-    /// As [`gradient`](Self::gradient), for one local step of a client in a round.
+    /// Like [`gradient`](Self::gradient), but for one local step of a client in a round.
     fn local_gradient(
         &self,
         client: ClientId,
@@ -53,13 +58,13 @@ pub trait Problem: Debug {
     }
 }
 
-/// The data of a client, and its work in a round.
+/// The size of a client's data and the amount of training that it does per round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ClientWorkload {
-    /// Number of its examples, which is its weight in a mean.
+    /// The number of examples that the client owns, which is its weight in the mean.
     pub examples: u32,
     /// Local steps in each round.
     pub steps: u64,
-    /// Examples of each step.
+    /// The batch size of each local step.
     pub batch: u32,
 }

@@ -1,17 +1,18 @@
-//! Chooses the seeds of each test: its own, more of them, or a single one to replay.
+//! Chooses the seeds that a test runs: its default range, a scaled range, or a single seed to replay.
 
 use std::str::FromStr;
 
-/// Replays one seed of every test that is run.
+/// The environment variable that selects a single seed for every test to replay.
 pub const SEED_ENV_VAR: &str = "WINDLASS_SEED";
-/// Multiplies the number of seeds: 10 for a long search, 0.25 for a quick look.
+/// The environment variable that scales the number of seeds, such as 10 for a long search or 0.25 for a quick
+/// check.
 pub const SEED_MULTIPLIER_ENV_VAR: &str = "WINDLASS_SEED_TIMES";
 
-/// The first `count` seeds, times [`SEED_MULTIPLIER_ENV_VAR`] from the environment, or only the one named by
-/// [`SEED_ENV_VAR`].
+/// Returns the first `count` seeds, with `count` scaled by [`SEED_MULTIPLIER_ENV_VAR`]. If [`SEED_ENV_VAR`]
+/// is set, returns only that seed.
 ///
 /// # Panics
-/// If a variable is set to something that is not a number.
+/// Panics if either variable cannot be parsed as a number.
 pub fn seeds(count: u64) -> std::ops::Range<u64> {
     match env_number(SEED_ENV_VAR) {
         Some(seed) => seed..seed + 1,
@@ -19,7 +20,8 @@ pub fn seeds(count: u64) -> std::ops::Range<u64> {
     }
 }
 
-/// Whether all seeds are run. Then a test may ask how often something has happened over all of them.
+/// Returns whether tests run at least their default seeds. Only then may a test assert how often an event
+/// occurred across all seeds.
 pub fn runs_all_seeds() -> bool {
     env_number::<u64>(SEED_ENV_VAR).is_none() && seed_multiplier() >= 1.0
 }

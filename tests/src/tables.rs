@@ -1,4 +1,4 @@
-//! Holds the contents of embedding tables bit for bit, so that they can be compared.
+//! Records the contents of embedding tables as raw bits, for exact comparison.
 
 use std::collections::BTreeMap;
 
@@ -6,7 +6,7 @@ use windlass_common::embedding::{RecordKind, Table, TableColumns, Tables};
 
 use crate::audit::bits;
 
-/// Everything that determines how a table, or a shard's part of it, continues to train.
+/// The complete training state of an embedding table, or of one shard's part of it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TableContents {
     /// The seed of the initial rows.
@@ -15,26 +15,26 @@ pub struct TableContents {
     pub step: u64,
     /// The rows by id.
     pub rows: BTreeMap<u64, RowContents>,
-    /// The count and the last step of each id that waits for admission.
+    /// For each id that awaits admission, the number of steps that contained it and the latest such step.
     pub candidates: BTreeMap<u64, (u64, u64)>,
 }
 
-/// One row.
+/// The weights and optimizer state of one embedding row.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RowContents {
-    /// The bits of its weights.
+    /// The bit patterns of the row's weights.
     pub weights: Vec<u32>,
-    /// The bits of its optimizer state.
+    /// The bit patterns of the row's optimizer state.
     pub state: Vec<u32>,
-    /// The step of its last update, if the table has expiry or a row limit.
+    /// The step of the row's last update, if the table has expiry or a row limit.
     pub last_step: Option<u64>,
 }
 
 impl TableContents {
-    /// What a checkpoint would hold of a table.
+    /// Captures the contents that a checkpoint of `table` would have.
     ///
     /// # Panics
-    /// If the table counts other records than it yields.
+    /// Panics if the table's record counts do not match the records that it yields.
     pub fn from_table(table: &Table) -> Self {
         let (layout, mut columns) = (table.spec().layout(), TableColumns::default());
         let kinds = [RecordKind::Row, RecordKind::Candidate];
@@ -63,10 +63,10 @@ impl TableContents {
         tables.iter().map(|(_, table)| Self::from_table(table)).collect()
     }
 
-    /// Joins the shards' parts of each table.
+    /// Merges the shards' parts of each table.
     ///
     /// # Panics
-    /// If the parts are of different steps, or two have the same row.
+    /// Panics if the parts are from different steps, or if two parts contain the same row.
     pub fn join(mut shards: impl Iterator<Item = Vec<Self>>) -> Vec<Self> {
         let mut tables = shards.next().unwrap_or_default();
         for parts in shards {

@@ -1,5 +1,10 @@
-//! Makes steps last as long as the plan says, so that a comparison of modes does not depend on the system's
-//! scheduler.
+//! Pads training steps to the durations that the plan specifies, so that comparisons between modes do not
+//! depend on the operating system's scheduler.
+//!
+//! `Emulation` samples each step's duration from the seed, the worker and the step number, and sleeps for the
+//! part that the computation does not use. A `StepTimer` tracks one step, and can exclude time spent waiting
+//! or encoding. A step that computes for longer than both its sampled duration and the mean is counted as an
+//! overrun, and is never an error.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -10,7 +15,7 @@ use windlass_common::records::StepTimeOverruns;
 
 use crate::client::Timeline;
 
-// Earlier names, which released programs may use.
+// An alias for backward compatibility.
 #[doc(hidden)]
 pub use self::StepTimer as Begun;
 
@@ -21,17 +26,17 @@ pub use self::StepTimer as Begun;
     "step {step} took {found:?} to compute, longer than its emulated {planned:?} and the mean of {mean:?}"
 )]
 pub struct StepTimeError {
-    /// The step, counted over all of this worker's steps.
+    /// The index of the step among all of this worker's steps.
     pub step: u64,
-    /// Its emulated time.
+    /// The step's emulated duration.
     pub planned: Duration,
-    /// The mean of the times that are drawn for such steps.
+    /// The mean of the distribution from which the duration was sampled.
     pub mean: Duration,
-    /// The time it took.
+    /// The time that the step actually took.
     pub found: Duration,
 }
 
-/// The emulated times of one worker's steps.
+/// Emulates a worker's speed by padding each step to a sampled duration.
 #[derive(Debug)]
 pub struct Emulation {
     heterogeneity: Heterogeneity,
@@ -39,37 +44,40 @@ pub struct Emulation {
     worker: WorkerId,
     workers: u32,
     step: u64,
-    /// Time by which steps were longer than drawn. Later steps sleep less to make up for it.
+    /// The time by which earlier steps exceeded their sampled durations. Later steps sleep less to
+    /// compensate.
     time_debt: Duration,
-    /// Time spent in steps, including the sleep that makes them last.
+    /// The total time spent in steps, including the sleep that pads them.
     computing: Duration,
     overruns: StepTimeOverruns,
     /// Reports the overruns to the coordinator.
     timeline: Option<Arc<Timeline>>,
 }
 
-/// A step that has begun.
+/// Tracks the compute time of a step in progress.
 #[derive(Debug)]
 pub struct StepTimer {
     started_at: Instant,
-    /// How long the step is to take, and the mean of such times; `None` emulates no time.
+    /// The step's sampled duration and the mean of its distribution, or `None` if step times are not
+    /// emulated.
     planned: Option<(Duration, Duration)>,
     /// The value of [`Emulation::time_debt`] when the step began.
     time_debt: Duration,
-    /// Time since then that was not spent computing.
+    /// The time within this step that was not spent computing, and does not count toward its duration.
     excluded_time: Duration,
-    /// Time since then that was spent sleeping, so that the step lasts.
+    /// The time slept so far to pad this step.
     sleep_time: Duration,
 }
 
 impl StepTimer {
-    /// Takes this much out of the step's time, because the worker was waiting or encoding and not computing.
+    /// Excludes `time` from the step's duration, because the worker spent it waiting or encoding instead of
+    /// computing.
     pub fn set_aside(&mut self, time: Duration) {
         self.excluded_time += time;
     }
 
-    /// To be called when this share of the step's computation is done. Sleeps until the same share of its
-    /// time has passed.
+    /// Sleeps until the fraction `progress` of the step's emulated duration has passed. Call this when the
+    /// same fraction of the computation is done.
     pub fn reach(&mut self, progress: f64) {
         let rest = self.remaining_sleep(progress);
         if !rest.is_zero() {
@@ -92,7 +100,7 @@ impl StepTimer {
 }
 
 impl Emulation {
-    /// Emulates the steps of this worker as the plan says. The first one has the number `first`.
+    /// Creates the emulation that the plan specifies for `worker`, starting at step `first`.
     pub fn new(plan: &Plan, worker: WorkerId, first: Step) -> Self {
         Self {
             heterogeneity: plan.heterogeneity,
@@ -104,7 +112,7 @@ impl Emulation {
         }
     }
 
-    /// Emulates nothing: steps take as long as they take.
+    /// Creates an emulation that measures steps but never pads them.
     pub fn none() -> Self {
         Self {
             heterogeneity: Heterogeneity::default(),
@@ -143,15 +151,15 @@ impl Emulation {
         }
     }
 
-    /// Ends a step when its computation is done. Sleeps until the step's time is over, and returns how long
-    /// the step was. A step that is never ended does not count.
+    /// Ends a step whose computation is done, by sleeping for the rest of its emulated duration. Returns the
+    /// step's actual duration. A step that is never finished is not counted.
     ///
-    /// A distribution such as the exponential one sometimes gives a time that is too short for any
-    /// computation. The excess of such a step is taken from the sleep of later ones, so that the sum of the
-    /// times is as drawn.
+    /// A distribution such as the exponential sometimes yields a duration that is too short for any
+    /// computation. The excess of such a step is deducted from the sleep of later steps, so that the total
+    /// time matches the sum of the sampled durations.
     ///
-    /// A step that computes for longer than both its drawn time and the mean is an overrun. Later steps do not
-    /// make up for it, because that would turn a slow emulated worker into a fast one for a while.
+    /// A step that computes for longer than both its sampled duration and the mean is an overrun. Later steps
+    /// do not compensate for it, because that would temporarily turn a slow emulated worker into a fast one.
     pub fn finish(&mut self, timer: StepTimer) -> Duration {
         self.step += 1;
         if let Some((planned, mean)) = timer.planned {
@@ -173,7 +181,7 @@ impl Emulation {
         Ok(self.finish(timer))
     }
 
-    /// Sleeps for the rest of a step, and counts that step.
+    /// Sleeps for the rest of a step, and returns that step's overrun statistics.
     fn sleep_until_step_end(
         &mut self,
         timer: &StepTimer,
@@ -198,7 +206,7 @@ impl Emulation {
         }
     }
 
-    /// How closely the steps so far have kept to their emulated times.
+    /// Returns statistics on how closely the steps so far have matched their emulated durations.
     pub fn overruns(&self) -> StepTimeOverruns {
         self.overruns
     }
@@ -213,7 +221,7 @@ impl Emulation {
 mod tests {
     use super::*;
 
-    /// A step that began this long ago.
+    /// Returns a timer whose start is backdated by `ago`.
     fn timer_started_ago(emulation: &Emulation, ago: Duration) -> StepTimer {
         let timer = emulation.begin();
         StepTimer { started_at: timer.started_at - ago, ..timer }
@@ -259,7 +267,7 @@ mod tests {
         let sampled_us: u64 =
             (0..200).filter_map(|step| heterogeneity.step_time_us(0, WorkerId(0), 1, Step(step))).sum();
         for _ in 0..200 {
-            // Each step computes for half a millisecond. One draw in five is shorter.
+            // Each step computes for half a millisecond. One in five sampled durations is shorter than that.
             let timer = timer_started_ago(&emulation, Duration::from_micros(500));
             emulation.finish(timer);
         }
@@ -281,7 +289,7 @@ mod tests {
         assert!(at.elapsed() >= Duration::from_millis(40), "a quarter of 40 ms behind a wait of 30");
         timer.reach(0.75);
         assert!(at.elapsed() >= Duration::from_millis(60));
-        // A sleep that lasts too long does not count as computation.
+        // Oversleeping does not count as computation.
         timer.reach(1.0);
         timer.sleep_time += Duration::from_millis(50);
         timer.started_at -= Duration::from_millis(50);
@@ -297,7 +305,7 @@ mod tests {
         assert_eq!(late.remaining_sleep(0.5), Duration::ZERO, "what is late already does not sleep");
         let elapsed = emulation.finish(late);
         assert!(elapsed >= Duration::from_millis(40) && elapsed == emulation.computing(), "{elapsed:?}");
-        // A step that is not ended does not count.
+        // A step that is never finished is not counted.
         emulation.begin().reach(0.1);
         assert_eq!((emulation.step, emulation.computing()), (1, elapsed));
     }

@@ -1,6 +1,15 @@
-//! Joins a run as a worker: a client that pulls and pushes, and training loops for the built-in models.
+//! The worker side of a run: a client that pulls parameters and pushes gradients, and training loops for the
+//! built-in models.
 //!
-//! [`client::Client`] stands on its own. The data and the training loops are one way to use it.
+//! - [`client::Client`] exchanges parameters and gradients with the servers. Custom training loops can use it
+//!   without the built-in data loading and loops.
+//! - `training` and `federated` contain the built-in training loops, and `emulation` pads their steps to
+//!   emulate slower workers.
+//! - `data` loads, partitions and batches datasets, identically in every process.
+//! - `observer` follows a run's status and fetches its snapshots without training.
+//! - `loading` reports that a worker is alive before it can join.
+//!
+//! Calls of the client, the observer and the training loops time out if a peer stops responding.
 
 pub mod client;
 pub mod data;
@@ -16,6 +25,6 @@ pub mod training;
 pub use overlap::should_stream_push;
 pub use windlass_models as models;
 
-// Earlier names, which released programs may use.
+// An alias for backward compatibility.
 #[doc(hidden)]
 pub use self::should_stream_push as is_in_parts;

@@ -1,4 +1,5 @@
-//! Tells the coordinator that a worker's process is alive, while it loads its model and data and cannot join yet.
+//! Reports to the coordinator that a worker's process is alive while it is still loading its model and data,
+//! and cannot join yet.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -11,14 +12,14 @@ use windlass_transport::{Endpoint, Limits, Priority, Role};
 use crate::client::control_stream::{COORDINATOR, open_stream, send};
 use crate::client::{ClientError, JoinOptions};
 
-/// The pause between two connections.
+/// The delay between connection attempts.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
-/// Suspends the join and rejoin timeouts of the worker with this identity, until the future is dropped. This is for
-/// the program that has started the worker's process. The stall timeout still applies.
+/// Suspends the join and rejoin timeouts of the worker that `options` identifies, until the future is
+/// dropped. This is intended for the launcher of the worker's process. The stall timeout still applies.
 ///
 /// # Errors
-/// If the system provides no socket.
+/// If a socket cannot be opened.
 pub async fn report_loading(options: &JoinOptions) -> Result<Infallible, ClientError> {
     let endpoint = Endpoint::client(&options.identity, &Limits::default())?;
     loop {

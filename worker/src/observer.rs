@@ -1,4 +1,9 @@
-//! Observes a run: its status, and its values at evaluation points.
+//! Observes a run's status, and fetches its parameters at evaluation points.
+//!
+//! `Observer` connects to a run without training in it. `StatusStream` receives status updates from the
+//! coordinator and sends it control requests, such as a request for a checkpoint. `SnapshotReader` assembles
+//! the model from the snapshots of all shards, and skips an evaluation point unless every shard has it. Every
+//! wait times out if the peer stops responding.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,7 +21,7 @@ use crate::client::control_stream::{COORDINATOR, ControlStream, CoordinatorMessa
 use crate::client::shard_stream::ShardStream;
 use crate::client::{ClientError, Timeouts};
 
-// Earlier names, which released programs may use.
+// Aliases for backward compatibility.
 #[doc(hidden)]
 pub use self::{SnapshotResult as SnapshotSeen, StatusEvent as Seen};
 
@@ -24,23 +29,23 @@ pub use self::{SnapshotResult as SnapshotSeen, StatusEvent as Seen};
 #[derive(Debug)]
 pub struct Observer;
 
-/// The statuses of a run, as they come.
+/// A stream of status updates from a run's coordinator, which also carries control requests.
 #[derive(Debug)]
 pub struct StatusStream {
     session: ControlStream,
     _endpoint: Endpoint,
 }
 
-/// What an observer is told of a run.
+/// An update that an observer receives about a run.
 #[derive(Clone, Debug, PartialEq)]
 pub enum StatusEvent {
-    /// The present status.
+    /// The run's current status.
     Status(Box<Status>),
-    /// The run has ended. Nothing comes after this.
+    /// The run has ended. This is the last event.
     Stopped(StopReason),
 }
 
-/// Fetches the values at evaluation points.
+/// Fetches the model's parameters at evaluation points.
 #[derive(Debug)]
 pub struct SnapshotReader {
     envelope: Envelope,
@@ -51,36 +56,38 @@ pub struct SnapshotReader {
     _connections: Vec<Connection>,
 }
 
-/// The result of asking for an evaluation point.
+/// The result of requesting the snapshot of an evaluation point.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SnapshotResult {
-    /// The values were fetched. In sync all shards had applied the same examples, and the two counts are
-    /// equal. In async and ssp each shard's values are the newest that it had when it passed the point.
+    /// The parameters were fetched. In sync mode, all shards had applied the same examples, so `examples_min`
+    /// equals `examples_max`. In async and ssp, each shard provides the latest parameters that it had when it
+    /// passed the point.
     Values {
-        /// The step that the values are for, on the shard that is furthest.
+        /// The step that the parameters are for, on the shard that is furthest ahead.
         step: Step,
-        /// Fewest examples applied on a shard.
+        /// The smallest number of examples that any shard had applied.
         examples_min: Examples,
-        /// Most examples applied on a shard.
+        /// The largest number of examples that any shard had applied.
         examples_max: Examples,
-        /// Fewest pushes settled on a shard.
+        /// The smallest number of pushes that any shard had settled.
         pushes_min: u64,
-        /// When the last shard made its values, in microseconds since 1970 by the clock of its server.
+        /// The latest update time among the shards' snapshots, in microseconds since the Unix epoch, by the
+        /// clock of that shard's server.
         at_us: u64,
     },
-    /// The values are gone, or will never exist.
+    /// The snapshot has been discarded, or will never exist.
     Skipped {
-        /// The next point to ask for; `None` if there will be no more.
+        /// The next evaluation point to request, or `None` if there will be no more.
         next: Option<u64>,
     },
 }
 
 impl Observer {
     /// Connects to a run. Resolves when all planned servers have joined, or when the coordinator ends the run
-    /// because they have not within the plan's deadline.
+    /// because the plan's join timeout has expired.
     ///
     /// # Errors
-    /// If the coordinator or a server cannot be reached within the time, says nothing, or refuses this
+    /// If the coordinator or a server cannot be reached within `timeout`, stops responding, or rejects this
     /// observer.
     pub async fn connect(
         coordinator: &str,
@@ -90,10 +97,11 @@ impl Observer {
         Self::connect_with(coordinator, identity, timeout, Timeouts::default()).await
     }
 
-    /// As [`connect`](Self::connect), with other limits on how long a connected process may be silent.
+    /// Connects like [`connect`](Self::connect), with custom timeouts for connected peers that stop
+    /// responding.
     ///
     /// # Errors
-    /// Those of [`connect`](Self::connect).
+    /// In the same cases as [`connect`](Self::connect).
     pub async fn connect_with(
         coordinator: &str,
         identity: &Identity,
@@ -125,12 +133,11 @@ impl Observer {
         Ok((StatusStream { session, _endpoint: endpoint }, snapshots))
     }
 
-    /// Connects to the coordinator alone, so that a run can be observed even if its other servers do not
-    /// answer or are missing.
+    /// Connects only to the coordinator, so that a run can be observed even if its other servers are
+    /// unresponsive or missing.
     ///
     /// # Errors
-    /// If the coordinator cannot be reached within the time, says nothing within it, or refuses this
-    /// observer.
+    /// If the coordinator cannot be reached or does not respond within `timeout`, or rejects this observer.
     pub async fn watch(
         coordinator: &str,
         identity: &Identity,
@@ -139,10 +146,11 @@ impl Observer {
         Self::watch_with_request(Body::Watch, coordinator, identity, timeout).await
     }
 
-    /// As [`watch`](Self::watch), and has workers and servers report [profiles](StatusStream::profiles) meanwhile.
+    /// Connects like [`watch`](Self::watch), and asks workers and servers to report
+    /// [profiles](StatusStream::profiles) while the stream is open.
     ///
     /// # Errors
-    /// Those of [`watch`](Self::watch).
+    /// In the same cases as [`watch`](Self::watch).
     pub async fn watch_profiles(
         coordinator: &str,
         identity: &Identity,
@@ -157,7 +165,8 @@ impl Observer {
         identity: &Identity,
         timeout: Duration,
     ) -> Result<StatusStream, ClientError> {
-        // Connecting has the same limit, and its error says more. So this one comes a second later.
+        // The connection attempt has the same timeout and a more informative error, so let it expire one
+        // second earlier.
         let join_timeout = timeout.saturating_add(Duration::from_secs(1));
         let joining = join(coordinator, identity, request, timeout, Timeouts::default());
         let joined = tokio::time::timeout(join_timeout, joining).await;
@@ -167,36 +176,38 @@ impl Observer {
 }
 
 impl StatusStream {
-    /// Ends training early. A run of federated clients ends after the open round. The workers of a script, and those
-    /// of a run without rounds, are asked to stop: see [`RunWatch::is_stopping`](crate::client::RunWatch::is_stopping).
+    /// Ends training early. A federated run ends after the current round. Workers that run a script, and
+    /// workers in a run without rounds, are asked to stop; see
+    /// [`RunWatch::is_stopping`](crate::client::RunWatch::is_stopping).
     ///
     /// # Errors
-    /// If the coordinator is gone, or takes nothing for too long.
+    /// If the connection to the coordinator is lost, or sending times out.
     pub async fn conclude(&mut self) -> Result<(), ClientError> {
         self.session.notify(Body::Conclude).await
     }
 
-    /// Asks for a checkpoint now. The outcome is in the status: a newer checkpoint, or one more that failed.
+    /// Requests an immediate checkpoint. A later status shows the outcome, as either a newer checkpoint or an
+    /// additional failure.
     ///
     /// # Errors
-    /// If the coordinator is gone, or takes nothing for too long.
+    /// If the connection to the coordinator is lost, or sending times out.
     pub async fn checkpoint(&mut self) -> Result<(), ClientError> {
         self.session.notify(Body::Checkpoint).await
     }
 
-    /// Asks that all shards be moved off a server. The outcome is in the status.
+    /// Requests that all shards be moved off a server. A later status shows the outcome.
     ///
     /// # Errors
-    /// If the coordinator is gone, or takes nothing for too long.
+    /// If the connection to the coordinator is lost, or sending times out.
     pub async fn drain(&mut self, server: ServerId) -> Result<(), ClientError> {
         self.session.notify(Body::Drain { server }).await
     }
 
-    /// Reports that the process of a worker has ended, and how, so that the run need not wait for the
-    /// worker's lease. For the program that started that process.
+    /// Reports the exit status of a worker's process, so that the run need not wait for the worker's lease to
+    /// expire. This is intended for the launcher of that process.
     ///
     /// # Errors
-    /// If the coordinator is gone, or takes nothing for too long.
+    /// If the connection to the coordinator is lost, or sending times out.
     pub async fn exited(
         &mut self,
         worker: WorkerId,
@@ -211,15 +222,18 @@ impl StatusStream {
         &self.session.plan
     }
 
-    /// The profiles of all workers, shards and standbys, if new ones have come. They come every other second.
+    /// Returns the profiles of all workers, shards and standbys, if new ones have arrived since the last
+    /// call. Profiles arrive every two seconds.
     pub fn profiles(&mut self) -> Option<Vec<Profile>> {
         self.session.sampling.profiles.lock().take()
     }
 
-    /// Waits for the next status. They come about five times a second. Cancel safe.
+    /// Waits for the next status update. Updates arrive about five times per second. This method is cancel
+    /// safe.
     ///
     /// # Errors
-    /// If the coordinator is gone, or is connected and has said nothing for [`Timeouts::status`].
+    /// If the connection to the coordinator is lost, or the coordinator sends nothing for
+    /// [`Timeouts::status`].
     pub async fn next(&mut self) -> Result<StatusEvent, ClientError> {
         loop {
             let changed = self.session.latest_message.changed().await;
@@ -240,14 +254,15 @@ impl StatusStream {
 }
 
 impl SnapshotReader {
-    /// Waits until evaluation point `point` is reached, and fetches the values of the whole model, in the
-    /// order of the layout. Waiting has no limit, since each shard reports every other second how far it has
-    /// come. It ends with an error when the run ends first. Not cancel safe: after that, or after an error,
-    /// the reader cannot be used any more.
+    /// Waits until the run reaches evaluation point `point`, and fetches all of the model's parameters in
+    /// layout order.
+    ///
+    /// The wait has no overall timeout, because each shard reports its progress every two seconds. This
+    /// method is not cancel safe: the reader is unusable after a cancellation or an error.
     ///
     /// # Errors
-    /// If a server is gone or has said nothing for [`Timeouts::silence`], or the coordinator for
-    /// [`Timeouts::status`].
+    /// If the run ends first, the connection to a server is lost, a server sends nothing for
+    /// [`Timeouts::silence`], or the coordinator sends nothing for [`Timeouts::status`].
     pub async fn pull(
         &mut self,
         point: u64,
@@ -263,7 +278,8 @@ impl SnapshotReader {
             });
         let pulled = tokio::select! {
             pulled = try_join_all(pulls) => pulled?,
-            // Shards may still answer when the coordinator, which closes their steps, does not.
+            // Shards may keep responding even though the coordinator, which closes their steps, has stopped
+            // responding.
             error = wait_for_coordinator_timeout(&mut self.coordinator_messages) => return Err(error),
         };
         let mut merged: Option<SnapshotResult> = None;
@@ -271,7 +287,7 @@ impl SnapshotReader {
         for reply in pulled {
             match reply {
                 Ok(reply) => merged = Some(merge_shard_result(merged, reply)),
-                // The shard that has dropped the most points decides where to go on.
+                // The shard that has dropped the most points determines the next point to request.
                 Err(next) => skipped = Some(skipped.flatten().max(next)),
             }
         }
@@ -281,11 +297,12 @@ impl SnapshotReader {
         })
     }
 
-    /// Looks up rows as they were at a point that has been [pulled](Self::pull). Returns `None` if a shard has dropped
-    /// that point since. Only the tables of built-in models are retained. Not cancel safe.
+    /// Looks up embedding rows as they were at an evaluation point that has been [pulled](Self::pull).
+    /// Returns `None` if a shard has since dropped that point. Only the tables of built-in models are
+    /// retained. This method is not cancel safe.
     ///
     /// # Errors
-    /// If a server is gone or has said nothing for [`Timeouts::silence`].
+    /// If the connection to a server is lost, or a server sends nothing for [`Timeouts::silence`].
     pub async fn lookup(
         &mut self,
         point: u64,
@@ -329,7 +346,7 @@ async fn join(
     Ok((endpoint, session))
 }
 
-/// Combines the values of one more shard with those of the shards before it.
+/// Merges the counters of one shard's reply into the result for the previous shards.
 fn merge_shard_result(merged: Option<SnapshotResult>, reply: PullReply) -> SnapshotResult {
     let (mut most, mut least) =
         ((reply.step, reply.examples, reply.updated_at_us), (reply.examples, reply.pushes));
@@ -341,7 +358,7 @@ fn merge_shard_result(merged: Option<SnapshotResult>, reply: PullReply) -> Snaps
     SnapshotResult::Values { step, examples_min, examples_max, pushes_min, at_us }
 }
 
-/// Resolves when the coordinator is connected and has been silent for too long.
+/// Resolves when the coordinator times out while it is still connected.
 async fn wait_for_coordinator_timeout(messages: &mut watch::Receiver<CoordinatorMessage>) -> ClientError {
     let last = messages
         .wait_for(|messages| matches!(messages, CoordinatorMessage::TimedOut(_)))
@@ -349,7 +366,7 @@ async fn wait_for_coordinator_timeout(messages: &mut watch::Receiver<Coordinator
         .map(|messages| messages.clone());
     match last {
         Ok(CoordinatorMessage::TimedOut(after)) => ClientError::silent(COORDINATOR, after),
-        // The coordinator has ended in another way, and the servers end with it.
+        // The coordinator has stopped for another reason, and the servers stop with it.
         _ => std::future::pending().await,
     }
 }

@@ -1,13 +1,17 @@
-//! Lets a gradient be computed while its values still come, and be sent while it is computed.
+//! Overlaps computation with communication: the forward pass starts while parameters are still arriving, and
+//! the gradient is sent during the backward pass.
 //!
-//! No result depends on this, so the core knows nothing of it. `Model::gradient_with` asks for the values of
-//! each layer before its forward pass. After each layer's gradient it says that everything from there on is
-//! final. So the header of such a push names its slices from the last to the first.
+//! `OverlapState` lasts for the whole training loop, and `OverlappedStep` provides the layer hooks for one
+//! step. Overlap never changes results, so the worker core is unaware of it. `Model::gradient_with` requests
+//! each layer's parameters before that layer's forward pass. After each layer's backward pass, it reports
+//! that the gradient is final from that layer to the end. The header of a streamed push therefore lists its
+//! slices from last to first.
 //!
-//! The gradient is given up if the connection breaks, if shards show values for different steps, or if the
-//! exchange ends at another step than it began with. The step is then computed again from whole values. A
-//! gradient is pushed only after the exchange before it has ended, so its base is the version of the values
-//! that it was computed on. The computing thread copies each gradient and its values once for this.
+//! A gradient is abandoned if the connection breaks, if shards send parameters for different steps, or if the
+//! exchange ends at a different step than it began with. The step is then recomputed from complete
+//! parameters. A gradient is pushed only after the previous exchange has ended, so its base version is the
+//! version that it was computed on. Overlap costs the compute thread one copy of each gradient and of its
+//! parameters.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -27,16 +31,18 @@ use crate::client::{BlockingClient, ClientError, Gradient, IDLE_TIMEOUT, Next, P
 use crate::emulation::StepTimer;
 use crate::models::LayerHooks;
 
-/// A gradient that takes less time is pushed whole when it is done, without a copy: there is little to hide
-/// behind it. On one busy machine, where all processes share the cores, gradients of 6 ms made steps of 12.7
-/// ms when pushed in parts, and of 8.9 ms when pushed whole.
+/// The minimum compute time for which a push is streamed.
+///
+/// A faster gradient is pushed whole when it is done, without a copy, because there is little computation to
+/// hide communication behind. On one busy machine, where all processes shared the cores, 6 ms gradients led
+/// to steps of 12.7 ms when streamed and 8.9 ms when pushed whole.
 const COMPUTE_TIME_MIN: Duration = Duration::from_millis(10);
-/// A gradient that takes more time is pushed whole too. A peer gives up a push that stands still for three
-/// times as long.
+/// The maximum compute time for which a push is streamed. Slower gradients are pushed whole, because the peer
+/// times out a push that makes no progress for three times this duration.
 const COMPUTE_TIME_MAX: Duration = Duration::from_secs(IDLE_TIMEOUT.as_secs() / 3);
 
-/// Whether gradients of a plan that take this long are pushed in parts. The values that are pulled with them
-/// then come whole, also those that have not changed.
+/// Whether a gradient that takes `compute_time` should be streamed during the backward pass under this plan.
+/// The reply to a streamed push contains all parameters, including unchanged ones.
 pub fn should_stream_push(plan: &Plan, compute_time: Duration) -> bool {
     plan_allows_overlap(plan) && benefits_from_streaming(compute_time)
 }
@@ -45,50 +51,53 @@ fn benefits_from_streaming(compute_time: Duration) -> bool {
     (COMPUTE_TIME_MIN..=COMPUTE_TIME_MAX).contains(&compute_time)
 }
 
-/// Several threads compute a gradient in one piece. Sufficient factors are far fewer bytes than the values
-/// that they would overlap with.
+/// Whether the plan permits overlap. Multiple compute threads rule it out, because they produce the gradient
+/// in one piece. So do sufficient factors, because they are far smaller than the parameters that they would
+/// overlap with.
 fn plan_allows_overlap(plan: &Plan) -> bool {
     plan.training.overlap && plan.training.compute_threads == 1 && plan.codecs.push != Codec::Factors
 }
 
-/// What one worker needs to overlap computing with exchanging, and how long its thread did anything but
-/// compute.
+/// A worker's buffers and statistics for overlapping computation with communication, which persist across
+/// steps.
 #[derive(Debug)]
 pub(crate) struct OverlapState {
     is_allowed: bool,
     /// Whether the push codec can encode a part of a gradient before the others are known.
     can_stream_parts: bool,
-    /// Where the variables begin in the flat buffer.
+    /// The offset of each variable in the flat parameter buffer.
     variable_offsets: Vec<usize>,
     pool: Pool,
-    /// Whether it can encode a part as soon as it is made. Then a gradient never lies in memory as a whole.
+    /// Whether each part of a gradient can be encoded as soon as it is computed, so that the whole gradient
+    /// need not be stored.
     can_encode_incrementally: bool,
-    /// Memory for a part until it is encoded.
+    /// Holds a part of the gradient until it is encoded.
     part_buffer: AlignedFloats,
-    /// How long the last gradient took.
+    /// The time that the previous gradient took to compute.
     last_compute_time: Option<Duration>,
     times: OverheadTimes,
-    /// When the last gradient that was pushed in parts was complete.
+    /// The time at which the most recent streamed gradient was complete.
     last_pushed_at: Option<Instant>,
-    /// Gradients that were pushed in parts.
+    /// The number of gradients that were streamed.
     streamed_gradients: u64,
-    /// Gradients that were begun while their values were still coming, and then given up.
+    /// The number of gradients that were started while their parameters were still arriving, and then
+    /// abandoned.
     abandoned_gradients: u64,
 }
 
-/// Time of the computing thread that is no computation.
+/// The time that the compute thread spent waiting and copying instead of computing.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct OverheadTimes {
-    /// Waiting for shards.
+    /// The time spent waiting for shards.
     pub(crate) exchange: Duration,
-    /// The part of it in which shards held a request back.
+    /// The part of `exchange` during which shards were holding back a request.
     pub(crate) held: Duration,
-    /// Copying parts of gradients for the thread that encodes and sends them.
+    /// The time spent copying gradient parts for the thread that encodes and sends them.
     pub(crate) copying: Duration,
 }
 
 impl OverlapState {
-    /// Nothing has been computed yet.
+    /// Creates the initial state for a model with `values` parameters.
     pub(crate) fn new(plan: &Plan, values: usize) -> Self {
         let layout = plan.layout().expect("a checked plan has a layout");
         Self {
@@ -106,29 +115,29 @@ impl OverlapState {
         }
     }
 
-    /// Notes how long a gradient took.
+    /// Records how long a gradient took to compute, which determines whether the next one is streamed.
     pub(crate) fn record_compute_time(&mut self, compute_time: Duration) {
         self.last_compute_time = Some(compute_time);
     }
 
-    /// Time of the computing thread that exchanges in parts have taken so far.
+    /// Returns the time that the compute thread has spent on streamed exchanges so far.
     pub(crate) fn times(&self) -> OverheadTimes {
         self.times
     }
 
-    /// The numbers of gradients that were pushed in parts, and of those that were given up since their values
-    /// changed.
+    /// Returns the number of streamed gradients, and the number of gradients that were abandoned because
+    /// their parameters changed.
     pub(crate) fn gradient_counts(&self) -> (u64, u64) {
         (self.streamed_gradients, self.abandoned_gradients)
     }
 
-    /// Whether it pays to push the next gradient in parts.
+    /// Whether streaming the next gradient is allowed and worthwhile.
     fn should_stream(&self) -> bool {
         self.is_allowed && self.last_compute_time.is_some_and(benefits_from_streaming)
     }
 
-    /// Waits until an exchange in parts has ended. Returns how the run goes on, and whether the values are
-    /// those that were shown first.
+    /// Waits for a streamed exchange to end. Returns what the worker should do next, and whether the
+    /// parameters that were delivered early are still valid.
     fn finish_exchange(
         &mut self,
         incoming: StreamedParameters,
@@ -146,8 +155,8 @@ impl OverlapState {
         }
     }
 
-    /// Hands over a gradient, parts of which may have been sent, and waits until the next step is known. The
-    /// values for that step may still be on their way.
+    /// Completes a streamed push with the full gradient, parts of which may already have been sent, and waits
+    /// until the next step is known. The parameters for that step may still be in flight.
     pub(crate) fn push(
         &mut self,
         pushing: StreamingPush,
@@ -160,7 +169,7 @@ impl OverlapState {
         client.timeline().catches_up(wait_started);
         self.streamed_gradients += 1;
         let StreamingPush { chunk_sender, mut incoming, .. } = pushing;
-        // If the client has stopped, the end of the exchange says why.
+        // If the client has stopped, the result of the exchange reports the cause.
         let _ = chunk_sender.send(GradientChunk::Whole(gradient));
         let next = match incoming.wait_for_step(parameters) {
             Some(step) => Ok((Next::Step(step), Some(incoming))),
@@ -171,8 +180,8 @@ impl OverlapState {
     }
 }
 
-/// The passes of one step. The forward pass waits for values that are on their way, and the backward pass
-/// sends what it makes.
+/// The layer hooks for one training step. The forward pass waits for parameters that are still in flight, and
+/// the backward pass sends gradient parts as it computes them.
 #[derive(Debug)]
 pub(crate) struct OverlappedStep<'a> {
     pub(crate) overlap: &'a mut OverlapState,
@@ -182,47 +191,47 @@ pub(crate) struct OverlappedStep<'a> {
     step: Step,
     assigned: Arc<[ClientId]>,
     examples: u32,
-    /// The values, if they are still on their way.
+    /// This step's parameters, if they are still arriving.
     incoming: Option<StreamedParameters>,
-    /// The values that were asked for last.
+    /// The range of parameters that the model requested most recently.
     requested_range: Range<usize>,
     is_streaming: bool,
     /// The whole gradient, unless it is encoded part by part.
     gradient: Option<Gradient>,
-    /// The place in `OverlapState::part_buffer` of what is made next.
+    /// The range in `OverlapState::part_buffer` that receives the next gradient part.
     part_range: Range<usize>,
-    /// The gradient is final from here on.
+    /// The offset from which the gradient is final, through to its end.
     ready_from: usize,
-    /// Whether each layer takes its share of the time, if a step's time is emulated.
+    /// Whether an emulated step duration is spread over the layers, instead of being padded only at the end.
     is_paced_per_layer: bool,
     active_push: Option<StreamingPush>,
-    /// How the run goes on, if the gradient is of no use.
+    /// The next step or the error to return, if this gradient has to be abandoned.
     early_result: Option<Result<Next, ClientError>>,
 }
 
-/// A gradient that has been computed.
+/// The gradient that a step has computed, in the form in which it will be pushed.
 #[derive(Debug)]
 #[allow(clippy::large_enum_variant, reason = "there is one at a time")]
 pub(crate) enum StepGradient {
     Whole(Gradient),
-    /// It has been encoded part by part.
+    /// The gradient has already been encoded part by part.
     Encoded,
-    /// Parts of it may be on their way already.
+    /// The push has started, and parts of the gradient may already be in flight.
     Streaming(StreamingPush, Gradient),
 }
 
-/// A push that has begun.
+/// A push in progress, whose gradient is sent in parts during the backward pass.
 #[derive(Debug)]
 pub(crate) struct StreamingPush {
     chunk_sender: UnboundedSender<GradientChunk>,
-    /// The values that come in return.
+    /// The parameters that arrive in reply to the push.
     incoming: StreamedParameters,
-    /// The gradient has been handed over from here on.
+    /// The offset from which the gradient has been passed to the sending thread, through to its end.
     sent_from: usize,
 }
 
 impl<'a> OverlappedStep<'a> {
-    /// Begins a step, with values at hand or on their way.
+    /// Begins a step. If `incoming` is set, the step's parameters are still arriving.
     pub(crate) fn new(
         overlap: &'a mut OverlapState,
         client: &'a mut BlockingClient,
@@ -255,7 +264,8 @@ impl<'a> OverlappedStep<'a> {
         }
     }
 
-    /// Gives the gradient up. Returns how the run goes on: with whole values, unless it has ended.
+    /// Abandons the gradient, and returns what the worker should do next. The parameters are then complete,
+    /// unless the run has ended.
     pub(crate) fn abandon(mut self) -> Result<Next, ClientError> {
         self.overlap.abandoned_gradients += 1;
         if let Some(ended) = self.early_result {
@@ -269,7 +279,7 @@ impl<'a> OverlappedStep<'a> {
         next
     }
 
-    /// Returns the step, which the caller has to end, and the gradient.
+    /// Returns the step's timer, which the caller must finish, and the gradient.
     pub(crate) fn finish(self) -> (StepTimer, StepGradient) {
         assert_eq!(self.ready_from, 0, "every part of the gradient was told");
         let computed = match (self.gradient, self.active_push) {
@@ -292,8 +302,8 @@ impl<'a> OverlappedStep<'a> {
         self.overlap.times.exchange += waited;
     }
 
-    /// Hands over what is final and has not been handed over, from the first variable on that begins at
-    /// `from` or later.
+    /// Passes the unsent gradients of all variables that start at or after offset `from` to the sending
+    /// thread.
     fn send_ready_variables(&mut self, from: usize) {
         let Some(pushing) = self.active_push.as_mut().filter(|_| self.overlap.can_stream_parts) else {
             return;
@@ -335,7 +345,7 @@ impl LayerHooks for OverlappedStep<'_> {
     fn loss(&mut self, loss: f32, progress: f64) -> Option<()> {
         self.pace_to(progress);
         if let Some(incoming) = self.incoming.take() {
-            // All values are there. Only now is it known how the exchange has ended.
+            // All parameters have arrived, so the outcome of the exchange can now be checked.
             let wait_started = Instant::now();
             let (next, is_valid) = self.overlap.finish_exchange(incoming, self.client, self.parameters);
             self.record_wait(wait_started);
@@ -345,7 +355,7 @@ impl LayerHooks for OverlappedStep<'_> {
                 return None;
             }
         }
-        // A run that has diverged ends without this push.
+        // If the loss is not finite, training has diverged and the run ends without this push.
         if self.is_streaming && loss.is_finite() {
             let work = self.client.batch(self.examples, loss);
             match self.client.push_pull_streamed(work, true) {
@@ -388,7 +398,7 @@ impl LayerHooks for OverlappedStep<'_> {
         let (is_first, part) =
             (until == self.parameters.len(), &mut self.overlap.part_buffer[self.part_range.clone()]);
         assert_eq!(part.len(), until - from, "what there was room for has been made");
-        // If the client has stopped, the next push says so.
+        // If the client has stopped, the next push reports the error.
         let _ = self.client.encode_part(is_first, from, part);
         self.timer.set_aside(encoding.elapsed());
     }

@@ -1,4 +1,9 @@
-//! Trains with two gradients in flight: while one is on its way, the next is computed on the values at hand.
+//! Trains with two gradients in flight: while one is being pushed, the next is computed on the latest
+//! available parameters.
+//!
+//! The parameters are double-buffered, so a pull never writes to the buffer that the model is reading. A
+//! `PendingGradient` is discarded and recomputed if the client reports it as unusable, or if the worker's
+//! assigned data has changed.
 
 use std::time::{Duration, Instant};
 
@@ -11,21 +16,21 @@ use crate::emulation::Emulation;
 use crate::models::Model;
 use crate::training::{BatchLoader, check_loss, client_failure, microseconds};
 
-/// A gradient that has not been pushed.
+/// A gradient that has been computed but not yet pushed.
 struct PendingGradient {
     gradient: Gradient,
     loss: f32,
     examples: u32,
 }
 
-/// Trains on one batch of this worker's own data after the other.
+/// Runs the pipelined training loop on this worker's batches until the run is complete.
 pub(crate) fn train(
     client: &mut BlockingClient,
     mut model: Box<dyn Model>,
     mut batches: BatchLoader<'_>,
 ) -> Result<WorkerReport, Failure> {
     client.enable_pipelining().map_err(client_failure)?;
-    // The worker computes on one buffer while values come into the other.
+    // The worker computes on one buffer while new parameters are received into the other.
     let mut buffers = [client.values(), client.values()];
     let mut report = WorkerReport::default();
     let (mut waiting, mut holding) = (Duration::ZERO, Duration::ZERO);
@@ -68,7 +73,7 @@ pub(crate) fn train(
         waiting += wait_started.elapsed();
         holding += hold.since(wait_started);
         if client.assigned() != batches.assigned() {
-            // It was computed on data that this worker no longer has.
+            // The pending gradient was computed on data that is no longer assigned to this worker.
             thrown_away += u64::from(computed.take().is_some());
         }
     }

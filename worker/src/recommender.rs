@@ -1,4 +1,8 @@
-//! Trains the built-in recommender: look up a batch's rows, compute their gradients, push.
+//! Trains the built-in matrix factorization recommender.
+//!
+//! Each step looks up the user and item embedding rows of a batch, computes their gradients, and pushes them
+//! together with the gradient of the global bias. `RatingBatches` draws the batches of all workers from one
+//! shared order, and `RowPenalty` adds L2 regularization.
 
 use std::collections::HashMap;
 use std::path::PathBuf;
@@ -18,7 +22,7 @@ use crate::emulation::Emulation;
 use crate::models::MatrixFactorization as Mf;
 use crate::training::{check_loss, client_failure, microseconds};
 
-/// Trains until the run is complete. `path` is this node's copy of the data, if it is not where the plan has it.
+/// Trains until the run is complete. `path` overrides the plan's data path on this node.
 pub(crate) fn train(
     client: &mut BlockingClient,
     schema: &RatingSchema,
@@ -66,12 +70,13 @@ pub(crate) fn train(
     Ok(report)
 }
 
-/// An L2 penalty of the same strength on every row, which shrinks rows with few ratings the most. Rows are updated only
-/// through their ratings, so each of those carries an equal part of it.
+/// An L2 penalty of equal strength on every embedding row, which shrinks rows with few ratings the most. A
+/// row is updated only through its ratings, so each rating contributes an equal fraction of the row's
+/// penalty.
 struct RowPenalty(HashMap<u64, f32>);
 
 impl RowPenalty {
-    /// `ids` has the row of each training rating.
+    /// Creates the penalty for one table. `ids` contains the row id of each training rating.
     fn new(strength: f64, ids: &[u64]) -> Self {
         let mut counts = HashMap::<u64, u32>::new();
         if strength > 0.0 {
@@ -80,7 +85,7 @@ impl RowPenalty {
         Self(counts.into_iter().map(|(id, count)| (id, (strength / f64::from(count)) as f32)).collect())
     }
 
-    /// `rows` and `gradients` have `dim` elements for each id.
+    /// Adds the penalty's gradient to `gradients`. `rows` and `gradients` have `dim` elements for each id.
     fn add_gradients(&self, ids: &[u64], rows: &[f32], gradients: &mut [f32], dim: usize) {
         for ((id, row), gradient) in
             ids.iter().zip(rows.chunks_exact(dim)).zip(gradients.chunks_exact_mut(dim))
@@ -92,8 +97,11 @@ impl RowPenalty {
     }
 }
 
-/// The clients take turns in one order of all ratings, which is reshuffled every epoch. With fixed partitions, a fast
-/// worker overfits its own: two stragglers in async raised the RMSE on MovieLens 100K from 0.908 to 0.916.
+/// Produces batches of ratings. Clients take turns drawing from one shared order of all ratings, which is
+/// reshuffled every epoch.
+///
+/// With fixed partitions, a fast worker overfits its own partition: two stragglers in async raised the RMSE
+/// on MovieLens 100K from 0.908 to 0.916.
 struct RatingBatches {
     ratings: Ratings,
     stream: ExampleStream,
@@ -110,7 +118,7 @@ impl RatingBatches {
         Ok(Self { ratings, stream, clients: clients.into(), batch_size, indices: Vec::new() })
     }
 
-    /// The batch of a step, for a worker with these clients.
+    /// Returns the batch at `step` for a worker with the `assigned` clients.
     fn batch_for_step(&mut self, step: Step, assigned: &[ClientId]) -> Result<Ratings, Failure> {
         let count = assigned.len() as u64;
         let turn = step

@@ -1,4 +1,11 @@
-//! The built-in training loop: pull, take a batch, compute its gradient, push.
+//! The built-in training loop: pull the parameters, take a batch, compute its gradient, and push it.
+//!
+//! `train` and `train_with` join a run as `TrainingOptions` specifies, check the model and the data against
+//! the plan, and run the loop for the plan's mode. The calling thread computes while another thread performs
+//! the network I/O.
+//!
+//! `BatchLoader` derives each batch from the seed, the worker, its assigned clients and the step, so a
+//! repeated step gets the same batch. A gradient whose loss is not finite is never pushed.
 
 use std::future::Future;
 use std::num::NonZeroUsize;
@@ -22,20 +29,20 @@ use crate::models::{self, Batch, Model};
 use crate::overlap::{OverlapState, OverlappedStep, StepGradient};
 use crate::{pipelined, recommender};
 
-/// What a training worker is told at its start. Everything else is in the plan.
+/// The startup options of a training worker. All other settings come from the plan.
 #[derive(Debug)]
 pub struct TrainingOptions {
-    /// How to reach the run.
+    /// The options for connecting to the run.
     pub join: JoinOptions,
-    /// Where the data is on this machine, if not where the plan says. Data at this path is read while the
-    /// worker joins the run.
+    /// The path of the data on this node, which overrides the plan's path. IDX files at this path are loaded
+    /// while the worker joins the run.
     pub data: Option<PathBuf>,
 }
 
-/// Trains the built-in model that the plan names, in the same way as [`train_with`].
+/// Trains the built-in model that the plan specifies, in the same way as [`train_with`].
 ///
 /// # Errors
-/// As [`train_with`].
+/// In the same cases as [`train_with`].
 pub fn train(
     options: TrainingOptions,
     interrupted: impl Future<Output = ()> + Send + 'static,
@@ -43,10 +50,11 @@ pub fn train(
     run_worker(options, interrupted, built_in_task, |_| Ok(()))
 }
 
-/// As [`train`] in fedavg, and returns the plan and the final parameters. Returns `None` if this worker has left early.
+/// Trains like [`train`] in a fedavg run, and returns the plan and the final parameters. Returns `None` if
+/// this worker left the run early.
 ///
 /// # Errors
-/// As [`train`], and if the run has another mode.
+/// In the same cases as [`train`], and if the run's mode is not fedavg.
 pub fn train_and_fetch(
     options: TrainingOptions,
     interrupted: impl Future<Output = ()> + Send + 'static,
@@ -68,7 +76,7 @@ pub fn train_and_fetch(
     Ok(result)
 }
 
-/// What a worker trains.
+/// The kind of model that a worker trains.
 enum TrainingTask {
     Classifier(Box<dyn Model>),
     Recommender(RatingSchema),
@@ -85,12 +93,12 @@ fn built_in_task(plan: &Plan) -> anyhow::Result<TrainingTask> {
     )?))
 }
 
-/// Trains the model that `model` makes, until the run has all its examples or `interrupted` resolves. Another
-/// thread moves the bytes while the calling one computes.
+/// Trains the model that `model` builds, until the run has processed all its examples or `interrupted`
+/// resolves. The calling thread computes while another thread performs the network I/O.
 ///
 /// # Errors
-/// If the run cannot be joined or ends before it is complete, the data or the model do not fit the plan, or
-/// the loss is no longer a number.
+/// If the run cannot be joined or ends prematurely, the data or the model does not match the plan, or the
+/// loss is not finite.
 pub fn train_with(
     options: TrainingOptions,
     interrupted: impl Future<Output = ()> + Send + 'static,
@@ -99,7 +107,7 @@ pub fn train_with(
     run_worker(options, interrupted, |plan| model(plan).map(TrainingTask::Classifier), |_| Ok(()))
 }
 
-/// As [`train_with`], and calls `finish` before the worker leaves a complete run.
+/// Trains like [`train_with`], and calls `finish` before the worker leaves a completed run.
 fn run_worker(
     options: TrainingOptions,
     interrupted: impl Future<Output = ()> + Send + 'static,
@@ -110,7 +118,7 @@ fn run_worker(
     let data_path = options.data.clone();
     let describe: MomentsFn = Arc::new(move |plan| {
         let path = data_path.clone().unwrap_or_else(|| PathBuf::from(&plan.data.path));
-        // What is wrong with the data is said when they are loaded to train on.
+        // Errors in the data are reported later, when it is loaded for training.
         data::moments(plan, &path).unwrap_or_default()
     });
     let joined = BlockingClient::join_with_moments(options.join, Some(describe), interrupted);
@@ -144,7 +152,8 @@ fn run_worker(
             Err(failure)
         }
         Err(failure) => {
-            // The fault is this worker's own. Unless it aborts the run, the others wait for it in vain.
+            // The failure is local to this worker. Abort the run, so that the other workers do not keep
+            // waiting for it.
             let _ = client.abort_as(failure.to_string(), failure.kind);
             Err(failure)
         }
@@ -173,7 +182,7 @@ fn is_elastic(plan: &Plan) -> bool {
     matches!(plan.cluster.membership, Membership::Elastic { .. })
 }
 
-/// Trains in the loop of the plan's mode.
+/// Runs the training loop that matches the plan's mode.
 fn run_training_loop(client: &mut BlockingClient, prepared: TrainingInputs) -> Result<WorkerReport, Failure> {
     let TrainingInputs { model, data, validator } = prepared;
     match client.plan().mode.local().copied() {
@@ -186,7 +195,7 @@ fn run_training_loop(client: &mut BlockingClient, prepared: TrainingInputs) -> R
     }
 }
 
-/// Trains on one batch of this worker's own data after the other.
+/// Trains on this worker's batches, with one gradient in flight, until the run is complete.
 fn run_steps(
     client: &mut BlockingClient,
     mut model: Box<dyn Model>,
@@ -234,7 +243,7 @@ fn run_steps(
     report.finished = true;
     report.compute_us = microseconds(emulation.computing());
     report.active_us = microseconds(started.elapsed());
-    // The client adds what it has measured itself.
+    // The client adds its own measurements to these times.
     report.encode_us = microseconds(overlap.times().copying);
     report.exchange_us = microseconds(overlap.times().exchange);
     report.held_us = microseconds(overlap.times().held.min(overlap.times().exchange));
@@ -244,7 +253,7 @@ fn run_steps(
     Ok(report)
 }
 
-/// The batches of one worker. Its data changes with the clients that are assigned to it.
+/// Loads a worker's batches from the data of the clients that are currently assigned to it.
 #[derive(Debug)]
 pub(crate) struct BatchLoader<'a> {
     data: &'a PartitionedDataset,
@@ -266,12 +275,12 @@ impl<'a> BatchLoader<'a> {
         Ok(Self { data, seed, worker, batch_size, assigned, stream, indices, batch_buffer })
     }
 
-    /// The clients whose data the batches are of.
+    /// Returns the clients whose data the batches are drawn from.
     pub(crate) fn assigned(&self) -> &Arc<[ClientId]> {
         &self.assigned
     }
 
-    /// The batch of a step and its number of examples, for a worker with these clients.
+    /// Returns the batch at `step` and its size, for a worker with the `assigned` clients.
     pub(crate) fn batch_for_step(
         &mut self,
         step: Step,
@@ -282,7 +291,7 @@ impl<'a> BatchLoader<'a> {
             let data = self.data.union(assigned);
             self.stream = ExampleStream::new(self.seed, self.worker, data).or_exit(Exit::Input)?;
         }
-        // Who has fewer examples than a batch takes all of them in each step.
+        // A worker with fewer examples than the batch size uses all of them in every step.
         let size = self.batch_size.min(self.stream.pass_len());
         self.stream.batch(step.0, size, &mut self.indices);
         self.data.gather(&self.indices, &mut self.batch_buffer);
@@ -291,11 +300,14 @@ impl<'a> BatchLoader<'a> {
     }
 }
 
-/// Part of the message when the loss is not finite. To detect that failure, use [`FailureKind::Diverged`].
+/// The text that the error message contains when the loss is not finite. To detect that failure, use
+/// [`FailureKind::Diverged`].
 pub const DIVERGED: &str = "training diverged";
 
+/// Checks that the loss is finite.
+///
 /// # Errors
-/// If the training has diverged.
+/// If training has diverged.
 pub(crate) fn check_loss(loss: f32, step: Step) -> Result<(), Failure> {
     if loss.is_finite() {
         return Ok(());
@@ -303,7 +315,8 @@ pub(crate) fn check_loss(loss: f32, step: Step) -> Result<(), Failure> {
     Err(divergence_failure(&format!("the loss is {loss} at step {step}"), "--lr"))
 }
 
-/// The failure for a loss or update that is not finite. `flag` sets the learning rate that led to it.
+/// Creates the failure for a loss or update that is not finite. `flag` is the learning rate flag that the
+/// hint suggests lowering.
 pub(crate) fn divergence_failure(symptom: &str, flag: &str) -> Failure {
     Failure::new(Exit::Run, format!("{DIVERGED}: {symptom}"))
         .with_kind(FailureKind::Diverged)
@@ -317,11 +330,11 @@ pub(crate) fn microseconds(time: Duration) -> u64 {
 struct TrainingInputs {
     model: Box<dyn Model>,
     data: PartitionedDataset,
-    /// The held-out examples of a site.
+    /// Evaluates models on held-out examples, if this worker is a site in a study.
     validator: Option<Validator>,
 }
 
-/// Loads the data, and checks it and the model against the plan. The worker gets its part of the data.
+/// Loads the data, checks the data and the model against the plan, and partitions the data for this worker.
 fn prepare(
     model: Box<dyn Model>,
     plan: &Plan,

@@ -1,4 +1,9 @@
-//! Reads the values of a checkpoint, whatever slices they were written in.
+//! Reads parameters and other state from a checkpoint, regardless of how they were sharded when it was
+//! written.
+//!
+//! A `Checkpoint` holds a validated manifest, and maps each `ReadRequest` to the stored slices that overlap
+//! it. Files are streamed in chunks, and a read succeeds only if every file that contributes data has the
+//! right checksum.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,52 +17,53 @@ use crate::shard_file::{ShardFile, SliceEntry};
 use crate::shard_reader::ShardReader;
 use crate::store::Store;
 
-/// The floats of a variable: its values, or a vector of the optimizer.
+/// Selects one of a variable's tensors: its parameters, or an optimizer state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum TensorKind<'a> {
-    /// Its values.
+    /// The variable's parameters.
     Parameters,
-    /// The optimizer's state of this name.
+    /// The optimizer state with this name.
     OptimizerState(&'a str),
 }
 
-/// A part of a variable that is to be read.
+/// A request to read a range of one variable's parameters or optimizer state.
 #[derive(Debug)]
 pub struct ReadRequest<'a> {
-    /// The variable.
+    /// The name of the variable.
     pub variable: &'a str,
-    /// Which floats of it.
+    /// Which of the variable's tensors to read.
     pub kind: TensorKind<'a>,
-    /// The first value, counted from the start of the variable.
+    /// The index of the first element within the variable.
     pub start: u64,
-    /// Where the floats are written. Its length is their number.
+    /// The destination buffer. Its length is the number of elements to read.
     pub out: &'a mut [f32],
-    /// How often the optimizer had changed them; set by reading. If they come from several stored slices it
-    /// is the smallest number, since one that is too large would make the first steps of Adam too long. 0 if
-    /// `out` is empty.
+    /// The number of optimizer updates applied to the range, which the read fills in.
+    ///
+    /// If the range spans several stored slices, this is their minimum, because too large a count would make
+    /// Adam's first steps too large. It is 0 if `out` is empty.
     pub updates: u64,
 }
 
-/// A slice of a variable whose residuals are wanted.
+/// A range of one variable whose residuals are to be read.
 #[derive(Clone, Copy, Debug)]
 pub struct VariableRange<'a> {
-    /// The variable.
+    /// The name of the variable.
     pub variable: &'a str,
-    /// The first value, counted from the start of the variable.
+    /// The index of the first element within the variable.
     pub start: u64,
-    /// Number of values.
+    /// The number of elements.
     pub len: u64,
 }
 
-/// A range of floats that two vectors of concatenated slices have in common: where it begins in each, and its
-/// length.
+/// A range of elements that two buffers of concatenated slices have in common, with its offset in each
+/// buffer.
 struct SliceOverlap {
     source_offset: usize,
     target_offset: usize,
     len: usize,
 }
 
-/// The ranges that the slices of a file and these slices have in common.
+/// Returns the ranges in which the slices stored in `file` overlap the requested `slices`.
 fn overlaps(file: &ShardFile, slices: &[VariableRange<'_>]) -> Vec<SliceOverlap> {
     let (mut from, mut overlaps) = (0, Vec::new());
     for stored in &file.slices {
@@ -79,41 +85,44 @@ fn overlaps(file: &ShardFile, slices: &[VariableRange<'_>]) -> Vec<SliceOverlap>
     overlaps
 }
 
-/// A checkpoint whose manifest is sound, in its store. Its files are read in pieces, and never held in memory.
+/// A stored checkpoint whose manifest has been validated. Its files are read in chunks, and are never loaded
+/// into memory whole.
 #[derive(Debug)]
 pub struct Checkpoint {
     store: Arc<dyn Store>,
     manifest: Manifest,
 }
 
-/// The part of a request that one file can answer.
+/// The part of a read request that one stored slice can serve.
 struct FileRead<'a> {
     slice: &'a SliceEntry,
     kind: TensorKind<'a>,
-    /// The first value, counted from the start of the slice.
+    /// The index of the first element within the slice.
     slice_offset: usize,
     out: &'a mut [f32],
 }
 
 impl Checkpoint {
-    /// Opens the checkpoint of this number: reads and checks its manifest, but none of the shards' files.
+    /// Opens checkpoint `number`. This reads and validates the manifest, but not the shard files.
     ///
     /// # Errors
-    /// If there is no manifest or it is damaged.
+    /// If the manifest is missing, unreadable or damaged.
     pub fn open(store: &Arc<dyn Store>, number: u64) -> Result<Self, CheckpointError> {
         let manifest = Manifest::read(&**store, number)?;
         Ok(Self { store: Arc::clone(store), manifest })
     }
 
-    /// The manifest.
+    /// Returns the checkpoint's manifest.
     pub fn manifest(&self) -> &Manifest {
         &self.manifest
     }
 
-    /// Reads parts of variables, such as all of a shard's. Each file that holds any of them is read once.
+    /// Reads ranges of variables, for example all ranges that one shard owns. Each relevant file is read
+    /// once.
     ///
     /// # Errors
-    /// If a file is damaged, or the checkpoint does not hold these floats. The requests may then be partly filled.
+    /// If a file is damaged, or the checkpoint lacks a requested range. The output buffers may then be partly
+    /// filled.
     pub fn read_all(&self, requests: &mut [ReadRequest<'_>]) -> Result<(), CheckpointError> {
         for (file, pieces) in self.split_by_file(requests)? {
             let mut reader = self.reader(&self.manifest.files[file])?;
@@ -127,8 +136,11 @@ impl Checkpoint {
         Ok(())
     }
 
-    /// The residuals by name. Each has one value for each value of these slices, end to end; 0 where a file
-    /// has no residual of a name that another file has. Of the files that hold none of the slices, only the header is read.
+    /// Reads the error feedback residuals for `slices`, keyed by name.
+    ///
+    /// Each residual has one element per element of the concatenated slices. If a file lacks a residual that
+    /// another file has, its elements are 0. For files that contain none of the slices, only the header is
+    /// read.
     ///
     /// # Errors
     /// If a file is damaged.
@@ -162,13 +174,14 @@ impl Checkpoint {
         Ok(found)
     }
 
-    /// Reads the script's state from byte `start` on into `out`, whatever files it is spread over.
+    /// Fills `out` with the training script's state, starting at byte `start`. The state may span several
+    /// files.
     ///
     /// # Errors
     /// If a file is damaged.
     ///
     /// # Panics
-    /// If the state ends before `out` is full. [`Manifest::script_bytes`] is its length.
+    /// If the range extends beyond the state, whose length is [`Manifest::script_bytes`].
     pub fn read_script_state(&self, start: usize, out: &mut [u8]) -> Result<(), CheckpointError> {
         let (end, mut file_start) = (start + out.len(), 0);
         assert!(end as u64 <= self.manifest.script_bytes(), "the script's state has {end} bytes");
@@ -185,14 +198,15 @@ impl Checkpoint {
         Ok(())
     }
 
-    /// Checks every file anew: that it exists, has its length and checksum, and holds the slices that the
-    /// manifest names, each with the same states as the others of its variable.
+    /// Reads and verifies every file. Each file must exist, and must have the length, checksum and slices
+    /// that the manifest lists. All slices of a variable must have the same optimizer states.
     ///
-    /// That the slices cover each variable without gap or overlap was checked when the checkpoint was opened.
-    /// Only the model knows how long the variables are, see [`Manifest::check_variables`].
+    /// Opening the checkpoint has already checked that the slices cover each variable without gaps or
+    /// overlaps. The lengths of the variables can be checked only against the model; see
+    /// [`Manifest::check_variables`].
     ///
     /// # Errors
-    /// With the first damage that is found.
+    /// Returns the first problem found.
     pub fn verify(&self) -> Result<(), CheckpointError> {
         let mut states = BTreeMap::new();
         for file in &self.manifest.files {
@@ -212,7 +226,7 @@ impl Checkpoint {
         ShardReader::open(&*self.store, file)
     }
 
-    /// Divides the requests among the files, and sets their numbers of updates.
+    /// Splits the requests into reads per file, and sets each request's `updates`.
     fn split_by_file<'a>(
         &'a self,
         requests: &'a mut [ReadRequest<'_>],

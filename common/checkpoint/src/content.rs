@@ -1,4 +1,4 @@
-//! Describes bytes that are to be written, which need not be in memory.
+//! Describes the source of bytes to be written, which need not be in memory.
 
 use std::borrow::Cow;
 use std::fs::File;
@@ -6,20 +6,20 @@ use std::io;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
 
-/// The most bytes of a file that are in memory at a time while it is copied.
+/// The maximum number of bytes of a file that are held in memory at once while it is streamed.
 pub(crate) const CHUNK_BYTES: u64 = 8 << 20;
 
-/// Consecutive pieces of a file.
+/// An iterator over consecutive chunks of a file.
 pub type ByteChunks<'a> = dyn Iterator<Item = io::Result<Cow<'a, [u8]>>> + Send + 'a;
 
-/// Bytes that are written to a checkpoint.
+/// A source of bytes to write to a checkpoint.
 #[derive(Clone, Copy, Debug)]
 pub enum ByteSource<'a> {
     /// Bytes in memory, which are not copied.
     Memory(&'a [u8]),
-    /// A part of a file.
+    /// A byte range of a file.
     File {
-        /// The file. Its position is not used.
+        /// The file to read. Its cursor position is not used.
         file: &'a File,
         /// The offset of the first byte.
         start: u64,
@@ -28,7 +28,7 @@ pub enum ByteSource<'a> {
     },
     /// One float, repeated.
     Repeated {
-        /// The float.
+        /// The value to repeat.
         value: f32,
         /// The number of floats.
         count: u64,
@@ -36,7 +36,7 @@ pub enum ByteSource<'a> {
 }
 
 impl<'a> ByteSource<'a> {
-    /// The bytes of these floats.
+    /// Borrows `floats` as bytes.
     pub fn from_floats(floats: &'a [f32]) -> Self {
         Self::Memory(bytemuck::cast_slice(floats))
     }
@@ -50,10 +50,10 @@ impl<'a> ByteSource<'a> {
         }
     }
 
-    /// The bytes in this range.
+    /// Returns the source for a byte range of this one.
     ///
     /// # Panics
-    /// If the range is out of bounds, or cuts a repeated float.
+    /// If the range is out of bounds, or splits a repeated float.
     pub fn slice(&self, Range { start: from, end }: Range<u64>) -> Self {
         assert!(from <= end && end <= self.bytes(), "bytes {from}..{end} of {}", self.bytes());
         match *self {
@@ -66,7 +66,7 @@ impl<'a> ByteSource<'a> {
         }
     }
 
-    /// Produces the bytes piece by piece.
+    /// Yields the bytes in chunks of at most `CHUNK_BYTES`.
     pub(crate) fn chunks(self) -> impl Iterator<Item = io::Result<Cow<'a, [u8]>>> + Send {
         let starts = (0..self.bytes()).step_by(CHUNK_BYTES as usize);
         starts.map(move |start| self.slice(start..self.bytes().min(start + CHUNK_BYTES)).load())

@@ -32,7 +32,7 @@ fn create_with(path: &Path, sync: &mut impl FnMut(&Path) -> io::Result<()>) -> i
         create_with(parent, sync)?;
     }
     match fs::create_dir(path) {
-        // Another process was faster, and may not have synced it yet.
+        // Another process created the directory first, and may not have synced it yet.
         Err(error) if error.kind() == ErrorKind::AlreadyExists && path.is_dir() => sync(parent),
         created => created.and_then(|()| sync(parent)),
     }

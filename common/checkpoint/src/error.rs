@@ -1,53 +1,53 @@
-//! Names what can be wrong with a store and with a checkpoint in it.
+//! Error types for stores and checkpoints.
 
 use std::io;
 
-/// Why a store did not do what it was asked to.
+/// The reason why a store operation failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum StoreError {
-    /// The file is not there.
+    /// The file does not exist.
     #[error("{location} has no file {name}")]
     Missing {
-        /// The store.
+        /// The location of the store.
         location: String,
-        /// The file asked for.
+        /// The name of the requested file.
         name: String,
     },
-    /// No store has a file of this name.
+    /// The file name is not valid in any store.
     #[error(
         "invalid file name {name:?}; expected DIRECTORY/FILE, each made of letters, digits, '-', '_' and \
          '.', and not starting with '.'"
     )]
     InvalidName {
-        /// What was given.
+        /// The rejected name.
         name: String,
     },
-    /// The disk or the service refused.
+    /// The file system or the storage service returned an error.
     #[error("could not {operation} {target}: {reason}")]
     Failed {
-        /// What was tried, such as `write`.
+        /// The attempted operation, such as `write`.
         operation: &'static str,
-        /// The file or place.
+        /// The file or location that was accessed.
         target: String,
-        /// What kind of failure it is, so that a full disk can be told apart.
+        /// The kind of I/O error, which lets callers recognize a full disk.
         kind: io::ErrorKind,
-        /// The words of the system.
+        /// The message of the underlying error.
         reason: String,
     },
     /// The location cannot be opened.
     #[error("{location} cannot hold checkpoints: {reason}")]
     InvalidLocation {
-        /// What was given.
+        /// The rejected location.
         location: String,
-        /// What is wrong with it, and what would be right.
+        /// The problem with the location, and how to fix it.
         reason: String,
     },
-    /// The file was not written, because it could not be read back.
+    /// The file was not written, because its contents would be rejected when read back.
     #[error("{name} was not written: {reason}")]
     InvalidContent {
-        /// The file.
+        /// The name of the file.
         name: String,
-        /// What is wrong with it.
+        /// The problem with the contents.
         reason: String,
     },
 }
@@ -58,74 +58,74 @@ impl StoreError {
     }
 }
 
-/// Why a checkpoint must not be used.
+/// The reason why a checkpoint cannot be used.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CheckpointError {
-    /// A file could not be read, so that nothing is known of it.
+    /// A file could not be read, so it is unknown whether the checkpoint is damaged.
     #[error(transparent)]
     Unreadable(StoreError),
-    /// A file is not there.
+    /// A file does not exist.
     #[error("{file} is missing")]
     Missing {
-        /// The file.
+        /// The name of the file.
         file: String,
     },
-    /// A file was cut or has grown.
+    /// A file has been truncated or extended.
     #[error("{file} has {found} bytes, expected {expected}")]
     Length {
-        /// The file.
+        /// The name of the file.
         file: String,
-        /// Its bytes.
+        /// The actual length, in bytes.
         found: u64,
-        /// The bytes it was written with.
+        /// The length recorded when the file was written, in bytes.
         expected: u64,
     },
-    /// A file's bytes have changed.
+    /// A file's contents do not match its checksum.
     #[error("{file} has checksum {found}, expected {expected}")]
     Checksum {
-        /// The file.
+        /// The name of the file.
         file: String,
-        /// XXH3 of its bytes, 128 bits in hexadecimal.
+        /// The actual 128-bit XXH3 checksum, in hexadecimal.
         found: String,
-        /// That of the bytes it was written with.
+        /// The checksum recorded when the file was written.
         expected: String,
     },
-    /// A file is whole, but not what it should be.
+    /// A file has invalid or unexpected contents.
     #[error("{file}: {reason}")]
     Malformed {
-        /// The file.
+        /// The name of the file.
         file: String,
-        /// What was found and what would be right.
+        /// What was found, and what was expected.
         reason: String,
     },
-    /// No slice holds these values.
+    /// A range of a variable is not covered by any slice.
     #[error("{file}: elements {start}..{end} of variable {variable} are missing")]
     Gap {
-        /// The manifest.
+        /// The name of the manifest file.
         file: String,
-        /// The variable.
+        /// The name of the variable.
         variable: String,
-        /// The first value that is missing.
+        /// The index of the first missing element.
         start: u64,
-        /// The value after the last that is missing.
+        /// The exclusive end of the missing range.
         end: u64,
     },
-    /// Two slices hold the same values.
+    /// A range of a variable is covered by two slices.
     #[error("{file}: elements {start}..{end} of variable {variable} are in two slices")]
     Overlap {
-        /// The manifest.
+        /// The name of the manifest file.
         file: String,
-        /// The variable.
+        /// The name of the variable.
         variable: String,
-        /// The first value that is there twice.
+        /// The index of the first duplicated element.
         start: u64,
-        /// The value after the last that is there twice.
+        /// The exclusive end of the duplicated range.
         end: u64,
     },
 }
 
 impl CheckpointError {
-    /// The damage that an error in reading this file means.
+    /// Converts a store error from reading `file` into a checkpoint error.
     pub(crate) fn from_read_error(file: &str, error: StoreError) -> Self {
         match error {
             StoreError::Missing { .. } => Self::Missing { file: file.to_owned() },

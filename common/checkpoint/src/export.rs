@@ -1,4 +1,4 @@
-//! Writes the values of a checkpoint as one plain safetensors file.
+//! Exports a checkpoint's parameters as a single plain safetensors file.
 
 use std::collections::HashMap;
 use std::io;
@@ -15,24 +15,27 @@ use crate::shard_file::SliceEntry;
 /// Why a checkpoint was not exported.
 #[derive(Debug, thiserror::Error)]
 pub enum ExportError {
-    /// The checkpoint cannot be read, or does not hold these variables.
+    /// The checkpoint cannot be read, or its variables differ from the requested ones.
     #[error(transparent)]
     Checkpoint(#[from] CheckpointError),
     /// The file cannot be written.
     #[error("could not write {path}")]
     Write {
-        /// The file.
+        /// The path of the output file.
         path: String,
-        /// What the system says.
+        /// The underlying I/O error.
         source: io::Error,
     },
 }
 
-/// Writes the variables' values under their own names and in these shapes, whole or not at all, for features
-/// as they are. A run's result with the same values has the same bytes.
+/// Atomically writes the checkpoint's parameters to `path`, with one tensor of the given name and shape per
+/// variable.
+///
+/// The exported model takes unscaled features. The file is byte-identical to a run's final model file with
+/// the same parameters.
 ///
 /// # Errors
-/// If the checkpoint is damaged or has other variables than these; or if the file cannot be written.
+/// If the checkpoint is damaged, its variables do not match `shapes`, or the file cannot be written.
 pub fn export<'a>(
     checkpoint: &Checkpoint,
     shapes: impl IntoIterator<Item = (&'a str, &'a [u64])>,

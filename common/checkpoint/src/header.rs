@@ -7,13 +7,13 @@ use safetensors::tensor::{Metadata, TensorInfo};
 
 /// The largest header that the `safetensors` crate reads.
 const HEADER_BYTES_MAX: u64 = 100_000_000;
-/// The size of the header's length, which comes first.
+/// The size of the length prefix that precedes the header.
 const PREFIX_BYTES: u64 = 8;
 
 /// The header of a safetensors file.
 #[derive(Debug)]
 pub struct SafetensorsHeader {
-    /// The tensors, whose offsets count from `data_start`.
+    /// The tensor descriptions, whose offsets are relative to `data_start`.
     pub metadata: Metadata,
     /// The offset of the first tensor in the file.
     pub data_start: u64,
@@ -31,10 +31,10 @@ pub enum HeaderError {
 }
 
 impl SafetensorsHeader {
-    /// Reads the header of a file of this length, and no more.
+    /// Reads only the header of a file that is `file_bytes` long.
     ///
     /// # Errors
-    /// If the file cannot be read, or its header is invalid or describes a file of another length.
+    /// If the file cannot be read, or the header is invalid or implies a different file length.
     pub fn read(mut file: impl Read, file_bytes: u64) -> Result<Self, HeaderError> {
         let invalid = |reason: &str| HeaderError::Invalid(reason.to_owned());
         let rest = file_bytes.checked_sub(PREFIX_BYTES).ok_or_else(|| invalid("it has no header"))?;
@@ -56,7 +56,7 @@ impl SafetensorsHeader {
     }
 }
 
-/// The bytes that precede these tensors, which are in the order of their offsets.
+/// Encodes the length prefix and the header for `tensors`, which must be sorted by offset.
 pub(crate) fn encode(
     entries: Option<HashMap<String, String>>,
     tensors: Vec<(String, TensorInfo)>,

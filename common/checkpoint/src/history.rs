@@ -1,4 +1,8 @@
-//! Finds the checkpoints of a store, the newest sound one, and those that can be removed.
+//! Lists the checkpoints in a store, finds the latest valid one, and prunes old ones.
+//!
+//! `list` inspects only manifests and file names, while `latest_valid` verifies the files' contents. An I/O
+//! error never counts as damage, so it cannot cause a fallback to an older checkpoint. `Pruner` always
+//! retains the latest valid checkpoint.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -9,63 +13,65 @@ use crate::manifest::Manifest;
 use crate::name;
 use crate::store::Store;
 
-/// A checkpoint that must not be used.
+/// A damaged checkpoint that was skipped in the search for a valid one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SkippedCheckpoint {
-    /// Its number.
+    /// The checkpoint's number.
     pub number: u64,
-    /// What is wrong with it.
+    /// The reason why the checkpoint cannot be used.
     pub reason: CheckpointError,
 }
 
-/// A folder of a store that is a checkpoint, or was to become one.
+/// A checkpoint directory in a store, which may be complete, damaged or unfinished.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ListedCheckpoint {
-    /// Its number.
+    /// The checkpoint's number.
     pub number: u64,
-    /// What is known of it.
+    /// Whether the checkpoint is complete, damaged or unfinished.
     pub condition: CheckpointCondition,
 }
 
-/// What is known of a checkpoint from its manifest.
+/// The condition of a checkpoint, based on its manifest and on which files exist.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CheckpointCondition {
-    /// Its manifest is sound and its files are there. The content of the files was not checked.
+    /// The manifest is valid and all files exist. Their contents have not been verified.
     Complete(CheckpointSummary),
-    /// Its manifest is damaged or a file is missing.
+    /// The manifest is damaged, or a file is missing.
     Damaged(CheckpointError),
-    /// It has no manifest: it is being written, or its writer died.
+    /// There is no manifest, because the checkpoint is still being written or its writer crashed.
     Unfinished {
-        /// The files that are there.
+        /// The number of files in the directory.
         files: usize,
     },
 }
 
-/// The figures of a checkpoint.
+/// The size of a checkpoint, and the training progress that it records.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CheckpointSummary {
-    /// Files of shards.
+    /// The number of shard files.
     pub files: usize,
-    /// Their bytes.
+    /// The total size of the shard and row files, in bytes.
     pub bytes: u64,
-    /// When it was written, in microseconds since 1970.
+    /// The time at which the checkpoint was written, in microseconds since the Unix epoch.
     pub written_at_us: u64,
-    /// The lineage of its values.
+    /// The lineage (version history) that the parameters belong to.
     pub lineage: u64,
-    /// Examples applied.
+    /// The number of examples applied.
     pub examples: u64,
-    /// Steps made.
+    /// The number of steps completed.
     pub steps: u64,
-    /// Rounds closed.
+    /// The number of rounds closed.
     pub rounds: u64,
 }
 
-/// The newest checkpoint whose every file is whole, and the newer ones that are damaged.
+/// Returns the latest checkpoint whose files are all intact, and the newer checkpoints that were skipped as
+/// damaged.
 ///
-/// A folder without a manifest is no checkpoint and is skipped without notice.
+/// A directory without a manifest is not a checkpoint, and is skipped silently.
 ///
 /// # Errors
-/// If the store cannot be read. Then no older checkpoint is looked for, since a newer one may be sound.
+/// If the store cannot be read. The search does not fall back to an older checkpoint in that case, because
+/// the newer one may be valid.
 pub fn latest_valid(
     store: &Arc<dyn Store>,
 ) -> Result<(Option<Checkpoint>, Vec<SkippedCheckpoint>), StoreError> {
@@ -84,7 +90,7 @@ pub fn latest_valid(
     Ok((None, skipped))
 }
 
-/// Every checkpoint, by its manifest, in order of number.
+/// Lists all checkpoints in ascending order, reading only their manifests.
 ///
 /// # Errors
 /// If the store cannot be read.
@@ -122,28 +128,31 @@ fn summary(
     })
 }
 
-/// Removes old checkpoints. It remembers which ones are sound, so that each is read once and not at every
-/// call.
+/// Removes old checkpoints. It remembers which checkpoints are valid, so that it need not verify them again
+/// on every call.
 #[derive(Clone, Debug, Default)]
 pub struct Pruner {
     verified: BTreeSet<u64>,
 }
 
 impl Pruner {
-    /// Notes a checkpoint that this process has just written, every file and the manifest.
+    /// Marks a checkpoint as valid, after this process has written all of its files and its manifest.
     pub fn record_written(&mut self, number: u64) {
         self.verified.insert(number);
     }
 
-    /// Removes all checkpoints that are older than the newest `keep` sound ones (at least one), and
-    /// unfinished ones. `running`, which is being written, stays, as does everything newer.
+    /// Removes unfinished checkpoints, and checkpoints older than the latest `keep` valid ones. Returns the
+    /// numbers of the removed checkpoints.
     ///
-    /// A damaged checkpoint does not count as one of the `keep` and is left alone, since somebody may be able to
-    /// mend it. The manifest is removed first, so that a checkpoint is never there in part. Returns the numbers of the
-    /// removed ones.
+    /// A `keep` of 0 is treated as 1. The checkpoint `in_progress`, which is being written, and all newer
+    /// ones are left untouched.
+    ///
+    /// A damaged checkpoint does not count toward `keep`. It is left in place because an operator may be able
+    /// to repair it, unless it is old enough to be removed and has missing files. The manifest is deleted
+    /// first, so that a partly removed checkpoint is never visible.
     ///
     /// # Errors
-    /// If the store cannot be read, and then nothing was removed; or if it cannot be written.
+    /// If the store cannot be read, in which case nothing has been removed, or if it cannot be written.
     pub fn prune(
         &mut self,
         store: &Arc<dyn Store>,
@@ -163,7 +172,7 @@ impl Pruner {
             }
             match self.find_damage(store, number, files)? {
                 None if retained < keep.max(1) => retained += 1,
-                // A removal that was cut short leaves a manifest without its files.
+                // An interrupted removal can leave a manifest without its files.
                 None | Some(CheckpointError::Missing { .. }) if retained >= keep.max(1) => {
                     removed.push(number)
                 }
@@ -183,7 +192,7 @@ impl Pruner {
         Ok(removed)
     }
 
-    /// What is wrong with a checkpoint.
+    /// Returns the problem with a checkpoint, or `None` if it is valid.
     fn find_damage(
         &mut self,
         store: &Arc<dyn Store>,
@@ -205,7 +214,7 @@ impl Pruner {
     }
 }
 
-/// The files of each checkpoint's folder. Files with other names are ignored.
+/// Groups the store's files by checkpoint number. Files outside checkpoint directories are ignored.
 fn files_by_checkpoint(store: &dyn Store) -> Result<BTreeMap<u64, BTreeSet<String>>, StoreError> {
     let mut directories: BTreeMap<u64, BTreeSet<String>> = BTreeMap::new();
     for file in store.list()? {

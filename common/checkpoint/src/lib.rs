@@ -1,12 +1,16 @@
-//! Owns the files of checkpoints: their format, how they become durable, and which one is the newest that is
-//! sound.
+//! Defines the checkpoint file format, writes checkpoints durably, and finds the latest valid one.
 //!
-//! A checkpoint is a folder `checkpoint-00000012` with one safetensors file per shard and a `manifest`. The
-//! manifest is written last: before it is there, the checkpoint does not exist. It names every file with its
-//! length and checksum, and has a checksum of its own, so that a file that was torn, lost or changed is
-//! noticed. With embedding tables, a shard has a second file for its rows.
+//! A checkpoint is a directory such as `checkpoint-00000012`, with one safetensors file per shard and a
+//! `manifest`. With embedding tables, each shard has a second file for its rows. The manifest is written
+//! last, and the checkpoint does not exist until then. It lists every file with its length and checksum, and
+//! has its own checksum, so torn, lost or modified files are detected.
 //!
-//! Nothing here knows what a shard does or what travels on the network.
+//! - `Store` provides atomic, durable writes to a directory or an object store.
+//! - `write_shard`, `write_rows` and `write_manifest` write a checkpoint.
+//! - `Checkpoint` reads it back for any number of shards, and `export` converts it into a model file.
+//! - `latest_valid` selects the checkpoint to resume from, and `Pruner` removes old ones.
+//!
+//! This crate is independent of the shard logic and of the network protocol.
 
 #[cfg(target_endian = "big")]
 compile_error!(

@@ -1,4 +1,8 @@
-//! Stores files in a folder of this machine, or in a mounted one.
+//! Stores files in a directory on a local or mounted file system.
+//!
+//! `LocalStore` and `write_file` write through a `TemporaryFile`, which is synced and then renamed, so
+//! readers never see a partial file. Temporary files left by crashed writers are hidden from listings, and
+//! are removed by `Store::sweep`.
 
 use std::ffi::OsStr;
 use std::fs::{self, File};
@@ -13,9 +17,9 @@ use crate::error::StoreError;
 use crate::name;
 use crate::store::{Store, StoredFile};
 
-/// The end of a file's name until the file is whole. The name also begins with a point.
+/// The name suffix of a file that is still being written. Its name also starts with a dot.
 const TEMPORARY_SUFFIX: &str = ".new";
-/// Small parts are collected to this many bytes before they are written.
+/// The size of the buffer that coalesces small writes.
 const WRITE_BUFFER_BYTES: usize = 1 << 16;
 
 /// Returns a hash of the contents of a file, in hexadecimal.
@@ -30,15 +34,15 @@ pub fn file_digest(path: &Path) -> io::Result<String> {
     Ok(format!("{:032x}", hasher.digest128()))
 }
 
-/// A folder with one folder for each checkpoint.
+/// A store in a directory, with one subdirectory per checkpoint.
 ///
-/// A file is written under another name in its own folder, synced and renamed. Then its folder and the folder
-/// above are synced.
+/// Each file is written under a temporary name in its destination directory, synced and renamed. That
+/// directory and its parent are then synced.
 #[derive(Debug)]
 pub struct LocalStore(PathBuf);
 
 impl LocalStore {
-    /// The store in this folder, which is made when something is written.
+    /// Creates a store at `path`. The directory is created on the first write.
     pub fn new(path: impl Into<PathBuf>) -> Self {
         Self(path.into())
     }
@@ -47,11 +51,11 @@ impl LocalStore {
         let directory = self.0.join(directory);
         create_directory(&directory)?;
         write_chunks(&directory.join(file), pieces)?;
-        // The folder may have been made by a process that died before it synced the folder above.
+        // The subdirectory may have been created by a process that crashed before syncing its parent.
         sync_directory(&self.0)
     }
 
-    /// The folders of the store, with their names.
+    /// Returns the name and path of each subdirectory of the store.
     fn directories(&self) -> io::Result<Vec<(String, PathBuf)>> {
         let mut directories = Vec::new();
         for name in list_entries(&self.0)? {
@@ -100,7 +104,8 @@ impl LocalStore {
         Ok(())
     }
 
-    /// Writes a file and removes it. Only the folder has to last, since checkpoints will be written to it.
+    /// Writes and removes a test file. Only the directory is made durable, because checkpoints will be
+    /// written to it.
     fn check_writable(&self) -> io::Result<()> {
         create_directory(&self.0)?;
         let (file, _) = create_unique_temporary(&self.0, OsStr::new("try-out"))?;
@@ -153,10 +158,10 @@ impl Store for LocalStore {
     }
 }
 
-/// Writes a file whole or not at all, and durably.
+/// Writes a file atomically and durably.
 ///
 /// # Errors
-/// If it cannot be written. An earlier file of this name then stays as it was.
+/// If the file cannot be written. An existing file at `path` is then unchanged.
 pub fn write_file(path: &Path, parts: &[&[u8]]) -> io::Result<()> {
     write_chunks(path, &mut parts.iter().map(|&part| Ok(part.into())))
 }
@@ -171,11 +176,12 @@ fn write_chunks(path: &Path, pieces: &mut ByteChunks<'_>) -> io::Result<()> {
     temporary.persist()
 }
 
-/// A file that replaces another one when it is complete. If it is dropped before that, it is removed.
+/// A temporary file that atomically replaces its target when persisted. It is removed if it is dropped before
+/// that.
 #[derive(Debug)]
 pub(crate) struct TemporaryFile {
     file: File,
-    /// `None` once it has been renamed.
+    /// The temporary path, or `None` once the file has been renamed.
     path: Option<PathBuf>,
     target: PathBuf,
 }
@@ -193,7 +199,7 @@ impl TemporaryFile {
         &self.file
     }
 
-    /// Makes the file durable under the name of its target. This can be repeated after an error.
+    /// Syncs the file and durably renames it to its target. This can be retried after an error.
     pub(crate) fn persist(&mut self) -> io::Result<()> {
         self.file.sync_all()?;
         if let Some(path) = &self.path {
@@ -207,13 +213,13 @@ impl TemporaryFile {
 impl Drop for TemporaryFile {
     fn drop(&mut self) {
         if let Some(path) = &self.path {
-            // A file that stays in a store is swept later.
+            // If removal fails inside a store, a later sweep deletes the file.
             let _ = fs::remove_file(path);
         }
     }
 }
 
-/// Makes a temporary file that no other writer uses, not even one that writes the same file.
+/// Creates a temporary file whose name is unique, even among concurrent writers of the same target.
 fn create_unique_temporary(directory: &Path, file: &OsStr) -> io::Result<(PathBuf, File)> {
     let process = std::process::id();
     for attempt in 0_u64.. {
@@ -227,7 +233,8 @@ fn create_unique_temporary(directory: &Path, file: &OsStr) -> io::Result<(PathBu
     unreachable!("there are more numbers than files")
 }
 
-/// The names in a folder that are valid UTF-8, as all of ours are. A folder that does not exist has none.
+/// Lists the names in a directory that are valid UTF-8, which includes all names that the store creates. A
+/// missing directory counts as empty.
 fn list_entries(directory: &Path) -> io::Result<Vec<String>> {
     let entries = match fs::read_dir(directory) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
@@ -240,7 +247,7 @@ fn list_entries(directory: &Path) -> io::Result<Vec<String>> {
     Ok(names)
 }
 
-/// Removes a folder, unless something is in it or it is gone already.
+/// Removes a directory if it exists and is empty.
 fn remove_if_empty(directory: &Path) -> io::Result<()> {
     match fs::remove_dir(directory) {
         Err(error) if error.kind() == ErrorKind::DirectoryNotEmpty => Ok(()),
@@ -248,7 +255,7 @@ fn remove_if_empty(directory: &Path) -> io::Result<()> {
     }
 }
 
-/// Whether the file or folder was there to be removed.
+/// Converts the result of a removal into whether the file or directory existed.
 fn was_present(result: io::Result<()>) -> io::Result<bool> {
     match result {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),

@@ -1,7 +1,10 @@
-//! Writes and reads the manifest, which makes a folder a checkpoint.
+//! Writes and reads the manifest, the file that commits a checkpoint.
 //!
-//! The file is one line `windlass checkpoint <format> <bytes of the body> <XXH3 of the body, 128 bits in
-//! hexadecimal>`, then the body in JSON. Only the exact line that would be written for a body is accepted.
+//! The file starts with the line `windlass checkpoint <format> <body bytes>
+//! <checksum>`, followed by a `Manifest` as the JSON body. The checksum is the 128-bit XXH3 of the body, in
+//! hexadecimal. The first line is accepted only in exactly the form that the writer produces.
+//!
+//! Both writing and reading check that the slices cover each variable without gaps or overlaps.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,37 +17,37 @@ use crate::shard_file::{ShardFile, SliceEntry, checksum_hex};
 use crate::store::Store;
 
 const MAGIC: &str = "windlass checkpoint ";
-/// The number of the format. It is raised when the files or the meaning of a field change.
+/// The latest checkpoint format version. Increment it when the files or the meaning of a field change.
 const FORMAT: u64 = 3;
 /// The format of a checkpoint without embedding tables, which earlier versions can read too.
 const DENSE_FORMAT: u64 = 2;
-/// The oldest format that is read. It has no script state.
+/// The oldest format version that can be read. It has no script state.
 const FORMAT_MIN: u64 = 1;
 
-/// The run and state that a checkpoint belongs to, and its files.
+/// The index of a checkpoint: its run, its training progress and its files.
 #[derive(Serialize, Deserialize, Clone, Debug, PartialEq)]
 #[serde(deny_unknown_fields)]
 pub struct Manifest {
-    /// Its number, which rises over the whole run.
+    /// The checkpoint's number, which increases throughout the run.
     pub number: u64,
     /// The name of the run.
     pub run: String,
-    /// The lineage whose values these are.
+    /// The lineage (version history) that the parameters belong to.
     pub lineage: u64,
-    /// When it was written, in microseconds since 1970.
+    /// The time at which the checkpoint was written, in microseconds since the Unix epoch.
     pub at_us: u64,
     /// The text of the plan.
     pub plan: String,
-    /// Examples applied.
+    /// The number of examples applied.
     pub examples: u64,
-    /// Steps made.
+    /// The number of steps completed.
     pub steps: u64,
-    /// Rounds closed.
+    /// The number of rounds closed.
     pub rounds: u64,
     /// The files of the shards.
     pub files: Vec<ShardFile>,
-    /// The state of servers and coordinator beside the values. It has no meaning here. Its numbers come back
-    /// with the same bits, but JSON has no infinity and no NaN.
+    /// Server and coordinator state other than the parameters, which is opaque to this crate. Numbers are
+    /// read back bitwise identical, but JSON cannot represent infinity or NaN.
     pub state: serde_json::Value,
 }
 
@@ -52,7 +55,7 @@ pub struct Manifest {
 pub(crate) type IndexedSlice<'a> = (usize, &'a SliceEntry);
 
 impl Manifest {
-    /// How many values each variable has.
+    /// Returns the number of elements in each variable.
     pub fn variable_lengths(&self) -> BTreeMap<&str, u64> {
         let mut lengths = BTreeMap::new();
         for slice in self.files.iter().flat_map(|file| &file.slices) {
@@ -61,13 +64,13 @@ impl Manifest {
         lengths
     }
 
-    /// The bytes of all shards' files.
+    /// Returns the total size of the shard and row files, in bytes.
     pub fn bytes(&self) -> u64 {
         let rows = self.row_files().map(|file| file.bytes);
         self.files.iter().map(|file| file.bytes).chain(rows).fold(0, u64::saturating_add)
     }
 
-    /// The names of all shards' files.
+    /// Returns the names of all shard and row files.
     pub fn file_names(&self) -> impl Iterator<Item = &str> {
         self.files.iter().map(|file| &*file.name).chain(self.row_files().map(|file| &*file.name))
     }
@@ -81,12 +84,12 @@ impl Manifest {
         self.files.iter().fold(0, |sum, file| sum.saturating_add(file.script_bytes))
     }
 
-    /// Checks that the checkpoint holds these variables, with this many values each, and no others.
+    /// Checks that the checkpoint has exactly the given variables, with the given numbers of elements.
     ///
-    /// Slices alone cannot show that the last ones of a variable are missing, but the model can.
+    /// Missing slices at the end of a variable can be detected only by this comparison with the model.
     ///
     /// # Errors
-    /// If a variable is missing, too many, or of another length.
+    /// If a variable is missing, is unexpected, or has a different length.
     pub fn check_variables<'a>(
         &self,
         variables: impl IntoIterator<Item = (&'a str, u64)>,
@@ -171,7 +174,7 @@ impl Manifest {
         Ok(())
     }
 
-    /// The slices of each variable, in order.
+    /// Returns the slices of each variable, sorted by their start.
     pub(crate) fn slices_by_variable(&self) -> BTreeMap<&str, Vec<IndexedSlice<'_>>> {
         let mut slices: BTreeMap<&str, Vec<IndexedSlice<'_>>> = BTreeMap::new();
         for (file_index, file) in self.files.iter().enumerate() {
@@ -185,7 +188,7 @@ impl Manifest {
         slices
     }
 
-    /// Reads the manifest of this number and checks it. The shards' files are not read.
+    /// Reads and validates the manifest of checkpoint `number`. The shard files are not read.
     pub(crate) fn read(store: &dyn Store, number: u64) -> Result<Self, CheckpointError> {
         let file = name::manifest_file(number);
         let bytes = store.read(&file).map_err(|error| CheckpointError::from_read_error(&file, error))?;
@@ -255,11 +258,11 @@ fn header(format: u64, body: &[u8]) -> String {
     format!("{MAGIC}{format} {} {}\n", body.len(), checksum_hex(xxhash_rust::xxh3::xxh3_128(body)))
 }
 
-/// Writes the manifest, and with it the checkpoint. All files must have been written before.
+/// Writes the manifest, which commits the checkpoint. All other files must already have been written.
 ///
 /// # Errors
-/// If the store cannot write it; or if it could not be read back, because its files or slices do not fit
-/// together.
+/// If the write fails, or if the manifest's files or slices are inconsistent, so that it could not be read
+/// back.
 pub fn write_manifest(store: &dyn Store, manifest: &Manifest) -> Result<(), StoreError> {
     let name = name::manifest_file(manifest.number);
     let invalid = |reason: String| StoreError::InvalidContent { name: name.clone(), reason };

@@ -1,4 +1,8 @@
-//! Writes a model as one plain safetensors file, from pieces that come in any order.
+//! Writes a model as a single plain safetensors file, from chunks that arrive in any order.
+//!
+//! `ModelWriter` writes each chunk at its final offset in a temporary file, and renames that file when it is
+//! complete. If the features were scaled for training, the scale is folded into the first layer. Identical
+//! models produce identical files.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io;
@@ -13,11 +17,11 @@ use windlass_common::plan::{FeatureScale, Schema};
 use crate::header;
 use crate::local::TemporaryFile;
 
-/// The key under which a model's file has the names of its classes and features.
+/// The safetensors metadata key under which a model file stores its class and feature names.
 pub const SCHEMA_METADATA_KEY: &str = "windlass";
 
-/// A model file that is being written. It appears under its name only when it is finished, and has the same bytes as
-/// if the `safetensors` crate had written it.
+/// Writes a model file incrementally. The file appears at its path only when it is finished, and is
+/// byte-identical to what the `safetensors` crate would write.
 #[derive(Debug)]
 pub struct ModelWriter {
     path: PathBuf,
@@ -25,11 +29,12 @@ pub struct ModelWriter {
     /// The offset of each variable in the file.
     offsets: Vec<u64>,
     first_layer: Option<FirstLayer>,
-    /// Created by the first write.
+    /// The temporary file, which is created on the first write.
     file: Option<TemporaryFile>,
 }
 
-/// A first layer that takes scaled features. It stays in memory until it is complete and can be converted.
+/// A first layer that was trained on scaled features. It is buffered until it is complete and the scale can
+/// be folded into it.
 #[derive(Debug)]
 struct FirstLayer {
     scale: FeatureScale,
@@ -38,7 +43,8 @@ struct FirstLayer {
     tensors: [Vec<f32>; 2],
 }
 
-/// Writes the file of a model whose variables lie end to end in `parameters`. See [`ModelWriter::new`] for `schema`.
+/// Writes a model file from the concatenated variables in `parameters`. See [`ModelWriter::new`] for
+/// `schema`.
 ///
 /// # Errors
 /// If the file cannot be written.
@@ -84,10 +90,10 @@ impl ModelWriter {
         Ok(Self { path: path.to_owned(), header, offsets, first_layer, file: None })
     }
 
-    /// Writes bytes of the variable with this index, at this offset in bytes within the variable.
+    /// Writes `bytes` at byte `offset` within the variable whose index is `variable`.
     ///
     /// # Errors
-    /// If the file cannot be written. The write can then be repeated.
+    /// If the file cannot be written. The write can be retried.
     pub fn write(&mut self, variable: usize, offset: u64, bytes: &[u8]) -> io::Result<()> {
         if let Some(tensor) = self.first_layer.as_mut().and_then(|layer| layer.tensors.get_mut(variable)) {
             bytemuck::cast_slice_mut(tensor)[offset as usize..][..bytes.len()].copy_from_slice(bytes);
@@ -98,18 +104,19 @@ impl ModelWriter {
             .write_all_at(bytes, self.offsets[variable] + offset)
     }
 
-    /// Makes the writes so far durable.
+    /// Makes all previous writes durable.
     ///
     /// # Errors
-    /// If they may be lost. They must then be repeated.
+    /// If syncing fails. The writes since the last successful sync may be lost, and must be repeated.
     pub fn sync(&self) -> io::Result<()> {
         self.file.as_ref().map_or(Ok(()), |file| file.file().sync_data())
     }
 
-    /// Gives the file its name, once every variable has been written.
+    /// Completes the file and moves it to its final path. Call this after every variable has been written.
     ///
     /// # Errors
-    /// If the file cannot be written. This can be repeated, after repeating the writes since the last [`Self::sync`].
+    /// If the file cannot be written. The call can be retried after repeating the writes since the last
+    /// [`Self::sync`].
     pub fn finish(&mut self) -> io::Result<()> {
         let temporary = get_or_create_file(&mut self.file, &self.path)?;
         temporary.file().write_all_at(&self.header, 0)?;
@@ -134,8 +141,9 @@ fn get_or_create_file<'a>(
     }
 }
 
-/// The classes, the feature columns and their encoding, as JSON. They form one entry,
-/// since several would be written in the order of a hash map, and equal models must give equal files.
+/// Serializes the classes, the feature columns and their encoding as JSON metadata. They form a single entry,
+/// because multiple entries would be written in hash map order, and identical models must produce identical
+/// files.
 fn schema_metadata(schema: &Schema) -> Option<HashMap<String, String>> {
     #[derive(Serialize)]
     struct Names<'a> {

@@ -1,26 +1,26 @@
-//! Names the folders and files of checkpoints.
+//! Builds and parses the names of checkpoint directories and files.
 
 use crate::error::StoreError;
 
 const DIRECTORY_PREFIX: &str = "checkpoint-";
 const MANIFEST: &str = "manifest";
 
-/// The folder of the checkpoint of this number.
+/// Returns the directory name of checkpoint `number`.
 pub fn directory_name(number: u64) -> String {
     format!("{DIRECTORY_PREFIX}{number:08}")
 }
 
-/// The file of a shard in it.
+/// Returns the name of a shard's file in checkpoint `number`.
 pub fn shard_file(number: u64, shard: u32) -> String {
     format!("{}/shard-{shard:03}.safetensors", directory_name(number))
 }
 
-/// The file with the rows of a shard in it.
+/// Returns the name of the file with a shard's embedding rows in checkpoint `number`.
 pub(crate) fn row_file(number: u64, shard: u32) -> String {
     format!("{}/shard-{shard:03}.rows", directory_name(number))
 }
 
-/// The file that makes a folder a checkpoint.
+/// Returns the name of the manifest of checkpoint `number`.
 pub fn manifest_file(number: u64) -> String {
     format!("{}/{MANIFEST}", directory_name(number))
 }
@@ -32,10 +32,10 @@ pub(crate) fn checkpoint_number(name: &str) -> Option<u64> {
     (directory_name(number) == found).then_some(number)
 }
 
-/// Folder and file of a name, which a store checks first.
+/// Validates a name and splits it into directory and file. Stores call this before they access a file.
 ///
 /// # Errors
-/// If the name could lead out of the store.
+/// If the name is not a valid `directory/file` pair, and so could refer to a path outside the store.
 pub fn split_name(name: &str) -> Result<(&str, &str), StoreError> {
     match name.split_once('/') {
         Some((directory, file)) if is_valid_component(directory) && is_valid_component(file) => {
@@ -45,8 +45,8 @@ pub fn split_name(name: &str) -> Result<(&str, &str), StoreError> {
     }
 }
 
-/// Whether this can be the name of a folder or file in every store. Names that begin with a point are left to
-/// the stores themselves.
+/// Whether `part` is a valid directory or file name in every store. Names that start with a dot are reserved
+/// for the stores' internal use.
 pub(crate) fn is_valid_component(part: &str) -> bool {
     !part.is_empty()
         && part.len() <= 200

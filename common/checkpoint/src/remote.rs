@@ -1,8 +1,11 @@
-//! Stores files in an object store: S3 and compatible services, Google Cloud Storage, Azure.
+//! Stores files in an object store: S3 and compatible services, Google Cloud Storage, or Azure.
 //!
-//! Credentials, regions and endpoints come from the environment, as the crate `object_store` reads it
-//! (`AWS_...`, `GOOGLE_...`, `AZURE_...`). An upload whose writer died leaves parts that no list shows; a
-//! lifecycle rule of the bucket removes them.
+//! `ObjectStore` implements the blocking `Store` interface on a private async runtime. The `object_store`
+//! crate reads credentials, regions and endpoints from the environment (`AWS_...`, `GOOGLE_...`,
+//! `AZURE_...`).
+//!
+//! If a writer crashes during an upload, it leaves parts that do not appear in listings. A lifecycle rule on
+//! the bucket can remove them.
 
 use std::fmt::Display;
 use std::io::{self, ErrorKind, Read};
@@ -24,31 +27,32 @@ use crate::error::StoreError;
 use crate::name;
 use crate::store::{Store, StoredFile};
 
-/// Most parts of one upload. S3 allows 10,000; some room is left.
+/// The maximum number of parts in a multipart upload. It leaves a margin below S3's limit of 10,000.
 const UPLOAD_PARTS_MAX: u64 = 9_000;
-/// Parts under way at once. Each is a copy of that part of the floats.
+/// The number of parts that are uploaded concurrently. Each one holds a copy of its data.
 const CONCURRENT_PARTS_MAX: usize = 2;
-/// How often and how long a request is repeated that the service could not answer.
+/// The maximum number of retries of a failed request. The next constant limits their total duration.
 const RETRIES: usize = 5;
 const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A bucket, and a prefix in it.
+/// A store under a prefix in an object storage bucket.
 #[derive(Debug)]
 pub struct ObjectStore {
     service: Arc<dyn object_store::ObjectStore>,
-    /// The location without its last slash.
+    /// The store's URL, without a trailing slash.
     location: String,
     bucket: String,
     prefix: Path,
-    /// `None` only while the store is dropped.
+    /// The runtime that executes requests. It is `None` only while the store is being dropped.
     runtime: Option<Runtime>,
 }
 
 impl ObjectStore {
-    /// Opens `s3://BUCKET/PREFIX`, `gs://BUCKET/PREFIX` or `az://CONTAINER/PREFIX`. Nothing is sent yet.
+    /// Opens `s3://BUCKET/PREFIX`, `gs://BUCKET/PREFIX` or `az://CONTAINER/PREFIX`, without sending a
+    /// request.
     ///
     /// # Errors
-    /// If the location or the environment is wrong.
+    /// If the location or the configuration in the environment is invalid.
     pub fn open(location: &str) -> Result<Self, StoreError> {
         let invalid_location = |reason: &dyn Display| StoreError::InvalidLocation {
             location: location.to_owned(),
@@ -61,7 +65,8 @@ impl ObjectStore {
             return Err(invalid_location(&form));
         }
         let prefix = Path::parse(prefix.trim_end_matches('/')).map_err(|error| invalid_location(&error))?;
-        // The HTTP client uses the process's default provider. This fails only if there already is one.
+        // The HTTP client uses the process's default crypto provider. Installing one fails only if one is
+        // already installed.
         let _ = rustls::crypto::ring::default_provider().install_default();
         let retry =
             RetryConfig { max_retries: RETRIES, retry_timeout: RETRY_TIMEOUT, ..RetryConfig::default() };
@@ -95,7 +100,8 @@ impl ObjectStore {
         })
     }
 
-    /// Waits for a request on a thread of its own, since the caller's thread may belong to another runtime.
+    /// Blocks on a request, using a dedicated thread because the calling thread may belong to another
+    /// runtime.
     fn block_on<T: Send>(&self, request: impl Future<Output = T> + Send) -> T {
         let runtime = self.runtime.as_ref().expect("the runtime is there until the store is dropped");
         thread::scope(|scope| match scope.spawn(|| runtime.block_on(request)).join() {
@@ -109,7 +115,7 @@ impl ObjectStore {
         Ok(self.prefix.clone().join(directory).join(file))
     }
 
-    /// Uploads parts of [`CHUNK_BYTES`], or larger ones if there would be too many.
+    /// Uploads a file in parts of `CHUNK_BYTES`, or in larger parts if there would be too many.
     async fn upload(&self, path: &Path, bytes: u64, pieces: &mut Pieces<'_>) -> Result<(), Error> {
         let read_error = |error: io::Error| Error::Generic { store: "source", source: error.into() };
         if bytes <= CHUNK_BYTES {
@@ -130,7 +136,7 @@ impl ObjectStore {
             Ok(())
         };
         if let Err(error) = written.await {
-            // The first error is the one reported.
+            // Report the original error, even if the abort also fails.
             let _ = upload.abort().await;
             return Err(error);
         }
@@ -138,7 +144,7 @@ impl ObjectStore {
         Ok(())
     }
 
-    /// Whether the bucket answers.
+    /// Checks that the bucket exists and is reachable.
     async fn probe(&self) -> Result<(), Error> {
         self.service.list(Some(&self.prefix)).try_next().await.map(|_| ())
     }
@@ -214,7 +220,8 @@ impl Store for ObjectStore {
     }
 }
 
-/// Reads an object with one request for each piece, since the time for a request is limited whatever its length.
+/// Reads an object with one range request per chunk, because each request has the same timeout regardless of
+/// its size.
 struct Download<'a> {
     store: &'a ObjectStore,
     path: Path,

@@ -1,6 +1,7 @@
-//! Writes and reads the file in which a checkpoint holds one shard's part of the embedding tables.
+//! Writes and reads the checkpoint file that holds one shard's part of the embedding tables.
 //!
-//! The file has, for each table, the records of its rows and then those of its candidates. Only the manifest describes it.
+//! For each table, the file contains the row records followed by the records of the admission candidates. It
+//! has no header, and is described only by its `RowFile` entry in the manifest.
 
 use std::io::{self, Read};
 use std::ops::Range;
@@ -16,15 +17,15 @@ use crate::name;
 use crate::shard_file::checksum_hex;
 use crate::store::{Store, StoredFile};
 
-/// A shard's rows, as the manifest describes them.
+/// The manifest entry for the file with a shard's embedding rows.
 #[derive(Serialize, Deserialize, Clone, Debug, PartialEq)]
 #[serde(deny_unknown_fields)]
 pub struct RowFile {
-    /// Its name in the store.
+    /// The file's name in the store.
     pub name: String,
-    /// Its length.
+    /// The file's length, in bytes.
     pub bytes: u64,
-    /// XXH3 of its bytes, as 32 hexadecimal digits.
+    /// The file's XXH3 checksum, as 32 hexadecimal digits.
     pub xxh3: String,
     /// One entry for each table of the plan.
     pub tables: Vec<TableEntry>,
@@ -36,13 +37,13 @@ pub struct RowFile {
 pub struct TableEntry {
     /// The hash buckets in this file.
     pub buckets: Range<u32>,
-    /// The seed of the initial rows.
+    /// The seed from which new rows are initialized.
     pub seed: u64,
-    /// The number of updates that these buckets have had.
+    /// The number of updates applied to these buckets.
     pub step: u64,
     /// The number of rows.
     pub rows: u64,
-    /// The number of ids that wait for admission.
+    /// The number of ids that are waiting to be admitted to the table.
     pub candidates: u64,
 }
 
@@ -86,7 +87,8 @@ impl<'a> From<&'a Table> for TablePart<'a> {
     }
 }
 
-/// Writes a shard's rows as a file of the checkpoint of this number. Without tables, there is no file.
+/// Writes a shard's embedding rows to checkpoint `number`. Returns `None` and writes no file if there are no
+/// tables.
 ///
 /// # Errors
 /// If the store cannot write the file, or a part cannot be read.
@@ -112,7 +114,7 @@ pub fn write_rows(
 }
 
 impl RowFile {
-    /// Checks that the file has the length that these tables give it.
+    /// Checks that the file's number of tables and its length are consistent with `specs`.
     pub(crate) fn check_specs(&self, specs: &[TableSpec]) -> Result<(), CheckpointError> {
         let bytes: u128 = self.tables.iter().zip(specs).map(|(entry, spec)| entry.bytes(spec)).sum();
         match self.tables.len() == specs.len() && bytes == u128::from(self.bytes) {
@@ -124,7 +126,8 @@ impl RowFile {
         }
     }
 
-    /// Passes each block of records to `each`, with the index of its table. If this fails, the blocks may have been wrong.
+    /// Passes each block of records to `visit`, with the index of its table. The checksum is verified last,
+    /// so after an error the visited blocks may be corrupt.
     pub(crate) fn scan(
         &self,
         store: &dyn Store,

@@ -1,9 +1,12 @@
-//! Writes the file of one shard: its slices of the variables, the optimizer's state, and residuals.
+//! Writes one shard's checkpoint file, which holds its parameter slices, optimizer state and residuals.
 //!
-//! The file is a safetensors file. Slice `start` of variable `v` is the tensor `values/<start>/v`, and the
-//! optimizer's state `s` of it is `state/<s>/<start>/v`; both are vectors of f32 of the same length. A
-//! residual is `left/<name>`: a vector over all slices of the file end to end, in the order of the manifest.
-//! The file's part of a script's state is the vector of bytes `script-state`.
+//! `write_shard` returns the `ShardFile` entry for the manifest. The file uses the safetensors format, with
+//! these tensors:
+//!
+//! - `values/<start>/v` is the slice of variable `v` that begins at `start`, as an f32 vector.
+//! - `state/<s>/<start>/v` is the optimizer state `s` of that slice, as an f32 vector of the same length.
+//! - `left/<name>` is a residual over all of the file's slices, concatenated in manifest order.
+//! - `script-state` is the file's part of the training script's state, as a byte vector.
 
 use std::collections::BTreeSet;
 
@@ -18,67 +21,68 @@ use crate::row_file::RowFile;
 use crate::store::Store;
 use crate::{header, name};
 
-/// The names of residuals' tensors begin with this.
+/// The name prefix of residual tensors.
 pub(crate) const RESIDUAL_PREFIX: &str = "left/";
 /// The name of the tensor with the file's part of the script's state.
 pub(crate) const SCRIPT_STATE: &str = "script-state";
 
-/// A slice of one variable with the optimizer's state.
+/// A slice of one variable to be written, with its optimizer state.
 #[derive(Clone, Debug)]
 pub struct SlicePart<'a> {
-    /// The variable.
+    /// The name of the variable.
     pub variable: &'a str,
-    /// Where in the variable it starts, in values.
+    /// The index of the slice's first element within the variable.
     pub start: u64,
-    /// Its values, as f32.
+    /// The slice's parameters, as f32.
     pub parameters: ByteSource<'a>,
-    /// The optimizer's state by name, a value for each value of the slice.
+    /// The optimizer states by name, each with one element per parameter.
     pub states: Vec<(&'a str, ByteSource<'a>)>,
-    /// How often the optimizer has changed it.
+    /// The number of optimizer updates applied to the slice.
     pub updates: u64,
 }
 
-/// A residual.
+/// An error feedback residual to be written to a shard's file.
 #[derive(Clone, Debug)]
 pub struct ResidualPart<'a> {
-    /// Its name, which says whose it is.
+    /// The residual's name, which identifies its owner.
     pub name: String,
-    /// A value for each of all the slices, end to end.
+    /// The residual's elements, one per parameter of the shard's concatenated slices.
     pub values: &'a [f32],
 }
 
-/// A slice in a shard's file.
+/// The manifest entry for one slice in a shard's file.
 #[derive(Serialize, Deserialize, Clone, Debug, PartialEq)]
 #[serde(deny_unknown_fields)]
 pub struct SliceEntry {
-    /// The variable.
+    /// The name of the variable.
     pub variable: String,
-    /// Where in the variable it starts, in values.
+    /// The index of the slice's first element within the variable.
     pub start: u64,
-    /// How many values it has.
+    /// The number of elements in the slice.
     pub values: u64,
-    /// How often the optimizer has changed it.
+    /// The number of optimizer updates applied to the slice.
     pub updates: u64,
 }
 
-/// A shard's file, as the manifest describes it.
+/// The manifest entry for a shard's file.
 #[derive(Serialize, Deserialize, Clone, Debug, PartialEq)]
 #[serde(deny_unknown_fields)]
 pub struct ShardFile {
-    /// Its name in the store.
+    /// The file's name in the store.
     pub name: String,
-    /// The shard that wrote it.
+    /// The shard that wrote the file.
     pub shard: u32,
-    /// Its length.
+    /// The file's length, in bytes.
     pub bytes: u64,
-    /// XXH3 of its bytes: 128 bits in 32 hexadecimal digits, lower case.
+    /// The file's 128-bit XXH3 checksum, as 32 lowercase hexadecimal digits.
     pub xxh3: String,
-    /// The slices in it.
+    /// The slices that the file contains.
     pub slices: Vec<SliceEntry>,
-    /// The length of its part of the script's state. The parts of all files, in order, are the whole state.
+    /// The number of bytes of script state in this file. Concatenating the parts of all files in order gives
+    /// the whole state.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub script_bytes: u64,
-    /// The file with its part of the embedding tables.
+    /// The file with this shard's part of the embedding tables, if there are any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rows: Option<RowFile>,
 }
@@ -87,18 +91,19 @@ fn is_zero(number: &u64) -> bool {
     *number == 0
 }
 
-/// Writes a shard's slices, its residuals and its part of a script's opaque state as a file of the checkpoint of this
-/// number. Returns its entry for the manifest.
+/// Writes a shard's slices, its residuals and its part of the script's opaque state to checkpoint `number`.
+/// Returns the file's manifest entry.
 ///
-/// Floats in memory are not copied. The store is given the header and the slices piece by piece, and the checksum is
-/// computed on the way.
+/// Data that is already in memory is not copied. The header and the slices are streamed to the store in
+/// chunks, and the checksum is computed in the same pass.
 ///
 /// # Errors
-/// If the store cannot write the file, or the header of so many slices is too large to be read.
+/// If the store cannot write the file, or there are so many slices that the header would be too large to
+/// read.
 ///
 /// # Panics
-/// If a slice is empty or there twice; if a state or residual is named twice, has a `/` in its name or
-/// another length.
+/// If a slice is empty or duplicated, or if an optimizer state or residual has a duplicate name, a `/` in its
+/// name, or the wrong length.
 pub fn write_shard(
     store: &dyn Store,
     number: u64,
@@ -180,12 +185,12 @@ pub(crate) fn tensor_name(kind: &TensorKind<'_>, start: u64, variable: &str) -> 
     }
 }
 
-/// A checksum in hexadecimal.
+/// Formats a checksum as 32 hexadecimal digits.
 pub(crate) fn checksum_hex(hash: u128) -> String {
     format!("{hash:032x}")
 }
 
-/// State, start and variable of a tensor's name.
+/// Parses a tensor name into the optimizer state (`None` for parameters), the slice's start and the variable.
 pub(crate) fn parse_tensor_name(tensor: &str) -> Option<(Option<&str>, u64, &str)> {
     let (state, slice) = match tensor.split_once('/')? {
         ("values", slice) => (None, slice),

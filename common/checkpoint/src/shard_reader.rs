@@ -1,4 +1,8 @@
-//! Reads the file of one shard in a single pass, and verifies it on the way.
+//! Reads and verifies one shard's checkpoint file in a single pass.
+//!
+//! `ShardReader` locates tensors through the header, and then streams the whole file through the checksum
+//! while delivering the requested ranges. Delivered data can be trusted only after that pass has succeeded.
+//! Tensor offsets are in bytes, relative to the end of the header.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read};
@@ -16,7 +20,8 @@ use crate::shard_file::{
 };
 use crate::store::{Store, StoredFile};
 
-/// A shard's file whose header has been read. Nothing in it is verified until it has been read to its end.
+/// An open shard file whose header has been read. Its contents are unverified until it has been read to the
+/// end.
 pub(crate) struct ShardReader<'a> {
     file: &'a ShardFile,
     metadata: Metadata,
@@ -45,7 +50,8 @@ impl<'a> ShardReader<'a> {
         }
     }
 
-    /// Passes on what was found in the header. If that is a fault, a wrong checksum is the better explanation.
+    /// Returns the result of a header lookup. If that result is an error, verifies the checksum first and
+    /// reports any mismatch instead, because corruption is the more likely cause.
     pub(crate) fn prefer_checksum_error<T>(
         &mut self,
         found: Result<T, CheckpointError>,
@@ -53,8 +59,10 @@ impl<'a> ShardReader<'a> {
         found.or_else(|damage| self.source.verify(self.file, |_, _| {}).and(Err(damage)))
     }
 
-    /// Reads the tensors, and verifies the checksum. `each` gets the pieces of these ranges of the tensors' bytes, with
-    /// the index of the range and the offset within it. If this fails, the pieces may have been wrong.
+    /// Reads the tensor data and verifies the checksum.
+    ///
+    /// For each chunk of the byte `ranges`, `visit` receives the index of the range, the offset within the
+    /// range, and the chunk. After an error, the visited chunks may be corrupt.
     pub(crate) fn scan(
         mut self,
         ranges: impl IntoIterator<Item = Range<usize>>,
@@ -75,7 +83,8 @@ impl<'a> ShardReader<'a> {
         })
     }
 
-    /// Fills each buffer with the tensors' bytes from its offset on. If the file is damaged, the buffers are zeroed.
+    /// Fills each buffer with the tensor data at its byte offset. If the file is damaged, the buffers are
+    /// zeroed.
     pub(crate) fn read_into(self, mut targets: Vec<(usize, &mut [u8])>) -> Result<(), CheckpointError> {
         let ranges = Vec::from_iter(targets.iter().map(|(start, out)| *start..start + out.len()));
         self.scan(ranges, |index, offset, piece| {
@@ -84,7 +93,7 @@ impl<'a> ShardReader<'a> {
         .inspect_err(|_| targets.iter_mut().for_each(|(_, out)| out.fill(0)))
     }
 
-    /// The offset of the floats of one slice.
+    /// Returns the byte offset of a slice's tensor, after checking its type and shape.
     pub(crate) fn tensor_offset(
         &self,
         kind: &TensorKind<'_>,
@@ -111,7 +120,8 @@ impl<'a> ShardReader<'a> {
         names.iter().filter_map(|name| name.strip_prefix(RESIDUAL_PREFIX)).map(str::to_owned).collect()
     }
 
-    /// The offset of the residual of this name. It has as many floats as the file's slices.
+    /// Returns the byte offset of the residual `name`, which must have as many elements as all of the file's
+    /// slices together.
     pub(crate) fn residual_offset(&self, name: &str) -> Result<usize, CheckpointError> {
         let total_len: u64 = self.file.slices.iter().map(|slice| slice.values).sum();
         let info = self.metadata.info(&format!("{RESIDUAL_PREFIX}{name}"));
@@ -136,8 +146,9 @@ impl<'a> ShardReader<'a> {
         Ok(start)
     }
 
-    /// Checks that the file holds these slices, residuals, the script's state and nothing else. Adds each
-    /// variable's states to `states`, since all slices of a variable must have the same ones.
+    /// Checks that the file contains the manifest's slices and script state, valid residuals, and nothing
+    /// else. Records each variable's optimizer state names in `states`, because all slices of a variable must
+    /// have the same ones.
     pub(crate) fn check(
         &self,
         states: &mut BTreeMap<String, BTreeSet<String>>,
@@ -180,7 +191,7 @@ impl<'a> ShardReader<'a> {
     }
 }
 
-/// A stored file, and the checksum of what has been read of it.
+/// A reader that computes the checksum of a stored file as it is read.
 struct HashingReader<'a> {
     stored: StoredFile<'a>,
     hash: Xxh3,
@@ -188,7 +199,8 @@ struct HashingReader<'a> {
 }
 
 impl HashingReader<'_> {
-    /// Reads the rest of the file, and compares the checksum. `each` gets every piece, with its offset in that rest.
+    /// Reads the rest of the file and verifies the checksum. `visit` receives each chunk with its offset from
+    /// the position at which this call started.
     fn verify(
         &mut self,
         file: &ShardFile,

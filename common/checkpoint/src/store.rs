@@ -1,4 +1,7 @@
-//! Defines what a store of files must do, and opens one by its location.
+//! Defines the storage interface for checkpoints, and opens a store by its location.
+//!
+//! A `Store` holds files named `directory/file`. Writes are atomic, and both writes and deletions are durable
+//! when they return. Checkpoints rely on this when they write their manifest last.
 
 use std::fmt::Debug;
 use std::io::Read;
@@ -11,33 +14,35 @@ use crate::local::LocalStore;
 /// A file that is open for reading.
 #[allow(missing_debug_implementations, reason = "a reader has none")]
 pub struct StoredFile<'a> {
-    /// Its path or URL, for messages.
+    /// The file's path or URL, for use in messages.
     pub location: String,
-    /// Its length.
+    /// The file's length, in bytes.
     pub bytes: u64,
-    /// Its content.
+    /// A reader for the file's contents.
     pub reader: Box<dyn Read + 'a>,
 }
 
-/// A store of files. Names are `folder/file`. One conformance suite runs on every implementation.
+/// A storage backend for checkpoint files, whose names have the form `directory/file`. Every implementation
+/// is tested by the same conformance suite.
 pub trait Store: Send + Sync + Debug {
-    /// Writes a file of this length, whole or not at all, in place of the one that had this name. The file is durable
-    /// when this returns.
+    /// Atomically writes a file that is `bytes` long, replacing any existing file with that name. The file is
+    /// durable when this returns.
     ///
     /// # Errors
-    /// If it could not be written, a piece is an error, or the name is not valid. The old file then stays as it was.
+    /// If the write fails, `pieces` yields an error, or the name is invalid. An existing file is then
+    /// unchanged.
     fn put_pieces(&self, name: &str, bytes: u64, pieces: &mut ByteChunks<'_>) -> Result<(), StoreError>;
 
     /// Opens a file for reading.
     ///
     /// # Errors
-    /// [`StoreError::Missing`] if there is none of this name; others if it could not be read.
+    /// [`StoreError::Missing`] if the file does not exist, or another error if it cannot be read.
     fn open(&self, name: &str) -> Result<StoredFile<'_>, StoreError>;
 
     /// Writes a file from parts in memory.
     ///
     /// # Errors
-    /// As [`Self::put_pieces`].
+    /// In the same cases as [`Self::put_pieces`].
     fn put(&self, name: &str, parts: &[&[u8]]) -> Result<(), StoreError> {
         let bytes = parts.iter().map(|part| part.len() as u64).sum();
         self.put_pieces(name, bytes, &mut parts.iter().map(|&part| Ok(part.into())))
@@ -46,7 +51,7 @@ pub trait Store: Send + Sync + Debug {
     /// Reads a whole file into memory.
     ///
     /// # Errors
-    /// As [`Self::open`].
+    /// In the same cases as [`Self::open`].
     fn read(&self, name: &str) -> Result<Vec<u8>, StoreError> {
         let StoredFile { location, bytes, mut reader } = self.open(name)?;
         let mut content = vec![0; bytes as usize];
@@ -54,46 +59,50 @@ pub trait Store: Send + Sync + Debug {
         Ok(content)
     }
 
-    /// The name of every whole file, sorted. A store that nothing was written to has none.
+    /// Returns the sorted names of all completely written files. The list is empty for a store that has never
+    /// been written to.
     ///
     /// # Errors
-    /// If it could not be read.
+    /// If the store cannot be read.
     fn list(&self) -> Result<Vec<String>, StoreError>;
 
-    /// Removes a file, durably. It is no error if there is none.
+    /// Durably removes a file. A missing file is not an error.
     ///
     /// # Errors
-    /// If it could not be removed, or the name is not valid.
+    /// If the file cannot be removed, or the name is invalid.
     fn delete(&self, name: &str) -> Result<(), StoreError>;
 
-    /// Checks that files can be written, and leaves none.
+    /// Checks that the store is writable, without leaving a file behind.
     ///
     /// # Errors
-    /// If they cannot.
+    /// If a test file cannot be written or removed.
     fn try_out(&self) -> Result<(), StoreError> {
         let name = format!("try-out/{}", std::process::id());
         self.put(&name, &[b"x"])?;
         self.delete(&name)
     }
 
-    /// The location, for messages.
+    /// Returns the store's location, for use in messages.
     fn place(&self) -> String;
 
-    /// Removes what writers that died have left, except in this folder, which is being written to.
+    /// Removes temporary files left by crashed writers. The directory `except`, which is being written to, is
+    /// skipped.
     ///
     /// # Errors
-    /// If it could not be removed.
+    /// If the files cannot be removed.
     fn sweep(&self, except: Option<&str>) -> Result<(), StoreError> {
         let _ = except;
         Ok(())
     }
 }
 
-/// Opens a store: the path of a folder, or `s3://BUCKET/PREFIX`, `gs://BUCKET/PREFIX`,
-/// `az://CONTAINER/PREFIX` in a build with the feature `object-store`. Nothing is read or made yet.
+/// Opens the store at `location`, without reading or creating anything.
+///
+/// The location is a directory path or, with the `object-store` feature, `s3://BUCKET/PREFIX`,
+/// `gs://BUCKET/PREFIX` or `az://CONTAINER/PREFIX`.
 ///
 /// # Errors
-/// If the location is of another kind.
+/// If the location is invalid or unsupported.
 pub fn open(location: &str) -> Result<Arc<dyn Store>, StoreError> {
     let error = |reason: &str| StoreError::InvalidLocation {
         location: location.to_owned(),

@@ -1,4 +1,7 @@
-//! Restores and exports the embedding tables of a checkpoint, whichever shards wrote them.
+//! Restores and exports a checkpoint's embedding tables, regardless of which shards wrote them.
+//!
+//! The row files must cover each hash bucket exactly once. If the number of shards is unchanged, each shard
+//! restores its own step counts. Otherwise, all shards take each table's highest step count.
 
 use std::path::Path;
 
@@ -14,7 +17,7 @@ use crate::row_file::TableEntry;
 use crate::tables_writer::{ExportedTable, TablesWriter};
 
 impl Manifest {
-    /// An entry for each whole table.
+    /// Merges the entries of all shards into one entry per table.
     ///
     /// # Errors
     /// If the files do not hold every bucket of these tables exactly once.
@@ -24,7 +27,8 @@ impl Manifest {
             (whole.buckets.end == part.buckets.start).then(|| TableEntry {
                 buckets: 0..part.buckets.end,
                 seed: part.seed,
-                // A push of a worker that died may have reached only some shards.
+                // The step counts can differ, because a crashed worker's push may have reached only some
+                // shards.
                 step: whole.step.max(part.step),
                 rows: whole.rows + part.rows,
                 candidates: whole.candidates + part.candidates,
@@ -43,10 +47,10 @@ impl Manifest {
 }
 
 impl Checkpoint {
-    /// Reads a shard's part of the tables. Files with none of its buckets are not opened.
+    /// Reads a shard's part of the tables. Files that contain none of its buckets are not opened.
     ///
     /// # Errors
-    /// If a file is damaged, or the checkpoint has other tables.
+    /// If a file is damaged, or the checkpoint's tables do not match `specs`.
     pub fn read_tables(
         &self,
         specs: &[TableSpec],
@@ -70,10 +74,10 @@ impl Checkpoint {
         Ok((0..).map(TableId).zip(tables).collect())
     }
 
-    /// Writes the ids and the rows of these tables to a file, whole or not at all.
+    /// Atomically writes the ids and rows of the tables to a file.
     ///
     /// # Errors
-    /// As [`read_tables`](Self::read_tables), or if the file cannot be written.
+    /// In the same cases as [`read_tables`](Self::read_tables), and if the file cannot be written.
     pub fn export_tables(&self, specs: &[TableSpec], path: &Path) -> Result<(), ExportError> {
         let write_error = |source| ExportError::Write { path: path.display().to_string(), source };
         let whole = specs.iter().zip(self.manifest().merged_table_entries(specs)?);

@@ -1,6 +1,7 @@
-//! Reads embedding tables from a safetensors file, without holding them in memory.
+//! Streams embedding tables from a safetensors file, without loading the file into memory.
 //!
-//! The file is an export, or a PyTorch `state_dict`, which may also have the state that training continues from.
+//! `TablesReader` accepts an exported file or a PyTorch `state_dict`, which may also contain the state needed
+//! to resume training.
 
 use std::fs::File;
 use std::io;
@@ -15,7 +16,7 @@ use windlass_common::embedding::{RecordKind, Table, TableColumns, TableSpec};
 use crate::header::SafetensorsHeader;
 use crate::row_file::{TableEntry, TablePart};
 
-/// An open file of tables.
+/// A reader for a safetensors file of embedding tables.
 #[derive(Debug)]
 pub struct TablesReader {
     file: File,
@@ -36,7 +37,7 @@ impl TablesReader {
     /// Reads a whole table into memory.
     ///
     /// # Errors
-    /// As [`part`](Self::part).
+    /// In the same cases as [`part`](Self::part).
     pub fn load(&self, spec: &TableSpec) -> io::Result<Table> {
         let TablePart { entry, blocks, .. } = self.part(spec)?;
         let mut table = Table::unsharded(spec.clone(), entry.seed, entry.step);
@@ -47,10 +48,12 @@ impl TablesReader {
         Ok(table)
     }
 
-    /// A whole table, for a checkpoint. Without ids, as from `torch.nn.Embedding`, the rows are numbered from 0.
+    /// Returns a whole table as a stream of records, for writing to a checkpoint. If the file has no ids, as
+    /// with `torch.nn.Embedding`, the rows are numbered from 0.
     ///
     /// # Errors
-    /// If the file lacks the table, or a tensor has the wrong type or shape.
+    /// If the file lacks the table, a tensor has the wrong type or shape, or the rows do not fit within the
+    /// table's `max_rows`.
     pub fn part<'a>(&'a self, spec: &'a TableSpec) -> io::Result<TablePart<'a>> {
         let (layout, find) =
             (spec.layout(), |name, dtype, shape: &[usize]| self.tensor_offset(spec, name, dtype, shape));
@@ -124,7 +127,8 @@ impl TablesReader {
         }
     }
 
-    /// Reads some rows of a tensor, each of `width` elements. A missing tensor has none.
+    /// Reads a range of a tensor's rows, each with `width` elements. Returns an empty vector if the tensor is
+    /// missing.
     fn read<T: Pod>(&self, tensor: Option<u64>, rows: &Range<usize>, width: usize) -> io::Result<Vec<T>> {
         let Some(start) = tensor else { return Ok(Vec::new()) };
         let mut elements = vec![T::zeroed(); rows.len() * width];

@@ -13,30 +13,31 @@ use windlass_common::embedding::{RecordKind, RecordLayout, TableColumns, TableSp
 use crate::header;
 use crate::local::TemporaryFile;
 
-/// The file with the tables that belong to a model file: `model.tables.safetensors` for `model.safetensors`.
+/// Returns the path of the tables file that accompanies a model file, such as `model.tables.safetensors` for
+/// `model.safetensors`.
 pub fn tables_path(model: &Path) -> PathBuf {
     model.with_extension("tables.safetensors")
 }
 
-/// What must be known of a table before its rows are written.
+/// The description of a table to export, which is needed before its rows can be written.
 #[derive(Clone, Copy, Debug)]
 pub struct ExportedTable<'a> {
-    /// Its settings.
+    /// The table's configuration.
     pub spec: &'a TableSpec,
-    /// The seed of its initial rows.
+    /// The seed from which new rows are initialized.
     pub seed: u64,
     /// The number of rows.
     pub rows: u64,
 }
 
-/// A file of tables that is being written. It appears under its name only when it is finished.
+/// Writes embedding tables to a file incrementally. The file appears at its path only when it is finished.
 #[derive(Debug)]
 pub struct TablesWriter {
     file: TemporaryFile,
     cursors: Vec<TableCursor>,
 }
 
-/// Where the next ids and rows of a table go.
+/// The file offsets at which a table's next ids and rows are written.
 #[derive(Debug)]
 struct TableCursor {
     layout: RecordLayout,
@@ -45,7 +46,7 @@ struct TableCursor {
 }
 
 impl TablesWriter {
-    /// Begins a file with these tables.
+    /// Creates a temporary file for `tables`, and writes the header and the seeds.
     ///
     /// # Errors
     /// If the file cannot be written.
@@ -101,7 +102,7 @@ impl TablesWriter {
         Ok(())
     }
 
-    /// Gives the file its name, once every row has been written.
+    /// Moves the file to its final path. Call this after every row has been written.
     ///
     /// # Errors
     /// If the file cannot be made durable.

@@ -17,7 +17,7 @@ pub struct TrainedRows {
 }
 
 impl TrainedRows {
-    /// `weights` has `dim` elements for each key.
+    /// Indexes the rows in `weights`, which has `dim` elements for each key.
     pub fn new(keys: &[u64], weights: Vec<f32>, dim: usize) -> Self {
         Self { positions: keys.iter().copied().zip(0..).collect(), weights, dim }
     }

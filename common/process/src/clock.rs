@@ -1,10 +1,10 @@
-//! Tells the time since 1970 by a clock that never jumps.
+//! Provides Unix timestamps from a monotonic clock.
 
 use std::sync::LazyLock;
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
-/// An instant in microseconds since 1970. The wall clock is read once, and the time since is counted by a clock
-/// that nobody sets.
+/// Converts an instant to microseconds since the Unix epoch. The wall clock is read only once, and offsets
+/// from that reading use the monotonic clock, so timestamps never jump.
 pub fn unix_us(instant: Instant) -> u64 {
     static FIRST: LazyLock<(Instant, SystemTime)> = LazyLock::new(|| (Instant::now(), SystemTime::now()));
     let (first, wall) = *FIRST;

@@ -8,7 +8,7 @@ pub struct CpuTicks {
 }
 
 impl CpuTicks {
-    /// The ticks so far; `None` on systems without /proc/stat.
+    /// Reads the current tick counters. Returns `None` on systems without /proc/stat.
     pub fn now() -> Option<Self> {
         Self::parse(&std::fs::read_to_string("/proc/stat").ok()?)
     }

@@ -1,4 +1,7 @@
-//! Describes why a program failed: a message, a hint and an exit code.
+//! Describes why a program failed, with a message, a hint and an exit code.
+//!
+//! `OrExit` converts any error into a `Failure`. `Failure::render` formats it for a terminal, with each hint
+//! on its own line, while `Display` keeps hints inline for logs.
 
 use std::fmt::{self, Display, Write};
 
@@ -14,11 +17,11 @@ pub struct Failure {
     pub exit: Exit,
     /// The problem, with its causes.
     pub error: anyhow::Error,
-    /// Set for the failures that callers handle specially.
+    /// The category of the failure, if it is one that callers handle specially.
     pub kind: Option<FailureKind>,
     /// Lines of context, such as the end of a log.
     pub details: Vec<String>,
-    /// What the user can do about it.
+    /// A suggestion for how the user can fix the problem.
     pub hint: Option<String>,
 }
 
@@ -33,12 +36,12 @@ impl Failure {
         Self { exit, error: error.into(), kind: None, details: Vec::new(), hint: None }
     }
 
-    /// A mistake on the command line.
+    /// Creates a failure for invalid command-line usage.
     pub fn usage(message: impl Into<String>) -> Self {
         Self::new(Exit::Usage, message)
     }
 
-    /// Sets what the user can do about it.
+    /// Sets a suggestion for how the user can fix the problem.
     #[must_use]
     pub fn with_hint(self, hint: impl Into<String>) -> Self {
         Self { hint: Some(hint.into()), ..self }

@@ -1,4 +1,4 @@
-//! Lets a process open as many files as the system allows, and says what to do if these are too few.
+//! Raises the process's open file limit, and provides a hint if that limit is still too low.
 
 use rustix::io::Errno;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -6,19 +6,19 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 /// `OPEN_MAX` of macOS, which reports no hard limit but rejects an unlimited soft limit (setrlimit(2)).
 const OPEN_MAX: u64 = 10_240;
 
-/// Raises the limit of open files to the highest that this process may set itself. Most systems begin with
-/// 1,024, and `windlass train` has five files for each process that it starts. Processes that are started
-/// later inherit the limit.
+/// Raises the soft limit on open files to the hard limit. Most systems default to 1,024, and `windlass train`
+/// holds five file descriptors for each process that it starts. Child processes started afterward inherit the
+/// limit.
 pub fn raise_open_files_limit() {
     let limit = getrlimit(Resource::Nofile);
     let wanted = limit.maximum.unwrap_or(OPEN_MAX);
     if limit.current.is_some_and(|current| current < wanted) {
-        // If the system refuses, the limit stays as it is.
+        // If the call fails, continue with the current limit.
         let _ = setrlimit(Resource::Nofile, Rlimit { current: Some(wanted), ..limit });
     }
 }
 
-/// A hint if the error is that too many files are open.
+/// Returns a hint if `error` was caused by too many open files.
 pub(crate) fn open_files_hint(error: &anyhow::Error) -> Option<String> {
     let is_emfile = |cause: &std::io::Error| Errno::from_io_error(cause) == Some(Errno::MFILE);
     match getrlimit(Resource::Nofile).current {

@@ -1,5 +1,11 @@
-//! Holds what all programs of Windlass share: the log, exit codes, signals, and settings of open files,
-//! memory and scheduling.
+//! Process setup that all Windlass programs share: logging, exit codes, signals, and operating system
+//! settings.
+//!
+//! - `configure_process` tunes the open file limit, the allocator and the scheduler. It must be called first,
+//!   because it may re-execute the program.
+//! - `log_to_stderr` starts logging, and makes a panic on any thread exit the process.
+//! - `Failure` combines an error with a hint and an exit code, and `report` prints it.
+//! - `ShutdownSignals` and `interrupted` wait for a request to shut down.
 
 mod clock;
 mod cpu_steal;
@@ -28,20 +34,21 @@ pub use memory::allocator_env_vars;
 pub use message::sanitize_for_terminal;
 pub use shutdown_signals::ShutdownSignals;
 
-/// Sets up open files, memory and scheduling. Programs that train or measure call this first, since it may
-/// start the program anew: freed memory is kept for reuse, and a thread that wakes up does not preempt a
-/// running one.
+/// Raises the open file limit, makes the allocator retain freed memory for reuse, and stops waking threads
+/// from preempting running ones.
+///
+/// Programs that train or benchmark must call this first, because it may re-execute the program.
 pub fn configure_process() {
     memory::reexec_with_allocator_settings();
     raise_open_files_limit();
     scheduling::enable_batch_scheduling();
 }
 
-/// The environment variable that sets what is logged, such as `debug` or `windlass_ps=debug,info`.
+/// The environment variable that sets the log filter, such as `debug` or `windlass_ps=debug,info`.
 pub const LOG_VARIABLE: &str = "WINDLASS_LOG";
 
-/// Sends the log to stderr; [`LOG_VARIABLE`] sets what is logged. From now on a panic ends the process: other
-/// processes notice one that is gone, but not one that goes on without one of its threads.
+/// Starts logging to stderr, filtered by [`LOG_VARIABLE`], and makes any panic exit the process. Peers can
+/// detect a process that has exited, but not one that keeps running after losing a thread.
 pub fn log_to_stderr() {
     let print = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
@@ -51,11 +58,11 @@ pub fn log_to_stderr() {
     start_log("info,quinn=warn");
 }
 
-/// Writes the log to stderr. [`LOG_VARIABLE`] sets what is logged, or `usual` if it is not set or cannot be
-/// read.
+/// Starts logging to stderr, filtered by [`LOG_VARIABLE`], or by `default_filter` if that variable is unset
+/// or invalid.
 ///
 /// # Panics
-/// If `usual` cannot be read, or a log has been started before.
+/// If `default_filter` is needed and is invalid, or logging has already been started.
 pub fn start_log(default_filter: &str) {
     let requested = std::env::var(LOG_VARIABLE).ok().and_then(|text| text.parse::<Targets>().ok());
     let targets = requested.unwrap_or_else(|| default_filter.parse().expect("the usual targets can be read"));
@@ -81,14 +88,16 @@ pub fn report(result: Result<(), Failure>) -> ExitCode {
     }
 }
 
-/// Resolves when the process is asked to end: by a signal of [`ShutdownSignals`], or, `with_stdin`, by the end of
-/// its standard input, which comes when the process that started it has ended. Otherwise it never resolves. A
-/// second signal ends the process at once.
+/// Resolves when the process is asked to shut down by one of the [`ShutdownSignals`]. A second signal exits
+/// the process immediately.
+///
+/// With `with_stdin`, it also resolves when standard input is closed, which happens when the parent process
+/// exits.
 pub async fn interrupted(with_stdin: bool) {
     let (eof_sender, mut stdin_ended) = tokio::sync::oneshot::channel();
     if with_stdin {
-        // Reading standard input cannot be cancelled. On a thread of its own it does not hold up the end of
-        // the runtime.
+        // A read from standard input cannot be canceled, so use a dedicated thread that does not block the
+        // runtime's shutdown.
         std::thread::spawn(move || {
             let mut bytes = [0; 64];
             while matches!(std::io::stdin().read(&mut bytes), Ok(1..)) {}
@@ -102,7 +111,7 @@ pub async fn interrupted(with_stdin: bool) {
         return std::future::pending().await;
     };
     let (signal_sender, signaled) = tokio::sync::oneshot::channel();
-    // A task of its own notices the second signal, whatever the first one has led to.
+    // A separate task handles the second signal, regardless of what the caller does after the first.
     tokio::spawn(async move {
         requests.next().await;
         let _ = signal_sender.send(());

@@ -1,11 +1,12 @@
-//! Reads the flag `--listen`.
+//! Parses the `--listen` flag.
 
 use std::net::{SocketAddr, ToSocketAddrs};
 
-/// The address that a text names. Of several it is one of IPv4, which others that are given the name take, too.
+/// Resolves `host:port` to a socket address. IPv4 addresses are preferred, matching the choice of peers that
+/// resolve the same name.
 ///
 /// # Errors
-/// Says how an address is written.
+/// If the text cannot be parsed or resolved. The message shows the expected format.
 pub fn listen_address(text: &str) -> Result<SocketAddr, String> {
     let found = text
         .to_socket_addrs()

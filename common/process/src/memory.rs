@@ -1,23 +1,25 @@
-//! Makes the system's allocator keep freed memory, since the next packets need as much again.
+//! Configures the system allocator to retain freed memory, because subsequent packets will need it again.
 
-/// Settings of glibc's allocator.
+/// The environment variables that tune glibc's allocator.
 ///
-/// By default glibc returns the end of a heap to the system when 128 KiB of it are free, and gets it back
-/// page by page. Memory for packets is freed and allocated all the time, so a server would have a page fault
-/// for every 4 KiB that arrive. Buffers from 128 KiB on are still returned at once; where they are needed
-/// often they are pooled. When that began at 512 KiB, holes between other buffers came to 140 KiB for each
-/// idle session.
+/// By default, glibc returns the top of a heap to the system once 128 KiB of it are free, and then faults it
+/// back in page by page. Packet memory is constantly allocated and freed, so a server would take a page fault
+/// for every 4 KiB received.
+///
+/// Buffers of 128 KiB or more are still returned immediately, and are pooled where they are needed often.
+/// With that threshold at 512 KiB, heap fragmentation cost 140 KiB per idle session.
 #[cfg(all(target_os = "linux", target_env = "gnu"))]
 const ALLOCATOR_SETTINGS: [(&str, &str); 2] =
     [("MALLOC_TRIM_THRESHOLD_", "67108864"), ("MALLOC_MMAP_THRESHOLD_", "131072")];
 
-/// The same for a server of collective calls, whose chunks of up to 512 KiB would otherwise each be fresh pages.
+/// The allocator settings for a server of collective operations, which would otherwise map fresh pages for
+/// each chunk of up to 512 KiB.
 #[cfg(all(target_os = "linux", target_env = "gnu"))]
 const COLLECTIVE_ALLOCATOR_SETTINGS: [(&str, &str); 2] =
     [ALLOCATOR_SETTINGS[0], ("MALLOC_MMAP_THRESHOLD_", "1048576")];
 
-/// The variables with these settings, for the environment of a program that is started. Empty if this
-/// program's own environment already configures the allocator.
+/// Returns the environment variables that tune the allocator of a child process. The list is empty if this
+/// process's environment already configures the allocator.
 #[cfg(all(target_os = "linux", target_env = "gnu"))]
 pub fn allocator_env_vars(serves_chunks: bool) -> &'static [(&'static str, &'static str)] {
     let is_set = |name: &str| std::env::var_os(name).is_some();
@@ -28,15 +30,17 @@ pub fn allocator_env_vars(serves_chunks: bool) -> &'static [(&'static str, &'sta
     }
 }
 
-/// The allocator of this system has no such settings.
+/// Returns no environment variables, because only glibc's allocator is tuned.
 #[cfg(not(all(target_os = "linux", target_env = "gnu")))]
 pub fn allocator_env_vars(_serves_chunks: bool) -> &'static [(&'static str, &'static str)] {
     &[]
 }
 
-/// Starts this program anew, in the same process, with an allocator that keeps up to 64 MiB of free memory at
-/// the end of each heap. Must be called first. Does nothing if the environment already configures the
-/// allocator, if that is not glibc's, or if the system refuses: then the program is only slower.
+/// Re-executes this program in the same process, with an allocator that retains up to 64 MiB of free memory
+/// at the top of each heap. This must be called first.
+///
+/// Does nothing if the environment already configures the allocator, the allocator is not glibc's, or `exec`
+/// fails. Only performance is affected in those cases.
 pub(crate) fn reexec_with_allocator_settings() {
     #[cfg(all(target_os = "linux", target_env = "gnu"))]
     {
@@ -51,7 +55,7 @@ pub(crate) fn reexec_with_allocator_settings() {
         if let Some(name) = arguments.next() {
             command.arg0(name);
         }
-        // `exec` returns only with an error.
+        // `exec` returns only if it fails.
         let _ = command.args(arguments).envs(ALLOCATOR_SETTINGS).exec();
     }
 }

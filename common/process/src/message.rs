@@ -1,13 +1,15 @@
-//! Makes a message fit for a terminal, whatever names and values it quotes.
+//! Makes messages safe to print to a terminal, even if they quote arbitrary input.
 
 use std::borrow::Cow;
 
-/// Longer words are cut in their middle, so that the rest of the sentence stays in sight.
+/// The maximum length of a word in a message. Longer words have their middle elided, so that the rest of the
+/// sentence stays visible.
 const WORD_CHARS_MAX: usize = 300;
-/// Characters that are left of the beginning and of the end of such a word.
+/// The numbers of characters retained at the start and at the end of a shortened word.
 const HEAD_AND_TAIL_CHARS: (usize, usize) = (80, 40);
 
-/// The message without control characters, which could steer the terminal, and with long words cut.
+/// Shortens very long words, and replaces control characters other than newlines, which a terminal could
+/// interpret as commands.
 pub fn sanitize_for_terminal(message: &str) -> String {
     let plain = |c: char| if c.is_control() && c != '\n' { char::REPLACEMENT_CHARACTER } else { c };
     let text: String = message.chars().map(plain).collect();

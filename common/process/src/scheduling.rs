@@ -1,10 +1,11 @@
-//! Tells the system's scheduler that this process computes, and that no user waits for its next reaction.
+//! Marks this process as a non-interactive compute job for the operating system's scheduler.
 
-/// From now on a thread of this process that wakes up does not preempt a running one, as with Linux's batch
-/// jobs (`SCHED_BATCH`, sched(7)). Where workers and servers share cores, a sender then writes all of its
-/// datagrams before the receiver reads them together, instead of one after the other. Threads that are
-/// started later inherit this. Does nothing if the process was given another policy than the default, or if
-/// the system has none of this kind.
+/// Switches the calling thread to Linux's `SCHED_BATCH` policy (see sched(7)), under which a waking thread
+/// does not preempt a running one. Threads started from it afterward inherit the policy.
+///
+/// When workers and servers share cores, a sender can then write all of its datagrams before the receiver
+/// reads them as a batch, instead of one at a time. Does nothing if the process already has a non-default
+/// policy, or the system has no such policy.
 pub(crate) fn enable_batch_scheduling() {
     #[cfg(target_os = "linux")]
     {
@@ -12,7 +13,7 @@ pub(crate) fn enable_batch_scheduling() {
 
         let own = Pid::current_thread();
         if matches!(get_scheduler(own), Ok(Scheduler::SCHED_NORMAL)) {
-            // If the system refuses, the program is only slower.
+            // A failure affects only performance.
             let _ = set_scheduler(own, Scheduler::SCHED_BATCH, SchedulerParams { priority: 0 });
         }
     }

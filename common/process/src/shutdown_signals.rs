@@ -1,4 +1,7 @@
-//! Receives the requests to end this process.
+//! Receives the signals that ask this process to shut down.
+//!
+//! `ShutdownSignals` merges them into one sequence of requests. It drops a duplicate SIGTERM, and leaves
+//! SIGHUP ignored under `nohup`.
 
 use std::io;
 use std::process::{Command, Stdio};
@@ -6,11 +9,12 @@ use std::time::{Duration, Instant};
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-/// A SIGTERM that comes this soon after another request is the same one. Schedulers send it to all processes,
-/// and whoever started this one may pass it on.
+/// The time after a shutdown request during which a SIGTERM is treated as a duplicate. Job schedulers send
+/// SIGTERM to all processes, and the parent process may forward it as well.
 const DUPLICATE_SIGTERM_WINDOW: Duration = Duration::from_secs(1);
 
-/// The signals that ask a process to end: SIGINT, SIGTERM and, unless it was started to ignore that, SIGHUP.
+/// Listens for shutdown signals: SIGINT, SIGTERM, and SIGHUP unless the process was started with SIGHUP
+/// ignored.
 #[derive(Debug)]
 pub struct ShutdownSignals {
     interrupt: Signal,
@@ -20,10 +24,10 @@ pub struct ShutdownSignals {
 }
 
 impl ShutdownSignals {
-    /// From here on, the signals no longer end the process by themselves.
+    /// Installs the signal handlers, after which these signals no longer terminate the process by default.
     ///
     /// # Errors
-    /// If the system does not let them be waited for.
+    /// If a handler cannot be installed.
     pub fn listen() -> io::Result<Self> {
         Ok(Self {
             interrupt: signal(SignalKind::interrupt())?,
@@ -33,7 +37,7 @@ impl ShutdownSignals {
         })
     }
 
-    /// Waits for the next request. Cancel safe.
+    /// Waits for the next shutdown request. This method is cancel safe.
     pub async fn next(&mut self) {
         loop {
             let is_terminate = tokio::select! {
@@ -56,12 +60,13 @@ impl ShutdownSignals {
     }
 }
 
-/// Whether this process was started by `nohup` or the like. To listen would undo that.
+/// Whether this process was started with SIGHUP ignored, for example by `nohup`. Installing a handler would
+/// override that.
 fn ignores_hangup() -> bool {
     ignores_hangup_by_proc().unwrap_or_else(|| survives_hangup(&mut Command::new("/bin/sh")))
 }
 
-/// `None` on systems without /proc, such as macOS.
+/// Reads from /proc whether SIGHUP is ignored. Returns `None` on systems without /proc, such as macOS.
 fn ignores_hangup_by_proc() -> Option<bool> {
     let status = std::fs::read_to_string("/proc/self/status").ok()?;
     let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"))?;
@@ -69,8 +74,8 @@ fn ignores_hangup_by_proc() -> Option<bool> {
     Some(u64::from_str_radix(mask.trim(), 16).ok()? & 1 == 1)
 }
 
-/// Whether a shell survives sending SIGHUP to itself. A child inherits ignored signals, so this tells whether
-/// its parent ignores SIGHUP without calling `sigaction`, which is unsafe.
+/// Whether a shell survives sending SIGHUP to itself. A child inherits ignored signals, so this reveals
+/// whether the parent ignores SIGHUP, without an unsafe call to `sigaction`.
 fn survives_hangup(shell: &mut Command) -> bool {
     let shell = shell.args(["-c", "kill -HUP $$"]).stdin(Stdio::null());
     shell.output().is_ok_and(|output| output.status.success())

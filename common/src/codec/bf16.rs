@@ -1,39 +1,39 @@
-//! Writes values as bfloat16: the upper half of binary32, rounded to nearest even.
+//! Encodes floats as bfloat16, the upper 16 bits of an f32, rounded to nearest even.
 
 use multiversion::multiversion;
 
 use super::error::CodecError;
 use super::words;
 
-/// Bytes of a value.
+/// The encoded size of one element, in bytes.
 pub const BYTES: usize = 2;
 
-/// The nearest bfloat16; of two equally near ones the even one. What is beyond the largest becomes infinite,
-/// a NaN stays a NaN.
+/// Rounds to the nearest bfloat16, with ties to even. Overflow produces infinity, and NaN stays NaN.
 #[inline(always)]
 pub fn narrow(value: f32) -> u16 {
     let bits = value.to_bits();
     let rounded = bits.wrapping_add(0x7fff + (bits >> 16 & 1)) >> 16;
-    // Rounding could carry a NaN into infinity or beyond: it is cut and made quiet instead.
+    // Rounding could turn a NaN into infinity or carry into the sign bit, so truncate a NaN and set its quiet
+    // bit instead.
     let quiet = bits >> 16 | 0x40;
     (if bits & 0x7fff_ffff > 0x7f80_0000 { quiet } else { rounded }) as u16
 }
 
-/// The value of a bfloat16, exactly.
+/// Converts a bfloat16 to f32 exactly.
 #[inline(always)]
 pub fn widen(word: u16) -> f32 {
     f32::from_bits(u32::from(word) << 16)
 }
 
-/// Appends two bytes for each value.
+/// Appends the encoding of `values` to `out`, using two bytes per element.
 pub fn encode(values: &[f32], out: &mut Vec<u8>) {
     narrow_all(values, words::append_zeroed(values, out));
 }
 
-/// As [`encode`], and writes into `residual` what is lost of each value.
+/// Encodes like [`encode`], and writes each element's rounding error into `residual`.
 ///
 /// # Panics
-/// If `residual` is not as long as `values`.
+/// If `residual` and `values` differ in length.
 pub fn encode_with_residual(values: &[f32], residual: &mut [f32], out: &mut Vec<u8>) {
     assert_eq!(values.len(), residual.len(), "values and their residuals");
     let words = words::append_zeroed(values, out);
@@ -41,7 +41,7 @@ pub fn encode_with_residual(values: &[f32], residual: &mut [f32], out: &mut Vec<
     compute_residual(values, words, residual);
 }
 
-/// Writes each value's two bytes.
+/// Encodes each element into the corresponding entry of `words`.
 #[multiversion(targets("x86_64+avx512f+avx512bw+avx512vl", "x86_64+avx2"))]
 pub(super) fn narrow_all(values: &[f32], words: &mut [[u8; BYTES]]) {
     for (word, &value) in words.iter_mut().zip(values) {
@@ -63,25 +63,25 @@ fn compute_residual(values: &[f32], words: &[[u8; BYTES]], residual: &mut [f32])
     }
 }
 
-/// Whether `bytes` are an encoding of this many values.
+/// Checks that `bytes` is a valid encoding of `values` elements.
 ///
 /// # Errors
-/// If their number is another one.
+/// If `bytes` has the wrong length.
 pub fn check(bytes: &[u8], values: usize) -> Result<(), CodecError> {
     words::check::<BYTES>("bf16", bytes, values)
 }
 
-/// Writes all values into `out`.
+/// Decodes all elements into `out`.
 ///
 /// # Errors
-/// As [`check`]; then `out` is as it was.
+/// If [`check`] fails, in which case `out` is unchanged.
 pub fn decode(bytes: &[u8], out: &mut [f32]) -> Result<(), CodecError> {
     check(bytes, out.len())?;
     decode_part(bytes, 0, out);
     Ok(())
 }
 
-/// Writes the values from number `start` into `out`, of bytes that have passed [`check`].
+/// Decodes elements into `out`, starting at index `start`. `bytes` must have passed [`check`].
 pub(super) fn decode_part(bytes: &[u8], start: usize, out: &mut [f32]) {
     widen_all(words::starting_at(bytes, start), out);
 }
@@ -102,7 +102,8 @@ mod tests {
 
     #[test]
     fn ties_round_to_even() {
-        // Between neighbours, the middle goes to the even one and anything off it to the nearer one.
+        // The midpoint between two neighbors rounds to the even one, and any other value rounds to the nearer
+        // one.
         for word in 0..0x7f80_u16 {
             let middle = f32::from_bits(u32::from(word) << 16 | 0x8000);
             let even = word + (word & 1);
@@ -134,7 +135,8 @@ mod tests {
                 largest = largest.max(error.abs());
             }
         }
-        // Eight digits, the first of which is always 1: half a unit of the last is at most 2^-8 of 1.
+        // The significand has eight bits including the leading 1, so half a unit in the last place is a
+        // relative error of at most 2^-8.
         assert!((0.9..=1.0).contains(&(largest * 256.0)), "{largest}");
     }
 }

@@ -1,4 +1,4 @@
-//! Checks what every codec promises.
+//! Tests the properties that every codec must satisfy.
 
 use proptest::prelude::*;
 
@@ -7,14 +7,14 @@ use crate::rng::{self, Rng};
 
 const PURPOSE: RngPurpose<'static> = RngPurpose::PushRounding { source: 1, variable: 2, step: 3 };
 
-/// Each codec, and top-k from nearly nothing to everything.
+/// Returns every codec, including top-k with fractions from one millionth to 100%.
 pub(super) fn test_codecs() -> Vec<Codec> {
     let shares = [1, 1_000, 100_000, 500_000, 900_000, 1_000_000];
     let top_k = shares.map(|share| Codec::TopK { share: TopKFraction::from_millionths(share).unwrap() });
     Codec::all().into_iter().chain(top_k).collect()
 }
 
-/// Normal numbers of very different sizes, zeros and equal ones among them.
+/// Returns normally distributed numbers at widely varying scales, mixed with zeros and duplicates.
 pub(super) fn sample_values(seed: u64, len: usize) -> Vec<f32> {
     let mut values = vec![0.0; len];
     rng::normal(seed, RngPurpose::InitialValues("codec"), 0, 1e-3, &mut values);
@@ -128,7 +128,7 @@ fn non_finite_values_stay_non_finite() {
 
 #[test]
 fn finite_values_stay_finite() {
-    // But in 16 bits, whose numbers end before those of f32.
+    // The 16-bit formats are excluded, because they overflow before f32 does.
     for codec in test_codecs().into_iter().filter(|codec| !matches!(codec, Codec::F16 | Codec::Bf16)) {
         for most in [f32::MAX, f32::MAX / 3.0, f32::MIN_POSITIVE, f32::from_bits(1), 0.0] {
             let variable: Vec<f32> = (0..200).map(|i| if i % 3 == 0 { most } else { -most }).collect();
@@ -161,8 +161,8 @@ fn truncated_or_extended_encoding_is_rejected() {
     }
 }
 
-/// Adds error feedback over rounds: all that was sent, the last residual, and all that was to be sent, in
-/// f64.
+/// Simulates `rounds` rounds of error feedback. Returns the sum of the decoded pushes, the final residual and
+/// the sum of the true gradients, all in f64.
 fn simulate_error_feedback(codec: Codec, rounds: u64, gradient: impl Fn(u64) -> Vec<f32>) -> [Vec<f64>; 3] {
     let len = gradient(0).len();
     let (mut sent, mut intended) = (vec![0.0; len], vec![0.0; len]);
@@ -186,8 +186,8 @@ fn simulate_error_feedback(codec: Codec, rounds: u64, gradient: impl Fn(u64) -> 
 #[test]
 fn error_feedback_is_exact_for_dyadic_numbers() {
     for codec in test_codecs() {
-        // A block of 64, so that the mean magnitude is dyadic (it has six digits more each time), with a
-        // largest value of 127 in it, so that the scale of the bytes is 1.
+        // Use one block of 64 elements, so that the mean magnitude is dyadic (it needs six more bits each
+        // round). The largest element is 127, so that the int8 scale is 1.
         let rounds = if codec == Codec::Sign { 2 } else { 30 };
         let [sent, residual, intended] = simulate_error_feedback(codec, rounds, |round| {
             let mut rng = Rng::new(round, RngPurpose::Delivery);
@@ -204,7 +204,8 @@ fn error_feedback_is_exact_for_dyadic_numbers() {
 }
 
 fn is_lossy_on_dyadic_input(codec: Codec) -> bool {
-    // A numerator of 11 digits at most fits into binary16, and so do its sums with residuals of 0.
+    // The numerators have at most 11 bits, so they are exact in binary16, and stay exact when zero residuals
+    // are added.
     !matches!(codec, Codec::F32 | Codec::F16 | Codec::Factors) && codec.to_string() != "topk:100%"
 }
 
@@ -216,7 +217,7 @@ fn error_feedback_loses_only_rounding_error() {
             simulate_error_feedback(codec, rounds, |round| sample_values(round, 300));
         for i in 0..300 {
             let lost = sent[i] + residual[i] - intended[i];
-            // Two roundings a round, of numbers as large as what is sent at once.
+            // Allow two f32 roundings per round, on numbers as large as a single push.
             let size = residual[i].abs() + sent[i].abs() + 10.0;
             assert!(lost.abs() <= 2.0 * rounds as f64 * size / f64::from(1 << 24), "{codec}: {lost:e}");
         }
@@ -256,7 +257,8 @@ proptest! {
     ) {
         for codec in test_codecs() {
             let _ = decoded(codec, &bytes, values);
-            // Of the right length, and with the head of a sparse slice, they come further.
+            // Random bytes reach deeper into the decoder if they have the right length, or the header of a
+            // sparse slice.
             let mut right = bytes.clone();
             right.resize(codec.bytes_max(values as u64) as usize, 0);
             let _ = decoded(codec, &right, values);

@@ -1,35 +1,37 @@
-//! Draws the random numbers of stochastic rounding.
+//! Generates the random numbers for stochastic rounding.
 //!
-//! Each is a function of its purpose and of a value's position.
+//! Each number depends only on the seed, the purpose and the element's position.
 //!
-//! ChaCha8 as in [`crate::rng`] would cost more than all the rest of the encoding, so it only makes one key
-//! for each variable. From this key and the number of a block of 64 values a 64-bit finaliser (Steele, Lea
-//! and Flood 2014, "Fast Splittable Pseudorandom Number Generators"; constants of D. Stafford's variant 13)
-//! makes two keys of 32 bits, and from these and a number below 32 a hash with two multiplications makes 32
-//! bits: 16 for each of two values. That is enough: a rounding probability is off by at most 2^-17, which
-//! moves the mean by less than f32 rounds the largest value of the block. (With two multiplications of 32 by
-//! 32 bits and all 64 bits of the last one encoding would be 7 % faster, but the numbers of a block are then
-//! correlated: the tests below notice.)
+//! ChaCha8, as used in [`crate::rng`], would cost more than the rest of the encoding, so it generates only
+//! one key per variable. A 64-bit finalizer mixes that key with the index of a 64-element block into two
+//! 32-bit keys (Steele, Lea and Flood 2014, "Fast Splittable Pseudorandom Number Generators", with the
+//! constants of D. Stafford's variant 13). A hash with two multiplications then turns these keys and an index
+//! below 32 into 32 bits, which provide 16 bits for each of two elements.
+//!
+//! Sixteen bits are enough: a rounding probability is off by at most 2^-17, which biases the mean by less
+//! than the f32 rounding error of the block's largest element. Using two 32-by-32-bit multiplications and all
+//! 64 bits of the last product would make encoding 7% faster, but it correlates the numbers within a block,
+//! which the tests below detect.
 
 use crate::rng::{Rng, RngPurpose};
 
-/// Values for which numbers are drawn at once.
+/// The number of elements for which random numbers are generated at once.
 pub(super) const BLOCK: usize = crate::placement::BLOCK as usize;
 
-/// The key of one variable's random numbers.
+/// A keyed generator of stochastic rounding noise for one variable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Dither {
     key: u64,
 }
 
 impl Dither {
-    /// The numbers for this purpose, which names the variable.
+    /// Creates the generator for `seed` and `purpose`, which identifies the variable.
     pub fn new(seed: u64, purpose: RngPurpose<'_>) -> Self {
         Self { key: Rng::new(seed, purpose).bits() }
     }
 
-    /// One number for each value of a block, the one from value `64 number` on: an odd multiple of 2^-17
-    /// between -1/2 and 1/2.
+    /// Returns the noise for the block that starts at element `64 * number`. Each entry is an odd multiple of
+    /// 2^-17 between -1/2 and 1/2.
     pub fn block(self, number: u64) -> [f32; BLOCK] {
         let keys = mix64(self.key.wrapping_add(number.wrapping_mul(GOLDEN_GAMMA)));
         let (first, second) = (keys as u32, (keys >> 32) as u32);
@@ -56,7 +58,8 @@ fn mix64(mut bits: u64) -> u64 {
     bits ^ bits >> 31
 }
 
-/// The middles of 65,536 equal parts of (-1/2, 1/2), exact in f32.
+/// Maps 16 bits to the midpoint of one of 65,536 equal subintervals of (-1/2, 1/2). The result is exact in
+/// f32.
 fn centered_uniform(bits: u16) -> f32 {
     f32::from(bits) * (1.0 / 65_536.0) + (1.0 / 131_072.0 - 0.5)
 }
@@ -69,13 +72,14 @@ mod tests {
         Dither::new(1, RngPurpose::PushRounding { source: 0, variable: 0, step })
     }
 
-    /// The blocks of one variable, and the first block at many steps: as they are used.
+    /// Returns samples in both patterns that training uses: consecutive blocks of one variable, and the first
+    /// block at consecutive steps.
     fn blocks() -> [Vec<[f32; BLOCK]>; 2] {
         let one = dither(0);
         [(0..20_000).map(|i| one.block(i)).collect(), (0..20_000).map(|step| dither(step).block(0)).collect()]
     }
 
-    /// The mean of the products of two numbers, in their standard errors (each number has the variance 1/12).
+    /// Returns the mean product of the pairs, in units of its standard error. Each number has variance 1/12.
     fn correlation(pairs: impl Iterator<Item = (f32, f32)>) -> f64 {
         let (mut sum, mut count) = (0.0, 0.0);
         for (a, b) in pairs {
@@ -99,7 +103,8 @@ mod tests {
             let n = blocks.len() as f64;
             let mut worst = 0.0_f64;
             for position in 0..BLOCK {
-                // Pearson's test on 64 equal parts, once of the high bits and once of the low ones.
+                // Run Pearson's chi-squared test with 64 equal bins, on the high bits and then on the low
+                // bits.
                 for shift in [10, 0] {
                     let mut counts = [0_f64; 64];
                     for block in &blocks {
@@ -111,7 +116,8 @@ mod tests {
                     worst = worst.max(squares);
                 }
             }
-            // 63 degrees of freedom: 120 is exceeded once in 60,000 times, and 128 are looked at.
+            // With 63 degrees of freedom, the statistic exceeds 120 about once in 60,000 trials. This is the
+            // maximum of 128 trials.
             assert!((70.0..120.0).contains(&worst), "{worst}");
         }
     }
@@ -125,7 +131,7 @@ mod tests {
                     worst = worst.max(correlation(blocks.iter().map(|block| (block[a], block[b]))).abs());
                 }
             }
-            // The largest of 2016 normal deviates is about 3.5, and above 5.2 once in 5,000 times.
+            // The maximum of 2,016 normal deviates is about 3.5, and exceeds 5.2 once in 5,000 trials.
             assert!((2.5..5.2).contains(&worst), "{worst}");
         }
     }

@@ -1,4 +1,4 @@
-//! Says why a payload cannot be decoded.
+//! The error type for payloads that cannot be decoded.
 
 /// Why a payload cannot be decoded. The sender is at fault: encoders never write such bytes.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

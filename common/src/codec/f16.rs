@@ -1,34 +1,35 @@
-//! Writes values as IEEE 754 binary16, rounded to nearest even.
+//! Encodes floats as IEEE 754 binary16, rounded to nearest even.
 //!
-//! The crate `half` converts with the processor's own instructions where it has them (F16C on x86-64), as
-//! fast as memory: 20 GB/s of f32 in cache on an EPYC core, where a loop of integer operations with SSE2 came
-//! to 7 (encoding) and 9.
+//! The `half` crate uses hardware conversion where it is available (F16C on x86-64), which runs at memory
+//! speed. It converted 20 GB/s of cached f32 data on one EPYC core, where an SSE2 integer loop reached 7 GB/s
+//! for encoding and 9 GB/s for decoding.
 
 use half::slice::HalfFloatSliceExt;
 
 use super::error::CodecError;
 use super::words;
 
-/// Bytes of a value.
+/// The encoded size of one element, in bytes.
 pub const BYTES: usize = 2;
 
-/// Values that are converted together: their words stay in the nearest cache.
+/// The number of elements converted at a time, which is small enough for the intermediate buffer to stay in
+/// the L1 cache.
 const CHUNK_ELEMENTS: usize = 256;
 
-/// Appends two bytes for each value.
+/// Appends the encoding of `values` to `out`, using two bytes per element.
 pub fn encode(values: &[f32], out: &mut Vec<u8>) {
     write(values, words::append_zeroed(values, out));
 }
 
-/// Writes each value's two bytes.
+/// Encodes each element into the corresponding entry of `words`.
 pub(super) fn write(values: &[f32], words: &mut [[u8; BYTES]]) {
     encode_chunks(values, words, |_, _| ());
 }
 
-/// As [`encode`], and writes into `residual` what is lost of each value.
+/// Encodes like [`encode`], and writes each element's rounding error into `residual`.
 ///
 /// # Panics
-/// If `residual` is not as long as `values`.
+/// If `residual` and `values` differ in length.
 pub fn encode_with_residual(values: &[f32], residual: &mut [f32], out: &mut Vec<u8>) {
     assert_eq!(values.len(), residual.len(), "values and their residuals");
     encode_chunks(values, words::append_zeroed(values, out), |at, words| {
@@ -41,7 +42,7 @@ pub fn encode_with_residual(values: &[f32], residual: &mut [f32], out: &mut Vec<
     });
 }
 
-/// `after` is given the index of the first of some values, and their words.
+/// Encodes `values` in chunks, and calls `on_chunk` with each chunk's start index and converted elements.
 fn encode_chunks(values: &[f32], out: &mut [[u8; BYTES]], mut on_chunk: impl FnMut(usize, &[half::f16])) {
     let mut words = [half::f16::ZERO; CHUNK_ELEMENTS];
     for (i, (values, out)) in values.chunks(CHUNK_ELEMENTS).zip(out.chunks_mut(CHUNK_ELEMENTS)).enumerate() {
@@ -52,25 +53,25 @@ fn encode_chunks(values: &[f32], out: &mut [[u8; BYTES]], mut on_chunk: impl FnM
     }
 }
 
-/// Whether `bytes` are an encoding of this many values.
+/// Checks that `bytes` is a valid encoding of `values` elements.
 ///
 /// # Errors
-/// If their number is another one.
+/// If `bytes` has the wrong length.
 pub fn check(bytes: &[u8], values: usize) -> Result<(), CodecError> {
     words::check::<BYTES>("f16", bytes, values)
 }
 
-/// Writes all values into `out`.
+/// Decodes all elements into `out`.
 ///
 /// # Errors
-/// As [`check`]; then `out` is as it was.
+/// If [`check`] fails, in which case `out` is unchanged.
 pub fn decode(bytes: &[u8], out: &mut [f32]) -> Result<(), CodecError> {
     check(bytes, out.len())?;
     decode_part(bytes, 0, out);
     Ok(())
 }
 
-/// Writes the values from number `start` into `out`, of bytes that have passed [`check`].
+/// Decodes elements into `out`, starting at index `start`. `bytes` must have passed [`check`].
 pub(super) fn decode_part(bytes: &[u8], start: usize, out: &mut [f32]) {
     let mut words = [half::f16::ZERO; CHUNK_ELEMENTS];
     let bytes = bytes[start * BYTES..].as_chunks().0;
@@ -85,18 +86,18 @@ pub(super) fn decode_part(bytes: &[u8], start: usize, out: &mut [f32]) {
 mod tests {
     use super::*;
 
-    /// The nearest binary16; of two equally near ones the even one. From 65,520 on it is infinite; a NaN stays a
-    /// NaN.
+    /// Rounds to the nearest binary16, with ties to even. Magnitudes of 65,520 or more become infinite, and
+    /// NaN stays NaN.
     fn narrow(value: f32) -> u16 {
         half::f16::from_f32(value).to_bits()
     }
 
-    /// The value of a binary16, exactly.
+    /// Converts a binary16 to f32 exactly.
     fn widen(word: u16) -> f32 {
         half::f16::from_bits(word).to_f32()
     }
 
-    /// The value of a binary16 in the words of the standard.
+    /// Computes the value of a binary16 directly from its definition in IEEE 754.
     fn oracle(word: u16) -> f64 {
         let (exponent, digits) = (i32::from(word >> 10 & 0x1f), f64::from(word & 0x3ff));
         let magnitude = match exponent {
@@ -124,7 +125,7 @@ mod tests {
     #[test]
     fn rounds_to_nearest_with_ties_to_even() {
         for word in 0..0x7c00_u16 {
-            // The largest is followed by what would be 2^16.
+            // For rounding, the successor of the largest finite value is 2^16.
             let next = if word == 0x7bff { 65_536.0 } else { oracle(word + 1) };
             let middle = ((oracle(word) + next) / 2.0) as f32;
             assert_eq!(f64::from(middle), (oracle(word) + next) / 2.0, "the middle is exact");
@@ -146,7 +147,8 @@ mod tests {
 
     #[test]
     fn slices_are_converted_as_single_values_are() {
-        // All words and the values between them, in slices that are no multiple of the processor's vectors.
+        // Cover the whole range, including values that need rounding, in slices whose length is not a
+        // multiple of the SIMD width.
         let values: Vec<f32> = (0..=u32::from(u16::MAX)).map(|i| f32::from_bits(i << 16 | i)).collect();
         for values in values.chunks(4_099) {
             let (mut bytes, mut decoded) = (Vec::new(), vec![1.0; values.len()]);

@@ -1,27 +1,33 @@
-//! Writes the gradient of a layer's weight as its sufficient factors.
+//! Encodes the weight gradient of a fully connected layer as its sufficient factors, the two matrices whose
+//! product it is.
 //!
-//! These are the two matrices that it is the product of. The input of a fully connected layer is X,
-//! [examples, inputs], and the gradient of its output is D, [examples, outputs]. The weight's gradient is
-//! `X^T D`. If a batch is small, both together have fewer values than their product, and many of those are 0:
-//! pixels, and what ReLU has cut off. So the factors are sent, and the reader multiplies them (Chilimbi et
-//! al. 2014, "Project Adam"; Xie et al. 2016, "sufficient factors"). No value loses anything: it is a sum in
-//! the order of the examples either way.
+//! If the layer's input X has shape `[examples, inputs]` and its output gradient D has shape
+//! `[examples, outputs]`, the weight gradient is `X^T D`. For a small batch, the factors have fewer elements
+//! than their product, and many of them are zero, such as blank pixels and inactive ReLU units. The sender
+//! therefore transmits the factors, and the receiver multiplies them (Chilimbi et al. 2014, "Project Adam";
+//! Xie et al. 2016, "sufficient factors"). This is lossless, because each element is summed in example order
+//! either way.
 //!
 //! ```text
-//! bytes 0..4   0: values                 else: columns of the product, a row of the weight
-//! then         the values as f32         bytes 4..6    terms of each sum, the examples
-//!                                        bytes 6..8    values of X: 0 if they are f32, 1 if they are pixels, which mean value / 255
-//!                                        bytes 8..12   values of the first row that lie before the slice
-//!                                        then for each 64 terms, of which the last may be fewer:
-//!                                          for each of them a row of D
-//!                                          for each row of the slice its values in X, by term
-//!
-//! a row of m:  ceil(m / 8) bytes: a bit for each value, the lowest first, 1 if it is not 0; 0 to fill the last
-//!              those values, as f32 or as bytes
+//! dense slice:
+//! - bytes 0..4: 0
+//! - then the elements as f32
+//! factored slice:
+//! - bytes 0..4: the number of columns of the product (the length of a weight row), never 0
+//! - bytes 4..6: the number of terms in each sum (the number of examples)
+//! - bytes 6..8: the element type of X: 0 for f32, or 1 for pixel bytes, which represent byte / 255
+//! - bytes 8..12: the number of elements in the first row that precede the slice
+//! - then one group per 64 terms, of which the last may be smaller
+//! group:
+//! - for each term, a sparse row of D
+//! - for each row of the slice, a sparse row of its elements in X, in term order
+//! sparse row of m elements:
+//! - a mask of ceil(m / 8) bytes, lowest bit first, with 1 for each nonzero element, padded with 0
+//! - the nonzero elements, as f32 or as bytes
 //! ```
 //!
-//! A slice is written so only if that takes no more bytes than its values, and no more than [`TERMS_MAX`]
-//! terms. To multiply the factors takes no longer then than those bytes would on the wire.
+//! A slice is factored only if that takes no more bytes than the dense form, and there are at most
+//! [`TERMS_MAX`] terms. Multiplying the factors then takes no longer than sending the dense form would.
 
 use std::ops::Range;
 
@@ -33,32 +39,35 @@ use super::{plain, words};
 use crate::kernels::multiply_add::{AlignedRows, Fused, MultiplyAdd, Unfused, add_row};
 use crate::kernels::sparse::{MatrixElement, MatrixElements, SparseMatrix, WORD_BITS};
 
-/// Bytes before values.
+/// The header size of a dense slice.
 const DENSE_HEADER_BYTES: usize = 4;
-/// Bytes before factors.
+/// The header size of a factored slice.
 const FACTOR_HEADER_BYTES: usize = 12;
-/// Terms that are added before others: as many as a word has bits, and few enough for the nearest cache.
+/// The number of terms that are accumulated as one group. It equals the number of bits in a mask word, and is
+/// small enough for the L1 cache.
 const TERMS_PER_GROUP: usize = WORD_BITS;
 
-/// Most terms of a sum.
+/// The maximum number of terms (examples) in a factored gradient.
 pub const TERMS_MAX: usize = 256;
 
-/// A product that has not been made: the sums of `left[term][row] * right[term][column]`.
+/// A weight gradient represented by its two factors. Each element is the sum over all terms of
+/// `left[term][row] * right[term][column]`.
 #[derive(Clone, Copy, Debug)]
 pub struct FactoredGradient<'a> {
-    /// X, [terms, rows], whose pattern has been [turned](crate::kernels::sparse::SparsityPattern::index_columns).
+    /// The layer's input X, with shape `[terms, rows]`. Its sparsity pattern must be [indexed by
+    /// column](crate::kernels::sparse::SparsityPattern::index_columns).
     pub left: SparseMatrix<'a>,
-    /// D, [terms, columns].
+    /// The layer's output gradient D, with shape `[terms, columns]`.
     pub right: SparseMatrix<'a, &'a [f32]>,
 }
 
-/// Most bytes of a slice of this many values.
+/// Returns the maximum encoded size in bytes of a slice with `values` elements.
 pub fn bytes_max(values: u64) -> u64 {
     values.saturating_mul(4).saturating_add(DENSE_HEADER_BYTES as u64)
 }
 
-/// Whether the factors of a slice of this many values, which begins at number `start` of a product, never
-/// take more bytes than the values, and have few enough terms.
+/// Whether the slice of `values` elements at index `start` of a product can be sent as factors. There must be
+/// at most `TERMS_MAX` terms, and even the worst-case factors must be no larger than the dense form.
 pub fn fits_as_factors(start: u64, values: usize, terms: usize, columns: usize) -> bool {
     if terms > TERMS_MAX {
         return false;
@@ -74,21 +83,21 @@ fn rows_spanned(skipped: usize, values: usize, columns: usize) -> usize {
     (skipped + values).div_ceil(columns)
 }
 
-/// Appends the encoding of a slice by its values.
+/// Appends the dense encoding of a slice to `out`.
 pub fn encode(values: &[f32], out: &mut Vec<u8>) {
     out.extend([0; DENSE_HEADER_BYTES]);
     plain::encode(values, out);
 }
 
-/// Writes values from number `at` on to their place in a slice of `of` values. `out` is that slice, or
-/// becomes it.
+/// Writes `values` at element index `at` into the dense encoding of a slice with `len` elements. `out` holds
+/// that encoding, and is resized if necessary.
 pub fn write(values: &[f32], at: usize, len: usize, out: &mut Vec<u8>) {
     out.resize(DENSE_HEADER_BYTES + 4 * len, 0);
     plain::write(values, words::range_mut(&mut out[DENSE_HEADER_BYTES..], at, values.len()));
 }
 
 impl FactoredGradient<'_> {
-    /// Appends the encoding of the slice of this many values that begins at number `start` of the product.
+    /// Appends the factored encoding of the `slice_len` elements that begin at index `start` of the product.
     pub fn encode(&self, start: u64, slice_len: usize, out: &mut Vec<u8>) {
         let columns = self.right.pattern.columns();
         let (first, skipped) = (start as usize / columns, start as usize % columns);
@@ -100,7 +109,8 @@ impl FactoredGradient<'_> {
         append(self, slice, out);
     }
 
-    /// Appends these rows of the left factor, whose values are these, and the right one.
+    /// Appends the right factor, and the part of the left factor that these `rows` of the product need.
+    /// `left` holds the left factor's elements.
     #[inline(always)]
     fn append_with<T: MatrixElement>(&self, left: &[T], rows: Range<usize>, out: &mut Vec<u8>) {
         let Self { left: SparseMatrix { pattern: left_pattern, .. }, right } = self;
@@ -131,7 +141,7 @@ impl FactoredGradient<'_> {
     }
 }
 
-/// Appends these rows of the left factor, and the right one.
+/// Appends the right factor, and the part of the left factor that these `rows` of the product need.
 #[multiversion(targets("x86_64+popcnt+bmi1"))]
 fn append(product: &FactoredGradient<'_>, rows: Range<usize>, out: &mut Vec<u8>) {
     match product.left.values {
@@ -140,8 +150,8 @@ fn append(product: &FactoredGradient<'_>, rows: Range<usize>, out: &mut Vec<u8>)
     }
 }
 
-/// Writes a row of `of` values, which lie `apart` from each other, to the beginning of `to`, and leaves the
-/// rest of it there. `words` say which of the values are not 0.
+/// Writes a sparse row of `len` elements to the start of `to`, and advances `to` past it. The elements are
+/// `stride` apart in `values`, and `words` is the bitmask of the nonzero ones.
 #[inline(always)]
 fn write_sparse_row<T: MatrixElement>(
     words: &[u64],
@@ -166,10 +176,10 @@ fn write_sparse_row<T: MatrixElement>(
     *to = rest;
 }
 
-/// Whether `bytes` are an encoding of this many values.
+/// Checks that `bytes` is a valid encoding of `values` elements.
 ///
 /// # Errors
-/// If they are not.
+/// If `bytes` is neither a valid dense encoding nor a valid factored encoding.
 pub fn check(bytes: &[u8], values: usize) -> Result<(), CodecError> {
     let wrong = || CodecError::InvalidFactors { found: bytes.len(), values };
     match EncodedFactors::read(bytes, values) {
@@ -183,10 +193,10 @@ pub fn check(bytes: &[u8], values: usize) -> Result<(), CodecError> {
     }
 }
 
-/// Writes all values into `out`.
+/// Decodes all elements into `out`.
 ///
 /// # Errors
-/// As [`check`]; then `out` is as it was.
+/// If [`check`] fails, in which case `out` is unchanged.
 pub fn decode(bytes: &[u8], out: &mut [f32]) -> Result<(), CodecError> {
     check(bytes, out.len())?;
     match EncodedFactors::read(bytes, out.len()) {
@@ -196,12 +206,13 @@ pub fn decode(bytes: &[u8], out: &mut [f32]) -> Result<(), CodecError> {
     Ok(())
 }
 
-/// The factors of a slice.
+/// The parsed header and the encoded rows of a factored slice.
 #[derive(Clone, Copy, Debug)]
 struct EncodedFactors<'a> {
     columns: usize,
     terms: usize,
-    /// Whether the values of the left factor are pixels; `None` if they are of an unknown kind.
+    /// Whether the left factor's elements are pixel bytes, or `None` if the header has an unknown element
+    /// type.
     has_pixel_inputs: Option<bool>,
     first_column: usize,
     rows: usize,
@@ -209,7 +220,8 @@ struct EncodedFactors<'a> {
 }
 
 impl<'a> EncodedFactors<'a> {
-    /// `None` if these bytes begin as values do, or with too little.
+    /// Parses the header of a factored slice. Returns `None` if the slice is dense, or is too short for that
+    /// header.
     fn read(bytes: &'a [u8], values: usize) -> Option<Self> {
         let (header, groups) = bytes.split_first_chunk::<FACTOR_HEADER_BYTES>()?;
         let header = header.as_chunks().0;
@@ -225,10 +237,11 @@ impl<'a> EncodedFactors<'a> {
         })
     }
 
-    /// `None` unless all rows of this many values are there, and nothing else.
+    /// Returns `Some` if the encoding contains exactly the rows needed for a slice of `values` elements.
     #[inline(always)]
     fn check(self, values: usize) -> Option<()> {
-        // A whole row of more columns than values would take more bytes than those.
+        // With more columns than the slice has elements, a single full row would be larger than the dense
+        // form.
         if !(1..=TERMS_MAX).contains(&self.terms)
             || self.first_column >= self.columns
             || self.columns > values
@@ -255,13 +268,13 @@ impl<'a> EncodedFactors<'a> {
     }
 }
 
-/// Whether all rows of this many values are there, and nothing else.
+/// Whether `factors` contains exactly the rows needed for a slice of `values` elements.
 #[multiversion(targets("x86_64+popcnt"))]
 fn are_well_formed(factors: EncodedFactors<'_>, values: usize) -> bool {
     factors.check(values).is_some()
 }
 
-/// Up to 8 bytes as one word.
+/// Reads up to 8 bytes as a little-endian word.
 #[inline(always)]
 fn read_mask_word(bytes: &[u8]) -> u64 {
     match bytes.first_chunk() {
@@ -270,7 +283,7 @@ fn read_mask_word(bytes: &[u8]) -> u64 {
     }
 }
 
-/// Which values of a row are not 0, and the bytes of those.
+/// An encoded row: a bitmask of its nonzero elements, and the bytes of those elements.
 #[derive(Clone, Copy, Debug, Default)]
 struct SparseRow<'a> {
     mask: &'a [u8],
@@ -278,8 +291,8 @@ struct SparseRow<'a> {
 }
 
 impl<'a> SparseRow<'a> {
-    /// Takes the row that `bytes` begin with, and leaves the bytes behind it. Each value has `of_value`
-    /// bytes.
+    /// Parses a row of `values` elements from the start of `bytes`, and advances `bytes` past it. Each
+    /// nonzero element takes `value_bytes` bytes.
     #[inline(always)]
     fn take(bytes: &mut &'a [u8], values: usize, value_bytes: usize) -> Option<Self> {
         let (mask, rest) = bytes.split_at_checked(values.div_ceil(8))?;
@@ -289,7 +302,8 @@ impl<'a> SparseRow<'a> {
         Some(Self { mask, values })
     }
 
-    /// Writes the values from number `from` on, a multiple of 8, over zeros. Those before have been taken.
+    /// Expands the elements starting at index `from` into `out`, which must be zeroed. `from` must be a
+    /// multiple of 8, and all earlier elements must already have been consumed.
     #[inline(always)]
     fn scatter(&mut self, from: usize, out: &mut [f32]) {
         let mask = self.mask.get(from / 8..).unwrap_or_default();
@@ -323,7 +337,8 @@ fn multiply_with<M: MultiplyAdd>(factors: EncodedFactors<'_>, out: &mut [f32]) {
     }
 }
 
-/// Cuts the product into blocks of columns whose sums stay in registers.
+/// Computes the product in blocks of columns that are small enough for their accumulators to stay in
+/// registers.
 #[inline(always)]
 fn multiply_blocks<M: MultiplyAdd, T: MatrixElement>(factors: EncodedFactors<'_>, out: &mut [f32]) {
     let mut rest = factors.groups;
@@ -339,7 +354,8 @@ fn multiply_blocks<M: MultiplyAdd, T: MatrixElement>(factors: EncodedFactors<'_>
             rest = left;
             let at = (column, is_first);
             column += match factors.columns - column {
-                // The two halves of the paper's hidden layers.
+                // Blocks of 104 and 96 columns exactly cover the 200-unit hidden layers of the 2NN model
+                // (McMahan et al. 2017).
                 97.. => multiply_block::<M, T, 96, 8, 104, 112>(factors, at, right, &mut rest, out),
                 33.. => multiply_block::<M, T, 96, 0, 96, 96>(factors, at, right, &mut rest, out),
                 9.. => multiply_block::<M, T, 32, 0, 32, 32>(factors, at, right, &mut rest, out),
@@ -351,7 +367,8 @@ fn multiply_blocks<M: MultiplyAdd, T: MatrixElement>(factors: EncodedFactors<'_>
 
 const CHECKED: &str = "the bytes have been checked";
 
-/// Computes all rows of B = W + V columns, some of which may lie beyond the product. Returns their number.
+/// Computes a block of `B = W + V` columns for all rows, and returns `B`. The block may extend past the
+/// product's last column.
 #[inline(always)]
 fn multiply_block<
     M: MultiplyAdd,
@@ -371,9 +388,9 @@ fn multiply_block<
     for (row, to) in right.iter_mut().zip(&mut memory.0) {
         row.scatter(column, &mut to[..B]);
     }
-    // Rows are found by references: to compute the place of a row for each term takes longer.
+    // Looking up a row in a table of references is faster than computing its address for each term.
     let terms = memory.0.each_ref().map(|row| row.first_chunk::<B>().expect("it is longer"));
-    // All places are numbered from the beginning of the first row on.
+    // The indices below are relative to the start of the first row, which may precede the slice.
     let first = factors.first_column;
     let columns = B.min(factors.columns - column);
     for row in 0..factors.rows {
@@ -405,7 +422,7 @@ fn multiply_block<
             some.copy_from_slice(&sums.0);
             others.copy_from_slice(&sums.1);
         } else {
-            // The copy lets the sums themselves stay in registers.
+            // Iterating over a copy lets the accumulators stay in registers.
             let copy = sums;
             let all = copy.0.iter().chain(&copy.1).skip(skipped);
             results.iter_mut().zip(all).for_each(|(result, &sum)| *result = sum);

@@ -1,7 +1,7 @@
-//! Trains with biased codecs: with error feedback it converges, without it does not.
+//! Tests that training with biased codecs converges with error feedback, and does not converge without it.
 //!
-//! The problems are least squares, f(x) = mean over i of (a_i x - b_i)^2 / 2 with one example at each step.
-//! All examples can be fitted at once, so that nothing but the codec is in the way.
+//! The problems are least squares, `f(x) = mean over i of (a_i x - b_i)^2 / 2`, with one example per step.
+//! All examples can be fitted exactly, so only the codec can prevent convergence.
 
 use super::*;
 use crate::rng::Rng;
@@ -30,7 +30,8 @@ impl LeastSquaresProblem {
         self.start.iter().map(|&x| f64::from(x)).collect()
     }
 
-    /// Trains with the kernels. Values stay in f64, so that only the codec differs from the oracle.
+    /// Trains with the real codec. The parameters stay in f64, so that only the codec differs from the
+    /// oracle.
     fn train(&self, codec: Codec, feedback: bool, steps: u64) -> Vec<f64> {
         let mut x = self.initial_point();
         let (mut residual, mut decoded) = (vec![0.0_f32; x.len()], vec![0.0_f32; x.len()]);
@@ -51,7 +52,8 @@ impl LeastSquaresProblem {
         x
     }
 
-    /// The same in the words of Karimireddy et al., algorithm 2, without kernels, bytes or f32.
+    /// Trains with a direct f64 implementation of algorithm 2 of Karimireddy et al., without the codec
+    /// kernels or any encoding.
     fn oracle(&self, compress: impl Fn(&[f64]) -> Vec<f64>, feedback: bool, steps: u64) -> Vec<f64> {
         let mut x = self.initial_point();
         let mut e = vec![0.0; x.len()];
@@ -97,8 +99,8 @@ fn sign_counterexample() -> LeastSquaresProblem {
     }
 }
 
-/// The first value has the largest gradient in every example, now in this direction, now in that, so that
-/// none of the others is ever sent.
+/// A problem in which the first parameter has the largest gradient for every example, with varying sign, so
+/// top-1 without error feedback never sends any other element.
 fn top_k_counterexample() -> LeastSquaresProblem {
     let solution: Vec<f32> = (0..16).map(|i| if i == 0 { 0.0 } else { (i % 5) as f32 - 1.75 }).collect();
     let example = |i: usize, side: f32| {
@@ -119,7 +121,7 @@ fn sign_converges_with_error_feedback_and_never_without() {
     let problem = sign_counterexample();
     let distance = |feedback, steps| problem.distance(&problem.train(Codec::Sign, feedback, steps));
     assert!(distance(true, 4_000) < 1e-4, "{}", distance(true, 4_000));
-    // The nearest point whose sum is 2 is where it began.
+    // Among the points whose coordinates sum to 2, the starting point is the closest to the solution.
     let without = problem.train(Codec::Sign, false, 4_000);
     assert!((without[0] + without[1] - 2.0).abs() < 1e-3, "{without:?}");
     assert!(problem.distance(&without) > 2_f64.sqrt() - 1e-3, "{without:?}");
@@ -149,7 +151,8 @@ fn dense_codecs_converge_with_error_feedback() {
 
 #[test]
 fn kernels_match_reference_algorithm() {
-    // f32 rounds every residual; over these steps that has no time to choose another value or sign.
+    // The kernels round each residual to f32, but over this few steps the error is too small to change a
+    // selected element or sign.
     for feedback in [true, false] {
         let signs = sign_counterexample();
         let (found, expected) =
@@ -167,7 +170,7 @@ fn kernels_match_reference_algorithm() {
         );
         assert!(many.distance(&expected) != many.distance(&many.initial_point()));
     }
-    // And in the end both arrive.
+    // Given enough steps, the oracle converges on both problems with error feedback.
     let many = top_k_counterexample();
     assert!(many.distance(&many.oracle(top_one, true, 30_000)) < 1e-2);
     let signs = sign_counterexample();

@@ -1,14 +1,14 @@
-//! Encodes values as whole numbers from -7 to 7, two to a byte, with a scale for each block of 64.
+//! Quantizes floats to integers from -7 to 7, packed two per byte, with one scale per block of 64 elements.
 //!
-//! A block's scale is its largest magnitude divided by 7. Each value is divided by the scale and rounded to the
-//! nearest whole number, so the error is at most half a scale.
+//! A block's scale is its largest magnitude divided by 7. Each element is divided by the scale and rounded to
+//! the nearest integer, so the error is at most half the scale.
 //!
 //! ```text
-//! ceil(n / 64) scales as f32, then ceil(n / 2) bytes: the first value of each in its lower half
+//! ceil(n / 64) scales as f32, then ceil(n / 2) bytes, each with its first element in the low nibble
 //! ```
 //!
-//! A block whose scale would be no normal f32 has scale 0. One with a value that is not finite has [`NON_FINITE_SCALE`]
-//! for its scale; it is decoded to NaN throughout.
+//! A block whose scale would be subnormal gets scale 0. A block with a non-finite element gets
+//! [`NON_FINITE_SCALE`], and decodes entirely to NaN.
 
 use multiversion::multiversion;
 
@@ -16,17 +16,17 @@ use super::error::CodecError;
 use super::{NON_FINITE_SCALE, ROUNDING_BIAS, is_valid_scale};
 
 const BLOCK: usize = 64;
-/// The largest whole number.
+/// The largest magnitude of a quantized element.
 const CODE_MAX: f32 = 7.0;
-/// 7 times a larger scale may be infinite.
+/// The largest allowed scale. Multiplying a larger one by 7 may overflow to infinity.
 const SCALE_MAX: f32 = f32::from_bits((f32::MAX / CODE_MAX).to_bits() - 1);
 
-/// Bytes of the scales of this many values.
+/// Returns the size in bytes of the scales for `values` elements.
 fn scale_bytes(values: usize) -> usize {
     4 * values.div_ceil(BLOCK)
 }
 
-/// Bytes of this many values.
+/// Returns the encoded size in bytes of `values` elements.
 pub(super) fn encoded_bytes(values: u64) -> u64 {
     values.div_ceil(BLOCK as u64).saturating_mul(4).saturating_add(values.div_ceil(2))
 }
@@ -36,10 +36,10 @@ pub(super) fn encode(values: &[f32], out: &mut Vec<u8>) {
     encode_with_residual(values, &mut vec![0.0; values.len()], out);
 }
 
-/// As [`encode`], and writes what is lost of each value into `residual`.
+/// Encodes like [`encode`], and writes each element's quantization error into `residual`.
 ///
 /// # Panics
-/// If `residual` is not as long as `values`.
+/// If `residual` and `values` differ in length.
 pub(super) fn encode_with_residual(values: &[f32], residual: &mut [f32], out: &mut Vec<u8>) {
     assert_eq!(values.len(), residual.len(), "values and their residuals");
     let before = out.len();
@@ -48,7 +48,7 @@ pub(super) fn encode_with_residual(values: &[f32], residual: &mut [f32], out: &m
     quantize_blocks(values, residual, scales.as_chunks_mut().0, codes);
 }
 
-/// Writes the scale and the halves of bytes of each block, and what is lost of its values.
+/// Writes each block's scale, packed nibbles and quantization errors.
 #[multiversion(targets("x86_64+avx512f+avx512bw+avx512dq+avx512vl", "x86_64+avx2"))]
 fn quantize_blocks(values: &[f32], residual: &mut [f32], scales: &mut [[u8; 4]], codes: &mut [u8]) {
     let blocks = values.chunks(BLOCK).zip(residual.chunks_mut(BLOCK));
@@ -82,10 +82,10 @@ fn block_scale(values: &[f32]) -> f32 {
     }
 }
 
-/// Checks that `bytes` are an encoding of this many values.
+/// Checks that `bytes` is a valid encoding of `values` elements.
 ///
 /// # Errors
-/// If there are more or fewer bytes, or if [`encode`] never writes one of the scales or bytes.
+/// If `bytes` has the wrong length, or contains a scale or code that [`encode`] never produces.
 pub(super) fn check(bytes: &[u8], values: usize) -> Result<(), CodecError> {
     let (found, expected) = (bytes.len(), self::encoded_bytes(values as u64));
     if found as u64 != expected {
@@ -106,10 +106,10 @@ pub(super) fn check(bytes: &[u8], values: usize) -> Result<(), CodecError> {
     }
 }
 
-/// Decodes all values into `out`.
+/// Decodes all elements into `out`.
 ///
 /// # Errors
-/// As [`check`]. Then `out` is unchanged.
+/// If [`check`] fails, in which case `out` is unchanged.
 pub(super) fn decode(bytes: &[u8], out: &mut [f32]) -> Result<(), CodecError> {
     check(bytes, out.len())?;
     let (scales, codes) = bytes.split_at(scale_bytes(out.len()));
@@ -117,7 +117,7 @@ pub(super) fn decode(bytes: &[u8], out: &mut [f32]) -> Result<(), CodecError> {
     {
         let scale = f32::from_le_bytes(*scale);
         for (pair, &code) in out.chunks_mut(2).zip(codes) {
-            // Shifted to the top and back, a half keeps its sign.
+            // Sign-extend each nibble by placing it in the high bits and shifting it back down.
             for (value, half) in pair.iter_mut().zip([code << 4, code]) {
                 *value = f32::from(half as i8 >> 4) * scale;
             }
@@ -140,7 +140,7 @@ mod tests {
         encode(&values, &mut bytes);
         assert_eq!(bytes.len() as u64, self::encoded_bytes(67));
         assert_eq!(bytes[..8], [1.0_f32.to_le_bytes(), 2.0_f32.to_le_bytes()].concat());
-        // -2.5 goes to the even -2, and 1.5 to the even 2.
+        // Ties round to even: -2.5 becomes -2, and 1.5 becomes 2.
         assert_eq!((&bytes[8..10], &bytes[40..]), (&[0xe7, 0x91][..], &[0x29, 0x02][..]));
     }
 

@@ -1,17 +1,17 @@
-//! Encodes values as signed bytes, with a scale for each block of 64.
+//! Quantizes floats to signed bytes, with one scale per block of 64 elements.
 //!
-//! A block's scale is its largest magnitude divided by 127. Each value is divided by the scale and rounded to
-//! the nearest whole number, so the error is at most half a scale. Stochastic rounding takes one of the two
-//! next whole numbers by chance, so that the mean is the value, and the error is at most a scale (QSGD,
-//! Alistarh et al. 2017, with the largest magnitude in place of the norm).
+//! A block's scale is its largest magnitude divided by 127. Each element is divided by the scale and rounded
+//! to the nearest integer, so the error is at most half the scale. Stochastic rounding instead picks one of
+//! the two adjacent integers at random, so that the result is unbiased and the error is at most the scale
+//! (QSGD, Alistarh et al. 2017, with the largest magnitude in place of the norm).
 //!
 //! ```text
 //! ceil(n / 64) scales as f32, then n bytes from -127 to 127
 //! ```
 //!
-//! A block whose magnitudes are all below 127 times the smallest normal f32, about 1.5e-36, has scale 0 and
-//! bytes 0. One with a value that is not finite has [`NON_FINITE_SCALE`] for its scale and bytes 0; it is decoded
-//! to NaN throughout.
+//! If all magnitudes in a block are below 127 times the smallest normal f32 (about 1.5e-36), its scale and
+//! codes are 0. A block with a non-finite element gets [`NON_FINITE_SCALE`] and codes of 0, and decodes
+//! entirely to NaN.
 
 use std::slice::from_mut;
 
@@ -21,26 +21,26 @@ use super::dither::{BLOCK, Dither};
 use super::error::CodecError;
 use super::{NON_FINITE_SCALE, ROUNDING_BIAS, is_valid_scale};
 
-/// The largest scale: 127 times the next one is infinite.
+/// The largest allowed scale. Multiplying the next larger f32 by 127 overflows to infinity.
 const SCALE_MAX: f32 = f32::from_bits(0x7c01_0203);
 
-/// Blocks whose scales are computed before any of them is written.
+/// The number of blocks whose scales are computed together, before any of those blocks is quantized.
 const BLOCKS_PER_GROUP: usize = 8;
 
 type Block = [f32; BLOCK];
 
-/// Bytes of the scales of this many values.
+/// Returns the size in bytes of the scales for `values` elements.
 pub(super) fn scale_bytes(values: usize) -> usize {
     4 * values.div_ceil(BLOCK)
 }
 
-/// Bytes of this many values.
+/// Returns the encoded size in bytes of `values` elements.
 pub fn encoded_bytes(values: u64) -> u64 {
     values.div_ceil(BLOCK as u64).saturating_mul(4).saturating_add(values)
 }
 
-/// Appends the encoding of the slice that begins at value `start` of its variable. Rounding is stochastic
-/// with a `dither`, and to nearest without.
+/// Appends the encoding of the slice that begins at element `start` of its variable. Rounding is stochastic
+/// if `dither` is given, and to nearest otherwise.
 ///
 /// # Panics
 /// If `start` is not a multiple of 64.
@@ -48,10 +48,10 @@ pub fn encode(values: &[f32], start: u64, dither: Option<Dither>, out: &mut Vec<
     write(values, (start, values.len()), 0, dither, None, append_zeroed(values, out));
 }
 
-/// As [`encode`], and writes what is lost of each value into `residual`.
+/// Encodes like [`encode`], and writes each element's quantization error into `residual`.
 ///
 /// # Panics
-/// As [`encode`], and if `residual` is not as long as `values`.
+/// In the same cases as [`encode`], and if `residual` and `values` differ in length.
 pub fn encode_with_residual(
     values: &[f32],
     start: u64,
@@ -62,19 +62,21 @@ pub fn encode_with_residual(
     write(values, (start, values.len()), 0, dither, Some(residual), append_zeroed(values, out));
 }
 
-/// Appends room for the bytes of these values.
+/// Extends `out` with zeroed space for the encoding of `values`, and returns that space.
 fn append_zeroed<'a>(values: &[f32], out: &'a mut Vec<u8>) -> &'a mut [u8] {
     let before = out.len();
     out.resize(before + encoded_bytes(values.len() as u64) as usize, 0);
     &mut out[before..]
 }
 
-/// Writes the values from number `at` of a slice to their places among its bytes. The slice has `of` values
-/// and begins at value `start` of its variable. What is lost of each value goes into `residual`.
+/// Encodes part of a slice into `out`, which holds the encoding of the whole slice.
+///
+/// `values` begins at element `at` of the slice. The slice has `slice_len` elements, and begins at element
+/// `start` of its variable. Each element's quantization error is written into `residual`, if it is given.
 ///
 /// # Panics
-/// If `start` or `at` is not a multiple of 64, `residual` is not as long as `values`, or `out` is not as long
-/// as the slice's bytes.
+/// If `start` or `at` is not a multiple of 64, `residual` and `values` differ in length, or `out` is too
+/// short for the slice's encoding.
 pub(super) fn write(
     values: &[f32],
     (start, slice_len): (u64, usize),
@@ -107,8 +109,8 @@ pub(super) fn write(
     }
 }
 
-/// Writes the scale and the bytes of each block, and what is lost of its values into `residual`. `dither`
-/// comes with the number of the first block.
+/// Writes each block's scale and codes, and optionally its quantization errors. `dither` is paired with the
+/// index of the first block.
 #[multiversion(targets("x86_64+avx512f+avx512bw+avx512dq+avx512vl", "x86_64+avx2"))]
 fn quantize_blocks(
     values: &[Block],
@@ -123,8 +125,8 @@ fn quantize_blocks(
         .zip(scales.chunks_mut(BLOCKS_PER_GROUP))
         .zip(codes.chunks_mut(BLOCKS_PER_GROUP));
     for (group, ((values, scale_bytes), codes)) in groups.enumerate() {
-        // A scale is known long after its block has been read, so the next blocks are read meanwhile. That
-        // took 17 us where one block after the other took 27.
+        // Computing a scale has a long latency, so read the following blocks in the meantime. This took 17
+        // us, compared with 27 us for one block at a time.
         let mut largest = [0; BLOCKS_PER_GROUP];
         for (largest, values) in largest.iter_mut().zip(values) {
             *largest = max_abs_bits(values);
@@ -152,11 +154,11 @@ fn quantize_blocks(
     }
 }
 
-/// The bits of the largest magnitude.
+/// Returns the bit pattern of the block's largest magnitude.
 #[inline(always)]
 fn max_abs_bits(block: &Block) -> u32 {
-    // The bits of magnitudes are in the order of the magnitudes. Those of infinity follow, and then those of
-    // NaN.
+    // Non-negative floats have the same order as their bit patterns, with infinity above all finite values
+    // and NaN above infinity.
     let mut largest = 0;
     for value in block {
         largest = value.abs().to_bits().max(largest);
@@ -164,8 +166,8 @@ fn max_abs_bits(block: &Block) -> u32 {
     largest
 }
 
-/// The scale for a largest magnitude with these bits, and its inverse or a number just below it: no magnitude
-/// times that is above 127.
+/// Returns a block's scale and its inverse, given the bit pattern of the largest magnitude. The inverse is
+/// lowered slightly if necessary, so that no scaled magnitude exceeds 127.
 #[inline(always)]
 fn scale_and_inverse(largest: u32) -> (f32, f32) {
     let largest = f32::from_bits(largest);
@@ -177,16 +179,16 @@ fn scale_and_inverse(largest: u32) -> (f32, f32) {
         return (0.0, 0.0);
     }
     let mut inverse = 1.0 / scale;
-    // Three roundings can take the product above 127. One correction for the block is cheaper than a minimum
-    // for each value.
+    // Three rounding errors can push the product above 127. Correcting the inverse once per block is cheaper
+    // than clamping every element.
     while largest * inverse > 127.0 {
         inverse = inverse.next_down();
     }
     (scale, inverse)
 }
 
-/// The scales for blocks with these largest magnitudes, and their inverses. They are computed together,
-/// unless one of them is unusual.
+/// Returns the scales and their inverses for a group of blocks, given their largest magnitudes. They are
+/// computed together, with a fallback to `scale_and_inverse` if any block is an edge case.
 #[inline(always)]
 fn group_scales(largest: &[u32; BLOCKS_PER_GROUP]) -> ([f32; BLOCKS_PER_GROUP], [f32; BLOCKS_PER_GROUP]) {
     let (mut scales, mut inverses) = ([0.0; BLOCKS_PER_GROUP], [0.0; BLOCKS_PER_GROUP]);
@@ -210,7 +212,7 @@ fn group_scales(largest: &[u32; BLOCKS_PER_GROUP]) -> ([f32; BLOCKS_PER_GROUP], 
     (scales, inverses)
 }
 
-/// Rounds values to the nearest whole numbers, each with [`ROUNDING_BIAS`] added.
+/// Scales a block and rounds it to the nearest integers. The results include [`ROUNDING_BIAS`].
 #[inline(always)]
 fn round_nearest(block: &Block, inverse: f32) -> Block {
     let mut rounded = [0.0; BLOCK];
@@ -220,9 +222,10 @@ fn round_nearest(block: &Block, inverse: f32) -> Block {
     rounded
 }
 
-/// Rounds values to whole numbers by chance, each with [`ROUNDING_BIAS`] added. A whole number stays what it is,
-/// since the numbers added to it are below 1/2 and the sum is exact. So 127 does not become 128, which is no
-/// signed byte.
+/// Scales a block and rounds it stochastically to integers. The results include [`ROUNDING_BIAS`].
+///
+/// Integers are unchanged, because the dither's magnitude is below 1/2 and the sum is exact. In particular,
+/// 127 never becomes 128, which would overflow a signed byte.
 #[inline(always)]
 fn round_stochastic(block: &Block, inverse: f32, dither: &Block) -> Block {
     let mut rounded = [0.0; BLOCK];
@@ -232,10 +235,10 @@ fn round_stochastic(block: &Block, inverse: f32, dither: &Block) -> Block {
     rounded
 }
 
-/// Checks that `bytes` are an encoding of this many values.
+/// Checks that `bytes` is a valid encoding of `values` elements.
 ///
 /// # Errors
-/// If there are more or fewer bytes, or if [`encode`] never writes one of the scales or bytes.
+/// If `bytes` has the wrong length, or contains a scale or code that [`encode`] never produces.
 pub fn check(bytes: &[u8], values: usize) -> Result<(), CodecError> {
     let (found, expected) = (bytes.len(), self::encoded_bytes(values as u64));
     if found as u64 != expected {
@@ -257,31 +260,31 @@ pub fn check(bytes: &[u8], values: usize) -> Result<(), CodecError> {
     Ok(())
 }
 
-/// Whether all of these can be scales. The loop looks at all of them, since one that may end early is not
-/// vectorised.
+/// Whether all scales are valid. The loop does not exit early, because that would prevent vectorization.
 #[multiversion(targets("x86_64+avx512f", "x86_64+avx2"))]
 fn are_valid_scales(scales: &[[u8; 4]]) -> bool {
     scales.iter().fold(true, |all, scale| all & is_valid_scale(f32::from_le_bytes(*scale), SCALE_MAX))
 }
 
-/// Whether one of these bytes is never written. The loop looks at all of them, for the same reason.
+/// Whether any code is -128, which the encoder never produces. The loop does not exit early, because that
+/// would prevent vectorization.
 #[multiversion(targets("x86_64+avx512f+avx512bw", "x86_64+avx2"))]
 fn has_invalid_code(codes: &[u8]) -> bool {
     codes.iter().fold(0, |found, &code| found | u8::from(code == 0x80)) != 0
 }
 
-/// Decodes all values into `out`.
+/// Decodes all elements into `out`.
 ///
 /// # Errors
-/// As [`check`]. Then `out` is unchanged.
+/// If [`check`] fails, in which case `out` is unchanged.
 pub fn decode(bytes: &[u8], out: &mut [f32]) -> Result<(), CodecError> {
     check(bytes, out.len())?;
     decode_part(bytes, out.len(), 0, out);
     Ok(())
 }
 
-/// Decodes the values from number `start`, a multiple of 64, into `out`. The bytes are those of `values`
-/// values, and have passed [`check`].
+/// Decodes elements into `out`, starting at index `start`, which must be a multiple of 64. `bytes` must
+/// encode `values` elements, and must have passed [`check`].
 pub(super) fn decode_part(bytes: &[u8], values: usize, start: usize, out: &mut [f32]) {
     let (scales, codes) = bytes.split_at(scale_bytes(values));
     dequantize_blocks(&scales.as_chunks().0[start / BLOCK..], &codes[start..], out);

@@ -1,6 +1,6 @@
-//! Names the codecs, in the code, in texts and in messages.
+//! Defines the `Codec` enum, with its text form and its wire form.
 
-// What the archive macros derive (archived twins, resolvers) cannot carry docs or Debug of its own.
+// The types that rkyv derives (archived types and resolvers) cannot have their own docs or `Debug`.
 #![allow(missing_docs, missing_debug_implementations)]
 
 use std::fmt;
@@ -10,64 +10,69 @@ use rkyv::Archive;
 
 use crate::text::written_as_text;
 
-/// How values are written in a payload. As a text, in flags and in the plan, it is `f32`, `bf16`, `f16`,
-/// `int8`, `int8-stochastic`, `topk:1%`, `sign`, `factors` or `int4`.
+/// The encoding of tensor elements in a payload.
+///
+/// In flags and in the plan, a codec is written as `f32`, `bf16`, `f16`, `int8`, `int8-stochastic`,
+/// `topk:1%`, `sign`, `factors` or `int4`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Archive, rkyv::Serialize, rkyv::Deserialize)]
 #[rkyv(derive(Debug))]
 pub enum Codec {
-    /// IEEE 754 binary32, little endian: what is decoded is what was encoded.
+    /// Little-endian IEEE 754 binary32, which is lossless.
     #[default]
     F32,
-    /// bfloat16, eight binary digits in the range of binary32.
+    /// The bfloat16 format, which has 8 bits of precision and the range of binary32.
     Bf16,
-    /// IEEE 754 binary16, eleven binary digits up to 65,504.
+    /// IEEE 754 binary16, which has 11 bits of precision and a maximum of 65,504.
     F16,
-    /// A byte for each value and a scale for each 64.
+    /// Quantization to one byte per element, with one scale per block of 64 elements.
     Int8 { rounding: Rounding },
-    /// Only the largest values of each variable, exactly; the others are decoded to 0. Of pulled values, only
-    /// those of each block that have changed most ([`Patch`](super::Patch)).
+    /// Top-k sparsification. The elements of largest magnitude in each variable are sent exactly, and the
+    /// others decode to 0. For pulls, the parameters that have changed most in each block are sent instead
+    /// (see [`Patch`](super::Patch)).
     TopK { share: TopKFraction },
-    /// A bit for each value and a scale for each variable.
+    /// One sign bit per element, with one scale per variable.
     Sign,
-    /// The sufficient factors of the gradient of a layer's weight, if they are smaller; other values as they
-    /// are.
+    /// Sends a layer's weight gradient as its sufficient factors, if they are smaller than the gradient. All
+    /// other tensors are sent uncompressed.
     Factors,
-    /// Half a byte for each value and a scale for each 64. Of pulled values, for how they have changed.
+    /// Quantization to four bits per element, with one scale per block of 64 elements. For pulls, the change
+    /// in the parameters is quantized.
     Int4,
 }
 
-/// How a value between two representable ones is rounded.
+/// The rounding mode of a quantizing codec.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Archive, rkyv::Serialize, rkyv::Deserialize)]
 #[rkyv(derive(Debug))]
 pub enum Rounding {
-    /// To the nearer one; of two equally near ones to the even one.
+    /// Rounds to the nearest level, with ties to even.
     #[default]
     Nearest,
-    /// To either by chance, to the nearer one more often, so that the mean is the value.
+    /// Rounds up or down at random, favoring the nearer level so that the result is unbiased.
     Stochastic,
 }
 
-/// The share of a variable's values that is kept, in millionths: 1 to 1,000,000.
+/// The fraction of a variable's elements that top-k selects, in millionths from 1 to 1,000,000.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Archive, rkyv::Serialize, rkyv::Deserialize)]
 #[rkyv(derive(Debug))]
 pub struct TopKFraction(u32);
 
 impl TopKFraction {
-    /// The whole.
+    /// 100%, in millionths.
     const ALL: u32 = 1_000_000;
 
-    /// A share in millionths, if it is more than nothing and no more than all.
+    /// Creates a fraction from millionths. Returns `None` outside the range from 1 to 1,000,000.
     pub fn from_millionths(millionths: u32) -> Option<Self> {
         (1..=Self::ALL).contains(&millionths).then_some(Self(millionths))
     }
 
-    /// In millionths, 1 to 1,000,000 even if a peer has sent another number.
+    /// Returns the fraction in millionths, clamped to the range from 1 to 1,000,000 in case a peer sent an
+    /// invalid number.
     pub fn as_millionths(self) -> u32 {
         self.0.clamp(1, Self::ALL)
     }
 
-    /// The number of values that are kept of this many: the nearest number, at least 1, and no more than
-    /// there are.
+    /// Returns how many of `len` elements are selected. The count is rounded to the nearest integer and is at
+    /// least 1, but never more than `len`.
     pub fn selected_count(self, len: u64) -> u64 {
         let fraction = u128::from(len) * u128::from(self.as_millionths());
         let nearest = (fraction + u128::from(Self::ALL / 2)) / u128::from(Self::ALL);
@@ -76,7 +81,7 @@ impl TopKFraction {
 }
 
 impl Codec {
-    /// Each codec once; top-k with a share of 1 %.
+    /// Returns every codec once. Top-k has a fraction of 1%.
     pub fn all() -> [Self; 9] {
         let fraction = TopKFraction(TopKFraction::ALL / 100);
         let int8 = |rounding| Self::Int8 { rounding };
@@ -93,8 +98,7 @@ impl Codec {
         ]
     }
 
-    /// Whether the decoded values differ so much from the original ones in the mean that training converges
-    /// only with error feedback.
+    /// Whether the codec's error is biased enough that training needs error feedback to converge.
     pub fn is_biased(self) -> bool {
         match self {
             Self::F32 | Self::Bf16 | Self::F16 | Self::Int8 { rounding: Rounding::Stochastic } => false,
@@ -103,8 +107,8 @@ impl Codec {
         }
     }
 
-    /// Whether a value is encoded without regard to others, except those of its block of 64. Then nothing
-    /// must be known of a variable to encode a slice of it.
+    /// Whether an element's encoding depends only on its own block of 64 elements. If so, a slice can be
+    /// encoded without reading the rest of its variable.
     pub fn is_elementwise(self) -> bool {
         match self {
             Self::F32 | Self::Bf16 | Self::F16 | Self::Int8 { .. } => true,
@@ -113,7 +117,7 @@ impl Codec {
     }
 }
 
-/// Why a text names no codec.
+/// An error from parsing the text form of a codec.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ParseCodecError {
     #[error(
@@ -146,7 +150,7 @@ impl FromStr for Codec {
 impl FromStr for TopKFraction {
     type Err = ParseCodecError;
 
-    /// Reads `1%` or `0.01`. A plain 1 is refused: it could be meant as a percentage.
+    /// Parses `1%` or `0.01`. A bare `1` is rejected, because it could be meant as a percentage.
     fn from_str(text: &str) -> Result<Self, ParseCodecError> {
         let error = || ParseCodecError::Fraction { found: text.to_owned() };
         let (number, millionths_per_unit) = match text.strip_suffix('%') {
@@ -159,7 +163,7 @@ impl FromStr for TopKFraction {
         let millionths = number.parse::<f64>().map_err(|_| error())? * millionths_per_unit;
         let max = if text.ends_with('%') { Self::ALL } else { Self::ALL - 1 };
         let nearest = millionths.round();
-        // A decimal number has an f64 near it: what is left over must be explained by that.
+        // Require a whole number of millionths, allowing only for the error of converting a decimal to f64.
         if (millionths - nearest).abs() > 1e-6 || nearest > f64::from(max) {
             return Err(error());
         }
@@ -186,8 +190,8 @@ impl fmt::Display for Codec {
 
 impl fmt::Display for TopKFraction {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // The shortest decimal number that is read back as this f64, which has at most four digits after the
-        // point.
+        // This prints the shortest decimal that parses back to the same f64, which has at most four decimal
+        // places.
         write!(f, "{}%", f64::from(self.as_millionths()) / 1e4)
     }
 }

@@ -1,40 +1,45 @@
-//! Encodes values for the wire, one slice of a variable at a time, and decodes them.
+//! Encodes and decodes gradients and parameters for the wire, one slice of a variable at a time.
 //!
-//! | codec | bytes of n values | what is decoded |
-//! |---|---|---|
-//! | f32 | 4 n | the values |
-//! | bf16, f16 | 2 n | the nearest that has so few digits |
-//! | int8 | n + 4 ceil(n / 64) | within half a scale, 1/254 of the largest magnitude in the block of 64 |
-//! | int8-stochastic | the same | within a scale, in the mean the value |
-//! | topk:p | about p n (4 + log2(e / p) / 8) | the p n values of largest magnitude in the variable; 0 for the others |
-//! | sign | ceil(n / 8) + 4 | the mean magnitude of the variable, with the value's sign |
-//! | factors | at most 4 n + 4 | the values; of a layer's weight the product of what is sent |
+//! `Codec` identifies an encoding, and `PreparedCodec` adds the per-variable state that the encoder needs.
+//! For n elements, the encoded size and the decoded result are:
 //!
-//! Slices begin at multiples of 64 values, where blocks do too, and whatever depends on more than a block is
-//! chosen for a whole variable beforehand ([`Codec::prepare`]). So what is decoded does not depend on how a
-//! variable was cut, bit for bit. Everything is little endian and is computed with `+ - * /` in a fixed
-//! order, without fused multiply-add; no loop depends on the width of the machine's vectors.
+//! - `f32`: 4 n bytes. The result is exact.
+//! - `bf16` and `f16`: 2 n bytes. The result is the nearest representable number.
+//! - `int8`: n + 4 ceil(n / 64) bytes. The error is at most half the scale, which is 1/254 of the largest
+//!   magnitude in the block of 64.
+//! - `int8-stochastic`: the same size. The error is at most the scale, and the result is unbiased.
+//! - `topk:p`: about p n (4 + log2(e / p) / 8) bytes. The p n elements of largest magnitude in the variable
+//!   are exact, and the others are 0.
+//! - `sign`: ceil(n / 8) + 4 bytes. The result is the variable's mean magnitude, with the element's sign.
+//! - `factors`: at most 4 n + 4 bytes. A layer's weight gradient is the product of the factors that were
+//!   sent, and other tensors are exact.
+//!
+//! The decoded result is bitwise identical however a variable is sliced. Slices and blocks both start at
+//! multiples of 64 elements, and [`Codec::prepare`] computes anything that spans blocks in advance, for the
+//! whole variable. All data is little-endian. Arithmetic uses `+ - * /` in a fixed order, without fused
+//! multiply-add, and no loop depends on the CPU's vector width.
 //!
 //! ```text
-//! let chosen = codec.prepare(variable, seed, purpose, &mut scratch);
+//! let prepared = codec.prepare(variable, seed, purpose, &mut scratch);
 //! for slice in slices {
-//!     chosen.encode_with_residual(slice.start, &variable[slice], &mut residual[slice], &mut payload);
+//!     prepared.encode_with_residual(slice.start, &variable[slice], &mut residual[slice], &mut payload);
 //! }
 //! ```
 //!
-//! Values that workers pull have a sparse codec of another kind, which refers to what was sent before
-//! ([`patch`]).
+//! Biased codecs need error feedback (Karimireddy et al. 2019). The sender encodes p = g + e instead of the
+//! gradient g, and retains e = p - C(p), which is the `residual` above.
 //!
-//! Error feedback (Karimireddy et al. 2019): p = g + e is encoded in place of g, and e = p - C(p) is kept,
-//! which is the `residual` above. Biased codecs need it.
+//! Pulled parameters have a separate sparse encoding, which is relative to the parameters sent earlier (see
+//! [`patch`]).
 //!
-//! A value that is not finite is never hidden: what is decoded of its block (int8) or its variable (sign) is
-//! NaN, and the other codecs send it as it is.
+//! A non-finite element is never hidden. Its whole block (int8) or variable (sign) decodes to NaN, and the
+//! other codecs pass it through.
 //!
-//! A new codec is a variant in `kind.rs`, which says whether it is biased and elementwise; a file with
-//! `encode`, `encode_with_residual`, `check`, `decode` and `part`; and its arms here and in `payload.rs`.
-//! What depends on more than a block is chosen in [`Codec::prepare`]. Once the codec is in [`Codec::all`],
-//! `conformance.rs` and the simulator try it.
+//! # Adding a codec
+//! Add a variant in `kind.rs`, and specify there whether it is biased and elementwise. Add a file with
+//! `encode`, `encode_with_residual`, `check`, `decode` and `decode_part`, and add match arms here and in
+//! `payload.rs`. Compute anything that spans blocks in [`Codec::prepare`]. Once the codec is in
+//! [`Codec::all`], `conformance.rs` and the simulator test it.
 
 pub mod bf16;
 mod dither;
@@ -69,20 +74,21 @@ use crate::kernels::bits::pack_bits;
 use crate::placement::BLOCK;
 use crate::rng::RngPurpose;
 
-/// Replaces a scale if a value was not finite. It is the one NaN that decoders accept as a scale.
+/// The scale that marks a block or variable with a non-finite element. It is the only NaN that decoders
+/// accept as a scale.
 pub const NON_FINITE_SCALE: f32 = f32::from_bits(0x7fc0_0000);
 
-/// 1.5 * 2^23. In a sum with it the last digit stands for 1, so the sum is rounded to a whole number. Its
-/// last byte is 0.
+/// Adding this constant, 1.5 * 2^23, rounds a small f32 to an integer, because the sum's lowest bit is
+/// worth 1. The constant's lowest byte is 0.
 const ROUNDING_BIAS: f32 = 12_582_912.0;
 
-/// Memory for [`Codec::prepare`], to be used again.
+/// Reusable scratch memory for [`Codec::prepare`].
 #[derive(Clone, Debug, Default)]
 pub struct CodecScratch {
     magnitudes: Vec<u32>,
 }
 
-/// What must be known of a variable to encode slices of it.
+/// A codec together with the per-variable state that is needed to encode the variable's slices.
 #[derive(Clone, Copy, Debug, PartialEq)]
 #[expect(missing_docs, reason = "each variant is the codec of that name")]
 pub enum PreparedCodec {
@@ -90,17 +96,17 @@ pub enum PreparedCodec {
     Bf16,
     F16,
     Int8 {
-        /// The random numbers; `None` for rounding to nearest.
+        /// The random numbers for stochastic rounding, or `None` to round to nearest.
         dither: Option<Dither>,
     },
     TopK {
-        /// The values that are kept.
+        /// The elements that are sent.
         selection: TopKSelection,
-        /// Their share, which determines the code of their indices.
+        /// The fraction of elements that are sent, which determines the Rice code of their indices.
         fraction: TopKFraction,
     },
     Sign {
-        /// The mean magnitude.
+        /// The mean magnitude of the variable's elements.
         scale: f32,
     },
     Factors,
@@ -108,12 +114,12 @@ pub enum PreparedCodec {
 }
 
 impl Codec {
-    /// Chooses what must be known of a variable to encode slices of it.
+    /// Computes the per-variable state that is needed to encode slices of `variable`.
     ///
-    /// `seed` and `purpose` are what random numbers are keyed by, if any are needed; the purpose should name
-    /// the variable. An elementwise codec ([`Codec::is_elementwise`]) does not look at the values, so that
-    /// any part of them will do. Nothing is allocated for a variable that is no larger than those for which
-    /// `scratch` was used before.
+    /// `seed` and `purpose` select the random stream, if the codec needs one, and `purpose` should identify
+    /// the variable. An elementwise codec ([`Codec::is_elementwise`]) does not read `variable`, so any part
+    /// of it may be passed. This does not allocate if `scratch` has already been used for a variable at least
+    /// as large.
     pub fn prepare(
         self,
         variable: &[f32],
@@ -138,7 +144,7 @@ impl Codec {
         }
     }
 
-    /// Bytes of this many values, if that follows from their number.
+    /// Returns the encoded size of `len` elements in bytes, or `None` if the size depends on the data.
     pub fn fixed_bytes(self, len: u64) -> Option<u64> {
         match self {
             Self::F32 => Some(len.saturating_mul(4)),
@@ -150,7 +156,7 @@ impl Codec {
         }
     }
 
-    /// Most bytes of one slice of this many values.
+    /// Returns the maximum encoded size of a slice of `len` elements, in bytes.
     pub fn bytes_max(self, len: u64) -> u64 {
         match self {
             Self::Factors => factors::bytes_max(len),
@@ -158,10 +164,10 @@ impl Codec {
         }
     }
 
-    /// Checks that `bytes` are an encoding of this many values, and so can be decoded.
+    /// Checks that `bytes` is a valid encoding of `len` elements, so that decoding will succeed.
     ///
     /// # Errors
-    /// Says what is wrong with them.
+    /// Describes why the encoding is invalid.
     pub fn check(self, bytes: &[u8], len: usize) -> Result<(), CodecError> {
         match self {
             Self::F32 => plain::check(bytes, len),
@@ -178,7 +184,7 @@ impl Codec {
     /// Decodes a slice into `out`.
     ///
     /// # Errors
-    /// If `bytes` are no encoding of as many values. Then `out` is as it was.
+    /// Fails if `bytes` is not a valid encoding of `out.len()` elements. In that case, `out` is unchanged.
     pub fn decode(self, bytes: &[u8], out: &mut [f32]) -> Result<(), CodecError> {
         match self {
             Self::F32 => plain::decode(bytes, out),
@@ -192,12 +198,12 @@ impl Codec {
         }
     }
 
-    /// Decodes values from number `start` of a slice of this many values into `out`. The bytes have passed
-    /// [`check`](Self::check).
+    /// Decodes part of a slice of `len` elements into `out`, beginning at element `start`. `bytes` must have
+    /// passed [`check`](Self::check).
     ///
     /// # Panics
-    /// If slices in this codec have no [`pieces`](Self::pieces), `start` is not a multiple of 64, or there
-    /// are not as many values.
+    /// Panics if the codec has no fixed-width layout (see [`pieces`](Self::pieces)), `start` is not a
+    /// multiple of 64, or the part extends beyond the slice.
     pub fn decode_part(self, bytes: &[u8], len: usize, start: usize, out: &mut [f32]) {
         assert!(start.is_multiple_of(BLOCK as usize), "parts of a slice start at multiples of {BLOCK}");
         assert!(start + out.len() <= len, "a part of {len} values");
@@ -214,10 +220,10 @@ impl Codec {
 }
 
 impl PreparedCodec {
-    /// Appends the encoding of the slice that begins at value `start` of its variable.
+    /// Appends the encoding of the slice that begins at element `start` of its variable.
     ///
     /// # Panics
-    /// If `start` is not a multiple of 64.
+    /// Panics if `start` is not a multiple of 64.
     pub fn encode(&self, start: u64, values: &[f32], out: &mut Vec<u8>) {
         assert!(start.is_multiple_of(BLOCK), "slices start at multiples of {BLOCK}");
         match *self {
@@ -232,10 +238,10 @@ impl PreparedCodec {
         }
     }
 
-    /// As [`encode`](Self::encode), and writes into `residual` each value minus what is decoded of it.
+    /// Like [`encode`](Self::encode), but also writes each element minus its decoded value to `residual`.
     ///
     /// # Panics
-    /// As [`encode`](Self::encode), and if `residual` is not as long as `values`.
+    /// Panics if [`encode`](Self::encode) would, or if `residual` and `values` differ in length.
     pub fn encode_with_residual(&self, start: u64, values: &[f32], residual: &mut [f32], out: &mut Vec<u8>) {
         assert!(start.is_multiple_of(BLOCK), "slices start at multiples of {BLOCK}");
         assert_eq!(values.len(), residual.len(), "values and their residuals");
@@ -260,15 +266,15 @@ impl PreparedCodec {
     }
 }
 
-/// Whether this can be a scale: a number from 0 to `most`, or [`NON_FINITE_SCALE`].
+/// Whether `scale` is a number from 0 to `max`, or is [`NON_FINITE_SCALE`].
 #[inline(always)]
 fn is_valid_scale(scale: f32, max: f32) -> bool {
-    // The bits of positive numbers are in the order of the numbers, and those of negative ones are above all
-    // of them.
+    // Positive floats sort in the same order as their bit patterns, and every negative float has a larger bit
+    // pattern than any positive one.
     (scale.to_bits() <= max.to_bits()) | (scale.to_bits() == NON_FINITE_SCALE.to_bits())
 }
 
-/// A bit for each value, the first lowest: whether `is` says yes.
+/// Returns a bit mask in which bit i is set if element i satisfies `predicate`.
 #[inline]
 fn mask<T: Copy>(group: &[T; 64], predicate: impl Fn(T) -> bool) -> u64 {
     pack_bits(&group.map(|value| u8::from(predicate(value))))

@@ -1,11 +1,13 @@
-//! Encodes values as patches to a reference, which workers have as it was.
+//! Encodes pulled parameters as patches to a reference, which is a copy of the parameters that the workers
+//! already have.
 //!
-//! Writing a patch brings the server's reference to where the patch brings a worker's. What a patch leaves out stays
-//! in the distance between the values and the reference, and so comes later. That is its error feedback (Karimireddy
-//! et al. 2019, with the reference in place of the sum of what was sent).
+//! Writing a patch updates the server's reference exactly as applying the patch updates a worker's copy. Any
+//! change that a patch omits remains in the difference between the parameters and the reference, so a later
+//! patch sends it. This is error feedback (Karimireddy et al. 2019), with the reference in place of the sum
+//! of the updates sent so far.
 //!
-//! Each block of 64 values is written by itself. Blocks lie at fixed offsets of a variable, so that a variable that
-//! is cut has the same patch, in pieces.
+//! Each block of 64 parameters is encoded independently. Blocks lie at fixed offsets in a variable, so the
+//! patches of its slices concatenate to the patch of the whole variable.
 
 mod quantized;
 mod sparse;
@@ -14,10 +16,10 @@ use super::error::CodecError;
 use super::kind::Codec;
 use sparse::SparsePatch;
 
-/// The least share of the values that there are patches for, in millionths: one of each block.
+/// The smallest top-k fraction that patches support, in millionths: one parameter per block.
 pub const MILLIONTHS_MIN: u32 = 15_625;
 
-/// How patches are written.
+/// A format for sending parameters as changes to a reference, either sparse (top-k) or quantized (int4).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Patch(PatchKind);
 
@@ -28,7 +30,8 @@ enum PatchKind {
 }
 
 impl Patch {
-    /// The patches for values in this codec, if it has any: int4, and top-k with at least one value of each block.
+    /// Returns the patch format for `codec`. Only int4, and top-k with at least one element per block, have
+    /// one.
     pub fn for_codec(codec: Codec) -> Option<Self> {
         match codec {
             Codec::TopK { share: fraction } if fraction.as_millionths() >= MILLIONTHS_MIN => {
@@ -39,7 +42,7 @@ impl Patch {
         }
     }
 
-    /// Bytes of the patch of a slice of this many values.
+    /// Returns the size in bytes of the patch for a slice of `len` parameters.
     pub fn bytes(self, len: u64) -> u64 {
         match self.0 {
             PatchKind::Sparse(sparse) => sparse.bytes(len),
@@ -47,11 +50,11 @@ impl Patch {
         }
     }
 
-    /// Appends the patch that leads from the reference towards these values, and applies it to the reference.
-    /// Both are those of a slice from its beginning on.
+    /// Appends a patch that moves `reference` toward `values`, and applies the patch to `reference`. Both
+    /// buffers must begin at the start of a slice.
     ///
     /// # Panics
-    /// If there are not as many values as in the reference.
+    /// Panics if `values` and `reference` differ in length.
     pub fn write(self, values: &[f32], reference: &mut [f32], out: &mut Vec<u8>) {
         assert_eq!(values.len(), reference.len(), "values and their reference");
         match self.0 {
@@ -60,10 +63,10 @@ impl Patch {
         }
     }
 
-    /// Checks that `bytes` are the patch of a slice of this many values.
+    /// Checks that `bytes` is a valid patch for a slice of `values` parameters.
     ///
     /// # Errors
-    /// Says what is wrong with them.
+    /// Describes why the patch is invalid.
     pub fn check(self, bytes: &[u8], values: usize) -> Result<(), CodecError> {
         let expected = self.bytes(values as u64);
         if bytes.len() as u64 != expected {
@@ -80,10 +83,11 @@ impl Patch {
         }
     }
 
-    /// Applies a patch to a slice that is as the reference was before it.
+    /// Applies a patch to `slice`, which must equal the reference from before the patch was written.
     ///
     /// # Errors
-    /// If `bytes` are no patch of as many values. Then the slice is unchanged.
+    /// Fails if `bytes` is not a valid patch for `slice.len()` parameters. In that case, `slice` is
+    /// unchanged.
     pub fn apply(self, bytes: &[u8], slice: &mut [f32]) -> Result<(), CodecError> {
         self.check(bytes, slice.len())?;
         match self.0 {

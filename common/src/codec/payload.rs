@@ -1,29 +1,28 @@
-//! Lays the encoded slices of a shard end to end, as a payload holds them, and takes them apart again.
+//! Concatenates a shard's encoded slices into a payload, and splits a payload back into slices.
 //!
-//! Where the bytes of a slice do not follow from the number of its values, their number precedes them, in 8
-//! bytes.
+//! If a slice's encoded size depends on the data, the slice is prefixed with that size as an 8-byte integer.
 
 use std::ops::Range;
 
 use super::{Codec, CodecError, PreparedCodec, Rounding, bf16, f16, int8, plain, words};
 use crate::placement::BLOCK;
 
-/// Bytes that precede a slice whose length does not follow from its number of values.
+/// The size of the length prefix of a variable-length slice.
 const LENGTH_BYTES: usize = size_of::<u64>();
 const STATELESS_CODEC_REQUIRED: &str = "a plan has no codec for values that needs more than those";
 
-/// The layout of a slice in which each value has bytes of its own.
+/// The layout of an encoded slice in which every element takes the same whole number of bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FixedWidthLayout {
-    /// Bytes that precede those of all values.
+    /// The size of the header that precedes the elements, in bytes.
     pub header_bytes: usize,
-    /// Bytes of each value.
+    /// The size of one encoded element, in bytes.
     pub element_bytes: usize,
 }
 
 impl Codec {
-    /// Whether values can be encoded by themselves, by [`encode_alone`](Self::encode_alone): neither chance
-    /// nor other parts of the variable have a say.
+    /// Whether the codec is stateless, as [`encode_alone`](Self::encode_alone) requires. A stateless codec
+    /// depends neither on random numbers nor on other parts of the variable.
     pub fn is_for_values_alone(self) -> bool {
         match self {
             Self::F32 | Self::Bf16 | Self::F16 | Self::Int8 { rounding: Rounding::Nearest } => true,
@@ -35,22 +34,22 @@ impl Codec {
         }
     }
 
-    /// Encodes a slice by itself, and replaces the content of `out`.
+    /// Encodes a slice without any per-variable state, replacing the contents of `out`.
     ///
     /// # Panics
-    /// If this codec cannot encode values by themselves.
+    /// Panics if the codec is not stateless (see `is_for_values_alone`).
     pub fn encode_alone(self, values: &[f32], out: &mut Vec<u8>) {
         let bytes = self.fixed_bytes(values.len() as u64).expect(STATELESS_CODEC_REQUIRED);
         out.resize(usize::try_from(bytes).expect("an encoded slice is in memory"), 0);
         self.encode_piece(values, 0, values.len(), out);
     }
 
-    /// Encodes values from number `at` on, and writes them to their place among the bytes of a slice of `of`
-    /// values that is encoded by itself.
+    /// Encodes part of a slice of `slice_len` elements, beginning at element `offset`, without any
+    /// per-variable state. `out` is the buffer for the whole encoded slice.
     ///
     /// # Panics
-    /// If this codec cannot encode values by themselves, `at` is not a multiple of 64, or `out` is not as
-    /// long as the slice's bytes.
+    /// Panics if the codec is not stateless, `offset` is not a multiple of 64, or the length of `out` is not
+    /// the slice's encoded size.
     pub fn encode_piece(self, values: &[f32], offset: usize, slice_len: usize, out: &mut [u8]) {
         assert_eq!(
             Some(out.len() as u64),
@@ -73,7 +72,7 @@ impl Codec {
         prepared.encode_part((0, slice_len), offset, values, None, out);
     }
 
-    /// Appends to a payload a slice that has been encoded already.
+    /// Appends an already encoded slice to a payload, with a length prefix if the codec needs one.
     pub fn append_slice(self, slice: &[u8], out: &mut Vec<u8>) {
         if self.fixed_bytes(0).is_none() {
             out.extend((slice.len() as u64).to_le_bytes());
@@ -81,7 +80,8 @@ impl Codec {
         out.extend(slice);
     }
 
-    /// Bytes of a payload of slices with this many values each: the fewest and the most.
+    /// Returns the minimum and maximum size of a payload in bytes, given the number of elements in each
+    /// slice.
     pub fn payload_bytes(self, slices: impl IntoIterator<Item = u64>) -> (u64, u64) {
         let (mut min, mut max) = (0_u64, 0_u64);
         for values in slices {
@@ -97,13 +97,14 @@ impl Codec {
         (min, max)
     }
 
-    /// Decodes a payload of slices with this many values each into `out`, end to end.
+    /// Decodes a payload into consecutive ranges of `out`, given the number of elements in each slice.
     ///
     /// # Errors
-    /// If it is no such payload. Then some of `out` may have been written.
+    /// Fails if the payload is not a valid encoding of these slices. In that case, `out` may be partly
+    /// overwritten.
     ///
     /// # Panics
-    /// If `out` is not as long as the slices together.
+    /// Panics if the length of `out` is not the total length of the slices.
     pub fn decode_payload(
         self,
         slices: impl IntoIterator<Item = usize>,
@@ -120,13 +121,14 @@ impl Codec {
         Ok(())
     }
 
-    /// Whether each value has bytes of its own, which are fewer than those of a float. A reader that needs
-    /// each value once can keep these bytes, and decode a part at a time.
+    /// Whether the codec has a fixed-width layout whose elements are smaller than an f32. A receiver that
+    /// reads each element only once can then retain the encoded bytes and decode them one part at a time.
     pub fn is_narrow(self) -> bool {
         self != Self::F32 && self.pieces(0).is_some()
     }
 
-    /// The layout of a slice of this many values, if each value has bytes of its own.
+    /// Returns the fixed-width layout of a slice of `values` elements, or `None` if the codec has no such
+    /// layout.
     pub fn pieces(self, values: usize) -> Option<FixedWidthLayout> {
         let (header_bytes, element_bytes) = match self {
             Self::F32 => (0, plain::BYTES),
@@ -138,13 +140,14 @@ impl Codec {
         Some(FixedWidthLayout { header_bytes, element_bytes })
     }
 
-    /// Decodes a payload of slices that belong in these places of `out`.
+    /// Decodes each slice of a payload into the corresponding range of `out`.
     ///
     /// # Errors
-    /// If it is no such payload. Then some of `out` may have been written.
+    /// Fails if the payload is not a valid encoding of these slices. In that case, `out` may be partly
+    /// overwritten.
     ///
     /// # Panics
-    /// If a place is not in `out`.
+    /// Panics if a range is out of bounds for `out`.
     pub fn decode_places(
         self,
         ranges: impl IntoIterator<Item = Range<usize>>,
@@ -162,7 +165,7 @@ impl Codec {
         }
     }
 
-    /// The bytes of the first slice, which has this many values, and those after it.
+    /// Splits a payload into its first encoded slice, which has `values` elements, and the remaining bytes.
     fn split_first_slice(self, values: usize, bytes: &[u8]) -> Result<(&[u8], &[u8]), CodecError> {
         let (expected, bytes) = match self.fixed_bytes(values as u64) {
             Some(expected) => (expected, bytes),
@@ -179,12 +182,15 @@ impl Codec {
 }
 
 impl PreparedCodec {
-    /// Writes the values from number `at` of a slice to their places among its bytes. The slice has `of`
-    /// values and begins at value `start` of its variable. What is lost of each value goes into `residual`.
+    /// Encodes part of a slice, beginning at the slice's element `offset`.
+    ///
+    /// The slice has `slice_len` elements and begins at element `start` of its variable. `out` is the buffer
+    /// for the whole encoded slice. If `residual` is given, it receives each element's quantization error.
     ///
     /// # Panics
-    /// If slices in this codec have no [`pieces`](Codec::pieces), `start` or `at` is not a multiple of 64,
-    /// the values have no room in `out`, or `residual` is not as long as they are or the codec has no bias.
+    /// Panics if the codec has no fixed-width layout (see [`pieces`](Codec::pieces)), `start` or `offset` is
+    /// not a multiple of 64, or `out` is too short. Also panics if `residual` differs in length from
+    /// `values`, or is given for one of the unbiased floating-point codecs.
     pub fn encode_part(
         &self,
         (start, slice_len): (u64, usize),
@@ -207,11 +213,13 @@ impl PreparedCodec {
         }
     }
 
-    /// Appends to a payload the slice that begins at value `start` of its variable; with `residual`, writes
-    /// there each value minus what is decoded of it. `codec` is the one that this was chosen for.
+    /// Encodes the slice that begins at element `start` of its variable, and appends it to a payload.
+    ///
+    /// If `residual` is given, it receives each element minus its decoded value. `codec` must be the codec
+    /// that `self` was prepared from.
     ///
     /// # Panics
-    /// As [`PreparedCodec::encode_with_residual`].
+    /// Panics under the same conditions as [`PreparedCodec::encode_with_residual`].
     pub fn append(
         &self,
         codec: Codec,
@@ -241,7 +249,7 @@ mod tests {
     use super::*;
     use crate::rng::RngPurpose;
 
-    /// Three slices of one variable, encoded with their residuals.
+    /// Encodes a variable as a payload of three slices, and fills in `residual`.
     fn payload(codec: Codec, values: &[f32], residual: &mut [f32]) -> Vec<u8> {
         let purpose = RngPurpose::PushRounding { source: 0, variable: 0, step: 0 };
         let prepared = codec.prepare(values, 1, purpose, &mut CodecScratch::default());

@@ -1,42 +1,42 @@
-//! Writes values as they are: IEEE 754 binary32, little endian.
+//! Encodes elements without compression, as little-endian IEEE 754 binary32.
 
 use super::error::CodecError;
 use super::words;
 
-/// Bytes of a value.
+/// The size of one encoded element, in bytes.
 pub const BYTES: usize = 4;
 
-/// Appends the values to `out`.
+/// Appends the encoding of `values` to `out`.
 pub fn encode(values: &[f32], out: &mut Vec<u8>) {
     write(values, words::append_zeroed(values, out));
 }
 
-/// Writes each value's bytes.
+/// Encodes each element into the corresponding word.
 pub(super) fn write(values: &[f32], words: &mut [[u8; BYTES]]) {
     for (word, value) in words.iter_mut().zip(values) {
         *word = value.to_le_bytes();
     }
 }
 
-/// Whether `bytes` are an encoding of this many values.
+/// Checks that `bytes` is a valid encoding of `len` elements.
 ///
 /// # Errors
-/// If their number is another one.
+/// Fails if `bytes` has the wrong length.
 pub fn check(bytes: &[u8], len: usize) -> Result<(), CodecError> {
     words::check::<BYTES>("f32", bytes, len)
 }
 
-/// Writes all values into `out`.
+/// Decodes all elements into `out`.
 ///
 /// # Errors
-/// As [`check`]; then `out` is as it was.
+/// Fails if [`check`] does. In that case, `out` is unchanged.
 pub fn decode(bytes: &[u8], out: &mut [f32]) -> Result<(), CodecError> {
     check(bytes, out.len())?;
     decode_part(bytes, 0, out);
     Ok(())
 }
 
-/// Writes the values from number `start` into `out`, of bytes that have passed [`check`].
+/// Decodes elements into `out`, beginning at element `start`. `bytes` must have passed [`check`].
 pub(super) fn decode_part(bytes: &[u8], start: usize, out: &mut [f32]) {
     for (value, &word) in out.iter_mut().zip(words::starting_at::<BYTES>(bytes, start)) {
         *value = f32::from_le_bytes(word);

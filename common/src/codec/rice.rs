@@ -1,13 +1,13 @@
-//! Writes whole numbers that are mostly small as bits, in Golomb-Rice code.
+//! Implements Golomb-Rice coding, a variable-length code for integers that are mostly small.
 //!
-//! A number x is written as x >> b ones, a zero, and the lowest b bits of x (Golomb 1966, "Run-Length
-//! Encodings"; Rice 1979). Where each value of a row is kept with probability p by itself, the gaps between
-//! those that are kept are geometrically distributed, and the best b is the least with (1 - p)^(2^b) <=
-//! (sqrt(5) - 1) / 2 (Kiely 2004, "Selecting the Golomb Parameter in Rice Coding"). The cost is then within 4
-//! % of the entropy.
+//! An integer x is written as x >> b ones, a zero, and the lowest b bits of x (Golomb 1966, "Run-Length
+//! Encodings"; Rice 1979). If each element of a sequence is selected independently with probability p, the
+//! gaps between selected elements are geometrically distributed. The best b is then the smallest one with
+//! (1 - p)^(2^b) <= (sqrt(5) - 1) / 2 (Kiely 2004, "Selecting the Golomb Parameter in Rice Coding"), and the
+//! code length is within 4% of the entropy.
 
-/// Bits of a number that are written as they are, for gaps of what is kept with probability `millionths /
-/// 1,000,000`.
+/// Returns the best Rice parameter (the number of low bits written verbatim) for the gaps between elements
+/// that are selected with probability `millionths / 1,000,000`.
 pub(super) fn optimal_parameter(millionths: u32) -> u32 {
     let (mut power, mut bits) = (1.0 - f64::from(millionths.max(1)) / 1e6, 0);
     while power > 0.618_033_988_749_894_9 {
@@ -16,11 +16,11 @@ pub(super) fn optimal_parameter(millionths: u32) -> u32 {
     bits
 }
 
-/// Appends numbers to bytes.
+/// Appends Rice-coded integers to a byte buffer.
 #[derive(Debug)]
 pub(super) struct RiceWriter<'a> {
     out: &'a mut Vec<u8>,
-    /// Fewer than 32 bits that have not been appended, the first lowest.
+    /// The pending bits that are not in `out` yet, least significant first. There are fewer than 32.
     bits: u64,
     count: u32,
     parameter: u32,
@@ -41,7 +41,7 @@ impl<'a> RiceWriter<'a> {
         self.write_bits(number & ((1 << self.parameter) - 1), self.parameter);
     }
 
-    /// At most 32 bits.
+    /// Writes `count` bits, where `count` is at most 32.
     fn write_bits(&mut self, bits: u64, count: u32) {
         self.bits |= bits << self.count;
         self.count += count;
@@ -52,17 +52,17 @@ impl<'a> RiceWriter<'a> {
         }
     }
 
-    /// Fills the last byte with zeros.
+    /// Flushes the pending bits, padding the last byte with zeros.
     pub(super) fn finish(self) {
         self.out.extend_from_slice(&self.bits.to_le_bytes()[..self.count.div_ceil(8) as usize]);
     }
 }
 
-/// Takes numbers from bytes.
+/// Reads Rice-coded integers from a byte slice.
 #[derive(Clone, Debug)]
 pub(super) struct RiceReader<'a> {
     bytes: &'a [u8],
-    /// Bits taken of the first byte; fewer than 8.
+    /// The number of bits already consumed from the first byte, from 0 to 7.
     bit_offset: u32,
     parameter: u32,
 }
@@ -72,11 +72,11 @@ impl<'a> RiceReader<'a> {
         Self { bytes, bit_offset: 0, parameter }
     }
 
-    /// The next number, if the bytes hold one. What is too large for u64 is its largest.
+    /// Reads the next integer, saturating at `u64::MAX`. Returns `None` if the input ends first.
     pub(super) fn read_number(&mut self) -> Option<u64> {
         let (bits, count) = self.peek();
         let ones = bits.trailing_ones();
-        // Most numbers are looked at once.
+        // Fast path: most codes fit in a single peek.
         if ones + 1 + self.parameter <= count.min(57) {
             self.consume_bits(ones + 1 + self.parameter);
             return Some(self.join(u64::from(ones), bits >> (ones + 1)));
@@ -107,13 +107,14 @@ impl<'a> RiceReader<'a> {
         Some(self.join(ones, bits))
     }
 
-    /// The number that is written as this many ones. Its lowest bits are the lowest of `bits`.
+    /// Combines the unary quotient `ones` with the remainder in the low bits of `bits`.
     fn join(&self, ones: u64, bits: u64) -> u64 {
         let low = bits & ((1 << self.parameter) - 1);
         ones.checked_mul(1 << self.parameter).map_or(u64::MAX, |high| high | low)
     }
 
-    /// The next bits, the first lowest, and how many there are: at least 57 but at the end.
+    /// Returns the upcoming bits, least significant first, and their count. The count is at least 57, except
+    /// near the end of the input.
     fn peek(&self) -> (u64, u32) {
         let word = match self.bytes.first_chunk() {
             Some(word) => u64::from_le_bytes(*word),
@@ -128,7 +129,7 @@ impl<'a> RiceReader<'a> {
         self.bit_offset = taken % 8;
     }
 
-    /// What is left: the bits that fill a byte that was begun, and the bytes after it.
+    /// Returns the unread bits of a partly consumed byte, and the bytes that follow it.
     pub(super) fn remaining(&self) -> (u8, &'a [u8]) {
         match self.bytes {
             [partial_byte, rest @ ..] if self.bit_offset > 0 => (partial_byte >> self.bit_offset, rest),
@@ -171,7 +172,7 @@ mod tests {
     proptest! {
         #[test]
         fn numbers_round_trip(numbers in prop::collection::vec((0_u64..1 << 30, 0_u32..30), 0..100), parameter in 0_u32..=20) {
-            // Of all sizes; but none is so large that it takes more than a few hundred ones.
+            // Use integers of all magnitudes, but limit the unary part to a few hundred bits.
             let numbers: Vec<u64> =
                 numbers.iter().map(|&(x, shift)| (x >> shift).min(500 << parameter)).collect();
             let mut bytes = Vec::new();

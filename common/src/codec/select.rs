@@ -1,31 +1,31 @@
-//! Chooses the values of a variable that are kept: those of largest magnitude.
+//! Selects the elements of largest magnitude in a variable, for top-k sparsification.
 //!
-//! Of equal ones those of lower index are kept.
+//! Ties go to the lowest index.
 
 use super::CodecScratch;
 use super::kind::TopKFraction;
 
-/// Samples that a variable's magnitudes are guessed from, and how many times as many values a variable must
-/// have for that to pay.
+/// The number of samples used to estimate the threshold. Sampling pays off only if the variable has at least
+/// `ELEMENTS_PER_SAMPLE_MIN` elements per sample.
 const SAMPLES: usize = 1024;
 const ELEMENTS_PER_SAMPLE_MIN: usize = 4;
 
-/// Which values of a variable are kept.
+/// The elements of a variable that top-k selects, described by a magnitude threshold.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TopKSelection {
-    /// The least magnitude that is kept, as the bits of an f32: their order is that of the magnitudes, with
-    /// NaN last.
+    /// The smallest selected magnitude, as the bit pattern of an f32. These bit patterns sort by magnitude,
+    /// with NaN as the largest.
     threshold: u32,
-    /// Values of exactly that magnitude are kept before this index.
+    /// Elements whose magnitude equals the threshold are selected only below this index.
     ties_end: u64,
 }
 
 impl TopKSelection {
-    /// Every value.
+    /// The selection that includes every element.
     pub const ALL: Self = Self { threshold: 0, ties_end: u64::MAX };
 
-    /// Calls `for_each_index` with the index within the slice of every value that is kept, in order. The slice begins
-    /// at value `start` of its variable.
+    /// Calls `visit` with the slice-relative index of each selected element, in ascending order. The slice
+    /// begins at element `start` of its variable.
     pub(super) fn for_each_index(self, values: &[f32], start: u64, mut visit: impl FnMut(usize)) {
         for_each_at_least(values, self.threshold, |index| {
             if start + (index as u64) < self.ties_end || magnitude(values[index]) > self.threshold {
@@ -35,15 +35,16 @@ impl TopKSelection {
     }
 }
 
-/// Chooses the share of the variable's values to be kept, and keeps a value that is not finite first of all.
+/// Selects the given fraction of the variable's elements, by largest magnitude. Non-finite elements are
+/// selected first.
 pub fn select(variable: &[f32], fraction: TopKFraction, scratch: &mut CodecScratch) -> TopKSelection {
     let selected_count = fraction.selected_count(variable.len() as u64) as usize;
     if selected_count == variable.len() {
         return TopKSelection::ALL;
     }
     let magnitudes = &mut scratch.magnitudes;
-    // This is reserved at once, so that a variable of this size allocates no more, however many candidates it
-    // has.
+    // Reserve for the worst case, so that later variables of this size never allocate, however many
+    // candidates they have.
     magnitudes.clear();
     magnitudes.reserve(variable.len());
     let mut floor = estimate_threshold(variable, selected_count, magnitudes);
@@ -69,14 +70,16 @@ pub fn select(variable: &[f32], fraction: TopKFraction, scratch: &mut CodecScrat
     TopKSelection { threshold, ties_end }
 }
 
-/// A magnitude that probably at least `keep` values reach, and few others. It is the sample whose rank is
-/// three standard deviations below the one that it would have if the samples were a picture of the whole. A
-/// wrong guess costs time and nothing else.
+/// Estimates a magnitude that at least `selected_count` elements probably reach, but not many more.
+///
+/// The estimate is the sample that ranks three standard deviations below the threshold's expected rank. A
+/// wrong estimate costs time, but does not affect the result.
 fn estimate_threshold(variable: &[f32], selected_count: usize, scratch: &mut Vec<u32>) -> u32 {
     if variable.len() < ELEMENTS_PER_SAMPLE_MIN * SAMPLES {
         return 0;
     }
-    // One sample from each part, at a changing place, since variables have rows and columns.
+    // Take one sample from each part. Vary the offset, because a fixed stride could line up with the
+    // variable's rows and columns.
     let part = variable.len() / SAMPLES;
     scratch.clear();
     scratch.extend((0..SAMPLES).map(|i| {
@@ -101,10 +104,10 @@ fn magnitude(value: f32) -> u32 {
     value.abs().to_bits()
 }
 
-/// Calls `for_each_index` with the index of every value of at least this magnitude, in order.
+/// Calls `visit` with the index of each element whose magnitude is at least `threshold`, in ascending order.
 fn for_each_at_least(values: &[f32], threshold: u32, mut visit: impl FnMut(usize)) {
     let (groups, rest) = values.as_chunks::<64>();
-    // As signed numbers, which SSE2 can compare; without the sign they are in the same order.
+    // Compare as signed integers, which SSE2 supports. The sign bit is clear, so the order is the same.
     let below = threshold as i32 - 1;
     for (i, group) in groups.iter().enumerate() {
         let mut mask = super::mask(group, |value| magnitude(value) as i32 > below);
@@ -137,7 +140,7 @@ mod tests {
         indices
     }
 
-    /// All of them in order, NaN first, equal ones by their index.
+    /// Selects by fully sorting the elements by magnitude, with NaN first and ties broken by index.
     fn oracle(variable: &[f32], fraction: TopKFraction) -> Vec<usize> {
         let mut order: Vec<usize> = (0..variable.len()).collect();
         let size = |i: usize| if variable[i].is_nan() { f64::INFINITY } else { f64::from(variable[i].abs()) };
@@ -157,7 +160,7 @@ mod tests {
             let normal = sample_values(len as u64, len);
             let mut sorted = normal.clone();
             sorted.sort_by(f32::total_cmp);
-            // Those at the end are large: a guess from few samples is wrong.
+            // The large elements are all at the end, to mislead an estimate from a few samples.
             let jump = (0..len).map(|i| if i * 10 > len * 9 { 1.0 + i as f32 } else { 1e-3 }).collect();
             let rows = (0..len).map(|i| ((i % 200) as f32 - 100.0) * 1e-3).collect();
             let few = (0..len).map(|i| if i % 997 == 5 { -2.0 } else { 0.0 }).collect();

@@ -1,27 +1,27 @@
-//! Writes the sign of each value, and one magnitude for all values of the variable.
+//! Encodes one sign bit per element, and a single scale for the whole variable.
 //!
-//! The magnitude is the mean of theirs: the scaled sign of Karimireddy et al. 2019, "Error Feedback Fixes
-//! SignSGD and other Gradient Compression Schemes", which is only of use with error feedback. 0 and -0 count
-//! as positive.
+//! The scale is the mean magnitude of the elements. This is the scaled sign of Karimireddy et al. 2019,
+//! "Error Feedback Fixes SignSGD and other Gradient Compression Schemes", which is useful only with error
+//! feedback. Both 0 and -0 count as positive.
 //!
 //! ```text
-//! the scale as f32, then ceil(n / 8) bytes: a bit for each value, the lowest first, 1 for negative; 0 to fill the last
+//! the scale as f32, then ceil(n / 8) bytes: one bit per element, lowest first, 1 if negative, padded with 0
 //! ```
 //!
-//! A variable with a value that is not finite has [`NON_FINITE_SCALE`] for its scale, and is decoded to NaN
-//! throughout.
+//! A variable with a non-finite element gets the scale [`NON_FINITE_SCALE`], and all of its elements decode
+//! to NaN.
 
 use multiversion::multiversion;
 
 use super::error::CodecError;
 use super::{NON_FINITE_SCALE, is_valid_scale};
 
-/// Bytes of this many values.
+/// Returns the encoded size of `values` elements, in bytes.
 pub fn bytes(values: u64) -> u64 {
     values.div_ceil(8).saturating_add(4)
 }
 
-/// The mean magnitude of a variable, summed up in f64 in a fixed order.
+/// Returns the mean magnitude of a variable's elements, accumulated in f64 in a fixed order.
 pub fn scale(variable: &[f32]) -> f32 {
     const LANES: usize = 8;
     let mut sums = [0_f64; LANES];
@@ -34,7 +34,7 @@ pub fn scale(variable: &[f32]) -> f32 {
     for (sum, value) in sums.iter_mut().zip(rest) {
         *sum += f64::from(value.abs());
     }
-    // The maximum is for a variable without values.
+    // `max(1)` avoids dividing by zero for an empty variable.
     let mean = sums.iter().sum::<f64>() / variable.len().max(1) as f64;
     if mean.is_finite() { mean as f32 } else { NON_FINITE_SCALE }
 }
@@ -58,10 +58,10 @@ fn pack_signs(group: &[f32; 64]) -> u64 {
     super::mask(group, |value| value < 0.0)
 }
 
-/// As [`encode`], and writes into `residual` what is lost of each value.
+/// Like [`encode`], but also writes each element's quantization error to `residual`.
 ///
 /// # Panics
-/// If `residual` is not as long as `values`.
+/// Panics if `residual` and `values` differ in length.
 pub fn encode_with_residual(values: &[f32], scale: f32, residual: &mut [f32], out: &mut Vec<u8>) {
     assert_eq!(values.len(), residual.len(), "values and their residuals");
     encode(values, scale, out);
@@ -70,11 +70,11 @@ pub fn encode_with_residual(values: &[f32], scale: f32, residual: &mut [f32], ou
     }
 }
 
-/// Whether `bytes` are an encoding of this many values.
+/// Checks that `bytes` is a valid encoding of `values` elements.
 ///
 /// # Errors
-/// If their number is another one, the scale is none that [`encode`] writes, or the last byte is not filled
-/// with 0.
+/// Fails if the length is wrong, the scale is one that [`encode`] never writes, or the padding in the last
+/// byte is not zero.
 pub fn check(bytes: &[u8], values: usize) -> Result<(), CodecError> {
     let (found, expected) = (bytes.len(), self::bytes(values as u64));
     let invalid = || CodecError::LengthMismatch { codec: "sign", values, expected, found };
@@ -91,10 +91,10 @@ pub fn check(bytes: &[u8], values: usize) -> Result<(), CodecError> {
     }
 }
 
-/// Writes all values into `out`.
+/// Decodes all elements into `out`.
 ///
 /// # Errors
-/// As [`check`]; then `out` is as it was.
+/// Fails if [`check`] does. In that case, `out` is unchanged.
 pub fn decode(bytes: &[u8], out: &mut [f32]) -> Result<(), CodecError> {
     check(bytes, out.len())?;
     let (scale, signs) = bytes.split_first_chunk().expect("the bytes have been checked");

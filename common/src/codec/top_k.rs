@@ -1,16 +1,18 @@
-//! Keeps the values of largest magnitude of each variable, exactly, and leaves out the others.
+//! Implements top-k sparsification, which sends each variable's elements of largest magnitude exactly and
+//! drops the rest.
 //!
-//! Which ones are kept is chosen for a whole variable, in `select.rs`, so that the kept values do not depend
-//! on how it is cut. It is of use with error feedback only (Stich et al. 2018, "Sparsified SGD with Memory").
+//! `select.rs` selects the elements for a whole variable, so the selection does not depend on how the
+//! variable is sliced. Top-k is useful only with error feedback (Stich et al. 2018, "Sparsified SGD with
+//! Memory").
 //!
 //! ```text
-//! 0, the number of values kept as u64, their gaps in Golomb-Rice code, then the values kept as f32     (sparse)
-//! 1, all values as f32, of which those that are not kept are 0                                         (dense)
+//! sparse   0, the number of selected elements as u64, their Golomb-Rice coded gaps, then the elements as f32
+//! dense    1, all elements as f32, with 0 for those that are not selected
 //! ```
 //!
-//! A gap is the number of values left out before one that is kept, since the one before or the beginning of
-//! the slice; so no bytes stand for an index twice. The code's parameter follows from the share (`rice.rs`).
-//! A slice is written densely where that takes no more bytes.
+//! A gap is the number of elements skipped since the previous selected element, or since the start of the
+//! slice, so the format cannot express a duplicate index. The Rice parameter is derived from the top-k
+//! fraction (see `rice.rs`). A slice uses the dense form unless the sparse form is smaller.
 
 use super::error::CodecError;
 use super::kind::TopKFraction;
@@ -19,15 +21,15 @@ use super::select::TopKSelection;
 
 const SPARSE: u8 = 0;
 const DENSE: u8 = 1;
-/// Bytes before the gaps.
+/// The size of the sparse form's header, which holds the format tag and the element count.
 const HEADER_BYTES: usize = 9;
 
-/// Most bytes of this many values.
+/// Returns the maximum encoded size of `values` elements, in bytes.
 pub fn bytes_max(values: u64) -> u64 {
     values.saturating_mul(4).saturating_add(1)
 }
 
-/// Appends the encoding of the slice that begins at value `start` of its variable.
+/// Appends the encoding of the slice that begins at element `start` of its variable.
 pub fn encode(
     values: &[f32],
     start: u64,
@@ -60,10 +62,10 @@ pub fn encode(
     }
 }
 
-/// As [`encode`], and writes into `residual` the values that are not kept, and 0 in the places of the others.
+/// Like [`encode`], but also writes the dropped elements to `residual`, with 0 at the selected indices.
 ///
 /// # Panics
-/// If `residual` is not as long as `values`.
+/// Panics if `residual` and `values` differ in length.
 pub fn encode_with_residual(
     values: &[f32],
     start: u64,
@@ -77,7 +79,7 @@ pub fn encode_with_residual(
     selection.for_each_index(values, start, |index| residual[index] = 0.0);
 }
 
-/// The parts of a slice's bytes.
+/// An encoded slice, split into its sections.
 enum ParsedSlice<'a> {
     Sparse { gaps: &'a [u8], values: &'a [[u8; 4]] },
     Dense { values: &'a [[u8; 4]] },
@@ -98,7 +100,7 @@ fn parse_slice(bytes: &[u8], values: usize) -> Result<ParsedSlice<'_>, CodecErro
             if count > values as u64 {
                 return Err(CodecError::InvalidCount { found: count, values });
             }
-            // There is room: count is at most the length of a slice of f32.
+            // The multiplication cannot overflow, because `count` is at most the length of an f32 slice.
             let middle = rest.len().checked_sub(4 * count as usize);
             let (gaps, values) = rest.split_at(middle.ok_or(length(HEADER_BYTES as u64 + 4 * count))?);
             Ok(ParsedSlice::Sparse { gaps, values: values.as_chunks().0 })
@@ -107,11 +109,11 @@ fn parse_slice(bytes: &[u8], values: usize) -> Result<ParsedSlice<'_>, CodecErro
     }
 }
 
-/// Whether `bytes` are an encoding of this many values.
+/// Checks that `bytes` is a valid encoding of `values` elements.
 ///
 /// # Errors
-/// If they are too few or too many, an index is out of range, or the form or what fills the last byte of the
-/// gaps is none that [`encode`] writes.
+/// Fails if the length is wrong, an index is out of range, or the format tag or the padding after the gaps is
+/// one that [`encode`] never writes.
 pub fn check(bytes: &[u8], values: usize, fraction: TopKFraction) -> Result<(), CodecError> {
     let ParsedSlice::Sparse { gaps, values: kept } = parse_slice(bytes, values)? else { return Ok(()) };
     let mut gaps = RiceReader::new(gaps, rice::optimal_parameter(fraction.as_millionths()));
@@ -131,10 +133,10 @@ pub fn check(bytes: &[u8], values: usize, fraction: TopKFraction) -> Result<(), 
     }
 }
 
-/// Writes all values into `out`.
+/// Decodes all elements into `out`.
 ///
 /// # Errors
-/// As [`check`]; then `out` is as it was.
+/// Fails if [`check`] does. In that case, `out` is unchanged.
 pub fn decode(bytes: &[u8], fraction: TopKFraction, out: &mut [f32]) -> Result<(), CodecError> {
     check(bytes, out.len(), fraction)?;
     match parse_slice(bytes, out.len())? {
@@ -171,7 +173,8 @@ mod tests {
         bytes
     }
 
-    /// A slice with these gaps and values, written by hand at 10 %, whose code has three bits and ones.
+    /// Builds a sparse slice from hand-coded gaps and elements. The tests code gaps for a fraction of 10%,
+    /// whose Rice parameter is 3.
     fn sparse_slice_bytes(count: u64, gaps: &[u8], values: &[f32]) -> Vec<u8> {
         let mut bytes = vec![SPARSE];
         bytes.extend(count.to_le_bytes());
@@ -185,7 +188,7 @@ mod tests {
         let mut values = vec![1.0; 20];
         (values[3], values[13]) = (-5.0, 7.0);
         let mut decoded = vec![f32::NAN; 20];
-        // The gaps are 3, and 9 = 8 + 1; from the lowest bit 0 110, then 10 100.
+        // The gaps are 3 and 9 = 8 + 1. Starting at the lowest bit, their codes are 0 110 and 10 100.
         let bytes = sparse_slice_bytes(2, &[0b0101_0110, 0b0], &[-5.0, 7.0]);
         assert_eq!(encoded(&values, fraction(100_000)), bytes);
         decode(&bytes, fraction(100_000), &mut decoded).unwrap();
@@ -196,7 +199,7 @@ mod tests {
     #[test]
     fn index_size_is_close_to_its_entropy() {
         for (millionths, len) in [(1_000, 4_000_000), (10_000, 1_000_000), (100_000, 1_000_000)] {
-            // Independent values, so that any set of positions is as probable as any other.
+            // The elements are independent, so every set of selected indices is equally likely.
             let mut values = vec![0.0; len];
             rng::normal(1, RngPurpose::InitialValues("indices"), 0, 1.0, &mut values);
             let (bytes, share) = (encoded(&values, fraction(millionths)), fraction(millionths));
@@ -221,7 +224,7 @@ mod tests {
             assert_eq!(bytes[0], form, "{millionths} millionths");
             assert!(bytes.len() as u64 <= bytes_max(1_000));
         }
-        // All that is kept of the variable may be in one slice.
+        // All of a variable's selected elements may fall into one slice.
         let mut variable = vec![0.1; 64_000];
         variable[640..704].fill(2.0);
         let kept = select(&variable, fraction(1_000), &mut CodecScratch::default());

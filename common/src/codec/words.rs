@@ -1,15 +1,15 @@
-//! Finds the places of values that have a fixed number of bytes each.
+//! Views byte buffers as fixed-size words, each of which holds one encoded element.
 
 use super::error::CodecError;
 
-/// Appends room for a word for each value.
+/// Appends one zeroed word per element, and returns the new words.
 pub(super) fn append_zeroed<'a, const N: usize>(values: &[f32], out: &'a mut Vec<u8>) -> &'a mut [[u8; N]] {
     let before = out.len();
     out.resize(before + values.len() * N, 0);
     out[before..].as_chunks_mut().0
 }
 
-/// The words for this many values from number `start`, to be written.
+/// Returns `len` mutable words, beginning at word `start`.
 pub(super) fn range_mut<const N: usize>(bytes: &mut [u8], start: usize, len: usize) -> &mut [[u8; N]] {
     &mut bytes[start * N..].as_chunks_mut().0[..len]
 }
@@ -27,7 +27,7 @@ pub(super) fn check<const N: usize>(
     }
 }
 
-/// The words for this many values from number `start`.
+/// Returns all words from index `start` onward.
 pub(super) fn starting_at<const N: usize>(bytes: &[u8], start: usize) -> &[[u8; N]] {
     bytes[start * N..].as_chunks().0
 }

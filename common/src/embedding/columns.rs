@@ -2,23 +2,23 @@
 
 use super::record::{self, COUNT_OFFSET, RecordKind, RecordLayout};
 
-/// Rows and candidates as one flat array per field.
+/// A table's rows and admission candidates, stored as one flat array per field.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct TableColumns {
     /// The id of each row.
     pub ids: Vec<u64>,
-    /// The rows.
+    /// The weights of all rows, concatenated.
     pub weight: Vec<f32>,
     /// The optimizer state of each row. If this is empty, the state starts at zero.
     pub optimizer_state: Vec<f32>,
     /// The step of each row's last update. If this is empty, all rows count as just updated.
     pub last_step: Vec<u64>,
-    /// The id, the count and the last step of each id that waits for admission.
+    /// The ids awaiting admission, each with its occurrence count and the last step that contained it.
     pub candidates: Vec<[u64; 3]>,
 }
 
 impl TableColumns {
-    /// Appends these records.
+    /// Unpacks the records in `words`, and appends their fields to the columns.
     pub fn extend(&mut self, layout: RecordLayout, kind: RecordKind, words: &[u32]) {
         for stored in words.chunks_exact(layout.words(kind)) {
             match kind {
@@ -40,10 +40,10 @@ impl TableColumns {
         }
     }
 
-    /// The rows as records of a table that is at this step.
+    /// Packs the rows into records, for a table whose current step is `step`.
     ///
     /// # Panics
-    /// If `weight` does not have a row for each id.
+    /// Panics if `weight` does not have a row for each id.
     pub fn row_records(&self, layout: RecordLayout, step: u64) -> Vec<u32> {
         let len = layout.words(RecordKind::Row);
         let mut words = vec![0; self.ids.len() * len];
@@ -63,7 +63,7 @@ impl TableColumns {
         words
     }
 
-    /// The candidates as records.
+    /// Packs the admission candidates into records.
     pub fn candidate_records(&self, layout: RecordLayout) -> Vec<u32> {
         let len = layout.words(RecordKind::Candidate);
         let mut words = vec![0; self.candidates.len() * len];

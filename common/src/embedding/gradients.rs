@@ -3,7 +3,7 @@
 use super::spec::TableSpec;
 use crate::wire::RowGradients;
 
-/// The distinct ids in ascending order, and for each the sum of its gradients in order of occurrence.
+/// Returns the distinct ids in ascending order, and each id's gradients summed in order of occurrence.
 pub fn sum_duplicates(ids: &[u64], gradients: &[f32], dim: usize) -> (Vec<u64>, Vec<f32>) {
     weighted_sum(ids.iter().zip(gradients.chunks_exact(dim)).map(|(&id, row)| (id, row, 1.0)).collect(), dim)
 }

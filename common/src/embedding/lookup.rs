@@ -9,8 +9,8 @@ use crate::wire::{LOOKUP_FLOATS_MAX, RowRequest};
 pub struct Lookup {
     /// For each shard, its requests with the number of floats in their replies.
     requests: Vec<Vec<(RowRequest, usize)>>,
-    /// For each list of ids, the length of its rows, and where each row is: its shard and its offset in that shard's
-    /// replies.
+    /// For each list of ids, the row length and the location of each row. A location is a shard and an offset
+    /// into that shard's replies.
     sources: Vec<(usize, Vec<(usize, usize)>)>,
 }
 
@@ -48,10 +48,10 @@ impl Lookup {
         &self.requests[shard.index()]
     }
 
-    /// The rows of each list of ids, given each shard's replies end to end.
+    /// Gathers the rows for each list of ids from each shard's concatenated replies.
     ///
     /// # Panics
-    /// If a shard's replies are too short.
+    /// Panics if a shard's replies are too short.
     pub fn assemble(&self, replies: &[Vec<f32>]) -> Vec<Vec<f32>> {
         let gather = |(dim, sources): &(usize, Vec<(usize, usize)>)| {
             let mut rows = Vec::with_capacity(dim * sources.len());

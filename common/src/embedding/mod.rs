@@ -1,8 +1,13 @@
 //! Stores and updates embedding tables, which map 64-bit ids to rows.
 //!
-//! Servers and standalone scripts run the same code. Two rules make a table reproducible on any number of shards:
+//! `TableSpec` configures a table, `Table` stores its rows, and `Tables` holds a shard's part of every table.
+//! `Lookup` and `route_gradients` split a batch's ids among the shards.
 //!
-//! - A lookup never changes anything. An id without a row reads as its initial value, a function of the seed and the id.
+//! Servers and standalone scripts run the same code. Two rules make a table reproducible on any number of
+//! shards:
+//!
+//! - A lookup never changes the table. An id without a row reads as its initial value, a function of the seed
+//!   and the id.
 //! - A row's state depends only on the updates to its *hash bucket*, and every bucket has one owner.
 
 mod columns;

@@ -1,4 +1,4 @@
-//! Applies one optimizer step to one row, with the kernels of dense parameters.
+//! Applies one optimizer step to one row, reusing the kernels for dense parameters.
 
 use serde::{Deserialize, Serialize};
 
@@ -8,13 +8,14 @@ use crate::optimizer::{Adagrad, Adam, AdamFactors, Optimizer, Sgd, adagrad, adam
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "name", rename_all = "kebab-case")]
 pub enum RowOptimizer {
-    /// No state.
+    /// Plain SGD, which has no state.
     Sgd(Sgd),
-    /// One accumulator per element.
+    /// Adagrad with one accumulator per element.
     Adagrad(Adagrad),
-    /// One accumulator per row, which sums the means of the squared gradients.
+    /// Adagrad with one accumulator per row, which sums the means of the squared gradients.
     RowAdagrad(Adagrad),
-    /// Two moments per element. Each row counts its own steps, so a row that is created late gets its bias correction.
+    /// Adam with two moments per element. Each row counts its own steps, so a row that is created late still
+    /// gets bias correction.
     Adam(Adam),
 }
 
@@ -38,7 +39,7 @@ impl RowOptimizer {
         dense.check().map_err(|error| error.to_string())
     }
 
-    /// Writes the successor of the row `current` to `next`.
+    /// Applies `gradient` to the row `current`, and writes the updated row to `next`.
     pub(super) fn step(
         &self,
         current: &[f32],
@@ -63,7 +64,8 @@ impl RowOptimizer {
             Self::Adam(settings) => {
                 let (moments, steps) = state.split_at_mut(2 * current.len());
                 let (first, second) = moments.split_at_mut(current.len());
-                // The count stops at 2^24, long after the bias has vanished. A loaded count may be anything.
+                // The f32 step count saturates at 2^24, long after the bias has vanished. `max` guards
+                // against an invalid count in a loaded table.
                 steps[0] = (steps[0] + 1.0).max(1.0);
                 let factors = AdamFactors::new(settings, learning_rate, steps[0] as u64);
                 adam(current, next, gradient, first, second, factors, settings.weight_decay as f32);

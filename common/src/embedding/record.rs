@@ -1,4 +1,5 @@
-//! Lays out what a table stores for one id as 32-bit words, alike in memory, on the wire and in checkpoints.
+//! Defines the record that a table stores for each id. Its layout in 32-bit words is the same in memory, on
+//! the wire and in checkpoints.
 //!
 //! ```text
 //! row        id (2 words) | weights | optimizer state | last step (2 words, only with expiry or a row limit)
@@ -13,17 +14,17 @@ use bytemuck::{cast_slice, cast_slice_mut};
 
 const ID_WORDS: usize = 2;
 const STEP_WORDS: usize = 2;
-/// The position of a candidate's count. It is 0 once the id has been admitted.
+/// The word offset of a candidate's occurrence count. The count is 0 once the id has been admitted.
 pub(super) const COUNT_OFFSET: usize = ID_WORDS;
 /// The size of the blocks in which records are copied: 1 MiB.
 const BLOCK_WORDS: usize = 1 << 18;
 
-/// What a record describes.
+/// The kinds of record that an embedding table stores.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
 pub enum RecordKind {
-    /// An id that has been admitted.
+    /// The weights and optimizer state of an id that has been admitted.
     Row,
-    /// An id that waits for admission.
+    /// An id that has not yet occurred in enough steps to get a row.
     Candidate,
     /// A row as it was before the last step.
     Previous,
@@ -32,7 +33,7 @@ pub enum RecordKind {
 /// The lengths of the parts of a table's records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RecordLayout {
-    /// The number of weights.
+    /// The number of weights in a row.
     pub dim: usize,
     /// The number of floats of optimizer state.
     pub state_len: usize,
@@ -41,7 +42,7 @@ pub struct RecordLayout {
 }
 
 impl RecordLayout {
-    /// The length of a record.
+    /// Returns the length of a record, in 32-bit words.
     pub fn words(self, kind: RecordKind) -> usize {
         match kind {
             RecordKind::Row => ID_WORDS + self.dim + self.state_len + STEP_WORDS * usize::from(self.has_step),

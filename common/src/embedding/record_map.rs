@@ -9,15 +9,16 @@ use std::sync::Arc;
 
 use super::{hash, record};
 
-/// The records of this many ids are loaded into the cache together.
+/// The number of ids whose records are prefetched together.
 pub(super) const PREFETCH_IDS: usize = 64;
-/// Records are allocated this many at a time. Pages of one size never move and do not fragment the heap.
+/// The number of records per allocated page. Fixed-size pages never move and do not fragment the heap.
 const PAGE_RECORDS: usize = 32;
-/// The index is rebuilt when it is this full, in percent, and is then `LOAD_PERCENT_MIN` full.
+/// The index's maximum load factor, in percent. Above it, the index is rebuilt with a load factor of
+/// `LOAD_PERCENT_MIN`.
 const LOAD_PERCENT_MAX: usize = 80;
 const LOAD_PERCENT_MIN: usize = 55;
 
-/// A map from ids to records of one length.
+/// A copy-on-write map from ids to fixed-length records.
 #[derive(Clone, Debug)]
 pub(super) struct RecordMap {
     base: Arc<RecordLayer>,
@@ -34,7 +35,7 @@ impl RecordMap {
         self.len
     }
 
-    /// The memory that is allocated for the records and their index.
+    /// Returns the number of bytes allocated for the records and their index.
     pub(super) fn bytes(&self) -> usize {
         self.base.bytes() + self.changes.as_deref().map_or(0, RecordLayer::bytes)
     }
@@ -52,7 +53,8 @@ impl RecordMap {
         self.changes.as_ref()?.get(id)
     }
 
-    /// The record of an id, and whether it is new. A new record has only its id set.
+    /// Finds or inserts the record of an id, and also returns whether it is new. A new record has only its id
+    /// set.
     pub(super) fn entry(&mut self, id: u64) -> (&mut [u32], bool) {
         // Once half of the records have changed, a second layer saves little.
         let changed = self.changes.as_ref().map_or(0, |changes| changes.len);
@@ -104,7 +106,7 @@ pub(super) fn prefetch<'a>(ids: &[u64], map_of: impl Fn(u64) -> &'a RecordMap) {
     // The first record with the id's tag is almost always the right one.
     indices().for_each(|i| positions[i] = layers[i].probe(ids[i], |_| true).ok());
     indices().for_each(|i| records[i] = positions[i].map_or(&[0], |position| layers[i].record(position)));
-    // The CPU loads the rest of a long record by itself.
+    // The hardware prefetcher loads the rest of a long record.
     let touch = |words: &[u32]| words[0] ^ words[words.len() / 2] ^ words[words.len() - 1];
     black_box(indices().fold(0, |bits, i| bits ^ touch(records[i])));
 }
@@ -125,8 +127,8 @@ struct RecordLayer {
     record_words: usize,
     len: usize,
     pages: Vec<Vec<u32>>,
-    /// A slot is 0 if it is empty. Otherwise its low bits are a record's position plus one, and the others are a tag
-    /// from the id's hash, which avoids most reads of the wrong record.
+    /// The hash index. An empty slot is 0. In other slots, the low bits are a record's position plus one, and
+    /// the high bits are a tag from the id's hash, which avoids most reads of the wrong record.
     index: Vec<u32>,
     position_mask: u32,
 }
@@ -198,7 +200,7 @@ impl RecordLayer {
         (self.record_mut(position), true)
     }
 
-    /// Appends a record of zeros, which the index does not have yet.
+    /// Appends a zeroed record without adding it to the index.
     fn push(&mut self) -> &mut [u32] {
         if self.len.is_multiple_of(PAGE_RECORDS) {
             // The first page grows by doubling, because most buckets of a small table have only a few records.

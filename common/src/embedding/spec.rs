@@ -12,42 +12,45 @@ use crate::ids::ShardId;
 use crate::layout::NAME_BYTES_MAX;
 use crate::placement::SHARDS_MAX;
 
-/// Most embedding tables of one model. Each costs about 200 kB even when it is empty.
+/// The maximum number of embedding tables in a model. Each costs about 200 kB even when it is empty.
 pub const TABLES_MAX: usize = 256;
-/// Most elements of a row. With its optimizer state, a row then still fits into one block.
+/// The maximum number of elements in a row. A row of this size and its optimizer state still fit in one
+/// block.
 pub const DIM_MAX: u32 = 1 << 16;
-/// Most hash buckets of a table: one for each shard of the largest run.
+/// The maximum number of hash buckets in a table, which is one per shard of the largest possible run.
 pub const BUCKETS_MAX: u32 = SHARDS_MAX;
-/// A row limit is enforced per bucket. With this many rows in each, the buckets fill evenly to within about 10%.
+/// The target number of rows per bucket in a table with a row limit. The limit is enforced per bucket, and
+/// buckets of this size fill evenly to within about 10%.
 const LIMITED_BUCKET_ROWS: u64 = 1024;
 
 /// The settings of an embedding table.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TableSpec {
-    /// Unique within the model.
+    /// The table's name, which is unique within the model.
     pub name: String,
     /// The number of elements in a row.
     pub dim: u32,
     /// Initial rows are uniform between `-init_range` and `init_range`.
     pub init_range: f64,
-    /// An id gets a row in this many-th step that contains it.
+    /// The number of steps that must contain an id for it to get a row. The row is created in the last of
+    /// those steps.
     pub admit_after: u32,
-    /// An id is forgotten after this many consecutive steps without it.
+    /// The number of consecutive steps without an id after which its record expires.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expire_after: Option<u64>,
-    /// The most rows, and also the most ids that wait for admission.
+    /// The maximum number of rows. The same limit applies separately to the ids awaiting admission.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub max_rows: Option<u64>,
-    /// The number of hash buckets, if not the default for `max_rows`.
+    /// The number of hash buckets. By default, it is derived from `max_rows`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub buckets: Option<u32>,
-    /// How a gradient updates a row.
+    /// The optimizer that updates the rows.
     pub optimizer: RowOptimizer,
 }
 
 impl TableSpec {
-    /// A table that admits every id and forgets none.
+    /// Creates the settings for a table that admits every id immediately and never evicts a row.
     pub fn new(name: impl Into<String>, dim: u32, init_range: f64, optimizer: RowOptimizer) -> Self {
         let (expire_after, max_rows, buckets) = (None, None, None);
         Self {
@@ -88,7 +91,7 @@ impl TableSpec {
         self.optimizer.check()
     }
 
-    /// How a row is stored.
+    /// Returns the layout of the table's records.
     pub fn layout(&self) -> RecordLayout {
         let dim = self.dim as usize;
         let has_step = self.expire_after.is_some() || self.max_rows.is_some();
@@ -100,12 +103,13 @@ impl TableSpec {
         if self.name.is_empty() { tensor.to_owned() } else { format!("{}.{tensor}", self.name) }
     }
 
-    /// The seed of the initial rows in a run with this seed, unless the run starts from a saved table.
+    /// Derives the seed of the initial rows from the run's seed. A run that starts from a saved table does
+    /// not use it.
     pub fn default_seed(&self, run_seed: u64) -> u64 {
         xxhash_rust::xxh3::xxh3_64_with_seed(self.name.as_bytes(), run_seed)
     }
 
-    /// Writes the value that an id has while it has no row.
+    /// Writes an id's initial weights, which lookups return while the id has no stored row.
     pub fn fill_initial(&self, seed: u64, id: u64, row: &mut [f32]) {
         hash::fill_initial(seed, id, self.init_range as f32, row);
     }

@@ -27,16 +27,17 @@ pub struct Table {
     sweep: SweepCursor,
 }
 
-/// What is needed to look up rows as they were at an earlier step.
+/// An undo log for looking up rows as they were at an earlier step.
 #[derive(Clone, Debug, Default)]
 struct PreviousRows {
     step: u64,
-    /// The rows that have been changed or evicted since. If an id occurs twice, its first record counts.
+    /// The old weights of the rows that were changed or evicted after `step`. If an id occurs twice, its
+    /// first record is used.
     records: Vec<u32>,
 }
 
 impl Table {
-    /// An empty table with these buckets, which has had `step` updates.
+    /// Creates an empty table that owns `buckets`, with its update count set to `step`.
     pub fn new(spec: TableSpec, buckets: Range<u32>, seed: u64, step: u64) -> Self {
         let layout = spec.layout();
         let maps = |kind| vec![RecordMap::new(layout.words(kind)); buckets.len()];
@@ -54,7 +55,7 @@ impl Table {
         }
     }
 
-    /// An empty table with all of its buckets.
+    /// Creates an empty table that owns all hash buckets.
     pub fn unsharded(spec: TableSpec, seed: u64, step: u64) -> Self {
         let buckets = 0..spec.bucket_count();
         Self::new(spec, buckets, seed, step)
@@ -75,12 +76,12 @@ impl Table {
         self.step
     }
 
-    /// The buckets in this part.
+    /// The hash buckets that this part of the table owns.
     pub fn buckets(&self) -> Range<u32> {
         self.buckets.clone()
     }
 
-    /// Whether an id belongs to this part.
+    /// Whether an id belongs to this part of the table.
     pub fn owns(&self, id: u64) -> bool {
         self.buckets.contains(&self.spec.bucket_of(id))
     }
@@ -90,20 +91,21 @@ impl Table {
         self.rows.iter().map(|rows| rows.len() as u64).sum()
     }
 
-    /// The memory that is allocated for rows, optimizer state, candidates and indexes.
+    /// Returns the number of bytes allocated for rows, optimizer state, candidates and indexes.
     pub fn bytes(&self) -> u64 {
         self.rows.iter().chain(&self.candidates).map(|map| (size_of_val(map) + map.bytes()) as u64).sum()
     }
 
-    /// The rows of these ids, end to end.
+    /// Returns the rows of `ids`, concatenated.
     ///
     /// # Panics
-    /// If an id does not belong to this part.
+    /// Panics if an id does not belong to this part of the table.
     pub fn lookup(&self, ids: &[u64]) -> Vec<f32> {
         self.lookup_at(ids, self.step)
     }
 
-    /// As [`lookup`](Self::lookup), without the update since [`retain_previous`](Self::retain_previous).
+    /// Like [`lookup`](Self::lookup), but returns the rows as they were at the last call to
+    /// [`retain_previous`](Self::retain_previous).
     pub fn lookup_previous(&self, ids: &[u64]) -> Vec<f32> {
         let Some(PreviousRows { step, records }) = &self.previous else { return self.lookup(ids) };
         let mut changed = BTreeMap::new();
@@ -197,7 +199,7 @@ impl Table {
         }
     }
 
-    /// The position of an id's bucket among those of this part.
+    /// Returns the index of an id's bucket in `rows` and `candidates`.
     fn bucket_index(&self, id: u64) -> usize {
         (self.spec.bucket_of(id) - self.buckets.start) as usize
     }

@@ -1,4 +1,4 @@
-//! Holds a shard's part of every table, and checks what workers ask of them.
+//! Holds a shard's part of every embedding table, and validates the lookups and gradients that workers send.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -38,15 +38,15 @@ impl Tables {
         self.0.iter().map(|(&id, table)| (id, table))
     }
 
-    /// One table.
+    /// Returns the table with this id.
     ///
     /// # Errors
-    /// If it is not among these.
+    /// Fails if there is no such table in this collection.
     pub fn get(&self, id: TableId) -> Result<&Table, String> {
         self.0.get(&id).ok_or_else(|| format!("the model has no {id}"))
     }
 
-    /// The memory of all tables.
+    /// Returns the number of bytes allocated for all tables.
     pub fn bytes(&self) -> u64 {
         self.0.values().map(Table::bytes).sum()
     }
@@ -57,7 +57,7 @@ impl Tables {
         self.iter().map(|(id, table)| (id, table.snapshot())).collect()
     }
 
-    /// Replaces the tables that `other` has.
+    /// Inserts the tables of `other`, replacing any with the same id.
     pub fn replace(&mut self, other: Self) {
         self.0.extend(other.0);
     }
@@ -67,10 +67,11 @@ impl Tables {
         Box::new(self.iter().flat_map(|(id, table)| table.blocks().map(move |block| (id, block))))
     }
 
-    /// The table that can answer a request.
+    /// Validates a lookup request, and returns the table that it refers to.
     ///
     /// # Errors
-    /// If the table is unknown, an id belongs to another shard, or the reply would be too long.
+    /// Fails if the table is unknown, the ids are not strictly ascending, an id belongs to another shard, or
+    /// the reply would be too long.
     pub fn check_request(&self, RowRequest { table, ids }: &RowRequest) -> Result<&Table, String> {
         let found = self.check_ids(*table, ids)?;
         if ids.len() * found.spec().dim as usize > LOOKUP_FLOATS_MAX {
@@ -111,11 +112,14 @@ impl Tables {
         self.0.values_mut().for_each(Table::retain_previous);
     }
 
-    /// Takes a step with the weighted sum of the members' checked gradients, in the given order, divided by `divisor`.
-    /// A single member's gradients are used as they are. A row that a member lacks counts as zero, and a table that all
-    /// members lack takes no step.
+    /// Takes one optimizer step with the members' gradients, which must have passed `check_gradients`.
     ///
-    /// `rate` gives the learning rate from the one that the first member asks for.
+    /// The gradients are weighted, summed in the given order, and divided by `divisor`. A single member's
+    /// gradients are used unchanged. A row that a member omits counts as zero, and a table that all members
+    /// omit takes no step.
+    ///
+    /// `learning_rate` maps the learning rate that the first contributing member requested to the one that is
+    /// applied.
     pub fn update(
         &mut self,
         members: &[(&[RowGradients], f32)],
@@ -158,7 +162,7 @@ pub struct TableAssembler {
 }
 
 impl TableAssembler {
-    /// Prepares for tables of this plan and shard.
+    /// Creates an assembler for one shard's part of the plan's tables.
     pub fn new(plan: &Plan, shard: ShardId) -> Self {
         Self {
             specs: plan.model.tables[..].into(),

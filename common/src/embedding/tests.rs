@@ -22,7 +22,7 @@ fn all_optimizers(weight_decay: f64) -> [RowOptimizer; 4] {
     ]
 }
 
-/// A table with one bucket.
+/// Returns the settings for a table with one bucket.
 fn spec(dim: u32, optimizer: RowOptimizer) -> TableSpec {
     TableSpec { buckets: Some(1), ..TableSpec::new("item", dim, 0.5, optimizer) }
 }

@@ -1,22 +1,21 @@
 //! Packs bytes into the bits of a word, and transposes matrices of bits.
 
-/// A word with a bit for each of these bytes, which are 0 or 1. The first byte gives the lowest bit.
+/// Packs 64 bytes, each 0 or 1, into the bits of a word. The first byte becomes the lowest bit.
 #[inline(always)]
 pub fn pack_bits(flags: &[u8; 64]) -> u64 {
     let mut word = 0;
     for (i, eight) in flags.as_chunks().0.iter().enumerate() {
-        // The product's highest byte has bit i from byte i: the factor moves each by 7 bits less than the one
-        // before it.
+        // The multiplication moves byte i into bit i of the product's highest byte, by shifting each byte 7
+        // bits less than the previous one.
         let byte = u64::from_le_bytes(*eight).wrapping_mul(0x0102_0408_1020_4080) >> 56;
         word |= byte << (8 * i);
     }
     word
 }
 
-/// Transposes 64 x 64 bits with a row in each word: bit i of word k becomes bit k of word i.
+/// Transposes a 64 x 64 bit matrix with one row per word: bit i of word k becomes bit k of word i.
 ///
-/// Opposite blocks are swapped, first of half of the rows and columns, then of a quarter and so on (Warren,
-/// "Hacker's Delight", 7-3).
+/// The algorithm swaps off-diagonal blocks of size 32, then 16, and so on (Warren, "Hacker's Delight", 7-3).
 #[inline(always)]
 pub fn transpose_bits(mut rows: [u64; 64]) -> [u64; 64] {
     let (mut size, mut low) = (32, u64::from(u32::MAX));

@@ -1,20 +1,22 @@
-//! Corrects a stale gradient for what has changed since the values that it was computed on.
+//! Corrects a stale gradient for the change in the parameters since it was computed.
 
 use multiversion::multiversion;
 
-/// Delay compensation (Zheng et al. 2017, "Asynchronous Stochastic Gradient Descent with Delay Compensation",
-/// equation 10 with a constant lambda). A gradient g that was computed on `pulled`, where the values are
-/// `current` by now, becomes
+/// Applies delay compensation to a stale gradient.
+///
+/// This is equation 10 of Zheng et al. 2017, "Asynchronous Stochastic Gradient Descent with Delay
+/// Compensation", with a constant lambda. If a gradient g was computed at the parameters `pulled`, and the
+/// parameters are now `current`, the result is
 ///
 /// ```text
 /// g + lambda g g (current - pulled)
 /// ```
 ///
-/// value by value, in f32, as g + ((lambda g) g) (current - pulled). The square of the gradient stands for
-/// the diagonal of the Hessian, so that the result is about the gradient at `current`.
+/// It is evaluated elementwise in f32, as g + ((lambda g) g) (current - pulled). The squared gradient
+/// approximates the diagonal of the Hessian, so the result approximates the gradient at `current`.
 ///
 /// # Panics
-/// If the slices differ in length.
+/// Panics if the slices differ in length.
 #[multiversion(targets("x86_64+avx2"))]
 pub fn compensate(gradient: &[f32], current: &[f32], pulled: &[f32], lambda: f32, compensated: &mut [f32]) {
     let lengths = [gradient.len(), current.len(), pulled.len()];
@@ -38,7 +40,7 @@ mod tests {
 
     #[test]
     fn matches_hand_computed_values() {
-        // The values have gone from 5 to 3 meanwhile: 4 + 0.5 * 16 * -2.
+        // The parameter has moved from 5 to 3 since the pull, so the result is 4 + 0.5 * 16 * -2.
         assert_eq!(compensated(&[4.0], &[3.0], &[5.0], 0.5), [-12.0]);
         assert_eq!(compensated(&[-4.0], &[3.0], &[5.0], 0.5), [-20.0]);
         assert_eq!(compensated(&[4.0], &[3.0], &[5.0], 0.0), [4.0]);
@@ -48,7 +50,8 @@ mod tests {
 
     #[test]
     fn recovers_current_gradient_when_hessian_is_squared_gradient() {
-        // g = -1 / w has g' = 1 / w^2, which is g g; a small step away the rest is of second order.
+        // The derivative of g = -1 / w is 1 / w^2 = g^2, so after a small step only a second-order error
+        // remains.
         let (pulled, current) = (2.0, 2.001);
         let result = compensated(&[-1.0 / pulled], &[current], &[pulled], 1.0)[0];
         let (stale, now) = (-1.0 / pulled, -1.0 / current);

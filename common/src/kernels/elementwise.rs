@@ -3,7 +3,7 @@
 //! Tensors are little-endian bytes with any alignment, and are combined in the order given. Half-precision elements
 //! are accumulated in f32 and rounded once. Integers wrap on overflow.
 
-// What the archive macros derive cannot carry docs or Debug of its own.
+// The types that rkyv derives cannot have their own docs or `Debug`.
 #![allow(missing_docs, missing_debug_implementations)]
 
 use std::ops::{Add, Div, Mul};
@@ -11,7 +11,7 @@ use std::ops::{Add, Div, Mul};
 use half::{bf16, f16};
 use rkyv::{Archive, Deserialize, Serialize};
 
-/// The elements that are finished before the next ones are begun, so that they stay in the nearest cache.
+/// The number of elements that are reduced at a time, so that the accumulators stay in the L1 cache.
 const BLOCK: usize = 512;
 
 /// The type of a tensor's elements.
@@ -29,7 +29,7 @@ pub enum ElementType {
 }
 
 impl ElementType {
-    /// The size of one element.
+    /// The size of one element, in bytes.
     pub fn bytes(self) -> usize {
         match self {
             Self::U8 | Self::I8 => 1,
@@ -46,16 +46,16 @@ impl ElementType {
     }
 }
 
-/// How the elements at one position are combined.
+/// The operation that combines corresponding elements of the tensors.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum Reduction {
     Sum,
     /// The sum divided by the number of tensors. Integers are rounded toward zero.
     Mean,
     Product,
-    /// NaN if any element is NaN.
+    /// The minimum, or NaN if any element is NaN.
     Min,
-    /// NaN if any element is NaN.
+    /// The maximum, or NaN if any element is NaN.
     Max,
     And,
     Or,
@@ -179,7 +179,7 @@ mod tests {
     #[test]
     fn floats_are_summed_in_order_and_rounded_once() {
         assert_eq!(reduced(ElementType::F32, Reduction::Sum, &[vec![1e8_f32], vec![1.0], vec![-1e8]]), [0.0]);
-        // 257 is no bf16, so rounding after each addition would give 256.
+        // 257 is not representable in bf16, so rounding after each addition would give 256.
         let halves = [256.0, 1.0, 1.0].map(|x| vec![bf16::from_f32(x).to_bits()]);
         assert_eq!(reduced(ElementType::Bf16, Reduction::Sum, &halves), [bf16::from_f32(258.0).to_bits()]);
     }

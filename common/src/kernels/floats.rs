@@ -1,14 +1,15 @@
-//! Holds floats in memory that is aligned to cache lines, and adds them.
+//! Provides cache-line-aligned float buffers and elementwise addition.
 
 use std::fmt;
 use std::ops::{Deref, DerefMut};
 
 use multiversion::multiversion;
 
-/// Floats in a cache line. The widest vector has as many, and one that lies across two lines is read as two.
+/// The number of floats in a cache line, and also in the widest SIMD vector. A vector that straddles two
+/// lines takes two reads.
 const CACHE_LINE_FLOATS: usize = 16;
 
-/// A buffer of floats, the first of which is at the start of a cache line.
+/// A buffer of floats that starts on a cache line boundary.
 #[derive(Default)]
 pub struct AlignedFloats {
     memory: Vec<f32>,
@@ -17,18 +18,19 @@ pub struct AlignedFloats {
 }
 
 impl AlignedFloats {
-    /// A buffer of zeros. The system provides the memory only when it is first written.
+    /// Allocates a zeroed buffer. The operating system commits the memory only when it is first written.
     pub fn zeros(len: usize) -> Self {
         if len == 0 {
             return Self::default();
         }
         let memory = vec![0.0; len + CACHE_LINE_FLOATS - 1];
         let start = memory.as_ptr().align_offset(CACHE_LINE_FLOATS * size_of::<f32>());
-        // If the alignment cannot be found out, access is only slower.
+        // If `align_offset` fails, fall back to an unaligned buffer, which is slower but still correct.
         Self { start: if start < CACHE_LINE_FLOATS { start } else { 0 }, memory, len }
     }
 
-    /// Changes the length. The values are then to be written anew. Memory that is long enough is kept.
+    /// Resizes the buffer, reusing its allocation if that is large enough. The contents are unspecified
+    /// afterward, so the caller must overwrite them.
     pub fn make(&mut self, len: usize) {
         match len <= self.memory.len().saturating_sub(CACHE_LINE_FLOATS - 1) {
             true => self.len = len,
@@ -86,10 +88,10 @@ impl fmt::Debug for AlignedFloats {
     }
 }
 
-/// Adds each of `values` to its place in `sum`.
+/// Adds `values` to `sum` elementwise.
 ///
 /// # Panics
-/// If the lengths differ.
+/// Panics if the lengths differ.
 #[multiversion(targets("x86_64+avx2"))]
 pub fn add(sum: &mut [f32], values: &[f32]) {
     assert_eq!(sum.len(), values.len(), "what is added up has one length");

@@ -1,16 +1,18 @@
-//! Mixes a client's values into the newest ones, as asynchronous federated optimization does.
+//! Mixes a client's parameters into the server's current parameters, as in asynchronous federated
+//! optimization.
 
 use multiversion::multiversion;
 
-/// FedAsync (Xie et al. 2019, "Asynchronous Federated Optimization", algorithm 1): x = (1 - a) x + a x_new.
-/// x_new is what the client made of `base`, base - push, since `push` is the start minus the end of its
-/// training.
+/// Applies the FedAsync update `x = (1 - a) x + a x_new`, where a is `fraction`.
 ///
-/// Computed as x + a ((base - push) - x), so that with a = 0 nothing changes, and a client whose base is
-/// still the newest moves x by a times what it has done.
+/// This is algorithm 1 of Xie et al. 2019, "Asynchronous Federated Optimization". The client started from
+/// `base` and pushed its initial minus its final parameters, so `x_new = base - push`.
+///
+/// The update is computed as x + a ((base - push) - x). With a = 0 nothing changes, and if `base` is still
+/// current, x moves by the fraction a of the client's change.
 ///
 /// # Panics
-/// If the slices differ in length.
+/// Panics if the slices differ in length.
 #[multiversion(targets("x86_64+avx2"))]
 pub fn mix(current: &[f32], next: &mut [f32], base: &[f32], push: &[f32], fraction: f32) {
     let lengths = [next.len(), base.len(), push.len()];
@@ -20,10 +22,10 @@ pub fn mix(current: &[f32], next: &mut [f32], base: &[f32], push: &[f32], fracti
     }
 }
 
-/// As [`mix`], in place of the newest values.
+/// Like [`mix`], but updates the current parameters in place.
 ///
 /// # Panics
-/// If the slices differ in length.
+/// Panics if the slices differ in length.
 #[multiversion(targets("x86_64+avx2"))]
 pub fn mix_in_place(values: &mut [f32], base: &[f32], push: &[f32], fraction: f32) {
     let lengths = [base.len(), push.len()];
@@ -42,7 +44,7 @@ fn mixed(x: f32, base: f32, push: f32, fraction: f32) -> f32 {
 mod tests {
     use super::{mix, mix_in_place};
 
-    /// The result, for which both functions must have the same bits.
+    /// Runs both kernels, checks that their results are bitwise identical, and returns the result.
     fn mixed(x: f32, base: f32, push: f32, fraction: f32) -> f32 {
         let (mut next, mut in_place) = ([f32::NAN], [x]);
         mix(&[x], &mut next, &[base], &[push], fraction);
@@ -53,11 +55,11 @@ mod tests {
 
     #[test]
     fn matches_hand_computed_values() {
-        // The client went from 4 to 6; meanwhile the newest value is 5.
+        // The client moved the parameter from 4 to 6. Meanwhile, the server's parameter became 5.
         assert_eq!(mixed(5.0, 4.0, -2.0, 0.5), 5.5);
         assert_eq!(mixed(5.0, 4.0, -2.0, 0.0), 5.0);
         assert_eq!(mixed(5.0, 4.0, -2.0, 1.0), 6.0);
-        // On the newest base it moves by the share of what the client has done.
+        // If the base is still current, the parameter moves by the given fraction of the client's change.
         assert_eq!(mixed(4.0, 4.0, -2.0, 0.25), 4.5);
     }
 }

@@ -1,4 +1,8 @@
-//! Holds the numerical kernels that workers and servers share.
+//! Provides the numerical kernels that workers and servers share.
+//!
+//! `reduce` averages updates in a fixed order, `robust` aggregates them despite outliers, and `elementwise`
+//! implements the reductions of collectives. `compensate` and `mix` handle stale updates. The other modules
+//! are building blocks for codecs and matrix products.
 
 pub mod bits;
 pub mod compensate;

@@ -1,18 +1,19 @@
-//! Adds a product to a sum, rounded once where the processor can do that, and twice elsewhere.
+//! Provides multiply-add operations that are fused on CPUs with FMA, and unfused elsewhere.
 
 use crate::kernels::sparse::WORD_BITS;
 
-/// Adds a product to a sum. Kernels are compiled for both ways, and the processor decides which is used.
+/// A multiply-add implementation. Kernels are compiled for both implementations, and the CPU's features
+/// determine which one runs.
 pub trait MultiplyAdd {
-    /// `sum + a b`.
+    /// Returns `sum + a * b`.
     fn add(sum: f32, a: f32, b: f32) -> f32;
 }
 
-/// One operation that rounds once. Not every processor has it.
+/// Fused multiply-add (FMA), which rounds once. Not every CPU supports it.
 #[derive(Clone, Copy, Debug)]
 pub struct Fused;
 
-/// Two operations, each of which rounds.
+/// A separate multiplication and addition, each of which rounds.
 #[derive(Clone, Copy, Debug)]
 pub struct Unfused;
 
@@ -30,24 +31,26 @@ impl MultiplyAdd for Unfused {
     }
 }
 
-/// Adds `value` times each term to the sum at its place.
+/// Adds `value` times each term to the corresponding sum.
 #[inline(always)]
 fn add_terms<M: MultiplyAdd, const W: usize>(sums: &mut [f32; W], value: f32, terms: &[f32; W]) {
-    // Without link-time optimisation each step of a `zip` is a call, for which the sums leave their
-    // registers. An index avoids that.
+    // Use an index instead of `zip`. Without link-time optimization, each step of a `zip` is a function call,
+    // which spills the sums from their registers.
     for i in 0..W {
         sums[i] = M::add(sums[i], value, terms[i]);
     }
 }
 
-/// Memory for as many rows as a word has bits. If P is a multiple of 16, each row begins at a cache line, and
-/// no vector lies across two.
+/// Aligned storage for `WORD_BITS` rows of `P` floats. If `P` is a multiple of 16, each row starts on a cache
+/// line boundary, so no vector straddles two lines.
 #[derive(Debug)]
 #[repr(align(64))]
 pub struct AlignedRows<const P: usize>(pub [[f32; P]; WORD_BITS]);
 
-/// Adds `value` times each value of a row to the sum at its place. The first W and the other V sums are
-/// arrays of their own, because the compiler keeps each of them in registers, but not one array of both.
+/// Adds `value` times each element of `row` to the corresponding sum.
+///
+/// The first `W` sums and the remaining `V` sums are separate arrays, because the compiler keeps those in
+/// registers but would not do so for one combined array.
 #[inline(always)]
 pub fn add_row<M: MultiplyAdd, const W: usize, const V: usize, const B: usize>(
     sums: &mut ([f32; W], [f32; V]),

@@ -1,24 +1,24 @@
 //! Averages the contributions of workers or clients in a fixed order.
 //!
-//! The mean of x_1, ..., x_n with example counts c_1, ..., c_n is, in f32 and for each value by itself,
+//! The mean of `x_1, ..., x_n` with example counts `c_1, ..., c_n` is computed elementwise in f32 as
 //!
 //! ```text
 //! S = c_1 x_1;   S = S + c_i x_i for i = 2, ..., n;   mean = S / (c_1 + ... + c_n)
 //! ```
 //!
-//! in the order of rank or client id that the caller gives, never of arrival. One accumulation and one
-//! division make the rounding the same wherever the contributions were computed. It is the weighting of
-//! federated averaging (McMahan et al. 2017, "Communication-Efficient Learning of Deep Networks from
-//! Decentralized Data", algorithm 1). For gradients that are means over batches it gives the gradient of the
-//! mean over all their examples.
+//! The caller orders the contributions by rank or client id, never by arrival. With a single accumulation and
+//! a single division, the rounding does not depend on where the contributions were computed. This is the
+//! weighting of federated averaging (McMahan et al. 2017, "Communication-Efficient Learning of Deep Networks
+//! from Decentralized Data", algorithm 1). If each gradient is a mean over a batch, the result is the mean
+//! gradient over all of their examples.
 //!
-//! The mean of a single contribution is that contribution, bit for bit: (c x) / c rounds twice and need not
-//! be x. So one worker in sync equals sequential SGD at any batch size.
+//! A single contribution is copied unchanged, because (c x) / c rounds twice and may differ from x. Sync mode
+//! with one worker is therefore bitwise identical to sequential SGD at any batch size.
 //!
-//! A count is rounded to the nearest f32: exact up to 2^24 = 16,777,216 examples in one contribution, beyond
-//! that within 6e-8 of itself. The sum of the counts is computed in whole numbers and rounded once. So with
-//! larger counts the weights need not sum to 1 exactly. Values are not scaled: c x overflows to infinity
-//! where it exceeds 3.4e38.
+//! Each count is rounded to the nearest f32. This is exact up to 2^24 = 16,777,216 examples per contribution,
+//! and has a relative error of at most 6e-8 beyond that. The counts are summed as integers and rounded once,
+//! so with larger counts the weights may not sum to exactly 1. Elements are not rescaled, so c x overflows to
+//! infinity if it exceeds 3.4e38.
 
 mod scaled;
 
@@ -26,28 +26,29 @@ use multiversion::multiversion;
 
 pub use scaled::{ScaledContribution, scaled_mean};
 
-/// Values of the accumulator that are finished before the next ones are begun, so that they stay in the
-/// nearest cache.
+/// The number of elements that are reduced at a time, so that the accumulator stays in the L1 cache.
 ///
-/// Measured with AVX2 on an EPYC core, interleaved, best of 31, together with the step of SGD that reads the
-/// mean: four contributions of 16 Mi values go at 22.3 GB/s in blocks of 256, 20.7 in blocks of 512, 19.6 in
-/// blocks of 1024.
+/// Four contributions of 16 Mi elements reach 22.3 GB/s with blocks of 256, 20.7 GB/s with 512, and 19.6 GB/s
+/// with 1024. This was measured with AVX2 on one EPYC core, as the best of 31 interleaved runs, including the
+/// SGD step that reads the mean.
 const BLOCK: usize = 256;
-/// Contributions that are read side by side. 199,210 values, which stay in the caches, go at 82 GB/s, and at
-/// 56 GB/s one after the other. Beyond the caches it matters where others use the memory too (medians of 16.5
-/// and 15.5 GB/s).
+/// The number of contributions that are read together in one loop.
+///
+/// With 199,210 elements, which fit in the caches, throughput is 82 GB/s, compared with 56 GB/s for one
+/// contribution at a time. For inputs larger than the caches, grouping matters when memory bandwidth is
+/// contended (medians of 16.5 and 15.5 GB/s).
 const GROUP: usize = 4;
 
 /// The contribution of one worker or client to a mean.
 #[derive(Clone, Copy, Debug)]
 pub struct Contribution<'a> {
-    /// A gradient, or a difference of models.
+    /// The elements of a gradient or a model delta.
     pub values: &'a [f32],
-    /// The number of examples it was computed from, which is its weight. It may be 0.
+    /// The number of examples behind the contribution, which is its weight. It may be 0.
     pub count: u64,
 }
 
-/// Why contributions have no mean.
+/// The reason why contributions cannot be averaged.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
 #[allow(missing_docs)]
 pub enum ReduceError {
@@ -61,14 +62,14 @@ pub enum ReduceError {
     Divisor { found: f32 },
 }
 
-/// Writes the weighted mean of the contributions, in the order given, into `mean`, which is overwritten.
+/// Overwrites `mean` with the weighted mean of the contributions, summed in the given order.
 ///
-/// The iterator is cloned once for the checks and once for each block of values, so it should be cheap to
-/// clone, as that of a slice is. Nothing is allocated.
+/// The iterator is cloned for validation and once per block of elements, so it should be cheap to clone, like
+/// a slice iterator. This function does not allocate.
 ///
 /// # Errors
-/// If there is no contribution, one's length is not that of `mean`, or all counts are 0. Then `mean` is as it
-/// was.
+/// Fails if there are no contributions, one differs in length from `mean`, or all counts are 0. In that case,
+/// `mean` is unchanged.
 pub fn weighted_mean<'a, I>(contributions: I, mean: &mut [f32]) -> Result<(), ReduceError>
 where
     I: IntoIterator<Item = Contribution<'a>>,
@@ -106,7 +107,7 @@ pub fn accumulate(sum: &mut [f32], factor: f32, terms: &[(&[f32], f32)], divisor
     }
 }
 
-/// The sum of the counts, if there is a mean.
+/// Validates the contributions, and returns the sum of their counts.
 fn check<'a>(
     contributions: impl Iterator<Item = Contribution<'a>>,
     expected: usize,
@@ -127,14 +128,15 @@ fn check<'a>(
     }
 }
 
-/// A product of the sum: values times a factor.
+/// One term of a weighted sum: a buffer and the factor that multiplies it.
 #[derive(Clone, Copy, Default)]
 struct ScaledTerm<'a> {
     values: &'a [f32],
     factor: f32,
 }
 
-/// Adds up the terms in this order, for each value by itself, and divides. All terms are as long as `mean`.
+/// Sums the terms elementwise in the given order, and divides by `divisor`. Every term must be as long as
+/// `mean`.
 fn combine<'a>(terms: impl Iterator<Item = ScaledTerm<'a>> + Clone, divisor: f32, mean: &mut [f32]) {
     for (block, sum) in mean.chunks_mut(BLOCK).enumerate() {
         let range = block * BLOCK..block * BLOCK + sum.len();
@@ -188,8 +190,11 @@ fn add_group(sum: &mut [f32], group: &[ScaledTerm<'_>], is_first_group: bool, di
     }
 }
 
-/// For each value `first` gives the first product of the group, and `rest` adds the others to a sum. The
-/// compiler vectorizes zipped iterators, but not a loop over an array of slices.
+/// Runs the inner loop of `add_group`. For each element, `first` returns the group's first product, and
+/// `rest` adds the other products to a sum.
+///
+/// The terms are zipped iterators because the compiler vectorizes those, but not a loop over an array of
+/// slices.
 #[inline(always)]
 fn add_group_with<T: Copy>(
     sum: &mut [f32],
@@ -228,7 +233,7 @@ mod tests {
         Ok(mean)
     }
 
-    /// The definition, one value at a time.
+    /// Computes the mean from its definition, one element at a time.
     fn oracle(inputs: &[(Vec<f32>, u64)]) -> Vec<f32> {
         if let [(only, _)] = inputs {
             return only.clone();
@@ -294,7 +299,7 @@ mod tests {
         let reversed: Inputs = inputs.iter().rev().cloned().collect();
         assert_eq!(mean(&inputs), Ok(vec![1.0 / 3.0])); // (1e8 - 1e8) + 1
         assert_eq!(mean(&reversed), Ok(vec![0.0])); // (1 - 1e8) + 1e8, where 1 is lost
-        // The order matters among ordinary numbers too.
+        // The order also matters for inputs of ordinary magnitude.
         let inputs = random_inputs(1, 5, 1000);
         let reversed: Inputs = inputs.iter().rev().cloned().collect();
         let (one, other) = (mean(&inputs).unwrap(), mean(&reversed).unwrap());
@@ -303,7 +308,8 @@ mod tests {
 
     #[test]
     fn dyadic_means_are_exact() {
-        // Small whole numbers and a total that is a power of two: nothing rounds, in any order.
+        // With small dyadic inputs and a total count that is a power of two, no order of summation causes
+        // rounding.
         let inputs = vec![
             (vec![3.0, -5.0, 7.0], 8),
             (vec![1.0, 1.0, -1.0], 16),
@@ -327,10 +333,11 @@ mod tests {
     fn counts_are_exact_up_to_two_to_the_24_then_rounded() {
         let exact = 1 << 24;
         assert_eq!(mean(&[(vec![1.0], exact), (vec![0.0], exact)]), Ok(vec![0.5]));
-        // 2^24 + 1 has no f32 of its own and rounds to 2^24, the total 2^24 + 2 does not.
+        // The count 2^24 + 1 is not representable in f32 and rounds to 2^24, while the total 2^24 + 2 is
+        // exact.
         let beyond = mean(&[(vec![1.0], exact + 1), (vec![0.0], 1)]).unwrap();
         assert_eq!(beyond, [16_777_216.0 / 16_777_218.0]);
-        // Counts whose sum is beyond u64 do not wrap.
+        // The total does not wrap around when it exceeds `u64::MAX`.
         assert_eq!(mean(&[(vec![1.0], u64::MAX), (vec![0.0], u64::MAX)]), Ok(vec![0.5]));
     }
 
@@ -374,7 +381,8 @@ mod tests {
             for (i, &found) in mean(&given).unwrap().iter().enumerate() {
                 let exact = given.iter().map(|(x, c)| *c as f64 * f64::from(x[i])).sum::<f64>() / total;
                 let size = given.iter().map(|(x, c)| *c as f64 * f64::from(x[i].abs())).sum::<f64>() / total;
-                // Each of n products and n sums rounds by at most 2^-24 of what they are made of.
+                // Each of the n products and n additions has a rounding error of at most 2^-24 times the
+                // magnitude of its terms.
                 let bound = size * (2 * contributions + 2) as f64 / f64::from(1 << 24);
                 prop_assert!((f64::from(found) - exact).abs() <= bound, "{} is not {}", found, exact);
             }

@@ -1,9 +1,10 @@
-//! Measures updates, and combines them in ways that tolerate outliers.
+//! Computes the squared norms of updates, and aggregates updates in ways that tolerate outliers.
 
-/// Independent sums, so that the loop vectorizes.
+/// The number of independent accumulators, which let the loop vectorize.
 const LANES: usize = 8;
 
-/// The sum of the squares of `values`. It cannot overflow, so it is finite exactly if all of them are.
+/// Returns the sum of the squares of `values`. The sum cannot overflow, so it is finite if and only if every
+/// element is.
 pub fn sum_of_squares(values: &[f32]) -> f64 {
     let square = |value: f32| f64::from(value) * f64::from(value);
     let (blocks, rest) = values.as_chunks::<LANES>();
@@ -50,7 +51,8 @@ mod tests {
         assert_eq!(combined(&updates[..1], usize::MAX), [1.0, 9.0]);
     }
 
-    /// Whole numbers of very different sizes, with ties. Their sums and the sums of their squares are exact in f64.
+    /// Returns integers of widely varying magnitude, with ties. Their sums and the sums of their squares are
+    /// exact in f64.
     fn random_integers(rng: &mut Rng, len: usize) -> Vec<i64> {
         let number = |_| (rng.below(9) as i64 - 4) << (4 * rng.below(5));
         (0..len).map(number).collect()

@@ -1,9 +1,11 @@
-//! Finds long runs in a sequence, and skips most of the rest.
+//! Finds long runs of matching elements in a sequence, without examining most of the other elements.
 
 use std::ops::Range;
 
-/// The runs of at least `least` consecutive indices below `count` for which `is_so` is true, in order. Only
-/// long runs are looked for: that takes 15 us less per step than comparing everything.
+/// Returns the runs of at least `len_min` consecutive indices below `count` that satisfy `predicate`, in
+/// order.
+///
+/// Searching only for long runs takes 15 us less per step than testing every index.
 pub fn long_runs(
     count: usize,
     len_min: usize,
@@ -28,7 +30,7 @@ pub fn long_runs(
 mod tests {
     use super::*;
 
-    /// Every subset of a dozen indices, compared with a search that looks at each.
+    /// Compares the result with an exhaustive search, for every subset of 12 indices.
     #[test]
     fn every_long_run_is_found() {
         const COUNT: usize = 12;

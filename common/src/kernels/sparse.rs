@@ -1,4 +1,4 @@
-//! Finds the values of a matrix that are not 0, so that products can skip the others.
+//! Indexes the nonzero elements of a matrix, so that matrix products can skip the zeros.
 
 use std::fmt;
 
@@ -6,24 +6,24 @@ use multiversion::multiversion;
 
 use crate::kernels::bits::{pack_bits, transpose_bits};
 
-/// Values whose bits share a word.
+/// The number of elements that one word of a sparsity pattern covers.
 pub const WORD_BITS: usize = u64::BITS as usize;
 
-/// A value of a matrix.
+/// An element type of a matrix: a float or an 8-bit pixel.
 pub trait MatrixElement: Copy + fmt::Debug {
-    /// Number of bytes that it is written in.
+    /// The encoded size of one element, in bytes.
     const BYTES: usize;
 
-    /// Whether it is not 0. NaN is not 0, and -0 is.
+    /// Whether the element is nonzero. NaN counts as nonzero, and -0 counts as zero.
     fn is_not_0(self) -> bool;
 
-    /// The number that it stands for.
+    /// Converts the element to the float that it represents.
     fn value(self) -> f32;
 
-    /// Writes its bytes, little endian.
+    /// Writes the element as little-endian bytes.
     fn write(self, bytes: &mut [u8]);
 
-    /// Reads the value from its bytes.
+    /// Reads an element from little-endian bytes.
     fn read(bytes: &[u8]) -> Self;
 }
 
@@ -51,7 +51,7 @@ impl MatrixElement for f32 {
     }
 }
 
-/// The number that each pixel stands for: pixel / 255.
+/// A lookup table that maps each pixel to pixel / 255.
 static PIXEL_TO_FLOAT: [f32; 256] = {
     let mut values = [0.0; 256];
     let mut pixel = 0;
@@ -62,7 +62,7 @@ static PIXEL_TO_FLOAT: [f32; 256] = {
     values
 };
 
-/// A pixel, which stands for value / 255.
+/// A byte is a pixel, and represents pixel / 255.
 impl MatrixElement for u8 {
     const BYTES: usize = 1;
 
@@ -87,38 +87,38 @@ impl MatrixElement for u8 {
     }
 }
 
-/// The values of a matrix, row by row.
+/// The elements of a matrix, in row-major order.
 #[derive(Clone, Copy, Debug)]
 pub enum MatrixElements<'a> {
-    /// They stand for themselves.
+    /// Floats that need no scaling.
     Floats(&'a [f32]),
-    /// They stand for value / 255.
+    /// 8-bit pixels, each of which represents pixel / 255.
     Pixels(&'a [u8]),
 }
 
-/// A matrix, and which of its values are not 0.
+/// A densely stored matrix together with its sparsity pattern.
 #[derive(Clone, Copy, Debug)]
 pub struct SparseMatrix<'a, V = MatrixElements<'a>> {
-    /// All values, row by row.
+    /// All elements, including the zeros, in row-major order.
     pub values: V,
-    /// The pattern of these values.
+    /// The positions of the nonzero elements.
     pub pattern: &'a SparsityPattern,
 }
 
-/// Which values of a matrix are not 0: a bit for each, in words of [`WORD_BITS`] bits. Each row or column begins a
-/// new word.
+/// A bitmap of a matrix's nonzero elements, in words of [`WORD_BITS`] bits. Each row or column starts a new
+/// word.
 #[derive(Clone, Debug, Default)]
 pub struct SparsityPattern {
     columns: usize,
-    /// [rows, words of a row]
+    /// The row-major bitmap, with shape `[rows, words per row]`.
     by_row: Vec<u64>,
-    /// [columns, words of a column]
+    /// The column-major bitmap, with shape `[columns, words per column]`.
     by_column: Vec<u64>,
     nonzero_count: usize,
 }
 
 impl SparsityPattern {
-    /// Finds the pattern of these values, by row only.
+    /// Builds the row-major bitmap of `values`, and clears the column-major bitmap.
     pub fn index_rows(&mut self, values: MatrixElements<'_>, columns: usize) {
         self.columns = columns;
         self.by_row.clear();
@@ -129,34 +129,35 @@ impl SparsityPattern {
         };
     }
 
-    /// Computes the pattern by column from that by row.
+    /// Builds the column-major bitmap by transposing the row-major bitmap.
     pub fn index_columns(&mut self) {
         let words = self.rows().div_ceil(WORD_BITS);
         self.by_column.resize(self.columns * words, 0);
         transpose_pattern(&self.by_row, &mut self.by_column, (self.columns, words));
     }
 
-    /// How many values are not 0.
+    /// The number of nonzero elements.
     pub fn nonzero_count(&self) -> usize {
         self.nonzero_count
     }
 
-    /// Rows of the matrix.
+    /// The number of rows in the matrix.
     pub fn rows(&self) -> usize {
         self.by_row.len().checked_div(self.columns.div_ceil(WORD_BITS)).unwrap_or(0)
     }
 
-    /// Columns of the matrix.
+    /// The number of columns in the matrix.
     pub fn columns(&self) -> usize {
         self.columns
     }
 
-    /// The words of all rows, and how many each has.
+    /// Returns the row-major bitmap and the number of words per row.
     pub fn by_row(&self) -> (&[u64], usize) {
         (&self.by_row, self.columns.div_ceil(WORD_BITS))
     }
 
-    /// The words of all columns, and how many each has. Valid after [`turn`](Self::turn).
+    /// Returns the column-major bitmap and the number of words per column. The bitmap is valid only after
+    /// [`index_columns`](Self::index_columns).
     pub fn by_column(&self) -> (&[u64], usize) {
         (&self.by_column, self.rows().div_ceil(WORD_BITS))
     }
@@ -172,7 +173,7 @@ fn find_nonzero_pixels(values: &[u8], columns: usize, words: &mut Vec<u64>) -> u
     find_nonzeros(values, columns, words)
 }
 
-/// Appends the words of each row. Returns how many values are not 0.
+/// Appends each row's bitmap to `words`, and returns the number of nonzero elements.
 #[inline(always)]
 fn find_nonzeros<T: MatrixElement>(values: &[T], columns: usize, words: &mut Vec<u64>) -> usize {
     let mut count = 0;

@@ -1,23 +1,23 @@
-//! Divides each step by the size of all gradients so far.
+//! Implements Adagrad, which divides each step by the root of the accumulated squared gradients.
 
 use multiversion::multiversion;
 use serde::{Deserialize, Serialize};
 
 use super::{Hyperparameter, UpdatePass, assert_lengths};
 
-/// Adagrad with a diagonal matrix (Duchi, Hazan and Singer 2011, "Adaptive Subgradient Methods for Online
-/// Learning and Stochastic Optimization", figure 1, without projection or regulariser).
+/// Diagonal Adagrad (Duchi, Hazan and Singer 2011, "Adaptive Subgradient Methods for Online Learning and
+/// Stochastic Optimization", figure 1, without projection or regularizer).
 ///
 /// ```text
 /// s = s + g^2
-/// w = w - rate g / (sqrt(s) + epsilon)
+/// w = w - learning_rate g / (sqrt(s) + epsilon)
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Adagrad {
-    /// The paper's delta; keeps the denominator from 0.
+    /// The term added to the denominator to avoid division by zero. The paper calls it delta.
     pub epsilon: f64,
-    /// L2: `g + weight_decay w` takes the place of g.
+    /// The L2 penalty. The gradient g is replaced by `g + weight_decay w`.
     pub weight_decay: f64,
 }
 
@@ -41,10 +41,10 @@ impl Adagrad {
     }
 }
 
-/// The kernel of [`Adagrad`]; `sum` holds the sums of squares.
+/// Applies one [`Adagrad`] step. `sum` holds the accumulated squared gradients.
 ///
 /// # Panics
-/// If the slices differ in length.
+/// Panics if the slices differ in length.
 #[multiversion(targets("x86_64+avx2"))]
 pub fn adagrad(
     current: &[f32],

@@ -1,4 +1,4 @@
-//! Steps along the mean of recent gradients, divided by their size.
+//! Implements Adam, which steps along a moving average of the gradients, divided by their root mean square.
 
 use multiversion::multiversion;
 use serde::{Deserialize, Serialize};
@@ -10,22 +10,22 @@ use super::{Hyperparameter, UpdatePass, assert_lengths};
 /// ```text
 /// m = beta1 m + (1 - beta1) g
 /// v = beta2 v + (1 - beta2) g^2
-/// w = w - rate (m / (1 - beta1^t)) / (sqrt(v / (1 - beta2^t)) + epsilon)      t = 1, 2, ...
+/// w = w - learning_rate (m / (1 - beta1^t)) / (sqrt(v / (1 - beta2^t)) + epsilon)      t = 1, 2, ...
 /// ```
 ///
-/// The corrections of the bias are taken out of the loop as two factors, rate / (1 - beta1^t) and
-/// 1 / sqrt(1 - beta2^t). Where the paper's section 2 does the same it moves epsilon too; here epsilon keeps
-/// its place.
+/// The bias corrections are hoisted out of the loop as two factors, `learning_rate / (1 - beta1^t)` and
+/// `1 / sqrt(1 - beta2^t)`. The similar optimization in section 2 of the paper also moves epsilon, but here
+/// epsilon stays where algorithm 1 has it.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Adam {
-    /// What remains of the first moment after each update.
+    /// The decay rate of the first moment.
     pub beta1: f64,
-    /// What remains of the second moment after each update.
+    /// The decay rate of the second moment.
     pub beta2: f64,
-    /// Keeps the denominator from 0.
+    /// The term added to the denominator to avoid division by zero.
     pub epsilon: f64,
-    /// L2: `g + weight_decay w` takes the place of g.
+    /// The L2 penalty. The gradient g is replaced by `g + weight_decay w`.
     pub weight_decay: f64,
 }
 
@@ -54,30 +54,31 @@ impl Adam {
     }
 }
 
-/// The numbers of one call of the kernel, the same for all values.
+/// The precomputed coefficients of one Adam step, which are the same for all parameters.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct AdamFactors {
-    /// rate / (1 - beta1^t).
+    /// The bias-corrected learning rate, `learning_rate / (1 - beta1^t)`.
     pub step_size: f32,
-    /// 1 / sqrt(1 - beta2^t).
+    /// The bias correction for the root of the second moment, `1 / sqrt(1 - beta2^t)`.
     pub denominator_correction: f32,
-    /// What remains of the first moment.
+    /// The decay rate of the first moment.
     pub beta1: f32,
     /// 1 - beta1, computed in f64.
     pub one_minus_beta1: f32,
-    /// What remains of the second moment.
+    /// The decay rate of the second moment.
     pub beta2: f32,
     /// 1 - beta2, computed in f64.
     pub one_minus_beta2: f32,
-    /// Keeps the denominator from 0.
+    /// The term added to the denominator to avoid division by zero.
     pub epsilon: f32,
 }
 
 impl AdamFactors {
-    /// The factors of update number `updates`, counted from 1. The weight decay plays no part.
+    /// Computes the coefficients for update number `updates`, counted from 1. They do not depend on the
+    /// weight decay.
     ///
     /// # Panics
-    /// If `updates` is 0: before the first update there is no bias to correct.
+    /// Panics if `updates` is 0, because bias correction is undefined before the first update.
     pub fn new(optimizer: &Adam, learning_rate: f32, updates: u64) -> Self {
         assert!(updates > 0, "the first update is number 1");
         let &Adam { beta1, beta2, epsilon, weight_decay: _ } = optimizer;
@@ -93,8 +94,8 @@ impl AdamFactors {
     }
 }
 
-/// `base` to the power `exponent` by repeated squaring: the same bits on every machine, which `f64::powi`
-/// does not promise.
+/// Raises `base` to the power `exponent` by repeated squaring. The result is bitwise identical on every
+/// machine, which `f64::powi` does not guarantee.
 fn power(base: f64, mut exponent: u64) -> f64 {
     let (mut product, mut square) = (1.0, base);
     while exponent > 0 {
@@ -107,10 +108,10 @@ fn power(base: f64, mut exponent: u64) -> f64 {
     product
 }
 
-/// The kernel of [`Adam`]; `first` and `second` hold the moments.
+/// Applies one [`Adam`] step. `first` and `second` hold the moments.
 ///
 /// # Panics
-/// If the slices differ in length.
+/// Panics if the slices differ in length.
 #[multiversion(targets("x86_64+avx2"))]
 pub fn adam(
     current: &[f32],
@@ -128,8 +129,8 @@ pub fn adam(
     }
 }
 
-/// What [`adam`] and [`adamw`](super::adamw()) share. `decayed` gives the value and the gradient to go on
-/// with.
+/// The update loop shared by [`adam`] and [`adamw`](super::adamw()). `decayed` returns a parameter and its
+/// gradient after weight decay.
 #[inline(always)]
 pub(super) fn update_elements(
     current: &[f32],
@@ -167,11 +168,11 @@ mod tests {
         let (mut one, mut two, mut first, mut second) = ([0.0], [0.0], [0.0], [0.0]);
         let factors = |t| AdamFactors::new(&Adam::default(), 0.1, t);
         adam(&[1.0], &mut one, &[1.0], &mut first, &mut second, factors(1), 0.0);
-        // m = 0.1, v = 0.001, both 1 without their bias.
+        // m = 0.1 and v = 0.001, and both are 1 after bias correction.
         assert!((one[0] - 0.9).abs() < 1e-6, "{}", one[0]);
         adam(&one, &mut two, &[-0.5], &mut first, &mut second, factors(2), 0.0);
-        // m = 0.04, without bias 0.04 / 0.19; v = 0.001249, without bias 0.001249 / 0.001999;
-        // 0.9 - 0.1 * 0.266337
+        // m = 0.04 and v = 0.001249, which bias correction turns into 0.04 / 0.19 and 0.001249 / 0.001999.
+        // The new parameter is 0.9 - 0.1 * 0.266337.
         assert!((first[0] - 0.04).abs() < 1e-8 && (second[0] - 0.001_249).abs() < 1e-9);
         assert!((two[0] - 0.873_366_3).abs() < 1e-6, "{}", two[0]);
     }

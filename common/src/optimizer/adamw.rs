@@ -1,4 +1,4 @@
-//! Steps as Adam does, with a weight decay that Adam's division does not touch.
+//! Implements AdamW, whose weight decay is not scaled by Adam's adaptive denominator.
 
 use multiversion::multiversion;
 use serde::{Deserialize, Serialize};
@@ -12,22 +12,23 @@ use super::{Hyperparameter, UpdatePass};
 /// ```text
 /// m = beta1 m + (1 - beta1) g
 /// v = beta2 v + (1 - beta2) g^2
-/// w = w - rate decay w - rate (m / (1 - beta1^t)) / (sqrt(v / (1 - beta2^t)) + epsilon)      t = 1, 2, ...
+/// w = w - lr weight_decay w - lr (m / (1 - beta1^t)) / (sqrt(v / (1 - beta2^t)) + epsilon)      t = 1, 2, ...
 /// ```
 ///
-/// The paper scales the decay by the schedule alone, we by the whole rate (peak times schedule), as most
-/// libraries do: the paper's lambda is `rate * weight_decay` at the peak.
+/// The paper scales the decay only by the schedule multiplier. Like most libraries, this implementation
+/// scales it by the whole learning rate `lr` (the peak times the schedule multiplier). The paper's lambda is
+/// therefore the peak learning rate times `weight_decay`.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Adamw {
-    /// What remains of the first moment after each update.
+    /// The decay rate of the first moment.
     pub beta1: f64,
-    /// What remains of the second moment after each update.
+    /// The decay rate of the second moment.
     pub beta2: f64,
-    /// Keeps the denominator from 0.
+    /// The term added to the denominator to avoid division by zero.
     pub epsilon: f64,
-    /// Decoupled: each update takes `rate * weight_decay` of the value away. With 0 this is [`Adam`], bit for
-    /// bit.
+    /// The decoupled weight decay. Each update shrinks a parameter by the fraction
+    /// `learning_rate * weight_decay`. With 0, the result is bitwise identical to [`Adam`].
     pub weight_decay: f64,
 }
 
@@ -59,10 +60,11 @@ impl Adamw {
     }
 }
 
-/// The kernel of [`Adamw`]; `first` and `second` hold the moments, `shrink` is rate times weight decay.
+/// Applies one [`Adamw`] step. `first` and `second` hold the moments, and `shrink` is the learning rate times
+/// the weight decay.
 ///
 /// # Panics
-/// If the slices differ in length.
+/// Panics if the slices differ in length.
 #[multiversion(targets("x86_64+avx2"))]
 pub fn adamw(
     current: &[f32],
@@ -91,7 +93,7 @@ mod tests {
         adamw(&[1.0], &mut one, &[1.0], &mut first, &mut second, factors(1), 0.05);
         assert!((one[0] - 0.85).abs() < 1e-6, "{}", one[0]); // 1 - 0.05 - 0.1
         adamw(&one, &mut two, &[-0.5], &mut first, &mut second, factors(2), 0.05);
-        // The moments are Adam's: 0.85 - 0.05 * 0.85 - 0.1 * 0.266337.
+        // The moments are the same as Adam's, so the result is 0.85 - 0.05 * 0.85 - 0.1 * 0.266337.
         assert!((two[0] - 0.780_866_3).abs() < 1e-6, "{}", two[0]);
     }
 

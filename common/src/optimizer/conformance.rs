@@ -1,14 +1,15 @@
-//! Compares every optimizer with oracles that are written separately, and checks what all optimizers promise.
+//! Tests every optimizer against independent reference implementations, and checks the guarantees that all
+//! optimizers share.
 
 use proptest::prelude::*;
 
 use super::*;
 use crate::rng::{Rng, RngPurpose};
 
-/// One value's update in plain scalar f32, in the order of operations that the kernels promise. `s` is its
-/// state.
+/// Updates one parameter in scalar f32, in the order of operations that the kernels guarantee. `s` is the
+/// parameter's optimizer state.
 ///
-/// `decay` is `None` for the plain formula, which has no such term.
+/// If `decay` is `None`, the weight decay term is omitted.
 fn oracle(
     optimizer: &Optimizer,
     w: f32,
@@ -80,7 +81,7 @@ fn oracle(
     }
 }
 
-/// One value's update as the papers write it, in f64.
+/// Updates one parameter in f64, with the formulas as the papers state them.
 fn paper_oracle(optimizer: &Optimizer, w: f64, g: f64, s: &mut [f64; 2], learning_rate: f64, t: i32) -> f64 {
     let corrected = |g: f64, s: &mut [f64; 2], beta1: f64, beta2: f64, epsilon: f64| {
         s[0] = beta1 * s[0] + (1.0 - beta1) * g;
@@ -91,12 +92,14 @@ fn paper_oracle(optimizer: &Optimizer, w: f64, g: f64, s: &mut [f64; 2], learnin
     match *optimizer {
         Optimizer::Sgd(o) => w - learning_rate * (g + o.weight_decay * w),
         Optimizer::Momentum(o) => {
-            // At a constant rate the papers' velocity is -rate times ours.
+            // At a constant learning rate, the papers' velocity is `-learning_rate` times the kernel's
+            // velocity.
             s[0] = o.mu * s[0] - learning_rate * (g + o.weight_decay * w);
             w + s[0]
         }
         Optimizer::Nesterov(o) => {
-            // Bengio et al. 2013: w + mu^2 v - (1 + mu) rate g, with the velocity before the update.
+            // Bengio et al. 2013: `w + mu^2 v - (1 + mu) learning_rate g`, where v is the velocity before the
+            // update.
             let g = g + o.weight_decay * w;
             let next = w + o.mu * o.mu * s[0] - (1.0 + o.mu) * learning_rate * g;
             s[0] = o.mu * s[0] - learning_rate * g;
@@ -118,7 +121,7 @@ fn paper_oracle(optimizer: &Optimizer, w: f64, g: f64, s: &mut [f64; 2], learnin
         Optimizer::Adamw(o) => {
             w - learning_rate * (corrected(g, s, o.beta1, o.beta2, o.epsilon) + o.weight_decay * w)
         }
-        // Reddi et al. 2021, algorithm 2, by the mean difference D = -g, which is added.
+        // Reddi et al. 2021, algorithm 2, which adds the mean model delta D = -g.
         Optimizer::FedAdagrad(o) => {
             s[0] = o.beta1 * s[0] - (1.0 - o.beta1) * g;
             s[1] += g * g;
@@ -147,13 +150,14 @@ fn paper_oracle(optimizer: &Optimizer, w: f64, g: f64, s: &mut [f64; 2], learnin
     }
 }
 
-/// The weight decay, of those that have one.
+/// Returns the optimizer's weight decay, if it has one.
 fn weight_decay(optimizer: &mut Optimizer) -> Option<&mut f64> {
     let setting = optimizer.hyperparameters().into_iter().find(|setting| setting.name == "weight_decay");
     setting.map(|setting| setting.value)
 }
 
-/// Every optimizer that has a weight decay, with this one; and those that have none if it is 0.
+/// Returns every optimizer that supports weight decay, with its decay set to `decay`. If `decay` is 0, the
+/// other optimizers are included too.
 fn optimizers_with_decay(decay: f64) -> Vec<Optimizer> {
     let with = |mut optimizer: Optimizer| match weight_decay(&mut optimizer) {
         Some(value) => {
@@ -165,7 +169,7 @@ fn optimizers_with_decay(decay: f64) -> Vec<Optimizer> {
     Optimizer::all().into_iter().filter_map(with).collect()
 }
 
-/// Every optimizer without weight decay and, where it has one, with it.
+/// Returns every optimizer without weight decay, and again with weight decay if it supports that.
 pub(super) fn optimizer_cases() -> Vec<Optimizer> {
     [optimizers_with_decay(0.0), optimizers_with_decay(0.03125)].concat()
 }
@@ -179,7 +183,7 @@ fn initial_oracle_state<T: Copy + Default + From<f32>>(optimizer: &Optimizer) ->
     state
 }
 
-/// Numbers of either sign, none of them near 0.
+/// Returns random numbers of either sign, with magnitudes from 0.5 to 2.
 pub(super) fn random_values(rng: &mut Rng, len: usize) -> Vec<f32> {
     let number = |_| (0.5 + 1.5 * rng.unit()) as f32 * if rng.bits() & 1 == 0 { 1.0 } else { -1.0 };
     (0..len).map(number).collect()
@@ -189,7 +193,8 @@ pub(super) fn bits(values: &[f32]) -> Vec<u32> {
     values.iter().map(|value| value.to_bits()).collect()
 }
 
-/// `updates` updates of `values`, the gradients drawn from `seed` and the rate rising a little each time.
+/// Applies `updates` updates to `values`, sliced at `cuts`. The gradients are drawn from `seed`, and the
+/// learning rate rises slightly with each update.
 fn train(
     optimizer: &Optimizer,
     values: &[f32],
@@ -221,7 +226,8 @@ fn twenty_updates_match_scalar_loop_bitwise() {
     for optimizer in optimizer_cases() {
         let mut rng = Rng::new(1, RngPurpose::Delivery);
         let decay = weight_decay(&mut { optimizer }).map(|decay| *decay as f32).filter(|&decay| decay != 0.0);
-        // 1003 values: whole vectors and a remainder. A few special ones among them.
+        // 1003 parameters cover both full SIMD vectors and a remainder. The first few are floating-point edge
+        // cases.
         let mut values = random_values(&mut rng, 1003);
         values[0] = -0.0;
         values[1] = 0.0;
@@ -294,7 +300,7 @@ fn twenty_updates_follow_the_papers() {
 
 #[test]
 fn zero_weight_decay_matches_the_plain_formula() {
-    // -0 + 0 * 1 is +0, and 0 * inf is not a number: adding a decay of 0 would be seen.
+    // These cases would expose an added decay term of 0, because -0 + 0 * 1 is +0 and 0 * inf is NaN.
     for optimizer in &optimizers_with_decay(0.0) {
         for (w, g) in [(1.0, -0.0), (-0.0, -0.0), (-0.0, 0.0), (f32::INFINITY, 1.0)] {
             let (mut next, mut state) = ([f32::NAN], OptimizerState::new(optimizer, 1));
@@ -346,7 +352,7 @@ fn every_optimizer_minimizes_a_quadratic() {
     for optimizer in &optimizers_with_decay(0.0) {
         let mut values = vec![0.0_f32; 4];
         let mut state = OptimizerState::new(optimizer, 4);
-        // Adagrad's steps fade by themselves; the others' fade with the rate.
+        // Adagrad's steps shrink on their own. The other optimizers rely on the decaying learning rate.
         let peak = if optimizer.name().ends_with("adagrad") { 1.0 } else { 0.1 };
         for t in 0..2000 {
             let gradient: Vec<f32> = (0..4).map(|i| curvature[i] * (values[i] - bottom[i])).collect();
@@ -390,7 +396,7 @@ fn state_matches_its_declared_names_and_initial_values() {
 #[test]
 fn mismatched_lengths_or_state_panic() {
     for optimizer in Optimizer::all() {
-        // (values, next, gradient, state) lengths; the last is the nearest acceptable one.
+        // The lengths of `current`, `next`, the gradient and the state. The last case is a valid control.
         for (lengths, fits) in [
             ([3, 2, 3, 3], false),
             ([3, 3, 4, 3], false),

@@ -1,25 +1,27 @@
-//! Applies each change as it comes, and the velocity once in so many of them.
+//! Implements Delayed Nesterov, which applies each update immediately but applies momentum only once every
+//! `n` updates.
 
 use multiversion::multiversion;
 use serde::{Deserialize, Serialize};
 
 use super::{Hyperparameter, UpdatePass, assert_lengths};
 
-/// Delayed Nesterov (Liu et al. 2024, "Asynchronous Local-SGD Training for Language Modeling"),
-/// for workers that train by themselves and are waited for by nobody:
+/// Delayed Nesterov, an outer optimizer for asynchronous workers that take local steps (Liu et al. 2024,
+/// "Asynchronous Local-SGD Training for Language Modeling").
 ///
 /// ```text
-/// s = s + g;  w = w - rate g / n
-/// with every n-th:  v = mu v + s / n;  w = w - rate mu v;  s = 0
+/// every update:       s = s + g;  w = w - learning_rate g / n
+/// every n-th update:  v = mu v + s / n;  w = w - learning_rate mu v;  s = 0
 /// ```
 ///
-/// With momentum in each update, stale changes would build up a velocity that swings. `n` is the number of workers.
+/// If momentum were applied at every update, stale updates would make the velocity oscillate. `n` is the
+/// number of workers.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct DelayedNesterov {
-    /// What remains of the velocity.
+    /// The momentum factor, which is the fraction of the velocity retained at each momentum step.
     pub mu: f64,
-    /// Updates that share one step of the velocity.
+    /// The number of updates per momentum step.
     pub n: f64,
 }
 
@@ -45,10 +47,10 @@ impl DelayedNesterov {
     }
 }
 
-/// The kernel of [`DelayedNesterov`], with its rate, mu and n.
+/// Applies one [`DelayedNesterov`] update, including momentum if `is_momentum_step` is set.
 ///
 /// # Panics
-/// If the slices differ in length.
+/// Panics if the slices differ in length.
 #[multiversion(targets("x86_64+avx2"))]
 pub fn delayed_nesterov(
     current: &[f32],

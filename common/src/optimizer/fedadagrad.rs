@@ -1,4 +1,4 @@
-//! Divides each step by the size of all pseudo-gradients so far.
+//! Implements FedAdagrad, which divides each step by the root of the accumulated squared pseudo-gradients.
 
 use multiversion::multiversion;
 use serde::{Deserialize, Serialize};
@@ -11,21 +11,20 @@ use super::{Hyperparameter, UpdatePass};
 /// ```text
 /// m = beta1 m + (1 - beta1) g
 /// v = v + g^2        v = tau^2 before the first round
-/// w = w - rate m / (sqrt(v) + tau)
+/// w = w - learning_rate m / (sqrt(v) + tau)
 /// ```
 ///
-/// As in [`FedAdam`](super::FedAdam), g is minus the mean difference. There is no beta2: nothing is
-/// forgotten.
+/// As in [`FedAdam`](super::FedAdam), g is the negated mean of the clients' model deltas. There is no beta2,
+/// because v never decays.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct FedAdagrad {
-    /// What remains of the first moment after each round. The paper's experiments have 0: the step is along g
-    /// itself.
+    /// The decay rate of the first moment. The paper's experiments use 0, so that each step follows g itself.
     pub beta1: f64,
-    /// How adaptive it is: keeps the denominator from 0, and its square is the sum of squares before the
-    /// first round.
+    /// The degree of adaptivity. It is added to the denominator to avoid division by zero, and its square is
+    /// the default initial sum of squares.
     pub tau: f64,
-    /// The second moment before the first round, if not tau^2. Flower starts at 0.
+    /// The initial second moment, which defaults to tau^2. Flower starts at 0.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub v0: Option<f64>,
 }
@@ -52,11 +51,11 @@ impl FedAdagrad {
     }
 }
 
-/// The kernel of [`FedAdagrad`]; `first` holds the first moment and `sum` the sums of squares. It has no use
-/// for beta2.
+/// Applies one [`FedAdagrad`] step. `first` holds the first moment, and `sum` holds the accumulated squares.
+/// `factors.beta2` is ignored.
 ///
 /// # Panics
-/// If the slices differ in length.
+/// Panics if the slices differ in length.
 #[multiversion(targets("x86_64+avx2"))]
 pub fn fedadagrad(
     current: &[f32],

@@ -1,4 +1,5 @@
-//! Steps along the mean of the rounds' pseudo-gradients, divided by their recent size.
+//! Implements FedAdam, which steps along a moving average of the pseudo-gradients, divided by their root mean
+//! square.
 
 use multiversion::multiversion;
 use serde::{Deserialize, Serialize};
@@ -10,23 +11,23 @@ use super::{Hyperparameter, UpdatePass, assert_lengths};
 /// ```text
 /// m = beta1 m + (1 - beta1) g
 /// v = beta2 v + (1 - beta2) g^2        v = tau^2 before the first round
-/// w = w - rate m / (sqrt(v) + tau)
+/// w = w - learning_rate m / (sqrt(v) + tau)
 /// ```
 ///
-/// The paper takes the mean D of the clients' differences and adds; here, as for every optimizer, the
-/// gradient is g = -D and is taken away. That gives the same values. Nothing corrects the bias of the
-/// averages, as the paper does not, so this is not [`Adam`](super::Adam) fed with differences.
+/// The paper adds a step along D, the mean of the clients' model deltas. Like every optimizer here, this one
+/// subtracts a step along the gradient g = -D, which gives the same parameters. As in the paper, there is no
+/// bias correction, so this differs from running [`Adam`](super::Adam) on model deltas.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct FedAdam {
-    /// What remains of the first moment after each round.
+    /// The decay rate of the first moment, per round.
     pub beta1: f64,
-    /// What remains of the second moment after each round.
+    /// The decay rate of the second moment, per round.
     pub beta2: f64,
-    /// How adaptive it is: keeps the denominator from 0, and its square is the second moment before the first
-    /// round.
+    /// The degree of adaptivity. It is added to the denominator to avoid division by zero, and its square is
+    /// the default initial second moment.
     pub tau: f64,
-    /// The second moment before the first round, if not tau^2. Flower starts at 0.
+    /// The initial second moment, which defaults to tau^2. Flower starts at 0.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub v0: Option<f64>,
 }
@@ -57,26 +58,26 @@ impl FedAdam {
     }
 }
 
-/// The numbers of one call of the kernels [`fedadam`], [`fedyogi`](super::fedyogi()) and
-/// [`fedadagrad`](super::fedadagrad()), the same for all values.
+/// The precomputed coefficients of one step of [`fedadam`], [`fedyogi`](super::fedyogi()) or
+/// [`fedadagrad`](super::fedadagrad()), which are the same for all parameters.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct FedFactors {
     /// The server's learning rate.
     pub learning_rate: f32,
-    /// What remains of the first moment.
+    /// The decay rate of the first moment.
     pub beta1: f32,
     /// 1 - beta1, computed in f64.
     pub one_minus_beta1: f32,
-    /// What remains of the second moment.
+    /// The decay rate of the second moment.
     pub beta2: f32,
     /// 1 - beta2, computed in f64.
     pub one_minus_beta2: f32,
-    /// Keeps the denominator from 0.
+    /// The term added to the denominator to avoid division by zero.
     pub tau: f32,
 }
 
 impl FedFactors {
-    /// Rounds each number once.
+    /// Computes the coefficients in f64, and rounds each to f32 once.
     pub fn new(learning_rate: f32, beta1: f64, beta2: f64, tau: f64) -> Self {
         Self {
             learning_rate,
@@ -94,10 +95,10 @@ pub(super) fn initial_second_moment(tau: f64) -> f32 {
     (tau * tau) as f32
 }
 
-/// The kernel of [`FedAdam`]; `first` and `second` hold the moments.
+/// Applies one [`FedAdam`] step. `first` and `second` hold the moments.
 ///
 /// # Panics
-/// If the slices differ in length.
+/// Panics if the slices differ in length.
 #[multiversion(targets("x86_64+avx2"))]
 pub fn fedadam(
     current: &[f32],
@@ -113,8 +114,8 @@ pub fn fedadam(
     });
 }
 
-/// What the three kernels of Reddi et al. share. `sized` gives the second moment that follows from the one
-/// before and the square of the gradient.
+/// The update loop shared by the three optimizers of Reddi et al. The closure `next_second_moment` computes
+/// the new second moment from the previous one and the squared gradient.
 #[inline(always)]
 pub(super) fn update_elements(
     current: &[f32],
@@ -139,8 +140,8 @@ pub(super) mod tests {
     use super::super::{Optimizer, OptimizerState, SliceUpdate, UpdateGradient};
     use super::*;
 
-    /// Holds an optimizer against three rounds of mean differences 1, 0.5 and -0.25 from the value 0 at rate
-    /// 0.1.
+    /// Checks the parameter after each of three rounds with the mean deltas 1, 0.5 and -0.25. The parameter
+    /// starts at 0, and the learning rate is 0.1.
     pub(in super::super) fn assert_three_rounds(optimizer: Optimizer, expected: [f64; 3]) {
         let (mut w, mut state) = ([0.0], OptimizerState::new(&optimizer, 1));
         for (difference, expected) in [1.0, 0.5, -0.25].into_iter().zip(expected) {
@@ -160,7 +161,7 @@ pub(super) mod tests {
 
     #[test]
     fn three_rounds_match_the_paper() {
-        // w = 0.1 * 0.1 / (sqrt(0.01 + 0.99 * 1e-6) + 1e-3) after the first.
+        // After the first round, w = 0.1 * 0.1 / (sqrt(0.01 + 0.99 * 1e-6) + 1e-3).
         assert_three_rounds(Optimizer::FedAdam(FedAdam::default()), [0.099_005_0, 0.223_604_9, 0.311_747_7]);
     }
 
@@ -177,8 +178,8 @@ pub(super) mod tests {
             state: &mut state,
             learning_rate: 0.1,
         });
-        // Adam's first step is the rate, here 0.1, whatever the gradient's size; a small one counts for
-        // little here.
+        // Adam's first step would equal the learning rate of 0.1, regardless of the gradient's magnitude.
+        // FedAdam takes a small step for a small gradient.
         assert!((next[0] - 0.005).abs() < 1e-6, "{}", next[0]);
     }
 }

@@ -1,4 +1,4 @@
-//! Steps as FedAdam does, with a second moment that falls no faster than the rounds justify.
+//! Implements FedYogi, a variant of FedAdam that limits how fast the second moment can fall.
 
 use multiversion::multiversion;
 use serde::{Deserialize, Serialize};
@@ -6,29 +6,30 @@ use serde::{Deserialize, Serialize};
 use super::fedadam::{self, FedAdam, FedFactors};
 use super::{Hyperparameter, UpdatePass};
 
-/// FedYogi (Reddi et al. 2021, "Adaptive Federated Optimization", algorithm 2, after Zaheer et al. 2018,
+/// FedYogi (Reddi et al. 2021, "Adaptive Federated Optimization", algorithm 2, based on Zaheer et al. 2018,
 /// "Adaptive Methods for Nonconvex Optimization").
 ///
 /// ```text
 /// m = beta1 m + (1 - beta1) g
 /// v = v - (1 - beta2) g^2 sign(v - g^2)        sign(0) = 0; v = tau^2 before the first round
-/// w = w - rate m / (sqrt(v) + tau)
+/// w = w - learning_rate m / (sqrt(v) + tau)
 /// ```
 ///
-/// The second moment moves by what the gradient's square allows and not by its distance from it, so that a
-/// single quiet round does not let the next step grow. As in [`FedAdam`], g is minus the mean difference and
-/// no bias is corrected.
+/// The second moment changes in proportion to g^2 instead of v - g^2, so one round with a small gradient does
+/// not inflate the next step. As in [`FedAdam`], g is the negated mean of the clients' model deltas, and
+/// there is no bias correction.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct FedYogi {
-    /// What remains of the first moment after each round.
+    /// The decay rate of the first moment, per round.
     pub beta1: f64,
-    /// 1 - beta2 of a gradient's square goes into the second moment.
-    pub beta2: f64,
-    /// How adaptive it is: keeps the denominator from 0, and its square is the second moment before the first
+    /// The coefficient of the second moment, which changes by 1 - beta2 times the squared gradient in each
     /// round.
+    pub beta2: f64,
+    /// The degree of adaptivity. It is added to the denominator to avoid division by zero, and its square is
+    /// the default initial second moment.
     pub tau: f64,
-    /// The second moment before the first round, if not tau^2. Flower starts at 0.
+    /// The initial second moment, which defaults to tau^2. Flower starts at 0.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub v0: Option<f64>,
 }
@@ -60,10 +61,10 @@ impl FedYogi {
     }
 }
 
-/// The kernel of [`FedYogi`]; `first` and `second` hold the moments.
+/// Applies one [`FedYogi`] step. `first` and `second` hold the moments.
 ///
 /// # Panics
-/// If the slices differ in length.
+/// Panics if the slices differ in length.
 #[multiversion(targets("x86_64+avx2"))]
 pub fn fedyogi(
     current: &[f32],
@@ -76,7 +77,7 @@ pub fn fedyogi(
     let one_minus_beta2 = factors.one_minus_beta2;
     fedadam::update_elements(current, next, gradient, first, second, factors, |v, square| {
         let change = one_minus_beta2 * square;
-        // Two comparisons and not f32::signum, whose sign of 0 is 1.
+        // Use two comparisons, because `f32::signum` returns 1 for 0.
         if v > square {
             v - change
         } else if v < square {

@@ -1,36 +1,36 @@
-//! Turns a gradient into new values, one slice of a variable at a time.
+//! Implements the server optimizers, which apply a gradient to one slice of a variable at a time.
 //!
-//! | optimizer | state per value | bytes read and written per value |
-//! |---|---|---|
-//! | [`Sgd`] | none | 8 + 4 |
-//! | [`Momentum`], heavy ball and Nesterov | velocity | 12 + 8 |
-//! | [`Adagrad`] | sum of squares | 12 + 8 |
-//! | [`Rmsprop`] | mean of squares | 12 + 8 |
-//! | [`Adam`], [`Adamw`] | first and second moment | 16 + 12 |
-//! | [`Delayed`] | velocity, sum of gradients | 16 + 12 |
-//! | [`FedAdagrad`] | first moment, sum of squares | 16 + 12 |
-//! | [`FedAdam`], [`FedYogi`] | first and second moment | 16 + 12 |
+//! `Optimizer` holds the hyperparameters, `OptimizerState` holds a slice's state, and `UpdatePass` computes
+//! one update. Per parameter, the optimizers have this state and memory traffic:
 //!
-//! Every kernel is one pass over memory. It reads the present values and writes the next ones: apart, if the
-//! present ones may still be on their way to a worker, and in place if nobody reads them. All kernels are
-//! elementwise, and use only `+ - * /` and square root in a fixed order, without fused multiply-add. So a
-//! value's bits depend only on that value's own history, not on how a variable is cut into slices, nor on the
-//! width of the machine's vectors.
+//! - [`Sgd`] has no state. It reads 8 bytes and writes 4.
+//! - [`Momentum`] (heavy ball and Nesterov) stores a velocity, [`Adagrad`] a sum of squares, and [`Rmsprop`]
+//!   a mean of squares. They read 12 bytes and write 8.
+//! - [`Adam`], [`Adamw`], [`FedAdam`] and [`FedYogi`] store two moments, [`FedAdagrad`] a first moment and a
+//!   sum of squares, and [`DelayedNesterov`] a velocity and a sum of gradients. They read 16 bytes and
+//!   write 12.
 //!
-//! On x86-64 each kernel exists for SSE2 and for AVX2, and the processor decides which one runs. With SSE2
-//! Adam was limited by division and square root; AVX2 took it from 46 to 80 GB/s in the cache.
+//! Every kernel makes one pass over memory. It writes the new parameters to a separate buffer if the current
+//! ones may still be in transit to a worker, and in place if they have no readers. All kernels are
+//! elementwise, and use only `+ - * /` and square root in a fixed order, without fused multiply-add. Each
+//! parameter therefore depends only on its own history, and is bitwise identical for any slicing and any
+//! vector width.
 //!
-//! Weight decay adds `decay * w` to the gradient (L2); only [`Adamw`] takes it from the value itself. If it
-//! is 0, the term is left out rather than added, so that the bits are those of the plain formula even for -0
-//! and infinities.
+//! On x86-64, each kernel is compiled for SSE2 and AVX2, and the CPU's features select one at run time. With
+//! SSE2, Adam is limited by division and square root. AVX2 raises its in-cache throughput from 46 to 80 GB/s.
 //!
-//! In federated averaging the gradient is minus the weighted mean of the clients' differences.
-//! [`FedAdagrad`], [`FedAdam`] and [`FedYogi`] are made for it. They have no weight decay, which belongs to
-//! the clients' training.
+//! Weight decay adds `decay * w` to the gradient (an L2 penalty), except in [`Adamw`], which shrinks the
+//! parameter directly. A decay of 0 omits the term, so the result is bitwise identical to the plain formula
+//! even for -0 and infinities.
 //!
-//! A new optimizer is a file with its settings, their ranges, its kernel and its source; a variant of
-//! [`Optimizer`] with its arms here; an oracle in `conformance.rs`; and its default rate in `default_rate` of
-//! `cli/src/recipe.rs`.
+//! In federated averaging, the gradient is the negated weighted mean of the clients' model deltas.
+//! [`FedAdagrad`], [`FedAdam`] and [`FedYogi`] are designed for this case. They have no weight decay, because
+//! that belongs in the clients' local training.
+//!
+//! # Adding an optimizer
+//! Add a file with the hyperparameters, their ranges, the kernel and a citation. Add a variant to
+//! [`Optimizer`], list it in `Optimizer::all`, and add its match arms here and in `pass.rs`. Then add its
+//! oracles to `conformance.rs`, and its default learning rate to `cli/src/config/plan.rs`.
 
 mod adagrad;
 mod adam;
@@ -66,11 +66,11 @@ pub use rmsprop::{Rmsprop, RmspropFactors, rmsprop};
 pub use sgd::{Sgd, sgd};
 pub use text::OptimizerError;
 
-/// How the server turns a gradient into new values.
+/// A server optimizer with its hyperparameters.
 ///
-/// In TOML it is a table whose `name` chooses the optimizer; what is not written has its default. As a flag
-/// it is `adam` or `adam:beta1=0.9,epsilon=1e-8`. Reading TOML does not check ranges: call
-/// [`Optimizer::check`].
+/// In TOML, this is a table whose `name` selects the optimizer, and omitted hyperparameters take their
+/// defaults. As a flag, it is written as `adam` or `adam:beta1=0.9,epsilon=1e-8`. Deserializing TOML does not
+/// validate ranges, so call [`Optimizer::check`] afterward.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "name", rename_all = "lowercase")]
 #[expect(missing_docs, reason = "each variant is documented at its type")]
@@ -94,40 +94,43 @@ impl Default for Optimizer {
     }
 }
 
-/// One application of a gradient to one slice of a variable. All slices are equally long.
+/// The inputs and outputs of one optimizer step on one slice of a variable. All buffers must have the same
+/// length.
 #[derive(Debug)]
 pub struct SliceUpdate<'a> {
-    /// The present values, if they must be kept. Otherwise `next` holds them.
+    /// The current parameters, if they must be preserved. If this is `None`, `next` holds them and is updated
+    /// in place.
     pub current: Option<&'a [f32]>,
-    /// The place of the new values. Its content is overwritten.
+    /// The buffer that is overwritten with the new parameters.
     pub next: &'a mut [f32],
     /// The gradient of the loss at (or near) `current`.
     pub gradient: UpdateGradient<'a>,
-    /// What the optimizer remembers of this slice. The update changes it.
+    /// The slice's optimizer state, which the update modifies.
     pub state: &'a mut OptimizerState,
     /// The learning rate of this update.
     pub learning_rate: f32,
 }
 
-/// What an optimizer remembers of one slice between updates. A clone shares its vectors, and an update of
-/// either leaves the other as it is.
+/// The state that an optimizer retains for one slice between updates, such as momentum. Clones share their
+/// vectors with copy-on-write, so updating one clone does not affect another.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct OptimizerState {
-    /// One value per value of the slice and per name in [`Optimizer::state_names`], in that order.
+    /// One state vector for each name in [`Optimizer::state_names`], in that order. Each has one element per
+    /// parameter of the slice.
     pub vectors: Vec<Arc<Vec<f32>>>,
-    /// Updates of this slice so far; Adam's bias correction needs it.
+    /// The number of updates applied to this slice so far, which Adam's bias correction needs.
     pub updates: u64,
 }
 
 impl OptimizerState {
-    /// The state of a slice of `len` values before its first update: what [`Optimizer::initial_state`] says.
+    /// Creates the state for a slice of `len` parameters, filled according to [`Optimizer::initial_state`].
     pub fn new(optimizer: &Optimizer, len: usize) -> Self {
         let vectors = optimizer.initial_state().into_iter().map(|value| Arc::new(vec![value; len])).collect();
         Self { vectors, updates: 0 }
     }
 
-    /// Whether something else holds these vectors, too. If nothing does, that cannot change while the caller
-    /// has the state.
+    /// Whether any state vector has another owner. If not, none can gain one while the caller holds the
+    /// state.
     pub fn is_shared(&self) -> bool {
         self.vectors.iter().any(|vector| Arc::strong_count(vector) > 1)
     }
@@ -151,7 +154,7 @@ impl Optimizer {
         ]
     }
 
-    /// Its name in flags and files.
+    /// Returns the optimizer's name, as used in flags and files.
     pub fn name(&self) -> &'static str {
         match self {
             Self::Sgd(_) => "sgd",
@@ -168,7 +171,7 @@ impl Optimizer {
         }
     }
 
-    /// What it remembers per value, for checkpoints.
+    /// Returns the names of the optimizer's state vectors, as used in checkpoints.
     pub fn state_names(&self) -> &'static [&'static str] {
         match self {
             Self::Sgd(_) => &[],
@@ -183,12 +186,12 @@ impl Optimizer {
         }
     }
 
-    /// How many values it remembers per value of the model.
+    /// Returns the number of state vectors, which is the number of floats of state per parameter.
     pub fn state_vectors(&self) -> usize {
         self.state_names().len()
     }
 
-    /// What each vector of the state is filled with before the first update, in the order of
+    /// Returns the initial fill value of each state vector, in the order of
     /// [`state_names`](Self::state_names).
     pub fn initial_state(&self) -> Vec<f32> {
         match self {
@@ -201,21 +204,25 @@ impl Optimizer {
         }
     }
 
-    /// Applies one gradient to one slice, and counts it in the slice's state. The state's vectors change in
-    /// place; those that are shared are copied first.
+    /// Applies one gradient to one slice, and increments the slice's update count. The state vectors are
+    /// updated in place, after copying any that are shared.
     ///
     /// # Panics
-    /// If the slices or the state's vectors differ in length, or the state is another optimizer's.
+    /// Panics if the buffers or state vectors differ in length, or the state has the wrong number of vectors
+    /// for this optimizer.
     pub fn update(&self, update: SliceUpdate<'_>) {
         self.begin(None, update).apply();
     }
 
-    /// Counts an update that is to be computed in parts. If `before` is given, it has the state's vectors before
-    /// the update, and they stay as they are: the content of those in `update.state` is overwritten. That takes
-    /// no further pass over memory.
+    /// Increments the slice's update count, and returns a pending update that can be computed in parts.
+    ///
+    /// If `previous_state` is given, the state is updated out of place: `previous_state` supplies the old
+    /// vectors and stays unchanged, and the vectors in `update.state` are overwritten. This takes no extra
+    /// pass over memory.
     ///
     /// # Panics
-    /// As [`update`](Self::update), and if there are not as many vectors in `before` as in the state.
+    /// Panics if [`update`](Self::update) would, or if `previous_state` and the state have different numbers
+    /// of vectors.
     pub fn begin<'a>(
         &self,
         previous_state: Option<&'a [Arc<Vec<f32>>]>,
@@ -224,7 +231,7 @@ impl Optimizer {
         UpdatePass::new(self, previous_state, update)
     }
 
-    /// Its weight decay, if it has one.
+    /// Returns a mutable reference to the optimizer's weight decay, if it has one.
     pub fn weight_decay_mut(&mut self) -> Option<&mut f64> {
         self.hyperparameters()
             .into_iter()
@@ -232,7 +239,8 @@ impl Optimizer {
             .map(|setting| setting.value)
     }
 
-    /// Its optional setting `v0`, if it has one. That is among its [`hyperparameters`](Self::hyperparameters) only while it is set.
+    /// Returns the optional initial second moment `v0`, if the optimizer supports it.
+    /// [`hyperparameters`](Self::hyperparameters) includes `v0` only when it is set.
     fn v0_mut(&mut self) -> Option<&mut Option<f64>> {
         match self {
             Self::FedAdagrad(FedAdagrad { v0, .. })
@@ -258,9 +266,10 @@ impl Optimizer {
     }
 }
 
-/// A hyper-parameter under the name of its field.
+/// A mutable reference to a hyperparameter, with its field name and valid range.
 ///
-/// Hyper-parameters are f64, so that 1 - beta and beta^t lose nothing before the kernel's f32.
+/// Hyperparameters are f64, so that 1 - beta and beta^t lose no precision before they are rounded to f32 for
+/// the kernel.
 struct Hyperparameter<'a> {
     name: &'static str,
     value: &'a mut f64,
@@ -268,18 +277,19 @@ struct Hyperparameter<'a> {
 }
 
 impl<'a> Hyperparameter<'a> {
-    /// A factor of a fading average. As f32 the largest is still below 1.
+    /// The decay rate of an exponential moving average. The upper limit is still below 1 in f32.
     fn decay_factor(name: &'static str, value: &'a mut f64) -> Self {
         Self { name, value, range: 0.0..=0.999_999 }
     }
 
-    /// The term that keeps a denominator from 0. Below the smallest it would itself be 0 as f32.
+    /// The term added to a denominator to avoid division by zero. The lower limit keeps it from underflowing
+    /// to 0 in f32.
     fn epsilon(value: &'a mut f64) -> Self {
         Self { name: "epsilon", value, range: 1e-37..=1e6 }
     }
 
-    /// The tau of Reddi et al. Below the smallest its square, which the second moment starts at, would lose
-    /// digits as f32.
+    /// The adaptivity term tau (Reddi et al.). Its square is the initial second moment, and the lower limit
+    /// keeps that square from losing precision in f32.
     fn tau(value: &'a mut f64) -> Self {
         Self { name: "tau", value, range: 1e-18..=1e6 }
     }

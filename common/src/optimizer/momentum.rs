@@ -1,38 +1,41 @@
-//! Steps along a velocity that the gradients build up: heavy-ball and Nesterov momentum.
+//! Implements SGD with heavy-ball or Nesterov momentum.
 
 use multiversion::multiversion;
 use serde::{Deserialize, Serialize};
 
 use super::{Hyperparameter, UpdatePass, assert_lengths};
 
-/// The settings of both kinds of momentum. The rate stands outside the velocity, so that a new rate holds for
-/// all of it at once, as in most libraries. The papers keep it within. At a constant rate that is the same.
+/// The hyperparameters of heavy-ball and Nesterov momentum.
+///
+/// As in most libraries, the velocity does not include the learning rate, so a new learning rate immediately
+/// applies to the whole velocity. The papers include it in the velocity, which is equivalent at a constant
+/// learning rate.
 ///
 /// Heavy ball (Polyak 1964, "Some methods of speeding up the convergence of iteration methods"; Sutskever et
 /// al. 2013, "On the importance of initialization and momentum in deep learning", equations 1 and 2):
 ///
 /// ```text
 /// v = mu v + g
-/// w = w - rate v
+/// w = w - learning_rate v
 /// ```
 ///
-/// Nesterov's accelerated gradient (Nesterov 1983; Sutskever et al. 2013, equations 3 and 4), in the form of
+/// Nesterov's accelerated gradient (Nesterov 1983; Sutskever et al. 2013, equations 3 and 4) uses the form of
 /// Bengio, Boulanger-Lewandowski and Pascanu 2013, "Advances in optimizing recurrent networks", section 3.5,
-/// which takes the gradient at the values that workers hold:
+/// which evaluates the gradient at the parameters that workers hold:
 ///
 /// ```text
 /// v = mu v + g
-/// w = w - rate (g + mu v)
+/// w = w - learning_rate (g + mu v)
 /// ```
 ///
-/// With u = w + rate mu v for the paper's parameters, at a constant rate, this is the paper's update: its
-/// gradient is taken at u - rate mu v, which is w.
+/// At a constant learning rate, this equals the paper's update with the parameters
+/// `u = w + learning_rate mu v`. The paper evaluates the gradient at `u - learning_rate mu v`, which is w.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Momentum {
-    /// What remains of the velocity after each update.
+    /// The momentum factor, which is the fraction of the velocity retained at each update.
     pub mu: f64,
-    /// L2: `g + weight_decay w` takes the place of g.
+    /// The L2 penalty. The gradient g is replaced by `g + weight_decay w`.
     pub weight_decay: f64,
 }
 
@@ -65,10 +68,10 @@ impl Momentum {
     }
 }
 
-/// The kernel of heavy-ball momentum.
+/// Applies one step of heavy-ball momentum.
 ///
 /// # Panics
-/// If the slices differ in length.
+/// Panics if the slices differ in length.
 #[multiversion(targets("x86_64+avx2"))]
 pub fn momentum(
     current: &[f32],
@@ -82,10 +85,10 @@ pub fn momentum(
     update_elements(current, next, gradient, velocity, (learning_rate, mu, decay), |_, v| v);
 }
 
-/// The kernel of Nesterov's momentum.
+/// Applies one step of Nesterov momentum.
 ///
 /// # Panics
-/// If the slices differ in length.
+/// Panics if the slices differ in length.
 #[multiversion(targets("x86_64+avx2"))]
 pub fn nesterov(
     current: &[f32],
@@ -99,7 +102,8 @@ pub fn nesterov(
     update_elements(current, next, gradient, velocity, (learning_rate, mu, decay), |g, v| g + mu * v);
 }
 
-/// Steps along what `direction` makes of the gradient and the new velocity.
+/// The update loop for both kinds of momentum. `direction` computes the step direction from the gradient and
+/// the new velocity.
 #[inline(always)]
 fn update_elements(
     current: &[f32],
@@ -141,7 +145,8 @@ mod tests {
 
     #[test]
     fn server_momentum_matches_fedavgm() {
-        // Hsu et al. 2019: momentum 0.9, server rate 1, pseudo-gradient minus the mean delta.
+        // FedAvgM (Hsu et al. 2019) with momentum 0.9 and a server learning rate of 1. The pseudo-gradient is
+        // the negated mean delta.
         for (kernel, after) in [(momentum as Kernel, [1.0, 2.4, 3.41]), (nesterov, [1.9, 3.66, 4.319])] {
             let (mut w, mut velocity) = ([0.0], [0.0]);
             for (delta, expected) in [1.0_f32, 0.5, -0.25].into_iter().zip(after) {

@@ -1,4 +1,8 @@
-//! Runs an optimizer's kernel over one slice or a part of it.
+//! Runs an optimizer's kernel over a slice, or part of one, in cache-sized blocks.
+//!
+//! An `UpdatePass` is a pending update that can be split across threads. Its `UpdateGradient` is either
+//! already in memory or computed one block at a time. Kernels are elementwise, so the result is bitwise
+//! identical however the work is split.
 
 use std::fmt;
 use std::ops::Range;
@@ -8,43 +12,46 @@ use multiversion::multiversion;
 
 use super::{Optimizer, SliceUpdate, assert_lengths};
 
-/// Values at a time if the state is written apart, or if values change in place: few enough for the nearest
-/// caches, and whole pages, since shorter copies were slower (512: twice as long for 64 Mi values).
+/// The number of parameters per block when the state is updated out of place, or the parameters in place.
+///
+/// A block fits in the fastest caches. It spans a whole page because shorter copies are slower: blocks of 512
+/// took twice as long for 64 Mi parameters.
 const BLOCK: usize = 1024;
-/// Values at a time if the next ones are read as soon as they are there.
+/// The number of updated parameters that are passed to a visitor at a time.
 const VISITOR_BLOCK: usize = 4 * BLOCK;
-/// Values that count as changed or unchanged together.
+/// The number of parameters that one bit of an `UnchangedMask` covers.
 pub(super) const CHANGE_TRACKING_BLOCK: usize = crate::placement::BLOCK as usize;
-/// Most vectors of any optimizer's state.
+/// The maximum number of state vectors of any optimizer.
 const STATE_VECTORS_MAX: usize = 2;
 
-/// Writes a range of a gradient into a block that is as long. It is given the present values of the same
-/// range.
+/// A callback that computes one range of a gradient. Its arguments are the range, the current parameters in
+/// that range, and an output buffer of the same length.
 pub type GradientFn<'a> = dyn Fn(Range<usize>, &[f32], &mut [f32]) + Sync + 'a;
 
 /// The source of an update's gradient.
 #[derive(Clone, Copy)]
 pub enum UpdateGradient<'a> {
-    /// The gradient is there.
+    /// The whole gradient is already in memory.
     Materialized(&'a [f32]),
-    /// The gradient is made when it is needed. Each range of it is written into a block that is as long, and
-    /// still in the nearest cache when the optimizer reads it. Each value must be the same however the slice
-    /// is cut into blocks.
+    /// The gradient is computed on demand, one block at a time, so that each block is still in the L1 cache
+    /// when the optimizer reads it. The elements must not depend on how the slice is divided into blocks.
     Lazy {
-        /// Makes a range of the gradient.
+        /// The callback that computes a range of the gradient.
         compute: &'a GradientFn<'a>,
-        /// The number of values at a time, if nothing else asks for longer blocks.
+        /// The preferred block size. An out-of-place state update always uses large blocks.
         block_size: GradientBlockSize,
     },
 }
 
-/// How many values of a gradient are made at a time: fewer if it is made of several others.
+/// The number of elements of a lazy gradient to compute at a time. Small blocks suit a gradient that combines
+/// several others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum GradientBlockSize {
-    /// 256: the mean of four gradients of 16 Mi values and a step of SGD took a quarter longer in blocks of
-    /// 1024.
+    /// 256 elements. Averaging four gradients of 16 Mi elements and taking an SGD step took 25% longer with
+    /// blocks of 1024.
     Small,
-    /// 1024: int8 decoded and applied to 199,210 values took 46 us in blocks of 256 and 38 in these.
+    /// 1024 elements. Decoding int8 and applying it to 199,210 parameters took 38 us, compared with 46 us for
+    /// blocks of 256.
     Large,
 }
 
@@ -57,30 +64,32 @@ impl fmt::Debug for UpdateGradient<'_> {
     }
 }
 
-/// Reads next values. It is given their place in the slice, the values, and which of them have not changed.
+/// A callback that reads updated parameters. Its arguments are their offset in the slice, the parameters, and
+/// the mask of unchanged blocks.
 type BlockVisitor<'a> = dyn FnMut(usize, &[f32], UnchangedMask) + Send + 'a;
 
-/// A bit for each [`BLOCK`](crate::placement::BLOCK) of up to 4,096 values, the first lowest: 1 if an update
-/// has not changed it.
+/// A mask of the blocks that an update left unchanged. It has one bit per [`BLOCK`](crate::placement::BLOCK)
+/// parameters, starting at the lowest bit, and covers up to 4,096 parameters.
 pub type UnchangedMask = u64;
 
-/// An update of a slice that has been counted, and is still to be computed. It can be [`split_at`](Self::split_at) into
-/// parts, which different threads may compute in any order.
+/// A pending optimizer step on a slice, which has been counted but not yet computed.
+/// [`split_at`](Self::split_at) divides it into parts that different threads may compute in any order.
 pub struct UpdatePass<'a> {
     optimizer: Optimizer,
     pub(super) learning_rate: f32,
     update_number: u64,
-    /// The place of this part in the slice.
+    /// The offset of this part in the slice.
     start: usize,
-    /// `None` if the present values are in `next`.
+    /// The current parameters, or `None` if `next` holds them and is updated in place.
     current: Option<&'a [f32]>,
     next: &'a mut [f32],
     gradient: UpdateGradient<'a>,
-    /// As many vectors as the optimizer has. The rest are empty.
+    /// The output state vectors. Entries that the optimizer does not use are empty.
     next_state: [&'a mut [f32]; STATE_VECTORS_MAX],
-    /// `None` if the state before the update is in `after`.
+    /// The state before the update, or `None` if `next_state` holds it and is updated in place.
     previous_state: Option<[&'a [f32]; STATE_VECTORS_MAX]>,
-    /// Reads the next values as soon as they are there. Parts have no reader.
+    /// A callback that reads the new parameters as soon as they are computed. Parts returned by `split_at`
+    /// have none.
     visitor: Option<&'a mut BlockVisitor<'a>>,
 }
 
@@ -135,20 +144,20 @@ impl<'a> UpdatePass<'a> {
         }
     }
 
-    /// The number of this update, from 1.
+    /// Returns the number of this update, counted from 1.
     pub(super) fn update_number(&self) -> u64 {
         self.update_number
     }
 
-    /// The number of values that it updates.
+    /// Returns the number of parameters that this pass updates.
     pub fn parameter_count(&self) -> usize {
         self.next.len()
     }
 
-    /// Cuts the update into that of its first `at` values and that of the others.
+    /// Splits the update into one for the first `at` parameters and one for the rest.
     ///
     /// # Panics
-    /// If it has fewer values.
+    /// Panics if the update has fewer than `at` parameters.
     pub fn split_at(self, at: usize) -> (Self, Self) {
         let Self {
             optimizer,
@@ -202,9 +211,11 @@ impl<'a> UpdatePass<'a> {
         (left, right)
     }
 
-    /// Computes the update, from the last part to the first. Calls `visitor` with the place of each part in the
-    /// slice, its next values, which are still in the nearest cache, and which of them have not changed.
-    /// Parts begin at multiples of [`BLOCK`](crate::placement::BLOCK) values from the slice's first one.
+    /// Computes the update in chunks, from last to first, and calls `visitor` after each chunk.
+    ///
+    /// The visitor receives the chunk's offset in the slice, its new parameters while they are still in the
+    /// L1 cache, and the mask of unchanged blocks. Offsets are multiples of
+    /// [`BLOCK`](crate::placement::BLOCK).
     pub fn apply_and_visit(self, mut visitor: impl FnMut(usize, &[f32], UnchangedMask) + Send) {
         let Self {
             optimizer,
@@ -251,18 +262,17 @@ impl<'a> UpdatePass<'a> {
         }
     }
 
-    /// Whether values change in place, or the kernel is to tell which ones have not changed.
+    /// Whether the parameters are updated in place, or a visitor needs to know which blocks are unchanged.
     pub(super) fn is_tracking_changes(&self) -> bool {
         self.current.is_none() || self.visitor.is_some()
     }
 
-    /// Calls the kernel with the present values, the place of the next ones, the gradient, and the state's
-    /// vectors.
+    /// Calls `kernel` with the current parameters, the output buffer, the gradient and the state vectors.
     ///
-    /// Memory is read and written once. If the state is written apart, each block of it is copied just before
-    /// the kernel changes the copy, which is then still in the nearest cache. So are a block of a gradient
-    /// that is made, and the copy of a block of values that change in place. Kernels are elementwise, so
-    /// blocks change no bits.
+    /// Main memory is read and written only once. For an out-of-place state update, each block of state is
+    /// copied just before the kernel modifies the copy, so the copy is still in the L1 cache. The same holds
+    /// for a block of a lazy gradient, and for the temporary copy of parameters that are updated in place.
+    /// Kernels are elementwise, so blocking does not affect the result.
     pub(super) fn run<const N: usize>(self, kernel: impl Fn(&[f32], &mut [f32], &[f32], [&mut [f32]; N])) {
         let Self { start, current, next, gradient, mut next_state, previous_state, visitor, .. } = self;
         let next_state: &mut [&mut [f32]; N] =
@@ -293,9 +303,10 @@ impl<'a> UpdatePass<'a> {
         });
     }
 
-    /// Calls one of the kernels of an optimizer without state. `in_place` is given the values to change and
-    /// the gradient. `apart` is given the present values, the place of the next ones, and the gradient. Both
-    /// return which values have not changed.
+    /// Runs one of the two kernels of a stateless optimizer.
+    ///
+    /// `in_place` receives the parameters to modify and the gradient. `out_of_place` receives the current
+    /// parameters, the output buffer and the gradient. Both return the mask of unchanged blocks.
     pub(super) fn run_without_state(
         self,
         in_place: impl Fn(&mut [f32], &[f32]) -> UnchangedMask,
@@ -316,11 +327,11 @@ impl<'a> UpdatePass<'a> {
     }
 }
 
-/// Has `compute` make the next values, `step` at a time, and shows them to the reader. `compute` returns which of
-/// them have not changed.
+/// Calls `update_block` on `block_len` parameters at a time, and passes the results to the visitor.
+/// `update_block` returns the mask of unchanged blocks.
 ///
-/// The last values are made first. Those of a push came last, and the first ones are sent first, so both are
-/// more likely to be in a cache.
+/// The slice is processed from back to front. The end of a push arrived most recently, and the start of the
+/// parameters is sent first, so this order makes both more likely to be cached.
 fn update_blocks(
     next: &mut [f32],
     start: usize,
@@ -343,7 +354,7 @@ fn update_blocks(
 }
 
 impl<'a> UpdateGradient<'a> {
-    /// The number of values that are computed together.
+    /// Returns the number of parameters to update at a time.
     fn block_len(self, is_state_out_of_place: bool) -> usize {
         match self {
             Self::Lazy { block_size: GradientBlockSize::Small, .. } if !is_state_out_of_place => BLOCK / 4,
@@ -351,8 +362,8 @@ impl<'a> UpdateGradient<'a> {
         }
     }
 
-    /// This block of the gradient. If it is not there, it is written to `made`, for which `current` has the
-    /// present values. The part begins at `start`.
+    /// Returns one block of the gradient. A lazy gradient is computed into `buffer`, from the parameters in
+    /// `current`. `block` is relative to `start`, the offset of this part in the slice.
     fn block<'m>(self, start: usize, block: Range<usize>, current: &[f32], buffer: &'m mut [f32]) -> &'m [f32]
     where
         'a: 'm,
@@ -368,13 +379,13 @@ impl<'a> UpdateGradient<'a> {
     }
 }
 
-/// Which of these values have not changed, bit for bit.
+/// Returns the mask of the blocks that are bitwise identical in `before` and `after`.
 #[multiversion(targets("x86_64+avx2"))]
 fn unchanged_mask(before: &[f32], after: &[f32]) -> UnchangedMask {
     let blocks = before.chunks(CHANGE_TRACKING_BLOCK).zip(after.chunks(CHANGE_TRACKING_BLOCK)).enumerate();
     blocks.fold(0, |all, (i, (before, after))| {
         let differ = |(before, after): (&f32, &f32)| before.to_bits() ^ after.to_bits();
-        // Mostly the first value shows that a block has changed.
+        // The first element is usually enough to show that a block has changed.
         let is_same = differ((&before[0], &after[0])) == 0
             && before.iter().zip(after).map(differ).fold(0, |all, bits| all | bits) == 0;
         all | UnchangedMask::from(is_same) << i

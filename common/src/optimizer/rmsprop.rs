@@ -1,4 +1,4 @@
-//! Divides each step by the size of recent gradients.
+//! Implements RMSProp, which divides each step by the root mean square of recent gradients.
 
 use multiversion::multiversion;
 use serde::{Deserialize, Serialize};
@@ -9,18 +9,19 @@ use super::{Hyperparameter, UpdatePass, assert_lengths};
 ///
 /// ```text
 /// s = rho s + (1 - rho) g^2
-/// w = w - rate g / (sqrt(s) + epsilon)
+/// w = w - learning_rate g / (sqrt(s) + epsilon)
 /// ```
 ///
-/// The mean starts at 0 and its start is not corrected: the first step has the size rate / sqrt(1 - rho).
+/// The moving average starts at 0 and has no bias correction, so the first step has the size
+/// `learning_rate / sqrt(1 - rho)`.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Rmsprop {
-    /// What remains of the mean of squares after each update.
+    /// The decay rate of the moving average of squared gradients.
     pub rho: f64,
-    /// Keeps the denominator from 0.
+    /// The term added to the denominator to avoid division by zero.
     pub epsilon: f64,
-    /// L2: `g + weight_decay w` takes the place of g.
+    /// The L2 penalty. The gradient g is replaced by `g + weight_decay w`.
     pub weight_decay: f64,
 }
 
@@ -45,21 +46,21 @@ impl Rmsprop {
     }
 }
 
-/// The numbers of one call of the kernel, the same for all values.
+/// The precomputed coefficients of one RMSProp step, which are the same for all parameters.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct RmspropFactors {
     /// The learning rate.
     pub learning_rate: f32,
-    /// What remains of the mean.
+    /// The decay rate of the moving average of squared gradients.
     pub rho: f32,
     /// 1 - rho, computed in f64.
     pub one_minus_rho: f32,
-    /// Keeps the denominator from 0.
+    /// The term added to the denominator to avoid division by zero.
     pub epsilon: f32,
 }
 
 impl RmspropFactors {
-    /// The factors of this optimizer at this rate.
+    /// Computes the coefficients from the hyperparameters and the learning rate.
     pub fn new(optimizer: &Rmsprop, learning_rate: f32) -> Self {
         Self {
             learning_rate,
@@ -70,10 +71,10 @@ impl RmspropFactors {
     }
 }
 
-/// The kernel of [`Rmsprop`]; `mean` holds the means of squares.
+/// Applies one [`Rmsprop`] step. `mean` holds the moving average of squared gradients.
 ///
 /// # Panics
-/// If the slices differ in length.
+/// Panics if the slices differ in length.
 #[multiversion(targets("x86_64+avx2"))]
 pub fn rmsprop(
     current: &[f32],

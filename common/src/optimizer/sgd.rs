@@ -1,4 +1,4 @@
-//! Steps against the gradient.
+//! Implements plain stochastic gradient descent.
 
 use multiversion::multiversion;
 use serde::{Deserialize, Serialize};
@@ -6,17 +6,16 @@ use serde::{Deserialize, Serialize};
 use super::pass::{CHANGE_TRACKING_BLOCK, UnchangedMask};
 use super::{Hyperparameter, UpdatePass, assert_lengths};
 
-/// Stochastic gradient descent (Robbins and Monro 1951, "A Stochastic Approximation Method"; over
-/// mini-batches, Goyal et al. 2017, "Accurate, Large Minibatch SGD: Training ImageNet in 1 Hour", equation
-/// 2).
+/// Stochastic gradient descent (Robbins and Monro 1951, "A Stochastic Approximation Method"; for minibatches,
+/// Goyal et al. 2017, "Accurate, Large Minibatch SGD: Training ImageNet in 1 Hour", equation 2).
 ///
 /// ```text
-/// w = w - rate g
+/// w = w - learning_rate g
 /// ```
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Sgd {
-    /// L2: `g + weight_decay w` takes the place of g.
+    /// The L2 penalty. The gradient g is replaced by `g + weight_decay w`.
     pub weight_decay: f64,
 }
 
@@ -38,10 +37,10 @@ impl Sgd {
     }
 }
 
-/// The kernel of [`Sgd`].
+/// Applies one [`Sgd`] step.
 ///
 /// # Panics
-/// If the slices differ in length.
+/// Panics if the slices differ in length.
 #[multiversion(targets("x86_64+avx2"))]
 pub fn sgd(current: &[f32], next: &mut [f32], gradient: &[f32], learning_rate: f32, decay: f32) {
     assert_lengths(current.len(), [next.len(), gradient.len()]);
@@ -53,11 +52,13 @@ pub fn sgd(current: &[f32], next: &mut [f32], gradient: &[f32], learning_rate: f
     }
 }
 
-/// The same for up to 4,096 values. Returns which of them have not changed. It notes that while it has the
-/// values at hand, which takes 0.05 core-ms less a step than to compare all of them afterwards.
+/// Applies one SGD step to at most 4,096 parameters, and returns the mask of unchanged blocks.
+///
+/// Tracking changes during the update takes 0.05 core-ms less per step than comparing all parameters
+/// afterward.
 ///
 /// # Panics
-/// If the slices differ in length.
+/// Panics if the slices differ in length.
 #[multiversion(targets("x86_64+avx2"))]
 fn sgd_tracking_changes(
     current: &[f32],
@@ -73,10 +74,10 @@ fn sgd_tracking_changes(
     }
 }
 
-/// The same in place.
+/// Like `sgd_tracking_changes`, but updates the parameters in place.
 ///
 /// # Panics
-/// If the slices differ in length.
+/// Panics if the slices differ in length.
 #[multiversion(targets("x86_64+avx2"))]
 fn sgd_in_place(values: &mut [f32], gradient: &[f32], learning_rate: f32, decay: f32) -> UnchangedMask {
     if decay == 0.0 {
@@ -86,15 +87,16 @@ fn sgd_in_place(values: &mut [f32], gradient: &[f32], learning_rate: f32, decay:
     }
 }
 
-/// Whether the gradient is 0, as for the weights of pixels that are 0 in the whole batch. Such weights stay
-/// as they are.
+/// Whether every element of the gradient is +0, so that the weights do not change. This happens, for example,
+/// for the weights of pixels that are 0 throughout a batch.
 #[inline(always)]
 fn is_all_zero(gradient: &[f32]) -> bool {
     gradient.first().is_some_and(|g| g.to_bits() == 0)
         && gradient.iter().fold(0, |all, g| all | g.to_bits()) == 0
 }
 
-/// Leaves values as they are if `stay` says that their gradient does not change them.
+/// Applies `step` to each parameter, and returns the mask of unchanged blocks. A block is copied unchanged if
+/// `can_skip` returns true for its gradient.
 #[inline(always)]
 fn update_elements(
     current: &[f32],
@@ -127,7 +129,7 @@ fn update_elements(
     if rest.is_empty() { unchanged } else { unchanged | update_block(value, rest, gradient) << full_blocks }
 }
 
-/// The same in place.
+/// Like `update_elements`, but updates the parameters in place.
 #[inline(always)]
 fn update_elements_in_place(
     values: &mut [f32],

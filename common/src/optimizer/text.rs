@@ -1,11 +1,11 @@
-//! Reads an optimizer from the text of a flag, and says what is wrong with one.
+//! Parses, formats and validates optimizer settings.
 
 use std::fmt;
 use std::str::FromStr;
 
 use super::Optimizer;
 
-/// Why a text or a set of hyper-parameters is not an optimizer.
+/// An error from parsing an optimizer or validating its hyperparameters.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
 #[allow(missing_docs)]
 pub enum OptimizerError {
@@ -32,10 +32,10 @@ fn names() -> String {
 }
 
 impl Optimizer {
-    /// Whether every hyper-parameter is in its range.
+    /// Checks that every hyperparameter is in range.
     ///
     /// # Errors
-    /// Names the first that is not, with what was found and what would be right.
+    /// Reports the first hyperparameter that is out of range, with its value and the valid range.
     pub fn check(&self) -> Result<(), OptimizerError> {
         let optimizer = self.name();
         let mut copy = *self;
@@ -53,7 +53,8 @@ impl Optimizer {
 impl FromStr for Optimizer {
     type Err = OptimizerError;
 
-    /// Reads `adam` or `adam:beta1=0.9,epsilon=1e-8`. What is not given has its default; ranges are checked.
+    /// Parses `adam` or `adam:beta1=0.9,epsilon=1e-8`, and validates the result. Omitted hyperparameters take
+    /// their defaults.
     fn from_str(text: &str) -> Result<Self, OptimizerError> {
         let (name, assignments) = match text.split_once(':') {
             Some((name, assignments)) => (name.trim(), Some(assignments)),
@@ -100,7 +101,7 @@ fn parse_hyperparameters(optimizer: &mut Optimizer, assignments: &str) -> Result
 }
 
 impl fmt::Display for Optimizer {
-    /// Writes every hyper-parameter, in the form that [`FromStr`] reads.
+    /// Writes the name and every hyperparameter, in the form that [`FromStr`] parses.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.name())?;
         let mut separator = ':';

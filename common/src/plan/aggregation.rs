@@ -1,4 +1,4 @@
-//! Describes which federated updates count, and how those of a round are combined.
+//! Configures which federated updates are accepted, and how a round's updates are aggregated.
 
 use std::fmt;
 use std::str::FromStr;
@@ -14,10 +14,10 @@ use super::{BATCH_MAX, ClientWeighting, Mode, Plan, PlanError};
 pub struct Aggregation {
     /// How the updates of a round are combined.
     pub rule: AggregationRule,
-    /// An update is rejected if its norm exceeds this many times the median norm.
+    /// The maximum norm of an update, as a multiple of the median norm. Larger updates are rejected.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub norm_max: Option<f64>,
-    /// The most examples that an update counts for in the mean.
+    /// The maximum weight of one update in the mean, in examples.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub weight_max: Option<u32>,
 }
@@ -32,7 +32,7 @@ pub enum AggregationRule {
     Mean,
     /// The median.
     Median,
-    /// The mean without this many of the largest and of the smallest elements.
+    /// The trimmed mean, which drops the given number of elements from both extremes of each coordinate.
     Trimmed(u32),
 }
 
@@ -43,7 +43,7 @@ impl Aggregation {
 }
 
 impl AggregationRule {
-    /// The fewest updates that the rule needs.
+    /// Returns the minimum number of updates that the rule needs.
     pub fn updates_min(self) -> u32 {
         if let Self::Trimmed(count) = self { count.saturating_mul(2).saturating_add(1) } else { 1 }
     }

@@ -1,4 +1,4 @@
-//! Checks a plan: each value against its limits, and values that depend on each other together.
+//! Validates a plan's settings, both individually and in combination.
 
 use super::federated::{check_float, check_integer};
 use super::{
@@ -10,10 +10,10 @@ use crate::codec::Codec;
 use crate::optimizer::Optimizer;
 
 impl Plan {
-    /// Checks every value against its limits.
+    /// Validates every setting of the plan.
     ///
     /// # Errors
-    /// Names the first value that is not possible, what was found and what would be right.
+    /// Reports the first invalid setting, with its value and a hint on what is allowed.
     pub fn check(&self) -> Result<(), PlanError> {
         let is_valid_name =
             !self.name.is_empty() && self.name.len() <= 128 && self.name != "." && self.name != "..";
@@ -106,9 +106,10 @@ impl Plan {
         Ok(())
     }
 
-    /// How many residuals there may be, each as long as the model: one for each client, or for each worker
-    /// where workers push for themselves. With balanced client assignment each worker has its own for each
-    /// client. 0 if the codec leaves nothing out for good.
+    /// Returns the maximum number of error-feedback residuals in the run. Each is as large as the model.
+    ///
+    /// Federated modes have one per client, or one per pair of worker and client with balanced hosting. Other
+    /// modes have one per worker. The count is 0 if the push codec is unbiased.
     pub fn residuals_max(&self) -> u64 {
         let (workers, clients) = (u64::from(self.cluster.workers_max()), u64::from(self.clients.count));
         match &self.mode {
@@ -119,8 +120,8 @@ impl Plan {
         }
     }
 
-    /// Checks that the pushes that may be held for one step, the versions that are kept, and the residuals
-    /// fit into a server's memory.
+    /// Checks that the pushes held for one step, the retained parameter versions and the residuals stay
+    /// within a server's memory limits.
     fn check_memory(&self) -> Result<(), PlanError> {
         let bytes = self.layout()?.total().saturating_mul(4) / u64::from(self.cluster.shard_servers());
         let (residuals, most) = (self.residuals_max(), RESIDUAL_BYTES_MAX / bytes.max(1));
@@ -204,8 +205,8 @@ impl Plan {
         Ok(())
     }
 
-    /// A standby can repeat what its primary does only in modes where that follows from the pushes and orders
-    /// alone.
+    /// Validates `--replicas`. A standby can replay its primary's updates only in modes where the pushes and
+    /// the coordinator's commands fully determine them.
     fn check_replicas(&self) -> Result<(), PlanError> {
         let cluster = &self.cluster;
         let reject = |possible: &str| {

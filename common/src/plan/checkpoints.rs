@@ -1,4 +1,4 @@
-//! Says how often a run writes a checkpoint, and how many are kept.
+//! Configures how often a run saves checkpoints, and how many it retains.
 
 use std::fmt;
 use std::str::FromStr;
@@ -8,28 +8,29 @@ use serde::{Deserialize, Serialize};
 use crate::duration;
 use crate::text::written_as_text;
 
-/// Most checkpoints that a plan keeps.
+/// The maximum number of checkpoints to retain, unless all are retained.
 pub const KEEP_MAX: u32 = 1000;
-/// In place of a number: every checkpoint stays, and the model at every evaluation point. A plan writes `"all"`.
+/// A sentinel for `keep` that retains every checkpoint, as well as the model at every evaluation point. It is
+/// serialized as `"all"`.
 pub const KEEP_ALL: u32 = u32::MAX;
-/// Longest time between two checkpoints, in seconds.
+/// The maximum interval between two checkpoints, in seconds.
 pub const CADENCE_SECONDS_MAX: u64 = 7 * 86_400;
 
-/// How often a run writes a checkpoint, and how many are kept.
+/// The checkpoint interval and retention policy of a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Checkpoints {
-    /// How often.
+    /// The interval between checkpoints.
     pub every: Cadence,
     /// Whether an interval in seconds grows when checkpoints are slow, so that they take under 5% of the time.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub adaptive: bool,
-    /// The number of newest checkpoints that are kept, or [`KEEP_ALL`]. Older ones are removed.
+    /// The number of most recent checkpoints to retain, or [`KEEP_ALL`]. Older ones are deleted.
     #[serde(serialize_with = "write_keep", deserialize_with = "read_keep")]
     pub keep: u32,
 }
 
-/// How many checkpoints are kept, as a plan writes it.
+/// The serialized form of `Checkpoints::keep`.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "lowercase", expecting = "keep must be a number of checkpoints or \"all\"")]
 enum CheckpointRetention {
@@ -50,8 +51,10 @@ fn read_keep<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<u32, D
     })
 }
 
-/// The seconds that an interrupted run gets for its final checkpoint. That is enough to save a model with this many
-/// parameters and Adam's state at 30 MB/s. Embedding tables, whose size is not known in advance, get ten minutes more.
+/// Returns the timeout for an interrupted run's final checkpoint, in seconds.
+///
+/// The timeout is long enough to save the parameters and Adam's state at 30 MB/s. Embedding tables add ten
+/// minutes, because their size is not known in advance.
 pub fn final_checkpoint_timeout_s(parameters: u64, has_tables: bool) -> u64 {
     10 + parameters / 2_500_000 + if has_tables { 600 } else { 0 }
 }
@@ -62,15 +65,16 @@ impl Default for Checkpoints {
     }
 }
 
-/// How often something is done. As a text it is `never`, `500steps` or a duration such as `30s`.
+/// The interval of a periodic action, in seconds or steps. Its text form is `never`, `500steps` or a duration
+/// such as `30s`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Cadence {
-    /// Only on request.
+    /// The action runs only on request.
     #[default]
     Never,
-    /// Each time this many seconds have passed.
+    /// An interval in seconds.
     Seconds(u64),
-    /// Each time this many optimizer steps, or rounds, have been made.
+    /// An interval in optimizer steps or rounds.
     Steps(u64),
 }
 
@@ -84,7 +88,7 @@ impl fmt::Display for Cadence {
     }
 }
 
-/// Why a text does not say how often something is done.
+/// An error from parsing the text form of a `Cadence`.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "invalid interval `{found}`; hint: use `never`, a number of steps such as `500steps`, or a whole number of \

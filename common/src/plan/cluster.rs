@@ -1,4 +1,4 @@
-//! Says which processes take part in a run, and how long a missing one is waited for.
+//! Configures the servers and workers of a run, and the timeouts for missing processes.
 
 use serde::{Deserialize, Serialize};
 
@@ -6,33 +6,34 @@ use super::Membership;
 use crate::ids::{ServerId, ShardId, WorkerId};
 use crate::wire::Replicas;
 
-/// The processes of a run.
+/// The numbers of servers, shards and workers in a run, and its fault tolerance settings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Cluster {
-    /// Parameter-server processes.
+    /// The number of parameter server processes.
     pub servers: u32,
     /// Whether server 0 only coordinates, so that all shards can be on nodes without a worker.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub dedicated: bool,
-    /// Shards, each with its thread, per server process.
+    /// The number of shards per server process. Each shard has its own thread.
     pub shards_per_server: u32,
-    /// Copies of each shard, on other servers, that are kept equal to it: 0 or 1.
+    /// The number of standbys per shard, either 0 or 1. A standby is an identical copy on another server.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub replicas: u32,
-    /// Worker processes at the start.
+    /// The number of worker processes at the start of the run.
     pub workers: u32,
-    /// What happens when a worker dies.
+    /// Whether the set of workers is fixed or elastic, which determines what happens when a worker dies.
     pub membership: Membership,
-    /// Step 0 waits at most this long for the planned servers and workers. Seconds.
+    /// The timeout for the planned servers and workers to join before step 0, in seconds.
     pub join_deadline_s: u64,
-    /// A lost worker is waited for at most this long. If all are lost, the training waits this long for the
-    /// first one to come back. Seconds.
+    /// The timeout for a lost worker to rejoin, in seconds. If all workers are lost, the run waits this long
+    /// for the first one to return.
     pub rejoin_deadline_s: u64,
-    /// A worker that has not been heard of for this long is silent. Seconds.
+    /// The time without any message after which a worker is considered unresponsive, in seconds.
     #[serde(default = "lease_s")]
     pub lease_s: u64,
-    /// A worker that others wait for is given up when it has made no step for this long. Seconds.
+    /// The timeout for a worker that blocks other workers to complete a step, in seconds. After that, the run
+    /// gives up on the worker.
     #[serde(default = "stall_deadline_s")]
     pub stall_deadline_s: u64,
 }
@@ -42,7 +43,7 @@ pub const LEASE_S: u64 = 10;
 /// The default of [`Cluster::stall_deadline_s`].
 pub const STALL_TIMEOUT_S: u64 = 600;
 
-/// The fewest streams that a peer may open to a server.
+/// The lower bound on the number of streams that a peer is allowed to open to a server.
 const STREAMS_MIN: u32 = 512;
 
 fn is_zero(number: &u32) -> bool {
@@ -68,23 +69,25 @@ impl Cluster {
         server.0 >= self.dedicated.into()
     }
 
-    /// The most shards that one server can come to own. With standbys, it may take over those of all others.
+    /// Returns the maximum number of shards that one server may end up owning. With standbys, a server may
+    /// take over the shards of all others.
     fn shards_per_server_max(&self) -> u32 {
         if self.replicas > 0 { self.shards() } else { self.shards_per_server }
     }
 
-    /// The most streams from one peer to a server. Each shard needs one for pushes and one for each call in progress,
-    /// and as many again may be closing.
+    /// Returns the maximum number of streams from one peer to a server. Each shard needs one for pushes and
+    /// one per call in progress, and an equal number may still be closing.
     pub fn streams_max(&self) -> u32 {
         self.shards_per_server_max().saturating_mul(4).max(STREAMS_MIN)
     }
 
-    /// The most calls that a worker's groups may have in progress. Half of the streams remain for other uses.
+    /// Returns the maximum number of concurrent collective calls across a worker's groups. Half of the
+    /// streams are reserved for other uses.
     pub fn concurrent_calls_max(&self) -> u32 {
         self.streams_max() / 2 / self.shards_per_server_max()
     }
 
-    /// Number of shards over all servers.
+    /// Returns the total number of shards across all servers.
     pub fn shards(&self) -> u32 {
         self.shard_servers().saturating_mul(self.shards_per_server)
     }
@@ -117,7 +120,7 @@ impl Cluster {
         (0..self.workers).map(WorkerId)
     }
 
-    /// Most workers that may take part.
+    /// Returns the maximum number of workers that may take part.
     pub fn workers_max(&self) -> u32 {
         match self.membership {
             Membership::Fixed => self.workers,

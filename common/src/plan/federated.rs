@@ -1,52 +1,56 @@
-//! Describes federated training: the local work of a client, and the rounds.
+//! Configures federated training: the clients' local training and the rounds.
 
 use serde::{Deserialize, Serialize};
 
 use super::PlanError;
 
-/// Most clients of one run; the coordinator and every shard keep a few bytes for each.
+/// The maximum number of clients in a run. The coordinator and every shard store a few bytes per client.
 pub const CLIENTS_MAX: u32 = 1 << 20;
-/// Most clients asked in one round; each shard holds one push of each.
+/// The maximum number of clients sampled in one round. Every shard holds one push from each of them.
 pub const COHORT_MAX: u32 = 1 << 14;
-/// Most rounds of one run.
+/// The maximum number of rounds in a run.
 pub const ROUNDS_MAX: u64 = 1 << 32;
 
-/// The local work of a client: what it does with the values it has pulled, before it pushes how they have
-/// changed (McMahan et al. 2017, "Communication-Efficient Learning of Deep Networks from Decentralized Data",
-/// algorithm 1, `ClientUpdate`).
+/// The settings for a client's local training, between pulling the parameters and pushing its model delta.
 ///
-/// A setting that is not asked for is left out of the arithmetic, not added as zero.
+/// This is `ClientUpdate` in algorithm 1 of McMahan et al. 2017, "Communication-Efficient Learning of Deep
+/// Networks from Decentralized Data". The term of a disabled setting is omitted from the arithmetic, instead
+/// of being added as zero.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct LocalWork {
-    /// Passes over the client's examples (E). Ignored if `steps` is given.
+    /// The number of local epochs over the client's examples (E). It is ignored if `steps` is set.
     pub passes: u32,
-    /// Steps instead of passes. They take as many passes as needed.
+    /// A fixed number of local steps, which overrides `passes`. The steps span as many epochs as needed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub steps: Option<u64>,
-    /// Examples per step (B); `None` is all of the client's at once (B = infinity). The field has a default
-    /// of its own, since a text that leaves it out means `None` and not the default batch.
+    /// The local batch size (B), or `None` for all of the client's examples (B = infinity).
+    ///
+    /// The field has its own serde default, so that omitting it means `None` instead of the default batch
+    /// size.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub batch: Option<u32>,
-    /// Learning rate of a local step.
+    /// The learning rate of local steps.
     pub rate: f64,
-    /// What the rate is multiplied by with each round; where there are no rounds, with each step of the
-    /// worker.
+    /// The factor that multiplies the local learning rate after each round, or after each worker step in
+    /// modes without rounds.
     pub rate_decay: f64,
-    /// Share of the velocity that a local step keeps. A client begins each round without velocity.
+    /// The momentum factor of local steps. A client starts each round with zero velocity.
     pub momentum: f64,
-    /// This many times the value is added to its gradient.
+    /// The L2 penalty. Each parameter times this factor is added to its gradient.
     pub weight_decay: f64,
-    /// Longer gradients (L2 norm over all values) are shortened to this length.
+    /// The maximum L2 norm of the gradient, over all parameters. Larger gradients are scaled down to this
+    /// norm.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub clip_norm: Option<f64>,
-    /// FedProx (Li et al. 2020, "Federated Optimization in Heterogeneous Networks", equation 2): this many
-    /// times the distance from the pulled values is added to the gradient.
+    /// The coefficient of the FedProx proximal term (Li et al. 2020, "Federated Optimization in Heterogeneous
+    /// Networks", equation 2). The difference from the pulled parameters, times this coefficient, is added to
+    /// the gradient.
     pub proximal: f64,
-    /// Share of a round's clients that manage only 1 to E - 1 passes, chosen by the seed (same paper, section
-    /// 5.2).
+    /// The fraction of a round's clients that complete only 1 to E - 1 epochs (Li et al. 2020, section 5.2).
+    /// The seed determines which clients they are.
     pub stragglers: f64,
-    /// What becomes of their work.
+    /// Whether the stragglers' partial work is used or dropped.
     pub straggler_work: StragglerWork,
 }
 
@@ -68,64 +72,65 @@ impl Default for LocalWork {
     }
 }
 
-/// What becomes of the work of a client that did not manage all of its passes.
+/// The policy for the partial work of a client that did not complete all of its local epochs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum StragglerWork {
-    /// It is pushed like that of others.
+    /// The client pushes its partial update like any other.
     #[default]
     Kept,
     /// The client drops out of the round.
     Dropped,
 }
 
-/// Rounds of federated averaging.
+/// The settings for the rounds of federated averaging.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Fedavg {
-    /// The number of rounds after which the training ends.
+    /// The number of rounds after which training ends.
     pub rounds: u64,
     /// The number of pushes that closes a round.
     pub cohort: u32,
-    /// Clients asked in a round: the cohort and, where some are expected to fail, more (Bonawitz et al. 2019,
-    /// "Towards Federated Learning at Scale", section 2.2).
+    /// The number of clients sampled per round. It exceeds `cohort` if some clients are expected to fail
+    /// (Bonawitz et al. 2019, "Towards Federated Learning at Scale", section 2.2).
     pub asked: u32,
-    /// A round that ends before its cohort is complete counts if it has this many pushes. Otherwise it is
-    /// abandoned.
+    /// The minimum number of pushes for a round to count if it closes before its cohort is complete. With
+    /// fewer, the round is abandoned.
     pub quorum: u32,
-    /// A round ends after this many milliseconds, whatever has come by then. The time of round 0 begins with
-    /// its first push or dropout, since workers load their data before that.
+    /// The round deadline in milliseconds, after which a round closes with the pushes that have arrived. The
+    /// timer of round 0 starts at its first push or dropout, because workers are loading their data until
+    /// then.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub deadline_ms: Option<u64>,
-    /// Which clients are asked.
+    /// The strategy for sampling each round's clients.
     #[serde(default)]
     pub sampler: Sampler,
     /// The weight of a client's push in the mean.
     #[serde(default)]
     pub weights: ClientWeighting,
-    /// The client assignment: which worker trains a client.
+    /// The policy that assigns clients to workers.
     #[serde(default)]
     pub hosting: Hosting,
-    /// The local work of a client.
+    /// The settings for each client's local training.
     pub local: LocalWork,
 }
 
-/// Which clients take part in a round. A sampler chooses them by plan and round alone, in
-/// [`cohort::choose`](crate::cohort::choose).
+/// A strategy for sampling the clients of a round. The sample depends only on the plan and the round number
+/// (see [`cohort::sample_cohort`](crate::cohort::sample_cohort)).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "name", rename_all = "kebab-case", deny_unknown_fields)]
 pub enum Sampler {
-    /// Each with the same chance, without replacement.
+    /// Samples clients uniformly, without replacement.
     #[default]
     Uniform,
-    /// Drawn one after the other, without replacement. The chance is proportional to the number of examples
-    /// among the clients that are left.
+    /// Samples clients one at a time, without replacement. Each remaining client's probability is
+    /// proportional to its number of examples.
     BySize,
-    /// One after the other by number, and again from the first.
+    /// Cycles through the clients in order of id.
     RoundRobin,
-    /// Listed by round. After the last list the first one follows again.
+    /// Uses an explicit list of clients for each round, and starts over after the last list.
     List {
-        /// The clients asked in each round.
+        /// The client ids for each round.
         rounds: Vec<Vec<u32>>,
     },
 }
@@ -134,14 +139,14 @@ pub enum Sampler {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum ClientWeighting {
-    /// The number of its examples.
+    /// Weights each client by its number of examples.
     #[default]
     Examples,
-    /// The same for all.
+    /// Weights all clients equally.
     Uniform,
 }
 
-/// The client assignment: which worker trains a client.
+/// The policy that decides which worker trains each client.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Hosting {
@@ -154,10 +159,10 @@ pub enum Hosting {
 }
 
 impl LocalWork {
-    /// Checks every number against its range.
+    /// Checks that every setting is in range.
     ///
     /// # Errors
-    /// Names the flag at fault, what was found and what would be right.
+    /// Reports the invalid flag, with its value and a hint on what is allowed.
     pub fn check(&self) -> Result<(), PlanError> {
         let most = u64::from(super::BATCH_MAX);
         match self.steps {
@@ -186,19 +191,20 @@ impl LocalWork {
         Ok(())
     }
 
-    /// The learning rate in a round.
+    /// Returns the local learning rate for `round`, after decay.
     pub fn rate_in(&self, round: u64) -> f32 {
-        // Beyond 2^31 rounds a decaying rate has long reached 0, and a constant one does not change.
+        // Capping the exponent is harmless. After 2^31 rounds, a decaying learning rate has long since
+        // reached 0, and a constant one does not change.
         let times = i32::try_from(round).unwrap_or(i32::MAX);
         (self.rate * libm::pow(self.rate_decay, f64::from(times))) as f32
     }
 }
 
 impl Fedavg {
-    /// Checks every number against its range and against this many clients.
+    /// Checks that every setting is in range for a run with `clients` clients.
     ///
     /// # Errors
-    /// Names the flag at fault, what was found and what would be right.
+    /// Reports the invalid flag, with its value and a hint on what is allowed.
     pub fn check(&self, clients: u32) -> Result<(), PlanError> {
         check_integer("--rounds", self.rounds, 1, ROUNDS_MAX)?;
         check_integer("--cohort", self.cohort.into(), 1, clients.min(COHORT_MAX).into())?;

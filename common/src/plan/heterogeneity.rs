@@ -1,9 +1,9 @@
-//! Describes the emulated cluster: how fast and how reliable its machines are.
+//! Configures the emulation of a cluster whose nodes differ in speed and reliability.
 //!
-//! On one machine all workers are equally fast, and the network is memory. Emulation shows what unequal
-//! machines would do to a mode: steps last as long as a draw says, some workers are slow, clients drop out,
-//! links have a rate. All draws are keyed by the seed, the worker and its step, so that a repeated run has
-//! the same ones whatever happens in between.
+//! On a single machine, all workers are equally fast and communicate at memory speed. Emulation shows how a
+//! mode would behave on heterogeneous nodes, with random step times, slow workers, client dropouts and
+//! limited bandwidth. All random draws are keyed by the seed, the worker and its step, so a repeated run gets
+//! the same draws regardless of other events.
 
 mod text;
 
@@ -21,34 +21,36 @@ use super::federated::check_float;
 use crate::ids::{Step, WorkerId};
 use crate::rng::{Rng, RngPurpose};
 
-/// Longest mean of an emulated step, in microseconds: ten minutes.
+/// The maximum mean of the emulated step time, in microseconds (ten minutes).
 pub const STEP_TIME_MAX_US: u64 = 600_000_000;
-/// Largest deviation of the logarithm of a step's time; beyond it hardly any draw is near the mean.
+/// The maximum sigma of a log-normal step time. With a larger sigma, hardly any sample would be near the
+/// mean.
 pub const SIGMA_MAX: f64 = 3.0;
-/// Largest factor by which a slow worker is slower.
+/// The maximum slowdown factor of a slow worker.
 pub const SLOW_FACTOR_MAX: f64 = 1000.0;
-/// Slowest and fastest emulated link, in bits per second.
+/// The valid range of an emulated link's bandwidth, in bits per second.
 pub const LINK_RATE_RANGE: RangeInclusive<u64> = 100_000..=1_000_000_000_000;
 
-/// Timers cannot emulate a shorter round trip, and a longer one would exceed the protocol's timeouts.
+/// The valid range of an emulated round-trip time, in microseconds. Timers cannot emulate a shorter one, and
+/// a longer one would exceed the protocol's timeouts.
 const LINK_LATENCY_RANGE: RangeInclusive<u64> = 1_000..=1_000_000;
 
-/// What is emulated of a cluster of unequal machines; by default nothing.
+/// The settings for emulating slow workers, client dropouts and slow links. By default, nothing is emulated.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Heterogeneity {
-    /// How long a step takes at least; `None` emulates no time.
+    /// The distribution of a step's minimum duration, or `None` if step times are not emulated.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub step_time: Option<StepTime>,
-    /// How many workers are slow at a time.
+    /// The number of workers that are slow at any one time.
     pub slow_workers: u32,
-    /// How many times longer a slow worker's step takes.
+    /// The factor that multiplies a slow worker's step time.
     pub slow_factor: f64,
-    /// Which workers are the slow ones.
+    /// The rule that selects the slow workers.
     pub slow_pattern: SlowPattern,
-    /// The share of a round's clients that drop out; in [0, 1).
+    /// The fraction of a round's clients that drop out, in the range `[0, 1)`.
     pub dropout: f64,
-    /// The rate of each worker's link in each direction; `None` is no limit.
+    /// The bandwidth of each worker's link in each direction, or `None` for no limit.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub link_rate: Option<LinkRate>,
     /// The round-trip time between a worker and the servers.
@@ -74,47 +76,52 @@ impl Default for Heterogeneity {
     }
 }
 
-/// How long an emulated step takes, before slowness. As a flag and in TOML it is a text such as `exp:20ms`.
+/// The distribution of emulated step times, before any slowdown factor. In flags and TOML, it is a string
+/// such as `exp:20ms`.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum StepTime {
-    /// `const:20ms`: always the same.
+    /// A constant step time, written as `const:20ms`.
     Const {
         /// The time in microseconds.
         mean_us: u64,
     },
-    /// `exp:20ms`: exponentially distributed (Dutta et al. 2018, "Slow and Stale Gradients Can Win the
-    /// Race").
+    /// An exponential distribution, written as `exp:20ms` (Dutta et al. 2018, "Slow and Stale Gradients Can
+    /// Win the Race").
     Exp {
         /// The mean in microseconds.
         mean_us: u64,
     },
-    /// `lognormal:20ms:0.5`: its logarithm is normally distributed.
+    /// A log-normal distribution, written as `lognormal:20ms:0.5`.
     Lognormal {
-        /// The mean in microseconds, that of the time and not of its logarithm.
+        /// The mean of the step time itself (not of its logarithm), in microseconds.
         mean_us: u64,
         /// The standard deviation of the logarithm.
         sigma: f64,
     },
 }
 
-/// Which workers are slow. As a flag and in TOML it is `permanent` or `rotate:5`.
+/// The rule that selects which workers are emulated as slow. In flags and TOML, it is `permanent` or
+/// `rotate:5`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum SlowPattern {
-    /// The last ones by rank, always.
+    /// The workers with the highest ranks are always slow.
     #[default]
     Permanent,
-    /// `rotate:5`: each set in turn, for 5 steps. Steps are counted by each worker itself.
+    /// Groups of workers take turns being slow. With `rotate:5`, each turn lasts 5 steps. Each worker counts
+    /// its own steps.
     Rotate {
-        /// The number of steps for which a set is slow.
+        /// The number of steps for which a group stays slow.
         steps: u64,
     },
 }
 
-/// The rate of a link in bits per second. As a flag and in TOML it is a text such as `100mbit`.
+/// The bandwidth of an emulated link, in bits per second. In flags and TOML, it is a string such as
+/// `100mbit`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LinkRate(pub u64);
 
-/// The round-trip time of an emulated link, in microseconds. As a flag and in TOML it is a text such as `40ms`.
+/// The round-trip time of an emulated link, in microseconds. In flags and TOML, it is a string such as
+/// `40ms`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LinkLatency(pub u64);
 
@@ -124,10 +131,10 @@ impl Heterogeneity {
         self.link_rate.is_some() || self.link_latency.is_some() || self.server_link_rate.is_some()
     }
 
-    /// Checks that everything is in its range for this many workers.
+    /// Checks that every setting is in range for a run with `workers` workers.
     ///
     /// # Errors
-    /// Names the first flag that is not, what was found and what would be right.
+    /// Reports the first invalid flag, with its value and a hint on what is allowed.
     pub fn check(&self, workers: u32) -> Result<(), PlanError> {
         if let Some(Err(hint)) = self.step_time.map(StepTime::check) {
             return PlanError::range("--step-time", "", hint);
@@ -160,16 +167,17 @@ impl Heterogeneity {
         Ok(())
     }
 
-    /// How long this step of the worker lasts, in microseconds; `None` if no time is emulated. It depends on
-    /// nothing but the arguments.
+    /// Returns the emulated duration of a worker's step in microseconds, or `None` if step times are not
+    /// emulated. The result depends only on the arguments.
     pub fn step_time_us(&self, seed: u64, worker: WorkerId, workers: u32, step: Step) -> Option<u64> {
         let sampled_us = self.step_time?.sample_us(seed, worker, step);
         let factor = if self.is_slow(worker, workers, step) { self.slow_factor } else { 1.0 };
-        // The conversion cuts off times beyond u64, which are more than 500,000 years.
+        // The cast saturates at `u64::MAX` microseconds, which is more than 500,000 years.
         Some(libm::round(sampled_us * factor) as u64)
     }
 
-    /// The mean time of this worker's steps at this point, in microseconds; `None` if no time is emulated.
+    /// Returns the expected duration of a worker's step in microseconds, including any slowdown, or `None` if
+    /// step times are not emulated.
     pub fn mean_step_time_us(&self, worker: WorkerId, workers: u32, step: Step) -> Option<u64> {
         let factor = if self.is_slow(worker, workers, step) { self.slow_factor } else { 1.0 };
         Some(libm::round(self.step_time?.mean_us() as f64 * factor) as u64)
@@ -190,7 +198,7 @@ impl Heterogeneity {
 }
 
 impl StepTime {
-    /// The mean over all steps, in microseconds.
+    /// Returns the mean of the distribution, in microseconds.
     pub fn mean_us(self) -> u64 {
         match self {
             Self::Const { mean_us } | Self::Exp { mean_us } | Self::Lognormal { mean_us, .. } => mean_us,
@@ -204,8 +212,8 @@ impl StepTime {
             Self::Const { .. } => mean,
             Self::Exp { .. } => -mean * libm::log(rng.unit()),
             Self::Lognormal { sigma, .. } => {
-                // Box and Muller 1958. The mean of exp(sigma z) is exp(sigma^2 / 2), by which the result is
-                // divided.
+                // Sample a standard normal z (Box and Muller 1958). Dividing exp(sigma z) by its mean,
+                // exp(sigma^2 / 2), preserves the configured mean.
                 let radius = libm::sqrt(-2.0 * libm::log(rng.unit()));
                 let normal = radius * libm::cos(2.0 * PI * rng.unit());
                 mean * libm::exp(sigma * normal - sigma * sigma / 2.0)

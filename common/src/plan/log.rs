@@ -1,15 +1,15 @@
-//! Says how much of a run's log stays.
+//! Configures how much of a run's log is retained.
 
 use serde::{Deserialize, Serialize};
 
-/// Which lines about pushes stay in the log of a run. All other lines always do.
+/// The retention policy for push records in a run's log. All other records are always retained.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum LogRetention {
-    /// The newest 100 MB.
+    /// Retains the most recent 100 MB.
     #[default]
     Newest,
-    /// All of them: the result can be computed again from them.
+    /// Retains all push records, so that the final model can be recomputed from them.
     All,
 }
 

@@ -1,4 +1,9 @@
-//! Holds the plan: the checked, complete configuration of a run, the same text for every process.
+//! Defines the plan, which is the complete, validated configuration of a run.
+//!
+//! A `Plan` combines the training `Mode`, the `Cluster`, the `Model`, the `Data`, the optimizer and the
+//! codecs. Every process receives the same TOML text, and `Plan::parse` validates it. Equal plans serialize
+//! to the same text, so processes can compare plans by hash. The text carries a format version, and all
+//! versions from `FORMAT_MIN` to `FORMAT` can be read.
 
 mod aggregation;
 mod check;
@@ -53,7 +58,7 @@ use crate::optimizer::Optimizer;
 use crate::placement::{Placement, PlacementError};
 use crate::schedule::Schedule;
 
-// Earlier names, which released programs may use.
+// Compatibility aliases that released programs may use.
 #[doc(hidden)]
 pub use self::{
     AggregationRule as Aggregate, CADENCE_SECONDS_MAX as EVERY_SECONDS_MAX,
@@ -64,100 +69,104 @@ pub use self::{
     SyncInterval as Interval,
 };
 
-/// The version of the plan's text.
+/// The current version of the plan's file format.
 pub const FORMAT: u32 = 8;
-/// The oldest version that is read. A plan keeps its version: one without a schema has none, and its data are
-/// read as they were when it was made.
+/// The oldest plan format that can be read.
+///
+/// A plan is never upgraded. A plan without a schema does not gain one, and its data is read in the same way
+/// as when the plan was created.
 pub const FORMAT_MIN: u32 = 2;
-/// The name of a model that only a user's own worker program knows.
+/// The model name for a custom model, which only the user's worker program defines.
 pub const CUSTOM_MODEL: &str = "own";
-/// As [`Training::evaluate_every`]: only the final model is evaluated.
+/// A sentinel for [`Training::evaluate_every`] that evaluates only the final model.
 pub const EVALUATE_NEVER: u64 = i64::MAX as u64;
-/// As [`Training::evaluate_every`]: only the initial and the final model are evaluated.
+/// A sentinel for [`Training::evaluate_every`] that evaluates only the initial and the final model.
 pub const EVALUATE_AT_ENDS: u64 = EVALUATE_NEVER - 1;
-/// Longest text of a plan, in bytes.
+/// The maximum size of a serialized plan, in bytes.
 pub const TEXT_BYTES_MAX: usize = 16 << 20;
-/// Most workers of one run; every server has a connection to each.
+/// The maximum number of workers in a run. Every server has a connection to each worker.
 pub const WORKERS_MAX: u32 = 1024;
-/// Most servers of one run.
+/// The maximum number of servers in a run.
 pub const SERVERS_MAX: u32 = 128;
-/// Most shards of one server: a worker has a stream to each.
+/// The maximum number of shards per server. A worker has a stream to each shard.
 pub const SHARDS_PER_SERVER_MAX: u32 = 32;
-/// Most examples of one batch of one worker; counts up to here are exact in f32.
+/// The maximum batch size per worker. Counts up to this limit are exact in f32.
 pub const BATCH_MAX: u32 = 1 << 24;
-/// Most examples computed for one push, counted with repetition.
+/// The maximum number of examples processed for one push, including repetitions.
 pub const WORK_MAX: u64 = 1 << 40;
-/// Most bytes of pushes and versions that one server holds. It counts held pushes, and with compensation the
-/// versions kept for workers, as if each were as long as the model. A larger plan is refused.
+/// The maximum number of bytes that one server may use for held pushes, or for the parameter versions that
+/// delay compensation retains. Each counts at the full size of the server's part of the model. A plan that
+/// needs more is rejected.
 pub const HELD_BYTES_MAX: u64 = 64 << 30;
 
-/// Most bytes of residuals that one server keeps for checkpoints. It counts a residual for every client, with
-/// balanced client assignment for every client of each worker. A larger plan is refused.
+/// The maximum number of bytes of error-feedback residuals that one server may store for checkpoints. The
+/// estimate assumes one residual per client, or one per pair of worker and client with balanced hosting. A
+/// plan that needs more is rejected.
 pub const RESIDUAL_BYTES_MAX: u64 = 64 << 30;
 
-/// The checked, complete configuration of a run.
+/// The complete, validated configuration of a run.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Plan {
-    /// Version of this text, from [`FORMAT_MIN`] to [`FORMAT`].
+    /// The plan's format version, from [`FORMAT_MIN`] to [`FORMAT`].
     pub format: u32,
     /// The run's name, which is also the name of its directory.
     pub name: String,
-    /// All random numbers of the run follow from it. At most 2^63 - 1, the largest integer of TOML.
+    /// The seed of all random numbers in the run. It is at most 2^63 - 1, the largest TOML integer.
     pub seed: u64,
-    /// Which lines about pushes stay in the log of the run.
+    /// The retention policy for push records in the run's log.
     #[serde(default, skip_serializing_if = "LogRetention::is_newest")]
     pub log: LogRetention,
-    /// The way of training.
+    /// The training mode, such as sync, async or fedavg.
     pub mode: Mode,
-    /// Which federated updates count, and how they are combined.
+    /// The rules for accepting and aggregating federated updates.
     #[serde(default, skip_serializing_if = "Aggregation::is_default")]
     pub aggregation: Aggregation,
     /// The settings of a study; `None` for any other run.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub study: Option<Study>,
-    /// The processes of the run.
+    /// The servers and workers of the run.
     pub cluster: Cluster,
-    /// Which of them share a node.
+    /// The grouping of processes into nodes.
     #[serde(default, skip_serializing_if = "Topology::is_default")]
     pub topology: Topology,
-    /// The owners of data.
+    /// The clients that own the training data, and how the data is partitioned among them.
     pub clients: Clients,
     /// The emulated cluster, if any.
     #[serde(default)]
     pub heterogeneity: Heterogeneity,
-    /// How much is trained, and with what batches.
+    /// The batch size, the number of epochs and other settings of the training loop.
     pub training: Training,
-    /// How values are encoded on the wire.
+    /// The wire encodings of pushes and pulls.
     #[serde(default, skip_serializing_if = "Codecs::is_default")]
     pub codecs: Codecs,
-    /// What the shards do with a mean gradient.
+    /// The optimizer with which the shards apply the mean gradient.
     pub optimizer: Optimizer,
     /// The learning rate as a function of the examples applied.
     pub schedule: Schedule,
-    /// When checkpoints are written, and how many are kept.
+    /// The checkpoint interval and retention policy.
     #[serde(default)]
     pub checkpoints: Checkpoints,
     /// The training and test data.
     pub data: Data,
-    /// The model.
+    /// The model's name, tensors and embedding tables.
     pub model: Model,
 }
 
-/// The owners of data.
+/// The clients that own the training data, and how the data is partitioned among them.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Clients {
-    /// Their number.
+    /// The number of clients.
     pub count: u32,
-    /// How the examples are dealt to them.
+    /// The rule that partitions the examples among the clients.
     pub partition: Partition,
-    /// The share of each client's examples that it does not train on, but that the model is scored on; 0 to
-    /// below 1.
+    /// The fraction of each client's examples that is held out from training for evaluation. It is at least 0
+    /// and below 1.
     #[serde(default)]
     pub held_out: f64,
-    /// Variance of the noise on the features of the last client's examples. That of the others grows up to
-    /// it.
+    /// The variance of the noise added to the last client's features. The variance increases from client to
+    /// client, up to this value.
     #[serde(default)]
     pub feature_noise: f64,
     /// The number of examples of each client; empty if they were not known when the plan was made.
@@ -169,25 +178,25 @@ pub struct Clients {
 }
 
 impl Clients {
-    /// One client for each worker, with the data dealt at random.
+    /// Creates one client per worker, with a random IID partition of the data.
     pub fn one_per_worker(workers: u32) -> Self {
         let (partition, sizes) = (Partition::Iid, Vec::new());
         Self { count: workers, partition, held_out: 0.0, feature_noise: 0.0, sizes, shared_state: false }
     }
 }
 
-/// What ends a training, and the unit in which its progress is counted.
+/// The stopping condition for training, which also sets the unit of progress.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Goal {
-    /// The training ends when this many examples have been applied.
+    /// Training ends after the given number of examples has been applied.
     Examples(u64),
-    /// The training ends when this many rounds have been closed.
+    /// Training ends after the given number of rounds has closed.
     Rounds(u64),
 }
 
 impl Goal {
-    /// The progress of a training that has closed `open` steps and applied `examples`, in the unit of the
-    /// goal.
+    /// Returns the progress in the goal's unit, for a run that has closed `open` steps and applied `examples`
+    /// examples.
     pub fn position(self, open: Step, examples: Examples) -> u64 {
         match self {
             Self::Examples(_) => examples.0,
@@ -195,7 +204,7 @@ impl Goal {
         }
     }
 
-    /// The progress at which the training ends.
+    /// Returns the number of examples or rounds at which training ends.
     pub fn total(self) -> u64 {
         match self {
             Self::Examples(total) | Self::Rounds(total) => total,
@@ -203,27 +212,31 @@ impl Goal {
     }
 }
 
-/// How much is trained, and with what batches.
+/// The settings of the training loop, such as the batch size and the number of epochs.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Training {
-    /// Examples per worker and step.
+    /// The batch size, in examples per worker and step.
     pub batch: u32,
-    /// Passes over the data, counted in examples over all workers; may be a fraction. Infinite if the workers
-    /// decide when the training is over, which only those of a user's own can.
+    /// The number of epochs, counted in examples across all workers. It may be fractional. It is infinite if
+    /// the workers decide when training ends, which only custom worker programs can do. A study may also have
+    /// no epoch limit.
     pub passes: f64,
-    /// Threads that share the computation of one gradient in each worker.
+    /// The number of threads that each worker uses to compute one gradient.
     pub compute_threads: u32,
-    /// The model is evaluated each time this much more has been done: examples applied, or rounds in fedavg.
+    /// The interval between evaluations, in applied examples, or in rounds for fedavg.
     pub evaluate_every: u64,
-    /// Whether gradients are sent layer by layer while they are computed, and values are used as they arrive,
-    /// in modes whose workers push gradients. It changes no value.
+    /// Whether communication overlaps with computation, in modes whose workers push gradients. If so,
+    /// gradients are sent layer by layer as they are computed, and parameters are used as they arrive. This
+    /// does not change any numerical result.
     #[serde(default = "yes", skip_serializing_if = "is_yes")]
     pub overlap: bool,
-    /// How long the script of a worker trains by itself before it pushes what has changed; without this, one step.
+    /// How long a worker's script takes local steps before it pushes its model delta. If this is `None`, it
+    /// pushes after every step.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub interval: Option<SyncInterval>,
-    /// The strategy of a user's script. `None` for built-in models, `train_clients` and plans before format 4.
+    /// The strategy by which the workers of a user's script combine their work. It is `None` for built-in
+    /// models, `train_clients` and plans before format 4.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub share: Option<ShareStrategy>,
     /// Present if the script has opened a `torch.distributed` process group over the servers.
@@ -231,14 +244,14 @@ pub struct Training {
     pub process_group: Option<ProcessGroup>,
 }
 
-/// The time between two pushes of a worker that trains by itself.
+/// The synchronization interval of a worker that takes local steps between pushes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct SyncInterval {
-    /// The steps, or seconds, of local training.
+    /// The length of local training between pushes, in steps or seconds.
     pub every: Cadence,
-    /// With 2 a worker trains on while its last push is answered, and mixes the answer with what it has learned
-    /// meanwhile.
+    /// The number of updates in flight per worker. With 2, a worker continues training while it awaits the
+    /// reply to its last push, and then merges the reply with its local progress.
     pub in_flight: u32,
 }
 
@@ -250,19 +263,20 @@ fn is_yes(is: &bool) -> bool {
     *is
 }
 
-/// The codecs for both directions.
+/// The codecs for pushes and pulls.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Codecs {
     /// The codec of pushes. The residual of a biased codec is added to the next push of the same client.
     pub push: Codec,
-    /// The codec of pulled values. It codes each value by itself, so that a worker can miss a version. Top-k
-    /// is the exception, which sends patches to a reference that all workers share.
+    /// The codec for pulled parameters. It must be stateless, so that a worker can skip a version. The
+    /// exceptions are top-k and int4, which send patches to a reference that all workers share.
     pub pull: Codec,
 }
 
 impl Codecs {
-    /// The codec of the values for a step. The result comes without loss, since workers score and save it.
+    /// Returns the codec for the pull of `step`. The final parameters are sent losslessly, because workers
+    /// evaluate and save them.
     pub fn of_pull(self, step: Step) -> Codec {
         if step == Step::RESULT { Codec::F32 } else { self.pull }
     }
@@ -280,48 +294,51 @@ impl Codecs {
     }
 }
 
-/// The data of a run.
+/// The location, size and schema of a run's dataset.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Data {
-    /// The path on the machine that launched the run. A worker elsewhere may name its own copy.
+    /// The dataset's path on the node that launched the run. A worker on another node may specify its own
+    /// copy.
     pub path: String,
-    /// Name of the label column, for CSV.
+    /// The name of the label column in CSV data.
     pub label_column: String,
-    /// Training examples that are held out to score the model on, instead of the test data.
+    /// The number of training examples that are held out for evaluation, in place of the test data.
     #[serde(default)]
     pub validation: u64,
-    /// Number of training examples, over all clients.
+    /// The total number of training examples across all clients.
     pub train_examples: u64,
-    /// A hash of all data, 16 hexadecimal digits, with which every worker checks that it has the same. Empty
-    /// if the data was not there when the plan was made.
+    /// A hash of the whole dataset as 16 hexadecimal digits, which each worker uses to verify its copy. It is
+    /// empty if the data was unavailable when the plan was created.
     pub fingerprint: String,
-    /// Names of classes and features, and the scale of features.
+    /// The class names, feature names and feature scaling.
     #[serde(default, skip_serializing_if = "Schema::is_empty")]
     pub schema: Schema,
 }
 
-/// The model of a run.
+/// The description of a run's model: its name, tensors and embedding tables.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Model {
-    /// The name by which workers know it, for example `2nn`.
+    /// The name that identifies the model to workers, such as `2nn`.
     pub name: String,
-    /// Its variables, in the order in which they are computed.
+    /// The model's variables, in computation order.
     pub variables: Vec<Variable>,
-    /// How each variable is updated; empty if all are by the plan's optimizer and rate.
+    /// The update rule of each variable. If this is empty, all variables use the plan's optimizer and
+    /// learning rate.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub updates: Vec<UpdateRule>,
-    /// A digest of parameters that are not trained, which all workers must have alike; empty if there are none.
+    /// A digest of the frozen parameters, which must be identical on all workers. It is empty if there are
+    /// none.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub untrained: String,
-    /// Its embedding tables.
+    /// The model's embedding tables.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub tables: Vec<TableSpec>,
 }
 
 impl Model {
-    /// A model all of whose variables are updated alike.
+    /// Creates a model whose variables all use the plan's optimizer and learning rate.
     pub fn new(name: impl Into<String>, variables: Vec<Variable>) -> Self {
         Self {
             name: name.into(),
@@ -354,24 +371,25 @@ impl Model {
     }
 }
 
-/// How pushes change a variable.
+/// The rule by which the servers apply pushes to a variable.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "by", rename_all = "lowercase", deny_unknown_fields)]
 pub enum UpdateRule {
-    /// By the plan's optimizer, at this many times its rate, and with another weight decay if there is one.
+    /// Uses the plan's optimizer, with a learning rate multiplier and an optional weight decay for this
+    /// variable.
     Optimizer {
-        /// The factor of the rate.
+        /// The multiplier for the plan's learning rate.
         rate: f64,
-        /// The weight decay of this variable.
+        /// The weight decay for this variable, which overrides the optimizer's.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         weight_decay: Option<f64>,
     },
-    /// Pushes hold by how much the values are to fall, whatever the optimizer and rate. So it is with means that
-    /// workers keep while they train.
+    /// Subtracts the pushed delta directly, regardless of the optimizer and learning rate. This is used for
+    /// running statistics that workers maintain during training.
     Change,
 }
 
-/// Why a text is not a plan.
+/// An error from parsing or validating a plan.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
 #[allow(missing_docs)]
 pub enum PlanError {
@@ -393,7 +411,8 @@ pub enum PlanError {
     Placement(#[from] PlacementError),
 }
 
-/// `flag` is a flag or a description. Without `found`, `possible` is the whole message.
+/// Formats a `Range` error. `flag` is a flag or a description of the setting. If `found` is empty, `possible`
+/// is the whole explanation instead of a hint.
 fn range_message(flag: &str, found: &str, possible: &str) -> String {
     let name = if flag.starts_with("--") { format!("`{flag}`") } else { flag.to_owned() };
     match found {
@@ -403,23 +422,23 @@ fn range_message(flag: &str, found: &str, possible: &str) -> String {
 }
 
 impl PlanError {
-    /// A value of a flag that is not possible, and what would be.
+    /// Returns an error for an invalid flag value, with a hint on what is allowed.
     fn range<T>(flag: &'static str, found: impl ToString, hint: impl Into<String>) -> Result<T, Self> {
         Err(Self::Range { flag, found: found.to_string(), possible: hint.into() })
     }
 }
 
 impl Plan {
-    /// Reads and checks a plan.
+    /// Parses and validates a plan from its TOML text.
     ///
     /// # Errors
-    /// Says in one sentence what is wrong with the text.
+    /// Describes in one sentence why the plan is invalid.
     pub fn parse(text: &str) -> Result<Self, PlanError> {
         if text.len() > TEXT_BYTES_MAX {
             return Err(PlanError::TooLong { found: text.len() });
         }
-        /// Only the version. It is read first, so that a newer text is refused for its version and not for an
-        /// unknown field.
+        /// The format version alone. It is parsed first, so that a newer plan is rejected for its version
+        /// instead of for an unknown field.
         #[derive(Deserialize)]
         struct Versioned {
             format: u32,
@@ -465,7 +484,8 @@ impl Plan {
         Ok(plan)
     }
 
-    /// The mode as users know it. DiLoCo is sync with local steps and an outer optimizer with Nesterov momentum.
+    /// Returns the user-facing name of the mode. DiLoCo is sync with local steps and an outer optimizer with
+    /// Nesterov momentum.
     pub fn mode_label(&self) -> String {
         match (&self.mode, self.training.interval, self.optimizer) {
             (Mode::Sync { .. }, Some(_), Optimizer::Nesterov(_)) => "diloco".to_owned(),
@@ -474,16 +494,16 @@ impl Plan {
         }
     }
 
-    /// What differs in the training of this plan and `other`; `None` if a checkpoint of one can be resumed
-    /// under the other. Names, the size of the cluster and the times of checkpoints may differ.
+    /// Describes the first training setting that differs from `other`, or returns `None` if either plan can
+    /// resume from the other's checkpoints. The run name, cluster size and checkpoint interval may differ.
     pub fn differs_in_training(&self, other: &Self) -> Option<&'static str> {
         let clients = |plan: &Self| {
-            // Where each worker is one client, the number of clients follows that of workers.
+            // If each worker is one client, the number of clients may change with the number of workers.
             let is_own = plan.mode.local().is_none() && plan.clients.partition == Partition::Iid;
             (!is_own || plan.clients.count != plan.cluster.workers).then(|| plan.clients.clone())
         };
         let training = |plan: &Self| Training { overlap: true, ..plan.training };
-        // The test file may move, as the training file may.
+        // Ignore the test file's path, because that file may be moved, just like the training file.
         let schema = |plan: &Self| Schema {
             ratings: plan.ratings().map(|ratings| RatingSchema { test_path: None, ..ratings.clone() }),
             ..plan.data.schema.clone()
@@ -509,8 +529,9 @@ impl Plan {
         differences.into_iter().find(|(_, differs)| *differs).map(|(what, _)| what)
     }
 
-    /// This plan with the learning rates and the length of another one of the same mode: what may be changed
-    /// when a run is gone on with.
+    /// Returns this plan with the learning rates and training length of `other`, which must have the same
+    /// mode. A study also takes its round deadline. These are the settings that may change when a run is
+    /// resumed.
     #[must_use]
     pub fn paced_as(mut self, other: &Self) -> Self {
         self.schedule = other.schedule.clone();
@@ -527,37 +548,37 @@ impl Plan {
         self
     }
 
-    /// The text that [`Plan::parse`] reads. Equal plans have equal texts.
+    /// Serializes the plan to the TOML that [`Plan::parse`] reads. Equal plans produce identical text.
     pub fn to_text(&self) -> String {
         toml::to_string(self).expect("a checked plan has no value that TOML cannot hold")
     }
 
-    /// A hash of the text, with which two processes check that they have the same plan.
+    /// Returns a hash of the serialized plan, which processes compare to verify that they have the same plan.
     pub fn hash(&self) -> u64 {
         xxhash_rust::xxh3::xxh3_64(self.to_text().as_bytes())
     }
 
-    /// The layout of the model's variables.
+    /// Returns the layout of the model's variables.
     ///
     /// # Errors
-    /// If the variables are no valid model. Those of a checked plan are.
+    /// Fails if the variables are not a valid model. This cannot happen for a validated plan.
     pub fn layout(&self) -> Result<Layout, LayoutError> {
         Layout::new(self.model.variables.clone())
     }
 
-    /// The slices of the model, and the shard that owns each.
+    /// Splits the model into slices, and assigns each to a shard.
     ///
     /// # Errors
-    /// If the model cannot be placed. That of a checked plan can.
+    /// Fails if the model cannot be distributed over the shards. This cannot happen for a validated plan.
     pub fn placement(&self) -> Result<Placement, PlanError> {
         let place = if self.has_tables() { Placement::allowing_empty_shards } else { Placement::on_servers };
         Ok(place(&self.layout()?, self.cluster.shard_servers(), self.cluster.shards_per_server)?)
     }
 
-    /// What ends the training.
+    /// Returns the stopping condition for training.
     ///
-    /// The last push may take the examples applied beyond the goal. An example applied is one whose gradient
-    /// was computed for an applied push, counted with repetition.
+    /// An example counts as applied when a push that includes its gradient is applied, and repetitions count
+    /// again. The last push may overshoot the goal.
     pub fn goal(&self) -> Goal {
         match &self.mode {
             Mode::Fedavg(fedavg) => Goal::Rounds(fedavg.rounds),
@@ -578,14 +599,14 @@ impl Plan {
         self.training.evaluate_every != EVALUATE_NEVER || self.checkpoints.keep == KEEP_ALL
     }
 
-    /// Whether the training is over when all workers have done their part, and not before.
+    /// Whether training is open-ended, so that it ends only when every worker has finished.
     pub fn is_open(&self) -> bool {
         let is_planned = self.training.share.is_none() || self.study.is_some();
         let has_rounds = matches!(self.mode, Mode::Fedavg(_)) && is_planned;
         self.training.passes.is_infinite() && !has_rounds
     }
 
-    /// The number of applied examples at which the training ends; 0 if it ends after rounds.
+    /// Returns the number of applied examples at which training ends, or 0 if the goal is a number of rounds.
     pub fn examples_target(&self) -> Examples {
         match self.goal() {
             Goal::Examples(total) => Examples(total),
@@ -593,8 +614,8 @@ impl Plan {
         }
     }
 
-    /// Whether a run goes on when a worker does not come back, because a round can reach its quorum without
-    /// some of its cohort.
+    /// Whether the run can continue after permanently losing a worker, because a round's quorum is smaller
+    /// than its cohort.
     pub fn goes_on_without_workers(&self) -> bool {
         matches!(&self.mode, Mode::Fedavg(fedavg) if fedavg.quorum < fedavg.cohort)
     }
@@ -608,7 +629,7 @@ impl Plan {
         self.study.is_some() || (self.goes_on_without_workers() && is_pinned && !is_coupled)
     }
 
-    /// Whether each worker is the client with its own number, which no other worker can take over.
+    /// Whether worker i always hosts exactly client i, which no other worker can take over.
     pub fn has_own_clients(&self) -> bool {
         let is_script = self.training.share.is_some()
             && self.mode.local().is_some()
@@ -616,7 +637,7 @@ impl Plan {
         is_script || self.clients.partition == Partition::Own
     }
 
-    /// The client assignment when the training begins with these workers.
+    /// Returns the initial assignment of clients to `members`.
     pub fn hosts(&self, members: &[WorkerId]) -> ClientAssignment {
         match self.has_own_clients() {
             true => ClientAssignment::own(self.clients.count),

@@ -1,4 +1,4 @@
-//! Names the modes of training: how pushes are combined and how far workers may drift apart.
+//! Defines the training modes, which determine how pushes are combined and how far workers may drift apart.
 
 use std::fmt;
 use std::str::FromStr;
@@ -8,84 +8,89 @@ use serde::{Deserialize, Serialize};
 use super::{Fedavg, Hosting, LocalWork, PlanError};
 use crate::text::written_as_text;
 
-/// How pushes are combined and how far workers may drift apart.
+/// The training mode, which determines how pushes are combined and how far workers may drift apart.
 ///
-/// A new mode is a variant with its checks and goal, and a line in `rules::rules`. If its apply rule holds
-/// pushes, see also `rules::rejoin`, `rules::outcomes_max`, `Coordinator::new`, and what a push waits for in
-/// worker/core.
+/// To add a mode, add a variant with its validation and goal, and a line in `rules::mode_rules`. If the mode
+/// holds pushes before applying them, also review `rules::rejoin_rule`, `rules::outcomes_max`,
+/// `Coordinator::new`, and the conditions that a push waits for in `worker/core`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "name", rename_all = "kebab-case", deny_unknown_fields)]
 pub enum Mode {
     /// Every step averages one gradient per worker.
     Sync {
-        /// The k slowest workers of each step are left out (Chen et al. 2016, "Revisiting Distributed
-        /// Synchronous SGD"). 0 waits for all.
+        /// The number of backup workers. Each step drops the gradients of that many of the slowest workers
+        /// (Chen et al. 2016, "Revisiting Distributed Synchronous SGD"). With 0, a step waits for all
+        /// workers.
         #[serde(default)]
         backup: u32,
     },
-    /// Every gradient is applied at once, whatever it was computed on.
+    /// Every gradient is applied on arrival, however stale it is.
     Async {
         /// How staleness scales the learning rate.
         #[serde(default)]
         scaling: StalenessScaling,
-        /// Delay compensation: the lambda of [`compensate`](crate::kernels::compensate::compensate), finite
-        /// and not negative. `None` and 0 compensate nothing.
+        /// The lambda for delay compensation (see [`compensate`](crate::kernels::compensate::compensate)),
+        /// which must be finite and non-negative. `None` and 0 disable compensation.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         compensation: Option<f32>,
-        /// Gradients of one worker in flight, 1 or 2. With 2 it computes the next one on the values that it
-        /// has, while the last one is on its way and its pull is answered. With 1 it waits.
+        /// The number of gradients in flight per worker, either 1 or 2. With 1, a worker waits for its push
+        /// and pull to complete. With 2, it uses that time to compute the next gradient on the parameters
+        /// that it already has.
         #[serde(default = "one", skip_serializing_if = "is_one")]
         in_flight: u32,
     },
-    /// As async, but no worker is more than `staleness` steps ahead of the slowest (Ho et al. 2013).
+    /// Stale synchronous parallel (Ho et al. 2013). This is like async, but no worker may be more than
+    /// `staleness` steps ahead of the slowest.
     Ssp {
-        /// Most steps that a worker may be ahead; `None` is no bound.
+        /// The maximum number of steps that a worker may be ahead, or `None` for no bound.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         staleness: Option<u64>,
         /// How staleness scales the learning rate.
         #[serde(default)]
         scaling: StalenessScaling,
-        /// As in async.
+        /// The lambda for delay compensation, as in async.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         compensation: Option<f32>,
-        /// As in async. 2 needs a bound of at least 1.
+        /// The number of gradients in flight per worker, as in async. Using 2 requires a staleness bound of
+        /// at least 1.
         #[serde(default = "one", skip_serializing_if = "is_one")]
         in_flight: u32,
     },
-    /// The next gradients together make one step, whichever workers computed them, and no worker waits (Zhang
-    /// et al. 2016, "Staleness-aware Async-SGD", n-softsync; Dutta et al. 2018, "Slow and Stale Gradients Can
-    /// Win the Race", K-batch-async).
+    /// Each step combines the next `buffer` gradients from any workers, and no worker waits (n-softsync in
+    /// Zhang et al. 2016, "Staleness-aware Async-SGD"; K-batch-async in Dutta et al. 2018, "Slow and Stale
+    /// Gradients Can Win the Race").
     Softsync {
-        /// Gradients that make one step.
+        /// The number of gradients per step.
         buffer: u32,
         /// How staleness scales a gradient.
         #[serde(default)]
         scaling: StalenessScaling,
-        /// What becomes of a gradient that was computed on values that are no longer the newest.
+        /// Whether gradients that were computed on outdated parameters are applied or dropped.
         #[serde(default)]
         stale: StaleGradientPolicy,
     },
-    /// Federated averaging: in each round some clients train on their own data. The weighted mean of how
-    /// their values have changed is a pseudo-gradient (McMahan et al. 2017; Reddi et al. 2021).
+    /// Federated averaging. In each round, a sample of clients trains on local data, and the weighted mean of
+    /// their model deltas serves as a pseudo-gradient (McMahan et al. 2017; Reddi et al. 2021).
     Fedavg(Fedavg),
-    /// The next pseudo-gradients of clients together make one step, and no worker waits (Nguyen et al. 2022,
-    /// "Federated Learning with Buffered Asynchronous Aggregation").
+    /// Each step combines the next `buffer` pseudo-gradients from any clients, and no worker waits (Nguyen et
+    /// al. 2022, "Federated Learning with Buffered Asynchronous Aggregation").
     Fedbuff {
-        /// Pseudo-gradients that make one step (K).
+        /// The number of pseudo-gradients per step (K).
         buffer: u32,
         /// How staleness scales a pseudo-gradient.
         #[serde(default)]
         scaling: StalenessScaling,
-        /// The local work of a client.
+        /// The settings for each client's local training.
         local: LocalWork,
     },
-    /// Each client's values are mixed into the newest ones at once (Xie et al. 2019, "Asynchronous Federated
-    /// Optimization"). The learning rate is the share of the client's values.
+    /// Each client's parameters are mixed into the current parameters on arrival (Xie et al. 2019,
+    /// "Asynchronous Federated Optimization"). The learning rate is the mixing weight of the client's
+    /// parameters.
     Fedasync {
-        /// How staleness scales that share.
+        /// How staleness scales the mixing weight.
         #[serde(default)]
         scaling: StalenessScaling,
-        /// The local work of a client.
+        /// The settings for each client's local training.
         local: LocalWork,
     },
 }
@@ -98,50 +103,51 @@ fn is_one(number: &u32) -> bool {
     *number == 1
 }
 
-/// What becomes of a gradient that was computed on values that are no longer the newest, in modes where
-/// several gradients make one step.
+/// The policy for a gradient that was computed on outdated parameters, in modes that combine several
+/// gradients per step.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum StaleGradientPolicy {
-    /// It counts like any other.
+    /// A stale gradient is applied like any other.
     #[default]
     Kept,
-    /// It is late (Dutta et al. 2018, K-batch-sync).
+    /// A stale gradient is dropped as late (K-batch-sync in Dutta et al. 2018).
     Late,
 }
 
-/// How the staleness tau of a push scales the learning rate that it is applied with.
+/// A function that scales a push's learning rate according to its staleness tau.
 ///
-/// As a flag and in TOML it is `none`, `inverse`, `polynomial`, `polynomial:0.5` or `hinge:10:4`.
+/// In flags and TOML, it is `none`, `inverse`, `polynomial`, `polynomial:0.5` or `hinge:10:4`.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub enum StalenessScaling {
-    /// Not at all.
+    /// Leaves the learning rate unchanged.
     #[default]
     None,
-    /// Divides the rate by max(1, tau) (Zhang et al. 2015, "Staleness-aware Async-SGD").
+    /// Divides the learning rate by max(1, tau) (Zhang et al. 2015, "Staleness-aware Async-SGD").
     Inverse,
-    /// Multiplies the rate by (1 + tau)^(-exponent) (Xie et al. 2019, "Asynchronous Federated Optimization",
-    /// section 5.2; with 1/2 also Nguyen et al. 2022, "Federated Learning with Buffered Asynchronous
-    /// Aggregation").
+    /// Multiplies the learning rate by (1 + tau)^(-exponent) (Xie et al. 2019, "Asynchronous Federated
+    /// Optimization", section 5.2). Nguyen et al. 2022, "Federated Learning with Buffered Asynchronous
+    /// Aggregation", use this with the exponent 1/2.
     Polynomial {
-        /// The paper's a, by default [`POLYNOMIAL_EXPONENT`]; from 0 to 100.
+        /// The exponent, from 0 to 100, which Xie et al. call a. The default is [`POLYNOMIAL_EXPONENT`].
         exponent: f64,
     },
-    /// Multiplies the rate by 1 up to a staleness of b, and by 1 / (a (tau - b) + 1) beyond (Xie et al.
-    /// 2019).
+    /// Leaves the learning rate unchanged up to a staleness of b, and multiplies it by 1 / (a (tau - b) + 1)
+    /// beyond that (Xie et al. 2019).
     Hinge {
-        /// How fast it falls; from 0 to 1e6.
+        /// The steepness of the decay beyond `b`, from 0 to 1e6.
         a: f64,
-        /// The largest staleness that changes nothing; from 0 to 1e6.
+        /// The largest staleness that is not penalized, from 0 to 1e6.
         b: f64,
     },
 }
 
-/// The exponent of [`StalenessScaling::Polynomial`] if none is given.
+/// The default exponent of [`StalenessScaling::Polynomial`].
 pub const POLYNOMIAL_EXPONENT: f64 = 0.5;
 
 impl StalenessScaling {
-    /// The factor for a push of this staleness, from 0 to 1; computed in f64 and rounded once.
+    /// Returns the scaling factor, from 0 to 1, for a push with this staleness. It is computed in f64 and
+    /// rounded once.
     pub fn factor(self, staleness: u64) -> f32 {
         let tau = staleness as f64;
         let factor = match self {
@@ -178,7 +184,7 @@ impl FromStr for StalenessScaling {
 }
 
 impl fmt::Display for StalenessScaling {
-    /// Writes the form that [`FromStr`] reads, with every number.
+    /// Writes the form that [`FromStr`] parses, including arguments that have their default value.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::None => f.write_str("none"),
@@ -191,11 +197,12 @@ impl fmt::Display for StalenessScaling {
 
 written_as_text!(StalenessScaling);
 
-/// Most workers of a run with compensation. Each shard keeps the version that it sent last to each of them.
+/// The maximum number of workers with delay compensation. Each shard retains the parameter version that it
+/// last sent to each worker.
 pub const COMPENSATED_WORKERS_MAX: u32 = 256;
 
 impl Mode {
-    /// The lambda of delay compensation; `None` if the mode does not compensate, or it is 0.
+    /// Returns the lambda for delay compensation, or `None` if the mode does not compensate or lambda is 0.
     pub fn compensation(&self) -> Option<f32> {
         match self {
             Self::Async { compensation, .. } | Self::Ssp { compensation, .. } => {
@@ -205,7 +212,7 @@ impl Mode {
         }
     }
 
-    /// Gradients of one worker that may be in flight, including the one that is being computed.
+    /// Returns the maximum number of gradients in flight per worker, including the one being computed.
     pub fn in_flight(&self) -> u32 {
         match self {
             Self::Async { in_flight, .. } | Self::Ssp { in_flight, .. } => *in_flight,
@@ -216,8 +223,8 @@ impl Mode {
     /// Checks the number of gradients in flight.
     pub(super) fn check_in_flight(&self) -> Result<(), PlanError> {
         let hint = match (self, self.in_flight()) {
-            // The gradient computed ahead is for a further step. With a bound of 0 the worker would wait for
-            // itself.
+            // The second gradient belongs to a later step, so with a staleness bound of 0 the worker would
+            // wait for itself.
             (Self::Ssp { staleness: Some(0), .. }, 2) => {
                 "in ssp, use `--staleness 1` or more, or `--in-flight 1`"
             }
@@ -228,7 +235,7 @@ impl Mode {
         PlanError::range("--in-flight", found, hint)
     }
 
-    /// The mode's name without its parameters.
+    /// Returns the mode's name, without its settings.
     pub fn name(&self) -> &'static str {
         match self {
             Self::Sync { .. } => "sync",
@@ -241,7 +248,7 @@ impl Mode {
         }
     }
 
-    /// Whether all shards always show the values of the same step.
+    /// Whether all shards always serve the parameters of the same step.
     pub fn has_common_steps(&self) -> bool {
         match self {
             Self::Sync { .. } | Self::Softsync { .. } | Self::Fedavg(_) | Self::Fedbuff { .. } => true,
@@ -249,12 +256,12 @@ impl Mode {
         }
     }
 
-    /// Whether a client may be trained by another worker in each round, even if the members stay the same.
+    /// Whether a client may move to a different worker in each round, even if membership does not change.
     pub fn is_hosting_balanced(&self) -> bool {
         matches!(self, Self::Fedavg(Fedavg { hosting: Hosting::Balanced, .. }))
     }
 
-    /// The local work of a client, in modes where clients train.
+    /// Returns the clients' local training settings, or `None` outside the federated modes.
     pub fn local(&self) -> Option<&LocalWork> {
         match self {
             Self::Fedavg(Fedavg { local, .. })
@@ -264,7 +271,7 @@ impl Mode {
         }
     }
 
-    /// As [`local`](Self::local), to be changed.
+    /// The mutable version of [`local`](Self::local).
     pub fn local_mut(&mut self) -> Option<&mut LocalWork> {
         match self {
             Self::Fedavg(Fedavg { local, .. })
@@ -292,16 +299,16 @@ impl fmt::Display for Mode {
     }
 }
 
-/// Whether the members of a run may change.
+/// Whether the set of workers may change during a run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Membership {
-    /// The members never change. A worker that dies is restarted and continues where it was.
+    /// The set of workers never changes. A worker that dies is restarted and resumes where it stopped.
     #[default]
     Fixed,
-    /// Workers join and leave while the training goes on. The log of the run says which took part when.
+    /// Workers may join and leave during training. The run's log records when each worker took part.
     Elastic {
-        /// Ids of workers are below this number.
+        /// The exclusive upper bound on worker ids.
         workers_max: u32,
     },
 }

@@ -1,4 +1,4 @@
-//! Names the ways in which training examples are dealt to clients.
+//! Defines the rules for partitioning training examples among clients.
 
 #[cfg(test)]
 mod tests;
@@ -11,75 +11,79 @@ use serde::{Deserialize, Serialize};
 
 use crate::text::no_fields;
 
-/// Least number of examples of a client with [`Partition::DirichletClass`] (NIID-Bench's `min_require_size`).
+/// The minimum number of examples per client with [`Partition::DirichletClass`] (NIID-Bench's
+/// `min_require_size`).
 pub const DIRICHLET_CLASS_EXAMPLES_MIN: u64 = 10;
-/// How often [`Partition::DirichletClass`] is drawn anew before it fails.
+/// The maximum number of attempts to sample a valid [`Partition::DirichletClass`] before it fails.
 pub const DIRICHLET_CLASS_DRAWS_MAX: u64 = 1000;
 
 const CONCENTRATION_RANGE: RangeInclusive<f64> = 1e-6..=1e6;
 const SIGMA_RANGE: RangeInclusive<f64> = 0.0..=10.0;
 
-/// How the training examples are dealt to the clients.
+/// A rule for partitioning the training examples among clients.
 ///
-/// In TOML it is a table whose `name` chooses the rule. As a flag it is `iid`, `shards:2`, `dirichlet:1.0`,
-/// `dirichlet-class:0.5`, `lognormal:1.0`, `labels:2`, `column:writer` or `own`. Reading TOML does not check
-/// ranges: call [`Partition::check`].
+/// In TOML, this is a table whose `name` selects the rule. As a flag, it is `iid`, `shards:2`,
+/// `dirichlet:1.0`, `dirichlet-class:0.5`, `lognormal:1.0`, `labels:2`, `column:writer` or `own`.
+/// Deserializing TOML does not validate ranges, so call [`Partition::check`] afterward.
 ///
-/// A partition depends on the seed, the labels and the groups alone, since every process deals the examples
-/// by itself.
+/// Every process computes the partition independently, so it must depend only on the seed, the labels and the
+/// groups.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "name", rename_all = "kebab-case", deny_unknown_fields)]
 pub enum Partition {
-    /// One permutation, cut evenly (McMahan et al. 2017, "Communication-Efficient Learning of Deep Networks
-    /// from Decentralized Data", section 3).
+    /// Shuffles the examples once and splits them evenly (McMahan et al. 2017, "Communication-Efficient
+    /// Learning of Deep Networks from Decentralized Data", section 3).
     #[default]
     #[serde(deserialize_with = "no_fields")]
     Iid,
-    /// Sorted by label, cut into equal shards, some of which go to each client at random (the "pathological
-    /// non-IID" partition of McMahan et al. 2017, section 3, with two shards).
+    /// Sorts the examples by label, splits them into equal data shards, and assigns the shards to clients at
+    /// random. With two shards per client, this is the "pathological non-IID" partition of McMahan et al.
+    /// 2017, section 3.
     Shards {
-        /// Shards of each client, at least 1.
+        /// The number of data shards per client, which is at least 1.
         per_client: u32,
     },
-    /// Client k draws its shares of the classes q_k ~ Dir(alpha p), p being the class prior, and then
-    /// floor(n/K) examples by them (Hsu et al. 2019, "Measuring the Effects of Non-Identical Data
-    /// Distribution for Federated Visual Classification", section 3). The remaining examples belong to no
-    /// client.
+    /// Client k samples its class proportions `q_k ~ Dir(alpha p)`, where p is the class prior, and then
+    /// draws floor(n/K) examples according to them (Hsu et al. 2019, "Measuring the Effects of Non-Identical
+    /// Data Distribution for Federated Visual Classification", section 3). The remaining examples belong to
+    /// no client.
     Dirichlet {
         /// The total concentration, over all classes.
         alpha: f64,
     },
-    /// Each class is split over the clients by Dir(beta), redrawn until every client has
-    /// [`DIRICHLET_CLASS_EXAMPLES_MIN`] examples (Li et al. 2022, "Federated Learning on Non-IID Data Silos:
-    /// An Experimental Study", or NIID-Bench, "distribution-based label imbalance").
+    /// Splits each class among the clients according to Dir(beta), and resamples until every client has at
+    /// least [`DIRICHLET_CLASS_EXAMPLES_MIN`] examples. This is the "distribution-based label imbalance" of
+    /// NIID-Bench (Li et al. 2022, "Federated Learning on Non-IID Data Silos: An Experimental Study").
     ///
-    /// The same number does not give the same skew as in [`Partition::Dirichlet`].
+    /// A given concentration produces a different skew here than in [`Partition::Dirichlet`].
     DirichletClass {
         /// The concentration per client and class.
         beta: f64,
     },
-    /// Log-normal sizes, and examples as in [`Partition::Iid`].
+    /// Gives the clients log-normally distributed sizes, and assigns examples at random as in
+    /// [`Partition::Iid`].
     Lognormal {
-        /// Standard deviation of the logarithm of a client's size; 0 makes all equal.
+        /// The standard deviation of the logarithm of a client's size. With 0, all clients have the same
+        /// size.
         sigma: f64,
     },
     /// Each client owns some labels, and each label's examples are split evenly among its owners (NIID-Bench,
     /// "quantity-based label imbalance", `#C=k`).
     Labels {
-        /// Labels of each client, at least 1.
+        /// The number of labels per client, which is at least 1.
         per_client: u32,
     },
-    /// One client for each distinct value of a CSV column. The column is no feature.
+    /// Creates one client per distinct value of a CSV column. The column is not used as a feature.
     Column {
         /// The column's name.
         column: String,
     },
-    /// Each worker has data of its own, all of which belong to its one client. Nothing is dealt.
+    /// Each worker brings its own data and acts as a single client, so nothing is partitioned.
     #[serde(deserialize_with = "no_fields")]
     Own,
 }
 
-/// Why a text is no partition, or a partition is not possible.
+/// An error from parsing a partition rule, or from checking that it is feasible.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
 #[allow(missing_docs)]
 pub enum PartitionError {
@@ -133,7 +137,8 @@ impl Partition {
         }
     }
 
-    /// The column that names the owner of an example, if there is one. The data must be loaded with it.
+    /// Returns the column that identifies each example's client, if the rule uses one. That column must be
+    /// loaded with the data.
     pub fn group_column(&self) -> Option<&str> {
         match self {
             Self::Column { column } => Some(column),
@@ -141,11 +146,11 @@ impl Partition {
         }
     }
 
-    /// Checks whether this many clients can share this many training examples in this way, as far as that is
-    /// known without the data. [`Partition::Own`] ignores the examples, since none are dealt.
+    /// Checks that this rule can partition `examples` examples among `clients` clients, as far as that can be
+    /// determined without the data. [`Partition::Own`] partitions nothing, so it ignores `examples`.
     ///
     /// # Errors
-    /// Says what is not possible and what would be.
+    /// Describes why the partition is infeasible, and how to fix it.
     pub fn check(&self, clients: u32, examples: u64) -> Result<(), PartitionError> {
         self.check_parameter()?;
         if clients == 0 {
@@ -190,7 +195,7 @@ impl Partition {
             Self::Lognormal { sigma } if !SIGMA_RANGE.contains(sigma) => {
                 Err(PartitionError::Sigma { partition: partition() })
             }
-            // Names in a CSV header are trimmed, so no column has a name with blanks around it.
+            // Names in a CSV header are trimmed, so a name with surrounding whitespace could never match.
             Self::Column { column } if column.is_empty() || column.trim() != column => {
                 Err(PartitionError::ColumnName)
             }
@@ -202,7 +207,7 @@ impl Partition {
 impl FromStr for Partition {
     type Err = PartitionError;
 
-    /// Reads a rule's name and, after a colon, its parameter, whose range is checked.
+    /// Parses `name` or `name:argument`, and checks the argument's range.
     fn from_str(text: &str) -> Result<Self, PartitionError> {
         let unknown = || PartitionError::Unknown { text: text.to_owned() };
         let (name, parameter) = match text.trim().split_once(':') {

@@ -14,7 +14,8 @@ use crate::wire::ModelVariable;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ProcessGroup {
-    /// How often the script has replaced the plan's model. In sync it never does, since the servers need none.
+    /// The number of times that the script has replaced the plan's model. In sync mode it never does, because
+    /// the servers need no model.
     pub revision: u32,
 }
 
@@ -29,10 +30,10 @@ impl Plan {
         self.is_averaging() || self.is_process_group()
     }
 
-    /// This plan with the model that the script of a process group has built.
+    /// Returns a copy of this plan with the model that the process group's script has built.
     ///
     /// # Errors
-    /// If the run has no process group, or its servers cannot hold the model.
+    /// Fails if the run has no process group, or its servers cannot hold the model.
     pub fn with_model(&self, variables: Vec<ModelVariable>) -> Result<Self, PlanError> {
         let mut plan = self.clone();
         let Some(ProcessGroup { revision }) = &mut plan.training.process_group else {
@@ -53,7 +54,7 @@ impl Plan {
         plan.check().map(|()| plan)
     }
 
-    /// The flag that rules out a process group, and why.
+    /// Returns the first flag that is incompatible with a process group, and the reason.
     pub fn process_group_obstacle(&self) -> Option<(&'static str, &'static str)> {
         let (workers, interval) = (self.cluster.workers, self.training.interval);
         let rounds = if let Mode::Fedavg(fedavg) = &self.mode { Some(fedavg) } else { None };

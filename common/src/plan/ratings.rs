@@ -4,11 +4,11 @@ use serde::{Deserialize, Serialize};
 
 use super::{Partition, Plan, PlanError};
 
-/// The layout and the scale of a run's ratings, and the penalty that depends on their counts.
+/// The file layout and scale of a run's ratings, and the L2 penalty on embedding rows.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RatingSchema {
-    /// The file of `--test-data`. Workers do not read it.
+    /// The path passed to `--test-data`. Workers do not read this file.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub test_path: Option<String>,
     /// The columns that the user has specified.
@@ -20,7 +20,7 @@ pub struct RatingSchema {
     /// The L2 penalty that every row gets once per epoch, however many ratings it has. It is 0 before format 6.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub row_penalty: f64,
-    /// How ratings relate to the model's scores.
+    /// The mapping between ratings and the model's scores.
     pub scale: RatingScale,
 }
 
@@ -28,29 +28,31 @@ fn is_zero(number: &f64) -> bool {
     *number == 0.0
 }
 
-/// The columns of a ratings file, each as a name or as a position from 1. Those that are `None` are detected.
+/// The columns of a ratings file, each given by name or by 1-based position. Columns that are `None` are
+/// detected automatically.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct RatingColumns {
-    /// The user ids.
+    /// The column of user ids.
     pub user: Option<String>,
-    /// The item ids.
+    /// The column of item ids.
     pub item: Option<String>,
-    /// The ratings.
+    /// The column of ratings.
     pub rating: Option<String>,
 }
 
-/// The model is trained on standardized ratings, so that its hyperparameters suit any rating scale.
+/// The statistics that standardize ratings. The model trains on standardized ratings, so that its
+/// hyperparameters suit any rating scale.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RatingScale {
     /// The mean of the training ratings.
     pub mean: f64,
-    /// Their standard deviation.
+    /// The standard deviation of the training ratings.
     pub deviation: f64,
-    /// The lowest of them.
+    /// The lowest training rating.
     pub min: f64,
-    /// The highest of them.
+    /// The highest training rating.
     pub max: f64,
 }
 
@@ -61,7 +63,7 @@ impl Default for RatingScale {
 }
 
 impl RatingScale {
-    /// The score that the model should have for a rating.
+    /// Standardizes a rating, which gives the model's target score.
     pub fn score(&self, rating: f32) -> f32 {
         ((f64::from(rating) - self.mean) / self.deviation) as f32
     }
@@ -73,7 +75,7 @@ impl RatingScale {
 }
 
 impl Plan {
-    /// The ratings, if the run trains the built-in recommender.
+    /// Returns the schema of the ratings, if the run trains the built-in recommender.
     pub fn ratings(&self) -> Option<&RatingSchema> {
         self.data.schema.ratings.as_ref()
     }

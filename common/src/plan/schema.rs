@@ -1,4 +1,4 @@
-//! Names the classes and features of a run, and says how features are scaled.
+//! Describes the classes and features of a run's data, and how features are scaled.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::iter::repeat_n;
@@ -8,13 +8,14 @@ use serde::{Deserialize, Serialize};
 use super::{CUSTOM_MODEL, Plan, PlanError, RatingSchema};
 use crate::layout::Variable;
 
-/// What the data of a run look like. Each file is matched to it by name.
+/// The classes, feature columns and preprocessing of a run's data. Each file is matched to the schema by
+/// column and class names.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Schema {
     /// The classes in the order of the model's outputs.
     pub classes: Vec<String>,
-    /// The columns with features, in the order of the model's inputs; empty for data without columns.
+    /// The feature columns, in the order of the model's inputs. This is empty for data without columns.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub features: Vec<String>,
     /// The feature columns that hold true and false, which become 1 and 0.
@@ -24,21 +25,21 @@ pub struct Schema {
     /// this order. Any other value becomes all zeros.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub categories: BTreeMap<String, Vec<String>>,
-    /// Columns that are left out. A file need not have them.
+    /// The columns that are ignored. A file does not need to contain them.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub dropped: Vec<String>,
-    /// How numbers are written in files that do not show it.
+    /// The decimal separator for files in which it cannot be detected.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub decimal: Option<DecimalSeparator>,
-    /// What missing features are taken for, one value for each input; none for a mean that is still to be
-    /// taken from the training data. `None`: no feature may be missing.
+    /// The fill values for missing features, one per input. An empty list stands for means that have yet to
+    /// be computed from the training data. With `None`, missing features are not allowed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub missing: Option<Vec<f32>>,
-    /// How features are scaled before the model sees them. `None`: not at all.
+    /// The standardization applied to features before they enter the model, or `None` for no scaling.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub scale: Option<FeatureScale>,
-    /// Whether the scale is that of the planner's data alone. It is taken from the data of all owners before the
-    /// run begins.
+    /// Whether `scale` is provisional, because it reflects only the data of the process that created the
+    /// plan. If so, it is recomputed from all data owners before the run begins.
     #[serde(skip_serializing_if = "is_no")]
     pub to_be_pooled: bool,
     /// Present if the data are ratings, which have no classes or features.
@@ -50,7 +51,7 @@ fn is_no(is: &bool) -> bool {
     !*is
 }
 
-/// What separates the decimals of a number.
+/// The character that separates the integer and fractional parts of a number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum DecimalSeparator {
@@ -61,7 +62,7 @@ pub enum DecimalSeparator {
 }
 
 impl DecimalSeparator {
-    /// The character that separates decimals.
+    /// Returns the separator as a character.
     pub fn character(self) -> char {
         match self {
             Self::Point => '.',
@@ -69,7 +70,7 @@ impl DecimalSeparator {
         }
     }
 
-    /// What separates thousands.
+    /// Returns the opposite separator, which serves as the thousands separator.
     #[must_use]
     pub fn other(self) -> Self {
         match self {
@@ -79,20 +80,20 @@ impl DecimalSeparator {
     }
 }
 
-/// A feature x becomes (x - mean) / deviation.
+/// The per-feature statistics for standardization, which maps x to (x - mean) / deviation.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct FeatureScale {
     /// The mean of each feature.
     pub means: Vec<f32>,
-    /// The standard deviation of each feature. One of 0 belongs to a feature that has always the same value;
-    /// it becomes 0 whatever it is.
+    /// The standard deviation of each feature. A deviation of 0 marks a constant feature, which is always
+    /// scaled to 0.
     pub deviations: Vec<f32>,
 }
 
 impl Plan {
-    /// The schema by which a result is written. Nothing is known of how a model that is not built in uses its
-    /// features, so that its values stay as they were trained.
+    /// Returns the schema for saving the final model. For a custom model, the scale is omitted and the
+    /// parameters are saved as trained, because the engine does not know how that model uses its features.
     pub fn result_schema(&self) -> Schema {
         let schema = self.data.schema.clone();
         if self.model.name == CUSTOM_MODEL { Schema { scale: None, ..schema } } else { schema }
@@ -100,10 +101,10 @@ impl Plan {
 }
 
 impl Schema {
-    /// Warns of features whose differences float32 cannot hold, such as nearby dates. The saved model suffers too, because its
-    /// first layer has to subtract their means.
+    /// Returns a warning if a feature's differences are too small for float32 to resolve, as with nearby
+    /// dates. This also affects the saved model, because its first layer has to subtract the feature means.
     pub fn precision_warning(&self) -> Option<String> {
-        /// A standard deviation should span this many floats.
+        /// The minimum number of representable floats that one standard deviation should span.
         const FLOATS_MIN: f32 = 100.0;
         let scale = self.scale.as_ref()?;
         let is_imprecise = |input: &usize| {
@@ -152,8 +153,10 @@ impl Schema {
         inputs.enumerate().filter_map(|(input, is_indicator)| is_indicator.then_some(input)).collect()
     }
 
-    /// Takes the scale from the examples of all owners: for each owner their number, and for each feature the sum
-    /// of its distances to the mean so far and that of their squares. Without any examples it stays as it is.
+    /// Recomputes the scale from the pooled statistics of all data owners.
+    ///
+    /// Each owner supplies its number of examples and, for each feature, the sum and the sum of squares of
+    /// the differences from the current mean. If there are no examples, the scale is unchanged.
     ///
     /// This is part of the released API. Runs use [`Moments`](crate::wire::Moments), which is more precise.
     pub fn pool(&mut self, owners: impl IntoIterator<Item = (u64, Vec<f64>, Vec<f64>)>) {
@@ -181,8 +184,8 @@ impl Schema {
         scale.exempt(&indicators);
     }
 
-    /// Makes trained values those of a result, which takes features as they are. `values` holds all variables
-    /// end to end.
+    /// Folds the feature scale into the trained parameters, so that the saved model accepts unscaled
+    /// features. `values` is the flat buffer of all variables.
     pub fn finish(&self, variables: &[Variable], values: &mut [f32]) {
         if let (Some(scale), [weight, bias, ..]) = (&self.scale, variables) {
             let (weights, rest) = values.split_at_mut(weight.len() as usize);
@@ -190,7 +193,8 @@ impl Schema {
         }
     }
 
-    /// The reverse of [`finish`](Self::finish): makes the values of a result those to train on.
+    /// Converts a saved model's parameters for training on scaled features. This is the inverse of
+    /// [`finish`](Self::finish).
     pub fn begin(&self, variables: &[Variable], values: &mut [f32]) {
         if let (Some(scale), [weight, bias, ..]) = (&self.scale, variables) {
             let (weights, rest) = values.split_at_mut(weight.len() as usize);
@@ -264,12 +268,12 @@ impl FeatureScale {
         }
     }
 
-    /// What each feature is multiplied by after its mean has been subtracted.
+    /// Returns the factor that multiplies each feature after its mean is subtracted.
     fn factors(&self) -> impl Iterator<Item = f32> {
         self.deviations.iter().map(|&deviation| if deviation > 0.0 { 1.0 / deviation } else { 0.0 })
     }
 
-    /// Scales examples that lie end to end.
+    /// Standardizes a row-major batch of examples in place.
     pub fn apply(&self, features: &mut [f32]) {
         let factors: Vec<f32> = self.factors().collect();
         for example in features.chunks_exact_mut(self.means.len().max(1)) {
@@ -279,17 +283,17 @@ impl FeatureScale {
         }
     }
 
-    /// Changes the weights and biases of a model's first layer, so that it takes features as they are and
-    /// answers the same.
+    /// Folds the scale into the weights and biases of a model's first layer, so that the layer produces the
+    /// same outputs from unscaled features.
     ///
-    /// A layer that is not fully connected allows only one deviation for all features and means of 0.
+    /// If the layer is not fully connected, all features must have the same deviation and a mean of 0.
     pub fn fold(&self, shape: &[u64], weights: &mut [f32], biases: &mut [f32]) {
         if shape != [self.means.len() as u64, biases.len() as u64] {
             let factor = self.factors().next().unwrap_or(1.0);
             weights.iter_mut().for_each(|weight| *weight *= factor);
             return;
         }
-        // In f64, since the mean of a column may be much larger than its deviation.
+        // Accumulate in f64, because a column's mean may be much larger than its standard deviation.
         let mut sums: Vec<f64> = biases.iter().map(|&bias| f64::from(bias)).collect();
         let rows = weights.chunks_exact_mut(biases.len());
         for ((row, &mean), factor) in rows.zip(&self.means).zip(self.factors()) {
@@ -301,7 +305,7 @@ impl FeatureScale {
         biases.iter_mut().zip(sums).for_each(|(bias, sum)| *bias = sum as f32);
     }
 
-    /// The reverse of [`fold`](Self::fold). Weights of features that have always the same value become 0.
+    /// The inverse of [`fold`](Self::fold). The weights of constant features become 0.
     fn unfold(&self, shape: &[u64], weights: &mut [f32], biases: &mut [f32]) {
         if shape != [self.means.len() as u64, biases.len() as u64] {
             let deviation = self.deviations.first().copied().filter(|&d| d > 0.0).unwrap_or(1.0);
@@ -360,7 +364,8 @@ mod tests {
     fn pooling_combines_the_statistics_of_all_owners() {
         let scale = FeatureScale { means: vec![10.0], deviations: vec![9.0] };
         let mut schema = Schema { scale: Some(scale), to_be_pooled: true, ..Schema::default() };
-        // One owner has 8 and 12, the other 14 and 18, and the third cannot read its data.
+        // The first owner has the examples 8 and 12, the second has 14 and 18, and the third cannot read its
+        // data.
         let owners = [(2, vec![0.0], vec![8.0]), (2, vec![12.0], vec![80.0]), (0, vec![], vec![])];
         schema.pool(owners);
         let FeatureScale { means, deviations } = schema.scale.unwrap();

@@ -1,4 +1,4 @@
-//! Names the strategies by which the workers of a user's script combine their work.
+//! Defines the strategies by which the workers of a user's script combine their work.
 
 use std::fmt;
 
@@ -7,7 +7,8 @@ use serde::{Deserialize, Serialize};
 use super::{Membership, Mode, Plan, PlanError};
 use crate::codec::Patch;
 
-/// What the workers of a script share with each other.
+/// The data-parallel strategy of a user's script, which determines what workers exchange and where the
+/// optimizer runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum ShareStrategy {
@@ -32,7 +33,8 @@ impl Plan {
         self.training.share == Some(ShareStrategy::Average)
     }
 
-    /// The flag that rules out [`ShareStrategy::Average`], whatever the plan's own strategy is.
+    /// Returns the first flag that is incompatible with [`ShareStrategy::Average`], regardless of the plan's
+    /// own strategy.
     pub fn averaging_obstacle(&self) -> Option<&'static str> {
         let obstacles = [
             ("--mode", !matches!(self.mode, Mode::Sync { .. })),

@@ -8,12 +8,13 @@ use super::{AggregationRule, ClientWeighting, Membership, Mode, Partition, Plan,
 /// The number of worker slots in a study. A slot is never used twice.
 pub const SITES_MAX: u32 = 64;
 
-/// The settings that only a study has. [`Cluster::workers`](super::Cluster::workers) is the number of sites that it
-/// starts with.
+/// The settings of a study, which is a federation of invited sites.
+/// [`Cluster::workers`](super::Cluster::workers) is its initial number of sites.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Study {
-    /// The updates that a round needs; `None` for a majority of the members, which follows the roster.
+    /// The minimum number of updates for a round to count. With `None`, the quorum is a majority of the
+    /// members, and changes with the roster.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub quorum: Option<u32>,
     /// In fedbuff, the number of server steps after which training ends.
@@ -28,12 +29,13 @@ pub struct Study {
 }
 
 impl Plan {
-    /// Whether this is the plan of a combiner.
+    /// Whether this plan is for a combiner, which forwards each round's mean to another server.
     pub fn is_combiner(&self) -> bool {
         self.study.is_some_and(|study| study.is_combiner)
     }
 
-    /// The number of rounds of a study, or of its server steps in fedbuff; `None` if this is no study.
+    /// Returns a study's number of rounds, or of server steps in fedbuff. Returns `None` if the run is not a
+    /// study.
     pub fn study_rounds(&self) -> Option<u64> {
         match &self.mode {
             Mode::Fedavg(fedavg) => self.study.map(|_| fedavg.rounds),
@@ -41,13 +43,14 @@ impl Plan {
         }
     }
 
-    /// The updates that a round of this study needs, while it has this many direct members that train.
+    /// Returns the number of updates that a round of this study needs, given the number of direct members
+    /// that train.
     pub fn study_quorum(&self, members: usize) -> usize {
         let majority = (members / 2 + 1).max(self.aggregation.rule.updates_min() as usize);
         self.study.and_then(|study| study.quorum).map_or(majority, |quorum| quorum as usize)
     }
 
-    /// The setting that rules out combiners below this plan's server, if there is one.
+    /// Returns the setting, if any, that prevents combiners from reporting to this plan's server.
     pub fn combiner_obstacle(&self) -> Option<String> {
         match (&self.mode, self.aggregation.rule) {
             (Mode::Fedavg(fedavg), AggregationRule::Mean) if fedavg.weights == ClientWeighting::Examples => {

@@ -6,7 +6,7 @@ use super::{Codecs, KEEP_ALL, Mode, Model, Plan, PlanError};
 use crate::embedding::{TABLES_MAX, TableSpec};
 use crate::wire::{PUSH_ROW_BYTES_MAX, STEP_ROW_BYTES_MAX};
 
-/// The first format that has embedding tables.
+/// The first plan format that supports embedding tables.
 const TABLES_FORMAT: u32 = 5;
 
 impl Model {
@@ -28,7 +28,8 @@ impl Plan {
         !self.model.tables.is_empty()
     }
 
-    /// Most bytes of ids and gradients that one worker may send to one shard in a step.
+    /// Returns the maximum number of bytes of row ids and gradients that one worker may send to one shard in
+    /// a step.
     pub fn push_row_bytes_max(&self) -> usize {
         match self.mode {
             Mode::Sync { .. } if self.cluster.replicas > 0 => {
@@ -65,7 +66,7 @@ impl Plan {
         })
     }
 
-    /// The setting that rules out embedding tables, with the reason and a hint.
+    /// Describes the first setting that is incompatible with embedding tables, with the reason and a hint.
     fn table_obstacle(&self) -> Option<String> {
         let (setting, reason, hint) = if self.training.interval.is_some() || self.mode.local().is_some() {
             (

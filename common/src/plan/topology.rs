@@ -1,4 +1,5 @@
-//! Describes which processes share a node, and how they make use of that.
+//! Describes which processes share a node, so that they can use shared memory and reduce within the node
+//! first.
 
 use serde::{Deserialize, Serialize};
 
@@ -11,9 +12,9 @@ use crate::ids::{ServerId, WorkerId};
 pub struct Topology {
     /// Whether a worker and a server on one node exchange payloads through shared memory.
     pub shared_memory: bool,
-    /// The node of each worker at the start of the run, or nothing if that is unknown. Nodes are numbered in order of
-    /// their first workers, and server k is on node k. The list fixes the order of addition, so it does not change when
-    /// the run resumes elsewhere.
+    /// The node of each worker at the start of the run; empty if unknown. Nodes are numbered in order of
+    /// their first workers, and server k is on node k. The list determines the summation order, so it does
+    /// not change when the run resumes on other nodes.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub nodes: Vec<u32>,
 }
@@ -28,7 +29,8 @@ impl Topology {
         self.nodes.iter().max().map(|last| last + 1)
     }
 
-    /// The server that runs next to a worker, if the run has that many. Every node gets one before any gets a second.
+    /// The server that is colocated with a worker, provided that the run has enough servers. Every node gets
+    /// one server before any node gets a second.
     pub fn server_next_to(&self, worker: WorkerId) -> ServerId {
         let earlier_on_node =
             |rank: usize| self.nodes[..rank].iter().filter(|&&node| node == self.nodes[rank]).count();

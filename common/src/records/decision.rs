@@ -19,7 +19,7 @@ pub enum Decision {
         /// The run resumes from the servers' copies of the shards, if these are complete.
         #[serde(default)]
         copies: bool,
-        /// The run starts from parameters that were given to it, which only its checkpoints hold.
+        /// The run starts from externally supplied parameters, which are stored only in its checkpoints.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         given: bool,
     },

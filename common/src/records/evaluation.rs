@@ -35,7 +35,7 @@ pub struct Evaluation {
     /// final model between two points.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub point: Option<u64>,
-    /// The result.
+    /// The evaluation result.
     #[serde(flatten)]
     pub metrics: Metrics,
     /// How the parameters of different shards relate to each other.

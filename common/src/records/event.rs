@@ -44,13 +44,13 @@ pub enum Event {
     Applied(PushRecord),
     /// A push arrived after its step was closed.
     Late(PushRecord),
-    /// A push was discarded because its worker was settled without it.
+    /// A push was discarded because its worker had moved on without it.
     Void(PushRecord),
     /// A push was rejected.
     Rejected(PushRecord),
-    /// Why the coordinator or the client itself discarded an update. `why` is for people to read.
+    /// The coordinator or the client itself discarded an update. `why` is a human-readable reason.
     Rejection { worker: WorkerId, client: ClientId, step: Step, why: String },
-    /// The sites that have enrolled in a study, whenever they change.
+    /// The sites that have enrolled in a study, logged whenever they change.
     Sites { sites: Vec<Site> },
     /// A site evaluated a global model.
     Validation {
@@ -72,7 +72,7 @@ pub enum Event {
     EvaluationPoint(EvaluationPoint),
     /// The time that a worker or shard 0 spent on these federated rounds since its last such line.
     Times { source: ProfileSource, rounds: Vec<(Step, ActivityTimes)> },
-    /// A worker joined, left or was lost. `what` is for people to read.
+    /// A worker joined, left or was lost. `what` is a human-readable description.
     Membership { worker: WorkerId, what: String },
     /// Metrics that the script of a worker logged.
     Metrics {
@@ -110,7 +110,7 @@ pub enum Event {
     /// The run enters this lineage and resumes from the servers' copies of the shards. All earlier lines count.
     #[serde(rename = "went on")]
     WentOn { lineage: Lineage, primaries: Vec<ServerId>, standbys: Vec<Option<ServerId>> },
-    /// The standby of a shard is complete.
+    /// The standby of a shard is fully in sync.
     Replicated { shard: ShardId, server: ServerId },
     /// The lineage ends, and the run will resume from the servers' copies of the shards.
     Interrupted { reason: String },
@@ -119,7 +119,7 @@ pub enum Event {
     RolledBack { reason: String },
     /// The run ended. The reason of a successful run is [`COMPLETED`](super::COMPLETED).
     Ended { reason: String },
-    /// The coordinator's private counts up to this line. Older lines about pushes may have been removed.
+    /// The coordinator's internal counters as of this line. Older lines about pushes may have been removed.
     Counted { counts: serde_json::Value },
 }
 
@@ -137,7 +137,7 @@ pub struct PushRecord {
     /// The membership version under which the client was assigned.
     #[serde(rename = "term")]
     pub membership: MembershipVersion,
-    /// The running number of the worker's pushes.
+    /// The sequence number of the push among those of its worker.
     pub sequence: Sequence,
     /// The step that the push is for.
     pub step: Step,
@@ -146,16 +146,16 @@ pub struct PushRecord {
     /// The version that the push produced, if it was applied.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub version: Option<Version>,
-    /// Its staleness, if it was applied.
+    /// The staleness of the push, if it was applied.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub staleness: Option<u64>,
-    /// The client whose data it was computed on.
+    /// The client whose data the push was computed on.
     pub client: ClientId,
-    /// Its weight: the batch size, or the number of the client's examples.
+    /// The weight of the push: the batch size, or the number of the client's examples.
     pub examples: u32,
-    /// Examples whose gradients were computed for it, counted with repetition.
+    /// The number of examples processed for the push, counting repetitions.
     pub work: u64,
-    /// Work applied on the shard, this push included.
+    /// The total number of examples applied on the shard, including this push.
     pub examples_applied: Examples,
     /// The mean loss; `None` in a file if it was not finite.
     pub loss: Option<f32>,
@@ -185,13 +185,13 @@ pub struct CurvePoint {
     pub wire_bytes: u64,
     /// Mean loss of the pushes that were applied since the previous point.
     pub loss: Option<f64>,
-    /// Their mean staleness.
+    /// Mean staleness of the pushes that were applied since the previous point.
     pub staleness: Option<f64>,
     /// The learning rate of the servers.
     pub rate: Option<f32>,
 }
 
-/// What a run had cost when it reached an evaluation point. Bytes count from the start of the servers.
+/// The cumulative cost of a run at an evaluation point. Bytes are counted from the start of the servers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EvaluationPoint {
     /// The number of the point, as in [`Evaluation::point`](super::Evaluation::point).
@@ -217,7 +217,7 @@ impl RoundRecord {
 }
 
 impl EventLine {
-    /// The line for what a shard reported about a push.
+    /// Converts a shard's record of a settled push into a line of the event log.
     pub fn from_push(shard: ShardId, record: &SettledPushRecord) -> Self {
         let &SettledPushRecord {
             number, at_us, membership, worker, incarnation, sequence, step, base, ..

@@ -1,14 +1,14 @@
-//! Counts how closely workers kept to the step times that `--step-time` emulates.
+//! Measures how closely workers matched the step times that `--step-time` emulates.
 
 // The types that the archive macros derive cannot have docs or Debug.
 #![allow(missing_docs, missing_debug_implementations)]
 
 use std::ops::AddAssign;
 
-/// Up to this fraction of extra time, the timings of a run are those of the emulated machines.
+/// The largest fraction of extra step time at which a run's timings still represent the emulated machines.
 const EXTRA_FRACTION_MAX: f64 = 0.05;
 
-/// Sums over emulated steps.
+/// Counts how often, and by how much, emulated steps took longer than requested.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[derive(rkyv::Archive, rkyv::Serialize, rkyv::Deserialize, serde::Serialize, serde::Deserialize)]
 pub struct StepTimeOverruns {
@@ -18,7 +18,8 @@ pub struct StepTimeOverruns {
     pub overruns: u64,
     /// The sum of the emulated step times, in microseconds.
     pub emulated_us: u64,
-    /// Time beyond that, in microseconds: from overruns, and from workers that were woken up late.
+    /// The time in excess of `emulated_us`, in microseconds, caused by overruns and by workers that woke up
+    /// late.
     pub lost_us: u64,
 }
 

@@ -26,12 +26,12 @@ pub struct Summary {
     pub tables: Vec<crate::wire::TableStatus>,
     /// Whether the run reached its goal.
     pub completed: bool,
-    /// Why the run ended, for people to read.
+    /// A human-readable reason why the run ended.
     pub reason: String,
     /// The kind of failure, if it is one that programs treat specially.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub failure_kind: Option<FailureKind>,
-    /// Whether a worker failed by its own fault, so that a restart would fail again.
+    /// Whether the failure originated in a worker itself, so that it would recur after a restart.
     pub repeats: bool,
     /// The random seed.
     pub seed: u64,
@@ -47,9 +47,10 @@ pub struct Summary {
     pub pushes: u64,
     /// Pushes that arrived after their step was closed.
     pub pushes_late: u64,
-    /// Pushes that were discarded because their worker was settled without them.
+    /// Pushes that were discarded because their worker had moved on without them.
     pub pushes_void: u64,
-    /// Pushes that count on some shards only, because their worker died in between; summed over shards.
+    /// Pushes that count on some shards only, because their worker died while sending them; summed over
+    /// shards.
     pub pushes_partial: u64,
     /// Optimizer steps.
     pub steps: u64,
@@ -59,7 +60,7 @@ pub struct Summary {
     pub examples_wasted: u64,
     /// Federated rounds closed.
     pub rounds: u64,
-    /// Those of them that were abandoned without a quorum.
+    /// Closed rounds that were abandoned for lack of a quorum.
     pub rounds_abandoned: u64,
     /// Steps that were closed without a push, because all of their workers had left.
     pub steps_abandoned: u64,
@@ -69,7 +70,7 @@ pub struct Summary {
     pub lineage: u32,
     /// The number of data owners.
     pub clients: u32,
-    /// The counts of each client, in federated modes.
+    /// The participation counts of each client, in federated modes.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub client_tallies: Vec<ClientTally>,
     /// The applied pushes of each worker. Earlier releases did not record them.
@@ -83,11 +84,11 @@ pub struct Summary {
     pub last_step_us: u64,
     /// Seconds from the first step to the last, excluding interruptions.
     pub training_s: f64,
-    /// Pushes per second of that time.
+    /// Pushes per second of `training_s`.
     pub pushes_per_s: f64,
-    /// Steps per second of that time.
+    /// Steps per second of `training_s`.
     pub steps_per_s: f64,
-    /// Examples per second of that time.
+    /// Examples per second of `training_s`.
     pub examples_per_s: f64,
     /// Mean loss of the last pushes.
     pub train_loss: Option<f32>,
@@ -105,13 +106,13 @@ pub struct Summary {
     pub node_sum_bytes: u64,
     /// Mean staleness of the applied pushes.
     pub staleness_mean: Option<f64>,
-    /// The 95th percentile of their staleness.
+    /// The 95th percentile of the staleness of the applied pushes.
     pub staleness_p95: Option<u64>,
     /// For each worker, the fraction of its time in which it did not compute; `None` if it did not report.
     pub idle_share: Vec<Option<f64>>,
     /// How workers and shards spent their time.
     pub time_shares: Option<TimeFractions>,
-    /// How closely workers kept to `--step-time`, summed over all workers.
+    /// How closely workers matched `--step-time`, summed over all workers.
     #[serde(skip_serializing_if = "StepTimeOverruns::is_empty")]
     pub step_time: StepTimeOverruns,
     /// The fields that the launcher adds. A summary that only server 0 wrote has none of their keys.
@@ -148,7 +149,7 @@ pub struct LauncherSummary {
     /// Accuracy of the final model on each client's held-out examples; `None` for a client without any.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub client_accuracy: Vec<Option<f64>>,
-    /// The spread of these accuracies.
+    /// Summary statistics of `client_accuracy`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub client_accuracy_spread: Option<AccuracySpread>,
     /// The peak throughput of the machine or its emulated links, if it is known.
@@ -177,7 +178,7 @@ pub struct LauncherSummary {
 }
 
 impl LauncherSummary {
-    /// Whether no launcher has added anything.
+    /// Whether the launcher has left all fields unset.
     pub fn is_empty(&self) -> bool {
         *self == Self::default()
     }
@@ -186,24 +187,24 @@ impl LauncherSummary {
 /// The machine that a run used.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Machine {
-    /// The name of its CPU, or its architecture.
+    /// The name of the CPU, or the machine's architecture.
     pub cpu: String,
     /// The cores that the run was allowed to use.
     pub cores: u32,
 }
 
-/// The counts of one client over the rounds of a run.
+/// The participation counts of one client over the rounds of a run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClientTally {
     /// The client's number.
     pub client: u32,
-    /// How often it was selected.
+    /// The number of times that the client was selected.
     pub asked: u64,
-    /// Its pushes that were aggregated; without rounds, those that were applied.
+    /// The number of the client's pushes that were aggregated or, in modes without rounds, applied.
     pub aggregated: u64,
-    /// Its pushes that were late.
+    /// The number of the client's pushes that were late.
     pub late: u64,
-    /// How often it dropped out.
+    /// The number of times that the client dropped out.
     pub dropped: u64,
 }
 
@@ -236,7 +237,7 @@ pub struct AccuracySpread {
 }
 
 impl AccuracySpread {
-    /// The spread of these values; `None` if there are none.
+    /// Computes the spread of these accuracies, or returns `None` if the list is empty.
     pub fn from_accuracies(mut values: Vec<f64>) -> Option<Self> {
         if values.is_empty() {
             return None;
@@ -280,12 +281,12 @@ pub struct PushCpuCosts {
     /// Exchanging the push and the pulled parameters over bare QUIC, with the endpoints of a run. Bytes that
     /// need not be sent do not count.
     pub wire_s: f64,
-    /// Encoding and decoding both with their codecs, and the update.
+    /// Encoding and decoding the push and the pulled parameters, and applying the update.
     pub apply_s: f64,
 }
 
 impl PushCpuCosts {
-    /// The most pushes per second on this many cores, shared by workers and servers.
+    /// The maximum number of pushes per second on `cores` cores, shared by workers and servers.
     pub fn pushes_per_s(&self, cores: usize) -> f64 {
         cores as f64 / (self.gradient_s + self.wire_s + self.apply_s)
     }

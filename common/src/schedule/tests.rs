@@ -1,4 +1,4 @@
-//! Compares schedules with rates computed by hand, and checks what holds for every schedule.
+//! Compares schedules with hand-computed learning rates, and checks the properties that all schedules share.
 
 use proptest::prelude::*;
 
@@ -179,8 +179,8 @@ proptest! {
         warm_up in 0.01..0.9, final_share in 0.0..=1.0, total in 1000_u64..100_000, at in 0.0..1.0,
     ) {
         let applied = (at * total as f64) as u64;
-        // The largest difference: the steepest slope of warm-up and cosine, and the rounding of both rates to
-        // f32.
+        // The difference is bounded by the steepest slope of the warmup or the cosine, plus the error from
+        // rounding both learning rates to f32.
         let slope = f64::max(0.9 / warm_up, PI / 2.0 / (1.0 - warm_up)) / total as f64;
         for shape in [ScheduleShape::Constant, ScheduleShape::Cosine { final_share }] {
             let schedule = Schedule { rate: 1.0, warm_up, shape };

@@ -1,6 +1,6 @@
-//! Lists the messages of collective calls, which travel in chunks between a worker and the shards.
+//! Defines the messages of collective calls, which workers and shards exchange in chunks.
 
-// What the archive macros derive (archived twins, resolvers) cannot carry docs or Debug of its own.
+// The types that rkyv derives cannot be documented, and do not implement `Debug`.
 #![allow(missing_docs, missing_debug_implementations)]
 
 use rkyv::{Archive, Deserialize, Serialize};
@@ -11,22 +11,24 @@ use crate::ids::{GroupId, Incarnation, ShardId, Stage, Step, WorkerId};
 use crate::kernels::elementwise::{ElementType, Reduction};
 use crate::plan::{Codecs, WORKERS_MAX};
 
-/// Most elements of a reduce in one chunk: 512 KiB in f32.
+/// The maximum number of elements in one chunk of a reduction: 512 KiB in f32.
 pub const CHUNK_ELEMENTS_MAX: u32 = 1 << 17;
-/// Most opaque bytes of one worker in one chunk.
+/// The maximum number of opaque bytes from one worker in one chunk.
 pub const CHUNK_BYTES_MAX: u32 = 4 * CHUNK_ELEMENTS_MAX;
-/// Most segments in one chunk, which bounds its header.
+/// The maximum number of segments in one chunk, which bounds the size of its header.
 pub const SEGMENTS_MAX: usize = 1024;
-/// Longest note of a reduce, in bytes. Notes are sent with the last chunk.
+/// The maximum length in bytes of a note, the opaque data attached to a reduction. Notes are sent with the
+/// last chunk.
 pub const NOTE_BYTES_MAX: usize = 64 << 10;
-/// Longest tag of a call, in bytes.
+/// The maximum length of a call's tag, in bytes.
 pub const TAG_BYTES_MAX: usize = 1024;
-/// Most chunks of one worker and group that a shard holds or has answered without an acknowledgment. This bounds
-/// a shard's memory, whatever the length of a call.
+/// The maximum number of chunks per worker and group that a shard holds, or has answered without receiving an
+/// acknowledgment. This bounds a shard's memory regardless of the size of a call.
 pub const WINDOW_MAX: u32 = 256;
-/// Most bytes in such a window, after decoding. Large chunks therefore have a shorter window.
+/// The maximum decoded size of a window of in-flight chunks, in bytes. Large chunks therefore have a shorter
+/// window.
 pub const WINDOW_BYTES_MAX: usize = 32 << 20;
-/// Positive weights lie in this range, so that their sum is a normal f32.
+/// The valid range for positive weights, which ensures that their sum is a normal f32.
 pub const WEIGHT_RANGE: std::ops::RangeInclusive<f64> = 1e-30..=1e30;
 
 /// The position of a call among those of its group. Every stage counts from 0.
@@ -36,11 +38,11 @@ pub struct CallId {
     pub sequence: u64,
 }
 
-/// The workers that make calls together. All of them must describe their group alike.
+/// The workers that make collective calls together. All members must describe the group identically.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct Group {
     pub id: GroupId,
-    /// In ascending order, which is the order of every reduction.
+    /// The members in ascending order, which is the order of every reduction.
     pub members: Vec<WorkerId>,
     pub on_finished: OnFinished,
 }
@@ -52,16 +54,16 @@ impl Group {
     }
 }
 
-/// What a call does about a member that has finished training.
+/// How a collective call handles a member that has finished training.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum OnFinished {
-    /// It completes without that member.
+    /// The call completes without that member.
     Skip,
-    /// It fails, as in a process group of `torch.distributed`.
+    /// The call fails, as in a process group of `torch.distributed`.
     Fail,
 }
 
-/// What a call computes.
+/// The operation that a collective call performs.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum CollectiveOp {
     /// The weighted mean of f32 elements. With `tensors`, which is a hash of the tensors' lengths, the plan's
@@ -70,10 +72,11 @@ pub enum CollectiveOp {
     /// Every member's bytes go to the receivers; `None` is all members. With one sender this is a broadcast or a
     /// point-to-point message, and without any it is a barrier.
     Gather { receivers: Option<Vec<WorkerId>> },
-    /// Every member sends a tensor of this many opaque bytes, and the receivers get their exact reduction.
+    /// Every member sends a tensor as `bytes` opaque bytes, and the receivers get the exact reduction of the
+    /// tensors.
     Combine { bytes: u64, element: ElementType, reduction: Reduction, receivers: Option<Vec<WorkerId>> },
-    /// As `Gather`, but every member knows that `senders` of them send this many bytes each. The call therefore takes
-    /// one round trip less, and a sender does not get its own bytes back.
+    /// Like `Gather`, but all members know in advance that `senders` members send `bytes` bytes each. The
+    /// call therefore saves one round trip, and a sender does not get its own bytes back.
     Copy { bytes: u64, senders: u32, receivers: Option<Vec<WorkerId>> },
     /// Every shard gets one chunk, and updates its embedding tables with the sum of the members' row gradients.
     UpdateRows,
@@ -126,7 +129,7 @@ impl CollectiveOp {
     }
 }
 
-/// Everything about a call on which the members must agree.
+/// The description of a collective call, on which all members must agree.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct Call {
     pub group: Group,
@@ -140,16 +143,16 @@ pub struct Call {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct Segment {
     pub elements: u32,
-    /// The length of their encoding; 0 if the chunk carries no elements.
+    /// The encoded length of the segment; 0 if the chunk carries no elements.
     pub bytes: u32,
 }
 
 /// The training work that a call of an averaging run reports.
 #[derive(Clone, Copy, Debug, PartialEq, Archive, Serialize, Deserialize)]
 pub struct CallWork {
-    /// The examples of this worker.
+    /// The number of examples that this worker processed.
     pub examples: u32,
-    /// Their mean loss, or NaN.
+    /// The mean loss over those examples, or NaN.
     pub loss: f32,
     /// Whether the call completes an optimizer step.
     pub is_step: bool,
@@ -162,27 +165,30 @@ pub struct Chunk {
     pub index: u32,
     /// The worker has this shard's answers to all chunks before this index, so the shard may free them.
     pub answered_below: u32,
-    /// The most chunks that the worker has in flight to this shard, up to [`WINDOW_MAX`] and [`WINDOW_BYTES_MAX`].
+    /// The maximum number of chunks that the worker has in flight to this shard, limited by [`WINDOW_MAX`]
+    /// and [`WINDOW_BYTES_MAX`].
     pub window: u32,
-    /// The weight in the mean. With 0 the chunk carries no elements.
+    /// The worker's weight in the mean. If it is 0, the chunk carries no elements.
     pub weight: f64,
-    /// False if a codec has met an element of the call that is not finite. Then the chunk carries no elements.
+    /// False if the codec found NaN or infinity in any element of the call. The chunk then carries no
+    /// elements.
     pub is_finite: bool,
     pub segments: Vec<Segment>,
     pub opaque: OpaqueSize,
-    /// Only in [`CollectiveOp::UpdateRows`].
+    /// The gradients for embedding rows, used only in [`CollectiveOp::UpdateRows`].
     pub rows: Vec<RowGradients>,
-    /// Only in chunk 0.
+    /// The training work to report, set only in chunk 0.
     pub work: Option<CallWork>,
     /// Only in chunk 0: whether the worker can send the later chunks through its node's server.
     pub can_sum: bool,
-    /// The step that the worker is at, for profiles.
+    /// The worker's current step, for profiling.
     pub step: Step,
     /// The call fails if the shard has waited this many microseconds for other members.
     pub timeout_us: Option<u64>,
 }
 
-/// A worker's opaque bytes in a chunk: the note of a mean, or a part of what it contributes to another call.
+/// The size of a worker's opaque data, which is the note of a mean or the worker's contribution to another
+/// kind of call.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct OpaqueSize {
     /// The bytes in this chunk.
@@ -263,8 +269,8 @@ impl Chunk {
     }
 }
 
-/// One chunk of all workers of a node, in order of rank. The payload holds their weighted sum in f32, unless all weights
-/// are 0, and then their notes.
+/// A chunk that has been summed over all workers of a node, with their headers in rank order. The payload
+/// holds the weighted sum in f32, unless all weights are 0, followed by the workers' notes.
 #[derive(Clone, Debug, PartialEq, Archive, Serialize, Deserialize)]
 pub struct NodeSum {
     pub chunks: Vec<(WorkerId, Incarnation, Chunk)>,
@@ -300,14 +306,15 @@ impl NodeSum {
     }
 }
 
-/// What the servers ask of the workers of an averaging run. All members get the same signals from one call.
+/// Requests from the servers to the workers of an averaging run. All members get the same signals from one
+/// call.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct Signals {
     /// An evaluation point has been passed since the last publication.
     pub evaluate: bool,
     /// A checkpoint is waiting for a publication with state.
     pub checkpoint: bool,
-    /// Training is to stop.
+    /// The workers should stop training.
     pub stop: bool,
 }
 
@@ -326,9 +333,10 @@ pub struct ChunkResult {
     /// False if a contribution was flagged as not finite. Then the payload holds no mean.
     pub is_finite: bool,
     pub mean_bytes: u32,
-    /// The members that took part, in order. A member that is no receiver gets 0 bytes of each.
+    /// The participating members in order, with the size of their opaque data. A member that is not a
+    /// receiver gets 0 bytes from each.
     pub opaque: Vec<(WorkerId, OpaqueSize)>,
-    /// Only in chunk 0.
+    /// The servers' requests to the workers, set only in chunk 0.
     pub signals: Signals,
     /// Only in chunk 0: the members that have set [`Chunk::can_sum`].
     pub can_sum: Vec<WorkerId>,

@@ -1,6 +1,6 @@
-//! Lists every message between the processes of a run; docs/internals/protocol.md shows their order.
+//! Defines the messages between the processes of a run. See docs/internals/protocol.md for their order.
 
-// What the archive macros derive (archived twins, resolvers) cannot carry docs or Debug of its own.
+// The types that rkyv derives cannot be documented, and do not implement `Debug`.
 #![allow(missing_docs, missing_debug_implementations)]
 
 use rkyv::{Archive, Deserialize, Serialize};
@@ -22,22 +22,22 @@ use crate::ids::{
 use crate::records::StepTimeOverruns;
 
 /// The header of a frame: a message, with the run and the worker that it belongs to. A payload follows if the
-/// message announces one.
+/// message declares one.
 ///
-/// On control streams the certificate alone says which process is speaking. Run, lineage, worker and
-/// incarnation are ignored there. A shard answers with the fields of the stream's `Open`.
+/// On control streams, only the certificate identifies the sender, and `run`, `lineage`, `worker` and
+/// `incarnation` are ignored. A shard's replies repeat the fields of the stream's `Open` frame.
 #[derive(Clone, Debug, PartialEq, Archive, Serialize, Deserialize)]
 pub struct Header {
     /// The version of the protocol, [`super::PROTOCOL`].
     pub protocol: u16,
-    /// The run; 0 before the coordinator has named it.
+    /// The id of the run; 0 until the coordinator has assigned one.
     pub run: RunId,
-    /// The history of the run that the message belongs to.
+    /// The lineage (the history of versions since a recovery) that the message belongs to.
     pub lineage: Lineage,
-    /// The membership version that the sender knows. In a push it is the one under which the client was
-    /// assigned; it goes into the push's record, and nothing checks it.
+    /// The membership version known to the sender. In a push, this is the version under which the client was
+    /// assigned, which is copied into the push's record without validation.
     pub membership: MembershipVersion,
-    /// The worker that the message is from or for. Its certificate must say the same.
+    /// The worker that sends or receives the message. This must match the worker's certificate.
     pub worker: WorkerId,
     /// The incarnation of that worker.
     pub incarnation: Incarnation,
@@ -45,32 +45,36 @@ pub struct Header {
     pub body: Body,
 }
 
-/// A message.
+/// A protocol message.
 #[derive(Clone, Debug, PartialEq, Archive, Serialize, Deserialize)]
 pub enum Body {
     // To the coordinator, on the control stream.
-    /// A worker asks to take part. `process` is its process id, with which the program that started it can
-    /// report its end ([`Body::Exited`]). With `is_loading`, training does not start before its [`Body::Loaded`].
+    /// A worker asks to join the run. `process` is its process id, which its launcher can use to report its
+    /// exit ([`Body::Exited`]). If `is_loading` is set, training does not start until the worker sends
+    /// [`Body::Loaded`].
     JoinWorker { process: u32, is_loading: bool },
     /// A worker has loaded its data, and is ready to train.
     Loaded,
-    /// From a launcher, with a worker's identity: that worker's process is alive, and is loading its model and data
-    /// for as long as this stream is open. From a server: it is still reading its shards.
+    /// A process is still starting. A launcher sends this with a worker's identity: the worker is alive and
+    /// loading its model and data for as long as the stream is open. A server sends this while it is still
+    /// reading its shards.
     Starting,
-    /// A server offers itself. Others reach it at `address`, or else at this port of the address that it
-    /// connects from. `copies` describes in JSON the shards that it has from an earlier lineage of the run.
+    /// A server asks to join the run. It is reachable at `address` if given, and otherwise at `port` on the
+    /// host that it connects from. `copies` describes, in JSON, the shards that it retains from an earlier
+    /// lineage of the run.
     JoinServer { address: Option<String>, port: u16, copies: Vec<String> },
-    /// An observer asks for the plan and the addresses of all servers, and then for a status every so often.
+    /// An observer requests the plan and the addresses of all servers, followed by periodic status updates.
     Observe,
-    /// The same without the addresses, so that the answer need not wait for servers that are missing.
+    /// Like `Observe`, but without the addresses, so that the reply does not have to wait for missing
+    /// servers.
     Watch,
-    /// As [`Body::Watch`], and asks for [`Body::Profiles`] every other second.
+    /// Like [`Body::Watch`], but also requests [`Body::Profiles`] every 2 s.
     WatchProfiles,
-    /// The sums over an owner's features that [`Body::DescribeData`] asks for.
+    /// The feature statistics of a data owner, in reply to [`Body::DescribeData`].
     DataMoments(Moments),
-    /// A worker is alive, is at this step, has made so many by itself between pushes, and has measured this
-    /// traffic. Sent four times in each lease, at least every 2 s, and in answer to
-    /// [`Body::Sample`]. `overruns` covers the emulated steps since the previous heartbeat.
+    /// A worker reports that it is alive, with its current step, the number of local steps taken between
+    /// pushes, and its measured traffic. Sent four times per lease period, at least every 2 s, and in reply
+    /// to [`Body::Sample`]. `overruns` covers the emulated steps since the previous heartbeat.
     Heartbeat {
         step: Step,
         local_steps: u64,
@@ -78,61 +82,66 @@ pub enum Body {
         profile: Box<Profile>,
         overruns: StepTimeOverruns,
     },
-    /// What the script of a worker measures: numbers by name. Later ones replace those of the same name.
+    /// Named metrics from a worker's script. A new value replaces the previous one of the same name.
     Metrics { metrics: Vec<(String, f64)> },
     /// A notice from a rank of a process group.
     Rank(super::RankNotice),
-    /// A worker has done its part. It makes no further push, asks the shards for the result, and leaves when it
-    /// has that.
+    /// A worker has finished training. It sends no further pushes, pulls the final parameters from the
+    /// shards, and then leaves.
     Done,
-    /// A worker has finished, or leaves before the end. The report says what it measured. With `finished`
-    /// false this ends a run with fixed membership.
+    /// A worker leaves, either after finishing or early, and reports its measurements. If `finished` is
+    /// false, this ends a run with fixed membership.
     Leave(WorkerReport),
-    /// A worker or a server ends the run for this reason. Only its newest incarnation is heard.
+    /// A worker or server aborts the run. The message is ignored unless it comes from the sender's latest
+    /// incarnation.
     Abort { reason: String, kind: Option<FailureKind> },
-    /// The process of a server is told to end. The coordinator ends the run, after a last checkpoint if it
-    /// keeps any.
+    /// A server process has been asked to terminate. The coordinator ends the run, after a final checkpoint
+    /// if checkpointing is enabled.
     ShutDown,
     /// A client of this worker has dropped out of a round, which need not wait for it.
     Dropped { client: ClientId, step: Step },
-    /// As [`Body::Dropped`], because the client's update contains NaN or infinity.
+    /// Like [`Body::Dropped`], for a client whose update contains NaN or infinity.
     NonFinite { client: ClientId, step: Step },
     /// A worker's request. The coordinator replies with a [`Body::Answer`] of the same number.
     Ask { number: u64, question: ControlRequest },
-    /// An observer wants training to end early: the open round is the last, or the workers are told to stop.
+    /// An observer requests an early end to training: the open round becomes the last, or the workers are
+    /// asked to stop.
     Conclude,
-    /// An observer asks for a checkpoint. Its outcome is in the status.
+    /// An observer requests a checkpoint. The outcome is reported in the status.
     Checkpoint,
-    /// An observer asks that a server be left without shards.
+    /// An observer requests that all shards be moved off a server.
     Drain { server: ServerId },
-    /// An observer that started a worker's process reports that the process has ended, and how. The worker
-    /// counts as dead at once, if this is the process that joined last.
+    /// The observer that launched a worker reports the exit status of its process. If this is the process
+    /// that most recently joined as that worker, the worker is immediately considered dead.
     Exited { worker: WorkerId, process: u32, exit_status: String },
     /// A shard of another server reports to the coordinator.
     Report { shard: ShardId, report: Report },
-    /// The counts of a server since its start.
+    /// A server's cumulative counters since it started.
     ServerReport(ServerMeter),
-    /// The profiles of a server's shards and standbys. From the coordinator to an observer: those of the whole run.
+    /// The profiles of a server's shards and standbys. The coordinator also uses this message to send the
+    /// profiles of the whole run to an observer.
     Profiles(Vec<Profile>),
 
     // From the coordinator, on the control stream.
-    /// The sender takes part. The answer has the plan and the addresses of all servers.
+    /// The recipient has been admitted to the run. The message contains the plan and the addresses of all
+    /// servers.
     Welcome(Welcome),
     /// From this membership version on, these clients are assigned to the worker.
     AssignClients { clients: Vec<ClientId> },
-    /// The plan is complete only with the scale of all owners' features. The worker sends the sums over its own
-    /// data, and joins again when the connection ends.
+    /// Requests feature statistics, because the plan still lacks the feature scale pooled over all data
+    /// owners. The worker sends the statistics of its own data, and rejoins when the connection closes.
     DescribeData { plan: String },
-    /// The run cannot begin yet, because something is missing.
+    /// The run cannot start yet. `missing` describes what it is waiting for.
     NotReady { missing: String },
-    /// An order of the coordinator for a shard of another server.
+    /// A command from the coordinator to a shard on another server.
     Order { shard: ShardId, order: ShardCommand },
-    /// The coordinator is alive. Sent every other second to servers and workers that take part, since there
-    /// may be no other message for them for long.
+    /// The coordinator's heartbeat. Sent every 2 s to participating servers and workers, which might
+    /// otherwise receive no message for a long time.
     Alive,
-    /// As [`Body::Alive`], while somebody watches: the next profile is to have the newest spans.
+    /// Like [`Body::Alive`], but also requests the latest spans in the next profile. Sent while an observer
+    /// is watching.
     Sample,
-    /// The run is about to end, after a last checkpoint. Workers that are told to end stay until then.
+    /// The run will end after a final checkpoint. Workers that are asked to terminate stay until then.
     Ending,
     /// The answer to a worker's [`Body::Ask`].
     Answer { number: u64, answer: Result<ControlResponse, Reject> },
@@ -142,29 +151,30 @@ pub enum Body {
     Stop(StopReason),
     /// The status of the run.
     Status(Box<Status>),
-    /// The request is refused.
+    /// The coordinator has rejected the request.
     ControlRejected(Reject),
 
     // Between a site and the registry of its study.
-    /// A request, or its response.
+    /// A request to a study's registry, or its response.
     Registry(super::RegistryMessage),
 
-    // To a shard, on a stream of its own.
+    // To a shard, on a dedicated stream.
     /// The first frame of the stream. It names the shard that the stream is for.
     Open { shard: ShardId },
-    /// A gradient; its payload follows. With `pull` it also asks for the values for the next step.
+    /// A gradient, whose payload follows. If `pull` is set, the message also requests the parameters for the
+    /// next step.
     Push { push: Push, pull: Option<Pull> },
-    /// Asks for the values for a step.
+    /// Requests the parameters for a step.
     Pull(Pull),
-    /// Asks for the values at an evaluation point.
+    /// Requests the parameters at an evaluation point.
     PullSnapshot { point: u64 },
     /// Asks for rows as they were at an evaluation point that has been reached.
     LookupSnapshot { point: u64, request: RowRequest },
     /// The residual of a client, for a checkpoint. The payload holds every slice of the shard in order, as
     /// f32.
     Residual { checkpoint: u64, client: ClientId, payload_bytes: u64 },
-    /// All residuals for this checkpoint have been sent. With `has_advanced` the worker no longer has them,
-    /// since a later push has counted.
+    /// All residuals for this checkpoint have been sent. If `has_advanced` is set, the worker no longer has
+    /// the requested residuals, because a later push has already counted.
     ResidualsSent { checkpoint: u64, has_advanced: bool },
 
     // Between a worker and a shard, on a stream for collectives, publications and fetches.
@@ -175,30 +185,32 @@ pub enum Body {
     /// The first frame of a stream to the server on a worker's own node, which adds up a group's chunks for a shard of
     /// another server. That server is reached from the node at `address`.
     OpenSums { shard: ShardId, group: GroupId, address: String },
-    /// A chunk on such a stream, with all workers of the node that send it. Its payload follows.
+    /// A chunk on an `OpenSums` stream, with a list of all workers of the node that contribute to it. Its
+    /// payload follows.
     Summand { chunk: Box<Chunk>, members: Vec<WorkerId> },
-    /// Their sum, from the node's server to the shard. Its payload follows.
+    /// The sum of a node's chunks, sent from the node's server to the shard. Its payload follows.
     NodeSum(NodeSum),
     /// The result of a chunk; its payload follows.
     ChunkResult(Box<ChunkResult>),
-    /// The call has failed, for every member alike.
+    /// A collective call has failed in the same way for all members.
     CallFailed { call: CallId, reason: Reject },
-    /// The shard's part of a publication, which takes effect with [`Order::Assign`]. The payload holds every slice
-    /// of the shard as f32, and then the shard's part of a state of `state_bytes`, if there is one.
+    /// The shard's part of a publication, which takes effect with [`ShardCommand::Assign`]. The payload holds
+    /// every slice of the shard as f32. If `state_bytes` is set, the shard's part of a script state of that
+    /// size follows.
     Upload { number: u64, state_bytes: Option<u64>, payload_bytes: u64 },
-    /// The shard has the upload. Only the counts of shard 0 are current.
+    /// The shard has received the upload. Only the counts of shard 0 are current.
     Uploaded { counts: WorkCounts },
     /// Asks for the shard's parameters, state or both, as soon as the run has started.
     Fetch(super::Fetch),
-    /// The answer to that, with a payload like that of [`Body::Upload`].
+    /// The reply to `Fetch`, with the same payload layout as [`Body::Upload`].
     Fetched { publication: PublicationId, state_bytes: u64, payload_bytes: u64 },
-    /// Asks for the rows that the worker computes this step on.
+    /// Requests the embedding rows that the worker needs for this step.
     Lookup { step: Step, request: RowRequest },
     /// The answer to a lookup. The payload holds the rows as f32.
     Rows { payload_bytes: u64 },
     /// Asks for the shard's whole part of an embedding table.
     FetchTable { table: TableId },
-    /// All blocks of that table have been sent.
+    /// All blocks of the requested embedding table have been sent.
     TableSent,
     /// A piece of a shard's embedding table. It belongs to the next upload, log entry, final report or
     /// [`Body::TableSent`] on its stream.
@@ -207,7 +219,7 @@ pub enum Body {
     /// The first frame of a stream on which a server reads or writes one checkpoint file through server 0.
     OpenStore,
 
-    // From the primary of a shard to its standby, on a stream of its own, and back.
+    // Between the primary of a shard and its standby, on a dedicated stream.
     /// The first frame of the stream: the shard, and the number of this replication log within the lineage.
     Replicate { shard: ShardId, stream: u64 },
     /// An entry of the replication log, with its number. A payload may follow.
@@ -216,41 +228,44 @@ pub enum Body {
     Confirmed { number: u64 },
 
     // From a shard.
-    /// A receipt: the push has arrived and is held for its step. In sync the worker keeps the gradient. In
-    /// rounds and buffers it may free the gradient, and computes it again if it has to join again before the
-    /// push is settled.
+    /// The push has arrived, and is held until its step closes. In sync mode, the worker retains the
+    /// gradient. In round-based and buffered modes, the worker may free the gradient, and recomputes it if it
+    /// has to rejoin before the push is settled.
     Held { sequence: Sequence, step: Step },
-    /// An acknowledgement, with the outcome of the push. The worker may free the gradient.
+    /// Acknowledges a push with its final outcome. The worker may free the gradient.
     Settled { sequence: Sequence, outcome: Outcome },
-    /// Values; their payload follows.
+    /// The reply to a pull. The parameters follow as the payload.
     Parameters(PullReply),
-    /// Asks for residuals: the checkpoint holds this worker's pushes before `next`, and none of a round from
-    /// its step on. The worker sends its residuals as they were then, with `all` also those that it has sent
-    /// before.
+    /// Requests a worker's residuals for a checkpoint. The checkpoint includes the worker's pushes before
+    /// `next`, and none from round `next.step` or later. The worker sends its residuals as of that point. If
+    /// `all` is set, it includes those that it has already sent.
     CollectResiduals { checkpoint: u64, next: ResumePoint, all: bool },
-    /// Gives the residual of a client back to an incarnation of a worker that may not know it. The payload
-    /// holds every slice of the shard in order, as f32.
+    /// Restores a client's residual to a worker incarnation that may not have it. The payload holds every
+    /// slice of the shard in order, as f32.
     RestoreResidual { client: ClientId, payload_bytes: u64 },
-    /// The training has reached its goal, and there is nothing more to do. `held_us` is as in [`Values`].
+    /// Training has reached its goal, and no work remains. `held_us` has the same meaning as in
+    /// [`PullReply`].
     Finished { examples: Examples, held_us: u64 },
-    /// The pull is parked. `wait` says what it waits for.
+    /// The pull cannot be answered yet, for the reason in `wait`.
     Waiting { step: Step, wait: WaitReason },
-    /// The evaluation point has not been reached. `position` is that of the shard, in examples or rounds.
+    /// The evaluation point has not been reached. `position` is the shard's progress, in examples or rounds.
     NotReached { point: u64, position: u64 },
-    /// The request has been refused and has had no effect.
+    /// The request was rejected and had no effect.
     Rejected { sequence: Option<Sequence>, reason: Reject },
-    /// The snapshot is gone, or will never exist. `next` is the next one that there is.
+    /// The snapshot has been discarded, or will never exist. `next` is the next evaluation point that has a
+    /// snapshot.
     NoSnapshot { next: Option<u64> },
 }
 
-/// Most metrics of a worker, and the longest name of one in bytes. Each status has all of them.
+/// The maximum number of metrics per worker. Their number and the length of their names in bytes are limited
+/// because every status includes all of them.
 pub const METRICS_MAX: usize = 32;
 const METRIC_NAME_MAX: usize = 64;
 
-/// Checks what a script measures.
+/// Checks a script's metrics against the limits.
 ///
 /// # Errors
-/// Says what is too much.
+/// If there are too many metrics, or a name is too long.
 pub fn check_metrics(metrics: &[(String, f64)]) -> Result<(), String> {
     if metrics.len() > METRICS_MAX {
         return Err(format!("too many metrics: {}, and the limit is {METRICS_MAX}", metrics.len()));
@@ -261,38 +276,38 @@ pub fn check_metrics(metrics: &[(String, f64)]) -> Result<(), String> {
     }
 }
 
-/// A slice in a payload: its number in the run's placement, and how many values of it follow.
+/// Describes a slice in a payload by its index in the run's placement and its number of elements.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct PayloadSlice {
     pub slice: u32,
     pub elements: u64,
 }
 
-/// The mean gradient of a batch, or a client's pseudo-gradient (start minus end of its local training). Each
-/// shard is sent the part that it owns.
+/// The mean gradient of a batch, or a client's pseudo-gradient (the parameters before local training minus
+/// those after it). Each shard receives the part that it owns.
 #[derive(Clone, Debug, PartialEq, Archive, Serialize, Deserialize)]
 pub struct Push {
-    /// The running number of the worker's pushes.
+    /// The sequence number of the push among those of its worker.
     pub sequence: Sequence,
-    /// The step that the gradient is for. In sync and fedavg it is the run's step, so that a worker of fedavg
-    /// pushes several times for one. Otherwise it is the worker's own.
+    /// The step that the gradient is for. In sync and fedavg, this is the run's global step, so a fedavg
+    /// worker can push several times for the same step. In other modes, it is the worker's own step.
     pub step: Step,
-    /// The version of this shard's values that it was computed on. In fedasync it must be the one that this
-    /// shard sent the worker last.
+    /// The version of this shard's parameters that the gradient was computed on. In fedasync, this must be
+    /// the version that the shard most recently sent to the worker.
     pub base_version: Version,
-    /// The client whose data it was computed on. A worker that trains on the union of its clients' data gives
-    /// its own number.
+    /// The client whose data the gradient was computed on. A worker that trains on the union of its clients'
+    /// data uses its own id.
     pub client: ClientId,
-    /// Its weight: size of the batch, or number of the client's examples.
+    /// The weight of the push: the batch size, or the number of the client's examples.
     pub examples: u32,
-    /// Examples whose gradients were computed for it, counted with repetition.
+    /// The number of examples processed for the push, counting repetitions.
     pub work: u64,
-    /// Mean loss over that work, for the log.
+    /// The mean loss over the processed examples, for logging.
     pub loss: f32,
-    /// The learning rate with which it is applied, if not that of the plan. A step takes that of its first push.
+    /// A learning rate that overrides the plan's. A step uses the learning rate of its first push.
     pub learning_rate: Option<f32>,
     pub codec: Codec,
-    /// The slices in the payload, in this order. Each slice of the shard is there once.
+    /// The slices in payload order. Each slice of the shard appears exactly once.
     pub parts: Vec<PayloadSlice>,
     /// The gradients for the shard's rows, in the order of their tables.
     pub rows: Vec<RowGradients>,
@@ -300,45 +315,47 @@ pub struct Push {
     pub payload_bytes: u64,
 }
 
-/// A request for values. At most one pull per worker is parked; another one replaces it.
+/// A request for parameters. At most one pull per worker is parked, and a new pull replaces it.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct Pull {
-    /// The step that will use the values, or [`Step::RESULT`]. With two gradients in flight the pull with the
-    /// push for step k names k + 2, and a worker's first pull the step after its first.
+    /// The step that will use the parameters, or [`Step::RESULT`]. With two gradients in flight, the pull
+    /// that accompanies the push for step k requests step k + 2, and a worker's first pull requests the step
+    /// after its first step.
     pub step: Step,
     /// The version that the worker has. Slices that are unchanged since then are not sent.
     pub cached_version: Option<Version>,
-    /// The slices asked for; empty means every slice of the shard.
+    /// The requested slices; empty means every slice of the shard.
     pub slices: Vec<u32>,
     pub codec: Codec,
-    /// Whether the payload goes into the memory that still holds that version. Then unchanged values within a
-    /// slice are not sent either.
+    /// Whether the payload is read into a buffer that still holds `cached_version`. If so, unchanged
+    /// parameters within a slice are also omitted.
     pub in_place: bool,
 }
 
 impl Pull {
-    /// In place of a slice, for a pull that only waits: its answer has no parameters.
+    /// A placeholder slice index for a pull that only waits. The reply contains no parameters.
     pub const NO_SLICE: u32 = u32::MAX;
 }
 
-/// Values of a shard.
+/// Describes the parameters that a shard sends in reply to a pull.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct PullReply {
-    /// The step that they are for. It may be later than the one asked for, if the worker was left behind. In
-    /// a snapshot it is the open step, and 0 in modes in which shards have no common steps.
+    /// The step that the parameters are for, which may be later than requested if the worker has fallen
+    /// behind. In a snapshot, this is the open step, or 0 in modes in which shards have no common steps.
     pub step: Step,
-    /// Their version on this shard.
+    /// The version of the parameters on this shard.
     pub version: Version,
-    /// Examples applied to them.
+    /// The number of examples applied up to this version.
     pub examples: Examples,
-    /// Pushes settled before them.
+    /// The number of pushes settled before this version.
     pub pushes: u64,
-    /// When they were made, in microseconds since 1970 by the clock of the shard's server.
+    /// When the parameters were last updated, in microseconds since 1970 by the clock of the shard's server.
     pub updated_at_us: u64,
-    /// Microseconds from the arrival of the worker's request to this answer: the update, and waiting for
-    /// others.
+    /// Microseconds from the arrival of the request to this reply, spent on the update and on waiting for
+    /// other workers.
     pub held_us: u64,
-    /// In a federated round, the clients of the asking worker whose pushes this shard lacks; empty otherwise.
+    /// In a federated round, the requesting worker's clients whose pushes this shard has not received; empty
+    /// otherwise.
     pub clients: Vec<ClientId>,
     /// The codec of the payload. It is f32 for an observer.
     pub codec: Codec,
@@ -353,39 +370,39 @@ pub struct PullReply {
 #[derive(Archive, Serialize, Deserialize, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Outcome {
-    /// It has changed the model.
+    /// The push has been applied to the model.
     Applied { version: Version, staleness: u64 },
-    /// Its step was closed without it. `step` is the one that is open now.
+    /// The push's step was closed without it. `step` is the step that is open now.
     Late { step: Step },
-    /// It never counts, because its worker was settled without it.
+    /// The push will never count, because its worker has moved on without it.
     Void,
-    /// It never counts, because it is not finite or its norm is too large.
+    /// The push will never count, because it contains NaN or infinity or its norm is too large.
     Rejected,
 }
 
-/// What a parked pull waits for.
+/// The reason why a pull cannot be answered yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[derive(Archive, Serialize, Deserialize, serde::Serialize, serde::Deserialize)]
 #[serde(tag = "for", rename_all = "lowercase")]
 pub enum WaitReason {
     /// The planned servers and workers have not all joined.
     Start,
-    /// The step before has not been applied, because the pushes of these workers are missing.
+    /// The previous step has not been applied, because the pushes of these workers are missing.
     Pushes { step: Step, missing: Vec<WorkerId> },
-    /// The step is complete here, and the coordinator has not closed it yet.
+    /// The step is complete on this shard, but the coordinator has not closed it yet.
     Close { step: Step },
     /// None of the worker's clients is in the cohort of the open round.
     Cohort { step: Step },
     /// The slowest worker is too far behind.
     Slowest { worker: WorkerId, clock: Step, needed: Step },
-    /// There is no result yet, because these workers still train.
+    /// The final parameters are not available yet, because these workers are still training.
     Result { training: Vec<WorkerId> },
     /// A collective call with this tag lacks the contributions of these workers.
     Call { tag: String, missing: Vec<WorkerId> },
 }
 
 impl WaitReason {
-    /// The workers that are waited for.
+    /// The workers that are blocking the request.
     pub fn workers(&self) -> &[WorkerId] {
         match self {
             Self::Pushes { missing, .. }
@@ -397,25 +414,26 @@ impl WaitReason {
     }
 }
 
-/// An order of the coordinator for a shard.
+/// A command from the coordinator to a shard.
 #[derive(Clone, Debug, PartialEq, Archive, Serialize, Deserialize)]
 pub enum ShardCommand {
-    /// The workers that take part from now on, by rank, and those that have left. Pushes of earlier
-    /// incarnations are refused.
+    /// Sets the current members, in rank order, and the workers that have left. Pushes from earlier
+    /// incarnations are rejected.
     Membership { membership: MembershipVersion, members: Vec<Member>, departed: Vec<Member> },
-    /// A worker that came back continues at `next`, or one that has left had come as far. With `void_missing`
-    /// the shard records as void what it lacks below `next`, and takes `next.step` for the worker's clock if
-    /// that is larger.
+    /// Sets `next` as the point at which a rejoined worker resumes, or that a departed worker had reached. If
+    /// `void_missing` is set, the shard records all missing pushes before `next` as void, and advances the
+    /// worker's clock to `next.step` if the clock is behind.
     Settle { worker: WorkerId, incarnation: Incarnation, next: ResumePoint, void_missing: bool },
-    /// A worker makes no further push, in this incarnation or a later one, so that nobody waits for it.
+    /// A worker will send no further pushes, in this or any later incarnation, so other workers must not wait
+    /// for it.
     Done { worker: WorkerId },
-    /// All planned processes are there: step 0 may begin.
+    /// All planned processes have joined, so step 0 may begin.
     Start,
     /// A federated round is open for these clients. Sent again when they are assigned to other workers.
     Open { step: Step, tasks: Vec<ClientTask> },
-    /// The step is closed with these pushes, the same on every shard. With none it is abandoned, and the
-    /// values stay. Other held pushes are late; in softsync and fedbuff they stay held for a later step.
-    /// Ignored unless the step is open.
+    /// Closes the step with these pushes, which are the same on every shard. An empty cohort abandons the
+    /// step and leaves the parameters unchanged. Other held pushes become late, except in softsync and
+    /// fedbuff, where they remain held for a later step. The command is ignored unless the step is open.
     Close { step: Step, cohort: Vec<CohortEntry> },
     /// A held push is settled as [`Outcome::Rejected`].
     Reject { entry: CohortEntry },
@@ -423,21 +441,23 @@ pub enum ShardCommand {
     Export,
     /// In a combiner: this round is next, and starts from these slices. `state` is the script's whole state.
     Install { step: Step, slices: Vec<Vec<f32>>, state: Vec<u8> },
-    /// The training is over: no further round is opened, and whoever asks for the result has it.
+    /// Ends training. No further round is opened, and requests for the final parameters are answered.
     Conclude,
-    /// All workers have left: the values now are the result.
+    /// All workers have left, so the current parameters are final.
     Finalize,
-    /// This many of the shard's records are in the log of the run.
+    /// Confirms how many of the shard's push records are in the run's event log.
     Logged { records: u64 },
-    /// A checkpoint is about to be cut. No further push is applied until it is known which pushes belong to
-    /// it.
+    /// Pauses the shard for a checkpoint. No further push is applied until the shard knows which pushes the
+    /// checkpoint includes.
     Pause { checkpoint: u64 },
-    /// The checkpoint holds each worker's pushes before these, and is taken when the shard has settled them.
-    /// Of a worker that is not named it holds the pushes that have been settled.
+    /// Specifies that the checkpoint includes each worker's pushes below its sequence number in `before`. The
+    /// shard takes the checkpoint once it has settled those pushes. For an unlisted worker, the checkpoint
+    /// includes the pushes that have been settled.
     Cut { checkpoint: u64, before: Vec<(WorkerId, Sequence)> },
-    /// The checkpoint is not taken, and the shard goes on.
+    /// Cancels the checkpoint, and the shard resumes.
     CancelCheckpoint { checkpoint: u64 },
-    /// As [`Order::Done`], for a worker that waits at a barrier. Checkpoints no longer need its residuals.
+    /// Like [`ShardCommand::Done`], for a worker that is waiting at a barrier. Checkpoints no longer need its
+    /// residuals.
     Finished { worker: WorkerId },
     /// A worker makes no further call in a group that needs all its members.
     LeftGroups { worker: WorkerId },
@@ -449,15 +469,15 @@ pub enum ShardCommand {
     Assign { worker: WorkerId, upload: u64, publication: PublicationId, counts: WorkCounts },
     /// Asks for [`Report::Flushed`].
     Flush { number: u64 },
-    /// To shard 0 of an averaging run: a checkpoint is wanted. It reports [`Report::RestartPoint`].
+    /// Requests a checkpoint from shard 0 of an averaging run, which responds with [`Report::RestartPoint`].
     RequestCheckpoint,
     /// In an averaging run: training has continued past the restart point, so no further checkpoint will hold it.
     DropRestartPoint,
-    /// To shard 0 of an averaging run: training is to stop.
+    /// Asks shard 0 of an averaging run to signal the workers to stop training.
     RequestStop,
 }
 
-/// A worker that takes part.
+/// A worker in the run's membership, with its incarnation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct Member {
     pub worker: WorkerId,
@@ -471,7 +491,8 @@ pub struct ClientTask {
     pub worker: WorkerId,
 }
 
-/// A push that is held. Every reduction follows this order: by client, whichever worker computed the push.
+/// Identifies a held push. Every reduction follows the ordering of this type, which sorts by client
+/// regardless of which worker computed the push.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[derive(Archive, Serialize, Deserialize, serde::Serialize, serde::Deserialize)]
 pub struct CohortEntry {
@@ -480,78 +501,85 @@ pub struct CohortEntry {
     pub sequence: Sequence,
 }
 
-/// The point at which a worker continues.
+/// The point at which a worker resumes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Archive, Serialize, Deserialize)]
 pub struct ResumePoint {
-    /// The number of its next push.
+    /// The sequence number of the worker's next push.
     pub sequence: Sequence,
-    /// The step of its next push.
+    /// The step of the worker's next push.
     pub step: Step,
 }
 
-/// A report of a shard to the coordinator.
+/// A report from a shard to the coordinator.
 #[derive(Clone, Debug, PartialEq, Archive, Serialize, Deserialize)]
 pub enum Report {
-    /// The shard knows this incarnation. `next` would be the worker's next push to it, and `slowest` is the
-    /// lowest clock of the other members.
+    /// The shard has admitted this incarnation. `next` is the next push that the shard expects from the
+    /// worker, and `slowest` is the lowest clock among the other members.
     Admitted { worker: WorkerId, incarnation: Incarnation, next: ResumePoint, slowest: Option<Step> },
-    /// The worker that came back or has left is settled here. This many of its pushes became void by that.
+    /// The shard has settled the pushes of a rejoined or departed worker. `void` is the number that became
+    /// void as a result.
     Settled { worker: WorkerId, incarnation: Incarnation, void: u64 },
-    /// A push for the open step has arrived here in full. In federated modes, `squared_norm` is this shard's part of its
-    /// squared norm, without running statistics. It is finite only if every element is.
+    /// The shard has fully received a push for the open step. In federated modes, `squared_norm` is this
+    /// shard's part of the push's squared norm, excluding running statistics. The norm is finite only if
+    /// every element is.
     Arrived { entry: CohortEntry, incarnation: Incarnation, step: Step, squared_norm: f64 },
     /// The records of pushes since the last such report, in order.
     Records(Vec<SettledPushRecord>),
     /// The state of the shard, sent about once a second.
     Shard(ShardReport),
-    /// The shard reached an evaluation point at this time, when its server had exchanged these bytes.
+    /// The shard reached an evaluation point at `at_us`. `meter` holds its server's byte counts at that time.
     EvaluationPoint { point: u64, at_us: u64, meter: ServerMeter },
-    /// No further push is applied. `next` has for each worker the first push that has not been settled here.
+    /// The shard has stopped applying pushes. `next` lists each worker's first push that this shard has not
+    /// settled.
     Paused { checkpoint: u64, next: Vec<(WorkerId, Sequence)> },
-    /// The checkpoint has been taken, and the shard goes on.
+    /// The shard has taken the checkpoint and resumed.
     CheckpointTaken { checkpoint: u64 },
-    /// The shard's part of the checkpoint is in the store and described in JSON, or the reason why it is not.
+    /// The result of saving the shard's part of the checkpoint: a JSON description of the part, or an error
+    /// message.
     CheckpointSaved { checkpoint: u64, part: Result<String, String> },
-    /// The shard has executed every order before this [`Order::Flush`], and has sent its reports until then.
+    /// The shard has executed every command before this [`ShardCommand::Flush`], and has sent all reports up
+    /// to that point.
     Flushed { number: u64 },
-    /// Shard 0 of an averaging run has a new publication with state, or a checkpoint is wanted and the last one is
-    /// still current. With `is_requested` it is to become a checkpoint.
+    /// Shard 0 of an averaging run has a new publication with state, or a checkpoint was requested and the
+    /// last publication is still current. If `is_requested` is set, the publication should become a
+    /// checkpoint.
     RestartPoint { is_requested: bool },
-    /// The standby of the shard is complete from now on.
+    /// The shard's standby is now fully in sync.
     Replicated,
-    /// The standby of the shard could not be filled, which is tried again.
+    /// Copying the shard to its standby failed, and will be retried.
     ReplicationFailed { reason: String },
-    /// The standby of the shard was complete and is lost, or its state differs. `reason` says which.
+    /// A standby that was in sync has been lost, or its state has diverged. `reason` specifies which.
     StandbyLost { reason: String },
-    /// The result; its payload follows, every slice of the shard in order.
+    /// The final parameters. The payload holds every slice of the shard in order.
     Final { version: Version, examples: Examples, partial: u64, payload_bytes: u64 },
 }
 
-/// The state of a shard.
+/// A shard's periodic status report.
 #[derive(Clone, Debug, Default, PartialEq, Archive, Serialize, Deserialize)]
 pub struct ShardReport {
-    /// The newest version of its values.
+    /// The latest version of the shard's parameters.
     pub version: Version,
     /// The first step that has not been applied.
     pub open_step: Step,
-    /// Requests that wait for the shard's thread.
+    /// The number of requests queued for the shard's thread.
     pub queue_length: u32,
     /// Pushes held for a step.
     pub held: u32,
-    /// Bytes of its values, optimizer state, embedding tables, held pushes and dense snapshots.
+    /// The memory used by parameters, optimizer state, embedding tables, held pushes and dense snapshots, in
+    /// bytes.
     pub bytes: u64,
-    /// Its part of each embedding table.
+    /// The size of the shard's part of each embedding table.
     pub tables: Vec<TableStatus>,
-    /// Pulls that are parked.
+    /// The number of pulls that cannot be answered yet.
     pub parked: u32,
-    /// The first of the parked pulls: the worker, the step, and what it waits for.
+    /// The first several parked pulls, each with its worker, its step and the reason for the wait.
     pub blocked: Vec<(WorkerId, Step, WaitReason)>,
 }
 
 /// The outcome of one push on one shard.
 ///
-/// In the record of a push that is void because the shard never had it, `client` is the worker's number, and
-/// counts and loss are 0.
+/// If the push is void because the shard never received it, `client` is the worker's id, and the counts and
+/// the loss are 0.
 #[derive(Clone, Copy, Debug, PartialEq, Archive, Serialize, Deserialize)]
 pub struct SettledPushRecord {
     /// The number of this record on its shard; the first is 1.
@@ -568,31 +596,32 @@ pub struct SettledPushRecord {
     pub base: Version,
     pub client: ClientId,
     pub examples: u32,
-    /// Examples whose gradients were computed for it.
+    /// The number of examples processed for the push.
     pub work: u64,
-    /// Work applied on the shard, this push included.
+    /// The total number of examples applied on the shard, including this push.
     pub examples_applied: Examples,
     pub loss: f32,
     pub outcome: Outcome,
 }
 
-/// The coordinator's answer to a process that joins.
+/// The coordinator's reply to a joining process.
 ///
-/// The receiver parses the plan and compares the hash of its own rendering. If they differ, the programs are
-/// of different builds, and it gives up. A process that joins again in another lineage drops all that it had.
+/// The receiver parses the plan, serializes it again and compares the hash with `plan_hash`. A mismatch means
+/// that the programs are different builds, and the receiver gives up. A process that rejoins in a different
+/// lineage discards all of its previous state.
 #[derive(Clone, Debug, PartialEq, Archive, Serialize, Deserialize)]
 pub struct Welcome {
     /// The plan's text.
     pub plan: String,
     /// [`crate::plan::Plan::hash`], as the coordinator computes it.
     pub plan_hash: u64,
-    /// Addresses of all servers, in order; empty for one that is away.
+    /// The addresses of all servers, in order. The address of an absent server is empty.
     pub servers: Vec<String>,
     /// The replica placement: the servers of each shard.
     pub placement: Vec<Replicas>,
-    /// The point at which a worker continues; for others the beginning.
+    /// The point at which the worker resumes. For other roles, this is the start of the run.
     pub next: ResumePoint,
-    /// The clients that are assigned to the worker; empty for others.
+    /// The clients that are assigned to the worker; empty for other roles.
     pub clients: Vec<ClientId>,
     /// For a server, the location of the checkpoints; empty if there are none.
     pub checkpoints: String,
@@ -604,55 +633,55 @@ pub struct Welcome {
     pub validates_only: bool,
 }
 
-/// The state that shards begin with, when a run begins or goes on in a new lineage.
+/// The state that shards start from when a run starts, or resumes in a new lineage.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum InitialState {
-    /// The initial values.
+    /// The initial parameters.
     #[default]
     Fresh,
-    /// The values of this checkpoint.
+    /// The checkpoint with this number.
     Checkpoint(u64),
-    /// The copies that servers have. `logged` says of each shard how many of its records are in the log of
-    /// the run.
+    /// The copies of the shards that servers still hold. `logged` specifies, for each shard, how many of its
+    /// push records are in the run's event log.
     Copies { logged: Vec<u64> },
 }
 
-/// The measurements of a worker.
+/// A worker's report of the work that it did and how it spent its time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Archive, Serialize, Deserialize)]
 pub struct WorkerReport {
-    /// Whether it was told that the training has reached its goal.
+    /// Whether the worker was notified that training has reached its goal.
     pub finished: bool,
-    /// Steps computed: batches, or local trainings of clients.
+    /// The number of steps computed. A step is one batch, or one client's local training.
     pub steps: u64,
     /// Examples whose gradients were computed.
     pub work: u64,
-    /// Microseconds spent computing, from the first values to the last acknowledgement.
+    /// The part of `active_us` spent computing, in microseconds.
     pub compute_us: u64,
-    /// Microseconds of that time in which it encoded or copied what it pushed, and computed nothing.
+    /// The part of `active_us` spent encoding or copying pushes while not computing, in microseconds.
     pub encode_us: u64,
-    /// Microseconds of that time in which it waited for shards: for the wire, for their work, and for other
-    /// workers.
+    /// The part of `active_us` spent waiting for shards, in microseconds. This includes the network, the
+    /// shards' processing and waiting for other workers.
     pub exchange_us: u64,
-    /// Microseconds of those in which the shard that answered last held the request: to update values, and
-    /// for other workers.
+    /// The part of `exchange_us` during which the last shard to reply held the request, to update parameters
+    /// or to wait for other workers, in microseconds.
     pub held_us: u64,
-    /// Microseconds from the first values to the last acknowledgement.
+    /// Microseconds from receiving the first parameters to receiving the last acknowledgment.
     pub active_us: u64,
 }
 
-/// Bytes that a server has exchanged with workers and observers, and the time that its shards have worked.
+/// Counts the bytes that a server has exchanged with workers and observers, and the busy time of its shards.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[derive(Archive, Serialize, Deserialize, serde::Serialize, serde::Deserialize)]
 pub struct ServerMeter {
-    /// Gradient bytes received, after the codec.
+    /// Gradient bytes received, after compression.
     pub payload_up: u64,
-    /// Value bytes sent, after the codec.
+    /// Parameter bytes sent, after compression.
     pub payload_down: u64,
     /// UDP payload bytes received.
     pub wire_up: u64,
     /// UDP payload bytes sent.
     pub wire_down: u64,
-    /// Microseconds in which its shards read pushes, updated values and answered.
+    /// Microseconds that the server's shards spent reading pushes, updating parameters and replying.
     #[serde(skip)]
     pub shards_us: u64,
     /// The part of `wire_up` that scripts have uploaded for evaluations, checkpoints and the final model.
@@ -661,13 +690,13 @@ pub struct ServerMeter {
     /// The part of `wire_up` and `wire_down` that went through shared memory instead of UDP.
     #[serde(skip)]
     pub shared_memory: u64,
-    /// The payload bytes of the sums that it has sent for its node, and of their results.
+    /// The payload bytes of the sums that the server has sent for its node, and of their results.
     #[serde(skip)]
     pub node_sums: u64,
 }
 
 impl ServerMeter {
-    /// The UDP payload bytes received, without the published ones.
+    /// The UDP payload bytes received, excluding `published`.
     pub fn training_wire_up(&self) -> u64 {
         self.wire_up.saturating_sub(self.published)
     }
@@ -676,9 +705,9 @@ impl ServerMeter {
 /// Why a run ended.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum StopReason {
-    /// It has reached its goal, and the result is written.
+    /// The run has reached its goal, and the result has been written.
     Completed,
-    /// It could not go on. `reason` is for people to read; programs look at `kind`.
+    /// The run could not continue. `reason` is human-readable, and programs should inspect `kind`.
     Failed { reason: String, kind: Option<FailureKind> },
 }
 

@@ -1,4 +1,8 @@
-//! Encodes and decodes messages, and trusts nothing that arrives.
+//! Defines, encodes and decodes the messages of the wire protocol.
+//!
+//! A frame consists of a `Header`, which is serialized with rkyv, and an optional payload. The header
+//! contains the message (`Body`) and the fields that identify the session (`Envelope`). All incoming data is
+//! untrusted, so decoding validates the whole header and rejects other protocol versions.
 
 mod collective;
 mod message;
@@ -48,12 +52,13 @@ pub use study::{
     Validation,
 };
 
-/// The version of the messages. A program of another version is refused for that.
+/// The version of the wire protocol. Peers with a different version are rejected.
 pub const PROTOCOL: u16 = 34;
-/// Longest header, in bytes, apart from [its rows](Body::row_bytes). A plan with the most variables fits.
+/// The maximum size of a header in bytes, excluding [its rows](Body::row_bytes). This is enough for a plan
+/// with the maximum number of variables.
 pub const HEADER_BYTES_MAX: usize = 32 << 20;
 
-/// Why a header cannot be used.
+/// An error from encoding or decoding a header.
 #[derive(Debug, thiserror::Error)]
 #[allow(missing_docs)]
 pub enum WireError {
@@ -68,20 +73,20 @@ pub enum WireError {
 /// The fields that all headers of a session have in common.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Envelope {
-    /// The run; 0 before the coordinator has named it.
+    /// The id of the run; 0 until the coordinator has assigned one.
     pub run: RunId,
-    /// The history of the run.
+    /// The run's history of versions. Each recovery starts a new lineage.
     pub lineage: Lineage,
     /// The membership version that the sender knows.
     pub membership: MembershipVersion,
-    /// The worker that the frames are from or for.
+    /// The worker that sends or receives the frames.
     pub worker: WorkerId,
     /// The incarnation of that worker.
     pub incarnation: Incarnation,
 }
 
 impl Envelope {
-    /// A header with this message.
+    /// Builds a header from this envelope and a message.
     pub fn header(self, body: Body) -> Header {
         let Self { run, lineage, membership, worker, incarnation } = self;
         Header { protocol: PROTOCOL, run, lineage, membership, worker, incarnation, body }
@@ -89,7 +94,7 @@ impl Envelope {
 }
 
 impl Header {
-    /// The fields that it has in common with the other headers of its session.
+    /// The fields that this header shares with the other headers of its session.
     pub fn envelope(&self) -> Envelope {
         let &Self { run, lineage, membership, worker, incarnation, .. } = self;
         Envelope { run, lineage, membership, worker, incarnation }
@@ -110,10 +115,10 @@ impl Header {
         Ok(())
     }
 
-    /// Reads a header, and validates every byte of it.
+    /// Decodes a header and validates every byte of it.
     ///
     /// # Errors
-    /// If it is too long, no valid message, or of another protocol.
+    /// If the header is too long, is not a valid message, or has a different protocol version.
     pub fn decode(bytes: &[u8]) -> Result<Self, WireError> {
         if bytes.len() > HEADER_BYTES_MAX {
             return Err(WireError::TooLong { found: bytes.len() });
@@ -121,10 +126,11 @@ impl Header {
         Self::decode_with_rows(bytes)
     }
 
-    /// As [`decode`](Self::decode), for a stream that carries rows, and limits the length of its headers itself.
+    /// Like [`decode`](Self::decode), for a stream that carries embedding rows and enforces its own limit on
+    /// header length.
     ///
     /// # Errors
-    /// If it is no valid message, or of another protocol.
+    /// If the header is not a valid message, or has a different protocol version.
     pub fn decode_with_rows(bytes: &[u8]) -> Result<Self, WireError> {
         let archived = rkyv::access::<message::ArchivedHeader, rancor::Error>(bytes)
             .map_err(|e| WireError::Invalid(first_line(&e.to_string())))?;
@@ -300,8 +306,8 @@ mod tests {
         assert_eq!(error, format!("the peer uses protocol 1, but this program uses protocol {PROTOCOL}"));
     }
 
-    /// The root of an archive is at its end, so that a part of the bytes may be another valid message. Frames
-    /// therefore carry the length.
+    /// The root of an rkyv archive is at its end, so a truncated header may decode as a different valid
+    /// message. Frames therefore include the header's length.
     #[test]
     fn truncated_header_never_decodes_as_original() {
         let whole = header(push());

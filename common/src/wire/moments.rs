@@ -1,4 +1,5 @@
-//! Describes the features of a site's data, so that all sites can standardize them alike.
+//! Defines the feature statistics of a site's data, which let all sites standardize their features
+//! identically.
 
 // The types that rkyv derives cannot be documented, and do not implement Debug.
 #![allow(missing_docs, missing_debug_implementations)]
@@ -7,9 +8,10 @@ use rkyv::{Archive, Deserialize, Serialize};
 
 use crate::plan::{FeatureScale, Schema};
 
-/// The mean and the variance of each feature over some training examples.
+/// The mean and the variance of each feature over a set of training examples.
 ///
-/// Sums of squares would be easier to add, but would lose the digits in which dates, for example, differ.
+/// Sums of squares would be easier to combine, but would lose precision for features such as dates, which
+/// differ only in their last digits.
 #[derive(Clone, Debug, Default, PartialEq, Archive, Serialize, Deserialize)]
 pub struct Moments {
     /// The number of examples, or 0 if they cannot be read.
@@ -20,7 +22,7 @@ pub struct Moments {
 }
 
 impl Moments {
-    /// The moments of the examples of all parts together (Chan, Golub and LeVeque 1979).
+    /// Combines the moments of several sets of examples (Chan, Golub and LeVeque 1979).
     pub fn pooled(parts: impl IntoIterator<Item = Self>) -> Self {
         parts.into_iter().filter(|part| part.examples > 0).reduce(Self::merge).unwrap_or_default()
     }
@@ -40,7 +42,8 @@ impl Moments {
         self
     }
 
-    /// Makes a schema standardize these examples. Without any, it keeps its scale.
+    /// Sets a schema's scale so that it standardizes these examples. If there are no examples, the scale is
+    /// unchanged.
     pub fn standardize(&self, schema: &mut Schema) {
         schema.to_be_pooled = false;
         let indicators = schema.indicators();

@@ -1,6 +1,6 @@
-//! Describes what the time of a worker, shard or standby goes into.
+//! Describes how a worker, shard or standby spends its time.
 
-// What the archive macros derive (archived twins, resolvers) cannot carry docs or Debug of its own.
+// The types that rkyv derives cannot be documented, and do not implement `Debug`.
 #![allow(missing_docs, missing_debug_implementations)]
 
 use std::fmt;
@@ -9,23 +9,23 @@ use rkyv::{Archive, Deserialize, Serialize};
 
 use crate::ids::{ClientId, ShardId, Step, WorkerId};
 
-/// The measurements of one worker, shard or standby. No decision of a run depends on them.
+/// The timing measurements of one worker, shard or standby. They never affect a run's decisions.
 #[derive(Clone, Debug, PartialEq, Archive, Serialize, Deserialize, serde::Serialize, serde::Deserialize)]
 pub struct Profile {
     pub source: ProfileSource,
-    /// All time since a worker's process began, or a shard's lineage.
+    /// The cumulative times since the worker's process or the shard's lineage started.
     pub total: ActivityTimes,
-    /// The learning rate of the last push that brought one of its own.
+    /// The learning rate that the latest push specified, if any.
     pub rate: Option<f32>,
     /// The time since the last profile, by federated round.
     pub rounds: Vec<(Step, ActivityTimes)>,
-    /// Its newest spans, in order, if a sample was asked for. Each is reported once.
+    /// The latest spans in order, if a sample was requested. Each span is reported once.
     pub spans: Vec<Span>,
-    /// What it was in the middle of at that sample.
+    /// The span that was in progress when the sample was taken.
     pub open: Option<Span>,
 }
 
-/// Whose time it is.
+/// The worker, shard or standby that a profile describes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[derive(Archive, Serialize, Deserialize, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -35,39 +35,42 @@ pub enum ProfileSource {
     Standby(ShardId),
 }
 
-/// What time goes into.
+/// A category of time in a profile.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[derive(Archive, Serialize, Deserialize, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Activity {
-    /// Values arrive at a worker.
+    /// A worker receives parameters.
     Pull,
     /// A worker computes a gradient, or trains a client.
     Compute,
-    /// A worker writes its push in the codec.
+    /// A worker encodes its push.
     Encode,
-    /// A push travels. For a shard: from the first push of a round to the round's close.
+    /// A worker sends a push. For a shard, this is the time from the first push of a round until the round
+    /// closes.
     Push,
-    /// A shard holds a worker's request. For a shard: no push of the round has come yet.
+    /// A worker waits while a shard holds its request. For a shard, this is the time before the first push of
+    /// a round arrives.
     Wait,
-    /// A shard or standby takes in a push, or makes a step of those that it holds.
+    /// A shard or standby processes a push, or applies its held pushes as one step.
     Update,
 }
 
-/// A stretch of time with one activity.
+/// A time interval spent on one activity.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[derive(Archive, Serialize, Deserialize, serde::Serialize, serde::Deserialize)]
 pub struct Span {
     pub activity: Activity,
-    /// Microseconds since 1970, by the clock of its own machine.
+    /// The start time in microseconds since 1970, by the clock of the node that recorded the span.
     pub start_us: u64,
     pub end_us: u64,
     pub step: Step,
-    /// Whose push it is for; `None` if for that of several workers, or for none.
+    /// The worker and client whose push the span belongs to; `None` if the span covers the pushes of several
+    /// workers, or no push.
     pub push: Option<(WorkerId, ClientId)>,
 }
 
-/// Microseconds by activity, and the pushes made or taken in meanwhile.
+/// The microseconds spent on each activity, and the number of pushes sent or received in that time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[derive(Archive, Serialize, Deserialize, serde::Serialize, serde::Deserialize)]
 pub struct ActivityTimes {
@@ -81,7 +84,7 @@ pub struct ActivityTimes {
 }
 
 impl ActivityTimes {
-    /// The microseconds of an activity.
+    /// Returns the counter of microseconds for an activity.
     pub fn activity_us_mut(&mut self, activity: Activity) -> &mut u64 {
         match activity {
             Activity::Pull => &mut self.pull_us,

@@ -1,6 +1,6 @@
-//! Lists the entries of the replication log, and what a server says of its copies of shards.
+//! Defines the entries of the replication log, and the descriptions of shard copies and their placement.
 
-// What the archive macros derive (archived twins, resolvers) cannot carry docs or Debug of its own.
+// The types that rkyv derives cannot be documented, and do not implement `Debug`.
 #![allow(missing_docs, missing_debug_implementations)]
 
 use std::collections::VecDeque;
@@ -11,33 +11,35 @@ use super::message::{ClientTask, CohortEntry, Outcome, Push, ResumePoint, Settle
 use super::script::PublicationId;
 use crate::ids::{Examples, Incarnation, MembershipVersion, ServerId, Stage, Step, Version, WorkerId};
 
-/// An entry of the replication log: what happened on the primary, in order. The standby repeats it. Floats
-/// follow as payload. The embedding tables of `FullCopy` and `Assign` are sent ahead of them, in blocks.
+/// An entry of the replication log, which records the primary's operations in order for the standby to
+/// replay. Tensor data follows as the payload. The embedding tables of `FullCopy` and `Assign` are sent in
+/// blocks before the entry.
 #[derive(Clone, Debug, PartialEq, Archive, Serialize, Deserialize)]
 pub enum LogEntry {
-    /// The whole state of the shard. The payload has for each slice the values and the optimizer's vectors,
-    /// then the values of the step before, if those are kept, and then the script's state.
+    /// The complete state of the shard. The payload holds the parameters and optimizer state of each slice,
+    /// then the parameters of the previous step if they are retained, and then the script's state.
     FullCopy(Box<ShardCopy>),
-    /// A push that was held at that moment. The payload is the push's own, as the worker wrote it.
+    /// A push that was being held when the full copy was taken. The payload is exactly as the worker encoded
+    /// it.
     Held(LoggedPush),
-    /// A push was applied or held. The payload is the push's own, as the worker wrote it, or the corrected
-    /// gradient if it `is_compensated`.
+    /// A push was applied or held. The payload is exactly as the worker encoded it or, if `is_compensated` is
+    /// set, the corrected gradient.
     Push { at_us: u64, logged: LoggedPush, is_compensated: bool },
-    /// A step was made of these pushes. The payload is their mean.
+    /// These pushes were applied as one step. The payload is their mean.
     Step { at_us: u64, pushes: Vec<LoggedPush>, payload_bytes: u64 },
-    /// The coordinator gave the shard an order.
+    /// The shard received a command from the coordinator.
     Order { at_us: u64, order: ShardCommand },
     /// A publication replaced the parameters. The payload holds them, and then the script's state if there is a new
     /// one.
     Assign { publication: PublicationId, state: Option<StateSize>, payload_bytes: u64 },
-    /// The digest of the shard's values, optimizer state and clocks.
+    /// A digest of the shard's parameters, optimizer state and clocks.
     Digest { version: Version, digest: u64 },
-    /// From here on the primary shows nothing that the standby has not confirmed.
+    /// From this entry on, the primary exposes only state that the standby has confirmed.
     InSync,
 }
 
 impl LogEntry {
-    /// The push whose payload follows as its worker wrote it, if there is one.
+    /// The push of this entry, if the payload is exactly as its worker encoded it.
     pub fn encoded_push_mut(&mut self) -> Option<&mut Push> {
         match self {
             Self::Held(logged) | Self::Push { logged, is_compensated: false, .. } => Some(&mut logged.push),
@@ -81,9 +83,9 @@ impl LogEntry {
 /// The length of a script's state, in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct StateSize {
-    /// On this shard.
+    /// The bytes on this shard.
     pub part: u64,
-    /// On all shards.
+    /// The bytes on all shards combined.
     pub total: u64,
 }
 
@@ -96,7 +98,7 @@ pub struct LoggedPush {
     pub push: Push,
 }
 
-/// The state of a shard at one moment, without its floats.
+/// The state of a shard at one moment, excluding its tensor data.
 #[derive(Clone, Debug, Default, PartialEq, Archive, Serialize, Deserialize)]
 pub struct ShardCopy {
     pub version: Version,
@@ -106,34 +108,34 @@ pub struct ShardCopy {
     pub examples: Examples,
     /// Pushes settled.
     pub pushes: u64,
-    /// When the values were made, in microseconds since 1970.
+    /// When the parameters were last updated, in microseconds since 1970.
     pub updated_at_us: u64,
     /// Pushes that count on other shards and not on this one.
     pub partial: u64,
-    /// Whether the training has begun, and whether no further round is opened.
+    /// Whether training has started. `concluded` is set once no further round will be opened.
     pub started: bool,
     pub concluded: bool,
     pub membership: MembershipVersion,
-    /// The clients asked in the open round, with their workers.
+    /// The clients selected for the open round, with their workers.
     pub tasks: Vec<ClientTask>,
     /// The pushes with which the coordinator closed the last step.
     pub last_cohort: Vec<CohortEntry>,
     pub workers: Vec<WorkerClock>,
-    /// Records that may not be in the log of the run yet.
+    /// Push records that may not be in the run's event log yet.
     pub records: Vec<SettledPushRecord>,
-    /// How often the optimizer has updated each slice.
+    /// The number of optimizer updates applied to each slice.
     pub updates: Vec<u64>,
-    /// The step and version of the values of the step before, if they are kept.
+    /// Describes the parameters of the previous step, if they are retained.
     pub previous: Option<PreviousSnapshot>,
     pub stage: Stage,
-    /// The last publication, and how many of the versions are publications.
+    /// The latest publication. `assignments` counts the versions that publications have produced.
     pub publication: PublicationId,
     pub assignments: u64,
     pub state: StateSize,
     pub payload_bytes: u64,
 }
 
-/// The values of the step before, without their floats.
+/// The metadata of the previous step's parameters.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Archive, Serialize, Deserialize)]
 pub struct PreviousSnapshot {
     pub version: Version,
@@ -143,29 +145,30 @@ pub struct PreviousSnapshot {
     pub updated_at_us: u64,
 }
 
-/// The state of a worker on a shard.
+/// A shard's record of one worker's progress.
 #[derive(Clone, Debug, PartialEq, Archive, Serialize, Deserialize)]
 pub struct WorkerClock {
     pub worker: WorkerId,
-    /// Whether it takes part now. The outcomes of its pushes are remembered even when it has left.
+    /// Whether the worker is currently a member. The outcomes of its pushes are retained even after it has
+    /// left.
     pub is_member: bool,
     pub incarnation: Incarnation,
-    /// The next push that is expected of it.
+    /// The next push that the shard expects from the worker.
     pub next: ResumePoint,
     /// Steps settled: applied, late or void.
     pub clock: Step,
-    /// Whether it has done its part, and makes no further push.
+    /// Whether the worker has finished training, and will send no further pushes.
     pub is_done: bool,
-    /// The outcomes of its last pushes, the newest last; `None` for one that is held.
+    /// The outcomes of the worker's recent pushes, oldest first; `None` for a push that is still held.
     pub outcomes: VecDeque<Option<Outcome>>,
 }
 
-/// The replica placement of a shard: the servers that have it.
+/// The servers that hold a shard: its primary and an optional standby.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[derive(Archive, Serialize, Deserialize, serde::Serialize, serde::Deserialize)]
 pub struct Replicas {
-    /// Workers push to this server, and pull from it.
+    /// The server that workers push to and pull from.
     pub primary: ServerId,
-    /// This server repeats what the primary does.
+    /// The server that replays the primary's operations.
     pub standby: Option<ServerId>,
 }

@@ -1,7 +1,7 @@
-//! Lists the parts of messages that carry the ids and rows of embedding tables.
+//! Defines the parts of messages that carry the ids and rows of embedding tables.
 //!
-//! Ids and gradients travel in the header, because they have no fixed place to be read into. So whatever stores, retries
-//! or replicates a push or a chunk does the same for its rows.
+//! Ids and gradients are sent in the header, because they have no fixed destination buffer. As a result, any
+//! code that stores, retries or replicates a push or a chunk also does so for its rows.
 
 // The archive macros derive types that cannot have docs or Debug.
 #![allow(missing_docs, missing_debug_implementations)]
@@ -11,21 +11,22 @@ use rkyv::{Archive, Deserialize, Serialize};
 use crate::embedding::{RecordKind, TableSpec};
 use crate::ids::TableId;
 
-/// Most floats in the reply to one [`RowRequest`]. A larger lookup is split.
+/// The maximum number of floats in the reply to one [`RowRequest`]. A larger lookup is split.
 pub const LOOKUP_FLOATS_MAX: usize = 1 << 20;
-/// Most bytes of ids and gradients that one worker sends to one shard in a step.
+/// The maximum size in bytes of the ids and gradients that one worker sends to one shard in a step.
 pub const PUSH_ROW_BYTES_MAX: usize = 256 << 20;
-/// Most bytes of ids and gradients in one entry of the replication log, which in sync holds a whole step.
+/// The maximum size in bytes of the ids and gradients in one replication log entry, which holds a whole step
+/// in sync mode.
 pub const STEP_ROW_BYTES_MAX: usize = 1 << 30;
 
 /// The gradients for some rows of one table. On the wire, the ids are distinct and in ascending order.
 #[derive(Clone, Debug, PartialEq, Archive, Serialize, Deserialize)]
 pub struct RowGradients {
     pub table: TableId,
-    /// The table's learning rate, if not that of the dense parameters.
+    /// The table's learning rate, if it differs from that of the dense parameters.
     pub learning_rate: Option<f32>,
     pub ids: Vec<u64>,
-    /// A row for each id.
+    /// One gradient row for each id, concatenated.
     pub gradients: Vec<f32>,
 }
 
@@ -50,24 +51,24 @@ impl RowGradients {
     }
 }
 
-/// The ids of one table whose rows are wanted, distinct and in ascending order.
+/// A request for rows of one embedding table. The ids are distinct and in ascending order.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct RowRequest {
     pub table: TableId,
     pub ids: Vec<u64>,
 }
 
-/// A piece of a copy of one table.
+/// One block in the transfer of an embedding table.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum TableBlock {
     /// The first block. A standby also gets the rows of `previous_step`, for a worker that repeats that step.
     Begin { seed: u64, step: u64, previous_step: Option<u64> },
-    /// Whole records, end to end.
+    /// Complete records, concatenated.
     Records { kind: RecordKind, words: Vec<u32> },
 }
 
 impl TableBlock {
-    /// Returns the settings of the block's table.
+    /// Validates the block, and returns the settings of its table.
     ///
     /// # Errors
     /// If the table is unknown, or the block ends within a record.
@@ -87,7 +88,7 @@ impl TableBlock {
 #[derive(Archive, Serialize, Deserialize, serde::Serialize, serde::Deserialize)]
 pub struct TableStatus {
     pub name: String,
-    /// During training, this includes expired rows that have not been freed yet.
+    /// The number of rows. During training, this includes expired rows that have not been freed yet.
     pub rows: u64,
     /// The memory for rows, optimizer state, ids that wait for admission, and indexes. Standbys are not included.
     pub bytes: u64,

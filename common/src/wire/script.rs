@@ -1,6 +1,6 @@
-//! Lists what a user's script asks of the coordinator: barriers, publications and posts.
+//! Defines the requests that a user's script sends to the coordinator: barriers, publications and posts.
 
-// What the archive macros derive (archived twins, resolvers) cannot carry docs or Debug of its own.
+// The types that rkyv derives cannot be documented, and do not implement `Debug`.
 #![allow(missing_docs, missing_debug_implementations)]
 
 use rkyv::{Archive, Deserialize, Serialize};
@@ -8,41 +8,44 @@ use rkyv::{Archive, Deserialize, Serialize};
 use super::message::WorkerReport;
 use crate::ids::{Examples, Lineage, Stage, Step, WorkerId};
 
-/// Most bytes of a script's state, over all shards.
+/// The maximum size of a script's state over all shards, in bytes.
 pub const STATE_BYTES_MAX: u64 = 1 << 40;
-/// Most keys that the coordinator stores per worker. One more evicts the key that was posted longest ago.
+/// The maximum number of posted keys that the coordinator stores per worker. A further key evicts the least
+/// recently posted one.
 pub const POST_KEYS_MAX: usize = 256;
-/// Longest key of a post, in bytes.
+/// The maximum length of a posted key, in bytes.
 pub const POST_KEY_BYTES_MAX: usize = 4096;
-/// Longest value of a post, in bytes.
+/// The maximum length of a posted value, in bytes.
 pub const POST_VALUE_BYTES_MAX: usize = 256 << 10;
-/// Most bytes of all workers' values under one key, which have to fit into one header.
+/// The maximum total size in bytes of all workers' values for one key, which must fit into one header.
 pub const POSTS_BYTES_MAX: usize = 24 << 20;
 
 /// A worker's request to the coordinator.
 #[derive(Clone, Debug, PartialEq, Archive, Serialize, Deserialize)]
 pub enum ControlRequest {
-    /// The worker has reached the end of this stage, and waits for the others. The report stands in for that of
-    /// `Leave` if the worker exits while it is idle.
+    /// The worker has reached the end of this stage, and waits for the other workers. If the worker exits
+    /// while idle, `report` is used in place of the report in `Leave`.
     Barrier { stage: Stage, report: WorkerReport },
-    /// Every shard has the upload with this number, which is to replace the parameters. `counts` is what shard 0
-    /// answered, and `upload_us` is how long the upload took.
+    /// Replaces the parameters with this upload, which every shard has received. `counts` comes from the
+    /// reply of shard 0, and `upload_us` is the duration of the upload.
     Publish { upload: u64, has_state: bool, counts: WorkCounts, upload_us: u64 },
     /// Stores the worker's latest value under a key, and asks for those of all workers.
     Post { key: String, value: Vec<u8> },
-    /// The script of a process group has built its model. The run starts again with it, which closes every
-    /// connection, so only a rejection is answered.
+    /// The script of a process group has built its model. The run restarts with that model, which closes
+    /// every connection, so the coordinator replies only if it rejects the request.
     DefineModel(Vec<ModelVariable>),
-    /// The metrics of the global model of a round, or of the final one, on this many of the worker's held-out
-    /// examples. The worker waits for the answer, so the coordinator has them before the worker's update.
+    /// The metrics of a round's global model, or of the final model, on `examples` of the worker's held-out
+    /// examples. The worker waits for the reply, so the coordinator receives the metrics before the worker's
+    /// update.
     Validated { round: Option<u64>, examples: u64, metrics: Vec<(String, f64)> },
 }
 
-/// What a worker fetches from a shard.
+/// Selects the data that a worker fetches from a shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct Fetch {
     pub parameters: bool,
-    /// The script's state. An averaging run has it only until training continues past its restart point.
+    /// Whether to fetch the script's state. An averaging run retains the state only until training continues
+    /// past its restart point.
     pub state: bool,
 }
 
@@ -51,16 +54,16 @@ pub struct Fetch {
 pub struct ModelVariable {
     pub name: String,
     pub shape: Vec<u64>,
-    /// Whether it is a running statistic, which bypasses the servers' optimizer.
+    /// Whether the tensor is a running statistic, which bypasses the servers' optimizer.
     pub is_statistic: bool,
 }
 
-/// What a rank of a process group tells the coordinator, without waiting for an answer.
+/// A one-way notification from a rank of a process group to the coordinator.
 #[derive(Clone, Copy, Debug, PartialEq, Archive, Serialize, Deserialize)]
 pub enum RankNotice {
-    /// Its optimizer has stepped, in an averaging run.
+    /// In an averaging run, the rank's optimizer has taken a step.
     Stepped(super::CallWork),
-    /// It makes no further collective call, but may still push.
+    /// The rank will make no further collective calls, but may still push.
     Exiting,
 }
 
@@ -92,11 +95,12 @@ pub struct StageInfo {
 pub struct WorkCounts {
     pub steps: Step,
     pub examples: Examples,
-    /// The records of that work in the event log.
+    /// The number of event log records for this work.
     pub records: u64,
 }
 
-/// Identifies a publication among all those of a run. The parameters that a run starts with have the default.
+/// Identifies a publication (an upload that replaces the parameters) within a run. The initial parameters
+/// have the default id.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[derive(Archive, Serialize, Deserialize, serde::Serialize, serde::Deserialize)]
 pub struct PublicationId {

@@ -1,5 +1,5 @@
-//! Describes the state of a run for the people and programs that watch it. `windlass top --json` writes it
-//! under these names, so they are part of that format.
+//! Defines the status that observers of a run receive. `windlass top --json` writes these field names, so
+//! they are part of its output format.
 
 #![allow(missing_docs, missing_debug_implementations)]
 
@@ -23,11 +23,12 @@ pub struct Status {
     pub membership: MembershipVersion,
     /// Examples applied on shard 0.
     pub examples: Examples,
-    /// Examples at which the training ends; 0 if it ends after rounds, or when its workers have done their part.
+    /// The number of examples after which training ends; 0 if it ends after a number of rounds, or when the
+    /// workers finish.
     pub examples_target: Examples,
     /// Federated rounds closed.
     pub rounds: u64,
-    /// Federated rounds at which the training ends; 0 if it ends after examples.
+    /// The number of federated rounds after which training ends; 0 if it ends after a number of examples.
     pub rounds_target: u64,
     /// Optimizer steps of shard 0.
     pub steps: u64,
@@ -35,36 +36,37 @@ pub struct Status {
     pub pushes: u64,
     /// Mean loss of the last pushes, if there were any.
     pub loss: Option<f32>,
-    /// What the scripts of workers measure: the mean of their newest values, by name.
+    /// The metrics from the workers' scripts, by name. Each is the mean of the workers' latest values.
     #[serde(serialize_with = "by_name", deserialize_with = "from_names")]
     pub metrics: Vec<(String, f64)>,
     /// Microseconds since 1970 at which the first push was applied.
     pub first_applied_us: Option<u64>,
     pub meter: ServerMeter,
-    /// Ordered by worker.
+    /// The status of each worker, ordered by id.
     pub workers: Vec<WorkerStatus>,
     /// The sites that have enrolled in a study, ordered by worker.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub sites: Vec<SiteStatus>,
     /// The shards that have reported, ordered by number.
     pub shards: Vec<ShardStatus>,
-    /// The embedding tables, summed over those shards.
+    /// The sizes of the embedding tables, summed over the shards that have reported.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub tables: Vec<TableStatus>,
-    /// Requests that have waited for others for a second or more, ordered by shard and worker.
+    /// Requests that have been blocked for at least a second, ordered by shard and worker.
     pub blocked: Vec<BlockedPull>,
     pub checkpoints: CheckpointStatus,
     /// The servers of each shard, ordered by shard; empty if there are no standbys.
     #[serde(rename = "seats")]
     pub placement: Vec<ReplicaStatus>,
-    /// Whether the run has failed by a worker's own fault, such as a loss that is not a number. It would fail
-    /// again in the same way.
+    /// Whether the run failed because of an error in a worker itself, such as a NaN loss, which would recur
+    /// after a restart.
     pub repeats: bool,
-    /// Which file of the run cannot be written and why, in a sentence; empty while all can.
+    /// A sentence explaining which file of the run cannot be written and why; empty if all files are
+    /// writable.
     pub unwritten: String,
-    /// What the run waits for, in a sentence; empty while it goes on.
+    /// A sentence explaining what the run is waiting for; empty while it is making progress.
     pub waiting: String,
-    /// What is wrong and what to do, in sentences; empty if nothing is wrong.
+    /// Sentences describing current problems and their remedies; empty if there are no problems.
     pub advice: Vec<String>,
 }
 
@@ -81,14 +83,14 @@ pub(super) fn from_names<'de, D: serde::Deserializer<'de>>(
     <BTreeMap<String, f64> as serde::Deserialize>::deserialize(deserializer).map(Vec::from_iter)
 }
 
-/// The servers that have a shard.
+/// The servers that hold a shard, and the state of its replication.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[derive(Archive, Serialize, Deserialize, serde::Serialize, serde::Deserialize)]
 pub struct ReplicaStatus {
     pub shard: ShardId,
     pub primary: ServerId,
     pub standby: Option<ServerId>,
-    /// Whether the standby is complete, so that nothing is lost with the primary.
+    /// Whether the standby is fully in sync, so that no state is lost if the primary fails.
     pub is_full: bool,
 }
 
@@ -96,27 +98,29 @@ pub struct ReplicaStatus {
 #[derive(Clone, Debug, Default, PartialEq)]
 #[derive(Archive, Serialize, Deserialize, serde::Serialize, serde::Deserialize)]
 pub struct CheckpointStatus {
-    /// How often the run has been restored.
+    /// The number of times that the run has been restored.
     pub lineage: Lineage,
-    /// Whether the last restore went on from the copies of servers, and lost nothing.
+    /// Whether the last recovery resumed from the servers' copies of the shards, and therefore lost no
+    /// progress.
     pub is_kept: bool,
     /// The newest complete checkpoint.
     pub newest: Option<CompletedCheckpoint>,
-    /// Checkpoints that were begun since the coordinator's process was started, and how many of them failed.
+    /// The number of checkpoints begun since the coordinator's process started. `failed` counts those that
+    /// failed.
     pub begun: u64,
     pub failed: u64,
     /// Why the last checkpoint failed; empty if it did not.
     pub failure: String,
 }
 
-/// A checkpoint that is complete.
+/// The number, time and training progress of a completed checkpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[derive(Archive, Serialize, Deserialize, serde::Serialize, serde::Deserialize)]
 pub struct CompletedCheckpoint {
     pub number: u64,
     /// Microseconds since 1970.
     pub at_us: u64,
-    /// Examples applied, and federated rounds closed.
+    /// The examples applied as of the checkpoint. `rounds` counts the federated rounds closed by then.
     pub examples: Examples,
     pub rounds: u64,
 }
@@ -135,46 +139,47 @@ pub enum Phase {
     Failed,
 }
 
-/// The state of a worker.
+/// The state, progress and network statistics of a worker.
 #[derive(Clone, Copy, Debug, PartialEq)]
 #[derive(Archive, Serialize, Deserialize, serde::Serialize, serde::Deserialize)]
 pub struct WorkerStatus {
     pub worker: WorkerId,
     pub state: WorkerState,
     pub incarnation: Incarnation,
-    /// Whether steps and rounds wait for it.
+    /// Whether steps and rounds wait for this worker.
     pub member: bool,
     /// Steps settled on shard 0.
     pub clock: Step,
-    /// The step that it says it is at.
+    /// The current step, as reported by the worker.
     pub step: Step,
-    /// Microseconds since its last message; `None` if there was none.
+    /// Microseconds since the worker's last message; `None` if it has sent none.
     pub silent_us: Option<u64>,
-    /// Mean staleness of its last pushes on shard 0.
+    /// Mean staleness of the worker's recent pushes on shard 0.
     pub staleness: Option<f32>,
-    /// Bytes that it says it has sent and received, by UDP payload.
+    /// The UDP payload bytes sent, as reported by the worker. `bytes_down` counts those received.
     pub bytes_up: u64,
     pub bytes_down: u64,
-    /// As in [`Traffic`]; `None` before its first heartbeat.
+    /// The round-trip time from [`Traffic`]. Like `packet_loss`, it is `None` before the worker's first
+    /// heartbeat.
     pub round_trip_us: Option<u64>,
     pub packet_loss: Option<f32>,
-    /// Clients that are assigned to it.
+    /// The number of clients assigned to the worker.
     pub clients: u32,
 }
 
-/// What a worker has measured on its connections to the servers.
+/// The network statistics of a worker's connections to the servers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Archive, Serialize, Deserialize)]
 pub struct Traffic {
-    /// The UDP payload that it has sent and received, in bytes.
+    /// The UDP payload bytes sent. `bytes_down` counts those received.
     pub bytes_up: u64,
     pub bytes_down: u64,
     /// The longest smoothed round-trip time, in microseconds.
     pub round_trip_us: u64,
-    /// The fraction of its packets that the worst connection has lost so far.
+    /// The fraction of packets lost so far on the worst connection.
     pub packet_loss: f32,
 }
 
-/// The state of a shard, by its last report.
+/// The state of a shard, as of its latest report.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[derive(Archive, Serialize, Deserialize, serde::Serialize, serde::Deserialize)]
 pub struct ShardStatus {
@@ -182,46 +187,46 @@ pub struct ShardStatus {
     pub version: Version,
     /// The first step that has not been applied.
     pub open: Step,
-    /// Requests that wait for the shard.
+    /// The number of requests queued for the shard.
     pub queue: u32,
     /// Pushes held for a step.
     pub held: u32,
-    /// Pulls that wait for others.
+    /// The number of pulls that cannot be answered yet.
     pub parked: u32,
-    /// Memory of its values, optimizer state, held pushes and snapshots.
+    /// The memory used by parameters, optimizer state, held pushes and snapshots, in bytes.
     pub bytes: u64,
-    /// Microseconds since the report.
+    /// Microseconds since the shard's latest report.
     pub silent_us: u64,
 }
 
-/// A pull that waits for others.
+/// A pull that is waiting for other processes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[derive(Archive, Serialize, Deserialize, serde::Serialize, serde::Deserialize)]
 pub struct BlockedPull {
     pub shard: ShardId,
     pub worker: WorkerId,
-    /// The step that it asks values for.
+    /// The step whose parameters were requested.
     pub step: Step,
-    /// What it waits for.
+    /// The reason why the pull is blocked.
     pub wait: WaitReason,
-    /// Microseconds since it was first seen waiting for this.
+    /// Microseconds since the pull was first seen blocked for this reason.
     pub since_us: u64,
 }
 
-/// The state of a worker.
+/// The lifecycle state of a worker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[derive(Archive, Serialize, Deserialize, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum WorkerState {
-    /// It has not joined yet.
+    /// The worker has not joined yet.
     Expected,
-    /// It takes part.
+    /// The worker is participating in the run.
     Active,
-    /// Nothing has been heard of it for a lease.
+    /// No message has arrived from the worker for a whole lease period.
     Silent,
-    /// Its process has ended, or its connection is closed.
+    /// The worker's process has exited, or its connection is closed.
     Dead,
-    /// It has finished, or has gone before the end of its own will.
+    /// The worker has finished, or has voluntarily left early.
     Left,
 }
 

@@ -1,6 +1,6 @@
 //! Lists the messages of a study: its sites, their validation results, and the requests to its registry.
 
-// What the archive macros derive (archived twins, resolvers) cannot carry docs or Debug of its own.
+// The types that rkyv derives cannot be documented, and do not implement `Debug`.
 #![allow(missing_docs, missing_debug_implementations)]
 
 use std::collections::BTreeMap;
@@ -10,58 +10,59 @@ use rkyv::{Archive, Deserialize, Serialize};
 use super::status::{Status, WorkerState, by_name, from_names};
 use crate::ids::WorkerId;
 
-/// The reason with which a study's server denies a connection for training once it has the final model.
+/// The reason that a study's server gives for denying training connections once it has the final model.
 pub const STUDY_COMPLETE: &str = "the study is complete";
 
 /// A site or a combiner that has been invited.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[derive(Archive, Serialize, Deserialize, serde::Serialize, serde::Deserialize)]
 pub struct Site {
-    /// Its slot.
+    /// The worker slot that the site occupies.
     pub worker: WorkerId,
     pub name: String,
     pub kind: SiteKind,
     pub is_revoked: bool,
     #[serde(default)]
     pub presence: Presence,
-    /// For a combiner, the sites that are connected to it, by its own account.
+    /// For a combiner, the number of connected sites that it reports.
     pub below: SiteCounts,
 }
 
-/// What the registry of a study knows of a member.
+/// The enrollment state of a study's member, as known to the registry.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[derive(Archive, Serialize, Deserialize, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Presence {
-    /// It has not used its invitation yet.
+    /// The member has not used its invitation yet.
     Invited,
     #[default]
     Enrolled,
-    /// It has recently reported that it [is training](SiteActivity::is_training).
+    /// The member has recently reported that it [is training](SiteActivity::is_training).
     Training,
 }
 
-/// What a member tells the registry about itself.
+/// The activity that a study's member reports to the registry.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct SiteActivity {
-    /// Whether it will send a further request to the coordinator. It notices a restart of the server only then.
+    /// Whether the member will send another request to the coordinator. Only then does it notice a restart of
+    /// the server.
     pub is_training: bool,
-    /// The sites of a combiner.
+    /// For a combiner, the number of sites connected to it.
     pub child_sites: SiteCounts,
 }
 
-/// What a member of a study does.
+/// The role of a member of a study.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[derive(Archive, Serialize, Deserialize, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum SiteKind {
     Trainer,
-    /// It only evaluates the global model, and does not count toward the quorum.
+    /// A site that only evaluates the global model, and does not count toward the quorum.
     Validator,
     Combiner,
 }
 
-/// The sites that are connected to a server.
+/// The number of sites connected to a server, by role.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[derive(Archive, Serialize, Deserialize, serde::Serialize, serde::Deserialize)]
 pub struct SiteCounts {
@@ -88,16 +89,17 @@ pub struct SiteStatus {
     pub validation: Option<Validation>,
 }
 
-/// A request to the registry of a study, or its response. Each request has a stream of its own.
+/// A request to the registry of a study, or its response. Each request uses a separate stream.
 #[derive(Clone, Debug, PartialEq, Archive, Serialize, Deserialize)]
 pub enum RegistryMessage {
-    /// Asks for a certificate for this P-256 public key: with an invitation for the first, and later for a renewal.
+    /// Requests a certificate for this P-256 public key. The first request uses an invitation, and later
+    /// requests are renewals.
     Enroll { public_key: Vec<u8>, validates_only: bool },
     /// The certificate as PEM, the seconds for which it is valid, and the study's plan.
     Enrolled { certificate: String, lifetime_s: u64, plan: String },
     /// Asks whether the study is complete.
     Poll { activity: SiteActivity },
-    /// With `is_complete`, the final model can be fetched.
+    /// The state of the study. If `is_complete` is set, the final model can be fetched.
     State { is_complete: bool },
     /// Asks for the final model.
     FetchModel,
@@ -108,14 +110,14 @@ pub enum RegistryMessage {
 }
 
 impl Site {
-    /// Whether its updates count.
+    /// Whether the site's updates count toward the global model.
     pub fn trains(&self) -> bool {
         self.kind != SiteKind::Validator && !self.is_revoked
     }
 }
 
 impl Status {
-    /// The sites that are connected to this server, without its combiners.
+    /// Counts the sites that are connected to this server, excluding combiners.
     pub fn site_counts(&self) -> SiteCounts {
         let is_active =
             |id| self.workers.iter().any(|status| status.worker == id && status.state == WorkerState::Active);

@@ -8,9 +8,9 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::error::TransportError;
 use crate::tunnel::SCHEME;
 
-/// The pause between two lookups of a name.
+/// The delay before a failed name lookup is retried.
 const LOOKUP_RETRY_INTERVAL: Duration = Duration::from_millis(500);
-/// How long a name from a file is looked up before the file is read again.
+/// How long to try resolving a name from an address file before reading the file again.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Whether a peer at this address is on this machine.
@@ -18,7 +18,8 @@ pub fn is_local(address: SocketAddr) -> bool {
     let address = canonical(address);
     let any: IpAddr =
         if address.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
-    // Connecting sends nothing, but makes the system choose a source address. For one of its own, that is the same.
+    // Connecting a UDP socket sends nothing, but makes the OS choose a source address. If the destination is
+    // local, the two addresses are equal.
     let source = || {
         let socket = UdpSocket::bind((any, 0))?;
         socket.connect(address).and_then(|()| socket.local_addr())
@@ -26,19 +27,22 @@ pub fn is_local(address: SocketAddr) -> bool {
     address.ip().is_loopback() || source().is_ok_and(|source| source.ip() == address.ip())
 }
 
-/// Turns an IPv4 address that an IPv6 socket has mapped (`::ffff:127.0.0.1`) back into an IPv4 address.
+/// Converts an IPv4-mapped IPv6 address (`::ffff:127.0.0.1`) back into an IPv4 address.
 pub(crate) fn canonical(address: SocketAddr) -> SocketAddr {
     SocketAddr::new(address.ip().to_canonical(), address.port())
 }
 
-/// Resolves `host:port`, preferring IPv4 if there are several addresses. A text with a slash is the path of a
-/// file that holds `host:port`, which is read anew at each attempt. It tries again until `within` has passed,
-/// since the name of a machine that is just starting may not be known yet, and the file not be written. The
-/// future may be dropped. A lookup that the system's resolver has not answered by then goes on in the
-/// background for as long as the system lets it.
+/// Resolves `host:port`, preferring IPv4 if there are several addresses.
+///
+/// If `text` contains a slash, it is the path of a file that holds `host:port`, and the file is read again on
+/// each attempt. Attempts continue until `time_limit` has passed, since a node that is still starting may not
+/// have a resolvable name yet, or may not have written the file.
+///
+/// The future is safe to drop. A pending lookup then continues in the background until the system's resolver
+/// ends it.
 ///
 /// # Errors
-/// At once when the text has no port; at the deadline when the name cannot be resolved.
+/// Fails immediately if the address has no port, and after `time_limit` if the name cannot be resolved.
 pub async fn resolve(text: &str, time_limit: Duration) -> Result<SocketAddr, TransportError> {
     if text.contains('/') {
         return resolve_from_file(text, time_limit).await;
@@ -74,7 +78,8 @@ pub async fn resolve(text: &str, time_limit: Duration) -> Result<SocketAddr, Tra
     }
 }
 
-/// The `host:port` of an address that is reached through a tunnel, or of a file that holds such an address.
+/// Returns the `host:port` of a tunnel address, which is given directly or in a file. Returns `None` for
+/// other addresses.
 pub(crate) async fn tunnel_target(text: &str) -> Option<String> {
     if let Some(host_port) = text.strip_prefix(SCHEME) {
         return Some(host_port.to_owned());
@@ -84,8 +89,8 @@ pub(crate) async fn tunnel_target(text: &str) -> Option<String> {
     contents.trim().strip_prefix(SCHEME).map(str::to_owned)
 }
 
-/// Resolves the address that a file holds. What it says may be out of date until the peer has come back
-/// elsewhere.
+/// Resolves the address stored in a file. The contents may be stale until the peer has restarted at its new
+/// address.
 async fn resolve_from_file(file: &str, time_limit: Duration) -> Result<SocketAddr, TransportError> {
     let deadline = Instant::now() + time_limit;
     loop {

@@ -1,12 +1,12 @@
-//! Protects packets by AEGIS-128L (RFC 10032), which is faster than AES-GCM.
+//! Encrypts QUIC packets with AEGIS-128L (RFC 10032), which is faster than AES-GCM.
 //!
-//! On processors with instructions for AES it takes a third of the time of AES-GCM. It is a TLS cipher suite
-//! of our own, with a number for private use (RFC 8446, section 11): TLS_AES_128_GCM_SHA256 in all but the
-//! protection of QUIC packets.
+//! On CPUs with AES instructions, AEGIS takes a third of the time of AES-GCM. This module defines a custom
+//! TLS cipher suite with a private-use number (RFC 8446, section 11). The suite is identical to
+//! `TLS_AES_128_GCM_SHA256` except for QUIC packet protection.
 //!
-//! The registered suite with AEGIS-128L takes initialisation vectors of 16 bytes. rustls makes 12, as for all
-//! other suites; here four zero bytes follow them. That keeps what matters: no nonce is used twice with one
-//! key.
+//! The registered AEGIS-128L suite uses 16-byte initialization vectors. rustls derives 12 bytes, as for all
+//! other suites, so four zero bytes are appended here. This preserves the essential invariant that no nonce
+//! is used twice with the same key.
 
 use std::sync::LazyLock;
 
@@ -18,16 +18,15 @@ use rustls::{CipherSuite, Error, SupportedCipherSuite, Tls13CipherSuite};
 
 use ::aegis::aegis128l::Aegis128L;
 
-/// In bytes.
 const KEY_BYTES: usize = 16;
 const TAG_BYTES: usize = 16;
 
-/// The environment variable that turns AEGIS off for a process, by `off`. Its packets are then protected by
+/// The environment variable that disables AEGIS for a process when set to `off`. The process then uses
 /// AES-GCM.
 const AEGIS_VARIABLE: &str = "WINDLASS_AEGIS";
 
-/// The suite, unless it is turned off or this processor lacks instructions for AES. Without them AEGIS is
-/// slow, and its timing could leak the key.
+/// Returns the cipher suite, unless it is disabled or the CPU lacks AES instructions. Without those
+/// instructions, AEGIS is slow and its timing could leak the key.
 pub(crate) fn suite() -> Option<SupportedCipherSuite> {
     if std::env::var_os(AEGIS_VARIABLE).is_some_and(|value| value == "off") {
         return None;
@@ -44,7 +43,7 @@ pub(crate) fn suite() -> Option<SupportedCipherSuite> {
 static SUITE: LazyLock<Tls13CipherSuite> = LazyLock::new(|| Tls13CipherSuite {
     common: CipherSuiteCommon { suite: CipherSuite::Unknown(0xffae), ..aes().common },
     hkdf_provider: aes().hkdf_provider,
-    // This one is for TLS records over TCP, of which there are none here.
+    // This algorithm applies only to TLS records over TCP, which this suite is never used for.
     aead_alg: aes().aead_alg,
     quic: Some(&AegisAlgorithm),
 });
@@ -71,7 +70,7 @@ impl Algorithm for AegisAlgorithm {
 
 /// The key that protects the packets of one direction, until the next key update.
 struct AegisPacketKey {
-    /// rustls erases it when it is dropped.
+    /// rustls zeroes the key when it is dropped.
     key: AeadKey,
     iv: Iv,
 }
@@ -104,13 +103,13 @@ impl PacketKey for AegisPacketKey {
         TAG_BYTES
     }
 
-    /// The limit for random nonces (RFC 10032, Security Considerations). Nonces here are made from packet
-    /// numbers and never repeat.
+    /// Uses the limit for random nonces (RFC 10032, Security Considerations), although these nonces are
+    /// derived from packet numbers and never repeat.
     fn confidentiality_limit(&self) -> u64 {
         1 << 48
     }
 
-    /// The limit of AES-128-GCM. A forged packet is accepted with a chance of 2^-128.
+    /// Uses the limit of AES-128-GCM. A forged packet is accepted with probability 2^-128.
     fn integrity_limit(&self) -> u64 {
         1 << 52
     }
@@ -124,8 +123,8 @@ mod tests {
         (0..hex.len()).step_by(2).map(|at| u8::from_str_radix(&hex[at..at + 2], 16).unwrap()).collect()
     }
 
-    /// The key of the test vectors. The nonce of packet 0 is theirs: this initialisation vector and four zero
-    /// bytes.
+    /// The key of the test vectors. Packet 0 has the same nonce as the test vectors: this initialization
+    /// vector followed by four zero bytes.
     fn key() -> Box<dyn PacketKey> {
         let mut key = [0; 32];
         key[..2].copy_from_slice(&[0x10, 0x01]);
@@ -133,7 +132,7 @@ mod tests {
         AegisAlgorithm.packet_key(AeadKey::from(key), Iv::from(iv))
     }
 
-    /// Header, content, and the protected packet: test vectors 1, 3 and 5 of RFC 10032, appendix A.
+    /// The header, plaintext and encrypted packet of test vectors 1, 3 and 5 in RFC 10032, appendix A.
     const TEST_VECTORS: [[&str; 3]; 3] = [
         [
             "",

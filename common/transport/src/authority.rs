@@ -1,4 +1,4 @@
-//! Issues the identities of one run.
+//! Implements the certificate authority that issues the TLS identities of one run.
 
 use std::fmt;
 use std::time::{Duration, SystemTime};
@@ -12,14 +12,14 @@ use crate::identity::{Identity, IdentityError};
 use crate::key::{PrivateKey, PublicKey};
 use crate::role::Role;
 
-/// Certificates are valid from this long ago, since the clocks of the machines of a run may differ.
+/// How far certificates are backdated, since the clocks of a run's nodes may differ.
 const CLOCK_SKEW: Duration = Duration::from_secs(24 * 3600);
-/// Certificates are valid for this long from now. The authority's key exists only as long as the process that
-/// made it, unless that process keeps it.
+/// How long a certificate is valid after it is issued. The authority's key lasts only as long as the process
+/// that generated it, unless that process saves it.
 const VALIDITY: Duration = Duration::from_secs(365 * 24 * 3600);
 
-/// The certificate authority of one run. The process that starts a run makes one, issues an identity for each
-/// process and drops it.
+/// The certificate authority of one run. The process that starts a run creates the authority, issues an
+/// identity for each process, and then drops the authority.
 pub struct RunAuthority {
     issuer: CertifiedIssuer<'static, KeyPair>,
 }
@@ -31,24 +31,24 @@ impl fmt::Debug for RunAuthority {
 }
 
 impl RunAuthority {
-    /// Makes a fresh authority with a key of its own (ECDSA, P-256).
+    /// Creates an authority with a newly generated key (ECDSA, P-256).
     ///
     /// # Errors
-    /// When the operating system gives no randomness, or the name cannot stand in a certificate.
+    /// If the operating system provides no randomness, or the name is not valid in a certificate.
     pub fn new(run_name: &str) -> Result<Self, IdentityError> {
         Self::from_key_pair(run_name, KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?)
     }
 
-    /// The authority of this name and key again. What it issues fits what it has issued before, since peers
-    /// compare the authority's name and key.
+    /// Restores an authority from its name and key. New certificates are compatible with earlier ones, since
+    /// peers compare the authority's name and key.
     ///
     /// # Errors
-    /// When the text is not the key of an authority.
+    /// If `key_pem` is not a valid authority key.
     pub fn from_key(run_name: &str, key_pem: &str) -> Result<Self, IdentityError> {
         Self::from_key_pair(run_name, KeyPair::from_pem(key_pem)?)
     }
 
-    /// The private key as PEM. Whoever has it can take part in the run in any role.
+    /// The private key as PEM. This key allows its holder to join the run in any role.
     pub fn key_pem(&self) -> String {
         self.issuer.key().serialize_pem()
     }
@@ -61,19 +61,20 @@ impl RunAuthority {
         Ok(Self { issuer: CertifiedIssuer::self_signed(params, key)? })
     }
 
-    /// Issues the identity of one process. Only a server can accept connections with its identity.
+    /// Issues the identity of one process. Only a server's identity can be used to accept connections.
     ///
     /// # Errors
-    /// When the operating system gives no randomness.
+    /// If the operating system provides no randomness.
     pub fn issue(&self, role: Role) -> Result<Identity, IdentityError> {
         let key = PrivateKey::generate()?;
         key.identity(&self.certify(role, &key.public(), VALIDITY)?)
     }
 
-    /// Issues a certificate for a key that was made elsewhere. Returns it as PEM, followed by the authority's.
+    /// Issues a certificate for a key that was generated elsewhere. Returns the certificate as PEM, followed
+    /// by the authority's certificate.
     ///
     /// # Errors
-    /// When the operating system gives no randomness.
+    /// If the operating system provides no randomness.
     pub fn certify(&self, role: Role, key: &PublicKey, lifetime: Duration) -> Result<String, IdentityError> {
         Ok([self.sign(certificate_params(role, lifetime)?, key)?, self.issuer.pem()].concat())
     }
@@ -153,7 +154,7 @@ mod tests {
                 .ends_with("but server-0.windlass, worker-0.windlass")
         );
         assert!(names(&["server-00.windlass"]).ends_with("but server-00.windlass"));
-        // A wildcard is no name of anybody.
+        // A wildcard name does not identify any role.
         assert!(names(&["*.windlass"]).ends_with("but none"), "{}", names(&["*.windlass"]));
     }
 }

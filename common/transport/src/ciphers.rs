@@ -10,8 +10,8 @@ use rustls::crypto::{CryptoProvider, ring};
 
 use crate::aegis;
 
-/// The cryptography in use, with the fastest cipher first. AEGIS is used where both sides have instructions
-/// for AES. AES-128 protects a run's traffic as well as AES-256.
+/// Returns the crypto provider, with the fastest cipher first. AEGIS is used if both peers have AES
+/// instructions. AES-128 protects a run's traffic as well as AES-256 does.
 pub(crate) fn provider() -> Arc<CryptoProvider> {
     let mut provider = ring::default_provider();
     provider.cipher_suites = aegis::suite().into_iter().chain(SUITES).collect();

@@ -10,24 +10,26 @@ use quinn::congestion::{BbrConfig, ControllerFactory, CubicConfig};
 
 /// The environment variable that selects the congestion controller of a process.
 pub const CONGESTION_CONTROL_VARIABLE: &str = "WINDLASS_CONGESTION_CONTROL";
-/// Bytes that may be on their way to another node before the first is acknowledged. Afterward the window only
-/// grows while it is full, which is until a message just fits, and packets are spread over the round trip by it.
-/// From quinn's first window of 14,720 bytes, messages of 100 kB took most of a round trip more each way.
+/// The initial congestion window for connections to other nodes, in bytes.
+///
+/// The window grows only while it is full, so it stops growing as soon as a message fits, and pacing then
+/// spreads the message's packets over the round trip. With quinn's initial window of 14,720 bytes, 100 kB
+/// messages took almost one extra round trip in each direction.
 const INITIAL_WINDOW: u64 = 1 << 20;
 
-/// How a sender decides how fast it may send to another node.
+/// The congestion control algorithm for connections to other nodes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum CongestionControl {
     /// CUBIC, except that it does not slow down for random loss.
     #[default]
     Tolerant,
-    /// CUBIC (RFC 9438), which takes every loss for congestion.
+    /// CUBIC (RFC 9438), which treats every loss as congestion.
     Cubic,
     /// Quinn's experimental implementation of BBR.
     Bbr,
 }
 
-/// A name that no congestion controller has.
+/// The error for an unrecognized congestion controller name.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "unknown congestion control `{0}`; hint: set `--congestion-control` or {CONGESTION_CONTROL_VARIABLE} to tolerant, \

@@ -1,4 +1,7 @@
-//! Represents a connection to one authenticated peer.
+//! Represents a QUIC connection to one authenticated peer.
+//!
+//! A `Connection` opens and accepts streams of frames, which share its traffic counters, emulated link and
+//! optional shared memory. The peer's role always comes from its verified certificate.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -38,9 +41,9 @@ pub struct Connection {
     write_queue: Arc<WriteQueue>,
     window: WindowSlot,
     has_answered_offer: Arc<AtomicBool>,
-    /// Bytes that its socket holds until they are read.
+    /// The size of the socket's receive buffer.
     socket_buffer_bytes: u32,
-    /// Whether its peer has a socket and a thread of its own here.
+    /// Whether this process has a dedicated socket and thread for the peer.
     has_peer_socket: bool,
     is_local: bool,
 }
@@ -56,7 +59,8 @@ impl Connection {
         }
     }
 
-    /// `limits` are those of the socket: its `socket_buffer` is what the kernel has granted.
+    /// Wraps an established connection. `limits.socket_buffer` must be the size that the kernel granted for
+    /// its socket.
     pub(crate) fn new(
         inner: quinn::Connection,
         link: Arc<EmulatedLink>,
@@ -85,13 +89,13 @@ impl Connection {
         })
     }
 
-    /// Notes whether the peer has a socket and a thread of its own here.
+    /// Records whether the peer has a dedicated socket and thread.
     pub(crate) fn with_peer_socket(self, has_peer_socket: bool) -> Self {
         Self { has_peer_socket, ..self }
     }
 
-    /// Tells the connecting side that its certificate has been accepted, and waits until it knows. Otherwise
-    /// a program that closes the connection at once would look like a peer that cannot be reached.
+    /// Notifies the connecting side that its certificate was accepted, and waits for the acknowledgment.
+    /// Without the wait, a program that closes the connection immediately would appear to be unreachable.
     pub(crate) async fn welcome(&self) -> Result<(), ConnectionLost> {
         let mut stream = self.inner.open_uni().await?;
         stream.finish().map_err(|error| ConnectionLost::Failed(error.to_string()))?;
@@ -127,7 +131,7 @@ impl Connection {
         }
     }
 
-    /// The peer's role, by its verified certificate.
+    /// The peer's role, according to its verified certificate.
     pub fn peer(&self) -> Role {
         self.peer
     }
@@ -143,12 +147,13 @@ impl Connection {
         data.is_some_and(|data| data.protocol == Some(Service::Registry.alpn()))
     }
 
-    /// Closes the connection because its peer is not welcome. If the peer is still connecting, it does not try again.
+    /// Closes the connection because the peer is denied access. A peer that is still connecting does not
+    /// retry.
     pub fn deny(&self, reason: &str) {
         self.inner.close(DENIED, reason.as_bytes());
     }
 
-    /// The peer's present address.
+    /// The peer's current address.
     pub fn remote_address(&self) -> SocketAddr {
         canonical(self.inner.remote_address())
     }
@@ -158,43 +163,45 @@ impl Connection {
         self.is_local
     }
 
-    /// Bytes that the socket of this connection holds until they are read: what the kernel has granted of
-    /// [`Limits::socket_buffer`](crate::Limits::socket_buffer). Other connections of this endpoint may share
-    /// the socket. What does not fit is lost and sent again.
+    /// The size of the socket's receive buffer, which is as much of
+    /// [`Limits::socket_buffer`](crate::Limits::socket_buffer) as the kernel granted. Other connections of
+    /// this endpoint may share the socket. Packets that do not fit are dropped and retransmitted.
     pub fn socket_buffer_bytes(&self) -> u32 {
         self.socket_buffer_bytes
     }
 
-    /// Whether the peer has a socket and a thread of its own here
-    /// ([`Endpoint::set_peer_sockets_max`](crate::Endpoint::set_peer_sockets_max)).
+    /// Whether this process has a dedicated socket and thread for the peer (see
+    /// [`Endpoint::set_peer_sockets_max`](crate::Endpoint::set_peer_sockets_max)).
     pub fn has_peer_socket(&self) -> bool {
         self.has_peer_socket
     }
 
-    /// Sets how many bytes the peer may send ahead of this connection's readers. It may still send what it
-    /// was allowed before. At first the [`Limits`](crate::Limits) say it.
+    /// Sets how many bytes the peer may send ahead of this connection's readers. Credit that was already
+    /// granted remains valid. The initial value comes from [`Limits`](crate::Limits).
     pub fn set_receive_window(&self, bytes: u32) {
         self.inner.set_receive_window(bytes.into());
     }
 
-    /// Sets how many bytes may be written before the peer has acknowledged them. At first the
-    /// [`Limits`](crate::Limits) say it.
+    /// Sets how many bytes may be written before the peer has acknowledged them. The initial value comes from
+    /// [`Limits`](crate::Limits).
     pub fn set_send_window(&self, bytes: u64) {
         self.inner.set_send_window(bytes);
     }
 
-    /// Sets how many streams the peer may have open at once. At first the [`Limits`](crate::Limits) say it.
+    /// Sets how many streams the peer may have open concurrently. The initial value comes from
+    /// [`Limits`](crate::Limits).
     pub fn set_streams_max(&self, count: u32) {
         self.inner.set_max_concurrent_bi_streams(count.into());
     }
 
-    /// Opens a stream in both directions. The peer sees it with the first frame sent on it.
+    /// Opens a bidirectional stream. The peer learns of the stream when the first frame is sent on it.
     ///
-    /// If the peer allows no further stream ([`Limits::streams`](crate::Limits::streams)), this waits until
-    /// it does or the connection ends, so put a deadline around it. The future may be dropped.
+    /// If the peer's stream limit ([`Limits::streams`](crate::Limits::streams)) is reached, this waits until
+    /// a stream is available or the connection closes, so callers should apply a timeout. This method is
+    /// cancel safe.
     ///
     /// # Errors
-    /// When the connection has ended.
+    /// If the connection is closed.
     pub async fn open_stream(
         &self,
         priority: Priority,
@@ -205,14 +212,15 @@ impl Connection {
         Ok((sender, receiver))
     }
 
-    /// The next stream that the peer has opened and sent something on. What is sent back has normal priority.
+    /// Accepts the next stream that the peer has opened and written to. Replies on the stream have normal
+    /// priority.
     ///
-    /// This waits until there is one or the connection ends, which takes
-    /// [`Limits::idle_timeout`](crate::Limits::idle_timeout) if the peer is gone. The future may be dropped, and the method
-    /// called again.
+    /// This waits until a stream arrives or the connection closes, which takes
+    /// [`Limits::idle_timeout`](crate::Limits::idle_timeout) if the peer has died. This method is cancel
+    /// safe.
     ///
     /// # Errors
-    /// When the connection has ended.
+    /// If the connection is closed.
     pub async fn accept_stream(&self) -> Result<(FrameSender, FrameReceiver), ConnectionLost> {
         let (send, receive) = self.inner.accept_bi().await?;
         Ok(self.framed(send, receive))
@@ -231,21 +239,21 @@ impl Connection {
         self.inner.close_reason().is_some()
     }
 
-    /// Waits for the connection's end, however long the peer lives, and says why it ended. That the peer is
-    /// gone is noticed after [`Limits::idle_timeout`](crate::Limits::idle_timeout) at the latest. The future may be dropped,
-    /// and the method called again.
+    /// Waits until the connection closes, and returns the reason. There is no timeout while the peer is
+    /// alive, and a dead peer is detected within [`Limits::idle_timeout`](crate::Limits::idle_timeout). This
+    /// method is cancel safe.
     pub async fn closed(&self) -> ConnectionLost {
         self.inner.closed().await.into()
     }
 
-    /// Closes the connection at once and tells the peer why. Only the first 1,000 bytes or so of the reason
-    /// are sent. What the peer has not read is lost, so the side that *receives* the last frame should be the
-    /// one that closes.
+    /// Closes the connection immediately, and sends the peer the reason, truncated to about 1,000 bytes. Data
+    /// that the peer has not read is lost, so the side that *receives* the last frame should be the one to
+    /// close.
     pub fn close(&self, code: u32, reason: &str) {
         self.inner.close(code.into(), reason.as_bytes());
     }
 
-    /// What the connection has carried so far. It can be read after its end, too.
+    /// The connection's traffic statistics, which remain available after it closes.
     pub fn stats(&self) -> ConnectionStats {
         let stats = self.inner.stats();
         let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);

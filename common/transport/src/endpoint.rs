@@ -1,4 +1,8 @@
-//! Accepts and opens connections between processes of one run.
+//! Accepts and opens connections between the processes of one run.
+//!
+//! An `Endpoint` wraps a quinn endpoint with the process's identity, limits and emulated link. It uses
+//! separate QUIC configurations for local peers, remote peers and tunnels. Both sides of every connection
+//! authenticate with a certificate from the run's authority.
 
 mod connect;
 
@@ -28,41 +32,44 @@ use crate::role::Role;
 use crate::tls::Service;
 use crate::tunnel::Dialer;
 
-/// With this many connections open, or more than half of the limit, a new peer must first show that it receives
-/// packets at its address. That costs it one round trip, and forged packets then cause no key exchange and hold no
-/// connection (RFC 9000, section 8.1.2).
+/// The number of open connections at which new peers must first prove that they receive packets at their
+/// address. This also applies once more than half of the connection limit is in use. Validation costs the
+/// peer one round trip, and keeps forged packets from triggering a key exchange or occupying a connection
+/// (RFC 9000, section 8.1.2).
 const ADDRESS_VALIDATION_THRESHOLD: usize = 64;
 
-/// A UDP socket on which a process accepts and opens connections. Clones share it.
+/// A UDP socket on which a process accepts and opens connections. Clones share the socket.
 ///
-/// One task of the tokio runtime that an endpoint was made in drives it, and one task drives each connection.
-/// Peers on this machine may be given a socket and a thread each: see [`set_peer_sockets_max`](Self::set_peer_sockets_max).
+/// The endpoint and each of its connections are driven by one task each, on the tokio runtime in which the
+/// endpoint was created. Local peers may be given a dedicated socket and thread: see
+/// [`set_peer_sockets_max`](Self::set_peer_sockets_max).
 #[derive(Clone, Debug)]
 pub struct Endpoint {
     inner: quinn::Endpoint,
     limits: Limits,
     role: Role,
     link: Arc<EmulatedLink>,
-    /// The configurations for peers on other machines. Quinn's endpoint has those for peers on this one.
+    /// The configurations for remote peers. The quinn endpoint's defaults are for local peers.
     remote_configs: (ClientConfig, Arc<ServerConfig>),
     peer_sockets: Option<Arc<PeerSockets>>,
-    /// Opens connections once there may be peer sockets. If the endpoint's own socket did, the answers of a
-    /// peer that has a socket here would arrive at that one.
+    /// A separate endpoint for outgoing connections, used once peer sockets are enabled. If the main socket
+    /// were used, replies from a peer with a dedicated socket would arrive at the dedicated socket instead.
     outgoing: Arc<OnceLock<quinn::Endpoint>>,
     identity: Identity,
-    /// What the connections that it opens are for.
+    /// The service that outgoing connections request.
     service: Service,
-    /// The tunnel through which it has last connected, with the server's `host:port`.
+    /// The most recently used tunnel, with the server's `host:port`.
     dialer: Arc<Mutex<Option<(String, Dialer)>>>,
-    /// The connections that a gate has admitted, if it accepts only those.
+    /// For a handle from `gated`, the queue of admitted connections, which are the only ones that it accepts.
     gate: Option<Arc<tokio::sync::Mutex<mpsc::Receiver<Connection>>>>,
 }
 
 impl Endpoint {
-    /// Listens on an address; port 0 lets the system choose. It may open connections, too.
+    /// Creates an endpoint that listens on an address, and can also open connections. With port 0, the OS
+    /// chooses the port.
     ///
     /// # Errors
-    /// When the limits contradict each other, the address cannot be bound, or there is no tokio runtime.
+    /// If the limits are invalid, the address cannot be bound, or there is no tokio runtime.
     pub fn bind(address: SocketAddr, identity: &Identity, limits: &Limits) -> Result<Self, TransportError> {
         let (socket, limits) = quic_config::bind_socket(address, limits)?;
         let own = socket.try_clone().map_err(TransportError::Socket)?;
@@ -80,21 +87,21 @@ impl Endpoint {
         Ok(endpoint)
     }
 
-    /// Makes an endpoint at any free port, for a process that only opens connections. It reaches peers over
-    /// IPv4 and, if this machine has it, IPv6.
+    /// Creates an endpoint on an ephemeral port, for a process that only opens connections. It supports IPv4
+    /// and, if available, IPv6.
     ///
     /// # Errors
-    /// When the limits contradict each other, no port can be had, or there is no tokio runtime.
+    /// If the limits are invalid, no port is available, or there is no tokio runtime.
     pub fn client(identity: &Identity, limits: &Limits) -> Result<Self, TransportError> {
         let (inner, limits) = quic_config::bind_ephemeral_endpoint(identity, limits)?;
         Self::from_quinn(inner, identity, &limits)
     }
 
-    /// Makes a second endpoint that only opens connections, with the same identity, limits and emulated link.
-    /// The runtime that it is made in drives it, which may be that of a thread of its own.
+    /// Creates a second endpoint that only opens connections, with the same identity, limits and emulated
+    /// link. The new endpoint is driven by the current runtime, which may belong to a dedicated thread.
     ///
     /// # Errors
-    /// When no port can be had, or there is no tokio runtime.
+    /// If no port is available, or there is no tokio runtime.
     pub fn separate_client(&self) -> Result<Self, TransportError> {
         let (inner, _) = quic_config::bind_ephemeral_endpoint(&self.identity, &self.limits)?;
         Ok(Self {
@@ -106,11 +113,11 @@ impl Endpoint {
         })
     }
 
-    /// Adds roles, retries, frames and meters to a quinn endpoint, which the module `quic_config` made from
-    /// the same identity and limits.
+    /// Adds roles, retries, framing and traffic counters to a quinn endpoint. The `quic_config` module must
+    /// have created that endpoint with the same identity and limits.
     ///
     /// # Errors
-    /// When the limits contradict each other.
+    /// If the limits are invalid.
     pub fn from_quinn(
         inner: quinn::Endpoint,
         identity: &Identity,
@@ -135,7 +142,7 @@ impl Endpoint {
         })
     }
 
-    /// As [`Self::from_quinn`], for the server's end of tunnels.
+    /// Like [`Self::from_quinn`], for the server side of tunnels.
     pub(crate) fn for_tunnels(
         inner: quinn::Endpoint,
         identity: &Identity,
@@ -159,24 +166,26 @@ impl Endpoint {
         (Self { gate: Some(Arc::new(admitted.into())), peer_sockets: None, ..self.clone() }, sender)
     }
 
-    /// The role that this endpoint's certificate states.
+    /// The role in this endpoint's certificate.
     pub fn role(&self) -> Role {
         self.role
     }
 
-    /// Emulates a link of this rate between this process and all its peers together, or for a server, all its
-    /// workers. Each direction has the
-    /// rate by itself. `None`, as at first, is no limit. The rate holds at once for every connection and
-    /// stream of this endpoint and its clones, whenever they were made.
+    /// Emulates a link of this bandwidth, which is shared by all peers of the process or, for a server, by
+    /// all its workers.
     ///
-    /// A frame is then sent and read in pieces of at most 16 KiB, each when the link would have carried it,
-    /// and streams take turns. Only this side waits. The peer is slowed by waiting for it, and by a rate of
-    /// its own. If both have a rate, bytes pass both links at once, and the slower one counts. After a pause
-    /// the first 2 ms worth of bytes pass at once.
+    /// Each direction gets the full bandwidth. The default, `None`, is unlimited. The setting applies
+    /// immediately to all existing and future connections and streams of this endpoint and its clones.
     ///
-    /// The bytes of frames count: prefix, header and payload. Handshakes, acknowledgements, retransmissions
-    /// and the overhead of QUIC and UDP do not; they are about 2 % of large frames. Priorities do not order
-    /// what waits for the link.
+    /// Frames are then sent and read in pieces of at most 16 KiB, each at the time when the link would have
+    /// carried it, and streams take turns. Only this side adds delays. The peer is slowed by waiting for this
+    /// side, and by its own limit if it has one. If both sides have a limit, bytes cross both links
+    /// concurrently, so the slower link determines the throughput. After an idle period, the first 2 ms worth
+    /// of bytes pass without delay.
+    ///
+    /// The prefix, header and payload of each frame count toward the limit. Handshakes, acknowledgments,
+    /// retransmissions and the overhead of QUIC and UDP do not, and amount to about 2% for large frames.
+    /// Stream priorities do not affect the order of data that is waiting for the link.
     pub fn set_link_rate(&self, rate: Option<LinkRate>) {
         self.link.set_rate(rate);
     }
@@ -187,12 +196,13 @@ impl Endpoint {
         self.link.set_latency(latency);
     }
 
-    /// Sets how many peers on this machine get a socket and a thread each; at first none does. It is for
-    /// servers with few peers. Connections that this endpoint opens from then on come from another port than
-    /// its own.
+    /// Sets how many local peers get a dedicated socket and thread. The default is 0. This is intended for
+    /// servers with few peers. Once it is enabled, outgoing connections use a different port from the
+    /// listening port.
     ///
-    /// An endpoint over a socket of another kind gives none. Nor does any system but Linux: quinn names the
-    /// destination of every datagram, which macOS and the BSDs reject on a connected socket (`EISCONN`).
+    /// This has no effect on an endpoint that was not created by `bind`, or on systems other than Linux.
+    /// Quinn specifies the destination of every datagram, which macOS and the BSDs reject on a connected
+    /// socket (`EISCONN`).
     pub fn set_peer_sockets_max(&self, limit: usize) {
         if cfg!(target_os = "linux")
             && let Some(peer_sockets) = &self.peer_sockets
@@ -201,19 +211,19 @@ impl Endpoint {
         }
     }
 
-    /// The address that was bound, with the port that the system chose.
+    /// The bound address, including the port that the OS chose.
     ///
     /// # Errors
-    /// When the system does not know.
+    /// If the OS cannot report the address.
     pub fn local_address(&self) -> io::Result<SocketAddr> {
         self.inner.local_addr()
     }
 
-    /// The next handshake that a peer has begun, or `None` once the endpoint is shut down. This waits as long
-    /// as nobody comes. The future may be dropped, and the method called again.
+    /// Waits for the next incoming handshake, or returns `None` once the endpoint is shut down. This method
+    /// has no timeout, and is cancel safe.
     ///
-    /// Finish each [`Incoming`] in a task of its own ([`Incoming::spawn`]), so that a slow one keeps nobody
-    /// waiting.
+    /// Finish each [`Incoming`] in a separate task ([`Incoming::spawn`]), so that a slow handshake does not
+    /// block the others.
     pub async fn accept(&self) -> Option<Incoming> {
         if let Some(gate) = &self.gate {
             let connection = gate.lock().await.recv().await?;
@@ -237,7 +247,7 @@ impl Endpoint {
                 continue;
             }
             if open >= ADDRESS_VALIDATION_THRESHOLD.min(limit / 2 + 1) && incoming.may_retry() {
-                // A real peer comes back by itself, with a token.
+                // A genuine peer retries automatically, with the token.
                 let _ = incoming.retry();
                 continue;
             }
@@ -246,7 +256,8 @@ impl Endpoint {
                 continue;
             }
             self.pin_to_main_socket(address);
-            // It counts as an open connection from here on. If it has failed already, finishing it says so.
+            // The handshake now counts as an open connection. If it has already failed, `Incoming::finish`
+            // reports the error.
             let inner = match is_local(address) {
                 true => incoming.accept(),
                 false => incoming.accept_with(Arc::clone(&self.remote_configs.1)),
@@ -263,22 +274,22 @@ impl Endpoint {
     fn open_peer_socket(&self, incoming: &quinn::Incoming) -> bool {
         let Some(peer_sockets) = &self.peer_sockets else { return false };
         let Ok(mut own) = self.inner.local_addr() else { return false };
-        // A peer socket is bound to the one address of this machine that the peer sends to.
+        // A peer socket is bound to the specific local address that the peer sends to.
         if let Some(ip) = incoming.local_ip() {
             own.set_ip(ip);
         }
         !own.ip().is_unspecified() && peer_sockets.open(incoming.remote_address(), own)
     }
 
-    /// Notes that this peer has a connection on the endpoint's own socket.
+    /// Records that this peer has a connection on the main socket, so that it never gets a dedicated socket.
     fn pin_to_main_socket(&self, peer: SocketAddr) {
         if let Some(peer_sockets) = self.peer_sockets.as_ref().filter(|_| is_local(peer)) {
             peer_sockets.pin_to_main_socket(peer);
         }
     }
 
-    /// The endpoint that opens connections to this address. If it is the one with the endpoint's own socket,
-    /// the peer stays on that.
+    /// Returns the endpoint for connecting to this address. If that endpoint uses the main socket, the peer
+    /// is pinned to the main socket.
     fn outgoing(&self, address: SocketAddr) -> Result<&quinn::Endpoint, TransportError> {
         if let Some(outgoing) = self.outgoing.get() {
             return Ok(outgoing);
@@ -288,13 +299,13 @@ impl Endpoint {
             return Ok(&self.inner);
         }
         let (endpoint, _) = quic_config::bind_ephemeral_endpoint(&self.identity, &self.limits)?;
-        // If another thread has made one meanwhile, that one is used.
+        // If another thread has created an endpoint in the meantime, that endpoint is used instead.
         Ok(self.outgoing.get_or_init(|| endpoint))
     }
 
-    /// Closes every connection and waits until the peers have been told, but no longer than `within`.
+    /// Closes every connection, and waits for up to `within` until the peers have been notified.
     ///
-    /// What was not acknowledged by then is lost. So let streams end and answers arrive before.
+    /// Unacknowledged data is lost, so finish streams and wait for replies first.
     pub async fn shutdown(&self, within: Duration) {
         if self.gate.is_some() {
             return;
@@ -330,8 +341,8 @@ mod tests {
     const SERVER: Role = Role::Server(ServerId(0));
     const WORKER: Role = Role::Worker(WorkerId(0));
 
-    /// The connecting side alone cannot know it: in TLS 1.3 its handshake ends before its certificate is
-    /// checked.
+    /// The connecting side cannot detect the rejection from TLS alone, because in TLS 1.3 its handshake
+    /// completes before its certificate is verified.
     #[tokio::test]
     async fn certificate_from_another_run_is_rejected_on_connect() {
         let (run, other) = (RunAuthority::new("run").unwrap(), RunAuthority::new("other").unwrap());

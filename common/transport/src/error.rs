@@ -1,4 +1,4 @@
-//! Explains why an endpoint could not be made, or why a connection failed or ended.
+//! Defines the errors for creating endpoints and connecting, and the reasons why a connection ends.
 
 use std::fmt;
 use std::io;
@@ -8,99 +8,98 @@ use std::time::Duration;
 use crate::limits::LimitsError;
 use crate::role::Role;
 
-/// The code with which a connection is closed if its peer is not welcome.
+/// The close code for a connection whose peer is denied access.
 pub(crate) const DENIED: quinn::VarInt = quinn::VarInt::from_u32(403);
 
-/// Why an endpoint could not be made, or a peer not be reached.
+/// An error from creating an endpoint or establishing a connection.
 #[derive(Debug, thiserror::Error)]
 pub enum TransportError {
     /// The local address could not be bound.
     #[error("could not listen on {address}: {}", bind_reason(source))]
     Bind {
-        /// The address asked for.
+        /// The requested address.
         address: SocketAddr,
-        /// What the system says.
+        /// The OS error.
         source: io::Error,
     },
-    /// The limits contradict each other.
+    /// The limits are invalid or inconsistent.
     #[error(transparent)]
     Limits(#[from] LimitsError),
     /// The identity cannot be used for TLS.
     #[error("the TLS identity cannot be used: {0}")]
     Tls(String),
-    /// A socket that was handed over cannot be used.
+    /// The supplied socket cannot be used.
     #[error("the socket cannot be used: {0}")]
     Socket(#[source] io::Error),
-    /// There is no tokio runtime here.
+    /// The caller is not running inside a tokio runtime.
     #[error("an endpoint must be created inside a tokio runtime")]
     NoRuntime,
-    /// A text is not an address.
+    /// An address could not be parsed.
     #[error("invalid address \"{text}\"; hint: use host:port, such as 127.0.0.1:7171")]
     Address {
-        /// The text.
+        /// The invalid address.
         text: String,
     },
     /// A name could not be resolved.
     #[error("could not resolve \"{text}\" within {} s: {reason}", time_limit.as_secs_f64())]
     Resolve {
-        /// The text.
+        /// The name, or the path of the address file.
         text: String,
-        /// The deadline that passed.
+        /// The timeout that expired.
         time_limit: Duration,
-        /// What the resolver says.
+        /// The error from the last attempt.
         reason: String,
     },
-    /// No connection was made in time.
+    /// No connection was established before the timeout.
     #[error("could not reach {expected} at {address} within {} s: {reason}", time_limit.as_secs_f64())]
     Unreachable {
         /// The role that was expected.
         expected: Role,
-        /// Where.
+        /// The peer's address.
         address: SocketAddr,
-        /// The deadline that passed.
+        /// The timeout that expired.
         time_limit: Duration,
-        /// What the last attempt met.
+        /// The error from the last attempt.
         reason: String,
     },
-    /// The answering peer is not the one expected, or it does not accept this process. Trying again does not
-    /// help.
+    /// The peer is not the expected one, or it rejected this process. Retrying will not help.
     #[error("{expected} at {address}: {reason}")]
     Rejected {
         /// The role that was expected.
         expected: Role,
-        /// Where.
+        /// The peer's address.
         address: SocketAddr,
-        /// Which side refused the other, and why.
+        /// Which side rejected the other, and why.
         reason: String,
     },
-    /// No connection was made through a tunnel in time.
+    /// No connection was established through a tunnel before the timeout.
     #[error("could not reach {host_port} through a tunnel: {reason}")]
     Tunnel {
         /// The server's `host:port`.
         host_port: String,
-        /// What the last attempt met.
+        /// The error from the last attempt.
         reason: String,
     },
-    /// As [`Self::Rejected`], through a tunnel.
+    /// Like [`Self::Rejected`], for a connection through a tunnel.
     #[error("the server at {host_port}: {reason}")]
     RejectedInTunnel {
         /// The server's `host:port`.
         host_port: String,
-        /// Which side refused the other, and why.
+        /// Which side rejected the other, and why.
         reason: String,
     },
-    /// The server knows this process, and does not admit it.
+    /// The server authenticated this process, but denied it access.
     #[error("the server denied access: {0}")]
     Denied(String),
     /// An incoming handshake failed.
     #[error("the handshake with {address} failed: {reason}")]
     Handshake {
-        /// The address that it came from.
+        /// The peer's address.
         address: SocketAddr,
         /// What went wrong.
         reason: String,
     },
-    /// The endpoint was shut down meanwhile.
+    /// The endpoint was shut down during the operation.
     #[error("the endpoint has been shut down")]
     Closed,
 }
@@ -130,27 +129,27 @@ fn bind_reason(source: &io::Error) -> String {
 /// Why a connection has ended.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ConnectionLost {
-    /// The peer closed it and said why.
+    /// The peer closed the connection and gave a reason.
     #[error("the peer closed the connection: {reason} (code {code})")]
     ClosedByPeer {
-        /// The peer's number for the reason.
+        /// The peer's close code.
         code: u64,
-        /// The peer's words.
+        /// The peer's message.
         reason: String,
     },
-    /// This process closed it.
+    /// This process closed the connection.
     #[error("this process closed the connection")]
     ClosedLocally,
-    /// Nothing came from the peer for the idle timeout.
+    /// No packet arrived from the peer within the idle timeout.
     #[error("the connection timed out: the peer's process or the network is down")]
     TimedOut,
-    /// The peer does not know the connection.
+    /// The peer has restarted, and no longer recognizes the connection.
     #[error("the peer has restarted and reset the connection")]
     Restarted,
-    /// The peer refused this process's certificate.
+    /// The peer rejected this process's certificate.
     #[error("the peer rejected this process: {0}")]
     Rejected(String),
-    /// The QUIC protocol was violated or could not go on.
+    /// A protocol violation or another fatal QUIC error occurred.
     #[error("the connection failed: {0}")]
     Failed(String),
 }
@@ -174,17 +173,19 @@ impl From<quinn::ConnectionError> for ConnectionLost {
     }
 }
 
-/// A peer's words, without control characters, which could disturb a terminal or a log.
+/// Converts a peer's message to text and replaces control characters, which could corrupt a terminal or a
+/// log.
 pub(crate) fn printable(words: &[u8]) -> String {
     String::from_utf8_lossy(words).replace(char::is_control, " ")
 }
 
-/// The TLS alert that a QUIC error code stands for, if it does (RFC 9001, section 4.8).
+/// The TLS alert that a QUIC error code represents, if any (RFC 9001, section 4.8).
 pub(crate) fn alert(code: quinn::TransportErrorCode) -> Option<u8> {
     u64::from(code).checked_sub(0x100).and_then(|number| u8::try_from(number).ok())
 }
 
-/// What a TLS alert (RFC 8446, section 6.2) says about a certificate; `whose` names it.
+/// Describes a TLS alert (RFC 8446, section 6.2). `subject` is the phrase that refers to the certificate in
+/// question.
 pub(crate) fn describe_alert(alert: u8, subject: &str) -> String {
     match alert {
         48 | 51 => {

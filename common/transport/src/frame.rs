@@ -1,15 +1,18 @@
-//! Cuts a stream into frames: a prefix, an opaque header, and a payload as long as the header says.
+//! Divides a stream into frames, each with a prefix, an opaque header, and a payload whose length the header
+//! specifies.
+//!
+//! `FrameSender` writes frames and `FrameReceiver` reads them. All numbers are little-endian.
 //!
 //! ```text
 //! bytes 0..4    magic "WNDL"
-//! bytes 4..6    version of this framing, 2, little-endian as all numbers
-//! bytes 6..8    what is left out of the payload: 0 nothing, 1 long runs of zeros, 2 what the reader has
+//! bytes 4..6    framing version, 2
+//! bytes 6..8    what the payload omits: 0 nothing, 1 long runs of zeros, 2 bytes that the receiver has
 //! bytes 8..12   length of the header in bytes
 //! bytes 12..16  reserved, 0
 //! then          the header, then the payload
 //! ```
 //!
-//! QUIC already protects every byte by an authenticated cipher, so a frame has no checksum of its own.
+//! QUIC already protects every byte with an authenticated cipher, so frames have no checksum.
 
 mod delay;
 mod error;

@@ -1,4 +1,8 @@
-//! Reads, checks and stores the TLS identities of processes.
+//! Loads, validates and saves the TLS identities of processes.
+//!
+//! An `Identity` is stored as PEM text that contains the process's certificate, its private key and the run's
+//! CA certificate. It is validated when it is parsed. The private key never appears in errors or debug
+//! output, and saving never overwrites a file.
 
 use std::fmt;
 use std::io::{self, Write};
@@ -12,27 +16,27 @@ use windlass_common::exit::Exit;
 use crate::ciphers;
 use crate::role::Role;
 
-/// An identity file is three PEM sections of under 2 KiB each. A larger file is no identity.
+/// The maximum size of an identity file. A valid file has three PEM sections of under 2 KiB each.
 const IDENTITY_BYTES_MAX: u64 = 64 * 1024;
 
 /// The environment variable that may hold a process's identity, as PEM text, in place of a file.
 pub const IDENTITY_VARIABLE: &str = "WINDLASS_IDENTITY";
 
-/// Why an identity could not be made, read or written.
+/// An error from creating, reading or writing an identity.
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
-    /// The problem is in a file.
+    /// An error that concerns an identity file.
     #[error("identity file {}: {problem}", path.display())]
     InFile {
         /// The file.
         path: PathBuf,
-        /// What is wrong with it.
+        /// The underlying error.
         problem: Box<IdentityError>,
     },
-    /// The problem is in [`IDENTITY_VARIABLE`].
+    /// The identity in [`IDENTITY_VARIABLE`] is invalid.
     #[error("the identity in {IDENTITY_VARIABLE}: {0}")]
     InVariable(#[source] Box<IdentityError>),
-    /// Neither a file nor the variable has been given.
+    /// No identity file was specified, and the environment variable is not set.
     #[error(
         "no identity was given; hint: pass `--identity FILE`, or set {IDENTITY_VARIABLE} to the contents of \
          an identity file"
@@ -53,7 +57,7 @@ pub enum IdentityError {
     /// The file could not be written.
     #[error("it could not be written: {0}")]
     Write(#[source] io::Error),
-    /// There is a file of that name already; an identity never replaces another.
+    /// The file already exists. Saving an identity never overwrites a file.
     #[error("it already exists; hint: remove it, or choose another name")]
     Exists,
     /// The text is not PEM.
@@ -74,7 +78,7 @@ pub enum IdentityError {
          run's CA certificate"
     )]
     TooManyCertificates {
-        /// How many there are.
+        /// The number of certificates.
         found: usize,
     },
     /// The text has no private key.
@@ -83,7 +87,7 @@ pub enum IdentityError {
     /// The text has several private keys.
     #[error("it has {found} private keys, but an identity has one")]
     TooManyKeys {
-        /// How many there are.
+        /// The number of private keys.
         found: usize,
     },
     /// The private key cannot be used.
@@ -99,7 +103,7 @@ pub enum IdentityError {
     Malformed {
         /// Which certificate: "own" or "CA".
         which: &'static str,
-        /// What the parser says.
+        /// The parser's error message.
         reason: String,
     },
     /// The certificate was issued by another authority.
@@ -110,13 +114,13 @@ pub enum IdentityError {
     /// The certificate has expired.
     #[error("its certificate expired {} ago; hint: issue a new one with `windlass identities`", format_duration(*seconds))]
     Expired {
-        /// For how many seconds it has been expired.
+        /// The seconds since the certificate expired.
         seconds: u64,
     },
     /// The certificate is not valid yet.
     #[error("its certificate only becomes valid in {}; hint: check this machine's clock", format_duration(*seconds))]
     NotYetValid {
-        /// In how many seconds it begins to be valid.
+        /// The seconds until the certificate becomes valid.
         seconds: u64,
     },
     /// The certificate does not verify for another reason.
@@ -125,16 +129,16 @@ pub enum IdentityError {
     /// The certificate does not name exactly one role.
     #[error("its certificate names no role (such as server-0.windlass), but {found}")]
     NoRole {
-        /// The names it has.
+        /// The DNS names in the certificate.
         found: String,
     },
-    /// A certificate could not be made.
+    /// A certificate could not be created.
     #[error("could not create a certificate: {0}")]
     Issue(#[from] rcgen::Error),
 }
 
 impl IdentityError {
-    /// The exit code for a program that ends because of this.
+    /// The exit code for a program that fails with this error.
     pub fn exit(&self) -> Exit {
         match self {
             Self::NotGiven => Exit::Usage,
@@ -155,7 +159,7 @@ impl IdentityError {
     }
 }
 
-/// A length of time in the unit a person would use.
+/// Formats a duration in a human-readable unit.
 fn format_duration(seconds: u64) -> String {
     match seconds {
         0..120 => format!("{seconds} s"),
@@ -167,15 +171,15 @@ fn format_duration(seconds: u64) -> String {
 
 /// The TLS identity of a process: its certificate, its private key and the run's CA certificate.
 ///
-/// Every identity has been checked: the key matches, the CA issued the certificate, it is valid at present,
-/// and it names one role.
+/// Every identity is validated on creation: the key matches the certificate, and the certificate was issued
+/// by the CA, is currently valid and names exactly one role.
 pub struct Identity {
     role: Role,
     certificate: CertificateDer<'static>,
     key: PrivateKeyDer<'static>,
     authority: CertificateDer<'static>,
     pem: String,
-    /// The file that it was read from.
+    /// The file that the identity was loaded from, if any.
     file: Option<PathBuf>,
 }
 
@@ -209,11 +213,11 @@ impl Identity {
         &self.pem
     }
 
-    /// Reads and checks an identity. The process's certificate comes before the CA's; the key may stand
-    /// anywhere.
+    /// Parses and validates an identity. The process's certificate must precede the CA's, and the key may
+    /// appear anywhere.
     ///
     /// # Errors
-    /// Says what is missing or does not fit.
+    /// If a part of the identity is missing, invalid or inconsistent with the others.
     pub fn from_pem(text: &str) -> Result<Self, IdentityError> {
         let (certificates, mut keys) = sections(text)?;
         let found = certificates.len();
@@ -234,10 +238,10 @@ impl Identity {
         Ok(Self { role, certificate, key, authority, pem: text.to_owned(), file: None })
     }
 
-    /// Reads and checks an identity file, and warns in the log when others may read it.
+    /// Loads and validates an identity file, and logs a warning if other users can read it.
     ///
     /// # Errors
-    /// Names the file, and what is missing or does not fit.
+    /// If the file is unreadable or the identity is invalid. The error includes the path.
     pub fn load(path: &Path) -> Result<Self, IdentityError> {
         let read = || {
             let metadata = std::fs::metadata(path).map_err(IdentityError::Read)?;
@@ -258,10 +262,10 @@ impl Identity {
         (renewed.role == self.role && renewed.key == self.key).then_some(renewed.certificate)
     }
 
-    /// Reads and checks the identity in this file or, without one, in [`IDENTITY_VARIABLE`].
+    /// Loads and validates the identity in `file` or, if no file is given, in [`IDENTITY_VARIABLE`].
     ///
     /// # Errors
-    /// Names the file or the variable, and what is missing or does not fit.
+    /// If the identity is missing or invalid. The error names the file or the variable.
     pub fn from_file_or_env(file: Option<&Path>) -> Result<Self, IdentityError> {
         match (file, std::env::var(IDENTITY_VARIABLE)) {
             (Some(file), _) => Self::load(file),
@@ -272,14 +276,15 @@ impl Identity {
         }
     }
 
-    /// Writes the identity to a new file that only its owner may read. The file appears complete or not at
-    /// all.
+    /// Writes the identity to a new file that only its owner can read. The file appears atomically if the
+    /// file system supports hard links.
     ///
-    /// It is not synced. Most identities end with their run, and each sync takes up to 5 s while other
-    /// processes write much. A caller that needs the file after a power failure syncs it.
+    /// The file is not synced to disk, because most identities last only as long as their run, and each sync
+    /// takes up to 5 s while other processes write heavily. A caller that needs the file to survive a power
+    /// failure must sync it.
     ///
     /// # Errors
-    /// Names the file. An existing file is never replaced.
+    /// If the file cannot be written or already exists. The error includes the path.
     pub fn save(&self, path: &Path) -> Result<(), IdentityError> {
         create_exclusive(path, self.pem.as_bytes(), |from, to| std::fs::hard_link(from, to)).map_err(
             |source| {
@@ -292,7 +297,8 @@ impl Identity {
         )
     }
 
-    /// An identity that trusts another run than the one that issued it. No file can hold such a one.
+    /// Returns a copy that trusts the CA of `other` instead of its own issuer. Such an identity cannot be
+    /// loaded from a file.
     #[cfg(test)]
     pub(crate) fn trusting(&self, other: &Self) -> Self {
         Self { authority: other.authority.clone(), ..self.clone() }
@@ -347,7 +353,7 @@ fn sections(text: &str) -> Result<Sections, IdentityError> {
     Ok((certificates, keys))
 }
 
-/// Describes an error without its raw lines. They may be parts of a key, and must not reach a log.
+/// Describes a PEM error without quoting the input, which may contain parts of a key and must not be logged.
 fn pem_reason(error: pem::Error) -> String {
     match error {
         pem::Error::MissingSectionEnd { .. } => {
@@ -409,19 +415,20 @@ fn warn_if_readable_by_others(path: &Path, metadata: &std::fs::Metadata) {
     }
 }
 
-/// Writes the whole file under another name and gives it its own by `link`, which fails if that is taken.
+/// Writes a temporary file and then calls `link` to give it its final name, which fails if `path` already
+/// exists.
 fn create_exclusive(path: &Path, content: &[u8], link: fn(&Path, &Path) -> io::Result<()>) -> io::Result<()> {
     let mut name = path.file_name().unwrap_or_default().to_owned();
     name.push(format!(".{}.part", std::process::id()));
     let part = path.with_file_name(name);
-    // A file of this name can only be left from a process that has ended.
+    // A file with this name can only be left over from a process that has exited.
     let _ = std::fs::remove_file(&part);
     let mut options = std::fs::OpenOptions::new();
     options.write(true).create_new(true);
     std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
     let mut file = options.open(&part)?;
     let done = file.write_all(content).and_then(|()| match link(&part, path) {
-        // Some file systems have no links. There the file may be seen before it is whole.
+        // Some file systems have no hard links. On those, the file may be visible before it is complete.
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => {
             let mut file = options.open(path)?;
             file.write_all(content).inspect_err(|_| drop(std::fs::remove_file(path)))

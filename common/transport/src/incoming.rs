@@ -1,4 +1,4 @@
-//! Finishes the handshakes that peers begin.
+//! Completes, denies or defers the handshakes of incoming connections.
 
 use std::future::Future;
 use std::net::SocketAddr;
@@ -13,32 +13,32 @@ use crate::error::{ConnectionLost, TransportError, alert, describe_alert};
 use crate::limits::Limits;
 use crate::pacing::EmulatedLink;
 
-/// The code with which a connection is closed, in place of its welcome, if the peer is to try again.
+/// The close code that asks a connecting peer to retry later. It is sent instead of the welcome.
 pub(crate) const DEFERRED: quinn::VarInt = quinn::VarInt::from_u32(503);
 
-/// A handshake that a peer has begun and that waits to be finished. Dropping it ends the attempt.
+/// An incoming connection whose handshake has yet to be finished. Dropping it aborts the attempt.
 #[derive(Debug)]
 pub struct Incoming {
     pub(crate) inner: Handshake,
     pub(crate) address: SocketAddr,
     pub(crate) limits: Limits,
     pub(crate) link: Arc<EmulatedLink>,
-    /// The runtime that drives its socket.
+    /// The runtime that drives the connection's socket.
     pub(crate) runtime: Handle,
-    /// Whether the peer has this socket alone.
+    /// Whether the socket is dedicated to this peer.
     pub(crate) has_peer_socket: bool,
 }
 
-/// How far a handshake has come.
+/// The state of an incoming handshake.
 #[derive(Debug)]
 pub(crate) enum Handshake {
     Started(Result<quinn::Connecting, quinn::ConnectionError>),
-    /// A [gate](crate::Endpoint::gated) has finished it.
+    /// A [gate](crate::Endpoint::gated) has already finished the handshake.
     Done(Connection),
 }
 
 impl Incoming {
-    /// Serves the connection in a task of its own, on the runtime that drives its socket.
+    /// Serves the connection in a new task, on the runtime that drives its socket.
     pub fn spawn<F>(self, serve: impl FnOnce(Self) -> F) -> JoinHandle<F::Output>
     where
         F: Future<Output: Send> + Send + 'static,
@@ -47,20 +47,20 @@ impl Incoming {
         runtime.spawn(serve(self))
     }
 
-    /// Finishes the handshake within [`Limits::handshake_timeout`]. The peer is then known by its certificate. The
-    /// future may be dropped, which ends the attempt.
+    /// Finishes the handshake within [`Limits::handshake_timeout`], which authenticates the peer by its
+    /// certificate. Dropping the future aborts the attempt.
     ///
     /// # Errors
-    /// When the peer shows no certificate of this run, does not go on in time or goes away. Other connections
-    /// are not affected.
+    /// If the peer presents no certificate from this run, times out or disconnects. Other connections are not
+    /// affected.
     pub async fn finish(self) -> Result<Connection, TransportError> {
         self.finish_if(|_| Ok(())).await
     }
 
-    /// As [`Self::finish`], but [denies](Connection::deny) a peer for which `admit` returns a reason.
+    /// Like [`Self::finish`], but [denies](Connection::deny) a peer for which `admit` returns an error.
     ///
     /// # Errors
-    /// As [`Self::finish`], and if the peer is denied.
+    /// The same as for [`Self::finish`], and if the peer is denied.
     pub async fn finish_if(
         self,
         admit: impl FnOnce(&Connection) -> Result<(), String>,
@@ -81,8 +81,8 @@ impl Incoming {
         })
     }
 
-    /// Tells the peer that this process is alive, but not ready. The peer tries again, and restarts its timeout. The
-    /// handshake comes first, so only a process of this run can prolong the wait.
+    /// Notifies the peer that this process is alive but not ready, so that the peer restarts its timeout and
+    /// retries. The handshake is completed first, so only a process of this run can extend the wait.
     pub async fn defer(self) {
         match self.inner {
             Handshake::Started(connecting) => {

@@ -1,4 +1,5 @@
-//! Generates private keys that stay where they were made, and identifies keys by fingerprint.
+//! Generates private keys locally, so that they need not be sent anywhere, and identifies keys by
+//! fingerprint.
 
 use std::fmt;
 
@@ -6,7 +7,8 @@ use rcgen::{KeyPair, PKCS_ECDSA_P256_SHA256, PublicKeyData, SignatureAlgorithm};
 
 use crate::identity::{Identity, IdentityError};
 
-/// An uncompressed P-256 point: this tag, and two coordinates (SEC 1, section 2.3.3).
+/// The first byte of an uncompressed P-256 point, which is followed by two coordinates (SEC 1, section
+/// 2.3.3).
 const POINT_TAG: u8 = 4;
 const POINT_BYTES: usize = 65;
 
@@ -24,18 +26,18 @@ impl fmt::Debug for PrivateKey {
 }
 
 impl PrivateKey {
-    /// Makes a new key.
+    /// Generates a new key.
     ///
     /// # Errors
-    /// When the operating system gives no randomness.
+    /// If the operating system provides no randomness.
     pub fn generate() -> Result<Self, IdentityError> {
         Ok(Self(KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?))
     }
 
-    /// Reads what [`Self::to_pem`] has written.
+    /// Parses a key in the format of [`Self::to_pem`].
     ///
     /// # Errors
-    /// If the text is not such a key.
+    /// If the text is not a P-256 private key in PEM format.
     pub fn from_pem(text: &str) -> Result<Self, IdentityError> {
         let key = KeyPair::from_pem_and_sign_algo(text, &PKCS_ECDSA_P256_SHA256);
         key.map(Self).map_err(|error| IdentityError::Key(error.to_string()))
@@ -46,24 +48,25 @@ impl PrivateKey {
         self.0.serialize_pem()
     }
 
-    /// The public half.
+    /// The corresponding public key.
     pub fn public(&self) -> PublicKey {
         PublicKey(self.0.der_bytes().to_vec())
     }
 
-    /// The identity of this key, given what [`RunAuthority::certify`](crate::RunAuthority::certify) has returned.
+    /// Builds an identity from this key and the certificates that
+    /// [`RunAuthority::certify`](crate::RunAuthority::certify) returned.
     ///
     /// # Errors
-    /// If the certificate is not for this key, or is not valid now.
+    /// If the certificate is not for this key, or is not currently valid.
     pub fn identity(&self, certificates: &str) -> Result<Identity, IdentityError> {
-        // Identity files have always had the key between the two certificates.
+        // By convention, identity files have the key between the two certificates.
         let (own, authority) = certificates.split_at(certificates.rfind("-----BEGIN").unwrap_or(0));
         Identity::from_pem(&[own, &self.to_pem(), authority].concat())
     }
 }
 
 impl PublicKey {
-    /// Takes the bytes of [`Self::as_bytes`]; `None` if they have another form.
+    /// Parses a key in the format of [`Self::as_bytes`], or returns `None` if the format is wrong.
     pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
         (bytes.len() == POINT_BYTES && bytes[0] == POINT_TAG).then(|| Self(bytes.to_vec()))
     }
@@ -73,7 +76,8 @@ impl PublicKey {
         &self.0
     }
 
-    /// As [`Connection::peer_key`](crate::Connection::peer_key) for a peer with this key.
+    /// The fingerprint that [`Connection::peer_key`](crate::Connection::peer_key) returns for a peer with
+    /// this key.
     pub fn fingerprint(&self) -> String {
         fingerprint(&self.subject_public_key_info())
     }

@@ -1,23 +1,24 @@
-//! Carries frames between authenticated processes over QUIC, without knowing what they mean.
+//! Carries opaque frames between mutually authenticated processes over QUIC.
 //!
-//! This is the only crate that names quinn or rustls. It owns endpoints, TLS identities, socket buffers, MTU,
-//! congestion control, stream priorities, byte meters and the framing of streams.
+//! An `Endpoint` uses an `Identity` to open and accept each `Connection`, whose streams consist of a
+//! `FrameSender` and a `FrameReceiver`. This is the only crate that uses quinn or rustls directly. It also
+//! handles socket buffers, the MTU, congestion control, stream priorities and traffic counters.
 //!
-//! # Waiting
+//! # Timeouts
 //!
-//! Nothing here waits for ever. Connecting, resolving, finishing a handshake and shutting down take a
-//! deadline or a limit. Waiting on a stream, or for one, ends with the connection, and a connection whose
-//! peer has vanished ends after [`Limits::idle_timeout`].
+//! No operation waits forever for a dead peer. Connecting, resolving, finishing a handshake and shutting down
+//! all have timeouts. Waiting on or for a stream ends when the connection closes, which happens after
+//! [`Limits::idle_timeout`] if the peer has vanished.
 //!
-//! A peer that is alive but silent keeps its connection open by keep-alives. The patience of a stream
-//! ([`FrameSender::set_stall_timeout`], [`FrameReceiver::set_stall_timeout`]) bounds how long a frame may make no
-//! progress then. A caller that awaits an *answer*, or a stream, must put its own deadline around the wait.
-//! Each method says whether its future may be dropped.
+//! A live but unresponsive peer keeps its connection open with keep-alives. A stream's stall timeout
+//! ([`FrameSender::set_stall_timeout`], [`FrameReceiver::set_stall_timeout`]) then bounds how long a frame
+//! may make no progress. A caller that waits for a *reply* or a new stream must apply its own timeout. Each
+//! method documents whether it is cancel safe, meaning that its future may be dropped and the call repeated.
 //!
 //! # Slow links
 //!
-//! [`Endpoint::set_link_rate`] emulates a link of a given rate between this process and all others. Deadlines
-//! must then allow for the time that the bytes take.
+//! [`Endpoint::set_link_rate`] emulates a link of limited bandwidth between this process and all others.
+//! Timeouts must then allow for the transfer time.
 
 #[cfg(target_endian = "big")]
 compile_error!(

@@ -1,4 +1,4 @@
-//! Holds every limit of the transport, with its unit and default, and checks that they fit together.
+//! Defines the limits of the transport with their units and defaults, and checks that they are consistent.
 
 use std::time::Duration;
 
@@ -6,58 +6,64 @@ use crate::congestion::CongestionControl;
 
 /// One mebibyte in bytes.
 const MIB: u64 = 1024 * 1024;
-/// Quinn sends up to 10 datagrams of the MTU at once, and a batch of more than 65,507 bytes fails silently.
+/// The largest MTU for remote peers. Quinn sends batches of up to 10 datagrams, and a batch of more than
+/// 65,507 bytes fails silently.
 const MTU_MAX: u16 = 6_550;
-/// The largest UDP payload.
+/// The largest MTU for local peers, which is the largest possible UDP payload.
 const LOCAL_MTU_MAX: u16 = 65_507;
 /// The smallest UDP payload that QUIC may use (RFC 9000, section 14).
 pub(crate) const MTU_MIN: u16 = 1_200;
-/// Smaller windows would stop a sender after every few packets.
+/// The smallest flow control window, in bytes. A smaller window would block the sender every few packets.
 pub(crate) const WINDOW_MIN: u64 = 65_536;
-/// The largest number that QUIC can carry (RFC 9000, section 16).
+/// The largest integer that QUIC can encode (RFC 9000, section 16).
 const VARINT_MAX: u64 = (1 << 62) - 1;
 
-/// What an endpoint may use, and how long it waits. Start from the default and change what must differ.
+/// The resource limits and timeouts of an endpoint. Start from the default, and override fields as needed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// Connections open at once, handshakes included; further ones are refused. Default 64.
+    /// The maximum number of open connections, including handshakes. Further connections are rejected.
+    /// Default 64.
     pub connections: usize,
-    /// Handshakes that wait to be accepted; further ones are refused. Default 128.
+    /// The maximum number of handshakes waiting to be accepted. Further handshakes are rejected. Default 128.
     pub incoming: usize,
-    /// Streams that a peer may have open at once on a connection, until
+    /// The maximum number of concurrent streams that a peer may open on a connection, until
     /// [`Connection::set_streams_max`](crate::Connection::set_streams_max) is called. Default 64.
     pub streams: u32,
     /// Bytes that a peer may send on one stream ahead of the reader. Default 48 MiB.
     pub stream_window: u64,
-    /// The same for peers on this machine, if it is smaller. Default 16 MiB.
+    /// A cap on `stream_window` for local peers, in bytes. Default 16 MiB.
     pub local_stream_window: u64,
     /// Bytes that a peer may send on one connection ahead of its readers. Default 64 MiB.
     pub receive_window: u64,
-    /// The receive window of a new connection from a peer on this machine, if it is smaller. It holds until
+    /// A cap on `receive_window` for new connections from local peers, in bytes. It applies until
     /// [`Connection::set_receive_window`](crate::Connection::set_receive_window) is called. Default 64 MiB.
     pub initial_receive_window: u64,
-    /// Bytes written to a connection that the peer has not acknowledged yet. Default 40 MiB, which is two round
-    /// trips of 150 ms at 1 Gbit/s. A peer grants credit in eighths of its windows, which on a slow link can be a minute
-    /// apart. With less than seven eighths of those, a writer never waits for credit unless the peer stops reading.
+    /// The maximum number of unacknowledged bytes written to a connection. Default 40 MiB, which covers two
+    /// round trips of 150 ms at 1 Gbit/s.
+    ///
+    /// A peer grants flow control credit in eighths of its windows, and on a slow link these grants can be a
+    /// minute apart. If this limit is below seven eighths of the peer's windows, a writer never waits for
+    /// credit unless the peer stops reading.
     pub send_window: u64,
     /// The size to which the endpoint's owner shrinks each receive and send window by the time all connections are
     /// open. Default `None`, for windows that keep their size.
     pub window_when_full: Option<u64>,
-    /// Bytes that the windows of all connections may add up to, checked when an endpoint is made. Default 16
-    /// GiB.
+    /// The maximum total size of the windows of all connections in bytes, checked when an endpoint is
+    /// created. Default 16 GiB.
     pub window_memory: u64,
-    /// Bytes asked of the kernel for each of the socket's two buffers. If it grants less, peers on this
-    /// machine may send no more than that ahead, whatever the windows are. Default 4 MiB.
+    /// The requested size of the socket's send and receive buffers, in bytes each. If the kernel grants less,
+    /// local peers may send no more than the granted size ahead of the reader, regardless of the windows.
+    /// Default 4 MiB.
     pub socket_buffer: usize,
-    /// Largest UDP payload in bytes to discover when sending. Default 6,500.
+    /// The upper bound for MTU discovery, in bytes of UDP payload. Default 6,500.
     pub mtu: u16,
-    /// The same for peers on this machine. With 60,000 bytes a step
-    /// of 2NN in int8 would take four datagrams each way instead of three. Default 65,400.
+    /// The upper bound for MTU discovery with local peers. With 60,000 bytes, a step of the 2NN model in int8
+    /// would take four datagrams each way instead of three. Default 65,400.
     pub local_mtu: u16,
-    /// A connection ends when nothing has come from the peer for this long. Keep-alives are sent at a third
-    /// of it. Default 10 s.
+    /// How long a connection stays open without receiving anything from the peer. Keep-alives are sent at
+    /// least three times per timeout period. Default 10 s.
     pub idle_timeout: Duration,
-    /// Time for a peer to finish a handshake that it has begun. Default 10 s.
+    /// The time that a connecting peer has to finish its handshake. Default 10 s.
     pub handshake_timeout: Duration,
     /// The congestion controller for peers on other machines.
     pub congestion_control: CongestionControl,
@@ -86,7 +92,7 @@ impl Default for Limits {
     }
 }
 
-/// Why limits are refused.
+/// An error from validating `Limits`.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum LimitsError {
     /// The windows of all connections together may take more memory than allowed.
@@ -96,43 +102,43 @@ pub enum LimitsError {
         per_connection / MIB, total / MIB, limit / MIB
     )]
     Memory {
-        /// The connections allowed.
+        /// The maximum number of connections.
         connections: usize,
-        /// Bytes of both windows of one connection.
+        /// The combined size of one connection's send and receive windows, in bytes.
         per_connection: u64,
-        /// Bytes of all of them.
+        /// The total size of the windows of all connections, in bytes.
         total: u64,
-        /// Bytes allowed.
+        /// The memory limit, in bytes.
         limit: u64,
     },
     /// A stream's window is larger than that of its connection.
     #[error("stream_window ({stream} bytes) is larger than receive_window ({connection} bytes)")]
     StreamWindow {
-        /// Bytes of a stream.
+        /// The stream window, in bytes.
         stream: u64,
-        /// Bytes of a connection.
+        /// The connection's receive window, in bytes.
         connection: u64,
     },
     /// A value is out of its range.
     #[error("{name} is {found}, but must be from {min} to {max}")]
     Range {
-        /// The field.
+        /// The name of the field.
         name: &'static str,
-        /// What it is.
+        /// The invalid value.
         found: u64,
-        /// The least it may be.
+        /// The smallest valid value.
         min: u64,
-        /// The most it may be.
+        /// The largest valid value.
         max: u64,
     },
 }
 
 impl Limits {
-    /// Checks every field, and that the windows of all connections together stay within `window_memory`.
-    /// Making an endpoint does the same. A program may do it earlier, on its flags.
+    /// Validates the fields, and checks that the windows of all connections fit into `window_memory`.
+    /// Creating an endpoint also runs this check, but a program can call it earlier to validate its flags.
     ///
     /// # Errors
-    /// Names the field at fault, what it is and what it may be.
+    /// Reports the invalid field, its value and the valid range.
     pub fn check(&self) -> Result<(), LimitsError> {
         let milliseconds = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
         in_range("connections", self.connections as u64, 1, u32::MAX.into())?;

@@ -1,22 +1,23 @@
-//! Counts what a connection has carried.
+//! Counts the traffic of a connection.
 
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
-/// What a connection has carried so far.
+/// The cumulative traffic and path statistics of a connection.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ConnectionStats {
-    /// Bytes of UDP payload sent: everything, with headers, acknowledgements, retransmissions and the
-    /// handshake. What goes through shared memory instead counts too.
+    /// UDP payload bytes sent, including headers, acknowledgments, retransmissions and the handshake. Bytes
+    /// sent through shared memory also count.
     pub wire_sent: u64,
-    /// The same for what was received.
+    /// UDP payload bytes received, counted in the same way as `wire_sent`.
     pub wire_received: u64,
-    /// The part of both that went through shared memory.
+    /// The part of `wire_sent` and `wire_received` that went through shared memory.
     pub shared_memory: u64,
-    /// Bytes of frame payload sent, without prefixes and headers. Bytes that were left out count, too.
+    /// Frame payload bytes sent, excluding prefixes and headers. The bytes that sparse payloads omit also
+    /// count.
     pub payload_sent: u64,
-    /// The same for what was read.
+    /// Frame payload bytes read, counted in the same way as `payload_sent`.
     pub payload_received: u64,
     /// Frames that were sent completely.
     pub frames_sent: u64,
@@ -26,15 +27,15 @@ pub struct ConnectionStats {
     pub packets_lost: u64,
     /// Packets sent.
     pub packets_sent: u64,
-    /// Bytes of UDP payload that a packet may have at present.
+    /// The current path MTU, in bytes of UDP payload.
     pub mtu: u16,
     /// The round-trip time as currently estimated.
     pub round_trip: Duration,
-    /// The shortest round-trip time so far, which excludes queues.
+    /// The shortest round-trip time so far, which excludes queueing delay.
     pub round_trip_min: Duration,
 }
 
-/// What the streams of a connection count.
+/// The frame and payload counters that all streams of a connection share.
 #[derive(Debug, Default)]
 pub(crate) struct FrameCounters {
     pub(crate) payload_sent: AtomicU64,

@@ -1,21 +1,21 @@
-//! Lets the processes of a node tell their launcher what only they learn from the network.
+//! Lets the processes of a node pass information from the network to their launcher.
 //!
-//! A rank of `windlass join` has no connection of its own to the coordinator. It names a directory in an environment
-//! variable, and each notice is a file in that directory.
+//! A rank of `windlass join` has no direct connection to the coordinator. It therefore specifies a directory
+//! in an environment variable, and its processes write each notice as a file in that directory.
 
 use std::fs;
 use std::path::Path;
 
-/// The variable that names the directory. Without it, notices are dropped.
+/// The environment variable that specifies the notice directory. If it is unset, notices are dropped.
 pub const DIRECTORY_VARIABLE: &str = "WINDLASS_NOTICES";
-/// The plan that the worker has received.
+/// The name of the notice that holds the plan that the worker received.
 pub const PLAN: &str = "plan.toml";
-/// Exists once the run has reached its target.
+/// The name of the notice that is posted once the run has reached its target.
 pub const TARGET_REACHED: &str = "target-reached";
-/// The prefix of notices that hold the address of a server which does not answer.
+/// The name prefix of notices that hold the address of an unresponsive server.
 pub const UNANSWERED_PREFIX: &str = "unanswered-";
 
-/// Leaves a notice, in place of an earlier one with this name.
+/// Writes a notice, replacing any earlier one with the same name.
 pub fn post(name: &str, text: &str) {
     let Some(directory) = std::env::var_os(DIRECTORY_VARIABLE) else { return };
     let directory = Path::new(&directory);

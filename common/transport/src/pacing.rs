@@ -1,9 +1,9 @@
-//! Lets a process send and receive no faster than a link of a given rate would.
+//! Emulates a link of limited bandwidth by pacing the data that a process sends and receives.
 //!
-//! All connections of an endpoint share one [`EmulatedLink`], which has one [`Pacer`] per direction. So the rate is
-//! that of the process and not of a peer. A sender hands quinn each piece of a frame when the link would have
-//! carried it. A reader gets each piece when the link would have delivered it. The bytes are unchanged, only
-//! later.
+//! All connections of an endpoint share one [`EmulatedLink`], which has one [`Pacer`] per direction, so the
+//! limit applies per process rather than per peer. A sender passes each piece of a frame to quinn when the
+//! link would have carried it, and a reader gets each piece when the link would have delivered it. Data is
+//! only delayed, never modified.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -14,24 +14,27 @@ use windlass_common::plan::{LinkLatency, LinkRate};
 
 use crate::role::Role;
 
-/// Most bytes that pass at a time if there is a rate, so that streams take turns and each wait is short.
+/// The maximum number of bytes reserved at a time on a rate-limited link, so that streams take turns and each
+/// wait is short.
 pub(crate) const PIECE_BYTES: usize = 16 * 1024;
-/// A sender hands over a piece in slices that take this long, but of at least a packet. The receiver's link then carries
-/// the start of a piece while the sender's carries its end, as on a real network.
+/// The transmission time of each slice in which a sender writes a piece, although a slice is never smaller
+/// than a packet. Slicing lets the receiver's link carry the start of a piece while the sender's link carries
+/// its end, as on a real network.
 const SLICE_DURATION: Duration = Duration::from_millis(1);
 const SLICE_BYTES_MIN: usize = 1200;
-/// How much time an idle link may make up for. Timers are up to 1 ms late, or more on a busy machine. Without
-/// this, that time would be lost at every piece, and a fast link would be slower than its rate.
+/// The maximum idle time that a link may make up for with a burst. Timers fire up to 1 ms late, or later on a
+/// busy machine. Without bursts, that time would be lost on every piece, and a fast link would fall short of
+/// its rate.
 const BURST_DURATION: Duration = Duration::from_millis(2);
 
 /// The emulated link of one endpoint.
 #[derive(Debug, Default)]
 pub(crate) struct EmulatedLink {
-    /// What the process sends.
+    /// The pacer for outgoing data.
     pub(crate) up: Pacer,
-    /// What it receives.
+    /// The pacer for incoming data.
     pub(crate) down: Pacer,
-    /// The delay of everything that it receives, or 0.
+    /// The delay added to all incoming data, or 0 for none.
     latency_us: AtomicU64,
     is_server: bool,
 }
@@ -41,8 +44,8 @@ impl EmulatedLink {
         Arc::new(Self { is_server: matches!(own, Role::Server(_)), ..Self::default() })
     }
 
-    /// The link to this peer. That of a server carries only the workers' traffic, so that evaluation does not slow
-    /// training down.
+    /// Returns the link to use for this peer. A server's emulated link carries only the workers' traffic, so
+    /// that evaluation does not slow down training.
     pub(crate) fn for_peer(self: Arc<Self>, peer: Role) -> Arc<Self> {
         if self.is_server && !matches!(peer, Role::Worker(_)) { Arc::default() } else { self }
     }
@@ -61,16 +64,16 @@ impl EmulatedLink {
     }
 }
 
-/// One direction of a link: a token bucket that fills at the rate up to [`BURST_DURATION`], and from which bytes are
-/// taken in advance.
+/// The rate limiter for one direction of a link: a token bucket that holds up to [`BURST_DURATION`] worth of
+/// bytes, and allows reservations in advance.
 ///
-/// It is kept as the time at which the link will have carried all that was taken. Each taker moves that time
-/// on and waits until its own share is over. So takers are served in the order in which they came.
+/// The state is the time at which the link will have carried all reserved bytes. Each caller advances that
+/// time and waits until its own bytes have been carried, so callers are served in order of arrival.
 #[derive(Debug)]
 pub(crate) struct Pacer {
-    /// 0 is no rate.
+    /// The bandwidth, or 0 for unlimited.
     bits_per_s: AtomicU64,
-    /// Nanoseconds since `origin`.
+    /// When the link will have carried all reserved bytes, in nanoseconds since `origin`.
     free_at_ns: AtomicU64,
     origin: Instant,
 }
@@ -83,7 +86,7 @@ impl Default for Pacer {
 
 impl Pacer {
     fn set_rate(&self, rate: Option<LinkRate>) {
-        // A rate of 0 is outside the range of link rates. Here it must not mean that there is none.
+        // 0 is not a valid link rate, and must not be mistaken for unlimited here.
         let bits_per_s = rate.map_or(0, |LinkRate(bits_per_s)| bits_per_s.max(1));
         self.bits_per_s.store(bits_per_s, Ordering::Relaxed);
     }
@@ -92,25 +95,25 @@ impl Pacer {
         self.bits_per_s.load(Ordering::Relaxed) != 0
     }
 
-    /// How many of `bytes` may pass at a time: all, if there is no rate.
+    /// How many of `bytes` may be transferred at once, which is all of them on an unlimited link.
     pub(crate) fn piece_bytes(&self, bytes: usize) -> usize {
         if self.has_rate() { bytes.min(PIECE_BYTES) } else { bytes }
     }
 
-    /// The bytes in a [`SLICE_DURATION`].
+    /// The number of bytes that the link carries in [`SLICE_DURATION`], but at least one packet.
     pub(crate) fn slice_bytes(&self) -> usize {
         let bits = self.bits_per_s.load(Ordering::Relaxed) as f64 * SLICE_DURATION.as_secs_f64();
         (bits as usize / 8).max(SLICE_BYTES_MIN)
     }
 
-    /// How long a part of a piece occupies the link.
+    /// The time that the link takes to carry `bytes`, which must be no more than one piece.
     pub(crate) fn duration(&self, bytes: usize) -> Duration {
         let bits_per_s = self.bits_per_s.load(Ordering::Relaxed);
         Duration::from_nanos((bytes as u64 * 8_000_000_000).checked_div(bits_per_s).unwrap_or(0))
     }
 
-    /// Takes these bytes, and returns until when the taker must wait; `None` is not at all. If a wait is
-    /// given up, the bytes stay taken, and the next taker waits for them.
+    /// Reserves the link for `bytes`, and returns the time until which the caller must wait, or `None` if no
+    /// wait is needed. If the wait is canceled, the reservation remains and still delays the next caller.
     pub(crate) fn reserve(&self, bytes: usize) -> Option<Instant> {
         let bits_per_s = self.bits_per_s.load(Ordering::Relaxed);
         if bits_per_s == 0 {
@@ -121,19 +124,19 @@ impl Pacer {
         (done_at_ns > now).then(|| self.origin + Duration::from_nanos(done_at_ns))
     }
 
-    /// Takes these bytes, and returns when the link will have carried all that was taken.
+    /// Reserves the link for `bytes`, and returns when the link will have carried all reserved bytes.
     fn reserve_at(&self, now: u64, bytes: usize, bits_per_s: u64) -> u64 {
         let duration_ns = u128::from(bytes as u64) * 8 * 1_000_000_000 / u128::from(bits_per_s);
         let duration_ns = u64::try_from(duration_ns).unwrap_or(u64::MAX);
         let since = now.saturating_sub(nanoseconds(BURST_DURATION));
         let after = |free_at: u64| free_at.max(since).saturating_add(duration_ns);
-        // Nothing else is read through this number, so relaxed ordering is enough.
+        // This atomic does not guard any other data, so relaxed ordering is enough.
         let before = self.free_at_ns.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |at| Some(after(at)));
         before.map_or(now, after)
     }
 }
 
-/// Enough for 584 years.
+/// Converts a duration to nanoseconds, saturating at 584 years.
 fn nanoseconds(duration: Duration) -> u64 {
     u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)
 }
@@ -179,7 +182,7 @@ mod tests {
         assert_eq!(pacer.reserve_at(50 * MS, 12_500, RATE), 49 * MS); // no wait
         assert_eq!(pacer.reserve_at(50 * MS, 12_500, RATE), 50 * MS);
         assert_eq!(pacer.reserve_at(50 * MS, 12_500, RATE), 51 * MS); // the burst is used up
-        // A taker that woke 1.5 ms late finds that the link has gone on meanwhile.
+        // A caller that wakes up 1.5 ms late loses no bandwidth.
         assert_eq!(pacer.reserve_at(52 * MS + MS / 2, 12_500, RATE), 52 * MS);
         assert_eq!(pacer.reserve_at(1_000 * MS, 25_000, RATE), 1_000 * MS);
     }

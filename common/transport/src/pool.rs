@@ -1,4 +1,7 @@
-//! Keeps buffers of floats for reuse, and lends floats to the wire without copying.
+//! Pools float buffers for reuse, and exposes floats as bytes for sending without a copy.
+//!
+//! A `Pool` hands out `PooledFloats`, which return to the pool when dropped. Buffers are grouped by size
+//! class, and the total size of the unused buffers never exceeds the pool's limit.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -9,12 +12,13 @@ use std::thread::{self, ThreadId};
 use bytes::Bytes;
 use windlass_common::kernels::floats::AlignedFloats;
 
-/// Buffers are made in steps of this many floats. Slices of variables begin at multiples of it, too.
+/// The granularity of buffer sizes, in floats. Slices of variables also start at multiples of this number.
 const SIZE_CLASS_MIN: usize = 64;
 
-/// Buffers of floats that are reused, by length. Clones share them.
+/// A pool of reusable float buffers, grouped by length. Clones share the pool.
 ///
-/// The pool limits what it *keeps*. Its callers limit what is taken at once (connections, streams, queues).
+/// The pool limits only the unused memory that it *retains*. Callers bound the memory in use through their
+/// limits on connections, streams and queues.
 #[derive(Clone)]
 pub struct Pool {
     inner: Arc<PoolInner>,
@@ -31,13 +35,14 @@ struct FreeLists {
     buffers: BTreeMap<usize, FreeList>,
 }
 
-/// Buffers of one length, each with the thread that has given it back. A thread gets one of its own first,
-/// since its caches may still have it, and otherwise the one that was given back last. So those at the front
-/// idle longest.
+/// The unused buffers of one size class, each with the thread that returned it. A thread prefers a buffer
+/// that it returned itself, which may still be in its CPU cache, and otherwise takes the most recently
+/// returned one. The buffers at the front have therefore been idle the longest.
 #[derive(Default)]
 struct FreeList {
     buffers: Vec<(ThreadId, AlignedFloats)>,
-    /// The fewest buffers there have been since [`Pool::release_idle`] was last called. That many were not needed.
+    /// The minimum length of `buffers` since the last call of [`Pool::release_idle`], which is the number of
+    /// buffers that were not needed.
     low_water_mark: usize,
 }
 
@@ -53,12 +58,13 @@ impl fmt::Debug for Pool {
 }
 
 impl Pool {
-    /// An empty pool that keeps at most this many bytes of unused buffers.
+    /// Creates an empty pool that retains at most `retained_bytes_max` bytes of unused buffers.
     pub fn new(retained_bytes_max: usize) -> Self {
         Self { inner: Arc::new(PoolInner { retained_bytes_max, free_lists: Mutex::default() }) }
     }
 
-    /// A buffer of `len` floats, to be overwritten. A reused one has its old content, and a new one zeros.
+    /// Takes a buffer of `len` floats for the caller to overwrite. A reused buffer has its old contents, and
+    /// a new buffer is zeroed.
     pub fn take(&self, len: usize) -> PooledFloats {
         let class = size_class(len);
         let reused = self.inner.lock().take(class);
@@ -82,12 +88,12 @@ impl Pool {
         }
         free_lists.bytes -= bytes;
         free_lists.buffers.retain(|_, free_list| !free_list.buffers.is_empty());
-        // Freeing memory takes long enough that nobody should wait for it.
+        // Freeing memory is slow, so the lock is released first.
         drop(free_lists);
         drop(freed);
     }
 
-    /// Bytes of unused buffers at present.
+    /// The current total size of the unused buffers, in bytes.
     pub fn retained_bytes(&self) -> usize {
         self.inner.lock().bytes
     }
@@ -117,8 +123,8 @@ fn bytes_in(buffer: &[f32]) -> usize {
     size_of_val(buffer)
 }
 
-/// The length of the buffers that serve requests of `len`. There are eight classes to each doubling, so that
-/// at most an eighth is unused, and lengths that differ a little share their buffers.
+/// The buffer length for a request of `len` floats. There are eight size classes per power of two, so at most
+/// an eighth of a buffer is wasted, and similar lengths share buffers.
 fn size_class(len: usize) -> usize {
     let step = (len.next_power_of_two() / 16).max(SIZE_CLASS_MIN);
     len.max(1).next_multiple_of(step)
@@ -174,9 +180,9 @@ impl Drop for PooledFloats {
     }
 }
 
-/// Turns floats into bytes for the wire, without a copy. The floats live until the bytes, and every part
-/// sliced from them, have been dropped. `Arc<Vec<f32>>`, `Arc<Floats>`, `Arc<[f32]>` and `Arc<PooledFloats>`
-/// will do.
+/// Exposes floats as bytes for sending, without a copy. The floats stay alive until the result and all slices
+/// of it have been dropped. Suitable owners include `Arc<Vec<f32>>`, `Arc<AlignedFloats>`, `Arc<[f32]>` and
+/// `Arc<PooledFloats>`.
 pub fn bytes_of<T>(owner: Arc<T>) -> Bytes
 where
     T: AsRef<[f32]> + Send + Sync + ?Sized + 'static,
@@ -225,7 +231,7 @@ mod tests {
         let pool = Pool::new(1 << 20);
         let taken: Vec<_> = (0..3).map(|_| pool.take(64)).collect();
         drop(taken);
-        // All were needed until they came back, so none is freed yet.
+        // All buffers were in use during this period, so none is freed yet.
         pool.release_idle();
         assert_eq!(pool.retained_bytes(), 3 * 64 * 4);
         let address = drop_and_get_address(pool.take(64));
@@ -256,7 +262,7 @@ mod tests {
             [others, address],
             "and those of others before new ones"
         );
-        // The thread that gave them back has ended, and any thread gets them.
+        // The thread that returned the buffers has exited, but any other thread can reuse them.
         let again = [0, 1].map(|_| pool.take(64)).map(|buffer| buffer.as_ptr() as usize);
         assert!(again.contains(&address) && again.contains(&others));
     }

@@ -1,15 +1,16 @@
-//! Defines which streams of a connection go first.
+//! Defines the send priorities of a connection's streams.
 
-/// Which streams go first when several have something to send. The order is strict: a lower stream waits for
-/// a higher one.
+/// The send priority of a stream. Priorities are strict, so a stream waits while a stream of higher priority
+/// has data to send.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Priority {
-    /// Before all others: few and small messages, such as control.
+    /// The highest priority, for small and infrequent messages such as control messages.
     High,
-    /// The usual one.
+    /// The default priority.
     #[default]
     Normal,
-    /// What may wait for everything else. Of two such streams, the one with the lower number goes first.
+    /// The priority for data that can wait for all other traffic. Among such streams, a lower number is sent
+    /// first.
     Low(u8),
 }
 

@@ -1,7 +1,9 @@
-//! Configures QUIC: endpoints, sockets and their tuning, in one place.
+//! Creates and tunes QUIC endpoints and their sockets, with separate settings for local, remote and tunneled
+//! peers.
 //!
-//! [`Endpoint`](crate::Endpoint) is built from this. So are the benchmark of quinn without Windlass and the
-//! simulated network, which need quinn's own types. Everything else uses [`Endpoint`](crate::Endpoint).
+//! [`Endpoint`](crate::Endpoint) is built on this module. The benchmark of bare quinn and the simulated
+//! network also use it directly, because they need quinn's own types. All other code uses
+//! [`Endpoint`](crate::Endpoint).
 
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
@@ -24,45 +26,47 @@ use crate::local::one_datagram;
 use crate::resets::ResetKeys;
 use crate::tls::{self, Service};
 
-/// The round-trip time assumed before the first measurement. With quinn's default, a third of a second, the
-/// second packet to a peer that is just starting would go out after a whole second. With this it goes out
-/// after 0.1 s.
+/// The round-trip time assumed before the first measurement. With this value, the first packet to a peer that
+/// is still starting is retransmitted after 0.1 s. With quinn's default of a third of a second, that would
+/// take a whole second.
 const INITIAL_RTT: Duration = Duration::from_millis(33);
-/// A connecting process that has heard nothing for this long sends a packet. A peer that has been restarted
-/// answers then that it does not know the connection. With a quarter of this time a thousand workers that wait
-/// on one machine kept its cores busy.
+/// The idle time after which the connecting side sends a keep-alive. A restarted peer responds by resetting
+/// the connection. With a quarter of this interval, a thousand waiting workers on one machine kept its cores
+/// busy.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(1);
-/// Packets within this machine that are acknowledged together. Within [`LOCAL_ACK_DELAY`] there mostly is an
-/// answer that acknowledges them by the way, and nobody is woken for nothing. One packet more than this may
-/// be sent at once from the beginning, so that no sender waits for that delay.
+/// The number of packets that are acknowledged together on local connections. A reply usually follows within
+/// [`LOCAL_ACK_DELAY`] and carries the acknowledgment, which avoids a needless wakeup. The initial congestion
+/// window is one packet larger than this, so that a sender never waits for that delay.
 const LOCAL_ACK_THRESHOLD: u32 = 20;
-/// How long an acknowledgement within this machine may be late. QUIC's default is the same (RFC 9000, section
-/// 18.2). 2 ms set a timer and woke a thread in each step, and took 2 % more processor time.
+/// The maximum acknowledgment delay on local connections, which equals QUIC's default (RFC 9000, section
+/// 18.2). A delay of 2 ms set a timer and woke a thread in every step, which cost 2% more CPU time.
 const LOCAL_ACK_DELAY: Duration = Duration::from_millis(25);
-/// Bytes kept of one handshake that waits to be accepted. Without 0-RTT it needs a few packets.
+/// The maximum number of bytes buffered for a handshake that is waiting to be accepted. Without 0-RTT, a
+/// handshake needs only a few packets.
 const INCOMING_BUFFER: u64 = 64 * 1024;
-/// One-way streams that a peer may open: the accepting side's welcome, and its offer of shared memory.
+/// The number of unidirectional streams that a peer may open: one for the accepting side's welcome, and one
+/// for its offer of shared memory.
 const ONE_WAY_STREAMS: u32 = 2;
 
-/// What peers are told when an endpoint is shut down.
+/// The close reason that peers receive when an endpoint shuts down.
 pub(crate) const SHUTTING_DOWN: &[u8] = b"the process is shutting down";
 
-/// Where a peer is.
+/// The kind of network path to a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PathKind {
-    /// On this machine.
+    /// The peer is on this node.
     Local,
-    /// Anywhere else.
+    /// The peer is on another node, and is reached directly.
     Remote,
-    /// At the other end of a tunnel.
+    /// The peer is reached through a tunnel.
     Tunnel,
 }
 
-/// Binds a socket and makes a quinn endpoint. It accepts and connects just as Windlass does with peers on
-/// this machine, but without roles, retries, frames and meters.
+/// Binds a socket and creates a bare quinn endpoint. The endpoint has the settings that Windlass uses for
+/// local peers, but no roles, retries, framing or traffic counters.
 ///
 /// # Errors
-/// When the limits contradict each other, the address cannot be bound, or there is no tokio runtime.
+/// If the limits are invalid, the address cannot be bound, or there is no tokio runtime.
 pub fn endpoint(
     address: SocketAddr,
     identity: &Identity,
@@ -71,7 +75,8 @@ pub fn endpoint(
     bind_endpoint(address, identity, limits).map(|(endpoint, _)| endpoint)
 }
 
-/// As [`endpoint`]. Also returns the limits with the socket buffer that the kernel has granted.
+/// Like [`endpoint`], but also returns the limits, with `socket_buffer` set to the size that the kernel
+/// granted.
 fn bind_endpoint(
     address: SocketAddr,
     identity: &Identity,
@@ -84,8 +89,8 @@ fn bind_endpoint(
     Ok((assemble(socket, config, server, identity, &limits)?, limits))
 }
 
-/// As [`endpoint`], at any free port, with the limits that were granted. It reaches peers over IPv4 and, if
-/// this machine has it, IPv6.
+/// Like [`endpoint`], but binds an ephemeral port and also returns the granted limits. The endpoint supports
+/// IPv4 and, if available, IPv6.
 pub(crate) fn bind_ephemeral_endpoint(
     identity: &Identity,
     limits: &Limits,
@@ -98,8 +103,8 @@ pub(crate) fn bind_ephemeral_endpoint(
     }
 }
 
-/// Binds a socket to this address. Returns it with the limits, in which the socket buffer is what the kernel
-/// has granted.
+/// Binds a socket to this address. Also returns the limits, with `socket_buffer` set to the size that the
+/// kernel granted.
 pub(crate) fn bind_socket(
     address: SocketAddr,
     limits: &Limits,
@@ -112,7 +117,7 @@ pub(crate) fn bind_socket(
     bind().map_err(|source| TransportError::Bind { address, source })
 }
 
-/// Makes an endpoint for many peers over a socket that was bound to this address.
+/// Creates an endpoint for many peers on a socket that is already bound to `address`.
 pub(crate) fn with_socket(
     socket: UdpSocket,
     address: SocketAddr,
@@ -126,12 +131,12 @@ pub(crate) fn with_socket(
     assemble(socket, config, server, identity, limits)
 }
 
-/// As [`endpoint`], over any socket, such as one end of a simulated network. The configuration is that of
-/// [`endpoint_config`], or one that draws its random numbers elsewhere. Time is tokio's, also if a test has
-/// paused it.
+/// Like [`endpoint`], but on any kind of socket, such as one end of a simulated network. `config` should come
+/// from [`endpoint_config`], optionally with a different source of randomness. The endpoint uses tokio's
+/// clock, even if a test has paused it.
 ///
 /// # Errors
-/// When the limits contradict each other, the socket has no address, or there is no tokio runtime.
+/// If the limits are invalid, the socket has no address, or there is no tokio runtime.
 pub fn with_abstract_socket(
     socket: Arc<dyn AsyncUdpSocket>,
     config: EndpointConfig,
@@ -159,10 +164,10 @@ fn runtime() -> Result<Arc<dyn Runtime>, TransportError> {
     quinn::default_runtime().ok_or(TransportError::NoRuntime)
 }
 
-/// The endpoint configuration for these limits, apart from TLS and what concerns single connections.
+/// The endpoint configuration for these limits, excluding TLS and per-connection settings.
 ///
 /// # Errors
-/// When the limits contradict each other.
+/// If the limits are invalid.
 pub fn endpoint_config(limits: &Limits) -> Result<EndpointConfig, TransportError> {
     limits.check()?;
     let mut config = EndpointConfig::default();
@@ -171,16 +176,17 @@ pub fn endpoint_config(limits: &Limits) -> Result<EndpointConfig, TransportError
     Ok(config)
 }
 
-/// As [`endpoint_config`], for the server's end of tunnels. After a restart, it resets the earlier connections.
+/// Like [`endpoint_config`], for the server side of tunnels. After a restart, the endpoint resets the
+/// previous process's connections.
 pub(crate) fn resetting_config(
     identity: &Identity,
     limits: &Limits,
 ) -> Result<EndpointConfig, TransportError> {
-    // No UDP socket has port 0, so these keys are the tunnels' own.
+    // No UDP socket has port 0, so these keys are unique to tunnels.
     Ok(ResetKeys::new(identity, 0).configure(endpoint_config(limits)?))
 }
 
-/// The configuration that accepts connections over such paths.
+/// The configuration for accepting connections over this kind of path.
 pub(crate) fn server_config(
     identity: &Identity,
     limits: &Limits,
@@ -195,7 +201,7 @@ pub(crate) fn server_config(
     Ok(config)
 }
 
-/// The configuration that opens connections over such paths.
+/// The configuration for opening connections over this kind of path.
 pub(crate) fn client_config(
     identity: &Identity,
     limits: &Limits,
@@ -213,21 +219,23 @@ fn transport_config(
     keep_alive: Duration,
     path: PathKind,
 ) -> Result<TransportConfig, TransportError> {
-    // Quinn sends batches of 10 datagrams, and 10 times the MTU must stay below 65,507 bytes (`Limits` checks
-    // it). Within a machine one datagram may be as large as such a batch, and each is sent by itself. That is
-    // as little work for the kernel, and quinn has a ninth of the packets to make, encrypt and acknowledge.
-    // The *initial* MTU stays at 1,200: a larger one fails silently on a path that cannot carry it.
+    // Quinn sends batches of 10 datagrams, so 10 times the MTU must stay below 65,507 bytes, which `Limits`
+    // checks. Within a node, a single datagram can be as large as a whole batch, and is sent individually.
+    // That costs the kernel no more work, and leaves quinn a ninth as many packets to build, encrypt and
+    // acknowledge. The *initial* MTU stays at 1,200, because a larger one fails silently on a path that
+    // cannot carry it.
     let mut mtu = MtuDiscoveryConfig::default();
     match path {
-        // Within a machine the largest datagrams hardly ever fail, so they are tried first. Quinn does so if
-        // half of the range that is left is below the minimum change. Otherwise it would search in a dozen
-        // steps, each with tens of thousands of bytes of padding, which the peer reads one by one.
+        // Within a node, the largest MTU almost always works, so it is probed first. Quinn does that if half
+        // of the remaining range is below the minimum change. Otherwise, its search would take a dozen
+        // probes, each with tens of thousands of padding bytes that the peer parses one at a time.
         PathKind::Local => {
             mtu.upper_bound(limits.local_mtu).minimum_change((limits.local_mtu - MTU_MIN) / 2 + 1)
         }
         PathKind::Remote | PathKind::Tunnel => mtu.upper_bound(limits.mtu),
     };
-    // Within a machine packets are lost only if a socket's buffer is full. So no window is larger than that.
+    // Within a node, packets are lost only when a socket buffer overflows, so the receive windows are capped
+    // at the buffer size.
     let (window_max, stream_window) = match path {
         PathKind::Local => (
             (limits.socket_buffer as u64).max(WINDOW_MIN),
@@ -269,8 +277,9 @@ fn varint(value: u64) -> Result<VarInt, TransportError> {
     VarInt::from_u64(value).map_err(TransportError::tls)
 }
 
-/// Makes a second socket at an address of this process, which gets what this peer sends. The kernel allows
-/// that only if both sockets ask for it. The first one asks only while this runs, for some microseconds.
+/// Creates a second socket on the main socket's address, which receives this peer's packets. The kernel
+/// allows that only if both sockets set `SO_REUSEADDR`. The main socket sets it only for a few microseconds
+/// during this call.
 pub(crate) fn connect_peer_socket(
     main_socket: &UdpSocket,
     own: SocketAddr,
@@ -284,30 +293,29 @@ pub(crate) fn connect_peer_socket(
     bound?;
     socket.connect(&SockAddr::from(peer))?;
     let socket = UdpSocket::from(socket);
-    // Until it was connected, the socket got what others sent, too. They send it again. What comes even now
-    // is dropped when it is read.
+    // Discard the packets that arrived before the socket was connected, which may be from other peers and
+    // will be retransmitted. Stray packets that arrive later are dropped when they are read.
     while socket.recv(&mut [0]).is_ok() {}
     Ok(socket)
 }
 
-/// From now on a socket from [`connect_peer_socket`] gets nothing, and the endpoint's own gets what this peer sends.
-/// The socket is connected to its own address, from which nobody sends.
+/// Stops a socket from [`connect_peer_socket`] from receiving, so that the peer's packets go to the main
+/// socket again. This works by connecting the socket to its own address, from which it receives no packets.
 pub(crate) fn disconnect_peer_socket(socket: &UdpSocket) -> io::Result<()> {
     socket.connect(socket.local_addr()?)
 }
 
-/// Makes a UDP socket for addresses like this one. Also returns how many bytes of received datagrams it
-/// holds: the kernel may grant only a part of the buffers asked for.
+/// Creates a UDP socket for the address family of `address`. Also returns the size of its receive buffer in
+/// bytes, since the kernel may grant less than requested.
 fn new_socket(address: SocketAddr, limits: &Limits) -> io::Result<(Socket, usize)> {
     let socket = Socket::new(Domain::for_address(address), Type::DGRAM, Some(Protocol::UDP))?;
     if address.is_ipv6() && (address.ip().is_unspecified() || address.ip().to_canonical().is_ipv4()) {
-        // [::] means every address of the machine, also those of IPv4.
+        // `[::]` should cover every address of the machine, including IPv4 addresses.
         socket.set_only_v6(false)?;
     }
     let asked = limits.socket_buffer;
     let buffers = socket.set_recv_buffer_size(asked).and_then(|()| socket.set_send_buffer_size(asked));
-    // Linux reports twice as many bytes as it grants. The other half is for its own notes on each datagram
-    // (socket(7)).
+    // Linux reports twice the granted size. The other half is for its per-datagram bookkeeping (socket(7)).
     let report_factor = if cfg!(target_os = "linux") { 2 } else { 1 };
     let granted = |size: io::Result<usize>| size.map_or(asked, |size| size / report_factor);
     let (receive, send) = (granted(socket.recv_buffer_size()), granted(socket.send_buffer_size()));

@@ -1,11 +1,13 @@
-//! Lets a restarted server tell its peers at once that their connections are gone.
+//! Lets a restarted server notify its peers immediately that their connections are gone.
 //!
-//! A process that listens at the same port with the same identity derives the same stateless reset tokens (RFC 9000,
-//! section 10.3), so its peers need not wait for the idle timeout.
+//! A process that listens on the same port with the same identity derives the same `ResetKeys`, and therefore
+//! the same stateless reset tokens (RFC 9000, section 10.3). Its peers then need not wait for the idle
+//! timeout.
 //!
-//! An endpoint must never reveal the token of a live connection of another endpoint (section 21.11). Endpoints that
-//! only open connections therefore have random keys. A server's own socket and its peer sockets mark their connection
-//! ids, and a token covers the mark. Each resets only its own ids and those of earlier processes.
+//! An endpoint must never reveal the token of another endpoint's live connection (section 21.11). Endpoints
+//! that only open connections therefore use random keys. A server's main socket and its peer sockets each
+//! prefix their connection ids with a distinct mark, which the token covers. Each endpoint resets only its
+//! own ids and those of earlier processes.
 
 use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
@@ -18,12 +20,12 @@ use ring::hmac;
 
 use crate::identity::Identity;
 
-/// The keys of all endpoints that listen at one port.
+/// The stateless reset keys that all endpoints listening on one port share.
 #[derive(Debug)]
 pub(crate) struct ResetKeys {
     token_key: Arc<hmac::Key>,
     connection_id_key: u64,
-    /// Tells this process from an earlier one.
+    /// A random number that distinguishes this process from earlier ones.
     process: u16,
     endpoints: AtomicU16,
 }
@@ -43,7 +45,7 @@ impl ResetKeys {
         }
     }
 
-    /// Configures one more endpoint.
+    /// Adds the keys and a new mark to an endpoint's configuration.
     pub(crate) fn configure(&self, mut config: EndpointConfig) -> EndpointConfig {
         let (key, mark) = (self.connection_id_key, self.next_mark());
         config
@@ -57,10 +59,10 @@ impl ResetKeys {
     }
 }
 
-/// The process, and the endpoint within it.
+/// A connection id prefix that identifies the process, and the endpoint within the process.
 type EndpointMark = [[u8; 2]; 2];
 
-/// Connection ids that begin with the mark of their endpoint.
+/// Generates connection ids that start with their endpoint's mark.
 struct MarkedIdGenerator {
     mark: EndpointMark,
     rest: HashedConnectionIdGenerator,

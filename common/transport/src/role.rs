@@ -10,7 +10,7 @@ use windlass_common::ids::{ServerId, WorkerId};
 pub enum Role {
     /// A parameter-server process.
     Server(ServerId),
-    /// A computing process.
+    /// A worker process, which computes gradients.
     Worker(WorkerId),
     /// A process that watches a run, and may ask for a checkpoint or an early end.
     Observer,
@@ -20,7 +20,7 @@ pub enum Role {
     Viewer(u32),
 }
 
-/// A text that names no role.
+/// The error for a string that is not a valid role.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("invalid role \"{0}\"; hint: use server-N, worker-N or observer")]
 pub struct RoleError(String);
@@ -28,12 +28,12 @@ pub struct RoleError(String);
 const DOMAIN: &str = ".windlass";
 
 impl Role {
-    /// The DNS name that stands for this role in a certificate, such as `server-0.windlass`.
+    /// The DNS name that represents this role in a certificate, such as `server-0.windlass`.
     pub fn dns_name(self) -> String {
         format!("{self}{DOMAIN}")
     }
 
-    /// The role that a certificate's DNS name stands for, or none.
+    /// Parses a role from a certificate's DNS name, or returns `None` if the name is not a role.
     pub(crate) fn from_dns_name(name: &str) -> Option<Self> {
         name.strip_suffix(DOMAIN)?.parse().ok()
     }
@@ -63,8 +63,8 @@ impl FromStr for Role {
             Some(("viewer", number)) => number.parse().ok().map(Self::Viewer),
             _ => None,
         };
-        // Only the form that Display writes is a role. Otherwise "server-007" and "server-+7" would be second
-        // names for one.
+        // Only the canonical form that `Display` writes is accepted. Otherwise, "server-007" and "server-+7"
+        // would be aliases for "server-7".
         role.filter(|role| role.to_string() == text).ok_or_else(|| RoleError(text.to_owned()))
     }
 }

@@ -1,11 +1,13 @@
-//! Moves large payloads between two processes of one node through memory that they share.
+//! Transfers large payloads between two processes of one node through shared memory.
 //!
-//! A connection can have a window with a set of pages for each direction. A sender copies bytes into free pages, and
-//! writes their position to its QUIC stream. The receiver frees the pages when it has read them. Headers, ordering and
-//! liveness remain with QUIC, and so does any payload for which the window has no room.
+//! A connection can have a `Window`, which is a shared memory region with a set of pages for each direction.
+//! A sender (`RecordWriter`) copies bytes into free pages, and writes their position to its QUIC stream. The
+//! receiver (`RecordReader`) frees the pages once they have been read. QUIC still handles headers, ordering
+//! and liveness, and carries any payload for which the window has no room.
 //!
-//! The peer can write to the window at any time. Positions and lengths therefore come only from the stream, and are
-//! checked. A faulty peer can corrupt the payloads of its own connection, as it could over QUIC, but nothing else.
+//! The peer can write to the window at any time. Positions and lengths therefore come only from the stream,
+//! and are validated. A faulty peer can corrupt the payloads of its own connection, as it could over QUIC,
+//! but nothing else.
 
 // Only Linux can create a window.
 #![cfg_attr(not(target_os = "linux"), allow(dead_code))]

@@ -1,4 +1,7 @@
-//! Builds the two TLS configurations of an identity: TLS 1.3 only, both sides verified against the run's CA.
+//! Builds the server and client TLS configurations for an identity.
+//!
+//! Only TLS 1.3 is allowed, and each side verifies the other against the run's certificate authority. The
+//! ALPN identifier carries the protocol version and the `Service` that the connection is for.
 
 use std::sync::Arc;
 
@@ -14,7 +17,7 @@ use crate::ciphers::provider;
 use crate::error::TransportError;
 use crate::identity::Identity;
 
-/// What a connection is for.
+/// The purpose of a connection, which is negotiated through ALPN.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Service {
     Training,
@@ -23,7 +26,8 @@ pub(crate) enum Service {
 }
 
 impl Service {
-    /// The application protocol: peers of another version are refused in the handshake.
+    /// Returns the ALPN identifier. It includes the protocol version, so the handshake rejects peers with
+    /// another version.
     pub(crate) fn alpn(self) -> Vec<u8> {
         let suffix = if self == Self::Registry { "-registry" } else { "" };
         format!("windlass{suffix}/{PROTOCOL}").into_bytes()
@@ -48,8 +52,8 @@ impl ResolvesClientCert for CurrentCertificate {
     }
 }
 
-/// The accepting side. Sessions are never resumed, since a connection lasts for the run, and each is verified
-/// in full.
+/// Builds the configuration for accepting connections. Session resumption is disabled, since a connection
+/// lasts for the whole run, so every connection is verified in full.
 pub(crate) fn server(identity: &Identity) -> Result<QuicServerConfig, TransportError> {
     QuicServerConfig::try_from(rustls_server_config(identity, provider())?).map_err(TransportError::tls)
 }
@@ -73,7 +77,7 @@ fn rustls_server_config(
     Ok(config)
 }
 
-/// The connecting side.
+/// Builds the configuration for opening connections.
 pub(crate) fn client(identity: &Identity, service: Service) -> Result<QuicClientConfig, TransportError> {
     QuicClientConfig::try_from(rustls_client_config(identity, service, provider())?)
         .map_err(TransportError::tls)
@@ -114,7 +118,7 @@ mod tests {
     use crate::ciphers::SUITES;
     use crate::{Role, RunAuthority};
 
-    /// Passes on what one side has to say, up to its next keys, until it has no more.
+    /// Forwards all pending handshake bytes from one side to the other, one encryption level at a time.
     fn forward_handshake(from: &mut Connection, to: &mut Connection) {
         loop {
             let mut bytes = Vec::new();
@@ -126,7 +130,7 @@ mod tests {
         }
     }
 
-    /// The cipher suite that a server and a worker agree on when they offer these.
+    /// Returns the cipher suite that a server and a worker with these providers negotiate.
     fn negotiated_suite(server: Arc<CryptoProvider>, worker: Arc<CryptoProvider>) -> Option<CipherSuite> {
         let authority = RunAuthority::new("agreed").unwrap();
         let identity = |role| authority.issue(role).unwrap();

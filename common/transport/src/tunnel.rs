@@ -26,26 +26,28 @@ pub use dial::{TunnelError, probe, proxy_for};
 pub use listener::{TunnelListener, TunnelTrust, UNAUTHENTICATED_MAX};
 pub use outer_tls::WebCertificate;
 
-/// An address that begins with this is reached through a tunnel: `wss://host:port`.
+/// The prefix of addresses that are reached through a tunnel, as in `wss://host:port`.
 pub const SCHEME: &str = "wss://";
 
-/// The path of the WebSocket request, which the token follows in hexadecimal.
+/// The path prefix of the WebSocket request. The tunnel's token follows it in hexadecimal.
 const PATH: &str = "/windlass/";
-/// The longest message. A datagram is shorter.
+/// The maximum size of a WebSocket message, which is larger than any datagram.
 const MESSAGE_BYTES_MAX: usize = 8 << 10;
-/// Datagrams that may wait in each direction. Further ones are dropped, which slows QUIC down.
+/// The maximum number of queued datagrams in each direction. Further ones are dropped, which slows QUIC down.
 const QUEUE_MAX: usize = 512;
-/// A datagram that has waited this long is dropped too, so that a slow link does not delay heartbeats.
+/// The maximum time that a datagram may be queued. Older ones are dropped, so that a slow link does not delay
+/// heartbeats.
 const QUEUE_DELAY_MAX: Duration = Duration::from_millis(500);
-/// The longest pause in a tunnel. QUIC sends a keep-alive well within it.
+/// The time without incoming messages after which a tunnel is closed. QUIC sends a keep-alive well within it.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// A datagram to be sent, and since when it has waited.
+/// An outgoing datagram, with the time at which it was queued.
 type QueuedDatagram = (Instant, Bytes);
 /// A datagram that has arrived, and its sender.
 type ReceivedDatagram = (SocketAddr, Bytes);
 
-/// The peer address that stands for a tunnel. It is a unique local IPv6 address (RFC 4193), and is never routed.
+/// Returns the peer address that represents a tunnel. It is a unique local IPv6 address (RFC 4193), and is
+/// never routed.
 fn synthetic_address(token: u128) -> SocketAddr {
     (Ipv6Addr::from(0xfd << 120 | token >> 8), 1).into()
 }
@@ -55,7 +57,7 @@ fn websocket_config() -> WebSocketConfig {
     WebSocketConfig::default().read_buffer_size(32 << 10).max_message_size(limit).max_frame_size(limit)
 }
 
-/// Moves datagrams in both directions, until the WebSocket ends or is silent, or `outgoing` is closed.
+/// Relays datagrams in both directions, until the WebSocket closes or times out, or `outgoing` is closed.
 async fn relay(
     stream: WebSocketStream<impl AsyncRead + AsyncWrite + Unpin>,
     outgoing: &mut mpsc::Receiver<QueuedDatagram>,

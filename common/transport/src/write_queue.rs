@@ -19,7 +19,7 @@ pub(crate) struct WriteQueue(Mutex<Vec<Arc<Writer>>>);
 #[derive(Debug)]
 struct Writer {
     is_urgent: bool,
-    /// Whether it may be able to write, and has not tried since.
+    /// Whether the writer is new, or quinn has woken it since its last attempt, so that a write may succeed.
     is_ready: AtomicBool,
     task: Mutex<Waker>,
 }
@@ -32,7 +32,7 @@ impl Wake for Writer {
 }
 
 impl WriteQueue {
-    /// Performs a write when it is its turn.
+    /// Runs `write`, letting any ready writers ahead of it in the queue go first.
     pub(crate) async fn write<T>(&self, is_urgent: bool, write: impl Future<Output = T>) -> T {
         let (mut write, mut slot) = (pin!(write), None::<QueueSlot<'_>>);
         poll_fn(|context| {
@@ -75,7 +75,7 @@ struct QueueSlot<'a> {
 }
 
 impl QueueSlot<'_> {
-    /// Whether this is the first writer that is due. If so, it no longer is.
+    /// Returns whether this is the first ready writer in the queue, and if so, clears its ready flag.
     fn take_turn(&self) -> bool {
         let queue = lock(&self.queue.0);
         first_ready(&queue).is_some_and(|first| Arc::ptr_eq(first, &self.writer))

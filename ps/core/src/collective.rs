@@ -1,8 +1,11 @@
-//! Collects the chunks of one group's collective calls on one shard, and decides when each is complete.
+//! Collects the chunks of one group's collective calls on one shard, and decides when each chunk is complete.
 //!
-//! A chunk is complete when every member has sent it or has finished training. Its result is retained until each
-//! member has acknowledged it, so a retry gets the same result and counts once. A mismatch is also found only when
-//! every member has arrived: all members then fail the same call, and their sequence numbers stay aligned.
+//! `GroupCalls` holds one `ChunkContribution` per member and chunk. A chunk is complete when every member has
+//! sent it or has finished training. Its result is retained until each member has acknowledged it, so a retry
+//! gets the same result and counts only once.
+//!
+//! Mismatched calls are also reported only after every member has arrived. All members then fail the same
+//! call, and their sequence numbers stay aligned.
 
 mod combine;
 mod mismatch;
@@ -25,18 +28,19 @@ pub(crate) use sum::PartialSum;
 use crate::shard::{Effect, Reply};
 use crate::{SessionId, Time};
 
-/// Most streams on which one contribution waits for its result. Retries come on new streams.
+/// The maximum number of streams on which one contribution waits for its result. Retries arrive on new
+/// streams.
 const SESSIONS_MAX: usize = 8;
 
 /// Whether a member can still take part in calls.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum MemberState {
     Present,
-    /// It has finished the current training.
+    /// The member has finished the current training stage.
     Finished,
-    /// It has left the groups that need all their members.
+    /// The member has left the groups that require all their members.
     Exiting,
-    /// It has left the run, or is idle and has moved on.
+    /// The member has left the run, or is idle and has moved on.
     Gone,
 }
 
@@ -47,7 +51,7 @@ pub(crate) struct ChunkContribution {
     /// The decoded elements, possibly followed by other data. Empty if the chunk has none.
     pub(crate) elements: Arc<Vec<f32>>,
     pub(crate) opaque: Blob,
-    /// The sum that contains its elements, if they came through its node's server.
+    /// The sum that includes this member's elements, if they were sent through the server on its node.
     pub(crate) partial_sum: Option<PartialSum>,
     pub(crate) sessions: Vec<SessionId>,
     pub(crate) arrived_at: Time,
@@ -60,7 +64,7 @@ impl ChunkContribution {
     }
 }
 
-/// A chunk that all members have sent, and that is yet to be answered.
+/// A chunk that all members have sent, and whose result has not been computed yet.
 #[derive(Debug)]
 pub(crate) struct CompleteChunk(BTreeMap<WorkerId, ChunkContribution>);
 
@@ -97,14 +101,14 @@ impl ChunkOutcome {
     }
 }
 
-/// The calls of one group in one stage.
+/// The state of one group's collective calls during one stage.
 #[derive(Debug, Default)]
 pub(crate) struct GroupCalls {
-    /// The node of each worker, or nothing if contributions are added in order of rank.
+    /// The node of each worker. Empty if contributions are summed in rank order instead of by node.
     worker_nodes: Arc<[u32]>,
-    /// Each member has the results of all its chunks before this position.
+    /// For each member, the position before which it has received all results.
     acknowledged: BTreeMap<WorkerId, ChunkPosition>,
-    /// The chunks that wait for members, by index.
+    /// The chunks that still lack contributions, by chunk index.
     open_chunks: BTreeMap<u32, BTreeMap<WorkerId, ChunkContribution>>,
     /// The results that each member has not acknowledged.
     retained_results: BTreeMap<WorkerId, BTreeMap<ChunkPosition, Result<Arc<ChunkOutcome>, Reject>>>,
@@ -153,7 +157,8 @@ impl GroupCalls {
         Ok(())
     }
 
-    /// Frees what a member no longer needs. Returns the furthest position that it has acknowledged.
+    /// Frees the results and chunks that a member no longer needs. Returns the furthest position that the
+    /// member has acknowledged.
     fn acknowledge(&mut self, worker: WorkerId, position: ChunkPosition) -> ChunkPosition {
         let furthest = self.acknowledged.entry(worker).or_default();
         let is_new_call = position.0 > furthest.0;
@@ -172,19 +177,21 @@ impl GroupCalls {
         self.open_chunks.retain(|_, open| !open.is_empty());
     }
 
-    /// The indices of the chunks that wait for members.
+    /// The indices of the chunks that still lack contributions.
     pub(crate) fn open_indices(&self) -> Vec<u32> {
         self.open_chunks.keys().copied().collect()
     }
 
-    /// Removes and returns a chunk if it is complete. A chunk that can never succeed is failed for its senders.
+    /// Removes and returns a chunk if it is complete. If the chunk can never succeed, its senders receive an
+    /// error.
     pub(crate) fn take_if_complete(
         &mut self,
         index: u32,
         presence: impl Fn(WorkerId) -> MemberState,
         out: &mut Vec<Effect>,
     ) -> Option<CompleteChunk> {
-        // A worker that has finished has completed all its calls, so what remains of it is left over from a failed one.
+        // A finished worker has completed all its calls, so any remaining contribution is left over from a
+        // failed call.
         let open = self.open_chunks.get_mut(&index)?;
         open.retain(|&worker, _| presence(worker) != MemberState::Finished);
         if open.is_empty() {
@@ -201,7 +208,7 @@ impl GroupCalls {
         }
     }
 
-    /// Whether a chunk succeeds or fails; `None` while it waits.
+    /// Decides whether a chunk succeeds or fails. Returns `None` if the chunk must keep waiting.
     fn verdict(
         &self,
         index: u32,
@@ -223,8 +230,9 @@ impl GroupCalls {
         if missing_members(open, &presence).next().is_some() {
             return None;
         }
-        // Only chunk 0 fails calls that differ. A member that heard of it from another shard first would move on, and
-        // withdraw its chunk 0. Later chunks may also be left over from a failed call, until their senders replace them.
+        // Mismatched calls are reported only on chunk 0. A member that received the error from another shard
+        // first would move on and withdraw its chunk 0. Later chunks may also be left over from a failed
+        // call, until their senders replace them.
         if index > 0 && open.values().any(|own| own.chunk.call != *call) {
             return None;
         }
@@ -288,7 +296,7 @@ impl GroupCalls {
         }
     }
 
-    /// Fails the chunks that a member has waited for longer than its timeout.
+    /// Fails each chunk for which a member has waited longer than that member's timeout.
     pub(crate) fn expire(
         &mut self,
         now: Time,
@@ -311,8 +319,9 @@ impl GroupCalls {
         }
     }
 
-    /// Forgets the earlier incarnation of a worker. If that took part and `is_needed` is set, no further call of this
-    /// group can succeed: the worker may count its calls from 0 again.
+    /// Discards the state of a worker's previous incarnation. If that incarnation took part in a call and
+    /// `is_needed` is set, no further call of this group can succeed, because the worker may number its calls
+    /// from 0 again.
     pub(crate) fn on_worker_rejoined(&mut self, worker: WorkerId, is_needed: bool) {
         if self.acknowledged.remove(&worker).is_some() && is_needed {
             self.desynced_worker.get_or_insert(worker);
@@ -321,7 +330,7 @@ impl GroupCalls {
         self.drop_open(|sender, _| sender == worker);
     }
 
-    /// Notes that a stream has ended. Its contributions still count.
+    /// Records that a stream has closed. The contributions that arrived on it still count.
     pub(crate) fn on_session_closed(&mut self, session: SessionId) {
         for own in self.open_chunks.values_mut().flat_map(BTreeMap::values_mut) {
             own.sessions.retain(|known| *known != session);
@@ -333,7 +342,8 @@ impl GroupCalls {
         self.open_chunks.values().flat_map(BTreeMap::values).flat_map(|own| own.sessions.iter().copied())
     }
 
-    /// The members that wait for others, each with its first open chunk and what that waits for.
+    /// The members that are blocked on other members, each with its first open chunk and the reason for the
+    /// wait.
     pub(crate) fn waiting_members(
         &self,
         presence: impl Fn(WorkerId) -> MemberState,
@@ -350,7 +360,7 @@ impl GroupCalls {
         waiting
     }
 
-    /// The bytes of contributions and results that are held.
+    /// The total size in bytes of the stored contributions and results.
     pub(crate) fn bytes(&self) -> u64 {
         let open = self.open_chunks.values().flat_map(BTreeMap::values);
         let open: usize = open.map(ChunkContribution::bytes).sum();

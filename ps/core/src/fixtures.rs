@@ -1,9 +1,9 @@
-//! Makes a small plan for tests, which they change where they need another.
+//! Builds a small plan that tests can adjust to their needs.
 
 use windlass_common::layout::{Initializer, Variable};
 use windlass_common::plan::{Clients, Cluster, Data, FORMAT, Membership, Mode, Model, Plan, Training};
 
-/// One variable of 8192 values, on servers with a shard each; its membership is fixed.
+/// A plan with one variable of 8192 parameters, one shard per server, and fixed membership.
 pub(crate) fn plan(mode: Mode, servers: u32, workers: u32) -> Plan {
     Plan {
         format: FORMAT,

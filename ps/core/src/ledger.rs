@@ -1,8 +1,11 @@
-//! Remembers how far each worker has come, and the outcomes of its last pushes.
+//! Tracks each worker's progress on a shard and the outcomes of its recent pushes, so that a push takes
+//! effect only once.
 //!
-//! Worker, incarnation and sequence name a push. Only the next sequence is taken. A lower one is answered
-//! with its outcome, and a higher one is refused with the number that is expected. The memory per worker is
-//! constant.
+//! A push is identified by its worker, incarnation and sequence number. `Ledger` accepts only the next
+//! sequence number. A lower number is a retry, which is answered with the recorded outcome. A higher number
+//! is rejected with an error that states the expected one.
+//!
+//! Memory use per worker is constant. A checkpoint stores one `LedgerRow` per worker.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -10,61 +13,61 @@ use serde::{Deserialize, Serialize};
 use windlass_common::ids::{Incarnation, MembershipVersion, Sequence, Step, WorkerId};
 use windlass_common::wire::{Member, Outcome, Reject, ResumePoint, WorkerClock};
 
-/// Outcomes remembered per worker beyond those of pushes that may be held at once. A worker repeats only
-/// pushes without an acknowledgement, and it has fewer than this many of those.
+/// The number of outcomes retained per worker, in addition to those of the pushes that may be held at the
+/// same time. A worker retries only unacknowledged pushes, and always has fewer than this many.
 pub const OUTCOMES_MAX: usize = 8;
 
-/// What a checkpoint remembers of one worker. Held pushes belong to no checkpoint.
+/// One worker's ledger state, as saved in a checkpoint. Held pushes are never part of a checkpoint.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LedgerRow {
     /// The worker.
     pub worker: WorkerId,
-    /// Whether it took part.
+    /// Whether the worker was a member.
     pub member: bool,
-    /// Its incarnation.
+    /// The worker's incarnation.
     pub incarnation: Incarnation,
-    /// The number of its next push.
+    /// The sequence number of the worker's next push.
     pub sequence: Sequence,
-    /// The step of its next push.
+    /// The step of the worker's next push.
     pub step: Step,
-    /// Steps settled.
+    /// The number of the worker's settled steps.
     pub clock: Step,
-    /// The outcomes of its last pushes, the newest last.
+    /// The outcomes of the worker's recent pushes, from oldest to newest.
     pub outcomes: Vec<Outcome>,
 }
 
-/// What is to be done with a push, by its number.
+/// The classification of an incoming push, based on its sequence number.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Admission {
-    /// It is the next one.
+    /// The push has the next expected sequence number.
     New,
-    /// It has been taken before, and is held.
+    /// The push is a retry of one that is still held.
     Held,
-    /// It has been taken before, with this outcome.
+    /// The push is a retry of one that was settled with this outcome.
     Settled(Outcome),
-    /// It is refused.
+    /// The push is rejected for this reason.
     Rejected(Reject),
 }
 
-/// The progress of each worker.
+/// A shard's record of each worker's membership, clock and recent push outcomes.
 #[derive(Clone, Debug)]
 pub struct Ledger {
-    /// Outcomes remembered per worker.
+    /// The number of outcomes retained per worker.
     outcomes_max: usize,
     membership: MembershipVersion,
     entries: BTreeMap<WorkerId, WorkerClock>,
-    /// Number of members that are yet to push.
+    /// The number of members that have not finished pushing.
     training_count: usize,
 }
 
 impl Ledger {
-    /// A ledger without members. It remembers this many outcomes per worker, which must be more than the
-    /// pushes that the worker may have held at once.
+    /// Creates a ledger without members. It retains `outcomes_max` outcomes per worker, which must exceed the
+    /// number of pushes that may be held for one worker at the same time.
     pub fn new(outcomes_max: usize) -> Self {
         Self::from_entries(outcomes_max, MembershipVersion(0), BTreeMap::new())
     }
 
-    /// The ledger of a checkpoint. Its workers take part again once they have joined again.
+    /// Restores a ledger from a checkpoint. Its workers become members again only when they rejoin.
     pub fn restored(outcomes_max: usize, rows: &[LedgerRow]) -> Self {
         let entry = |row: &LedgerRow| WorkerClock {
             worker: row.worker,
@@ -89,14 +92,17 @@ impl Ledger {
         ledger
     }
 
-    /// Outcomes remembered per worker. No worker has more pushes held at once.
+    /// The number of outcomes retained per worker. This also limits how many of a worker's pushes can be held
+    /// at the same time.
     pub fn outcomes_max(&self) -> usize {
         self.outcomes_max
     }
 
-    /// What a checkpoint remembers. If the last pushes of a worker are held, they count as not taken, and its
-    /// next push is for the step in `held`: how many of them have arrived may differ from shard to shard. A
-    /// push that is held while a later one is settled is void.
+    /// Returns the rows to save in a checkpoint.
+    ///
+    /// If a worker's most recent pushes are held, they are treated as never received, because the number that
+    /// has arrived may differ between shards. The worker's next push is then for the step that `held`
+    /// returns. A held push that precedes a settled one is saved as void.
     pub fn rows(&self, held: impl Fn(WorkerId) -> Option<Step>) -> Vec<LedgerRow> {
         let row = |(&worker, entry): (&WorkerId, &WorkerClock)| {
             let trailing_held = entry.outcomes.iter().rev().take_while(|o| o.is_none()).count();
@@ -120,7 +126,7 @@ impl Ledger {
         self.entries.values().cloned().collect()
     }
 
-    /// A ledger with the state that another one has of each worker.
+    /// Creates a ledger from the worker states that another ledger's `clocks` returned.
     pub fn from_clocks(outcomes_max: usize, membership: MembershipVersion, clocks: Vec<WorkerClock>) -> Self {
         Self::from_entries(
             outcomes_max,
@@ -129,13 +135,14 @@ impl Ledger {
         )
     }
 
-    /// Notes that no worker takes part until it has joined again.
+    /// Marks every worker as a non-member until it rejoins.
     pub fn clear_membership(&mut self) {
         self.entries.values_mut().for_each(|entry| entry.is_member = false);
         self.recount_training();
     }
 
-    /// Takes back the last push of a worker, if it is held. The worker's next push is for `step` again.
+    /// Undoes the acceptance of a worker's last push, if that push is held. The worker's next push is then
+    /// for `step` again.
     ///
     /// # Panics
     /// If the worker has never been a member.
@@ -146,7 +153,7 @@ impl Ledger {
         }
     }
 
-    /// For each worker the first push that has not been settled.
+    /// For each worker, the sequence number that follows its latest settled push.
     pub fn first_unsettled(&self) -> impl Iterator<Item = (WorkerId, Sequence)> + '_ {
         self.entries.iter().map(|(&worker, entry)| {
             let open = entry.outcomes.iter().rev().take_while(|o| o.is_none()).count() as u64;
@@ -154,8 +161,8 @@ impl Ledger {
         })
     }
 
-    /// Sets the workers that take part from now on. Those in `departed` have left, each under an incarnation
-    /// that nobody has. Returns the workers that are new, came back or left.
+    /// Replaces the set of members. The workers in `departed` have left, and each has been given an unused
+    /// incarnation. Returns the workers whose incarnation has changed because they joined, rejoined or left.
     pub fn set_members(
         &mut self,
         membership: MembershipVersion,
@@ -190,7 +197,7 @@ impl Ledger {
         self.training_count = self.training_members().count();
     }
 
-    /// The membership version known here.
+    /// The latest membership version that this shard has received.
     pub fn membership(&self) -> MembershipVersion {
         self.membership
     }
@@ -200,8 +207,10 @@ impl Ledger {
         self.member_entries().map(|(worker, _)| worker)
     }
 
-    /// Notes that a worker has done its part. It stays so in every incarnation: shards would otherwise hear at
-    /// different times that it trains again, and close steps with different pushes.
+    /// Records that a worker has finished pushing.
+    ///
+    /// The mark persists across incarnations. Otherwise the shards would learn at different times that the
+    /// worker is training again, and would close steps with different pushes.
     pub fn mark_done(&mut self, worker: WorkerId) {
         if let Some(entry) = self.entries.get_mut(&worker) {
             entry.is_done = true;
@@ -209,13 +218,14 @@ impl Ledger {
         }
     }
 
-    /// Starts a stage, in which every worker takes part again.
+    /// Marks every worker as not done, at the start of a stage.
     pub fn clear_done(&mut self) {
         self.entries.values_mut().for_each(|entry| entry.is_done = false);
         self.recount_training();
     }
 
-    /// Advances every worker to the furthest clock, so that none starts a training behind the others.
+    /// Advances every worker to the highest clock, so that no worker starts a training stage behind the
+    /// others.
     pub fn align_clocks(&mut self) {
         let furthest = self.entries.values().map(|entry| entry.clock).max().unwrap_or_default();
         for entry in self.entries.values_mut() {
@@ -223,22 +233,22 @@ impl Ledger {
         }
     }
 
-    /// Whether a worker has done its part.
+    /// Whether a worker has finished pushing.
     pub fn is_done(&self, worker: WorkerId) -> bool {
         self.entries.get(&worker).is_some_and(|entry| entry.is_done)
     }
 
-    /// The members that are yet to push, in order of rank.
+    /// The members that have not finished pushing, in rank order.
     pub fn training_members(&self) -> impl Iterator<Item = WorkerId> + '_ {
         self.member_entries().filter(|(_, entry)| !entry.is_done).map(|(worker, _)| worker)
     }
 
-    /// Number of members that are yet to push.
+    /// The number of members that have not finished pushing.
     pub fn training_count(&self) -> usize {
         self.training_count
     }
 
-    /// Whether this worker takes part now.
+    /// Whether this worker is currently a member.
     pub fn is_member(&self, worker: WorkerId) -> bool {
         self.entries.get(&worker).is_some_and(|e| e.is_member)
     }
@@ -247,36 +257,37 @@ impl Ledger {
         self.entries.iter().filter(|(_, entry)| entry.is_member).map(|(worker, entry)| (*worker, entry))
     }
 
-    /// The incarnation in which a worker is known.
+    /// The latest known incarnation of a worker.
     pub fn incarnation(&self, worker: WorkerId) -> Option<Incarnation> {
         self.entries.get(&worker).map(|e| e.incarnation)
     }
 
-    /// Steps settled by a worker.
+    /// The number of a worker's settled steps.
     pub fn clock(&self, worker: WorkerId) -> Option<Step> {
         self.entries.get(&worker).map(|e| e.clock)
     }
 
-    /// The push that a worker would make next.
+    /// The sequence number and step of the next push expected from a worker.
     pub fn next_push(&self, worker: WorkerId) -> Option<ResumePoint> {
         self.entries.get(&worker).map(|e| e.next)
     }
 
-    /// The member with the lowest clock among those that are yet to push; of several the first by rank.
+    /// The member with the lowest clock among those that have not finished pushing. Ties go to the lowest
+    /// rank.
     pub fn slowest(&self) -> Option<(WorkerId, Step)> {
         let training = self.member_entries().filter(|(_, entry)| !entry.is_done);
         training.map(|(w, e)| (w, e.clock)).min_by_key(|&(w, clock)| (clock, w))
     }
 
-    /// The lowest clock of all members but this one.
+    /// The lowest clock among all members other than `worker`.
     pub fn slowest_clock_excluding(&self, worker: WorkerId) -> Option<Step> {
         self.member_entries().filter(|(w, _)| *w != worker).map(|(_, e)| e.clock).min()
     }
 
-    /// Whether requests of this worker in this incarnation are accepted.
+    /// Checks that requests from this incarnation of a worker may be accepted.
     ///
     /// # Errors
-    /// Says why it is not.
+    /// If the incarnation is stale or has not been admitted, or the worker is not a member.
     pub fn check_incarnation(&self, worker: WorkerId, incarnation: Incarnation) -> Result<(), Reject> {
         match self.entries.get(&worker) {
             Some(entry) if entry.incarnation == incarnation && entry.is_member => Ok(()),
@@ -287,7 +298,7 @@ impl Ledger {
         }
     }
 
-    /// What is to be done with a push of a worker whose requests are accepted.
+    /// Classifies a push by its sequence number. The worker must already have passed `check_incarnation`.
     ///
     /// # Panics
     /// If the worker has never been a member.
@@ -298,7 +309,7 @@ impl Ledger {
             return Admission::Rejected(Reject::SequenceGap { expected, found: sequence });
         }
         if sequence == expected {
-            // A new push displaces the oldest outcome, which has to be known by then.
+            // A new push evicts the oldest entry, which must already be settled.
             if entry.outcomes.len() == self.outcomes_max && entry.outcomes.front() == Some(&None) {
                 let limit = self.outcomes_max as u64;
                 return Admission::Rejected(Reject::TooManyHeld { worker, limit });
@@ -316,7 +327,8 @@ impl Ledger {
         }
     }
 
-    /// Takes the next push of a worker, whose outcome comes later. The push after it is for step `next`.
+    /// Accepts a worker's next push, whose outcome is recorded later. The following push will be for step
+    /// `next`.
     ///
     /// # Panics
     /// If the worker has never been a member.
@@ -330,10 +342,10 @@ impl Ledger {
         entry.next = ResumePoint { sequence: entry.next.sequence.next(), step: next };
     }
 
-    /// Records the outcome of a push that was taken. The worker's clock is now `clock`.
+    /// Records the outcome of an accepted push, and advances the worker's clock to at least `clock`.
     ///
     /// # Panics
-    /// If the push was not taken, or its outcome is known already: a push takes effect once.
+    /// If the push was not accepted, or already has an outcome. A push takes effect only once.
     pub fn settle(&mut self, worker: WorkerId, sequence: Sequence, outcome: Outcome, clock: Step) {
         let entry = self.entry_mut(worker);
         let age = (entry.next.sequence.0 - sequence.0) as usize;
@@ -344,8 +356,7 @@ impl Ledger {
         entry.clock = entry.clock.max(clock);
     }
 
-    /// Sets the step of a worker's next push back to an earlier one: what the worker had pushed for that is
-    /// void.
+    /// Rewinds the step of a worker's next push to `step`, because its earlier push for that step is void.
     ///
     /// # Panics
     /// If the worker has never been a member.
@@ -353,8 +364,8 @@ impl Ledger {
         self.entry_mut(worker).next.step = step;
     }
 
-    /// Settles a worker that came back or has left at `next`. The pushes below it that this shard lacks are
-    /// void; returns them.
+    /// Advances a worker that has rejoined or left to the resume point `next`. Earlier pushes that this shard
+    /// never received are settled as void, and returned.
     ///
     /// # Panics
     /// If the worker has never been a member.
@@ -368,8 +379,8 @@ impl Ledger {
         }
         let entry = self.entry_mut(worker);
         entry.next.step = next.step;
-        // A worker that joins when others are further begins with their step, and nobody waits for the steps
-        // before.
+        // A worker that joins late starts at the other workers' step, so they must not wait for its earlier
+        // steps.
         entry.clock = entry.clock.max(next.step);
         missing
     }

@@ -1,7 +1,17 @@
-//! Decides when a push counts and when a pull may be answered.
+//! The decision logic of the parameter server: when a push is applied, and when a pull may be answered.
 //!
-//! [`shard::Shard`] and [`coordinator::Coordinator`] take events and give effects: no IO, no clock, no
-//! threads. The shell around them brings the time, carries messages and writes files.
+//! - [`shard::Shard`] owns one part of the model. It holds the parameters in a `store`, deduplicates pushes
+//!   with a `ledger`, and follows the `rules` of the training mode.
+//! - [`coordinator::Coordinator`] makes the run-wide decisions about membership, step cohorts, checkpoints
+//!   and recovery.
+//! - `replica` keeps a shard's standby identical to its primary.
+//!
+//! Shards and the coordinator are state machines that consume events and produce effects. They perform no
+//! I/O, read no clock and start no threads. The surrounding *shell* supplies the time, delivers messages and
+//! writes files.
+//!
+//! A push takes effect at most once on each shard, however often it is retried, and a checkpoint includes the
+//! same pushes on every shard.
 
 mod collective;
 pub mod coordinator;
@@ -12,7 +22,7 @@ pub mod replica;
 pub mod residuals;
 pub mod rules;
 pub mod shard;
-// It reads the CPU time of a thread from /proc.
+// These tests read a thread's CPU time from /proc.
 #[cfg(test)]
 #[cfg(target_os = "linux")]
 mod scaling_tests;
@@ -20,24 +30,24 @@ pub mod store;
 
 pub use collective::node_sums;
 
-/// A point in time: microseconds since 1970, as the shell tells it.
+/// A point in time, in microseconds since the Unix epoch, as supplied by the shell.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Time(pub u64);
 
 impl Time {
-    /// This many seconds later.
+    /// Returns the time that is `seconds` later.
     #[must_use]
     pub fn plus_seconds(self, seconds: u64) -> Self {
         Self(self.0.saturating_add(seconds.saturating_mul(1_000_000)))
     }
 
-    /// Whole seconds since an earlier point; 0 if it is not earlier.
+    /// Returns the whole seconds elapsed since `earlier`, or 0 if `earlier` is in the future.
     pub fn seconds_since(self, earlier: Self) -> u64 {
         self.0.saturating_sub(earlier.0) / 1_000_000
     }
 }
 
-/// The destination of an answer: a stream of frames. The shell numbers the streams and never uses a number
-/// again.
+/// Identifies a stream of frames to which replies can be sent. The shell numbers the streams, and never
+/// reuses a number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SessionId(pub u64);

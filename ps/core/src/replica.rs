@@ -1,10 +1,13 @@
-//! Keeps a standby equal to its primary: what the primary may show, and what the standby accepts.
+//! Implements primary-standby replication: which outputs the primary may release, and which log entries the
+//! standby accepts.
 //!
-//! The primary sends its standby a numbered log of everything that changes the shard. Once the standby has
-//! the whole state, the effects of the primary wait until the standby has confirmed the entries before them
-//! ([`ReplicationGate`]). The standby applies the same entries in the same order, and refuses those of another lineage
-//! ([`Standby`]). A new lineage begins before a standby is promoted. So the former primary can show nothing
-//! any more: it is fenced off.
+//! The primary sends its standby a numbered log of every change to the shard. Once the standby has the full
+//! state, [`ReplicationGate`] delays each of the primary's effects until the standby has confirmed the log
+//! entries that precede it.
+//!
+//! [`Standby`] applies the same entries in the same order, and rejects entries from another lineage. A new
+//! lineage starts before a standby is promoted. This fences off the former primary, which can no longer get
+//! the confirmations that it needs to expose any new state.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -17,44 +20,44 @@ use crate::shard::{Effect, ReplicationError, Reply, Shard, WAITING_NOTICE_INTERV
 use crate::store::PushedGradient;
 use crate::{SessionId, Time};
 
-/// What a gate does with an effect.
+/// The replication gate's decision on whether an effect may be executed now.
 #[derive(Debug)]
 pub enum GateDecision {
-    /// It may be carried out.
+    /// The effect may be executed immediately.
     Proceed(Effect),
-    /// The values may be sent, except for their end, which waits. No worker uses values without their end.
-    /// Later replies to this session follow behind it.
+    /// The parameters may be sent, but the tail of the message must wait for confirmation. A worker never
+    /// uses parameters until the tail arrives. Later replies on this session are queued behind the tail.
     SendAllButTail(SessionId, Reply),
-    /// It waits.
+    /// The gate retains the effect until the standby confirms the preceding log entries.
     Defer,
 }
 
-/// Something that has waited at a gate, and waits no longer.
+/// An output that the replication gate delays, and releases after the standby's confirmation.
 #[derive(Debug)]
 pub enum DeferredOutput {
-    /// It may be carried out.
+    /// The effect may now be executed.
     Effect(Effect),
-    /// The end of the values that this session was sent may follow.
+    /// The tail of the parameters that were partially sent on this session may now be sent.
     ReplyTail(SessionId),
 }
 
-/// Holds the effects of a primary back, in order, until its standby has confirmed the log entries before
-/// them.
+/// Delays a primary's effects, in order, until its standby has confirmed the log entries that precede them.
 #[derive(Debug, Default)]
 pub struct ReplicationGate {
-    /// The numbers of the last entry that was sent, and of the last that was confirmed.
+    /// The number of the last log entry sent. `last_confirmed` is the last one that the standby has
+    /// confirmed.
     last_sent: u64,
     last_confirmed: u64,
     is_closed: bool,
     deferred: VecDeque<(u64, DeferredOutput)>,
-    /// Effects that wait for each session, and that no values may overtake.
+    /// For each session, the number of deferred outputs that a parameter reply must not overtake.
     blocked_sessions: BTreeMap<SessionId, u32>,
     /// When keep-alives were last sent.
     last_keep_alive_at: Time,
 }
 
 impl ReplicationGate {
-    /// Numbers the next log entry.
+    /// Allocates the number of the next log entry.
     pub fn next_entry_number(&mut self) -> u64 {
         self.last_sent += 1;
         self.last_sent
@@ -65,32 +68,34 @@ impl ReplicationGate {
         self.last_sent
     }
 
-    /// The standby has the whole state, except for entries on their way. From now on effects wait for it.
+    /// Starts delaying effects until they are confirmed. Call this once the standby has the full state, apart
+    /// from entries in flight.
     pub fn close(&mut self) {
         self.is_closed = true;
     }
 
-    /// Whether effects wait for the standby.
+    /// Whether effects must wait for the standby's confirmation.
     pub fn is_closed(&self) -> bool {
         self.is_closed
     }
 
-    /// Log entries that have not been confirmed.
+    /// The number of log entries that have been sent but not confirmed.
     pub fn unconfirmed_count(&self) -> u64 {
         self.last_sent - self.last_confirmed
     }
 
-    /// Number of effects that wait.
+    /// The number of outputs that are waiting for confirmation.
     pub fn deferred_count(&self) -> usize {
         self.deferred.len()
     }
 
-    /// Whether the standby is still receiving the first entry. That holds the whole state, and can take minutes.
+    /// Whether the standby is still receiving the first log entry, which contains the full state and can take
+    /// minutes.
     fn is_syncing(&self) -> bool {
         self.last_confirmed == 0
     }
 
-    /// Sends keep-alives to the sessions whose replies wait for the standby to be filled.
+    /// Sends keep-alives to the sessions whose replies are waiting for the standby's initial sync.
     pub fn tick(&mut self, now: Time, out: &mut Vec<Effect>) {
         if !self.is_syncing() || now.seconds_since(self.last_keep_alive_at) < WAITING_NOTICE_INTERVAL_S {
             return;
@@ -103,15 +108,18 @@ impl ReplicationGate {
         out.extend(sessions.into_iter().map(|session| Effect::Reply { session, reply: Reply::KeepAlive }));
     }
 
-    /// Decides whether an effect may be carried out or begun, or waits. Values are begun only for sessions
-    /// that `may_begin` names. That pays where they take time on a network, and not only on a processor.
+    /// Decides whether an effect may be executed, may be partially sent, or must wait.
+    ///
+    /// Parameters are sent early only on sessions for which `may_send_early` returns true. Sending early
+    /// helps when the transfer takes network time, not just CPU time.
     pub fn submit(&mut self, effect: Effect, may_send_early: impl FnOnce(SessionId) -> bool) -> GateDecision {
         let awaits_confirmation = self.is_closed && self.last_confirmed < self.last_sent;
         if !awaits_confirmation || !exposes_state(&effect) {
             return GateDecision::Proceed(effect);
         }
         match effect {
-            // No keep-alive could follow an unfinished frame.
+            // Nothing is sent early during the initial sync, because a keep-alive cannot follow an unfinished
+            // frame.
             Effect::Reply { session, reply: reply @ Reply::Parameters { .. } }
                 if !self.is_syncing()
                     && !self.blocked_sessions.contains_key(&session)
@@ -131,7 +139,8 @@ impl ReplicationGate {
         }
     }
 
-    /// The standby has confirmed the entries up to this number. What waited for these is released.
+    /// Records that the standby has confirmed all entries up to `number`, and appends the outputs that this
+    /// releases to `out`.
     pub fn confirm(&mut self, number: u64, out: &mut Vec<DeferredOutput>) {
         self.last_confirmed = self.last_confirmed.max(number.min(self.last_sent));
         while let Some((_, released)) =
@@ -154,8 +163,10 @@ impl ReplicationGate {
     }
 }
 
-/// The session whose values must not overtake this effect. A worker takes acknowledgements and values in any
-/// order. Every other reply says how to take what follows it.
+/// The session on which parameter replies must not overtake this effect.
+///
+/// A worker accepts acknowledgments and parameters in any order. Every other reply affects how the worker
+/// interprets the replies that follow.
 fn session_blocked_by(effect: &Effect) -> Option<SessionId> {
     match effect {
         Effect::Reply { reply: Reply::Held { .. } | Reply::Settled { .. }, .. } => None,
@@ -164,7 +175,7 @@ fn session_blocked_by(effect: &Effect) -> Option<SessionId> {
     }
 }
 
-/// Whether an effect lets others see what the shard has done.
+/// Whether an effect makes changes to the shard's state visible to other processes.
 fn exposes_state(effect: &Effect) -> bool {
     !matches!(
         effect,
@@ -177,7 +188,7 @@ fn exposes_state(effect: &Effect) -> bool {
     )
 }
 
-/// Why a standby refuses a log entry.
+/// The reason why a standby rejects a log entry.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[allow(missing_docs)]
 pub enum StandbyError {
@@ -189,7 +200,7 @@ pub enum StandbyError {
     Entry(#[from] ReplicationError),
 }
 
-/// A copy of another server's shard.
+/// A replica of another server's shard, which stays current by replaying the primary's log.
 #[derive(Debug)]
 pub struct Standby<B> {
     run: RunId,
@@ -201,7 +212,7 @@ pub struct Standby<B> {
 }
 
 impl<B: PushedGradient> Standby<B> {
-    /// A standby that has no state yet.
+    /// Creates a standby that has not received any state yet.
     pub fn new(run: RunId, lineage: Lineage, id: ShardId) -> Self {
         Self { run, lineage, id, shard: None, last_confirmed: 0, is_synced: false }
     }
@@ -211,11 +222,12 @@ impl<B: PushedGradient> Standby<B> {
         self.lineage
     }
 
-    /// Applies a log entry with its floats and the tables that came ahead of it, and returns the number to confirm.
+    /// Applies a log entry with its float payload and any embedding tables that were sent ahead of it.
+    /// Returns the entry number to confirm.
     ///
     /// # Errors
-    /// If the entry is of another lineage, if one before it is missing, or if the copy is not equal to its
-    /// primary. The standby is of no use then.
+    /// If the entry belongs to another lineage, an earlier entry is missing, or the replica differs from its
+    /// primary. The standby can then no longer follow this log.
     pub fn apply_entry(
         &mut self,
         plan: &Plan,
@@ -252,12 +264,12 @@ impl<B: PushedGradient> Standby<B> {
         Ok(number)
     }
 
-    /// The shard, if it is known to hold everything that its primary has shown.
+    /// The replica, if it is known to contain every update that its primary has made visible.
     pub fn synced_shard(&self) -> Option<&Shard<B>> {
         self.shard.as_ref().filter(|_| self.is_synced)
     }
 
-    /// The same by value, to promote the standby.
+    /// Consumes the standby and returns its replica for promotion, if the replica is synced.
     pub fn into_synced_shard(self) -> Option<Shard<B>> {
         self.shard.filter(|_| self.is_synced)
     }

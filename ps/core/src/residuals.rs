@@ -1,20 +1,23 @@
-//! Keeps the residuals that workers gave for checkpoints, and knows which of them are still valid.
+//! Stores the error feedback residuals (Karimireddy et al., 2019) that workers send for checkpoints, and
+//! tracks their validity.
 //!
-//! A residual belongs to one push of its client. After the client's next push only the worker knows the new
-//! residual, and the old one would send values a second time. No residual is better than an old one. So it is
-//! not used any more, and is dropped with the next checkpoint unless a worker renews it.
+//! A residual is valid only until its client's next push. After that, only the worker knows the new residual,
+//! and reusing the old one would apply the same gradient components twice. Having no residual is better than
+//! having a stale one, so `ResidualTable` stops serving it, and drops it at the next checkpoint unless a
+//! worker replaces it.
 //!
-//! The mode decides whose a residual is:
+//! The owner of a residual depends on the mode:
 //!
-//! - If clients stay with a worker, the residual is the client's, and goes to the worker that trains the
-//!   client next.
-//! - In fedavg with balanced client assignment each worker has its own residual of a client. Otherwise the
-//!   result would depend on when checkpoints are taken.
-//! - In fedbuff and fedasync a shard does not know which worker will train a client. So the residual goes
-//!   back to the worker that gave it, also after a resume, by the worker's number.
+//! - If clients stay with a worker, the residual belongs to the client, and goes to the next worker that
+//!   trains the client.
+//! - In fedavg with balanced client assignment, each worker has its own residual for each client. Otherwise
+//!   the result would depend on when checkpoints are taken.
+//! - In fedbuff and fedasync, a shard does not know which worker will train a client. The residual therefore
+//!   returns to the worker that sent it, identified by rank, even after a resume.
 //!
-//! If several workers have trained a client in turn, only the last one's residual is the client's. So a shard
-//! remembers which workers have pushed for a client, and takes the residual from no other.
+//! If several workers have trained a client in turn, only the last worker's residual is valid for the client.
+//! A shard therefore records which workers have pushed for each client, and accepts the residual only from
+//! the last.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -22,41 +25,44 @@ use std::sync::Arc;
 
 use windlass_common::ids::{ClientId, Sequence, WorkerId};
 
-/// The residual of one client on one shard: a value for each of the shard's, its slices end to end.
+/// One client's residual on one shard. It has one element per parameter, with the shard's slices
+/// concatenated.
 pub type Residual = Arc<Vec<f32>>;
 
-/// All residuals on one shard, by the client and the worker that gave them.
+/// All residuals on one shard, keyed by client and by the worker that sent them.
 pub type Residuals = BTreeMap<(ClientId, WorkerId), Residual>;
 
-/// The first and the last of some pushes of one client.
+/// The first and last sequence numbers of a series of pushes for one client.
 #[derive(Clone, Copy, Debug)]
 struct SequenceRange {
     first: Sequence,
     last: Sequence,
 }
 
-/// Pushes of one worker for a client, without another worker's between them.
+/// A series of one worker's pushes for a client, uninterrupted by any other worker's push for that client.
 #[derive(Clone, Copy, Debug)]
 struct WorkerTurn {
     worker: WorkerId,
     first: Sequence,
 }
 
-/// The residuals on one shard.
+/// The residuals stored on one shard, with the push history that determines whether they are still valid.
 #[derive(Debug)]
 pub(crate) struct ResidualTable {
-    /// Whether each worker has its own residual of a client. Otherwise it is the client's, whichever worker
-    /// gave it.
+    /// Whether each worker has its own residual for a client. Otherwise a client has one residual, regardless
+    /// of which worker sent it.
     is_per_worker: bool,
     residuals: Residuals,
-    /// Pushes taken in since the last checkpoint was cut.
+    /// The pushes accepted since the cut of the last checkpoint.
     pushes_since_cut: BTreeMap<(ClientId, WorkerId), SequenceRange>,
-    /// Pushes in the checkpoint that is being taken, of clients whose residuals have not been renewed for it.
+    /// The pushes included in the checkpoint in progress, for clients whose updated residuals have not
+    /// arrived yet.
     awaiting_update: BTreeMap<(ClientId, WorkerId), SequenceRange>,
-    /// The workers that have pushed for each client in turn, from the last one before the last checkpoint on.
-    /// Empty if each worker has its own residual.
+    /// For each client, the successive workers that have pushed for it, starting with the last worker before
+    /// the latest checkpoint. Empty if each worker has its own residual.
     worker_turns: BTreeMap<ClientId, Vec<WorkerTurn>>,
-    /// The last of these workers before the checkpoint that is being taken. What another one has is older.
+    /// For each client, the last worker that pushed for it before the checkpoint in progress. Any other
+    /// worker's residual is stale.
     latest_worker: BTreeMap<ClientId, WorkerId>,
 }
 
@@ -80,12 +86,12 @@ impl ResidualTable {
         self.residuals.clone()
     }
 
-    /// Number of values in all residuals.
+    /// The total number of elements in all residuals.
     pub(crate) fn element_count(&self) -> u64 {
         self.residuals.values().map(|residual| residual.len() as u64).sum()
     }
 
-    /// Notes that a push has been taken in.
+    /// Records that a push has been accepted.
     pub(crate) fn record_push(&mut self, client: ClientId, worker: WorkerId, sequence: Sequence) {
         let span = self
             .pushes_since_cut
@@ -100,7 +106,7 @@ impl ResidualTable {
         }
     }
 
-    /// Notes that a push does not count after all, since its client is trained again.
+    /// Records that a push no longer counts, because its client will be trained again.
     pub(crate) fn undo_push(&mut self, client: ClientId, worker: WorkerId, sequence: Sequence) {
         if self.pushes_since_cut.get(&(client, worker)).is_some_and(|s| s.first == sequence) {
             self.pushes_since_cut.remove(&(client, worker));
@@ -110,7 +116,8 @@ impl ResidualTable {
         }
     }
 
-    /// Notes that a checkpoint is cut. It holds each worker's pushes before the one that `next` names.
+    /// Records the cut of a checkpoint, which includes each worker's pushes before the sequence number that
+    /// `next` returns.
     pub(crate) fn begin_checkpoint(&mut self, next: impl Fn(WorkerId) -> Sequence) {
         self.latest_worker.clear();
         for (&client, turns) in &mut self.worker_turns {
@@ -131,8 +138,8 @@ impl ResidualTable {
         }
     }
 
-    /// Renews a residual for that checkpoint. If another worker has pushed for the client later, this one is
-    /// of no use.
+    /// Replaces a residual for the checkpoint in progress. The residual is ignored if it belongs to the
+    /// client and another worker has pushed for that client more recently.
     pub(crate) fn update(&mut self, client: ClientId, worker: WorkerId, residual: Residual) {
         if self.is_per_worker {
             self.awaiting_update.remove(&(client, worker));
@@ -145,7 +152,8 @@ impl ResidualTable {
         self.residuals.insert((client, worker), residual);
     }
 
-    /// Every worker has answered. Residuals that have not been renewed are lost.
+    /// Completes the checkpoint after every worker has responded. Stale residuals that were not replaced are
+    /// dropped.
     pub(crate) fn complete_checkpoint(&mut self) {
         for (client, worker) in std::mem::take(&mut self.awaiting_update).into_keys() {
             match self.is_per_worker {
@@ -155,7 +163,7 @@ impl ResidualTable {
         }
     }
 
-    /// The checkpoint is given up. Residuals that were renewed for it stay valid.
+    /// Aborts the checkpoint in progress. Residuals that were already replaced for it stay valid.
     pub(crate) fn abort_checkpoint(&mut self) {
         for (key, SequenceRange { first, last }) in std::mem::take(&mut self.awaiting_update) {
             let span = self.pushes_since_cut.entry(key).or_insert(SequenceRange { first, last });
@@ -163,8 +171,8 @@ impl ResidualTable {
         }
     }
 
-    /// The residual of a client, for an incarnation of a worker that goes on with its push `next`. `None` if
-    /// the client has pushed since, unless those pushes are made again.
+    /// Returns a client's residual for a worker incarnation that resumes at push `next`. Returns `None` if
+    /// the client has pushed since the residual was stored, unless those pushes will be recomputed.
     pub(crate) fn find(&self, client: ClientId, worker: WorkerId, next: Sequence) -> Option<&Residual> {
         let is_valid = |key: (ClientId, WorkerId)| {
             let is_recomputed =
@@ -184,7 +192,7 @@ impl ResidualTable {
         pushed.map(|(&key, _)| key).all(is_valid).then_some(residual)
     }
 
-    /// The clients whose residuals a worker has given.
+    /// The clients whose stored residuals came from this worker.
     pub(crate) fn clients_of(&self, worker: WorkerId) -> impl Iterator<Item = ClientId> + '_ {
         self.residuals.keys().filter(move |(_, sender)| *sender == worker).map(|(client, _)| *client)
     }
@@ -250,8 +258,8 @@ mod tests {
             }
             table.complete_checkpoint();
             assert_eq!(table.snapshot(), BTreeMap::from([((C, W[1]), residual(3.0))]), "{order:?}");
-            // No worker has pushed for the client since. What the first worker still has is older
-            // nevertheless.
+            // No worker has pushed for the client since the checkpoint, but the first worker's residual is
+            // still stale.
             table.undo_push(C, W[0], Sequence(4));
             table.begin_checkpoint(|_| Sequence(4));
             table.update(C, W[0], residual(2.0));
@@ -264,7 +272,7 @@ mod tests {
             table.complete_checkpoint();
             assert_eq!(table.snapshot(), BTreeMap::from([((C, W[0]), residual(2.5))]), "{order:?}");
         }
-        // The last worker is gone, and the residual with it.
+        // The last worker is lost, and its residual is lost with it.
         let mut table = table(false);
         table.record_push(C, W[0], Sequence(3));
         table.record_push(C, W[1], Sequence(0));
@@ -288,7 +296,7 @@ mod tests {
         assert_eq!(found(&table, W[0], 9), None, "push 8 is later than the checkpoint");
         table.complete_checkpoint();
         assert_eq!(table.snapshot(), BTreeMap::from([((C, W[0]), residual(2.0)), (other, residual(4.0))]));
-        // No worker renews a residual for the next checkpoint.
+        // No worker sends an updated residual for the next checkpoint.
         table.begin_checkpoint(|_| Sequence(9));
         table.complete_checkpoint();
         assert_eq!(table.snapshot(), BTreeMap::from([(other, residual(4.0))]));

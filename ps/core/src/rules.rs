@@ -1,7 +1,12 @@
-//! Defines the two rules that make a mode.
+//! Defines each training mode as a pair of rules.
 //!
-//! One rule says how a push changes the model, and the other when a pull is answered. A new mode is a new
-//! pair.
+//! `ApplyRule` determines how a push changes the model, and `ReleaseRule` determines when a pull is answered.
+//! `mode_rules` maps a plan to its pair, so adding a mode means adding a pair. `RejoinRule` follows from the
+//! apply rule, and determines what happens to the unfinished pushes of a worker that leaves or rejoins.
+//!
+//! The modes include backup workers (Chen et al., 2016), stale synchronous parallel (Ho et al., 2013), delay
+//! compensation (Zheng et al., 2017), and the federated modes fedavg (McMahan et al., 2017), fedasync (Xie et
+//! al., 2019) and fedbuff (Nguyen et al., 2022).
 
 use windlass_common::codec::Patch;
 use windlass_common::ids::{Step, WorkerId};
@@ -15,42 +20,42 @@ use crate::ledger::{Ledger, OUTCOMES_MAX};
 /// How a push changes the model.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum ApplyRule {
-    /// One push per member is held. Their weighted mean, in order of rank, makes one optimizer step. Each
-    /// shard knows the members and closes the step by itself.
+    /// The shard holds one push per member, and takes one optimizer step with their weighted mean, reduced in
+    /// rank order. Each shard knows the members, and closes the step without the coordinator.
     HoldAll,
-    /// As `HoldAll`, but the coordinator closes the step for all shards, since only it knows which workers
-    /// take part in it.
+    /// Like `HoldAll`, but the coordinator closes the step on all shards, because only the coordinator knows
+    /// which workers take part in the step.
     Hold {
-        /// The number of slowest pushes that each step leaves out.
+        /// The number of slowest pushes that each step drops.
         backup: u32,
     },
-    /// Each push makes an optimizer step at once.
+    /// Each push is applied immediately, as its own optimizer step.
     Immediate {
-        /// What staleness does to the learning rate.
+        /// How staleness scales the learning rate.
         scaling: StalenessScaling,
-        /// The lambda of delay compensation, if a push is corrected for what has changed since the values
-        /// that it was computed on.
+        /// The lambda of delay compensation, if enabled. Delay compensation corrects a gradient for the
+        /// change in the parameters since the version that it was computed on.
         compensation: Option<f32>,
     },
-    /// Each push is mixed with the newest values at once.
+    /// Each push is immediately mixed into the latest parameters.
     Mix {
-        /// What staleness does to the share of the push.
+        /// How staleness scales the mixing weight of a push.
         scaling: StalenessScaling,
     },
-    /// The pushes of clients that the coordinator has asked are held until it closes the round. Their mean,
-    /// in order of the clients, makes one optimizer step.
+    /// Pushes from the selected clients are held until the coordinator closes the round. Their mean, reduced
+    /// in client order, forms one optimizer step.
     Round {
         /// The weight of each push in the mean.
         weights: ClientWeighting,
     },
-    /// Pushes are held. The first `size` that are complete on every shard make one optimizer step, which the
-    /// coordinator decides.
+    /// Pushes are held in a buffer. The coordinator selects the first `size` pushes that have reached every
+    /// shard, and these form one optimizer step.
     Buffer {
-        /// Pushes that make one step.
+        /// The number of pushes per step.
         size: u32,
-        /// What staleness does to a push.
+        /// How staleness scales a push.
         scaling: StalenessScaling,
-        /// What becomes of a push computed on values that are no longer the newest.
+        /// The handling of a push that was computed on outdated parameters.
         stale: StaleGradientPolicy,
     },
 }
@@ -58,47 +63,50 @@ pub enum ApplyRule {
 /// When a pull for a step is answered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReleaseRule {
-    /// When the step before has been applied.
+    /// A pull is answered once the previous step has been applied.
     StepApplied,
-    /// At once.
+    /// A pull is answered immediately.
     Immediate,
-    /// When the slowest clock is at least the step minus `bound` (Ho et al. 2013, section 3).
+    /// A pull is answered once the slowest worker's clock is at least the requested step minus `bound` (Ho et
+    /// al. 2013, section 3).
     SlowestClock {
-        /// Steps that a worker may be ahead.
+        /// The number of steps by which a worker may be ahead of the slowest worker.
         bound: u64,
     },
-    /// When the round is open and a client of the worker is in its cohort.
+    /// A pull is answered once the round is open and one of the worker's clients is in its cohort.
     InCohort,
 }
 
-/// What becomes of the open pushes of a worker that has left or comes back.
+/// The handling of a worker's unfinished pushes when it leaves or rejoins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RejoinRule {
-    /// They count. The worker goes on with the first push that some shard lacks, and computes that again. The
-    /// gradient has the same bits: its batch follows from the step, and each shard shows the values of the
-    /// step before once more.
+    /// The pushes count. The worker resumes at the first push that some shard lacks, and recomputes it. The
+    /// gradient is bitwise identical, because the step determines the batch, and each shard serves the
+    /// previous step's parameters again.
     ResendMissing,
-    /// They have been applied where they arrived, and are void on the shards that lack them. The worker goes
-    /// on after the last push that any shard has.
+    /// The pushes stay applied on the shards that received them, and are void on the others. The worker
+    /// resumes after the last push that any shard has.
     SkipMissing,
-    /// They are void on every shard. The worker numbers new ones after the last push that any shard has. In
-    /// fedavg it trains its clients of the open round again, with the same bits: a client's training follows
-    /// from plan, seed, client, round and the pulled values.
+    /// The pushes are void on every shard. The worker's sequence numbers continue after the last push that
+    /// any shard has.
+    ///
+    /// In fedavg, the worker retrains its clients for the open round. The results are bitwise identical,
+    /// because a client's training depends only on the plan, seed, client, round and pulled parameters.
     Redo,
 }
 
-/// What becomes of the open pushes of a worker that has left or comes back in a run of this plan.
+/// Returns the rule for the unfinished pushes of a worker that leaves or rejoins a run with this plan.
 pub fn rejoin_rule(plan: &Plan) -> RejoinRule {
     match mode_rules(plan).0 {
         ApplyRule::HoldAll => RejoinRule::ResendMissing,
         ApplyRule::Immediate { .. } | ApplyRule::Mix { .. } => RejoinRule::SkipMissing,
-        // If a step may be closed without a push, some shards may have settled the push as late while others
-        // lack it. Under its old number it could never be complete again.
+        // If a step can close without a push, some shards may have settled that push as late while others
+        // never received it. It could then never become complete under its old sequence number.
         ApplyRule::Hold { .. } | ApplyRule::Round { .. } | ApplyRule::Buffer { .. } => RejoinRule::Redo,
     }
 }
 
-/// The two rules of a run's mode.
+/// Returns the apply rule and the release rule for the plan's mode.
 pub fn mode_rules(plan: &Plan) -> (ApplyRule, ReleaseRule) {
     match &plan.mode {
         Mode::Sync { backup: 0 } if plan.cluster.membership == Membership::Fixed => {
@@ -126,8 +134,8 @@ pub fn mode_rules(plan: &Plan) -> (ApplyRule, ReleaseRule) {
     }
 }
 
-/// The number of pushes of one worker whose outcomes a shard remembers: those that may be held at once, and a
-/// few more.
+/// The number of push outcomes that a shard retains per worker: one for each push that may be held at the
+/// same time, plus a few more.
 pub fn outcomes_max(plan: &Plan) -> usize {
     let held = match (mode_rules(plan).0, &plan.mode) {
         (ApplyRule::Round { .. }, Mode::Fedavg(fedavg)) => fedavg.asked,
@@ -137,42 +145,46 @@ pub fn outcomes_max(plan: &Plan) -> usize {
     held as usize + OUTCOMES_MAX
 }
 
-/// Most versions besides the newest that a shard keeps for pushes that are yet to come: one for each gradient
-/// that a worker has in flight. 0 in modes that apply a push without the values that it was computed on.
+/// The maximum number of older parameter versions that a shard retains for future pushes: one for each
+/// gradient that a worker has in flight. This is 0 in modes that do not need the parameters that a push was
+/// computed on.
 pub fn retained_versions_max(plan: &Plan) -> usize {
     let per_worker = if mode_rules(plan).0.needs_base_snapshots() { plan.mode.in_flight() } else { 0 };
     per_worker as usize * plan.cluster.workers_max() as usize
 }
 
 impl ApplyRule {
-    /// Whether a push in this codec is decoded while it is applied, a block at a time. That is so if it is
-    /// applied as soon as it comes, and each of its values is needed only once.
+    /// Whether a push in this codec is decoded block by block during the update. This requires that the push
+    /// is applied on arrival, and that each of its elements is read only once.
     pub fn decodes_during_update(self, codec: Codec) -> bool {
         let needs_values_once = matches!(self, Self::Immediate { compensation: None, .. });
         needs_values_once && codec.is_narrow()
     }
 
-    /// Whether values for workers are encoded in this codec as they are made. Versions that are kept never
-    /// change in place, whoever reads them, so in f32 they are sent as they are.
+    /// Whether the update also encodes the new parameters in this pull codec. Retained versions never change
+    /// in place, regardless of their readers, so in f32 they are sent directly.
     pub fn encodes_during_update(self, codec: Codec) -> bool {
         let is_retained = self == Self::HoldAll || self.needs_base_snapshots();
         Patch::for_codec(codec).is_none() && !(codec == Codec::F32 && is_retained)
     }
 
-    /// Whether a push is applied with the values that it was computed on.
+    /// Whether applying a push requires the parameters that it was computed on.
     pub fn needs_base_snapshots(self) -> bool {
         matches!(self, Self::Mix { .. } | Self::Immediate { compensation: Some(_), .. })
     }
 
-    /// Most pushes of one worker that may be held in modes in which nobody waits for others. A worker that
-    /// has as many gets its next values when some of them have left the buffer. It has filled the buffer by
-    /// itself then, and only the coordinator's order is missing. Without a limit, a worker that is faster
-    /// than that order would fill the shard's memory.
+    /// The maximum number of held pushes per worker, in buffered modes where workers do not wait for each
+    /// other.
+    ///
+    /// A worker at the limit receives its next parameters only after some of its pushes have left the buffer.
+    /// At that point it has filled the buffer alone, and only the coordinator's command to close the step is
+    /// missing. Without a limit, a worker that outpaces that command would exhaust the shard's memory.
     pub fn held_max(self) -> Option<usize> {
         match self {
             Self::Buffer { size, stale: StaleGradientPolicy::Kept, .. } => Some(size as usize),
-            // A push may be late on one shard and held on another, where it waits in vain until the next
-            // step. So there is room for one more, which can be complete.
+            // A push may be late on one shard and held on another, where it occupies a slot until the next
+            // step without ever becoming complete. The extra slot leaves room for a push that can become
+            // complete.
             Self::Buffer { size, stale: StaleGradientPolicy::Late, .. } => Some(size as usize + 1),
             Self::HoldAll
             | Self::Hold { .. }
@@ -184,9 +196,10 @@ impl ApplyRule {
 }
 
 impl ReleaseRule {
-    /// What a pull for `step` has to wait for; `None` if it may be answered. `open` is the first step that
-    /// has not been applied. `has_task` says whether a client of the worker is wanted for it, and `missing`
-    /// which workers have not pushed.
+    /// Returns the reason why a pull for `step` must wait, or `None` if it may be answered.
+    ///
+    /// `open` is the first step that has not been applied. `has_task` returns whether one of the worker's
+    /// clients is selected for that step, and `missing` returns which workers have not pushed.
     pub fn wait_reason(
         self,
         step: Step,
@@ -203,7 +216,8 @@ impl ReleaseRule {
                 let (worker, clock) = ledger.slowest()?;
                 (clock < needed).then_some(WaitReason::Slowest { worker, clock, needed })
             }
-            // A worker that was done with the round may have been assigned clients of one that has left.
+            // A worker that had finished the round may since have been assigned the clients of a worker that
+            // left.
             Self::InCohort if has_task() => None,
             Self::InCohort if step > open => Some(missing()),
             Self::InCohort => Some(WaitReason::Cohort { step: open }),
@@ -211,8 +225,8 @@ impl ReleaseRule {
     }
 }
 
-/// The learning rate for a push of this staleness. Inverse divides, which rounds once. The others multiply by
-/// their factor.
+/// Returns the learning rate for a push with this staleness. Inverse scaling uses a division, so that the
+/// result is rounded only once. The other scalings multiply by their factor.
 pub fn scaled_learning_rate(scaling: StalenessScaling, learning_rate: f32, staleness: u64) -> f32 {
     match scaling {
         StalenessScaling::None => learning_rate,
@@ -223,7 +237,8 @@ pub fn scaled_learning_rate(scaling: StalenessScaling, learning_rate: f32, stale
     }
 }
 
-/// What a pull waits for: the pushes of these workers, or the order to close the step if there are none.
+/// Returns the wait reason for a pull that needs pushes from the `expected` workers. If there are none, the
+/// pull is waiting for the command to close the step.
 pub fn wait_for_pushes(expected: impl Iterator<Item = WorkerId>, step: Step) -> WaitReason {
     let missing: Vec<WorkerId> = expected.collect();
     match missing.is_empty() {
@@ -240,7 +255,7 @@ mod tests {
     fn staleness_scales_learning_rate() {
         let rate = |text: &str, staleness| scaled_learning_rate(text.parse().unwrap(), 0.1, staleness);
         assert_eq!([0, 1, 3].map(|staleness| rate("none", staleness)), [0.1; 3]);
-        // Divided, which rounds once: 0.1 times a rounded 1 / 5 is another number.
+        // Division rounds only once. Multiplying 0.1 by a rounded 1 / 5 gives a different result.
         assert_eq!(
             [0, 1, 3, 5].map(|staleness| rate("inverse", staleness)),
             [0.1, 0.1, 0.1 / 3.0, 0.1 / 5.0]

@@ -1,4 +1,5 @@
-//! Shows that coordinator and shards take as long for each push of a large step as for one of a small step.
+//! Tests that the CPU time per push in the coordinator and shards does not grow with the number of pushes in
+//! a step.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -18,29 +19,29 @@ use crate::shard::{self, Reply, Request, Shard};
 use crate::{SessionId, Time, fixtures};
 
 const RUN: RunId = RunId(1);
-/// Pushes that are timed, in steps of any size.
+/// The total number of pushes in each measurement, regardless of the step size.
 const TIMED_PUSHES: u32 = 1 << 15;
-/// In a step with 64 times the pushes each may take this many times as long, since more is in memory. If each
-/// were compared with all others, it would be 64 times.
+/// The allowed slowdown per push in a step with 64 times as many pushes, which has a larger working set.
+/// Comparing each push with all others would cause a slowdown of 64.
 const SLOWDOWN_MAX: u32 = 20;
 
-/// A coordinator and its shards, and workers that push at once whatever they are asked for. Worker n has
-/// session n everywhere.
+/// A coordinator and its shards, with fake workers that push as soon as they receive parameters. Worker n
+/// uses session n on every connection.
 struct Cluster {
     coordinator: Coordinator,
     shards: Vec<Shard<Vec<f32>>>,
     to_coordinator: VecDeque<coordinator::Event>,
     to_shards: VecDeque<(usize, shard::Event<Vec<f32>>)>,
     workers: Vec<FakeWorker>,
-    /// The newest version that somebody has been sent.
+    /// The latest version that any worker has received.
     version: u64,
 }
 
-/// What a worker has done.
+/// The protocol state of a fake worker.
 #[derive(Clone, Default)]
 struct FakeWorker {
     next_sequence: Sequence,
-    /// The versions of the shards that have answered its pull.
+    /// The version received from each shard that has answered the worker's pull.
     bases: BTreeMap<usize, Version>,
 }
 
@@ -74,7 +75,7 @@ impl Cluster {
         cluster
     }
 
-    /// Goes on until this many steps or rounds have been closed.
+    /// Processes events until `version` steps or rounds have closed.
     fn run_until_version(&mut self, version: u64) {
         while self.version < version {
             if let Some(event) = self.to_coordinator.pop_front() {
@@ -184,13 +185,13 @@ fn plan(mode: Mode, workers: u32, clients: u32) -> Plan {
     plan
 }
 
-/// The processor time of this thread so far, which does not depend on what else the machine does.
+/// The CPU time that this thread has used so far, which is independent of other load on the machine.
 fn cpu_time() -> Duration {
     let statistics = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap();
     Duration::from_nanos(statistics.split(' ').next().unwrap().parse().unwrap())
 }
 
-/// The processor time of all steps but the first.
+/// Measures the CPU time of `steps` steps, after one warm-up step.
 fn measure_cpu_time(plan: &Plan, steps: u32) -> Duration {
     let mut cluster = Cluster::new(plan);
     cluster.run_until_version(1);

@@ -1,14 +1,14 @@
-//! Holds a shard's slices: their values, version by version, and the optimizer's state.
+//! Stores a shard's versioned parameters and optimizer state, and applies updates to them.
 //!
-//! A reader of a version holds a reference and no lock, and what it reads never changes. While a version is
-//! read, an update writes the next values into another buffer, one that nobody reads any more. Values that
-//! nobody reads change in place, and so does the optimizer's state.
+//! `ParameterStore` hands out immutable, reference-counted `Snapshot`s, so readers hold no lock. While a
+//! version has readers, an update writes the next parameters into a spare buffer that has none. Parameters
+//! without readers are updated in place, and so is the optimizer state.
 //!
-//! If workers will ask for the next values, the same pass also encodes them as they are sent. Then nothing
-//! reads the values between two updates. If the updates run on different cores, the second one gets values
-//! from the other core several times as fast when that core has not read them again
-//! (docs/internals/optimization-notes.md). In f32 values are sent as they are, and the pass only notes which of
-//! them have changed.
+//! If workers will pull the next version, the same pass over memory also encodes it for sending, so the
+//! parameters are not read between two updates. When consecutive updates run on different cores, the second
+//! loads the parameters several times faster if the first core has not read them again
+//! (docs/internals/optimization-notes.md). In f32, parameters are sent without encoding, and the pass only
+//! records which of them have changed.
 
 mod encoding;
 mod fork_join;
@@ -52,34 +52,35 @@ use reference::{Reference, ReferenceSnapshot};
 use shape::parts_of;
 use stored_slice::{StoredSlice, UpdateBuffers};
 
-/// Spare buffers kept per slice, besides one for each of the optimizer's vectors. The memory of others is
-/// given back.
+/// The maximum number of spare buffers retained per slice, in addition to one for each optimizer state
+/// vector. Any others are freed.
 const SPARE_BUFFERS_MAX: usize = 8;
 
-/// If a server's buckets have more parameters than this, their shards set no memory aside for checkpoints, and keep only
-/// one spare buffer per slice. Otherwise an Adam run would hold four more copies of a large model at all times.
+/// If a server's buckets have more parameters than this, their shards preallocate no memory for checkpoints,
+/// and retain only one spare buffer per slice. Otherwise an Adam run would hold four more copies of a large
+/// model at all times.
 const SMALL_SERVER_PARAMETERS_MAX: usize = 1 << 22;
 
-/// The values of one slice, which do not change while anything holds them.
+/// The reference-counted parameters of one slice, which never change while they are shared.
 pub type SharedSlice = Arc<Vec<f32>>;
-/// Encoded values, as they are sent.
+/// Parameters encoded for sending.
 pub type EncodedBytes = Arc<Vec<u8>>;
 
-/// The values of a shard at one version. A snapshot is cheap to clone, and never changes.
+/// A shard's parameters at one version. A snapshot is immutable and cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Snapshot {
-    /// How often the shard had applied something.
+    /// The number of updates that the shard had applied.
     pub version: Version,
-    /// The step these values are for.
+    /// The step that these parameters are for.
     pub step: Step,
-    /// Examples applied to them.
+    /// The number of examples applied up to this version.
     pub examples: Examples,
-    /// Pushes settled before them.
+    /// The number of pushes settled up to this version.
     pub pushes: u64,
-    /// When they were made.
+    /// The time of the update that produced this version.
     pub updated_at: Time,
     slices: Arc<[SnapshotSlice]>,
-    /// What workers are sent if values go as patches.
+    /// The reference that workers receive instead of the exact parameters, if pulls are sent as patches.
     reference: Option<ReferenceSnapshot>,
 }
 
@@ -88,18 +89,18 @@ struct SnapshotSlice {
     part: PayloadSlice,
     changed_version: Version,
     parameters: SharedSlice,
-    /// The values, encoded as workers are sent them.
+    /// The cached encoding in which the parameters are sent to workers.
     encoded: Arc<EncodingCache>,
 }
 
 impl Snapshot {
-    /// All slices' values, in order.
+    /// The parameters of each slice, in order.
     pub fn parameters(&self) -> impl DoubleEndedIterator<Item = &SharedSlice> {
         self.slices.iter().map(|s| &s.parameters)
     }
 
-    /// The slices asked for that have changed since the version that the reader has. An empty request asks
-    /// for all.
+    /// The requested slices that have changed since `cached_version`. An empty `requested` selects all
+    /// slices.
     pub fn changed_since<'a>(
         &'a self,
         cached_version: Option<Version>,
@@ -108,10 +109,11 @@ impl Snapshot {
         self.slices_since(cached_version, requested).map(|(_, s)| (s.part, s.parameters.clone()))
     }
 
-    /// The same slices encoded in this codec, once for all who ask.
+    /// The slices that `changed_since` returns, encoded with `codec`. Each slice is encoded once and shared
+    /// by all readers.
     ///
     /// # Panics
-    /// If the codec cannot encode values by themselves.
+    /// If the codec is stochastic, or its output depends on other parts of the variable.
     pub fn encoded_since<'a>(
         &'a self,
         cached_version: Option<Version>,
@@ -122,8 +124,8 @@ impl Snapshot {
             .map(move |(_, s)| (s.part, s.encoded.wire_slice(&s.parameters, codec)))
     }
 
-    /// The version that a reader has, if it is of this history. A version beyond this one is not, and then
-    /// everything is sent.
+    /// Returns a reader's cached version if it can belong to this snapshot's history. A version newer than
+    /// the snapshot cannot, so the result is `None` and all slices are sent.
     pub fn known_version(&self, cached_version: Option<Version>) -> Option<Version> {
         cached_version.filter(|&cached_version| cached_version <= self.version)
     }
@@ -141,52 +143,55 @@ impl Snapshot {
     }
 }
 
-/// What has been applied to values, and when they were made.
+/// The examples and pushes that a shard has processed so far, and the time of its last update.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct UpdateCounters {
-    /// Examples applied.
+    /// The number of examples applied.
     pub examples: Examples,
-    /// Pushes settled.
+    /// The number of pushes settled.
     pub pushes: u64,
-    /// When they were made.
+    /// The time of the last parameter update.
     pub updated_at: Time,
 }
 
-/// One slice at one moment, with the optimizer's state.
+/// The parameters and optimizer state of one slice at one point in time.
 #[derive(Clone, Debug)]
 pub struct SliceState {
-    /// Its values.
+    /// The slice's parameters.
     pub parameters: SharedSlice,
-    /// The optimizer's vectors, and how often it has updated the slice.
+    /// The optimizer's state vectors and update count for the slice.
     pub optimizer_state: OptimizerState,
-    /// The reference that workers have of it, if values are sent as patches.
+    /// The workers' shared copy of the slice, if pulls are sent as patches.
     pub reference: Option<SharedSlice>,
 }
 
-/// A shard's slices.
+/// The parameters and optimizer state of a shard's slices.
 #[derive(Debug)]
 pub struct ParameterStore {
     optimizer: Optimizer,
     version: Version,
     slices: Vec<StoredSlice>,
     cached_snapshot: Option<Snapshot>,
-    /// Spare buffers that each slice is given before the next update.
+    /// The number of spare buffers to allocate for each slice before the next update.
     spares_to_preallocate: usize,
-    /// The most unused spare buffers that each slice keeps.
+    /// The maximum number of unused spare buffers that each slice retains.
     spares_max: usize,
-    /// Most earlier versions that are kept elsewhere. This many more spare buffers are kept.
+    /// The maximum number of earlier versions that are retained outside the store. Each slice retains this
+    /// many additional spare buffers.
     retained_versions_max: usize,
     thread_pool: Option<Arc<dyn ForkJoin>>,
-    /// The codec in which values are encoded as they are made, if they are.
+    /// The codec in which parameters are encoded during each update, if any.
     pull_codec: Option<Codec>,
-    /// The reference of workers, if values are sent as patches.
+    /// The workers' shared copy of the parameters, if pulls are sent as patches.
     reference: Option<Reference>,
 }
 
 impl ParameterStore {
-    /// Makes the initial values of one shard. They follow from the seed and each variable's name alone. If
-    /// checkpoints are taken every so often, the first update of a small shard sets aside the memory that one
-    /// needs, so that the first is as fast as the others.
+    /// Creates a store with a shard's initial parameters, whose random initialization depends only on the
+    /// seed and each variable's name.
+    ///
+    /// If periodic checkpoints are enabled, the first update of a small shard preallocates the memory that a
+    /// checkpoint needs, so that the first checkpoint is as fast as later ones.
     pub fn new(
         layout: &Layout,
         placement: &Placement,
@@ -205,11 +210,11 @@ impl ParameterStore {
         if checkpoint_interval == Cadence::Never { Self { spares_to_preallocate: 0, ..store } } else { store }
     }
 
-    /// Restores the slices of a checkpoint, in the order of the shape, at its version. It sets memory aside
-    /// for more checkpoints, as [`new`](Self::new) does.
+    /// Restores a store from a checkpoint's version and slices, which must be in the order of the shard's
+    /// shape. Like [`new`](Self::new), it preallocates memory for later checkpoints.
     ///
     /// # Panics
-    /// If there are not as many slices as in the shape, or one has another length.
+    /// If the number of slices or the length of any slice does not match the shard's shape.
     pub fn restored(
         placement: &Placement,
         shard: ShardId,
@@ -258,7 +263,8 @@ impl ParameterStore {
         }
     }
 
-    /// From now on each variable is updated by its own rule; none means all by the shard's optimizer and rate.
+    /// Sets the update rule of each variable. If `rules` is empty, all variables use the shard's optimizer
+    /// and learning rate.
     pub fn set_update_rules(&mut self, placement: &Placement, rules: &[UpdateRule]) {
         for slice in &mut self.slices {
             let variable = placement.slices()[slice.part.slice as usize].variable;
@@ -266,34 +272,35 @@ impl ParameterStore {
         }
     }
 
-    /// From now on these threads update large slices, with the same bits. Without them the caller's thread
-    /// does all of it.
+    /// Sets the thread pool that updates large slices in parallel, with bitwise identical results. Without a
+    /// pool, the calling thread performs the whole update.
     pub fn set_thread_pool(&mut self, thread_pool: Arc<dyn ForkJoin>) {
         self.thread_pool = Some(thread_pool);
     }
 
-    /// Says how many earlier versions are referred to elsewhere. While a version is, the next update writes
-    /// into another buffer. The store keeps that many more spare buffers, so that nothing is allocated per
-    /// push once there is a buffer for each.
+    /// Sets the maximum number of earlier versions that are referenced outside the store.
+    ///
+    /// While a version is referenced, the next update writes into another buffer. The store retains this many
+    /// additional spare buffers, so that pushes cause no allocation once there is a buffer for each version.
     pub fn set_retained_versions_max(&mut self, versions: usize) {
         self.retained_versions_max = versions;
     }
 
-    /// From now on workers are sent values in this codec. While each version is asked for, values are encoded
-    /// as they are made.
+    /// Sets the codec in which parameters are sent to workers. As long as every version is pulled, the
+    /// parameters are encoded during the update.
     ///
     /// # Panics
-    /// If the codec cannot encode values by themselves.
+    /// If the codec is stochastic, or its output depends on other parts of the variable.
     pub fn set_pull_codec(&mut self, codec: Codec) {
         assert!(codec.is_for_values_alone(), "{codec} does not write values by themselves");
         self.pull_codec = Some(codec);
     }
 
-    /// From now on values are sent as patches to a reference. Workers have this one, or else the present
-    /// values.
+    /// Starts sending parameters as patches to a reference that the workers share. The initial reference is
+    /// `reference`, or the current parameters if that is `None`.
     ///
     /// # Panics
-    /// If the reference has not the shape of the values.
+    /// If the reference does not have the same shape as the parameters.
     pub fn enable_patches(&mut self, patch: Patch, reference: Option<Vec<SharedSlice>>) {
         let slices = reference.unwrap_or_else(|| {
             let copied = |s: &StoredSlice| Arc::new(s.current.to_vec());
@@ -309,8 +316,8 @@ impl ParameterStore {
         self.reference = Some(reference);
     }
 
-    /// All slices with the optimizer's state, in order. Nothing is copied, and no later update changes what
-    /// has been handed out.
+    /// Returns all slices with their optimizer state, in order. No buffer is copied, and later updates do not
+    /// change the returned data.
     pub fn slices(&self) -> Vec<SliceState> {
         let slice = |(i, s): (usize, &StoredSlice)| SliceState {
             parameters: s.current.clone(),
@@ -325,7 +332,8 @@ impl ParameterStore {
         self.slices.iter().map(|slice| slice.current.clone()).collect()
     }
 
-    /// Replaces the parameters, and keeps the optimizer's state. Workers that pull patches get them in full next.
+    /// Replaces the parameters, and keeps the optimizer state. Workers that pull patches receive the full
+    /// parameters on their next pull.
     ///
     /// # Panics
     /// If the slices do not have the shape of the shard.
@@ -345,8 +353,8 @@ impl ParameterStore {
         }
     }
 
-    /// The squared norm of an update to the shard, without running statistics, whose scale is that of the data. It is
-    /// finite only if all elements are, including those.
+    /// The squared norm of an update to the shard, excluding running statistics, whose scale depends on the
+    /// data. The result is finite only if all elements are finite, including the running statistics.
     pub fn squared_norm(&self, update: &[f32]) -> f64 {
         let slice_squared_norm = |slice: &StoredSlice| {
             let squares = sum_of_squares(&update[slice.offset..][..slice.current.len()]);
@@ -355,19 +363,20 @@ impl ParameterStore {
         self.slices.iter().map(slice_squared_norm).sum()
     }
 
-    /// How often something has been applied.
+    /// The number of updates applied so far.
     pub fn version(&self) -> Version {
         self.version
     }
 
-    /// Bytes of the newest values, the optimizer's state, the reference and its patches.
+    /// The total size in bytes of the latest parameters, the optimizer state, the reference and its patches.
     pub fn bytes(&self) -> u64 {
         let copies = 1 + self.optimizer.state_names().len() as u64;
         let reference = self.reference.as_ref().map_or(0, Reference::bytes);
         self.slices.iter().map(|s| 4 * s.current.len() as u64 * copies).sum::<u64>() + reference
     }
 
-    /// The present values, for this step. They are made once per version, and all who ask share them.
+    /// Returns a snapshot of the current parameters for `step`. Its slices are gathered once per version, and
+    /// shared by all callers.
     pub fn snapshot(&mut self, step: Step, counters: UpdateCounters) -> Snapshot {
         let version = self.version;
         if let Some(cached) = self.cached_snapshot.as_ref().filter(|s| s.version == version && s.step == step)
@@ -393,7 +402,7 @@ impl ParameterStore {
         snapshot
     }
 
-    /// The values of an earlier version, as they were shown then.
+    /// Rebuilds the snapshot of an earlier version from the slices that were served at that version.
     pub(crate) fn snapshot_from_slices(
         version: Version,
         step: Step,
@@ -411,12 +420,13 @@ impl ParameterStore {
         Snapshot { version, step, examples, pushes, updated_at, slices, reference: None }
     }
 
-    /// Makes one optimizer step with what these pushes combine to, in one pass over memory: a block of
-    /// several pushes is combined just before the optimizer reads it. Nothing is allocated once the buffers
-    /// are there.
+    /// Takes one optimizer step with the aggregate of these pushes, in a single pass over memory.
+    ///
+    /// Multiple pushes are aggregated block by block, just before the optimizer reads each block. Once the
+    /// spare buffers exist, this allocates no memory.
     ///
     /// # Panics
-    /// If there is no push, or one is not as long as the shard.
+    /// If there is no push, or a push's length differs from the shard's.
     pub fn apply(&mut self, pushes: StepGradient<'_>, learning_rate: f32) {
         let (default_optimizer, thread_pool) = (self.optimizer, self.thread_pool.clone());
         let mut bases = match pushes {
@@ -444,7 +454,7 @@ impl ParameterStore {
                 _ => UpdateGradient::Lazy { compute: &combine, block_size: GradientBlockSize::Small },
             };
             if rule == Some(UpdateRule::Change) {
-                // The optimizer's state is there and stays as it is.
+                // This rule does not use the slice's optimizer state, which is left unchanged.
                 let mut state = OptimizerState::default();
                 let update = SliceUpdate { current, next, gradient, state: &mut state, learning_rate };
                 run_update(optimizer.begin(None, update), encode_target, thread_pool.as_deref());
@@ -462,10 +472,11 @@ impl ParameterStore {
         });
     }
 
-    /// Writes a compensated push as [`apply`](Self::apply) would apply it now, the shard's slices end to end.
+    /// Writes to `output` the delay-compensated gradient that [`apply`](Self::apply) would use now, with the
+    /// shard's slices concatenated.
     ///
     /// # Panics
-    /// If the push, the values that it was computed on or `encoded` are not as long as the shard.
+    /// If the push, its base snapshot or `output` is not as long as the shard.
     pub fn write_compensated(&self, push: CompensatedPush<'_>, output: &mut [f32]) {
         for (slice, pulled) in self.slices.iter().zip(push.base_snapshot.parameters()) {
             let (from, len) = (slice.offset, slice.current.len());
@@ -473,7 +484,8 @@ impl ParameterStore {
         }
     }
 
-    /// Mixes the newest values with those that this push leads to from `base`, whose weight is `share`.
+    /// Mixes the latest parameters with the model that results from applying `push` to `base`. That model
+    /// gets the weight `weight`.
     ///
     /// # Panics
     /// If the push or the base is not as long as the shard.
@@ -497,10 +509,11 @@ impl ParameterStore {
         self.cached_snapshot = None;
         let (spares_min, spares_max) =
             (std::mem::take(&mut self.spares_to_preallocate), self.spares_max + self.retained_versions_max);
-        // Slices are updated from the last to the first, as the values of each are.
+        // Slices are updated from last to first, in the same direction as the elements within each slice.
         for slice in self.slices.iter_mut().rev() {
             while slice.spares.len() < spares_min {
-                // Not zeros: the system maps memory of zeros only when it is first written.
+                // Fill with NaN instead of zeros, because the operating system maps zeroed memory only on the
+                // first write.
                 slice.spares.recycle(Arc::new(vec![f32::NAN; slice.current.len()]));
             }
             slice.update_with(self.version, self.pull_codec, &mut update_slice);
@@ -513,7 +526,7 @@ impl ParameterStore {
     }
 }
 
-/// The optimizer and the rate for a variable with this rule.
+/// The optimizer and the learning rate for a variable with this rule.
 fn resolve_update_rule(
     rule: Option<UpdateRule>,
     mut optimizer: Optimizer,
@@ -531,13 +544,13 @@ fn resolve_update_rule(
     }
 }
 
-/// Spare buffers with which updates need no new memory while one checkpoint is written: one for the values
-/// after each of two updates, and one for each of the optimizer's vectors.
+/// The number of spare buffers that lets updates avoid allocation while a checkpoint is being written: one
+/// for the parameters after each of two updates, and one for each optimizer state vector.
 fn checkpoint_spare_count(optimizer: &Optimizer) -> usize {
     2 + optimizer.state_vectors()
 }
 
-/// Computes the update. If there is a place for the encoded values, it also writes those.
+/// Runs the optimizer update. If `encoder` is given, also encodes the new parameters in the same pass.
 fn run_update(pass: UpdatePass<'_>, encoder: Option<SliceEncoder<'_>>, thread_pool: Option<&dyn ForkJoin>) {
     match encoder {
         Some(mut encoder) => {

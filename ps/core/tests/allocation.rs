@@ -1,4 +1,4 @@
-//! Counts what applying pushes allocates once a store has its buffers: nothing.
+//! Checks that applying pushes allocates no memory once a store has its buffers.
 
 #![allow(
     unsafe_code,
@@ -20,31 +20,31 @@ use windlass_ps_core::store::{
     CompensatedPush, PATCHES_MAX, ParameterStore, Snapshot, StepGradient, UpdateCounters,
 };
 
-/// Bytes that only values take.
+/// An allocation size that only parameter buffers reach.
 const LARGE_ALLOCATION_BYTES: usize = 100_000;
 
 struct CountingAllocator;
 
 thread_local! {
-    /// Requests of this thread: other tests run beside it.
+    /// The number of allocations on this thread. It is per thread because other tests run concurrently.
     static ALLOCATIONS: Cell<usize> = const { Cell::new(0) };
-    /// Those for at least [`LARGE_ALLOCATION_BYTES`].
+    /// The number of allocations of at least [`LARGE_ALLOCATION_BYTES`] on this thread.
     static LARGE_ALLOCATIONS: Cell<usize> = const { Cell::new(0) };
 }
 
-// SAFETY: every request goes to the system's allocator as it came; counting touches nothing but a number of
-// the thread.
+// SAFETY: Every request is forwarded unchanged to the system allocator, and counting touches only
+// thread-local integers.
 unsafe impl GlobalAlloc for CountingAllocator {
     unsafe fn alloc(&self, request: Request) -> *mut u8 {
         ALLOCATIONS.set(ALLOCATIONS.get() + 1);
         LARGE_ALLOCATIONS
             .set(LARGE_ALLOCATIONS.get() + usize::from(request.size() >= LARGE_ALLOCATION_BYTES));
-        // SAFETY: the caller keeps the same promises to us.
+        // SAFETY: The caller upholds the same contract that `System` requires.
         unsafe { System.alloc(request) }
     }
 
     unsafe fn dealloc(&self, pointer: *mut u8, request: Request) {
-        // SAFETY: as above.
+        // SAFETY: The caller upholds the same contract that `System` requires.
         unsafe { System.dealloc(pointer, request) }
     }
 }
@@ -115,8 +115,8 @@ fn eager_encoding_allocates_nothing() {
         let optimizer = Optimizer::default();
         let mut store = ParameterStore::new(&layout, &placement, ShardId(0), optimizer, 1, Cadence::Never);
         store.set_pull_codec(codec);
-        // Of so many versions what is sent is still on its way when the next is made, and others are kept for
-        // observers.
+        // The encodings of `VERSIONS_IN_FLIGHT` versions are still being sent during each update, and other
+        // versions are retained for observers.
         let (mut sent, mut retained) = (VecDeque::new(), VecDeque::new());
         let mut step = |update: usize| {
             let snapshot = store.snapshot(Step(0), UpdateCounters::default());
@@ -134,8 +134,8 @@ fn eager_encoding_allocates_nothing() {
         let warmup_allocations: Vec<usize> = (0..3 * VERSIONS_RETAINED).map(&mut step).collect();
         assert!(warmup_allocations[0] > 0, "{codec}: memory for what is sent");
         let more: usize = (0..30).map(&mut step).sum();
-        // A buffer and a reference to it for each slice of a version that is kept. What was kept long ago
-        // does not come back.
+        // Allow one buffer and one `Arc` for each slice of a retained version. Buffers that were retained
+        // long ago are not recycled.
         assert!(more <= 30 / 3 * 2 * 2, "{codec}: {more}");
     }
 }

@@ -1,4 +1,4 @@
-//! Writes a checkpoint out of the values of a finished model, from which a training begins or goes on.
+//! Writes a checkpoint from an existing model's parameters, so that a run can start or resume from them.
 
 use std::path::Path;
 
@@ -21,25 +21,27 @@ use crate::clock;
 use crate::coordinator::decisions::DecisionLog;
 use crate::coordinator::run_counters::{RunCounters, recount_from_log};
 
-/// How far a training had come when its values were taken.
+/// The training progress at the time the initial parameters were saved.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct InitialProgress {
-    /// Examples applied.
+    /// The number of examples applied.
     pub examples: u64,
-    /// Steps of the optimizer.
+    /// The number of optimizer steps.
     pub steps: u64,
-    /// Steps that were closed without any push.
+    /// The number of steps that closed without any push.
     pub abandoned: u64,
-    /// Federated rounds closed.
+    /// The number of closed federated rounds.
     pub rounds: u64,
 }
 
-/// Makes a run directory one that can be resumed, with these values and this progress. `values` holds all
-/// variables of the plan's model end to end as f32, and `state` is the opaque state that a script fetches with them. The
-/// optimizer's state is reset. `tables` has each embedding table of the plan, whole.
+/// Writes a checkpoint with the given parameters and progress, which makes the run directory resumable.
+///
+/// `parameters` holds all variables of the plan's model, concatenated as f32. `state` is the opaque state
+/// that a script fetches with them. `tables` holds each of the plan's embedding tables in full. The optimizer
+/// state is reset.
 ///
 /// # Errors
-/// If the directory or the place for its checkpoints cannot be read or written.
+/// If the run directory or the checkpoint location cannot be read or written.
 pub fn write_initial_checkpoint(
     directory: &Path,
     checkpoints: &str,

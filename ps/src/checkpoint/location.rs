@@ -1,4 +1,4 @@
-//! Gives each run a folder of its own in a place for checkpoints that several runs may share.
+//! Gives each run a dedicated directory within a checkpoint location that several runs may share.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -11,20 +11,22 @@ use windlass_checkpoint::{create_directory, list, open, sync_parent, write_file}
 use crate::coordinator::has_run_started;
 use crate::run::directory::CHECKPOINTS_DIRECTORY;
 
-/// The file in a run directory that says where the checkpoints are, if not there.
+/// The name of the file in a run directory that records the checkpoint location, if checkpoints are stored
+/// elsewhere.
 pub const CHECKPOINT_LOCATION_FILE: &str = "checkpoints.location";
 
-/// Where a run's checkpoints are, if not in its directory.
+/// Returns a run's checkpoint location, or `None` if its checkpoints are in the run directory.
 pub fn checkpoint_location(run_directory: &Path) -> Option<String> {
     let text = fs::read_to_string(run_directory.join(CHECKPOINT_LOCATION_FILE)).ok()?;
     Some(text.trim().to_owned()).filter(|text| !text.is_empty())
 }
 
-/// The location for the checkpoints of this run in the place that was `given`. It can be written, and is
-/// noted in the run directory.
+/// Finds or creates this run's checkpoint directory under the `given` location, checks that it is writable,
+/// and records it in the run directory.
 ///
 /// # Errors
-/// If the place cannot hold checkpoints, or the run has some elsewhere and none there.
+/// If the location cannot store checkpoints, or if the run has checkpoints elsewhere and none in this
+/// location.
 pub fn claim_checkpoint_location(run_directory: &Path, name: &str, given: &str) -> anyhow::Result<String> {
     let error_context = || format!("cannot store checkpoints in `--checkpoints {given}`");
     let root = absolute_location(given).with_context(error_context)?;
@@ -44,17 +46,17 @@ pub fn claim_checkpoint_location(run_directory: &Path, name: &str, given: &str) 
     Ok(location)
 }
 
-/// Checks that checkpoints can be written to a place.
+/// Checks that checkpoints can be written to the `given` location.
 ///
 /// # Errors
-/// If they cannot.
+/// If the location is invalid or not writable.
 pub fn check_checkpoint_location(given: &str) -> anyhow::Result<()> {
     let error_context = || format!("cannot store checkpoints in `--checkpoints {given}`");
     let root = absolute_location(given).with_context(error_context)?;
     open(&root).and_then(|store| store.try_out()).with_context(error_context)
 }
 
-/// The place, wherever a process that goes on with the run is started.
+/// Makes a location absolute, so that the run can be resumed from any working directory.
 fn absolute_location(given: &str) -> anyhow::Result<String> {
     let root = match given.contains("://") {
         true => given.to_owned(),
@@ -67,8 +69,8 @@ fn parent_location(location: &str) -> &str {
     location.rsplit_once('/').map_or("", |(parent, _)| parent)
 }
 
-/// The checkpoints of a run that has begun, if they are in this place. Earlier releases kept them in the place
-/// itself.
+/// Returns the location of a started run's checkpoints, if they are under `root`. For backward compatibility,
+/// they may also be directly in `root`.
 fn find_existing_checkpoints(
     run_directory: &Path,
     known: Option<String>,
@@ -91,12 +93,12 @@ fn find_existing_checkpoints(
     Ok(None)
 }
 
-/// A folder that no other run has.
+/// Returns a directory under `root` that no other run uses.
 fn claim_unique_directory(root: &str, name: &str) -> anyhow::Result<String> {
     let plain = |letter: char| letter.is_ascii_alphanumeric() || "-_".contains(letter);
     let name: String = name.chars().map(|letter| if plain(letter) { letter } else { '-' }).collect();
     if root.contains("://") {
-        // An object store has no folders that could be taken.
+        // An object store has no directories to claim, so a timestamp makes the name unique.
         let now = SystemTime::now().duration_since(UNIX_EPOCH)?.as_millis();
         return Ok(format!("{root}/{name}-{now}"));
     }
@@ -120,7 +122,7 @@ mod tests {
     use super::*;
     use crate::DECISIONS_FILE;
 
-    /// A run directory in `folder`, begun or not.
+    /// Creates a run directory in `directory`, optionally marked as started.
     fn create_run_directory(directory: &Path, name: &str, is_started: bool) -> std::path::PathBuf {
         let run = directory.join(name);
         fs::create_dir_all(&run).unwrap();
@@ -157,7 +159,8 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let root = |name: &str| directory.path().join(name).display().to_string();
         let claim = |run: &Path, given: &str| claim_checkpoint_location(run, "mine", given);
-        // That of an earlier release, whose server was started by hand.
+        // A run with a manually started server and the legacy layout, which has checkpoints directly in the
+        // location.
         let old = create_run_directory(directory.path(), "old", true);
         create_checkpoint(&root("kept"));
         assert_eq!(claim(&old, &root("kept")).unwrap(), root("kept"));
@@ -169,7 +172,7 @@ mod tests {
         );
         fs::rename(root("kept"), root("moved")).unwrap();
         assert_eq!(claim(&old, &root("moved")).unwrap(), root("moved"));
-        // One that has none yet may keep them anywhere.
+        // A run that has no checkpoints yet may use any location.
         let young = create_run_directory(directory.path(), "young", true);
         assert_eq!(claim(&young, &root("empty")).unwrap(), root("empty/mine"));
     }

@@ -1,5 +1,5 @@
-//! Reads checkpoints: finds the one that a run goes on from, and each shard's part of it, whatever shards
-//! wrote it.
+//! Finds the checkpoint that a run resumes from and reads each shard's part of it, even if the number of
+//! shards has changed.
 
 use std::sync::Arc;
 
@@ -17,17 +17,17 @@ use windlass_ps_core::store::SliceState;
 
 use crate::checkpoint::writer::{ManifestState, REFERENCE_STATE_NAME, parse_residual_name};
 
-/// The checkpoint that a run goes on from, with the counts until then.
+/// The checkpoint that a run resumes from, with the run's statistics at that point.
 pub(crate) struct ResumeCheckpoint {
     pub(crate) restore: RestorePoint,
     pub(crate) tally: Option<serde_json::Value>,
 }
 
-/// Finds the newest sound checkpoint of this plan's training. Without one the run goes on from its beginning,
-/// and only `lives` is known of earlier membership.
+/// Finds the latest valid checkpoint for this plan. If there is none, the run restarts from the beginning and
+/// retains only the membership version and incarnations in `membership_state`.
 ///
 /// # Errors
-/// If the store cannot be read, or the checkpoint is of another training.
+/// If the store cannot be read, or the checkpoint does not match the plan.
 pub(crate) fn find_resume_checkpoint(
     store: &Arc<dyn Store>,
     plan: &Plan,
@@ -72,7 +72,8 @@ pub(crate) fn find_resume_checkpoint(
     Ok(ResumeCheckpoint { restore, tally: Some(manifest_state.tally) })
 }
 
-/// The number of the next checkpoint, above that of every checkpoint that was begun.
+/// Returns the next checkpoint number, which is higher than that of any checkpoint in the store, complete or
+/// not.
 ///
 /// # Errors
 /// If the store cannot be read.
@@ -80,10 +81,10 @@ pub(crate) fn next_number(store: &Arc<dyn Store>) -> anyhow::Result<u64> {
     Ok(list(&**store)?.iter().map(|listed| listed.number).max().map_or(1, |latest| latest + 1))
 }
 
-/// The counts of the run when this checkpoint was taken.
+/// Reads the run statistics that are saved in a checkpoint.
 ///
 /// # Errors
-/// If it is missing, damaged, or of another training.
+/// If the checkpoint is missing or corrupt, or does not match the plan.
 pub(crate) fn read_tally(
     store: &Arc<dyn Store>,
     plan: &Plan,
@@ -93,7 +94,7 @@ pub(crate) fn read_tally(
     Ok(read_manifest_state(&checkpoint, plan)?.tally)
 }
 
-/// The state of servers and coordinator in a checkpoint, checked against the plan.
+/// Checks a checkpoint against the plan, and returns the coordinator and shard state in its manifest.
 fn read_manifest_state(checkpoint: &Checkpoint, plan: &Plan) -> anyhow::Result<ManifestState> {
     let manifest = checkpoint.manifest();
     let number = manifest.number;
@@ -111,10 +112,10 @@ fn read_manifest_state(checkpoint: &Checkpoint, plan: &Plan) -> anyhow::Result<M
     Ok(manifest_state)
 }
 
-/// A shard's part of a checkpoint.
+/// Reads a shard's part of a checkpoint.
 ///
 /// # Errors
-/// If the checkpoint is missing, damaged, or does not fit the plan.
+/// If the checkpoint is missing or corrupt, or does not match the plan.
 pub(crate) fn read_shard_image(
     store: &Arc<dyn Store>,
     number: u64,
@@ -181,7 +182,7 @@ fn read_script_state(checkpoint: &Checkpoint, shards: u32, shard: ShardId) -> an
     Ok(ScriptState { part: Blob::from_words(words, range.len()), total })
 }
 
-/// The residuals of a checkpoint, cut for this shard.
+/// Reads this shard's part of each error-feedback residual in a checkpoint.
 fn read_residuals(checkpoint: &Checkpoint, plan: &Plan, shard: ShardId) -> anyhow::Result<Residuals> {
     let error_context = || format!("checkpoint {}", checkpoint.manifest().number);
     let (layout, placement) = (plan.layout()?, plan.placement()?);
@@ -200,8 +201,9 @@ fn read_residuals(checkpoint: &Checkpoint, plan: &Plan, shard: ShardId) -> anyho
     Ok(residuals)
 }
 
-/// The state of a shard if the checkpoint was written by another number of shards. Their states differ at
-/// most in the number of applied updates, since pushes of workers that died may be void on some.
+/// Derives a shard's state from a checkpoint that was written with a different number of shards. The saved
+/// states can differ only in the number of applied updates, because a failed worker's pushes may be void on
+/// some shards.
 fn resharded_state(shards: &[ShardState]) -> ShardState {
     let latest = shards.iter().max_by_key(|s| s.version).cloned().unwrap_or_default();
     let version = shards.iter().map(|s| s.version).max().unwrap_or(Version(0));

@@ -48,7 +48,7 @@ enum RelayMessage {
     Failed(String),
 }
 
-/// Either end of a stream.
+/// One end of a relay stream, with blocking send and receive operations.
 struct RelayStream {
     runtime: Handle,
     sender: FrameSender,
@@ -78,7 +78,7 @@ impl RelayStream {
         self.send(&RelayMessage::Chunk(chunk.len()), Some(chunk.into()))
     }
 
-    /// Returns the peer's failures as errors.
+    /// Receives the next message, and converts a failure reported by the peer into an error.
     fn receive(&mut self) -> io::Result<RelayMessage> {
         let mut buffer = AlignedVec::new();
         let header = self.runtime.block_on(self.receiver.header(HEADER_BYTES_MAX, &mut buffer));
@@ -101,7 +101,7 @@ fn unexpected() -> io::Error {
     io::Error::other("unexpected message")
 }
 
-/// Carries out one operation of another server on the store of server 0.
+/// Executes one operation on the store of server 0 on behalf of another server.
 pub(crate) fn serve(store: Arc<dyn Store>, stream: (FrameSender, FrameReceiver), timeout: Duration) {
     let mut stream = RelayStream::new(Handle::current(), stream, timeout);
     tokio::task::spawn_blocking(move || {
@@ -142,7 +142,7 @@ fn handle_request(store: &dyn Store, stream: &mut RelayStream) -> anyhow::Result
     Ok(RelayMessage::Done)
 }
 
-/// The store of server 0, as another server reaches it.
+/// A proxy through which another server accesses the store of server 0.
 #[derive(Debug)]
 struct RelayedStore {
     runtime: Handle,
@@ -224,7 +224,7 @@ impl Store for RelayedStore {
     }
 }
 
-/// An open file. The chunks grow, because some readers want only the header.
+/// Reads a file through the relay. Chunks start small and grow, because some readers need only the header.
 struct Download {
     stream: RelayStream,
     chunk: Cursor<Vec<u8>>,
@@ -262,7 +262,8 @@ pub(crate) fn open(
     Ok(Arc::new(DirectOrRelayedStore { direct, relayed, server, is_shared: OnceLock::new() }))
 }
 
-/// Uses the directory itself if it is the same one as on server 0, because all servers can then write at once.
+/// A store that accesses the checkpoint directory directly if it is shared with server 0, and otherwise uses
+/// the relay. Direct access lets all servers write in parallel.
 #[derive(Debug)]
 struct DirectOrRelayedStore {
     direct: Arc<dyn Store>,
@@ -272,7 +273,8 @@ struct DirectOrRelayedStore {
 }
 
 impl DirectOrRelayedStore {
-    /// The relay always works, so it is used until the test has a result.
+    /// Selects the store by probing whether the directory is shared. The relay always works, so it is used
+    /// until a probe completes.
     fn choose(&self) -> &dyn Store {
         let is_shared = self.is_shared.get().copied().or_else(|| {
             let name = format!("probe-{}/{}", self.server.0, unix_us(std::time::Instant::now()));

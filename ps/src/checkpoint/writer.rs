@@ -1,4 +1,4 @@
-//! Writes checkpoints on a thread of its own, so that training never waits for a disk.
+//! Writes checkpoints on a dedicated thread, so that training never waits for the disk.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -20,48 +20,51 @@ use windlass_common::wire::Report;
 use windlass_ps_core::coordinator::RunState;
 use windlass_ps_core::shard::{ShardImage, ShardState};
 
-/// Checkpoints that may wait for the thread, per shard of the process. One more is not written, and fails.
+/// The maximum number of queued checkpoint writes per shard in this process. Further checkpoints fail without
+/// being written.
 const QUEUED_PER_SHARD_MAX: usize = 2;
 
-/// The remedy for servers that do not see each other's files.
+/// The error hint for servers that cannot see each other's files.
 pub(crate) const SHARED_STORAGE_HINT: &str =
     "hint: pass `--checkpoints` with a location that all servers share";
 
-/// In a checkpoint's file the reference of pulled patches has this name, beside the optimizer's state.
+/// The name under which a checkpoint file stores the reference for pull patches, alongside the optimizer
+/// state.
 pub(crate) const REFERENCE_STATE_NAME: &str = "pull-reference";
 
-/// A shard's description of its part, for the coordinator.
+/// Describes a shard's written part of a checkpoint to the coordinator.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct WrittenPart {
     pub(crate) file: ShardFile,
     pub(crate) state: ShardState,
 }
 
-/// The state in a manifest, beside the values.
+/// The coordinator and shard state that is stored in a checkpoint's manifest.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct ManifestState {
     pub(crate) run: RunState,
     /// The shards' states, in order.
     pub(crate) shards: Vec<ShardState>,
-    /// The counts of the run for its summary.
+    /// The serialized statistics for the run's summary.
     pub(crate) tally: serde_json::Value,
 }
 
-/// The name of a residual in a file: its client, and the worker that sent it.
+/// Returns a residual's name in a checkpoint file, formed from its client and the worker that sent it.
 fn residual_name(client: ClientId, worker: WorkerId) -> String {
     format!("{}-{}", client.0, worker.0)
 }
 
-/// The client and worker of a residual's name.
+/// Parses the client and worker from a residual's name.
 pub(crate) fn parse_residual_name(name: &str) -> Option<(ClientId, WorkerId)> {
     let (client, worker) = name.split_once('-')?;
     Some((ClientId(client.parse().ok()?), WorkerId(worker.parse().ok()?)))
 }
 
-/// Is called with the report for the coordinator when a part is stored, or could not be.
+/// A callback that receives the report for the coordinator once writing a shard's part has succeeded or
+/// failed.
 pub(crate) type PartCallback = Box<dyn FnOnce(Report) + Send>;
 
-/// Is called when a checkpoint is complete, or with the reason why it is not.
+/// A callback that runs when a checkpoint is complete, or receives the reason why it failed.
 pub(crate) type ManifestCallback = Box<dyn FnOnce(Result<(), String>) + Send>;
 
 enum WriteJob {
@@ -69,20 +72,20 @@ enum WriteJob {
     Manifest { manifest: Box<Manifest>, keep: usize, log: Option<File>, done: ManifestCallback },
 }
 
-/// The reason when too many jobs are waiting.
+/// The failure reason that is reported when the write queue is full.
 const QUEUE_FULL_REASON: &str = "earlier checkpoints are still being written";
 
-/// Hands checkpoints to the thread that writes them.
+/// A handle for queuing jobs on the checkpoint writer thread.
 #[derive(Clone)]
 pub(crate) struct CheckpointWriter {
     jobs: Sender<WriteJob>,
 }
 
 impl CheckpointWriter {
-    /// Starts the thread.
+    /// Starts the writer thread.
     ///
     /// # Errors
-    /// If the system gives no thread.
+    /// If the plan's layout or placement is invalid, or the thread cannot be spawned.
     pub(crate) fn start(store: Arc<dyn Store>, plan: &Plan, shards: usize) -> anyhow::Result<Self> {
         let (jobs, receiver) = channel::bounded(QUEUED_PER_SHARD_MAX * shards.max(1) + 1);
         let (layout, placement) = (plan.layout()?, plan.placement()?);
@@ -92,7 +95,7 @@ impl CheckpointWriter {
         Ok(Self { jobs })
     }
 
-    /// Writes a shard's part of a checkpoint.
+    /// Queues a shard's part of a checkpoint for writing.
     pub(crate) fn queue_part(
         &self,
         checkpoint: u64,
@@ -110,8 +113,8 @@ impl CheckpointWriter {
         }
     }
 
-    /// Writes the manifest of a checkpoint whose parts are all stored, and removes checkpoints that are too
-    /// old.
+    /// Queues the manifest of a checkpoint whose parts are all stored. After writing it, the thread prunes
+    /// old checkpoints.
     pub(crate) fn queue_manifest(
         &self,
         manifest: Manifest,
@@ -128,7 +131,8 @@ impl CheckpointWriter {
     }
 }
 
-/// Whether a training can go on from these values. If not, an earlier checkpoint is of more use.
+/// Returns whether all parameters are finite. Otherwise training cannot resume from them, and an earlier
+/// checkpoint is more useful.
 fn is_finite(image: &ShardImage) -> bool {
     image.slices.iter().all(|slice| slice.parameters.iter().all(|value| value.is_finite()))
         && image.tables.iter().all(|(_, table)| table.is_finite())
@@ -204,7 +208,7 @@ impl WriterThread {
         keep: usize,
         log: Option<&File>,
     ) -> Result<(), String> {
-        // The log of the run must hold at least the pushes of the checkpoint.
+        // The event log must durably record at least the pushes that the checkpoint includes.
         if let Some(log) = log {
             log.sync_data().map_err(|e| format!("could not sync the event log: {e}"))?;
         }
@@ -214,7 +218,7 @@ impl WriterThread {
             return Err(format!("server 0 cannot see {name}; {SHARED_STORAGE_HINT}"));
         }
         self.pruner.record_written(manifest.number);
-        // The checkpoint is complete all the same. Removing old ones is tried again with the next.
+        // The checkpoint is complete even if pruning fails. Pruning is retried after the next checkpoint.
         if let Err(error) = self.pruner.prune(&self.store, keep, Some(manifest.number + 1)) {
             tracing::warn!(%error, "could not delete old checkpoints");
         }

@@ -1,4 +1,4 @@
-//! Accepts connections, and serves each of their streams by its first frame.
+//! Accepts connections and dispatches each of their streams based on its first frame.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -24,9 +24,9 @@ use crate::run::local_shards::ServedShards;
 use crate::runtime::SHUTDOWN_TIMEOUT;
 use crate::shard::ShardHandle;
 
-/// How long the first frame of a stream may take.
+/// How long to wait for the first frame of a stream.
 const FIRST_FRAME_TIMEOUT: Duration = Duration::from_secs(10);
-/// Longest first frame of a stream, except from a server.
+/// The maximum size of a stream's first frame, unless the peer is a server.
 const FIRST_FRAME_BYTES_MAX: usize = 64 << 10;
 
 /// The state that all connection tasks of a lineage share.
@@ -40,11 +40,11 @@ pub(crate) struct ConnectionContext {
     pub(crate) pool: Arc<Pool>,
     pub(crate) meters: Arc<Meters>,
     pub(crate) connections: ConnectionTable,
-    /// `None` unless the plan has sums per node.
+    /// The tasks that sum the chunks of this node's workers. `None` unless the plan uses per-node sums.
     pub(crate) sums: Option<Arc<SumTasks>>,
     pub(crate) next_session_id: Arc<AtomicU64>,
     pub(crate) control: Option<Arc<ControlContext>>,
-    /// Each stream on which an observer fetches values holds a read lock.
+    /// A lock that each observer stream holds for reading while it fetches parameters.
     pub(crate) observer_lock: RwLock<()>,
 }
 
@@ -54,13 +54,13 @@ impl ConnectionContext {
         self.served.get().map(|served| served.shards.as_slice()).unwrap_or_default()
     }
 
-    /// Waits until observers have fetched the values that are kept for them. A run may be complete within
-    /// milliseconds.
+    /// Waits, up to a timeout, for observers to fetch the snapshots retained for them. This is needed because
+    /// a run may complete within milliseconds.
     pub(crate) async fn wait_for_observers(&self) {
         let _ = timeout(SHUTDOWN_TIMEOUT, self.observer_lock.write()).await;
     }
 
-    /// The standby of a shard, if this peer is the shard's primary.
+    /// Returns this server's standby for `shard`, provided that `peer` is the shard's primary.
     fn standby_of(&self, shard: ShardId, peer: Role, from: Envelope) -> Result<StandbyHandle, Reject> {
         if from.run != self.envelope.run {
             return Err(Reject::WrongRun { expected: self.envelope.run, found: from.run });
@@ -97,7 +97,7 @@ pub(crate) async fn serve_connection(incoming: Incoming, shared: Arc<ConnectionC
     }
 }
 
-/// Whether a peer may begin a stream with this message. A control stream checks its own.
+/// Returns whether a peer may open a stream with this message. Control streams check their own permissions.
 fn may_open(peer: Role, first: &Body, has_sums: bool) -> bool {
     match first {
         Body::Open { .. } => matches!(peer, Role::Worker(_) | Role::Observer),
@@ -117,7 +117,8 @@ async fn serve_stream(
     let peer = connection.peer();
     stream.0.set_stall_timeout(shared.idle_timeout);
     stream.1.set_stall_timeout(shared.idle_timeout);
-    // A server describes its copies of shards in this frame, with a line for each worker.
+    // A server's first frame can be large, because it describes the server's shard replicas with an entry per
+    // worker.
     let limit = if let Role::Server(_) = peer { HEADER_BYTES_MAX } else { FIRST_FRAME_BYTES_MAX };
     let first = match timeout(FIRST_FRAME_TIMEOUT, stream.1.header(limit, &mut buffer)).await {
         Ok(Ok(Some(bytes))) => Header::decode(bytes),

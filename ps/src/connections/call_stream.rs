@@ -22,10 +22,11 @@ use crate::connections::table_blocks::send_tables;
 use crate::shard::ShardHandle;
 use crate::shard::message::PendingReply;
 
-/// Longest header: that of a chunk with the most members, receivers and segments, and the longest tag.
+/// The maximum header size. It fits a chunk with the most members, receivers and segments, and the longest
+/// tag.
 pub(super) const HEADER_BYTES_MAX: usize = 32 << 10;
-/// Replies that may wait for the stream. A window of chunks has far fewer, and the rest are notices that queue up
-/// behind a slow transfer.
+/// The maximum number of replies queued for a stream. A window of chunks needs far fewer. The remaining
+/// capacity is for notices that queue up behind a slow transfer.
 pub(super) const QUEUED_REPLIES_MAX: usize = 4096;
 
 /// Serves a stream until it ends. Its first frame, which names the shard, has been read.
@@ -144,7 +145,8 @@ impl CallReader {
     }
 }
 
-/// Reads a payload into new memory, which a header alone cannot make the server touch.
+/// Reads a payload into a new buffer. Memory is touched only as bytes arrive, so a header alone cannot make
+/// the server commit it.
 pub(super) async fn read_blob(receiver: &mut FrameReceiver, len: u64) -> Result<Blob, SessionError> {
     let no_memory = |_| invalid_call(format!("the server has no memory for {len} more bytes"));
     let mut blob = BlobBuilder::with_capacity(len as usize).map_err(no_memory)?;
@@ -156,7 +158,7 @@ pub(super) fn invalid_call(reason: String) -> SessionError {
     SessionError::Rejected(Reject::InvalidCall { reason })
 }
 
-/// Writes replies in the order in which the shard gave them.
+/// Writes replies in the order in which the shard produced them.
 pub(super) async fn write_replies(
     (envelope, shard): (Envelope, ShardId),
     mut sender: FrameSender,
@@ -184,7 +186,8 @@ pub(super) async fn write_replies(
     let _ = sender.finish();
 }
 
-/// The frame of a reply, whose payload is not copied; `None` for replies that only pushes and pulls get.
+/// Encodes a reply as a frame without copying its payload. Returns `None` for replies that apply only to
+/// pushes and pulls.
 fn encode_reply(reply: Reply) -> Option<(Body, Vec<Bytes>)> {
     Some(match reply {
         Reply::ChunkResult { result, payload } => {

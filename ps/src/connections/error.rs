@@ -1,9 +1,9 @@
-//! Says why a stream is served no longer.
+//! Defines the errors that end a session.
 
 use windlass_common::wire::Reject;
 use windlass_transport::{ConnectionLost, FrameError};
 
-/// Why a session ended other than by the end of its stream.
+/// An error that ended a session before its stream finished normally.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum SessionError {
     #[error(transparent)]
@@ -13,7 +13,7 @@ pub(crate) enum SessionError {
 }
 
 impl SessionError {
-    /// Whether it ended because nothing was heard of the peer.
+    /// Returns whether the connection timed out because the peer was silent.
     pub(crate) fn is_idle_timeout(&self) -> bool {
         matches!(self, Self::Frame(FrameError::Lost(ConnectionLost::TimedOut)))
     }

@@ -8,33 +8,35 @@ use windlass_common::plan::Plan;
 use windlass_transport::{Connection, Endpoint, Limits, Role};
 
 const MIB: u64 = 1 << 20;
-/// The size of the receive and send windows for a peer on this machine, and the least for any other.
+/// The receive and send window size for a peer on this machine, and the minimum for a remote peer.
 const BASE_WINDOW_BYTES: u32 = 8 << 20;
-/// The most for a peer on another machine, and the sum for all of them while each has more than the least.
+/// The maximum window size for a remote peer. All remote peers share `REMOTE_WINDOW_BUDGET_BYTES`, as long as
+/// that gives each more than the minimum.
 const REMOTE_WINDOW_BYTES_MAX: u32 = 64 << 20;
 const REMOTE_WINDOW_BUDGET_BYTES: u32 = 2 << 30;
-/// Workers in a plan up to which each peer on this machine gets a socket of its own.
+/// The maximum number of planned workers for which each peer on this machine gets a dedicated socket.
 const DEDICATED_SOCKET_WORKERS_MAX: usize = 8;
-/// Peers that may have a socket of their own. Other servers and observers connect too, so there are more than
-/// workers.
+/// The maximum number of dedicated sockets. It exceeds the number of workers because other servers and
+/// observers also connect.
 const DEDICATED_SOCKETS_MAX: usize = 2 * DEDICATED_SOCKET_WORKERS_MAX;
-/// Bytes that each peer on this machine may always send ahead of the reader. While few are connected, each
-/// has a larger share of the socket's buffer.
+/// The minimum receive window for a peer on this machine. With few connections, each peer gets a larger
+/// fraction of the socket buffer.
 ///
-/// The datagrams of such peers are large, and congestion control always allows each sender two in flight. So
-/// it cannot keep hundreds of senders from overrunning the buffer. Without this limit the slowest of 256
-/// sessions made 0.035 of the mean number of exchanges. A limit that began only after 8 MiB lost 3 % of the
-/// packets in the first exchanges.
+/// Local peers send large datagrams, and congestion control always allows each sender two in flight, so it
+/// cannot prevent hundreds of senders from overflowing the buffer. Without this window limit, the slowest of
+/// 256 sessions completed 0.035 times the mean number of exchanges. With a limit that took effect only after
+/// 8 MiB, 3% of the packets in the first exchanges were lost.
 const LOCAL_WINDOW_BYTES_MIN: usize = 16 << 10;
-/// Subtracted from each share for the headers of a datagram and for what Linux adds when it counts the
-/// datagram. Linux rounds the sum up to the next power of two, so a few more bytes would fill the buffer
-/// twice as fast.
+/// The allowance for datagram headers and Linux's accounting overhead, which is subtracted from each local
+/// peer's window. Linux rounds a datagram's total size up to the next power of two, so a few extra bytes
+/// would fill the buffer twice as fast.
 const DATAGRAM_OVERHEAD_BYTES: usize = 1 << 10;
-/// The windows of shared memory that the servers of one node have together, at 4 MiB each. Further workers use QUIC.
+/// The maximum number of 4 MiB shared-memory windows across all servers of one node. Additional workers use
+/// QUIC.
 const SHARED_MEMORY_WINDOWS_MAX: u32 = 128;
 
-/// The limits of a server's endpoint: connections for as many workers, servers and observers as there may be,
-/// and for attempts that their peers have given up.
+/// Returns the limits for a server's endpoint. They allow connections for the maximum number of workers,
+/// servers and observers, plus connection attempts that peers have abandoned.
 pub fn limits() -> Limits {
     Limits {
         connections: 2048,
@@ -47,26 +49,26 @@ pub fn limits() -> Limits {
     }
 }
 
-/// The receive and send windows for a peer on another machine, while this many connections are open.
+/// Returns the receive and send window sizes for a remote peer, given the number of `open` connections.
 fn remote_windows(open: usize) -> (u32, u64) {
     let share = (REMOTE_WINDOW_BUDGET_BYTES / open.next_power_of_two() as u32)
         .clamp(BASE_WINDOW_BYTES, REMOTE_WINDOW_BYTES_MAX);
     (share, limits().send_window.min(share.into()))
 }
 
-/// Gives each peer on this machine a socket of its own, if the plan has few workers. With more workers some
-/// peers would go without, and those would be served less.
+/// Gives each peer on this machine a dedicated socket if the plan has few workers. With more workers, some
+/// peers would have none and would get less throughput than the others.
 pub(crate) fn open_peer_sockets(endpoint: &Endpoint, plan: &Plan) {
     let sockets_max =
         if plan.cluster.workers as usize <= DEDICATED_SOCKET_WORKERS_MAX { DEDICATED_SOCKETS_MAX } else { 0 };
     endpoint.set_peer_sockets_max(sockets_max);
 }
 
-/// The connections of one lineage. When the run goes back, all of them are closed, and every peer connects
-/// again.
+/// The open connections of one lineage. When the run rolls back, all of them are closed and every peer
+/// reconnects.
 pub(crate) struct ConnectionTable {
     streams_max: u32,
-    /// One permit for each window of shared memory, unless the plan has none.
+    /// One permit per shared-memory window. `None` if the plan does not use shared memory.
     shared_windows: Option<Arc<Semaphore>>,
     inner: Mutex<ConnectionLists>,
 }
@@ -74,9 +76,9 @@ pub(crate) struct ConnectionTable {
 #[derive(Default)]
 struct ConnectionLists {
     open: Vec<Connection>,
-    /// Connections with a socket of their own.
+    /// The connections that have a dedicated socket.
     dedicated: Vec<Connection>,
-    /// Why the table takes no more connections, once it is closed.
+    /// The reason for rejecting new connections, set when the table is closed.
     close_reason: Option<&'static str>,
 }
 
@@ -111,7 +113,7 @@ impl ConnectionTable {
             connection.set_send_window(BASE_WINDOW_BYTES.into());
         }
         if connection.has_peer_socket() {
-            // This peer has its own socket, so it takes nothing from the share of the others.
+            // This peer has a dedicated socket, so it uses none of the shared socket buffer.
             connection.set_receive_window(BASE_WINDOW_BYTES.min(connection.socket_buffer_bytes()));
             inner.dedicated.push(connection.clone());
             return;
@@ -123,8 +125,8 @@ impl ConnectionTable {
             - DATAGRAM_OVERHEAD_BYTES;
         let share = BASE_WINDOW_BYTES.min(share as u32);
         let (remote_receive, remote_send) = remote_windows(open);
-        // The share changes only when the number of connections has doubled. Then all connections get the new
-        // one.
+        // Window sizes change only when the number of connections passes a power of two. In that case, update
+        // all connections.
         let first = if (open - 1).is_power_of_two() { 0 } else { open - 1 };
         for connection in &inner.open[first..] {
             if connection.is_local() {

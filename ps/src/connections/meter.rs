@@ -1,4 +1,4 @@
-//! Adds up the bytes exchanged with workers, and the time that shards have worked.
+//! Measures the traffic exchanged with workers and the busy time of shards.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,42 +10,42 @@ use windlass_common::recorder::ProfileRecorder;
 use windlass_common::wire::{Profile, ProfileSource, ServerMeter};
 use windlass_transport::{Connection, Role};
 
-/// What has been measured since the process began.
+/// A server's traffic and timing measurements since its process started.
 #[derive(Debug, Default)]
 pub(crate) struct Meters {
     traffic: Mutex<WorkerTraffic>,
-    /// Time that all shards of this server have worked, in nanoseconds.
+    /// The total busy time of this server's shards, in nanoseconds.
     shard_busy_ns: AtomicU64,
     /// The payload bytes of all uploads.
     published_bytes: AtomicU64,
     /// The payload bytes of this node's sums and their results.
     node_sum_bytes: AtomicU64,
-    /// Those of the shards and standbys of this lineage.
+    /// The profile recorders of this lineage's shards and standbys.
     recorders: Mutex<BTreeMap<ProfileSource, Arc<Mutex<ProfileRecorder>>>>,
 }
 
 #[derive(Debug, Default)]
 struct WorkerTraffic {
-    /// The sum over connections that have ended.
+    /// The total traffic of closed connections.
     closed_total: ServerMeter,
     open: Vec<Connection>,
 }
 
 impl Meters {
-    /// Counts this connection too, if it is a worker's.
+    /// Includes a connection in the traffic totals if its peer is a worker.
     pub(crate) fn track(&self, connection: &Connection) {
         if matches!(connection.peer(), Role::Worker(_)) {
             self.traffic.lock().open.push(connection.clone());
         }
     }
 
-    /// The sum so far.
+    /// Returns the totals so far.
     pub(crate) fn total(&self) -> ServerMeter {
         let mut inner = self.traffic.lock();
         let mut sum = inner.closed_total;
         let mut open = std::mem::take(&mut inner.open);
         open.retain(|connection| {
-            // Read before the count, so that the count of a closed connection is final.
+            // Check this before reading the statistics, so that those of a closed connection are final.
             let ended = connection.is_closed();
             sum = add_connection_stats(sum, connection);
             if ended {
@@ -64,24 +64,25 @@ impl Meters {
         }
     }
 
-    /// A new recorder, which is reported until [`clear_recorders`](Self::clear_recorders).
+    /// Registers a new recorder, whose profile is reported until [`clear_recorders`](Self::clear_recorders)
+    /// is called.
     pub(crate) fn recorder(&self, source: ProfileSource, has_rounds: bool) -> Arc<Mutex<ProfileRecorder>> {
         let recorder = Arc::new(Mutex::new(ProfileRecorder::new(source, has_rounds)));
         self.recorders.lock().insert(source, Arc::clone(&recorder));
         recorder
     }
 
-    /// In the next lineage this server may have other shards.
+    /// Removes all recorders, because this server may host different shards in the next lineage.
     pub(crate) fn clear_recorders(&self) {
         self.recorders.lock().clear();
     }
 
-    /// Puts the newest spans into the next profiles.
+    /// Makes every recorder include its latest spans in its next profile.
     pub(crate) fn sample(&self) {
         self.recorders.lock().values().for_each(|recorder| recorder.lock().sample(None));
     }
 
-    /// The profiles to report now.
+    /// Takes the current profile from every recorder.
     pub(crate) fn profiles(&self) -> Vec<Profile> {
         self.recorders.lock().values().map(|recorder| recorder.lock().take_profile()).collect()
     }
@@ -96,7 +97,7 @@ impl Meters {
         self.node_sum_bytes.fetch_add(bytes, Ordering::Relaxed);
     }
 
-    /// Adds time that a shard has worked.
+    /// Adds to the total busy time of the shards.
     pub(crate) fn add_busy_time(&self, time: Duration) {
         self.shard_busy_ns.fetch_add(time.as_nanos() as u64, Ordering::Relaxed);
     }

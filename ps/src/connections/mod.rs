@@ -1,4 +1,9 @@
 //! Serves the connections of workers, observers and other servers.
+//!
+//! `accept` dispatches each stream based on its first frame. `shard_stream` handles pushes and pulls,
+//! `call_stream` handles collective calls, uploads and lookups, and `node_sums` handles per-node sums.
+//! Messages are checked against the peer's certified role before they reach a shard, and replies are written
+//! in the order in which the shard produced them.
 
 pub(crate) mod accept;
 pub(crate) mod call_stream;

@@ -30,12 +30,13 @@ use crate::shard::message::PendingReply;
 const TICK_INTERVAL: Duration = Duration::from_millis(500);
 /// A task without streams ends after this long. Groups open new streams for every call.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
-/// The workers have already reached the other server, so it should answer at once.
+/// The timeout for connecting to another server. The workers have already reached that server, so it should
+/// respond immediately.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// The most tasks, and the most inputs that wait for one of them.
+/// The maximum number of concurrent sum tasks.
 const TASKS_MAX: usize = 1 << 14;
 const QUEUED_INPUTS_MAX: usize = 64;
-/// The most sums that wait to be sent to one shard.
+/// The maximum number of sums queued for sending to one shard.
 const QUEUED_SUMS_MAX: usize = windlass_common::wire::WINDOW_MAX as usize;
 
 type TaskKey = (ShardId, GroupId);
@@ -164,7 +165,7 @@ impl SumTasks {
         }
     }
 
-    /// Forgets a task, unless a new stream is about to use it.
+    /// Removes a task unless a new stream is about to use it. Returns whether the task was removed.
     fn retire(&self, key: TaskKey) -> bool {
         let mut tasks = self.tasks.lock();
         tasks.get(&key).is_some_and(|task| task.strong_count() == 1) && tasks.remove(&key).is_some()
@@ -189,7 +190,7 @@ impl SumTasks {
             .await;
             tracing::debug!(%shard, %error, "the stream for this node's sums has ended");
             while sums.try_recv().is_ok() {}
-            // The receiver is part of the same task.
+            // Sending cannot fail, because the receiver belongs to the same task.
             let _ = report.send(Event::ShardFailed).await;
         }
     }

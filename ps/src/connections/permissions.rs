@@ -9,8 +9,8 @@ pub(crate) fn forbidden(peer: Role, body: &Body) -> Reject {
     Reject::NotAllowed { role: peer.to_string() }
 }
 
-/// Rejects what a worker may send in other runs, but a site of a study may not. Sites do not trust each other, so none
-/// can replace the model, exchange data with another, or delay the start.
+/// Rejects messages that ordinary workers may send but the sites of a study may not. Sites do not trust each
+/// other, so no site may replace the model, exchange data with another site, or delay the start.
 pub(crate) fn check_site(peer: Role, body: &Body) -> Result<(), Reject> {
     match body {
         Body::Ask { question: ControlRequest::Validated { .. }, .. } => Ok(()),
@@ -26,7 +26,8 @@ pub(crate) fn check_site(peer: Role, body: &Body) -> Result<(), Reject> {
     }
 }
 
-/// Rejects what a worker or a viewer has no reason to send while the feature statistics are being pooled.
+/// Rejects messages that a worker or viewer has no reason to send while the feature statistics are being
+/// pooled.
 pub(crate) fn check_before_plan(peer: Role, body: &Body) -> Result<(), Reject> {
     match (peer, body) {
         (Role::Server(_) | Role::Observer, _)

@@ -14,17 +14,17 @@ use windlass_transport::{FrameError, FrameReceiver, Pool, PooledFloats, bytes_of
 pub(crate) enum Gradient {
     Floats {
         floats: Arc<PooledFloats>,
-        /// The payload as the worker encoded it. `None` if it is not kept, or if it is the floats themselves.
+        /// The payload as the worker encoded it. `None` if it is not retained, or if the codec is f32.
         encoded: Option<Bytes>,
     },
     Undecoded(Arc<EncodedGradient>),
 }
 
-/// A gradient that is kept as the worker encoded it, and decoded when it is needed.
+/// A gradient that is stored as the worker encoded it and decoded on demand.
 #[derive(Debug)]
 pub(crate) struct EncodedGradient {
     encoded: LazyGradient<PooledBytes>,
-    /// The decoded values, once something has needed all of them at once.
+    /// The fully decoded gradient, filled the first time a caller needs all elements at once.
     floats: OnceLock<PooledFloats>,
     pool: Pool,
 }
@@ -104,24 +104,24 @@ impl Gradient {
     }
 }
 
-/// How the payloads of a shard's pushes are read.
+/// Reads and decodes the payloads of pushes to one shard.
 #[derive(Clone, Debug)]
 pub(crate) struct PushReader {
     pub(crate) shape: Arc<ShardShape>,
-    /// Whether encoded payloads are kept beside the floats, for a standby.
+    /// Whether encoded payloads are retained alongside the floats, for forwarding to a standby.
     pub(crate) retains_payload: bool,
     /// Whether the shard decodes gradients while it applies them.
     pub(crate) decodes_lazily: bool,
 }
 
 impl PushReader {
-    /// Reads the payload of a push that has passed `ShardShape::check_push`. Floats are read straight into their
-    /// place. The inner error says that the payload cannot be decoded; it has been read to its end
-    /// nevertheless.
+    /// Reads the payload of a push that has passed `ShardShape::check_push`. An f32 payload is read directly
+    /// into the gradient buffer. The inner error means that the payload could not be decoded, although it was
+    /// fully consumed.
     ///
-    /// The gradient is in the shard's order of slices, whatever order the worker sent. Afterwards
-    /// `push.parts` has the order of the payload that is kept: the worker's if it is encoded, the shard's if
-    /// it is the floats themselves.
+    /// The gradient is in the shard's slice order, regardless of the order that the worker sent. On return,
+    /// `push.parts` matches the retained payload: it is in the worker's order for an encoded payload, and in
+    /// the shard's order for f32.
     pub(crate) async fn read(
         &self,
         receiver: &mut FrameReceiver,
@@ -177,7 +177,7 @@ mod tests {
 
     const LENGTHS: [usize; 3] = [40_000, 64, 100];
 
-    /// A shard of three slices, each a variable.
+    /// Returns a reader for a shard with three slices, one per variable.
     fn push_reader(codec: Codec, retains_payload: bool, decodes_lazily: bool) -> PushReader {
         let parts = LENGTHS.iter().enumerate();
         let parts = parts.map(|(i, &len)| PayloadSlice { slice: i as u32, elements: len as u64 }).collect();
@@ -189,7 +189,7 @@ mod tests {
         }
     }
 
-    /// A push with slices in this order, its payload, and the values that it decodes to.
+    /// Returns a push with its slices in the given order, its payload, and the gradient that it decodes to.
     fn push(codec: Codec, order: &[u32]) -> (Push, Vec<u8>, Vec<f32>) {
         let (mut payload, mut expected) = (Vec::new(), LENGTHS.map(|len| vec![0.0; len]));
         for &slice in order {
@@ -219,7 +219,7 @@ mod tests {
         (push, payload, expected.concat())
     }
 
-    /// Both ends of a stream. The caller keeps the endpoints while it uses them.
+    /// Returns both ends of a stream, and the endpoints, which the caller must keep alive while using it.
     async fn stream() -> (FrameSender, FrameReceiver, [Endpoint; 2]) {
         let (run, limits) = (RunAuthority::new("run").unwrap(), Limits::default());
         let [server, worker] = [Role::Server(ServerId(0)), Role::Worker(WorkerId(0))];
@@ -253,7 +253,7 @@ mod tests {
                 let primary = push_reader(codec, true, decodes);
                 primary.shape.check_push(&header).unwrap();
                 let mut sent = vec![payload];
-                // The standby is sent the header as the primary's read has left it.
+                // The standby receives the header as modified by the primary's read.
                 for reader in [primary, push_reader(codec, false, decodes)] {
                     let payload = Bytes::from(sent.pop().unwrap());
                     sender.send(b"push", [payload.clone()]).await.unwrap();
@@ -261,7 +261,8 @@ mod tests {
                     let read = reader.read(&mut receiver, &pool, &mut header).await.unwrap().unwrap();
                     assert_eq!(read.source().is_some(), decodes, "{codec}");
                     if let Some(source) = read.source() {
-                        // Blocks within each slice and across their bounds, and the last values.
+                        // These ranges cover the interior of a slice, both sides of each slice boundary, and
+                        // the last elements.
                         for shard_range in
                             [64..1000, 39_936..40_000, 40_000..40_064, 40_064..40_164, 40_128..40_164]
                         {

@@ -1,4 +1,4 @@
-//! Encodes the answers of a shard as frames.
+//! Encodes a shard's replies as frames.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,28 +12,29 @@ use windlass_ps_core::shard::Reply;
 use windlass_ps_core::store::{EncodedBytes, PulledSlice, SliceEncoding, WireSlice};
 use windlass_transport::{GAP_BYTES_MIN, SparsePayload, bytes_of};
 
-/// The payload of an answer.
+/// The payload of a shard's reply.
 pub(crate) enum ReplyPayload {
     Whole(Vec<Bytes>),
-    /// Values without those that the worker has already.
+    /// The parameters, omitting the ranges that the worker already has.
     Changes(SparsePayload),
 }
 
-/// Encodes the residual of a client for a worker. Its values are not copied.
+/// Encodes a client's residual for a worker, without copying its elements.
 pub(crate) fn encode_residual((client, residual): (ClientId, Residual)) -> (Body, ReplyPayload) {
     let payload_bytes = 4 * residual.len() as u64;
     (Body::RestoreResidual { client, payload_bytes }, ReplyPayload::Whole(vec![bytes_of(residual)]))
 }
 
-/// Encodes the answer to a lookup.
+/// Encodes the reply to an embedding lookup.
 pub(crate) fn encode_rows(rows: Vec<f32>) -> (Body, Vec<Bytes>) {
     (Body::Rows { payload_bytes: 4 * rows.len() as u64 }, vec![bytes_of(Arc::new(rows))])
 }
 
-/// Encodes an answer other than a residual. Values are not copied: the payload refers to the shard's own
-/// buffers, or to bytes that were encoded with the update or for the first worker that asked. If
-/// `may_have_gaps` is set, values that the worker has already may be left out. `held` is how long the request
-/// has waited at this server.
+/// Encodes any reply other than a residual.
+///
+/// Parameters are not copied: the payload refers to the shard's own buffers, or to bytes that were encoded
+/// during the update or for the first pull. If `may_have_gaps` is set, ranges that the worker already has may
+/// be omitted. `held` is how long the request has waited on this server.
 pub(crate) fn encode(
     reply: Reply,
     codec: Codec,
@@ -124,7 +125,7 @@ pub(crate) fn encode(
     (body, ReplyPayload::Whole(Vec::new()))
 }
 
-/// Owns encoded values while they are sent. They may outlive their version.
+/// Owns encoded parameters while they are being sent. They may outlive their version.
 struct EncodingOwner(Arc<SliceEncoding>);
 
 impl AsRef<[u8]> for EncodingOwner {

@@ -1,4 +1,4 @@
-//! Serves one stream of a worker or observer to one shard.
+//! Serves the push and pull stream between a worker or observer and one shard.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -22,21 +22,23 @@ use crate::connections::reply_payload::{self, ReplyPayload};
 use crate::shard::ShardHandle;
 use crate::shard::message::PendingReply;
 
-/// The shard learns with each piece of this size that a residual is still arriving.
+/// The number of residual elements read at a time. For each piece, the shard is notified that the transfer is
+/// still in progress.
 const RESIDUAL_PIECE_FLOATS: usize = 1 << 15;
-/// Bytes at the end of a frame of values that wait until the standby has confirmed the pushes in them.
+/// The number of bytes at the end of a parameter frame that are withheld until the standby has acknowledged
+/// the pushes that the parameters include.
 ///
-/// A worker on another machine is sent the rest of the frame at once, so that its link and that of the
-/// standby work at the same time. No worker uses a frame without its end. Values for a worker on this machine
-/// wait as a whole, since they take only processor time.
+/// A remote worker receives the rest of the frame immediately, so that the transfer overlaps with
+/// replication. Workers never use an incomplete frame. For a worker on this machine, the whole frame is
+/// withheld, because sending it costs only CPU time.
 const WITHHELD_TAIL_BYTES: usize = 4;
-/// Answers that may wait for a session's stream, besides the acknowledgements of pushes that are settled
-/// together. A request has at most three.
+/// The maximum number of replies queued for a session's stream, not counting acknowledgments of pushes that
+/// settle together. One request has at most three replies.
 const QUEUED_REPLIES_MAX: usize = 64;
 
-/// Longest header on a stream to a shard, without its slices.
+/// The maximum header size on a shard stream, excluding the per-slice entries.
 const HEADER_BASE_BYTES: usize = 1024;
-/// Bytes of a header for each slice, which a push and its pull may both name.
+/// The header bytes allowed per slice. A push and its pull may both list the slice.
 const HEADER_BYTES_PER_SLICE: usize = 32;
 
 /// Serves a stream until it ends. Its first frame, which names the shard, has been read.
@@ -60,7 +62,7 @@ pub(crate) async fn serve(
     result
 }
 
-/// The worker's latest request for values: when it came, and its codec.
+/// The arrival time and codec of the worker's latest pull.
 #[derive(Clone, Default)]
 struct LatestPull(Arc<Mutex<Option<(Instant, Codec)>>>);
 
@@ -85,7 +87,7 @@ impl RequestReader {
             let header = match Header::decode_with_rows(bytes) {
                 Ok(header) => header,
                 Err(error) => {
-                    // Where the next frame begins is not known, so the stream ends here.
+                    // The start of the next frame is unknown, so the stream cannot continue.
                     return self.reject_and_close(Reject::Malformed { reason: error.to_string() }).await;
                 }
             };
@@ -151,7 +153,7 @@ impl RequestReader {
         }
     }
 
-    /// Passes what a worker sends of its residuals on to the shard, for a checkpoint.
+    /// Forwards a worker's residuals to the shard for a checkpoint.
     async fn receive_residuals(&mut self, header: &Header) -> Result<(), SessionError> {
         if let Err(reason) = self.check_identity(header.worker) {
             return self.reject_and_close(reason).await;
@@ -177,7 +179,7 @@ impl RequestReader {
                     let reason = Reject::WrongPayload { expected, found: payload_bytes };
                     return self.reject_and_close(reason).await;
                 }
-                // The shard keeps a residual for long, so its buffer is not taken from the pool.
+                // The shard retains a residual for a long time, so its buffer does not come from the pool.
                 let mut residual = vec![0.0; values];
                 for piece in residual.chunks_mut(RESIDUAL_PIECE_FLOATS) {
                     self.shard.request(sent(checkpoint, ResidualsPart::InProgress)).await;
@@ -226,7 +228,7 @@ impl RequestReader {
     }
 }
 
-/// Writes answers in the order in which the shard gave them.
+/// Writes replies in the order in which the shard produced them.
 async fn write_replies(
     envelope: Envelope,
     mut sender: FrameSender,
@@ -240,7 +242,7 @@ async fn write_replies(
                 residuals.into_iter().map(reply_payload::encode_residual).collect()
             }
             reply => {
-                // Observers make no such request, and get values without loss.
+                // Observers never set `latest_pull`, so they receive lossless f32 parameters.
                 let (held, codec) = latest_pull
                     .0
                     .lock()
@@ -269,8 +271,8 @@ async fn write_replies(
     let _ = sender.finish();
 }
 
-/// Sends a frame except for its last bytes, which follow once `ends` resolves. The reader uses no frame
-/// without its end. A frame without payload waits as a whole.
+/// Sends a frame except for its last bytes, which follow once `tail_released` resolves. The receiver never
+/// uses an incomplete frame. A frame without a payload is withheld entirely.
 async fn send_withholding_tail(
     sender: &mut FrameSender,
     header: &[u8],

@@ -28,17 +28,20 @@ use crate::coordinator::message::{
 };
 use crate::runtime::run_blocking;
 
-/// Longest message to the coordinator, except from a server, which also sends the blocks of its embedding tables.
+/// The maximum size of a message to the coordinator. It does not apply to servers, which also send embedding
+/// table blocks.
 const CONTROL_BYTES_MAX: usize = 1 << 20;
 
-/// The coordinator learns after each piece of this size that a result is still arriving.
+/// The number of final parameters read at a time. After each piece, the coordinator is notified that the
+/// transfer is still in progress.
 const RESULT_PIECE_FLOATS: u64 = 1 << 18;
 
 /// The state that all control sessions share.
 pub(crate) struct ControlContext {
     pub(crate) plan: Plan,
     pub(crate) inputs: Sender<CoordinatorInput>,
-    /// Each control stream that still has something to write holds a copy. Taken when the run has ended.
+    /// A guard that each control stream holds a clone of until it has finished writing. It is taken when the
+    /// run ends.
     pub(crate) flush_guard: Mutex<Option<mpsc::Sender<()>>>,
     pub(crate) next_session_id: Arc<AtomicU64>,
     pub(crate) placement: SharedPlacement,
@@ -190,7 +193,8 @@ impl ControlReader {
         Ok(())
     }
 
-    /// Passes on profiles, if they are the peer's to report and within their limit.
+    /// Forwards profiles to the coordinator, after checking that the peer may report them and that they are
+    /// within the span limit.
     async fn forward_profiles(&self, profiles: Vec<Profile>) -> Result<(), SessionError> {
         let is_own = |source| match (source, self.peer) {
             (ProfileSource::Worker(worker), Role::Worker(peer)) => worker == peer,
@@ -303,7 +307,7 @@ async fn write_messages(
             return;
         }
     }
-    // The last message often says why everything ends, so the stream stays until the peer has it.
+    // The last message often explains why the run ended, so wait until the peer has received it.
     if sender.finish().is_ok() {
         let _ = sender.received(std::time::Duration::from_secs(2)).await;
     }

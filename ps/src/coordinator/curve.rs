@@ -1,4 +1,5 @@
-//! Makes the points of a run's curves, which stay in its log when the lines about pushes are gone.
+//! Computes the points of a run's training curves, which remain in the event log after compaction removes
+//! push events.
 
 use windlass_common::ids::Step;
 use windlass_common::plan::Plan;
@@ -6,16 +7,17 @@ use windlass_common::records::CurvePoint;
 use windlass_common::wire::{Outcome, SettledPushRecord, Status};
 use windlass_ps_core::Time;
 
-/// Two points are at least this part of the time so far apart. A day then has 1,700 of them, and a year 2,900.
+/// The elapsed time divided by this number is the minimum interval between curve points. That yields 1,700
+/// points in a day and 2,900 in a year.
 const POINT_SPACING_DIVISOR: u64 = 200;
 
-/// Sums over the pushes that shard 0 has applied since the last point.
+/// Accumulates the loss and staleness of the pushes that shard 0 has applied since the last curve point.
 #[derive(Debug, Default)]
 pub(super) struct CurveAccumulator {
-    /// When the first point was made, and when the next may be.
+    /// The time of the first point, and the earliest time for the next one.
     times: Option<(Time, Time)>,
     pushes: u64,
-    /// Scripts report NaN for a push whose loss is unknown.
+    /// The number of pushes with a known loss. Scripts report NaN when the loss is unknown.
     pushes_with_loss: u64,
     loss_sum: f64,
     staleness_sum: f64,
@@ -42,7 +44,8 @@ impl CurveAccumulator {
         self.has_new_pushes() && self.times.is_none_or(|(_, next)| next.0 <= now.0)
     }
 
-    /// Makes a point, with the plan's learning rate and without wasted work, and begins the next.
+    /// Returns the next curve point and resets the sums. The point has the plan's learning rate, and
+    /// `examples_wasted` is left at zero.
     pub(super) fn take_point(&mut self, now: Time, plan: &Plan, status: &Status) -> CurvePoint {
         let first = self.times.map_or(now, |(first, _)| first);
         let times = Some((first, Time(now.0 + (now.0 - first.0) / POINT_SPACING_DIVISOR)));

@@ -1,6 +1,7 @@
-//! Logs the decisions that a restarted coordinator must know, durably and before any process is told of them.
+//! Implements a write-ahead log of the decisions that a restarted coordinator needs.
 //!
-//! Each decision is one line of JSON, and each line is synced. A last line that is torn was never acted upon.
+//! Each decision is one line of JSON, which is synced before any other process learns of it. A torn last line
+//! was therefore never acted on.
 
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io::{self, ErrorKind, Read, Seek, SeekFrom, Write};
@@ -15,39 +16,40 @@ use windlass_common::wire::Member;
 use windlass_ps_core::Time;
 use windlass_ps_core::coordinator::RunState;
 
-/// The file's name in the run directory.
+/// The name of the decision log in the run directory.
 pub const DECISIONS_FILE: &str = "decisions.jsonl";
 
-/// How long another coordinator that is just ending may hold the log.
+/// How long to wait for an exiting coordinator to release its lock on the log.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The decisions so far.
+/// The state recovered by replaying the decision log.
 #[derive(Debug, Default)]
 pub(crate) struct DecisionHistory {
-    /// The run, once it has begun.
+    /// The run's ID, if the run has started.
     pub(crate) run: Option<RunId>,
     pub(crate) lineage: Lineage,
     /// The last membership version, and the last incarnation of each worker.
     pub(crate) membership_state: RunState,
-    /// The last replica placement, unless the run has begun from a checkpoint since.
+    /// The latest replica placement, unless the run has since restarted from a checkpoint.
     pub(crate) placed: Option<LineagePlacement>,
-    /// Whether the initial parameters were given, and do not follow from the plan.
+    /// Whether the initial parameters were supplied externally, and so cannot be derived from the plan.
     pub(crate) has_external_parameters: bool,
 }
 
-/// The log of decisions of a run.
+/// The durable, append-only log of a coordinator's decisions.
 #[derive(Debug)]
 pub(crate) struct DecisionLog {
     file: File,
-    /// The length of the whole lines. If a write failed, the next one removes what it left behind this.
+    /// The total length of the complete lines. Each append first truncates the file to this length, which
+    /// removes the remains of a failed write.
     valid_bytes: u64,
 }
 
 impl DecisionLog {
-    /// Opens the log in a run directory, and reads its decisions.
+    /// Opens the log in a run directory and replays its decisions.
     ///
     /// # Errors
-    /// If it cannot be read or made, or a line before the last is damaged.
+    /// If the log cannot be created, locked or read, or if a complete line is corrupt.
     pub(crate) fn open(directory: &Path) -> io::Result<(Self, DecisionHistory)> {
         let path = directory.join(DECISIONS_FILE);
         let is_new = !path.exists();
@@ -92,7 +94,7 @@ impl DecisionLog {
         })
     }
 
-    /// Begins a run whose initial parameters are given to it as a checkpoint.
+    /// Records the start of a run whose initial parameters are supplied as a checkpoint.
     pub(crate) fn record_external_start(&mut self, now: Time, run: RunId) -> io::Result<()> {
         let (run, lineage) = (run.to_string(), Lineage(0));
         self.append(&Decision::Lineage {
@@ -131,8 +133,8 @@ impl DecisionLog {
     }
 }
 
-/// Locks the log, since two coordinators would contradict each other. One that has just ended in this process
-/// may still hold it for a moment.
+/// Locks the log, because two coordinators would make conflicting decisions. Retries briefly, since a
+/// coordinator that has just stopped in this process may still hold the lock.
 fn lock(file: &File) -> io::Result<()> {
     let started = Instant::now();
     loop {
@@ -176,7 +178,8 @@ impl DecisionHistory {
     }
 }
 
-/// Whether a run has begun in this directory. It can only be gone on with.
+/// Returns whether a run has started in this directory. If so, the directory can only be used to resume that
+/// run.
 pub fn has_run_started(directory: &Path) -> bool {
     directory.join(DECISIONS_FILE).metadata().is_ok_and(|file| file.len() > 0)
 }
@@ -192,7 +195,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let (mut log, _) = DecisionLog::open(directory.path()).unwrap();
         log.record_lineage(Time(1), RunId(7), Lineage(0), None, false).unwrap();
-        // The beginning of a line that a full disk cut off, longer than the next line.
+        // Simulate a line that was cut off by a full disk and is longer than the next line.
         let path = directory.path().join(DECISIONS_FILE);
         let torn = format!("{{\"decision\":\"{}", "x".repeat(1000));
         OpenOptions::new().append(true).open(&path).unwrap().write_all(torn.as_bytes()).unwrap();
@@ -216,7 +219,7 @@ mod tests {
         log.record_lineage(Time(4), RunId(7), Lineage(1), Some(3), false).unwrap();
         drop(log);
         assert!(has_run_started(directory.path()));
-        // The last line was being written.
+        // Simulate a crash in the middle of writing the last line.
         let path = directory.path().join(DECISIONS_FILE);
         let whole = std::fs::read(&path).unwrap();
         std::fs::write(&path, [&whole[..], b"{\"decision\":\"lin"].concat()).unwrap();

@@ -1,4 +1,4 @@
-//! Adds up what a run had cost at each evaluation point, from the reports of its shards.
+//! Combines shard reports into a run's cumulative traffic and wasted work at each evaluation point.
 
 use std::collections::BTreeMap;
 
@@ -7,17 +7,17 @@ use windlass_common::records::{EvaluationPoint, Event, EventLine};
 use windlass_common::wire::ServerMeter;
 use windlass_ps_core::shard::SNAPSHOTS_MAX;
 
-/// The points that only some shards have reached.
+/// The evaluation points that some shards have reached, but not yet all.
 #[derive(Debug, Default)]
 pub(super) struct EvaluationPoints(BTreeMap<u64, PendingPoint>);
 
 #[derive(Debug, Default)]
 struct PendingPoint {
     shards_arrived: u32,
-    /// The time and the wasted examples on shard 0.
+    /// The time at which shard 0 reached the point. `examples_wasted` is also from shard 0.
     at_us: u64,
     examples_wasted: u64,
-    /// Each server's bytes when its last shard reached the point.
+    /// Each server's traffic counters when its last shard reached the point.
     meters: BTreeMap<ServerId, ServerMeter>,
 }
 

@@ -1,4 +1,4 @@
-//! Writes the log of a run: what happens to pushes, members, rounds and checkpoints, as lines of JSON.
+//! Writes a run's event log, which records pushes, membership changes, rounds and checkpoints as JSON lines.
 
 pub(crate) mod compaction;
 
@@ -13,29 +13,31 @@ use windlass_common::records::EventLine;
 use self::compaction::Compaction;
 use crate::run::directory::RunDirectory;
 
-/// The file's name in the run directory.
+/// The name of the event log in the run directory.
 pub const EVENTS_FILE: &str = "events.jsonl";
 
-/// This many bytes of the newest lines about pushes stay, unless all do.
+/// The number of bytes of the newest push events that compaction retains. Does not apply with
+/// `LogRetention::All`.
 const RETAINED_PUSH_BYTES: u64 = 100_000_000;
 
-/// The log of a run. Training goes on without it while it cannot be written.
+/// The writer of a run's event log. Training continues even while the log cannot be written.
 pub(crate) struct EventLog {
     path: PathBuf,
     file: BufWriter<File>,
     line: Vec<u8>,
     /// Whether lines may be missing.
     is_incomplete: bool,
-    /// Why it cannot be written; empty while it can.
+    /// The current write error, or an empty string if the log is writable.
     failure: String,
-    /// How many bytes of lines about pushes there are, how many may be, and how many stay then.
+    /// The total size of the push events in the log. When it exceeds `push_bytes_max`, compaction reduces it
+    /// to `retained_push_bytes`.
     push_bytes: u64,
     push_bytes_max: u64,
     retained_push_bytes: u64,
     compaction: Option<Compaction>,
 }
 
-/// Opens a log to append to it. A last line that is not whole is removed, since its writer died.
+/// Opens a log for appending, and removes an incomplete last line left by a writer that crashed.
 fn open_for_append(path: &Path) -> io::Result<File> {
     let mut file = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path)?;
     let mut end = file.seek(SeekFrom::End(0))?;
@@ -54,7 +56,8 @@ fn open_for_append(path: &Path) -> io::Result<File> {
 }
 
 impl EventLog {
-    /// Opens the log of a run, which is new unless the run `goes_on`.
+    /// Opens a run's event log. Appends to the existing log if `is_resuming` is set, and otherwise creates a
+    /// new one.
     pub(crate) fn open(
         directory: &RunDirectory,
         retention: LogRetention,
@@ -89,18 +92,19 @@ impl EventLog {
         }
     }
 
-    /// Why the log cannot be written; empty while it can.
+    /// Returns the current write error, or an empty string if the log is writable.
     pub(crate) fn failure(&self) -> &str {
         &self.failure
     }
 
-    /// The file, after writing everything to it. To sync it makes all lines so far durable.
+    /// Flushes the log and returns another handle to its file. Syncing that handle makes all lines so far
+    /// durable.
     pub(crate) fn flush_and_clone_file(&mut self) -> Option<File> {
         self.flush();
         self.file.get_ref().try_clone().ok()
     }
 
-    /// Syncs the log. False if lines may be missing.
+    /// Syncs the log to disk. Returns false if lines may be missing.
     pub(crate) fn sync(&mut self) -> bool {
         self.flush();
         let result = self.file.get_ref().sync_data();
@@ -120,8 +124,8 @@ impl EventLog {
         self.line.clear();
         let written = serde_json::to_writer(&mut self.line, line).map_err(io::Error::from);
         self.line.push(b'\n');
-        // At once: where there is no room for all of a line, there must be nothing of it, or nobody can read
-        // the log.
+        // Write the line in one call. On a full disk it must be dropped entirely, because a partial line
+        // would make the log unreadable.
         let result = written.and_then(|()| self.file.write_all(&self.line));
         if compaction::is_push_event(&self.line) {
             self.push_bytes += self.line.len() as u64;
@@ -129,13 +133,13 @@ impl EventLog {
         self.record_failure(result);
     }
 
-    /// Whether the log is to be shortened now. The counts of the run must be its last line then, since they
-    /// can no longer be made from the lines alone.
+    /// Returns whether compaction is due. The caller must log the run's counters immediately before starting
+    /// it, because they cannot be recomputed from the remaining events.
     pub(crate) fn needs_compaction(&self) -> bool {
         self.compaction.is_none() && self.push_bytes > self.push_bytes_max
     }
 
-    /// Begins to remove the oldest lines about pushes.
+    /// Starts removing the oldest push events in the background.
     pub(crate) fn start_compaction(&mut self) {
         self.flush();
         match Compaction::start(&self.path, self.push_bytes.saturating_sub(self.retained_push_bytes)) {
@@ -144,7 +148,7 @@ impl EventLog {
         }
     }
 
-    /// Goes on with the shortened log if it is ready, or once it is if this is the `last` chance.
+    /// Switches to the compacted log if it is ready. If `should_wait` is set, blocks until it is.
     pub(crate) fn finish_compaction(&mut self, should_wait: bool) {
         self.finish_compaction_with(should_wait, sync_parent);
     }
@@ -171,7 +175,8 @@ impl EventLog {
         }
     }
 
-    /// Waits with the next attempt until there are as many lines more, since there may be no room for a copy.
+    /// Delays the next attempt until the push events have grown by half again, because the disk may have no
+    /// space for a copy.
     fn postpone_compaction(&mut self, error: &io::Error) {
         tracing::warn!(%error, "could not shorten the event log");
         self.push_bytes_max = compaction::threshold_bytes(self.push_bytes);

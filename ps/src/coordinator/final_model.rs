@@ -27,12 +27,12 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Consecutive parameters of one variable.
 pub(crate) struct ModelPiece {
     pub(crate) variable: VariableId,
-    /// The index of the first one within the variable.
+    /// The index of the piece's first parameter within the variable.
     pub(crate) start: u64,
     pub(crate) values: Vec<f32>,
 }
 
-/// The model file of one lineage.
+/// Assembles the final model file of one lineage from the parameters of all shards.
 pub(crate) struct FinalModel {
     path: PathBuf,
     placement: Placement,
@@ -41,7 +41,8 @@ pub(crate) struct FinalModel {
     pub(crate) tables: Mutex<FinalTables>,
 }
 
-/// What has arrived from other servers and is not durable yet. A full disk therefore loses nothing.
+/// Parameters from other servers that are not durable yet. They stay in memory until they are, so a full disk
+/// loses no data.
 #[derive(Default)]
 struct PendingPieces {
     pieces: Vec<ModelPiece>,
@@ -66,7 +67,7 @@ impl FinalModel {
         self.placement.of_shard(shard)
     }
 
-    /// Takes parameters that another server has sent.
+    /// Adds parameters received from another server, and writes a batch to the file if one is due.
     pub(crate) async fn add(self: &Arc<Self>, piece: ModelPiece) {
         if self.received.lock().add(piece) {
             let model = Arc::clone(self);
@@ -116,7 +117,7 @@ impl FinalModel {
 }
 
 impl PendingPieces {
-    /// Returns whether a batch is due.
+    /// Queues a piece, and returns whether a batch is ready to be written.
     fn add(&mut self, piece: ModelPiece) -> bool {
         self.bytes_since_write += size_of_val(&piece.values[..]);
         self.pieces.push(piece);

@@ -13,12 +13,13 @@ use windlass_common::embedding::{RecordKind, Table, TableSpec, Tables};
 use windlass_common::ids::{ShardId, TableId};
 use windlass_common::wire::TableBlock;
 
-/// The parts that have arrived. The file can only be laid out when all have, because it needs the numbers of rows.
+/// The parts of the final embedding tables received so far. The file can be laid out only after all parts
+/// have arrived, because its layout depends on the row counts.
 pub(crate) struct FinalTables {
     path: PathBuf,
     specs: Vec<TableSpec>,
     parts: BTreeMap<(TableId, ShardId), ShardTable>,
-    /// A nameless file for the blocks of other servers, and its length.
+    /// An anonymous temporary file for the blocks from other servers, and its length.
     spool: Option<(File, u64)>,
 }
 
@@ -32,7 +33,7 @@ enum ReceivedBlock {
         offset: u64,
         words: usize,
     },
-    /// A full disk loses nothing.
+    /// A block that could not be spooled. It stays in memory so that a full disk loses no data.
     InMemory(Vec<u32>),
 }
 
@@ -41,12 +42,12 @@ impl FinalTables {
         Self { path, specs, parts: BTreeMap::new(), spool: None }
     }
 
-    /// Takes the tables of a shard of this server.
+    /// Adds the tables of a shard on this server.
     pub(crate) fn add_local(&mut self, shard: ShardId, tables: &Tables) {
         self.parts.extend(tables.iter().map(|(id, table)| ((id, shard), ShardTable::Local(table.clone()))));
     }
 
-    /// Takes a block that another server has sent.
+    /// Adds a block received from another server.
     pub(crate) fn add(&mut self, shard: ShardId, table: TableId, block: TableBlock) -> Result<(), String> {
         let row_words = block.check(&self.specs, table)?.layout().words(RecordKind::Row);
         match block {

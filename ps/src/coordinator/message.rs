@@ -1,4 +1,4 @@
-//! Lists the messages to the coordinator's thread, and from it to the task that started it.
+//! Defines the messages sent to the coordinator thread, and those that it sends to the task that started it.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -19,9 +19,9 @@ use windlass_transport::Connection;
 use crate::coordinator::run_counters::RunCounters;
 use crate::shard::ShardHandle;
 
-/// Messages that may wait for the coordinator's thread. Senders wait while there are as many.
+/// The capacity of the coordinator thread's input queue. Senders wait while it is full.
 pub(crate) const QUEUED_INPUTS_MAX: usize = 4096;
-/// Messages that may wait for a control stream. The connection of a peer that takes no more is closed.
+/// The capacity of a control stream's outgoing queue. If it overflows, the peer's connection is closed.
 pub(crate) const QUEUED_OUTGOING_MAX: usize = 1024;
 
 /// A message for a control stream with its envelope.
@@ -29,25 +29,25 @@ pub(crate) type OutgoingMessage = (Envelope, Body);
 
 /// A message to the coordinator's thread.
 pub(crate) enum CoordinatorInput {
-    /// A control stream was opened, and messages for it go to `outgoing`. If its peer does not take them, the
-    /// connection is closed.
+    /// Registers a new control stream, whose messages are queued on `outgoing`. If the peer stops reading
+    /// them, the connection is closed.
     Attach { session: SessionId, outgoing: mpsc::Sender<OutgoingMessage>, connection: Connection },
     /// Send this message on a control stream.
     Send { session: SessionId, body: Body },
-    /// Something for the coordinator's core.
+    /// An event for the coordinator core.
     Event(Event),
-    /// The observer of this control stream wants profiles.
+    /// Subscribes the observer on this control stream to profiles.
     SubscribeProfiles(SessionId),
-    /// What a worker or another server has measured.
+    /// Timing profiles from a worker or another server.
     Profiles(Vec<Profile>),
-    /// The emulated steps of a worker since its previous heartbeat.
+    /// The overruns of a worker's emulated step time since its previous heartbeat.
     Overruns(StepTimeOverruns),
-    /// A shard's part of the result, slice by slice in order. That of another server is empty here, since it has gone
-    /// to the model file.
+    /// A shard's final parameters, as slices in order. For a shard on another server they are empty here,
+    /// because they have already been passed to the model file.
     FinalParameters { shard: ShardId, report: Report, values: Vec<SharedSlice>, tables: Tables },
-    /// A shard's part of what a study exports.
+    /// A shard's part of a study's export.
     Export { shard: ShardId, what: ExportKind, pieces: Vec<SharedSlice> },
-    /// A shard of this process.
+    /// Registers a shard that runs in this process.
     LocalShard { shard: ShardId, handle: ShardHandle },
 }
 
@@ -55,8 +55,8 @@ pub(crate) enum CoordinatorInput {
 #[derive(Debug)]
 pub(crate) enum LineageEnd {
     Stop(StopReason),
-    /// The run goes on in a new lineage: with counts from the copies that servers have, and without them from
-    /// its last checkpoint.
+    /// The run continues in a new lineage. If counters are given, it fails over to the servers' replicas.
+    /// Otherwise it resumes from the last checkpoint.
     RollBack(Option<Box<RunCounters>>),
     /// The run starts again in a new lineage, with this plan.
     Redefine(Box<Plan>),
@@ -70,7 +70,8 @@ pub(crate) struct PlacedShards {
     pub(crate) addresses: Vec<String>,
 }
 
-/// The replica placement, by which the reports of servers are checked. It is set before any server is told.
+/// The replica placement that server reports are validated against. It is set before it is announced to any
+/// server.
 pub(crate) type SharedPlacement = Arc<OnceLock<Vec<Replicas>>>;
 
 /// Sends a message to the coordinator's thread from an async task, and waits while the channel is full.

@@ -1,4 +1,9 @@
-//! Runs the coordinator, which decides for the whole run, beside the shards of server 0.
+//! Runs the coordinator, which makes the run-wide decisions, alongside the shards of server 0.
+//!
+//! The decision logic is in `windlass_ps_core`, and this module performs its I/O. `control` turns messages
+//! from peers into events, and `thread` passes them to the core and executes the resulting effects.
+//! `DecisionLog` persists lineages, placements and membership before they are announced. `EventLog` records
+//! the run's history, and `FinalModel` assembles its result.
 
 pub(crate) mod control;
 pub(crate) mod curve;

@@ -1,4 +1,4 @@
-//! Gathers the profiles of workers and shards, for those who watch the run and for its last status.
+//! Collects the timing profiles of workers and shards, for observers and for the run's final status.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -7,15 +7,15 @@ use serde::{Deserialize, Serialize};
 use windlass_common::recorder::merge;
 use windlass_common::wire::{Profile, ProfileSource, Status};
 
-/// How long answers to a sample are waited for. Servers report five times a second.
+/// How long to wait for responses to a sample request. Servers report five times per second.
 const SAMPLE_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// The content of [`STATUS_FILE`](crate::STATUS_FILE): the state in which a run has ended.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct LastStatus {
-    /// As observers were told it.
+    /// The final status, as reported to observers.
     pub status: Status,
-    /// With the spans of the last steps.
+    /// The final profiles, including the spans of the last steps.
     pub profiles: Vec<Profile>,
 }
 
@@ -23,7 +23,7 @@ pub struct LastStatus {
 #[derive(Debug, Default)]
 pub(super) struct ProfileCollector {
     latest: BTreeMap<ProfileSource, Profile>,
-    /// When the answers to the last sample go to those who watch.
+    /// When to send the responses to the latest sample request to observers.
     publish_at: Option<Instant>,
 }
 
@@ -35,12 +35,12 @@ impl ProfileCollector {
         }
     }
 
-    /// Notes that all were asked for a sample.
+    /// Schedules publication after a sample has been requested from all sources.
     pub(super) fn on_sample_requested(&mut self, now: Instant) {
         self.publish_at.get_or_insert(now + SAMPLE_TIMEOUT);
     }
 
-    /// All profiles, once after each sample.
+    /// Returns all profiles once per sample request, after `SAMPLE_TIMEOUT` has elapsed.
     pub(super) fn take_due(&mut self, now: Instant) -> Option<Vec<Profile>> {
         self.publish_at.take_if(|due| *due <= now).map(|_| self.all())
     }
@@ -49,7 +49,7 @@ impl ProfileCollector {
         self.latest.values().cloned().collect()
     }
 
-    /// The learning rate that pushes bring, if they do.
+    /// Returns the learning rate that pushes specify, if any.
     pub(super) fn learning_rate(&self) -> Option<f32> {
         self.latest.values().find_map(|profile| profile.rate)
     }

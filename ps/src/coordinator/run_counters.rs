@@ -1,4 +1,4 @@
-//! Restores the counts of a run, from the process that ended, from a checkpoint or from the run's log.
+//! Restores a run's statistics from the previous lineage, a checkpoint or the event log.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -15,21 +15,22 @@ use windlass_common::records::{Event, EventLine};
 use super::event_log::EVENTS_FILE;
 use super::summary::RunTally;
 
-/// The counts of a run.
+/// A run's cumulative statistics, and how far each shard's push records have been logged.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct RunCounters {
     pub(crate) tally: RunTally,
-    /// For each shard the last record that is in the log.
+    /// The number of each shard's last push record in the event log.
     pub(crate) logged: BTreeMap<ShardId, u64>,
 }
 
 impl RunCounters {
-    /// No counts yet.
+    /// Creates counters that start at zero.
     pub(crate) fn new(plan: &Plan) -> Self {
         Self { tally: RunTally::new(plan), logged: BTreeMap::new() }
     }
 
-    /// The counts of a checkpoint. Without one they begin anew.
+    /// Restores the counters from a checkpoint's tally. If the tally is missing or unreadable, they start at
+    /// zero.
     pub(crate) fn from_checkpoint(plan: &Plan, tally: Option<Value>) -> Self {
         let tally = match tally.map(serde_json::from_value::<RunTally>) {
             Some(Ok(tally)) => tally,
@@ -59,8 +60,9 @@ impl RunCounters {
     }
 }
 
-/// Counts the events in the log of a run directory since the run was last restored. `tally` gives the counts
-/// of the checkpoint that it was restored from. A last line that is not whole is ignored.
+/// Rebuilds the counters by replaying the event log from the last restore or the last logged counters.
+/// `tally` returns the statistics of the checkpoint that the run was restored from. An incomplete last line
+/// is ignored.
 ///
 /// # Errors
 /// If the log cannot be read.

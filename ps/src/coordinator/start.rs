@@ -1,4 +1,4 @@
-//! Chooses the lineage in which a run begins or goes on, and the state that it begins with.
+//! Chooses the lineage in which a run starts or resumes, and its initial state.
 
 use std::io;
 use std::path::Path;
@@ -15,30 +15,30 @@ use crate::clock;
 use crate::coordinator::decisions::{DecisionHistory, DecisionLog};
 use crate::coordinator::run_counters::{RunCounters, recount_from_log};
 
-/// The beginning of a lineage.
+/// The state with which the coordinator starts a lineage.
 pub(crate) struct LineageStart {
     pub(crate) run: RunId,
     pub(crate) lineage: Lineage,
-    /// `None` if the run begins.
+    /// The point to resume from, or `None` for a new run.
     pub(crate) restore: Option<RestorePoint>,
-    /// The counts until then.
+    /// The run's statistics at the start of the lineage.
     pub(crate) counters: RunCounters,
     pub(crate) decisions: DecisionLog,
 }
 
-/// The state that a run goes on from.
+/// The source of the state that a run resumes from.
 pub(crate) enum ResumeFrom {
-    /// The copies of shards that servers have, if there are any. The counts are known if the coordinator's
-    /// process has not ended.
+    /// The shard replicas that the servers still hold, if any. The counters are available if the
+    /// coordinator's process has survived.
     Replicas(Option<Box<RunCounters>>),
     Checkpoint,
 }
 
 impl LineageStart {
-    /// Begins the run or its next lineage.
+    /// Prepares the first lineage of a new run, or the next lineage of a resumed run.
     ///
     /// # Errors
-    /// If the run directory or the checkpoints cannot be read, or are those of another training.
+    /// If the run directory or the checkpoints cannot be read, or do not match the plan.
     pub(crate) fn new(
         directory: &Path,
         plan: &Plan,
@@ -58,7 +58,7 @@ impl LineageStart {
             });
         };
         let run = run.context("its decision log names no run")?;
-        // With another number of shards, the copies are of no use.
+        // The replicas are unusable if the number of shards has changed.
         let placed = placed.filter(|p| p.placement.len() == plan.cluster.shards() as usize);
         let (restore, counters) = match (resume, placed) {
             (ResumeFrom::Replicas(counters), Some(placed)) => {
@@ -68,7 +68,7 @@ impl LineageStart {
                         recount_from_log(directory, plan, |number| reader::read_tally(store, plan, number))?
                     }
                 };
-                // Parts of the checkpoint that was being taken may still reach the store.
+                // Skip a number, because parts of the interrupted checkpoint may still reach the store.
                 let next = reader::next_number(store)? + 1;
                 (RestorePoint::from_replicas(placed, membership_state, next), counters)
             }
@@ -88,10 +88,10 @@ impl LineageStart {
         Ok(Self { run, lineage: lineage.next(), restore: Some(restore), counters, decisions })
     }
 
-    /// Writes down how the lineage begins, durably and before any process is told.
+    /// Durably records the start of the lineage. This must happen before any other process learns of it.
     ///
     /// # Errors
-    /// If the log of decisions cannot be written.
+    /// If the decision log cannot be written.
     pub(crate) fn persist(&mut self) -> io::Result<()> {
         let checkpoint = self.restore.as_ref().and_then(|restore| restore.checkpoint);
         let is_from_replicas =

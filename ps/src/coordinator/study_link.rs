@@ -21,25 +21,25 @@ pub struct StudyLink {
     pub pooled_site_count: Option<usize>,
     /// For a combiner, the models from the server above.
     pub models: mpsc::Receiver<GlobalModel>,
-    /// Where the server reports.
+    /// The channel on which the server sends reports to the host.
     pub reports: mpsc::UnboundedSender<StudyReport>,
 }
 
-/// What the server of a study reports to its host.
+/// A report from the server of a study to its host program.
 #[derive(Debug)]
 pub enum StudyReport {
     /// A line of the event log, other than those about single pushes.
     Event {
-        /// The line.
+        /// The logged event and its timestamp.
         line: EventLine,
-        /// The examples that the model has been trained on so far.
+        /// The number of examples that the model has been trained on so far.
         examples: u64,
     },
-    /// A model that may be the best one, or a combiner's mean update.
+    /// A candidate for the best model, or a combiner's mean update.
     Exported {
-        /// Which of the two it is.
+        /// The kind of export.
         what: ExportKind,
-        /// All variables, end to end.
+        /// The elements of all variables, concatenated.
         elements: Vec<f32>,
     },
     /// A combiner's readiness has changed.
@@ -47,13 +47,13 @@ pub enum StudyReport {
 }
 
 impl StudyLink {
-    /// What the coordinator must know before any site joins.
+    /// Returns the events that the coordinator must handle before any site joins.
     pub(crate) fn initial_events(&mut self) -> impl Iterator<Item = Event> + use<> {
         let pooled = self.pooled_site_count.take().map(|sites| Event::StatisticsPooled { sites });
         [Event::Roster(self.sites.borrow_and_update().clone())].into_iter().chain(pooled)
     }
 
-    /// Waits for the next event from the host, or forever without one. Cancel safe.
+    /// Waits for the next event from the host. Never completes if there is no link. Cancel safe.
     pub(crate) async fn next_event(link: &mut Option<Self>) -> Event {
         let Some(Self { sites, models, .. }) = link else { return std::future::pending().await };
         tokio::select! {
@@ -67,7 +67,8 @@ impl StudyLink {
 /// The coordinator thread's end of a [`StudyLink`].
 pub(crate) struct StudyReporter {
     reports: mpsc::UnboundedSender<StudyReport>,
-    /// The parts of exports that some shard has yet to make. All shards export in the same order.
+    /// Each shard's parts of exports that are still waiting for other shards. All shards export in the same
+    /// order.
     parts: BTreeMap<ShardId, VecDeque<Vec<SharedSlice>>>,
 }
 
@@ -81,7 +82,7 @@ impl StudyReporter {
         let _ = self.reports.send(report);
     }
 
-    /// Takes one shard's part of an export, and reports the whole once it is complete.
+    /// Adds one shard's part of an export, and reports the export once all parts have arrived.
     pub(crate) fn add_part(
         &mut self,
         plan: &Plan,

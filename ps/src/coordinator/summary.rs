@@ -1,4 +1,4 @@
-//! Adds up the records of a run, and makes its summary.
+//! Accumulates statistics from a run's events and builds its summary.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,8 +11,8 @@ use windlass_common::records::{
 };
 use windlass_common::wire::{Status, StopReason, WorkerReport};
 
-/// The counts of a run. Pushes, steps and examples are those of shard 0; staleness is counted over all
-/// shards.
+/// The cumulative statistics of a run. Pushes, steps and examples are counted on shard 0, and staleness over
+/// all shards.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct RunTally {
     pushes: u64,
@@ -23,29 +23,30 @@ pub(crate) struct RunTally {
     examples: u64,
     first_us: Option<u64>,
     last_us: u64,
-    /// From the last step before each interruption to the first one after it.
+    /// The total downtime, measured from the last step before each interruption to the first step after it.
     #[serde(default)]
     paused_us: u64,
-    /// Whether the run has just gone on.
+    /// Whether the run has resumed and has not applied a push since.
     #[serde(skip)]
     goes_on: bool,
     staleness: BTreeMap<u64, u64>,
     mode: String,
     by_client: bool,
     started_us: Option<u64>,
-    /// Work computed for pushes that changed nothing.
+    /// The number of examples processed for pushes that were not applied.
     wasted: u64,
-    /// Steps or rounds that were closed without a push.
+    /// The number of steps or rounds that closed without a push.
     abandoned: u64,
     clients: BTreeMap<u32, ClientTally>,
-    /// The applied pushes of each worker.
+    /// The number of applied pushes per worker.
     #[serde(default)]
     workers: BTreeMap<u32, u64>,
-    /// The clients that the open round asked, and those that dropped out. Checkpoints do not hold them, since
-    /// the round is opened again.
+    /// The clients selected for the open round, and those that dropped out. Checkpoints omit them, because
+    /// the round is reopened on resume.
     #[serde(default, skip_serializing_if = "OpenRoundClients::is_none")]
     open: OpenRoundClients,
-    /// The emulated steps that workers have reported. The log does not have them, so a recount omits them.
+    /// The overruns of emulated step times that workers have reported. They are not in the event log, so a
+    /// recount omits them.
     #[serde(default, skip_serializing_if = "StepTimeOverruns::is_empty")]
     step_time: StepTimeOverruns,
 }
@@ -90,7 +91,7 @@ impl RunTally {
         self.examples
     }
 
-    /// Examples whose gradients were computed for pushes that changed nothing.
+    /// Returns the number of examples processed for pushes that were not applied.
     pub(crate) fn wasted_examples(&self) -> u64 {
         self.wasted
     }
@@ -99,8 +100,8 @@ impl RunTally {
         self.clients.entry(client.0).or_insert(ClientTally { client: client.0, ..ClientTally::default() })
     }
 
-    /// These counts, but with the coordinator's decisions from `decided`, which was counted at another
-    /// moment.
+    /// Replaces the counts of coordinator decisions (abandoned steps, selected clients and dropouts) with
+    /// those of `decided`, a tally from another point in time. Its open round is excluded.
     pub(crate) fn with_decisions_of(mut self, decided: &Self) -> Self {
         self.abandoned = decided.abandoned;
         self.clients.values_mut().for_each(|client| (client.asked, client.dropped) = (0, 0));
@@ -118,18 +119,18 @@ impl RunTally {
         self
     }
 
-    /// The open round will be opened again, so its clients are not counted as asked yet.
+    /// Removes the open round's selections and dropouts from the counts, because the round will be reopened.
     pub(crate) fn reset_open_round(&mut self) {
         let now = std::mem::take(self);
         let decided = now.clone();
         *self = now.with_decisions_of(&decided);
     }
 
-    /// Counts a line of the log.
+    /// Updates the statistics with a line of the event log.
     pub(crate) fn record(&mut self, line: &EventLine) {
         match &line.event {
             Event::Started => {
-                // A run that goes on from a checkpoint has begun before.
+                // A run that resumes from a checkpoint already has a start time.
                 self.goes_on = self.started_us.is_some();
                 self.started_us.get_or_insert(line.at_us);
             }
@@ -143,7 +144,7 @@ impl RunTally {
                 for client in Vec::from_iter(self.open.asked.extract_if(.., is_withdrawn)) {
                     self.client_mut(client).asked -= 1;
                 }
-                // A study adds the sites that arrive.
+                // In a study, newly arrived sites join the open round.
                 let asked: BTreeSet<ClientId> = self.open.asked.iter().copied().collect();
                 for &client in clients.iter().filter(|client| !asked.contains(client)) {
                     self.client_mut(client).asked += 1;
@@ -196,7 +197,7 @@ impl RunTally {
                 }
             }
             Event::Void(push) if push.shard == ShardId(0) => {
-                // Its client may not be known.
+                // The client of a void push may be unknown, so no per-client count changes.
                 self.pushes += 1;
                 self.void += 1;
                 self.wasted += push.work;

@@ -1,4 +1,4 @@
-//! Drives the coordinator's core on a thread of its own: sends its orders, and logs its decisions.
+//! Drives the coordinator core on a dedicated thread, sending its commands and logging its decisions.
 
 mod telemetry;
 
@@ -40,16 +40,17 @@ use crate::run::directory::RunDirectory;
 use crate::shard::ShardHandle;
 
 const TICK_INTERVAL: Duration = Duration::from_millis(200);
-/// Time between two syncs of the log in a run with standbys. Shards are then told which records it holds.
+/// The interval between event log syncs in a run with standbys. After each sync, shards are notified of which
+/// records are durable.
 const LOG_SYNC_INTERVAL: Duration = Duration::from_secs(1);
-/// Time between two messages that tell servers and workers that the coordinator is alive.
+/// The interval between the coordinator's keepalive messages to servers and workers.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
 
-/// A control stream.
+/// The coordinator thread's state for one control stream.
 struct ControlSession {
     outgoing: mpsc::Sender<OutgoingMessage>,
     connection: Connection,
-    /// Whether its peer takes part.
+    /// Whether the peer has been admitted to the run with a `Welcome` message.
     is_admitted: bool,
     wants_profiles: bool,
 }
@@ -60,11 +61,11 @@ pub(crate) struct CheckpointTarget {
     pub(crate) location: String,
 }
 
-/// Starts the coordinator's thread. It receives messages by `inputs`, and sends to `ended` how this lineage
-/// of the run ended.
+/// Starts the coordinator thread. It receives messages on `inputs`, and reports on `ended` how this lineage
+/// ended.
 ///
 /// # Errors
-/// If the system gives no thread, or the log cannot be written.
+/// If the thread cannot be spawned, or the event log cannot be opened for writing.
 pub(crate) fn spawn(
     plan: Plan,
     start: LineageStart,
@@ -87,12 +88,13 @@ pub(crate) fn spawn(
                 let checkpoint = restore.checkpoint;
                 log.write(&EventLine { at_us: now.0, event: LoggedEvent::Restored { lineage, checkpoint } });
                 if plan.cluster.replicas > 0 {
-                    // After a failover, the run counts on from here, and the checkpoint may be deleted by then.
+                    // Log the counters, because a failover recounts from here and the checkpoint may have
+                    // been deleted by then.
                     log.write(&EventLine { at_us: now.0, event: counters.to_event() });
                 }
             }
-            // Shards are about to be told which records the log holds, and a restarted coordinator counts by
-            // it.
+            // Sync first: shards are about to learn which records the log holds, and a restarted coordinator
+            // rebuilds its counters from the log.
             log.sync();
             Coordinator::restored(plan.clone(), lineage, restore, now)
         }
@@ -137,8 +139,8 @@ pub(crate) fn spawn(
     Ok(())
 }
 
-/// The counts of the run at the cut of the checkpoint that is being taken: the coordinator's decisions until
-/// then, and the pushes settled on shard 0.
+/// The run's statistics at the cut of the checkpoint in progress. `decided` counts the coordinator's
+/// decisions up to the cut, and `settled` counts the pushes settled on shard 0.
 #[derive(Default)]
 struct TalliesAtCut {
     decided: RunTally,
@@ -153,20 +155,22 @@ struct CoordinatorThread {
     log: EventLog,
     decisions: DecisionLog,
     checkpoints: CheckpointTarget,
-    /// For messages of the checkpoint writer.
+    /// The sender through which the checkpoint writer reports back to this thread.
     input_sender: Sender<CoordinatorInput>,
     tally: RunTally,
     at_cut: TalliesAtCut,
-    /// The counts at the last restart point of an averaging run, which is what its checkpoints hold.
+    /// The statistics at the last restart point of an averaging run, which is the state that its checkpoints
+    /// save.
     at_restart_point: RunTally,
     sessions: HashMap<SessionId, ControlSession>,
-    /// The shards of this process, and orders for them that came before they were started.
+    /// The shards in this process. Commands for a shard that has not started yet wait in `pending_orders`.
     local_shards: BTreeMap<ShardId, ShardHandle>,
     pending_orders: Vec<(ShardId, ShardCommand)>,
     /// Sends the replica placement to the task that starts the shards.
     placement_sender: mpsc::Sender<PlacedShards>,
     placement: SharedPlacement,
-    /// For each shard the last record that is in the log, and the last one that the shard was told is there.
+    /// The number of each shard's last record in the event log. `acknowledged_records` has the last one
+    /// confirmed to the shard.
     logged: BTreeMap<ShardId, u64>,
     acknowledged_records: BTreeMap<ShardId, u64>,
     last_log_sync: Instant,
@@ -174,18 +178,18 @@ struct CoordinatorThread {
     /// The final parameters of the shards of this process.
     final_parameters: BTreeMap<ShardId, Vec<SharedSlice>>,
     effects: Vec<Effect>,
-    /// Why the last decision is not written down; empty if it is.
+    /// The error from logging the last membership decision, or an empty string if that succeeded.
     decision_log_error: String,
-    /// What those who watch the run were told of logs that cannot be written.
+    /// The log write error that was last reported to observers.
     reported_log_error: String,
-    /// What the shards of this process measure.
+    /// The measurements of the shards in this process.
     meters: Arc<Meters>,
     study: Option<StudyReporter>,
     profiles: ProfileCollector,
     curve: CurveAccumulator,
     evaluation_points: EvaluationPoints,
     next_keepalive: Instant,
-    /// Taken when this lineage of the run ends.
+    /// Reports how this lineage ended. `None` once it has ended.
     end_sender: Option<oneshot::Sender<LineageEnd>>,
 }
 
@@ -217,7 +221,7 @@ impl CoordinatorThread {
         }
     }
 
-    /// When the core wants to be told the time; `usual` if it has no wish.
+    /// Returns when the core needs its next tick, or `fallback` if it has no deadline.
     fn deadline(&self, fallback: Instant) -> Instant {
         let Some(deadline) = self.core.deadline() else { return fallback };
         Instant::now() + Duration::from_micros(deadline.0.saturating_sub(clock::now().0))
@@ -316,7 +320,7 @@ impl CoordinatorThread {
         }
     }
 
-    /// Logs and counts what has happened.
+    /// Logs an event, adds it to the statistics, and reports it to the study's host, if any.
     fn log_event(&mut self, event: LoggedEvent) {
         let line = EventLine { at_us: clock::now().0, event };
         self.tally.record(&line);
@@ -371,7 +375,7 @@ impl CoordinatorThread {
             Effect::Readiness(readiness) => self.report_to_study(StudyReport::Readiness(readiness)),
             Effect::Started => self.log_event(LoggedEvent::Started),
             Effect::MembersChanged { membership, members, moved } => {
-                // The decision must be durable before the shards are told, whose orders come after this
+                // The decision must be durable before the shards learn of it. Their commands follow this
                 // effect.
                 self.decision_log_error.clear();
                 if let Err(error) = self.decisions.record_membership(clock::now(), membership, &members) {
@@ -436,7 +440,7 @@ impl CoordinatorThread {
                     LoggedEvent::Closed(round)
                 });
                 if self.plan.cluster.replicas > 0 {
-                    // A restarted coordinator counts by the log.
+                    // A restarted coordinator rebuilds its counters from the log.
                     self.log.flush();
                 }
             }
@@ -451,7 +455,7 @@ impl CoordinatorThread {
                 };
                 self.end_telemetry();
                 self.log_event(LoggedEvent::Ended { reason });
-                // That of a complete run is written with its result.
+                // The summary of a completed run was already written with its result.
                 if stop != StopReason::Completed
                     && let Err(error) = self.write_summary(&stop)
                 {
@@ -483,7 +487,7 @@ impl CoordinatorThread {
         }
     }
 
-    /// Writes down the replica placement, before any server is told.
+    /// Persists the replica placement before it is announced to any server.
     fn commit_placement(&mut self, placed: &LineagePlacement) -> Result<(), String> {
         if let Err(error) = self.decisions.record_placement(clock::now(), placed) {
             let why = format!("{DECISIONS_FILE} cannot be written: {error}");
@@ -497,7 +501,7 @@ impl CoordinatorThread {
             self.log.flush();
         }
         if self.placement.set(placed.placement.clone()).is_err() {
-            // Servers are told of this placement in the next lineage.
+            // Servers receive this placement in the next lineage.
             return Ok(());
         }
         let initial_state =
@@ -520,7 +524,7 @@ impl CoordinatorThread {
         }
     }
 
-    /// Tells those who watch the run which of its logs cannot be written.
+    /// Notifies observers when a log becomes unwritable or recovers.
     fn report_log_errors(&mut self) {
         let error =
             if self.decision_log_error.is_empty() { self.log.failure() } else { &self.decision_log_error };
@@ -530,7 +534,7 @@ impl CoordinatorThread {
         }
     }
 
-    /// Tells shards which of their records are durable in the log, so that they can forget them.
+    /// Notifies shards of which of their records are durable in the log, so that they can discard them.
     fn acknowledge_logged_records(&mut self) {
         let is_due = self.plan.cluster.replicas > 0 && self.last_log_sync.elapsed() >= LOG_SYNC_INTERVAL;
         if !is_due || self.acknowledged_records == self.logged || self.end_sender.is_none() {
@@ -547,7 +551,7 @@ impl CoordinatorThread {
         }
     }
 
-    /// Writes the manifest of a checkpoint, since every shard's part is stored.
+    /// Queues the manifest of a checkpoint once every shard's part is stored.
     fn commit_checkpoint(&mut self, CheckpointParts { number, parts, state }: CheckpointParts) {
         let parts: Result<Vec<WrittenPart>, _> =
             parts.iter().map(|part| serde_json::from_str(part)).collect();
@@ -615,13 +619,15 @@ impl CoordinatorThread {
         }
     }
 
-    /// Writes the result. The model comes last, since a run that has one is complete.
+    /// Writes the summary and the final model. The model comes last, because its file marks the run as
+    /// complete.
     fn save_result(&mut self) -> Result<(), String> {
         self.write_summary(&StopReason::Completed).map_err(|error| error.to_string())?;
         let (model, results) = (Arc::clone(&self.final_model), self.final_parameters.clone());
         let (done, written) = crossbeam::channel::bounded(1);
         std::thread::spawn(move || done.send(model.finish(&results)));
-        // A large model takes longer to write than the other processes wait for a silent coordinator.
+        // Keep sending keepalives, because writing a large model can take longer than other processes wait
+        // for a silent coordinator.
         loop {
             match written.recv_timeout(KEEPALIVE_INTERVAL) {
                 Ok(written) => break written.map_err(|error| format!("{error:#}"))?,

@@ -1,11 +1,11 @@
 //! Sends the replication logs of this server's shards to their standbys.
 //!
-//! A connection that is lost is made again. The shard then sends its whole state once more, unless the
-//! standby was complete: in that case the coordinator decides what follows.
+//! A lost connection is reestablished, and the shard then sends its full state again. If the standby was
+//! already in sync, the coordinator decides how to proceed instead.
 //!
-//! One thread with a socket of its own serves all standbys. Workers wait until the standby has their push,
-//! and each further thread that has to be woken on the way makes them wait longer. The standbys on one server
-//! share a connection, however many there are.
+//! One thread with a dedicated socket serves all standbys. Workers wait until the standby has their push, so
+//! each additional thread wakeup on this path would add latency. All standbys on one server share a
+//! connection.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -29,12 +29,12 @@ use crate::runtime::SHUTDOWN_TIMEOUT;
 use crate::shard::ShardHandle;
 use crate::shard::replica_log::NumberedEntry;
 
-/// Pause before connecting to a standby again.
+/// The delay before reconnecting to a standby.
 const RECONNECT_DELAY: Duration = Duration::from_millis(100);
-/// Time limit for each step of connecting to a standby.
+/// The timeout for each stage of connecting to a standby.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A shard, and where its standby is.
+/// Identifies a shard and the server that hosts its standby.
 #[derive(Clone)]
 pub(crate) struct StandbyRoute {
     pub(crate) envelope: Envelope,
@@ -45,7 +45,7 @@ pub(crate) struct StandbyRoute {
     pub(crate) idle_timeout: Duration,
 }
 
-/// The connection to a server with standbys.
+/// The shared connection to a server that hosts standbys.
 struct StandbyServer {
     endpoint: Endpoint,
     connection: Mutex<Option<Connection>>,
@@ -63,7 +63,7 @@ impl StandbyServer {
     }
 }
 
-/// Replicates a shard to its standby until the shard's thread has ended. A lost connection is made again.
+/// Replicates a shard to its standby until the shard's thread exits, reconnecting after failures.
 async fn replicate(server: Arc<StandbyServer>, route: StandbyRoute, handle: ShardHandle) {
     for stream in 1.. {
         let why = match run_stream(&server, &route, stream, &handle).await {
@@ -119,7 +119,7 @@ async fn open_stream(
     Ok((sender, receiver))
 }
 
-/// Writes log entries until the shard sends no more.
+/// Writes log entries until the shard closes the channel.
 async fn write_entries(
     &StandbyRoute { envelope, shard, .. }: &StandbyRoute,
     sender: &mut FrameSender,
@@ -158,11 +158,11 @@ async fn read_confirmations(mut receiver: FrameReceiver, handle: &ShardHandle) -
     Ok(())
 }
 
-/// Starts a thread that replicates to these standbys, with the identity of `endpoint`. Replication ends when
-/// the returned value is dropped.
+/// Starts a thread that replicates to these standbys, using the identity of `endpoint`. Replication stops
+/// when the returned handle is dropped.
 ///
 /// # Errors
-/// If the system gives no thread or no socket.
+/// If the thread or its socket cannot be created.
 pub(crate) fn start(
     endpoint: &Endpoint,
     routes: Vec<(StandbyRoute, ShardHandle)>,
@@ -177,7 +177,7 @@ pub(crate) fn start(
             streams.spawn(replicate(Arc::clone(server), route, handle));
         }
         let end = async move {
-            // First, so that no task reports that its standby is lost.
+            // Stop the tasks before the endpoint, so that none of them reports its standby as lost.
             streams.shutdown().await;
             endpoint.shutdown(SHUTDOWN_TIMEOUT).await;
         };

@@ -1,7 +1,7 @@
-//! Keeps a standby: applies the entries of its primary's replication log, and confirms them.
+//! Runs a standby, which applies and confirms the entries of its primary's replication log.
 //!
-//! The task that reads the stream applies each entry itself. To hand it to another thread, and the
-//! confirmation back, would take longer than the work, and workers wait for all of it.
+//! The task that reads the stream applies each entry itself. A round trip to another thread would take longer
+//! than the work, and workers would have to wait for it.
 
 use std::sync::Arc;
 
@@ -30,9 +30,9 @@ use crate::shard::{INLINE_PARAMETERS_MAX, INLINE_ROW_IDS_MAX};
 
 /// A standby, and the replication stream that it follows.
 struct StandbyState {
-    /// `None` once the standby has been given back.
+    /// The standby's core. `None` after `StandbyHandle::stop` has taken it.
     standby: Option<Standby<Gradient>>,
-    /// The number of the stream that counts: the newest that the primary has opened.
+    /// The number of the newest stream that the primary has opened. Entries from older streams are ignored.
     current_stream: u64,
     profiler: Profiler,
 }
@@ -46,10 +46,10 @@ pub(crate) struct StandbyHandle {
 }
 
 impl StandbyHandle {
-    /// A handle to a standby that has no state yet.
+    /// Creates a handle to a standby that has not received any state yet.
     ///
     /// # Errors
-    /// If the plan cannot be placed; a checked plan can.
+    /// If the plan has no valid placement, which cannot happen for a validated plan.
     pub(crate) fn new(
         plan: Arc<Plan>,
         shard: ShardId,
@@ -59,33 +59,34 @@ impl StandbyHandle {
         let shape = Arc::new(ShardShape::new(&plan.placement()?, shard, plan.codecs));
         let state =
             Arc::new(Mutex::new(StandbyState { standby: Some(standby), current_stream: 0, profiler }));
-        // If this shard is promoted it has a standby of its own, which needs the payloads.
+        // Payloads are retained because, if this standby is promoted, its own standby will need them.
         let decodes_lazily = mode_rules(&plan).0.decodes_during_update(plan.codecs.push);
         Ok(Self { plan, state, push_reader: PushReader { shape, retains_payload: true, decodes_lazily } })
     }
 
-    /// Gives the standby back. No further entry is applied.
+    /// Stops applying entries and returns the standby.
     pub(crate) fn stop(&self) -> Option<Standby<Gradient>> {
         self.state.lock().standby.take()
     }
 
-    /// The most floats that come with one entry, which is that of the whole shard: its values, the
-    /// optimizer's vectors, the values of the step before, and with patches their reference.
+    /// Returns the maximum number of floats in one entry. The largest entry is the shard's full state: its
+    /// parameters, the optimizer state, the previous step's parameters, and the reference if pulls use
+    /// patches.
     fn floats_max(&self) -> u64 {
         let reference = u64::from(Patch::for_codec(self.plan.codecs.pull).is_some());
         self.push_reader.shape.parameter_count()
             * (2 + reference + self.plan.optimizer.state_names().len() as u64)
     }
 
-    /// Notes that the stream with this number has been opened; false if there is a newer one.
+    /// Registers a newly opened stream. Returns false if a newer stream already exists.
     fn register_stream(&self, stream: u64) -> bool {
         let mut state = self.state.lock();
         state.current_stream = state.current_stream.max(stream);
         state.current_stream == stream
     }
 
-    /// Applies an entry that came on the stream with the number `of`. `None` if nothing is to be answered:
-    /// there is a newer stream, or the standby has been given back.
+    /// Applies an entry that arrived on `stream`. Returns `None` if no reply is needed, because a newer
+    /// stream exists or the standby has been stopped.
     fn apply_entry(
         &self,
         stream: u64,
@@ -108,8 +109,8 @@ impl StandbyHandle {
     }
 }
 
-/// Serves the stream of a primary until it ends or the standby refuses an entry. Its first frame has been
-/// read.
+/// Serves a primary's replication stream until it ends or the standby rejects an entry. The stream's first
+/// frame has already been read.
 pub(crate) async fn serve(
     envelope: Envelope,
     (mut sender, mut receiver): (FrameSender, FrameReceiver),
@@ -157,7 +158,7 @@ pub(crate) async fn serve(
     Ok(())
 }
 
-/// Reads the floats that come with an entry.
+/// Reads and validates the payload of a log entry.
 async fn read_entry_payload(
     handle: &StandbyHandle,
     entry: &mut LogEntry,

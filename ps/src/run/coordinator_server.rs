@@ -46,22 +46,23 @@ use crate::shard::message::ShardMessage;
 pub(crate) struct CoordinatorOptions<'a> {
     pub(crate) plan: Plan,
     pub(crate) run_directory: &'a Path,
-    /// Whether the run in the directory is to go on.
+    /// Whether to resume the run in `run_directory`.
     pub(crate) resume: bool,
-    /// The place for checkpoints, if not the run directory.
+    /// The checkpoint location, if it is not in the run directory.
     pub(crate) checkpoints: Option<String>,
-    /// The address at which other servers reach this one; empty if that is where they have joined.
+    /// The address at which other servers reach this one. If empty, they use the address at which they
+    /// joined.
     pub(crate) advertise: String,
     pub(crate) idle_timeout: Duration,
 }
 
-/// Pause before a failed write is repeated.
+/// The delay before retrying a failed write.
 const WRITE_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Serves until the run has ended.
+/// Runs server 0 until the run ends.
 ///
 /// # Errors
-/// Says why the run could not begin or go on.
+/// If the run cannot start or continue.
 pub(crate) async fn run_coordinator(
     endpoint: &Endpoint,
     local_shards: LocalShards,
@@ -134,8 +135,8 @@ fn start_error_context(options: &CoordinatorOptions<'_>) -> String {
     format!("could not start the run in {}", options.run_directory.display())
 }
 
-/// Writes down how a lineage begins. If other processes wait for the run to go on, a full disk ends it only
-/// if no room is made in time.
+/// Persists the start of a lineage. If other processes are waiting for the run to resume, retries until the
+/// rejoin timeout, so that a full disk ends the run only if no space is freed in time.
 async fn persist_with_retry(
     start: &mut LineageStart,
     options: &CoordinatorOptions<'_>,
@@ -253,7 +254,8 @@ async fn run_lineage(
                 let report = async || send_input(&inputs, CoordinatorInput::Event(Event::ServerLoading)).await;
                 let load = || process.local_shards.start(&initial_state, &reporter_for);
                 let served = while_loading(process.endpoint, plan, report, load)?;
-                // Workers ask for these shards as soon as the coordinator has them.
+                // Make the shards reachable first, because workers connect to them as soon as the coordinator
+                // knows of them.
                 let served = shared.served.get_or_init(|| served);
                 for (shard, handle) in &served.shards {
                     let (shard, handle) = (*shard, handle.clone());
@@ -288,13 +290,14 @@ async fn run_lineage(
             false => end,
         });
     }
-    // The last messages are being sent. Each control stream holds a token until its peer has them.
+    // Wait for the final messages. Each control stream holds a flush guard until its peer has received them.
     control.flush_guard.lock().take();
     let _ = timeout(SHUTDOWN_TIMEOUT, async { while all_written.recv().await.is_some() {} }).await;
     Ok(end)
 }
 
-/// The address and copies of server 0. The coordinator gets them when the shards of server 0 can take orders.
+/// The join request of server 0 itself, with its address and shard replicas. It is sent to the coordinator
+/// once the shards of server 0 can accept commands.
 struct LocalServerJoin {
     address: String,
     copies: Vec<ReplicaInfo>,

@@ -1,4 +1,4 @@
-//! Writes the files that a run leaves behind: its plan, its status and its summary.
+//! Writes a run's plan, final status and summary to its run directory.
 
 use std::fs;
 use std::io;
@@ -9,33 +9,33 @@ use windlass_checkpoint::{create_directory, write_file};
 use windlass_common::plan::Plan;
 use windlass_common::records::Summary;
 
-/// The folder for checkpoints in the run directory, unless another location is given.
+/// The default subdirectory for checkpoints in the run directory.
 pub const CHECKPOINTS_DIRECTORY: &str = "checkpoints";
-/// The plan's file in the run directory.
+/// The name of the plan file in the run directory.
 pub const PLAN_FILE: &str = "plan.toml";
-/// The result's file in the run directory.
+/// The name of the final model file in the run directory.
 pub const MODEL_FILE: &str = "model.safetensors";
-/// The summary's file in the run directory.
+/// The name of the summary file in the run directory.
 pub const SUMMARY_FILE: &str = "summary.json";
-/// The last status's file in the run directory.
+/// The name of the final status file in the run directory.
 pub const STATUS_FILE: &str = "last-status.json";
 
-/// The plan that a run was begun with.
+/// Reads the plan that is saved in a run directory.
 ///
 /// # Errors
-/// If it cannot be read.
+/// If the file cannot be read or parsed.
 pub(crate) fn read_plan(run_directory: &Path) -> anyhow::Result<Plan> {
     let path = run_directory.join(PLAN_FILE);
     let text = fs::read_to_string(&path).with_context(|| format!("could not read {}", path.display()))?;
     Ok(Plan::parse(&text)?)
 }
 
-/// The directory of a run.
+/// The directory that holds a run's plan, logs and results.
 #[derive(Clone, Debug)]
 pub(crate) struct RunDirectory(PathBuf);
 
 impl RunDirectory {
-    /// Makes the directory and writes the plan. Refuses a directory that holds a result.
+    /// Creates the directory and writes the plan. Rejects a directory that already holds a final model.
     pub(crate) fn create(path: &Path, plan: &Plan) -> anyhow::Result<Self> {
         let model = path.join(MODEL_FILE);
         anyhow::ensure!(
@@ -44,7 +44,7 @@ impl RunDirectory {
             path.display()
         );
         create_directory(path).with_context(|| format!("could not create {}", path.display()))?;
-        // Other ranks would take the status of an earlier launch for the end of this one.
+        // Other ranks would mistake the final status of an earlier launch for the end of this one.
         let status = path.join(STATUS_FILE);
         if status.exists() {
             fs::remove_file(&status).with_context(|| format!("could not remove {}", status.display()))?;
@@ -62,7 +62,7 @@ impl RunDirectory {
         &self.0
     }
 
-    /// Writes a file, whole or not at all.
+    /// Writes a file atomically.
     fn write(&self, name: &str, content: &[u8]) -> anyhow::Result<()> {
         let path = self.0.join(name);
         write_file(&path, &[content]).with_context(|| format!("could not write {}", path.display()))

@@ -1,7 +1,7 @@
-//! Takes the scale of features from the data of all owners, before the run begins.
+//! Computes feature scaling from the data of all owners before the run starts.
 //!
-//! Only moments over an owner's examples leave its machine. The plan is complete then, and every process joins
-//! the run anew.
+//! Only the moments of an owner's examples leave its machine. The pooled moments complete the plan, after
+//! which every process rejoins the run.
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -24,18 +24,19 @@ use crate::connections::flow_control::ConnectionTable;
 use crate::connections::permissions::check_before_plan;
 use crate::runtime::InterruptSignal;
 
-/// Time between two notices to those who wait for the others.
+/// The interval between notices to peers that are waiting for the remaining data owners.
 const NOTICE_INTERVAL: Duration = Duration::from_secs(2);
-/// Owners whose moments may wait to be taken in.
+/// The capacity of the queue for moments received from data owners.
 const QUEUED_MOMENTS_MAX: usize = 64;
 /// A site whose standard deviation of a feature is this many times the median probably has an error in its data.
 const OUTLIER_FACTOR: f64 = 500.0;
 
-/// The plan with the scale of all owners' features. Whoever joins meanwhile is told to wait.
+/// Returns the plan with feature scaling computed over all data owners. Peers that join in the meantime are
+/// asked to wait.
 ///
 /// # Errors
-/// If a planned worker has not told its moments when the time for joining is over, unless a federation has a quorum
-/// without it, or if the process is to end.
+/// If the process is interrupted, or if a planned worker has not sent its moments by the join timeout. A
+/// federation that has a quorum continues without the missing workers.
 pub(crate) async fn pool_feature_statistics(
     endpoint: &Endpoint,
     mut plan: Plan,
@@ -68,11 +69,12 @@ pub(crate) async fn pool_feature_statistics(
     Ok(plan)
 }
 
-/// Collects the feature statistics of a study's sites, by the rule with which its training starts. The sites then
-/// wait while `complete` turns their statistics into the final plan. `notify` shows a line to the organizer.
+/// Collects feature statistics from a study's sites, using the same quorum and timeout rule as the start of
+/// training. The sites then wait while `complete` turns their statistics into the final plan. `notify` shows
+/// a message to the organizer.
 ///
 /// # Errors
-/// Those of `complete`, or if the endpoint is closed.
+/// If `complete` fails, or the endpoint is closed.
 pub async fn pool_site_statistics<T>(
     endpoint: &Endpoint,
     plan: &Plan,
@@ -141,7 +143,7 @@ fn outlier_warnings(features: &[String], sites: &[(&Site, &Moments)]) -> Vec<Str
     features.iter().enumerate().filter_map(warning).collect()
 }
 
-/// The owners that have connected, and the moments that they have sent.
+/// Accepts connections from data owners and collects their feature means and variances.
 struct MomentsCollector<'a> {
     endpoint: &'a Endpoint,
     plan: String,

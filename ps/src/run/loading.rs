@@ -12,11 +12,11 @@ use windlass_transport::{Endpoint, Incoming};
 
 use crate::runtime::run_blocking;
 
-/// The time between two reports. Peers do not notice loading that takes less.
+/// The interval between progress reports. Peers do not notice a load that finishes within one interval.
 const REPORT_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Runs `load`. Meanwhile, peers that connect are told to try again, and `report` is called regularly. Both stop
-/// after the plan's stall timeout, so that a disk that hangs still ends the run.
+/// Runs `load` while asking connecting peers to retry and calling `report` periodically. Both stop after the
+/// plan's stall timeout, so that a hung disk still ends the run.
 pub(crate) fn while_loading<T>(
     endpoint: &Endpoint,
     plan: &Plan,

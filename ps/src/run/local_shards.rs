@@ -26,14 +26,15 @@ use crate::shard::profiler::Profiler;
 use crate::shard::update_pool::UpdatePool;
 use crate::shard::{self, ShardHandle};
 
-/// The state of a shard while no thread has it.
+/// The state of a stopped shard, retained between lineages.
 enum IdleShard {
     Primary(Box<Shard<Gradient>>),
     Standby(Box<Standby<Gradient>>),
 }
 
 impl IdleShard {
-    /// The shard, if it holds everything that its primary has shown, and whether it was the primary.
+    /// Returns the shard and whether it was the primary. Returns `None` for a standby that may lack updates
+    /// that its primary has exposed.
     fn valid_replica(&self) -> Option<(&Shard<Gradient>, bool)> {
         match self {
             Self::Primary(shard) => Some((shard, true)),
@@ -42,25 +43,25 @@ impl IdleShard {
     }
 }
 
-/// The shards of a server, over all lineages.
+/// Owns a server's shards and their threads across lineages.
 pub(crate) struct LocalShards {
     id: ServerId,
     idle: BTreeMap<ShardId, IdleShard>,
     primaries: Vec<(ShardId, JoinHandle<Shard<Gradient>>)>,
     replication: Option<RuntimeThread>,
-    /// Threads that help every shard of which this server is the primary to apply large slices.
+    /// The thread pool that this server's primary shards share for updating large slices.
     update_pool: Option<Arc<UpdatePool>>,
     pub(crate) meters: Arc<Meters>,
 }
 
-/// The shards of a server in one lineage, as connections see them.
+/// The handles through which connections reach a server's shards and standbys in one lineage.
 pub(crate) struct ServedShards {
     pub(crate) placement: Vec<Replicas>,
     pub(crate) shards: Vec<(ShardId, ShardHandle)>,
     pub(crate) standbys: Vec<(ShardId, StandbyHandle)>,
 }
 
-/// A shard's part of the result, slice by slice in order.
+/// Returns a shard's final report, and its final parameters as slices in order.
 pub(crate) fn final_report(snapshot: &Snapshot, partial: u64) -> (Report, Vec<Arc<Vec<f32>>>) {
     let values: Vec<_> = snapshot.changed_since(None, &[]).map(|(_, values)| values).collect();
     let payload_bytes = values.iter().map(|v| v.len() as u64 * 4).sum();
@@ -68,7 +69,7 @@ pub(crate) fn final_report(snapshot: &Snapshot, partial: u64) -> (Report, Vec<Ar
     (Report::Final { version, examples, partial, payload_bytes }, values)
 }
 
-/// The beginning of a lineage, as the coordinator has sent it.
+/// The configuration from the coordinator with which a server starts its shards for a lineage.
 pub(crate) struct LineageSetup<'a> {
     pub(crate) plan: &'a Plan,
     pub(crate) envelope: Envelope,
@@ -91,7 +92,7 @@ impl LocalShards {
         Self { id, idle, primaries, replication, update_pool, meters: Arc::default() }
     }
 
-    /// The copies of shards that the run could go on from.
+    /// Describes this server's shard replicas that the run could resume from.
     pub(crate) fn replicas(&self) -> Vec<ReplicaInfo> {
         let copy = |(&shard, idle): (&ShardId, &IdleShard)| {
             let (replica, is_primary) = idle.valid_replica()?;
@@ -107,13 +108,12 @@ impl LocalShards {
         self.idle.iter().filter_map(copy).collect()
     }
 
-    /// Starts the shards of a lineage from the copies that are here, from a checkpoint, or from the initial
-    /// values. Copies that are not used are dropped. `tell` gives for each shard the function that takes its
-    /// messages.
+    /// Starts the shards of a lineage from local replicas, a checkpoint or the initial parameters. Unused
+    /// replicas are dropped. `reporter_for` returns the callback that receives a shard's messages.
     ///
     /// # Errors
-    /// If a checkpoint cannot be read, the system gives no thread, or a copy that the run is to go on from is
-    /// not here.
+    /// If a checkpoint cannot be read, a thread cannot be spawned, or this server lacks a replica that the
+    /// run is resuming from.
     pub(crate) fn start<T: FnMut(ShardMessage) + Send + 'static>(
         &mut self,
         setup: &LineageSetup<'_>,
@@ -121,7 +121,7 @@ impl LocalShards {
     ) -> Result<ServedShards, Failure> {
         let mut idle = std::mem::take(&mut self.idle);
         if !matches!(setup.initial_state, InitialState::Copies { .. }) {
-            // There may be no room for both the old shards and those of a checkpoint.
+            // There may not be enough memory for both the old shards and those loaded from a checkpoint.
             idle.clear();
         }
         let mut shards = Vec::new();
@@ -130,7 +130,7 @@ impl LocalShards {
             let mut shard = load_shard(setup, id, idle.remove(&id), &mut initial_effects)?;
             self.update_pool.iter().for_each(|update_pool| shard.set_thread_pool(update_pool.clone()));
             let environment = (Arc::clone(&self.meters), setup.plan.heterogeneity.has_links());
-            // Every shard has the same rounds, so that the times of one stand for all.
+            // All shards have the same rounds, so the timings of shard 0 are representative.
             let has_rounds = id == ShardId(0) && matches!(setup.plan.mode, Mode::Fedavg(_));
             let profiler = Profiler::new(self.meters.recorder(ProfileSource::Shard(id), has_rounds));
             let (handle, thread) = shard::spawn(
@@ -159,10 +159,10 @@ impl LocalShards {
         Ok(ServedShards { placement: setup.placement.clone(), shards, standbys })
     }
 
-    /// Starts the replication of this server's shards to their standbys.
+    /// Starts replicating this server's shards to their standbys.
     ///
     /// # Errors
-    /// If the system does not give what that needs.
+    /// If the replication thread or its socket cannot be created.
     pub(crate) fn start_replication(
         &mut self,
         served: &ServedShards,
@@ -183,7 +183,7 @@ impl LocalShards {
         Ok(())
     }
 
-    /// Ends the threads of a lineage, and keeps the state of their shards for the next one.
+    /// Stops the threads of a lineage, and retains the state of their shards for the next one.
     pub(crate) fn stop(&mut self, served: &ServedShards) {
         self.replication = None;
         self.meters.clear_recorders();

@@ -1,4 +1,4 @@
-//! Holds what a server process keeps from one lineage of the run to the next.
+//! Holds the state that a server process retains across lineages.
 
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, OnceLock};
@@ -20,7 +20,7 @@ use crate::runtime::{InterruptSignal, new_gradient_pool, run_blocking};
 pub(crate) struct ProcessState<'a> {
     pub(crate) endpoint: &'a Endpoint,
     pub(crate) local_shards: LocalShards,
-    /// Numbers the sessions of all lineages.
+    /// The next session ID. IDs are unique across lineages.
     pub(crate) next_session_id: Arc<AtomicU64>,
     /// How long a peer may pause in the middle of a frame.
     pub(crate) idle_timeout: Duration,
@@ -62,8 +62,8 @@ impl<'a> ProcessState<'a> {
         })
     }
 
-    /// Stops the shards of a lineage. If the run is complete, observers may first fetch the values that are
-    /// kept for them.
+    /// Stops the shards of a lineage. If the run is complete, first lets observers fetch the snapshots
+    /// retained for them.
     pub(crate) async fn stop_shards(&mut self, shared: &ConnectionContext, is_complete: bool) {
         if is_complete {
             shared.wait_for_observers().await;

@@ -1,4 +1,5 @@
-//! Runs a server other than server 0: joins the coordinator, also after a restore, and serves its shards.
+//! Runs a server other than server 0, which joins the coordinator, serves its shards, and rejoins after each
+//! recovery.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,17 +33,18 @@ use crate::run::process::ProcessState;
 use crate::runtime::{InterruptSignal, METER_REPORT_INTERVAL, SHUTDOWN_TIMEOUT, run_blocking};
 use crate::shard::message::ShardMessage;
 
-/// Pause before joining again.
+/// The delay before rejoining the coordinator.
 const REJOIN_DELAY: Duration = Duration::from_millis(100);
 
-/// How long a server tries to reach the coordinator, and how long it waits for its next message.
+/// The timeouts for connecting to the coordinator and for waiting for its next message.
 #[derive(Clone, Copy)]
 pub(crate) struct CoordinatorTimeouts {
     pub(crate) connect_timeout: Duration,
     pub(crate) idle_timeout: Duration,
 }
 
-/// Others reach this server at `address`, or else at this port of the address that it connects from.
+/// The address at which peers reach this server: `address` if set, and otherwise `port` on the IP address
+/// that the server connects from.
 #[derive(Clone, Debug)]
 pub(crate) struct AdvertisedAddress {
     pub(crate) address: Option<String>,
@@ -52,8 +54,8 @@ pub(crate) struct AdvertisedAddress {
 /// How a lineage ended for this server.
 enum LineageOutcome {
     Stop(StopReason),
-    /// The coordinator is gone for this reason. It may come back, since the run has checkpoints or standbys,
-    /// or was restored before. The server tries to join again for this long.
+    /// The coordinator was lost for the given reason, and the server tries to rejoin for the given duration.
+    /// The coordinator may return, because the run has checkpoints or standbys, or has been restored before.
     CoordinatorLost(Failure, Duration),
     /// The connection was lost before the coordinator answered. The run may just be changing its lineage.
     JoinUnanswered(Failure),
@@ -67,10 +69,10 @@ struct ShardServer<'a> {
     advertised: AdvertisedAddress,
 }
 
-/// Serves until the run has ended.
+/// Runs a shard server until the run ends.
 ///
 /// # Errors
-/// Says why it could not begin or go on.
+/// If the server cannot start or continue.
 pub(crate) async fn run_shard_server(
     endpoint: &Endpoint,
     (id, local_shards): (ServerId, LocalShards),
@@ -100,7 +102,7 @@ pub(crate) async fn run_shard_server(
             }
             (Ok(LineageOutcome::JoinUnanswered(_)), Some(_)) => {}
             (Err(failure), None) => return Err(failure),
-            // A coordinator that is being restarted may answer once and be gone again.
+            // A restarting coordinator may respond once and then disappear again.
             (Err(failure), Some((since, _))) if since.elapsed() < join_timeout => {
                 tracing::debug!(%failure, "the coordinator is not back");
             }
@@ -124,7 +126,7 @@ impl ShardServer<'_> {
     }
 }
 
-/// Takes part in one lineage, to its end.
+/// Joins the coordinator and serves one lineage until it ends.
 async fn run_lineage(
     server: &mut ShardServer<'_>,
     join_timeout: Duration,
@@ -184,7 +186,8 @@ async fn run_lineage(
     if let InitialState::Checkpoint(number) = welcome.initial_state
         && let Err(CheckpointError::Missing { .. }) = run_blocking(|| Checkpoint::open(&store, number))
     {
-        // Server 0 has read it, so a restart would not help, and the others would wait for this server in vain.
+        // Abort the run. Server 0 has read the checkpoint, so a restart would not help, and the other
+        // processes would wait for this server in vain.
         let reason =
             format!("{id} cannot see checkpoint {number} in {}; {SHARED_STORAGE_HINT}", store.place());
         let abort = Body::Abort { reason: reason.clone(), kind: Default::default() };
@@ -208,7 +211,7 @@ async fn run_lineage(
     let (outgoing, queue) = mpsc::channel(QUEUED_OUTGOING_MAX);
     let reporter_for = |shard: ShardId| {
         let (outgoing, checkpoint_writer) = (outgoing.clone(), checkpoint_writer.clone());
-        // The threads of shards and of the checkpoint writer are no tasks of the runtime, so they may block.
+        // The shard threads and the checkpoint writer run outside the async runtime, so they may block.
         move |message| match message {
             ShardMessage::Image { checkpoint, image } => {
                 let outgoing = outgoing.clone();
@@ -222,13 +225,13 @@ async fn run_lineage(
             }
         }
     };
-    // If the coordinator is gone, the loop below finds out.
+    // Send errors are ignored here, because the loop below detects a lost coordinator.
     let report_loading =
         async || drop(send(&mut sender, envelope, &mut buffer, Body::Starting, Vec::new()).await);
     let served = match while_loading(process.endpoint, &plan, report_loading, || {
         process.local_shards.start(&setup, reporter_for)
     }) {
-        // The checkpoint may have been on its way from server 0.
+        // Loading may have failed because the checkpoint was being relayed from server 0.
         Err(failure) if connection.is_closed() => {
             return Ok(LineageOutcome::CoordinatorLost(
                 failure,
@@ -240,7 +243,8 @@ async fn run_lineage(
     let mut addresses =
         Vec::from_iter(welcome.servers.iter().map(|address| connection.translate_address(address)));
     if let Some(first) = addresses.first_mut().filter(|first| first.is_empty()) {
-        // Server 0 may listen on all addresses, and knows none by which others reach it. This server does.
+        // Server 0 may listen on a wildcard address and not know how others reach it. Use the address that
+        // this server connected to.
         address.clone_into(first);
     }
     process.local_shards.start_replication(
@@ -253,16 +257,16 @@ async fn run_lineage(
     let _ = shared.served.set(served);
     let (shut_down, shutting_down) = oneshot::channel();
     let mut writer = tokio::spawn(send_reports(sender, queue, Arc::clone(&shared), shutting_down));
-    // Taken when this server is told to end.
+    // This becomes `None` when the server is interrupted.
     let mut shut_down = Some(shut_down);
     let mut is_writer_running = true;
-    // Each message of the coordinator resets this.
+    // Every message from the coordinator resets this timer.
     let mut idle_timer = std::pin::pin!(sleep(idle_timeout));
-    // After this server was told to end, the coordinator has this long to end the run.
+    // After an interrupt, this timer limits how long the coordinator may take to end the run.
     let mut shutdown_timer = std::pin::pin!(sleep(Duration::MAX));
 
     let failed = |reason: String| LineageOutcome::Stop(StopReason::failed(reason));
-    // A coordinator that is gone may come back.
+    // A lost coordinator may return if the run is recoverable.
     let lost = |reason: String| match is_recoverable {
         true => {
             let why = Failure::of(Exit::Run, anyhow::anyhow!(reason));
@@ -319,7 +323,8 @@ async fn run_lineage(
     };
     writer.abort();
     if is_writer_running {
-        // A shard's thread that wants to report something finds the channel closed, and ends.
+        // Wait until the channel is closed, so that a shard thread that is sending a report unblocks and can
+        // exit.
         let _ = writer.await;
     }
     drop(outgoing);
@@ -330,7 +335,8 @@ async fn run_lineage(
     Ok(end)
 }
 
-/// The replica placement. A run without standbys sends none, since the plan determines it.
+/// Returns the replica placement. Without standbys the coordinator sends none, because the plan determines
+/// it.
 fn placement(plan: &Plan, welcome: &Welcome) -> Vec<Replicas> {
     match welcome.placement.is_empty() {
         true => plan.cluster.replica_placement(),
@@ -338,7 +344,7 @@ fn placement(plan: &Plan, welcome: &Welcome) -> Vec<Replicas> {
     }
 }
 
-/// Asks to join, and waits for the answer; `None` if there is none in time.
+/// Sends the join request and waits for the response. Returns `None` on timeout.
 async fn join_coordinator(
     connection: &Connection,
     join_request: Body,
@@ -383,8 +389,8 @@ async fn read_header(receiver: &mut FrameReceiver, buffer: &mut AlignedVec<16>) 
     Header::decode(bytes).or_exit(Exit::Run)
 }
 
-/// Sends the reports of this server's shards to the coordinator, until the stream ends. Returns an error only
-/// if the coordinator is connected and takes no messages. The reading side reports all others.
+/// Sends the reports of this server's shards to the coordinator until the stream ends. Returns an error only
+/// if the coordinator is connected but has stopped reading. The reading side reports all other errors.
 async fn send_reports(
     mut sender: FrameSender,
     mut queue: mpsc::Receiver<(ShardId, ShardMessage)>,
@@ -419,7 +425,7 @@ async fn send_reports(
         }
         if !matches!(message, Some((_, ShardMessage::Report(_)))) {
             bodies.push((Body::ServerReport(shared.meters.total()), Vec::new()));
-            // One by one, since those of many shards would not fit into a message.
+            // Send profiles one at a time, because those of many shards would not fit in one message.
             let profiles = shared.meters.profiles().into_iter();
             bodies.extend(profiles.map(|profile| (Body::Profiles(vec![profile]), Vec::new())));
         }
@@ -434,7 +440,7 @@ async fn send_reports(
                 let (report, values) = final_report(&snapshot, partial);
                 bodies.push((Body::Report { shard, report }, values.into_iter().map(bytes_of).collect()));
             }
-            // The checkpoint writer has taken the images, and only server 0 exports.
+            // Images go directly to the checkpoint writer, and only server 0 exports.
             Some((_, ShardMessage::Image { .. } | ShardMessage::Export { .. })) | None => {}
         }
         for (body, payload) in bodies {

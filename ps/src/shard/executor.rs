@@ -1,4 +1,4 @@
-//! Hands events to one shard in turn, and carries out the effects.
+//! Feeds events to a shard's core one at a time, and executes the resulting effects.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -19,38 +19,42 @@ use crate::shard::message::{PendingReply, ShardInput, ShardMessage};
 use crate::shard::profiler::{ProfiledWork, Profiler};
 use crate::shard::replica_log::NumberedEntry;
 
-/// Records go to the coordinator when there are this many, or at the next tick.
+/// The maximum number of push records in a batch for the coordinator. A partial batch is sent at the next
+/// tick.
 const RECORD_BATCH_MAX: usize = 256;
-/// Entries that a standby may be behind while it is being filled. Beyond that, workers that push wait for it.
+/// The maximum number of log entries that a standby may lag during its initial sync. Beyond that, pushes wait
+/// for the standby.
 const UNCONFIRMED_ENTRIES_MAX: u64 = 64;
 
-/// A session that the shard can answer.
+/// The outgoing reply queue of one session.
 struct ReplyQueue {
     replies: mpsc::Sender<PendingReply>,
     connection: Connection,
-    /// Whether answers travel over a network or an emulated link, and so take time.
+    /// Whether replies cross a network or an emulated link, and so take time to arrive.
     is_remote: bool,
-    /// Releases the end of the values that the session is sent before their standby has confirmed them.
+    /// Releases the withheld tail of a parameter frame that was started before the standby confirmed the
+    /// update.
     release_tail: Option<oneshot::Sender<()>>,
 }
 
-/// A shard, and what its process knows beside it.
+/// A shard's core, with the sessions, replication state and meters needed to execute its effects.
 pub(super) struct ShardExecutor {
     pub(super) shard: Shard<Gradient>,
-    /// The queue of inputs, of which only the length is read here.
+    /// The shard's input queue, which is used here only to report its length.
     queue: Receiver<ShardInput>,
     sessions: HashMap<SessionId, ReplyQueue>,
     records: Vec<SettledPushRecord>,
     effects: Vec<Effect>,
-    /// Holds effects back until the standby has confirmed what they show.
+    /// Defers effects until the standby has confirmed the state that they expose.
     gate: ReplicationGate,
     standby: Option<mpsc::UnboundedSender<NumberedEntry>>,
     /// Whether links to all workers are emulated.
     has_emulated_links: bool,
-    /// Whether workers are sent receipts. Where these do not matter, each would wake a worker for nothing.
+    /// Whether workers receive `Reply::Held` receipts. In modes that do not need them, each would wake a
+    /// worker unnecessarily.
     sends_receipts: bool,
-    /// The standby is complete when it has confirmed the entry with this number. `u64::MAX` once that is
-    /// reported.
+    /// The number of the log entry whose confirmation puts the standby in sync. Set to `u64::MAX` once that
+    /// has been reported.
     in_sync_at_entry: Option<u64>,
     /// The last evaluation point that has been reported.
     evaluation_point: u64,
@@ -61,7 +65,7 @@ pub(super) struct ShardExecutor {
 }
 
 impl ShardExecutor {
-    /// An executor that first carries out the effects in `early`.
+    /// Creates an executor and executes `initial_effects`.
     pub(super) fn new(
         shard: Shard<Gradient>,
         initial_effects: Vec<Effect>,
@@ -91,7 +95,7 @@ impl ShardExecutor {
         executor
     }
 
-    /// Handles one event.
+    /// Passes an event to the core and executes its effects.
     pub(super) fn handle_event(&mut self, event: Event<Gradient>) {
         let started = Instant::now();
         if let Event::SessionClosed { session } = event {
@@ -102,7 +106,7 @@ impl ShardExecutor {
         if let Some(work) = work {
             self.profiler.record(work, now, clock::now());
         }
-        // The bytes are read first, because the replies belong to the next step.
+        // Read the traffic counters before sending the replies, because those belong to the next step.
         let reached = self.new_evaluation_points();
         self.drain_effects();
         if !reached.is_empty() {
@@ -126,7 +130,7 @@ impl ShardExecutor {
         reports
     }
 
-    /// Lets the shard check its time limits, and passes on the records that have gathered.
+    /// Lets the shard check its timeouts, and flushes the accumulated push records.
     pub(super) fn tick(&mut self) {
         self.shard.handle(clock::now(), Event::Tick, &mut self.effects);
         self.gate.tick(clock::now(), &mut self.effects);
@@ -134,7 +138,7 @@ impl ShardExecutor {
         self.flush_records();
     }
 
-    /// Takes an input; false if it is the last.
+    /// Handles an input. Returns false if the shard should stop.
     pub(super) fn handle_input(&mut self, input: ShardInput) -> bool {
         match input {
             ShardInput::Attach { session, replies, connection } => {
@@ -143,7 +147,7 @@ impl ShardExecutor {
                     .insert(session, ReplyQueue { replies, connection, is_remote, release_tail: None });
             }
             ShardInput::Event(event, _permit) => self.handle_event(event),
-            // A shard that has lost a complete standby waits for the coordinator's decision.
+            // A shard that has lost an in-sync standby waits for the coordinator's decision.
             ShardInput::Replicate(..) if self.gate.is_closed() => {}
             ShardInput::Replicate(entry_sender) => {
                 self.gate = ReplicationGate::default();
@@ -218,7 +222,7 @@ impl ShardExecutor {
         let number = self.gate.next_entry_number();
         let Some((log_entry, floats)) = self.shard.next_log_entry() else { return };
         if let Some(standby) = &self.standby {
-            // If the receiver is gone, the task that had it reports the loss.
+            // If the receiver was dropped, the replication task reports the loss.
             let _ = standby.send(NumberedEntry { number, log_entry, floats });
         }
     }
@@ -232,13 +236,14 @@ impl ShardExecutor {
                 DeferredOutput::ReplyTail(session) => {
                     let release_tail =
                         self.sessions.get_mut(&session).and_then(|queue| queue.release_tail.take());
-                    // If the stream has ended, nothing waits for this.
+                    // Sending fails harmlessly if the stream has ended.
                     let _ = release_tail.map(|release_tail| release_tail.send(()));
                 }
             }
         }
         match self.in_sync_at_entry {
-            // The whole state came first and took long. The entries on their way will not.
+            // The slow transfer of the full state is done. The entries still in flight are quick, so
+            // replication can become synchronous.
             None if self.standby.is_some() => self.close_gate(),
             Some(in_sync_at) if number >= in_sync_at => {
                 self.in_sync_at_entry = Some(u64::MAX);
@@ -248,7 +253,8 @@ impl ShardExecutor {
         }
     }
 
-    /// From here on, effects wait until the standby has confirmed what they show.
+    /// Makes replication synchronous: from now on, effects wait until the standby has confirmed the state
+    /// that they expose.
     fn close_gate(&mut self) {
         self.shard.log_sync_complete(&mut self.effects);
         self.drain_effects();
@@ -262,7 +268,8 @@ impl ShardExecutor {
             self.shard.end_replication();
             self.outbox.push(ShardMessage::Report(Report::ReplicationFailed { reason }));
         } else if had_standby {
-            // Nothing is shown any more until the coordinator has decided.
+            // The gate stays closed, so no new state is exposed until the coordinator has decided how to
+            // proceed.
             self.outbox.push(ShardMessage::Report(Report::StandbyLost { reason }));
         }
     }
@@ -270,7 +277,8 @@ impl ShardExecutor {
     fn send_reply(&mut self, session: SessionId, reply: PendingReply) {
         let Some(ReplyQueue { replies, connection, .. }) = self.sessions.get(&session) else { return };
         if let Err(error) = replies.try_send(reply) {
-            // A peer that does not read its answers is cut off, not waited for. It can connect and ask again.
+            // Disconnect a peer that does not read its replies instead of waiting for it. It can reconnect
+            // and retry.
             tracing::warn!(peer = %connection.peer(), %error, "closing a connection whose peer is not reading responses");
             connection.close(1, "responses were not read");
             self.sessions.remove(&session);
@@ -279,7 +287,7 @@ impl ShardExecutor {
 
     fn flush_records(&mut self) {
         if !self.records.is_empty() {
-            // About as many will gather until the next tick.
+            // The next batch will be about the same size.
             let next = Vec::with_capacity(self.records.len());
             let records = std::mem::replace(&mut self.records, next);
             self.outbox.push(ShardMessage::Report(Report::Records(records)));

@@ -11,12 +11,12 @@ use windlass_transport::Connection;
 use crate::connections::push_payload::Gradient;
 use crate::shard::replica_log::NumberedEntry;
 
-/// An answer that a session is to write.
+/// A reply that is queued for writing to a session's stream.
 #[derive(Debug)]
 pub(crate) struct PendingReply {
     pub(crate) reply: Reply,
-    /// If there is a receiver, the end of the frame waits for it. If its sender is dropped, the end is never
-    /// sent.
+    /// If set, the end of the frame is withheld until this resolves. If its sender is dropped, the end is
+    /// never sent.
     pub(crate) tail_released: Option<oneshot::Receiver<()>>,
 }
 
@@ -26,21 +26,22 @@ impl From<Reply> for PendingReply {
     }
 }
 
-/// An input for a shard.
+/// A message to a shard's executor.
 pub(crate) enum ShardInput {
-    /// Answers for this session go to `replies`. When that is full, the connection is closed.
+    /// Registers a session, whose replies are queued on `replies`. If that queue overflows, the connection is
+    /// closed.
     Attach { session: SessionId, replies: mpsc::Sender<PendingReply>, connection: Connection },
-    /// An event for the core. A request in the queue comes with its permit.
+    /// An event for the core. A queued request holds a permit, which bounds the number of queued requests.
     Event(Event<Gradient>, Option<OwnedSemaphorePermit>),
-    /// The standby can be reached: entries of the replication log go there from now on.
+    /// The standby is reachable. Replication log entries are sent to this channel from now on.
     Replicate(mpsc::UnboundedSender<NumberedEntry>),
     /// The standby has applied all entries up to this number.
     Confirmed(u64),
     /// The standby is lost, for this reason.
     StandbyLost(String),
-    /// Messages for the coordinator wait, and the shard's thread is to send them.
+    /// Wakes the shard's thread to send pending messages to the coordinator.
     Wake,
-    /// The run is over.
+    /// Stops the shard's thread, because the lineage has ended.
     Stop,
 }
 

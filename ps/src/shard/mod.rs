@@ -1,9 +1,12 @@
-//! Gives a shard to one user at a time: a session that has a request, or the shard's own thread.
+//! Runs a shard, serializing access to it between session tasks and the shard's own thread.
 //!
-//! The task that has read a request for a small shard handles it itself, if nothing else waits. To hand it to
-//! another thread, and the answer back, takes longer than the work. If another session has the shard, the
-//! task yields the processor for a moment and tries again. Everything else goes through a queue to the
-//! shard's thread, which also checks time limits and sends messages to the coordinator.
+//! Sessions submit requests through a `ShardHandle`, and a mutex protects the `ShardExecutor` that handles
+//! them. If the shard is small and its queue is empty, the task that read a request handles it inline,
+//! because a round trip to another thread takes longer than the work. If another session holds the lock, the
+//! task briefly yields the CPU and retries.
+//!
+//! All other inputs are queued for the shard's thread, which also checks timeouts and sends messages to the
+//! coordinator. On both paths, each sender's inputs are handled in order.
 
 pub(crate) mod executor;
 pub(crate) mod message;
@@ -33,39 +36,41 @@ use crate::shard::message::{PendingReply, ShardInput, ShardMessage};
 use crate::shard::profiler::Profiler;
 use crate::shard::replica_log::NumberedEntry;
 
-/// Requests that may wait for a shard. A session that finds no room stops reading its stream.
+/// The maximum number of requests queued for a shard. While the queue is full, sessions stop reading their
+/// streams.
 pub(crate) const QUEUED_REQUESTS_MAX: usize = 256;
-/// Orders that may wait for a shard. Each change of membership makes one and, with backup workers, each step.
+/// The queue capacity for coordinator commands to a shard. Each membership change produces one, and with
+/// backup workers so does each step.
 const QUEUED_ORDERS_MAX: usize = 4096;
-/// Inputs taken from the queue before the clock is read again.
+/// The maximum number of queued inputs handled between checks of the clock.
 const INPUT_BATCH_MAX: usize = 16;
-/// Messages for the coordinator that may wait while sessions handle requests. With more, requests go through
-/// the queue.
+/// The number of pending messages for the coordinator at which sessions stop handling requests inline and
+/// queue them instead.
 const OUTBOX_MAX: usize = 16;
-/// Values of a shard up to which sessions handle requests themselves. To apply a push of this size takes
-/// about 0.05 ms.
+/// The maximum number of parameters in a shard whose requests are handled inline by session tasks. Applying a
+/// push of this size takes about 0.05 ms.
 pub(crate) const INLINE_PARAMETERS_MAX: u64 = 1 << 18;
-/// The same for the ids in a request, which take about 0.2 ms.
+/// The maximum number of embedding row IDs in a request that is handled inline. This many take about 0.2 ms.
 pub(crate) const INLINE_ROW_IDS_MAX: usize = 2048;
-/// How long a session keeps trying to get the shard from another one: the time of some pushes of
-/// [`INLINE_PARAMETERS_MAX`] values.
+/// How long a session spins on the shard's lock before queuing its request. This covers several pushes of
+/// [`INLINE_PARAMETERS_MAX`] elements.
 const LOCK_SPIN_TIMEOUT: Duration = Duration::from_micros(500);
 const TICK_INTERVAL: Duration = Duration::from_millis(100);
-/// In a large plan, the interval is this much for each shard. Otherwise thousands of shards would keep several cores
-/// busy with nothing but ticks and their reports.
+/// The tick interval per shard in the run, which lengthens the interval in large plans. Otherwise thousands
+/// of shards would keep several cores busy with ticks and their reports alone.
 const TICK_INTERVAL_PER_SHARD: Duration = Duration::from_micros(250);
 
-/// A handle to a shard.
+/// A cloneable handle for submitting requests and commands to a running shard.
 #[derive(Clone)]
 pub(crate) struct ShardHandle {
     pub(crate) push_reader: PushReader,
-    /// Most pushes of one worker that may be settled together, when a step or round is closed.
+    /// The maximum number of one worker's pushes that can settle together when a step or round closes.
     pub(crate) settled_max: usize,
-    /// How much longer a header may be because of its rows; 0 without embedding tables.
+    /// The additional header bytes allowed for embedding rows, or 0 without embedding tables.
     pub(crate) row_bytes_max: usize,
     /// Collects the tables of an upload. Each stream has its own handle, and so its own tables.
     pub(crate) table_copies: TableAssembler,
-    /// `None` once the thread has ended.
+    /// The shard's executor. `None` once the shard's thread has exited.
     executor: Arc<Mutex<Option<ShardExecutor>>>,
     inputs: Sender<ShardInput>,
     /// The shard's thread. It takes inputs from the queue, and sleeps while there are none.
@@ -75,7 +80,7 @@ pub(crate) struct ShardHandle {
 }
 
 impl ShardHandle {
-    /// Handles a request, or puts it into the queue once there is room.
+    /// Handles a request inline if possible, and otherwise waits for capacity and queues it.
     pub(crate) async fn request(&self, event: Event<Gradient>) {
         let is_large = self.push_reader.shape.parameter_count() > INLINE_PARAMETERS_MAX
             || row_id_count(&event) > INLINE_ROW_IDS_MAX;
@@ -87,11 +92,12 @@ impl ShardHandle {
         self.enqueue(ShardInput::Event(event, Some(permit)));
     }
 
-    /// Handles an input now if the shard is free and nothing waits before it. Otherwise gives it back.
+    /// Handles an input on the calling thread if the shard is free and its queue is empty. Otherwise returns
+    /// the input.
     fn try_handle_inline(&self, input: ShardInput) -> Option<ShardInput> {
         let Some(mut executor) = self.try_lock_executor() else { return Some(input) };
-        // The thread holds the lock while it handles inputs from the queue. So the inputs of each sender stay
-        // in order.
+        // The shard's thread holds the lock while it dequeues and handles inputs, so each sender's inputs
+        // stay in order.
         let Some(executor) =
             executor.as_mut().filter(|d| self.inputs.is_empty() && d.outbox.len() < OUTBOX_MAX)
         else {
@@ -105,8 +111,8 @@ impl ShardHandle {
         None
     }
 
-    /// Locks the shard, if it is free or will be soon, and if the queue is empty. The task yields the
-    /// processor between attempts: to sleep, and to be woken, would take about as long as the wait.
+    /// Tries to lock the executor, spinning briefly as long as the queue is empty. The task yields the CPU
+    /// between attempts, because sleeping and being woken would take about as long as the wait.
     fn try_lock_executor(&self) -> Option<MutexGuard<'_, Option<ShardExecutor>>> {
         let mut since = None;
         loop {
@@ -121,7 +127,7 @@ impl ShardHandle {
         }
     }
 
-    /// Says where the answers for a session go.
+    /// Registers the channel for a session's replies.
     pub(crate) fn attach(
         &self,
         session: SessionId,
@@ -131,34 +137,35 @@ impl ShardHandle {
         self.enqueue(ShardInput::Attach { session, replies, connection });
     }
 
-    /// Passes on an order of the coordinator.
+    /// Queues a command from the coordinator.
     pub(crate) fn send_order(&self, order: ShardCommand) {
         self.enqueue(ShardInput::Event(Event::Order(order), None));
     }
 
-    /// Says that a session has ended.
+    /// Notifies the shard that a session has ended.
     pub(crate) fn detach(&self, session: SessionId) {
         self.enqueue(ShardInput::Event(Event::SessionClosed { session }, None));
     }
 
-    /// Sends a standby the shard's whole state and then its replication log; false if the thread has ended.
+    /// Starts sending a standby the shard's full state, followed by its replication log. Returns false if the
+    /// shard's thread has exited.
     pub(crate) fn start_replication(&self, entry_sender: mpsc::UnboundedSender<NumberedEntry>) -> bool {
         self.enqueue_blocking(ShardInput::Replicate(entry_sender))
     }
 
-    /// Notes that the standby has applied all entries up to this number.
+    /// Notifies the shard that the standby has applied all entries up to `number`.
     pub(crate) fn notify_confirmed(&self, number: u64) {
         if let Some(input) = self.try_handle_inline(ShardInput::Confirmed(number)) {
             self.enqueue(input);
         }
     }
 
-    /// Notes that the standby is lost; false if the thread has ended.
+    /// Notifies the shard that its standby is lost. Returns false if the shard's thread has exited.
     pub(crate) fn notify_standby_lost(&self, reason: String) -> bool {
         self.enqueue_blocking(ShardInput::StandbyLost(reason))
     }
 
-    /// Ends the thread, which gives the shard back.
+    /// Stops the shard's thread, which returns the shard through its join handle.
     pub(crate) fn stop(&self) {
         self.enqueue(ShardInput::Stop);
     }
@@ -166,7 +173,7 @@ impl ShardHandle {
     fn enqueue(&self, input: ShardInput) {
         match self.inputs.try_send(input) {
             Ok(()) => self.thread.unpark(),
-            // The thread has ended with the run, so nothing takes the input any more.
+            // The shard's thread has already exited, so the input is dropped.
             Err(TrySendError::Disconnected(_)) => {}
             Err(TrySendError::Full(input)) => {
                 tracing::warn!(
@@ -178,7 +185,7 @@ impl ShardHandle {
         }
     }
 
-    /// Waits for room if the queue is full; false if the thread has ended.
+    /// Queues an input, blocking while the queue is full. Returns false if the shard's thread has exited.
     fn enqueue_blocking(&self, input: ShardInput) -> bool {
         let is_sent = self.inputs.send(input).is_ok();
         self.thread.unpark();
@@ -198,11 +205,11 @@ fn row_id_count(event: &Event<Gradient>) -> usize {
     }
 }
 
-/// Starts the thread of a shard, which first carries out the effects in `early`. `tell` passes messages to
-/// the coordinator, and may block. `has_emulated_links` says that links to all workers are emulated.
+/// Executes `initial_effects` and starts the shard's thread. `report` forwards messages to the coordinator
+/// and may block. `has_emulated_links` specifies whether the links to all workers are emulated.
 ///
 /// # Errors
-/// If the system gives no thread.
+/// If the thread cannot be spawned.
 pub(crate) fn spawn(
     (id, plan): (ShardId, &Plan),
     shard: Shard<Gradient>,
@@ -240,7 +247,8 @@ pub(crate) fn spawn(
     ))
 }
 
-/// Handles inputs, checks time limits and sends messages to the coordinator, until it is stopped.
+/// Runs the shard's thread until it is stopped: handles inputs, checks timeouts and sends messages to the
+/// coordinator.
 fn run(
     executor: &Mutex<Option<ShardExecutor>>,
     queue: &Receiver<ShardInput>,
@@ -276,12 +284,11 @@ fn run(
                 return executor.shard;
             }
         }
-        // The lock is free here: the coordinator may block this thread, but not the sessions that use the
-        // shard.
+        // The lock is released here, so a slow coordinator can block this thread but not the sessions that
+        // use the shard.
         outbox.drain(..).for_each(&mut report);
-        // Each sender wakes this thread. A blocking receive would first poll the channel for a while, and
-        // take processor time from others. To sleep at once saves 0.02 to 0.04 of a step's processor time in
-        // int8.
+        // Every sender unparks this thread. A blocking receive would first spin on the channel and take CPU
+        // time from other threads. Parking immediately saves 2% to 4% of a step's CPU time with int8.
         if queue.is_empty() {
             thread::park_timeout(next_tick.saturating_duration_since(Instant::now()));
         }

@@ -1,4 +1,4 @@
-//! Records the time that a shard or its standby works on pushes and steps.
+//! Records the time that a shard or its standby spends on pushes and steps.
 
 use std::sync::Arc;
 
@@ -9,7 +9,7 @@ use windlass_common::wire::{Activity, LogEntry, Push, ShardCommand, Span};
 use windlass_ps_core::Time;
 use windlass_ps_core::shard::{Event, Request, ScriptRequest, ScriptRequestKind};
 
-/// Work that shows in a profile.
+/// A shard operation that is recorded in profiles: opening a step, handling a push, or closing a step.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum ProfiledWork {
     Open(Step),
@@ -18,7 +18,7 @@ pub(crate) enum ProfiledWork {
 }
 
 impl ProfiledWork {
-    /// What an event is for a shard, if it shows.
+    /// Classifies a shard's event. Returns `None` if it is not profiled.
     pub(crate) fn from_event<B>(event: &Event<B>) -> Option<Self> {
         match event {
             Event::Request(Request { worker, push: Some((push, _)), .. }) => {
@@ -34,7 +34,7 @@ impl ProfiledWork {
         }
     }
 
-    /// What an entry of the replication log is for a standby, if it shows.
+    /// Classifies a standby's replication log entry. Returns `None` if it is not profiled.
     pub(crate) fn from_log_entry(entry: &LogEntry) -> Option<Self> {
         match entry {
             LogEntry::Push { logged, .. } => Some(Self::from_push(logged.worker, &logged.push)),
@@ -53,7 +53,8 @@ impl ProfiledWork {
 #[derive(Debug)]
 pub(crate) struct Profiler {
     recorder: Arc<Mutex<ProfileRecorder>>,
-    /// The open round, what the shard is idle for in it, and since when.
+    /// The open round, the activity that the shard's idle time is attributed to, and when the shard became
+    /// idle.
     idle: Option<(Step, Activity, Time)>,
 }
 
@@ -62,7 +63,7 @@ impl Profiler {
         Self { recorder, idle: None }
     }
 
-    /// Records work that went on between two times.
+    /// Records work that ran from `start` to `end`.
     pub(crate) fn record(&mut self, work: ProfiledWork, start: Time, end: Time) {
         let mut recorder = self.recorder.lock();
         let (step, push) = match work {

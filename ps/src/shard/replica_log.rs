@@ -5,7 +5,7 @@ use windlass_ps_core::shard::LogPayload;
 
 use crate::connections::push_payload::Gradient;
 
-/// An entry with its number.
+/// A replication log entry with its sequence number and payload.
 pub(crate) struct NumberedEntry {
     pub(crate) number: u64,
     pub(crate) log_entry: LogEntry,

@@ -3,15 +3,15 @@
 use rayon::{ThreadPool, ThreadPoolBuildError, ThreadPoolBuilder};
 use windlass_ps_core::store::ForkJoin;
 
-/// A fixed number of threads, which sleep while there is nothing to do.
+/// A fixed-size thread pool for updating large slices in parallel. Idle threads sleep.
 #[derive(Debug)]
 pub struct UpdatePool(ThreadPool);
 
 impl UpdatePool {
-    /// A pool of this many threads. A shard waits while they apply its update.
+    /// Creates a pool with the given number of threads. A shard blocks while the pool applies its update.
     ///
     /// # Errors
-    /// If the system cannot start them.
+    /// If the threads cannot be spawned.
     pub fn new(threads: usize) -> Result<Self, ThreadPoolBuildError> {
         let pool =
             ThreadPoolBuilder::new().num_threads(threads).thread_name(|i| format!("apply-{i}")).build()?;

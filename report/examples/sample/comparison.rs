@@ -1,24 +1,24 @@
-//! Makes up a comparison with the shape of a real one, for the example and for tests.
+//! Generates a realistic synthetic comparison, for the example and for tests.
 
 use super::{
     Baseline, ClientContribution, Comparison, Cost, LearningCurvePoint, LearningRateChoice, ModeResult,
     Outcome, RunResult, Setting, SettingKind, Sweep, find_crossing,
 };
 
-/// How a made-up mode behaves.
+/// The settings from which a mode's synthetic results are generated.
 struct ModeProfile {
     name: &'static str,
     learning_rate: f64,
     has_own_learning_rate: bool,
-    /// Gradient evaluations in which the error falls by a factor e.
+    /// The number of examples over which the error falls by a factor of e.
     error_decay_examples: f64,
-    /// Accuracy that it approaches.
+    /// The accuracy that the mode converges to.
     final_accuracy: f64,
     examples_per_second: f64,
     examples_per_push: u64,
     staleness: f64,
     idle_fraction: f64,
-    /// Share of the pushes that come late.
+    /// The fraction of pushes that arrive late.
     late_fraction: f64,
     is_federated: bool,
 }
@@ -43,10 +43,10 @@ const TARGET_ACCURACY: f64 = 0.97;
 const CLIENTS: u64 = 100;
 const BUDGET_EPOCHS: f64 = 8.0;
 const TRAIN_EXAMPLES: u64 = 60_000;
-/// Bytes of the values of 2NN, one way.
+/// The size of the 2NN model's parameters, which is the payload in one direction.
 const PAYLOAD_BYTES: u64 = 199_210 * 4;
 
-/// A comparison of up to twelve modes, each with this many seeds. Every run completes.
+/// Returns a comparison of up to twelve modes, with `seeds` runs each. Every run completes.
 pub(crate) fn comparison(modes: usize, seeds: u64) -> Comparison {
     let seeds: Vec<u64> = (1..=seeds).collect();
     let run_all = |profile: &ModeProfile| ModeResult {
@@ -97,8 +97,8 @@ pub(crate) fn comparison(modes: usize, seeds: u64) -> Comparison {
     }
 }
 
-/// Sync and async with these numbers of workers. The throughput of async grows linearly, and that of sync with the
-/// square root.
+/// Returns a sweep of sync and async over these worker counts. Throughput grows linearly with the count for
+/// async, and with its square root for sync.
 pub(crate) fn sweep(workers: &[u64], seeds: u64) -> Comparison {
     let all = comparison(5, seeds);
     let mut modes = Vec::new();
@@ -172,7 +172,8 @@ fn run(profile: &ModeProfile, seed: u64) -> RunResult {
     }
 }
 
-/// Every seventh client is slow, and its updates are the ones that come late.
+/// Generates one client's contribution. Every seventh client is slow, and these clients account for most late
+/// updates.
 fn contribution(profile: &ModeProfile, client: u64, noise: &mut Noise) -> ClientContribution {
     let is_slow = client % 7 == 3;
     let asked = 12 + (noise.sample() * 4.0) as u64;
@@ -225,11 +226,11 @@ fn class_counts() -> Vec<Vec<u64>> {
     (0..CLIENTS).map(|_| row(&mut noise)).collect()
 }
 
-/// Noise that is the same every time.
+/// A deterministic noise generator.
 struct Noise(u64);
 
 impl Noise {
-    /// Uniform between -1 and 1 (SplitMix64).
+    /// Draws a uniform sample between -1 and 1, using `SplitMix64`.
     fn sample(&mut self) -> f64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.0;

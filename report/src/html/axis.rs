@@ -1,4 +1,4 @@
-//! Maps values to places on a drawing and finds round numbers for ticks.
+//! Maps data values to pixel positions, and chooses round numbers for ticks.
 
 /// An axis from `low` to `high`, drawn between two coordinates.
 #[derive(Clone, Copy, Debug)]
@@ -14,17 +14,18 @@ pub(crate) struct Axis {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Scale {
     Linear,
-    /// For values above zero only.
+    /// A logarithmic scale, which requires positive values.
     Log,
 }
 
 const MAGNITUDE_MAX: f64 = 1e18;
 
 impl Axis {
-    /// An axis that covers both values; widened where they are equal, and usable whatever they are.
+    /// Creates an axis from `low` to `high`. An empty range is widened, and an invalid one is replaced with a
+    /// default.
     pub(crate) fn new(scale: Scale, low: f64, high: f64, from_px: f64, to_px: f64) -> Self {
         let (low, high) = match scale {
-            // Nothing that is measured here is as large, and the arithmetic of ticks would end.
+            // No real measurement exceeds this magnitude, and the tick arithmetic would break down beyond it.
             _ if !(low.abs() <= MAGNITUDE_MAX && high.abs() <= MAGNITUDE_MAX && low <= high) => (1.0, 10.0),
             Scale::Linear if high - low <= 1e-9 * high.abs().max(1e-3) => (low - 0.5, high + 0.5),
             Scale::Log if low <= 1.0 / MAGNITUDE_MAX => (1.0, 10.0),
@@ -34,7 +35,7 @@ impl Axis {
         Self { low, high, scale, from_px, to_px }
     }
 
-    /// A linear axis whose ends are ticks.
+    /// Creates a linear axis whose bounds are rounded outward to ticks.
     pub(crate) fn with_round_bounds(low: f64, high: f64, ticks_max: usize, from_px: f64, to_px: f64) -> Self {
         let exact = Self::new(Scale::Linear, low, high, from_px, to_px);
         let step = exact.tick_step(ticks_max);
@@ -51,7 +52,7 @@ impl Axis {
         self.high
     }
 
-    /// Where a value lies; outside the axis for values outside it.
+    /// Returns the pixel position of a value. Values outside the axis range are not clamped.
     pub(crate) fn position_px(&self, value: f64) -> f64 {
         let fraction = match self.scale {
             Scale::Linear => (value - self.low) / (self.high - self.low),
@@ -60,7 +61,7 @@ impl Axis {
         self.from_px + fraction * (self.to_px - self.from_px)
     }
 
-    /// Round numbers on the axis, about as many as `most`.
+    /// Returns round tick values within the axis, up to about `ticks_max` of them.
     pub(crate) fn ticks(&self, ticks_max: usize) -> Vec<f64> {
         match self.scale {
             Scale::Linear => {
@@ -87,11 +88,11 @@ impl Axis {
         {
             return ticks;
         }
-        // Less than a factor of two or so: round numbers as on a linear axis.
+        // The range spans less than a factor of about two, so use linear ticks.
         Self { scale: Scale::Linear, ..*self }.ticks(ticks_max)
     }
 
-    /// 1, 2 or 5 times a power of ten.
+    /// Returns the spacing between ticks, which is 1, 2 or 5 times a power of ten.
     fn tick_step(&self, ticks_max: usize) -> f64 {
         let raw = (self.high - self.low) / ticks_max.max(1) as f64;
         let decade = 10_f64.powf(raw.log10().floor());

@@ -1,4 +1,4 @@
-//! Draws what workers waited and how stale pushes were, as horizontal bars.
+//! Draws horizontal bar charts of worker idle time and push staleness.
 
 use super::axis::Axis;
 use super::canvas::{Canvas, Drawing, Figure, TextAnchor, axis_below, line, rectangle, text};
@@ -19,18 +19,18 @@ struct BarGroup<'a> {
 #[derive(Default)]
 struct Bar {
     value: f64,
-    /// The least and the greatest of the seeds.
+    /// The minimum and maximum over seeds.
     min_max: Option<(f64, f64)>,
-    /// A lighter bar behind this one.
+    /// The value of a lighter bar that is drawn behind this one.
     background_value: Option<f64>,
-    /// What it is, where there is room to the left.
+    /// The label to the left of the bar, which is shown if there is room.
     name: String,
-    /// Its value in words, right of it.
+    /// The formatted value, which is shown to the right of the bar.
     value_label: String,
 }
 
 impl Bar {
-    /// The mean of the finite values, if there are any.
+    /// Creates a bar for the mean of the finite values, if there are any.
     fn from_values(values: &[f64]) -> Option<Self> {
         let value = mean(values)?.value;
         let finite = || values.iter().copied().filter(|value| value.is_finite());
@@ -39,7 +39,7 @@ impl Bar {
     }
 }
 
-/// Idle share by worker, if any run has measured it.
+/// Draws each worker's idle fraction, if any run measured it.
 pub(crate) fn idle_figure(all: &[Series]) -> Option<Figure> {
     let group = |row| BarGroup { row, bars: idle_bars(row) };
     let groups: Vec<BarGroup> = all.iter().map(group).filter(|group| !group.bars.is_empty()).collect();
@@ -68,7 +68,7 @@ fn idle_bars(row: &Series) -> Vec<Bar> {
     (0..count).map(worker_bar).collect()
 }
 
-/// Staleness of the applied pushes, if any run completed.
+/// Draws the staleness of applied pushes, if any run completed.
 pub(crate) fn staleness_figure(all: &[Series]) -> Option<Figure> {
     let group = |row| BarGroup { row, bars: staleness_bar(row).into_iter().collect() };
     let groups: Vec<BarGroup> = all.iter().map(group).filter(|group| !group.bars.is_empty()).collect();
@@ -108,7 +108,7 @@ fn draw_groups(canvas: &Canvas, groups: &[BarGroup], name: &str, high: f64) -> D
     let has_value_labels =
         groups.iter().any(|group| group.bars.iter().any(|bar| !bar.value_label.is_empty()));
     let thickness = if bars_max == 1 { 16.0 } else { (72.0 / bars_max as f64).clamp(2.0, 13.0) };
-    // Numbers of workers need bars that are as thick as the numbers are high.
+    // Show worker indices only if the bars are at least as thick as the text is tall.
     let has_names = bars_max > 1 && thickness >= 12.0;
     let label = groups.iter().map(|group| group.row.label.chars().count()).max().unwrap_or(0).min(26);
     let labels_width = canvas.wide_or_narrow(label as f64 * canvas.character_width + 14.0, 0.0);

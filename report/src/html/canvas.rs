@@ -1,44 +1,44 @@
-//! A figure: one drawing for wide pages and one for narrow ones, with its legend and caption.
+//! SVG primitives, and figures that combine a wide drawing, a narrow drawing, a legend and a caption.
 
 use super::axis::Axis;
 use super::escape::{escape, px};
 
-/// The size that a drawing is made for. Units are CSS pixels at that size.
+/// The target size of a drawing. Units are CSS pixels at that size.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Canvas {
     pub(crate) width: f64,
-    /// Width of a character, roughly, at the size of the labels.
+    /// The approximate width of a character in the label font.
     pub(crate) character_width: f64,
     pub(crate) is_narrow: bool,
 }
 
-/// For pages from 720 px on, and for print. At its smallest it is shown at 0.9 of its size.
+/// The canvas for print and for pages at least 720 px wide. It is never scaled below 90% of its size.
 pub(crate) const WIDE: Canvas = Canvas { width: 680.0, character_width: 7.0, is_narrow: false };
 
-/// For narrower pages: as wide as a page of 360 px less its margins.
+/// The canvas for narrow pages. Its width is that of a 360 px page minus the margins.
 pub(crate) const NARROW: Canvas = Canvas { width: 336.0, character_width: 6.4, is_narrow: true };
 
 impl Canvas {
-    /// One of two values.
+    /// Returns `narrow` on the narrow canvas, and `wide` otherwise.
     pub(crate) fn wide_or_narrow<T>(&self, wide: T, narrow: T) -> T {
         if self.is_narrow { narrow } else { wide }
     }
 }
 
-/// What a drawing is: its height and its elements.
+/// The height and SVG elements of a drawing.
 #[derive(Debug)]
 pub(crate) struct Drawing {
     pub(crate) height: f64,
     pub(crate) body: String,
 }
 
-/// A figure as it stands on the page.
+/// A chart in both sizes, with its title, legend and caption.
 #[derive(Debug)]
 pub(crate) struct Figure {
     pub(crate) title: String,
-    /// HTML.
+    /// The legend entries, as HTML.
     pub(crate) legend: String,
-    /// Plain text: how to read it.
+    /// Plain text that explains how to read the figure.
     pub(crate) caption: String,
     pub(crate) wide: Drawing,
     pub(crate) narrow: Drawing,
@@ -55,7 +55,7 @@ impl Figure {
         Self { title: title.to_owned(), legend, caption, wide: draw(&WIDE), narrow: draw(&NARROW) }
     }
 
-    /// The figure as HTML, with a number if text refers to it.
+    /// Renders the figure as HTML. Pass a `number` if the text refers to the figure.
     pub(crate) fn html(&self, number: Option<usize>) -> String {
         let number = number.map_or_else(String::new, |number| format!("Figure {number}. "));
         let title = escape(&self.title);
@@ -81,7 +81,7 @@ impl Figure {
     }
 }
 
-/// Where the letters of a text stand.
+/// The horizontal alignment of text relative to its position.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum TextAnchor {
     Start,
@@ -89,7 +89,7 @@ pub(crate) enum TextAnchor {
     End,
 }
 
-/// A piece of text at a place.
+/// Returns an SVG text element at the given position.
 pub(crate) fn text(x: f64, y: f64, anchor: TextAnchor, class: &str, content: &str) -> String {
     let anchor = match anchor {
         TextAnchor::Start => "",
@@ -100,13 +100,13 @@ pub(crate) fn text(x: f64, y: f64, anchor: TextAnchor, class: &str, content: &st
     format!("<text x=\"{}\" y=\"{}\"{anchor}{class}>{}</text>\n", px(x), px(y), escape(content))
 }
 
-/// A straight line.
+/// Returns an SVG line element.
 pub(crate) fn line(class: &str, from: (f64, f64), to: (f64, f64)) -> String {
     let (x1, y1, x2, y2) = (px(from.0), px(from.1), px(to.0), px(to.1));
     format!("<line class=\"{class}\" x1=\"{x1}\" y1=\"{y1}\" x2=\"{x2}\" y2=\"{y2}\"/>\n")
 }
 
-/// A rectangle; nothing if it has no area.
+/// Returns an SVG rectangle, or an empty string if it has no area.
 pub(crate) fn rectangle(class: &str, x: f64, y: f64, width: f64, height: f64) -> String {
     if width <= 0.0 || height <= 0.0 {
         return String::new();
@@ -115,7 +115,8 @@ pub(crate) fn rectangle(class: &str, x: f64, y: f64, width: f64, height: f64) ->
     format!("<rect class=\"{class}\" x=\"{x}\" y=\"{y}\" width=\"{width}\" height=\"{height}\"/>\n")
 }
 
-/// A rectangle as a piece of a path; many of them are much shorter than as many elements.
+/// Returns a rectangle as SVG path data. One path with many rectangles is much shorter than separate
+/// elements.
 pub(crate) fn rectangle_path(x: f64, y: f64, width: f64, height: f64) -> String {
     if width <= 0.0 || height <= 0.0 {
         return String::new();

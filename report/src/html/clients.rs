@@ -1,4 +1,4 @@
-//! Draws how the clients of federated modes fared, and what the model is worth to them.
+//! Draws the update outcomes and the accuracy of each client in federated modes.
 
 use super::axis::{Axis, Scale};
 use super::canvas::{Canvas, Drawing, Figure, TextAnchor, axis_below, axis_left, line, rectangle_path, text};
@@ -9,7 +9,7 @@ use crate::series::{ClientTotals, Series};
 
 type CountGetter = fn(&ClientTotals) -> u64;
 
-/// What became of the updates of each client, if any mode is federated.
+/// Draws the outcomes of each client's updates, if any mode is federated.
 pub(crate) fn contributions_figure(all: &[Series]) -> Option<Figure> {
     let strips: Vec<(&Series, Vec<ClientTotals>)> =
         all.iter().filter(|row| row.is_federated()).map(|row| (row, row.client_totals())).collect();
@@ -54,7 +54,7 @@ fn draw_strips(canvas: &Canvas, strips: &[(&Series, Vec<ClientTotals>)]) -> Draw
             ("faint", |totals| totals.aggregated, |totals| totals.late),
             ("gone", |totals| totals.aggregated + totals.late, |totals| totals.dropped),
         ];
-        // Columns touch where a gap would take more than a quarter of them.
+        // Omit the gap between columns if it would take more than a quarter of their width.
         let wide = if column >= 4.0 { column - 1.0 } else { column };
         for (class, below, count) in parts {
             let cells: String = client_totals
@@ -80,7 +80,7 @@ fn draw_strips(canvas: &Canvas, strips: &[(&Series, Vec<ClientTotals>)]) -> Draw
     Drawing { height: bottom - gap + 46.0, body }
 }
 
-/// Numbers of clients under the middle of their columns.
+/// Draws an axis with client indices centered under their columns.
 pub(crate) fn client_axis(x: &Axis, last: u64, canvas: &Canvas, bottom: f64) -> String {
     let mut body = String::new();
     let ticks =
@@ -95,7 +95,7 @@ pub(crate) fn client_axis(x: &Axis, last: u64, canvas: &Canvas, bottom: f64) -> 
     body
 }
 
-/// The accuracy of each client, in order, if it was measured.
+/// Draws the clients' accuracies in ascending order, if they were measured.
 pub(crate) fn accuracy_figure(all: &[Series]) -> Option<Figure> {
     let sorted = |row: &Series| {
         let mut values: Vec<f64> = row

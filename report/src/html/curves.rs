@@ -1,4 +1,4 @@
-//! Draws test accuracy against what was spent to reach it.
+//! Draws learning curves: accuracy or loss against time, traffic or examples processed.
 
 use super::axis::{Axis, Scale};
 use super::canvas::{Canvas, Drawing, Figure, TextAnchor, axis_below, axis_left, line, text};
@@ -10,7 +10,7 @@ use crate::series::{Series, missing_rows_note};
 use crate::statistics::mean_curve;
 use crate::table::wrap_text;
 
-/// What accuracy is drawn against.
+/// The cost on the horizontal axis of a learning curve.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum CostAxis {
     Time,
@@ -60,17 +60,17 @@ impl CostAxis {
     }
 }
 
-/// A run's points `(spent, accuracy in percent)` in order.
+/// A run's `(cost, metric)` points, sorted by cost. The metric is the accuracy in percent, or the loss.
 type Curve = Vec<(f64, f64)>;
 
 struct SeriesCurves<'a> {
     series: &'a Series<'a>,
-    /// Every run, and whether it completed.
+    /// Each run's curve, and whether the run completed.
     runs: Vec<(Curve, bool)>,
     mean: Curve,
 }
 
-/// The figure, if there is anything to draw.
+/// Draws the learning curves of all rows, or returns `None` if there are no points.
 pub(crate) fn learning_curve_figure(
     comparison: &Comparison,
     all: &[Series],
@@ -137,7 +137,7 @@ fn series_curves<'a>(series: &'a Series<'a>, cost_axis: CostAxis, metric: Qualit
         let mut coordinates: Curve = coordinates.filter(|(x, y)| x.is_finite() && y.is_finite()).collect();
         coordinates.retain(|(x, _)| cost_axis.scale() == Scale::Linear || *x > 0.0);
         coordinates.sort_by(|a, b| a.0.total_cmp(&b.0));
-        // Of several evaluations for the same price the last one stands.
+        // If several evaluations have the same cost, keep the last one.
         coordinates.dedup_by(|later, kept| {
             let is_same = later.0 == kept.0;
             if is_same {
@@ -154,8 +154,8 @@ fn series_curves<'a>(series: &'a Series<'a>, cost_axis: CostAxis, metric: Qualit
     SeriesCurves { series, runs, mean }
 }
 
-/// The lower end of the vertical axis: what happens near the top is what modes differ in, so that the first
-/// fifth of the evaluations may lie below it. Every mode's best and every near baseline lie above.
+/// Returns the lower bound of the accuracy axis. Modes differ mostly near the top, so the lowest fifth of the
+/// evaluations may be cut off. Every run's best accuracy and every nearby baseline stay visible.
 fn accuracy_axis_min(comparison: &Comparison, lines: &[SeriesCurves]) -> f64 {
     let mut values: Vec<f64> = lines
         .iter()
@@ -176,7 +176,7 @@ fn accuracy_axis_min(comparison: &Comparison, lines: &[SeriesCurves]) -> f64 {
     baselines.filter(|value| *value >= near).fold(low, f64::min).max(0.0)
 }
 
-/// The ends of the vertical axis for losses: the highest fifth of the evaluations lies above it.
+/// Returns the bounds of the loss axis, which exclude the highest fifth of the evaluations.
 fn loss_axis_range(lines: &[SeriesCurves]) -> (f64, Option<f64>) {
     let runs = lines.iter().flat_map(|lines| &lines.runs);
     let mut values: Vec<f64> = runs.flat_map(|(curve, _)| curve.iter().map(|at| at.1)).collect();
@@ -207,7 +207,8 @@ fn draw_curves(
     let (x_low, x_high) = ends(&mut all.iter().map(|at| at.0));
     let x_low = match cost_axis.scale() {
         Scale::Linear => x_low.min(0.0),
-        // What lies below the vertical axis must not take the room; a log scale has no natural beginning.
+        // A log scale has no natural origin, so start near the first visible point and waste no space on
+        // points outside the vertical range.
         Scale::Log => ends(
             &mut all
                 .iter()
@@ -235,7 +236,7 @@ fn draw_curves(
         name,
     ));
     let labels = draw_reference_lines(canvas, comparison, &y, (left, right), &mut body);
-    // A drawing within the drawing cuts off what lies outside the axes.
+    // A nested SVG element clips everything outside the axes.
     let (width, height) = (right - left, bottom - top);
     body.push_str(&format!(
         "<svg x=\"{0}\" y=\"{1}\" width=\"{2}\" height=\"{3}\" viewBox=\"{0} {1} {2} {3}\">\n",
@@ -292,7 +293,8 @@ fn path(class: &str, attributes: &str, curve: &[(f64, f64)], x: &Axis, y: &Axis)
     let mut last = (f64::NEG_INFINITY, f64::NEG_INFINITY);
     for (i, at) in curve.iter().enumerate() {
         let place = (x.position_px(at.0), y.position_px(at.1));
-        // What is less than a pixel away cannot be seen, and would only make the page large.
+        // Skip points within a pixel of the previous one. They are invisible and would only increase the file
+        // size.
         if i + 1 < curve.len() && (place.0 - last.0).abs() < 1.0 && (place.1 - last.1).abs() < 1.0 {
             continue;
         }
@@ -302,7 +304,7 @@ fn path(class: &str, attributes: &str, curve: &[(f64, f64)], x: &Axis, y: &Axis)
     format!("<path class=\"{class}\"{attributes} d=\"{data}\"/>\n")
 }
 
-/// Three markers along the mean, at other places for each row, so that they do not hide one another.
+/// Draws three markers along the mean curve, staggered by row so that they do not overlap.
 fn markers(one: &SeriesCurves, row: usize, x: &Axis, y: &Axis, (left, width): (f64, f64)) -> String {
     let mut text = String::new();
     let mut last = None;
@@ -332,7 +334,8 @@ fn baseline_curves(comparison: &Comparison, x: &Axis, y: &Axis) -> String {
     text
 }
 
-/// Draws the target and the baselines into `body` and gives their labels, which stand right of the axes.
+/// Draws the target and the baselines into `body`, and returns their labels, which go to the right of the
+/// plot.
 fn draw_reference_lines(
     canvas: &Canvas,
     comparison: &Comparison,
@@ -382,7 +385,7 @@ fn draw_reference_lines(
 
 const LINE_HEIGHT_PX: f64 = 15.0;
 
-/// Moves labels, which are in order from the top, so far that none covers another.
+/// Shifts labels vertically so that they do not overlap. They must be sorted from top to bottom.
 fn separate_labels(labels: &mut [(f64, f64, &str, Vec<String>)], y: &Axis) {
     let height = |label: &(f64, f64, &str, Vec<String>)| label.3.len() as f64 * LINE_HEIGHT_PX;
     let mut free = f64::NEG_INFINITY;

@@ -1,6 +1,6 @@
 //! Makes text and numbers safe to put into HTML and SVG.
 
-/// Text for an element or an attribute. What HTML does not allow at all is replaced.
+/// Escapes text for an element or an attribute, and replaces characters that HTML does not allow.
 pub(crate) fn escape(text: &str) -> String {
     let mut escaped = String::with_capacity(text.len());
     for character in text.chars() {
@@ -18,7 +18,8 @@ pub(crate) fn escape(text: &str) -> String {
     escaped
 }
 
-/// A coordinate with one decimal. What is not finite, or is far outside any page, cannot get into a drawing.
+/// Formats a coordinate with at most one decimal. Non-finite values become 0, and values far outside any page
+/// are clamped.
 pub(crate) fn px(value: f64) -> String {
     let value = if value.is_finite() { value.clamp(-1e5, 1e5) } else { 0.0 };
     let tenths = (value * 10.0).round() as i64;
@@ -29,7 +30,7 @@ pub(crate) fn px(value: f64) -> String {
     }
 }
 
-/// Text with an ellipsis where it has more than `most` characters.
+/// Truncates text with an ellipsis if it has more than `characters_max` characters.
 pub(crate) fn ellipsize(text: &str, characters_max: usize) -> String {
     if text.chars().count() <= characters_max {
         return text.to_owned();

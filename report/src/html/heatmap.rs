@@ -1,4 +1,4 @@
-//! Draws which client holds how much of which class.
+//! Draws a heatmap of the number of examples per client and class.
 
 use super::axis::{Axis, Scale};
 use super::canvas::{Canvas, Drawing, Figure, TextAnchor, rectangle_path, text};
@@ -6,10 +6,11 @@ use super::clients::client_axis;
 use super::legend::swatch_entry;
 use crate::format::with_commas;
 
-/// Shades that counts are rounded to, so that the map is a few paths and not a rectangle for each cell.
+/// The number of shades that counts are rounded to. The heatmap then needs one path per shade instead of one
+/// element per cell.
 const SHADE_COUNT: usize = 12;
 
-/// The map of the partition, if it is known. The caption has the remark in brackets.
+/// Draws the heatmap of the data partition, if it is known. The caption includes `remark` in parentheses.
 pub(crate) fn partition_figure(counts: &[Vec<u64>], remark: &str) -> Option<Figure> {
     let classes = counts.iter().map(Vec::len).max().unwrap_or(0);
     let count_max = counts.iter().flatten().copied().max().unwrap_or(0);
@@ -53,7 +54,7 @@ fn draw_heatmap(canvas: &Canvas, counts: &[Vec<u64>], classes: usize, count_max:
     for (client, row) in counts.iter().enumerate() {
         for (class, count) in row.iter().enumerate().filter(|(_, count)| **count > 0) {
             let shade = (*count as f64 / count_max as f64 * SHADE_COUNT as f64).ceil() as usize;
-            // Cells reach a little into the next ones, or the page would shine through the seams.
+            // Cells overlap slightly, so that the background does not show through the seams.
             let at = (x.position_px(client as f64), top + class as f64 * height);
             paths[shade.min(SHADE_COUNT)].push_str(&rectangle_path(at.0, at.1, width + 0.1, height));
         }

@@ -1,9 +1,10 @@
-//! Tells modes apart: colour by name, dash pattern by row, marker by both.
+//! Styles series and their legend entries. The color depends on the mode name, the dash pattern on the row,
+//! and the marker on both.
 
 use super::escape::{escape, px};
 use crate::series::Series;
 
-/// The style sheet has as many colours.
+/// The number of series colors that the style sheet defines.
 pub(crate) const COLOR_COUNT: usize = 12;
 
 const DASH_PATTERNS: [&str; 12] = [
@@ -21,12 +22,12 @@ const DASH_PATTERNS: [&str; 12] = [
     "12 2 5 2",
 ];
 
-/// The class that sets the colour of everything within.
+/// Returns the CSS class that gives an element and its children the row's color.
 pub(crate) fn series_color(row: &Series) -> String {
     format!("c{}", row.color_index % COLOR_COUNT)
 }
 
-/// The attribute for the dash pattern of a line.
+/// Returns the SVG attribute for the row's dash pattern.
 pub(crate) fn dash(row: &Series) -> String {
     nth_dash(row.index)
 }
@@ -39,9 +40,10 @@ pub(crate) fn nth_dash(index: usize) -> String {
     }
 }
 
-/// The marker of a row, `radius` wide to each side.
+/// Draws the row's marker, centered on `(x, y)` and extending `radius` to each side.
 pub(crate) fn marker(row: &Series, x: f64, y: f64, radius: f64) -> String {
-    // A learning rate that was set by hand for this row, and the names from the seventh on, have hollow markers.
+    // The marker is hollow if the row's learning rate was set manually. For the seventh to twelfth mode
+    // names, which reuse the six shapes, this is inverted.
     let is_hollow =
         (row.mode.rate_was_chosen && row.mode.tuning.is_none()) != ((row.color_index / 6) % 2 == 1);
     let class = if is_hollow { "hollow" } else { "fill" };
@@ -63,7 +65,7 @@ pub(crate) fn line_entry(row: &Series) -> String {
     named_line_entry(row, &row.label)
 }
 
-/// The same, under another name.
+/// Returns a legend entry with the row's line and marker, labeled with `name`.
 pub(crate) fn named_line_entry(row: &Series, name: &str) -> String {
     swatch_entry(
         &format!(
@@ -84,7 +86,7 @@ pub(crate) fn marker_entry(row: &Series) -> String {
     swatch_entry(&format!("<g class=\"{}\">{marker}</g>", series_color(row)), 14, &row.label, "")
 }
 
-/// A legend entry with any swatch, `width` by 14.
+/// Returns a legend entry with a custom swatch of `width` by 14 pixels.
 pub(crate) fn swatch_entry(swatch: &str, width: u32, label: &str, class: &str) -> String {
     let class = if class.is_empty() { String::new() } else { format!(" class=\"{class}\"") };
     format!(
@@ -94,7 +96,7 @@ pub(crate) fn swatch_entry(swatch: &str, width: u32, label: &str, class: &str) -
     )
 }
 
-/// The marker of a row for a table, in the colour of the row.
+/// Returns the row's colored marker as an inline SVG for use in a table.
 pub(crate) fn badge(row: &Series) -> String {
     format!(
         "<svg class=\"swatch\" width=\"12\" height=\"12\" viewBox=\"0 0 12 12\" aria-hidden=\"true\"><g \

@@ -1,4 +1,8 @@
-//! Writes a report as one HTML page that needs nothing else.
+//! Renders a comparison as a self-contained HTML page.
+//!
+//! The page starts with the conclusion, the main figure and the warnings, followed by the tables, the other
+//! figures and the setup. Styles are embedded, and each `Figure` is inline SVG in a wide and a narrow
+//! version.
 
 pub(crate) mod axis;
 mod bars;
@@ -21,12 +25,12 @@ use canvas::Figure;
 use curves::CostAxis;
 pub(crate) use escape::{ellipsize, escape, px};
 
-/// The rank from which columns are left out in print, where a table cannot scroll.
+/// Columns with at least this drop priority are omitted in print, where a table cannot scroll.
 const PRINT_DROP_PRIORITY_MIN: u8 = 4;
 
 pub(crate) const STYLE: &str = include_str!("style.css");
 
-/// The colours of the twelve names and the twelve shades of the map: rules too regular to write by hand.
+/// Generates the repetitive CSS rules for the twelve series colors and the twelve heatmap shades.
 pub(crate) fn generated_css() -> String {
     let colors = (0..12).map(|i| format!(".c{i} {{ --c: var(--c{i}); }}\n"));
     let shades =
@@ -34,12 +38,13 @@ pub(crate) fn generated_css() -> String {
     colors.chain(shades).collect()
 }
 
-/// Few examples must still be seen, so that the first shade is not a twelfth.
+/// Returns the opacity of a heatmap shade. The first shade is stronger than one twelfth, so that small counts
+/// stay visible.
 fn shade_opacity(step: u32) -> f64 {
     if step == 0 { 0.0 } else { 0.1 + 0.9 * f64::from(step) / 12.0 }
 }
 
-/// One page with the findings, all tables and all figures. It opens without a network and prints on paper.
+/// Renders the findings, tables and figures as one HTML page, which works offline and can be printed.
 pub fn html(comparison: &Comparison) -> String {
     let all = series(comparison);
     let mut page = format!(
@@ -76,7 +81,7 @@ pub fn html(comparison: &Comparison) -> String {
     page
 }
 
-/// The first screen: the conclusion, the main figure and the warnings.
+/// Renders the top of the page: the conclusion, the main figure and the warnings.
 fn summary(comparison: &Comparison, figure: Option<&Figure>) -> String {
     let warning = |text: &String| {
         format!("<p class=\"alert\" role=\"note\"><b>Warning:</b> {}</p>\n", escape_with_code_spans(text))
@@ -89,7 +94,7 @@ fn summary(comparison: &Comparison, figure: Option<&Figure>) -> String {
     )
 }
 
-/// Escapes a message, and marks what it has between backticks as code.
+/// Escapes a message, and formats text between backticks as code.
 fn escape_with_code_spans(message: &str) -> String {
     let count = message.matches('`').count();
     let mark = |(index, part): (usize, &str)| match index % 2 == 1 && index < count {
@@ -176,7 +181,7 @@ fn table_html(table: &Table, number: usize, all: &[Series]) -> String {
     html + "</section>\n"
 }
 
-/// Whether a column holds sentences, which may be folded.
+/// Returns whether a column contains long text, which is allowed to wrap.
 fn has_long_text(table: &Table, column: usize) -> bool {
     table.rows.iter().any(|row| row.cells[column].chars().count() > 24)
 }

@@ -10,7 +10,7 @@ use crate::series::{Series, missing_rows_note};
 use crate::statistics::mean;
 use crate::sweep::{SweepLine, sweep_lines};
 
-/// The values of one row, one per seed; empty if it has no result.
+/// A function that returns a row's metric for each seed, or an empty vector if the row has no result.
 type SeedValuesFn<'a> = Box<dyn Fn(&SweepLine, &Series) -> Vec<f64> + 'a>;
 
 /// A quantity on the vertical axis.
@@ -22,7 +22,7 @@ struct PlottedMetric<'a> {
     starts_at_zero: bool,
     /// Whether the quantity is a cost to the target, which may be an upper bound.
     is_cost_to_target: bool,
-    /// What perfect scaling would give at each value.
+    /// The result that perfect scaling would give at each sweep value.
     ideal: Vec<f64>,
     values: SeedValuesFn<'a>,
 }
@@ -41,7 +41,7 @@ impl<'a> PlottedMetric<'a> {
         }
     }
 
-    /// A cost to the target, in the rows whose runs all reached it.
+    /// Plots a cost to reach the target, for the rows whose runs all reached it.
     fn cost_to_target(title: &str, axis_name: &str, field: fn(&Cost) -> f64) -> Self {
         let values = move |_: &SweepLine, row: &Series| match row.always_reached_target() {
             true => row.costs_at_target().into_iter().map(field).collect(),
@@ -125,7 +125,7 @@ fn scaling(sweep: &Sweep) -> [PlottedMetric<'static>; 2] {
     ]
 }
 
-/// A row's result at one value.
+/// A row's mean, minimum and maximum over seeds at one sweep value.
 #[derive(Clone, Copy)]
 struct SweepPoint {
     mean: f64,
@@ -205,7 +205,7 @@ fn draw_sweep(
     Drawing { height: bottom + 46.0, body }
 }
 
-/// The values below the axis. If they do not all fit, only every few are shown.
+/// Draws the sweep values below the axis. If they do not all fit, only every nth is shown.
 fn value_labels(canvas: &Canvas, sweep: &Sweep, x: &Axis, bottom: f64) -> String {
     const CHARACTERS_MIN: usize = 6;
     let characters_per_value = (x.position_px(1.0) - x.position_px(0.0)) / canvas.character_width;
@@ -220,7 +220,7 @@ fn value_labels(canvas: &Canvas, sweep: &Sweep, x: &Axis, bottom: f64) -> String
     labels + &text(middle, bottom + 37.0, TextAnchor::Middle, "name", &sweep.flag)
 }
 
-/// A line through one height per value, with a gap where there is none.
+/// Draws a line through one point per sweep value, leaving a gap where a point is missing.
 fn path(
     class: &str,
     attributes: &str,

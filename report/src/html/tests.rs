@@ -1,10 +1,10 @@
-//! Tests whole pages: that they can be drawn, read and trusted.
+//! Tests that whole report pages are well-formed, complete and properly escaped.
 
 use super::*;
 use crate::data::{LearningCurvePoint, Outcome};
 use crate::sample;
 
-/// A page must be well formed, finite and self-contained.
+/// Asserts that a page is well-formed and self-contained, and has no NaN or infinity in its attributes.
 fn assert_valid_page(page: &str) {
     let drawn = page.split_once("<body>").unwrap().1;
     for attribute in drawn.split('"').skip(1).step_by(2) {

@@ -1,4 +1,4 @@
-//! Draws what time has gone into, as stacked columns.
+//! Draws a breakdown of time by activity as a stacked bar chart.
 
 use super::data::TimeBreakdown;
 use super::markup::{TooltipSeries, filled_path, legend, plot_area, with_tooltips};
@@ -6,23 +6,23 @@ use crate::format::{Unit, count_tick, format_value, time_unit};
 use crate::html::axis::{Axis, Scale};
 use crate::html::canvas::{Canvas, Drawing, Figure, TextAnchor, axis_left, rectangle_path, text};
 
-/// A part of a column: the class of its colour, its name, and its seconds.
+/// One segment of a stacked bar: its CSS color class, its name, and a function that returns its seconds.
 pub(super) type StackSegment = (&'static str, &'static str, fn(&TimeBreakdown) -> f64);
 
-/// A chart of columns without them.
+/// The configuration of a stacked bar chart, without its data.
 pub(super) struct StackedBarChart<'a> {
     pub(super) title: &'a str,
-    /// What a column stands for.
+    /// The label of the horizontal axis, which names what each bar represents.
     pub(super) x_label: &'a str,
     pub(super) caption: &'a str,
-    /// From the bottom to the top.
+    /// The segments of each bar, from bottom to top.
     pub(super) segments: &'a [StackSegment],
-    /// Whether a column shows the mean for one push, and not the sum.
+    /// Whether a bar shows the mean per push instead of the total.
     pub(super) is_per_push: bool,
 }
 
 impl StackedBarChart<'_> {
-    /// The chart of these columns, each with its number; nothing if none has a push.
+    /// Renders one bar per numbered breakdown. Returns an empty string if none of them has a push.
     pub(super) fn html(&self, columns: impl Iterator<Item = (u64, TimeBreakdown)>) -> String {
         let seconds = |(number, times): (u64, TimeBreakdown)| {
             let count = if self.is_per_push { times.pushes as f64 } else { 1.0 };

@@ -1,4 +1,4 @@
-//! Draws lines on one pair of axes, with marks for what has happened.
+//! Draws line charts with event markers.
 
 use super::data::EventMarker;
 use super::markup::{TooltipSeries, note, plot_area, with_tooltips};
@@ -9,25 +9,26 @@ use crate::html::canvas::{Canvas, Drawing, Figure, axis_below, axis_left, line};
 use crate::html::legend::nth_dash;
 use crate::html::{escape, px};
 
-/// Most points that are drawn of a line, and of all lines together. Of more, neighbours are averaged.
+/// The maximum number of points drawn per line. `CHART_POINTS_MAX` limits the total over all lines. Beyond
+/// these limits, neighboring points are averaged.
 const LINE_POINTS_MAX: usize = 200;
 const CHART_POINTS_MAX: usize = 2000;
 
-/// A line of a chart.
+/// One data series of a line chart.
 pub(super) struct ChartLine {
     pub(super) name: String,
-    /// The class of its colour. Lines of one colour differ by their dashes.
+    /// The CSS color class. Lines with the same color get different dash patterns.
     pub(super) color: String,
     pub(super) points: Vec<(f64, f64)>,
 }
 
-/// A chart without its lines.
+/// The configuration of a line chart, without its data.
 pub(super) struct LineChart<'a> {
     pub(super) title: &'a str,
-    /// The name of the horizontal axis, and how its numbers are written.
+    /// The label and tick formatter of the horizontal axis.
     pub(super) x_axis: (&'a str, fn(f64) -> String),
     pub(super) y_label: &'a str,
-    /// Whether the vertical axis has 0, so that small changes look small.
+    /// Whether the vertical axis includes 0, so that small changes are not exaggerated.
     pub(super) includes_zero: bool,
     pub(super) caption: &'a str,
     pub(super) marks: &'a [EventMarker],
@@ -35,7 +36,8 @@ pub(super) struct LineChart<'a> {
 }
 
 impl LineChart<'_> {
-    /// The chart of what is in view; nothing if there are no points at all.
+    /// Renders the points within the view's range. Returns an empty string if the lines have no points at
+    /// all.
     pub(super) fn html(&self, mut lines: Vec<ChartLine>) -> String {
         lines.retain(|line| !line.points.is_empty());
         let Some(points_max) = CHART_POINTS_MAX.checked_div(lines.len()) else { return String::new() };
@@ -57,7 +59,7 @@ impl LineChart<'_> {
             values.fold((f64::INFINITY, f64::NEG_INFINITY), |(low, high), v| (low.min(v), high.max(v)))
         };
         let ((_, x_high), (y_low, y_high)) = (ends(|at| at.0), ends(|at| at.1));
-        // A line that never changes is drawn above 0.
+        // For a constant line, start the vertical axis at 0.
         let is_flat = y_low >= 0.0 && y_high - y_low <= 1e-4 * y_high;
         let (y_low, y_high) =
             if is_flat { (0.0, if y_high > 0.0 { y_high * 1.2 } else { 1.0 }) } else { (y_low, y_high) };
@@ -88,12 +90,12 @@ impl LineChart<'_> {
             let end = format!("<circle class=\"fill {}\" cx=\"{x}\" cy=\"{y}\" r=\"3\"/>", one.color);
             body += &format!("<g data-of=\"{name}\">{stroke}{end}</g>");
         }
-        // Of marks of one kind that fall on the same spot, as when all workers join, the first stands for all.
+        // If markers of the same kind overlap, as when all workers join together, draw only the first.
         let mut marks: Vec<_> = marks.map(|(at, mark)| (x.position_px(at), mark)).collect();
         marks.dedup_by(|next, first| next.1.kind == first.1.kind && (next.0 - first.0).abs() < 8.0);
         for (at, EventMarker { kind, what, .. }) in marks {
             let (rule, at, what) = (line("mark", (at, top), (at, bottom)), px(at), escape(what));
-            // A failure and its recovery are often on one spot.
+            // Each kind gets its own row, because a failure and its recovery often have the same position.
             let row =
                 ["checkpoint", "membership", "failure"].iter().take_while(|other| *other != kind).count();
             let y = top + 9.0 * row as f64;
@@ -112,7 +114,7 @@ impl LineChart<'_> {
     }
 }
 
-/// At most so many points, each the mean of some that follow each other.
+/// Reduces a line to at most `points_max` points by averaging consecutive ones.
 fn downsample(points: &[(f64, f64)], points_max: usize) -> Vec<(f64, f64)> {
     let mean = |chunk: &[(f64, f64)]| {
         let (x, y) = chunk.iter().fold((0.0, 0.0), |sum, at| (sum.0 + at.0, sum.1 + at.1));
@@ -121,7 +123,7 @@ fn downsample(points: &[(f64, f64)], points_max: usize) -> Vec<(f64, f64)> {
     points.chunks(points.len().div_ceil(points_max).max(1)).map(mean).collect()
 }
 
-/// A path in the colour and dashes of one of these lines.
+/// Returns an SVG path with the color and dash pattern of line `i`.
 fn stroke(lines: &[ChartLine], i: usize, path: &str) -> String {
     let color = &lines[i].color;
     let dash = nth_dash(lines[..i].iter().filter(|other| other.color == *color).count());

@@ -6,14 +6,14 @@ use super::markup::{Cell, Section, mode_color, run_url, table};
 use super::view::View;
 use crate::format::Unit;
 
-/// Where the values of a curve come from.
+/// The data source of a curve: evaluations or training progress.
 #[derive(Clone, Copy)]
 enum CurveSource {
     Test(fn(&LiveEvaluation) -> Option<f64>),
     Training(fn(&LivePoint) -> Option<f64>),
 }
 
-/// The id, title and unit of each chart, and its values.
+/// The section ID, title, vertical axis label and data source of each chart.
 const CURVES: [(&str, &str, &str, CurveSource); 6] = [
     ("accuracy", "Test accuracy", "%", CurveSource::Test(|at| Some(at.accuracy? * 100.0))),
     ("loss", "Training loss", "mean loss", CurveSource::Training(|at| at.loss)),
@@ -23,7 +23,7 @@ const CURVES: [(&str, &str, &str, CurveSource); 6] = [
     ("staleness", "Staleness", "versions", CurveSource::Training(|at| at.staleness)),
 ];
 
-/// The first page of a run.
+/// Renders the charts, events and saved models on a run's overview page.
 pub(super) fn sections(run: &LiveRun, view: &View) -> Vec<Section> {
     let row = |mark: &EventMarker| {
         let at = Cell::number(Unit::Duration, Some(mark.position.at_s));
@@ -36,7 +36,7 @@ pub(super) fn sections(run: &LiveRun, view: &View) -> Vec<Section> {
         .concat()
 }
 
-/// The form for the view, and each chart with a line for each run.
+/// Renders the view controls and all charts, with one line per run.
 pub(super) fn charts(runs: &[&LiveRun], marks: &[EventMarker], view: &View) -> Vec<Section> {
     let charts = CURVES.map(|(id, title, y_label, source)| {
         let line = |run: &&LiveRun| ChartLine {
@@ -59,7 +59,7 @@ pub(super) fn charts(runs: &[&LiveRun], marks: &[EventMarker], view: &View) -> V
     [Section::new("view", view.form())].into_iter().chain(charts).collect()
 }
 
-/// The trail of global models.
+/// Renders the table of saved global models, with download links.
 pub(super) fn saved_models_section(run: &LiveRun) -> Section {
     let rows = run.models.iter().map(|model| {
         let link = Cell::link(&format!("{}/models/{}", run_url(run), model.file), &model.file);
@@ -73,7 +73,7 @@ pub(super) fn saved_models_section(run: &LiveRun) -> Section {
 fn points(run: &LiveRun, source: CurveSource, view: &View) -> Vec<(f64, f64)> {
     match source {
         CurveSource::Test(getter) => {
-            // The score of the initial values would flatten what follows.
+            // Skip the evaluation of the untrained model, which would make the rest of the curve look flat.
             let trained = run.evaluations.iter().filter(|at| at.position.examples > 0);
             trained.filter_map(|at| view.x_axis.value_at(at.position).zip(getter(at))).collect()
         }

@@ -1,83 +1,85 @@
-//! Describes what is known of a run. Pages, metrics and the JSON of `/api/v1` are all made from this.
+//! The dashboard's data model. The pages, the metrics and the JSON of `/api/v1` are all generated from a
+//! `LiveRun`.
 
 use serde::Serialize;
 
-/// What is known of a run by now.
+/// The current state and history of a run, as shown on the dashboard.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 pub struct LiveRun {
-    /// The name of its directory.
+    /// The name of the run directory.
     pub name: String,
-    /// The model.
+    /// The name of the model.
     pub model: String,
     /// Whether a script or a custom worker defines the model, in which case `model` is a placeholder.
     #[serde(skip)]
     pub is_custom_model: bool,
-    /// The mode, with its parameters.
+    /// The training mode, with its options.
     pub mode: String,
-    /// Whether clients train by themselves.
+    /// Whether the mode is federated, so that clients take local steps.
     pub is_federated: bool,
-    /// That of the status; `unreachable` if the run has not ended and its coordinator does not answer.
+    /// The phase from the run's status, or `unreachable` if the run has not ended and its coordinator does
+    /// not respond.
     pub phase: String,
-    /// Whether its coordinator answers.
+    /// Whether the run's coordinator is responding.
     pub is_live: bool,
-    /// The share of the training that is done, 0 to 1, if that is known.
+    /// The completed fraction of training, from 0 to 1, if known.
     pub progress: Option<f64>,
-    /// Seconds left, if that is known.
+    /// The estimated time remaining in seconds, if known.
     pub left_s: Option<f64>,
-    /// Optimizer steps.
+    /// The number of optimizer steps so far.
     pub steps: u64,
-    /// Examples applied.
+    /// The number of examples in applied updates.
     pub examples: u64,
-    /// Examples whose gradients were computed for late or void pushes.
+    /// The number of examples whose gradients went into late or void pushes.
     pub examples_wasted: u64,
-    /// Steps in a second: lately, or over all of a run that has ended.
+    /// The recent steps per second, or the average over the whole run if it has ended.
     pub steps_per_s: Option<f64>,
     /// Bytes on the wire from workers.
     pub wire_up: u64,
     /// Bytes on the wire to workers.
     pub wire_down: u64,
-    /// Why it has failed, or cannot be read; empty otherwise.
+    /// Why the run failed or cannot be read. Empty if there is no error.
     pub error: String,
-    /// What it waits for, in a sentence.
+    /// A sentence that describes what the run is waiting for.
     pub waiting: String,
-    /// What is wrong and what to do.
+    /// Messages that describe detected problems and how to fix them.
     pub advice: Vec<String>,
-    /// What scripts measure, by name.
+    /// The names and values of the metrics that scripts report.
     pub metrics: Vec<(String, f64)>,
-    /// Its progress, in order of time.
+    /// The samples of training progress, in chronological order.
     pub curve: Vec<LivePoint>,
-    /// In order of time.
+    /// The evaluation results, in chronological order.
     pub evaluations: Vec<LiveEvaluation>,
-    /// What has happened to it lately.
+    /// The run's recent events.
     pub marks: Vec<EventMarker>,
-    /// Ordered by number.
+    /// The workers, ordered by ID.
     pub workers: Vec<LiveWorker>,
-    /// Ordered by number.
+    /// The shards, ordered by ID.
     pub shards: Vec<LiveShard>,
     /// The embedding tables, in the model's order.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub tables: Vec<LiveTable>,
-    /// The newest federated rounds, in order.
+    /// The most recent federated rounds, in order.
     pub rounds: Vec<LiveRound>,
     /// The number of federated clients.
     pub client_count: u32,
-    /// The first of them.
+    /// The details of the first federated clients, which may be fewer than `client_count`.
     pub clients: Vec<LiveClient>,
     /// The names of the classes, in the order of each client's counts.
     pub classes: Vec<String>,
-    /// The sites and combiners, if it is a study.
+    /// The sites and combiners, if the run is a study.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub study: Option<super::LiveStudy>,
-    /// The newest models that can be downloaded, the newest first.
+    /// The most recent models that can be downloaded, newest first.
     pub models: Vec<SavedModel>,
 }
 
-/// How far a run had come at some moment.
+/// A run's progress at one moment, measured in time, examples and traffic.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
 pub struct RunPosition {
-    /// Seconds since its beginning, without the time between an end and going on.
+    /// The seconds since the run started, excluding any time between stopping and resuming.
     pub at_s: f64,
-    /// Examples applied.
+    /// The number of examples in applied updates.
     pub examples: u64,
     /// Bytes on the wire in both directions, if the log has them.
     pub wire_bytes: Option<u64>,
@@ -86,25 +88,25 @@ pub struct RunPosition {
 /// A point of the training curves.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
 pub struct LivePoint {
-    /// Where it is.
+    /// The run's progress at this point.
     #[serde(flatten)]
     pub position: RunPosition,
-    /// Optimizer steps.
+    /// The number of optimizer steps so far.
     pub steps: u64,
-    /// Over the second before, or since the point before if that is longer ago.
+    /// The steps per second over the last second, or since the previous point if that is longer ago.
     pub steps_per_s: Option<f64>,
-    /// Mean loss of the pushes since the point before.
+    /// The mean loss of the pushes since the previous point.
     pub loss: Option<f64>,
-    /// Their mean staleness.
+    /// The mean staleness of the pushes since the previous point.
     pub staleness: Option<f64>,
     /// The learning rate of the servers.
     pub rate: Option<f64>,
 }
 
-/// An evaluation.
+/// The result of one evaluation of the model.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
 pub struct LiveEvaluation {
-    /// When its values were made.
+    /// The run's progress when the evaluated parameters were produced.
     #[serde(flatten)]
     pub position: RunPosition,
     /// Test accuracy, 0 to 1.
@@ -113,19 +115,19 @@ pub struct LiveEvaluation {
     pub loss: Option<f64>,
 }
 
-/// Something that has happened to a run.
+/// An event in a run, which is marked on its charts.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 pub struct EventMarker {
-    /// When.
+    /// The run's progress when the event occurred.
     #[serde(flatten)]
     pub position: RunPosition,
-    /// `membership`, `checkpoint`, `recovery` or `failure`.
+    /// The type of event: `membership`, `checkpoint`, `recovery` or `failure`.
     pub kind: &'static str,
-    /// What, in words.
+    /// A description of the event.
     pub what: String,
 }
 
-/// Seconds by activity, and the pushes made or taken in meanwhile.
+/// The seconds spent on each activity, and the number of pushes sent or received in that time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
 #[allow(missing_docs, reason = "each field is named after its activity")]
 pub struct TimeBreakdown {
@@ -139,7 +141,7 @@ pub struct TimeBreakdown {
 }
 
 impl TimeBreakdown {
-    /// All seconds.
+    /// Returns the total seconds over all activities.
     pub fn total_s(&self) -> f64 {
         self.pull_s + self.compute_s + self.encode_s + self.push_s + self.wait_s + self.update_s
     }
@@ -157,33 +159,33 @@ impl std::ops::AddAssign for TimeBreakdown {
     }
 }
 
-/// A stretch of a worker's time.
+/// An interval on a worker's timeline that was spent on one activity.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 pub struct LiveSpan {
-    /// `pull`, `compute`, `encode`, `push` or `wait`.
+    /// The activity: `pull`, `compute`, `encode`, `push` or `wait`.
     pub activity: String,
-    /// The step that it belongs to.
+    /// The training step that the span belongs to.
     pub step: u64,
-    /// Its beginning, in seconds since that of the timeline.
+    /// The start time, in seconds since the start of the timeline.
     pub at_s: f64,
-    /// Its length.
+    /// The duration of the span.
     pub seconds: f64,
 }
 
-/// A worker.
+/// The status and metrics of one worker.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 pub struct LiveWorker {
-    /// Its number.
+    /// The worker's ID.
     pub worker: u32,
-    /// `active`, `dead` and so on.
+    /// The worker's state, such as `active` or `dead`.
     pub state: String,
-    /// Its settled steps.
+    /// The number of the worker's steps that have a final outcome.
     pub clock: Option<u64>,
-    /// Seconds since its last word.
+    /// The seconds since the last message from the worker.
     pub silent_s: Option<f64>,
-    /// Mean staleness of its last pushes.
+    /// The mean staleness of the worker's recent pushes.
     pub staleness: Option<f64>,
-    /// Pushes in a second.
+    /// The worker's throughput, in pushes per second.
     pub steps_per_s: Option<f64>,
     /// Bytes sent.
     pub bytes_up: Option<u64>,
@@ -191,139 +193,139 @@ pub struct LiveWorker {
     pub bytes_down: Option<u64>,
     /// The longest round-trip time to a server.
     pub round_trip_s: Option<f64>,
-    /// The fraction of its packets that its worst connection has lost.
+    /// The fraction of packets lost on the worker's worst connection.
     pub packet_loss: Option<f64>,
-    /// Bytes in a second, in both directions.
+    /// The worker's traffic in bytes per second, summed over both directions.
     pub bytes_per_s: Option<f64>,
-    /// The share of its time in which it has not computed.
+    /// The fraction of time that the worker did not spend computing.
     pub idle_share: Option<f64>,
-    /// Clients that are assigned to it.
+    /// The number of federated clients assigned to the worker.
     pub clients: Option<u32>,
-    /// What it waits for, in words; empty if for nothing.
+    /// A description of what the worker is waiting for. Empty if it is not waiting.
     pub waits: String,
-    /// How many workers wait for it.
+    /// The number of other workers that are waiting for this one.
     pub holds_up: u32,
-    /// All its time.
+    /// The worker's total time, by activity.
     pub times: TimeBreakdown,
-    /// Its part of the timeline.
+    /// The worker's spans on the timeline.
     pub spans: Vec<LiveSpan>,
 }
 
-/// A shard, and the servers that have it.
+/// The status of one shard, and the servers that host it.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 pub struct LiveShard {
-    /// Its number.
+    /// The shard's ID.
     pub shard: u32,
-    /// Its server.
+    /// The ID of the shard's primary server.
     pub server: u32,
-    /// The server with its copy.
+    /// The ID of the server that hosts the shard's standby replica, if any.
     pub standby: Option<u32>,
-    /// Whether that copy is complete.
+    /// Whether the standby has a complete replica.
     pub is_replicated: bool,
-    /// Updates of its values.
+    /// The number of updates that the shard has applied to its parameters.
     pub version: Option<u64>,
-    /// Requests that wait for it.
+    /// The number of requests in the shard's queue.
     pub queue: Option<u32>,
-    /// Pushes that are held for a step.
+    /// The number of pushes that are waiting for the rest of their step.
     pub held: Option<u32>,
-    /// Pulls that wait for others.
+    /// The number of pulls that are blocked on other workers.
     pub parked: Option<u32>,
-    /// Its memory.
+    /// The shard's memory usage, in bytes.
     pub bytes: Option<u64>,
-    /// Seconds since its last report.
+    /// The seconds since the shard's last report.
     pub silent_s: Option<f64>,
-    /// Mean seconds of its work for one push.
+    /// The mean time that the shard takes to process one push, in seconds.
     pub update_s: Option<f64>,
-    /// The number of its values.
+    /// The number of parameters in the shard.
     pub values: u64,
-    /// Its slices of the model's first variables.
+    /// The shard's slices, listed only for the model's first variables.
     pub slices: Vec<LiveSlice>,
 }
 
 /// An embedding table, summed over all shards.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 pub struct LiveTable {
-    /// Its name in the model, which may be empty.
+    /// The table's name in the model, which may be empty.
     pub name: String,
-    /// The number of its rows.
+    /// The number of rows in the table.
     pub rows: u64,
-    /// Its memory on the servers, without standbys.
+    /// The table's memory usage on the servers in bytes, excluding standbys.
     pub bytes: u64,
 }
 
-/// A part of a variable.
+/// A contiguous range of a model variable that is placed on one shard.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 pub struct LiveSlice {
-    /// The number of the variable in the model.
+    /// The index of the variable in the model.
     pub variable: u32,
     /// The name of the variable.
     pub name: String,
-    /// Its first value within the variable.
+    /// The offset of the slice's first element within the variable.
     pub start: u64,
-    /// The number of its values.
+    /// The number of elements in the slice.
     pub values: u64,
 }
 
-/// A federated round. In modes without rounds each step of the model stands for one.
+/// The statistics of one federated round. In modes without rounds, each model update counts as a round.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 pub struct LiveRound {
-    /// Its number.
+    /// The round number.
     pub round: u64,
-    /// From its opening to its close, if it is closed.
+    /// The duration of the round, or `None` if it is still open.
     pub seconds: Option<f64>,
-    /// Clients that were asked.
+    /// The number of clients selected for the round.
     pub asked: u64,
-    /// Those whose updates count.
+    /// The number of clients whose updates were aggregated.
     pub used: u64,
-    /// Those whose updates came too late.
+    /// The number of clients whose updates arrived too late.
     pub late: u64,
-    /// Those that have dropped out, or sent nothing.
+    /// The number of clients that dropped out or sent no update.
     pub lost: u64,
-    /// The first of those that were asked.
+    /// The details of the first selected clients, which may be fewer than `asked`.
     pub cohort: Vec<CohortMember>,
-    /// The time of all its clients together.
+    /// The time by activity, summed over the round's clients.
     pub client_times: TimeBreakdown,
-    /// The time of shard 0.
+    /// The time by activity on shard 0.
     pub server_times: TimeBreakdown,
 }
 
-/// A client in a round.
+/// A client's participation in one round.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
 pub struct CohortMember {
-    /// Its number.
+    /// The client's ID.
     pub client: u32,
-    /// `asked`, `used`, `late` or `lost`.
+    /// The status of the client's update: `asked`, `used`, `late` or `lost`.
     pub outcome: &'static str,
-    /// Its share of the round's update, if it is used.
+    /// The client's fraction of the round's total aggregation weight, if its update was used.
     pub weight: Option<f64>,
 }
 
-/// A federated client.
+/// The statistics of one federated client.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 pub struct LiveClient {
-    /// Its value in the column that the data are dealt by, or else its number.
+    /// The client's value in the column that the data is partitioned by, or else its ID.
     pub name: String,
-    /// Its examples of each class, where the plan deals the data.
+    /// The client's number of examples per class, if the plan partitions the data.
     pub class_counts: Vec<u64>,
-    /// Its updates that count.
+    /// The number of the client's updates that were aggregated.
     pub used: u64,
-    /// Those that came too late.
+    /// The number of the client's updates that arrived too late.
     pub late: u64,
-    /// Rounds that it has dropped out of.
+    /// The number of rounds that the client dropped out of.
     pub dropped: u64,
-    /// The loss of its last training.
+    /// The client's most recent training loss.
     pub loss: Option<f64>,
-    /// The accuracy of the result on its held-out examples.
+    /// The accuracy of the final model on the client's held-out examples.
     pub accuracy: Option<f64>,
 }
 
-/// A model that a run has kept.
+/// A model file that a run has saved.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 pub struct SavedModel {
-    /// The name of its file.
+    /// The file name.
     pub file: String,
-    /// The size of that.
+    /// The file size, in bytes.
     pub bytes: u64,
-    /// Its test accuracy, if it was evaluated.
+    /// The model's test accuracy, if it was evaluated.
     pub accuracy: Option<f64>,
 }

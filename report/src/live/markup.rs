@@ -1,4 +1,4 @@
-//! Writes the pieces that all pages of the dashboard are made of.
+//! HTML building blocks that all dashboard pages share.
 
 use serde::Serialize;
 
@@ -9,12 +9,12 @@ use crate::html::canvas::Figure;
 use crate::html::legend::{COLOR_COUNT, swatch_entry};
 use crate::html::{escape, px};
 
-/// A part of a page, which is updated when it has changed.
+/// A part of a dashboard page that is updated whenever its content changes.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Section {
-    /// Its id on the page.
+    /// The ID of the section's HTML element.
     pub id: &'static str,
-    /// Its content.
+    /// The section's content, as HTML.
     pub html: String,
 }
 
@@ -24,7 +24,7 @@ impl Section {
     }
 }
 
-/// The cell of a table. Text gets into one only by being escaped.
+/// A table cell. All text is escaped when the cell is constructed.
 pub(super) struct Cell {
     html: String,
     has_value: bool,
@@ -35,7 +35,8 @@ impl Cell {
         Self { html, has_value: true }
     }
 
-    /// A metric that some runs never report. Other numbers keep their column, so that tables do not jump.
+    /// Creates a cell for a metric that some runs never report, whose column is hidden if it has no values.
+    /// Other numeric columns are always shown, so that the layout stays stable.
     pub(super) fn optional(unit: Unit, value: Option<f64>) -> Self {
         Self { has_value: value.is_some(), ..Self::number(unit, value) }
     }
@@ -44,7 +45,7 @@ impl Cell {
         Self::new(format!("<td>{}</td>", escape(text)))
     }
 
-    /// Text that may be folded.
+    /// Creates a cell whose text may wrap.
     pub(super) fn wrapping_text(text: &str) -> Self {
         Self::new(format!("<td class=\"words\">{}</td>", escape(text)))
     }
@@ -61,7 +62,7 @@ impl Cell {
         Self::number(Unit::Bytes, bytes.map(|bytes| bytes as f64))
     }
 
-    /// Text behind a dot, in the colour of this class.
+    /// Creates a cell with a dot in the color of the CSS class `class`, followed by text.
     pub(super) fn with_dot(class: &str, text: &str) -> Self {
         Self::new(format!("<td class=\"dot {class}\">{}</td>", escape(text)))
     }
@@ -71,8 +72,8 @@ impl Cell {
     }
 }
 
-/// A table under a heading, with a note below; nothing if it has no rows. A column of [`Cell::optional`]
-/// without any value is omitted.
+/// Renders a table with a title and a note, or returns an empty string if there are no rows. A column of
+/// [`Cell::optional`] without any value is omitted.
 pub(super) fn table<const N: usize>(
     title: &str,
     headings: [&str; N],
@@ -99,12 +100,12 @@ pub(super) fn note(text: &str) -> String {
     format!("<p class=\"note\">{}</p>", escape(text))
 }
 
-/// A number in its unit, or a dash if it is not known.
+/// Formats a number with its unit, or as a dash if it is unknown.
 pub(super) fn number(unit: Unit, value: Option<f64>) -> String {
     format_value(unit, value.unwrap_or(f64::NAN))
 }
 
-/// The address of a run's first page.
+/// Returns the URL path of a run's overview page.
 pub(super) fn run_url(run: &LiveRun) -> String {
     let byte = |byte: u8| match byte.is_ascii_alphanumeric() || b"-_.".contains(&byte) {
         true => char::from(byte).to_string(),
@@ -113,36 +114,36 @@ pub(super) fn run_url(run: &LiveRun) -> String {
     format!("/runs/{}", run.name.bytes().map(byte).collect::<String>())
 }
 
-/// The class with the colour of the worker or shard with this number.
+/// Returns the CSS color class for a worker or shard ID.
 pub(super) fn color_class(number: u32) -> String {
     format!("c{}", number as usize % COLOR_COUNT)
 }
 
-/// The class with the colour of a run's mode. The order is that in which modes are compared by default.
+/// Returns the CSS color class for a run's mode. Colors follow the default order of modes in a comparison.
 pub(super) fn mode_color(run: &LiveRun) -> String {
     let modes = ["sync", "async", "ssp", "fedavg", "fedbuff", "fedasync", "softsync", "batchsync"];
     color_class(modes.iter().position(|mode| run.mode.starts_with(mode)).unwrap_or(modes.len()) as u32)
 }
 
-/// A legend of squares, from pairs of a class and its meaning.
+/// Renders a legend of colored squares from pairs of a CSS class and a label.
 pub(super) fn legend<'a>(entries: impl IntoIterator<Item = (&'a str, &'a str)>) -> String {
     let square = |(class, words)| swatch_entry(&filled_path(class, "M1 1h12v12h-12z"), 14, words, "");
     entries.into_iter().map(square).collect()
 }
 
-/// A path, filled with the colour of this class.
+/// Returns an SVG path filled with the color of the CSS class `class`.
 pub(super) fn filled_path(class: &str, path: &str) -> String {
     format!("<path class=\"fill {class}\" d=\"{path}\"/>")
 }
 
-/// What a pointer reads of one series: each text holds from its place on the horizontal axis to that of the next.
+/// The tooltip texts of one series. Each text applies from its horizontal position up to that of the next.
 #[derive(Serialize)]
 pub(super) struct TooltipSeries {
     pub(super) name: String,
     pub(super) texts: Vec<(f32, String)>,
 }
 
-/// The area of a drawing in which a pointer reads.
+/// Returns the SVG rectangle within which hovering shows tooltips.
 pub(super) fn plot_area(x: &Axis, top: f64, bottom: f64) -> String {
     let (low, high) = (x.low(), x.high());
     let [left, top, width, height] =
@@ -153,7 +154,7 @@ pub(super) fn plot_area(x: &Axis, top: f64, bottom: f64) -> String {
     )
 }
 
-/// A figure with a [`plot_area`], which is read by pointer or by arrow keys.
+/// Adds tooltips to a figure that has a [`plot_area`]. They respond to the pointer and to the arrow keys.
 pub(super) fn with_tooltips(figure: &Figure, readouts: &[TooltipSeries]) -> String {
     let readouts = serde_json::to_string(readouts).expect("texts and numbers can be written as JSON");
     format!(

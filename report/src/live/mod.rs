@@ -1,7 +1,8 @@
-//! Draws the pages of the dashboard from what is known of runs.
+//! Renders the dashboard's pages from the current state of runs.
 //!
-//! A page is a list of sections. It asks for nothing from elsewhere, and its script updates the sections that have
-//! changed.
+//! A page is a list of `Section`s, built from a `LiveRun`, the selected `Tab` and the user's `View`. It loads
+//! no external resources, and its script updates only the sections that have changed. A tab always has the
+//! same sections, even if some are empty.
 
 mod breakdown;
 mod chart;
@@ -27,10 +28,10 @@ pub use sites::{LiveCombiner, LiveSite, LiveStudy, LiveValidation};
 pub use view::{Tab, View, XAxis};
 
 const LIVE_STYLE: &str = include_str!("live.css");
-/// The script of all pages, which they load from `/live.js`.
+/// The JavaScript that every page loads from `/live.js`.
 pub const SCRIPT: &str = include_str!("live.js");
 
-/// The sections of one page of a run.
+/// Renders the sections of one tab of a run.
 pub fn sections(run: &LiveRun, tab: Tab, view: &View) -> Vec<Section> {
     let mut sections =
         vec![Section::new("state", runs::status_header(run)), Section::new("tabs", runs::tabs(run, tab))];
@@ -44,7 +45,8 @@ pub fn sections(run: &LiveRun, tab: Tab, view: &View) -> Vec<Section> {
     sections
 }
 
-/// A page of these sections. It asks its own address for server-sent events with the sections that have changed.
+/// Wraps sections in a complete HTML page. The page subscribes to server-sent events at its own URL to
+/// receive changed sections.
 pub fn page(title: &str, sections: &[Section]) -> String {
     let body: String = sections
         .iter()

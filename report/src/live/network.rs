@@ -8,22 +8,23 @@ use crate::format::{Unit, count_tick};
 use crate::html::canvas::{Canvas, Drawing, Figure, TextAnchor, line, rectangle, rectangle_path, text};
 use crate::html::{escape, px};
 
-/// Most workers, and most shards, that are drawn with their edges. Further ones are small squares.
+/// The maximum number of workers, and of shards, that are drawn as nodes with edges. The rest are drawn as
+/// small squares.
 const NODES_MAX: usize = 10;
-/// A shard reports about once a second, and counts as silent after this many.
+/// The seconds without a report after which a shard counts as silent. Shards report about once per second.
 const SILENCE_THRESHOLD_S: f64 = 5.0;
 const NODE_HEIGHT_PX: f64 = 38.0;
-/// Where the columns begin, below the coordinator.
+/// The vertical position at which the columns start, below the coordinator.
 const COLUMNS_TOP_PX: f64 = 62.0;
 
-/// A process, a shard or a group of clients.
+/// A node in the topology graph: a process, a shard or a group of clients.
 struct GraphNode {
     name: String,
-    /// Its second line.
+    /// The second line of the node's label.
     detail: String,
-    /// The class of its state.
+    /// The CSS class for the node's state.
     health: &'static str,
-    /// Its state in words.
+    /// A description of the node's state.
     state: String,
 }
 
@@ -129,7 +130,8 @@ fn draw(canvas: &Canvas, run: &LiveRun, workers: &[&LiveWorker]) -> Drawing {
     let height = (NODE_HEIGHT_PX + 12.0) * workers.len().max(shards.len()) as f64;
     let middle = |i: usize, count: usize| COLUMNS_TOP_PX + height * (i as f64 + 0.5) / count as f64;
     let parameter_count = run.shards.iter().map(|shard| shard.values).sum::<u64>().max(1) as f64;
-    // Each push and pull goes to every shard, so that a shard has its share of a worker's bytes.
+    // Every push and pull involves all shards, so a worker's traffic is split in proportion to their
+    // parameter counts.
     let rate =
         |w: &LiveWorker, s: &LiveShard| w.bytes_per_s.map(|all| all * s.values as f64 / parameter_count);
     let fastest = workers.iter().flat_map(|w| shards.iter().filter_map(|s| rate(w, s))).fold(1.0, f64::max);

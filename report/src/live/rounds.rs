@@ -8,7 +8,7 @@ use super::markup::{Cell, Section, mode_color, table};
 use super::view::View;
 use crate::format::{Unit, count_tick, format_value, time_unit};
 
-/// The newest rounds whose time is broken down, and those whose cohorts are listed.
+/// The number of recent rounds in the time breakdown charts. `ROWS_MAX` is the number in the cohort table.
 const COLUMNS_MAX: usize = 40;
 const ROWS_MAX: usize = 10;
 
@@ -26,7 +26,7 @@ const SERVER_SEGMENTS: [StackSegment; 3] = [
 ];
 
 pub(super) fn sections(run: &LiveRun) -> Vec<Section> {
-    // Workers report every other second, so that the newest rounds are not complete.
+    // Workers report every two seconds, so the times of the latest rounds are still incomplete.
     let is_reported =
         |round: &&LiveRound| round.seconds.is_some() && round.client_times.pushes >= round.used.max(1);
     let reported = Vec::from_iter(run.rounds.iter().filter(is_reported));
@@ -41,7 +41,7 @@ pub(super) fn sections(run: &LiveRun) -> Vec<Section> {
         is_per_push: true,
     };
     let clients = match reported {
-        // Without rounds each worker has a pace of its own.
+        // Without rounds, each worker runs at its own pace, so show one bar per worker.
         [] => StackedBarChart { x_label: "worker", ..clients }
             .html(run.workers.iter().map(|w| (w.worker.into(), w.times))),
         _ => clients.html(reported.iter().map(|round| (round.round, round.client_times))),
@@ -72,7 +72,7 @@ fn duration_chart(run: &LiveRun) -> String {
     let Some(&(first, _)) = points.first() else { return String::new() };
     let mut sorted = Vec::from_iter(points.iter().map(|(_, seconds)| *seconds));
     sorted.sort_by(f64::total_cmp);
-    // By the nearest rank.
+    // The percentiles use the nearest-rank method.
     let [median, p95] = [50, 95].map(|percent| sorted[(sorted.len() * percent).div_ceil(100) - 1]);
     let (unit_s, unit) = time_unit(p95);
     points.iter_mut().for_each(|(_, seconds)| *seconds /= unit_s);

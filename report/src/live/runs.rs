@@ -1,4 +1,4 @@
-//! Sums up runs: all in a table, and each at the head of its pages.
+//! Renders run summaries: the table of all runs, and the header of each run's pages.
 
 use super::curves::charts;
 use super::data::LiveRun;
@@ -7,7 +7,7 @@ use super::view::{Tab, View};
 use crate::format::{Unit, duration, with_commas};
 use crate::html::escape;
 
-/// The sections of the page of all runs. `more` runs are older, and not shown.
+/// Renders the page that lists all runs. `omitted_count` is the number of older runs that are not shown.
 pub fn overview(runs: &[&LiveRun], omitted_count: usize, view: &View) -> Vec<Section> {
     let heads = [
         "run",
@@ -52,7 +52,7 @@ fn model_name(run: &LiveRun) -> &str {
     if run.is_custom_model { "custom model" } else { &run.model }
 }
 
-/// The key figures of a run, and what is wrong with it.
+/// Renders a run's key metrics, errors and warnings.
 pub(super) fn status_header(run: &LiveRun) -> String {
     let last = run.evaluations.last().copied().unwrap_or_default();
     let wasted = run.examples_wasted as f64 / (run.examples + run.examples_wasted) as f64;

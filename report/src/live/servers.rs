@@ -10,7 +10,7 @@ use crate::html::canvas::{Canvas, Drawing, Figure, TextAnchor, axis_below, recta
 use crate::html::ellipsize;
 use crate::html::legend::COLOR_COUNT;
 
-/// Most variables that are drawn: the largest.
+/// The maximum number of variables in the placement chart, which shows the largest ones.
 const VARIABLES_SHOWN_MAX: usize = 16;
 
 /// The slices of a variable, each with its shard.

@@ -13,42 +13,43 @@ pub struct LiveStudy {
     pub sites: Vec<LiveSite>,
     /// The server, followed by its combiners.
     pub combiners: Vec<LiveCombiner>,
-    /// The weighted mean of the sites' results for the latest model or the one before, with the earlier round of those.
+    /// The weighted mean of the sites' results for the latest or the previous model. Its round is the
+    /// earliest among those results.
     pub mean: Option<LiveValidation>,
 }
 
 /// A site, or a combiner as its server sees it.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 pub struct LiveSite {
-    /// The name in its invitation.
+    /// The name in the site's invitation.
     pub name: String,
-    /// Its number as a worker and as a client.
+    /// The site's worker ID, which is also its client ID.
     pub worker: u32,
-    /// `trainer`, `validator` or `combiner`.
+    /// The site's role: `trainer`, `validator` or `combiner`.
     pub role: &'static str,
-    /// `invited`, `online`, `offline`, `left` or `revoked`.
+    /// The site's state: `invited`, `online`, `offline`, `left` or `revoked`.
     pub state: &'static str,
-    /// Its latest result.
+    /// The site's latest validation result.
     pub validation: Option<LiveValidation>,
 }
 
 /// A server or a combiner, with the sites that are connected to it.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 pub struct LiveCombiner {
-    /// Its name.
+    /// The name of the server or combiner.
     pub name: String,
-    /// As [`LiveSite::state`], or `this server`.
+    /// The combiner's state as in [`LiveSite::state`], or `this server`.
     pub state: String,
-    /// The sites that train.
+    /// The number of sites that train.
     pub trainers: u32,
-    /// The sites that evaluate the global model, whether or not they also train.
+    /// The number of sites that evaluate the global model, whether or not they also train.
     pub validators: u32,
 }
 
 /// The metrics of a global model on held-out data.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 pub struct LiveValidation {
-    /// The number of rounds that the model has had.
+    /// The number of rounds that the evaluated model was trained for.
     pub round: u64,
     /// The number of held-out examples.
     pub examples: u64,

@@ -1,4 +1,4 @@
-//! Tests the pages on runs that are made up.
+//! Tests the dashboard pages with synthetic runs.
 
 use super::*;
 

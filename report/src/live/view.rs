@@ -1,17 +1,17 @@
-//! Describes what a reader has chosen to see.
+//! The dashboard's display options: the tab, the chart axis and range, and the table page.
 
 use super::data::RunPosition;
 use crate::format::{byte_tick, count_tick};
 
-/// Rows on a page of a long table. A browser takes 55 ms for each change of 200.
+/// The number of rows per page of a long table. With 200 rows, a browser takes 55 ms for each update.
 const ROWS_PER_PAGE: usize = 50;
 
-/// A page of a run.
+/// One of a run's dashboard pages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Tab {
     /// Progress and curves.
     Run,
-    /// The graph of its processes.
+    /// The topology graph of the run's processes.
     Network,
     /// The timeline, and a row for each worker.
     Workers,
@@ -22,7 +22,7 @@ pub enum Tab {
 }
 
 impl Tab {
-    /// Each page, with the last part of its address and its title.
+    /// All tabs, each with its URL suffix and title.
     pub const ALL: [(Self, &str, &str); 5] = [
         (Self::Run, "", "Overview"),
         (Self::Network, "/network", "Network"),
@@ -32,13 +32,13 @@ impl Tab {
     ];
 }
 
-/// What curves are drawn against.
+/// The quantity on the horizontal axis of the training curves.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum XAxis {
-    /// Seconds.
+    /// The elapsed time, in seconds.
     #[default]
     Time,
-    /// Examples applied.
+    /// The number of examples in applied updates.
     Examples,
     /// Bytes on the wire.
     Bytes,
@@ -56,7 +56,7 @@ impl XAxis {
         }
     }
 
-    /// The name of the axis, and how its numbers are written.
+    /// Returns the axis label and the tick formatter.
     pub(super) fn label_and_formatter(self) -> (&'static str, fn(f64) -> String) {
         match self {
             Self::Time => ("time (s)", count_tick),
@@ -66,21 +66,21 @@ impl XAxis {
     }
 }
 
-/// What a reader wants to see of curves and long tables.
+/// The user's display options for charts and long tables.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct View {
-    /// What they are drawn against.
+    /// The quantity on the charts' horizontal axis.
     pub x_axis: XAxis,
-    /// Where they begin, if not at 0.
+    /// The start of the visible range, or `None` to start at 0.
     pub from: Option<f64>,
-    /// Where they end, if not at the newest.
+    /// The end of the visible range, or `None` to end at the latest point.
     pub to: Option<f64>,
-    /// The page of a long table, from 0.
+    /// The zero-based page index for long tables.
     pub page: usize,
 }
 
 impl View {
-    /// The view that the fields of its form ask for. A field that makes no sense is left out.
+    /// Builds a view from URL query fields, ignoring invalid ones.
     pub fn from_query<'a>(field: impl Fn(&str) -> Option<&'a str>) -> Self {
         let number = |name| field(name)?.parse().ok().filter(|number: &f64| number.is_finite());
         let over = XAxis::ALL.into_iter().find(|(_, word)| field("over") == Some(word));
@@ -92,7 +92,7 @@ impl View {
         self.from.is_none_or(|from| from <= x) && self.to.is_none_or(|to| x <= to)
     }
 
-    /// The rows of a long table that are in view, and the links to its pages.
+    /// Returns the rows on the selected page, and the HTML links to all pages.
     pub(super) fn paginate<'a, T>(&self, rows: &'a [T]) -> (&'a [T], String) {
         let pages = Vec::from_iter(rows.chunks(ROWS_PER_PAGE));
         if pages.len() <= 1 {
@@ -107,7 +107,8 @@ impl View {
         (pages[shown], format!("<p id=\"pages\" class=\"note pages\">Go to row {links}</p>"))
     }
 
-    /// The form by which it is chosen. It never changes by itself, so that nobody is interrupted.
+    /// Renders the form that controls the view. It contains no live data, so updates never interrupt the
+    /// user's input.
     pub(super) fn form(&self) -> String {
         let choices = XAxis::ALL.map(|(over, word)| match over == self.x_axis {
             true => format!(

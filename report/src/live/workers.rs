@@ -11,7 +11,7 @@ use crate::format::{Unit, compact_number, format_value, pluralize, time_unit};
 use crate::html::axis::{Axis, Scale};
 use crate::html::canvas::{Canvas, Drawing, Figure, TextAnchor, axis_below, rectangle_path, text};
 
-/// Most workers in the timeline.
+/// The maximum number of workers in the timeline.
 const TIMELINE_ROWS_MAX: usize = 16;
 
 const ACTIVITIES: [StackSegment; 5] = [
@@ -42,11 +42,12 @@ pub(super) fn sections(run: &LiveRun, view: &View) -> Vec<Section> {
     ]
 }
 
-/// The workers, first those that hold the others up: who is waited for now, who is lost, who waits least.
+/// Returns the workers with the likely stragglers first: those that currently block others, then silent or
+/// dead ones, then those that wait least.
 pub(super) fn stragglers_first(run: &LiveRun) -> Vec<&LiveWorker> {
     let mut workers = Vec::from_iter(&run.workers);
     workers.sort_by_key(|worker| {
-        // In steps of 5 %, so that workers that are alike keep their order.
+        // Round the waiting fraction down to steps of 5%, so that similar workers keep their order.
         let waits = (20.0 * worker.times.wait_s / worker.times.total_s()) as u32;
         (std::cmp::Reverse(worker.holds_up), !is_lost(worker), worker.times.pushes == 0, waits)
     });
@@ -57,7 +58,7 @@ fn is_lost(worker: &LiveWorker) -> bool {
     matches!(worker.state.as_str(), "silent" | "dead")
 }
 
-/// The class with the colour of a worker's state.
+/// Returns the CSS color class for a worker's state.
 pub(super) fn health_class(worker: &LiveWorker) -> &'static str {
     match worker.state.as_str() {
         "active" if worker.waits.is_empty() => "good",
@@ -67,7 +68,7 @@ pub(super) fn health_class(worker: &LiveWorker) -> &'static str {
     }
 }
 
-/// Whom a worker waits for and holds up; empty if nobody.
+/// Describes what a worker is waiting for and how many workers it blocks. Empty if neither applies.
 pub(super) fn describe_blocking(worker: &LiveWorker) -> String {
     let waits = (!worker.waits.is_empty()).then(|| format!("waiting for {}", worker.waits));
     let holds = (worker.holds_up > 0).then(|| format!("blocking {}", pluralize(worker.holds_up, "worker")));

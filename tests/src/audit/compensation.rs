@@ -1,7 +1,7 @@
-//! Finds the pushes that a shard had to compensate for their staleness.
+//! Finds the stale pushes to which a shard must have applied delay compensation.
 //!
-//! These were computed on the values that the shard sent their worker last, or, with two gradients in flight,
-//! on those of the last two steps.
+//! These are the pushes that were computed on the parameters that the shard last sent to their worker or,
+//! with two gradients in flight, on those sent for the last two steps.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,7 +11,7 @@ use windlass_common::wire::Outcome;
 
 use crate::cluster::{History, HistoryEntry, ShardAnswer};
 
-/// The lambda of a mode with delay compensation. A lambda of 0 is none.
+/// Returns the mode's delay compensation coefficient, or `None` if it is unset or 0.
 pub(super) fn compensation_lambda(mode: &Mode) -> Option<f32> {
     match mode {
         Mode::Async { compensation, .. } | Mode::Ssp { compensation, .. } => {
@@ -24,14 +24,14 @@ pub(super) fn compensation_lambda(mode: &Mode) -> Option<f32> {
 /// The stale pushes of a shard in a mode with delay compensation.
 #[derive(Debug, Default)]
 pub(crate) struct StalePushes {
-    /// Pushes on values that the shard still had.
+    /// The pushes whose base parameters the shard still had.
     pub(crate) compensated: BTreeSet<(WorkerId, Sequence)>,
-    /// The number of pushes on values that it no longer had.
+    /// The number of pushes whose base parameters the shard no longer had.
     pub(crate) uncompensated_count: u64,
 }
 
-/// Follows which values each worker was sent. They are forgotten when the worker leaves, and all of them when
-/// the shard is restored.
+/// Classifies a shard's stale pushes by tracking the versions sent to each worker. A worker's versions are
+/// forgotten when it leaves, and all versions are forgotten when the shard is restored.
 pub(crate) fn find_stale_pushes(mode: &Mode, history: &History) -> StalePushes {
     let mut stale = StalePushes::default();
     if compensation_lambda(mode).is_none() {

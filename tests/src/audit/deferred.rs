@@ -1,4 +1,4 @@
-//! Follows the requests that a shard has set aside while a checkpoint is taken.
+//! Tracks the requests that a shard defers while it takes a checkpoint.
 
 use std::collections::BTreeMap;
 
@@ -8,16 +8,17 @@ use windlass_ps_core::SessionId;
 
 use crate::cluster::{HistoryEntry, ShardAnswer};
 
-/// Requests that came while the shard paused and have not been answered since.
+/// The requests that arrived while the shard was paused and are still unanswered.
 #[derive(Debug, Default)]
 pub(crate) struct DeferredRequests {
     is_paused: bool,
-    /// A worker that has joined again may ask before the shard has noticed the end of its old session.
+    /// The deferred pushes by sender. The key includes the incarnation, because a rejoined worker may send a
+    /// request before the shard notices that its old session has closed.
     requests: BTreeMap<(WorkerId, Lineage, Incarnation), (SessionId, Sequence)>,
 }
 
 impl DeferredRequests {
-    /// Follows the next entry of a history.
+    /// Updates the deferred requests with the next entry of a history.
     pub(crate) fn observe(&mut self, entry: &HistoryEntry) {
         match entry {
             HistoryEntry::Order(ShardCommand::Pause { .. }) => self.is_paused = true,
@@ -53,7 +54,7 @@ impl DeferredRequests {
         }
     }
 
-    /// Whether the request of this worker that came over this session waits.
+    /// Returns whether this worker has a deferred request on this session.
     pub(crate) fn contains(&self, worker: WorkerId, session: SessionId) -> bool {
         self.requests
             .iter()

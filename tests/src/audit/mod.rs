@@ -1,4 +1,8 @@
-//! Checks a finished run by the records of its shards.
+//! Audits a finished run using the histories that its shards recorded.
+//!
+//! The assertions check that each push counts exactly once, that the parameters and embedding tables match a
+//! replay of the recorded pushes, that cohorts match the coordinator's log, and that the staleness bound of
+//! SSP (Ho et al., 2013) holds. Parameters are compared bitwise.
 
 mod compensation;
 mod deferred;
@@ -22,12 +26,12 @@ pub(crate) use rows::assert_tables_match_replay;
 
 use crate::cluster::{History, HistoryEntry, RecordedPush, RestoreSource, Run, ShardAnswer};
 
-/// The bits of every value, so that -0 and NaN are told apart, too.
+/// Returns the bit pattern of each element, so that comparisons are also exact for -0 and NaN.
 pub fn bits(values: &[f32]) -> Vec<u32> {
     values.iter().map(|v| v.to_bits()).collect()
 }
 
-/// Asserts that two sets of values are the same bit for bit, and says where they differ first.
+/// Asserts that two buffers are bitwise identical, and reports the first difference.
 ///
 /// # Panics
 /// If they differ.
@@ -46,12 +50,14 @@ pub fn assert_bitwise_eq(found: &[f32], expected: &[f32], what: &str) {
 }
 
 /// Asserts that each push has one outcome on each shard, and that the shards that applied it applied the same
-/// gradient. In modes in which shards apply pushes by themselves, a push is not void on all of them, and
-/// those that are void are counted. In modes in which steps are closed for all shards, all have applied it or
-/// none.
+/// gradient.
+///
+/// In modes where shards apply pushes independently, a push must not be void on every shard, and each shard
+/// must count its void pushes. In modes where a step closes for all shards together, either all shards apply
+/// a push or none does.
 ///
 /// # Panics
-/// If not.
+/// If any of these conditions is violated.
 pub fn assert_each_push_counts_once(run: &Run) {
     let pushes: BTreeSet<(WorkerId, Sequence)> =
         run.histories.iter().flat_map(|h| h.records().map(|r| (r.worker, r.sequence))).collect();
@@ -59,10 +65,11 @@ pub fn assert_each_push_counts_once(run: &Run) {
     for &(worker, sequence) in &pushes {
         let outcomes: Vec<Option<Outcome>> =
             run.histories.iter().map(|h| h.outcome(worker, sequence)).collect();
-        // The last push of a worker that never came back may have been late where it arrived.
+        // The last push of a worker that never rejoined may be late on the shards that it reached, and
+        // missing on the others.
         let is_late = |o: &Option<Outcome>| o.is_none_or(|o| matches!(o, Outcome::Late { .. }));
-        // The same holds for a worker that took part at a checkpoint that the run has gone on from, and has
-        // not joined again.
+        // The same holds if the run resumed from a checkpoint and a worker from that checkpoint never
+        // rejoined. Its push may then also be void.
         let is_late = |o: &Option<Outcome>| is_late(o) || (is_restored && *o == Some(Outcome::Void));
         let is_possible = is_restored || matches!(run.plan.mode, Mode::Sync { .. });
         let was_discarded = is_possible && outcomes.iter().all(is_late);
@@ -76,8 +83,8 @@ pub fn assert_each_push_counts_once(run: &Run) {
             assert!(same, "{worker} sequence {sequence} counts on some shards: {outcomes:?}");
         } else {
             let void = outcomes.iter().filter(|o| **o == Some(Outcome::Void)).count();
-            // The push was void on one shard when a checkpoint was taken, and came later than it on the
-            // others. Then it is gone.
+            // A push is lost if it was void on one shard at the restored checkpoint, and reached the other
+            // shards only after that checkpoint.
             let is_gone = run.histories.iter().any(|h| h.was_void_when_restored(worker, sequence));
             assert!(is_gone || void < outcomes.len(), "{worker} sequence {sequence} is void on every shard");
         }
@@ -88,7 +95,7 @@ pub fn assert_each_push_counts_once(run: &Run) {
         assert!(numbered, "the pushes of {worker} are numbered without gaps");
     }
     let void = |h: &History| match is_atomic_across_shards(&run.plan.mode) {
-        // A push that counts nowhere is not missing anywhere.
+        // A push that no shard applies does not count as partial.
         true => 0,
         false => h.records().filter(|r| r.outcome == Outcome::Void).count() as u64,
     };
@@ -107,7 +114,7 @@ fn is_atomic_across_shards(mode: &Mode) -> bool {
     }
 }
 
-/// A worker that was restarted may compute a push again; what it computes must then be the same.
+/// Asserts that all shards applied the same gradient for a push, even if a restarted worker recomputed it.
 fn assert_same_gradient_on_all_shards(run: &Run, worker: WorkerId, sequence: Sequence) {
     let is_applied = |r: &&SettledPushRecord| matches!(r.outcome, Outcome::Applied { .. });
     let this = |r: &&SettledPushRecord| (r.worker, r.sequence) == (worker, sequence);
@@ -116,7 +123,7 @@ fn assert_same_gradient_on_all_shards(run: &Run, worker: WorkerId, sequence: Seq
     incarnations.dedup();
     let gradients: Vec<_> =
         incarnations.iter().map(|incarnation| run.gradients.get(&(worker, *incarnation, sequence))).collect();
-    // The residuals of a worker's earlier life may be lost.
+    // The residuals of a worker's earlier incarnation may have been lost.
     let is_biased = run.plan.codecs.push.is_biased();
     let is_same = |a: &RecordedPush, b: &RecordedPush| {
         (&a.computed, &a.rows, &a.base_versions, a.work) == (&b.computed, &b.rows, &b.base_versions, b.work)
@@ -138,14 +145,16 @@ fn count_pushes_per_worker(pushes: &BTreeSet<(WorkerId, Sequence)>) -> BTreeMap<
     counts
 }
 
-/// Asserts the bound of stale synchronous parallel training, by clocks of its own. Each shard sends values
-/// for step c only once every worker that takes part has settled its steps up to c - s - 1, and then at once.
-/// Every gradient of step c is computed on such values, whatever step its worker has asked for. Returns how
-/// many pulls had to wait.
+/// Asserts the bound of stale synchronous parallel (SSP) training, using independently tracked worker clocks.
+///
+/// With bound s, a shard sends parameters for step c only once every member has settled its steps up to c -
+/// s - 1, and then does so immediately. Every gradient for step c must be computed on such parameters,
+/// regardless of the step that its worker requested. Returns the number of waiting pulls, summed over all
+/// events.
 ///
 /// # Panics
-/// If a pull was answered too early, or waited for nothing, or a gradient was computed on values of too early
-/// a time.
+/// If a pull was answered too early or waited needlessly, or if a gradient was computed on parameters that
+/// were too stale.
 pub fn assert_staleness_bound(run: &Run, bound: u64) -> usize {
     let is_elastic = run.plan.cluster.membership != Membership::Fixed;
     run.histories.iter().map(|history| check_shard_staleness_bound(history, bound, is_elastic)).sum()
@@ -154,10 +163,10 @@ pub fn assert_staleness_bound(run: &Run, bound: u64) -> usize {
 fn check_shard_staleness_bound(history: &History, bound: u64, run_is_elastic: bool) -> usize {
     let mut clocks: BTreeMap<WorkerId, u64> = BTreeMap::new();
     let mut present: BTreeSet<WorkerId> = BTreeSet::new();
-    // Nobody waits any more for workers that have done their part.
+    // Workers that have finished their steps no longer block the others.
     let mut done: BTreeSet<WorkerId> = BTreeSet::new();
     let mut parked: BTreeMap<WorkerId, (SessionId, Step)> = BTreeMap::new();
-    // The clock of the slowest worker when a worker was last sent a version.
+    // For each worker and version, the slowest worker's clock when that version was last sent to the worker.
     let mut slowest_clock_at_send: BTreeMap<(WorkerId, Version), u64> = BTreeMap::new();
     let mut waited = 0;
     let mut started = false;
@@ -195,7 +204,7 @@ fn check_shard_staleness_bound(history: &History, bound: u64, run_is_elastic: bo
                     parked.remove(&member.worker);
                 }
             }
-            // A worker that joins begins with the others.
+            // A joining worker's clock advances to the step at which it joins the others.
             HistoryEntry::Order(ShardCommand::Settle { worker, next, void_missing: true, .. }) => {
                 let clock = clocks.entry(*worker).or_default();
                 *clock = (*clock).max(next.step.0);
@@ -265,8 +274,8 @@ fn check_shard_staleness_bound(history: &History, bound: u64, run_is_elastic: bo
     waited
 }
 
-/// The mean staleness on one shard while every worker was at work: after each has pushed once, and until one
-/// of them has pushed for the last time.
+/// Returns the mean staleness on one shard while all workers were active: from when every worker has pushed
+/// once until the first worker makes its last push.
 pub fn mean_staleness(history: &History, workers: usize) -> f64 {
     let records: Vec<&SettledPushRecord> = history.records().collect();
     let of = |worker: usize| move |r: &&SettledPushRecord| r.worker.index() == worker;

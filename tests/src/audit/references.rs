@@ -1,33 +1,34 @@
-//! Computes the references that workers have when values are sent as patches, in the most obvious way.
+//! A deliberately simple computation of the reference parameters that workers hold when pulls are sent as
+//! patches.
 
 use std::cell::RefCell;
 use std::ops::Range;
 
 use windlass_common::codec::Codec;
 
-/// Whether values are sent as patches to a reference.
+/// Returns whether this pull codec sends parameters as patches to a reference.
 pub(super) fn uses_patches(pull: Codec) -> bool {
     matches!(pull, Codec::TopK { .. } | Codec::Int4)
 }
 
-/// The references that workers have of one shard, version by version.
+/// Computes the reference parameters that workers hold for each version of one shard.
 #[derive(Debug)]
 pub(super) struct ReferenceOracle {
     pull_codec: Codec,
     /// The lengths of the shard's slices.
     slice_lengths: Vec<usize>,
-    /// The references up to the last version that was asked for.
+    /// The references for all versions up to the highest one requested so far.
     cache: RefCell<Vec<Vec<f32>>>,
 }
 
 impl ReferenceOracle {
-    /// Begins with a shard whose slices have these lengths.
+    /// Creates the oracle for a shard whose slices have these lengths.
     pub(super) fn new(pull_codec: Codec, slice_lengths: Vec<usize>) -> Self {
         Self { pull_codec, slice_lengths, cache: RefCell::default() }
     }
 
-    /// The values that workers compute on at a version, before they are encoded if they are not sent as
-    /// patches.
+    /// Returns the parameters that workers compute on at `version`. If pulls are not sent as patches, these
+    /// are the parameters before encoding.
     pub(super) fn at_version(&self, versions: &[Vec<f32>], version: usize) -> Vec<f32> {
         if !uses_patches(self.pull_codec) {
             return versions[version].clone();
@@ -47,7 +48,8 @@ impl ReferenceOracle {
         cache[version].clone()
     }
 
-    /// Moves the reference towards the values, by whole sevenths of the largest distance in each block of 64.
+    /// Moves the reference toward the parameters, in multiples of one seventh of the largest difference in
+    /// each block of 64.
     fn apply_int4_patch(&self, values: &[f32], reference: &mut [f32]) {
         for block in self.blocks() {
             let distances: Vec<f32> = block.clone().map(|i| values[i] - reference[i]).collect();
@@ -69,8 +71,8 @@ impl ReferenceOracle {
         blocks
     }
 
-    /// Moves the reference to the values. In each block of 64 those that are furthest away move; of equal
-    /// ones the first.
+    /// In each block of 64, copies the parameters that differ most into the reference. Ties go to the lowest
+    /// index.
     fn apply_top_k_patch(&self, millionths: u64, values: &[f32], reference: &mut [f32]) {
         for block in self.blocks() {
             let count = (block.len() as u64 * millionths + 500_000) / 1_000_000;

@@ -1,4 +1,4 @@
-//! Recomputes each shard's values from its records and the gradients that were pushed.
+//! Recomputes each shard's parameters from its records and the pushed gradients.
 
 use std::collections::BTreeMap;
 
@@ -14,11 +14,11 @@ use crate::cluster::{HistoryEntry, RecordedPush, RestoreSource, Run};
 use crate::oracle::{self, OracleModel, weighted_mean};
 use crate::problem::{Problem, train};
 
-/// Asserts that each shard's values follow from its records and the pushes, and that each push was computed
-/// on the versions that its records name.
+/// Asserts that each shard's parameters match a replay of its recorded pushes, and that each push was
+/// computed on the base versions in its records.
 ///
 /// # Panics
-/// If not.
+/// If either condition is violated.
 pub fn assert_matches_replay(run: &Run, problem: &dyn Problem) {
     let initial = OracleModel::from_plan(&run.plan).parameters;
     let shards = (0..run.plan.cluster.shards()).map(ShardId);
@@ -72,8 +72,8 @@ pub fn assert_matches_replay(run: &Run, problem: &dyn Problem) {
     }
 }
 
-/// Returns the versions of one shard, each computed from the one before by the mode's definition, and what
-/// workers were sent of them.
+/// Replays one shard, computing each version from the previous one according to the mode's definition.
+/// Returns the parameters at every version, and an oracle for the parameters that workers received.
 fn replay_shard(run: &Run, shard: ShardId, initial: &[f32]) -> (Vec<Vec<f32>>, ReferenceOracle) {
     let model = OracleModel::new(run.shard_elements(shard, initial), run.plan.optimizer);
     let part = |r: &SettledPushRecord| run.shard_elements(shard, &find_push(run, r).decoded);
@@ -141,8 +141,8 @@ fn replay_shard(run: &Run, shard: ShardId, initial: &[f32]) -> (Vec<Vec<f32>>, R
     (versions, references)
 }
 
-/// Asserts that the values and the optimizer's state in a checkpoint or a copy follow from the records before
-/// it.
+/// Asserts that the parameters and optimizer state in each checkpoint or replica match a replay of the
+/// records before it.
 fn assert_images_match_replay(
     run: &Run,
     shard: ShardId,
@@ -212,15 +212,15 @@ pub(super) fn find_push<'r>(run: &'r Run, r: &SettledPushRecord) -> &'r Recorded
     pushed
 }
 
-/// Encodes a slice's values for workers, and decodes them.
+/// Encodes and decodes a slice's parameters in place, as a pull would.
 fn round_trip_codec(codec: Codec, values: &mut [f32]) {
     let mut bytes = Vec::new();
     codec.encode_alone(values, &mut bytes);
     codec.decode_payload([values.len()], &bytes, values).expect("what was encoded can be decoded");
 }
 
-/// Asserts that the gradient that the shards were sent is as close to the computed one as the codec promises.
-/// What error feedback adds has no bound.
+/// Asserts that the decoded gradient is within the codec's error bound of the computed one. Biased codecs are
+/// skipped, because the residual that error feedback adds is unbounded.
 fn assert_codec_error_bounded(run: &Run, pushed: &RecordedPush, context: &str) {
     let codec = run.plan.codecs.push;
     if codec.is_biased() {
@@ -229,16 +229,17 @@ fn assert_codec_error_bounded(run: &Run, pushed: &RecordedPush, context: &str) {
     for (start, (computed, sent)) in
         (0_usize..).step_by(64).zip(pushed.computed.chunks(64).zip(pushed.decoded.chunks(64)))
     {
-        // Blocks begin with variables, so a value's block is among these and those around.
+        // Codec blocks are aligned to the start of each variable, so an element's block lies within this
+        // chunk and its two neighbors.
         let around = &pushed.computed[start.saturating_sub(64)..(start + 128).min(pushed.computed.len())];
         let largest = around.iter().fold(0.0_f32, |largest, x| largest.max(x.abs()));
         for (computed, sent) in computed.iter().zip(sent) {
             let tolerance = match codec {
                 Codec::F32 | Codec::Factors => 0.0,
                 Codec::Bf16 => computed.abs() / 256.0,
-                // Below the least normal number of 16 bits the distance no longer shrinks.
+                // Below the smallest normal f16 number, the absolute error no longer shrinks.
                 Codec::F16 => computed.abs() / 2048.0 + 3e-8,
-                // A step, and the rounding of 127 of them.
+                // Allow one quantization step, plus the rounding error of 127 steps.
                 _ => largest / 127.0 * 1.000_02,
             };
             assert!(
@@ -249,7 +250,7 @@ fn assert_codec_error_bounded(run: &Run, pushed: &RecordedPush, context: &str) {
     }
 }
 
-/// Writes one shard's values to their places in the whole model.
+/// Copies one shard's parameters to their positions in the full model.
 fn scatter(run: &Run, shard: ShardId, part: &[f32], whole: &mut [f32]) {
     let mut at = 0;
     for slice in run.placement.of_shard(shard) {

@@ -1,4 +1,4 @@
-//! Checks rounds against the log of cohorts: the clients asked, and the pushes that closed each round.
+//! Checks rounds against the coordinator's log of selected clients and of the pushes that closed each round.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,13 +8,15 @@ use windlass_common::wire::{CohortEntry, Outcome, SettledPushRecord};
 
 use crate::cluster::Run;
 
-/// Asserts that exactly the pushes with which the coordinator closed a step have changed the model, on every
-/// shard and in that step. For rounds it also asserts that each client counts at most once, was asked, and
-/// that the cohort is between the quorum and its full size, or empty. Returns how many steps were closed with
-/// no push, and with fewer than planned.
+/// Asserts that in each step, every shard applied exactly the pushes with which the coordinator closed that
+/// step.
+///
+/// For federated rounds, it also asserts that each client in a cohort was selected and counts only once, and
+/// that the cohort is empty or between the quorum and its full size. Returns the number of rounds that closed
+/// with no pushes, and the number that closed with some but fewer than planned.
 ///
 /// # Panics
-/// If not.
+/// If any of these conditions is violated.
 pub fn assert_cohorts_match_log(run: &Run) -> (usize, usize) {
     for (number, (step, _)) in run.closed_steps.iter().enumerate() {
         assert_eq!(step.0, number as u64, "steps are closed one after the other");
@@ -29,8 +31,8 @@ pub fn assert_cohorts_match_log(run: &Run) -> (usize, usize) {
         let logged = run.closed_steps.iter().filter(|(_, cohort)| !cohort.is_empty());
         let logged: Vec<BTreeSet<CohortEntry>> = logged.map(|(_, c)| c.iter().copied().collect()).collect();
         let applied: Vec<BTreeSet<CohortEntry>> = by_version.into_values().collect();
-        // If the run ends after a number of examples, only the shards know the end. Steps that are closed
-        // after it are closed in vain.
+        // If the run ends after a number of examples, only the shards know when it is over. Steps that the
+        // coordinator closes after that are not applied.
         let ends_by_rounds = matches!(run.plan.mode, Mode::Fedavg(_));
         assert!(applied.len() == logged.len() || !ends_by_rounds, "{shard} has closed every round");
         assert_eq!(applied, logged[..applied.len()], "what {shard} has applied");

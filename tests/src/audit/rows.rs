@@ -1,4 +1,5 @@
-//! Recomputes each shard's embedding tables from its records, and compares them with everything that it has shown.
+//! Recomputes each shard's embedding tables from its records, and compares them with its lookups,
+//! checkpoints, replicas and final tables.
 
 use std::collections::BTreeMap;
 
@@ -13,17 +14,18 @@ use crate::oracle::TableOracle;
 use crate::sim::EventCounts;
 use crate::tables::TableContents;
 
-/// What a history has about one version of its shard.
+/// The pushes, lookups and table copies that a shard's history records for one version.
 #[derive(Default)]
 struct VersionObservations<'a> {
-    /// The pushes that made the version.
+    /// The pushes whose update produced this version.
     pushes: Vec<&'a SettledPushRecord>,
     lookups: Vec<&'a RecordedLookup>,
     /// Copies of the tables, each with its purpose.
     copies: Vec<(&'static str, &'a [TableContents])>,
 }
 
-/// Asserts that lookups, checkpoints, standbys and final tables match the oracle. Counts what it has compared.
+/// Asserts that lookups, checkpoints, standbys and final tables match the oracle. Returns the number of
+/// comparisons of each kind.
 pub(crate) fn assert_tables_match_replay(run: &Run) -> EventCounts {
     let mut counts = EventCounts::default();
     for (shard, history) in (0..).map(ShardId).zip(&run.histories) {

@@ -1,12 +1,16 @@
-//! Hunts for runs that go wrong, one seed after the other.
+//! Searches for bugs by running the simulator over a range of seeds.
 //!
-//! `hunt --seeds 0..10000 --threads 2` plays that many runs and says which of them failed; `hunt --seed 17`
-//! plays one and prints what happened in it. Every third seed also plays a run of scripts, with collectives,
-//! publications and several trainings. `--only scripts` plays nothing else, and does so for every seed. Every
-//! seed also plays a study, with sites that come and go, and `--only studies` plays nothing else. Even seeds
-//! play their cluster once more with embedding tables, if the mode supports them, and every sixth seed does so for
-//! its averaging run. `--only tables` plays nothing else, and does so for every seed. Every sixth seed plays an
-//! averaging run with sums per node, which `--only nodes` selects.
+//! `hunt --seeds 0..10000 --threads 2` simulates those seeds and reports the failures. `hunt --seed 17`
+//! simulates one seed and prints its events.
+//!
+//! Every seed simulates a cluster, and some of the following runs. `--only NAME` selects one of these kinds
+//! and runs it for every seed.
+//!
+//! - `studies`, for every seed: a study whose sites join and leave.
+//! - `scripts`, for every third seed: scripts with collectives, publications and several training phases.
+//! - `tables`, for even seeds: the cluster again with embedding tables, if the mode supports them. Every
+//!   sixth seed also does this for its averaging run.
+//! - `nodes`, for every sixth seed: an averaging run with per-node sums.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -32,7 +36,7 @@ const TABLES: &str = "tables";
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
 thread_local! {
-    /// The reason of this thread's last panic.
+    /// The message and location of this thread's last panic.
     static LAST_PANIC: RefCell<String> = const { RefCell::new(String::new()) };
 }
 
@@ -44,7 +48,7 @@ struct Flags {
     until_failure: bool,
 }
 
-/// One of the runs that a seed stands for.
+/// The configuration of one of the simulations that a seed generates.
 enum RunConfig {
     Study(Box<study::Config>),
     Scripts(Box<scripts::Config>),
@@ -62,7 +66,7 @@ impl RunConfig {
 }
 
 impl Flags {
-    /// The runs to play for a seed, each with the name by which `--only` selects it.
+    /// Returns the runs to simulate for a seed, each with the name by which `--only` selects it.
     fn runs(&self, seed: u64) -> Vec<(&'static str, RunConfig)> {
         let is_selected =
             |name, interval| self.only.as_deref().map_or(seed.is_multiple_of(interval), |only| only == name);
@@ -136,7 +140,7 @@ struct HuntResults {
 }
 
 impl HuntResults {
-    /// Plays a run and adds its results. Panics if the run goes wrong.
+    /// Simulates a run and adds its results. Panics if the run fails verification.
     fn simulate(&mut self, run: &RunConfig) {
         let counts = match run {
             RunConfig::Study(config) => study::simulate_and_verify(config, false),
@@ -175,7 +179,7 @@ fn main() -> ExitCode {
     if has_passed { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-/// Replays a run of scripts, or a study. Returns whether it is right.
+/// Replays a run of scripts or a study, and returns whether it passed verification.
 fn replay<C: Display + RefUnwindSafe>(config: &C, verified: fn(&C, bool) -> EventCounts) -> bool {
     let result = panic::catch_unwind(|| verified(config, true));
     match &result {

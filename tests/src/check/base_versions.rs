@@ -1,4 +1,4 @@
-//! Checks that each push was computed on the values that its worker had been sent for that step.
+//! Checks that each push was computed on the parameters that its worker received for that step.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,19 +8,20 @@ use windlass_common::wire::{Outcome, SettledPushRecord};
 
 use crate::cluster::{History, HistoryEntry, ShardAnswer};
 
-/// The values that one shard has sent a worker, and the worker's last push that counts.
+/// The parameter versions that one shard has sent to a worker, and the worker's last applied push.
 #[derive(Default)]
 struct SentVersions {
     versions: BTreeSet<(Step, Version)>,
     last_applied_push: Option<(Incarnation, Step)>,
 }
 
-/// Verifies one shard. Returns the number of pushes that were computed before the push before them was
-/// answered. With two gradients in flight these are all pushes but those with which a worker begins, or
-/// begins anew.
+/// Verifies the base versions of one shard's pushes.
+///
+/// Returns the number of pushes that were computed before the previous push was answered. With two gradients
+/// in flight, that includes every push except a worker's first after starting or restarting.
 ///
 /// # Panics
-/// With a sentence, if a push was computed on other values than those for its step.
+/// If a push was not computed on the parameters for its step.
 pub(super) fn verify(plan: &Plan, shard: usize, history: &History) -> u64 {
     let (Mode::Async { in_flight, .. } | Mode::Ssp { in_flight, .. }) = plan.mode else { return 0 };
     let mut workers: BTreeMap<WorkerId, SentVersions> = BTreeMap::new();
@@ -40,7 +41,8 @@ pub(super) fn verify(plan: &Plan, shard: usize, history: &History) -> u64 {
                 let follows = sent.last_applied_push.is_some_and(|(last_incarnation, last)| {
                     last_incarnation == incarnation && last.next() == step
                 });
-                // The first push of an incarnation is computed on the values for the second, too.
+                // The first two pushes of an incarnation are both computed on the parameters sent for the
+                // second.
                 let is_first = in_flight > 1 && !follows && is_for(step.next());
                 assert!(
                     is_for(step) || is_first,

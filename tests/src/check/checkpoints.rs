@@ -1,4 +1,5 @@
-//! Checks that the parts of each checkpoint are one cut through all shards, and are taken in time.
+//! Checks that each checkpoint is a consistent cut across all shards, and that shards do not pause too long
+//! for it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,22 +12,23 @@ use windlass_ps_core::coordinator::CHECKPOINT_CUT_TIMEOUT_S;
 use crate::cluster::{History, HistoryEntry, RecordedImage, Run};
 use crate::sim::EventCounts;
 
-/// The order that a checkpoint is not taken may be under way for this long: a tick, an idle timeout, and
-/// retransmissions.
+/// The maximum time for the command that cancels a checkpoint to reach a shard. It allows for a tick, an idle
+/// timeout and retransmissions.
 const ABORT_DELIVERY_TIMEOUT_US: u64 = 20_000_000;
 
-/// A shard's part of a checkpoint, and the outcome of each push by then.
+/// A shard's part of a checkpoint, with the outcomes of all pushes settled before it.
 struct CheckpointPart<'a> {
     image: &'a RecordedImage,
     outcomes: BTreeMap<(WorkerId, Sequence), Outcome>,
-    /// The pushes that belong to it, by the coordinator's order.
+    /// The cut that the coordinator chose: for each worker, the first sequence number that is not in the
+    /// checkpoint.
     cut: BTreeMap<WorkerId, Sequence>,
 }
 
-/// Verifies the checkpoints of a run, and counts them and the times that shards paused.
+/// Verifies the checkpoints of a run, and counts the checkpoint parts and the shard pauses.
 ///
 /// # Panics
-/// With a sentence, if something does not hold.
+/// If a checkpoint is inconsistent, or a shard pauses too long.
 pub(super) fn verify(run: &Run) -> EventCounts {
     let mut counts = EventCounts::default();
     let mut all: BTreeMap<(Lineage, u64), Vec<(usize, CheckpointPart<'_>)>> = BTreeMap::new();
@@ -59,7 +61,7 @@ pub(super) fn verify(run: &Run) -> EventCounts {
     counts
 }
 
-/// Whether shards apply pushes without an order.
+/// Returns whether shards apply pushes without a command from the coordinator.
 fn shards_apply_independently(run: &Run) -> bool {
     match run.plan.mode {
         Mode::Sync { backup } => backup == 0 && run.plan.cluster.membership == Membership::Fixed,
@@ -88,7 +90,7 @@ fn checkpoint_parts(history: &History) -> Vec<CheckpointPart<'_>> {
     parts
 }
 
-/// Checks that all pushes that belong to the checkpoint have been settled, and later ones only as void.
+/// Checks that every push before the cut is settled, and that any settled push after the cut is void.
 fn assert_matches_cut(shard: usize, part: &CheckpointPart<'_>) {
     let checkpoint = part.image.checkpoint;
     for (worker, before) in &part.cut {
@@ -106,7 +108,7 @@ fn assert_matches_cut(shard: usize, part: &CheckpointPart<'_>) {
     }
 }
 
-/// Checks that a push that counts on one shard counts on the other, or is void there.
+/// Checks that every non-void push in one shard's part is also settled in the other's, possibly as void.
 fn assert_pushes_settled_on_other(context: &str, part: &CheckpointPart<'_>, other: &CheckpointPart<'_>) {
     for (push, outcome) in part.outcomes.iter().filter(|(_, outcome)| **outcome != Outcome::Void) {
         let has = other.outcomes.contains_key(push);
@@ -119,7 +121,7 @@ fn applied_pushes(part: &CheckpointPart<'_>) -> BTreeSet<(WorkerId, Sequence)> {
     part.outcomes.iter().filter(|(_, outcome)| is_applied(outcome)).map(|(push, _)| *push).collect()
 }
 
-/// Checks that a shard that pauses goes on in time. Returns how often it paused.
+/// Checks that a shard resumes in time after each pause, and returns the number of pauses.
 fn assert_pauses_end_in_time(run: &Run, shard: usize, history: &History) -> u64 {
     let pause_us_max =
         (CHECKPOINT_CUT_TIMEOUT_S * 1_000_000 + ABORT_DELIVERY_TIMEOUT_US) * 11 / 10 + run.paused_us;

@@ -8,7 +8,7 @@ use windlass_common::wire::{CohortEntry, Member, Outcome, ShardCommand, StopReas
 
 use crate::cluster::{self, History, Run};
 
-/// The cohort of each version of a shard's values.
+/// Returns the set of pushes that produced each version of a shard's parameters.
 fn applied_cohorts(history: &History) -> Vec<BTreeSet<CohortEntry>> {
     let mut by_version: BTreeMap<u64, BTreeSet<CohortEntry>> = BTreeMap::new();
     for r in history.records() {
@@ -20,10 +20,10 @@ fn applied_cohorts(history: &History) -> Vec<BTreeSet<CohortEntry>> {
     by_version.into_values().collect()
 }
 
-/// Verifies the cohorts of a run. If steps or rounds are common to all shards, returns the cohort of each.
+/// Verifies the cohorts of a run. If all shards share the same steps or rounds, returns the cohort of each.
 ///
 /// # Panics
-/// With a sentence, if something does not hold.
+/// If a cohort violates the mode's rules, or the shards and the coordinator disagree about it.
 pub(super) fn verify(run: &Run) -> Option<Vec<Vec<(WorkerId, ClientId)>>> {
     let is_complete = run.stop == StopReason::Completed;
     let is_elastic = run.plan.cluster.membership != Membership::Fixed;
@@ -36,7 +36,7 @@ pub(super) fn verify(run: &Run) -> Option<Vec<Vec<(WorkerId, ClientId)>>> {
         Mode::Fedavg(_) => 0,
         Mode::Async { .. } | Mode::Ssp { .. } | Mode::Fedasync { .. } => 1,
     };
-    // Nobody waits for workers that have done their part.
+    // Steps do not wait for workers that have finished.
     let done_worker = |entry: &cluster::HistoryEntry| match entry {
         cluster::HistoryEntry::Order(ShardCommand::Done { worker }) => Some(*worker),
         _ => None,
@@ -95,9 +95,10 @@ pub(super) fn verify(run: &Run) -> Option<Vec<Vec<(WorkerId, ClientId)>>> {
     }
 }
 
-/// Checks that each cohort has only members at the time when the step is closed. A member of the cohort
-/// before that has taken part in the same incarnation ever since is in it, except `backup` of them and those who
-/// may have done their part.
+/// Checks that each cohort contains only workers that were members when its step closed.
+///
+/// Workers from the previous cohort that have stayed members in the same incarnation must also be in it,
+/// except for up to `backup` of them and those that may have finished.
 fn verify_cohort_membership(run: &Run, backup: usize, done: &BTreeSet<WorkerId>) {
     let mut before: Option<&Vec<CohortEntry>> = None;
     for (number, (step, cohort)) in run.closed_steps.iter().enumerate() {
@@ -110,7 +111,7 @@ fn verify_cohort_membership(run: &Run, backup: usize, done: &BTreeSet<WorkerId>)
             let is_member = members.iter().any(|m| m.worker == entry.worker);
             assert!(is_member, "step {step} counts {entry:?}, who takes no part: {members:?}");
         }
-        // The membership versions since the step before was closed, and the one in which it was closed.
+        // Consider the membership version in which the previous step closed, and all versions since.
         let since = memberships.iter().rposition(|(closed, _)| *closed < number).unwrap_or(0);
         let stayed = |entry: &&CohortEntry| {
             let incarnation_in =
@@ -132,8 +133,8 @@ fn participants(cohort: &BTreeSet<CohortEntry>) -> Vec<(WorkerId, ClientId)> {
     cohort.iter().map(|e| (e.worker, e.client)).collect()
 }
 
-/// A federation that asks every client has no reason to abandon a round, except for a deadline, a dropout or an early
-/// end: it waits for its sites.
+/// Returns whether a round may close without a quorum. A federation that selects every client waits for its
+/// sites, so it abandons a round only because of a deadline, a dropout or an early end.
 fn may_abandon(run: &Run, fedavg: &Fedavg, round: Step) -> bool {
     let waits = run.plan.is_federation() && fedavg.asked == run.plan.clients.count;
     let is_last = round.index() + 1 == run.opened_rounds.len() && run.stop == StopReason::Completed;

@@ -1,6 +1,6 @@
-//! Checks error feedback: the residual of a push is in the next push of the same client.
+//! Checks error feedback: the residual of each push must be added to the same client's next push.
 //!
-//! That holds also if the run has gone back to a checkpoint in between.
+//! This must hold even if the run rolled back to a checkpoint between the two pushes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, RangeBounds};
@@ -13,14 +13,14 @@ use crate::audit::assert_bitwise_eq;
 use crate::cluster::{HistoryEntry, RecordedPush, RestoreSource, Run};
 use crate::sim::EventCounts;
 
-/// A push that has been applied. The numbers count the rollbacks before it, and the incarnations of its
-/// worker that could not know what had become of the push before.
+/// An applied push with two counters: the rollbacks before it, and the incarnations of its worker that could
+/// not know the outcome of their previous push.
 type AppliedPush<'a> = (&'a SettledPushRecord, &'a RecordedPush, usize, usize);
 
-/// Checks each two successive pushes of a client, on each shard, and counts them.
+/// Checks every pair of consecutive pushes of a client on each shard, and counts the pairs.
 ///
 /// # Panics
-/// If the later push is not, to the bit, its gradient plus the residual of the earlier one.
+/// If the later push is not bitwise identical to its gradient plus the residual of the earlier one.
 pub(super) fn verify(run: &Run) -> EventCounts {
     let mut counts = EventCounts::default();
     if !run.plan.codecs.push.is_biased() || !are_residuals_exact(run) {
@@ -36,8 +36,8 @@ pub(super) fn verify(run: &Run) -> EventCounts {
                     match from {
                         RestoreSource::Checkpoint => rollbacks += 1,
                         RestoreSource::Primary => {}
-                        // A worker that goes back forgets its residual until the shard tells it. A standby
-                        // has none.
+                        // After a rollback, a worker has no residual until the shard sends it back. A
+                        // promoted standby has no residuals to send.
                         RestoreSource::Standby => {
                             let known = last.len();
                             last.retain(|_, (.., before, _)| *before == rollbacks);
@@ -47,9 +47,9 @@ pub(super) fn verify(run: &Run) -> EventCounts {
                     joined_in_lineage.clear();
                     continue;
                 }
-                // The first incarnation in a lineage has all residuals, or is sent them. In rounds a worker that
-                // joins again may take a push for void that counts. A worker that has left is not asked for a
-                // checkpoint.
+                // The first incarnation in a lineage has all residuals, or receives them. With rounds, a
+                // worker that rejoins may mistake an applied push for a void one. A worker that has left is
+                // not asked for its residuals at a checkpoint.
                 HistoryEntry::MembershipChanged { joined, departed } => {
                     let again = joined
                         .iter()
@@ -119,9 +119,11 @@ pub(super) fn verify(run: &Run) -> EventCounts {
     counts
 }
 
-/// Whether a push has, on all shards alike, the residual of the earlier push, or of a late one whose history is no
-/// more: a checkpoint of a round has what was left out of that. The exception is a shard that has lost the
-/// checkpoint's residuals, whose part of the push may have none.
+/// Returns whether a push carries the residual of a known push, consistently on all shards.
+///
+/// The source may be `earlier`, or a late push that was rolled back out of the history, because a round's
+/// checkpoint includes the residuals of late pushes. As an exception, the part for a shard that lost the
+/// checkpoint's residuals may have no residual.
 fn has_known_residual(
     run: &Run,
     record: &SettledPushRecord,
@@ -160,8 +162,8 @@ fn has_lost_residuals(run: &Run, shard: ShardId, push: &SettledPushRecord) -> bo
     })
 }
 
-/// A shard's part of what a push is encoded from: its gradient, and what was left out of an earlier push, which is
-/// all of that if it was late.
+/// Returns one shard's part of the expected codec input: the gradient plus the residual of an earlier push.
+/// If the earlier push was late, its entire input is the residual.
 fn with_residual(
     run: &Run,
     shard: ShardId,
@@ -177,8 +179,8 @@ fn with_residual(
     part(&pushed.computed).iter().zip(residual).map(|(computed, residual)| computed + residual).collect()
 }
 
-/// Whether residuals are carried on exactly. They are not if held pushes come to nothing when the run goes
-/// back.
+/// Returns whether residuals carry over exactly. They do not in the buffered modes, where a rollback discards
+/// held pushes.
 fn are_residuals_exact(run: &Run) -> bool {
     !matches!(run.plan.mode, Mode::Softsync { .. } | Mode::Fedbuff { .. })
 }
@@ -189,7 +191,8 @@ fn can_clients_migrate(run: &Run) -> bool {
     is_elastic && run.plan.mode.local().is_some() && !run.plan.mode.is_hosting_balanced()
 }
 
-/// The other pushes of a worker for a client with these numbers, except for copies of the same push.
+/// Returns the other pushes with the same worker and client whose sequence numbers are in `numbers`,
+/// excluding copies of this push.
 fn other_pushes<'a>(
     run: &'a Run,
     record: &'a SettledPushRecord,
@@ -207,18 +210,20 @@ fn is_first_push(run: &Run, record: &SettledPushRecord) -> bool {
     other_pushes(run, record, ..=record.sequence).next().is_none() && !can_clients_migrate(run)
 }
 
-/// Whether pushes are held until a round closes, so that its workers go on before they know what counts.
+/// Returns whether pushes are held until a round closes, so that workers continue before they know the
+/// outcomes.
 fn uses_rounds(run: &Run) -> bool {
     matches!(run.plan.mode, Mode::Fedavg(_))
 }
 
-/// Whether one process made both pushes, and none in between for the client that counts or may count.
+/// Returns whether one process made both pushes, with no push for the same client in between that may have
+/// been applied.
 fn are_consecutive(
     run: &Run,
     (before, earlier): (&SettledPushRecord, &RecordedPush),
     (record, pushed): (&SettledPushRecord, &RecordedPush),
 ) -> bool {
-    // A push that came to nothing is made again, for the same step.
+    // A discarded push is retried for the same step.
     let is_retry = |other: &RecordedPush| other.step == record.step;
     let between = (Bound::Excluded(before.sequence), Bound::Included(record.sequence));
     earlier.process == pushed.process

@@ -1,4 +1,4 @@
-//! Compares a shard's part of a checkpoint with what the shard was asked and did before it.
+//! Compares a shard's part of a checkpoint with the state that the shard's history implies.
 
 use windlass_common::ids::WorkerId;
 use windlass_common::plan::{Membership, Mode, Plan};
@@ -7,10 +7,10 @@ use windlass_common::wire::Outcome;
 use super::ledger::{LedgerChecker, WorkerLedger};
 use crate::cluster::RecordedImage;
 
-/// Outcomes that are remembered of a worker, besides those of held pushes.
+/// The number of push outcomes that a shard retains per worker, in addition to those of held pushes.
 const RETAINED_OUTCOMES: usize = 8;
 
-/// Whether a worker that comes back makes its open pushes again under new numbers.
+/// Returns whether a rejoining worker redoes its pending pushes with new sequence numbers.
 fn renumbers_pending_pushes(plan: &Plan) -> bool {
     match plan.mode {
         Mode::Sync { backup } => backup > 0 || plan.cluster.membership != Membership::Fixed,
@@ -19,7 +19,8 @@ fn renumbers_pending_pushes(plan: &Plan) -> bool {
     }
 }
 
-/// Verifies the row of each worker: its next push, its clock, and the outcomes of its last pushes.
+/// Verifies an image's counters and each worker's entry: its next sequence number, its clock, and the
+/// outcomes of its latest pushes.
 pub(super) fn verify(context: &str, ledger: &LedgerChecker<'_>, kept: &RecordedImage) {
     let plan = ledger.plan;
     let checkpoint = kept.checkpoint;
@@ -41,7 +42,7 @@ pub(super) fn verify(context: &str, ledger: &LedgerChecker<'_>, kept: &RecordedI
     }
     for row in &state.workers {
         let Some(worker) = ledger.workers.get(&row.worker) else {
-            // This worker left before the shard ever heard of it.
+            // This worker left before the shard learned about it.
             if !row.member && row.sequence.0 == 0 && row.outcomes.is_empty() {
                 continue;
             }
@@ -82,8 +83,8 @@ fn outcome(worker: &WorkerLedger, number: u64) -> Outcome {
     worker.outcomes.get(&number).copied().unwrap_or(Outcome::Void)
 }
 
-/// Most pushes of one worker that may be held at once, if there may be several. That many more outcomes are
-/// remembered.
+/// Returns the maximum number of held pushes per worker in modes that allow several, or else 0. A shard
+/// retains that many additional outcomes.
 fn held_pushes_max(plan: &Plan) -> usize {
     match &plan.mode {
         Mode::Fedavg(fedavg) => fedavg.asked as usize,

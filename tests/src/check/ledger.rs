@@ -1,6 +1,6 @@
-//! Checks the numbers of each worker's pushes on one shard.
+//! Checks the sequence numbers of each worker's pushes on one shard.
 //!
-//! They are taken in order, settled once, and refused without effect.
+//! The shard must accept pushes in order and settle each exactly once. A rejected push must have no effect.
 
 use std::collections::BTreeMap;
 
@@ -12,24 +12,25 @@ use super::images;
 use crate::cluster::{History, HistoryEntry, RecordedImage, RecordedRequest, RestoreSource, ShardAnswer};
 use crate::sim::FIRST_FORGED_SESSION;
 
-/// In this mode a standby is told of pushes when all have come.
+/// Sync mode without backup workers, in which a step's pushes reach the standby only once all have arrived.
 const SYNC_WITHOUT_BACKUPS: Mode = Mode::Sync { backup: 0 };
 
-/// The consequences of one event, or those before or after a checkpoint was taken.
+/// The history entries that one event caused. If the event takes a checkpoint, the entries before and after
+/// it form separate groups.
 #[derive(Default)]
 struct EventEntries<'a> {
     request: Option<&'a RecordedRequest>,
     order: Option<&'a ShardCommand>,
-    /// Workers that came in a new incarnation, and those that left.
+    /// The workers that joined with a new incarnation, and those that left.
     membership_change: Option<(&'a [Member], &'a [WorkerId])>,
     records: Vec<&'a SettledPushRecord>,
     replies: Vec<(u64, &'a ShardAnswer)>,
-    /// Whether a checkpoint has been taken before this.
+    /// Whether these entries follow a checkpoint that was taken during the same event.
     is_after_image: bool,
 }
 
 impl EventEntries<'_> {
-    /// Whether a push is answered.
+    /// Returns whether these entries settle, acknowledge or reject the given push.
     fn answers(&self, request: &RecordedRequest, sequence: Sequence) -> bool {
         self.records.iter().any(|r| (r.worker, r.sequence) == (request.worker, sequence))
             || self.replies.iter().any(|(session, reply)| {
@@ -43,18 +44,18 @@ impl EventEntries<'_> {
     }
 }
 
-/// How a group ends.
+/// The reason that a group of history entries ends.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum GroupEnd {
     /// The event has been handled in full.
     Handled,
     /// A checkpoint is taken.
     Image,
-    /// The shard was restored, and what came after in its earlier lineage is no part of this history.
+    /// The shard was restored, so the rest of its previous lineage is not part of this history.
     Truncated,
 }
 
-/// The state of a worker.
+/// The checker's record of one worker's membership and pushes.
 #[derive(Default)]
 pub(super) struct WorkerLedger {
     is_member: bool,
@@ -62,12 +63,12 @@ pub(super) struct WorkerLedger {
     pub(super) next_sequence: u64,
     /// Held pushes, with the incarnations that made them.
     pub(super) held: BTreeMap<u64, Incarnation>,
-    /// Steps settled, in modes in which workers go from step to step by themselves.
+    /// The number of settled steps, in modes where workers advance independently.
     pub(super) clock: u64,
     pub(super) outcomes: BTreeMap<u64, Outcome>,
-    /// Examples applied on the shard when it settled the last push.
+    /// The shard's count of applied examples when it settled this worker's last push.
     pub(super) examples: u64,
-    /// Whether it has done its part. Steps may have gone on without it since.
+    /// Whether the worker has finished training. Later steps may have closed without it.
     pub(super) was_done: bool,
 }
 
@@ -79,7 +80,7 @@ impl WorkerLedger {
     }
 }
 
-/// The state of a shard.
+/// Reconstructs a shard's ledger from its history, and checks the shard's responses against it.
 pub(super) struct LedgerChecker<'a> {
     label: String,
     pub(super) plan: &'a Plan,
@@ -92,10 +93,10 @@ pub(super) struct LedgerChecker<'a> {
     image: Option<&'a RecordedImage>,
 }
 
-/// Verifies one shard.
+/// Verifies how one shard sequenced and settled its pushes.
 ///
 /// # Panics
-/// With a sentence, if something does not hold.
+/// If the history violates an invariant of the ledger.
 pub(super) fn verify(plan: &Plan, shard: usize, history: &History) {
     let mut ledger = LedgerChecker {
         label: format!("shard {shard}"),
@@ -129,7 +130,7 @@ pub(super) fn verify(plan: &Plan, shard: usize, history: &History) {
             }
             HistoryEntry::RejoinedAfterCut(_) => {}
             HistoryEntry::CheckpointTaken(_) => {
-                // The outcome is recorded before this, unless the checkpoint has failed.
+                // An `Image` entry precedes this one, unless the checkpoint failed.
                 if !group.is_after_image {
                     ledger.check_group(&std::mem::take(&mut group), GroupEnd::Image);
                 }
@@ -294,7 +295,8 @@ impl LedgerChecker<'_> {
         assert_eq!(left, None, "{what} has taken a push and says nothing of it: {:?}", group.replies);
     }
 
-    /// Handles a restore: the shard is as it was when it took the checkpoint, and no worker takes part yet.
+    /// Handles a restore: the shard returns to the state of the checkpoint or replica, and has no members
+    /// yet.
     fn handle_restore(&mut self, lineage: Lineage, image: Option<&RecordedImage>, from: RestoreSource) {
         assert!(lineage > self.lineage, "{} goes on in lineage {lineage} after {}", self.label, self.lineage);
         self.lineage = lineage;
@@ -313,13 +315,14 @@ impl LedgerChecker<'_> {
             if retains_held_pushes {
                 continue;
             }
-            // The last held pushes are made again under their numbers. The others have been reported as void.
+            // The trailing held pushes are redone with the same sequence numbers. The others have been
+            // recorded as void.
             worker.next_sequence -= worker.held.len() as u64;
             worker.held.clear();
         }
     }
 
-    /// Checks that a shard begins with the state in its checkpoint, except that no worker takes part.
+    /// Checks that a restored shard has the state in its checkpoint, except that no worker is a member.
     fn assert_matches_checkpoint(&self, restored: Option<&RecordedImage>) {
         let Some(restored) = restored else { return };
         let mut image = self.image.expect("what is gone on from has been taken").clone();
@@ -328,7 +331,8 @@ impl LedgerChecker<'_> {
     }
 }
 
-/// Handles a push of a worker whose requests are accepted. Returns it if it has to be settled at once.
+/// Checks the shard's response to a push from a current member. Returns the push if it must be settled within
+/// the same event.
 fn check_push_response(
     what: &str,
     worker: &mut WorkerLedger,
@@ -354,7 +358,7 @@ fn check_push_response(
     if sequence.0 < worker.next_sequence {
         if let Some(incarnation) = worker.held.get_mut(&sequence.0) {
             assert!(is_held, "{what} must say that it holds {request:?}, and said {:?}", group.replies);
-            // The held push is the one that came first, and its record names that incarnation.
+            // The shard holds the copy that arrived first, so the record has that copy's incarnation.
             let _ = incarnation;
         } else {
             assert!(
@@ -365,7 +369,8 @@ fn check_push_response(
         }
         return None;
     }
-    // A fault in the pull is found only after the push has been taken.
+    // An invalid pull is detected only after its push has been accepted, so a rejection may concern just the
+    // pull.
     if is_rejected && !is_held && !own {
         return None;
     }

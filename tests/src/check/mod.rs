@@ -1,7 +1,10 @@
-//! Verifies a run, however it ended, by what its shards were asked and did.
+//! Verifies a simulated run, whether it completed or failed, from the recorded histories of its shards.
 //!
-//! Nothing here calls the cores. It has its own definition of a push, a pull and a step, and says in a
-//! sentence where a run differs from it.
+//! `verify` checks push sequencing, pulls, snapshots, base versions, checkpoints, cohorts and error feedback,
+//! and then the numerical results through the `audit` module.
+//!
+//! The checkers never call the server or worker cores. They have an independent definition of pushes, pulls
+//! and steps, and panic with a description of where a run deviates from it.
 
 mod base_versions;
 mod checkpoints;
@@ -24,10 +27,10 @@ use crate::oracle;
 use crate::problem::Problem;
 use crate::sim::EventCounts;
 
-/// Verifies everything that must hold in a run, and counts what it saw.
+/// Verifies all invariants of a run, and returns counts of the events that it observed.
 ///
 /// # Panics
-/// With a sentence, if something does not hold.
+/// If an invariant is violated. The message describes the violation.
 pub fn verify(run: &Run, problem: &dyn Problem) -> EventCounts {
     let mut counts = EventCounts::default();
     for (shard, history) in run.histories.iter().enumerate() {
@@ -58,7 +61,7 @@ pub fn verify(run: &Run, problem: &dyn Problem) -> EventCounts {
         assert_each_push_counts_once(run);
         counts.add("void on some shards", run.partial_pushes.iter().sum());
     }
-    // The oracle computes with the values as they are, and knows no codecs.
+    // The oracle computes with uncompressed parameters and gradients, and does not model codecs.
     let is_uncompressed = run.plan.codecs == Codecs::default();
     if let Some(cohorts) = cohorts.filter(|_| is_complete && is_uncompressed) {
         let expected = oracle::train_cohorts(&run.plan, problem, &cohorts);

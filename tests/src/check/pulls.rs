@@ -1,4 +1,4 @@
-//! Checks the pulls on one shard: answered with values that the mode allows, and not later than they must be.
+//! Checks that one shard answers pulls with parameters that the mode allows, and without needless delay.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,33 +10,34 @@ use windlass_ps_core::SessionId;
 use crate::audit::DeferredRequests;
 use crate::cluster::{History, HistoryEntry, RecordedImage, RestoreSource, ShardAnswer};
 
-/// The state of one shard, by what it was asked and has answered.
+/// The state that determines how a shard must answer pulls, reconstructed from its history.
 #[derive(Default)]
 struct PullChecker {
     is_started: bool,
     is_concluded: bool,
-    /// Steps or rounds closed.
+    /// The open step or round, which equals the number closed so far.
     open_step: u64,
     latest_version: Version,
     examples: u64,
     tasks: Vec<ClientTask>,
-    /// Tasks of the open round not yet announced to their workers, which had begun the round before.
+    /// The tasks that were added to the open round after it began, and have not been announced to their
+    /// workers yet.
     unannounced_tasks: BTreeSet<ClientTask>,
     held: BTreeSet<(WorkerId, Sequence, ClientId)>,
     incarnations: BTreeMap<WorkerId, Incarnation>,
-    /// Workers that have done their part.
+    /// The workers that have finished training.
     done: BTreeSet<WorkerId>,
     parked: BTreeMap<WorkerId, (SessionId, Step)>,
     deferred: DeferredRequests,
     lineage: Lineage,
-    /// The push of the present request.
+    /// The push in the request that is being handled.
     current_push: Option<(WorkerId, Sequence, ClientId)>,
 }
 
-/// Verifies one shard.
+/// Verifies one shard's answers to pulls.
 ///
 /// # Panics
-/// With a sentence, if something does not hold.
+/// If a pull gets the wrong answer, or waits needlessly.
 pub(super) fn verify(plan: &Plan, shard: usize, history: &History) {
     let mut state = PullChecker::default();
     let shard = format!("shard {shard}");
@@ -89,13 +90,14 @@ pub(super) fn verify(plan: &Plan, shard: usize, history: &History) {
     }
 }
 
-/// Whether each step makes a version. No step is abandoned then, since no worker leaves for good.
+/// Returns whether every step produces a version. That holds in sync mode with fixed membership, where no
+/// worker leaves permanently and so no step is abandoned.
 fn has_one_version_per_step(plan: &Plan) -> bool {
     matches!(plan.mode, Mode::Sync { .. }) && plan.cluster.membership == Membership::Fixed
 }
 
 impl PullChecker {
-    /// Handles a restore: no pull waits any more, and no worker takes part yet.
+    /// Handles a restore, after which there are no parked pulls and no members.
     fn handle_restore(&mut self, lineage: Lineage, image: Option<&RecordedImage>, from: RestoreSource) {
         let state = image.map(|image| &image.state);
         let done = std::mem::take(&mut self.done);
@@ -157,7 +159,7 @@ impl PullChecker {
         session: SessionId,
         answer: &ShardAnswer,
     ) {
-        // Observers are checked elsewhere.
+        // The `snapshots` module checks answers to observers.
         let Some(worker) = history.worker_of(session) else { return };
         match answer {
             ShardAnswer::Held(sequence) => {
@@ -192,7 +194,7 @@ impl PullChecker {
         }
     }
 
-    /// Checks that the mode allows these values.
+    /// Checks that the mode allows this step, version and list of clients as the answer to a pull.
     fn check_sent_parameters(
         &self,
         plan: &Plan,
@@ -286,7 +288,7 @@ impl PullChecker {
                 _ if self.is_finished(plan) => false,
                 Mode::Sync { .. } => step.0 > self.open_step,
                 Mode::Async { .. } | Mode::Ssp { staleness: None, .. } | Mode::Fedasync { .. } => false,
-                // This is checked elsewhere.
+                // `assert_staleness_bound` checks these waits.
                 Mode::Ssp { .. } => true,
                 Mode::Softsync { buffer, stale: StaleGradientPolicy::Kept, .. }
                 | Mode::Fedbuff { buffer, .. } => held_of(worker) >= *buffer as usize,

@@ -1,6 +1,6 @@
-//! Checks the snapshots that one shard keeps for observers.
+//! Checks the snapshots that one shard retains for observers.
 //!
-//! These are the first version at each evaluation point, within the limits.
+//! A shard must retain the first version that reaches each evaluation point, up to its retention limits.
 
 use std::collections::BTreeMap;
 
@@ -12,13 +12,13 @@ use windlass_ps_core::shard::{SNAPSHOT_WAITERS_MAX, SNAPSHOTS_MAX};
 
 use crate::cluster::{History, HistoryEntry, RestoreSource, ShardAnswer};
 
-/// Verifies one shard, and counts the answers.
+/// Verifies one shard's answers to snapshot requests, and returns their number.
 ///
 /// # Panics
-/// With a sentence, if something does not hold.
+/// If an observer gets the wrong answer or waits needlessly, or if too many observers wait.
 pub(super) fn verify(plan: &Plan, shard: usize, history: &History) -> u64 {
     let interval = plan.training.evaluate_every;
-    // The models here are so small that as many points are kept as the limit allows.
+    // The simulated models are so small that the shard always retains up to `SNAPSHOTS_MAX` points.
     let mut retained_points: BTreeMap<u64, Version> = BTreeMap::from([(0, Version(0))]);
     let (mut standby_points, mut current_version) = (BTreeMap::new(), Version(0));
     let mut next = 1;
@@ -40,10 +40,11 @@ pub(super) fn verify(plan: &Plan, shard: usize, history: &History) -> u64 {
                 let point = plan.goal().position(open, examples) / interval;
                 standby_points = BTreeMap::from([(point, current_version)]);
             }
-            // A copy has the snapshots since it was begun.
+            // A replica has only the snapshots that were taken since it was created.
             HistoryEntry::Restored { from: RestoreSource::Primary | RestoreSource::Standby, .. } => {
                 if matches!(entry, HistoryEntry::Restored { from: RestoreSource::Standby, .. }) {
-                    // The copy has closed a round whose event its primary did not end.
+                    // The standby may have closed a round in an event that its primary did not finish
+                    // handling.
                     let open = if matches!(plan.mode, Mode::Sync { .. }) {
                         Step(current_version.0)
                     } else {
@@ -73,7 +74,7 @@ pub(super) fn verify(plan: &Plan, shard: usize, history: &History) -> u64 {
             }
             HistoryEntry::Record(record) => {
                 examples = examples.max(record.examples_applied);
-                // One event may make several versions, if pushes had been set aside.
+                // One event may produce several versions if pushes were deferred.
                 if let (Outcome::Applied { version, .. }, false) = (record.outcome, is_finished) {
                     let open =
                         if matches!(plan.mode, Mode::Sync { .. }) { Step(version.0) } else { Step(closed) };

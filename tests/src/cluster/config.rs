@@ -1,4 +1,4 @@
-//! Describes a simulated run in one line that replays it.
+//! The configuration of a simulated run, which is sufficient to reproduce it.
 
 use windlass_common::codec::Codec;
 use windlass_common::ids::{ClientId, WorkerId};
@@ -12,62 +12,65 @@ use windlass_common::schedule::{Schedule, ScheduleShape};
 use super::links::LinkSpeeds;
 use crate::problem::Problem;
 
-/// Seconds that a lost worker is waited for.
+/// How long the run waits for a lost worker to rejoin, in seconds.
 pub const REJOIN_TIMEOUT_S: u64 = 600;
-/// Seconds that step 0 waits for everyone.
+/// How long the run waits for all processes to join before step 0, in seconds.
 pub const JOIN_TIMEOUT_S: u64 = 600;
 
-/// A simulated run.
+/// The configuration of a simulated run.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// Decides in which order messages arrive, and everything else that is left to chance.
+    /// The random seed, which determines the order of message delivery and the simulator's other random
+    /// choices.
     pub seed: u64,
-    /// The mode of training.
+    /// The training mode.
     pub mode: Mode,
-    /// Workers.
+    /// The number of workers.
     pub workers: u32,
-    /// Number of clients; `None` is one for each worker.
+    /// The number of clients, or `None` for one per worker.
     pub clients: Option<u32>,
-    /// The chance of a client to drop out of a round.
+    /// The probability that a client drops out of a round.
     pub dropout: f64,
-    /// Server processes, each with one shard.
+    /// The number of server processes, each with one shard.
     pub shards: u32,
     /// The codecs of pushes and pulls.
     pub codecs: Codecs,
     /// The optimizer of the shards.
     pub optimizer: Optimizer,
-    /// The learning rate.
+    /// The learning rate schedule.
     pub schedule: Schedule,
-    /// Examples at which the training ends.
+    /// The number of examples after which training ends.
     pub target_examples: u64,
-    /// How the links share the deliveries.
+    /// The relative speeds at which the links deliver messages.
     pub link_speeds: LinkSpeeds,
-    /// Workers that join, pull for step 0 and are never heard of again.
+    /// The workers that join, pull for step 0, and then hang.
     pub silent_workers: Vec<WorkerId>,
-    /// Workers that die.
+    /// The worker crashes to inject.
     pub kills: Vec<WorkerFault>,
-    /// Workers that lose every connection and join again with the values and gradients that they have.
+    /// The disconnections to inject. The worker loses every connection, and rejoins with its parameters and
+    /// gradients intact.
     pub disconnects: Vec<WorkerFault>,
 }
 
-/// The death of a worker, or the loss of its connections.
+/// A scheduled crash or disconnection of a worker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WorkerFault {
-    /// The worker.
+    /// The affected worker.
     pub worker: WorkerId,
-    /// The number of deliveries after which it happens.
+    /// The number of message deliveries after which the fault occurs.
     pub at_delivery: u64,
-    /// The number of further deliveries after which it is started again, or when nothing else can happen;
-    /// `None` is never.
+    /// The number of further deliveries until the worker restarts, or `None` if it never does. An idle
+    /// simulation skips ahead to the restart.
     pub restart_after_deliveries: Option<u64>,
 }
 
-/// The local work of a client with this learning rate. The problem says how many steps it takes.
+/// Returns a client's local training settings with this learning rate. The `Problem` determines the number of
+/// local steps.
 pub fn local_work(rate: f64) -> LocalWork {
     LocalWork { rate, ..LocalWork::default() }
 }
 
-/// Rounds that wait for all clients that they ask, each with the same chance.
+/// Returns federated averaging settings that sample clients uniformly and wait for every selected client.
 pub fn fedavg(rounds: u64, cohort: u32, rate: f64) -> Fedavg {
     Fedavg {
         rounds,
@@ -82,18 +85,18 @@ pub fn fedavg(rounds: u64, cohort: u32, rate: f64) -> Fedavg {
     }
 }
 
-/// A rate that never changes.
+/// Returns a schedule with a constant learning rate.
 pub fn constant_schedule(rate: f64) -> Schedule {
     Schedule { rate, warm_up: 0.0, shape: ScheduleShape::Constant }
 }
 
-/// One of each kind of codec that parameters can be pulled in.
+/// Returns one pull codec of each kind.
 pub fn pull_codecs() -> [Codec; 6] {
     ["f32", "bf16", "f16", "int8", "topk:2%", "int4"].map(|name| name.parse().expect("the codec exists"))
 }
 
 impl Config {
-    /// A run with plain SGD at a constant rate of 0.1 on one shard.
+    /// Creates a run with one shard and plain SGD at a constant learning rate of 0.1.
     pub fn new(seed: u64, mode: Mode, workers: u32, target_examples: u64) -> Self {
         Self {
             seed,
@@ -113,7 +116,8 @@ impl Config {
         }
     }
 
-    /// Rounds of federated averaging over this many clients, whose mean is added as it is.
+    /// Creates a federated averaging run with a server learning rate of 1, so that the mean client update is
+    /// applied unscaled.
     pub fn federated(seed: u64, fedavg: Fedavg, workers: u32, clients: u32) -> Self {
         Self {
             clients: Some(clients),
@@ -122,10 +126,10 @@ impl Config {
         }
     }
 
-    /// The plan of this run.
+    /// Builds the plan for this run.
     ///
     /// # Panics
-    /// If the plan is not possible: then the test is wrong.
+    /// If the plan is invalid, which indicates a bug in the test.
     pub fn plan(&self, problem: &dyn Problem) -> Plan {
         let clients = self.clients.unwrap_or(self.workers);
         let plan = Plan {
@@ -134,7 +138,7 @@ impl Config {
             study: None,
             topology: Default::default(),
             name: "simulated".into(),
-            // The initial values are the same whatever the order of delivery.
+            // A fixed seed keeps the initial parameters independent of the delivery order.
             seed: 1,
             mode: self.mode.clone(),
             cluster: Cluster {
@@ -146,7 +150,7 @@ impl Config {
                 membership: Membership::Fixed,
                 join_deadline_s: JOIN_TIMEOUT_S,
                 rejoin_deadline_s: REJOIN_TIMEOUT_S,
-                // There are no heartbeats here.
+                // The lease is long because this simulator sends no heartbeats.
                 lease_s: 3600,
                 stall_deadline_s: 86_400,
             },

@@ -1,4 +1,7 @@
-//! Drives one worker's core: holds its values, computes its gradients and forms its messages.
+//! Simulates a worker process around the real worker core.
+//!
+//! A `Driver` stores the parameters, computes and encodes gradients, and turns the core's effects into
+//! `DriverRequest`s for the simulator. It records every push as a `RecordedPush` for the checkers.
 
 mod computing;
 mod rows;
@@ -30,85 +33,84 @@ pub use rows::PushedRows;
 pub struct RecordedPush {
     /// The whole gradient, in layout order.
     pub computed: Vec<f32>,
-    /// The same with the residual of earlier pushes, which is what was encoded.
+    /// The codec's input: the gradient plus the residual of earlier pushes.
     pub with_residual: Vec<f32>,
     /// The gradient as the shards decode it.
     pub decoded: Vec<f32>,
     /// The gradients for the embedding tables.
     pub rows: Vec<PushedRows>,
-    /// For each shard the version that it was computed on.
+    /// The parameter version of each shard that the gradient was computed on.
     pub base_versions: Vec<Version>,
-    /// The client whose data it was computed on, and its weight.
+    /// The client whose data the gradient was computed on, and its weight.
     pub work: Work,
-    /// The step it is for.
+    /// The step that the gradient belongs to.
     pub step: Step,
-    /// The number of the worker's process that computed it.
+    /// The number of the worker process that computed the gradient.
     pub process: u32,
 }
 
-/// Every gradient of a run, by worker, incarnation and number.
+/// Every pushed gradient of a run, by worker, incarnation and sequence number.
 pub type RecordedPushes = BTreeMap<(WorkerId, Incarnation, Sequence), RecordedPush>;
 
-/// Something that a driver asks for.
+/// An action that a simulated worker asks the simulator to perform.
 #[derive(Debug)]
 pub(crate) enum DriverRequest {
     /// Send a request to a shard.
     Send(ShardId, Request<PushContents>),
-    /// Ask a shard for rows.
+    /// Request embedding rows from a shard.
     Lookup(ShardId, ScriptRequest),
     /// Send a shard a part of the residuals for a checkpoint.
     SendResiduals(ShardId, ResidualsMessage),
     /// Let the worker compute for a while, and then call [`Driver::compute`].
     Compute,
-    /// Note that a gradient is thrown away: it was computed ahead, or before its worker rejoined.
+    /// Record that a gradient was discarded, because it was computed ahead or before its worker rejoined.
     GradientDiscarded,
-    /// Tell the coordinator that a client has dropped out of a round.
+    /// Notify the coordinator that a client has dropped out of a round.
     ClientDropped(ClientId, Step),
-    /// Tell the coordinator that the worker has done its part.
+    /// Notify the coordinator that the worker has finished training.
     Done,
-    /// Tell the coordinator that the worker leaves.
+    /// Notify the coordinator that the worker is leaving.
     Leave {
-        /// Steps computed.
+        /// The number of steps that the worker computed.
         steps: u64,
     },
-    /// End the run for all, and go.
+    /// Abort the whole run, and exit.
     Abort {
-        /// Why.
         reason: String,
     },
 }
 
-/// The phase of a worker's life.
+/// The lifecycle state of a simulated worker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum DriverState {
     Joining,
     Training,
-    /// The worker has been told that there is nothing more to do.
+    /// The worker has been notified that no work remains.
     Done,
-    /// Its training has diverged.
+    /// The worker's loss or update is no longer finite.
     Diverged,
-    /// The worker has been told that a later incarnation has succeeded it. If a dead process's request to
-    /// join arrives after that of the living one, the coordinator cannot know better, and the launcher has to
-    /// start the worker again.
+    /// The worker has learned that a later incarnation replaced it. If a dead process's join request arrives
+    /// after that of the live process, the coordinator cannot distinguish them, and the launcher must restart
+    /// the worker.
     Superseded,
 }
 
-/// Stands for a value that has not come. No arithmetic makes these bits, so that a training that diverges has
-/// another NaN.
+/// A NaN that marks a parameter as not yet received. No arithmetic produces this bit pattern, so it differs
+/// from the NaN of a diverged run.
 const MISSING_PARAMETER: f32 = f32::from_bits(0x7fc0_0bad);
 
-/// What a worker computes for a push.
+/// The kind of update that a worker computes for each push.
 #[derive(Clone, Debug)]
 enum ComputeMode {
-    /// The gradient of a batch of its own data.
+    /// The gradient of a batch of the worker's own data.
     Batch,
-    /// The pseudo-gradients of the clients that it is told to train, one push after the other.
+    /// The pseudo-gradient of each client assigned to the worker in a round, with one push per client.
     Rounds { seed: u64, learning_rate: f32, dropout: f64 },
-    /// The pseudo-gradient of any one of its own clients.
+    /// The pseudo-gradient of a randomly chosen client that the worker hosts.
     RandomClient { seed: u64, learning_rate: f32, hosted_clients: Vec<ClientId> },
 }
 
-/// A process of a worker, with its core.
+/// A simulated worker process, which wraps the worker core.
 #[derive(Debug)]
 pub(crate) struct Driver {
     id: WorkerId,
@@ -120,25 +122,25 @@ pub(crate) struct Driver {
     plan: Plan,
     layout: Layout,
     placement: Placement,
-    /// For each buffer the values, and their version on each shard as the shard named it.
+    /// The two parameter buffers. For each buffer, `versions` holds the version that each shard reported.
     parameters: [Vec<f32>; 2],
     versions: [Vec<Version>; 2],
     in_flight: u32,
     /// The gradient that is being computed.
     computing: Option<PendingGradient>,
-    /// The gradient that has been computed and not pushed. Its values are in `next_gradient`.
+    /// The gradient that has been computed but not yet pushed. Its elements are in `next_gradient`.
     computed: Option<UnsentGradient>,
     next_gradient: Vec<f32>,
-    /// The last pushed gradient, and what the shards decode of it.
+    /// The last pushed gradient. `decoded_gradient` is the same gradient as the shards decode it.
     gradient: Vec<f32>,
     decoded_gradient: Vec<f32>,
     lookup: Option<PendingLookup>,
-    /// The row gradients of the last lookup, and each shard's part of them.
+    /// The row gradients for the last lookup. `routed_rows` holds each shard's part of them.
     rows: Vec<PushedRows>,
     routed_rows: Vec<Vec<RowGradients>>,
     codecs: Codecs,
     encoder: Encoder,
-    /// The encoded slices; empty if the payload is the values.
+    /// The encoded payload for each shard. It is empty if the gradient is sent as raw floats.
     payloads: Vec<Vec<u8>>,
     /// Whether shards decode pushes while they apply them.
     shards_decode_lazily: bool,
@@ -146,12 +148,12 @@ pub(crate) struct Driver {
     /// Clients that are yet to be trained in this round.
     remaining_clients: VecDeque<ClientId>,
     steps: u64,
-    /// After how many steps the worker is done and waits for the result, if the training is not over before;
-    /// `None` if it does not care for the result.
+    /// The number of steps after which the worker stops and waits for the final parameters, unless training
+    /// ends earlier. `None` if the worker does not need the final parameters.
     step_limit: Option<u64>,
     /// The step that was pushed last.
     last_pushed_step: Option<Step>,
-    /// The sessions at which shards answer this incarnation, one per shard.
+    /// This incarnation's session with each shard.
     sessions: Vec<SessionId>,
     is_silent: bool,
     pub(crate) state: DriverState,
@@ -221,17 +223,17 @@ impl Driver {
         }
     }
 
-    /// The same worker, which is done after so many steps at most and waits for the result.
+    /// Makes the worker stop after at most `step_limit` steps and wait for the final parameters.
     pub(crate) fn with_step_limit(self, step_limit: Option<u64>) -> Self {
         Self { step_limit, ..self }
     }
 
-    /// The same worker with new connections.
+    /// Gives the worker new sessions, so that it rejoins with its state intact.
     pub(crate) fn reconnect(self, sessions: Vec<SessionId>) -> Self {
         Self { sessions, state: DriverState::Joining, ..self }
     }
 
-    /// Handles a message of the coordinator.
+    /// Handles a message from the coordinator.
     pub(crate) fn handle_control(
         &mut self,
         body: Body,
@@ -253,7 +255,7 @@ impl Driver {
         }
     }
 
-    /// Handles the admission by the coordinator.
+    /// Handles the worker's admission by the coordinator.
     pub(crate) fn handle_welcome(
         &mut self,
         (next, from_replicas): (ResumePoint, bool),
@@ -282,7 +284,8 @@ impl Driver {
         self.drain_effects(effects, gradients, requests);
     }
 
-    /// A worker that was cut off may send a push again, in its new incarnation and with its old number.
+    /// Records a push that a reconnected worker resends with its new incarnation and the original sequence
+    /// number.
     fn record_resent_push(&self, before: Incarnation, effects: &[Effect], gradients: &mut RecordedPushes) {
         let resent = effects.iter().find_map(|effect| match effect {
             Effect::Send { push: Some(push), .. } => Some(push.sequence),
@@ -294,7 +297,7 @@ impl Driver {
         }
     }
 
-    /// Handles an answer of a shard.
+    /// Handles a reply from a shard.
     pub(crate) fn handle_reply(
         &mut self,
         shard: ShardId,
@@ -348,7 +351,7 @@ impl Driver {
         self.drain_effects(effects, gradients, requests);
     }
 
-    /// Carries out the core's effects, and those that follow from them.
+    /// Executes the core's effects, and any further effects that they cause.
     fn drain_effects(
         &mut self,
         mut effects: Vec<Effect>,
@@ -370,7 +373,7 @@ impl Driver {
                         if matches!(self.compute_mode, ComputeMode::Rounds { .. }) =>
                     {
                         if taken == PushResult::Unused {
-                            // The round is closed, or has to begin anew.
+                            // The round has closed, or must restart.
                             self.remaining_clients.clear();
                         }
                         self.compute_or_pull(&mut effects, requests);
@@ -381,7 +384,8 @@ impl Driver {
         }
     }
 
-    /// Whether it has made as many steps as it is to. The last one has to be made again if it came to nothing.
+    /// Returns whether the worker has completed its step limit. If its last push was discarded, that step
+    /// must be repeated first.
     fn has_reached_step_limit(&self, next: Step) -> bool {
         let has_made_all = self.step_limit.is_some_and(|part| self.steps >= part);
         !matches!(self.compute_mode, ComputeMode::Rounds { .. })
@@ -397,14 +401,15 @@ impl Driver {
         effects.into_iter().for_each(|effect| self.execute_effect(effect, requests));
     }
 
-    /// The place of a slice in the values.
+    /// Returns a slice's range of the buffer that receives parameters.
     fn slice_mut(&mut self, part: PayloadSlice) -> &mut [f32] {
         let slice = self.placement.slices()[part.slice as usize];
         let start = self.layout.range(slice.variable).start + slice.start as usize;
         &mut self.parameters[self.core.incoming_buffer()][start..start + part.elements as usize]
     }
 
-    /// Stores the values of a slice, and checks that the worker has those that would not be sent.
+    /// Stores a slice's parameters, and checks that the worker already had the ranges that would be omitted
+    /// as unchanged.
     fn receive_parameters(&mut self, part: PayloadSlice, sent: &WireSlice, have: Option<Version>) {
         let codec = self.codecs.pull;
         let destination = self.slice_mut(part);
@@ -425,7 +430,7 @@ impl Driver {
         }
     }
 
-    /// Stores a reference, or applies patches to the present one.
+    /// Stores a full reference, or applies patches to the current one.
     fn receive_patches(&mut self, patch: Patch, part: PayloadSlice, sent: PulledSlice<'_>) {
         let destination = self.slice_mut(part);
         match sent {
@@ -578,32 +583,32 @@ impl Driver {
         (parts, floats)
     }
 
-    /// Whether this shard owes the worker an answer.
+    /// Returns whether the worker is waiting for a reply from this shard.
     pub(crate) fn awaits(&self, shard: usize) -> bool {
         self.core.awaits(shard) || self.lookup.as_ref().is_some_and(|lookup| lookup.awaits(shard))
     }
 
-    /// Whether any shard owes the worker an answer.
+    /// Returns whether the worker is waiting for a reply from any shard.
     pub(crate) fn is_busy(&self) -> bool {
         self.core.is_busy() || self.is_looking_up()
     }
 
-    /// The lineage that the worker takes part in.
+    /// Returns the worker's current lineage.
     pub(crate) fn lineage(&self) -> Lineage {
         self.lineage
     }
 
-    /// The present step of the worker.
+    /// Returns the worker's current step.
     pub(crate) fn step(&self) -> Step {
         self.core.step()
     }
 
-    /// Pushes computed.
+    /// Returns the number of gradients that the worker has pushed.
     pub(crate) fn steps(&self) -> u64 {
         self.steps
     }
 
-    /// The shards that owe the worker an answer, in words.
+    /// Describes the worker's state, including the shards that it is waiting for.
     pub(crate) fn describe_wait(&self) -> String {
         match self.state {
             DriverState::Joining => "is not welcomed by the coordinator".into(),

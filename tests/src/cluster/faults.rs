@@ -1,4 +1,4 @@
-//! Injects the faults of a simulated run, and notices when nothing can go on.
+//! Injects faults into a simulated run, and detects deadlocks.
 
 use std::fmt::Write as _;
 
@@ -28,14 +28,14 @@ impl Cluster<'_> {
             }
         }
         for (_, worker) in self.restarts.extract_if(.., |(at, _)| *at <= deliveries).collect::<Vec<_>>() {
-            // Two deaths in a row may ask for the start twice.
+            // Two consecutive faults may schedule two restarts of the same worker.
             if self.worker_slots[&worker].driver.is_none() {
                 self.start_worker(worker);
             }
         }
     }
 
-    /// Kills a worker, unless it has nothing more to do.
+    /// Kills a worker, unless it has already finished.
     pub(super) fn kill(&mut self, worker: WorkerId) {
         let Some(slot) = self.worker_slots.get_mut(&worker) else { return };
         if slot.driver.take_if(|driver| driver.state != DriverState::Done).is_some() {
@@ -44,7 +44,7 @@ impl Cluster<'_> {
         }
     }
 
-    /// Cuts every connection of a worker at work. The worker keeps its state.
+    /// Closes every connection of a worker that is training. The worker keeps its state.
     fn disconnect(&mut self, worker: WorkerId) {
         let Some(slot) = self.worker_slots.get_mut(&worker) else { return };
         let is_silent = self.config.silent_workers.contains(&worker);
@@ -56,7 +56,7 @@ impl Cluster<'_> {
         }
     }
 
-    /// Cuts the links of a worker. A part of what it has sent still arrives, and nothing reaches it any more.
+    /// Closes a worker's links. Some messages that it already sent still arrive, but it receives no more.
     fn close_links(&mut self, worker: WorkerId) {
         let slot = &self.worker_slots[&worker];
         let (node, control) = (Node::Worker(worker, slot.process_number), slot.session);
@@ -80,7 +80,8 @@ impl Cluster<'_> {
         }
     }
 
-    /// Nothing is under way: the next planned event happens, or time passes until a deadline.
+    /// Advances the simulation to the next scheduled restart, round deadline or timeout when no messages are
+    /// in flight.
     pub(super) fn advance_when_idle(&mut self) {
         let restart = self.restarts.iter().map(|(at, _)| (*at).max(self.deliveries)).min();
         let restart = restart.map(|at| (at, Time(self.now.0 + (at - self.deliveries) * DELIVERY_TIME_US)));
@@ -105,7 +106,7 @@ impl Cluster<'_> {
         let silent: Vec<WorkerId> =
             self.config.silent_workers.iter().copied().filter(|w| !done(&self.worker_slots[w])).collect();
         if others_done && !silent.is_empty() {
-            // The launcher ends a process that hangs.
+            // The launcher would kill a hung process.
             silent.into_iter().for_each(|worker| self.kill(worker));
             return;
         }

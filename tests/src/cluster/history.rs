@@ -1,4 +1,8 @@
-//! Records what one shard was asked and did, in order, and fails on what no history may contain.
+//! Records one shard's inputs and outputs in order, for the checkers.
+//!
+//! A `History` is a list of `HistoryEntry` items. Recording panics immediately if a push is settled twice or
+//! acknowledged with the wrong outcome. On recovery, the history is truncated to match the checkpoint or
+//! replica that the shard resumes from.
 
 use std::collections::BTreeMap;
 
@@ -12,134 +16,134 @@ use windlass_ps_core::{SessionId, Time};
 use super::recorded_image::RecordedImage;
 use crate::tables::TableContents;
 
-/// Answers to this session go nowhere.
+/// A placeholder session whose replies are discarded.
 const NO_SESSION: SessionId = SessionId(u64::MAX);
 
-/// Something that a shard was asked or did.
+/// One recorded input or output of a shard.
 #[derive(Clone, Debug, PartialEq)]
 pub enum HistoryEntry {
-    /// A request has arrived. The entries up to [`HistoryEntry::Handled`] follow from it.
+    /// A request arrived. It caused the entries up to the next [`HistoryEntry::Handled`].
     Request(RecordedRequest),
-    /// The coordinator has given an order other than `Membership`.
+    /// The coordinator sent a command other than `Membership`.
     Order(ShardCommand),
     /// The set of workers has changed.
     MembershipChanged {
         /// Workers that are new, or have a new incarnation.
         joined: Vec<Member>,
-        /// Workers that take part no more.
+        /// Workers that are no longer members.
         departed: Vec<WorkerId>,
     },
-    /// An observer asks for the values at an evaluation point.
+    /// An observer requested the parameters at an evaluation point.
     SnapshotRequest {
-        /// Where the answer goes.
+        /// The session to reply to.
         session: SessionId,
-        /// The number of the point.
+        /// The index of the evaluation point.
         point: u64,
     },
-    /// A stream has ended, and nothing is answered there any more.
+    /// A session's stream has ended, so it receives no more replies.
     SessionClosed(SessionId),
     /// A push has been settled.
     Record(SettledPushRecord),
-    /// The shard has sent an answer.
+    /// The shard sent a reply.
     Answer {
-        /// The session that it goes to.
+        /// The session that the reply was sent to.
         session: SessionId,
-        /// The answer.
+        /// A summary of the reply.
         answer: ShardAnswer,
     },
-    /// The state of the shard when it took its part of a checkpoint that is complete by now.
+    /// The shard's state when it took its part of a checkpoint that has since been completed.
     Image(Box<RecordedImage>),
-    /// These workers joined again after the cut at which this history ends, and before the checkpoint had their
-    /// residuals.
+    /// These workers rejoined after the checkpoint cut at which the history was truncated, but before their
+    /// residuals were collected.
     RejoinedAfterCut(Vec<WorkerId>),
     /// The shard has taken its part of this checkpoint.
     CheckpointTaken(u64),
     /// An entry of the replication log was sent to the standby.
     Replicated {
-        /// Its number in this lineage.
+        /// The log entry's number within this lineage.
         number: u64,
-        /// Whether it has the whole state of the shard, so that a copy begins with it.
+        /// Whether the log entry contains the shard's full state, which initializes a replica.
         is_full_state: bool,
     },
     /// The shard begins a new lineage.
     Restored {
         /// The new lineage.
         lineage: Lineage,
-        /// The state that it begins with, from the checkpoint that is named in it or from a copy; `None` for
-        /// the initial values.
+        /// The restored state, from a checkpoint or a replica, or `None` for the initial parameters. The
+        /// image identifies its checkpoint.
         image: Option<Box<RecordedImage>>,
-        /// The source of that state.
+        /// The source of the restored state.
         from: RestoreSource,
     },
     /// An event has been handled in full.
     Handled {
-        /// The time of the event, by the clock of the shard.
+        /// The time of the event on the shard's clock.
         at: Time,
-        /// The newest version after it.
+        /// The shard's latest version after the event.
         latest: Version,
     },
 }
 
-/// The source of the state that a shard begins with.
+/// The source of the state that a shard is restored from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RestoreSource {
-    /// A checkpoint, or its initial values.
+    /// A checkpoint, or the initial parameters.
     Checkpoint,
-    /// The primary's copy.
+    /// The state of the surviving primary.
     Primary,
-    /// The standby's copy.
+    /// The replica of a promoted standby.
     Standby,
 }
 
-/// A worker's request.
+/// A summary of a worker's request to a shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RecordedRequest {
-    /// Where the answer goes.
+    /// The session to reply to.
     pub session: SessionId,
-    /// The lineage that it names.
+    /// The lineage that the request specifies.
     pub lineage: Lineage,
-    /// The worker.
+    /// The worker that sent the request.
     pub worker: WorkerId,
-    /// Its incarnation.
+    /// The sending worker's incarnation.
     pub incarnation: Incarnation,
-    /// The push: its number, its step and its client.
+    /// The sequence number, step and client of the push, if the request has one.
     pub push: Option<(Sequence, Step, ClientId)>,
-    /// The step that values are wanted for.
+    /// The step that parameters are requested for, if the request has a pull.
     pub pull: Option<Step>,
 }
 
-/// An answer of a shard.
+/// A summary of a shard's reply, without its payload.
 #[derive(Clone, Debug, PartialEq)]
 pub enum ShardAnswer {
-    /// A push is held.
+    /// The push was received, and is waiting for the rest of its cohort.
     Held(Sequence),
-    /// A push is settled.
+    /// The push has a final outcome.
     Settled(Sequence, Outcome),
-    /// Values.
+    /// The shard sent parameters.
     Parameters {
-        /// The step they are for.
+        /// The step that the parameters are for.
         step: Step,
-        /// Their version.
+        /// The version of the parameters.
         version: Version,
-        /// The clients that the worker is to train.
+        /// The clients that the worker should train.
         clients: Vec<ClientId>,
     },
-    /// There is nothing more to do.
+    /// Training has finished for this worker.
     Finished,
-    /// A pull is parked.
+    /// The pull for this step cannot be answered yet.
     Waiting(Step),
-    /// The request had no effect.
+    /// The request was rejected and had no effect.
     Rejected,
-    /// There is no such snapshot. The next one that there is.
+    /// The requested snapshot is unavailable. Contains the next evaluation point that has a snapshot, if any.
     NoSnapshot(Option<u64>),
     /// The evaluation point has not been reached.
     NotReached,
 }
 
-/// A shard's answer to a lookup.
+/// An embedding lookup, with the rows that the shard returned.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct RecordedLookup {
-    /// The version that the rows must be of.
+    /// The shard version that the rows must match.
     pub(crate) version: Version,
     pub(crate) request: RowRequest,
     pub(crate) rows: Vec<f32>,
@@ -154,14 +158,14 @@ pub struct History {
     pub(crate) final_tables: Option<(Version, Vec<TableContents>)>,
     lineage: Lineage,
     entries: Vec<HistoryEntry>,
-    /// Entries of the replication log that were sent in this lineage.
+    /// The number of replication log entries sent in this lineage.
     replicated_count: u64,
     outcomes: BTreeMap<(WorkerId, Sequence), Outcome>,
-    /// The workers that take part, and their incarnations.
+    /// The current members and their incarnations.
     members: BTreeMap<WorkerId, Incarnation>,
     /// The worker of each session.
     sessions: BTreeMap<SessionId, WorkerId>,
-    /// For each checkpoint that is not complete, the place of the shard's part in the entries.
+    /// For each incomplete checkpoint, the index in `entries` at which the shard took its part.
     pending_cut_indices: BTreeMap<u64, usize>,
     /// For each complete checkpoint, the workers that joined while its residuals were collected.
     rejoined: BTreeMap<(Lineage, u64), Vec<WorkerId>>,
@@ -199,15 +203,16 @@ impl History {
         }
     }
 
-    /// Records the effects of the event. An acknowledgement must follow the record of its outcome.
+    /// Records the effects of an event. A push's outcome must be recorded before it is acknowledged.
     ///
     /// # Panics
-    /// If a push is settled twice, or acknowledged otherwise than it was settled.
+    /// If a push is settled twice, or acknowledged with an outcome that differs from its record.
     pub(crate) fn end_event(&mut self, at: Time, effects: &[Effect], latest: Version) {
         for effect in effects {
             match effect {
                 Effect::Record(record) => self.settle(record),
-                // These pushes were held before the lineage, and their sessions are gone.
+                // These replies are for pushes that were held in an earlier lineage, whose sessions no longer
+                // exist.
                 Effect::Reply { session, .. } if *session == NO_SESSION => {}
                 Effect::Reply {
                     reply: Reply::CollectResiduals { .. } | Reply::RestoreResidual { .. },
@@ -253,10 +258,11 @@ impl History {
         self.entries.push(HistoryEntry::Handled { at, latest });
     }
 
-    /// The history until the shard took its part of this checkpoint; empty if there is none.
+    /// Returns the history up to where the shard took its part of `checkpoint`, or an empty history for
+    /// `None`.
     ///
     /// # Panics
-    /// If the shard has taken no such part.
+    /// If the history does not contain that checkpoint.
     pub(crate) fn up_to_checkpoint(&self, checkpoint: Option<(Lineage, u64)>) -> Self {
         let Some(checkpoint) = checkpoint else { return Self::default() };
         let is_match = |entry: &HistoryEntry| matches!(entry, HistoryEntry::Image(image) if image.checkpoint == checkpoint);
@@ -268,8 +274,8 @@ impl History {
         history
     }
 
-    /// The shard is restored to its state at the end of this history. A held push is void if a later push of
-    /// its worker is settled, and otherwise counts as never taken.
+    /// Records that the shard was restored to its state at the end of this history. A held push becomes void
+    /// if a later push of its worker is settled, and is otherwise treated as never received.
     pub(crate) fn restore(&mut self, lineage: Lineage, image: Option<RecordedImage>) {
         let mut held = self.held_requests();
         let is_before = |request: &RecordedRequest, r: &SettledPushRecord| {
@@ -305,13 +311,13 @@ impl History {
         self.entries.push(HistoryEntry::Restored { lineage, image: image.map(Box::new), from });
     }
 
-    /// The shard goes on with a copy of its state at the end of this history.
+    /// Records that the shard resumed from a replica of its state at the end of this history.
     pub(crate) fn resume_from_replica(&mut self, image: RecordedImage, from: RestoreSource) {
         self.begin_lineage(image.checkpoint.0, Some(image), from);
     }
 
-    /// Records entries of the replication log that follow from no event: the whole state, or the mark that
-    /// the standby is complete.
+    /// Records replication log entries that no event caused: the full state, or the marker that the standby
+    /// has caught up.
     pub(crate) fn record_replication(&mut self, count: usize, is_full_state: bool) {
         for _ in 0..count {
             self.replicated_count += 1;
@@ -324,8 +330,8 @@ impl History {
         self.replicated_count
     }
 
-    /// The history of a copy that has applied this many entries of the replication log in this lineage;
-    /// `None` is all of it.
+    /// Returns the history of a replica that has applied `applied_count` replication log entries in this
+    /// lineage, or all of them for `None`.
     pub(crate) fn replica_history(&self, applied_count: Option<u64>) -> Self {
         let begins = self
             .entries
@@ -335,7 +341,7 @@ impl History {
         let is_next = |entry: &HistoryEntry| matches!((entry, applied_count), (HistoryEntry::Replicated { number, .. }, Some(applied_count)) if *number > applied_count);
         let next = self.entries[begins..].iter().position(is_next);
         let mut end = next.map_or(self.entries.len(), |next| begins + next);
-        // An event of which the copy has applied nothing is no part of its history.
+        // Exclude the last event if the replica has applied none of its changes.
         let begins = |entry: &HistoryEntry| {
             matches!(
                 entry,
@@ -369,7 +375,7 @@ impl History {
         history
     }
 
-    /// The requests whose pushes are held at the end.
+    /// Returns the requests whose pushes are still held at the end of the history.
     fn held_requests(&self) -> Vec<RecordedRequest> {
         let (mut asked, mut held) = (BTreeMap::new(), BTreeMap::new());
         for entry in &self.entries {
@@ -452,7 +458,7 @@ impl History {
         self.entries[..last.unwrap_or(0)].iter().any(is_this)
     }
 
-    /// The outcome of a push.
+    /// Returns the outcome of a push, if it has been settled.
     pub fn outcome(&self, worker: WorkerId, sequence: Sequence) -> Option<Outcome> {
         self.outcomes.get(&(worker, sequence)).copied()
     }

@@ -1,4 +1,4 @@
-//! Carries messages first-in first-out on each link, and lets a seed decide which link delivers next.
+//! In-memory links that deliver messages in FIFO order. A seed decides which link delivers next.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -10,20 +10,20 @@ use windlass_ps_core::{coordinator, shard};
 use super::push_contents::PushContents;
 use crate::sim::ReplicationMessage;
 
-/// A participant.
+/// A sender or receiver of messages in the in-memory cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Node {
     /// The coordinator.
     Coordinator,
-    /// A server as such, which only joins.
+    /// A server process, as opposed to its shards. Its only action is to join the run.
     Server(ServerId),
     /// A shard.
     Shard(ShardId),
-    /// A worker, with the number of its process.
+    /// A worker and its process number, which increases with each restart or reconnection.
     Worker(WorkerId, u32),
 }
 
-/// One direction of one connection. A worker that is started again has connections of its own.
+/// One direction of one connection. A restarted worker gets new connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Link {
     /// The sender.
@@ -35,13 +35,14 @@ pub struct Link {
 /// A message on a link.
 #[derive(Debug)]
 pub(crate) enum Message {
-    /// To the coordinator.
+    /// An event for the coordinator.
     Coordinator(coordinator::Event),
-    /// To a shard.
+    /// An event for a shard.
     Shard(shard::Event<PushContents>),
-    /// From the coordinator to a worker, with the incarnation it has issued, in its lineage.
+    /// A control message from the coordinator, with the incarnation issued to the receiving worker and the
+    /// coordinator's lineage.
     Control(Body, Incarnation, Lineage),
-    /// From a shard to a worker.
+    /// A reply from a shard to a worker.
     Reply(shard::Reply),
     /// An entry of the replication log, from a primary to its standby.
     Replicate(Box<ReplicationMessage>),
@@ -49,12 +50,12 @@ pub(crate) enum Message {
     ReplicationAck(u64),
 }
 
-/// How the links share the deliveries.
+/// The relative speeds of the links, modeled as each link's probability of delivering next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LinkSpeeds {
-    /// Each link that has a message is as likely as any other.
+    /// All links with a pending message are equally likely to deliver next.
     Uniform,
-    /// Some links are up to 64 times as likely as others, the same ones throughout.
+    /// Some links are up to 64 times as likely to deliver as others. The weights are fixed for the whole run.
     Skewed,
 }
 
@@ -64,7 +65,7 @@ struct LinkQueue {
     messages: VecDeque<Message>,
 }
 
-/// All links, with the messages under way.
+/// All links and their in-flight messages.
 #[derive(Debug)]
 pub(super) struct Links {
     speeds: LinkSpeeds,
@@ -90,7 +91,7 @@ impl Links {
         queue.messages.push_back(message);
     }
 
-    /// Takes the next message off a link that the seed chooses.
+    /// Removes and returns the next message of a link that is chosen at random from the seed.
     pub(super) fn deliver(&mut self) -> Option<(Link, Message)> {
         let waiting = || self.queues.iter().filter(|(_, q)| !q.messages.is_empty());
         let total: u64 = waiting().map(|(_, q)| q.weight).sum();
@@ -109,8 +110,8 @@ impl Links {
         Some((link, message))
     }
 
-    /// A process has died. Messages under way to it are gone. Of those that it had sent, the seed decides how
-    /// many get out on each link.
+    /// Disconnects a process that has died, and drops the messages in flight to it. On each outgoing link,
+    /// the seed decides how many of the messages that it already sent still arrive.
     pub(super) fn disconnect(&mut self, node: Node) {
         self.queues.retain(|link, _| link.to != node);
         for queue in self.queues.iter_mut().filter(|(link, _)| link.from == node).map(|(_, q)| q) {
@@ -119,7 +120,7 @@ impl Links {
         }
     }
 
-    /// The nodes that this node has a link to.
+    /// Returns the links on which `node` is the sender.
     pub(super) fn outgoing(&self, node: Node) -> Vec<Link> {
         self.queues.keys().filter(|link| link.from == node).copied().collect()
     }

@@ -1,7 +1,11 @@
-//! Runs a whole cluster in one thread: the real cores, messages in memory, virtual time, one seed.
+//! Runs a whole cluster deterministically in one thread, using the real cores, in-memory messages and virtual
+//! time.
 //!
-//! A [`Config`] describes a run, and [`run`] plays it to its end. Faults are injected here and nowhere in the
-//! cores: a new kind of fault is a field of [`Config`] and a branch between delivery and handling.
+//! A [`Config`] describes a run, and [`run`] simulates it to the end and returns a `Run` with the history of
+//! every shard. Each link delivers its messages in order, and a single seed decides how the links interleave.
+//!
+//! Faults are injected here and never in the cores. To add a kind of fault, add a field to [`Config`] and a
+//! branch between the delivery of a message and its handling.
 
 mod config;
 pub(crate) mod driver;
@@ -42,17 +46,19 @@ use crate::problem::Problem;
 use driver::{Driver, DriverRequest, DriverState};
 use links::{Links, Message};
 
-/// No run may take more deliveries than this.
+/// The maximum number of message deliveries in a run. A run that needs more is considered stuck.
 pub const DELIVERIES_MAX: u64 = 1_000_000;
-/// Each delivery takes this long.
+/// The virtual time that each delivery takes.
 const DELIVERY_TIME_US: u64 = 1000;
-/// The coordinator gets a tick after this many deliveries, and the shards after four times as many.
+/// The number of deliveries between coordinator ticks. The interval between shard ticks is four times as
+/// long.
 const DELIVERIES_PER_TICK: u64 = 250;
 
-/// Plays a run to its end.
+/// Simulates a run to its end.
 ///
 /// # Panics
-/// If the run cannot end, or does what no run may do. The message is preceded by the line that replays it.
+/// Panics if the run cannot end or violates an invariant. A line that shows how to replay the run is also
+/// printed.
 pub fn run(config: &Config, problem: &dyn Problem) -> Run {
     let _replay = ReplayHintGuard(config, problem);
     let mut cluster = Cluster::new(config, problem);
@@ -60,7 +66,7 @@ pub fn run(config: &Config, problem: &dyn Problem) -> Run {
     cluster.into_run()
 }
 
-/// Shows what was running when a test fails.
+/// Prints the seed, configuration and problem on a panic, so that the failed run can be replayed.
 struct ReplayHintGuard<'a>(&'a Config, &'a dyn Problem);
 
 impl Drop for ReplayHintGuard<'_> {
@@ -78,13 +84,13 @@ impl Drop for ReplayHintGuard<'_> {
     }
 }
 
-/// A worker's place in the cluster, whichever process it has.
+/// The cluster's state for one worker ID, across restarts of the worker's process.
 #[derive(Debug)]
 struct WorkerSlot {
     process_number: u32,
-    /// `None` while it is dead.
+    /// The running worker, or `None` while it is dead or disconnected.
     driver: Option<Driver>,
-    /// A worker that has lost its connections.
+    /// The state of a worker that has lost its connections, retained until it reconnects.
     disconnected_driver: Option<Driver>,
     session: SessionId,
 }
@@ -105,15 +111,15 @@ struct Cluster<'a> {
     coordinator: Coordinator,
     shards: Vec<Shard<PushContents>>,
     histories: Vec<History>,
-    /// Records that have not been reported to the coordinator.
+    /// Each shard's records that have not yet been reported to the coordinator.
     unreported: Vec<Vec<SettledPushRecord>>,
     worker_slots: BTreeMap<WorkerId, WorkerSlot>,
-    /// The link on which a session is answered.
+    /// The link that carries the replies of each session.
     sessions: BTreeMap<SessionId, Link>,
     next_session: u64,
     kills: Vec<WorkerFault>,
     disconnects: Vec<WorkerFault>,
-    /// When a dead worker is started again, or one that is cut off joins again.
+    /// The delivery counts at which dead workers restart and disconnected workers rejoin.
     restarts: Vec<(u64, WorkerId)>,
     gradients: RecordedPushes,
     opened_rounds: Vec<(Step, Vec<ClientTask>)>,
@@ -180,7 +186,7 @@ impl<'a> Cluster<'a> {
         }
     }
 
-    /// Starts a worker, or starts it again.
+    /// Starts, restarts or reconnects a worker.
     fn start_worker(&mut self, worker: WorkerId) {
         let slot = self.worker_slots.remove(&worker);
         let process_number = slot.as_ref().map_or(0, |slot| slot.process_number + 1);
@@ -204,7 +210,7 @@ impl<'a> Cluster<'a> {
         );
     }
 
-    /// Opens a session, whose answers go from one node to the other.
+    /// Opens a session whose replies are sent from node `from` to node `to`.
     fn open_session(&mut self, from: Node, to: Node) -> SessionId {
         let session = SessionId(self.next_session);
         self.next_session += 1;
@@ -218,10 +224,10 @@ impl<'a> Cluster<'a> {
         match (link.to, message) {
             (Node::Coordinator, Message::Coordinator(event)) => self.deliver_to_coordinator(event),
             (Node::Shard(shard), Message::Shard(event)) => self.deliver_to_shard(shard, event),
-            // Messages to a dead process are gone.
+            // Messages to a dead process are dropped.
             (node @ Node::Worker(..), _) if !self.is_alive(node) => {}
             (Node::Worker(worker, _), message) => self.deliver_to_worker(worker, link, message),
-            // A server's own part is to join.
+            // A server node only joins, so it ignores control messages.
             (Node::Server(_), Message::Control(..)) => {}
             (to, message) => panic!("{to:?} takes no {message:?}"),
         }
@@ -410,7 +416,7 @@ impl<'a> Cluster<'a> {
     fn send(&mut self, session: SessionId, body: Body) {
         let link = self.sessions[&session];
         let incarnation = match link.to {
-            // A dead process receives nothing any more.
+            // Messages to a dead process are dropped.
             node if !self.is_alive(node) => return,
             Node::Worker(worker, _) => self.coordinator.incarnation(worker),
             _ => Incarnation(0),

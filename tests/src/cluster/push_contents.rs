@@ -1,4 +1,4 @@
-//! Hands gradients to shards as a server does: as floats, or encoded.
+//! The two forms in which a server passes a gradient to a shard: plain floats or an encoded payload.
 
 use std::sync::Arc;
 
@@ -8,7 +8,7 @@ use windlass_ps_core::store::{GradientSource, LazyGradient, PushedGradient};
 /// The gradient of a push.
 #[derive(Clone, Debug)]
 pub enum PushContents {
-    /// Values, end to end.
+    /// The gradient's elements, with all slices concatenated.
     Floats(Vec<f32>),
     /// The encoded slices.
     Encoded(Arc<LazyGradient<Vec<u8>>>),

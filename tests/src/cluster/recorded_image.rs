@@ -1,4 +1,4 @@
-//! Holds a shard's part of a checkpoint, bit for bit, so that it can be compared.
+//! Records a shard's part of a checkpoint as raw bits, for exact comparison.
 
 use windlass_common::ids::Lineage;
 use windlass_ps_core::shard::{ShardImage, ShardState};
@@ -10,17 +10,17 @@ use crate::tables::TableContents;
 pub struct RecordedImage {
     /// The checkpoint: the lineage in which it was taken, and its number.
     pub checkpoint: (Lineage, u64),
-    /// The state of the shard apart from its values.
+    /// The shard's state other than its parameters.
     pub state: ShardState,
-    /// The bits of all its values, slice after slice.
+    /// The bit patterns of the shard's parameters, in slice order.
     pub parameter_bits: Vec<u32>,
-    /// The bits of each of the optimizer's vectors.
+    /// The bit patterns of each optimizer state vector.
     pub optimizer_state_bits: Vec<Vec<u32>>,
-    /// The bits of the reference, if values are sent as patches; otherwise empty.
+    /// The bit patterns of the reference parameters. Empty unless pulls are sent as patches.
     pub reference_bits: Vec<u32>,
-    /// How often the optimizer has updated each slice.
+    /// The number of optimizer updates applied to each slice.
     pub update_counts: Vec<u64>,
-    /// Its part of each embedding table.
+    /// The shard's part of each embedding table.
     pub tables: Vec<TableContents>,
 }
 

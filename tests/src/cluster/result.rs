@@ -15,42 +15,42 @@ use super::driver::{RecordedPush, RecordedPushes};
 use super::history::History;
 use crate::tables::TableContents;
 
-/// The outcome of a run.
+/// The result and recorded history of a simulated run.
 #[derive(Debug)]
 pub struct Run {
     /// The plan of the run.
     pub plan: Plan,
-    /// Its variables end to end.
+    /// The position of each variable in the flat parameter vector.
     pub layout: Layout,
-    /// The shard that owns each of them.
+    /// The assignment of the model's slices to shards.
     pub placement: Placement,
-    /// How it ended.
+    /// The reason why the run ended.
     pub stop: StopReason,
-    /// The result, in layout order; empty if the run failed.
+    /// The final parameters, in layout order. Empty if the run failed.
     pub parameters: Vec<f32>,
-    /// What each shard did.
+    /// The recorded history of each shard.
     pub histories: Vec<History>,
     /// Every gradient that was computed.
     pub gradients: RecordedPushes,
-    /// The pushes that the run has gone back over.
+    /// The pushes that a rollback discarded.
     pub rolled_back_pushes: Vec<(WorkerId, RecordedPush)>,
-    /// The rounds that were opened, and the clients that they asked.
+    /// The rounds that were opened, and the clients selected for each.
     pub opened_rounds: Vec<(Step, Vec<ClientTask>)>,
     /// The steps that the coordinator closed, and their cohorts.
     pub closed_steps: Vec<(Step, Vec<CohortEntry>)>,
-    /// The members of each membership version, and how many steps had been closed when it began.
+    /// For each membership version, the number of steps closed before it began, and its members.
     pub memberships: Vec<(usize, Vec<Member>)>,
-    /// Workers that have said that their part is done. Shards may not have heard of it.
+    /// The workers that reported that they finished training. The shards may not have been notified.
     pub done_workers: BTreeSet<WorkerId>,
-    /// For each shard the pushes that count elsewhere and not on it.
+    /// For each shard, the number of pushes that counted on other shards but not on this one.
     pub partial_pushes: Vec<u64>,
-    /// Messages delivered.
+    /// The number of messages delivered.
     pub deliveries: u64,
-    /// Workers that died.
+    /// The number of worker crashes.
     pub deaths: u64,
-    /// Times that a worker lost its connections.
+    /// The number of times that a worker lost its connections.
     pub connection_losses: u64,
-    /// Microseconds for which processes were stopped and links cut, altogether.
+    /// The total duration of all process pauses and network partitions, in microseconds.
     pub paused_us: u64,
 }
 
@@ -84,7 +84,7 @@ impl Cluster<'_> {
     }
 }
 
-/// Puts the whole model together from the values that each shard had at the end.
+/// Assembles the full parameter vector from the final snapshot of each shard.
 pub(crate) fn assemble_parameters<'a>(
     layout: &Layout,
     placement: &Placement,
@@ -102,7 +102,7 @@ pub(crate) fn assemble_parameters<'a>(
 }
 
 impl Run {
-    /// The values of the whole model that one shard owns.
+    /// Extracts the elements that `shard` owns from a vector that covers the whole model.
     pub fn shard_elements(&self, shard: ShardId, whole: &[f32]) -> Vec<f32> {
         let mut part = Vec::with_capacity(self.placement.values_of(shard) as usize);
         for slice in self.placement.of_shard(shard) {
@@ -117,7 +117,7 @@ impl Run {
         TableContents::join(self.histories.iter().filter_map(|history| Some(history.final_tables.clone()?.1)))
     }
 
-    /// Pushes that changed the model, on one shard.
+    /// Returns the number of pushes that `shard` applied.
     pub fn applied_count(&self, shard: ShardId) -> usize {
         let applied = |r: &&SettledPushRecord| matches!(r.outcome, Outcome::Applied { .. });
         self.histories[shard.index()].records().filter(applied).count()

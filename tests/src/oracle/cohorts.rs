@@ -1,4 +1,4 @@
-//! Computes the result that steps and rounds must have when their cohorts are known.
+//! Computes the expected parameters after a sequence of steps or rounds with known cohorts.
 
 use windlass_common::ids::{ClientId, Step, WorkerId};
 use windlass_common::plan::{ClientWeighting, Mode, Plan};
@@ -6,11 +6,11 @@ use windlass_common::plan::{ClientWeighting, Mode, Plan};
 use super::{OracleModel, weighted_mean};
 use crate::problem::{Problem, train};
 
-/// Does the work of each cohort in order, one step or round after the other, in one process. In a round an
-/// empty cohort changes nothing and counts as a round.
+/// Trains one step or round per cohort in a single process, and returns the final parameters. A round with an
+/// empty cohort leaves the model unchanged but still counts as a round.
 ///
 /// # Panics
-/// If the plan has neither steps nor rounds in common.
+/// Panics if the mode has no global steps or rounds, that is, if it is neither sync nor fedavg.
 pub fn train_cohorts(plan: &Plan, problem: &dyn Problem, cohorts: &[Vec<(WorkerId, ClientId)>]) -> Vec<f32> {
     let mut model = OracleModel::from_plan(plan);
     let mut applied = 0_u64;

@@ -1,6 +1,5 @@
-//! Computes the result that federated averaging must have.
-//!
-//! One process trains each round's clients, one after the other.
+//! Computes the expected result of federated averaging by training each round's clients sequentially in one
+//! process.
 
 use windlass_common::ids::{ClientId, Step};
 use windlass_common::plan::{ClientWeighting, Mode, Plan, Sampler};
@@ -9,31 +8,33 @@ use windlass_common::rng::{Rng, RngPurpose};
 use super::{OracleModel, weighted_mean};
 use crate::problem::{Problem, train};
 
-/// The order in which the clients' differences are added up. Only one is right; the other shows that the
-/// order matters.
+/// The order in which the clients' pseudo-gradients are summed. Only one order is correct, and tests use the
+/// other to show that the order matters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SummationOrder {
-    /// By the numbers of the clients.
+    /// Ascending order of client ID, which is correct.
     Ascending,
-    /// The other way round, which is wrong.
+    /// Descending order of client ID, which is deliberately wrong.
     Descending,
 }
 
-/// The weight of each client. Only one choice is right; the others show that the weights matter.
+/// How the oracle weights each client in the mean. Only one variant is correct, and tests use the others to
+/// show that the weights matter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WeightingVariant {
-    /// As the plan says.
+    /// Uses the weights that the plan specifies.
     AsPlanned,
-    /// The first two clients of a cohort have each other's weight, which is wrong.
+    /// Swaps the weights of the first two clients of each cohort, which is deliberately wrong.
     Swapped,
-    /// The other weights than those of the plan, which is wrong.
+    /// Uses uniform weights if the plan weights by examples, and vice versa, which is deliberately wrong.
     OppositeScheme,
 }
 
-/// Trains all rounds of a plan that waits for every client that it asks.
+/// Trains all rounds of a fedavg plan that waits for every selected client, and returns the final parameters.
 ///
 /// # Panics
-/// If the plan is of another kind.
+/// Panics if the mode is not fedavg, if a round can close without every selected client, or if the sampler is
+/// not uniform.
 pub fn federated(
     plan: &Plan,
     problem: &dyn Problem,
@@ -71,8 +72,8 @@ pub fn federated(
     model.parameters
 }
 
-/// Draws clients one after the other, none twice: the first client that is left takes the place of the one
-/// drawn.
+/// Samples clients without replacement. After each draw, the first remaining client moves to the position of
+/// the drawn client.
 fn sample_clients(seed: u64, round: u64, clients: u32, count: u32) -> Vec<ClientId> {
     let mut rng = Rng::new(seed, RngPurpose::Cohort { round });
     let mut remaining: Vec<u32> = (0..clients).collect();

@@ -1,9 +1,12 @@
-//! Computes the result that a run must have, by the slowest and most obvious means.
+//! Reference implementations that compute the expected result of a run in the simplest way, regardless of
+//! speed.
 //!
-//! That is one process, whole variables and scalar loops.
+//! They use a single process, unsharded variables and scalar loops. `OracleModel` implements the optimizers
+//! for dense parameters, `TableOracle` implements an embedding table, and `replay` recomputes a shard's
+//! versions from its records.
 //!
-//! Nothing here calls the kernels, the reductions or the rules that it checks. From the code under test it
-//! takes only the initial values, and the learning rate's schedule if a test has one that changes.
+//! The oracles never call the kernels, reductions or update rules that they check. From the code under test
+//! they take only the initial parameters and the learning rate schedule.
 
 mod cohorts;
 mod federated;
@@ -22,10 +25,10 @@ pub use table::TableOracle;
 
 use crate::problem::Problem;
 
-/// A model that one process trains.
+/// A single-process reference model, consisting of parameters and optimizer state.
 #[derive(Clone, Debug)]
 pub struct OracleModel {
-    /// The values, in layout order.
+    /// The parameters, in layout order.
     pub parameters: Vec<f32>,
     optimizer: Optimizer,
     first_moment: Vec<f32>,
@@ -34,7 +37,7 @@ pub struct OracleModel {
 }
 
 impl OracleModel {
-    /// A model that begins with these values.
+    /// Creates a model with the given initial parameters.
     pub fn new(parameters: Vec<f32>, optimizer: Optimizer) -> Self {
         let all = |value| vec![value; parameters.len()];
         let second = match optimizer {
@@ -46,29 +49,29 @@ impl OracleModel {
         Self { first_moment: all(0.0), second_moment: all(second), parameters, optimizer, updates: 0 }
     }
 
-    /// The model of a plan, before the first step.
+    /// Creates the plan's model in its initial state.
     ///
     /// # Panics
-    /// If the plan is not possible.
+    /// Panics if the plan is invalid.
     pub fn from_plan(plan: &Plan) -> Self {
         let layout = plan.layout().expect("a checked plan has a layout");
         Self::new(layout.initial_values(plan.seed), plan.optimizer)
     }
 
-    /// The optimizer's state for each value: its vector with this number.
+    /// Returns the optimizer state vector with index `number`, which has one element per parameter.
     pub fn optimizer_state(&self, number: usize) -> &[f32] {
         if number == 0 { &self.first_moment } else { &self.second_moment }
     }
 
-    /// Optimizer steps made.
+    /// Returns the number of optimizer steps taken.
     pub fn updates(&self) -> u32 {
         self.updates
     }
 
-    /// Makes one optimizer step, value by value, by each method's definition.
+    /// Takes one optimizer step by applying the optimizer's definition to each parameter in turn.
     ///
     /// # Panics
-    /// For an optimizer that has no definition here.
+    /// Panics if the oracle does not implement the optimizer.
     pub fn step(&mut self, gradient: &[f32], learning_rate: f32) {
         self.updates += 1;
         assert_eq!(gradient.len(), self.parameters.len());
@@ -128,11 +131,13 @@ fn power(base: f64, exponent: u32) -> f64 {
     (0..exponent).fold(1.0, |product, _| product * base)
 }
 
-/// The mean of gradients, weighted by their counts of examples, in the order given: S = c1 x1; S += ci xi;
-/// one division. The mean of one is itself.
+/// Returns the mean of the gradients, weighted by their example counts.
+///
+/// The terms are summed in the given order (`S = c1 * x1`, then `S += ci * xi`), followed by a single
+/// division. A single gradient is returned unchanged.
 ///
 /// # Panics
-/// If there is none.
+/// Panics if `gradients` is empty.
 pub fn weighted_mean(gradients: &[(u32, &[f32])]) -> Vec<f32> {
     if let [(_, only)] = gradients {
         return only.to_vec();
@@ -149,8 +154,8 @@ pub fn weighted_mean(gradients: &[(u32, &[f32])]) -> Vec<f32> {
     mean
 }
 
-/// Synchronous training: one process goes through the batches of these ranks in order and makes one step of
-/// them all.
+/// Returns the expected result of synchronous training. Each step computes the gradients of `ranks` in order
+/// and applies their weighted mean.
 pub fn synchronous(plan: &Plan, problem: &dyn Problem, ranks: &[WorkerId]) -> Vec<f32> {
     let mut model = OracleModel::from_plan(plan);
     let (mut applied, target) = (0_u64, plan.examples_target().0);
@@ -188,8 +193,9 @@ pub fn sequential(plan: &Plan, problem: &dyn Problem) -> Vec<f32> {
     model.parameters
 }
 
-/// SGD on the batches of worker 0, where each gradient is computed while the one before is under way. The
-/// first two are computed on the initial values, and each other one on the values of the last step but one.
+/// Runs SGD on the batches of worker 0, computing each gradient while the previous one is in flight. The
+/// first two gradients use the initial parameters, and each later one uses parameters that are one step
+/// stale.
 pub fn one_step_stale(plan: &Plan, problem: &dyn Problem) -> Vec<f32> {
     let mut model = OracleModel::from_plan(plan);
     let (mut applied, target) = (0_u64, plan.examples_target().0);
@@ -205,14 +211,14 @@ pub fn one_step_stale(plan: &Plan, problem: &dyn Problem) -> Vec<f32> {
     model.parameters
 }
 
-/// Computes the values of one shard at each of its versions, by its own records.
+/// Recomputes every version of a shard's parameters from the shard's records.
 ///
-/// `model` has the values before the first version. `step` makes the next version of the pushes that it
-/// names, in the order of their clients. It is also told what was applied before them, and every version so
-/// far. Returns all versions, and the model after the last.
+/// `model` holds the initial parameters. `step` computes the next version from that version's pushes, which
+/// are sorted by client. It also receives the number of examples applied before them, and all earlier
+/// versions. Returns all versions and the final model.
 ///
 /// # Panics
-/// If the records tell no history: versions not in order, or counts that do not add up.
+/// Panics if the records are inconsistent, because versions are out of order or counts do not add up.
 pub fn replay<'r>(
     mut model: OracleModel,
     records: impl Iterator<Item = &'r SettledPushRecord>,
@@ -261,13 +267,13 @@ mod tests {
         assert_eq!(stepped(Optimizer::Sgd(Sgd { weight_decay: 0.5 }), &[1.0], 0.5), 0.25);
         let momentum = Momentum { mu: 0.5, weight_decay: 0.0 };
         assert_eq!(stepped(Optimizer::Momentum(momentum), &[2.0, 1.0], 0.25), 0.0);
-        // The first step of Adam is the rate, whatever the gradient.
+        // The size of Adam's first step equals the learning rate, regardless of the gradient's magnitude.
         assert!((stepped(Optimizer::Adam(Adam::default()), &[123.0], 0.1) - 0.9).abs() < 1e-6);
     }
 
     #[test]
     fn federated_steps_match_hand_computation() {
-        // Reddi et al. 2021, algorithm 2, on w = 0 with differences 1, 0.5, -0.25.
+        // Algorithm 2 of Reddi et al. 2021, starting at w = 0 with model deltas 1, 0.5 and -0.25.
         let last = |optimizer| {
             let mut model = OracleModel::new(vec![0.0], optimizer);
             [-1.0, -0.5, 0.25].iter().for_each(|&g| model.step(&[g], 0.1));

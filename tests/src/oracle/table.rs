@@ -1,6 +1,6 @@
-//! Defines an embedding table by two ordered maps, from which ids are removed as soon as they expire.
+//! A reference embedding table built from two ordered maps, which removes ids as soon as they expire.
 //!
-//! From the code under test it takes only the initial rows and the bucket of an id.
+//! From the code under test it takes only the initial rows and the mapping of ids to buckets.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +14,7 @@ use crate::audit::bits;
 use crate::sim::EventCounts;
 use crate::tables::{RowContents, TableContents};
 
-/// An embedding table that one process trains.
+/// A single-process reference implementation of an embedding table.
 #[derive(Clone, Debug)]
 pub struct TableOracle {
     /// How often rows were created, admitted, expired and evicted.
@@ -24,7 +24,7 @@ pub struct TableOracle {
     step: u64,
     /// Each row, with the step of its last update.
     rows: BTreeMap<u64, (OracleRow, u64)>,
-    /// The number of steps that contained each id, and the last of them.
+    /// For each id that is not yet admitted, the number of steps that contained it and the latest such step.
     candidates: BTreeMap<u64, (u64, u64)>,
 }
 
@@ -35,12 +35,12 @@ impl TableOracle {
         Self { counts, spec: spec.clone(), seed, step: 0, rows, candidates }
     }
 
-    /// The tables of a plan, before the first step.
+    /// Creates an empty table for each embedding table in the plan.
     pub fn all_from_plan(plan: &Plan) -> Vec<Self> {
         plan.model.tables.iter().map(|spec| Self::new(spec, spec.default_seed(plan.seed))).collect()
     }
 
-    /// The rows of these ids, end to end.
+    /// Returns the concatenated rows of `ids`.
     pub fn lookup(&self, ids: &[u64]) -> Vec<f32> {
         let mut rows = vec![0.0; ids.len() * self.spec.dim as usize];
         for (&id, out) in ids.iter().zip(rows.chunks_mut(self.spec.dim as usize)) {
@@ -52,7 +52,8 @@ impl TableOracle {
         rows
     }
 
-    /// The weighted sum of the workers' gradients for each id. Each worker first sums those of its repeated ids.
+    /// Returns the weighted sum of the workers' gradients for each id. Gradients for an id that repeats
+    /// within one worker's batch are summed first.
     pub fn sum(&self, workers: &[(&RowGradients, f32)]) -> BTreeMap<u64, Vec<f32>> {
         let mut sums = BTreeMap::new();
         for (rows, weight) in workers {
@@ -65,7 +66,7 @@ impl TableOracle {
         sums
     }
 
-    /// Takes one step.
+    /// Applies one step of gradients, and then expires and evicts ids.
     pub fn step(&mut self, gradients: &BTreeMap<u64, Vec<f32>>, learning_rate: f32) {
         self.step += 1;
         for (&id, gradient) in gradients {
@@ -99,7 +100,7 @@ impl TableOracle {
         Some(OracleRow { model: OracleModel::new(self.lookup(&[id]), optimizer), squared_gradient_sum: 0.0 })
     }
 
-    /// What a checkpoint must hold of this table.
+    /// Returns the contents that a checkpoint of this table must have.
     pub fn contents(&self) -> TableContents {
         let has_steps = self.spec.expire_after.is_some() || self.spec.max_rows.is_some();
         let rows = self.rows.iter().map(|(&id, (row, last_step))| {
@@ -115,7 +116,7 @@ impl TableOracle {
     }
 }
 
-/// A row is a model with its own optimizer.
+/// One embedding row, represented as a small model with its own optimizer state.
 #[derive(Clone, Debug)]
 struct OracleRow {
     model: OracleModel,

@@ -1,29 +1,31 @@
-//! Poses clients that each want the values to be at a point of their own.
+//! A federated problem in which each client's loss has a different optimum.
 
 use windlass_common::ids::{ClientId, Step, WorkerId};
 use windlass_common::layout::{Initializer, Variable};
 
 use super::{ClientWorkload, Problem};
 
-/// The point that a client wants, and the work that it does for it.
+/// One client's optimum and workload.
 #[derive(Clone, Copy, Debug)]
 pub struct ClientOptimum {
-    /// The point at which its loss |x - e|^2 / 2 is least, the same for every value.
+    /// The point `e` that minimizes the client's loss `|x - e|^2 / 2`. It is the same for every parameter.
     pub optimum: f32,
-    /// Its number of examples.
+    /// The number of examples that the client owns.
     pub examples: u32,
-    /// Its local steps in each round.
+    /// The number of local steps per round.
     pub steps: u64,
 }
 
-/// Clients with one point each (Wang et al. 2020, "Tackling the Objective Inconsistency Problem in
-/// Heterogeneous Federated Optimization", section 3.1).
+/// A quadratic problem with one optimum per client (Wang et al. 2020, "Tackling the Objective Inconsistency
+/// Problem in Heterogeneous Federated Optimization", section 3.1).
 #[derive(Clone, Debug)]
 pub struct ClientOptima(pub Vec<ClientOptimum>);
 
 impl ClientOptima {
-    /// The point at which federated averaging with this local rate ends: sum p a e / sum p a. Here
-    /// a = 1 - (1 - rate)^steps, and p is the share of the examples.
+    /// Returns the point to which federated averaging converges with this local learning rate.
+    ///
+    /// The point is `sum(p * a * e) / sum(p * a)`, where `a = 1 - (1 - learning_rate)^steps`, `p` is a
+    /// client's fraction of the examples, and `e` is its optimum.
     pub fn fixed_point(&self, learning_rate: f64) -> f64 {
         let weight = |p: &ClientOptimum| {
             let left: f64 = (0..p.steps).map(|_| 1.0 - learning_rate).product();

@@ -1,4 +1,4 @@
-//! Trains one client as slowly and obviously as possible: plain SGD, value by value.
+//! A reference implementation of a client's local training, using plain SGD in scalar loops.
 
 use windlass_common::ids::{ClientId, Step};
 
@@ -7,15 +7,15 @@ use super::Problem;
 /// The result of a client's training.
 #[derive(Clone, Debug, PartialEq)]
 pub struct LocalUpdate {
-    /// Start minus end of its values.
+    /// The parameters before local training minus the parameters after it.
     pub pseudo_gradient: Vec<f32>,
     /// Examples whose gradients were computed, counted with repetition.
     pub work: u64,
-    /// Mean loss of its last step.
+    /// The mean loss of the last local step.
     pub loss: f32,
 }
 
-/// All local steps of a client in a round, from these values and at this rate.
+/// Runs all of a client's local steps for one round, starting from the parameters `start`.
 pub fn train(
     problem: &dyn Problem,
     client: ClientId,

@@ -1,4 +1,4 @@
-//! Poses a small classification by a network of two layers, in which every operation rounds.
+//! A small classification problem for a two-layer network, in which every operation has rounding error.
 
 use windlass_common::ids::{ClientId, Step, WorkerId};
 use windlass_common::layout::{Initializer, Variable};
@@ -11,7 +11,8 @@ const HIDDEN: usize = 47;
 const CLASSES: usize = 5;
 const EXAMPLES: usize = 200;
 
-/// Softmax over a hidden layer of rectifiers, on seeded synthetic data; batches are drawn by (worker, step).
+/// A softmax classifier with one hidden ReLU layer, on seeded synthetic data. The worker and the step
+/// determine each batch.
 #[derive(Debug)]
 pub struct MlpProblem {
     seed: u64,
@@ -19,11 +20,12 @@ pub struct MlpProblem {
     labels: Vec<usize>,
     /// Size of the batch of worker 0.
     batch: u32,
-    /// How much larger the batch of each further worker is.
+    /// The difference in batch size between consecutive workers.
     batch_increment: u32,
 }
 
-/// Each client has some of all examples, beginning with one of its own.
+/// The offset between the first examples of consecutive clients. Each client owns a contiguous range of the
+/// examples.
 const CLIENT_STRIDE: usize = 37;
 
 impl MlpProblem {
@@ -43,15 +45,15 @@ impl MlpProblem {
         Self { seed, inputs, labels, batch, batch_increment: 0 }
     }
 
-    /// A problem in which worker k has batches of `batch` + k `batch_increment` examples, so that pushes differ in
-    /// weight.
+    /// Creates a problem in which worker `k` has a batch size of `batch + k * batch_increment`, so that
+    /// pushes differ in weight.
     pub fn with_uneven_batches(seed: u64, batch: u32, batch_increment: u32) -> Self {
         Self { batch_increment, ..Self::new(seed, batch) }
     }
 }
 
 impl MlpProblem {
-    /// The mean gradient over these examples, and their mean loss.
+    /// Writes the mean gradient over `examples` and returns their mean loss.
     fn batch_gradient(&self, examples: &[usize], parameters: &[f32], gradient: &mut [f32]) -> f32 {
         let (hidden_weight, rest) = parameters.split_at(INPUTS * HIDDEN);
         let (hidden_bias, rest) = rest.split_at(HIDDEN);
@@ -121,7 +123,7 @@ impl Problem for MlpProblem {
         self.batch_gradient(&examples, parameters, gradient)
     }
 
-    /// Clients have 20 examples and more, and do one to three steps.
+    /// Each client has at least 20 examples and takes one to three local steps.
     fn client(&self, client: ClientId) -> ClientWorkload {
         let examples = 20 + client.0 * self.batch_increment;
         ClientWorkload { examples, steps: 1 + u64::from(client.0 % 3), batch: self.batch.min(examples) }
@@ -145,7 +147,8 @@ impl Problem for MlpProblem {
     }
 }
 
-/// The gradient of the cross-entropy with respect to the scores; its value is added to `loss`.
+/// Returns the gradient of the cross-entropy with respect to the logits, and adds the cross-entropy to
+/// `loss`.
 fn cross_entropy_gradient(logits: [f32; CLASSES], label: usize, loss: &mut f32) -> [f32; CLASSES] {
     let largest = logits.iter().copied().fold(f32::MIN, f32::max);
     let powers = logits.map(|s| (s - largest).exp());

@@ -1,21 +1,23 @@
-//! Poses many small variables in which every operation rounds, so that shards differ and a wrong order shows.
+//! A quadratic problem with many small variables, so that shards differ, and with rounding in every
+//! operation, so that a wrong order changes the result.
 
 use windlass_common::ids::{ClientId, Step, WorkerId};
 use windlass_common::layout::{Initializer, Variable};
 
 use super::{ClientWorkload, Problem};
 
-/// Values of each variable of a small model.
+/// The number of elements in each small variable. The list repeats if there are more variables.
 const SMALL_VARIABLE_SIZES: [u64; 9] = [7, 3, 12, 1, 5, 9, 2, 4, 6];
 
-/// Loss c (w - x)^2 / 2 per value, where c and x depend on the worker, the step and the value.
+/// A problem with loss `c * (w - x)^2 / 2` per parameter, where `c` and `x` depend on the worker, the step
+/// and the parameter's index.
 #[derive(Clone, Debug)]
 pub struct NoisyQuadratic {
-    /// Whether there is also a variable of 1100 values, which is cut over all shards.
+    /// Whether the model also has a variable of 1100 elements, which is split across all shards.
     pub has_large_variable: bool,
-    /// Variables of few values; a shard needs at least one.
+    /// The number of small variables. Each shard needs at least one variable.
     pub small_variables: u32,
-    /// Examples of the smallest batch; others have up to four times as many.
+    /// The smallest batch size. Other batches are up to four times as large.
     pub batch: u32,
 }
 
@@ -26,7 +28,7 @@ pub(super) fn mix_hash(a: u64, b: u64, c: u64) -> u64 {
     x ^ (x >> 32)
 }
 
-/// A number from 0 to below 1 with 16 bits.
+/// Maps the low 16 bits to a number that is at least 0 and less than 1.
 pub(super) fn unit_fraction(bits: u64) -> f32 {
     (bits & 0xffff) as f32 / 65_536.0
 }

@@ -1,30 +1,30 @@
-//! Poses a quadratic in which nothing rounds, so that what is equal in real arithmetic is equal bit for bit.
+//! A quadratic problem without rounding error, so that mathematically equal results are bitwise identical.
 
 use windlass_common::ids::{Step, WorkerId};
 use windlass_common::layout::{Initializer, Variable};
 
 use super::Problem;
 
-/// Loss (w - x)^2 / 2 per value and example, with small whole numbers for x.
+/// A problem with loss `(w - x)^2 / 2` per parameter and example, where the targets `x` are small integers.
 ///
-/// The examples of a step are numbered over all workers. Of the n B examples of a step, worker k of n with
-/// batch B has those from number k B to (k + 1) B - 1. So one worker with batch n B sees what n workers with
-/// batch B see.
+/// The examples of a step are numbered across all workers. With `n` workers and batch size `B`, worker `k`
+/// gets examples `k * B` to `(k + 1) * B - 1`. One worker with batch size `n * B` therefore sees the same
+/// examples as `n` workers with batch size `B`.
 #[derive(Clone, Copy, Debug)]
 pub struct Quadratic {
-    /// How many workers share the examples of a step: n, a power of two.
+    /// The number of workers `n`, which must be a power of two.
     pub workers: u32,
-    /// Examples per worker and step: B, a power of two.
+    /// The batch size `B` of each worker, which must be a power of two.
     pub batch: u32,
 }
 
 impl Quadratic {
-    /// Values of its first variable, which is large enough to be cut.
+    /// The number of elements in the first variable, which is large enough to be split across shards.
     pub const LARGE_VARIABLE_SIZE: u64 = 1100;
-    /// Values of each of the other variables.
+    /// The number of elements in each of the other variables.
     pub const SMALL_VARIABLE_SIZE: u64 = 70;
 
-    /// The target of one value in one example.
+    /// Returns the target `x` of one parameter in one example.
     fn target(example: u64, value: u64) -> f32 {
         let mixed =
             (example + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ value.wrapping_mul(0xd1b5_4a32_d192_ed03);

@@ -1,4 +1,5 @@
-//! Poses batches for embedding tables. Their ids are skewed and repeat, and their gradients depend on the rows.
+//! Synthetic batches for embedding tables, with skewed and repeated ids and with gradients that depend on the
+//! rows.
 
 use windlass_common::ids::{Step, TableId, WorkerId};
 use windlass_common::plan::Plan;
@@ -21,7 +22,7 @@ pub struct RowBatch {
 }
 
 impl RowBatch {
-    /// The batches of a worker's step. Now and then it does not use a table at all.
+    /// Returns a worker's batches for one step, one per table. Occasionally a table is skipped entirely.
     pub fn for_step(plan: &Plan, worker: WorkerId, step: Step) -> Vec<Self> {
         let batches = (0..).zip(&plan.model.tables).map(|(table, spec)| {
             let seed = mix_hash(plan.seed << 8 | u64::from(worker.0), step.0, u64::from(table));
@@ -45,8 +46,9 @@ impl RowBatch {
         ids
     }
 
-    /// The gradients at these rows. Each also depends on the next row, which another shard may own. They are clipped,
-    /// so that no run diverges. Only the first table uses the learning rate of the dense parameters.
+    /// Computes the gradients of the batch's rows. Each gradient also depends on the next row, which another
+    /// shard may own. Gradients are clipped so that no run diverges. Only the first table uses the learning
+    /// rate of the dense parameters.
     pub fn gradients(&self, rows: &[f32]) -> RowGradients {
         let gradient = |at: usize| {
             let (bits, next) = (mix_hash(self.seed, at as u64, 3), rows[(at + self.dim) % rows.len()]);
@@ -62,7 +64,7 @@ impl RowBatch {
     }
 }
 
-/// The ids include 0 and the largest, and some differ only in their upper half.
+/// Maps an index to an id. The ids include 0 and `u64::MAX`, and some differ only in their upper 32 bits.
 fn id_at(index: u64) -> u64 {
     [index / 3, u64::MAX - index / 3, index << 40][index as usize % 3]
 }

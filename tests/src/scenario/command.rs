@@ -1,4 +1,4 @@
-//! Reads one line: a name, plain words, and settings such as `step=3`.
+//! Parses a scenario command, which consists of a name, positional words and settings such as `step=3`.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -13,11 +13,11 @@ use windlass_common::wire::{ClientTask, Presence, ResumePoint, Site, SiteCounts,
 
 use crate::cluster::local_work;
 
-/// One line.
+/// One parsed line of a scenario file.
 #[derive(Debug)]
 pub(super) struct Command {
     pub(super) name: String,
-    /// Plain words after the name.
+    /// The positional words after the command name.
     pub(super) words: Vec<String>,
     settings: BTreeMap<String, String>,
     used_keys: RefCell<Vec<String>>,
@@ -41,7 +41,7 @@ impl Command {
         Ok(Self { name, words, settings, used_keys: RefCell::default() })
     }
 
-    /// The setting of this name, if it is there.
+    /// Parses the setting `key` if it is present, and marks it as used.
     pub(super) fn get<T: FromStr>(&self, key: &str) -> Result<Option<T>, String> {
         self.used_keys.borrow_mut().push(key.to_owned());
         let Some(text) = self.settings.get(key) else { return Ok(None) };
@@ -60,7 +60,7 @@ impl Command {
         self.words.iter().any(|w| w == word)
     }
 
-    /// The workers among the plain words; at least one.
+    /// Returns the workers named in the positional words, or an error if there are none.
     pub(super) fn workers(&self) -> Result<Vec<WorkerId>, String> {
         let named: Vec<WorkerId> = self.words.iter().filter_map(|word| parse_worker(word).ok()).collect();
         if named.is_empty() { Err("it takes a worker, such as w0".into()) } else { Ok(named) }
@@ -70,7 +70,7 @@ impl Command {
         Ok(self.workers()?[0])
     }
 
-    /// `next=3/4` is push 3 for step 4.
+    /// Parses the `next` setting. For example, `next=3/4` means push 3 for step 4.
     pub(super) fn resume_point(&self) -> Result<ResumePoint, String> {
         let text: String = self.require("next")?;
         let error = || format!("next is {text:?}; write it as 3/4, push 3 for step 4");
@@ -128,14 +128,14 @@ impl Command {
         })
     }
 
-    /// A setting that is one of these words; without it the first.
+    /// Parses a setting that must be one of `words`. The first is the default.
     fn one_of<T: Copy>(&self, key: &str, words: &[(&str, T)]) -> Result<T, String> {
         let Some(text) = self.get::<String>(key)? else { return Ok(words[0].1) };
         let found = words.iter().find(|(word, _)| *word == text);
         found.map(|(_, value)| *value).ok_or_else(|| format!("{key} is {text:?}, which it cannot be"))
     }
 
-    /// The settings of a study, if the word `study` or `combiner` is there.
+    /// Parses the study settings if the command contains the word `study` or `combiner`.
     pub(super) fn study(&self) -> Result<Option<Study>, String> {
         let is_combiner = self.has_word("combiner");
         if !is_combiner && !self.has_word("study") {
@@ -149,7 +149,7 @@ impl Command {
         self.get_or("optimizer", Optimizer::default())
     }
 
-    /// Fails if there is a setting that the command does not know.
+    /// Returns an error if the line has a setting that the command never read.
     pub(super) fn check_all_used(&self) -> Result<(), String> {
         let used = self.used_keys.borrow();
         match self.settings.keys().find(|key| !used.contains(key)) {
@@ -159,14 +159,16 @@ impl Command {
     }
 }
 
-/// `w3` is worker 3.
+/// Parses a worker name, such as `w3` for worker 3.
 pub(super) fn parse_worker(word: &str) -> Result<WorkerId, String> {
     let number = word.strip_prefix('w').and_then(|n| n.parse().ok());
     number.map(WorkerId).ok_or_else(|| format!("{word:?} is not a worker, such as w0"))
 }
 
-/// `w3` is a site that trains, `w3:validator` one that only validates, and `w3:revoked` one that was revoked.
-/// `w3:invited` has not enrolled, and `w3:training` has told the registry that it is training.
+/// Parses a site and its optional status.
+///
+/// `w3` is a site that trains, `w3:validator` only validates, and `w3:revoked` has been revoked. `w3:invited`
+/// has not enrolled, and `w3:training` has reported to the registry that it is training.
 pub(super) fn parse_site(word: &str) -> Result<Site, String> {
     let (name, note) = word.split_once(':').unwrap_or((word, ""));
     let (kind, is_revoked) = match note {
@@ -190,7 +192,7 @@ pub(super) fn parse_site(word: &str) -> Result<Site, String> {
     })
 }
 
-/// `c3@w0` is client 3, which worker 0 trains; `w0` is a worker that pushes for itself.
+/// Parses a client task. `c3@w0` is client 3 trained by worker 0, and `w0` is short for `c0@w0`.
 pub(super) fn parse_task(word: &str) -> Result<ClientTask, String> {
     let Some((client, trains)) = word.split_once('@') else {
         let worker = parse_worker(word)?;
@@ -201,12 +203,12 @@ pub(super) fn parse_task(word: &str) -> Result<ClientTask, String> {
     Ok(ClientTask { client, worker: parse_worker(trains)? })
 }
 
-/// `w0,c3@w2` are two; `nobody` is none.
+/// Parses a comma-separated list of tasks, such as `w0,c3@w2`. The word `nobody` is the empty list.
 pub(super) fn parse_tasks(list: &str) -> Result<Vec<ClientTask>, String> {
     if list == "nobody" { Ok(Vec::new()) } else { list.split(',').map(parse_task).collect() }
 }
 
-/// `w0:3,w1:2` is push 3 of worker 0 and push 2 of worker 1.
+/// Parses a checkpoint cut. For example, `w0:3,w1:2` means push 3 of worker 0 and push 2 of worker 1.
 pub(super) fn parse_cut(list: &str) -> Result<Vec<(WorkerId, Sequence)>, String> {
     let parse_entry = |text: &str| -> Result<(WorkerId, Sequence), String> {
         let error = || format!("{text:?} is not a worker and its push, such as w0:3");

@@ -1,4 +1,4 @@
-//! Plays commands against a coordinator, with shards that answer at once what a shard would answer.
+//! Runs scenario commands against a coordinator, with mock shards that reply immediately.
 
 use std::collections::BTreeMap;
 
@@ -24,15 +24,15 @@ pub(super) struct CoordinatorHarness {
     coordinator: Coordinator,
     shards: u32,
     now: Time,
-    /// The name of each session: `w0#2` is the second that worker 0 opened.
+    /// The name of each session. For example, `w0#2` is the second session that worker 0 opened.
     session_names: Vec<String>,
-    /// Whether the shards answer the orders that ask for an answer.
+    /// Whether the mock shards automatically reply to commands that expect a report.
     shards_auto_reply: bool,
     /// The incarnations that each shard knows.
     known_incarnations: BTreeMap<(ShardId, WorkerId), Incarnation>,
-    /// The next push of a worker on each shard, if it is not the first.
+    /// The resume point that each shard reports for each worker. The default is the first push.
     resume_points: BTreeMap<(ShardId, WorkerId), ResumePoint>,
-    /// Where the shards are, as it is to be written down.
+    /// The shard placement that the coordinator most recently asked to save.
     shard_locations: LineagePlacement,
 }
 
@@ -82,14 +82,14 @@ impl CoordinatorHarness {
         })
     }
 
-    /// A new session of this worker, server or observer.
+    /// Opens a new session for the named worker, server or observer.
     fn open_session(&mut self, peer: &str) -> SessionId {
         let before = self.session_names.iter().filter(|s| s.split('#').next() == Some(peer)).count();
         self.session_names.push(format!("{peer}#{}", before + 1));
         SessionId(self.session_names.len() as u64 - 1)
     }
 
-    /// The newest session of `w0`, or the one meant by `w0#1`.
+    /// Looks up a session by name. `w0` means the worker's latest session, and `w0#1` means its first.
     fn session(&self, peer: &str) -> Result<SessionId, String> {
         let at = self.session_names.iter().rposition(|s| s == peer || s.split('#').next() == Some(peer));
         at.map(|at| SessionId(at as u64)).ok_or_else(|| format!("{peer} has not joined"))
@@ -283,7 +283,8 @@ impl CoordinatorHarness {
         })
     }
 
-    /// Lets the coordinator handle an event and the shards answer, and puts the effects into words.
+    /// Passes an event to the coordinator, followed by the mock shards' replies, and appends the formatted
+    /// effects to `lines`.
     fn handle(&mut self, event: Event, lines: &mut Vec<String>) {
         let mut effects = Vec::new();
         self.coordinator.handle(self.now, event, &mut effects);
@@ -313,7 +314,7 @@ impl CoordinatorHarness {
             .for_each(|report| self.handle(report, lines));
     }
 
-    /// Puts orders into words. An order to every shard takes one line.
+    /// Formats shard commands. A command that is sent to every shard takes a single line.
     fn format_orders(&self, orders: Vec<(ShardId, ShardCommand)>) -> Vec<String> {
         match &orders[..] {
             [(_, first), ..]
@@ -382,7 +383,7 @@ impl CoordinatorHarness {
             Effect::Order { .. } | Effect::Started | Effect::Metrics { .. } | Effect::SitesChanged(_) => {
                 return None;
             }
-            // The orders to the shards say the same.
+            // These effects are omitted because the shard commands carry the same information.
             Effect::RoundOpened { .. }
             | Effect::TasksReassigned { .. }
             | Effect::StepClosed { .. }
@@ -434,7 +435,7 @@ impl CoordinatorHarness {
             Effect::WorkerEvent { worker, description } => {
                 format!("log {} {description}", render::worker_name(worker))
             }
-            // The order to the shards says the same.
+            // This effect is omitted because the `Cut` command carries the same information.
             Effect::CheckpointCut { .. } => return None,
             Effect::WriteManifest(complete) => {
                 let CheckpointParts { number, parts, state } = *complete;
@@ -463,7 +464,7 @@ impl Harness for CoordinatorHarness {
     fn play(&mut self, command: &Command) -> Result<Vec<String>, String> {
         let mut lines = Vec::new();
         if command.name == "shard-has" {
-            // The next push of a worker that a shard will report.
+            // Set the resume point that a mock shard will report for a worker.
             self.resume_points
                 .insert((ShardId(command.require("shard")?), command.worker()?), command.resume_point()?);
             return Ok(lines);

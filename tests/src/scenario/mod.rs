@@ -1,8 +1,10 @@
-//! Plays text files: events go into a core, and its answers come out in words.
+//! Runs scenario files, which send events to a core and compare its formatted effects with the expected text.
 //!
-//! A file is a list of blocks. A block has comments, commands, a line of four dashes, and the expected
-//! answers; a blank line ends it. The command `run` opens shards, and `coordinator` opens a coordinator. The
-//! commands after it are for them until the next such command, over any number of blocks.
+//! A file is a list of blocks separated by blank lines. Each block has comments, commands, a line of four
+//! dashes, and the expected output.
+//!
+//! The command `run` creates a set of shards, and `coordinator` creates a coordinator. All later commands go
+//! to that `Harness`, across any number of blocks, until the next `run` or `coordinator`.
 
 mod command;
 mod coordinator;
@@ -14,19 +16,20 @@ use std::path::Path;
 
 use command::Command;
 
-/// Rewrites the files with the answers instead of comparing them.
+/// The environment variable that makes the tests overwrite the expected output in scenario files with the
+/// actual output.
 pub const UPDATE_ENV_VAR: &str = "UPDATE_SCENARIOS";
 
-/// The core that the commands are for.
+/// An adapter that runs scenario commands against a core.
 trait Harness {
-    /// Carries out one command. Returns the answers, a line each.
+    /// Runs one command and returns its output lines.
     fn play(&mut self, command: &Command) -> Result<Vec<String>, String>;
 }
 
-/// Plays a whole file. Returns it with the answers that came out.
+/// Runs a scenario and returns its text, with the actual output in place of the expected output.
 ///
 /// # Errors
-/// Names the first line that cannot be understood.
+/// Returns an error that identifies the first invalid line.
 pub fn run_scenario(text: &str) -> Result<String, String> {
     let mut output = String::new();
     let mut harness: Option<Box<dyn Harness>> = None;
@@ -75,10 +78,10 @@ fn run_command(harness: &mut Option<Box<dyn Harness>>, command: &Command) -> Res
     Ok(Vec::new())
 }
 
-/// Plays one file and compares, or rewrites it if [`UPDATE_ENV_VAR`] is set. Returns what differs.
+/// Runs a scenario file and checks its output, or rewrites the file if [`UPDATE_ENV_VAR`] is set.
 ///
 /// # Errors
-/// Shows the lines that differ, or says why the file cannot be played.
+/// Returns a diff if the output does not match, or the reason why the file could not be run.
 pub fn check(path: &Path) -> Result<(), String> {
     let name = path.display();
     let text = std::fs::read_to_string(path).map_err(|e| format!("{name}: {e}"))?;
@@ -92,7 +95,7 @@ pub fn check(path: &Path) -> Result<(), String> {
     Err(format!("{name} ({UPDATE_ENV_VAR}=1 rewrites it)\n{}", diff_lines(&text, &output)))
 }
 
-/// The lines that are only in one of the texts, with the line before each group of them.
+/// Returns a line diff of the two texts, with one line of context before each group of changes.
 fn diff_lines(expected: &str, found: &str) -> String {
     let (a, b): (Vec<&str>, Vec<&str>) = (expected.lines().collect(), found.lines().collect());
     // lengths[i][j] is the length of the longest common subsequence of a[i..] and b[j..].

@@ -1,4 +1,4 @@
-//! Puts the answers of the cores into words.
+//! Formats the output of the cores as text for scenario files.
 
 use windlass_common::ids::{ClientId, Sequence, WorkerId};
 use windlass_common::wire::{
@@ -14,7 +14,7 @@ pub(super) fn worker_names(workers: &[WorkerId]) -> String {
     workers.iter().map(|w| worker_name(*w)).collect::<Vec<_>>().join(",")
 }
 
-/// `w0` pushes for itself, and `c3@w0` is client 3 that it trains.
+/// Formats a client and its worker as `c3@w0`, or as `w0` if both have the same ID.
 pub(super) fn client(client: ClientId, worker: WorkerId) -> String {
     if client.0 == worker.0 { worker_name(worker) } else { format!("c{}@{}", client.0, worker_name(worker)) }
 }
@@ -38,7 +38,7 @@ pub(super) fn resume_point(resume: ResumePoint) -> String {
     format!("next push={} step={}", resume.sequence, resume.step)
 }
 
-/// `w0:3` is the push 3 of worker 0, before which a checkpoint ends.
+/// Formats a checkpoint cut. `w0:3` means that the checkpoint ends before push 3 of worker 0.
 pub(super) fn cut_sequences(pushes: &[(WorkerId, Sequence)]) -> String {
     if pushes.is_empty() {
         return "nothing".into();
@@ -111,7 +111,7 @@ pub(super) fn order(order: &ShardCommand) -> String {
     }
 }
 
-/// The servers of each shard, and the lineage of the copy that its primary goes on with.
+/// Formats each shard's primary and standby, and the lineage of the replica from which the primary resumes.
 pub(super) fn placement(placed: &LineagePlacement) -> String {
     let shard = |(number, replicas): (usize, &Replicas)| {
         let standby = replicas.standby.map_or("none".into(), |server| format!("s{}", server.0));

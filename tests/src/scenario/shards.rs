@@ -1,7 +1,7 @@
-//! Plays commands against the shards of a run, without a coordinator.
+//! Runs scenario commands against the shards of a run, without a coordinator.
 //!
-//! A command goes to every shard unless `to=1` names one. What a worker sends is well formed unless a setting
-//! spoils it.
+//! A command goes to every shard unless a setting such as `to=1` selects one. Worker requests are well formed
+//! unless the command deliberately corrupts them.
 
 use std::collections::BTreeMap;
 
@@ -27,28 +27,29 @@ use crate::cluster::constant_schedule;
 
 const RUN: RunId = RunId(0xa);
 
-/// The owner of a session: a worker in one incarnation, on one of its streams; or an observer.
+/// The worker, incarnation and stream number that a session belongs to. The worker is `None` for an observer.
 type SessionOwner = (Option<WorkerId>, Incarnation, u32);
 
 #[derive(Debug)]
 pub(super) struct ShardHarness {
     plan: Plan,
     lineage: Lineage,
-    /// The part of the last checkpoint that each shard has taken.
+    /// Each shard's part of the latest checkpoint.
     images: Vec<Option<ShardImage>>,
     shards: Vec<Shard<Vec<f32>>>,
     now: Time,
     membership: MembershipVersion,
     members: BTreeMap<WorkerId, Incarnation>,
     departed: BTreeMap<WorkerId, Incarnation>,
-    /// The last incarnation of each worker, also of those that have left.
+    /// The latest incarnation of each worker, including workers that have left.
     incarnations: BTreeMap<WorkerId, Incarnation>,
     session_owners: Vec<SessionOwner>,
-    /// The newest push of each client by each worker that waits to be closed.
+    /// The latest push that arrived for each client and worker. The `close` command builds its cohort from
+    /// these.
     latest_pushes: BTreeMap<ClientTask, Sequence>,
 }
 
-/// A plan from settings, for shards and for a coordinator.
+/// Builds a plan from a command's settings. Both the shard harness and the coordinator harness use it.
 pub(super) fn build_plan(command: &Command, servers: u32, shards_per_server: u32) -> Result<Plan, String> {
     let lengths: Vec<u64> = match command.get::<String>("values")? {
         Some(list) => {
@@ -156,8 +157,8 @@ impl ShardHarness {
         SessionId(at as u64)
     }
 
-    /// The name of a session. It has the incarnation if that is not the newest, and the stream if that is not
-    /// the first.
+    /// Returns the display name of a session. The name omits the incarnation if it is the latest, and the
+    /// stream if it is the first.
     fn session_name(&self, session: SessionId) -> String {
         let (worker, incarnation, stream) = self.session_owners[session.0 as usize];
         let Some(worker) = worker else { return format!("observer{stream}") };
@@ -259,7 +260,7 @@ impl ShardHarness {
         Ok((push, floats))
     }
 
-    /// Restores all shards from their parts of the last checkpoint, in another lineage.
+    /// Restores all shards from the latest checkpoint, in a new lineage.
     fn restore(&mut self) -> Result<(), String> {
         self.lineage = self.lineage.next();
         for (number, image) in (0..).zip(&self.images) {
@@ -340,7 +341,7 @@ impl ShardHarness {
         })
     }
 
-    /// Lets one shard handle an event, and puts the effects into words.
+    /// Passes an event to one shard and returns the formatted effects.
     fn handle(&mut self, shard: usize, event: Event<Vec<f32>>) -> Vec<String> {
         let pull = match &event {
             Event::Request(r) => r.pull.as_ref().map(|p| (r.session, p.step)),
@@ -406,7 +407,7 @@ impl ShardHarness {
             }
             Effect::SaveImage { checkpoint, image } => format_image(*checkpoint, image),
             Effect::Report(other) => format!("{other:?}"),
-            // These records are shown, since no reply tells of them.
+            // Void records are printed because no reply reports them.
             Effect::Record(r) if r.outcome == Outcome::Void => {
                 format!("recorded void {} push={} step={}", render::worker_name(r.worker), r.sequence, r.step)
             }
@@ -463,7 +464,7 @@ impl ShardHarness {
     }
 }
 
-/// The slices that are sent, each in brackets.
+/// Formats the slices that a reply would contain, each in brackets.
 fn format_slices(snapshot: &Snapshot, have: Option<Version>, slices: &[u32]) -> String {
     let slice = |(_, values): (PayloadSlice, SharedSlice)| format!("[{}]", render::floats(&values));
     let text: Vec<String> = snapshot.changed_since(have, slices).map(slice).collect();
@@ -512,14 +513,13 @@ impl Harness for ShardHarness {
     }
 }
 
-/// `3s` is three seconds.
+/// Parses the command's first word as a duration in seconds, such as `3s`.
 pub(super) fn parse_seconds(command: &Command) -> Result<u64, String> {
     let text = command.words.first().and_then(|word| word.strip_suffix('s'));
     text.and_then(|n| n.parse().ok()).ok_or_else(|| "it takes a time, such as 3s".into())
 }
 
-/// Puts a shard's part of a checkpoint into words: its values, and for each worker its clock and its next
-/// push.
+/// Formats a shard's part of a checkpoint, including its parameters and each worker's clock and next push.
 fn format_image(checkpoint: u64, image: &ShardImage) -> String {
     let state = &image.state;
     let worker = |row: &LedgerRow| {

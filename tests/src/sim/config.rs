@@ -1,4 +1,4 @@
-//! Describes a simulated run: the plan, the machines, the network and the faults.
+//! Describes a simulated run: the plan, the nodes, the network and the faults.
 
 use std::fmt;
 
@@ -15,63 +15,64 @@ use super::network::ProcessId;
 use crate::cluster::constant_schedule;
 use crate::problem::{NoisyQuadratic, Problem};
 
-/// A simulated run. All times are in microseconds, all chances per million.
+/// The configuration of a simulated run. Fields that end in `_us` are in microseconds, and fields that end in
+/// `_ppm` are in parts per million.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// Decides everything that is left to chance.
+    /// The seed that determines every random choice.
     pub seed: u64,
-    /// The mode of training.
+    /// The training mode.
     pub mode: Mode,
-    /// Worker processes.
+    /// The initial number of worker processes.
     pub workers: u32,
-    /// Server processes; the first has the coordinator.
+    /// The number of server processes. Server 0 hosts the coordinator.
     pub servers: u32,
-    /// Shards of each server.
+    /// The number of shards per server.
     pub shards_per_server: u32,
-    /// Copies of each shard on other servers: 0 or 1.
+    /// The number of standbys per shard, either 0 or 1.
     pub replicas: u32,
-    /// Number of clients; `None` is one for each worker.
+    /// The number of clients, or `None` for one client per worker.
     pub clients: Option<u32>,
-    /// The chance of a client to drop out of a round.
+    /// The probability, from 0 to 1, that a client drops out of a round.
     pub dropout: f64,
-    /// What happens when a worker dies.
+    /// Whether the set of workers is fixed or elastic, which determines how the run handles a dead worker.
     pub membership: Membership,
     /// The optimizer of the shards.
     pub optimizer: Optimizer,
     /// The codecs of pushes and pulls.
     pub codecs: Codecs,
-    /// The learning rate.
+    /// The learning rate schedule.
     pub schedule: Schedule,
-    /// Examples at which the training ends. Fedavg ignores it.
+    /// The number of examples after which training ends. Fedavg ignores it.
     pub target_examples: u64,
     /// Examples or rounds between two evaluation points.
     pub evaluation_interval: u64,
-    /// For each worker after how many steps it is done, if the training is not over before. All then wait for
-    /// the result. Empty if nobody does.
+    /// The number of steps after which each worker stops, unless training ends first. All workers then wait
+    /// for the final parameters. If the list is empty, workers have no limit and do not wait.
     pub step_limits: Vec<u64>,
     /// The problem to train on.
     pub problem: NoisyQuadratic,
     /// The model's embedding tables.
     pub tables: Vec<TableSpec>,
-    /// How long a step takes.
+    /// The time that a worker computes for each step.
     pub compute: ComputeTime,
-    /// The properties of the links.
+    /// The delay, loss and bandwidth of the network links.
     pub network: NetworkConfig,
-    /// The largest error of a clock's rate, in either direction.
+    /// The maximum drift of a process's clock, either fast or slow.
     pub clock_drift_ppm: i64,
-    /// The time between two ticks of a shard, by its own clock.
+    /// The interval between a shard's ticks, measured on its server's clock.
     pub shard_tick_interval_us: u64,
-    /// Seconds that step 0 waits for everyone.
+    /// The number of seconds that step 0 waits for all processes to join.
     pub join_timeout_s: u64,
-    /// Seconds that a worker is waited for.
+    /// The number of seconds that the run waits for a lost worker to rejoin.
     pub rejoin_timeout_s: u64,
-    /// Seconds after which a worker that is not heard of is silent.
+    /// The number of seconds without a message after which a worker is considered unresponsive.
     pub lease_s: u64,
-    /// The launcher's reaction when a process ends.
+    /// How the launcher handles the exit of a worker process.
     pub launcher: LauncherConfig,
-    /// The chance of a push to be delivered a second time.
+    /// The probability that a push is delivered twice.
     pub duplicate_push_ppm: u64,
-    /// The chance that a push is followed by one that must be refused.
+    /// The probability that a push is followed by an invalid push, which the shard must reject.
     pub probe_ppm: u64,
     /// The faults to inject.
     pub faults: Vec<Fault>,
@@ -79,20 +80,21 @@ pub struct Config {
     pub checkpoints: Checkpoints,
     /// The disk that checkpoints are written to.
     pub disk: DiskConfig,
-    /// The shortest and the longest time until a server that has failed is started again; `None` is never.
+    /// The minimum and maximum delay before a failed server restarts, or `None` if servers never restart.
     pub server_restart_delay_us: Option<(u64, u64)>,
 }
 
-/// The disk that checkpoints are written to.
+/// The latency and failure rates of the simulated disk that stores checkpoints.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DiskConfig {
-    /// The shortest and the longest time that writing or reading one file takes.
+    /// The minimum and maximum time to read or write one file.
     pub latency_us: (u64, u64),
-    /// The longest time until a new file can be seen.
+    /// The maximum delay before a newly written file is visible to readers.
     pub visibility_delay_us: u64,
-    /// The chance that a file is lost with its machine although it was reported as written.
+    /// The probability that a write is acknowledged without being synced, so that a node crash can lose the
+    /// file.
     pub unsynced_ppm: u64,
-    /// The chance that a file has other bytes than were written.
+    /// The probability that a file is corrupted when it is written.
     pub corruption_ppm: u64,
 }
 
@@ -105,82 +107,82 @@ impl Default for DiskConfig {
 /// How long a worker computes for one push.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ComputeTime {
-    /// The mean.
+    /// The mean compute time.
     pub mean_us: u64,
-    /// Whether times are drawn from an exponential distribution; otherwise all are the mean.
+    /// Whether compute times follow an exponential distribution. Otherwise they all equal the mean.
     pub is_exponential: bool,
-    /// A worker that takes this many times as long.
+    /// A slow worker and the factor by which its compute time is multiplied.
     pub straggler: Option<(WorkerId, u64)>,
 }
 
-/// The properties of the links.
+/// The delay, loss and bandwidth of the simulated network links.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NetworkConfig {
-    /// Shortest and longest delay of a link; each has one of its own.
+    /// The minimum and maximum one-way delay. Each link draws a fixed delay from this range.
     pub delay_us: (u64, u64),
-    /// Most that is added to the delay of a message.
+    /// The maximum random delay added to each message.
     pub jitter_us: u64,
-    /// The chance of a message to be lost, and sent again when the sender notices.
+    /// The probability that a message is lost. The sender retransmits it after detecting the loss.
     pub loss_ppm: u64,
-    /// Processes with a slow link in each direction, in bytes per second.
+    /// The processes with slow links, each with its bandwidth per direction in bytes per second.
     pub bandwidth_limits: Vec<(ProcessId, u64)>,
 }
 
-/// The launcher's reaction when a worker fails.
+/// How the simulated launcher handles a failed worker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LauncherConfig {
-    /// How often each worker is started again.
+    /// The maximum number of restarts per worker.
     pub restarts_max: u32,
-    /// The shortest and the longest time that this takes.
+    /// The minimum and maximum delay before a restart.
     pub restart_delay_us: (u64, u64),
-    /// Whether it reports to the coordinator that a process has ended.
+    /// Whether the launcher reports process exits to the coordinator.
     pub reports_exits: bool,
 }
 
-/// A fault.
+/// A fault to inject, and when to inject it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Fault {
-    /// The number of delivered messages after which it happens.
+    /// The number of delivered messages after which the fault occurs.
     pub after_messages: u64,
-    /// Its kind.
+    /// The kind of fault.
     pub kind: FaultKind,
 }
 
 /// The kinds of faults.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FaultKind {
-    /// A process handles nothing for this long.
+    /// A process is suspended for the given number of microseconds.
     Pause(ProcessId, u64),
     /// A worker is killed.
     CrashWorker(WorkerId),
-    /// A worker that is off is started.
+    /// A worker that is not running is started.
     Join(WorkerId),
-    /// A worker is told to leave.
+    /// A worker is asked to leave the run.
     Leave(WorkerId),
     /// A worker's connection to a server breaks, and the worker notices at once.
     Disconnect(WorkerId, ServerId),
-    /// Nothing gets from the first process to the second for this long.
+    /// A network partition temporarily blocks all messages from one process to another.
     Partition {
-        /// The first process.
+        /// The sender of the blocked messages.
         from: ProcessId,
-        /// The second process.
+        /// The receiver of the blocked messages.
         to: ProcessId,
-        /// Whether nothing gets back, either.
+        /// Whether the opposite direction is also blocked.
         is_bidirectional: bool,
-        /// How long it lasts.
+        /// The duration of the partition.
         duration_us: u64,
     },
-    /// A server is killed, and with server 0 the coordinator.
+    /// A server is killed. Killing server 0 also kills the coordinator.
     CrashServer(ServerId),
-    /// A server's machine goes down, and data that its disk had only promised to keep are gone.
+    /// A server's node crashes and loses the writes that were acknowledged but not synced.
     CrashNode(ServerId),
-    /// Nothing can be written to the disk of checkpoints for this long.
+    /// All writes to the checkpoint disk fail for the given number of microseconds.
     UnwritableDisk(u64),
-    /// The result cannot be written.
+    /// Writing the final result fails.
     DiskFull,
-    /// A worker ends the run for all.
+    /// A worker requests an abort of the whole run.
     Abort(WorkerId),
-    /// An observer wants the open round to be the last.
+    /// An observer requests an early stop after the current round.
     Conclude,
 }
 
@@ -227,18 +229,18 @@ impl Config {
         }
     }
 
-    /// Whether a run gets over the loss of a server: others have copies, or it goes back to its last
-    /// checkpoint when the server is started again.
+    /// Returns whether the run can survive the loss of a server, either by failing over to standbys or by
+    /// rolling back to the latest checkpoint when the server restarts.
     pub fn survives_server_loss(&self) -> bool {
         self.replicas > 0 || self.saves_checkpoints() && self.server_restart_delay_us.is_some()
     }
 
-    /// Whether there may be a checkpoint to go back to.
+    /// Returns whether the run saves periodic checkpoints.
     pub fn saves_checkpoints(&self) -> bool {
         self.checkpoints.every != Cadence::Never
     }
 
-    /// Most workers that may take part.
+    /// Returns the maximum number of workers that can participate.
     pub fn workers_max(&self) -> u32 {
         match self.membership {
             Membership::Fixed => self.workers,
@@ -251,10 +253,10 @@ impl Config {
         self.servers * self.shards_per_server
     }
 
-    /// The plan of this run.
+    /// Builds the plan for this run.
     ///
     /// # Panics
-    /// If the plan is not possible: then the configuration is wrong.
+    /// Panics if the configuration produces an invalid plan.
     pub fn plan(&self) -> Plan {
         let clients = self.clients.unwrap_or(self.workers_max());
         let plan = Plan {
@@ -315,13 +317,13 @@ impl Config {
         plan
     }
 
-    /// Whether the run must get over all of its faults: no server is away for long, and workers come back
-    /// before the others give them up.
+    /// Returns whether the run must complete despite its faults. It must if a federation retains a healthy
+    /// quorum, or if no server is down for long and workers rejoin before they time out.
     pub fn must_complete(&self) -> bool {
         self.has_healthy_quorum() || self.has_only_transient_faults()
     }
 
-    /// Whether this is a federation in which no fault touches a server, or the sites of some quorum.
+    /// Returns whether this is a federation whose faults spare all servers and enough sites to form a quorum.
     fn has_healthy_quorum(&self) -> bool {
         let Mode::Fedavg(fedavg) = &self.mode else { return false };
         let mut faulty = Vec::new();
@@ -353,7 +355,7 @@ impl Config {
             }
             _ if self.survives_server_loss() && self.saves_checkpoints() => 0,
             FaultKind::CrashServer(_) | FaultKind::CrashNode(_) => u64::MAX,
-            // Before and after the fault, up to a keep-alive may pass in which nothing is heard.
+            // The silence can last up to one keep-alive interval longer both before and after the fault.
             FaultKind::Pause(ProcessId::Server(_), duration_us) => duration_us + 6_800_000,
             FaultKind::Partition {
                 from: ProcessId::Server(_),
@@ -370,9 +372,11 @@ impl Config {
             | FaultKind::UnwritableDisk(_)
             | FaultKind::Conclude => 0,
         };
-        // Servers give each other up when nothing is heard for the idle timeout, by clocks that differ.
+        // Servers disconnect from each other after the idle timeout. The limit is slightly lower because
+        // their clocks drift.
         self.faults.iter().map(server_downtime_us).fold(0, u64::saturating_add) <= 9_900_000
-            // If many messages are lost, a last one may be, and its sender has to come back for it.
+            // With heavy loss, a worker's final message may be lost, and the worker must restart to send it
+            // again.
             && (self.faults.is_empty() && self.network.loss_ppm <= 1_000
                 || (self.launcher.restarts_max >= 100
                     && self.launcher.restart_delay_us.1 <= 5_000_000

@@ -1,4 +1,4 @@
-//! Carries out the coordinator's effects, and records what is to be verified.
+//! Performs the coordinator's effects and records them for later verification.
 
 use windlass_common::ids::{Incarnation, ServerId};
 use windlass_common::wire::{Body, InitialState, ShardCommand, Welcome};
@@ -14,7 +14,8 @@ use crate::cluster::links::Message;
 pub(super) const OWN_SERVER_SESSION: SessionId = SessionId(FIRST_STRAY_SESSION - 1);
 
 impl World<'_> {
-    /// Only this process knows how much of each shard is in the log.
+    /// Adds each shard's number of logged records to a welcome message. Only the coordinator's process, which
+    /// writes the log, knows these counts.
     fn complete_welcome(&self, welcome: Welcome) -> Body {
         let initial_state = match welcome.initial_state {
             InitialState::Copies { .. } => InitialState::Copies { logged: self.logged_record_counts() },

@@ -1,4 +1,4 @@
-//! Delivers messages, and ends connections on which none arrive.
+//! Delivers messages, and closes connections when they time out or their process exits.
 
 use windlass_common::ids::ServerId;
 use windlass_ps_core::{SessionId, coordinator, shard};
@@ -7,22 +7,24 @@ use super::network::{ConnectionEnd, DOWN, ProcessId, StreamKind, UP};
 use super::{IDLE_TIMEOUT_US, SimEvent, World};
 use crate::cluster::links::Message;
 
-/// The longest time between two signs of life of a peer.
+/// The maximum interval between keep-alive packets from a peer.
 const KEEP_ALIVE_INTERVAL_US: u64 = IDLE_TIMEOUT_US / 3;
 
 /// How an end of a connection is closed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum CloseKind {
-    /// The peer is told.
+    /// The peer is notified.
     Graceful,
-    /// The peer is not told. When it speaks next, it learns that there is no such connection.
+    /// The peer is not notified. It learns that the connection is closed the next time that it sends a
+    /// packet.
     Silent,
-    /// The process has died, and nothing tells the peer.
+    /// The process has died, so the peer notices only through its idle timeout.
     Crash,
 }
 
 impl World<'_> {
-    /// The first message on a way of a stream arrives, unless something is in its way.
+    /// Delivers the oldest message in one direction of a stream, unless a closed connection, a paused sender
+    /// or a partition prevents it.
     pub(super) fn handle_arrival(&mut self, stream: usize, direction: usize) {
         let (from, to) = self.net.sender_and_receiver(stream, direction);
         let connection = self.net.streams[stream].connection;
@@ -81,8 +83,8 @@ impl World<'_> {
                 };
                 self.handle_coordinator_event(event);
                 if is_last {
-                    // The stream has been closed after this message, and its sender hears that everything has
-                    // arrived.
+                    // The worker closed the stream after this message, and now receives an acknowledgment
+                    // that all its data arrived.
                     self.queue.push(self.now + 1, SimEvent::StreamEnded { stream });
                     let generation = self.worker_slots[worker.index()].generation;
                     if self.net.is_up(self.now, super::server::COORDINATOR_PROCESS, ProcessId::Worker(worker))
@@ -96,7 +98,7 @@ impl World<'_> {
                     }
                 }
             }
-            // A coordinator that is no more has no streams to its own shards.
+            // Drop messages on the local streams of a coordinator that no longer exists.
             (StreamKind::Local(_), _) if !self.local_streams.contains(&stream) => {}
             (StreamKind::ServerControl(server), Message::Coordinator(event)) => {
                 if let coordinator::Event::ServerJoined { .. } = event {
@@ -147,7 +149,7 @@ impl World<'_> {
         }
     }
 
-    /// Ends a server's part of a stream.
+    /// Notifies the shard or the coordinator that a stream has ended on the server side.
     pub(super) fn handle_stream_ended(&mut self, stream: usize) {
         let session = SessionId(stream as u64);
         match self.net.streams[stream].kind {
@@ -168,7 +170,7 @@ impl World<'_> {
         }
     }
 
-    /// Closes an end of a connection. Messages under way to it are gone.
+    /// Closes one end of a connection. Messages in flight to that end are lost.
     pub(super) fn close_connection(&mut self, connection: usize, end: usize, close_kind: CloseKind) {
         let this = &mut self.net.connections[connection];
         if !this.ends[end].is_open() {
@@ -203,7 +205,7 @@ impl World<'_> {
         self.refresh_idle_timers(connection);
     }
 
-    /// Lets an end of a connection learn that the other end is closed.
+    /// Notifies one end of a connection that the other end has closed, if the notification can reach it.
     pub(super) fn handle_peer_closed(&mut self, connection: usize, end: usize, is_graceful: bool) {
         let (process_id, other) = (
             self.net.connections[connection].process_at(end),
@@ -228,7 +230,7 @@ impl World<'_> {
         }
     }
 
-    /// Lets an end of a connection notice that it is lost.
+    /// Closes one end of a lost connection and lets its process react to the loss.
     pub(super) fn lose_connection(&mut self, connection: usize, end: usize) {
         if !self.net.connections[connection].ends[end].is_open() {
             return;
@@ -253,7 +255,8 @@ impl World<'_> {
         }
     }
 
-    /// Updates what can be heard at each end of a connection.
+    /// Starts or stops the idle timer at each end of a connection, depending on whether the peer's packets
+    /// can reach that end.
     pub(super) fn refresh_idle_timers(&mut self, connection: usize) {
         for end in [UP, DOWN] {
             let this = &self.net.connections[connection];
@@ -265,7 +268,7 @@ impl World<'_> {
             let process = self.processes[&other];
             let is_peer_sending = there.is_open() && process.is_running && !process.is_paused(self.now);
             let is_receiving = is_peer_sending && self.net.is_up(self.now, other, process_id);
-            // An end that hears something again is no longer quiet.
+            // A period of silence is over once a packet has arrived again.
             let quiet = here.silence_span.filter(|&(_, silence_ends_at)| silence_ends_at > self.now);
             let quiet = match (is_receiving, quiet) {
                 (false, None) => {
@@ -277,8 +280,8 @@ impl World<'_> {
                 }
                 (false, Some((since, _))) => Some((since, u64::MAX)),
                 (true, Some((since, u64::MAX))) => {
-                    // A process that goes on sends at once what has piled up. What was lost is sent again
-                    // when that is due.
+                    // A resumed process sends its backlog immediately. After a partition, lost packets arrive
+                    // only when their retransmission is due.
                     let is_resumed = process.last_pause.1 == self.now;
                     let delay_max_us =
                         if is_resumed { 100_000 } else { KEEP_ALIVE_INTERVAL_US.min(self.now - since + 1) };
@@ -290,7 +293,7 @@ impl World<'_> {
         }
     }
 
-    /// As [`refresh_idle_timers`](Self::refresh_idle_timers), for every connection of a process.
+    /// Calls [`refresh_idle_timers`](Self::refresh_idle_timers) for every connection of a process.
     pub(super) fn refresh_idle_timers_of(&mut self, process_id: ProcessId) {
         for connection in self.connections_of(process_id) {
             self.refresh_idle_timers(connection);
@@ -323,7 +326,7 @@ impl World<'_> {
         }
     }
 
-    /// A process ends by itself.
+    /// Handles a process that exits without being killed, and closes its connections gracefully.
     pub(super) fn exit_process(&mut self, process_id: ProcessId, reason: String, is_success: bool) {
         if !self.is_running(process_id) {
             return;

@@ -1,8 +1,7 @@
-//! Simulates a disk that is slow, full for a while, or loses what it has promised to keep.
+//! Simulates a disk that can be slow, be temporarily full, corrupt files or lose acknowledged writes.
 //!
-//! A file is there in full once its write has ended, unless the machine goes down and the disk has not kept
-//! its promise. Others see it when the disk lets them. A file has a checksum of its bytes, by which damage is
-//! found.
+//! A file is complete once its write finishes, but a node crash can still lose it if it was not synced.
+//! Readers see a new file only after a visibility delay. Each file has a checksum that detects corruption.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -14,9 +13,9 @@ use windlass_ps_core::shard::ShardImage;
 
 use super::config::DiskConfig;
 
-/// On a bad disk, one of this many readings finds other bytes than are there.
+/// On a disk with corruption enabled, one in this many reads returns corrupted bytes.
 const READS_PER_CORRUPT_READ: u64 = 40;
-/// A file that was written this long ago survives everything.
+/// The age after which even an unsynced file survives a node crash.
 const SYNC_DELAY_US: u64 = 5_000_000;
 
 /// The name of a file. Names are ordered by checkpoint, the oldest first.
@@ -24,11 +23,10 @@ const SYNC_DELAY_US: u64 = 5_000_000;
 pub(super) enum FileName {
     /// A shard's part of a checkpoint.
     Part(Lineage, u64, ShardId),
-    /// The manifest of a checkpoint, which says that it is complete and what it holds.
+    /// A checkpoint's manifest, which marks the checkpoint as complete and lists its contents.
     Manifest(Lineage, u64),
 }
 
-/// The content of a file.
 #[derive(Clone, Debug)]
 pub(super) enum FileContent {
     Part(Rc<ShardImage>),
@@ -36,7 +34,7 @@ pub(super) enum FileContent {
 }
 
 impl FileContent {
-    /// Encodes the content. The same content has the same bytes.
+    /// Encodes the content deterministically.
     fn bytes(&self) -> Vec<u8> {
         match self {
             Self::Part(image) => {
@@ -61,7 +59,7 @@ impl FileContent {
     }
 }
 
-/// FNV-1a, 64 bits.
+/// Computes the 64-bit FNV-1a hash.
 fn checksum(bytes: &[u8]) -> u64 {
     bytes
         .iter()
@@ -72,7 +70,7 @@ fn checksum(bytes: &[u8]) -> u64 {
 struct File {
     writer: ServerId,
     content: FileContent,
-    /// The bytes on the disk, which are not always those that were written.
+    /// The stored bytes, which may be corrupted or truncated.
     bytes: Vec<u8>,
     expected_checksum: u64,
     is_written: bool,
@@ -90,9 +88,9 @@ pub(super) struct SimDisk {
     files: BTreeMap<FileName, File>,
     /// Files that were reported as written.
     acknowledged_files: BTreeSet<FileName>,
-    /// Until when nothing can be written, and why.
+    /// The time until which writes fail, and the error message that they return.
     write_outage: (u64, &'static str),
-    /// The last lineage of the run, which survives everything.
+    /// The run's latest lineage. This record survives every fault.
     lineage: Option<Lineage>,
     pub(super) corrupt_reads: u64,
     pub(super) lost_files: u64,
@@ -114,7 +112,7 @@ impl SimDisk {
         }
     }
 
-    /// Lets no write succeed before this time.
+    /// Makes all writes fail until the given time.
     pub(super) fn fail_writes_until(&mut self, until: u64) {
         let reasons = ["there is no space left on the device", "the folder is read-only"];
         self.write_outage = (until.max(self.write_outage.0), reasons[self.rng.below(2) as usize]);
@@ -124,13 +122,13 @@ impl SimDisk {
         if now < self.write_outage.0 { Err(self.write_outage.1.to_owned()) } else { Ok(()) }
     }
 
-    /// How long a write or a reading takes.
+    /// Draws the duration of one read or write, in microseconds.
     pub(super) fn sample_latency(&mut self) -> u64 {
         let (least, most) = self.config.latency_us;
         least + self.rng.below(most - least + 1)
     }
 
-    /// Begins a write, which [`SimDisk::finish_write`] ends.
+    /// Starts a write, which [`SimDisk::finish_write`] completes.
     pub(super) fn begin_write(&mut self, now: u64, name: FileName, writer: ServerId, content: FileContent) {
         if self.check_writable(now).is_err() {
             return;
@@ -148,7 +146,7 @@ impl SimDisk {
         self.files.insert(name, file);
     }
 
-    /// Adds a file that has been there for long.
+    /// Adds a file that is already synced and visible, as if it had been written before the run.
     pub(super) fn preload(&mut self, name: FileName, content: FileContent) {
         let bytes = content.bytes();
         let (expected_checksum, writer) = (checksum(&bytes), ServerId(0));
@@ -158,7 +156,7 @@ impl SimDisk {
         self.files.insert(name, file);
     }
 
-    /// Ends a write. It has succeeded, or could not.
+    /// Completes a write and returns the file's checksum, or the reason why the write failed.
     pub(super) fn finish_write(&mut self, now: u64, name: FileName) -> Result<u64, String> {
         self.check_writable(now)?;
         let late = self.rng.below(self.config.visibility_delay_us + 1);
@@ -170,13 +168,13 @@ impl SimDisk {
         Ok(file.expected_checksum)
     }
 
-    /// Whether a file was reported as written, whatever has become of it since.
+    /// Returns whether a file's write was acknowledged, even if the file was later lost or removed.
     pub(super) fn was_written(&self, name: FileName) -> bool {
         self.acknowledged_files.contains(&name)
     }
 
-    /// Handles the end of a process. A file that it was writing stays as far as it had come. If its machine
-    /// goes down, too, files that the disk had only promised to keep are gone.
+    /// Truncates or removes the files that a terminated server was still writing. If its node crashed too,
+    /// its recent unsynced files are lost in the same way.
     pub(super) fn handle_crash(&mut self, now: u64, writer: ServerId, is_node_crash: bool) {
         let (rng, lost) = (&mut self.rng, &mut self.lost_files);
         self.files.retain(|_, file| {
@@ -186,7 +184,7 @@ impl SimDisk {
                 return true;
             }
             *lost += u64::from(file.is_written);
-            // What is left is the name without bytes, a part of the bytes, or nothing.
+            // The file ends up empty, truncated or missing.
             let left = rng.below(file.bytes.len() as u64 + 1) as usize;
             file.bytes.truncate(left.min(file.bytes.len().saturating_sub(1)));
             file.visible_at = now;
@@ -194,7 +192,7 @@ impl SimDisk {
         });
     }
 
-    /// The manifests that can be seen, the newest first.
+    /// Returns the visible manifests, newest first.
     pub(super) fn manifests(&self, now: u64) -> Vec<(Lineage, u64)> {
         let seen = self.files.iter().filter(|(_, file)| file.visible_at <= now);
         let named = seen.filter_map(|(name, _)| match name {
@@ -206,7 +204,7 @@ impl SimDisk {
         manifests
     }
 
-    /// The next checkpoint number, above that of any checkpoint of which something can be seen.
+    /// Returns the next checkpoint number, which is higher than that of any checkpoint with a visible file.
     pub(super) fn next_checkpoint_number(&self, now: u64) -> u64 {
         let seen = self.files.iter().filter(|(_, file)| file.visible_at <= now);
         let number = |name: &FileName| match name {
@@ -215,7 +213,7 @@ impl SimDisk {
         seen.map(|(name, _)| number(name)).max().map_or(1, |number| number + 1)
     }
 
-    /// Reads a file, if its bytes are those that were written.
+    /// Reads a file. Fails if the file is not visible or its checksum does not match.
     pub(super) fn read(&mut self, now: u64, name: FileName) -> Result<FileContent, String> {
         let file = self.files.get(&name).filter(|file| file.visible_at <= now);
         let file = file.ok_or_else(|| format!("{name:?} is missing"))?;
@@ -243,17 +241,17 @@ impl SimDisk {
         });
     }
 
-    /// Writes down a decision that survives everything.
+    /// Simulates durably writing a coordinator decision, which fails only while the disk is unwritable.
     pub(super) fn write_decision(&mut self, now: u64) -> Result<(), String> {
         self.check_writable(now)
     }
 
-    /// The last lineage.
+    /// Returns the latest lineage recorded on the disk.
     pub(super) fn lineage(&self) -> Option<Lineage> {
         self.lineage
     }
 
-    /// Writes down that a lineage begins. That survives everything.
+    /// Durably records the start of a lineage.
     pub(super) fn begin_lineage(&mut self, now: u64, lineage: Lineage) -> Result<(), String> {
         self.check_writable(now)?;
         self.lineage = Some(lineage);

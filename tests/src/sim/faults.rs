@@ -1,4 +1,4 @@
-//! Injects the configured faults when their time has come.
+//! Injects the configured faults when they are due.
 
 use windlass_common::ids::{ServerId, WorkerId};
 use windlass_common::wire::Phase;
@@ -41,7 +41,8 @@ impl World<'_> {
                     self.start_worker(worker);
                 }
             }
-            // Before all workers are there, the run would wait for another one in vain.
+            // If a worker left before all workers had joined, the run would wait for a replacement that never
+            // comes.
             FaultKind::Leave(_) if self.coordinator.status().phase != Phase::Training => {}
             FaultKind::Leave(worker) => self.leave_early(worker),
             FaultKind::Disconnect(worker, server) => self.disconnect_worker(worker, server),
@@ -68,7 +69,7 @@ impl World<'_> {
             FaultKind::DiskFull => self.is_disk_full = true,
             FaultKind::Abort(worker) => self.abort(worker),
             FaultKind::Conclude => {
-                // The observer has a session of its own, whose answers go nowhere.
+                // The observer uses a dedicated session whose replies are discarded.
                 let session = SessionId(FIRST_STRAY_SESSION - 2);
                 self.counts.add("concluded", 1);
                 self.handle_coordinator_event(Event::ObserverJoined { session });

@@ -1,4 +1,5 @@
-//! Runs the shards of simulated servers: hands them events, and lets out the effects that may be shown.
+//! Runs the shards of simulated servers, passing them events and performing their effects once the
+//! replication gate allows it.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -15,24 +16,24 @@ use super::{FIRST_STRAY_SESSION, SimEvent, World};
 use crate::cluster::PushContents;
 use crate::cluster::links::Message;
 
-/// Records that are reported at once.
+/// The maximum number of records in one report to the coordinator.
 const RECORDS_PER_REPORT_MAX: usize = 256;
 
-/// The primary of a shard, on its server.
+/// A shard's primary, with the state that its server maintains for it.
 #[derive(Debug)]
 pub(super) struct LocalShard {
     pub(super) shard: Shard<PushContents>,
     pub(super) lineage: Lineage,
     pub(super) gate: ReplicationGate,
-    /// For each effect that waits, the number of entries that the standby had been sent before it.
+    /// For each deferred effect, the number of log entries that were sent to the standby before it.
     pub(super) gated_log_positions: VecDeque<u64>,
-    /// Values that have been sent to a session except for their end, and the replies after them.
+    /// For each session, a parameter reply whose tail is still withheld, and the replies queued behind it.
     unfinished_replies: BTreeMap<SessionId, (Reply, Vec<Reply>)>,
     /// The replication stream to the standby, if there is one.
     pub(super) standby_link: Option<StandbyLink>,
-    /// Whether the standby was lost after it had been complete. Then nothing is shown any more.
+    /// Whether the standby was lost after its initial sync. If so, the shard releases no further effects.
     pub(super) has_lost_standby: bool,
-    /// Whether the shard pauses for a checkpoint.
+    /// Whether the shard is pausing for a checkpoint.
     pub(super) is_pausing: bool,
     pub(super) unreported_records: Vec<SettledPushRecord>,
 }
@@ -58,13 +59,13 @@ impl LocalShard {
 }
 
 impl LocalShard {
-    /// Whether the standby is complete.
+    /// Returns whether the standby has completed its initial sync and has not been lost since.
     pub(super) fn is_standby_synced(&self) -> bool {
         !self.has_lost_standby && self.standby_link.as_ref().is_some_and(|line| line.is_sync_reported)
     }
 }
 
-/// Whether an effect shows anybody what the shard has done.
+/// Returns whether an effect exposes the shard's state changes outside the shard and its standby.
 fn is_externally_visible(effect: &Effect) -> bool {
     match effect {
         Effect::Replicate | Effect::Report(Report::Shard(_)) => false,
@@ -94,7 +95,7 @@ impl World<'_> {
         }
     }
 
-    /// Lets a shard handle an event, if its server has it.
+    /// Passes an event to a shard, if `server` is running and hosts that shard's primary.
     pub(super) fn handle_shard_event(
         &mut self,
         server: ServerId,
@@ -128,8 +129,8 @@ impl World<'_> {
         self.gate_shard_effects(server, id, log_position, effects);
     }
 
-    /// Sends entries to the standby, and shows the effects that may be shown. The standby had been sent
-    /// `told` entries before.
+    /// Sends log entries to the standby, and performs or defers the other effects as the replication gate
+    /// decides. `log_position` is the number of entries sent before these effects.
     pub(super) fn gate_shard_effects(
         &mut self,
         server: ServerId,
@@ -166,7 +167,8 @@ impl World<'_> {
         }
     }
 
-    /// Carries out an effect that waits no longer. The standby had been sent `told` entries before it.
+    /// Performs a deferred effect that the gate has released. `log_position` is the number of entries sent to
+    /// the standby before the effect.
     pub(super) fn release_gated_effect(
         &mut self,
         server: ServerId,
@@ -190,7 +192,8 @@ impl World<'_> {
         }
     }
 
-    /// Carries out an effect. The standby had been sent `told` entries before it.
+    /// Performs a shard's effect. `log_position` is the number of entries sent to the standby before the
+    /// effect.
     pub(super) fn perform_shard_effect(
         &mut self,
         server: ServerId,
@@ -267,7 +270,7 @@ impl World<'_> {
         }
     }
 
-    /// Takes all shards from a server whose process or lineage has ended.
+    /// Removes all primaries and standbys from a server whose process or lineage has ended.
     pub(super) fn drop_shards(&mut self, server: ServerId) {
         if self.has_replicas() {
             let local = self.local_shards.iter().filter(|((of, _), _)| *of == server);

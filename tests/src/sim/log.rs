@@ -1,4 +1,4 @@
-//! Logs what happens in a simulated run, and counts it.
+//! Logs and counts the events of a simulated run.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -9,10 +9,10 @@ use windlass_ps_core::{coordinator, shard};
 use super::network::ProcessId;
 use crate::cluster::links::Message;
 
-/// Longest description of a message.
+/// The maximum length of a message's description in the log, in characters.
 const DESCRIPTION_CHARS_MAX: usize = 160;
 
-/// What happened, by kind.
+/// The number of times that each kind of event occurred, keyed by name.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct EventCounts(BTreeMap<&'static str, u64>);
 
@@ -28,7 +28,7 @@ impl EventCounts {
         other.0.iter().for_each(|(name, count)| self.add(name, *count));
     }
 
-    /// How often this happened.
+    /// Returns the number of times that the named event occurred.
     pub fn get(&self, name: &str) -> u64 {
         self.0.get(name).copied().unwrap_or(0)
     }
@@ -41,7 +41,7 @@ impl fmt::Display for EventCounts {
     }
 }
 
-/// The lines of a run; empty if they are not wanted.
+/// The text log of a run, which stays empty if logging is disabled.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Log {
     is_enabled: bool,
@@ -64,7 +64,7 @@ impl Log {
     }
 }
 
-/// Describes a message in short.
+/// Returns a short description of a message.
 pub(super) fn describe_message(message: &Message) -> String {
     let text = match message {
         Message::Shard(shard::Event::Request(request)) => {

@@ -1,4 +1,4 @@
-//! Passes lookups to shards, and records each answer with the version whose rows it must have.
+//! Passes embedding lookups to shards, and records each reply with the version that its rows must match.
 
 use windlass_common::ids::{ServerId, ShardId, TableId, Version};
 use windlass_common::plan::{Membership, Mode};

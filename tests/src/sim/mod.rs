@@ -1,8 +1,13 @@
-//! Runs a whole cluster on a virtual clock: the real cores, a seeded network, and faults of every role.
+//! A deterministic simulator that runs the real cores on a virtual clock, with a seeded network and faults in
+//! every role.
 //!
-//! A [`Config`] describes a run with its faults, [`Config::random`] draws one from a seed, and [`simulate`] plays
-//! it until every process has ended. This module models what the shells around the cores do: connect, join
-//! again, give up, leave. [`crate::check`] says what may not happen.
+//! A [`Config`] describes a run and its faults, and [`Config::random`] generates one from a seed.
+//! [`simulate`] runs it until every process has exited and returns a `SimOutcome`. The same configuration
+//! always produces the same run.
+//!
+//! `World` holds the processes, the network, the disk and the event queue. It models the I/O shells around
+//! the cores, which connect, rejoin, time out and leave. [`crate::check`] defines the invariants that every
+//! run must satisfy.
 
 mod config;
 mod coordinator_effects;
@@ -63,33 +68,34 @@ use queue::EventQueue;
 use restore::LineageHistory;
 use worker::SimWorkerSlot;
 
-/// A connection on which nothing can be heard for this long is lost.
+/// A connection that receives no packets for this long is considered lost.
 const IDLE_TIMEOUT_US: u64 = 10_000_000;
-/// No run may have more events than this.
+/// The maximum number of events in a run. A run that needs more is considered stuck.
 const EVENTS_MAX: u64 = 20_000_000;
-/// Answers to sessions from here on go nowhere.
+/// The lowest session ID for injected requests, whose replies are discarded.
 const FIRST_STRAY_SESSION: u64 = 1 << 40;
-/// Sessions from here on belong to requests that no process of the cluster has made.
+/// The lowest session ID for forged requests, which no process in the cluster sent.
 pub(crate) const FIRST_FORGED_SESSION: u64 = 1 << 41;
 
 /// The outcome of a simulated run.
 #[derive(Debug)]
 pub struct SimOutcome {
-    /// What the shards did, and the result.
+    /// The shard histories and the result of the final lineage.
     pub run: Run,
-    /// The same for each earlier lineage, before the run went back to a checkpoint or went on from copies.
+    /// The history of each earlier lineage, which ended in a rollback to a checkpoint or a failover to
+    /// replicas.
     pub earlier_lineages: Vec<Run>,
     /// The checkpoints that exist at the end, the oldest first.
     pub checkpoints: Vec<SavedCheckpoint>,
-    /// Counts of what happened, by kind.
+    /// The number of events of each kind.
     pub counts: EventCounts,
-    /// The log of the run, if it was asked for.
+    /// The log of the run. Empty unless logging was enabled.
     pub log: Vec<String>,
-    /// How each process ended: when, and why.
+    /// The time and reason of each process's exit.
     pub exits: BTreeMap<ProcessId, (u64, String)>,
-    /// When the run was over, or its coordinator gone.
+    /// The time at which the run ended or permanently lost its coordinator.
     pub ended_at: u64,
-    /// When the first and the last push was settled.
+    /// The times at which the first and the last push were settled.
     pub settled_span: Option<(u64, u64)>,
 }
 
@@ -102,7 +108,7 @@ struct World<'a> {
     run: RunId,
     now: u64,
     event_count: u64,
-    /// Messages delivered. Faults are timed by them.
+    /// The number of messages delivered so far. Faults are scheduled by this count.
     delivered_messages: u64,
     queue: EventQueue<SimEvent>,
     rng: Rng,
@@ -113,43 +119,44 @@ struct World<'a> {
     coordinator: Coordinator,
     /// The lineage of the coordinator.
     lineage: Lineage,
-    /// Whether there is no coordinator, because the run is being restored or server 0 is away.
+    /// Whether the coordinator is unavailable, because the run is being restored or server 0 is down.
     is_restoring: bool,
-    /// Until then the coordinator's process tries to write down the new lineage.
+    /// The time until which the coordinator's process retries writing the new lineage to disk.
     lineage_write_deadline: u64,
-    /// The history that the run begins with, if it resumes a checkpoint of another run.
+    /// The initial history, if the run resumes from another run's checkpoint.
     resumed_history: Option<LineageHistory>,
     deadline: Option<Time>,
-    /// The primaries of the shards, on their servers.
+    /// The primaries, keyed by server and shard.
     local_shards: BTreeMap<(ServerId, ShardId), LocalShard>,
-    /// The standbys of the shards, on their servers.
+    /// The standbys, keyed by server and shard.
     standbys: BTreeMap<(ServerId, ShardId), replicas::LocalStandby>,
-    /// The replica placement and the state to begin with that each server was last told.
+    /// The replica placement and initial state from each server's latest welcome message.
     welcomes: Vec<(Vec<Replicas>, InitialState)>,
     coordinator_log: CoordinatorLog,
-    /// Copies that are gone: their state, and the number of log entries that standbys among them had applied.
+    /// The final state of each dropped replica and, for a standby, the number of log entries that it had
+    /// applied.
     dropped_replicas: BTreeMap<(ServerId, ShardId, Lineage), (ShardState, Option<u64>)>,
-    /// Whether the run gives up its copies, since they are incomplete.
+    /// Whether the run is abandoning its replicas because they are incomplete.
     is_abandoning_replicas: bool,
-    /// Whether copies may lack something: not every standby has been complete since the run began or went
-    /// back, or a server's process has ended before each was.
+    /// Whether the replicas may legitimately be incomplete. This is true from the start of the run or a
+    /// rollback until every standby has synced, and again if a server exits while a standby is not synced.
     may_lose_state: bool,
-    /// The last membership version and incarnations that were written down.
+    /// The most recently persisted membership version and incarnations.
     saved_membership: RunState,
-    /// The state that the first server's shards begin with when it is welcomed.
+    /// The images from which server 0 creates its shards when it receives its welcome message.
     first_server_images: Option<Vec<ShardImage>>,
     lineages: BTreeMap<Lineage, LineageHistory>,
     disk: SimDisk,
     /// The streams between the coordinator and the shards of its own process.
     local_streams: Vec<usize>,
-    /// The streams on which the coordinator gives orders to the other servers.
+    /// The streams on which the coordinator sends shard commands to the other servers.
     order_streams: Vec<Option<usize>>,
-    /// Orders for shards that their servers have not made yet.
+    /// For each server, the commands for shards that it has not created yet.
     pending_orders: Vec<Vec<(ShardId, wire::ShardCommand)>>,
     next_fault: usize,
     is_disk_full: bool,
     stray_session_count: u64,
-    /// The total time for which processes were stopped and links cut.
+    /// The total duration of all process pauses and network partitions.
     total_downtime_us: u64,
     results: BTreeMap<ShardId, (Snapshot, u64)>,
     stop: Option<StopReason>,
@@ -161,10 +168,10 @@ struct World<'a> {
     counts: EventCounts,
 }
 
-/// Plays a run until every process has ended. With `is_logged`, every message is logged.
+/// Simulates a run until every process has exited. If `is_logged` is true, every message is logged.
 ///
 /// # Panics
-/// If the run does what no run may do, with a sentence that says what.
+/// Panics if the run violates an invariant. The message describes the violation.
 pub fn simulate(config: &Config, is_logged: bool) -> SimOutcome {
     run_to_end(World::new(config, is_logged), is_logged)
 }
@@ -285,7 +292,8 @@ impl<'a> World<'a> {
         }
     }
 
-    /// Starts all processes; server 0 is not always the first.
+    /// Schedules the servers and the initial workers to start at random times, so server 0 is not always
+    /// first.
     fn schedule_starts(&mut self) {
         let process_ids: Vec<ProcessId> = self.processes.keys().copied().collect();
         let spread = if self.rng.below(4) == 0 { 4_000_000 } else { 200_000 };
@@ -297,7 +305,7 @@ impl<'a> World<'a> {
         self.queue.push(watchdog::CHECK_INTERVAL_US, SimEvent::Watchdog);
     }
 
-    /// The process that an event waits for while it is stopped.
+    /// Returns the process that handles an event. The event is postponed while that process is paused.
     fn owner(&self, event: &SimEvent) -> Option<ProcessId> {
         Some(match event {
             SimEvent::Arrival { stream, direction } => self.net.sender_and_receiver(*stream, *direction).1,
@@ -427,12 +435,12 @@ impl<'a> World<'a> {
         self.processes.get_mut(&process_id).expect("every place has a process")
     }
 
-    /// The time by the clock of a process.
+    /// Returns the current time on a process's clock.
     fn local_time(&self, process_id: ProcessId) -> Time {
         Time(self.processes[&process_id].local_time(self.now))
     }
 
-    /// The time at which this much has passed by the clock of a process.
+    /// Returns the global time at which `local` more microseconds will have passed on a process's clock.
     fn time_after(&self, process_id: ProcessId, local: u64) -> u64 {
         self.now + self.processes[&process_id].global_duration(local)
     }
@@ -448,10 +456,10 @@ impl<'a> World<'a> {
     }
 }
 
-/// Plays a run and verifies everything that must hold in it, however it ends.
+/// Simulates a run and verifies all its invariants, whether the run completes or fails.
 ///
 /// # Panics
-/// With a sentence that says what did not hold.
+/// Panics if the run violates an invariant. The message describes the violation.
 pub fn simulate_and_verify(config: &Config, is_logged: bool) -> SimOutcome {
     let mut outcome = simulate(config, is_logged);
     LINES.set(std::mem::take(&mut outcome.log));

@@ -1,6 +1,6 @@
-//! Carries messages as QUIC does: in order on each stream, late when a datagram is lost.
+//! A simulated network that behaves like QUIC: each stream delivers in order, and packet loss causes delay.
 //!
-//! When a connection is lost, its messages do not arrive at all.
+//! When a connection is lost, its in-flight messages are never delivered.
 
 use std::collections::VecDeque;
 
@@ -12,55 +12,56 @@ use windlass_ps_core::shard;
 use super::config::Config;
 use crate::cluster::links::Message;
 
-/// A process.
+/// Identifies a simulated server or worker process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ProcessId {
-    /// A server, the first with the coordinator.
+    /// A server. Server 0 hosts the coordinator.
     Server(ServerId),
     /// A worker.
     Worker(WorkerId),
 }
 
-/// The way from the process that opened a stream to the server.
+/// The direction from the process that opened a stream to the server. Also the index of the client's end of a
+/// connection.
 pub(super) const UP: usize = 0;
-/// The way back from the server.
+/// The direction from the server back to the client. Also the index of the server's end of a connection.
 pub(super) const DOWN: usize = 1;
 
-/// Time until a loss is noticed, in addition to two round trips.
+/// The time that a sender needs to detect a loss, in addition to two round trips.
 const LOSS_DETECTION_DELAY_US: u64 = 25_000;
-/// A message that is lost more often in a row than this is not lost again.
+/// The maximum number of times in a row that one message is randomly lost.
 const CONSECUTIVE_LOSSES_MAX: u32 = 12;
 
-/// One direction between two processes.
+/// A one-way network path between two processes.
 #[derive(Clone, Debug)]
 pub(super) struct Link {
     pub(super) delay: u64,
     pub(super) bytes_per_s: Option<u64>,
     free_at: u64,
-    /// Nothing gets through before this time.
+    /// The time until which a partition blocks this link.
     pub(super) partitioned_until: u64,
 }
 
-/// What a stream is for.
+/// The purpose of a stream, which determines its endpoints.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum StreamKind {
-    /// A worker's to the coordinator.
+    /// A worker's control stream to the coordinator.
     WorkerControl(WorkerId),
-    /// A server's to the coordinator.
+    /// A server's control stream to the coordinator.
     ServerControl(ServerId),
-    /// A worker's to a shard.
+    /// A worker's request stream to a shard.
     Shard(WorkerId, ShardId),
-    /// A primary's to the standby of its shard.
+    /// A primary's replication stream to its standby.
     Replication(ShardId),
-    /// Between the coordinator and a shard of its own process.
+    /// A stream between the coordinator and a shard in the same process.
     Local(ShardId),
 }
 
-/// A message that is under way.
+/// A message that has been sent but not yet delivered.
 #[derive(Debug)]
 pub(super) struct InFlightMessage {
     pub(super) message: Message,
-    /// When it was last sent.
+    /// The time of the latest transmission.
     pub(super) sent_at: u64,
     pub(super) arrives_at: u64,
     pub(super) retries: u32,
@@ -70,17 +71,17 @@ pub(super) struct InFlightMessage {
 #[derive(Debug, Default)]
 pub(super) struct StreamHalf {
     pub(super) queue: VecDeque<InFlightMessage>,
-    /// Whether a message is missing. Those after it are never read.
+    /// Whether a message was permanently lost, in which case later messages are never delivered.
     pub(super) is_broken: bool,
 }
 
-/// A stream of messages; its number is also the session's.
+/// A bidirectional message stream. Its index is also its session ID.
 #[derive(Debug)]
 pub(super) struct Stream {
     pub(super) kind: StreamKind,
-    /// `None` within one process.
+    /// The index of the stream's connection, or `None` for a stream within one process.
     pub(super) connection: Option<usize>,
-    /// Whether the server has seen it.
+    /// Whether the server has accepted the stream, which happens when the first message arrives.
     pub(super) is_accepted: bool,
     pub(super) halves: [StreamHalf; 2],
 }
@@ -88,9 +89,10 @@ pub(super) struct Stream {
 /// One end of a connection.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ConnectionEnd {
-    /// `u64::MAX` while it is open.
+    /// The time at which this end closed, or `u64::MAX` while it is open.
     pub(super) closed_at: u64,
-    /// Since when nothing is heard, and when something will be heard again.
+    /// The times at which this end stopped receiving packets and will next receive one. The second is
+    /// `u64::MAX` while unknown.
     pub(super) silence_span: Option<(u64, u64)>,
 }
 
@@ -100,12 +102,12 @@ impl ConnectionEnd {
     }
 }
 
-/// A connection of a worker or a server to a server.
+/// A connection from a worker or a server to a server.
 #[derive(Debug)]
 pub(super) struct Connection {
     pub(super) client: ProcessId,
     pub(super) server: ServerId,
-    /// The ends of the client and of the server.
+    /// The client's end, followed by the server's end.
     pub(super) ends: [ConnectionEnd; 2],
     pub(super) streams: Vec<usize>,
 }
@@ -127,7 +129,7 @@ pub(super) struct SimNetwork {
     loss_ppm: u64,
     pub(super) connections: Vec<Connection>,
     pub(super) streams: Vec<Stream>,
-    /// Connections with an end that is open.
+    /// The connections with at least one open end.
     pub(super) open_connections: Vec<usize>,
     pub(super) retransmissions: u64,
 }
@@ -179,7 +181,7 @@ impl SimNetwork {
         }
     }
 
-    /// The direction from one process to another, of which one is a server.
+    /// Returns the link from one process to another. At least one of them must be a server.
     pub(super) fn link(&mut self, from: ProcessId, to: ProcessId) -> &mut Link {
         let at = match (from, to) {
             (_, ProcessId::Server(server)) => {
@@ -193,12 +195,12 @@ impl SimNetwork {
         &mut self.links[at]
     }
 
-    /// Whether a message that is sent now arrives.
+    /// Returns whether the link is free of partitions at time `now`.
     pub(super) fn is_up(&mut self, now: u64, from: ProcessId, to: ProcessId) -> bool {
         self.link(from, to).partitioned_until <= now
     }
 
-    /// A round trip.
+    /// Returns the round-trip time between two processes, in microseconds.
     pub(super) fn round_trip(&mut self, a: ProcessId, b: ProcessId) -> u64 {
         self.link(a, b).delay + self.link(b, a).delay
     }
@@ -223,7 +225,7 @@ impl SimNetwork {
         number
     }
 
-    /// The sender and the receiver on this way of a stream.
+    /// Returns the sender and the receiver for one direction of a stream.
     pub(super) fn sender_and_receiver(&self, stream: usize, direction: usize) -> (ProcessId, ProcessId) {
         let coordinator = ProcessId::Server(ServerId(0));
         let Some(connection) = self.streams[stream].connection else { return (coordinator, coordinator) };
@@ -231,7 +233,8 @@ impl SimNetwork {
         (connection.process_at(direction), connection.process_at(1 - direction))
     }
 
-    /// Sends a message. If it is the only one on its way, returns when it arrives.
+    /// Queues a message. Returns its arrival time if it is the only message in flight in this direction of
+    /// the stream.
     pub(super) fn send(
         &mut self,
         now: u64,
@@ -257,7 +260,8 @@ impl SimNetwork {
         (direction.queue.len() == 1).then_some(arrives_at)
     }
 
-    /// When a message that is sent now is transmitted without a loss, and when it arrives.
+    /// Returns the time at which a message is successfully transmitted, after any losses, and the time at
+    /// which it arrives.
     fn transmit(&mut self, now: u64, from: ProcessId, to: ProcessId, message: &Message) -> (u64, u64) {
         let loss_detection_us = 2 * self.round_trip(from, to) + LOSS_DETECTION_DELAY_US;
         let link = self.link(from, to);
@@ -272,7 +276,8 @@ impl SimNetwork {
             && losses < CONSECUTIVE_LOSSES_MAX
             && self.rng.below(1_000_000) < self.loss_ppm
         {
-            // The acknowledgement of anything else on the connection ends the doubling.
+            // The exponential backoff is capped, because an acknowledgment of any other packet on the
+            // connection resets it.
             departs += loss_detection_us << losses.min(2);
             losses += 1;
         }
@@ -280,8 +285,8 @@ impl SimNetwork {
         (departs, departs + delay + self.rng.below(self.jitter_us + 1))
     }
 
-    /// Sends the first message of a way again, which did not get through at this time. Returns when it
-    /// arrives.
+    /// Retransmits the oldest message in one direction of a stream after a partition blocked it. Returns the
+    /// new arrival time.
     pub(super) fn retransmit(&mut self, now: u64, stream: usize, direction: usize) -> u64 {
         self.retransmissions += 1;
         let (from, to) = self.sender_and_receiver(stream, direction);
@@ -299,7 +304,7 @@ impl SimNetwork {
     }
 }
 
-/// The approximate length of a message.
+/// Returns the approximate size of a message in bytes.
 fn estimated_bytes(message: &Message) -> u64 {
     match message {
         Message::Shard(shard::Event::Request(request)) => {

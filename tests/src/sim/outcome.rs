@@ -1,4 +1,4 @@
-//! Sums up the outcome of a simulated run, for each of its lineages.
+//! Collects the outcome of a simulated run, with one history per lineage.
 
 use windlass_common::wire::StopReason;
 
@@ -36,7 +36,7 @@ impl World<'_> {
             let stop = StopReason::failed("the run went back");
             self.build_run(history, stop, Vec::new(), Vec::new())
         };
-        // A lineage in which nothing was begun has no outcome.
+        // A lineage that never started has no outcome.
         let is_started = |history: &LineageHistory| !is_replicated || history.is_started;
         let earlier_lineages = lineages.into_values().filter(is_started).map(rolled_back_run).collect();
         SimOutcome {

@@ -1,4 +1,4 @@
-//! Lets a run go on from the copies on servers, and checks that nothing is lost by that.
+//! Resumes a run from the replicas on its servers, and checks that the failover loses no visible state.
 
 use windlass_common::ids::{Lineage, ServerId, ShardId, Step};
 use windlass_common::plan::Mode;
@@ -12,17 +12,18 @@ use super::network::ProcessId;
 use super::restore::LineageHistory;
 use crate::cluster::{RecordedImage, RestoreSource};
 
-/// Ticks after which the log of the run is synced, and shards are told how many of their records it has.
+/// The number of coordinator ticks between syncs of the run's log. After a sync, each shard learns how many
+/// of its records are logged.
 const LOG_SYNC_INTERVAL_TICKS: u64 = 10;
 
-/// What the coordinator's process has written down of a run with standbys.
+/// The placement and push records that the coordinator's process has written to disk in a run with standbys.
 #[derive(Debug, Default)]
 pub(super) struct CoordinatorLog {
-    /// The last replica placement, unless the run has gone back to a checkpoint since.
+    /// The latest replica placement, or `None` if the run has since rolled back to a checkpoint.
     pub(super) last_placement: Option<LineagePlacement>,
-    /// The records of each shard since the run last went back; none for those that the checkpoint holds.
+    /// Each shard's records since the last rollback. Records that the restored checkpoint covers are `None`.
     pub(super) records: Vec<Vec<Option<SettledPushRecord>>>,
-    /// The number of records that survive a crash of the machine.
+    /// For each shard, the number of records that would survive a node crash.
     pub(super) synced_counts: Vec<usize>,
     ticks: u64,
 }
@@ -33,8 +34,9 @@ impl CoordinatorLog {
         Self { records, synced_counts, ..Self::default() }
     }
 
-    /// The run goes back: no record above this counts any more. A checkpoint that was seen late may be of
-    /// another history than those records.
+    /// Discards all records after a rollback, and leaves placeholders for those that `images` cover. Even the
+    /// covered records are discarded, because a checkpoint that became visible late may belong to a different
+    /// lineage.
     pub(super) fn roll_back(&mut self, images: Option<&[ShardImage]>) {
         self.last_placement = None;
         for (id, records) in self.records.iter_mut().enumerate() {
@@ -43,20 +45,20 @@ impl CoordinatorLog {
         }
     }
 
-    /// Syncs the log, so that its records survive.
+    /// Syncs the log, so that its records survive a node crash.
     fn sync(&mut self) {
         self.synced_counts = self.records.iter().map(Vec::len).collect();
     }
 
-    /// Handles a crash of the machine.
+    /// Discards the unsynced records after a node crash.
     pub(super) fn drop_unsynced(&mut self) {
         for (records, safe) in self.records.iter_mut().zip(&self.synced_counts) {
             records.truncate(*safe);
         }
     }
 
-    /// Appends the records of a shard that the log does not have. No record may be missing, and one that
-    /// comes again must be the same.
+    /// Appends and returns those of a shard's records that are not yet in the log. The records must leave no
+    /// gap, and a repeated record must equal the logged one.
     pub(super) fn append_new(
         &mut self,
         shard: ShardId,
@@ -77,7 +79,8 @@ impl CoordinatorLog {
 }
 
 impl World<'_> {
-    /// Notes that a shard has shown what it did. The standby had been sent `told` entries before.
+    /// Records that a shard performed an externally visible effect after sending `log_position` entries to
+    /// its standby.
     pub(super) fn record_visible_effect(&mut self, lineage: Lineage, id: ShardId, log_position: u64) {
         let lineage_history = self.lineages.get_mut(&lineage).expect("every lineage has a history");
         let seen = &mut lineage_history.visible_log_positions[id.index()];
@@ -91,8 +94,8 @@ impl World<'_> {
         }
     }
 
-    /// Writes down a replica placement, and checks that the copies that the run goes on from hold all that
-    /// was shown.
+    /// Persists a replica placement, and checks that the replicas from which the run resumes contain every
+    /// change that was externally visible.
     pub(super) fn save_placement(&mut self, placed: LineagePlacement) {
         if let Err(reason) = self.disk.write_decision(self.now) {
             self.counts.add("placement not written", 1);
@@ -105,7 +108,7 @@ impl World<'_> {
         if placed.from.iter().any(Option::is_some) {
             self.resume_from_replicas(&placed);
         }
-        // The shards are about to be told which records they need not report again.
+        // Sync first, because the shards are about to learn which records they need not report again.
         self.coordinator_log.sync();
         self.coordinator_log.last_placement = Some(placed.clone());
         self.current_history().is_started = true;
@@ -136,7 +139,7 @@ impl World<'_> {
                     });
                     (shard.state(), Some(replica.applied_entries))
                 }
-                // The copy is gone since its server joined.
+                // The replica was dropped after its server joined.
                 (None, None) => match self.dropped_replicas.get(&(server, id, from)) {
                     Some(dropped) => dropped.clone(),
                     None => panic!("{server} never had a copy of {id} of lineage {from}"),
@@ -165,7 +168,7 @@ impl World<'_> {
             for (key, pushed) in &before.gradients {
                 lineage_history.gradients.entry(*key).or_insert_with(|| pushed.clone());
             }
-            // In no lineage since then may the shard have shown anything.
+            // The shard must not have had a visible effect in any later lineage.
             let since = self
                 .lineages
                 .range(from.next()..)
@@ -198,7 +201,7 @@ impl World<'_> {
         self.lineages.insert(self.lineage, lineage_history);
     }
 
-    /// Makes the shards that this server is now the primary of.
+    /// Creates the shards for which this server is now the primary.
     pub(super) fn create_primaries(
         &mut self,
         server: ServerId,
@@ -248,7 +251,7 @@ impl World<'_> {
         self.set_up_replication(server, lineage, placement);
     }
 
-    /// Notes that a server's process is about to end. That loses nothing if every standby is complete.
+    /// Records that a server's process is about to exit. No state is lost if every standby is synced.
     pub(super) fn record_server_exit(&mut self) {
         if self.has_replicas() && self.ended_at.is_none() && !self.is_fully_replicated() {
             self.may_lose_state = true;
@@ -256,7 +259,7 @@ impl World<'_> {
         }
     }
 
-    /// Whether each shard has two complete copies.
+    /// Returns whether every shard has a running primary and a synced standby.
     pub(super) fn is_fully_replicated(&self) -> bool {
         let is_full = |id: ShardId| {
             self.local_shards.iter().any(|((server, shard_id), local)| {
@@ -274,13 +277,14 @@ impl World<'_> {
         (0..self.config.shards()).map(ShardId).all(is_full)
     }
 
-    /// Gives up the copies. That may happen only if a process has ended before every standby was complete.
+    /// Checks that the run may abandon its replicas. That is allowed only if a process exited before every
+    /// standby was synced, or if the shards are too many steps apart.
     pub(super) fn check_may_abandon_replicas(&mut self, reason: &str) {
         if self.coordinator_log.last_placement.is_none() {
             return;
         }
         self.counts.add("copies given up", 1);
-        // A round that is closed with no push is closed before all shards have heard of the one before.
+        // A round without pushes can close before all shards have learned that the previous round closed.
         let is_apart = reason.contains("too many steps apart");
         assert!(self.may_lose_state || is_apart, "copies are given up, and nothing was lost: {reason}");
     }
@@ -290,7 +294,7 @@ impl World<'_> {
         self.coordinator_log.records.iter().map(|records| records.len() as u64).collect()
     }
 
-    /// Syncs the log if that is due, and tells the shards which records they may forget.
+    /// Syncs the log if a sync is due, and notifies the shards of the records that they may discard.
     pub(super) fn sync_log_if_due(&mut self) {
         self.coordinator_log.ticks += 1;
         let is_placed =

@@ -1,4 +1,4 @@
-//! Keeps future events in order of time, and those of one time in the order in which they were added.
+//! A queue that orders events by time, and simultaneous events by insertion order.
 
 use std::cmp::Ordering;
 use std::collections::BinaryHeap;
@@ -25,13 +25,13 @@ impl<T> PartialOrd for ScheduledEvent<T> {
 }
 
 impl<T> Ord for ScheduledEvent<T> {
-    /// The greatest item of the heap is the one that happens first.
+    /// Reverses the order, so that the max-heap yields the earliest event first.
     fn cmp(&self, other: &Self) -> Ordering {
         (other.at, other.sequence).cmp(&(self.at, self.sequence))
     }
 }
 
-/// The events that are going to happen.
+/// A priority queue of scheduled events, earliest first.
 #[derive(Debug)]
 pub(super) struct EventQueue<T> {
     heap: BinaryHeap<ScheduledEvent<T>>,
@@ -43,7 +43,7 @@ impl<T> EventQueue<T> {
         Self { heap: BinaryHeap::new(), next_sequence: 0 }
     }
 
-    /// Adds an event at this time, in microseconds.
+    /// Schedules an event for time `at`, in microseconds.
     pub(super) fn push(&mut self, at: u64, event: T) {
         self.heap.push(ScheduledEvent { at, sequence: self.next_sequence, event });
         self.next_sequence += 1;

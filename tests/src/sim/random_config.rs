@@ -1,4 +1,4 @@
-//! Draws a whole simulated run from a seed.
+//! Generates the complete configuration of a simulated run from a seed.
 
 use windlass_common::codec::Codec;
 use windlass_common::ids::{ServerId, WorkerId};
@@ -15,18 +15,18 @@ use super::network::ProcessId;
 use crate::cluster::{fedavg, local_work, pull_codecs};
 use crate::problem::NoisyQuadratic;
 
-/// Longest time that a lasting fault is drawn with.
+/// The maximum duration of a generated pause, partition or disk outage.
 const FAULT_DURATION_US_MAX: u64 = 30_000_000;
 
-/// The kinds of modes that a seed can draw.
+/// The names of the training mode variants that a seed can select.
 pub const MODE_NAMES: [&str; 10] =
     ["sync", "backup", "async", "ssp", "softsync", "batchsync", "fedavg", "quorum", "fedbuff", "fedasync"];
 
-/// Random numbers in the forms that are needed here.
+/// A random number generator with the distributions needed to generate configurations.
 struct ConfigRng(Rng);
 
 impl ConfigRng {
-    /// From `least` to `most`, both possible.
+    /// Draws uniformly from `min` to `max`, inclusive.
     fn uniform(&mut self, min: u64, max: u64) -> u64 {
         min + self.0.below(max - min + 1)
     }
@@ -35,38 +35,39 @@ impl ConfigRng {
         of[self.0.below(of.len() as u64) as usize]
     }
 
-    /// One time in `of`.
+    /// Returns true with probability `1 / of`.
     fn one_in(&mut self, of: u64) -> bool {
         self.0.below(of) == 0
     }
 
-    /// From `least` to `most`, each order of magnitude with the same chance.
+    /// Draws a number from `min` to `max`, with each order of magnitude equally likely.
     fn log_uniform(&mut self, min: u64, max: u64) -> u64 {
         let (min, max) = (min as f64, max as f64);
         (min * libm::pow(max / min, self.0.unit())) as u64
     }
 }
 
-/// The kind of mode that a seed draws, as [`MODE_NAMES`] names it.
+/// Returns the entry of [`MODE_NAMES`] that a seed selects.
 pub fn mode_name(seed: u64) -> &'static str {
     let mut rng = ConfigRng(Rng::new(seed, RngPurpose::Simulation(0)));
     rng.choose(&MODE_NAMES)
 }
 
 impl Config {
-    /// The run that a seed stands for. The seed decides everything.
+    /// Generates a random configuration that depends only on the seed.
     pub fn random(seed: u64) -> Self {
         let (mut config, deliveries) = Self::random_with_message_estimate(seed);
         maybe_federate(seed, deliveries, &mut config);
         config
     }
 
-    /// The same run without the draws that turn it into a federation. Tests that rely on one seed use this.
+    /// Like `random`, but without the step that may turn the run into a federation. Tests that rely on a
+    /// specific seed use this.
     pub fn random_unfederated(seed: u64) -> Self {
         Self::random_with_message_estimate(seed).0
     }
 
-    /// A run, and roughly the number of messages that it delivers.
+    /// Generates a configuration and estimates the number of messages that its run delivers.
     fn random_with_message_estimate(seed: u64) -> (Self, u64) {
         let mut rng = ConfigRng(Rng::new(seed, RngPurpose::Simulation(1)));
         let workers = rng.uniform(1, 6) as u32;
@@ -118,7 +119,7 @@ impl Config {
         let deliveries = pushes * u64::from(workers) * u64::from(config.shards()) * 4 + 30;
         if !rng.one_in(5) {
             if rng.one_in(2) {
-                // This run must get over all of its faults.
+                // Allow enough restarts and time for the run to recover from its faults.
                 let reports_exits = config.launcher.reports_exits;
                 config.launcher = LauncherConfig {
                     restarts_max: 1000,
@@ -142,8 +143,8 @@ impl Config {
     }
 }
 
-/// Lets some runs write checkpoints, and in those servers go down and come back. The numbers have a stream of
-/// their own, so that everything else is as without them.
+/// Enables checkpoints in a third of the runs, and adds server crashes and restarts to them. It uses a
+/// separate random stream, so that other random choices are unaffected.
 fn maybe_add_checkpoints(seed: u64, deliveries: u64, config: &mut Config) {
     let mut rng = ConfigRng(Rng::new(seed, RngPurpose::Simulation(4)));
     if !rng.one_in(3) {
@@ -152,7 +153,7 @@ fn maybe_add_checkpoints(seed: u64, deliveries: u64, config: &mut Config) {
     let (steps, seconds) = (rng.choose(&[1, 2, 3, 8]), rng.uniform(1, 4));
     let every = if rng.one_in(4) { Cadence::Seconds(seconds) } else { Cadence::Steps(steps) };
     config.checkpoints = Checkpoints { every, adaptive: false, keep: rng.uniform(1, 3) as u32 };
-    // Steps must not all be made before the coordinator has heard of the first.
+    // Slow the steps down, so that training does not finish before the coordinator learns of the first step.
     config.compute.mean_us = config.compute.mean_us.max(rng.log_uniform(5_000, 100_000));
     config.shard_tick_interval_us = 100_000;
     let min = rng.log_uniform(50, 20_000);
@@ -165,7 +166,7 @@ fn maybe_add_checkpoints(seed: u64, deliveries: u64, config: &mut Config) {
     let restarts = [(50_000, 500_000), (50_000, 5_000_000), (1_000_000, 20_000_000)];
     config.server_restart_delay_us = Some(rng.choose(&restarts));
     if !rng.one_in(4) {
-        // Workers must be there for as long as servers are.
+        // Workers must keep restarting for as long as servers do.
         let reports_exits = config.launcher.reports_exits;
         config.launcher =
             LauncherConfig { restarts_max: 1000, restart_delay_us: (50_000, 5_000_000), reports_exits };
@@ -178,15 +179,15 @@ fn maybe_add_checkpoints(seed: u64, deliveries: u64, config: &mut Config) {
             1 | 2 => FaultKind::CrashNode(server),
             _ => FaultKind::CrashServer(server),
         };
-        // Most come when there may be a checkpoint to go on from.
+        // Most faults occur late enough that there may be a checkpoint to resume from.
         let min = if rng.one_in(3) { 0 } else { deliveries / 3 };
         config.faults.push(Fault { after_messages: rng.uniform(min, deliveries * 3 / 2), kind });
     }
     config.faults.sort_by_key(|f| f.after_messages);
 }
 
-/// Gives each shard a copy on another server in some runs, in which any server may go. The numbers have a
-/// stream of their own, too.
+/// In some runs, gives each shard a standby and adds faults that can affect any server. It uses a separate
+/// random stream.
 fn maybe_add_standbys(seed: u64, deliveries: u64, config: &mut Config) {
     let mut rng = ConfigRng(Rng::new(seed, RngPurpose::Simulation(6)));
     let is_possible = match config.mode {
@@ -194,7 +195,7 @@ fn maybe_add_standbys(seed: u64, deliveries: u64, config: &mut Config) {
         Mode::Async { .. } | Mode::Ssp { .. } | Mode::Fedavg(_) => true,
         Mode::Softsync { .. } | Mode::Fedbuff { .. } | Mode::Fedasync { .. } => false,
     };
-    // A fifth of all is two fifths of those in which it is possible.
+    // Two fifths of the runs that support standbys get them, which is a fifth of all runs.
     if !is_possible || rng.uniform(1, 5) > 2 {
         return;
     }
@@ -205,7 +206,7 @@ fn maybe_add_standbys(seed: u64, deliveries: u64, config: &mut Config) {
     let servers = config.servers.max(rng.uniform(2, 4) as u32);
     (config.replicas, config.servers) = (1, servers);
     if servers == 4 {
-        // The models are too small for more.
+        // The models are too small for more shards.
         config.shards_per_server = 1;
     }
     config.network.bandwidth_limits.retain(|(place, _)| matches!(place, ProcessId::Worker(_)));
@@ -230,14 +231,15 @@ fn maybe_add_standbys(seed: u64, deliveries: u64, config: &mut Config) {
             0..=3 => FaultKind::CrashServer(server),
             4 => FaultKind::CrashNode(server),
             5 => FaultKind::Pause(here, duration_us),
-            // A primary and its standby, or a server and the coordinator.
+            // Separate a primary from its standby, or a server from the coordinator.
             6 | 7 => random_partition(&mut rng, here, ProcessId::Server(other), duration_us),
             _ if server.0 > 0 => {
                 random_partition(&mut rng, here, ProcessId::Server(ServerId(0)), duration_us)
             }
             _ => FaultKind::CrashServer(server),
         };
-        // A copy is filled soon after its primary begins, and after another has gone.
+        // Aim some faults at a standby's initial sync, which happens soon after its primary starts and after
+        // another replica is lost.
         let after_messages = match rng.uniform(0, 3) {
             0 => rng.uniform(0, 60 + u64::from(servers) * 20),
             _ => rng.uniform(0, deliveries * 2),
@@ -251,8 +253,8 @@ fn maybe_add_standbys(seed: u64, deliveries: u64, config: &mut Config) {
     config.faults.sort_by_key(|f| f.after_messages);
 }
 
-/// Draws the codecs. A third of the runs have others than f32, but not f16, whose range diverging runs leave.
-/// The numbers have a stream of their own, too.
+/// Draws codecs for a third of the runs from a separate random stream. The other runs use f32. The f16 codec
+/// is excluded because diverging runs overflow its range.
 fn random_codecs(seed: u64) -> Codecs {
     let mut rng = ConfigRng(Rng::new(seed, RngPurpose::Simulation(7)));
     if !rng.one_in(3) {
@@ -265,15 +267,16 @@ fn random_codecs(seed: u64) -> Codecs {
         pull_codecs().into_iter().filter(|codec| ![Codec::F16, Codec::Int4].contains(codec)).collect();
     pulls.push("topk:20%".parse().expect("it is a codec"));
     match rng.choose(&pulls) {
-        // Patches in int4 go with pushes in int4, as users take them.
+        // Pair int4 pull patches with int4 pushes, as users do.
         Codec::TopK { .. } if push == Codec::Int4 => Codecs { push, pull: push },
         pull => Codecs { push, pull },
     }
 }
 
-/// Gives half of the possible runs delay compensation. A velocity swings further and further here if other
-/// pushes come in between, and the square of its gradients would soon be infinite. The numbers have a stream
-/// of their own, too.
+/// Enables delay compensation in about half of the runs that support it, using a separate random stream.
+///
+/// Runs with momentum are excluded. On this problem, stale pushes make the velocity oscillate with growing
+/// amplitude, so the squared gradients would soon overflow.
 fn maybe_add_delay_compensation(seed: u64, config: &mut Config) {
     let mut rng = ConfigRng(Rng::new(seed, RngPurpose::Simulation(8)));
     let sampled = rng.choose(&[None, None, None, Some(0.0), Some(0.04), Some(0.04), Some(0.2), Some(0.2)]);
@@ -286,7 +289,7 @@ fn maybe_add_delay_compensation(seed: u64, config: &mut Config) {
     }
 }
 
-/// Gives a third of the possible runs two gradients in flight. The numbers have a stream of their own, too.
+/// Allows two gradients in flight in a third of the runs that support it, using a separate random stream.
 fn maybe_compute_ahead(seed: u64, config: &mut Config) {
     let mut rng = ConfigRng(Rng::new(seed, RngPurpose::Simulation(9)));
     let is_enabled = rng.one_in(3);
@@ -297,8 +300,8 @@ fn maybe_compute_ahead(seed: u64, config: &mut Config) {
     }
 }
 
-/// Lets the workers of a quarter of all runs wait for the result, and in most of these decide for themselves when
-/// they are done. The numbers have a stream of their own, too.
+/// Makes the workers wait for the final parameters in a quarter of all runs. In most of these runs, each
+/// worker also stops at its own step limit. It uses a separate random stream.
 fn maybe_add_step_limits(seed: u64, pushes: u64, config: &mut Config) {
     let mut rng = ConfigRng(Rng::new(seed, RngPurpose::Simulation(10)));
     if !rng.one_in(4) {
@@ -309,8 +312,8 @@ fn maybe_add_step_limits(seed: u64, pushes: u64, config: &mut Config) {
     config.step_limits = (0..config.workers_max()).map(|_| step_limit(&mut rng)).collect();
 }
 
-/// Turns half of the runs with a quorum into federations that ask every client, and lets some of their sites fail.
-/// The numbers have a stream of their own, too.
+/// Turns half of the runs with a quorum into federations that select every client, and makes some of their
+/// sites fail. It uses a separate random stream.
 fn maybe_federate(seed: u64, deliveries: u64, config: &mut Config) {
     let mut rng = ConfigRng(Rng::new(seed, RngPurpose::Simulation(20)));
     let (Mode::Fedavg(fedavg), Some(clients @ 2..)) = (&mut config.mode, config.clients) else { return };
@@ -430,7 +433,7 @@ fn random_faults(rng: &mut ConfigRng, workers: u32, servers: u32, deliveries: u6
     let has_fatal_fault = rng.one_in(8);
     let mut faults: Vec<Fault> = (0..count)
         .map(|number| {
-            // At any time, and rather often while everyone is joining.
+            // Faults can occur at any time, with extra weight on the period in which processes are joining.
             let after_messages = if rng.one_in(5) { rng.uniform(0, 60) } else { rng.uniform(0, deliveries) };
             let kind = if number == 0 && has_fatal_fault {
                 random_fatal_fault(rng, workers, servers)
@@ -444,7 +447,7 @@ fn random_faults(rng: &mut ConfigRng, workers: u32, servers: u32, deliveries: u6
     faults
 }
 
-/// Lets workers join and leave by themselves. Worker 0 does not leave, since one worker has to be there at
+/// Adds voluntary worker joins and departures. Worker 0 never leaves, because one worker must remain until
 /// the end.
 fn add_joins_and_leaves(rng: &mut ConfigRng, workers_max: u32, deliveries: u64, faults: &mut Vec<Fault>) {
     for _ in 0..rng.uniform(0, 4) {
@@ -468,7 +471,7 @@ fn random_fault(rng: &mut ConfigRng, workers: u32, servers: u32) -> FaultKind {
     let worker = WorkerId(rng.uniform(0, u64::from(workers) - 1) as u32);
     let server = ServerId(rng.uniform(0, u64::from(servers) - 1) as u32);
     let duration_us = rng.log_uniform(10_000, FAULT_DURATION_US_MAX);
-    // Servers that are away for long end the run; most are not.
+    // A long server outage ends the run, so most outages are short.
     let short = if rng.one_in(4) { duration_us } else { duration_us.min(2_000_000) };
     match rng.uniform(0, 9) {
         0 if rng.one_in(4) => FaultKind::Conclude,

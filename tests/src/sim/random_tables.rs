@@ -1,4 +1,4 @@
-//! Draws small embedding tables for the run of a seed, from a random stream that nothing else uses.
+//! Generates small embedding tables from a seed, using a separate random stream.
 
 use windlass_common::embedding::{RowOptimizer, TableSpec};
 use windlass_common::optimizer::{Adagrad, Adam, Sgd};
@@ -8,7 +8,8 @@ use windlass_common::rng::{Rng, RngPurpose};
 use super::config::Config;
 use super::scripts::pick;
 
-/// One or two tables. Each has so few buckets that one digest covers it, and some shards may own none.
+/// Generates one or two tables. Each has few enough buckets for one digest to cover it, and some shards may
+/// own no bucket.
 pub fn random_tables(seed: u64) -> Vec<TableSpec> {
     let rng = &mut Rng::new(seed, RngPurpose::Simulation(21));
     (0..=rng.below(2)).map(|index| random_table(rng, format!("table{index}"))).collect()
@@ -33,8 +34,8 @@ fn random_table(rng: &mut Rng, name: String) -> TableSpec {
 }
 
 impl Config {
-    /// The [drawn](Self::random) run with embedding tables, and without the settings that rule them out. `None` if its
-    /// mode does not support them.
+    /// Generates a [random](Self::random) configuration with embedding tables, and disables the settings that
+    /// are incompatible with them. Returns `None` if the seed's mode does not support tables.
     pub fn random_with_tables(seed: u64) -> Option<Self> {
         let mut config = Self::random(seed);
         match &mut config.mode {

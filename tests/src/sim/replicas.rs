@@ -16,18 +16,18 @@ use super::{SimEvent, World};
 use crate::cluster::PushContents;
 use crate::cluster::links::Message;
 
-/// The pause between two attempts to reach the server of a standby.
+/// The interval between attempts to connect to a standby's server.
 const CONNECT_RETRY_INTERVAL_US: u64 = 100_000;
-/// An entry may be delivered a second time within this time.
+/// The maximum delay before a duplicate of a log entry is delivered.
 const DUPLICATE_DELAY_US_MAX: u64 = 3_000_000;
 
-/// The replication stream of a primary.
+/// The state of a primary's replication stream to its standby.
 #[derive(Clone, Debug)]
 pub(super) struct StandbyLink {
     /// The server of the standby.
     pub(super) to: ServerId,
     pub(super) stream: Option<usize>,
-    /// The number of the word that the standby has all, once that was told.
+    /// The number of the `InSync` entry that ends the standby's initial sync, once that entry has been sent.
     synced_entry_number: Option<u64>,
     pub(super) is_sync_reported: bool,
 }
@@ -38,28 +38,29 @@ impl StandbyLink {
     }
 }
 
-/// An entry of the replication log.
+/// A replication log entry with its payload, as sent from a primary to its standby.
 #[derive(Clone, Debug)]
 pub(crate) struct ReplicationMessage {
     pub(crate) lineage: Lineage,
     pub(crate) number: u64,
     pub(crate) log_entry: LogEntry,
     pub(crate) floats: PushContents,
-    /// They share their rows with the primary's tables until the entry arrives.
+    /// The embedding tables sent with the entry. They share their rows with the primary's tables until the
+    /// entry arrives.
     pub(crate) tables: Tables,
-    /// How much the standby was told in this lineage.
+    /// The number of entries sent to the standby in this lineage, including this one.
     pub(crate) log_position: u64,
     /// The digest of the primary after this entry, if it is known.
     pub(crate) digest: Option<u64>,
 }
 
-/// A standby of a shard.
+/// A shard's standby, with the state that its server maintains for it.
 #[derive(Debug)]
 pub(super) struct LocalStandby {
     pub(super) standby: Standby<PushContents>,
-    /// Where it is told.
+    /// The stream on which the standby receives log entries.
     stream: Option<usize>,
-    /// How much it has done of what was told in its lineage.
+    /// The log position, within the lineage, up to which the standby has applied entries.
     pub(super) applied_entries: u64,
 }
 
@@ -85,8 +86,8 @@ impl World<'_> {
         self.config.replicas > 0
     }
 
-    /// Handles a replica placement: a server makes room for its standbys, and looks for those of its own
-    /// shards.
+    /// Applies a replica placement to a server, which creates the standbys that it hosts and connects its
+    /// primaries to their standbys.
     pub(super) fn set_up_replication(&mut self, server: ServerId, lineage: Lineage, placement: &[Replicas]) {
         for (id, replicas) in (0..).map(ShardId).zip(placement) {
             if replicas.standby == Some(server) {
@@ -106,7 +107,8 @@ impl World<'_> {
         }
     }
 
-    /// Lets a primary try to reach the server of its standby. With `is_handshake_done` the handshake has been made.
+    /// Makes one attempt to connect a primary to its standby's server. Replication starts once
+    /// `is_handshake_done` is true.
     pub(super) fn connect_to_standby(
         &mut self,
         server: ServerId,
@@ -156,7 +158,7 @@ impl World<'_> {
         &mut lineage_history.histories[id.index()]
     }
 
-    /// Sends the standby the next entry, which has this number in the lineage.
+    /// Sends the standby the next log entry, whose position in the lineage is `log_position`.
     pub(super) fn send_log_entry(&mut self, server: ServerId, id: ShardId, log_position: u64, is_last: bool) {
         let Some(local) = self.local_shard(server, id) else { return };
         let (log_entry, floats) = local.shard.next_log_entry().expect("each word of it stands for one");
@@ -204,7 +206,7 @@ impl World<'_> {
         let plan = &self.plan;
         let result = match self.standbys.get_mut(&(server, id)).filter(|_| serves) {
             None => Err("it is no standby".to_owned()),
-            // Another stream has taken its place.
+            // A newer stream has replaced this one.
             Some(replica)
                 if entry.lineage == lineage && replica.stream != Some(stream) && !is_first_entry =>
             {
@@ -252,7 +254,7 @@ impl World<'_> {
         }
     }
 
-    /// Delivers an entry of an earlier lineage after another has begun.
+    /// Redelivers an entry from an earlier lineage, and checks that the standby rejects it.
     pub(super) fn handle_duplicate_log_entry(
         &mut self,
         server: ServerId,
@@ -354,7 +356,7 @@ impl World<'_> {
         }
     }
 
-    /// A server's description of its copies when it joins.
+    /// Describes the replicas that a server hosts, as the server reports them when it joins.
     pub(super) fn replicas_of(&self, server: ServerId) -> Vec<ReplicaInfo> {
         if !self.has_replicas() {
             return Vec::new();
@@ -372,8 +374,8 @@ impl World<'_> {
         copies.into_values().collect()
     }
 
-    /// Ends a server's part in a lineage. It closes its connections, except some over which others send it
-    /// entries.
+    /// Closes a server's connections at the end of a lineage, but randomly leaves some incoming replication
+    /// connections open.
     pub(super) fn close_server_connections(&mut self, server: ServerId) {
         let process_id = ProcessId::Server(server);
         for connection in self.connections_of(process_id) {

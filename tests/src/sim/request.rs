@@ -1,4 +1,5 @@
-//! Plays what a worker does between two answers: request, compute, notice a lost connection or a silent peer.
+//! Simulates a worker between replies: it sends requests, computes, and detects lost connections and
+//! unresponsive peers.
 
 use windlass_common::exit::FailureKind;
 use windlass_common::ids::{ShardId, WorkerId};
@@ -14,11 +15,11 @@ use crate::cluster::PushContents;
 use crate::cluster::driver::{DriverRequest, DriverState};
 use crate::cluster::links::Message;
 
-/// A peer that has said nothing for this long is given up.
+/// How long a worker waits for a message from an unresponsive peer before it exits.
 const REPLY_TIMEOUT_US: u64 = 30_000_000;
-/// How long a worker waits for the coordinator to say why shards refuse it.
+/// How long a worker waits for the coordinator to explain why a shard rejected it.
 const REJECTION_REASON_TIMEOUT_US: u64 = 2_000_000;
-/// How long the last message may take to arrive.
+/// How long a leaving worker waits for the acknowledgment of its final message.
 const LEAVE_TIMEOUT_US: u64 = 2_000_000;
 
 impl World<'_> {
@@ -41,7 +42,7 @@ impl World<'_> {
                 self.lineages.get_mut(&driver.lineage()).expect("every lineage has a history");
             driver.handle_reply(shard, reply, &mut lineage_history.gradients, &mut driver_requests);
             if driver.state == DriverState::Superseded {
-                // The coordinator knows the reason, and is about to say it.
+                // The coordinator knows the reason for the rejection and is about to send it.
                 driver.state = DriverState::Training;
                 let (generation, request) = (slot.generation, slot.request_count);
                 let at = self.time_after(ProcessId::Worker(worker), REJECTION_REASON_TIMEOUT_US);
@@ -52,7 +53,7 @@ impl World<'_> {
         self.perform_driver_requests(worker, driver_requests);
     }
 
-    /// Carries out what a worker's driver asks for.
+    /// Performs the I/O and computation that a worker's driver requests.
     pub(super) fn perform_driver_requests(&mut self, worker: WorkerId, driver_requests: Vec<DriverRequest>) {
         let process_id = ProcessId::Worker(worker);
         let (mut has_sent_request, mut is_broken) = (false, false);
@@ -100,7 +101,8 @@ impl World<'_> {
                     self.send(control, UP, Message::Coordinator(dropped));
                 }
                 DriverRequest::Done => {
-                    // If this cannot be said, the request that follows cannot be made either.
+                    // A closed control stream needs no handling here, because the request that follows will
+                    // fail too.
                     if let Some(control) = self.worker_slot(worker).control.filter(|&c| self.is_open(c)) {
                         self.counts.add("waited for the result", 1);
                         let done = coordinator::Event::WorkerDone { session: SessionId(control as u64) };
@@ -153,7 +155,7 @@ impl World<'_> {
         self.send_final_message(worker, |session| coordinator::Event::WorkerLeft { session, report });
     }
 
-    /// A worker goes when the coordinator has this.
+    /// Sends a worker's final message. The worker exits once the coordinator has received it.
     fn send_final_message(
         &mut self,
         worker: WorkerId,
@@ -173,7 +175,8 @@ impl World<'_> {
         self.send(control, UP, Message::Coordinator(make_event(SessionId(control as u64))));
     }
 
-    /// Tells a worker to leave. It does so when it notices, which is while it waits, or just before.
+    /// Asks a worker to leave. A waiting worker leaves immediately, and a busy worker leaves just before it
+    /// would next wait.
     pub(super) fn leave_early(&mut self, worker: WorkerId) {
         let process_id = ProcessId::Worker(worker);
         let slot = self.worker_slot(worker);
@@ -189,7 +192,7 @@ impl World<'_> {
         connection.is_some_and(|c| self.net.connections[c].ends[UP].is_open())
     }
 
-    /// How long the next step takes.
+    /// Draws the duration of a worker's next computation, in microseconds.
     pub(super) fn sample_compute_time(&mut self, worker: WorkerId) -> u64 {
         let compute = self.config.compute;
         let slot = self.worker_slot(worker);
@@ -240,7 +243,8 @@ impl World<'_> {
         self.perform_driver_requests(worker, driver_requests);
     }
 
-    /// Handles a silence that was too long. It may happen only in a run in which a process was stopped.
+    /// Makes a worker exit if it has waited too long for a reply, and otherwise restarts the timer. A timeout
+    /// is legitimate only if a process was paused.
     pub(super) fn handle_reply_timeout(&mut self, worker: WorkerId, generation: u32, request: u64) {
         let process_id = ProcessId::Worker(worker);
         let timeout_us = self.processes[&process_id].global_duration(REPLY_TIMEOUT_US) - 1;
@@ -271,7 +275,7 @@ impl World<'_> {
             .push(last_received_at + timeout_us, SimEvent::ReplyTimeout { worker, generation, request });
     }
 
-    /// From now on the worker expects a sign of life every now and then.
+    /// Starts a worker's reply timeout, which restarts whenever the awaited peer sends a message.
     pub(super) fn start_reply_timer(&mut self, worker: WorkerId) {
         let at = self.time_after(ProcessId::Worker(worker), REPLY_TIMEOUT_US);
         let slot = self.worker_slot(worker);

@@ -1,4 +1,4 @@
-//! Writes checkpoints and goes back to the newest complete one, as the servers' shells do around the cores.
+//! Writes checkpoints and rolls back to the latest complete one, as the real servers' I/O shells do.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -16,34 +16,36 @@ use super::server::{COORDINATOR_PROCESS, LAUNCHER_SESSION};
 use super::{SimEvent, World};
 use crate::cluster::{History, RecordedImage, RecordedPush, RecordedPushes};
 
-/// How often the reading of a part is tried.
+/// The maximum number of attempts to read a checkpoint part.
 const READ_ATTEMPTS_MAX: u32 = 3;
-/// A process that has ended well is started again within this time if the run goes back to before its end.
+/// The maximum delay before a worker that exited successfully is restarted, if the run rolls back to before
+/// its exit.
 const RESTART_DELAY_US_MAX: u64 = 1_000_000;
-/// The pause after a new lineage could not be written down.
+/// The delay before retrying a failed write of a new lineage.
 const WRITE_RETRY_INTERVAL_US: u64 = 1_000_000;
 
 /// The history of the run in one lineage.
 #[derive(Debug, Default)]
 pub(super) struct LineageHistory {
-    /// The checkpoint that it goes on from.
+    /// The checkpoint from which this lineage resumed.
     pub(super) base_checkpoint: Option<(Lineage, u64)>,
     pub(super) histories: Vec<History>,
     pub(super) gradients: RecordedPushes,
-    /// The pushes that the run has gone back over.
+    /// The pushes that a rollback discarded.
     pub(super) rolled_back_pushes: Vec<(WorkerId, RecordedPush)>,
     pub(super) opened_rounds: Vec<(windlass_common::ids::Step, Vec<windlass_common::wire::ClientTask>)>,
     pub(super) closed_steps: Vec<(windlass_common::ids::Step, Vec<windlass_common::wire::CohortEntry>)>,
     pub(super) memberships: Vec<(usize, Vec<windlass_common::wire::Member>)>,
-    /// Workers that have said that their part is done.
+    /// The workers that reported that they finished training.
     pub(super) done_workers: BTreeSet<WorkerId>,
-    /// Whether its replica placement has been decided.
+    /// Whether the lineage's replica placement has been decided.
     pub(super) is_started: bool,
-    /// For each shard, the number of log entries that its standby had been sent before the last effect that
-    /// anybody has seen, and the number that its copy had applied when it was promoted.
+    /// For each shard, the number of log entries sent to its standby before the shard's last externally
+    /// visible effect. `promoted_log_positions` holds the number that the standby had applied when it was
+    /// promoted.
     pub(super) visible_log_positions: Vec<Option<u64>>,
     pub(super) promoted_log_positions: Vec<Option<u64>>,
-    /// Steps closed, and terms begun, when each checkpoint was cut.
+    /// For each checkpoint, the numbers of closed steps and of membership versions at the time of its cut.
     pub(super) cuts: BTreeMap<u64, (usize, usize)>,
 }
 
@@ -59,7 +61,7 @@ impl LineageHistory {
         }
     }
 
-    /// The part of this history that belongs to a checkpoint that was taken in it.
+    /// Returns the prefix of this history that one of the lineage's checkpoints covers.
     fn up_to(&self, checkpoint: (Lineage, u64)) -> Self {
         let histories: Vec<History> =
             self.histories.iter().map(|h| h.up_to_checkpoint(Some(checkpoint))).collect();
@@ -72,7 +74,7 @@ impl LineageHistory {
             rolled_back_pushes: undone.chain(self.rolled_back_pushes.iter().cloned()).collect(),
             gradients,
             histories,
-            // The round that was open is opened again.
+            // Omit the round that was open, because the new lineage opens it again.
             opened_rounds: self.opened_rounds[..closed.min(self.opened_rounds.len())].to_vec(),
             closed_steps: self.closed_steps[..closed].to_vec(),
             memberships: self.memberships[..terms].to_vec(),
@@ -85,8 +87,10 @@ impl LineageHistory {
     }
 }
 
-/// The pushes up to where these histories end. A push that reached no shard is among them if a later life has
-/// used its number: all of it is left out, and goes into that one.
+/// Returns the pushes that were settled by the end of `histories`.
+///
+/// A push that reached no shard is included if a later incarnation reused its sequence number. Its whole
+/// gradient then went into the residual, which was added to that later push.
 fn settled_pushes(gradients: &RecordedPushes, histories: &[History]) -> RecordedPushes {
     let mut last = BTreeMap::new();
     for record in histories.iter().flat_map(History::records) {
@@ -137,7 +141,7 @@ impl World<'_> {
         }
     }
 
-    /// Writes the manifest of a checkpoint, all of whose parts are there.
+    /// Writes a checkpoint's manifest. All of its parts must already be written.
     pub(super) fn write_manifest(&mut self, complete: CheckpointParts) {
         let (lineage, number) = (self.lineage, complete.number);
         for shard in (0..self.config.shards()).map(ShardId) {
@@ -168,7 +172,7 @@ impl World<'_> {
         }
     }
 
-    /// Ends the coordinator's lineage. Every connected process has to join again.
+    /// Ends the coordinator's lineage. Every connected process must rejoin.
     pub(super) fn roll_back(&mut self, reason: &str, retains_replicas: bool) {
         self.log.note(self.now, || format!("the run goes back: {reason}"));
         self.counts.add("rolled back", 1);
@@ -209,7 +213,8 @@ impl World<'_> {
         }
     }
 
-    /// Goes on from the newest checkpoint that is whole, in the coordinator's process.
+    /// Starts a new lineage in the coordinator's process. It resumes from the replicas if they are retained,
+    /// or else from the latest valid checkpoint, or else from scratch.
     pub(super) fn restore(&mut self, generation: u32) {
         if !self.is_running(COORDINATOR_PROCESS)
             || self.shard_servers[0].generation != generation
@@ -283,7 +288,7 @@ impl World<'_> {
         self.restart_departed_workers();
     }
 
-    /// The history in which a checkpoint was taken.
+    /// Returns the history of the lineage in which a checkpoint was taken.
     fn checkpoint_history(&self, (lineage, _): (Lineage, u64)) -> &LineageHistory {
         &self.lineages[&lineage]
     }
@@ -335,8 +340,8 @@ impl World<'_> {
         }
     }
 
-    /// Makes the shards of a server other than the first. It has been welcomed, and has read the state that
-    /// they begin with.
+    /// Creates the shards of a server other than server 0, once it has been welcomed and has loaded their
+    /// initial state.
     pub(super) fn handle_shard_state_loaded(&mut self, server: ServerId, generation: u32, lineage: Lineage) {
         let process_id = ProcessId::Server(server);
         let shard_server = self.shard_servers[server.index()];
@@ -370,7 +375,7 @@ impl World<'_> {
         }
     }
 
-    /// The images of a server's shards. Those of others are not read.
+    /// Reads the checkpoint images of a server's shards. The images of all other shards are left empty.
     fn read_server_images(
         &mut self,
         server: ServerId,
@@ -417,7 +422,8 @@ impl World<'_> {
         }
     }
 
-    /// Handles the loss of the coordinator on another server, which tries to join again.
+    /// Handles a server's loss of its connection to the coordinator. The server tries to rejoin if the run
+    /// can recover, and otherwise exits.
     pub(super) fn handle_coordinator_lost(&mut self, server: ServerId) {
         let process_id = ProcessId::Server(server);
         if !self.config.survives_server_loss() {
@@ -426,7 +432,7 @@ impl World<'_> {
         }
         self.counts.add("servers joined again", 1);
         if self.has_replicas() {
-            // The server keeps its copies, and offers them when it joins.
+            // The server retains its replicas and offers them when it rejoins.
             self.shard_servers[server.index()].is_serving = false;
             self.close_server_connections(server);
             self.connect_to_coordinator(server);
@@ -440,7 +446,8 @@ impl World<'_> {
         self.connect_to_coordinator(server);
     }
 
-    /// Handles an order for a shard of another server, which may not have made it yet.
+    /// Delivers a command to a shard on a remote server, or queues it if the server has not created the shard
+    /// yet.
     pub(super) fn handle_remote_order(&mut self, server: ServerId, shard: ShardId, order: ShardCommand) {
         if self.shard_servers[server.index()].joining_lineage.is_some() {
             self.pending_orders[server.index()].push((shard, order));
@@ -449,7 +456,7 @@ impl World<'_> {
         }
     }
 
-    /// Starts workers that had left in good order, if the run has gone back to before that.
+    /// Restarts the workers that had left gracefully, since the run has rolled back to before they left.
     fn restart_departed_workers(&mut self) {
         for worker in (0..self.config.workers).map(WorkerId) {
             if self.worker_slots[worker.index()].has_left && !self.is_running(ProcessId::Worker(worker)) {
@@ -468,7 +475,7 @@ impl World<'_> {
         }
     }
 
-    /// Handles the failure of a server's process. The launcher starts it again.
+    /// Handles the failure of a server's process, and schedules a restart if the configuration allows one.
     pub(super) fn handle_server_failure(&mut self, server: ServerId) {
         self.shard_servers[server.index()].control = None;
         self.shard_servers[server.index()].is_admitted = false;
@@ -492,7 +499,7 @@ impl World<'_> {
         }
     }
 
-    /// Handles the return of a server. It knows none of the connections that its peers believe to have.
+    /// Resets the connections that peers still hold to a restarted server, which no longer knows them.
     pub(super) fn forget_connections(&mut self, server: ServerId) {
         for connection in self.net.open_connections.clone() {
             let this = &self.net.connections[connection];

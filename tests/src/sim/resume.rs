@@ -1,4 +1,4 @@
-//! Resumes a run's checkpoint with another run: on another number of shards, or with other workers.
+//! Resumes a new run from another run's checkpoint, possibly with a different number of shards or workers.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -21,7 +21,7 @@ use super::{Config, SimOutcome, World, run_to_end};
 /// A complete checkpoint with all its parts.
 #[derive(Clone, Debug)]
 pub struct SavedCheckpoint {
-    /// Its number.
+    /// The checkpoint number.
     pub number: u64,
     manifest: CheckpointParts,
     images: Vec<ShardImage>,
@@ -30,15 +30,15 @@ pub struct SavedCheckpoint {
 }
 
 impl SavedCheckpoint {
-    /// Steps that had been made when the checkpoint was taken.
+    /// Returns the number of steps completed when the checkpoint was taken.
     pub fn steps(&self) -> u64 {
         self.images[0].state.version.0
     }
 
-    /// Cuts the same values into the parts of other shards.
+    /// Redistributes the checkpoint's state across the shards of a different placement.
     ///
     /// # Panics
-    /// If the slices have not been updated equally often. Then they belong to no single step.
+    /// Panics if the slices have different update counts, which means that they are not from the same step.
     fn reshard(&self, placement: &Placement) -> Vec<ShardImage> {
         let first = &self.images[0].slices[0];
         let (updates, vectors) = (first.optimizer_state.updates, first.optimizer_state.vectors.len());
@@ -83,7 +83,7 @@ impl SavedCheckpoint {
         (0..placement.shards()).map(image).collect()
     }
 
-    /// Collects another shard's part of the embedding tables from the records of all parts.
+    /// Builds one new shard's part of the embedding tables from the records of all checkpoint parts.
     fn reshard_tables(&self, shards: u32, shard: ShardId) -> Tables {
         let tables = self.images[0].tables.iter().map(|(id, first)| {
             let spec = first.spec();
@@ -100,7 +100,7 @@ impl SavedCheckpoint {
         tables.collect()
     }
 
-    /// Cuts the residuals for another shard.
+    /// Builds one new shard's part of the residuals.
     fn reshard_residuals(&self, placement: &Placement, shard: ShardId) -> Residuals {
         let range_of = |slice: &Slice| {
             let start = self.layout.range(slice.variable).start + slice.start as usize;
@@ -124,10 +124,12 @@ impl SavedCheckpoint {
     }
 }
 
-/// Plays a run that resumes a checkpoint of another one. What came before is not in its histories.
+/// Simulates a run that resumes from another run's checkpoint. Its histories contain only events after the
+/// checkpoint.
 ///
 /// # Panics
-/// As [`play`](super::play), and if the run keeps no checkpoints of its own.
+/// Panics in the same cases as [`simulate`](super::simulate), and if the run is not configured to survive the
+/// loss of a server.
 pub fn simulate_from(config: &Config, saved: &SavedCheckpoint) -> SimOutcome {
     assert!(config.survives_server_loss(), "only such a run looks at what has been kept");
     let mut world = World::new(config, false);
@@ -143,7 +145,7 @@ pub fn simulate_from(config: &Config, saved: &SavedCheckpoint) -> SimOutcome {
 }
 
 impl SimDisk {
-    /// Puts a checkpoint into the store at the beginning.
+    /// Places a checkpoint on the disk before the run starts.
     fn preload_checkpoint(
         &mut self,
         (lineage, number): (Lineage, u64),
@@ -160,7 +162,7 @@ impl SimDisk {
 }
 
 impl World<'_> {
-    /// Every complete checkpoint of the last lineage at the end, the oldest first.
+    /// Returns all complete checkpoints of the final lineage, oldest first.
     pub(super) fn saved_checkpoints(&mut self) -> Vec<SavedCheckpoint> {
         let mut saved = Vec::new();
         let (checkpoints, last) = (self.disk.manifests(self.now), self.lineage);

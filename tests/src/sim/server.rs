@@ -1,4 +1,4 @@
-//! Plays the part of the server processes: the shards' threads, the coordinator's thread, and their messages.
+//! Simulates the server processes, including the shard threads, the coordinator thread and their messages.
 
 use windlass_common::ids::{Lineage, ServerId, ShardId};
 use windlass_common::wire::{Body, Report, StopReason};
@@ -9,44 +9,45 @@ use super::network::{DOWN, ProcessId, StreamKind, UP};
 use super::{FIRST_STRAY_SESSION, SimEvent, World};
 use crate::cluster::links::Message;
 
-/// The server that has the coordinator.
+/// The server process that hosts the coordinator.
 pub(super) const COORDINATOR_PROCESS: ProcessId = ProcessId::Server(ServerId(0));
 /// The time between two ticks of the coordinator.
 const TICK_INTERVAL_US: u64 = 200_000;
 /// The session of the launcher.
 pub(super) const LAUNCHER_SESSION: SessionId = SessionId(FIRST_STRAY_SESSION - 3);
-/// How long the last messages may take to get out.
+/// How long an exiting server waits for its last messages to be delivered.
 pub(super) const DRAIN_TIMEOUT_US: u64 = 3_000_000;
-/// How long a server tries to reach the coordinator.
+/// How long a process tries to connect to a server.
 pub(super) const CONNECT_TIMEOUT_US: u64 = 10_000_000;
-/// The same, if servers that have ended come back.
+/// The longer connect timeout for runs that can recover from the loss of a server.
 pub(super) const RECOVERY_CONNECT_TIMEOUT_US: u64 = 40_000_000;
-/// The pause between two attempts to reach a server.
+/// The interval between attempts to connect to a server.
 const CONNECT_RETRY_INTERVAL_US: u64 = 200_000;
 
-/// The state of a server other than the first.
+/// The connection and lifecycle state of a server process.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct ShardServer {
-    /// Its stream to the coordinator.
+    /// The control stream to the coordinator. Server 0 has none.
     pub(super) control: Option<usize>,
-    /// Whether it has been welcomed, so that workers reach it.
+    /// Whether the coordinator has welcomed the server, which then accepts connections.
     pub(super) is_admitted: bool,
-    /// Until when it tries to reach the coordinator.
+    /// The time at which the server stops trying to connect to the coordinator.
     pub(super) connect_deadline: u64,
-    /// How often its process has been started.
+    /// The number of times that the server's process has started.
     pub(super) generation: u32,
-    /// How often it has tried to join.
+    /// The number of times that the server has tried to join.
     pub(super) join_attempts: u32,
-    /// The lineage of its shards.
+    /// The lineage of the server's shards.
     pub(super) lineage: Lineage,
-    /// Whether it knows which shards it has, and takes requests for them.
+    /// Whether the server knows its shards and accepts requests for them.
     pub(super) is_serving: bool,
-    /// The lineage in which it has been welcomed, while it reads the state that its shards begin with.
+    /// The lineage that the server was welcomed into. It is set only while the server loads its shards'
+    /// initial state.
     pub(super) joining_lineage: Option<Lineage>,
 }
 
 impl ShardServer {
-    /// Whether its stream to the coordinator is on this connection.
+    /// Returns whether `connection` carries the server's control stream.
     pub(super) fn is_control_connection(&self, net: &super::network::SimNetwork, connection: usize) -> bool {
         self.control.is_some_and(|stream| net.streams[stream].connection == Some(connection))
     }
@@ -82,7 +83,8 @@ impl World<'_> {
                     self.forget_connections(server);
                 }
                 if process_id == COORDINATOR_PROCESS {
-                    // A process that nobody waits for yet says at once what is wrong, and is started again.
+                    // No peer is waiting for a newly started process, so it reports a write error immediately
+                    // and is restarted instead of retrying.
                     self.lineage_write_deadline = 0;
                     let at = self.time_after(COORDINATOR_PROCESS, TICK_INTERVAL_US);
                     self.queue.push(at, SimEvent::CoordinatorTick(generation));
@@ -99,7 +101,7 @@ impl World<'_> {
         }
     }
 
-    /// Lets a server try to reach the coordinator in order to join.
+    /// Starts a server's attempt to connect to the coordinator and join the run.
     pub(super) fn connect_to_coordinator(&mut self, server: ServerId) {
         let process_id = ProcessId::Server(server);
         let timeout_us =
@@ -114,7 +116,7 @@ impl World<'_> {
         self.try_connect(process_id, tries, ServerId(0), false);
     }
 
-    /// Whether a process gets through to a server and back.
+    /// Returns whether a server is accepting connections and is reachable from a process in both directions.
     pub(super) fn is_reachable(&mut self, from: ProcessId, to: ServerId) -> bool {
         let process_id = ProcessId::Server(to);
         let process = self.process(process_id);
@@ -125,7 +127,8 @@ impl World<'_> {
             && self.net.is_up(self.now, process_id, from)
     }
 
-    /// Lets a process try to reach a server. With `is_handshake_done` the handshake has been made.
+    /// Makes one attempt to connect a process to a server. The connection opens once `is_handshake_done` is
+    /// true.
     pub(super) fn try_connect(
         &mut self,
         from: ProcessId,
@@ -186,7 +189,7 @@ impl World<'_> {
         }
     }
 
-    /// Handles a message of the coordinator to a server.
+    /// Handles a control message from the coordinator to a server.
     pub(super) fn handle_server_control(
         &mut self,
         server: ServerId,
@@ -272,7 +275,7 @@ impl World<'_> {
         }
     }
 
-    /// The history of the present lineage.
+    /// Returns the history of the current lineage.
     pub(super) fn current_history(&mut self) -> &mut super::restore::LineageHistory {
         self.lineages.get_mut(&self.lineage).expect("every lineage has a history")
     }
@@ -281,13 +284,14 @@ impl World<'_> {
         if lineage != self.lineage {
             return;
         }
-        // Somebody makes room by the next attempt.
+        // The fault applies only once, as if disk space were freed before the next attempt.
         let result =
             if std::mem::take(&mut self.is_disk_full) { Err("the disk is full".into()) } else { Ok(()) };
         self.handle_coordinator_event(coordinator::Event::ResultSaved(result));
     }
 
-    /// Ends the coordinator's process when its last messages are out, and at this time at the latest.
+    /// Exits the coordinator's process once its last control messages are delivered, or at `until` at the
+    /// latest.
     pub(super) fn drain_and_exit(&mut self, server: ServerId, until: u64) {
         let process_id = ProcessId::Server(server);
         if !self.is_running(process_id) {

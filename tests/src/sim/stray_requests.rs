@@ -1,4 +1,4 @@
-//! Repeats requests, and adds some that must be refused and some of observers.
+//! Injects duplicate requests, invalid requests that shards must reject, and observer requests.
 
 use windlass_common::ids::{Incarnation, Lineage, RunId, Sequence, ServerId, ShardId, WorkerId};
 use windlass_ps_core::SessionId;
@@ -9,8 +9,8 @@ use super::{FIRST_FORGED_SESSION, FIRST_STRAY_SESSION, SimEvent, World};
 use crate::cluster::PushContents;
 
 impl World<'_> {
-    /// Handles the arrival of a worker's request. Now and then it comes again, or is followed by one that
-    /// must be refused.
+    /// Delivers a worker's request to a shard. Occasionally also duplicates the request, or follows it with
+    /// an invalid one.
     pub(super) fn handle_worker_request(
         &mut self,
         server: ServerId,
@@ -18,7 +18,7 @@ impl World<'_> {
         request: Request<PushContents>,
     ) {
         if self.net.random_below(1_000_000) < self.config.probe_ppm {
-            // An observer asks, too, for a point that has been reached or is about to be.
+            // Also send an observer's request for an evaluation point that has been reached or soon will be.
             let session = self.new_stray_session(FIRST_STRAY_SESSION);
             let Some(local) = self.local_shard(server, shard) else { return };
             let snapshot = local.shard.snapshot();
@@ -31,7 +31,7 @@ impl World<'_> {
         let is_pausing = self.local_shard(server, shard).is_some_and(|local| local.is_pausing);
         let Request { session, run, lineage, membership, worker, incarnation, .. } = request;
         if let Some((push, gradient)) = &request.push {
-            // More can go wrong while a shard pauses.
+            // Inject more faults while a shard pauses for a checkpoint, because more can go wrong then.
             let multiplier = if is_pausing { 5 } else { 1 };
             let duplicated = self.net.random_below(1_000_000) < self.config.duplicate_push_ppm * multiplier;
             let probed = self.net.random_below(1_000_000) < self.config.probe_ppm * multiplier;
@@ -77,7 +77,7 @@ impl World<'_> {
                 let session = &self.net.streams[request.session.0 as usize];
                 session.connection.is_some_and(|c| self.net.connections[c].ends[DOWN].is_open())
             };
-            // The answer to a worker that has been succeeded, or has given up the request, goes nowhere.
+            // No reply is delivered to a superseded worker, or to one that has abandoned the request.
             let is_current = self.coordinator.incarnation(request.worker) == request.incarnation;
             if request.lineage != self.shard_servers[server.index()].lineage {
                 // The request belongs to an earlier lineage.

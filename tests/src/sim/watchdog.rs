@@ -1,4 +1,4 @@
-//! Notices when a run stands still, or when a process has not ended in time.
+//! Detects a stalled run, or a process that fails to exit in time.
 
 use std::fmt::Write as _;
 
@@ -7,13 +7,14 @@ use windlass_ps_core::coordinator::{FINISH_CONFIRMATION_TIMEOUT_S, RESULT_TIMEOU
 use super::World;
 use super::server::RECOVERY_CONNECT_TIMEOUT_US;
 
-/// The time between two checks.
+/// The interval between liveness checks.
 pub(super) const CHECK_INTERVAL_US: u64 = 5_000_000;
-/// All processes end within this time after the run is over, or its coordinator gone. A process that was
-/// stopped has this time after that. It is the sum of a step, an idle timeout, a pause, the time to reach a
-/// server, and the error of clocks.
+/// The time within which every process must exit after the run ends or loses its coordinator. For a paused
+/// process, it starts when the process resumes.
+///
+/// It covers one step, an idle timeout, a backoff delay, a connect timeout and clock drift.
 const EXIT_TIMEOUT_US: u64 = 60_000_000;
-/// The run may stand still for this long beyond every deadline of the plan.
+/// How long a run may make no progress beyond its longest timeout.
 const STALL_MARGIN_US: u64 = 60_000_000;
 
 impl World<'_> {
@@ -47,7 +48,7 @@ impl World<'_> {
         self.queue.push(self.now + CHECK_INTERVAL_US, super::SimEvent::Watchdog);
     }
 
-    /// Says which process waits for what.
+    /// Describes the state of each process and what it is waiting for.
     pub(super) fn describe_waits(&self) -> String {
         let mut text = String::new();
         for (process_id, process) in &self.processes {

@@ -1,4 +1,4 @@
-//! Plays the part of the worker processes: join, ask, compute, join again, leave, as the real client does.
+//! Simulates worker processes, which join, send requests, compute, rejoin and leave as the real client does.
 
 use std::collections::BTreeSet;
 
@@ -13,67 +13,66 @@ use super::{SimEvent, World};
 use crate::cluster::driver::{Driver, DriverState};
 use crate::cluster::links::Message;
 
-/// How often one request is tried again over new connections.
+/// The maximum number of times that a worker rejoins to retry one request.
 const REJOINS_MAX: u32 = 5;
-/// The pause before the first retry. It grows with each.
+/// The delay before the first rejoin. It grows linearly with each attempt.
 const REJOIN_BACKOFF_US: u64 = 100_000;
-/// The longest time between two heartbeats. There are also four in each lease.
+/// The maximum interval between heartbeats. A worker also sends at least four heartbeats per lease period.
 const HEARTBEAT_INTERVAL_US: u64 = 2_000_000;
 /// The phase of a worker's process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum WorkerPhase {
-    /// There is no process.
+    /// The worker is not running.
     Off,
-    /// It tries to reach the coordinator.
     ConnectingToCoordinator,
-    /// It has asked to take part.
+    /// The worker has asked to join and is waiting for its welcome message.
     Joining,
-    /// It tries to reach the other servers.
+    /// The worker has been welcomed and is connecting to the other servers.
     ConnectingToServers,
-    /// It computes, or waits for answers.
+    /// The worker is computing or waiting for replies.
     Working,
-    /// It has lost a connection, and is about to join again.
+    /// The worker has lost a connection and is waiting before it rejoins.
     BackingOff,
-    /// It has sent its last message.
+    /// The worker has sent its final message.
     Leaving,
 }
 
-/// A worker's place in the cluster, whichever process it has.
+/// The simulator's state for one worker ID, across restarts of the worker's process.
 #[derive(Debug)]
 pub(super) struct SimWorkerSlot {
     pub(super) generation: u32,
     pub(super) phase: WorkerPhase,
     pub(super) driver: Option<Driver>,
     pub(super) control: Option<usize>,
-    /// The connection to each server, as far as it has been reached.
+    /// The connection to each server, or `None` if it is not established yet.
     pub(super) connections: Vec<Option<usize>>,
     /// The stream to each shard.
     pub(super) streams: Vec<usize>,
-    /// The server that has each shard.
+    /// The server that hosts each shard's primary.
     pub(super) primaries: Vec<ServerId>,
     pub(super) welcome: Option<(ResumePoint, Incarnation, Lineage)>,
-    /// Whether the lineage that it has been welcomed in began with copies.
+    /// Whether the lineage that the worker joined was resumed from replicas.
     pub(super) is_from_replicas: bool,
-    /// Why the coordinator has ended it.
+    /// The reason why the coordinator stopped this worker.
     pub(super) stop_reason: Option<String>,
-    /// Whether the coordinator has refused this incarnation, and would admit the next.
+    /// Whether the coordinator has rejected this incarnation but would admit a new one.
     pub(super) is_evicted: bool,
-    /// Whether it has been told to leave.
+    /// Whether the worker has been asked to leave.
     pub(super) is_leave_requested: bool,
     pub(super) rejoins: u32,
-    /// Until when it tries to reach the servers that it needs.
+    /// The time at which the worker stops trying to connect to the servers that it needs.
     pub(super) connect_deadline: u64,
-    /// The number of requests made. It shows whether an old one has been answered.
+    /// The number of requests made, which is used to ignore the timeouts of requests that were already
+    /// answered.
     pub(super) request_count: u64,
-    /// When each shard and the coordinator were last heard.
+    /// The time of the last message from each shard. `control_received_at` is the same for the coordinator.
     pub(super) shard_received_at: Vec<u64>,
     pub(super) control_received_at: u64,
     pub(super) last_push: Option<Sequence>,
     pub(super) computed_steps: u64,
     pub(super) remaining_restarts: u32,
-    /// Whether it is about to be started again.
     pub(super) is_restart_scheduled: bool,
-    /// Whether it has ended in good order.
+    /// Whether the worker left gracefully.
     pub(super) has_left: bool,
 }
 
@@ -105,7 +104,7 @@ impl SimWorkerSlot {
         }
     }
 
-    /// Whether this process still tries to reach that server.
+    /// Returns whether the process of this generation is still trying to connect to server `to`.
     pub(super) fn is_connecting_to(&self, generation: u32, to: ServerId) -> bool {
         self.generation == generation
             && match self.phase {
@@ -123,7 +122,7 @@ impl SimWorkerSlot {
         self.phase == WorkerPhase::Working && self.driver.as_ref().is_some_and(Driver::is_busy)
     }
 
-    /// Whether it has been at work in this process, and is about to be again.
+    /// Returns whether the worker has already trained in this process and is now rejoining.
     pub(super) fn is_rejoining(&self) -> bool {
         let joins = matches!(
             self.phase,
@@ -135,12 +134,12 @@ impl SimWorkerSlot {
         joins && self.driver.is_some()
     }
 
-    /// Whether its last word ends the run for all.
+    /// Returns whether the worker has diverged, in which case its final message aborts the whole run.
     pub(super) fn has_diverged(&self) -> bool {
         self.driver.as_ref().is_some_and(|driver| driver.state == DriverState::Diverged)
     }
 
-    /// Describes what it does.
+    /// Describes the worker's phase and what it is waiting for.
     pub(super) fn describe(&self) -> String {
         let driver = self.driver.as_ref().map_or_else(String::new, Driver::describe_wait);
         format!("{:?} {driver}", self.phase)
@@ -172,7 +171,7 @@ impl World<'_> {
         self.connect_worker(worker);
     }
 
-    /// How long it tries to reach a server.
+    /// Returns how long a worker tries to connect to a server.
     fn connect_timeout_us(&self) -> u64 {
         if self.config.survives_server_loss() { RECOVERY_CONNECT_TIMEOUT_US } else { CONNECT_TIMEOUT_US }
     }
@@ -272,7 +271,8 @@ impl World<'_> {
         }
     }
 
-    /// Begins to work: every server has been reached.
+    /// Opens the shard streams and starts training, once the worker has connected to every server that it
+    /// needs.
     fn start_working(&mut self, worker: WorkerId) {
         let (connections, primaries) =
             (self.worker_slot(worker).connections.clone(), self.worker_slot(worker).primaries.clone());
@@ -330,7 +330,7 @@ impl World<'_> {
         self.queue.push(at, SimEvent::Heartbeat { worker, generation, control });
     }
 
-    /// Sends a heartbeat, as long as the worker has this stream.
+    /// Sends a heartbeat and schedules the next one, if `control` is still the worker's control stream.
     pub(super) fn send_heartbeat(&mut self, worker: WorkerId, generation: u32, control: Option<usize>) {
         let slot = &self.worker_slots[worker.index()];
         let is_at_work = matches!(slot.phase, WorkerPhase::Working | WorkerPhase::BackingOff);
@@ -344,7 +344,7 @@ impl World<'_> {
         }
     }
 
-    /// Handles that shards refuse a worker, and that the coordinator has not said why.
+    /// Makes a worker rejoin after a shard rejected it and the coordinator sent no reason in time.
     pub(super) fn handle_rejection_reason_timeout(
         &mut self,
         worker: WorkerId,
@@ -360,7 +360,8 @@ impl World<'_> {
         }
     }
 
-    /// Lets a worker find a fault of its own, and end the run for all. A site of a federation only exits.
+    /// Makes a worker report a local failure, which aborts the whole run. In a federation, only the failed
+    /// site exits.
     pub(super) fn abort(&mut self, worker: WorkerId) {
         let slot = self.worker_slot(worker);
         let control = slot.control.filter(|_| slot.phase == WorkerPhase::Working);
@@ -399,7 +400,8 @@ impl World<'_> {
         self.exit_process(ProcessId::Worker(worker), reason.into(), false);
     }
 
-    /// Handles a request that cannot be answered any more. The worker tries it again.
+    /// Schedules a rejoin so that the worker can retry a request that can no longer be answered. After too
+    /// many attempts, the worker exits.
     pub(super) fn schedule_rejoin(&mut self, worker: WorkerId) {
         let process_id = ProcessId::Worker(worker);
         let slot = self.worker_slot(worker);
@@ -425,7 +427,8 @@ impl World<'_> {
         self.connect_worker(worker);
     }
 
-    /// Lets a worker go on after it was stopped. It has yet to read what was said meanwhile.
+    /// Restarts a worker's reply timeouts after a pause, because it has not yet read the messages that
+    /// arrived in the meantime.
     pub(super) fn handle_worker_resumed(&mut self, process_id: ProcessId) {
         let ProcessId::Worker(worker) = process_id else { return };
         let now = self.now;
@@ -455,7 +458,7 @@ impl World<'_> {
         }
     }
 
-    /// Handles the end of a worker's process. The launcher may start it again.
+    /// Handles the exit of a worker's process. The launcher may restart it.
     pub(super) fn handle_worker_exit(&mut self, worker: WorkerId, is_success: bool) {
         let (least, most) = self.config.launcher.restart_delay_us;
         let at = self.now + least + self.rng.below(most - least);
@@ -469,7 +472,7 @@ impl World<'_> {
             let at = self.now + self.rng.below(50_000);
             self.queue.push(at, SimEvent::Exited { worker, generation });
         }
-        // The lineage that it has left is gone, or is about to be.
+        // Check whether the lineage that the worker left has been rolled back or is about to be.
         let is_rolled_back = self.is_restoring || last_lineage.is_some_and(|lineage| lineage < self.lineage);
         if is_success && is_rolled_back && !is_over && worker.0 < self.config.workers {
             self.schedule_worker_restart(worker);

@@ -1,4 +1,4 @@
-//! Plays runs with checkpoints whose servers go down or whose disk is full, and goes on from them.
+//! Tests resuming from checkpoints, and checkpointing despite server crashes and full disks.
 
 use windlass_common::ids::{ServerId, ShardId};
 use windlass_common::optimizer::{Adam, FedYogi, Optimizer};
@@ -16,7 +16,7 @@ use windlass_tests::sim::{
 const PUSHES: u64 = 24;
 const ROUNDS: u64 = 12;
 
-/// A run of 3 workers that keeps a checkpoint every other step.
+/// A run of 3 workers that saves a checkpoint every other step.
 fn checkpointed_config(seed: u64, mode: Mode, optimizer: Optimizer) -> Config {
     let problem = NoisyQuadratic { has_large_variable: false, small_variables: 6, batch: 2 };
     Config {
@@ -29,7 +29,8 @@ fn checkpointed_config(seed: u64, mode: Mode, optimizer: Optimizer) -> Config {
             restart_delay_us: (50_000, 500_000),
             reports_exits: false,
         },
-        // Records are told once in a while: steps must not be over before.
+        // Shards report records only periodically, so steps must be slow enough not to finish before the
+        // reports.
         compute: ComputeTime { mean_us: 400_000, is_exponential: false, straggler: None },
         shard_tick_interval_us: 100_000,
         join_timeout_s: 150,
@@ -42,7 +43,7 @@ fn fedavg_mode() -> Mode {
     Mode::Fedavg(fedavg(ROUNDS, 5, 0.1))
 }
 
-/// What is trained, with what the servers make of a gradient.
+/// The combinations of mode, server optimizer and client count to test.
 fn training_setups() -> [(Mode, Optimizer, Option<u32>); 2] {
     [
         (Mode::Sync { backup: 0 }, Optimizer::Adam(Adam::default()), None),
@@ -50,14 +51,14 @@ fn training_setups() -> [(Mode, Optimizer, Option<u32>); 2] {
     ]
 }
 
-/// The codecs that leave something out for good, and one that leaves out nothing.
+/// One lossless codec, and lossy codecs that leave a residual.
 const PUSH_CODECS: [&str; 4] = ["f32", "int8", "topk:20%", "sign"];
 
 fn codecs(push: &str) -> Codecs {
     Codecs { push: push.parse().expect("it is a codec"), ..Codecs::default() }
 }
 
-/// The same rounds with each client at one worker for good.
+/// Like `fedavg_mode`, but with each client permanently assigned to one worker.
 fn fedavg_with_fixed_hosting() -> Mode {
     Mode::Fedavg(Fedavg { hosting: Hosting::Fixed, ..fedavg(ROUNDS, 5, 0.1) })
 }
@@ -106,7 +107,7 @@ fn run_resumes_on_any_number_of_shards() {
 
 #[test]
 fn fedavg_resumes_with_any_number_of_workers() {
-    // Where clients stay with their worker, what was left out of their pushes is theirs, and goes with them.
+    // With fixed hosting, residuals belong to the clients and move with them to their new workers.
     for (mode, push) in [
         (fedavg_mode(), "f32"),
         (fedavg_with_fixed_hosting(), "int8"),
@@ -196,7 +197,7 @@ fn full_disk_fails_checkpoints_but_not_the_run() {
             let full = Fault { after_messages: 100, kind: FaultKind::UnwritableDisk(lasts_us) };
             let fault_free =
                 Config { servers: 2, clients, ..checkpointed_config(seed, mode.clone(), optimizer) };
-            // What has failed is tried again after some time, in which the run goes on.
+            // Slow the steps down so that the run is still training when the failed checkpoint is retried.
             let compute = ComputeTime { mean_us: 1_500_000, ..fault_free.compute };
             let config = Config { faults: vec![full], compute, ..fault_free };
             let outcome = simulate_and_verify(&config, false);
@@ -215,7 +216,7 @@ fn full_disk_fails_checkpoints_but_not_the_run() {
 #[test]
 fn run_survives_full_disk_while_saving_placement() {
     for seed in seeds(10) {
-        // From before the last server has joined.
+        // The disk fills up before the last server has joined.
         let full = Fault { after_messages: 0, kind: FaultKind::UnwritableDisk(6_000_000) };
         let fault_free =
             checkpointed_config(seed, Mode::Sync { backup: 0 }, Optimizer::Adam(Adam::default()));
@@ -235,7 +236,7 @@ fn run_survives_full_disk_while_saving_placement() {
 
 #[test]
 fn a_publication_waits_for_the_cut_of_a_checkpoint() {
-    // In these runs a worker publishes while one shard still lacks a push that the checkpoint holds.
+    // With these seeds, a worker publishes while one shard still lacks a push that the checkpoint includes.
     for seed in [2026, 2860] {
         windlass_tests::sim::scripts::simulate_and_verify(
             &windlass_tests::sim::scripts::Config::random(seed),

@@ -1,4 +1,5 @@
-//! Shows which runs must end with the same bits, over orders of delivery, shards and optimizers.
+//! Tests that equivalent runs are bitwise identical across delivery orders and shard counts, for several
+//! optimizers.
 
 use windlass_common::codec::Codec;
 use windlass_common::ids::{ShardId, Step, WorkerId};
@@ -25,14 +26,15 @@ fn ssp(staleness: Option<u64>) -> Mode {
     Mode::Ssp { staleness, scaling: StalenessScaling::None, compensation: None, in_flight: 1 }
 }
 
-/// Async and ssp in which workers compute ahead.
+/// Async and ssp modes with two gradients in flight per worker.
 fn compute_ahead_modes() -> [Mode; 4] {
     let (scaling, compensation, in_flight) = (StalenessScaling::None, None, 2);
     let ssp = |staleness| Mode::Ssp { staleness, scaling, compensation, in_flight };
     [Mode::Async { scaling, compensation, in_flight }, ssp(None), ssp(Some(1)), ssp(Some(3))]
 }
 
-/// Async and ssp with this lambda, and so many gradients of a worker in flight.
+/// Async and ssp modes with delay compensation coefficient `lambda`, and `in_flight` gradients in flight per
+/// worker.
 fn compensated_modes(lambda: Option<f32>, in_flight: u32) -> [Mode; 3] {
     let (scaling, compensation) = (StalenessScaling::None, lambda);
     [
@@ -59,7 +61,7 @@ fn ranks(count: u32) -> Vec<WorkerId> {
     (0..count).map(WorkerId).collect()
 }
 
-/// Runs to the end, which must be a good one.
+/// Simulates a run, and asserts that it completes and that each push counts once.
 fn run_to_completion(config: &Config, problem: &dyn Problem) -> Run {
     let run = run(config, problem);
     assert_eq!(run.stop, StopReason::Completed, "{config:?}");
@@ -67,7 +69,7 @@ fn run_to_completion(config: &Config, problem: &dyn Problem) -> Run {
     run
 }
 
-/// The seeds times 1, 2 and 5 shards.
+/// Pairs each seed with shard counts of 1, 2 and 5.
 fn seeds_and_shards(count: u64) -> impl Iterator<Item = (u64, u32)> {
     seeds(count).flat_map(|seed| SHARDS.map(|shards| (seed, shards)))
 }
@@ -76,7 +78,8 @@ fn seeds_and_shards(count: u64) -> impl Iterator<Item = (u64, u32)> {
 fn sync_matches_gradient_accumulation_in_rank_order() {
     let problem = MlpProblem::with_uneven_batches(1, 10, 3);
     for optimizer in optimizers() {
-        // 10 + 13 + 16 + 19 examples a step, 8 steps and a little: the last one goes beyond the target.
+        // Each step has 10 + 13 + 16 + 19 examples. The target is slightly more than 8 steps, so the ninth
+        // step overshoots it.
         let base = Config { optimizer, schedule: cosine(), ..Config::new(0, SYNC, 4, 58 * 8 + 5) };
         let expected = oracle::synchronous(&base.plan(&problem), &problem, &ranks(4));
         for (seed, shards) in seeds_and_shards(8) {
@@ -125,7 +128,8 @@ fn patched_pulls_match_replay_despite_crashes() {
             assert_matches_replay(&run_to_completion(&Config { kills, ..config }, &problem), &problem);
         }
     }
-    // Who has died in sync is sent what the step before was computed on, and computes the same.
+    // In sync mode, a restarted worker receives the parameters that the previous step used, and recomputes
+    // the same gradient.
     let base = Config {
         optimizer: Optimizer::Adam(Adam::default()),
         codecs: codecs(Codec::F32),
@@ -214,8 +218,8 @@ fn one_worker_is_sequential_sgd_in_every_mode() {
         let base = Config { optimizer, schedule: cosine(), ..Config::new(0, SYNC, 1, 123) };
         let expected = oracle::sequential(&base.plan(&problem), &problem);
         let usual = [SYNC, ASYNC, inverse.clone(), ssp(None), ssp(Some(0)), ssp(Some(3))];
-        // Nothing changes between a pull and the push that comes of it, so that there is nothing to make up
-        // for.
+        // The parameters do not change between a pull and the resulting push, so there is no delay to
+        // compensate for.
         for mode in usual.into_iter().chain(compensated_modes(Some(0.5), 1)) {
             for (seed, shards) in seeds_and_shards(3) {
                 let run =
@@ -336,7 +340,7 @@ fn ssp_respects_its_bound_and_matches_replay() {
     }
 }
 
-/// One to three deaths at moments that the seed chooses, some of them of the same worker.
+/// Draws one to three worker crashes at random times. The same worker may crash more than once.
 fn random_kills(seed: u64, workers: u32, deliveries: u64) -> Vec<WorkerFault> {
     let mut rng = Rng::new(seed, RngPurpose::Partition);
     let count = 1 + rng.below(3);
@@ -368,7 +372,7 @@ fn worker_crashes_do_not_change_sync_result() {
             for ((worker, incarnation, sequence), pushed) in &run.gradients {
                 let first = run.gradients.iter().find(|((w, _, s), _)| (w, s) == (worker, sequence));
                 let (_, first) = first.expect("it is there itself");
-                // Whichever process has computed it.
+                // Ignore which process computed the push.
                 let first = RecordedPush { process: pushed.process, ..first.clone() };
                 assert!(
                     first == *pushed,
@@ -458,7 +462,7 @@ fn splitting_batches_across_workers_is_exact_without_rounding() {
     }
 }
 
-/// The premise of the test above: it would hold for no other reason.
+/// Confirms the premise of the test above, which holds only because the problem has no rounding error.
 #[test]
 fn dyadic_problem_has_no_rounding_error() {
     let problem = Quadratic { workers: 1, batch: 32 };

@@ -1,12 +1,12 @@
-//! Finds files that import each other in a loop: none of them can be read without the others.
+//! Detects import cycles between source files, since no file in a cycle can be understood without the others.
 //!
-//! What counts, by the `use` lines of a crate:
+//! The import graph is built from a crate's `use` declarations, by these rules:
 //!
-//! - A file imports the file that defines what is named, not the module that only passes it on. A module that
-//!   is imported as a whole counts as the module's own file.
-//! - `mod child;` is no import. Nor is `pub use child::X` in a file that does not use `X` itself.
-//! - A file that implements a trait may import that trait: it does not count as an import.
-//! - The `use` lines of tests do not count.
+//! - An import points to the file that defines the item, not to a module that re-exports it. Importing a
+//!   whole module points to that module's file.
+//! - `mod child;` is not an import. Neither is `pub use child::X` in a file that does not itself use `X`.
+//! - Importing a trait that the file implements does not count.
+//! - The `use` declarations in tests do not count.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fs;
@@ -16,11 +16,11 @@ use proc_macro2::{Ident, TokenStream, TokenTree};
 use syn::visit::{self, Visit};
 use syn::{ItemImpl, ItemMod, ItemUse, UseTree, Visibility};
 
-/// The sources of a crate, and the folder in them whose files may not import each other in a loop.
+/// Pairs of a crate's source directory and the subdirectory within it that must be free of import cycles.
 const ACYCLIC_DIRECTORIES: [(&str, &str); 4] =
     [("ps/src", ""), ("worker/src", "client/"), ("common/transport/src", ""), ("cli/src", "")];
 
-/// The layers of the command line. Each may use only those after it.
+/// The layers of the CLI, from highest to lowest. Each layer may use only the layers after it.
 const CLI_LAYERS: [&str; 11] = [
     "commands",
     "dashboard",
@@ -68,14 +68,15 @@ fn each_layer_of_the_command_line_uses_only_lower_ones() {
         }
         let own = level(file).unwrap_or_else(|| panic!("{file} belongs to no layer"));
         let code = source.split("#[cfg(test)]\nmod tests").next().unwrap();
-        // `pub(in crate::...)` names a file's own layer, and `crate::{..}` would hide the layer, so it counts too.
+        // `pub(in crate::...)` names the file's own layer and passes. `crate::{..}` would hide the layer, so
+        // it counts as a violation.
         let upward = code.split("crate::").skip(1).filter(|path| level(path).is_none_or(|used| used < own));
         violations.extend(upward.map(|path| format!("{file}: crate::{}", path.lines().next().unwrap())));
     }
     assert!(violations.is_empty(), "{violations:#?}");
 }
 
-/// Reads all sources of a folder, by their paths in it.
+/// Recursively reads a directory's non-test source files into `files`, keyed by relative path.
 fn read_sources(directory: &Path, prefix: &str, files: &mut BTreeMap<String, String>) {
     for entry in fs::read_dir(directory).unwrap_or_else(|e| panic!("{}: {e}", directory.display())) {
         let path = entry.unwrap().path();
@@ -88,11 +89,11 @@ fn read_sources(directory: &Path, prefix: &str, files: &mut BTreeMap<String, Str
     }
 }
 
-/// For each file those that it imports.
+/// Maps each file to the files that it imports.
 type ImportGraph<'a> = BTreeMap<&'a str, BTreeSet<&'a str>>;
 
-/// For each import that is part of a loop the shortest loop that it is part of. Each loop is there once, from
-/// the file on that comes first by name.
+/// Returns the shortest cycle through each import that is part of a cycle. Each cycle appears once, starting
+/// at its alphabetically first file.
 fn find_cycles<'a>(imports: &ImportGraph<'a>) -> BTreeSet<Vec<&'a str>> {
     let mut cycles = BTreeSet::new();
     for (&from, imported) in imports {
@@ -107,7 +108,7 @@ fn find_cycles<'a>(imports: &ImportGraph<'a>) -> BTreeSet<Vec<&'a str>> {
     cycles
 }
 
-/// The shortest way from one file to another, by way of what each imports.
+/// Returns the shortest chain of imports from one file to another.
 fn shortest_path<'a>(imports: &ImportGraph<'a>, from: &'a str, to: &str) -> Option<Vec<&'a str>> {
     let mut seen = BTreeSet::from([from]);
     let mut paths = VecDeque::from([vec![from]]);
@@ -123,7 +124,7 @@ fn shortest_path<'a>(imports: &ImportGraph<'a>, from: &'a str, to: &str) -> Opti
     None
 }
 
-/// A loop as a path that ends where it begins.
+/// Formats a cycle as a path that ends at its first file.
 fn format_cycle(files: &[&str]) -> String {
     format!("{} -> {}", files.join(" -> "), files[0])
 }
@@ -132,16 +133,16 @@ fn format_cycle(files: &[&str]) -> String {
 struct Import {
     name: String,
     path: Vec<String>,
-    /// Whether others may import the name from here.
+    /// Whether other modules can import the name from this one.
     is_public: bool,
 }
 
-/// What a file says about its module.
+/// The imports, identifiers and trait implementations found in one source file.
 #[derive(Default)]
 struct Module {
     file: String,
     imports: Vec<Import>,
-    /// All names in the code, `use` lines apart.
+    /// All identifiers in the file outside `use` declarations.
     names: BTreeSet<String>,
     /// The traits that are implemented here.
     implemented_traits: BTreeSet<String>,
@@ -176,12 +177,13 @@ impl Module {
 
 impl Visit<'_> for Module {
     fn visit_item_use(&mut self, item: &ItemUse) {
-        // What begins with `::` is of another crate, and no module has an empty name.
+        // A path that starts with `::` names another crate. An empty first segment ensures that it matches no
+        // module.
         let path = item.leading_colon.iter().map(|_| String::new()).collect();
         self.add_imports(&item.tree, path, !matches!(item.vis, Visibility::Inherited));
     }
 
-    /// Other modules have files of their own, those of tests apart.
+    /// Skips submodules. Except for test modules, they all have their own files.
     fn visit_item_mod(&mut self, _: &ItemMod) {}
 
     fn visit_item_impl(&mut self, item: &ItemImpl) {
@@ -194,7 +196,7 @@ impl Visit<'_> for Module {
         self.names.insert(name.to_string());
     }
 
-    /// What a macro is given.
+    /// Collects the identifiers in a macro's arguments.
     fn visit_token_stream(&mut self, tokens: &TokenStream) {
         for token in tokens.clone() {
             match token {
@@ -206,7 +208,7 @@ impl Visit<'_> for Module {
     }
 }
 
-/// The modules of a crate by their paths; that of the crate itself is empty.
+/// A crate's modules, keyed by module path. The crate root has the empty path.
 struct Modules(BTreeMap<Vec<String>, Module>);
 
 impl Modules {
@@ -235,7 +237,8 @@ impl Modules {
         imports
     }
 
-    /// The file that defines what a path names in a module; none if that is of another crate.
+    /// Resolves `path` within `module` to the file that defines the item. Returns `None` for items from other
+    /// crates.
     fn defining_file(&self, module: &[String], path: &[String]) -> Option<&str> {
         let (first, rest) = path.split_first()?;
         let (mut at, names) = match first.as_str() {
@@ -260,7 +263,8 @@ impl Modules {
         Some(&self.0[&at].file)
     }
 
-    /// Whether a path in a module may begin with this name, which is then not that of another crate.
+    /// Returns whether `name` is a child module or an import of `module`, as opposed to the name of another
+    /// crate.
     fn is_in_scope(&self, module: &[String], name: &str) -> bool {
         let is_child = self.0.contains_key(&[module, &[name.to_owned()]].concat());
         is_child || self.0[module].imports.iter().any(|import| import.name == name && import.path[0] != name)

@@ -1,4 +1,5 @@
-//! Shows laws of asynchronous training: how stale its gradients are, and how many more steps it makes.
+//! Tests theoretical predictions for asynchronous training: its mean staleness and its speedup in steps per
+//! second.
 
 use windlass_common::ids::WorkerId;
 use windlass_common::plan::{Mode, StalenessScaling};
@@ -12,7 +13,7 @@ use windlass_tests::sim::{
 };
 
 const ASYNC: Mode = Mode::Async { scaling: StalenessScaling::None, compensation: None, in_flight: 1 };
-/// Workers compute the next gradient while one is on its way.
+/// Async mode in which each worker computes its next gradient while the previous one is in flight.
 const ASYNC_TWO_IN_FLIGHT: Mode =
     Mode::Async { scaling: StalenessScaling::None, compensation: None, in_flight: 2 };
 
@@ -44,7 +45,7 @@ const CONSTANT: ComputeTime = ComputeTime { mean_us: 10_000, is_exponential: fal
 const EXPONENTIAL: ComputeTime = ComputeTime { is_exponential: true, ..CONSTANT };
 const ONE_STRAGGLER: ComputeTime = ComputeTime { straggler: Some((WorkerId(0), 4)), ..CONSTANT };
 
-/// The mean staleness on the first shard of a run on the virtual clock.
+/// Simulates a run in virtual time and returns the mean staleness on its first shard.
 fn staleness(config: &Config) -> f64 {
     let outcome = simulate(config, false);
     mean_staleness(&outcome.run.histories[0], config.workers as usize)
@@ -56,8 +57,8 @@ fn timed_config(seed: u64, mode: Mode, workers: u32, compute: ComputeTime, pushe
     Config { compute, servers: 2, ..Config::new(seed, mode, workers, target) }
 }
 
-/// Each push of a worker waits while all others push as often as they are fast: over a whole run that is once
-/// each in the mean, however fast each is.
+/// While one worker computes a gradient, the others push in proportion to their speed. Averaged over all
+/// pushes of a run, that is one push per other worker, regardless of the speeds.
 #[test]
 fn mean_staleness_is_workers_minus_one_in_simulated_time() {
     for compute in [CONSTANT, EXPONENTIAL, ONE_STRAGGLER] {
@@ -71,7 +72,7 @@ fn mean_staleness_is_workers_minus_one_in_simulated_time() {
     }
 }
 
-/// The premise of the law: nobody waits, and nobody stops.
+/// The staleness law assumes that workers never wait and are never paused.
 #[test]
 fn waiting_or_paused_workers_break_the_staleness_law() {
     let workers = 4;
@@ -98,9 +99,9 @@ fn steps_per_second(played: &SimOutcome) -> f64 {
     (steps.max().unwrap_or(0) - 1) as f64 / ((last - first) as f64 / 1e6)
 }
 
-/// With exponential step times a synchronous step lasts as long as the longest of P, which is H_P = 1 + 1/2 +
-/// ... + 1/P means; meanwhile P workers that do not wait make P H_P steps (Dutta et al. 2018, "Slow and Stale
-/// Gradients Can Win the Race", section 3).
+/// With exponential step times, a synchronous step waits for the slowest of `P` workers, which takes
+/// `H_P = 1 + 1/2 + ... + 1/P` times the mean. In that time, `P` asynchronous workers take `P * H_P` steps
+/// (Dutta et al. 2018, "Slow and Stale Gradients Can Win the Race", section 3).
 #[test]
 fn async_step_speedup_is_workers_times_harmonic_number() {
     for workers in [4_u32, 8] {
@@ -117,8 +118,8 @@ fn async_step_speedup_is_workers_times_harmonic_number() {
             measured.push(fast / slow);
         }
         let mean = measured.iter().sum::<f64>() / measured.len() as f64;
-        // A step of P deviates by at most sqrt(pi^2 / 6) / H_P of its mean: over so many, three deviations
-        // are this.
+        // The duration of a synchronous step has a relative standard deviation of at most
+        // `sqrt(pi^2 / 6) / H_P`. Allow three standard errors of the mean over all measured steps, plus 1%.
         let deviation = 1.28 / harmonic / (1000.0 * measured.len() as f64).sqrt();
         let tolerance = 3.0 * deviation + 0.01;
         assert!(
@@ -128,8 +129,8 @@ fn async_step_speedup_is_workers_times_harmonic_number() {
     }
 }
 
-/// Of the 2n gradients under way each waits for all others: those of the other workers twice, and its own
-/// worker's one.
+/// With `n` workers, `2n` gradients are in flight, and each is applied after all the others: two from each
+/// other worker and one from its own.
 #[test]
 fn two_gradients_in_flight_double_staleness_plus_one() {
     for (workers, compute) in
@@ -143,8 +144,8 @@ fn two_gradients_in_flight_double_staleness_plus_one() {
     }
 }
 
-/// A step takes as long as computing and the way there and back together, or with two in flight as the longer
-/// of them.
+/// A step takes the compute time plus the round-trip time. With two gradients in flight, it takes only the
+/// longer of the two.
 #[test]
 fn two_gradients_in_flight_hide_the_round_trip() {
     let one_way = 4_000;

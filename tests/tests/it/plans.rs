@@ -1,4 +1,4 @@
-//! Reads plans of every format, and checks the strategies and embedding tables that they may name.
+//! Tests parsing of every plan format, and validation of a plan's share strategy and embedding tables.
 
 use windlass_common::embedding::{DIM_MAX, RowOptimizer, TABLES_MAX};
 use windlass_common::optimizer::Sgd;

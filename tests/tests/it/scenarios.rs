@@ -1,4 +1,4 @@
-//! Plays every scenario file.
+//! Runs every scenario file and checks its output.
 
 use std::path::Path;
 

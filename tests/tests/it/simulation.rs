@@ -1,4 +1,4 @@
-//! Plays whole clusters that seeds draw, with everything that goes wrong in them, and verifies each.
+//! Simulates and verifies whole clusters whose configurations and faults are generated from seeds.
 
 use windlass_common::exit::FailureKind;
 use windlass_common::ids::Step;
@@ -68,7 +68,8 @@ fn random_runs_are_correct_or_fail_with_a_reason() {
     ] {
         assert!(counts.get(what) > 5 || !runs_all_seeds(), "{what} has happened {} times", counts.get(what));
     }
-    // A primary that is cut off when its standby is promoted is rare.
+    // The threshold is lower here, because a primary is rarely partitioned at the time that its standby is
+    // promoted.
     assert!(counts.get("late log entries refused") > 0 || !runs_all_seeds());
 }
 
@@ -105,7 +106,7 @@ fn random_studies_match_their_oracle() {
 
 #[test]
 fn a_restarted_site_without_epochs_does_not_complete_a_quorum() {
-    // Of a combiner's four sites, one is gone for good, and one restarts after its last epoch.
+    // One of the combiner's four sites is permanently lost, and another restarts after its last epoch.
     let counts = study::simulate_and_verify(&study::Config::random(12_117_667), false);
     assert_eq!(counts.get("studies left waiting"), 1);
 }
@@ -120,7 +121,8 @@ fn diverging_run_fails_as_diverged() {
         Mode::Fedavg(fedavg(1000, 2, rate)),
         Mode::Fedasync { scaling, local: local_work(rate) },
     ] {
-        // Where clients take the steps, the servers' rate is a share of what those come to.
+        // In modes with local training, the server's learning rate is the fraction of the clients' update
+        // that is applied.
         let schedule = constant_schedule(if mode.local().is_some() { 1.0 } else { rate });
         let config = Config { schedule, ..Config::new(1, mode, 2, 10_000) };
         let StopReason::Failed { reason, kind } = simulate_and_verify(&config, false).run.stop else {
@@ -142,11 +144,11 @@ fn worker_may_rejoin_between_checkpoint_cut_and_residuals() {
 
 #[test]
 fn run_resumes_at_the_open_step_of_its_shards() {
-    // The coordinator has closed step 4 after the end, which the shards have ignored.
+    // The coordinator closed step 4 after training had ended, and the shards ignored the command.
     let state = RunState { open: Step(5), ..RunState::default() };
     let shard = ShardState { open: Step(4), ..ShardState::default() };
     assert_eq!(RestorePoint::new(1, state, &[shard], 2).state.open, Step(4));
-    // A worker joins after the end, and server 0 dies before it has the result.
+    // A worker joins after training has ended, and server 0 crashes before it has the result.
     assert_eq!(
         simulate_and_verify(&Config::random_unfederated(216_010_361), false).run.stop,
         StopReason::Completed
@@ -181,7 +183,7 @@ fn a_checkpoint_keeps_the_residuals_of_a_worker_that_is_asked_on_two_streams() {
 
 #[test]
 fn a_rejoined_worker_may_repeat_a_push_that_is_set_aside_for_a_checkpoint() {
-    // The shard has paused, and has not noticed yet that the worker's first session has ended.
+    // The shard has paused, and has not yet noticed that the worker's first session has ended.
     let outcome = simulate_and_verify(&Config::random_unfederated(952_093_126), false);
     let mut requests = Vec::<RecordedRequest>::new();
     let is_repeated =
@@ -267,7 +269,7 @@ fn seeds_differ() {
 fn fault_free_run_completes() {
     let mut runs_without_restarts = 0;
     for seed in seeds(100) {
-        // Where many datagrams are lost a last word may be too, and its worker has to come back.
+        // With heavy packet loss, a worker's final message may be lost, and the worker must then restart.
         let launcher =
             LauncherConfig { restarts_max: 1000, restart_delay_us: (50_000, 500_000), reports_exits: false };
         let config = Config { faults: Vec::new(), launcher, rejoin_timeout_s: 150, ..Config::random(seed) };

@@ -1,4 +1,4 @@
-//! Runs with embedding tables that must be bitwise identical to each other, or to the oracle.
+//! Tests that equivalent runs with embedding tables are bitwise identical to each other and to the oracle.
 
 use windlass_common::embedding::{RowOptimizer, Table, TableSpec, sum_duplicates};
 use windlass_common::ids::{ServerId, ShardId, Step, TableId, WorkerId};
@@ -57,7 +57,8 @@ fn assert_happened(counts: &EventCounts, events: &[&str]) {
     }
 }
 
-/// Asserts that a change to the run on each of these numbers of servers does not affect its result.
+/// Asserts that applying `change` to the configuration does not affect the result, for each server count in
+/// `servers`.
 fn assert_unaffected(servers: &[u32], change: impl Fn(Config) -> Config) -> EventCounts {
     let mut counts = EventCounts::default();
     for seed in seeds(20) {
@@ -81,7 +82,7 @@ fn with_crashes(config: Config) -> Config {
             _ => FaultKind::CrashWorker(WorkerId(number % 3)),
         },
     };
-    // A push that is lost on some links reaches only some shards before its worker dies.
+    // With packet loss, a push may reach only some shards before its worker crashes.
     let network = NetworkConfig { loss_ppm: 50_000, ..config.network.clone() };
     Config { faults: (0..10).map(fault).collect(), network, ..config }
 }
@@ -113,7 +114,7 @@ fn evaluation_does_not_change_a_table() {
 #[test]
 fn a_checkpoint_captures_rows_optimizer_state_counts_and_dense_state_at_one_instant() {
     for seed in seeds(8) {
-        // The checkpoints share their rows with the tables, and are read only after the training has ended.
+        // The checkpoints share their rows with the live tables, and are read only after training has ended.
         let config = sync_config(seed, 2);
         let uninterrupted = simulate_and_verify(&config, false);
         assert!(uninterrupted.checkpoints.len() > 3, "{config}");
@@ -143,7 +144,8 @@ fn a_run_resumes_on_2_then_5_then_1_shards() {
 
 const DIM: usize = 35;
 
-/// The only table of a plan as a dense variable, with a row for every possible id.
+/// A problem that represents a plan's only embedding table as a dense variable, with a row for every possible
+/// id.
 #[derive(Debug)]
 struct DenseTable(Plan, NoisyQuadratic);
 
@@ -196,7 +198,8 @@ fn a_table_is_identical_to_a_dense_variable_with_sgd_and_adagrad() {
     }
 }
 
-/// These tables are larger than a simulated run's, so the sweep lags behind and evictions leave headroom.
+/// These tables are larger than those of a simulated run, so the sweep for expired rows lags behind and
+/// evictions leave headroom.
 #[test]
 fn a_table_and_its_snapshots_match_the_oracle_on_random_histories() {
     let (mut counts, all) = (EventCounts::default(), Vec::from_iter(0..500));

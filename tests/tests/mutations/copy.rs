@@ -1,4 +1,4 @@
-//! A copy of the cores and their tests, in which every broken rule is built at once.
+//! Maintains a copy of the cores and their tests, in which all mutations are compiled in a single build.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -7,26 +7,25 @@ use std::{fs, io};
 
 use crate::merge;
 
-/// What is copied, from the root of the workspace.
+/// The directories to copy, relative to the workspace root.
 const COPIED_PATHS: [&str; 4] = ["common", "ps/core", "worker/core", "tests"];
-/// What is not: other crates within those, and this test itself.
+/// The subdirectories that are not copied: other nested crates, and the mutation tests themselves.
 const EXCLUDED_PATHS: [&str; 4] =
     ["common/transport", "tests/process", "tests/mutations", "tests/tests/mutations"];
-/// To this crate's root the choice of the broken rule is added.
+/// The crate root to which the function that selects the active mutation is appended.
 const SELECTOR_FILE: &str = "common/src/lib.rs";
 
-/// A workspace of the cores and their tests alone.
+/// A reduced workspace that contains only the cores and their tests.
 pub(super) struct WorkspaceCopy {
-    /// The workspace that it is made of.
+    /// The root of the original workspace.
     pub(super) source_root: PathBuf,
     pub(super) work_dir: PathBuf,
     pub(super) target_dir: PathBuf,
 }
 
 impl WorkspaceCopy {
-    /// Makes the copy equal to the workspace, but that each of these patches may be chosen, by its place from
-    /// 1 on. Files that are as they should be are not touched, so that what depends on them is not built
-    /// again.
+    /// Updates the copy to match the workspace, with each patch merged in and selectable by its 1-based
+    /// index. Files that are already up to date are not rewritten, which avoids rebuilding their dependents.
     pub(super) fn sync(&self, patches: &[PathBuf]) {
         let mut written = self.merged_files(patches);
         let root = written
@@ -43,10 +42,10 @@ impl WorkspaceCopy {
         write_if_different(&self.work_dir.join("Cargo.lock"), self.read_original("Cargo.lock").as_bytes());
     }
 
-    /// The files that these patches change, each with all of its patches merged into it.
+    /// Returns the files that the patches change, each with all of its patches merged in.
     ///
     /// # Panics
-    /// If a patch does not apply, or changes more than the bodies of functions.
+    /// Panics if a patch does not apply, or changes anything outside function bodies.
     pub(super) fn merged_files(&self, patches: &[PathBuf]) -> BTreeMap<PathBuf, Vec<u8>> {
         let mut changed: BTreeMap<String, BTreeMap<usize, String>> = BTreeMap::new();
         for (number, patch) in (1..).zip(patches) {
@@ -68,7 +67,7 @@ impl WorkspaceCopy {
         fs::read_to_string(&path).unwrap_or_else(|e| panic!("{}: {e}", path.display()))
     }
 
-    /// The files that a patch changes, as they are with it.
+    /// Returns the path and patched text of each file that a patch changes.
     fn patched_files(&self, patch: &Path) -> Vec<(String, String)> {
         let text = fs::read_to_string(patch).expect("a patch can be read");
         let names: Vec<&str> = text.lines().filter_map(|line| line.strip_prefix("+++ b/")).collect();
@@ -80,7 +79,7 @@ impl WorkspaceCopy {
             fs::write(copy, self.read_original(name)).expect("the target folder can be written");
         }
         let mut git = Command::new("git");
-        // The folder lies within a clone but is no part of it.
+        // The directory is inside a Git clone, but Git must not treat it as part of that repository.
         git.env("GIT_CEILING_DIRECTORIES", directory.parent().expect("it is not the root"));
         let done = git.current_dir(&directory).arg("apply").arg(patch).output().expect("git can be run");
         let reason = String::from_utf8_lossy(&done.stderr);
@@ -89,7 +88,7 @@ impl WorkspaceCopy {
         names.into_iter().map(|name| (name.to_owned(), patched(name))).collect()
     }
 
-    /// Takes over what has been built elsewhere of what others wrote, if nothing has been built here yet.
+    /// Copies compiled third-party dependencies from `built`, if the copy has not been built yet.
     pub(super) fn reuse_built_dependencies(&self, built: &Path) {
         let here = self.target_dir.join("debug");
         if !here.exists() && built.exists() {
@@ -102,8 +101,8 @@ impl WorkspaceCopy {
         }
     }
 
-    /// Copies what is below `part`, some of it as `written`, and removes from the copy what is not there any
-    /// more.
+    /// Mirrors the directory `part` into the copy, using the contents in `written` where present. Removes
+    /// files that no longer exist in the original.
     fn mirror(&self, part: &Path, written: &BTreeMap<PathBuf, Vec<u8>>) {
         let (from, to) = (&self.source_root, &self.work_dir);
         let wanted = |path: &PathBuf| !EXCLUDED_PATHS.iter().any(|left| path == Path::new(left));
@@ -143,8 +142,8 @@ fn reduced_manifest(text: &str) -> String {
     format!("{before}members = {COPIED_PATHS:?}{after}")
 }
 
-/// Copies a folder with the times of its files, by which is known what has to be built again: all in it that
-/// has such a name.
+/// Recursively copies the entries whose names satisfy `wanted`. Preserves modification times, which Cargo
+/// uses to decide what to rebuild.
 fn copy_with_mtimes(from: &Path, to: &Path, wanted: fn(&str) -> bool) {
     let copied = || -> io::Result<()> {
         fs::create_dir_all(to)?;

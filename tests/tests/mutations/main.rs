@@ -1,9 +1,13 @@
-//! Breaks one rule at a time in a copy of the cores, and shows that the hunt or a test notices.
+//! Mutation tests, which inject one bug at a time into a copy of the cores and check that the simulator or a
+//! test catches it.
 //!
-//! Each file in `mutations/` is a patch whose first line says which rule it breaks. The copy is built once,
-//! with all of them in it, and its programs are told which to break (`merge.rs`). The hunt comes first; only
-//! what it does not notice are the tests asked about, and of what it is known not to notice only the one that
-//! does. `WINDLASS_MUTATIONS=NAME,NAME` breaks only those rules.
+//! Each file in `mutations/` is a patch whose first line states the rule that it breaks. The copy is built
+//! once with all mutations, and an environment variable selects the active one (see `merge.rs`).
+//!
+//! The `hunt` program, which searches simulation seeds for failures, runs first. The test modules run only if
+//! it misses the mutation. For a mutation that `hunt` is known to miss, only the module that catches it runs.
+//!
+//! `WINDLASS_MUTATIONS=NAME,NAME` tests only the named mutations.
 
 mod copy;
 mod merge;
@@ -16,7 +20,7 @@ use std::{env, fs, thread};
 
 use copy::WorkspaceCopy;
 
-/// Seeds of the hunt.
+/// The seeds that `hunt` searches for each mutation.
 const SEEDS: Range<u64> = 0..8000;
 /// Seeds that are tried first, for mutations that few seeds catch. An outdated entry only costs time.
 const KNOWN_SEEDS: [(&str, u64); 20] = [
@@ -41,20 +45,20 @@ const KNOWN_SEEDS: [(&str, u64); 20] = [
     ("trailing-pushes-dropped", 165),
     ("values-shown-unconfirmed", 372),
 ];
-/// The hunt takes some seconds, and minutes where other tests go first. One that takes this long has a run that
-/// does not end.
+/// The time after which `hunt` is assumed to be stuck in a run that never ends. It normally takes seconds, or
+/// minutes when other tests take priority.
 const HUNT_TIMEOUT: Duration = Duration::from_secs(900);
-/// These the hunt has to notice by itself.
+/// The mutations that `hunt` must catch without help from the test modules.
 const CAUGHT_BY_HUNT: [&str; 68] = [
-    // The duplicate check.
+    // Detection of duplicate pushes.
     "duplicate-taken",
-    // The order of acknowledgement.
+    // The order of acknowledgments.
     "acknowledged-not-applied",
     "acknowledged-not-recorded",
-    // The release rule.
+    // The staleness bound that releases parked pulls.
     "bound-loose",
     "bound-tight",
-    // What a gradient is computed on that was computed ahead.
+    // The parameters used for a gradient that is computed ahead.
     "ahead-on-the-newest",
     "ahead-beyond-the-bound",
     // The order of reduction.
@@ -62,35 +66,35 @@ const CAUGHT_BY_HUNT: [&str; 68] = [
     "round-by-arrival",
     // The quorum.
     "quorum-ignored",
-    // The gap between sequences.
+    // Gaps in sequence numbers.
     "gap-taken",
-    // The lineage.
+    // The lineage check.
     "lineage-ignored",
     // The order in which a checkpoint is written.
     "manifest-first",
-    // One cut through all shards, and what it holds.
+    // The consistency and contents of a checkpoint's cut across all shards.
     "cut-at-once",
     "later-not-aside",
     "held-in-checkpoint",
-    // What codecs have left out of the pushes that are in a checkpoint.
+    // The codec residuals of the pushes in a checkpoint.
     "residuals-not-in-checkpoint",
     "residual-after-a-later-push",
     "residual-of-another-history",
-    // The end of a pause.
+    // The end of a checkpoint pause.
     "pause-never-ends",
-    // What a standby takes, and holds when it is begun.
+    // The log entries that a standby accepts, and its initial state.
     "fence-removed",
     "held-not-copied",
-    // What a primary shows.
+    // The effects that a primary exposes before its standby confirms them.
     "acknowledged-before-standby",
     "gate-opened-early",
     "values-shown-unconfirmed",
-    // Which copy is gone on with, and what it tells.
+    // The choice of replica in a failover, and the records that it reports.
     "promoted-not-full",
     "older-copy-taken",
     "standby-over-primary",
     "records-not-told-again",
-    // Collectives, publications, and the ends of trainings.
+    // Collectives, publications, and the ends of training stages.
     "call-order-reversed",
     "call-weights-ignored",
     "call-result-not-retained",
@@ -120,7 +124,7 @@ const CAUGHT_BY_HUNT: [&str; 68] = [
     "study-half-is-a-quorum",
     "study-revoked-stays",
     "study-combiner-repeats-round",
-    // Which updates count, and for how much.
+    // Which updates are accepted, and their weights.
     "guard-norm-of-one-shard",
     "guard-upper-median",
     "guard-weight-uncapped",
@@ -135,10 +139,10 @@ const CAUGHT_BY_HUNT: [&str; 68] = [
     "pushed-for-another-step",
 ];
 
-/// The test modules that may notice what the hunt does not.
+/// The test modules that may catch mutations that `hunt` misses.
 const TEST_MODULES: [&str; 4] = ["equalities", "federated", "scenarios", "checkpoints"];
-/// These the hunt does not notice within its seeds, and is not asked about: the rule and the test module that
-/// notices.
+/// The mutations that `hunt` misses within its seeds, each with the test module that catches it. `hunt` is
+/// skipped for these.
 const CAUGHT_BY_TESTS: [(&str, &str); 13] = [
     ("assigned-during-a-cut", "checkpoints"),
     ("conclusion-forgotten", "scenarios"),
@@ -155,7 +159,7 @@ const CAUGHT_BY_TESTS: [(&str, &str); 13] = [
     ("step-not-made-again", "scenarios"),
 ];
 
-/// All patches, in the order of their names.
+/// Returns all patch files, sorted by name.
 fn patches(root: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(root.join("tests/mutations")).expect("the patches can be listed");
     let mut patches: Vec<PathBuf> = entries
@@ -189,7 +193,7 @@ fn target() -> &'static Path {
     Path::new(env!("CARGO_TARGET_TMPDIR")).parent().expect("it lies in the target folder")
 }
 
-/// Builds nothing, so that the default suite notices a change that invalidates a patch.
+/// This test compiles nothing, so it can run in the default suite and catch changes that invalidate a patch.
 #[test]
 fn every_mutation_applies() {
     let copy = copy_in("mutations-check");
@@ -228,14 +232,14 @@ fn every_mutation_is_caught() {
     assert!(survivors.is_empty(), "not noticed as they should be: {}", survivors.join(", "));
 }
 
-/// What the hunt has found.
+/// A failing seed that `hunt` found, with its failure message.
 #[derive(Debug, PartialEq)]
 struct HuntFailure {
     seed: u64,
     reason: String,
 }
 
-/// The copy with one rule broken, or none.
+/// The workspace copy with one mutation active, or with none.
 struct Mutant<'a> {
     copy: &'a WorkspaceCopy,
     name: &'a str,
@@ -247,7 +251,8 @@ impl<'a> Mutant<'a> {
         Self { copy, name: "no rule", number: 0 }
     }
 
-    /// What noticed it, in words, and whether that is what should.
+    /// Tests this mutation. Returns a description of what caught it, and whether it was caught in the
+    /// required way.
     fn detect(&self) -> (String, bool) {
         let known = CAUGHT_BY_TESTS.iter().find(|(rule, _)| *rule == self.name).map(|(_, module)| *module);
         let hunted = known.is_none().then(|| self.hunt()).flatten();
@@ -307,7 +312,7 @@ impl<'a> Mutant<'a> {
         if output.status.success() {
             return None;
         }
-        // The first of those that failed: all before it have been played to their end.
+        // Take the first failing seed. All earlier seeds were simulated to completion.
         let (_, failure) = out.split_once("\nhunt --seed ").unwrap_or_else(|| panic!("{name}:\n{out}"));
         let mut lines = failure.lines();
         let seed: u64 =
@@ -316,11 +321,11 @@ impl<'a> Mutant<'a> {
         Some(HuntFailure { seed, reason })
     }
 
-    /// Runs these test modules, and names the tests that fail.
+    /// Runs the given test modules and returns the names of the failing tests.
     fn failing_tests(&self, modules: &[&str]) -> Vec<String> {
         let name = self.name;
         let mut cargo = self.cargo("test");
-        // A part of the seeds is enough to notice.
+        // A quarter of the seeds is enough to catch a mutation.
         cargo.env("WINDLASS_SEED_TIMES", "0.25").env_remove("WINDLASS_SEED").env_remove("UPDATE_SCENARIOS");
         cargo.args(["--test", "it", "--"]).args(modules.iter().map(|module| format!("{module}::")));
         let output = cargo.output().expect("cargo can be run");

@@ -1,7 +1,7 @@
-//! Puts all broken rules into one copy of a source file; a program chooses one as it starts.
+//! Merges all mutations of a source file into one copy, so that a program can select a mutation at startup.
 //!
-//! A patch may change what functions do and nothing else. A function that some patch changes gets one body
-//! for each of them beside its own.
+//! A patch may change only function bodies. Each changed function becomes a `match` with one arm per mutation
+//! and one for the original body.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -9,11 +9,11 @@ use std::ops::Range;
 use syn::visit::{self, Visit};
 use syn::{Block, ReturnType, Signature, Type};
 
-/// In the environment of a program that was built from the copy: the number of the rule that is broken. None
-/// is without it.
+/// The environment variable that holds the number of the active mutation. If it is unset, no mutation is
+/// active.
 pub(super) const MUTATION_ENV_VAR: &str = "WINDLASS_BROKEN";
 
-/// What is added to the crate that all others build on.
+/// The source of the selector function, which is appended to the crate that all others depend on.
 pub(super) const SELECTOR_SOURCE: &str = r#"
 /// The number of the rule that is broken.
 pub fn broken() -> usize {
@@ -24,8 +24,8 @@ pub fn broken() -> usize {
 }
 "#;
 
-/// A source file of crate `common` or of one that depends on it, with each of `changed` in it: the same file
-/// with the rule of that number broken.
+/// Merges mutations into `text`, a source file of `common` or of a crate that depends on it. `changed` maps
+/// each mutation's number to the text of the same file with that mutation applied.
 pub(super) fn merge_mutations(
     text: &str,
     changed: &BTreeMap<usize, String>,
@@ -44,7 +44,7 @@ pub(super) fn merge_mutations(
     let (mut merged, mut end) = (String::new(), 0);
     for (at, FunctionBody { range, impl_trait_bounds }) in own.0.iter().enumerate() {
         let body = &text[range.clone()];
-        // Iterators of two bodies have two types, whatever the function says of them.
+        // Two bodies return different concrete types even behind the same `impl Trait`, so box them.
         let arm = |body: &str| match impl_trait_bounds.clone() {
             Some(impl_trait_bounds) => format!("Box::new({body}) as Box<dyn {}>", &text[impl_trait_bounds]),
             None => body.to_owned(),
@@ -66,14 +66,14 @@ pub(super) fn merge_mutations(
     Ok(merged + &text[end..])
 }
 
-/// Where a function's body is in a file, braces included.
+/// The byte range of a function's body in its file, including the braces.
 struct FunctionBody {
     range: Range<usize>,
-    /// Where the traits are named of what it returns, if it does not name the type.
+    /// The byte range of the trait bounds, if the function returns `impl Trait`.
     impl_trait_bounds: Option<Range<usize>>,
 }
 
-/// The bodies of all functions of a file that are in no other, in their order.
+/// The bodies of all functions in a file that are not nested in another function, in source order.
 struct FunctionBodies(Vec<FunctionBody>);
 
 impl FunctionBodies {
@@ -84,7 +84,7 @@ impl FunctionBodies {
         Ok(bodies)
     }
 
-    /// All that is in none of them.
+    /// Returns the parts of the text outside all function bodies.
     fn text_outside<'a>(&self, text: &'a str) -> Vec<&'a str> {
         let ends = self.0.iter().map(|body| body.range.end);
         let starts = self.0.iter().map(|body| body.range.start).chain([text.len()]);

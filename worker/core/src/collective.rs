@@ -1,7 +1,11 @@
-//! Cuts one collective call into chunks, paces them, and assembles their results.
+//! Splits a collective call into chunks, paces them, and assembles their results.
 //!
-//! Chunk i goes to the i-th shard after the group's first, and each shard has a window of chunks in flight. How a call
-//! is cut depends only on the call and the plan, so all members cut alike.
+//! A `Collective` is one member's side of a reduce, gather, tensor operation or embedding update. It performs
+//! no I/O: the caller sends the chunks from `next_chunk` and passes their results to `accept`. `Chunking`
+//! sets the chunk sizes, and `Compressor` encodes gradients.
+//!
+//! Chunk i goes to the i-th shard after the group's first, and each shard has a window of chunks in flight.
+//! The split depends only on the call and the plan, so all members split a call identically.
 
 mod chunking;
 mod compressor;
@@ -24,16 +28,16 @@ pub use elements::Piece;
 use elements::{ReduceBuffers, ReduceElements};
 pub use tensor::Tensors;
 
-/// What a call needs to know besides its data.
+/// The group, identity and settings of a collective call.
 #[derive(Clone, Debug)]
 pub struct CallContext {
     /// The group that makes the call.
     pub group: Group,
-    /// Its position among the group's calls.
+    /// The call's position among the group's calls.
     pub id: CallId,
     /// What the caller is doing, as a phrase that completes "worker 1 is ...".
     pub tag: String,
-    /// The step that the worker is at.
+    /// The worker's current step.
     pub step: Step,
     /// The number of shards.
     pub shards: u32,
@@ -41,9 +45,9 @@ pub struct CallContext {
     pub codecs: Codecs,
     /// The sizes of chunks, which must be the same on all members, and this member's window.
     pub chunking: Chunking,
-    /// How many microseconds the shards wait for other members, if not forever.
+    /// How long the shards wait for other members, in microseconds. `None` waits indefinitely.
     pub timeout_us: Option<u64>,
-    /// The workers of this member's node, if it can reach a server there that adds up their chunks.
+    /// The workers on this member's node, if the member can reach a server there that sums their chunks.
     pub node: Vec<WorkerId>,
 }
 
@@ -52,42 +56,42 @@ pub struct CallContext {
 pub struct Reduce<'a> {
     /// The elements, in pieces. With `is_gradient` each piece is a tensor.
     pub pieces: &'a [&'a [f32]],
-    /// The weight in the mean. With 0 the elements are ignored.
+    /// This member's weight in the mean. If it is 0, the elements are ignored.
     pub weight: f64,
     /// Opaque bytes that every member receives with the mean.
     pub note: &'a [u8],
     /// Whether the plan's codecs apply. Otherwise the call is exact.
     pub is_gradient: bool,
-    /// The work that an averaging run is to count.
+    /// The training work that an averaging run counts for this call.
     pub work: Option<CallWork>,
 }
 
-/// One member's input to an in-place reduce of gradients, as far as it is known before they are computed.
+/// Describes one member's input to an in-place reduce before the gradients are computed.
 #[derive(Clone, Debug)]
 pub struct InPlace {
     /// The lengths of the tensors, in the order in which they are supplied.
     pub lengths: Vec<usize>,
-    /// As [`Reduce::weight`].
+    /// This member's weight in the mean. See [`Reduce::weight`].
     pub weight: f64,
-    /// As [`Reduce::work`].
+    /// The training work to count. See [`Reduce::work`].
     pub work: Option<CallWork>,
 }
 
-/// What a call returns, besides the mean.
+/// The outputs of a collective call other than the mean: each member's bytes, and status from the servers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Gathered {
     /// The members that took part, in order, each with its note or its bytes. A member that is not among the receivers
     /// of a gather gets no bytes.
     pub contributions: Vec<(WorkerId, Vec<u8>)>,
-    /// What the servers ask of the workers.
+    /// Requests from the servers to the workers.
     pub signals: Signals,
-    /// The steps that an averaging run has counted.
+    /// The number of steps that an averaging run has counted.
     pub steps: Option<Step>,
     /// False if an element of the mean is NaN or infinite.
     pub is_finite: bool,
 }
 
-/// A call in progress.
+/// One member's state for a collective call in progress.
 #[derive(Debug)]
 pub struct Collective<'a> {
     call: Call,
@@ -95,9 +99,9 @@ pub struct Collective<'a> {
     codecs: Codecs,
     chunking: Chunking,
     timeout_us: Option<u64>,
-    /// Whether chunk 0 is empty, so that nodes can add up the later ones.
+    /// Whether the call uses per-node sums. If so, chunk 0 is empty and the nodes sum the later chunks.
     is_summed: bool,
-    /// The workers of this node that may add up their chunks. The result of chunk 0 narrows them down.
+    /// The workers on this node whose chunks may be summed locally. The result of chunk 0 narrows this list.
     node_peers: Vec<WorkerId>,
     /// The latest chunk that a codec has encoded.
     encoded: Vec<u8>,
@@ -109,9 +113,10 @@ pub struct Collective<'a> {
     opaque: Cow<'a, [u8]>,
     /// False while an in-place reduce waits for its note, which follows its pieces.
     has_note: bool,
-    /// The bytes of a gather in chunk 0, and in each later one.
+    /// The number of bytes per member in chunk 0 of a gather, and in each later chunk.
     opaque_sizes: (usize, usize),
-    /// Whether each chunk has its result. A gather learns from chunk 0 how many there are.
+    /// Whether each chunk has received its result. A gather learns the number of chunks from the result of
+    /// chunk 0.
     has_result: Vec<bool>,
     /// For each shard, the first chunk without a result and the next one to send.
     cursors: Vec<(u32, u32)>,
@@ -119,10 +124,10 @@ pub struct Collective<'a> {
 }
 
 impl<'a> Collective<'a> {
-    /// A call that writes the members' weighted mean to `out`.
+    /// Creates a call that writes the members' weighted mean to `out`.
     ///
     /// # Panics
-    /// If `out` is not as long as all pieces together.
+    /// If the length of `out` differs from the total length of the pieces.
     pub fn reduce(
         context: CallContext,
         input: Reduce<'a>,
@@ -157,7 +162,7 @@ impl<'a> Collective<'a> {
         )
     }
 
-    /// A reduce that has no note yet. Only gradients have a compressor.
+    /// Creates a reduce that has no note yet. Only gradient reduces have a compressor.
     fn new_reduce(
         mut context: CallContext,
         buffers: ReduceBuffers<'a>,
@@ -178,7 +183,7 @@ impl<'a> Collective<'a> {
         Self { elements: Some(elements), has_note: false, ..call }
     }
 
-    /// A call that sends every member's bytes to the receivers; `None` is all members.
+    /// Creates a call that sends every member's bytes to `receivers`, or to all members if that is `None`.
     pub fn gather(context: CallContext, bytes: &'a [u8], receivers: Option<Vec<WorkerId>>) -> Self {
         let first = context.chunking.first_bytes;
         Self::new(context, CollectiveOp::Gather { receivers }, bytes, first, 1)
@@ -239,18 +244,18 @@ impl<'a> Collective<'a> {
         self.call.id
     }
 
-    /// Takes the next tensor of an in-place reduce.
+    /// Supplies the next tensor of an in-place reduce.
     ///
     /// # Errors
-    /// If the call expects no tensor of this length.
+    /// If the call does not expect a tensor of this length next.
     pub fn supply(&mut self, piece: Piece) -> Result<(), String> {
         self.elements.as_mut().ok_or("the call is no reduce")?.supply(piece)
     }
 
-    /// Takes the note of an in-place reduce, which completes its input.
+    /// Supplies the note of an in-place reduce, which completes its input.
     ///
     /// # Errors
-    /// If a tensor is missing.
+    /// If a tensor has not been supplied yet.
     pub fn supply_note(&mut self, note: Vec<u8>) -> Result<(), String> {
         if !self.elements.as_ref().is_some_and(ReduceElements::is_complete) {
             return Err("a tensor of the call is missing".into());
@@ -264,7 +269,7 @@ impl<'a> Collective<'a> {
         self.has_note
     }
 
-    /// Forgets all results, because the shards have.
+    /// Discards all results and restarts from chunk 0, for use when the shards have lost the call's state.
     pub fn restart(&mut self) {
         let chunks =
             if let CollectiveOp::Gather { .. } = self.call.operation { 1 } else { self.has_result.len() };
@@ -275,23 +280,25 @@ impl<'a> Collective<'a> {
         }
     }
 
-    /// Sends a shard's unanswered chunks again, after its stream has broken.
+    /// Marks a shard's unanswered chunks for resending after its stream has broken.
     pub fn resend(&mut self, shard: ShardId) {
         let (unanswered, next) = &mut self.cursors[shard.index()];
         *next = *unanswered;
     }
 
-    /// The chunks before this index can be sent now. Later ones depend on the result of chunk 0.
+    /// Returns the number of leading chunks that can be sent now. Later chunks depend on the result of
+    /// chunk 0.
     pub fn sendable_chunks(&self) -> u32 {
         if self.node_peers.len() > 1 && !self.has_result[0] { 1 } else { self.chunk_count() }
     }
 
-    /// The workers that send the remaining chunks through this node's server, if this one does.
+    /// Returns the workers that send their remaining chunks through this node's server, or `None` if this
+    /// worker does not.
     pub fn summands(&self) -> Option<&[WorkerId]> {
         (self.node_peers.len() > 1 && self.has_result[0]).then_some(&self.node_peers)
     }
 
-    /// The number of chunks, as far as it is known.
+    /// Returns the number of chunks known so far.
     fn chunk_count(&self) -> u32 {
         self.has_result.len() as u32
     }
@@ -312,7 +319,8 @@ impl<'a> Collective<'a> {
         self.cursors.iter().all(|&(unanswered, _)| unanswered >= self.chunk_count())
     }
 
-    /// The next chunk before `end` for this shard and the parts of its payload, if it is supplied and fits the window.
+    /// Returns this shard's next chunk before `end` and the parts of its payload, provided that the chunk's
+    /// input has been supplied and the window has space.
     pub fn next_chunk(&mut self, shard: ShardId, end: u32) -> Option<(Chunk, Vec<&[u8]>)> {
         let (shards, end) = (self.cursors.len() as u32, end.min(self.sendable_chunks()));
         let (answered_below, next) = self.cursors[shard.index()];
@@ -373,10 +381,10 @@ impl<'a> Collective<'a> {
         if index == 0 { 0..end(0) } else { end(index as usize - 1)..end(index as usize) }
     }
 
-    /// Accepts the result of a chunk. A duplicate, or a result of another call, is ignored.
+    /// Accepts the result of a chunk. Duplicates and results of other calls are ignored.
     ///
     /// # Errors
-    /// If the result does not fit the call.
+    /// If the result does not match the call.
     pub fn accept(&mut self, result: &ChunkResult, payload: &[u8]) -> Result<(), String> {
         let index = result.index;
         if result.call != self.call.id || self.has_result.get(index as usize) != Some(&false) {
@@ -419,7 +427,7 @@ impl<'a> Collective<'a> {
         Ok(())
     }
 
-    /// `bytes` has the length that the result announces.
+    /// Splits `bytes` into the members' notes. It must have the length that `result` declares.
     fn accept_notes(&mut self, result: &ChunkResult, mut bytes: &[u8]) {
         let note = |&(worker, opaque): &(WorkerId, OpaqueSize)| {
             (worker, bytes.split_off(..opaque.bytes as usize).unwrap_or_default().to_vec())
@@ -427,13 +435,13 @@ impl<'a> Collective<'a> {
         self.gathered.contributions = result.opaque.iter().map(note).collect();
     }
 
-    /// Learns from chunk 0 which members take part in a gather, and how long it is.
+    /// Reads a gather's participants and their data sizes from the result of chunk 0.
     fn accept_first(&mut self, result: &ChunkResult) -> Result<(), String> {
         let totals = || result.opaque.iter().map(|(_, opaque)| opaque.total as usize);
         if totals().any(|total| total as u64 > STATE_BYTES_MAX) {
             return Err(format!("a member sends more than {STATE_BYTES_MAX} bytes"));
         }
-        // A member that is no receiver gets none of the bytes.
+        // A member that is not a receiver gets none of the bytes.
         let allocate = |&(worker, own): &(WorkerId, OpaqueSize)| {
             (worker, vec![0; if own.bytes == 0 { 0 } else { own.total as usize }])
         };
@@ -464,7 +472,8 @@ impl<'a> Collective<'a> {
         Ok(())
     }
 
-    /// Ends a call that [is done](Self::is_done). Only now does the residual change.
+    /// Finishes a call that [is done](Self::is_done). The error-feedback residual is not updated until this
+    /// point.
     pub fn finish(self) -> Gathered {
         Gathered { is_finite: self.elements.is_none_or(ReduceElements::finish), ..self.gathered }
     }

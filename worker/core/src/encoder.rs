@@ -1,18 +1,18 @@
-//! Encodes what a worker pushes, with error feedback (Karimireddy et al. 2019, algorithm 1).
+//! Encodes a worker's pushes, with error feedback (Karimireddy et al. 2019, algorithm 1).
 //!
-//! The residual e of a client is what the codec has left out of its pushes so far. It is added to the
-//! client's next gradient g, and the sum p = g + e is sent as C(p). The new residual is p - C(p). If a push
-//! does not count, all of p is the residual, which is p - C(p) plus what was sent: neither g nor p has to be
-//! kept.
+//! The `Encoder` stores a residual e for each client, which is the accumulated compression error of its
+//! pushes. It adds e to the client's next gradient g, and sends the sum p = g + e as C(p). The new residual
+//! is p - C(p). If a push is not applied, all of p becomes the residual. That equals p - C(p) plus the
+//! decoded payload, so neither g nor p has to be retained.
 //!
-//! Karimireddy et al. add the residual to rate times gradient. Here it is added to the gradient, and takes
-//! the rate of the step in which it is sent, because the servers choose the rate: a function of the examples
-//! applied, scaled by staleness, in an optimizer that may keep momentum. With sgd at a constant rate both are
-//! the same.
+//! Karimireddy et al. add the residual to the gradient times the learning rate. Here it is added to the
+//! unscaled gradient and gets the learning rate of the step in which it is sent, because the servers choose
+//! that rate: it depends on the examples applied, is scaled by staleness, and feeds an optimizer that may
+//! have momentum. For SGD with a constant learning rate, the two are equivalent.
 //!
-//! Encoding writes the new residual beside the old one, and only [`ResidualFeedback::PushResult`] swaps them. So a
-//! gradient that is computed again, for a push that never was, finds the same residual, and the push has the
-//! same bits.
+//! Encoding writes the new residual to a separate buffer, and only [`ResidualFeedback::Committed`] swaps it
+//! in. A gradient that is recomputed after an undone push therefore sees the same residual and produces a
+//! bitwise identical push.
 
 mod factored;
 
@@ -47,10 +47,10 @@ use windlass_common::slice_map::{SliceMap, SliceRange};
 use crate::event::{AckPolicy, ResidualFeedback, ResidualVersion};
 use factored::FactoredSlices;
 
-/// The encoded slices of one shard. Their memory is used again when nothing reads them any more.
+/// The encoded slices for one shard. The buffer is reused once it has no readers.
 pub type Payload = Arc<Vec<u8>>;
 
-/// Free payloads of each shard that are kept for reuse. The memory of others is given back.
+/// The maximum number of free payload buffers retained per shard. Any others are deallocated.
 const POOLED_PAYLOADS_MAX: usize = 4;
 
 /// Encodes the gradients of one worker.
@@ -64,49 +64,49 @@ pub struct Encoder {
     /// corrections that are delayed in a residual would add up and overshoot.
     is_statistic: Vec<bool>,
     slice_map: SliceMap,
-    /// Where the bytes of each slice lie in the payload of its shard, if the codec gives slices a fixed length.
+    /// The byte range of each slice within its shard's payload, if the codec has a fixed length per slice.
     byte_ranges: Vec<Vec<Range<usize>>>,
     prepared_codecs: Vec<PreparedCodec>,
     scratch: CodecScratch,
-    /// Payloads of each shard, whose memory is used again once they have been sent.
+    /// Each shard's payload buffers, which are reused once they have been sent.
     payload_pools: Vec<Recycler<Vec<u8>>>,
-    /// The payloads of a push that is encoded in parts, until all parts are there.
+    /// The incomplete payloads of a push that is being encoded in parts.
     partial_payloads: Vec<Payload>,
-    /// The same for a codec whose slices have no fixed length.
+    /// The incomplete slices of a push with `Codec::Factors`, whose slices have no fixed length.
     factored: Option<FactoredSlices>,
-    /// The payloads of the push on its way, for each shard, with the slices that each payload has.
+    /// Each shard's payloads for the push in flight, with the range of slices that each payload covers.
     in_flight_payloads: Vec<Vec<(Range<usize>, Payload)>>,
     /// The residuals of clients that have pushed.
     residuals: BTreeMap<ClientId, Residual>,
-    /// The residuals from before the pushes for a round that may not be over, of clients that have pushed for
-    /// it.
+    /// For each client that has pushed in a round that may still be open, that round and the client's
+    /// residual before the push.
     pre_round_residuals: BTreeMap<ClientId, (Step, Option<Residual>)>,
     retains_pre_round_residuals: bool,
-    /// Clients whose residuals were restored by shards, with these shards. The slices of other shards are not
-    /// known yet.
+    /// For each client whose residual is being restored, the shards that have supplied their part. The slices
+    /// of other shards are not known yet.
     restored_from_shards: BTreeMap<ClientId, BTreeSet<usize>>,
-    /// The number of the residual that each shard has, for each client.
+    /// For each shard, the ID of the residual that it has for each client.
     exported_residual_ids: Vec<BTreeMap<ClientId, u64>>,
-    /// Residuals made so far, which numbers them.
+    /// The most recently assigned residual ID.
     last_residual_id: u64,
-    /// The client and the step of the push on its way.
+    /// The client and step of the push in flight.
     pending_push: Option<(ClientId, Step)>,
-    /// The client's residual if that push is taken.
+    /// The client's new residual, which takes effect if the push in flight is committed.
     pending_residual: AlignedFloats,
-    /// Memory for a residual that is not in use.
+    /// An unused residual buffer, retained for reuse.
     spare_residual: Option<AlignedFloats>,
 }
 
-/// What has been left out of the pushes of one client so far.
+/// The accumulated compression error of one client's pushes.
 #[derive(Clone, Debug)]
 struct Residual {
-    /// Tells it from every other residual of this encoder.
+    /// An ID that is unique among this encoder's residuals.
     id: u64,
     values: AlignedFloats,
 }
 
 impl Encoder {
-    /// The encoder of a worker that has pushed nothing yet.
+    /// Creates an encoder with no residuals.
     pub fn new(codec: Codec, seed: u64, layout: &Layout, placement: &Placement) -> Self {
         let variables: Vec<_> = layout.ranges().collect();
         let slice_map = SliceMap::new(layout, placement);
@@ -146,27 +146,27 @@ impl Encoder {
         }
     }
 
-    /// Makes this an encoder for pushes that are held until a round is over. Until then it remembers the
-    /// residuals from before them. A push that is made again for the same round is encoded as if the first
-    /// had never been.
+    /// Configures the encoder for pushes that shards hold until their round closes. Until then, the encoder
+    /// retains each client's previous residual, so a push that is repeated in the same round is encoded as if
+    /// it were the first.
     #[must_use]
     pub fn with_rounds(self) -> Self {
         Self { retains_pre_round_residuals: self.codec.is_biased(), ..self }
     }
 
-    /// The encoder for what workers push in a run.
+    /// Creates the push encoder that a run's plan specifies.
     pub fn from_plan(plan: &Plan, layout: &Layout, placement: &Placement) -> Self {
         let is_statistic = plan.model.updates.iter().map(|rule| *rule == UpdateRule::Change).collect();
         let encoder = Self { is_statistic, ..Self::new(plan.codecs.push, plan.seed, layout, placement) };
         if AckPolicy::from_plan(plan) == AckPolicy::HeldInRound { encoder.with_rounds() } else { encoder }
     }
 
-    /// Encodes a gradient of the whole model, or a client's pseudo-gradient, into a payload for each shard.
-    /// The client's residual is added to the gradient in place. `None` if there is nothing to encode: the
-    /// payload is the values.
+    /// Encodes a gradient of the whole model, or a client's pseudo-gradient, into one payload per shard. The
+    /// client's residual is added to `gradient` in place. Returns `None` for f32, where the gradient itself
+    /// is the payload.
     ///
     /// # Panics
-    /// If the gradient is not as long as the model.
+    /// If the gradient's length differs from the model's parameter count.
     pub fn encode(&mut self, gradient: &mut [f32], client: ClientId, step: Step) -> Option<Vec<Payload>> {
         if self.codec == Codec::F32 {
             return None;
@@ -185,16 +185,17 @@ impl Encoder {
         Some(self.track_in_flight(all))
     }
 
-    /// Whether parts of a gradient can be encoded as it is made, by [`encode_part`](Self::encode_part).
+    /// Returns whether [`encode_part`](Self::encode_part) can encode a gradient incrementally with this
+    /// codec, while the gradient is being computed.
     pub fn supports_parts(codec: Codec) -> bool {
         codec.is_narrow() || codec == Codec::Factors
     }
 
-    /// Begins a push that is encoded part by part, in any order, as its values become known. A push that was
-    /// begun before and not ended is dropped.
+    /// Begins a push that is encoded part by part, in any order, as the gradient is computed. Any unfinished
+    /// push is discarded.
     ///
     /// # Panics
-    /// If this codec [takes no parts](Self::supports_parts).
+    /// If the codec does not [support parts](Self::supports_parts).
     pub fn begin_parts(&mut self, client: ClientId, step: Step) {
         assert!(Self::supports_parts(self.codec), "a part can be encoded by itself");
         self.begin_push(client, step);
@@ -211,11 +212,11 @@ impl Encoder {
         }
     }
 
-    /// Encodes the values from number `from` of the flat buffer on. The client's residual is added to them in
-    /// place.
+    /// Encodes `values`, which start at index `from` of the flat gradient. The client's residual is added to
+    /// them in place.
     ///
     /// # Panics
-    /// If a variable is cut at a number that is not a multiple of 64.
+    /// If the part splits a variable at an offset that is not a multiple of 64.
     pub fn encode_part(&mut self, from: usize, values: &mut [f32]) {
         if let Some(slices) = &mut self.factored {
             return slices.write(&self.slice_map, from, values);
@@ -231,23 +232,23 @@ impl Encoder {
         }
     }
 
-    /// Whether the gradient of a variable can be encoded as its sufficient factors, with this many terms in
-    /// each sum and values in each row. The codec must be the one for factors, and these must take no more
-    /// bytes than the values.
+    /// Returns whether a variable's gradient can be encoded as sufficient factors, given the number of
+    /// `terms` in each sum and of `columns` in each row. This requires `Codec::Factors`, and factors that
+    /// take no more bytes than the dense gradient.
     pub fn supports_product(&self, variable: Range<usize>, terms: usize, columns: usize) -> bool {
         self.factored.is_some() && FactoredSlices::factors_fit(&self.slice_map, variable, terms, columns)
     }
 
-    /// Encodes the gradient of a variable, which lies at this range of the flat buffer, as its factors.
+    /// Encodes a variable's gradient as its factors. `variable` is its range in the flat gradient.
     ///
     /// # Panics
-    /// If the variable [cannot be encoded so](Self::supports_product).
+    /// If the variable [cannot be encoded as factors](Self::supports_product).
     pub fn encode_product(&mut self, variable: Range<usize>, product: &FactoredGradient<'_>) {
         let slices = self.factored.as_mut().expect("the codec takes products");
         slices.write_product(&self.slice_map, variable, product);
     }
 
-    /// Ends a push of which every part has been encoded, and returns its payloads.
+    /// Finishes a push once all of its parts have been encoded, and returns its payloads.
     pub fn end_parts(&mut self) -> Vec<Payload> {
         if let Some(slices) = self.factored.take() {
             for shard in 0..self.slice_map.shards() {
@@ -266,22 +267,22 @@ impl Encoder {
         self.track_in_flight(parts)
     }
 
-    /// Begins a push whose slices are encoded one by one, in any order, as their values become known: with
-    /// [`encode_slice`](Self::encode_slice).
+    /// Begins a push whose slices are encoded individually with [`encode_slice`](Self::encode_slice), in any
+    /// order, as the gradient is computed.
     ///
     /// # Panics
-    /// If this codec must know a whole variable in order to encode a slice ([`Codec::is_elementwise`]).
+    /// If the codec needs a whole variable to encode a slice (see [`Codec::is_elementwise`]).
     pub fn begin_slices(&mut self, client: ClientId, step: Step) {
         assert!(self.codec.is_elementwise(), "a slice can be encoded by itself");
         self.begin_push(client, step);
         self.prepare(None, client, step);
     }
 
-    /// Encodes one slice of a shard, the `index`-th of its payload. The client's residual is added to the
-    /// values in place.
+    /// Encodes the slice at position `index` in a shard's payload. The client's residual is added to `values`
+    /// in place.
     ///
     /// # Panics
-    /// If there are not as many values as the slice has.
+    /// If the length of `values` differs from that of the slice.
     pub fn encode_slice(&mut self, shard: usize, index: usize, values: &mut [f32]) -> Payload {
         let SliceRange { variable, start, flat, .. } = &self.slice_map.shard_slices(shard)[index];
         assert_eq!(values.len(), flat.len(), "the values of a slice");
@@ -309,7 +310,7 @@ impl Encoder {
         self.pending_push = Some((client, step));
         self.in_flight_payloads.iter_mut().for_each(Vec::clear);
         self.restored_from_shards.remove(&client);
-        // A push for a later step shows that the rounds before it are over.
+        // A push for a later step implies that all earlier rounds have closed.
         for (_, (_, residual)) in self.pre_round_residuals.extract_if(.., |_, (round, _)| *round < step) {
             self.spare_residual = residual.map(|residual| residual.values).or(self.spare_residual.take());
         }
@@ -321,16 +322,15 @@ impl Encoder {
         }
     }
 
-    /// Adds the residual of the client whose push is encoded to the values from number `from` of the flat
-    /// buffer on.
+    /// Adds the current client's residual to `values`, which start at index `from` of the flat gradient.
     fn add_residual(&self, from: usize, values: &mut [f32]) {
         if let Some(residual) = self.pending_push.and_then(|(client, _)| self.residuals.get(&client)) {
             add(values, &residual.values[from..from + values.len()]);
         }
     }
 
-    /// Chooses what the codec has to know of each variable. Without a gradient that is only what does not
-    /// depend on it.
+    /// Prepares the codec's state for each variable. Without a gradient, only the data-independent state is
+    /// prepared.
     fn prepare(&mut self, gradient: Option<&[f32]>, client: ClientId, step: Step) {
         self.prepared_codecs.clear();
         for (variable, range) in (0_u32..).zip(&self.variables) {
@@ -347,12 +347,12 @@ impl Encoder {
         }
     }
 
-    /// Memory for a payload: that of one that nothing reads any more, or else new memory.
+    /// Returns a pooled payload buffer that has no readers, or a new one.
     fn take_buffer(&mut self, shard: usize) -> Payload {
         self.payload_pools[shard].take().unwrap_or_default()
     }
 
-    /// Keeps a payload, so that its memory is used again when nothing reads it any more.
+    /// Adds a payload to the pool, so that its buffer is reused once it has no readers.
     fn recycle(&mut self, shard: usize, payload: &Payload) {
         self.payload_pools[shard].recycle(Arc::clone(payload));
         self.payload_pools[shard].trim_free(POOLED_PAYLOADS_MAX);
@@ -371,7 +371,7 @@ impl Encoder {
         buffer
     }
 
-    /// Keeps what was encoded for each shard until the result of the push is known.
+    /// Retains each shard's payload until the outcome of the push is known, if the codec uses error feedback.
     fn track_in_flight(&mut self, payloads: Vec<Payload>) -> Vec<Payload> {
         if self.codec.is_biased() {
             for (shard, payload) in payloads.iter().enumerate() {
@@ -382,11 +382,11 @@ impl Encoder {
         payloads
     }
 
-    /// Takes in the result of the push that was encoded last.
+    /// Updates the residuals according to the outcome of the most recently encoded push.
     pub fn apply_feedback(&mut self, feedback: ResidualFeedback) {
         match feedback {
             ResidualFeedback::Unused { shard } if self.pending_push.is_some() => {
-                // A second report changes nothing.
+                // Taking the payloads ensures that duplicate feedback has no effect.
                 for (slices, payload) in std::mem::take(&mut self.in_flight_payloads[shard]) {
                     self.return_to_residual(shard, slices, &payload);
                 }
@@ -407,7 +407,8 @@ impl Encoder {
         }
     }
 
-    /// Adds what was sent of these slices of a shard to the residual.
+    /// Decodes the payload that was sent for these slices of a shard, and adds it back to the pending
+    /// residual.
     fn return_to_residual(&mut self, shard: usize, slices: Range<usize>, payload: &[u8]) {
         let slices = &self.slice_map.shard_slices(shard)[slices];
         let lengths = || slices.iter().map(|piece| piece.flat.len());
@@ -421,7 +422,7 @@ impl Encoder {
         }
     }
 
-    /// Replaces the client's residual by that of its push.
+    /// Replaces the client's residual with the pending one.
     fn commit_residual(&mut self, client: ClientId, step: Step) {
         self.last_residual_id += 1;
         let values = std::mem::take(&mut self.pending_residual);
@@ -429,7 +430,7 @@ impl Encoder {
         if self.retains_pre_round_residuals {
             self.pre_round_residuals.insert(client, (step, before));
         } else if let Some(before) = before {
-            // Two buffers take turns, so that little memory is touched.
+            // Alternate between two buffers to keep the working set small.
             self.spare_residual = Some(before.values);
         }
         self.pending_residual = self.spare_residual.take().unwrap_or_else(|| {
@@ -437,11 +438,12 @@ impl Encoder {
         });
     }
 
-    /// Takes in a client's residual from a shard: its slices end to end. Nothing changes if the residual of
-    /// this client is known here.
+    /// Restores a shard's part of a client's residual, given as the shard's slices concatenated. Has no
+    /// effect if this encoder already has its own residual for the client.
     ///
     /// # Errors
-    /// If there are not as many values as the shard has. The error is their right number.
+    /// Returns the shard's element count if `values` has a different length, or if the codec uses no
+    /// residuals.
     pub fn restore_residual(&mut self, shard: usize, client: ClientId, values: &[f32]) -> Result<(), usize> {
         let expected = self.slice_map.shard_slices(shard).iter().map(|piece| piece.flat.len()).sum();
         if values.len() != expected || !self.codec.is_biased() {
@@ -470,9 +472,11 @@ impl Encoder {
         Ok(())
     }
 
-    /// The residuals that a shard is given for a checkpoint, by client: its slices end to end. With `all` it
-    /// is given every residual, otherwise those that it does not have as they are. It is given none that it
-    /// may be about to restore here.
+    /// Returns a shard's part of each client's residual for a checkpoint, with the shard's slices
+    /// concatenated.
+    ///
+    /// Unless `all` is set, residuals for which the shard has an up-to-date copy are omitted. A residual that
+    /// the shard may still be about to restore to this encoder is always omitted.
     pub fn export_residuals(
         &mut self,
         shard: usize,

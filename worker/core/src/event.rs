@@ -1,194 +1,204 @@
-//! Lists everything that can happen to a worker, and everything it can ask for.
+//! Defines the inputs and outputs of the worker state machine.
+//!
+//! The caller passes in an `Event`, such as a shard's `Reply`, and executes each resulting `Effect`. These
+//! types carry only metadata, never parameters or gradients. `AckPolicy` determines when a push is complete,
+//! and `ResidualFeedback` reports its outcome to the encoder.
 
 use windlass_common::ids::{ClientId, Lineage, Sequence, Step, Version};
 use windlass_common::plan::{Mode, Plan};
 use windlass_common::wire::{Outcome, Reject, ResumePoint};
 
-/// What can happen to a worker.
+/// An input to the worker state machine.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Event {
-    /// The coordinator has admitted it, for the first time or again.
+    /// The coordinator has admitted the worker after it joined or rejoined.
     Admitted {
-        /// The lineage of the run. If it has changed, the run has gone back to a checkpoint, or goes on with
-        /// the copies of its shards. What the worker had belongs to the lineage before.
+        /// The run's lineage. If it has changed, the run has rolled back to a checkpoint or failed over to
+        /// shard replicas, and the worker's state belongs to the previous lineage.
         lineage: Lineage,
-        /// The push and the step that it goes on with.
+        /// The push sequence number and step at which the worker resumes.
         next: ResumePoint,
-        /// Whether this lineage began with copies, so that nothing has gone back. Then the residuals are
-        /// still valid.
+        /// Whether this lineage started from replicas instead of rolling back. If so, the residuals are still
+        /// valid.
         from_replicas: bool,
     },
-    /// Values are wanted for the next step, which is computed on them.
+    /// Requests the parameters for computing the next step.
     Pull,
-    /// This worker has done its part, and the values are wanted when all have. If it was told that the training is
-    /// over, and the run goes back before that, it is told the step to go on with instead.
+    /// Signals that this worker is done, and requests the final parameters once all workers are. If the
+    /// shards had reported the end of training and the run then rolls back to an earlier point, the worker
+    /// receives a step to resume from instead.
     PullFinal,
-    /// A gradient is ready. It was computed on the values at hand or, with two in flight, while the push
-    /// before it was on its way. From now on another one may be computed on the newest values.
+    /// A gradient is ready to push. It was computed on the current parameters or, with two gradients in
+    /// flight, during the previous push. The next gradient may now be computed on the latest parameters.
     Push {
-        /// What it was computed from.
+        /// The client, example counts and loss of the gradient.
         work: Work,
-        /// Whether the values for the next step are wanted as well.
+        /// Whether to also pull the parameters for the next step.
         pull: bool,
     },
-    /// A shard has answered.
+    /// A shard has replied.
     Reply {
-        /// The number of the shard.
+        /// The index of the shard.
         shard: usize,
-        /// Its answer.
+        /// The shard's reply.
         reply: Reply,
     },
 }
 
-/// What a shard can answer.
+/// A message from a shard to the worker.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Reply {
-    /// A receipt: the push has arrived. The gradient must be kept.
+    /// A receipt: the push has arrived but is not settled yet. The gradient must be retained.
     Held {
-        /// The push.
+        /// The sequence number of the push.
         sequence: Sequence,
     },
-    /// An acknowledgement: what became of the push.
+    /// An acknowledgment with the final outcome of a push.
     Settled {
-        /// The push.
+        /// The sequence number of the push.
         sequence: Sequence,
-        /// What became of it.
+        /// The outcome of the push on this shard.
         outcome: Outcome,
     },
-    /// All values have come.
+    /// The shard's parameters have been received in full.
     Parameters {
-        /// The step that they are for.
+        /// The step that the parameters are for.
         step: Step,
-        /// Their version on that shard.
+        /// The version of the parameters on that shard.
         version: Version,
-        /// The clients that the shard still wants to be trained on them.
+        /// The clients that the shard still expects to be trained on these parameters.
         clients: Vec<ClientId>,
     },
-    /// A checkpoint has been cut, and the shard wants the residuals as of then. It asks before it says
-    /// anything later.
+    /// Requests the residuals as of a checkpoint's cut. The shard sends this before any reply that follows
+    /// the cut.
     CollectResiduals {
-        /// The checkpoint.
+        /// The checkpoint number.
         checkpoint: u64,
-        /// The first push that is not in it. Pushes of a round are not in it from the step on that is named
-        /// here.
+        /// The first push that the checkpoint excludes. With rounds, it excludes all pushes from this step
+        /// onward.
         next: ResumePoint,
-        /// Whether residuals that were given before are wanted again.
+        /// Whether to include residuals that the shard has already received.
         all: bool,
     },
-    /// The training has all its examples.
+    /// Training is complete, because the planned number of examples has been reached.
     Finished,
-    /// The request had no effect.
+    /// The shard rejected the request, which had no effect.
     Rejected(Reject),
 }
 
-/// What a worker asks for.
+/// An action or notification that the worker state machine returns to its caller.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Effect {
-    /// Send this to a shard.
+    /// Send a push, a pull or both to a shard.
     Send {
-        /// The number of the shard.
+        /// The index of the shard.
         shard: usize,
         /// The push, if this shard's part of the gradient is to be sent.
         push: Option<Push>,
-        /// The pull, if values are wanted.
+        /// The pull, if parameters are requested.
         pull: Option<Pull>,
     },
-    /// The values of every shard are at hand, and the next push can be made.
+    /// The parameters of all shards have arrived, so the next push can be made.
     Ready {
-        /// The step of that push.
+        /// The step of the next push.
         step: Step,
     },
-    /// Tell the encoder what has become of the push.
+    /// Report the outcome of the push to the encoder.
     Feedback(ResidualFeedback),
-    /// Give a shard its part of the residuals, for a checkpoint.
+    /// Send a shard its part of the residuals for a checkpoint.
     SendResiduals {
-        /// The number of the shard.
+        /// The index of the shard.
         shard: usize,
-        /// The checkpoint.
+        /// The checkpoint number.
         checkpoint: u64,
-        /// The moment that the residuals are of.
+        /// Which version of the residuals to send.
         as_of: ResidualVersion,
-        /// Whether residuals that the shard has been given before, and that have not changed since, are
-        /// wanted too.
+        /// Whether to include residuals that are unchanged since they were last sent to the shard.
         all: bool,
     },
-    /// Every shard has taken the push: the gradient may be freed. Without a pull, the request is done.
+    /// The push is complete on every shard, so the gradient may be freed. Without a pull, this completes the
+    /// request.
     PushCompleted(PushResult),
-    /// The training has all its examples.
+    /// Training is complete, because the planned number of examples has been reached.
     Finished,
-    /// The worker cannot go on.
+    /// A shard rejected a request, and the worker cannot continue.
     Failed(Reject),
 }
 
-/// The moment whose residuals a worker gives for a checkpoint.
+/// Selects which version of its residuals a worker sends for a checkpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ResidualVersion {
-    /// The present.
+    /// The current residuals.
     Current,
-    /// The moment before all pushes of a round from this step on.
+    /// The residuals from before any push for the given round or a later one.
     Before(Step),
-    /// A moment before later pushes. The worker no longer has the residuals of then.
+    /// The requested residuals no longer exist, because later pushes have overwritten them.
     Unavailable,
 }
 
-/// What a push does to the residual of its client.
+/// Specifies how the outcome of a push changes its client's error-feedback residual.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ResidualFeedback {
-    /// The push is late or void on this shard: the residual gets all that was sent to it.
+    /// The push is late or void on this shard, so everything that was sent to the shard returns to the
+    /// residual.
     Unused {
-        /// The number of the shard.
+        /// The index of the shard.
         shard: usize,
     },
-    /// The push is settled everywhere, or values have come that it is in. Where a receipt is enough, it is
-    /// held everywhere. What it left out goes into the client's next push.
+    /// The push is complete, and its compression error carries over to the client's next push. Either it has
+    /// settled on all shards, parameters that include it have arrived, or all shards hold it in a mode where
+    /// receipts suffice.
     Committed,
-    /// The push is as if it had never been made, and the client's next one is computed anew. A new
-    /// incarnation began while the push was on its way, or the run went on where it was.
+    /// The push is treated as if it had never been made, and the client's next push is recomputed. Either a
+    /// new incarnation began while the push was in flight, or the run resumed without rolling back.
     Undone,
-    /// All residuals belong to a lineage that has ended. The run has gone back to a checkpoint or, with
-    /// standbys, to before pushes that had been taken. Shards then restore the residuals of the checkpoint.
+    /// All residuals are discarded, because their lineage has ended. The run has rolled back to a checkpoint
+    /// or, with standbys, to a point before already completed pushes. The shards then restore the
+    /// checkpoint's residuals.
     Reset,
 }
 
-/// What a gradient was computed from.
+/// Describes the training data behind a gradient: its client, example counts and loss.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Work {
-    /// The client whose data it was computed on. A worker that trains on the union of its clients' data gives
-    /// its own number.
+    /// The client whose data the gradient was computed on. A worker that trains on the union of its clients'
+    /// data uses its own ID.
     pub client: ClientId,
-    /// What it counts in a mean: the size of the batch, or the number of the client's examples.
+    /// The gradient's weight in a mean: either the batch size or the client's number of examples.
     pub examples: u32,
-    /// Examples whose gradients were computed, counted with repetition.
+    /// The number of examples processed, counting repetitions.
     pub work: u64,
-    /// Mean loss over those.
+    /// The mean loss over the processed examples.
     pub loss: f32,
 }
 
-/// What has become of a push when its request is done.
+/// The outcome of a completed push, combined over all shards.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PushResult {
-    /// At least one shard has applied it.
+    /// At least one shard has applied the push.
     Applied,
-    /// Every shard holds it until its step is closed. If a new incarnation begins before that, it is computed
-    /// again.
+    /// Every shard holds the push until its step closes. If a new incarnation begins before then, the push is
+    /// recomputed.
     Held,
-    /// It changes nothing: its step was closed without it, or it is void.
+    /// The push has no effect, because its step closed without it or it is void.
     Unused,
 }
 
-/// What a push waits for before the next may be made.
+/// Specifies which replies a worker must receive for a push before it can make the next one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AckPolicy {
-    /// Every shard's acknowledgement.
+    /// Wait until every shard has acknowledged the push with its final outcome.
     Settled,
-    /// Every shard's receipt: a push may be held while its worker goes on to its next step.
+    /// Wait for every shard's receipt. The shards may still hold the push while the worker continues with its
+    /// next step.
     Held,
-    /// Every shard's receipt. A worker makes several pushes for the same step, one for each of its clients.
+    /// Wait for every shard's receipt, and stay in the same step. The worker makes one push for each of its
+    /// clients in the round.
     HeldInRound,
 }
 
 impl AckPolicy {
-    /// What a push waits for in this run.
+    /// Returns the policy for the plan's training mode.
     pub fn from_plan(plan: &Plan) -> Self {
         match plan.mode {
             Mode::Fedavg(_) => Self::HeldInRound,
@@ -200,24 +210,24 @@ impl AckPolicy {
     }
 }
 
-/// The numbers of a push to one shard.
+/// The metadata of a push to one shard.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Push {
-    /// The running number of this worker's pushes.
+    /// The sequence number of the push among this worker's pushes.
     pub sequence: Sequence,
-    /// The step that it is for.
+    /// The step that the push is for.
     pub step: Step,
-    /// The version of that shard's values that it was computed on.
+    /// The version of the shard's parameters that the gradient was computed on.
     pub base: Version,
-    /// What it was computed from.
+    /// The client, example counts and loss of the gradient.
     pub work: Work,
 }
 
-/// The numbers of a pull from one shard.
+/// A request for one shard's parameters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Pull {
-    /// The step that will use the values.
+    /// The step that will use the parameters.
     pub step: Step,
-    /// The version at hand. `None` asks for all values.
+    /// The version that the worker already has. `None` requests all parameters.
     pub cached_version: Option<Version>,
 }

@@ -1,18 +1,20 @@
-//! Decides in which order a worker pulls and pushes, and what it repeats after it was cut off.
+//! The worker's protocol state machine, which orders pulls and pushes and decides what to repeat after a
+//! reconnect.
 //!
-//! [`Worker`] takes events and gives effects. It holds no values and no gradients, opens no socket and reads
-//! no clock: whoever drives it moves the bytes.
+//! [`Worker`] consumes events and produces effects, with one request in flight at a time. It holds no
+//! parameters or gradients, opens no socket and reads no clock: the caller performs all I/O. `Encoder`
+//! compresses pushes, and `collective` implements collective calls.
 //!
-//! With two gradients in flight whoever drives it computes the next one while a push is on its way and is
-//! answered. It has two buffers of values: it computes on the one that [`Worker::latest_buffer`] names when it
-//! begins, and puts what comes into the one that [`Worker::incoming_buffer`] names. When the answer is complete,
-//! [`Worker::has_pipelined_gradient`] says whether what it has computed meanwhile is the gradient of the next push; if not,
-//! it is thrown away, and the next is computed on the newest values.
+//! With two gradients in flight, the caller computes the next gradient during a push, using two parameter
+//! buffers. It computes on the buffer that [`Worker::latest_buffer`] returns at the start, and receives into
+//! [`Worker::incoming_buffer`]. Once all replies have arrived, [`Worker::has_pipelined_gradient`] reports
+//! whether that gradient is valid for the next push. If not, the caller recomputes it on the latest
+//! parameters.
 //!
-//! The values that come with push k are for the gradient of step k + 2, and the pull names that step: so the
-//! bound of ssp holds for every gradient as with one in flight. With values V0, V1, ..., of which V(k + 1) comes
-//! with the answer to push k, g0 and g1 are computed on V0, g2 on V1, g3 on V2. A push names as its base what
-//! was newest when the push before it was made.
+//! The parameters returned with push k are then used for step k + 2. The pull specifies that step, so the SSP
+//! staleness bound holds just as with one gradient in flight. If the reply to push k carries V(k + 1), then
+//! g0 and g1 are computed on V0, g2 on V1, and g3 on V2. The base of a push is the version that was latest
+//! when the previous push was made.
 
 pub mod collective;
 mod encoder;
@@ -30,7 +32,7 @@ pub use event::{
     AckPolicy, Effect, Event, Pull, Push, PushResult, Reply, ResidualFeedback, ResidualVersion, Work,
 };
 
-/// One gradient that is not acknowledged everywhere.
+/// A push that not all shards have acknowledged yet.
 #[derive(Clone, Copy, Debug)]
 struct InFlightPush {
     sequence: Sequence,
@@ -38,89 +40,94 @@ struct InFlightPush {
     work: Work,
 }
 
-/// A checkpoint for which a shard wants what has been left out.
+/// A shard's request for the worker's residuals, to be saved in a checkpoint.
 #[derive(Clone, Copy, Debug)]
 struct ResidualRequest {
     checkpoint: u64,
-    /// The first push that is not in it.
+    /// The first push that the checkpoint excludes.
     next: ResumePoint,
     all: bool,
 }
 
 #[derive(Clone, Debug, Default)]
 struct ShardLink {
-    /// The versions of this shard's values that the buffers hold.
+    /// The version of this shard's parameters in each of the two buffers.
     cached_versions: [Option<Version>; 2],
-    /// The version that the next gradient is computed on, if that is done while the one before is in flight.
+    /// The version that the next gradient is computed on, if it is computed while the previous push is in
+    /// flight.
     pipelined_base: Option<Version>,
     /// The version that the gradient in flight was computed on.
     base: Version,
-    /// The version of the last pull, even if it is of an earlier lineage.
+    /// The most recently pulled version, even if it belongs to an earlier lineage.
     last_pulled: Version,
-    /// The step that the last values are for.
+    /// The step that the most recently pulled parameters are for.
     step: Step,
     awaits_ack: bool,
     awaits_parameters: bool,
     push_result: Option<PushResult>,
-    /// Whether the push that was sent again is void there, since this worker had left.
+    /// Whether a resent push is void on this shard because the worker had left.
     is_void: bool,
-    /// A checkpoint for which something is to be given.
+    /// The shard's pending request for residuals.
     residual_request: Option<ResidualRequest>,
-    /// Who is to be trained, by this shard's account.
+    /// The clients that this shard expects the worker to train.
     clients: Vec<ClientId>,
 }
 
-/// What has to be the same in the residuals that each shard is given for a checkpoint in a round.
+/// Tracks the residuals exported for a mid-round checkpoint, so that all shards receive a consistent version.
 #[derive(Clone, Copy, Debug)]
 struct RoundResidualExport {
     checkpoint: u64,
-    /// The first step of which no push is in the checkpoint.
+    /// The first step whose pushes are all excluded from the checkpoint.
     first_excluded_step: Step,
-    /// Whether a late push of an earlier step has been taken since. Its residual is not in what was given.
+    /// Whether a late push for an earlier step has completed since the export, which therefore lacks that
+    /// push's residual.
     is_outdated: bool,
 }
 
-/// A worker: what it has, what it has sent, and what it waits for.
+/// A worker's protocol state: its cached parameter versions, its push in flight, and the replies that it
+/// awaits.
 #[derive(Clone, Debug)]
 pub struct Worker {
     ack_policy: AckPolicy,
-    /// Gradients that are computed while one is on its way: 0 or 1.
+    /// The number of gradients computed while a push is in flight, either 0 or 1.
     lookahead: u64,
-    /// The history that what it has is of.
+    /// The lineage that the worker's state belongs to.
     lineage: Option<Lineage>,
     links: Vec<ShardLink>,
-    /// The buffer with the newest values at hand.
+    /// The index of the buffer with the latest parameters.
     latest_buffer: usize,
-    /// The next push.
+    /// The sequence number and step of the next push.
     next: ResumePoint,
     in_flight: Option<InFlightPush>,
-    /// A push that every shard has, by what was said when the worker joined again. It may only be held, and
-    /// comes to nothing where the run goes on from copies without it; values that come are made with it.
+    /// A push that every shard has received, according to the resume point at the last rejoin. It may only be
+    /// held, and is lost if the run fails over to replicas that lack it. Any parameters that arrive include
+    /// it.
     held: Option<InFlightPush>,
-    /// The last push of this life and history that every shard has taken, and its step.
+    /// The sequence number and step of the last push that completed on all shards in this incarnation and
+    /// lineage.
     last_completed_push: Option<ResumePoint>,
-    /// The first push that was made for the step of the last.
+    /// The first push for the same step as the most recent push.
     round_first_push: ResumePoint,
-    /// The last checkpoint in a round for which a shard was given residuals.
+    /// The latest mid-round checkpoint for which residuals were sent to a shard.
     last_residual_export: Option<RoundResidualExport>,
-    /// Where to go on when it is known what has become of a push that some shard may have had when this worker
-    /// joined again.
+    /// Where to resume once the outcome of a resent push is known. Some shards may have received that push
+    /// before the worker rejoined.
     pending_resume: Option<ResumePoint>,
     wants_parameters: bool,
-    /// Whether they are to be the result: this worker makes no further push.
+    /// Whether the worker has made its last push and is pulling the final parameters.
     is_done: bool,
-    /// Whether the values at hand are those for the next push's step.
+    /// Whether the worker has the parameters for the next push's step.
     is_ready: bool,
-    /// Whether the values that were pulled last are of an earlier lineage or of another step than the next push.
-    /// What is computed on them is dropped.
+    /// Whether the last pulled parameters belong to an earlier lineage, or to a different step than the next
+    /// push. A gradient computed on them is dropped.
     has_obsolete_parameters: bool,
-    /// Whether the next push has the gradient of the last one, and must be as stale as that.
+    /// Whether the next push repeats the previous gradient, and so must report the same base version.
     is_repeat_push: bool,
     is_training_finished: bool,
 }
 
 impl Worker {
-    /// A worker of a run with this many shards; it waits to be admitted.
+    /// Creates a worker that is waiting for admission to a run with the given number of shards.
     pub fn new(shards: usize, ack_policy: AckPolicy) -> Self {
         Self {
             ack_policy,
@@ -144,11 +151,10 @@ impl Worker {
         }
     }
 
-    /// The same worker with so many gradients in flight, of which one is computed: 1, as it is without this,
-    /// or 2.
+    /// Sets the number of gradients in flight, including the one being computed: 1 (the default) or 2.
     ///
     /// # Panics
-    /// If it is another number, or 2 where a receipt is enough to go on.
+    /// If `in_flight` is neither 1 nor 2, or if it is 2 and the policy is not `AckPolicy::Settled`.
     pub fn with_in_flight(self, in_flight: u32) -> Self {
         let is_possible = in_flight == 1 || in_flight == 2 && self.ack_policy == AckPolicy::Settled;
         assert!(
@@ -159,90 +165,93 @@ impl Worker {
         Self { lookahead: u64::from(in_flight - 1), ..self }
     }
 
-    /// Whether it makes no further push, and waits for the result.
+    /// Returns whether the worker has made its last push and is waiting for the final parameters.
     pub fn is_done(&self) -> bool {
         self.is_done
     }
 
-    /// The step of the next push. With one gradient in flight the values at hand are for that.
+    /// Returns the step of the next push. With one gradient in flight, the current parameters are for this
+    /// step.
     pub fn step(&self) -> Step {
         self.next.step
     }
 
-    /// The version of the newest values at hand on the first shard.
+    /// Returns the version of the worker's latest parameters from the first shard.
     pub fn version(&self) -> Option<Version> {
         self.links.first()?.cached_versions[self.latest_buffer]
     }
 
-    /// Who is to be trained on the values at hand; empty where the worker trains on all that it has.
+    /// Returns the clients to train on the current parameters. Empty if the worker trains on all of its data.
     pub fn clients(&self) -> &[ClientId] {
-        // A shard lacks at least what comes after that which it has: the longest list has all that some shard
-        // lacks.
+        // Each shard lacks at least the clients after the last one that it received, so the longest list
+        // includes every client that any shard lacks.
         let current = self.links.iter().filter(|l| l.step == self.next.step);
         current.map(|l| l.clients.as_slice()).max_by_key(|clients| clients.len()).unwrap_or_default()
     }
 
-    /// The buffer, 0 or 1, with the newest values at hand: a gradient that is begun now is computed on these,
-    /// and what comes meanwhile does not touch them. With one gradient in flight there is only buffer 0.
+    /// Returns the index (0 or 1) of the buffer with the latest parameters. A gradient that starts now is
+    /// computed on this buffer, and parameters that arrive in the meantime do not overwrite it. With one
+    /// gradient in flight, only buffer 0 exists.
     pub fn latest_buffer(&self) -> usize {
         self.latest_buffer
     }
 
-    /// The buffer into which values come.
+    /// Returns the index of the buffer that receives pulled parameters.
     pub fn incoming_buffer(&self) -> usize {
         if self.lookahead == 0 { self.latest_buffer } else { 1 - self.latest_buffer }
     }
 
-    /// Whether the gradient that is or was computed while the last push was on its way is that of the next
-    /// push. Otherwise there is none, or it is of another step or history: the next is computed on the values
-    /// at hand.
+    /// Returns whether the gradient computed during the last push is valid for the next push. If there is no
+    /// such gradient, or it belongs to another step or lineage, the next one must be computed on the current
+    /// parameters.
     pub fn has_pipelined_gradient(&self) -> bool {
         self.links.iter().all(|link| link.pipelined_base.is_some())
     }
 
-    /// A gradient that was computed ahead is not that of the next push after all: that is computed on the
-    /// newest values.
+    /// Discards the gradient that was computed ahead. The next push is computed on the latest parameters
+    /// instead.
     pub fn discard_pipelined_gradient(&mut self) {
         self.links.iter_mut().for_each(|link| link.pipelined_base = None);
     }
 
-    /// Notes that the next push sends the last gradient again, although a pull lies between them.
+    /// Records that the next push resends the previous gradient, even though there has been a pull in
+    /// between.
     pub fn repeat_push(&mut self) {
         self.is_repeat_push = self.ack_policy == AckPolicy::Held;
     }
 
-    /// Notes that the parameters have been replaced. The next pull asks for the current round again.
+    /// Records that the parameters have been replaced. The next pull requests the current round again.
     pub fn invalidate(&mut self) {
         self.is_ready = false;
     }
 
-    /// Notes that the buffers no longer hold what was pulled.
+    /// Records that the buffers no longer hold the pulled parameters.
     pub fn clear_cached_versions(&mut self) {
         self.links.iter_mut().for_each(|link| link.cached_versions = [None; 2]);
     }
 
-    /// Starts a further training. The next pull learns its first step from the shards.
+    /// Starts another training phase. The next pull learns the phase's first step from the shards.
     pub fn begin_training(&mut self) {
         (self.is_ready, self.is_training_finished, self.next.step) = (false, false, Step(0));
         (self.last_completed_push, self.last_residual_export, self.held) = (None, None, None);
     }
 
-    /// Whether the shard still owes an answer.
+    /// Returns whether the worker is waiting for a reply from this shard.
     pub fn awaits(&self, shard: usize) -> bool {
         let link = &self.links[shard];
         link.awaits_ack || link.awaits_parameters
     }
 
-    /// Whether any shard still owes an answer.
+    /// Returns whether the worker is waiting for a reply from any shard.
     pub fn is_busy(&self) -> bool {
         (0..self.links.len()).any(|shard| self.awaits(shard))
     }
 
-    /// Takes in what has happened and adds what is to be done to `out`.
+    /// Handles an event and appends the resulting effects to `out`.
     ///
     /// # Panics
-    /// If values or a push are asked for while an earlier request is not done, or a push before the first
-    /// values.
+    /// If a pull or push is requested while another request is in flight, or if a push precedes the first
+    /// pull.
     pub fn handle(&mut self, event: Event, out: &mut Vec<Effect>) {
         match event {
             Event::Admitted { lineage, next, from_replicas } => match self.lineage.replace(lineage) {
@@ -253,7 +262,8 @@ impl Worker {
                 assert!(!self.is_busy(), "one request is in flight at a time");
                 self.wants_parameters = true;
                 self.discard_pipelined_gradient();
-                // In a round, who asks again has no further client to train in this one.
+                // With rounds, pulling again means that the worker has no more clients to train in the
+                // current round.
                 let is_done = self.ack_policy == AckPolicy::HeldInRound && self.is_ready;
                 let step = if is_done { self.next.step.next() } else { self.next.step };
                 self.pull_from_all(step, out);
@@ -304,7 +314,7 @@ impl Worker {
         let (busy, incoming) = (self.is_busy(), self.incoming_buffer());
         for link in &mut self.links {
             if link.awaits_parameters {
-                // What was on its way may have come in part: what is in that buffer is of no one version.
+                // The interrupted pull may have arrived in part, so the buffer may hold a mix of versions.
                 link.cached_versions[incoming] = None;
             }
             (link.awaits_ack, link.awaits_parameters) = (false, false);
@@ -312,8 +322,7 @@ impl Worker {
         }
         self.is_ready = false;
         if self.ack_policy != AckPolicy::Settled {
-            // Whatever the shards held of this worker is void, and so is what was on its way: it is computed
-            // again.
+            // This worker's held pushes and its push in flight are all void, so they are recomputed.
             self.next = next;
             if self.in_flight.take().is_some() {
                 out.push(Effect::Feedback(ResidualFeedback::Undone));
@@ -333,31 +342,34 @@ impl Worker {
         }
         let still_counts = |p: &InFlightPush| p.sequence >= next.sequence && p.step >= next.step;
         if self.in_flight.as_ref().is_some_and(still_counts) {
-            // Some shard lacks it and it still counts: it is sent again to all, who know it by its number.
+            // Some shard lacks the push, and it can still be applied. Resend it to all shards, which
+            // deduplicate by sequence number.
             self.send_push(out);
             return;
         }
         let computed = self.in_flight.map_or(self.next.step, |pushed| pushed.step.next());
         if computed != next.step {
             self.discard_pipelined_gradient();
-            // A worker that rejoins between a pull and its push, as in a lookup, has the values of the wrong step.
+            // A worker that rejoins between a pull and its push, such as during a lookup, has the parameters
+            // of the wrong step.
             self.has_obsolete_parameters |= !busy && self.version().is_some();
         }
         self.next = next;
         if let Some(pushed) = self.in_flight.take() {
             if pushed.sequence < next.sequence && next.step <= pushed.step {
-                // It was held when this worker was cut off, and is void: its step is made again.
+                // The push was held when the worker disconnected and is now void, so its step is repeated.
                 out.extend([
                     Effect::Feedback(ResidualFeedback::Undone),
                     Effect::PushCompleted(PushResult::Unused),
                 ]);
             } else if pushed.sequence < next.sequence {
-                // It may have been applied or be void, and not the same on every shard. Each answers with that.
+                // The push may be applied on some shards and void on others. Resend it to learn each shard's
+                // outcome.
                 (self.in_flight, self.pending_resume) = (Some(pushed), Some(next));
                 self.send_push(out);
                 return;
             } else {
-                // The others are beyond its step.
+                // The other workers have moved past this push's step.
                 let all = 0..self.links.len();
                 out.extend(all.map(|shard| Effect::Feedback(ResidualFeedback::Unused { shard })));
                 self.complete_push(pushed, PushResult::Unused, out);
@@ -368,7 +380,7 @@ impl Worker {
         }
     }
 
-    /// What is left out of this push goes into the next one.
+    /// Completes a push and commits its residual, which carries over to the next push.
     fn complete_push(&mut self, pushed: InFlightPush, result: PushResult, out: &mut Vec<Effect>) {
         self.last_completed_push = Some(ResumePoint { sequence: pushed.sequence, step: pushed.step });
         if let Some(export) = &mut self.last_residual_export {
@@ -393,26 +405,29 @@ impl Worker {
             (link.push_result, link.residual_request) = (None, None);
         }
         (self.last_completed_push, self.last_residual_export, self.pending_resume) = (None, None, None);
-        // Who was told of an end is needed again if the run has gone back before that. Copies may be of a
-        // lineage that went back while this worker was away, so that only the shards can tell.
+        // A worker that saw training finish is needed again if the run has rolled back to an earlier point.
+        // Even replicas may come from a lineage that rolled back while this worker was disconnected, so only
+        // the shards know.
         self.is_done &= !self.is_training_finished;
         (self.is_ready, self.has_obsolete_parameters, self.is_training_finished) = (false, true, false);
         let last = std::mem::replace(&mut self.next, next);
         let pushed = self.in_flight.take().or(self.held.take());
         let has_arrived = pushed.is_some_and(|pushed| pushed.sequence < next.sequence);
         if from_replicas && self.ack_policy == AckPolicy::Settled && has_arrived {
-            // Primaries that go on may only hold this push. A standby that is promoted next does not.
+            // Surviving primaries may hold this push without having applied it. A standby that is promoted
+            // later would not have it.
             self.held = pushed;
             if !self.wants_parameters {
                 self.complete_held_push(out);
             }
         } else {
-            // Pushes for a round that is not over are made again, and the encoder remembers what was before
-            // them.
+            // Pushes for a round that is still open are repeated, and the encoder retains the residuals from
+            // before them.
             let is_same_round =
                 self.ack_policy == AckPolicy::HeldInRound && next.sequence >= self.round_first_push.sequence;
             let feedback = match next.sequence.cmp(&pushed.map_or(last.sequence, |pushed| pushed.sequence)) {
-                // A push with the same number may be of another history. Shards tell what had been left out.
+                // The same sequence number may refer to a push of another lineage. The shards restore the
+                // residuals.
                 _ if !from_replicas => ResidualFeedback::Reset,
                 Ordering::Less if is_same_round => ResidualFeedback::Undone,
                 Ordering::Less => ResidualFeedback::Reset,
@@ -448,8 +463,9 @@ impl Worker {
         }
     }
 
-    /// The step that uses the values which are there when the push for `step` is next. What is computed ahead
-    /// is not yet computed on them by then.
+    /// Returns the step to request in the pull that precedes the push for `step`. With pipelining, the
+    /// gradient for `step` is already being computed on older parameters, so the new ones are for the
+    /// following step.
     fn pull_step_for(&self, step: Step) -> Step {
         Step(step.0 + self.lookahead)
     }
@@ -543,19 +559,20 @@ impl Worker {
         self.complete_push(pushed, result, out);
     }
 
-    /// Gives what is asked for as soon as no push is in flight whose settling is part of it.
+    /// Responds to each residual request as soon as no push that belongs in its checkpoint is still in
+    /// flight.
     fn send_due_residuals(&mut self, out: &mut Vec<Effect>) {
         for (shard, link) in self.links.iter_mut().enumerate() {
             let Some(ResidualRequest { checkpoint, next, all }) = link.residual_request else { continue };
             let pushed = self.in_flight.or(self.held);
-            // A late push counts nowhere, and its residual is given to every shard or to none.
+            // No shard applies a late push, and its residual must be sent to all shards or to none.
             let is_late =
                 |pushed: InFlightPush| self.ack_policy == AckPolicy::HeldInRound && pushed.step < next.step;
             let is_in_checkpoint =
                 pushed.is_some_and(|pushed| pushed.sequence < next.sequence || is_late(pushed));
             let as_of = match (self.ack_policy, self.last_completed_push) {
-                // What is held may come to nothing, and what it has sent is gone then whichever push is
-                // named.
+                // A held push may become void, in which case its payload is lost regardless of where the
+                // checkpoint is cut.
                 (AckPolicy::Held, _) => ResidualVersion::Current,
                 _ if is_in_checkpoint => continue,
                 (AckPolicy::Settled, Some(result)) if result.sequence >= next.sequence => {
@@ -588,8 +605,8 @@ impl Worker {
         }
     }
 
-    /// Every shard has answered. Where one closed a step that another had not yet closed, their values are
-    /// for different steps: those behind are asked again.
+    /// Completes a pull once every shard has replied. If one shard had closed a step before another, their
+    /// parameters are for different steps, and the lagging shards are pulled again.
     fn handle_all_replied(&mut self, out: &mut Vec<Effect>) {
         if self.is_training_finished || self.is_done {
             self.complete_held_push(out);

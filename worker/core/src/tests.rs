@@ -4,7 +4,7 @@ mod pipelining;
 
 use super::*;
 
-/// What is asked for, beside what the encoder is told.
+/// Handles an event and returns its effects, excluding encoder feedback.
 fn handle(worker: &mut Worker, event: Event) -> Vec<Effect> {
     let mut out = Vec::new();
     worker.handle(event, &mut out);
@@ -12,7 +12,7 @@ fn handle(worker: &mut Worker, event: Event) -> Vec<Effect> {
     out
 }
 
-/// What the encoder is told.
+/// Handles an event and returns only its encoder feedback.
 fn feedback_for(worker: &mut Worker, event: Event) -> Vec<ResidualFeedback> {
     let mut out = Vec::new();
     worker.handle(event, &mut out);
@@ -40,17 +40,17 @@ fn resume_at(sequence: u64, step: u64) -> ResumePoint {
     ResumePoint { sequence: Sequence(sequence), step: Step(step) }
 }
 
-/// Admitted where the history is the first.
+/// Returns an admission event for the first lineage.
 fn admitted(next: ResumePoint) -> Event {
     Event::Admitted { lineage: Lineage(0), next, from_replicas: false }
 }
 
-/// Admitted where another history has begun.
+/// Returns an admission event for a new lineage.
 fn restored(next: ResumePoint, from_replicas: bool) -> Event {
     Event::Admitted { lineage: Lineage(1), next, from_replicas }
 }
 
-/// Two shards, joined, with values for step 0.
+/// Returns an admitted worker that has the parameters of two shards for step 0.
 fn ready_worker() -> Worker {
     let mut worker = Worker::new(2, AckPolicy::Settled);
     assert!(handle(&mut worker, admitted(resume_at(0, 0))).is_empty());
@@ -167,7 +167,7 @@ fn resent_push_respects_checkpoints_and_lineage_changes() {
     }
 }
 
-/// A primary that the run goes on with still holds what it held, and its standby never did.
+/// A surviving primary retains its held pushes, which its standby never received.
 #[test]
 fn push_held_by_replicas_completes_when_parameters_arrive() {
     let again = |lineage, sequence| {
@@ -196,7 +196,7 @@ fn push_held_by_replicas_completes_when_parameters_arrive() {
             [ResidualFeedback::Committed]
         );
     }
-    // Where no values are wanted nothing is waited for.
+    // Without a pull, the push completes immediately.
     let mut worker = ready_worker();
     handle(&mut worker, Event::Push { work: WORK, pull: false });
     let mut out = Vec::new();
@@ -323,7 +323,8 @@ fn feedback_after_rejoin_depends_on_resume_point() {
     }
 }
 
-/// Two shards, joined, with values for round 0 and these clients to train, by the account of either shard.
+/// Returns an admitted worker that has the parameters of two shards for round 0. `clients` lists the clients
+/// that each shard expects.
 fn worker_in_round(clients: [&[u32]; 2]) -> Worker {
     let mut worker = Worker::new(2, AckPolicy::HeldInRound);
     handle(&mut worker, admitted(resume_at(0, 0)));
@@ -389,7 +390,7 @@ fn residuals_are_sent_as_of_last_checkpointed_push() {
         [send_residuals(0, ResidualVersion::Current)],
         "the push on its way is later"
     );
-    // Shard 0 has settled it before another checkpoint, and shard 1 has it on its way.
+    // Shard 0 settles the push before the next checkpoint, while it is still in flight to shard 1.
     reply(&mut worker, 0, applied(0));
     assert_eq!(reply(&mut worker, 0, collect_residuals(1, 1)), [], "the push on its way is part of it");
     assert_eq!(reply(&mut worker, 1, applied(0))[0], send_residuals(0, ResidualVersion::Current));
@@ -398,7 +399,7 @@ fn residuals_are_sent_as_of_last_checkpointed_push() {
         [send_residuals(1, ResidualVersion::Unavailable)],
         "it has been settled since"
     );
-    // Another history has other numbers.
+    // Sequence numbers from the old lineage do not apply in the new one.
     handle(&mut worker, restored(resume_at(0, 0), false));
     assert_eq!(reply(&mut worker, 1, collect_residuals(0, 0)), [send_residuals(1, ResidualVersion::Current)]);
 }

@@ -1,4 +1,8 @@
-//! Computes the convolutional network of McMahan et al. 2017.
+//! Implements the forward and backward passes of the convolutional network of McMahan et al. 2017.
+//!
+//! `Cnn` consists of two `ConvStage`s, each a convolution with max pooling, and two dense layers. The
+//! convolutions process one image at a time, while the dense layers process a whole micro-batch. Images and
+//! feature maps are stored with zero padding, which is never overwritten.
 
 use std::fmt;
 use std::ops::Range;
@@ -13,12 +17,12 @@ use super::layer_hooks::ComputeProgress;
 use super::pool::{ArgMax, MaxPool};
 use super::{Batch, EvalMetrics, FlatBuffers, InputShape, LayerHooks, MicroBatch, Model, loss};
 
-/// Most examples that are computed at a time. Larger batches are cut, so that the buffers stay below 7 MB.
-/// The cut is part of the arithmetic's definition. The convolutions take one image at a time, whose data fit
-/// the second cache.
+/// The maximum number of examples processed at once. Larger batches are split so that the buffers stay below
+/// 7 MB. The split determines the order of summation, so changing this size changes the rounding of results.
+/// The convolutions process one image at a time, whose data fits in the L2 cache.
 const MICRO_BATCH_SIZE: usize = 64;
 
-/// Sizes of the network. Only tests use others than the paper's.
+/// The dimensions of the network. Only tests use dimensions that differ from the paper's.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct CnnSizes {
     /// Height and width of the images, a multiple of 4.
@@ -28,45 +32,48 @@ pub(super) struct CnnSizes {
     pub(super) classes: usize,
 }
 
-/// Convolution 5x5x32, max-pool 2x2, convolution 5x5x64, max-pool 2x2, dense 512, dense 10, for images of 28
-/// x 28. The convolutions keep the size of the image ("SAME"). They and the first dense layer are followed by
-/// ReLU (McMahan et al. 2017, "Communication-Efficient Learning of Deep Networks from Decentralized Data",
-/// section 3).
+/// A convolutional network for 28 x 28 images.
+///
+/// The layers are convolution 5x5x32, max-pool 2x2, convolution 5x5x64, max-pool 2x2, dense 512 and dense 10.
+/// The convolutions preserve the image size ("SAME" padding). ReLU follows each convolution and the first
+/// dense layer (McMahan et al. 2017, "Communication-Efficient Learning of Deep Networks from Decentralized
+/// Data", section 3).
 pub struct Cnn {
     sizes: CnnSizes,
     stages: [ConvStage; 2],
     dense: [Dense; 2],
-    /// The current image, with margins.
+    /// The current input image, with zero padding.
     image: Vec<f32>,
-    /// Results of the first stage for the current examples, with margins.
+    /// The outputs of the first stage for the current micro-batch, with zero padding.
     feature_maps: Vec<f32>,
-    /// Results of the second stage for the current examples, flat, and their gradients.
+    /// The flattened outputs of the second stage for the current micro-batch. `flat_delta` holds their
+    /// gradients.
     flat: Vec<f32>,
     flat_delta: Vec<f32>,
     hidden: Vec<f32>,
     hidden_delta: Vec<f32>,
-    /// Outputs of the last layer, and in the end their gradients.
+    /// The outputs of the last layer, which the loss function overwrites with their gradients.
     logits: Vec<f32>,
-    /// Gradient of the first stage's result for the current image, and the kernel that computes it.
+    /// The gradient of the first stage's output for the current image, computed with `flipped_kernel`.
     feature_maps_delta: Vec<f32>,
     flipped_kernel: Vec<f32>,
-    /// Memory for matrices that are transposed.
+    /// Scratch space for transposing matrices.
     transpose_buffer: AlignedFloats,
-    /// Memory for the sparsity patterns of a gradient's factors.
+    /// Scratch space for the sparsity patterns of a gradient's two factors.
     patterns: [SparsityPattern; 2],
 }
 
-/// A convolution with its pooling.
+/// A convolution followed by max pooling.
 struct ConvStage {
     convolution: Convolution,
     pool: MaxPool,
-    /// The place of the kernel in the flat buffer. The bias follows it.
+    /// The offset of the kernel in the flat parameter buffer. The bias follows the kernel.
     start: usize,
     /// Outputs of the convolution for the current image, before the pooling.
     output: Vec<f32>,
-    /// Gradient of these outputs, with margins, which stay zero.
+    /// The gradient of `output`, with padding that stays zero.
     delta: Vec<f32>,
-    /// The largest pixels, for all current examples.
+    /// The position of the maximum in each pooling window, for the whole micro-batch.
     argmax: Vec<ArgMax>,
 }
 
@@ -83,7 +90,7 @@ impl Default for Cnn {
 }
 
 impl Cnn {
-    /// The network of the paper: 1,663,370 parameters.
+    /// Creates the network with the paper's dimensions, which has 1,663,370 parameters.
     pub fn new() -> Self {
         Self::with_sizes(CnnSizes { side: 28, filters: [32, 64], hidden: 512, classes: 10 })
     }
@@ -115,8 +122,8 @@ impl Cnn {
         }
     }
 
-    /// Computes the outputs of all layers for at most `MICRO_BATCH_SIZE` examples. `None` if values do not
-    /// come.
+    /// Runs the forward pass for at most `MICRO_BATCH_SIZE` examples. Returns `None` if the hooks cannot
+    /// supply the parameters.
     fn forward(
         &mut self,
         hooks: &mut dyn LayerHooks,
@@ -126,7 +133,7 @@ impl Cnn {
         let examples = batch.len();
         let [first, second] = &mut self.stages;
         let map = second.convolution.padded_pixels() * self.sizes.filters[0];
-        // New memory is zero, and margins are never written to.
+        // The padding stays zero, because new elements are zeroed and padding is never written.
         self.feature_maps.resize(examples * map, 0.0);
         self.flat.resize(examples * second.pool.output_len(), 0.0);
         first.argmax.resize(examples * first.pool.output_len(), 0);
@@ -160,7 +167,7 @@ impl Cnn {
         Some(())
     }
 
-    /// Computes the gradient of all layers from that of the last layer's output, which `logits` holds.
+    /// Runs the backward pass. `logits` must hold the gradient of the last layer's output.
     fn backward(
         &mut self,
         hooks: &mut dyn LayerHooks,
@@ -222,7 +229,7 @@ impl Cnn {
         progress.add(2 * first.convolution.multiplications(), examples);
         progress.add(2 * second.convolution.multiplications(), examples);
         if micro_batch.is_last {
-            // Both convolutions are computed image by image, so they are done at the same time.
+            // Both convolutions are processed image by image, so their gradients become final together.
             hooks.made(0, progress.fraction());
         }
         Some(())
@@ -268,7 +275,7 @@ impl ConvStage {
         ]
     }
 
-    /// Computes the result of the stage for example `i`.
+    /// Computes the stage's output for example `i`.
     fn forward(&mut self, parameters: &[f32], i: usize, padded: &[f32], pooled: &mut [f32]) {
         self.convolution.apply(padded, &parameters[self.kernel()], &mut self.output);
         let bias = &parameters[self.bias()];
@@ -277,8 +284,8 @@ impl ConvStage {
         self.pool.forward(&self.output, bias, pooled, argmax);
     }
 
-    /// Adds the gradients of kernel and bias for example `i`, and leaves that of the convolution's output in
-    /// `delta`.
+    /// Adds the kernel and bias gradients of example `i` to `gradient`, and leaves the gradient of the
+    /// convolution's output in `delta`.
     fn backward(&mut self, i: usize, pooled_delta: &[f32], padded: &[f32], gradient: &mut [f32]) {
         let bias = self.bias();
         let origin = self.convolution.origin() * self.pool.channels;
@@ -290,7 +297,7 @@ impl ConvStage {
     }
 }
 
-/// Copies example `i` between the margins, which are zero already.
+/// Copies example `i` into the interior of `padded`, whose padding is already zero.
 fn copy_padded_image(batch: Batch<'_>, i: usize, convolution: &Convolution, side: usize, padded: &mut [f32]) {
     let rows = padded[convolution.origin()..].chunks_mut(convolution.pitch());
     batch.features.write(i, rows.map(|row| &mut row[..side]));

@@ -1,22 +1,25 @@
-//! Computes 5x5 convolutions and their gradients over padded images, without copying what the kernel sees.
+//! Computes 5x5 convolutions and their gradients on padded images, without copying image patches.
 //!
-//! The usual way (im2col) writes each pixel 25 times before one large product. Here images lie channels-last
-//! with a margin of zeros. A row is only as long as the image and *one* margin: the right margin of a row is
-//! the left margin of the next. In this layout ("padded", `Convolution::padded_pixels` pixels) a row of the kernel
-//! sees 5 x channels consecutive values at a position. Those for the next position begin one pixel further
-//! on. So outputs and the gradient of the kernel are products of matrices with overlapping rows (`tiles.rs`).
-//! The gradient of the input is computed like the outputs, with the kernel rotated.
+//! The usual method, im2col, copies each pixel 25 times before one large matrix product. `Convolution`
+//! instead stores images channels-last with zero padding. Each row includes the padding of only *one* side,
+//! because the right padding of a row is also the left padding of the next. In this padded layout, which has
+//! `Convolution::padded_pixels` pixels, a kernel row covers 5 x channels consecutive elements at each
+//! position, and the elements for the next position start one pixel later. The outputs and the kernel
+//! gradient are therefore products of matrices with overlapping rows (`tiles.rs`). The input gradient is
+//! computed like the outputs, with a rotated kernel.
 //!
-//! Results have rows of `pitch` pixels, too. The last two pixels of a row are neither written nor read.
+//! Output rows also have `pitch` pixels. The last two pixels of each output row are neither written nor read.
 
 use super::tiles::{OutputBlock, ReductionLoops, StridedLoop, multiply, multiply_add};
 
 /// Height and width of every kernel.
 pub(super) const KERNEL_SIZE: usize = 5;
-/// Zeros around an image, so that the output has its size ("SAME").
+/// The width of the zero padding around an image, which makes the output as large as the input ("SAME"
+/// padding).
 const PADDING: usize = KERNEL_SIZE / 2;
 
-/// A convolution of square images, with kernel [KERNEL, KERNEL, inputs, outputs].
+/// A convolution over square images, with a kernel of shape `[KERNEL_SIZE, KERNEL_SIZE, in_channels,
+/// out_channels]`.
 #[derive(Clone, Debug)]
 pub(super) struct Convolution {
     side: usize,
@@ -25,60 +28,60 @@ pub(super) struct Convolution {
 }
 
 impl Convolution {
-    /// Images of `side` x `side` pixels, at least 2 x 2, from `inputs` to `outputs` channels.
+    /// Creates a convolution for images of `side` x `side` pixels, which must be at least 2 x 2.
     pub(super) fn new(side: usize, in_channels: usize, out_channels: usize) -> Self {
         assert!(side >= 2, "a row with its margin is as long as the kernel's shift");
         Self { side, in_channels, out_channels }
     }
 
-    /// The convolution that computes the gradient of the input from that of the output, with the kernel of
-    /// `flip_kernel`.
+    /// Returns the convolution that computes the input gradient from the output gradient, using the kernel
+    /// from `flip_kernel`.
     pub(super) fn transposed(&self) -> Self {
         Self { side: self.side, in_channels: self.out_channels, out_channels: self.in_channels }
     }
 
-    /// Values of the kernel.
+    /// The number of elements in the kernel.
     pub(super) fn kernel_len(&self) -> usize {
         KERNEL_SIZE * KERNEL_SIZE * self.in_channels * self.out_channels
     }
 
-    /// Values of the kernel's shape, [height, width, inputs, outputs].
+    /// The kernel's shape, `[height, width, in_channels, out_channels]`.
     pub(super) fn kernel_shape(&self) -> [u64; 4] {
         [KERNEL_SIZE as u64, KERNEL_SIZE as u64, self.in_channels as u64, self.out_channels as u64]
     }
 
-    /// Multiplications of the forward pass for one image.
+    /// The number of multiplications in the forward pass for one image.
     pub(super) fn multiplications(&self) -> u64 {
         (self.side * self.side * self.kernel_len()) as u64
     }
 
-    /// Inputs that each output sums over.
+    /// The number of inputs that each output sums over.
     pub(super) fn fan_in(&self) -> u64 {
         (KERNEL_SIZE * KERNEL_SIZE * self.in_channels) as u64
     }
 
-    /// Pixels of a row, with the margin that it shares with the next.
+    /// The number of pixels per row, including the padding that a row shares with the next.
     pub(super) fn pitch(&self) -> usize {
         self.side + PADDING
     }
 
-    /// Positions at which outputs are computed, row by row with `pitch` per row; the last two of a row are
-    /// unused.
+    /// The number of output positions. Each row has `pitch` positions, of which the last two are unused.
     pub(super) fn positions(&self) -> usize {
         self.side * self.pitch()
     }
 
-    /// Pixels of a padded image.
+    /// The number of pixels in a padded image.
     pub(super) fn padded_pixels(&self) -> usize {
         (self.side + 2 * PADDING) * self.pitch() + 2 * PADDING
     }
 
-    /// The place of the first pixel in a padded image. Position p lies p pixels behind it.
+    /// The index of the first image pixel within a padded image. Position `p` is at index `origin + p`.
     pub(super) fn origin(&self) -> usize {
         PADDING * self.pitch() + PADDING
     }
 
-    /// Computes the outputs at all positions, [positions, outputs], of a padded image [padded, inputs].
+    /// Convolves a padded image of shape `[padded_pixels, in_channels]` into `output`, of shape
+    /// `[positions, out_channels]`.
     pub(super) fn apply(&self, padded: &[f32], kernel: &[f32], output: &mut [f32]) {
         let (row, pitch) = (KERNEL_SIZE * self.in_channels, self.pitch());
         let terms = ReductionLoops {
@@ -104,9 +107,9 @@ impl Convolution {
         }
     }
 
-    /// Adds the gradient of the kernel for one image to `gradient`.
+    /// Adds the kernel gradient for one image to `gradient`.
     ///
-    /// `delta` is the gradient of the outputs, padded like an image of them: [padded, outputs].
+    /// `delta` is the output gradient in the padded layout, with shape `[padded_pixels, out_channels]`.
     pub(super) fn add_kernel_gradient(&self, padded: &[f32], delta: &[f32], gradient: &mut [f32]) {
         let (row, pitch) = (KERNEL_SIZE * self.in_channels, self.pitch());
         let delta = &delta[self.origin() * self.out_channels..];
@@ -125,8 +128,8 @@ impl Convolution {
     }
 }
 
-/// Writes the kernel that computes the gradient of the input from that of the output: rotated by half a turn,
-/// with inputs and outputs exchanged.
+/// Rotates a kernel by 180 degrees and swaps its input and output channels. The resulting kernel computes the
+/// input gradient from the output gradient.
 pub(super) fn flip_kernel(kernel: &[f32], channels: (usize, usize), flipped: &mut [f32]) {
     let (inputs, outputs) = channels;
     let tap = inputs * outputs;
@@ -135,8 +138,8 @@ pub(super) fn flip_kernel(kernel: &[f32], channels: (usize, usize), flipped: &mu
     }
 }
 
-/// Transposes `length` rows of `channels` values each, in blocks that stay in the cache. Each channel becomes
-/// a row of `length` values in `planes`. These rows begin `pitch` values apart.
+/// Transposes `length` rows of `channels` elements each, in blocks that fit in the cache. Each channel
+/// becomes a row of `length` elements in `planes`. These rows start `pitch` elements apart.
 pub(super) fn transpose(rows: &[f32], channels: usize, (length, pitch): (usize, usize), planes: &mut [f32]) {
     const BLOCK: usize = 16;
     if channels == 1 {
@@ -159,7 +162,7 @@ mod tests {
     use super::*;
     use crate::oracle::{assert_close, normal};
 
-    /// Puts channels-last images between margins.
+    /// Adds zero padding to a channels-last image.
     fn pad(convolution: &Convolution, image: &[f32], channels: usize) -> Vec<f32> {
         let mut padded = vec![0.0; convolution.padded_pixels() * channels];
         for (y, row) in image.chunks_exact(convolution.side * channels).enumerate() {
@@ -169,13 +172,14 @@ mod tests {
         padded
     }
 
-    /// Takes the used positions out.
+    /// Removes the unused positions at the end of each row.
     fn crop(convolution: &Convolution, positions: &[f32], channels: usize) -> Vec<f32> {
         let rows = positions.chunks_exact(convolution.pitch() * channels);
         rows.flat_map(|row| &row[..convolution.side * channels]).copied().collect()
     }
 
-    /// Calls back for each product of a direct convolution, with the indices of input, kernel and output.
+    /// Calls `product` for each multiplication of a direct convolution, with the input, kernel and output
+    /// indices.
     fn for_each_product(convolution: &Convolution, mut product: impl FnMut(usize, usize, usize)) {
         let Convolution { side, in_channels, out_channels } = *convolution;
         for (y, x) in (0..side).flat_map(|y| (0..side).map(move |x| (y, x))) {
@@ -199,7 +203,7 @@ mod tests {
 
     #[test]
     fn outputs_and_gradients_match_direct_convolution() {
-        // Those of the paper's network, and sizes that fill no tile.
+        // The sizes of the paper's network, followed by sizes that do not fill a tile.
         for (side, inputs, outputs) in
             [(28, 1, 32), (14, 32, 64), (4, 1, 3), (6, 2, 5), (7, 3, 1), (5, 4, 2), (2, 17, 20)]
         {

@@ -1,4 +1,9 @@
 //! Computes a fully connected layer and its gradients with matrix products.
+//!
+//! `Dense` holds only the layer's shape and its offset in the flat parameter buffer. A sparse `LayerInput`
+//! uses the kernels in `sparse.rs`. A dense one uses those in `tiles.rs` or, depending on the layer's size,
+//! `ndarray`. Gradients are passed to `LayerHooks` from back to front, either in blocks of rows or as the two
+//! factors of the weight gradient.
 
 use std::ops::Range;
 
@@ -16,55 +21,56 @@ use super::sparse;
 use super::tiles::{OutputBlock, ReductionLoops, StridedLoop, multiply, multiply_add};
 use super::{LayerHooks, MicroBatch};
 
-/// Layers are computed in tiles if their outputs are in this range and their inputs below its end.
+/// The output widths for which a layer uses the tiled kernels. Its input width must also be below the end of
+/// this range.
 const TILED_WIDTHS: Range<usize> = 8..513;
 
-/// Most terms that the library for other products adds up in their order.
+/// The maximum number of terms that the matrix product of `ndarray` sums in sequential order.
 const SEQUENTIAL_SUM_TERMS_MAX: usize = 256;
 
-/// Values of a gradient that are computed together if that costs nothing. They stay in a core's own cache
-/// until they are taken.
+/// The number of gradient elements computed per block, when splitting into blocks costs nothing. A block
+/// stays in the core's private cache until the hooks consume it.
 const GRADIENT_BLOCK_ELEMENTS: usize = 32_768;
 
-/// Rows of a weight that are transposed together: as many as a tile is wide, so that they stay in the nearest
-/// cache.
+/// The number of weight rows transposed at once. It equals the width of a tile, so that the rows stay in the
+/// L1 cache.
 const TRANSPOSE_BLOCK_ROWS: usize = 32;
 
-/// Rows that hold a column of examples are filled up with zeros to a multiple of this, so that tiles are
-/// whole.
+/// The rows of a transposed batch are zero-padded to a multiple of this length, so that there are no partial
+/// tiles.
 const TRANSPOSED_BATCH_ALIGNMENT: usize = 16;
 
-/// What follows the linear part of a layer.
+/// The activation function applied after a layer's linear transformation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Activation {
     /// max(x, 0).
     Relu,
-    /// Nothing: the outputs go into the softmax of the loss.
+    /// No activation. The outputs are the logits for the softmax in the loss.
     Linear,
 }
 
-/// The input of a layer, [examples, inputs].
+/// The input of a layer, with shape `[examples, inputs]`.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum LayerInput<'a> {
-    /// All values.
+    /// A matrix whose elements are all multiplied.
     Dense(ArrayView2<'a, f32>),
-    /// The values that are not 0.
+    /// A matrix with a sparsity pattern, so that its zeros are skipped.
     Sparse(SparseMatrix<'a>),
 }
 
 impl<'a> LayerInput<'a> {
-    /// Values that lie end to end.
+    /// Wraps a contiguous row-major matrix with `inputs` columns.
     pub(super) fn dense(values: &'a [f32], inputs: usize) -> Self {
         Self::Dense(matrix(values, values.len() / inputs, inputs))
     }
 }
 
-/// Whether a product replaces the content of the gradient, or is added to it.
+/// Whether a matrix product overwrites the gradient buffer or is added to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Accumulate {
-    /// For the first part of a batch.
+    /// Overwrites the buffer, for the first micro-batch.
     Replace,
-    /// For every further part.
+    /// Adds to the buffer, for each later micro-batch.
     Add,
 }
 
@@ -77,7 +83,8 @@ impl Accumulate {
     }
 }
 
-/// A layer with weight [inputs, outputs] and, right behind it in the flat buffer, bias [outputs].
+/// A fully connected layer. In the flat buffer, its weight of shape `[inputs, outputs]` is directly followed
+/// by its bias of shape `[outputs]`.
 #[derive(Clone, Debug)]
 pub(super) struct Dense {
     inputs: usize,
@@ -109,25 +116,27 @@ impl Dense {
         0..self.inputs
     }
 
-    /// Blocks of rows whose gradients can be computed one by one. Each begins at a multiple of 64 values.
+    /// Splits the weight's rows into blocks whose gradients can be computed separately. Each block starts at
+    /// a multiple of 64 elements.
     fn row_blocks(&self, input: LayerInput<'_>) -> impl DoubleEndedIterator<Item = Range<usize>> + use<> {
         let row_count = self.inputs;
         let rows_per_block = match input {
             LayerInput::Sparse(_) => GRADIENT_BLOCK_ELEMENTS / self.outputs,
-            // The library would pack the other factor anew for each block.
+            // Use a single block, because `ndarray` would pack the other operand again for each block.
             LayerInput::Dense(_) => row_count,
         };
         let rows = rows_per_block.max(1).next_multiple_of(BLOCK as usize);
         (0..row_count).step_by(rows).map(move |row| row..row_count.min(row + rows))
     }
 
-    /// The place of these rows in the flat buffer, with the bias behind the last one.
+    /// The range of these weight rows in the flat buffer. If they include the last row, the range also
+    /// includes the bias.
     pub(super) fn range(&self, rows: &Range<usize>) -> Range<usize> {
         let end = if rows.end == self.inputs { self.end() } else { self.start + rows.end * self.outputs };
         self.start + rows.start * self.outputs..end
     }
 
-    /// Multiplications of the forward pass for one example.
+    /// The number of multiplications in the forward pass for one example.
     pub(super) fn multiplications(&self) -> u64 {
         self.inputs as u64 * self.outputs as u64
     }
@@ -145,8 +154,8 @@ impl Dense {
         ]
     }
 
-    /// Computes output = activation(input weight + bias), [examples, outputs]. `own` has the weight and,
-    /// behind it, the bias.
+    /// Computes `output = activation(input * weight + bias)`, with shape `[examples, outputs]`. `parameters`
+    /// holds this layer's weight followed by its bias.
     pub(super) fn forward(
         &self,
         parameters: &[f32],
@@ -183,8 +192,9 @@ impl Dense {
         }
     }
 
-    /// Hands out the gradients of weight and bias, as factors if those are wanted. `progress` comes with the
-    /// multiplications for an example, and `memory` is for the sparsity patterns of both factors.
+    /// Passes the weight and bias gradients to `hooks`, with the weight gradient in factored form if the
+    /// hooks accept that. `progress` advances by `multiplications` per example. `patterns` is scratch space
+    /// for the sparsity patterns of the two factors.
     pub(super) fn emit_gradients(
         &self,
         hooks: &mut dyn LayerHooks,
@@ -209,8 +219,8 @@ impl Dense {
         }
     }
 
-    /// Computes the gradients of these rows of the weight and, behind the last one, of the bias. `delta` is
-    /// the gradient of the linear part's output.
+    /// Computes the gradient of these weight rows, followed by the bias gradient if they include the last
+    /// row. `delta` is the gradient of the layer's output before the activation.
     pub(super) fn parameter_gradient(
         &self,
         input: LayerInput<'_>,
@@ -252,9 +262,9 @@ impl Dense {
         }
     }
 
-    /// Offers the gradient of the weight as its sufficient factors, and returns whether they were taken. Then
-    /// the gradient of the bias has been handed out, too. The factors give the same bits when they are
-    /// multiplied later, with the terms added up in their order.
+    /// Offers the weight gradient to `hooks` as its sufficient factors, and returns whether the hooks
+    /// accepted them. If so, the bias gradient has also been emitted. Multiplying the factors later gives a
+    /// bitwise identical gradient, provided that the terms are summed in order.
     fn try_emit_factors(
         &self,
         hooks: &mut dyn LayerHooks,
@@ -290,7 +300,6 @@ impl Dense {
         true
     }
 
-    /// Computes the gradient of the bias.
     fn bias_gradient(&self, delta: &[f32], accumulate: Accumulate, bias: &mut [f32]) {
         if accumulate == Accumulate::Replace {
             bias.fill(0.0);
@@ -300,8 +309,8 @@ impl Dense {
         }
     }
 
-    /// Computes the gradient of the input, [examples, inputs], with this weight. `turned` is memory for the
-    /// factor that is transposed, and `of_delta` for the sparsity pattern of `delta`.
+    /// Computes the gradient of the layer's input, with shape `[examples, inputs]`. `transposed` is scratch
+    /// space for the transposed operand, and `delta_pattern` for the sparsity pattern of `delta`.
     pub(super) fn input_gradient(
         &self,
         weight: &[f32],
@@ -330,8 +339,8 @@ impl Dense {
         }
     }
 
-    /// Transposes the gradient of a few examples instead of the weight, and the result back again. With
-    /// AVX-512 a model's gradient takes 0.88 of the time by that.
+    /// Computes the input gradient for a small batch by transposing `delta` instead of the weight, and
+    /// transposing the result back. With AVX-512, this reduces the time for a model's gradient by 12%.
     fn input_gradient_transposing_delta(
         &self,
         weight: &[f32],
@@ -354,7 +363,7 @@ impl Dense {
         transpose(results, row_stride, (self.inputs, self.inputs), output);
     }
 
-    /// Transposes the weight, some rows at a time.
+    /// Computes the input gradient by transposing the weight, one block of rows at a time.
     fn input_gradient_transposing_weight(
         &self,
         weight: &[f32],
@@ -375,19 +384,19 @@ impl Dense {
         }
     }
 
-    /// Largest share of values other than 0 with which it is faster to leave out the zeros.
+    /// The largest fraction of nonzero elements at which skipping zeros is faster than a dense product.
     pub(super) fn sparse_density_max(&self) -> f32 {
         if self.is_tiled() { sparse::tiled_density_max() } else { sparse::DENSITY_MAX }
     }
 
-    /// Whether the layer's products are made in tiles, from the matrices as they lie. A library multiplies
-    /// larger matrices, since it copies parts of them into the nearer caches, and those with fewer outputs
-    /// than the narrowest tile has.
+    /// Whether the layer uses the tiled kernels, which read the matrices in place. Larger matrices use
+    /// `ndarray`, because it packs blocks of them into the faster caches. Layers with fewer outputs than the
+    /// narrowest tile also use `ndarray`.
     fn is_tiled(&self) -> bool {
         TILED_WIDTHS.contains(&self.outputs) && self.inputs < TILED_WIDTHS.end
     }
 
-    /// Where the weight lies in the flat buffer.
+    /// The range of the weight in the flat buffer.
     pub(super) fn weight(&self) -> Range<usize> {
         self.start..self.start + self.inputs * self.outputs
     }
@@ -398,15 +407,15 @@ impl Dense {
     }
 }
 
-/// Lets the gradient pass where the activation is not 0. It also passes where the activation is not a number.
+/// Applies the backward pass of ReLU: zeroes the gradient where the activation is 0. The gradient is kept
+/// where the activation is NaN.
 pub(super) fn mask_by_activation(delta: &mut [f32], activations: &[f32]) {
     for (delta, &activation) in delta.iter_mut().zip(activations) {
         *delta = if activation <= 0.0 { 0.0 } else { *delta };
     }
 }
 
-/// max(x, 0), but a value that is not a number stays so. `f32::max` would turn it into 0 and hide a
-/// divergence.
+/// Computes max(x, 0), but propagates NaN. `f32::max` would turn NaN into 0 and hide divergence.
 pub(super) fn relu(x: f32) -> f32 {
     if x < 0.0 { 0.0 } else { x }
 }

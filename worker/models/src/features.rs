@@ -1,4 +1,4 @@
-//! Represents the features of examples: floats, or bytes that are pixels.
+//! Represents the input features of examples, as floats or as 8-bit pixels.
 
 use std::ops::Range;
 
@@ -6,12 +6,12 @@ use multiversion::multiversion;
 use ndarray::{ArrayView1, ArrayView2, s};
 use windlass_common::kernels::sparse::{MatrixElement, MatrixElements};
 
-/// The features of some examples, one example per row: [examples, features].
+/// A feature matrix with one example per row, of shape `[examples, features]`.
 #[derive(Clone, Copy, Debug)]
 pub enum Features<'a> {
-    /// Floats, which stand for themselves.
+    /// Features that need no scaling.
     Floats(ArrayView2<'a, f32>),
-    /// Pixels. A byte stands for value / 255.
+    /// 8-bit pixels, which are divided by 255 when they are read.
     Bytes(ArrayView2<'a, u8>),
 }
 
@@ -24,7 +24,7 @@ impl Features<'_> {
         }
     }
 
-    /// Values of one example.
+    /// Number of features per example.
     pub fn of_each(&self) -> usize {
         match self {
             Self::Floats(values) => values.ncols(),
@@ -32,7 +32,7 @@ impl Features<'_> {
         }
     }
 
-    /// Borrows the same features for a shorter time.
+    /// Reborrows the features with a shorter lifetime.
     pub(super) fn reborrow(&self) -> Features<'_> {
         match self {
             Self::Floats(values) => Features::Floats(values.reborrow()),
@@ -40,7 +40,7 @@ impl Features<'_> {
         }
     }
 
-    /// The examples with these numbers.
+    /// Returns the features of the examples in `range`.
     #[must_use]
     pub fn part(self, range: Range<usize>) -> Self {
         match self {
@@ -49,7 +49,7 @@ impl Features<'_> {
         }
     }
 
-    /// All values, if they lie end to end.
+    /// Returns all elements as a slice, if they are contiguous and in row-major order.
     pub(super) fn as_contiguous(&self) -> Option<MatrixElements<'_>> {
         match self {
             Self::Floats(values) => values.as_slice().map(MatrixElements::Floats),
@@ -57,7 +57,7 @@ impl Features<'_> {
         }
     }
 
-    /// All values as floats. If they are bytes, `memory` holds the floats.
+    /// Returns the features as floats. Bytes are converted into `buffer`.
     pub fn floats<'b>(&'b self, buffer: &'b mut Vec<f32>) -> ArrayView2<'b, f32> {
         match self {
             Self::Floats(values) => values.reborrow(),
@@ -71,10 +71,10 @@ impl Features<'_> {
         }
     }
 
-    /// Writes the features of one example as floats into these rows, one after the other.
+    /// Writes the features of one example as floats, filling each slice of `rows` in turn.
     ///
     /// # Panics
-    /// If there is no such example.
+    /// If `example` is out of range.
     pub fn write<'b>(&self, example: usize, rows: impl IntoIterator<Item = &'b mut [f32]>) {
         match self {
             Self::Floats(values) => write(values.row(example), rows, <[f32]>::copy_from_slice),
@@ -100,8 +100,9 @@ fn write<'b, T: MatrixElement>(
     }
 }
 
-/// Writes byte / 255 for each byte, to the bit, with two products and a sum. `INV_255_HIGH` times a byte is exact.
-/// The rounding of what `INV_255_LOW` adds to it matters for none of the 256 bytes.
+/// Converts each byte to `byte / 255`, using two multiplications and an addition. The result is bitwise
+/// identical to a division: the product with `INV_255_HIGH` is exact, and the rounding of the product with
+/// `INV_255_LOW` affects none of the 256 possible results.
 #[multiversion(targets("x86_64+avx2"))]
 pub fn normalize_pixels(bytes: &[u8], values: &mut [f32]) {
     for (value, &byte) in values.iter_mut().zip(bytes) {
@@ -110,9 +111,9 @@ pub fn normalize_pixels(bytes: &[u8], values: &mut [f32]) {
     }
 }
 
-/// The first 16 binary digits of 1 / 255, at most.
+/// 1 / 255 truncated to 16 binary places.
 const INV_255_HIGH: f32 = 257.0 / 65_536.0;
-/// The rest of 1 / 255.
+/// The difference between 1 / 255 and `INV_255_HIGH`.
 const INV_255_LOW: f32 = (1.0 / 255.0 - INV_255_HIGH as f64) as f32;
 
 #[cfg(test)]

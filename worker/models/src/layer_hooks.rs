@@ -1,61 +1,71 @@
-//! Defines how a model asks for values and hands out its gradient layer by layer.
+//! Defines how a model requests parameters and emits its gradient, layer by layer.
+//!
+//! `LayerHooks` lets the caller overlap communication with computation. The forward pass requests parameters
+//! from the front of the flat buffer to the back, and the backward pass finalizes the gradient from the back
+//! to the front. `FlatBuffers` implements the hooks for callers that need no overlap, and `ComputeProgress`
+//! tracks the fraction of the computation that is complete.
 
 use std::ops::Range;
 
 use windlass_common::codec::factors::FactoredGradient;
 
-/// The consumer of a gradient. It gives values as the forward pass comes to them, and takes the gradient as
-/// the backward pass computes it. Front layers lie at the front of the flat buffers.
+/// Callbacks that supply parameters as the forward pass needs them, and consume the gradient as the backward
+/// pass computes it. The first layers are at the front of the flat buffers.
 ///
-/// `done` is the share of the gradient's multiplications that have been made, from 0 to 1. By convention the
-/// forward pass is a third of them, and a layer has the same share of either pass.
+/// `done` is the fraction of the gradient computation's multiplications that are complete, from 0 to 1. By
+/// convention, the forward pass counts as one third of the total, and each layer accounts for the same
+/// fraction of both passes.
 pub trait LayerHooks {
-    /// Number of the model's values.
+    /// The number of parameters in the model.
     fn total(&self) -> usize;
 
-    /// The values in `range`, which the model reads next. `None` if they will not come: then the gradient is
-    /// given up.
+    /// Returns the parameters in `range`, which the model reads next. Returns `None` if they will not arrive,
+    /// in which case the model abandons the gradient.
     fn values(&mut self, range: Range<usize>, done: f64) -> Option<&[f32]>;
 
-    /// Called when the last forward pass is over, with the mean loss over the batch. `None` if the gradient
-    /// is of no use any more.
+    /// Receives the mean loss over the batch, after the last forward pass. Returns `None` if the gradient is
+    /// no longer needed.
     fn loss(&mut self, loss: f32, done: f64) -> Option<()>;
 
-    /// The values that were asked for last, and memory for the gradient of those in `range`. The model writes
-    /// the gradient there, and then calls [`made`](Self::made). The content of the memory has no meaning,
-    /// unless the batch is cut into parts whose gradients are added up. Then it is what was written there for
-    /// the part before, if there was one.
+    /// Returns the most recently requested parameters, and a buffer for the gradient of the parameters in
+    /// `range`. The model writes the gradient to the buffer and then calls [`made`](Self::made).
+    ///
+    /// The buffer's initial contents are unspecified unless `is_cut` is true, which means that the gradients
+    /// of several micro-batches are accumulated. The buffer then retains its contents from the previous
+    /// micro-batch, if there was one.
     fn room(&mut self, range: Range<usize>, is_cut: bool) -> (&[f32], &mut [f32]);
 
-    /// Called when the gradient is final from here to where it was before, at first its end. This is the
-    /// range for which there was room last.
+    /// Marks the gradient as final from offset `from` up to the part that was already final, or up to the end
+    /// on the first call. This is the range of the most recent call to `room`.
     fn made(&mut self, from: usize, done: f64);
 
-    /// Whether the gradient of the weight in `range` is wanted as its factors ([`product`](Self::product)),
-    /// and not as values. Each sum has this many terms, and each row this many columns.
+    /// Whether the gradient of the weight in `range` should be passed as factors to
+    /// [`product`](Self::product), instead of as a dense matrix. Each gradient element is a sum of `terms`
+    /// products, and each row has `columns` elements.
     fn takes_product(&self, _range: Range<usize>, _terms: usize, _columns: usize) -> bool {
         false
     }
 
-    /// Takes the gradient of the weight in `range` as a product of factors, in place of `room` and
-    /// [`made`](Self::made). The range ends where the gradient was final from before. Called only if
-    /// [`takes_product`](Self::takes_product) says so.
+    /// Receives the gradient of the weight in `range` as a product of two factors, in place of calls to
+    /// `room` and [`made`](Self::made). The range ends where the already final part of the gradient begins.
+    /// Called only if [`takes_product`](Self::takes_product) returns true.
     fn product(&mut self, _range: Range<usize>, _product: &FactoredGradient<'_>, _done: f64) {
         unreachable!("products are not wanted")
     }
 }
 
-/// All values, and memory for the whole gradient, for a caller that wants it when it is complete.
+/// Hooks backed by complete parameter and gradient buffers, for callers that need only the finished gradient.
 #[derive(Debug)]
 pub struct FlatBuffers<'a> {
     values: &'a [f32],
     gradient: &'a mut [f32],
-    /// The values that were asked for last.
+    /// The range of the most recently requested parameters.
     last_requested: Range<usize>,
 }
 
 impl<'a> FlatBuffers<'a> {
-    /// Takes the values of all variables, end to end, and memory for as many if a gradient is computed.
+    /// Wraps the concatenated parameters of all variables and a gradient buffer. The buffer must have the
+    /// same length if a gradient is computed.
     pub fn new(values: &'a [f32], gradient: &'a mut [f32]) -> Self {
         Self { values, gradient, last_requested: 0..0 }
     }
@@ -82,7 +92,7 @@ impl LayerHooks for FlatBuffers<'_> {
     fn made(&mut self, _: usize, _: f64) {}
 }
 
-/// Counts multiplications, to tell the share that is done.
+/// Tracks the completed fraction of a gradient computation by counting multiplications.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ComputeProgress {
     done: u64,
@@ -90,13 +100,15 @@ pub(super) struct ComputeProgress {
 }
 
 impl ComputeProgress {
-    /// `forward` is the number of multiplications of the forward pass for one example.
+    /// Starts tracking a batch. `forward` is the number of multiplications in the forward pass for one
+    /// example.
     pub(super) fn new(forward: u64, examples: usize) -> Self {
         Self { done: 0, total: 3 * forward * examples as u64 }
     }
 
-    /// Notes that examples have passed through a layer, which takes this many multiplications for each. That
-    /// is a forward pass, or half of a backward pass: the gradient of the parameters, or that of the input.
+    /// Records that a layer has processed `examples` examples at `multiplications` each. This covers the
+    /// layer's forward pass, or half of its backward pass: either the parameter gradient or the input
+    /// gradient.
     pub(super) fn add(&mut self, multiplications: u64, examples: usize) {
         self.done += multiplications * examples as u64;
     }
@@ -115,18 +127,19 @@ mod tests {
     use crate::cnn::CnnSizes;
     use crate::{Batch, Cnn, Mlp, Model, oracle};
 
-    /// Shows no value before it is asked for, and records what the model asks for and hands out.
+    /// Hooks that expose only the requested parameters, and record the model's requests and emitted
+    /// gradients.
     struct RecordingHooks {
         parameters: Vec<f32>,
         visible: Vec<f32>,
         requested: Vec<Range<usize>>,
         losses: Vec<f32>,
-        /// Memory for what is made next. If a batch is cut, it is the same for each part.
+        /// The buffer for the next part of the gradient. All micro-batches of a batch share it.
         buffer: Vec<f32>,
         buffer_range: Range<usize>,
         emitted: Vec<(Range<usize>, Vec<f32>)>,
         fractions: Vec<f64>,
-        /// The number of times that values are given.
+        /// The number of calls to `values` or `loss` that succeed before the hooks return `None`.
         calls_left: usize,
     }
 
@@ -196,7 +209,8 @@ mod tests {
         values.iter().map(|value| value.to_bits()).collect()
     }
 
-    /// Checks a model whose layers begin at these places; the last place is the end.
+    /// Checks how a model calls its hooks. `layers` holds the start offset of each layer, followed by the end
+    /// of the last.
     fn check(model: &mut dyn Model, examples: usize, layers: &[usize]) {
         let values = oracle::parameters(model, 3);
         let (features, labels) = oracle::examples(model.input(), examples);
@@ -229,7 +243,7 @@ mod tests {
         );
         assert_eq!(hooks.fractions.last(), Some(&1.0));
 
-        // A model that is given up at any place is as it was.
+        // Abandoning a gradient at any point must not affect later results.
         for times in 0..hooks.requested.len() + 1 {
             let mut aborting = RecordingHooks::new(&values, times);
             assert_eq!(model.gradient_with(&mut aborting, batch), None, "{times}");
@@ -275,7 +289,7 @@ mod tests {
         }
     }
 
-    /// Takes the gradients of weights as products, writes and reads them, and lays out the gradient.
+    /// Hooks that accept factored weight gradients, encode and decode them, and assemble the dense gradient.
     struct FactorHooks<'a> {
         buffers: FlatBuffers<'a>,
         final_from: usize,
@@ -319,8 +333,8 @@ mod tests {
 
     #[test]
     fn factored_gradients_are_bitwise_identical() {
-        // Features that are mostly 0 and not; layers in tiles, and others, whose gradients a library
-        // computes; batches of several groups of 64, and one that is cut.
+        // The cases cover sparse and dense features, tiled layers and layers that use `ndarray`, batches of
+        // several groups of 64 examples, and a batch that is split into micro-batches.
         for (sizes, one_in, examples, products) in [
             (&[60, 50, 40, 3][..], 4, 9, 2),
             (&[60, 50, 40, 3], 1, 9, 2),
@@ -356,7 +370,7 @@ mod tests {
         assert!(gradient == expected, "{model:?}, {examples} examples");
     }
 
-    /// A model that does not know its layers.
+    /// A model that uses the default `gradient_with` instead of working layer by layer.
     #[derive(Debug)]
     struct Unlayered(Mlp);
 
@@ -391,7 +405,8 @@ mod tests {
         let (features, labels) = oracle::examples(model.input(), 5);
         let mut hooks = RecordingHooks::new(&values, usize::MAX);
         model.gradient_with(&mut hooks, Batch::new(&features, &labels)).unwrap();
-        // Both layers forward, the loss, the parameters of the second, its input, the first.
+        // The calls are for the forward passes of both layers, the loss, the second layer's parameter
+        // gradient, its input gradient, and the first layer's gradient.
         let sixths = [0.0, 1.0, 2.0, 3.0, 3.0, 6.0].map(|sixths| sixths / 6.0);
         assert_eq!(hooks.fractions, sixths);
     }

@@ -1,8 +1,13 @@
-//! Computes the loss and the gradient of the built-in models over flat buffers of parameters.
+//! Computes the loss and gradient of the built-in models over flat parameter buffers.
 //!
-//! A model keeps its scratch buffers, so that nothing is allocated per step once it is warm. The exception is
-//! the packing buffer of products that a library computes, which it does not let a caller keep. A model holds
-//! no parameters: they come with every call, because they belong to the parameter servers.
+//! `Model` is the interface that the training loop uses. `Mlp` and `Cnn` implement it, covering the 2NN and
+//! CNN of McMahan et al. 2017, and `Threaded` splits a `Batch` across several threads. `LayerHooks` supplies
+//! parameters and consumes gradients layer by layer. `MatrixFactorization` operates on embedding rows and has
+//! its own interface.
+//!
+//! A model holds no parameters. They belong to the parameter servers and are passed to every call. A `Model`
+//! reuses its scratch buffers, so it allocates nothing per step after warm-up. The exception is the packing
+//! buffer of the matrix product in `ndarray`, which callers cannot reuse.
 
 mod cnn;
 mod convolution;
@@ -45,33 +50,36 @@ pub use self::{
     normalize_pixels as scale,
 };
 
-/// What a training loop needs of a model.
+/// The interface between a model and the training loop.
 pub trait Model: Send + fmt::Debug {
     /// The variables, in the order in which the flat buffers hold them.
     fn variables(&self) -> Vec<Variable>;
 
-    /// The shape of the examples that it takes.
+    /// The shape of the model's input examples.
     fn input(&self) -> InputShape;
 
-    /// Mean cross-entropy over the batch, and its gradient.
+    /// Computes the gradient of the mean cross-entropy over the batch, and returns that loss.
     ///
-    /// `parameters` and `gradient` hold all variables end to end. `gradient` is overwritten. If the values
-    /// have diverged, the loss is infinite or not a number, and so are parts of the gradient. Only weights
-    /// that are multiplied by 0 for every example do not show it.
+    /// `parameters` and `gradient` hold all variables, concatenated. `gradient` is overwritten. If the
+    /// parameters have diverged, the loss and parts of the gradient are infinite or NaN. Divergence can go
+    /// unnoticed only in weights that are multiplied by 0 for every example.
     ///
     /// # Panics
-    /// If the batch is empty, a length does not fit the model, or a label is not below the number of classes.
+    /// If the batch is empty, a length does not match the model, or a label is not below the number of
+    /// classes.
     fn gradient(&mut self, parameters: &[f32], batch: Batch<'_>, gradient: &mut [f32]) -> f32;
 
-    /// The same gradient with the same bits, layer by layer. The forward pass asks for the values of a layer
-    /// when it comes to it, and the backward pass says which part of the gradient is final as it goes on.
-    /// `None` if values did not come and the gradient was given up.
+    /// Computes the gradient layer by layer, with a result that is bitwise identical to that of `gradient`.
     ///
-    /// A model that does not know its layers asks for everything first and says that everything is final
-    /// last.
+    /// The forward pass requests each layer's parameters when it reaches the layer, and the backward pass
+    /// reports each part of the gradient when it is final. Returns the loss, or `None` if the hooks abandoned
+    /// the gradient, for example because parameters did not arrive.
+    ///
+    /// The default implementation requests all parameters at the start and reports the whole gradient at the
+    /// end.
     ///
     /// # Panics
-    /// As [`gradient`](Self::gradient).
+    /// Under the same conditions as [`gradient`](Self::gradient).
     fn gradient_with(&mut self, hooks: &mut dyn LayerHooks, batch: Batch<'_>) -> Option<f32> {
         let total = hooks.total();
         hooks.values(0..total, 0.0)?;
@@ -82,13 +90,14 @@ pub trait Model: Send + fmt::Debug {
         Some(loss)
     }
 
-    /// Makes a step of plain gradient descent, `parameters -= rate gradient`. Returns the loss before it.
+    /// Takes one plain SGD step, `parameters -= learning_rate * gradient`, and returns the loss before the
+    /// step.
     ///
-    /// `room` is memory for a gradient. A model may do without it, and subtract the gradient while its
-    /// products are computed. That rounds differently.
+    /// `buffer` is scratch space for the gradient. A model may ignore it and fuse the update into its matrix
+    /// products, which rounds differently.
     ///
     /// # Panics
-    /// As [`gradient`](Self::gradient).
+    /// Under the same conditions as [`gradient`](Self::gradient).
     fn descend(
         &mut self,
         parameters: &mut [f32],
@@ -99,18 +108,19 @@ pub trait Model: Send + fmt::Debug {
         descend(self, parameters, batch, learning_rate, buffer)
     }
 
-    /// Sum of the losses and number of correct predictions over the batch, of any size; 0 for an empty one.
+    /// Evaluates a batch of any size, and returns the summed loss and the number of correct predictions. Both
+    /// are 0 for an empty batch.
     ///
     /// # Panics
-    /// If a length does not fit the model, or a label is not below the number of classes.
+    /// If a length does not match the model, or a label is not below the number of classes.
     fn score(&mut self, parameters: &[f32], batch: Batch<'_>) -> EvalMetrics;
 
-    /// Appends the probability of each class for each example, whose labels do not matter.
+    /// Appends the class probabilities of each example to `probabilities`. The batch's labels are ignored.
     ///
-    /// A model that does not say them itself is asked for the loss of each class.
+    /// The default implementation derives the probabilities by evaluating the loss once for each class.
     ///
     /// # Panics
-    /// As [`score`](Self::score).
+    /// Under the same conditions as [`score`](Self::score).
     fn probabilities(&mut self, parameters: &[f32], batch: Batch<'_>, probabilities: &mut Vec<f32>) {
         let mut floats = Vec::new();
         for row in batch.features.floats(&mut floats).rows() {
@@ -123,7 +133,7 @@ pub trait Model: Send + fmt::Debug {
     }
 }
 
-/// Makes a step of [`Model::descend`] with the whole gradient.
+/// Implements [`Model::descend`] by computing the full gradient and then subtracting it.
 fn descend<M: Model + ?Sized>(
     model: &mut M,
     parameters: &mut [f32],
@@ -140,7 +150,7 @@ fn descend<M: Model + ?Sized>(
 /// The shape of an example.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct InputShape {
-    /// Number of values, flat; images row by row.
+    /// Number of features per example. Images are flattened row by row.
     pub features: usize,
     /// Number of classes. Labels are 0 to classes - 1.
     pub classes: usize,
@@ -156,7 +166,7 @@ pub struct Batch<'a> {
 }
 
 impl<'a> Batch<'a> {
-    /// Makes a batch of examples that lie end to end in `features`, one for each label.
+    /// Creates a batch from row-major `features`, with one row for each label.
     ///
     /// # Panics
     /// If `features` does not divide evenly among the labels.
@@ -164,10 +174,10 @@ impl<'a> Batch<'a> {
         Self { features: Features::Floats(rows(features, labels.len())), labels }
     }
 
-    /// The same for pixels. A byte stands for value / 255.
+    /// Creates a batch from row-major 8-bit pixels, which are divided by 255 when they are read.
     ///
     /// # Panics
-    /// As [`new`](Self::new).
+    /// Under the same conditions as [`new`](Self::new).
     pub fn of_bytes(features: &'a [u8], labels: &'a [u32]) -> Self {
         Self { features: Features::Bytes(rows(features, labels.len())), labels }
     }
@@ -177,18 +187,18 @@ impl<'a> Batch<'a> {
         self.labels.len()
     }
 
-    /// Whether it has no examples.
+    /// Whether the batch has no examples.
     pub fn is_empty(&self) -> bool {
         self.labels.is_empty()
     }
 
-    /// The examples with these numbers.
+    /// Returns the examples in `range` as a batch.
     #[must_use]
     pub fn part(&self, range: Range<usize>) -> Self {
         Self { features: self.features.part(range.clone()), labels: &self.labels[range] }
     }
 
-    /// Consecutive parts of at most `size` examples.
+    /// Splits the batch into consecutive batches of at most `size` examples.
     fn chunks(self, size: usize) -> impl Iterator<Item = Batch<'a>> {
         MicroBatch::split(self, size).map(move |part| part.select(self))
     }
@@ -209,16 +219,16 @@ fn rows<T>(values: &[T], rows: usize) -> ArrayView2<'_, T> {
     ArrayView2::from_shape((rows, width), values).expect("every example has the same features")
 }
 
-/// A part of a batch that is computed by itself, since the whole would need too much memory.
+/// A part of a batch that is processed separately, because the whole batch would need too much memory.
 #[derive(Clone, Debug)]
 struct MicroBatch {
     examples: Range<usize>,
-    /// Whether the gradient is final after this part.
+    /// Whether this is the last micro-batch, after which the gradient is final.
     is_last: bool,
 }
 
 impl MicroBatch {
-    /// Consecutive parts of at most `size` examples.
+    /// Splits a batch into consecutive micro-batches of at most `size` examples.
     fn split(batch: Batch<'_>, size: usize) -> impl Iterator<Item = Self> {
         let all = batch.len();
         (0..all).step_by(size).map(move |start| {
@@ -231,35 +241,35 @@ impl MicroBatch {
         batch.part(self.examples.clone())
     }
 
-    /// Whether the batch has other parts.
+    /// Whether the batch has more than one micro-batch.
     fn is_partial(&self) -> bool {
         self.examples.start > 0 || !self.is_last
     }
 
-    /// Whether the part's gradient replaces the content of the buffer, or is added to it.
+    /// Whether this micro-batch's gradient overwrites the gradient buffer or is added to it.
     fn accumulate(&self) -> Accumulate {
         if self.examples.start == 0 { Accumulate::Replace } else { Accumulate::Add }
     }
 }
 
-/// How well a model does on some examples.
+/// A model's summed loss and number of correct predictions on a set of examples.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct EvalMetrics {
     /// Sum of the examples' cross-entropies, in nats.
     pub loss_sum: f64,
-    /// Examples whose own label had the largest output (the first of equal ones).
+    /// Number of examples whose label had the largest output. Ties go to the first class.
     pub correct: u64,
-    /// Examples scored.
+    /// Number of examples evaluated.
     pub examples: u64,
 }
 
 impl EvalMetrics {
-    /// Mean cross-entropy; not a number for no examples.
+    /// The mean cross-entropy, or NaN if there are no examples.
     pub fn loss(&self) -> f64 {
         self.loss_sum / self.examples as f64
     }
 
-    /// Share of correct predictions, 0 to 1; not a number for no examples.
+    /// The fraction of correct predictions, from 0 to 1, or NaN if there are no examples.
     pub fn accuracy(&self) -> f64 {
         self.correct as f64 / self.examples as f64
     }

@@ -1,11 +1,11 @@
-//! Turns a model's outputs into cross-entropies, their gradients and counts of correct predictions.
+//! Computes the cross-entropy loss, its gradient and the number of correct predictions from a model's logits.
 
 use super::EvalMetrics;
 
-/// Replaces each row of `logits` ([examples, classes]) by the gradient of its cross-entropy times `scale`,
-/// and returns the sum of the cross-entropies.
+/// Replaces each row of `logits`, of shape `[examples, classes]`, with the gradient of its cross-entropy
+/// times `scale`. Returns the sum of the cross-entropies.
 ///
-/// `libm` is used because it gives the same bits on every machine.
+/// `libm` is used because its results are bitwise identical on every machine.
 pub(super) fn cross_entropy_gradient(logits: &mut [f32], labels: &[u32], classes: usize, scale: f32) -> f64 {
     let mut sum = 0.0;
     for (row, &label) in logits.chunks_exact_mut(classes).zip(labels) {
@@ -20,7 +20,7 @@ pub(super) fn cross_entropy_gradient(logits: &mut [f32], labels: &[u32], classes
     sum
 }
 
-/// Scores each row of `logits` ([examples, classes]), and overwrites it.
+/// Computes the evaluation metrics for `logits`, of shape `[examples, classes]`. The logits are overwritten.
 pub(super) fn evaluate(logits: &mut [f32], labels: &[u32], classes: usize) -> EvalMetrics {
     let mut score = EvalMetrics::default();
     for (row, &label) in logits.chunks_exact_mut(classes).zip(labels) {
@@ -41,10 +41,11 @@ pub(super) fn probabilities(logits: &mut [f32], classes: usize, output: &mut Vec
     }
 }
 
-/// Cross-entropy of one row of outputs. The row becomes exp(output - largest), whose sum is returned, too.
+/// Returns the cross-entropy of one row of logits and the softmax denominator. Each logit is replaced with
+/// `exp(logit - largest)`, and the denominator is their sum.
 ///
-/// Subtracting the largest output changes no probability, and keeps exp from overflowing. If an output is
-/// infinite or not a number, the loss is not a number: `max` skips such an output, but the sum does not.
+/// Subtracting the largest logit prevents overflow in `exp` without changing the probabilities. If a logit is
+/// NaN or positive infinity, the loss is NaN: `max` skips NaN, but the sum propagates it.
 fn cross_entropy(row: &mut [f32], label: usize) -> (f32, f32) {
     let largest = row.iter().copied().fold(f32::NEG_INFINITY, f32::max);
     let label_logit = row[label] - largest;
@@ -56,7 +57,7 @@ fn cross_entropy(row: &mut [f32], label: usize) -> (f32, f32) {
     (libm::logf(total) - label_logit, total)
 }
 
-/// Whether the row is largest at `label`, and nowhere before it. Never true if an output is not a number.
+/// Whether `label` is the index of the row's first maximum. Always false if a logit is NaN.
 fn is_argmax(row: &[f32], label: usize) -> bool {
     let label_logit = row[label];
     row[..label].iter().all(|&other| label_logit > other)
@@ -97,7 +98,8 @@ mod tests {
                 logits[index] = bad;
                 let mut copy = logits;
                 let loss = cross_entropy_gradient(&mut logits, &[1], 3, 1.0);
-                // A single output of minus infinity is a probability of 0, which is a fair answer elsewhere.
+                // A single logit of negative infinity means a probability of 0, which is valid for any class
+                // but the label.
                 let is_valid = bad == f32::NEG_INFINITY && index != 1;
                 assert_eq!(loss.is_finite(), is_valid, "{bad} at {index}");
                 assert_eq!(evaluate(&mut copy, &[1], 3).loss_sum.is_finite(), is_valid);

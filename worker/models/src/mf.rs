@@ -1,4 +1,9 @@
-//! Computes the scores and gradients of matrix factorization with biases (Koren, Bell and Volinsky 2009, equation 5).
+//! Computes the scores and gradients of matrix factorization with biases (Koren, Bell and Volinsky 2009,
+//! equation 5).
+//!
+//! `MatrixFactorization` describes two embedding tables, one for users and one for items. The caller looks up
+//! the rows for a batch of ratings, and `MfGradients` holds one user gradient and one item gradient per
+//! rating.
 
 use windlass_common::embedding::{DIM_MAX, RowOptimizer, TableSpec};
 use windlass_common::ids::TableId;
@@ -6,7 +11,8 @@ use windlass_common::layout::{Initializer, Variable};
 use windlass_common::optimizer::Optimizer;
 use windlass_common::plan::{Model, Plan};
 
-/// Initial rows must be small, because a user with few ratings keeps most of that noise.
+/// The range of the random initial row elements. It must be small, because a user with few ratings retains
+/// most of that noise.
 const INIT_RANGE: f64 = 0.05;
 
 /// The model `mf:FACTORS`. The row of a user or an item holds its factors, followed by its bias. The global bias is the
@@ -29,7 +35,7 @@ pub struct MfGradients {
     pub bias: f32,
     /// The gradient of each rating's user row. It is not divided by the batch size, since few ratings share a row.
     pub users: Vec<f32>,
-    /// The same for its item row.
+    /// The gradient of each rating's item row, which is also not divided by the batch size.
     pub items: Vec<f32>,
 }
 
@@ -58,10 +64,10 @@ impl MatrixFactorization {
         name == "mf" || name.starts_with("mf:")
     }
 
-    /// The model of this name. The optimizer's weight decay becomes the penalty.
+    /// Creates the model from a name such as `mf:20`. The optimizer's weight decay becomes the L2 penalty.
     ///
     /// # Errors
-    /// If the name is invalid, or rows do not support the optimizer.
+    /// If the name is invalid, or embedding tables do not support the optimizer.
     pub fn new(name: &str, mut optimizer: Optimizer) -> Result<Self, MfError> {
         let factors = (name.strip_prefix("mf:").and_then(|factors| factors.parse().ok()))
             .filter(|factors| (1..DIM_MAX).contains(factors) && name == format!("mf:{factors}"))

@@ -1,4 +1,9 @@
-//! Computes fully connected networks with ReLU between the layers: softmax regression, 2NN and the like.
+//! Implements fully connected networks with ReLU between the layers, such as softmax regression and the 2NN
+//! of McMahan et al. 2017.
+//!
+//! `Mlp` is a sequence of `Dense` layers and their scratch buffers. For each micro-batch, a layer's
+//! `InputCache` decides whether the input is sparse enough to skip its zeros. The backward pass reuses that
+//! decision and the sparsity pattern.
 
 use std::fmt;
 
@@ -12,37 +17,38 @@ use super::{
     Batch, EvalMetrics, Features, FlatBuffers, InputShape, LayerHooks, MicroBatch, Model, descend, loss,
 };
 
-/// Most examples that are computed at a time. Larger batches are cut, so that the activations stay small and
-/// in the cache: 60,000 examples of 2NN at once would need 200 MB. The cut is part of the arithmetic's
-/// definition.
+/// The maximum number of examples processed at once. Larger batches are split so that the activations stay
+/// small and in the cache: 60,000 examples at once would need 200 MB for 2NN. The split determines the order
+/// of summation, so changing this size changes the rounding of results.
 const MICRO_BATCH_SIZE: usize = 512;
-/// Fewest outputs of a layer for which it pays to look for zeros in its input.
+/// The minimum number of layer outputs at which scanning the layer's input for zeros pays off.
 const SPARSE_OUTPUTS_MIN: usize = 32;
 
-/// Fully connected layers with ReLU between them, and softmax with cross-entropy behind the last one.
+/// A multilayer perceptron: fully connected layers with ReLU between them, followed by a softmax
+/// cross-entropy loss.
 pub struct Mlp {
     layers: Vec<Dense>,
     input: InputShape,
-    /// The input of each layer.
+    /// The preprocessed input of each layer.
     input_caches: Vec<InputCache>,
-    /// Outputs of each layer for the current examples, [examples, outputs]. In the backward pass their
-    /// gradients replace them.
+    /// The outputs of each layer for the current micro-batch, with shape `[examples, outputs]`. The backward
+    /// pass replaces them with their gradients.
     outputs: Vec<AlignedFloats>,
-    /// Memory for the gradient of a layer's outputs while the outputs are still needed.
+    /// Scratch space for the gradient of a layer's outputs while the outputs are still needed.
     delta: AlignedFloats,
-    /// Memory for matrices that are transposed.
+    /// Scratch space for transposing matrices.
     transpose_buffer: AlignedFloats,
-    /// Memory for the sparsity patterns of a gradient's factors.
+    /// Scratch space for the sparsity patterns of a gradient's two factors.
     patterns: [SparsityPattern; 2],
 }
 
-/// The input of a layer for the current examples.
+/// A layer's preprocessed input for the current micro-batch, shared by the forward and backward passes.
 #[derive(Clone, Debug, Default)]
 struct InputCache {
-    /// Whether so many values are 0 that it is faster to leave those out.
+    /// Whether the input has enough zeros that skipping them is faster.
     is_sparse: bool,
     pattern: SparsityPattern,
-    /// All values as floats, if they are needed so and are bytes.
+    /// The input converted to floats, used only if it consists of bytes and is not sparse.
     floats: Vec<f32>,
 }
 
@@ -78,7 +84,7 @@ impl InputCache {
     }
 }
 
-/// The features that go into a layer: the outputs of the one before it, or the examples.
+/// Returns a layer's input: the outputs of the previous layer, or the batch's features for the first layer.
 fn layer_features<'a>(batch: &'a Batch<'_>, outputs: &'a [AlignedFloats], layer: &Dense) -> Features<'a> {
     match outputs.last() {
         None => batch.features.reborrow(),
@@ -93,10 +99,11 @@ impl fmt::Debug for Mlp {
 }
 
 impl Mlp {
-    /// Makes a network with these numbers of features, hidden units and, last, classes.
+    /// Creates a network. `sizes` lists the number of features, the width of each hidden layer, and the
+    /// number of classes.
     ///
     /// # Panics
-    /// With fewer than two sizes.
+    /// If there are fewer than two sizes.
     pub fn new(sizes: &[usize]) -> Self {
         let (Some(&features), Some(&classes), true) = (sizes.first(), sizes.last(), sizes.len() >= 2) else {
             panic!("a network needs features and classes, not the sizes {sizes:?}");
@@ -122,8 +129,8 @@ impl Mlp {
         }
     }
 
-    /// Computes the outputs of all layers for at most `MICRO_BATCH_SIZE` examples. `None` if values do not
-    /// come.
+    /// Runs the forward pass for at most `MICRO_BATCH_SIZE` examples. Returns `None` if the hooks cannot
+    /// supply the parameters.
     fn forward(
         &mut self,
         hooks: &mut dyn LayerHooks,
@@ -145,7 +152,7 @@ impl Mlp {
         Some(())
     }
 
-    /// Computes the gradient of all layers from that of the last layer's output, which `outputs` holds.
+    /// Runs the backward pass. The last entry of `outputs` must hold the gradient of the logits.
     fn backward(
         &mut self,
         hooks: &mut dyn LayerHooks,
@@ -158,7 +165,8 @@ impl Mlp {
             let delta = &from_here[0];
             let features = layer_features(&batch, before, layer);
             let input = cache.prepare_backward(&features);
-            // The gradient of the examples is not needed.
+            // The first layer needs no input gradient, so its parameter gradient counts for both halves of
+            // its backward pass.
             let halves = if i == 0 { 2 } else { 1 };
             let multiplications = halves * layer.multiplications();
             let layer_progress = (&mut *progress, multiplications);
@@ -175,8 +183,8 @@ impl Mlp {
         Some(())
     }
 
-    /// As [`backward`](Self::backward), but adds the gradient to the parameters themselves, for each layer
-    /// once the gradient of its input is known.
+    /// Like [`backward`](Self::backward), but adds the gradient directly to the parameters. Each layer is
+    /// updated only after its input gradient has been computed.
     fn backward_and_update(&mut self, parameters: &mut [f32], batch: Batch<'_>) {
         for (i, (layer, cache)) in self.layers.iter().zip(&mut self.input_caches).enumerate().rev() {
             let (before, from_here) = self.outputs.split_at_mut(i);
@@ -270,14 +278,14 @@ impl Model for Mlp {
         assert!(!batch.is_empty(), "the mean over no examples is not defined");
         assert_eq!(parameters.len(), self.parameter_count(), "flat buffers fit the model");
         if batch.len() > MICRO_BATCH_SIZE {
-            // The gradients of all parts must be taken at the same values.
+            // The gradients of all micro-batches must be computed at the same parameters.
             return descend(self, parameters, batch, learning_rate, buffer);
         }
         let mut progress = self.progress(batch.len());
         let hooks = &mut FlatBuffers::new(parameters, &mut []);
         self.forward(hooks, batch, &mut progress).expect("all values are there");
         let logits = self.outputs.last_mut().expect("a network has at least one layer");
-        // All gradients are multiples of this one, so it takes the rate.
+        // All gradients are linear in the gradient of the logits, so the learning rate is applied there.
         let scale = -learning_rate / batch.len() as f32;
         let loss_sum = loss::cross_entropy_gradient(logits, batch.labels, self.input.classes, scale);
         self.backward_and_update(parameters, batch);

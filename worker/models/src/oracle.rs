@@ -1,4 +1,4 @@
-//! Compares the models with slow, obvious networks in 64-bit arithmetic, in tests only.
+//! Test helpers that compare the models with slow, straightforward reference implementations in `f64`.
 
 use ndarray::Array2;
 use windlass_common::ids::VariableId;
@@ -9,15 +9,15 @@ use windlass_common::rng::{self, Rng, RngPurpose};
 use super::cnn::CnnSizes;
 use super::{Batch, Features, InputShape, Model};
 
-/// Normal deviates that depend on the name alone.
+/// Returns `len` standard normal samples, seeded only by `name`.
 pub(super) fn normal(name: &str, len: usize) -> Vec<f32> {
     let mut values = vec![0.0; len];
     rng::normal(1, RngPurpose::InitialValues(name), 0, 1.0, &mut values);
     values
 }
 
-/// Asserts that values of about 1 are the same but for the rounding of 32-bit sums of up to some thousand
-/// terms.
+/// Asserts that numbers of magnitude about 1 are equal, up to the rounding error of `f32` sums with a few
+/// thousand terms.
 pub(super) fn assert_close(found: &[f32], expected: &[f64], what: &str) {
     assert_eq!(found.len(), expected.len(), "{what}");
     let scale = expected.iter().fold(1.0_f64, |max, x| max.max(x.abs()));
@@ -26,22 +26,22 @@ pub(super) fn assert_close(found: &[f32], expected: &[f64], what: &str) {
     }
 }
 
-/// Initial values, with small random ones instead of zeros so that nothing is symmetric.
+/// Returns the model's initial parameters, with zeros replaced by small random numbers to break symmetry.
 pub(super) fn parameters(model: &dyn Model, seed: u64) -> Vec<f32> {
     let values = Layout::new(model.variables()).unwrap().initial_values(seed);
     let noise = normal("noise", values.len());
     values.iter().zip(noise).map(|(&value, noise)| if value == 0.0 { 0.1 * noise } else { value }).collect()
 }
 
-/// Examples with features in [0, 1), as pixels are.
+/// Generates random examples with features in `[0, 1)`, like normalized pixels.
 pub(super) fn examples(input: InputShape, examples: usize) -> (Vec<f32>, Vec<u32>) {
     sparse_examples(input, examples, 1)
 }
 
-/// One in this many features is not 0: every one, or few.
+/// The feature densities to test: an entry `n` means that one in `n` features is nonzero.
 const NONZERO_ONE_IN: [u64; 2] = [1, 4];
 
-/// As [`examples`]. One in this many features is not 0.
+/// Like [`examples`], but only one in `one_in` features is nonzero on average.
 fn sparse_examples(input: InputShape, examples: usize, one_in: u64) -> (Vec<f32>, Vec<u32>) {
     let mut rng = Rng::new(5, RngPurpose::Delivery);
     let mut feature = || if rng.below(one_in) == 0 { rng.unit() as f32 } else { 0.0 };
@@ -50,11 +50,12 @@ fn sparse_examples(input: InputShape, examples: usize, one_in: u64) -> (Vec<f32>
     (features, labels)
 }
 
-/// Checks loss, score and gradient of a model against the mean loss of a slow network.
+/// Checks a model's loss, evaluation metrics and gradient against the mean loss of a reference
+/// implementation.
 ///
-/// The finite differences are those of the slow network. In 64 bits a step of 1e-6 leaves about 9 digits, and
-/// hardly ever crosses a kink of a ReLU. So only the rounding of the 32-bit model is left between them and
-/// the gradient.
+/// The finite differences use the reference implementation. In `f64`, a step of 1e-6 leaves about 9
+/// significant digits and rarely crosses the kink of a ReLU. Any remaining difference from the gradient is
+/// therefore the rounding error of the `f32` model.
 pub(super) fn check_model(
     model: &mut dyn Model,
     count: usize,
@@ -118,11 +119,11 @@ fn central_difference(values: &mut [f64], index: usize, loss: impl Fn(&[f64]) ->
     (up - down) / (2.0 * STEP)
 }
 
-/// Checks that along the gradient the model's own loss rises as the gradient says.
+/// Checks that a step along the gradient increases the model's own loss by the predicted amount.
 ///
-/// All values move, so the rise is far above the rounding of a 32-bit loss: with a step that should change
-/// the loss by 0.2 %, rounding is 1e-4 of the change. The tolerance is for curvature and for kinks on the
-/// way.
+/// All parameters move, so the increase is far larger than the rounding error of an `f32` loss. For a step
+/// that should change the loss by 0.2%, the rounding error is 1e-4 of the change. The tolerance allows for
+/// curvature and for ReLU kinks along the step.
 fn check_directional_derivative(model: &mut dyn Model, batch: Batch<'_>, gradient: &[f32]) {
     let values = parameters(model, 3);
     let square: f64 = gradient.iter().map(|&g| f64::from(g) * f64::from(g)).sum();
@@ -140,13 +141,14 @@ fn check_directional_derivative(model: &mut dyn Model, batch: Batch<'_>, gradien
     assert!((rise - 1.0).abs() < 0.02, "the loss rises by {rise} times what the gradient says");
 }
 
-/// The features of a batch, with examples and features exchanged in memory.
+/// Returns a transposed copy of a batch's feature matrix.
 pub(super) fn transposed_features(batch: Batch<'_>) -> Array2<f32> {
     let Features::Floats(values) = batch.features else { unreachable!("they are floats") };
     values.t().as_standard_layout().into_owned()
 }
 
-/// Checks that bytes give the same loss, gradient and score as the floats that they stand for, to the bit.
+/// Checks that byte features and their normalized floats give bitwise identical losses, gradients and
+/// evaluation metrics.
 pub(super) fn check_bytes(model: &mut dyn Model, one_in: u64, count: usize) {
     let values = parameters(model, 3);
     let (features, labels) = sparse_examples(model.input(), count, one_in);
@@ -160,8 +162,8 @@ pub(super) fn check_bytes(model: &mut dyn Model, one_in: u64, count: usize) {
     assert_eq!(model.score(&values, batch), model.score(&values, expected));
 }
 
-/// Checks that a step of gradient descent subtracts rate times gradient from every value, whatever has been
-/// computed before.
+/// Checks that an SGD step subtracts the learning rate times the gradient from every parameter, regardless of
+/// earlier calls.
 pub(super) fn check_step(model: &mut dyn Model, one_in: u64, count: usize) {
     let start = parameters(model, 3);
     let (features, labels) = sparse_examples(model.input(), count, one_in);
@@ -179,7 +181,8 @@ pub(super) fn check_step(model: &mut dyn Model, one_in: u64, count: usize) {
     }
 }
 
-/// Checks that a model that has seen other batches gives the same bits as a new one.
+/// Checks that a model that has already processed other batches gives results that are bitwise identical to
+/// those of a new model.
 pub(super) fn check_reuse(new: impl Fn() -> Box<dyn Model>) {
     let mut used = new();
     let values = parameters(&*used, 3);
@@ -195,7 +198,7 @@ pub(super) fn check_reuse(new: impl Fn() -> Box<dyn Model>) {
     assert_eq!(used.score(&values, Batch::new(&[], &[])), super::EvalMetrics::default());
 }
 
-/// Checks that one value that is not a number, anywhere in the parameters or the features, makes the loss so.
+/// Checks that NaN in any variable or in the features makes the loss NaN.
 pub(super) fn check_divergence(model: &mut dyn Model) {
     let input = model.input();
     for one_in in NONZERO_ONE_IN {
@@ -216,7 +219,7 @@ fn check_divergence_on_batch(model: &mut dyn Model, (mut features, labels): (Vec
     }
     features[1] = f32::NAN;
     assert!(model.gradient(&values, Batch::new(&features, &labels), &mut gradient).is_nan());
-    // These sums are beyond the largest number.
+    // These parameters make the sums overflow.
     let huge = vec![3e38; values.len()];
     features[1] = 0.5;
     assert!(!model.gradient(&huge, Batch::new(&features, &labels), &mut gradient).is_finite());

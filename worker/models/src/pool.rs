@@ -2,34 +2,35 @@
 
 use super::dense::relu;
 
-/// The place of the largest of four pixels: 0 and 1 in the upper row, 2 and 3 in the lower.
+/// The position of the maximum in a 2x2 pooling window: 0 and 1 in the upper row, 2 and 3 in the lower row.
 pub(super) type ArgMax = u32;
 
-/// No pixel: with the bias added none was above zero, so ReLU gave 0, and no gradient goes back.
+/// Marks a window in which no pixel was positive after adding the bias. ReLU returned 0, so no gradient flows
+/// back.
 const NO_ARGMAX: ArgMax = 4;
 
-/// Pooling of square images, channels-last.
+/// A 2x2 max-pooling layer for square, channels-last images.
 #[derive(Clone, Debug)]
 pub(super) struct MaxPool {
-    /// Height and width of the result; the images have twice that.
+    /// Height and width of the output. The input is twice as high and wide.
     pub(super) side: usize,
     pub(super) channels: usize,
-    /// Pixels per row of the images.
+    /// The row stride of the input, in pixels.
     pub(super) pitch: usize,
-    /// Pixels per row of the result.
+    /// The row stride of the output, in pixels.
     pub(super) pooled_pitch: usize,
 }
 
 impl MaxPool {
-    /// Number of values of the result, without those that its pitch leaves unused.
+    /// The number of output elements, excluding the padding between rows.
     pub(super) fn output_len(&self) -> usize {
         self.side * self.side * self.channels
     }
 
-    /// Writes pooled = max(largest of four + bias, 0), and which pixel was the largest.
+    /// Writes `relu(window maximum + bias)` to `pooled`, and the position of each maximum to `argmax`.
     ///
-    /// Bias and ReLU come after the pooling, on a quarter of the values. Both keep the order, so the result
-    /// is the same, to the bit.
+    /// The bias and ReLU are applied after pooling, where there are only a quarter as many elements. Both are
+    /// monotonic, so the result is bitwise identical to applying them first.
     pub(super) fn forward(&self, image: &[f32], bias: &[f32], pooled: &mut [f32], argmax: &mut [ArgMax]) {
         let channels = self.channels;
         let row = self.pitch * channels;
@@ -47,8 +48,8 @@ impl MaxPool {
         }
     }
 
-    /// Writes the gradient of every pixel of the image, and adds that of the bias, from the gradient of the
-    /// result.
+    /// Backpropagates `pooled_delta`: writes the gradient of every input pixel to `delta`, and adds the bias
+    /// gradient to `bias_gradient`.
     pub(super) fn backward(
         &self,
         pooled_delta: &[f32],
@@ -73,8 +74,8 @@ impl MaxPool {
     }
 }
 
-/// The first of equal pixels wins. One that is not a number wins against all, so that no divergence is
-/// hidden.
+/// Pools one 2x2 window in every channel. Ties go to the first pixel. NaN counts as the maximum, so that
+/// divergence is not hidden.
 fn pool_window(
     a: &[f32],
     b: &[f32],

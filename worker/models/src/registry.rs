@@ -1,13 +1,13 @@
-//! Makes a built-in model by its name.
+//! Creates built-in models by name.
 
 use super::{Cnn, Mlp, Model};
 
-/// Most values of one built-in model (16 GiB as f32).
+/// The maximum number of parameters in a built-in model (16 GiB as `f32`).
 const PARAMETERS_MAX: usize = 1 << 32;
-/// Most layers of one built-in model.
+/// The maximum number of layers in a built-in model.
 const LAYERS_MAX: usize = 64;
 
-/// Why there is no model of a name.
+/// An error from creating a built-in model.
 #[derive(Debug, thiserror::Error)]
 #[allow(missing_docs)]
 pub enum ModelError {
@@ -30,11 +30,12 @@ pub enum ModelError {
     Threads { threads: usize, source: rayon::ThreadPoolBuildError },
 }
 
-/// The model of this name: `softmax` (784-10), `2nn` (784-200-200-10), `cnn` (McMahan et al. 2017), or
-/// `mlp:IN-HIDDEN-...-OUT` with sizes of your own, for example `mlp:784-300-100-10`.
+/// Creates a built-in model: `softmax` (784-10), `2nn` (784-200-200-10), `cnn` (McMahan et al. 2017), or
+/// `mlp:IN-HIDDEN-...-OUT` with custom layer sizes, such as `mlp:784-300-100-10`.
 ///
 /// # Errors
-/// Says what is wrong with the name and what would be right.
+/// If the name is unknown, or its layer sizes are invalid or exceed the limits. The message describes what is
+/// accepted.
 pub fn by_name(name: &str) -> Result<Box<dyn Model>, ModelError> {
     match name {
         "softmax" => Ok(Box::new(Mlp::new(&[784, 10]))),

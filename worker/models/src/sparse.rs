@@ -1,6 +1,8 @@
-//! Multiplies by matrices with many zeros, and leaves out their terms.
+//! Multiplies a sparse matrix by a dense matrix, skipping the zero elements.
 //!
-//! Most pixels of a digit are 0, for example. A term is also left out if its other factor is not finite.
+//! Inputs are often sparse. For example, most pixels of a handwritten digit are 0. `SparseLayout` locates the
+//! nonzero elements with bit masks, so the same kernel handles a matrix and its transpose. A zero is skipped
+//! even if the element that it multiplies is infinite or NaN.
 
 use std::ops::Range;
 
@@ -11,13 +13,13 @@ use windlass_common::kernels::sparse::{MatrixElement, MatrixElements, SparseMatr
 
 use super::dense::Accumulate;
 
-/// Terms of each sum that are added before the other sums get theirs. So the other factor's rows stay in the
-/// nearest cache: half of 64 rows of the paper's hidden layers are 26 KB. With AVX2 a product takes 406 us by
-/// that, not 437.
+/// The number of terms added to one output row before the kernel moves to the next row. This keeps the dense
+/// operand's rows in the L1 cache: 64 half rows of a 2NN hidden layer take 26 KB. With AVX2, it reduces the
+/// time of a product from 437 us to 406 us.
 const TERMS_PER_BLOCK: usize = WORD_BITS;
 
-/// Number of result rows from which on it pays to copy the other factor's rows to where cache lines begin. A
-/// vector of AVX-512 fills a line. Shorter ones hardly ever lie in two.
+/// The minimum number of output rows at which copying the dense operand's rows to cache-line-aligned memory
+/// pays off. An AVX-512 vector fills a whole cache line, whereas shorter vectors rarely straddle two lines.
 #[multiversion(targets("x86_64+avx512f"))]
 fn aligned_copy_rows_min() -> usize {
     match_target! {
@@ -26,10 +28,12 @@ fn aligned_copy_rows_min() -> usize {
     }
 }
 
-/// Largest share of values other than 0 with which leaving out the zeros is faster than a library's product.
+/// The largest fraction of nonzero elements at which skipping zeros is faster than the dense product of
+/// `ndarray`.
 pub(super) const DENSITY_MAX: f32 = 0.4;
 
-/// The same beside products in tiles. AVX-512 has so many registers that a row of sums stays in them.
+/// The largest fraction of nonzero elements at which skipping zeros is faster than the tiled kernels. It is
+/// higher with AVX-512, which has enough registers to hold a row of accumulators.
 #[multiversion(targets("x86_64+avx512f+avx2+fma"))]
 pub(super) fn tiled_density_max() -> f32 {
     match_target! {
@@ -38,11 +42,11 @@ pub(super) fn tiled_density_max() -> f32 {
     }
 }
 
-/// Writes the product of `input` with `right`, [columns of input, width], to `results`, [rows of input,
-/// width].
+/// Writes the matrix product of `input` and `right` to `results`. `right` has shape `[input columns, width]`,
+/// and `results` has shape `[input rows, width]`.
 ///
-/// Every sum is one chain of multiply-adds in the order of its terms. So all machines that have them fused
-/// give the same bits.
+/// Each output is a single chain of multiply-adds in term order, so the results are bitwise identical on all
+/// CPUs with fused multiply-add.
 pub(super) fn multiply(input: SparseMatrix<'_>, right: &[f32], width: usize, results: &mut [f32]) {
     let (masks, mask_stride) = input.pattern.by_row();
     let (row_stride, copy_rows_min) = (input.pattern.columns(), aligned_copy_rows_min());
@@ -58,8 +62,8 @@ pub(super) fn multiply(input: SparseMatrix<'_>, right: &[f32], width: usize, res
     dispatch_by_cpu(input.values, layout, right, width, Accumulate::Replace, results);
 }
 
-/// The same for the transpose of `input`: the product of these rows of it with `right`, [rows of input,
-/// width]. It is written or added.
+/// Multiplies the given `rows` of the transpose of `input` by `right`, which has shape `[input rows, width]`.
+/// `accumulate` selects whether the product overwrites `results` or is added to it.
 pub(super) fn multiply_transposed(
     input: SparseMatrix<'_>,
     rows: &Range<usize>,
@@ -81,20 +85,21 @@ pub(super) fn multiply_transposed(
     dispatch_by_cpu(input.values, layout, right, width, accumulate, results);
 }
 
-/// The places of the sparse factor's values, and which of them are not 0.
+/// The memory layout of the sparse operand, with bit masks that mark its nonzero elements.
 #[derive(Clone, Copy, Debug)]
 struct SparseLayout<'a> {
-    /// A bit for each term, 1 if its value is not 0.
+    /// One bit per element, set if the element is nonzero.
     masks: &'a [u64],
-    /// The distance between the words of two rows of results, of which each has `masks_per_row`.
+    /// The distance in `masks` between consecutive output rows. Each row has `masks_per_row` words.
     mask_stride: usize,
     masks_per_row: usize,
-    /// The number of the first value.
+    /// The index of the first element.
     offset: usize,
-    /// The distance between the values of two rows, and between those of two terms.
+    /// The distance in elements between consecutive rows. `term_stride` is the distance between consecutive
+    /// terms of a row.
     row_stride: usize,
     term_stride: usize,
-    /// Number of result rows from which on the other factor's rows are copied.
+    /// The minimum number of output rows at which the dense operand's rows are copied to aligned memory.
     copy_rows_min: usize,
 }
 
@@ -133,7 +138,7 @@ fn dispatch_by_element_type<M: MultiplyAdd>(
     }
 }
 
-/// Cuts the results into blocks of columns whose sums stay in registers.
+/// Computes the product in blocks of columns whose accumulators fit in registers.
 #[inline(always)]
 fn multiply_blocks<M: MultiplyAdd, T: MatrixElement>(
     values: &[T],
@@ -147,7 +152,7 @@ fn multiply_blocks<M: MultiplyAdd, T: MatrixElement>(
     while column < width {
         let (right, results) = (&right[column..], &mut results[column..]);
         column += match width - column {
-            // The two halves of the paper's hidden layers.
+            // Blocks of 104 and 96 columns together cover a 200-unit hidden layer of 2NN.
             104.. => {
                 multiply_block::<M, T, 96, 8, 104, 112>(values, layout, right, width, accumulate, results)
             }
@@ -159,7 +164,7 @@ fn multiply_blocks<M: MultiplyAdd, T: MatrixElement>(
     }
 }
 
-/// Computes all rows of B = W + V columns. Returns their number.
+/// Computes all rows of a block of `B = W + V` columns, and returns `B`.
 #[inline(always)]
 fn multiply_block<
     M: MultiplyAdd,
@@ -181,7 +186,7 @@ fn multiply_block<
     for part in 0..layout.masks_per_row {
         let right =
             right[part * TERMS_PER_BLOCK * width..].chunks(width).map_while(|row| row.first_chunk::<B>());
-        // Rows are found by references: to compute the place of a row for each term takes longer.
+        // Looking rows up in a table of references is faster than computing a row's address for each term.
         let mut rows = [&[0.0; B]; TERMS_PER_BLOCK];
         match &mut memory {
             Some(AlignedRows(memory)) => {
@@ -229,7 +234,8 @@ mod tests {
     use super::*;
     use crate::oracle::{assert_close, normal};
 
-    /// Pixels of which this percentage is not 0, and the values that they stand for.
+    /// Returns a random matrix in which about `percent` percent of the elements are nonzero, both as pixels
+    /// and as normalized floats.
     fn matrix(rows: usize, columns: usize, percent: u64) -> (Vec<u8>, Array2<f32>) {
         let mut rng = Rng::new(9, RngPurpose::Delivery);
         let pixel = |_| if rng.below(100) < percent { 1 + rng.below(255) as u8 } else { 0 };
@@ -245,7 +251,7 @@ mod tests {
         pattern
     }
 
-    /// The sums of a product in 64-bit arithmetic.
+    /// Computes a matrix product in `f64`, with `start` added to each element.
     fn reference_product(left: ArrayView2<'_, f32>, right: &[f32], width: usize, start: f64) -> Vec<f64> {
         let of = |row: usize, column: usize| {
             let terms = left.row(row).into_iter().zip(right[column..].iter().step_by(width));

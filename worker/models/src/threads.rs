@@ -1,6 +1,7 @@
-//! Spreads the gradient of one batch over several compute threads.
+//! Splits the gradient computation for one batch across several compute threads.
 //!
-//! The same number of threads gives the same bits.
+//! `Threaded` wraps one model instance per thread and averages their gradients in a fixed order. Results are
+//! therefore bitwise reproducible for a given number of threads.
 
 use std::fmt;
 use std::num::NonZeroUsize;
@@ -11,12 +12,13 @@ use windlass_common::layout::Variable;
 
 use super::{Batch, EvalMetrics, InputShape, Model, ModelError, by_name};
 
-/// Values that one task of the final sum handles: 256 KiB, which stay in the cache of a core.
+/// The number of elements that each task sums in the final reduction. They take 256 KiB, which fits in one
+/// core's cache.
 const SUM_CHUNK_ELEMENTS: usize = 65_536;
 
-/// A model whose batches are cut into a fixed number of parts, each computed by a thread of its own.
+/// A model that splits each batch into a fixed number of parts and processes each part on a separate thread.
 pub struct Threaded {
-    /// One instance per thread, as each needs scratch buffers of its own.
+    /// One model instance per thread, because each thread needs its own scratch buffers.
     models: Vec<Box<dyn Model>>,
     /// Gradients of all parts but the first, which is written straight into the caller's buffer.
     gradients: Vec<Vec<f32>>,
@@ -31,7 +33,8 @@ impl fmt::Debug for Threaded {
     }
 }
 
-/// Makes the model of this name on this many compute threads. With one thread it is the plain model.
+/// Creates the named built-in model with `threads` compute threads. With one thread, the model is returned
+/// without a wrapper.
 ///
 /// # Errors
 /// If there is no such model, or the threads cannot be started.
@@ -48,7 +51,8 @@ pub fn with_threads(name: &str, threads: NonZeroUsize) -> Result<Box<dyn Model>,
 }
 
 impl Threaded {
-    /// Computes each batch on as many threads as there are instances of the model, all of the same kind.
+    /// Creates a threaded model with one thread per entry of `models`, which must all be instances of the
+    /// same model.
     ///
     /// # Errors
     /// If the threads cannot be started.
@@ -82,11 +86,12 @@ impl Model for Threaded {
         self.models[0].input()
     }
 
-    /// The mean over the batch, made of the parts' means: (c_1 g_1 + c_2 g_2 + ...) / (c_1 + c_2 + ...).
-    /// Every value is summed in the order of the parts, whichever thread is done first.
+    /// Averages the parts' mean gradients `g_i`, weighted by their example counts `c_i`:
+    /// `(c_1 g_1 + c_2 g_2 + ...) / (c_1 + c_2 + ...)`. Each element is summed in part order, regardless of
+    /// which thread finishes first.
     fn gradient(&mut self, parameters: &[f32], batch: Batch<'_>, gradient: &mut [f32]) -> f32 {
-        // If the batch is smaller than the number of threads, some are idle: there is no mean over no
-        // examples.
+        // If there are fewer examples than threads, some threads stay idle, because the mean of an empty part
+        // is undefined.
         let parts = batch.len().min(self.models.len()).max(1);
         let Self { models, gradients, losses, pool, .. } = self;
         let losses = &mut losses[..parts];
@@ -138,7 +143,8 @@ impl Model for Threaded {
     }
 }
 
-/// Part number `index` of `parts`, whose sizes differ by at most one, the larger ones first.
+/// Returns the range of examples in part `index` of `parts`. Part sizes differ by at most one, and the larger
+/// parts come first.
 fn part_range(examples: usize, parts: usize, index: usize) -> Range<usize> {
     let (size, larger) = (examples / parts, examples % parts);
     let start = index * size + index.min(larger);
@@ -177,7 +183,8 @@ mod tests {
     fn threaded_gradient_matches_single_threaded() {
         let mut plain = Mlp::new(&[20, 15, 12, 6]);
         let parameters = oracle::parameters(&plain, 1);
-        // More examples than threads, fewer, one, and then more again.
+        // Each model is reused for batches with more and with fewer examples than threads, including a single
+        // example.
         for (threads, sizes) in [(2, [64, 1, 7]), (3, [64, 2, 65]), (5, [3, 1, 11])] {
             let mut threaded = threaded(threads);
             for examples in sizes {

@@ -1,15 +1,17 @@
-//! Multiplies matrices whose rows may overlap, as an image's windows do, in tiles that stay in registers.
+//! Multiplies matrices in tiles that fit in registers. Rows may overlap in memory, as the windows of a
+//! convolution do.
 //!
-//! A library packs both matrices before it multiplies them. The windows of a convolution overlap, so packing
-//! writes each pixel many times, and does so again for every image. Here nothing is packed: each value of one
-//! matrix is spread over a vector as it is read, and the other matrix is read along its rows.
+//! A general matrix library packs both operands before multiplying them. Convolution windows overlap, so
+//! packing would copy each pixel many times, for every image. These kernels pack nothing: they broadcast each
+//! element of one matrix into a vector, and read the other matrix along its rows. `ReductionLoops` describes
+//! the operands' strides, and `OutputBlock` describes the output.
 //!
-//! A tile of 14 x 32 sums takes 28 of the 32 registers of AVX-512. With 14 positions it is as wide as the
-//! rows of an image of 14 or 28 pixels. A tile of 6 x 16 takes 12 of the 16 registers of AVX2, with two for a
-//! row of the other matrix, so that there is less to read than to multiply.
+//! A tile of 14 x 32 accumulators uses 28 of the 32 AVX-512 registers, and its 14 positions evenly divide
+//! image rows of 14 or 28 pixels. A tile of 6 x 16 uses 12 of the 16 AVX2 registers, plus two for a row of
+//! the other matrix, so that there are fewer loads than multiplications.
 //!
-//! Every sum is one chain of fused multiply-adds in the order of its terms, however wide a tile is. So all
-//! machines that have them give the same bits.
+//! Each output is a single chain of fused multiply-adds in term order, regardless of the tile size. The
+//! results are therefore bitwise identical on all CPUs with fused multiply-add.
 
 use std::array::from_fn;
 
@@ -19,10 +21,11 @@ use windlass_common::kernels::multiply_add::{Fused, MultiplyAdd, Unfused};
 
 use super::unchecked::OperandIter;
 
-/// The sums of a product: `sum[p][o] = start[p][o] + a b`, with the terms of two nested loops.
+/// The two nested loops over the terms that are summed into each element of a matrix product.
 ///
-/// For `i` below `outer.count`, and within it `k` below `inner.count`, the term is
-/// a[i * outer.a + k * inner.a + p * stride] * b[i * outer.b + k * inner.b + o].
+/// For each `i` below `outer.count` and, within it, each `k` below `inner.count`, the output in row `p` and
+/// column `o` gains the product of `a[i * outer.a_stride + k * inner.a_stride + p * stride]` and `b[i *
+/// outer.b_stride + k * inner.b_stride + o]`.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ReductionLoops {
     pub(super) outer: StridedLoop,
@@ -30,13 +33,13 @@ pub(super) struct ReductionLoops {
 }
 
 impl ReductionLoops {
-    /// The terms of the inner loop alone.
+    /// Creates a reduction that has only an inner loop.
     pub(super) fn single(inner: StridedLoop) -> Self {
         Self { outer: StridedLoop { count: 1, a_stride: 0, b_stride: 0 }, inner }
     }
 }
 
-/// One of the loops over the terms: its number of turns, and how far each turn moves in either matrix.
+/// One reduction loop: its iteration count, and how far each iteration advances in each operand.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct StridedLoop {
     pub(super) count: usize,
@@ -44,7 +47,8 @@ pub(super) struct StridedLoop {
     pub(super) b_stride: usize,
 }
 
-/// A block of results: `rows` rows of `columns` values each, which begin `row` values apart in memory.
+/// The shape of a product's output: `rows` rows of `columns` elements, which start `row_stride` elements
+/// apart.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct OutputBlock {
     pub(super) rows: usize,
@@ -52,8 +56,8 @@ pub(super) struct OutputBlock {
     pub(super) columns: usize,
 }
 
-/// Writes the sums to `results`. Row p reads `a` from p * stride on. A stride that is known at compile time
-/// is faster.
+/// Writes the product of `a` and `b` to `results`. Output row `p` reads `a` starting at `p * stride`. Strides
+/// that are specialized at compile time are faster.
 #[multiversion(targets("x86_64+avx512f+avx2+fma", "x86_64+avx2+fma"))]
 pub(super) fn multiply(
     loops: ReductionLoops,
@@ -67,12 +71,12 @@ pub(super) fn multiply(
         "x86_64+avx512f" => multiply_tiled::<Fused, 14, 32, 16>(loops, stride, a, b, block, results),
         "x86_64+avx2+fma" => multiply_tiled::<Fused, 6, 16, 8>(loops, stride, a, b, block, results),
         "aarch64+neon" => multiply_tiled::<Fused, 14, 8, 4>(loops, stride, a, b, block, results),
-        // Few machines have none of these: one kernel for all strides will do.
+        // Few CPUs lack all of these features, so one fallback kernel for all strides is enough.
         _ => compute_tiles::<Unfused, 6, 8, 4, true>(loops, stride, a, b, block, results, store),
     }
 }
 
-/// Adds the sums to `results`. Row p reads `a` from its value p on.
+/// Adds the product of `a` and `b` to `results`. Output row `p` reads `a` starting at element `p`.
 #[multiversion(targets("x86_64+avx512f+avx2+fma", "x86_64+avx2+fma"))]
 pub(super) fn multiply_add(
     loops: ReductionLoops,
@@ -98,7 +102,7 @@ fn multiply_tiled<M: MultiplyAdd, const P: usize, const W: usize, const V: usize
     block: OutputBlock,
     results: &mut [f32],
 ) {
-    // These are the strides of the paper's network, whose filters fill vectors.
+    // Specialize for the strides of the built-in CNN, whose filter counts are multiples of the vector width.
     match stride {
         1 => compute_tiles::<M, P, W, V, true>(loops, 1, a, b, block, results, store),
         32 if block.columns.is_multiple_of(V) => {
@@ -119,7 +123,7 @@ fn multiply_add_tiled<M: MultiplyAdd, const P: usize, const W: usize, const V: u
     block: OutputBlock,
     results: &mut [f32],
 ) {
-    // A row of the paper's kernels has 5 x 32 or 5 x 1 values.
+    // A kernel row of the built-in CNN has 5 x 32 or 5 x 1 elements.
     compute_tiles::<M, P, W, V, true>(loops, 1, a, b, block, results, add);
 }
 
@@ -133,9 +137,10 @@ fn add(result: &mut f32, sum: f32) {
     *result += sum;
 }
 
-/// Cuts the block into tiles of P x W sums, or P x V if no more than V columns are left. Some columns of the
-/// last tile of a row may lie beyond the block, unless `ANY` is false, since the columns fill vectors. The
-/// sums of such columns are of whatever is there, and are left out.
+/// Computes the block in tiles of `P` x `W` outputs, or `P` x `V` when at most `V` columns remain.
+///
+/// If `ANY` is false, the column count must be a multiple of `V`. Otherwise, the last tile of a row may
+/// extend past the block. Its extra columns are computed from unrelated data and discarded.
 #[inline(always)]
 fn compute_tiles<M: MultiplyAdd, const P: usize, const W: usize, const V: usize, const ANY: bool>(
     loops: ReductionLoops,
@@ -154,7 +159,7 @@ fn compute_tiles<M: MultiplyAdd, const P: usize, const W: usize, const V: usize,
             _ if columns >= W => {
                 compute_tile_column::<M, P, W, false>(loops, stride, a, b, block, results, write)
             }
-            // One wide tile reads less than two narrow ones.
+            // One wide tile needs fewer loads than two narrow tiles.
             _ if columns > V && const { ANY } => {
                 compute_tile_column::<M, P, W, true>(loops, stride, a, b, block, results, write)
             }
@@ -166,7 +171,8 @@ fn compute_tiles<M: MultiplyAdd, const P: usize, const W: usize, const V: usize,
     }
 }
 
-/// Computes all rows of W columns, some of which may lie `BEYOND` the block. Returns the number of columns.
+/// Computes all rows of `W` columns, and returns `W`. If `BEYOND` is true, some of these columns may be
+/// outside the block.
 #[inline(always)]
 fn compute_tile_column<M: MultiplyAdd, const P: usize, const W: usize, const BEYOND: bool>(
     loops: ReductionLoops,
@@ -224,9 +230,10 @@ fn compute_tile<M: MultiplyAdd, const P: usize, const W: usize, const BEYOND: bo
     P
 }
 
-/// Adds a term to each sum of a tile. `$a` gives the term's factor for a row. The rows are written out, since
-/// the compiler would make vectors across the rows of a loop. Only constants name them, so that sums stay in
-/// registers from the first term to the last.
+/// Adds one term to each accumulator of a tile. `$a` returns the left operand for a row.
+///
+/// The rows are unrolled, because the compiler would vectorize a loop across rows. They are indexed only by
+/// constants, so that the accumulators stay in registers from the first term to the last.
 macro_rules! add_terms {
     ($sums:ident, $b:ident, $a:expr) => {
         const { assert!(P <= 14, "all rows are written out below") };
@@ -240,7 +247,7 @@ macro_rules! add_terms {
     })* };
 }
 
-/// The sums of one tile.
+/// Accumulates all terms of one tile.
 #[inline(always)]
 fn tile_sums<M: MultiplyAdd, const P: usize, const W: usize, const BEYOND: bool>(
     loops: ReductionLoops,
@@ -252,7 +259,7 @@ fn tile_sums<M: MultiplyAdd, const P: usize, const W: usize, const BEYOND: bool>
     let mut sums = [[0.0; W]; P];
     for i in 0..outer.count {
         let (a, b) = (&a[i * outer.a_stride..], &b[i * outer.b_stride..]);
-        // Only in the last rows of the matrix may `b` end before the tile does.
+        // The tile can extend past the end of `b` only in the last rows of `b`.
         let whole = match const { BEYOND } {
             true => inner.count.min((b.len() + inner.b_stride).saturating_sub(W) / inner.b_stride),
             false => inner.count,
@@ -268,7 +275,7 @@ fn tile_sums<M: MultiplyAdd, const P: usize, const W: usize, const BEYOND: bool>
     sums
 }
 
-/// The first W values, or all there are and zeros.
+/// Loads the first `W` elements, padding with zeros if there are fewer.
 #[inline(always)]
 fn load_zero_padded<const W: usize>(values: &[f32]) -> [f32; W] {
     values.first_chunk().copied().unwrap_or_else(|| from_fn(|at| values.get(at).copied().unwrap_or(0.0)))
@@ -279,7 +286,7 @@ mod tests {
     use super::*;
     use crate::oracle::{assert_close, normal};
 
-    /// The sums of all terms in 64-bit arithmetic.
+    /// Computes the reference product in `f64`.
     fn expected(
         loops: ReductionLoops,
         stride: usize,
@@ -305,7 +312,7 @@ mod tests {
     type Multiply = fn(ReductionLoops, usize, &[f32], &[f32], OutputBlock, &mut [f32]);
     type MultiplyAddTo = fn(ReductionLoops, &[f32], &[f32], OutputBlock, &mut [f32]);
 
-    /// As [`multiply_tiled`], with one kernel for all strides, which is built in a fraction of the time.
+    /// Like [`multiply_tiled`], but with one kernel for all strides, which compiles much faster.
     fn multiply_any_stride<M: MultiplyAdd, const P: usize, const W: usize, const V: usize>(
         loops: ReductionLoops,
         stride: usize,
@@ -317,7 +324,7 @@ mod tests {
         compute_tiles::<M, P, W, V, true>(loops, stride, a, b, block, results, store);
     }
 
-    /// The kernels that this machine chooses, and those that others choose.
+    /// The kernels selected for this CPU, followed by those for each supported kind of CPU.
     const KERNELS: [(Multiply, MultiplyAddTo); 5] = [
         (multiply, multiply_add),
         (multiply_any_stride::<Fused, 14, 32, 16>, multiply_add_tiled::<Fused, 10, 32, 16>),
@@ -328,12 +335,12 @@ mod tests {
 
     #[test]
     fn products_match_the_reference_and_stay_in_bounds() {
-        // Whole tiles, parts of them in either direction, and less than one; strides known and unknown
-        // beforehand.
+        // The cases cover whole tiles, partial tiles in either dimension, and blocks smaller than a tile,
+        // with both specialized and general strides.
         for (rows, columns) in
             [(14, 32), (28, 64), (10, 32), (19, 40), (33, 5), (4, 3), (1, 1), (16, 33), (22, 44), (9, 17)]
         {
-            // Terms that follow each other, and others.
+            // Test both contiguous and strided terms.
             let strides = [(1, 1), (32, 2), (64, 1), (3, 2), (3, 1)];
             for ((stride, step), (multiply, multiply_add)) in
                 strides.into_iter().flat_map(|walk| KERNELS.map(|kernels| (walk, kernels)))

@@ -1,13 +1,15 @@
-//! Reads two matrices side by side in a loop, after a single check that all of it is there.
+//! Iterates over the operands of a matrix product with a single bounds check up front.
 //!
-//! A turn of the loop is a dozen multiply-adds. A check in each turn takes as long as three of them, and
-//! registers that the sums need (docs/internals/optimization-notes.md).
+//! One iteration performs about a dozen multiply-adds. A bounds check in every iteration would cost as much
+//! as three of them, and would occupy registers that the accumulators need
+//! (docs/internals/optimization-notes.md).
 
 #![allow(unsafe_code, reason = "a check in each turn takes up to a quarter of a product's time")]
 
 use std::marker::PhantomData;
 
-/// In each turn, P values of one matrix, some distance apart, and W consecutive values of the other.
+/// An iterator that yields `P` strided elements of one matrix together with `W` consecutive elements of
+/// another.
 #[derive(Debug)]
 pub(super) struct OperandIter<'a, const P: usize, const W: usize> {
     remaining: usize,
@@ -17,7 +19,7 @@ pub(super) struct OperandIter<'a, const P: usize, const W: usize> {
     b_step: usize,
 }
 
-/// P values of a matrix.
+/// A view of `P` matrix elements that are `stride` apart.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct StridedColumn<'a, const P: usize> {
     first: *const f32,
@@ -26,10 +28,11 @@ pub(super) struct StridedColumn<'a, const P: usize> {
 }
 
 impl<'a, const P: usize, const W: usize> OperandIter<'a, P, W> {
-    /// Makes `count` turns. Turn k reads the values a[k * a_step + p * stride] and b[k * b_step + w].
+    /// Creates an iterator with `count` iterations. Iteration `k` reads `a[k * a_step + p * stride]` and
+    /// `b[k * b_step + w]`.
     ///
     /// # Panics
-    /// If the last of these values is not there.
+    /// If the last of these elements is out of bounds in either matrix.
     #[inline(always)]
     pub(super) fn new(
         count: usize,
@@ -56,11 +59,11 @@ impl<'a, const P: usize, const W: usize> Iterator for OperandIter<'a, P, W> {
     #[inline(always)]
     fn next(&mut self) -> Option<Self::Item> {
         self.remaining = self.remaining.checked_sub(1)?;
-        // SAFETY: `new` has checked that the last turn's values are in the matrix. Those of the turns before
-        // lie before them.
+        // SAFETY: `new` checked that the elements of the last iteration are in bounds, and earlier iterations
+        // never read at higher offsets.
         let b = unsafe { self.b.cast::<[f32; W]>().read() };
         let a = self.a;
-        // After the last turn these may point beyond the matrices, where nothing is read any more.
+        // After the last iteration these pointers may be out of bounds, but they are not read again.
         self.a.first = a.first.wrapping_add(self.a_step);
         self.b = self.b.wrapping_add(self.b_step);
         Some((a, b))
@@ -68,11 +71,12 @@ impl<'a, const P: usize, const W: usize> Iterator for OperandIter<'a, P, W> {
 }
 
 impl<const P: usize> StridedColumn<'_, P> {
-    /// The value for this row of a tile.
+    /// Returns the element for the given row of a tile.
     #[inline(always)]
     pub(super) fn get(&self, row: usize) -> f32 {
         assert!(row < P, "a tile has {P} rows");
-        // SAFETY: as above. `new` has checked the value of the last row in the last turn.
+        // SAFETY: `row` is below `P`, and `OperandIter::new` checked that the highest offset, that of the
+        // last row in the last iteration, is in bounds.
         unsafe { self.first.add(row * self.stride).read() }
     }
 }
@@ -81,7 +85,8 @@ impl<const P: usize> StridedColumn<'_, P> {
 mod tests {
     use super::*;
 
-    /// What is read in each turn of three: three values a stride apart, and two that follow each other.
+    /// Collects three iterations, each with three strided elements of `a` and two consecutive elements of
+    /// `b`.
     fn read(a: &[f32], stride: usize, b: &[f32]) -> Vec<([f32; 3], [f32; 2])> {
         let operands = OperandIter::<3, 2>::new(3, (a, 2, stride), (b, 4));
         operands.map(|(a, b)| ([0, 1, 2].map(|row| a.get(row)), b)).collect()
@@ -92,7 +97,7 @@ mod tests {
         let numbers: Vec<f32> = (0..20).map(|number| number as f32).collect();
         let expected =
             [([0.0, 5.0, 10.0], [0.0, 1.0]), ([2.0, 7.0, 12.0], [4.0, 5.0]), ([4.0, 9.0, 14.0], [8.0, 9.0])];
-        // The last value of either is the last that is there.
+        // The last iteration reads the last element of each slice.
         assert_eq!(read(&numbers[..15], 5, &numbers[..10]), expected);
         assert_eq!(OperandIter::<3, 2>::new(0, (&[], 2, 5), (&[], 4)).count(), 0);
     }

@@ -1,9 +1,12 @@
-//! The client for a thread that computes: it moves the bytes itself while it has nothing else to do.
+//! A blocking client for compute threads, which performs network I/O on the calling thread.
 //!
-//! All of the network runs on the calling thread for as long as it is in one of the methods: what it has
-//! computed goes out and what it needs comes in without any other thread being woken. While it computes,
-//! nobody looks after the network at first; when that takes longer than a few milliseconds, or an exchange
-//! goes on behind the computation, a companion does.
+//! While the caller is inside a `BlockingClient` method, all I/O runs on its thread, so sending gradients and
+//! receiving parameters wakes no other thread. While the caller computes, the network is initially left
+//! unattended. A helper thread takes over if the computation lasts more than a few milliseconds, or if an
+//! exchange runs in the background.
+//!
+//! A background exchange owns the underlying `Client`, so the next request first waits for that exchange to
+//! finish. Only the process that joined the run can use the client, not a forked child.
 
 mod in_place;
 mod rows;
@@ -44,26 +47,27 @@ use super::timeline::Timeline;
 use super::timing::HeldTime;
 use super::{Client, JoinOptions, MomentsFn, PushResult, Work};
 
-/// A worker's place in a run, for threads that compute. The methods are those of [`Client`], and wait.
+/// A worker's blocking connection to a run, for compute threads. Its methods are blocking versions of those
+/// of [`Client`].
 pub struct BlockingClient {
     plan: Plan,
     worker: WorkerId,
     pub(super) values: usize,
     slot: ClientSlot,
-    /// A buffer for what is computed while an exchange goes on behind the computation.
+    /// A buffer for the gradient that is computed during a background exchange.
     spare_gradient: Option<Gradient>,
     clients: Vec<ClientId>,
     assigned: Arc<[ClientId]>,
     timeline: Arc<Timeline>,
     watch: Arc<RunWatch>,
-    // Dropped last: what is above may have tasks of its runtime.
+    // Dropped last, because the fields above may own tasks on the driver's runtime.
     driver: Arc<IoDriver>,
 }
 
 impl Drop for BlockingClient {
     fn drop(&mut self) {
         if self.driver.is_forked() {
-            // Closing the connections would write to those of the process that joined.
+            // Leak the client, because closing it would write to the parent process's connections.
             std::mem::forget((
                 std::mem::replace(&mut self.slot, ClientSlot::Empty),
                 Arc::clone(&self.driver),
@@ -72,43 +76,45 @@ impl Drop for BlockingClient {
     }
 }
 
-/// An exchange that goes on behind the computation.
+/// A handle to the result of an exchange that runs in the background while the caller computes.
 #[derive(Debug)]
 pub(crate) struct BackgroundExchange(oneshot::Receiver<(Result<Next, ClientError>, AlignedFloats, HeldTime)>);
 
-/// Where the client is.
+/// The current owner of the underlying client: the calling thread or a background task.
 enum ClientSlot {
     Foreground(Box<InterruptibleClient>),
-    /// With an exchange that goes on behind the computation.
+    /// A background exchange owns the client and returns it on completion.
     Background(JoinHandle<Box<InterruptibleClient>>),
-    /// Lost with an exchange that panicked.
+    /// The client has been taken, or was lost when a background exchange panicked.
     Empty,
 }
 
-/// A client, and whether it is to end.
+/// A client together with the signal that interrupts its requests.
 struct InterruptibleClient {
     client: Client,
     interrupt: InterruptSignal,
 }
 
-/// How long a worker that is told to end goes on. A last checkpoint may need its pushes and residuals, and a
-/// scheduler that ends all processes may tell the servers a little later.
+/// How long a worker keeps running after an interrupt. A final checkpoint may need its pushes and residuals,
+/// and a scheduler that terminates all processes may signal the servers slightly later.
 const GRACE_PERIOD: Duration = Duration::from_secs(3);
-/// The same, once the coordinator has said that the run is about to end.
+/// How long a worker keeps running after an interrupt if the coordinator has announced that the run is
+/// ending.
 const GRACE_PERIOD_MAX: Duration = Duration::from_secs(10);
 
-/// Knows whether this worker is told to end, and how long it goes on.
+/// Tracks whether this worker has been interrupted, and enforces the grace period.
 struct InterruptSignal {
     future: Pin<Box<dyn Future<Output = ()> + Send>>,
-    /// When it was told.
+    /// When the interrupt was received.
     received_at: Option<Instant>,
-    /// Whether a last checkpoint may need it.
+    /// Whether the worker keeps running after an interrupt, because a final checkpoint may need it.
     has_grace_period: bool,
     watch: Arc<RunWatch>,
 }
 
 impl InterruptSignal {
-    /// What the request comes to, unless this worker ends before.
+    /// Awaits `request`, or returns `ClientError::Interrupted` once the worker has been interrupted and any
+    /// grace period has expired.
     async fn race<T>(
         &mut self,
         request: impl Future<Output = Result<T, ClientError>>,
@@ -128,7 +134,7 @@ impl InterruptSignal {
             match timeout_at(since + grace_period, &mut request).await {
                 Ok(Ok(done)) => return Ok(done),
                 Err(_) if self.watch.is_ending() => {}
-                // Whatever has happened since, this worker ends because it was told to.
+                // Report the interrupt as the cause, regardless of any error that followed it.
                 Ok(Err(_)) | Err(_) => break,
             }
         }
@@ -143,12 +149,14 @@ impl fmt::Debug for BlockingClient {
 }
 
 impl BlockingClient {
-    /// Joins a run, and returns when the coordinator has admitted this worker. Once `interrupted` resolves,
-    /// requests end with [`ClientError::Interrupted`]: at once where workers may leave or no checkpoints are
-    /// kept, otherwise when the run has ended or does not within 3 s, or 10 s if it is about to.
+    /// Joins a run, and returns when the coordinator has admitted this worker.
+    ///
+    /// After `interrupted` resolves, requests fail with [`ClientError::Interrupted`]. They fail immediately
+    /// if workers may leave the run or checkpoints are disabled. Otherwise they fail when the run ends or
+    /// after a grace period of 3 s, which is extended to 10 s if the run is about to end.
     ///
     /// # Errors
-    /// As [`Client::join`], and if the system gives no thread.
+    /// The errors of [`Client::join`], or if the network thread cannot be started.
     pub fn join(
         options: JoinOptions,
         interrupted: impl Future<Output = ()> + Send + 'static,
@@ -156,8 +164,8 @@ impl BlockingClient {
         Self::join_with_moments(options, None, interrupted)
     }
 
-    /// As [`join`](Self::join). With `describe`, the worker loads its data afterward, as with
-    /// [`Client::join_before_loading`].
+    /// Like [`join`](Self::join). If `compute_moments` is given, the worker loads its data after joining, as
+    /// with [`Client::join_before_loading`].
     pub(crate) fn join_with_moments(
         options: JoinOptions,
         compute_moments: Option<MomentsFn>,
@@ -171,7 +179,7 @@ impl BlockingClient {
         )
     }
 
-    /// The same whoever calls, so that it is built once, and not again into each program.
+    /// The non-generic part of joining, which is compiled once instead of once per calling program.
     fn join_inner(
         options: JoinOptions,
         compute_moments: Option<MomentsFn>,
@@ -207,17 +215,17 @@ impl BlockingClient {
         &self.plan
     }
 
-    /// Which worker this is.
+    /// This worker's ID.
     pub fn worker(&self) -> WorkerId {
         self.worker
     }
 
-    /// A buffer for the values of the whole model.
+    /// Allocates a zeroed buffer for all of the model's parameters.
     pub fn values(&self) -> AlignedFloats {
         AlignedFloats::zeros(self.values)
     }
 
-    /// A buffer for a gradient of the whole model; what it holds is left from before.
+    /// Returns a buffer for a gradient of the whole model. It may contain data from an earlier gradient.
     pub fn gradient(&mut self) -> Gradient {
         let spare = self.spare_gradient.take();
         spare.unwrap_or_else(|| match &mut self.slot {
@@ -226,31 +234,31 @@ impl BlockingClient {
         })
     }
 
-    /// As [`Client::assigned`], as of the last request.
+    /// The clients assigned to this worker as of the last request. See [`Client::assigned`].
     pub fn assigned(&self) -> &Arc<[ClientId]> {
         &self.assigned
     }
 
-    /// The earlier name of [`assigned`](Self::assigned).
+    /// A deprecated alias of [`assigned`](Self::assigned).
     #[deprecated(note = "renamed to `assigned`")]
     pub fn hosted(&self) -> &Arc<[ClientId]> {
         self.assigned()
     }
 
-    /// As [`Client::clients`].
+    /// The result of [`Client::clients`] as of the last request.
     pub fn clients(&self) -> &[ClientId] {
         &self.clients
     }
 
-    /// As [`Client::batch`].
+    /// Describes the work done on one batch, for a push. See [`Client::batch`].
     pub fn batch(&self, examples: u32, loss: f32) -> Work {
         Work { client: ClientId(self.worker.0), examples, work: examples.into(), loss }
     }
 
-    /// As [`Client::pull`].
+    /// The blocking version of [`Client::pull`].
     ///
     /// # Errors
-    /// As [`Client::pull`].
+    /// See [`Client::pull`].
     pub fn pull(&mut self, parameters: &mut [f32]) -> Result<Next, ClientError> {
         let inner = reclaim_client(&mut self.slot, &self.driver)?;
         let next = self.driver.drive(inner.interrupt.race(inner.client.pull(parameters)));
@@ -258,10 +266,10 @@ impl BlockingClient {
         next
     }
 
-    /// As [`Client::push`].
+    /// The blocking version of [`Client::push`].
     ///
     /// # Errors
-    /// As [`Client::push`].
+    /// See [`Client::push`].
     pub fn push(&mut self, gradient: Gradient, work: Work) -> Result<PushResult, ClientError> {
         let inner = reclaim_client(&mut self.slot, &self.driver)?;
         let result = self.driver.drive(inner.interrupt.race(inner.client.push(gradient, work)));
@@ -269,10 +277,10 @@ impl BlockingClient {
         result
     }
 
-    /// As [`Client::push_pull`].
+    /// The blocking version of [`Client::push_pull`].
     ///
     /// # Errors
-    /// As [`Client::push_pull`].
+    /// See [`Client::push_pull`].
     pub fn push_pull(
         &mut self,
         gradient: Gradient,
@@ -282,7 +290,7 @@ impl BlockingClient {
         self.push_pull_input(PushInput::Gradient(gradient), work, parameters)
     }
 
-    /// As [`Client::push_pull_input`].
+    /// The blocking version of [`Client::push_pull_input`].
     pub(crate) fn push_pull_input(
         &mut self,
         pushed: PushInput,
@@ -296,7 +304,7 @@ impl BlockingClient {
         next
     }
 
-    /// As [`Client::encode_part`].
+    /// Encodes one part of the next push. See [`Client::encode_part`].
     pub(crate) fn encode_part(
         &mut self,
         is_first: bool,
@@ -308,7 +316,7 @@ impl BlockingClient {
         Ok(())
     }
 
-    /// As [`Client::accepts_product`].
+    /// Like [`Client::accepts_product`], but returns false during a background exchange.
     pub(crate) fn accepts_product(&self, variable: Range<usize>, terms: usize, columns: usize) -> bool {
         match &self.slot {
             ClientSlot::Foreground(inner) => inner.client.accepts_product(variable, terms, columns),
@@ -316,7 +324,7 @@ impl BlockingClient {
         }
     }
 
-    /// As [`Client::encode_product`].
+    /// Encodes a variable's gradient in factored form. See [`Client::encode_product`].
     pub(crate) fn encode_product(
         &mut self,
         variable: Range<usize>,
@@ -326,12 +334,14 @@ impl BlockingClient {
         Ok(())
     }
 
-    /// As [`push_pull`](Self::push_pull), for whoever cannot compute a gradient again: if the step goes on
-    /// without its push on some shard, since a server was lost, it is pushed once more. The gradient is
-    /// given in pieces, end to end. `rate` is that of [`Client::set_rate`].
+    /// Like [`push_pull`](Self::push_pull), but for callers that cannot recompute a gradient. If a server
+    /// failure leaves the step without this push on some shard, the same gradient is pushed again.
+    ///
+    /// The gradient is the concatenation of the slices in `gradient`. `learning_rate` is passed to
+    /// [`Client::set_rate`].
     ///
     /// # Errors
-    /// As [`Client::push_pull`].
+    /// See [`Client::push_pull`].
     pub fn push_pull_surely(
         &mut self,
         gradient: &[&[f32]],
@@ -345,14 +355,14 @@ impl BlockingClient {
         )
     }
 
-    /// As [`push_pull_surely`](Self::push_pull_surely), for pieces that are the bytes of floats. If pushes are f32,
-    /// they are sent without a copy.
+    /// Like [`push_pull_surely`](Self::push_pull_surely), but takes the gradient as shared byte buffers that
+    /// contain `f32` elements. If the push codec is `f32`, the buffers are sent without copying.
     ///
     /// # Errors
-    /// As [`Client::push_pull`].
+    /// See [`Client::push_pull`].
     ///
     /// # Panics
-    /// If a piece is not aligned as floats are.
+    /// If a buffer is not aligned for `f32`.
     pub fn push_pull_shared(
         &mut self,
         gradient: &[Bytes],
@@ -388,10 +398,10 @@ impl BlockingClient {
         }
     }
 
-    /// As [`Client::result`].
+    /// The blocking version of [`Client::result`].
     ///
     /// # Errors
-    /// As [`Client::result`].
+    /// See [`Client::result`].
     pub fn result(&mut self, parameters: &mut [f32]) -> Result<Next, ClientError> {
         let inner = reclaim_client(&mut self.slot, &self.driver)?;
         let next = self.driver.drive(inner.interrupt.race(inner.client.result(parameters)));
@@ -399,42 +409,42 @@ impl BlockingClient {
         next
     }
 
-    /// As [`Client::wait_for_all`].
+    /// The blocking version of [`Client::wait_for_all`].
     ///
     /// # Errors
-    /// As [`Client::result`].
+    /// See [`Client::result`].
     pub fn wait_for_all(&mut self) -> Result<(), ClientError> {
         let inner = reclaim_client(&mut self.slot, &self.driver)?;
         self.driver.drive(inner.interrupt.race(inner.client.wait_for_all()))
     }
 
-    /// As [`Client::drop_out`].
+    /// The blocking version of [`Client::drop_out`].
     ///
     /// # Errors
-    /// As [`Client::drop_out`].
+    /// See [`Client::drop_out`].
     pub fn drop_out(&mut self, client: ClientId) -> Result<(), ClientError> {
         let inner = reclaim_client(&mut self.slot, &self.driver)?;
         self.driver.drive(inner.client.drop_out(client))
     }
 
-    /// As [`Client::drop_non_finite`].
+    /// The blocking version of [`Client::drop_non_finite`].
     ///
     /// # Errors
-    /// As [`Client::drop_non_finite`].
+    /// See [`Client::drop_non_finite`].
     pub fn drop_non_finite(&mut self, client: ClientId) -> Result<(), ClientError> {
         let inner = reclaim_client(&mut self.slot, &self.driver)?;
         self.driver.drive(inner.client.drop_non_finite(client))
     }
 
-    /// As [`Client::validates_only`].
+    /// Like [`Client::validates_only`], but returns false during a background exchange.
     pub fn validates_only(&self) -> bool {
         matches!(&self.slot, ClientSlot::Foreground(inner) if inner.client.validates_only())
     }
 
-    /// As [`Client::report_validation`].
+    /// The blocking version of [`Client::report_validation`].
     ///
     /// # Errors
-    /// As there.
+    /// The same as for the async version.
     pub fn report_validation(
         &mut self,
         examples: u64,
@@ -445,7 +455,7 @@ impl BlockingClient {
         self.driver.drive(inner.interrupt.race(inner.client.report_validation(examples, metrics, is_final)))
     }
 
-    /// As [`Client::local_steps`], unless an exchange goes on behind the computation.
+    /// Like [`Client::local_steps`], but returns `None` during a background exchange.
     pub fn local_steps(&self) -> Option<Arc<AtomicU64>> {
         match &self.slot {
             ClientSlot::Foreground(inner) => Some(inner.client.local_steps()),
@@ -453,62 +463,64 @@ impl BlockingClient {
         }
     }
 
-    /// The spans of this worker, for a program that has another thread exchange while it computes.
+    /// This worker's profiling timeline, for programs that exchange on one thread while they compute on
+    /// another.
     pub fn timeline(&self) -> &Arc<Timeline> {
         &self.timeline
     }
 
-    /// As [`Client::log`].
+    /// The blocking version of [`Client::log`].
     ///
     /// # Errors
-    /// As [`Client::log`].
+    /// See [`Client::log`].
     pub fn log(&mut self, metrics: Vec<(String, f64)>) -> Result<(), ClientError> {
         let inner = reclaim_client(&mut self.slot, &self.driver)?;
         self.driver.drive(inner.client.log(metrics))
     }
 
-    /// As [`Client::leave`].
+    /// The blocking version of [`Client::leave`].
     ///
     /// # Errors
-    /// As [`Client::leave`].
+    /// See [`Client::leave`].
     pub fn leave(mut self, report: WorkerReport) -> Result<(), ClientError> {
         let client = self.take_client()?;
         self.driver.drive(client.leave(report))
     }
 
-    /// As [`Client::abort`].
+    /// The blocking version of [`Client::abort`].
     ///
     /// # Errors
-    /// As [`Client::abort`].
+    /// See [`Client::abort`].
     pub fn abort(self, reason: String) -> Result<(), ClientError> {
         self.abort_as(reason, None)
     }
 
-    /// As [`Client::abort_as`].
+    /// The blocking version of [`Client::abort_as`].
     ///
     /// # Errors
-    /// As [`Client::abort`].
+    /// See [`Client::abort`].
     pub fn abort_as(mut self, reason: String, kind: Option<FailureKind>) -> Result<(), ClientError> {
         let client = self.take_client()?;
         self.driver.drive(client.abort_as(reason, kind))
     }
 
-    /// As [`Client::close`].
+    /// The blocking version of [`Client::close`].
     pub fn close(mut self) {
         if let Ok(client) = self.take_client() {
             self.driver.drive(client.close());
         }
     }
 
-    /// As [`Client::withdraw`].
+    /// The blocking version of [`Client::withdraw`].
     pub(crate) fn withdraw(mut self, reason: String) {
         if let Ok(client) = self.take_client() {
             self.driver.drive(client.withdraw(reason));
         }
     }
 
-    /// Begins to push a gradient that is still being made, and to fetch the values for the next step: where
-    /// to tell what is made, and what comes. Until [`done`](Self::done) nothing else can be asked for.
+    /// Starts pushing a gradient that is still being computed, and pulling the parameters for the next step.
+    /// Returns a sender for the gradient chunks and the stream of incoming parameters. No other request can
+    /// be made until [`finish_streamed`](Self::finish_streamed) is called.
     pub(crate) fn push_pull_streamed(
         &mut self,
         work: Work,
@@ -525,7 +537,8 @@ impl BlockingClient {
             let (gradient, clients) = (needs_buffer.then(|| client.gradient()), client.clients().to_vec());
             let (assigned, encode_time, held_time) =
                 (client.assigned(), client.timing.encode_time - encoded, client.timing.held_time);
-            // Whoever has given its gradient up meanwhile asks for something else next.
+            // The receiver is gone if the caller has abandoned its gradient. The caller then makes a new
+            // request.
             let _ = parameter_sender.send(ParameterChunk::Done(ExchangeOutcome {
                 result,
                 gradient,
@@ -542,24 +555,25 @@ impl BlockingClient {
         ))
     }
 
-    /// As [`Client::enable_pipelining`].
+    /// See [`Client::enable_pipelining`].
     pub(crate) fn enable_pipelining(&mut self) -> Result<(), ClientError> {
         self.client()?.enable_pipelining();
         Ok(())
     }
 
-    /// As [`Client::pipeline_state`].
+    /// See [`Client::pipeline_state`].
     pub(crate) fn pipeline_state(&mut self) -> Result<PipelineState, ClientError> {
         Ok(self.client()?.pipeline_state())
     }
 
-    /// The gradient that was computed ahead is not to be pushed.
+    /// Records that the gradient that was computed ahead will not be pushed.
     pub(crate) fn discard_pipelined_gradient(&mut self) -> Result<(), ClientError> {
         self.client()?.core.discard_pipelined_gradient();
         Ok(())
     }
 
-    /// Begins to push a gradient and to fetch values, while the calling thread computes the next gradient.
+    /// Starts pushing a gradient and pulling parameters in the background, so that the calling thread can
+    /// compute the next gradient.
     pub(crate) fn push_pull_in_background(
         &mut self,
         gradient: Gradient,
@@ -567,21 +581,23 @@ impl BlockingClient {
         mut parameters: AlignedFloats,
     ) -> Result<BackgroundExchange, ClientError> {
         let (sender, receiver) = oneshot::channel();
-        // The next one is computed while the client is away with its buffers.
+        // Reserve the next gradient buffer now, because the background task takes the client and its buffer
+        // pool.
         let inner = reclaim_client(&mut self.slot, &self.driver)?;
         self.spare_gradient.get_or_insert_with(|| inner.client.gradient());
         self.spawn_exchange(|mut inner| async move {
             let exchange = inner.client.push_pull_in_background(gradient, work, &mut parameters);
             let next = inner.interrupt.race(exchange).await;
-            // Whoever does not want to know any more asks for something else next.
+            // The receiver is gone if the caller no longer needs the result. The caller then makes a new
+            // request.
             let _ = sender.send((next, parameters, inner.client.timing.held_time));
             inner
         })?;
         Ok(BackgroundExchange(receiver))
     }
 
-    /// Waits until such an exchange has ended: how it goes on, the buffer of the values, and how the shard
-    /// that answered last held the request.
+    /// Waits for a background exchange to finish. Returns what the worker should do next, the parameter
+    /// buffer, and how long the last shard to reply held the request.
     pub(crate) fn finish_background(
         &mut self,
         BackgroundExchange(mut receiver): BackgroundExchange,
@@ -593,14 +609,14 @@ impl BlockingClient {
         Ok((next?, parameters, hold))
     }
 
-    /// Takes in how an exchange in parts ended.
+    /// Records the outcome of a streamed exchange, and returns what the worker should do next.
     pub(crate) fn finish_streamed(&mut self, done: ExchangeOutcome) -> Result<Next, ClientError> {
         self.spare_gradient = done.gradient;
         (self.clients, self.assigned) = (done.clients, done.assigned);
         done.result.map(|(next, _)| next)
     }
 
-    /// Lets an exchange go on behind the computation.
+    /// Moves the client into a task that runs `exchange` in the background.
     fn spawn_exchange<F>(
         &mut self,
         exchange: impl FnOnce(Box<InterruptibleClient>) -> F,
@@ -616,12 +632,12 @@ impl BlockingClient {
         Ok(())
     }
 
-    /// The client, once an exchange that goes on behind the computation has ended.
+    /// Returns the underlying client, after waiting for any background exchange to finish.
     pub(super) fn client(&mut self) -> Result<&mut Client, ClientError> {
         Ok(&mut reclaim_client(&mut self.slot, &self.driver)?.client)
     }
 
-    /// A gradient of these pieces, end to end.
+    /// Concatenates `pieces` into a gradient buffer.
     pub(super) fn concat_gradient(&mut self, pieces: &[&[f32]]) -> Result<Gradient, ClientError> {
         let found = pieces.iter().map(|piece| piece.len()).sum();
         if found != self.values {
@@ -635,7 +651,7 @@ impl BlockingClient {
         Ok(gradient)
     }
 
-    /// What is known after an exchange.
+    /// Updates the cached `assigned` and `clients` lists after an exchange.
     fn refresh_assignment(&mut self) {
         if let ClientSlot::Foreground(inner) = &mut self.slot {
             self.assigned = inner.client.assigned();
@@ -644,7 +660,7 @@ impl BlockingClient {
         }
     }
 
-    /// The client, which says its last word.
+    /// Takes ownership of the underlying client for its final request.
     fn take_client(&mut self) -> Result<Client, ClientError> {
         reclaim_client(&mut self.slot, &self.driver)?;
         match std::mem::replace(&mut self.slot, ClientSlot::Empty) {
@@ -654,8 +670,9 @@ impl BlockingClient {
     }
 }
 
-/// The client, once an exchange that goes on behind the computation has ended. Only the process that joined
-/// has it: in a process forked from that, packets would be encrypted under numbers that were used already.
+/// Waits for any background exchange to finish, and returns the client. Fails in a forked child of the
+/// process that joined, because the child would encrypt packets with packet numbers that have already been
+/// used.
 fn reclaim_client<'a>(
     slot: &'a mut ClientSlot,
     driver: &IoDriver,

@@ -1,4 +1,8 @@
-//! Joins a run: the control stream to the coordinator, and a connection to every server.
+//! Joins a run by opening the control stream to the coordinator and connecting to every server.
+//!
+//! A `ControlStream` lasts for one incarnation. One background task reads the coordinator's messages, and
+//! another sends a worker's heartbeats. `SessionEnd` lets a request wait for the end of the session without
+//! borrowing the stream.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -23,41 +27,41 @@ use super::heartbeat::Heartbeat;
 use super::run_watch::{Departure, RunWatch};
 use super::timeouts::Timeouts;
 
-/// Who is at the other end of a control stream.
+/// The name of the control stream's peer in error messages.
 pub(crate) const COORDINATOR: &str = "the coordinator";
-/// The pause before it is asked again.
+/// The delay between attempts to join.
 const JOIN_RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// What has come on the control stream since joining.
+/// The latest status received on the control stream, or the reason why the stream ended.
 #[derive(Clone, Debug)]
 pub(crate) enum CoordinatorMessage {
     Nothing,
     Status(Box<Status>),
     Stop(StopReason),
-    /// This life takes no part any more; the next may.
+    /// This incarnation was removed from the run. The worker may rejoin as a new incarnation.
     Evicted(Reject),
-    /// The coordinator is connected, and has said nothing for so long.
+    /// The coordinator is still connected, but has sent nothing for this duration.
     TimedOut(Duration),
     Lost(String),
 }
 
-/// Whose data a worker has, from some membership version on.
+/// The clients whose data a worker trains on, starting at a membership version.
 #[derive(Clone, Debug)]
 pub(crate) struct AssignedClients {
     pub(crate) membership: MembershipVersion,
     pub(crate) clients: Arc<[ClientId]>,
 }
 
-/// What the coordinator says of profiles.
+/// The profiling requests and results received from the coordinator.
 #[derive(Debug, Default)]
 pub(crate) struct ProfileSampling {
-    /// It asks a worker for a sample.
+    /// Notified when the coordinator asks this worker for a profile sample.
     requested: Notify,
-    /// The newest that it has sent an observer, until they are taken.
+    /// The latest profiles sent to this observer, stored until the observer takes them.
     pub(crate) profiles: parking_lot::Mutex<Option<Vec<Profile>>>,
 }
 
-/// Membership in a run.
+/// A worker's or observer's session with the coordinator, which lasts from one join to the next.
 #[derive(Debug)]
 pub(crate) struct ControlStream {
     pub(crate) envelope: Envelope,
@@ -66,14 +70,14 @@ pub(crate) struct ControlStream {
     pub(crate) latest_message: watch::Receiver<CoordinatorMessage>,
     pub(crate) assigned: watch::Receiver<AssignedClients>,
     pub(crate) sampling: Arc<ProfileSampling>,
-    /// For the coordinator.
+    /// The timeouts that apply to the coordinator.
     pub(crate) timeouts: Timeouts,
     coordinator: Connection,
     control: Arc<Mutex<FrameSender>>,
-    /// The step that is told with each sign of life.
+    /// The step reported in each heartbeat.
     step: Arc<AtomicU64>,
     heartbeat_task: Option<AbortHandle>,
-    /// The number of the last question, and the coordinator's answers.
+    /// The sequence number of the last request, used to find its response in `answers`.
     last_request_number: u64,
     answers: mpsc::UnboundedReceiver<NumberedAnswer>,
 }
@@ -89,7 +93,8 @@ pub(crate) struct SessionEnd {
 }
 
 impl SessionEnd {
-    /// Resolves when the coordinator has ended the run, is gone, or lives and has said nothing for too long.
+    /// Resolves when the coordinator ends the run, evicts this worker, disconnects, or stays connected but
+    /// silent for too long.
     pub(crate) async fn wait(&self) -> ClientError {
         let mut message = self.latest_message.clone();
         let is_last = |t: &CoordinatorMessage| {
@@ -108,7 +113,7 @@ impl SessionEnd {
     }
 }
 
-/// Where the messages of a control stream go.
+/// The channels and shared state to which control stream messages are delivered.
 struct Listeners {
     message_sender: watch::Sender<CoordinatorMessage>,
     assignment_sender: watch::Sender<AssignedClients>,
@@ -117,12 +122,12 @@ struct Listeners {
 }
 
 impl ControlStream {
-    /// Joins the run at this address by the request `join_request`. Whoever joins before the run begins is told so
-    /// every other second, for as long as the coordinator's own deadline for joining lets it wait. `run`
-    /// is kept up to date with what the coordinator says about the run.
+    /// Joins the run by sending `request` to the coordinator at the given address. If the run has not
+    /// started, the coordinator reports that every two seconds, until its own join timeout expires. `run` is
+    /// kept up to date with the coordinator's messages.
     ///
-    /// If the connection is lost meanwhile, it asks again for `within` from then on, since the run may just be
-    /// changing its lineage.
+    /// If the connection is lost while joining, this retries for `time_limit` from the first loss, because
+    /// the run may be switching to a new lineage.
     pub(crate) async fn join(
         endpoint: &Endpoint,
         coordinator: &str,
@@ -157,7 +162,7 @@ impl ControlStream {
         run: &Arc<RunWatch>,
     ) -> Result<Self, ClientError> {
         let connection = endpoint.connect_to(coordinator, Role::Server(ServerId(0)), time_limit).await?;
-        // An observer is told how the run stands from the first moment.
+        // An observer receives status updates from the start, so the status timeout applies.
         let silence = if let Body::Observe | Body::Watch | Body::WatchProfiles = request {
             timeouts.status
         } else {
@@ -210,7 +215,7 @@ impl ControlStream {
         })
     }
 
-    /// Says from now on that this worker lives, as long as this session does.
+    /// Starts sending heartbeats, which continue until this session is dropped.
     pub(crate) fn start_heartbeats(&mut self, mut heartbeat: Heartbeat) {
         let (control, step, envelope) = (Arc::clone(&self.control), Arc::clone(&self.step), self.envelope);
         let sampling = Arc::clone(&self.sampling);
@@ -221,7 +226,8 @@ impl ControlStream {
                 let header = envelope.header(heartbeat.body(Step(step.load(Ordering::Relaxed))));
                 let sent = send(&mut *control.lock().await, &mut buffer, header, COORDINATOR).await;
                 if let Err(error) = sent {
-                    // Whoever waits for the coordinator learns it from what the coordinator does not say.
+                    // Tasks that wait for the coordinator detect the failure on the receiving side of the
+                    // stream.
                     tracing::debug!(%error, "signs of life are no longer sent");
                     return;
                 }
@@ -230,13 +236,13 @@ impl ControlStream {
         self.heartbeat_task = Some(task.abort_handle());
     }
 
-    /// The step that is told with the next sign of life.
+    /// Sets the step that the next heartbeat reports.
     pub(crate) fn set_step(&self, step: Step) {
         self.step.store(step.0, Ordering::Relaxed);
     }
 
-    /// A connection to every server that has a shard, and one to the coordinator: all of them, and for each
-    /// shard the one to its primary.
+    /// Connects to every server that hosts a shard's primary. Returns all connections, including the one to
+    /// the coordinator, and the connection to each shard's primary.
     pub(crate) async fn connect_to_servers(
         &self,
         endpoint: &Endpoint,
@@ -255,7 +261,7 @@ impl ControlStream {
         let others = futures_util::future::try_join_all(connecting).await?;
         let all = others.into_iter().chain([(ServerId(0), self.coordinator.clone())]);
         let all: BTreeMap<ServerId, Connection> = all.collect();
-        // What they send at the same time comes to the same socket.
+        // The servers send to the same socket concurrently, so they must share its receive buffer.
         let server_count = all.len() as u32;
         all.values()
             .filter(|c| c.is_local())
@@ -264,13 +270,13 @@ impl ControlStream {
         Ok((all.into_values().collect(), shard_connections))
     }
 
-    /// What the coordinator has said by admitting this worker.
+    /// Converts the coordinator's welcome message into the `Admitted` event for the worker core.
     pub(crate) fn admitted_event(&self) -> Event {
         let from_replicas = matches!(self.welcome.initial_state, InitialState::Copies { .. });
         Event::Admitted { lineage: self.envelope.lineage, next: self.welcome.next, from_replicas }
     }
 
-    /// The server that has the primary of a shard.
+    /// The server that hosts a shard's primary.
     pub(crate) fn primary(&self, shard: ShardId) -> ServerId {
         match self.welcome.placement.get(shard.index()) {
             Some(replicas) => replicas.primary,
@@ -286,12 +292,12 @@ impl ControlStream {
         }
     }
 
-    /// As [`SessionEnd::wait`].
+    /// Waits for the session to end, and returns the reason. See [`SessionEnd::wait`].
     pub(crate) async fn ended(&self) -> ClientError {
         self.end_watcher().wait().await
     }
 
-    /// Asks the coordinator, and waits for its answer for as long as it is alive.
+    /// Sends a request to the coordinator, and waits for the response for as long as the session lasts.
     pub(crate) async fn request(&mut self, question: ControlRequest) -> Result<ControlResponse, ClientError> {
         self.last_request_number += 1;
         let (number, end) = (self.last_request_number, self.end_watcher());
@@ -309,8 +315,8 @@ impl ControlStream {
         }
     }
 
-    /// Closes the connection to the coordinator with a reason. The nonzero code tells the coordinator that this
-    /// worker withdraws, so a run that can do without it does not wait for it to begin.
+    /// Closes the connection to the coordinator with a reason. The nonzero close code signals that this
+    /// worker is withdrawing, so a run that can start without the worker does not wait for it.
     pub(crate) fn withdraw(&self, reason: &str) {
         self.coordinator.close(1, reason);
     }
@@ -320,17 +326,18 @@ impl ControlStream {
         self.coordinator.close(0, reason);
     }
 
-    /// Tells the coordinator something that has no answer.
+    /// Sends the coordinator a message without waiting for a response.
     pub(crate) async fn notify(&mut self, body: Body) -> Result<(), ClientError> {
         let header = self.envelope.header(body);
-        // A sign of life that is not taken either may be before it.
+        // The lock needs a timeout, because a heartbeat that the coordinator is not reading may hold it.
         let silence = self.timeouts.silence;
         let write_timeout = |_| ClientError::NotTaken { who: COORDINATOR.into(), after: silence };
         let mut control = timeout(silence, self.control.lock()).await.map_err(write_timeout)?;
         send(&mut control, &mut AlignedVec::new(), header, COORDINATOR).await
     }
 
-    /// Sends the last messages and waits until the coordinator has them, but no longer than `within`.
+    /// Sends the final messages and waits until the coordinator has received them. Sending and waiting are
+    /// each limited to `time_limit`.
     pub(crate) async fn send_final(
         &mut self,
         bodies: Vec<Body>,
@@ -358,13 +365,13 @@ impl Drop for ControlStream {
     }
 }
 
-/// The first message of a worker.
+/// Builds the message with which a worker asks to join.
 pub(super) fn join_request(is_loading: bool) -> Body {
     Body::JoinWorker { process: std::process::id(), is_loading }
 }
 
-/// Why the coordinator has broken off the control stream. A stream may end before its connection, or without
-/// it, and then nobody may come to end that.
+/// Determines why the coordinator ended the control stream. A stream can end before its connection closes, so
+/// this waits for the connection's close reason. The wait is limited, because the connection may never close.
 async fn disconnect_error(coordinator: &Connection, reason: String, timeouts: Timeouts) -> ClientError {
     match timeout(timeouts.farewell, coordinator.closed()).await {
         Ok(lost) => ClientError::lost(COORDINATOR, lost),
@@ -393,7 +400,7 @@ async fn receive_welcome(
     }
 }
 
-/// Follows the control stream until it ends, or nothing comes on it for too long.
+/// Dispatches the messages on the control stream until it ends or times out.
 async fn listen(
     mut receiver: FrameReceiver,
     mut buffer: AlignedVec<16>,
@@ -455,14 +462,14 @@ async fn listen(
             _ if last && run.restarts_together.load(Ordering::Relaxed) => run.depart(Departure::RolledBack),
             _ => {}
         }
-        // Nobody may be listening any more, and then nobody needs to be told.
+        // Sending fails if all receivers are gone, in which case there is no reason to keep listening.
         if message_sender.send(message).is_err() || last {
             return;
         }
     }
 }
 
-/// A stream on which both sides have to go on with what they have begun.
+/// Opens a stream on which a partly sent or received frame fails if it makes no progress for `silence`.
 pub(crate) async fn open_stream(
     connection: &Connection,
     priority: Priority,
@@ -490,7 +497,7 @@ pub(crate) async fn send(
     sender.send(buffer, []).await.map_err(|e| ClientError::lost(who, e))
 }
 
-/// The next frame's header; a peer that says nothing for too long is an error.
+/// Receives the next frame's header. Fails if it does not arrive within `silence`.
 pub(crate) async fn receive_header(
     receiver: &mut FrameReceiver,
     buffer: &mut AlignedVec<16>,

@@ -1,20 +1,21 @@
-//! Says where the values of an answer go.
+//! Specifies where pulled parameters are delivered.
 
 use windlass_common::slice_map::{SliceBuffer, SliceMap, SliceRange};
 use windlass_transport::Pool;
 
 use super::streaming::{ParameterChunk, ParameterSender};
 
-/// Where the values of a shard go.
+/// The destination of the parameters pulled from one shard.
 #[derive(Debug)]
 pub(crate) enum ShardDestination<'a> {
-    /// Straight into their places; there are none where no values are asked for.
+    /// Writes the parameters directly into the caller's buffer. The list is empty if no parameters are
+    /// requested.
     Buffers(Vec<SliceBuffer<'a>>),
-    /// To whoever uses each slice as soon as it has come.
+    /// Sends each slice to a consumer as soon as it arrives.
     Stream { parts: &'a [SliceRange], pool: &'a Pool, sender: &'a ParameterSender },
 }
 
-/// Where the values of a request go.
+/// The destination of the parameters of a whole pull.
 #[derive(Debug)]
 pub(super) enum PullDestination<'a> {
     Discard,
@@ -23,7 +24,7 @@ pub(super) enum PullDestination<'a> {
 }
 
 impl PullDestination<'_> {
-    /// The same for each shard.
+    /// Splits this destination into one destination per shard.
     pub(super) fn split_by_shard<'b>(
         &'b mut self,
         slice_map: &'b SliceMap,
@@ -43,7 +44,8 @@ impl PullDestination<'_> {
         }
     }
 
-    /// What has come so far may be of several versions.
+    /// Notifies a streaming consumer that the parameters received so far are invalid, because they may mix
+    /// several versions.
     pub(super) fn invalidate(&self) {
         if let Self::Stream(sender) = self {
             let _ = sender.send(ParameterChunk::Invalidated);

@@ -1,4 +1,4 @@
-//! Encodes what a client pushes, and notes how long that takes.
+//! Encodes a client's pushes and records the encoding time.
 
 use std::ops::Range;
 use std::time::Instant;
@@ -14,9 +14,12 @@ use super::push_payload::PushPayload;
 use super::streamed_push::OutgoingPush;
 
 impl Client {
-    /// Encodes a part of the next push's gradient, from number `from` of the flat buffer on, as it is made;
-    /// with the first part comes whose gradient it is. Its memory is free then, and when all parts are
-    /// encoded, [`push_pull_input`](Self::push_pull_input) pushes them.
+    /// Encodes one part of the next push's gradient as soon as it is computed. The part starts at offset
+    /// `from` in the flat buffer. For the first part, `new_push_client` identifies the client that the
+    /// gradient belongs to.
+    ///
+    /// The caller can reuse `values` afterward. Once all parts are encoded,
+    /// [`push_pull_input`](Self::push_pull_input) pushes them.
     pub(crate) fn encode_part(&mut self, new_push_client: Option<ClientId>, from: usize, values: &mut [f32]) {
         let started = Instant::now();
         if let Some(client) = new_push_client {
@@ -26,20 +29,21 @@ impl Client {
         self.record_encode_time(started);
     }
 
-    /// As [`Encoder::supports_product`](windlass_worker_core::Encoder::supports_product).
+    /// Whether a variable's gradient can be encoded in factored form. See
+    /// [`Encoder::supports_product`](windlass_worker_core::Encoder::supports_product).
     pub(crate) fn accepts_product(&self, variable: Range<usize>, terms: usize, columns: usize) -> bool {
         self.encoder.supports_product(variable, terms, columns)
     }
 
-    /// As [`encode_part`](Self::encode_part), of the gradient of a variable as the product that it is, if
-    /// that [is taken](Self::accepts_product).
+    /// Like [`encode_part`](Self::encode_part), but for a variable's gradient in factored form, which the
+    /// encoder must [accept](Self::accepts_product).
     pub(crate) fn encode_product(&mut self, variable: Range<usize>, product: &FactoredGradient<'_>) {
         let started = Instant::now();
         self.encoder.encode_product(variable, product);
         self.record_encode_time(started);
     }
 
-    /// A gradient that is all there, encoded.
+    /// Encodes a complete gradient for a push.
     pub(super) fn encode_gradient(&mut self, mut gradient: Gradient, work: Work) -> OutgoingPush {
         let started = Instant::now();
         let encoded = self.encoder.encode(&mut gradient, work.client, self.core.step());

@@ -1,4 +1,4 @@
-//! Says in sentences why a client could not join, pull or push.
+//! Defines the errors that a client can encounter when it joins, pulls or pushes.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use windlass_transport::{FrameError, Role, TransportError, UnknownCongestionCont
 /// The reason of [`ClientError::Ended`] for a run that has succeeded.
 const RUN_COMPLETE_REASON: &str = "it is complete";
 
-/// Why a client could not go on.
+/// An error from joining a run or from a client request.
 #[derive(Debug, thiserror::Error)]
 #[allow(missing_docs)]
 pub enum ClientError {
@@ -64,7 +64,8 @@ pub enum ClientError {
     UnknownVariable { name: String, known: String },
 }
 
-/// The rejections of collective calls and barriers explain themselves.
+/// Returns the prefix for a rejection's message. Rejections of collective calls and barriers are
+/// self-explanatory and need none.
 fn rejection_prefix(reason: &Reject) -> &'static str {
     match reason {
         Reject::CallMismatch { .. }
@@ -76,7 +77,7 @@ fn rejection_prefix(reason: &Reject) -> &'static str {
 }
 
 impl ClientError {
-    /// The exit code for a program that ends because of this.
+    /// The exit code for a program that fails with this error.
     pub fn exit(&self) -> Exit {
         match self {
             Self::Transport(_)
@@ -120,7 +121,7 @@ impl ClientError {
         Self::Rejected(Reject::InvalidCall { reason: reason.into() })
     }
 
-    /// Rejects an argument of more than `most` bytes.
+    /// Rejects an argument of more than `limit` bytes.
     pub(crate) fn check_length(what: &str, found: usize, limit: usize) -> Result<(), Self> {
         match found > limit {
             true => Err(Self::invalid(format!("{what} has {found} bytes, over the limit of {limit}"))),
@@ -128,7 +129,8 @@ impl ClientError {
         }
     }
 
-    /// Whether a shard has said that this life takes no part any more, or belongs to another history.
+    /// Whether a shard rejected the request because this incarnation is no longer part of the run or belongs
+    /// to another lineage.
     pub(crate) fn is_stale_session(&self) -> bool {
         matches!(
             self,
@@ -138,7 +140,7 @@ impl ClientError {
         )
     }
 
-    /// What a stream that cannot go on means: its peer is gone, or silent.
+    /// Converts a stream failure into a timeout error if the peer stalled, or a lost connection otherwise.
     pub(crate) fn lost(server: impl ToString, source: impl Into<FrameError>) -> Self {
         let who = server.to_string();
         match source.into() {

@@ -1,4 +1,8 @@
-//! Has what is asked of all shards answered, over new connections where the old ones break.
+//! Runs a push or pull on all shards, and retries over new connections if a connection fails.
+//!
+//! The worker core makes the protocol decisions. This module sends the requests in the core's `Effect`s to
+//! the shards concurrently, and passes each reply back as an `Event`. After a recoverable failure, the client
+//! rejoins, and the core decides which requests to send again.
 
 use std::future::poll_fn;
 use std::pin::pin;
@@ -31,7 +35,7 @@ use super::timeline::CompletedExchange;
 use super::timeouts::{DISCONNECT_REASON_TIMEOUT, REJOINS_MAX};
 use super::timing::HeldTime;
 
-/// The pause before a request is taken up again for the first time; it grows with each.
+/// The delay before the first attempt to rejoin. The delay grows linearly with later attempts, up to a limit.
 const REJOIN_BACKOFF: Duration = Duration::from_millis(200);
 
 impl Client {
@@ -42,7 +46,8 @@ impl Client {
         mut destination: PullDestination<'_>,
     ) -> Result<Next, ClientError> {
         if std::mem::take(&mut self.is_loading) {
-            // If this is not delivered, the request fails too, and the worker rejoins as one that is ready.
+            // If this message is lost, the request fails too, and the worker then rejoins with its data
+            // already loaded.
             let _ = self.session.notify(Body::Loaded).await;
         }
         let mut effects = Vec::new();
@@ -52,7 +57,7 @@ impl Client {
         let rows = if pushed.is_some() { std::mem::take(&mut self.attached_rows) } else { Arc::default() };
         self.core.handle(event, &mut effects);
         if !effects.iter().any(|effect| matches!(effect, Effect::Send { push: Some(_), .. })) {
-            // No shard asks for what is still being made.
+            // No shard will be sent the push, so finish collecting any streamed gradient here.
             outgoing_push.complete(&mut self.gradient_pool, &mut self.encoder, &self.slice_map).await?;
         }
         let mut rejoins = 0;
@@ -61,7 +66,7 @@ impl Client {
                 self.run_requests(&mut effects, &mut outgoing_push, &rows, &mut destination).await;
             self.session.set_step(self.core.step().max(self.world.step));
             if answered.as_ref().is_err_and(ClientError::is_stale_session) {
-                // The coordinator knows why, and is about to say so.
+                // The coordinator knows why the session ended, and is about to report the reason.
                 let reason = tokio::time::timeout(DISCONNECT_REASON_TIMEOUT, self.session.ended()).await;
                 let lost = || ClientError::lost(COORDINATOR, ConnectionLost::TimedOut);
                 answered = Err(reason.unwrap_or_else(|_| lost()));
@@ -78,7 +83,7 @@ impl Client {
                 }
                 Err(error) if self.may_rejoin(&error, rejoins) => {
                     destination.invalidate();
-                    // What had been said of the push before the break is not said again.
+                    // Save the effects from before the failure, because the core does not emit them again.
                     let earlier_effects = std::mem::take(&mut effects);
                     self.rejoin_with_retries(error, &mut rejoins, &mut effects).await?;
                     outgoing_push
@@ -93,7 +98,8 @@ impl Client {
         }
     }
 
-    /// Notes what an effect says of the last push. Returns how it goes on, if the effect says that.
+    /// Applies an effect's residual feedback or push result. Returns what the worker should do next, if the
+    /// effect specifies that.
     fn apply_effect(&mut self, effect: &Effect) -> Option<Next> {
         match *effect {
             Effect::Feedback(feedback) => self.encoder.apply_feedback(feedback),
@@ -105,8 +111,8 @@ impl Client {
         None
     }
 
-    /// Sends every request among the effects and reads until each is answered; what the answers lead to is in
-    /// `effects` afterwards.
+    /// Sends every request in `effects`, and reads replies until all requests are answered. On return,
+    /// `effects` holds the effects that the replies produced.
     async fn run_requests(
         &mut self,
         effects: &mut Vec<Effect>,
@@ -120,13 +126,14 @@ impl Client {
             match effect {
                 Effect::Send { shard, push, pull } => sends[shard] = (push, pull),
                 Effect::Failed(reason) => return Err(ClientError::Rejected(reason)),
-                // Who has joined again is asked again for residuals.
+                // Requests for residuals can be ignored here, because shards repeat them after a worker
+                // rejoins.
                 _ if next.is_some() => return Ok(next),
                 _ => {}
             }
         }
         if sends.iter().all(|(push, pull)| push.is_none() && pull.is_none()) {
-            // Joining again has settled it.
+            // Rejoining has already completed the request.
             return Ok(None);
         }
         let wants_values = !matches!(destination, PullDestination::Discard);
@@ -152,7 +159,8 @@ impl Client {
                 (None, Some(streamed))
             }
         };
-        // What a push leaves out on a shard that does not use it is known when all of the gradient is.
+        // If a shard does not use the push, the resulting residual is known only once the whole gradient is
+        // available.
         let is_whole = streamed.is_none();
         let encoder = Mutex::new(&mut self.encoder);
         let feeding = async {
@@ -163,7 +171,7 @@ impl Client {
         };
         let (residual_senders, residual_rx): (Vec<_>, Vec<_>) =
             self.shard_streams.iter().map(|_| unbounded_channel()).unzip();
-        // When nobody reads any more, nothing more is given.
+        // The readers share the senders, so the residual channels close when the last reader finishes.
         let residual_senders = Arc::new(residual_senders);
         let sends =
             sends.into_iter().zip(PushTurn::for_shards(self.shard_streams.len(), self.placement.buckets()));
@@ -213,7 +221,7 @@ impl Client {
                             Ok::<(), ClientError>(())
                         };
                         let reading = async move {
-                            // Given back at the end, whatever that is.
+                            // Move the senders into this future, so that they are dropped however it ends.
                             let residual_senders = residual_senders;
                             if !has_request {
                                 return Ok(());
@@ -233,7 +241,8 @@ impl Client {
                                 if is_site
                                     && matches!(reply, Reply::Settled { outcome: Outcome::Rejected, .. })
                                 {
-                                    // The rounding error of an outsized update would spoil the next ones.
+                                    // Reset the residual, because the quantization error of an oversized
+                                    // update would corrupt later updates.
                                     encoder.lock().apply_feedback(ResidualFeedback::Reset);
                                     watch.was_rejected.store(true, Ordering::Relaxed);
                                 }
@@ -243,7 +252,8 @@ impl Client {
                                     watch.was_late.store(true, Ordering::Relaxed);
                                 }
                                 let (core, effects, hold) = &mut *core.lock();
-                                // Who answers last is the one that was waited for.
+                                // Keep the held time of the last shard to reply, since the worker was waiting
+                                // for that shard.
                                 **hold = held.or(**hold);
                                 core.handle(Event::Reply { shard, reply }, effects);
                                 apply_encoder_effects(
@@ -252,8 +262,8 @@ impl Client {
                                     is_whole,
                                     &residual_senders,
                                 );
-                                // A shard that turns out to be a step behind is asked again when all have
-                                // answered; until then it owes nothing.
+                                // A shard that turns out to be one step behind gets a new request after all
+                                // shards have replied. No reply from it is pending until then.
                                 let again =
                                     |e: &Effect| matches!(e, Effect::Send { shard: to, .. } if *to == shard);
                                 if let Some(Effect::Failed(reason)) = effects.last() {
@@ -272,13 +282,13 @@ impl Client {
         let readers = Arc::downgrade(&residual_senders);
         drop(residual_senders);
         tokio::select! {
-            // What every shard has answered is done, whether or not the coordinator is still there.
+            // If all shards have replied, the exchange succeeds even if the coordinator is gone.
             biased;
             answered = drive_requests(&readers, try_join(feeding, try_join_all(requests))) => answered.map(|_| ())?,
             error = self.session.ended() => return Err(error),
         }
         outgoing_push.complete(&mut self.gradient_pool, &mut self.encoder, &self.slice_map).await?;
-        // The last one to answer says how it goes on.
+        // The effects of the last reply determine what the worker does next.
         let mut last = None;
         for effect in effects.iter() {
             last = self.apply_effect(effect).or(last);
@@ -306,8 +316,8 @@ impl Client {
         Ok(())
     }
 
-    /// Joins again, and once more where the network breaks meanwhile, as long as the run allows. It
-    /// is rare, and behind a pointer it takes no room in every exchange.
+    /// Rejoins the run, and retries after further network failures for as long as the run allows. Rejoining
+    /// is rare, so the future is boxed to avoid enlarging the future of every exchange.
     fn rejoin_with_retries<'a>(
         &'a mut self,
         mut error: ClientError,
@@ -326,7 +336,8 @@ impl Client {
                 let mut pause = pin!(tokio::time::sleep(REJOIN_BACKOFF * REJOINS_MAX.min(*rejoins)));
                 tokio::select! {
                     biased;
-                    // Servers end with the run, and may be gone before the coordinator's word of it is here.
+                    // Servers exit when the run ends, and may disconnect before the coordinator's stop
+                    // message arrives.
                     reason = self.session.ended() => match reason {
                         ClientError::Ended(_) => return Err(reason),
                         _ => pause.await,
@@ -353,8 +364,8 @@ impl Client {
         let mut connect_timeout = self.options.connect_deadline;
         let plan = &self.session.plan;
         if plan.checkpoints.every != Cadence::Never || plan.cluster.replicas > 0 {
-            // Whoever is gone may be started again, and the run goes on from a checkpoint or what others
-            // have.
+            // A failed server may be restarted, and the run can then resume from a checkpoint or from
+            // replicas.
             connect_timeout =
                 connect_timeout.max(Duration::from_secs(self.session.plan.cluster.rejoin_deadline_s));
         }
@@ -372,7 +383,8 @@ impl Client {
         if self.session.envelope.run != run {
             return Err(ClientError::Ended("a different run is now at the coordinator's address".into()));
         }
-        // A script cannot return to an earlier stage, and must not push into a later training than its own.
+        // A script cannot return to an earlier stage, and must not push into a training stage that it has not
+        // reached.
         let (own_stage, run_stage) = (self.watch.stage(), self.session.welcome.stage.stage);
         let reached = self.last_barrier.map_or(own_stage, |barrier| own_stage.max(barrier.next()));
         if run_stage < own_stage || run_stage.training() > reached.training() {
@@ -383,7 +395,7 @@ impl Client {
         self.reconnect(connect_timeout, effects).await?;
         self.session.start_heartbeats(self.heartbeat());
         if let Some(stage) = self.last_barrier.filter(|&barrier| barrier < own_stage) {
-            // The coordinator has to know again that this worker is idle.
+            // Repeat the barrier, so that the coordinator knows that the new incarnation is idle.
             self.session.request(ControlRequest::Barrier { stage, report: WorkerReport::default() }).await?;
         }
         if let Some(validation) = self.last_validation.clone() {
@@ -395,7 +407,8 @@ impl Client {
         Ok(())
     }
 
-    /// Connects to every shard, and repeats what the core still waits for.
+    /// Reconnects to every shard, and fills `effects` with the outstanding requests that the core needs to
+    /// repeat.
     async fn reconnect(
         &mut self,
         connect_timeout: Duration,
@@ -423,8 +436,9 @@ impl Client {
     }
 }
 
-/// Drives requests to their end. Whoever reads the last answer lets go of `reads`, and so ends what waits for
-/// something to give. That would be noticed when all other tasks have had their turn, and is at once.
+/// Polls `requests` to completion. The last reader to finish drops the senders behind `readers`, which ends
+/// the futures that wait for residuals to send. Polling a second time detects this immediately, instead of
+/// after all other tasks have run.
 async fn drive_requests<T, F: Future>(readers: &Weak<T>, requests: F) -> F::Output {
     let mut requests = pin!(requests);
     poll_fn(|cx| match requests.as_mut().poll(cx) {
@@ -434,7 +448,8 @@ async fn drive_requests<T, F: Future>(readers: &Weak<T>, requests: F) -> F::Outp
     .await
 }
 
-/// Does what concerns the encoder, in order, as far as that can be done before all of the gradient is there.
+/// Applies the effects that concern the encoder in order, and removes them from `effects`. If one needs the
+/// whole gradient before it is available, that effect and all later ones are deferred.
 fn apply_encoder_effects(
     effects: &mut Vec<Effect>,
     encoder: &mut Encoder,
@@ -450,7 +465,8 @@ fn apply_encoder_effects(
                 false
             }
             Effect::SendResiduals { shard, checkpoint, as_of, all } if !is_deferred => {
-                // A stream that has broken takes nothing more, and whoever joins again is asked again.
+                // Sending fails if the stream has failed. The shard then requests the residuals again after
+                // the worker rejoins.
                 let _ =
                     residual_senders[shard].send(collect_residuals(encoder, shard, checkpoint, as_of, all));
                 false
@@ -460,7 +476,7 @@ fn apply_encoder_effects(
     });
 }
 
-/// What a shard is given.
+/// Collects the residuals to send to a shard for a checkpoint.
 fn collect_residuals(
     encoder: &mut Encoder,
     shard: usize,

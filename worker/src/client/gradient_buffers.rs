@@ -1,4 +1,4 @@
-//! Lends buffers for gradients, whose bytes go to the wire without being copied.
+//! Pools gradient buffers, which are sent over the network without copying.
 
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
@@ -6,12 +6,12 @@ use std::sync::Arc;
 use windlass_common::kernels::floats::AlignedFloats;
 use windlass_common::recycler::Recycler;
 
-/// A gradient of the whole model, or the buffer for one: the variables end to end, as the layout says.
+/// A buffer for a gradient of the whole model, with the variables concatenated in layout order.
 #[derive(Debug)]
 pub struct Gradient(Arc<AlignedFloats>);
 
 impl Gradient {
-    /// A new buffer for this many values, all zero.
+    /// Allocates a zeroed buffer of `len` elements.
     pub(crate) fn new(len: usize) -> Self {
         Self(Arc::new(AlignedFloats::zeros(len)))
     }
@@ -31,14 +31,15 @@ impl DerefMut for Gradient {
     }
 }
 
-/// The buffers of one client. Two are in turn: one is computed into while the other may still be on its way.
+/// A client's pool of gradient buffers. Two buffers alternate: the worker computes into one while the other
+/// may still be in flight.
 #[derive(Debug)]
 pub(crate) struct GradientPool {
     len: usize,
     recycler: Recycler<AlignedFloats>,
 }
 
-/// Free buffers that are kept; beyond that, memory is given back.
+/// The maximum number of free buffers that the pool retains. Any others are deallocated.
 const FREE_BUFFERS_MAX: usize = 4;
 
 impl GradientPool {
@@ -46,12 +47,12 @@ impl GradientPool {
         Self { len, recycler: Recycler::default() }
     }
 
-    /// A buffer that nobody reads any more, or a new one.
+    /// Returns a buffer that is no longer in use, or allocates a new one.
     pub(crate) fn take(&mut self) -> Gradient {
         self.recycler.take().map_or_else(|| Gradient::new(self.len), Gradient)
     }
 
-    /// Notes that the buffer goes to the wire, so that it is used again once it has come back.
+    /// Shares a buffer with the transport. The pool reuses it after the transport has released it.
     pub(crate) fn lend(&mut self, gradient: Gradient) -> Arc<AlignedFloats> {
         self.recycler.recycle(Arc::clone(&gradient.0));
         self.recycler.trim_free(FREE_BUFFERS_MAX);

@@ -1,4 +1,7 @@
-//! Carries the collective calls of one group of workers to the shards and back.
+//! Runs the collective calls of a group of workers through the shards.
+//!
+//! `Group` is the public handle. `GroupCalls` validates and numbers the calls, and `ChunkExchange` sends
+//! their chunks and receives the results. All members must make a group's calls in the same order.
 
 use std::fmt;
 use std::sync::Arc;
@@ -57,15 +60,15 @@ impl fmt::Debug for ReduceInput {
     }
 }
 
-/// The input that a call has yet to be given.
+/// The source of the remaining input of a collective call that has already started.
 #[derive(Debug)]
 pub(super) struct InputFeed {
     pub(super) inputs: UnboundedReceiver<ReduceInput>,
-    /// When the latest part arrived. After the last one, the caller only waits.
+    /// When the latest input arrived. After the final input, the caller is only waiting for the result.
     pub(super) last_input_at: Instant,
 }
 
-/// The calls of a group.
+/// The state shared by a group's collective calls, including their sequence numbers and streams.
 #[derive(Debug)]
 pub(super) struct GroupCalls {
     pub(super) group: wire::Group,
@@ -73,18 +76,18 @@ pub(super) struct GroupCalls {
     watch: Arc<RunWatch>,
     chunking: Chunking,
     next_call_id: CallId,
-    /// The step that the worker is at.
+    /// The worker's current step.
     pub(super) step: Step,
     /// The streams of earlier calls, by shard. A call takes them, and puts back only those that end cleanly.
     streams: Vec<ShardCallStreams>,
     timeout: Option<Duration>,
 }
 
-/// The streams that lead to one shard.
+/// The streams that carry collective calls to one shard.
 #[derive(Debug, Default)]
 struct ShardCallStreams {
     direct: Option<CallStream>,
-    /// Through the server that adds up this node's chunks.
+    /// The stream that passes through the server that sums this node's chunks.
     aggregated: Option<CallStream>,
 }
 
@@ -109,12 +112,12 @@ impl Group {
         self.calls.timeout = timeout;
     }
 
-    /// Writes the weighted mean of the members' elements to `out`, summed in order of rank, and returns their notes.
-    /// `compressor` is the codec state of these gradients.
-    /// `tag` says what the caller is doing, as a phrase that completes "worker 1 is ...".
+    /// Writes the weighted mean of the members' elements to `out`, summed in rank order, and returns the
+    /// members' notes. `compressor` holds the codec state for these gradients. `tag` describes what the
+    /// caller is doing, as a phrase that completes "worker 1 is ...".
     ///
     /// # Errors
-    /// If the input breaks a limit, the members' calls differ, a member has left, or the run has ended.
+    /// If the input exceeds a limit, the members' calls differ, a member has left, or the run has ended.
     pub async fn reduce(
         &mut self,
         input: Reduce<'_>,
@@ -159,7 +162,8 @@ impl Group {
 
     async fn run(&mut self, mut call: Collective<'_>) -> Result<Gathered, ClientError> {
         self.calls.run(&mut call, None).await.map_err(|error| self.calls.watch.explain(error))?;
-        // A connection has a limited number of streams, and a worker may have any number of groups.
+        // Close the streams, because a connection allows a limited number of them and a worker may have any
+        // number of groups.
         for ShardCallStreams { direct, aggregated } in std::mem::take(&mut self.calls.streams) {
             direct.into_iter().chain(aggregated).for_each(CallStream::finish);
         }
@@ -168,7 +172,7 @@ impl Group {
 }
 
 impl GroupCalls {
-    /// Continues over the connections of a new incarnation.
+    /// Switches to the connections of a new incarnation.
     pub(super) fn reroute(&mut self, route: Arc<ShardRouter>) {
         (self.route, self.streams) = (route, Vec::new());
     }
@@ -190,7 +194,7 @@ impl GroupCalls {
         self.begin_weighted(input.weight, tag)
     }
 
-    /// Checks the weight of a reduce, and gives it the next sequence number.
+    /// Checks the weight of a reduce, and assigns the call the next sequence number.
     pub(super) fn begin_weighted(&mut self, weight: f64, tag: &str) -> Result<CallContext, ClientError> {
         if weight != 0.0 && !WEIGHT_RANGE.contains(&weight) {
             return Err(ClientError::invalid(format!(
@@ -211,7 +215,7 @@ impl GroupCalls {
         Ok(Collective::gather(self.begin(tag)?, bytes, receivers))
     }
 
-    /// The receivers in the form that all members agree on.
+    /// Validates the receivers and normalizes the list, so that it is identical on all members.
     fn checked_receivers(
         &self,
         receivers: Option<&[WorkerId]>,
@@ -257,7 +261,8 @@ impl GroupCalls {
         let (route, mut streams) = (&*self.route, std::mem::take(&mut self.streams));
         streams.resize_with(route.shards() as usize, ShardCallStreams::default);
         let (held, supplied) = (Mutex::new(HeldTime::default()), Notify::new());
-        // A long gather or a sum per node takes two turns, since its later chunks depend on the result of the first.
+        // A long gather or a per-node sum takes two iterations, because its later chunks depend on the result
+        // of the first chunk.
         while !call.is_done() {
             let (end, call) = (call.sendable_chunks(), Mutex::new(&mut *call));
             let exchange = ChunkExchange {
@@ -285,7 +290,7 @@ impl GroupCalls {
     }
 }
 
-/// The exchange of a call's chunks before `end`.
+/// Sends the chunks of a collective call whose indices are below `end`, and receives their results.
 struct ChunkExchange<'a, 'b, 'c> {
     route: &'a ShardRouter,
     group: GroupId,
@@ -301,7 +306,7 @@ impl ChunkExchange<'_, '_, '_> {
         self.call.lock().awaits(shard, self.end)
     }
 
-    /// Gives the call the rest of its input as that arrives. Cancel safe.
+    /// Supplies the call with its remaining input as the input arrives. This method is cancel safe.
     async fn feed(&self, feed: Option<&mut InputFeed>) -> Result<(), ClientError> {
         let Some(InputFeed { inputs, last_input_at }) = feed else { return Ok(()) };
         while !self.call.lock().is_supplied() {
@@ -370,7 +375,8 @@ impl ChunkExchange<'_, '_, '_> {
         let receiving = async {
             let mut buffer = Vec::new();
             while self.awaits(shard) {
-                // A shard that owes no answer is silent, however long the next gradient takes to compute.
+                // Read only while a chunk is in flight. Otherwise the shard sends nothing, however long the
+                // next gradient takes to compute.
                 if !self.call.lock().has_in_flight(shard) {
                     sent.notified().await;
                     continue;

@@ -1,4 +1,4 @@
-//! Tells the coordinator that a worker is alive, and what it has measured.
+//! Builds and schedules a worker's heartbeats, which report its liveness and measurements to the coordinator.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -13,10 +13,11 @@ use windlass_transport::Connection;
 
 use super::timeline::Timeline;
 
-/// A worker says at least this often that it lives, and four times in each lease.
+/// The longest regular interval between heartbeats. With a short lease, the interval is a quarter of the
+/// lease instead.
 const HEARTBEAT_INTERVAL_MAX: Duration = Duration::from_secs(2);
 
-/// Where the content of a worker's heartbeats comes from, and when they are due.
+/// The data sources and schedule of a worker's heartbeats.
 #[derive(Debug)]
 pub(crate) struct Heartbeat {
     connections: Vec<Connection>,
@@ -42,10 +43,10 @@ impl Heartbeat {
         }
     }
 
-    /// Waits until the next one is due, or the coordinator asks for a sample.
+    /// Waits until the next heartbeat is due, or the coordinator requests a profile sample.
     pub(super) async fn wait_until_due(&mut self, sample_requested: &Notify) {
-        // Samples are asked for about as often. Their answers take the place of heartbeats, so that watching a run
-        // adds no messages.
+        // Sample requests arrive about once per interval, so wait slightly longer after one. The replies then
+        // replace the regular heartbeats, and watching a run adds no messages.
         let delay = if self.was_sample_requested { self.interval * 5 / 4 } else { self.interval };
         self.was_sample_requested = timeout(delay, sample_requested.notified()).await.is_ok();
         if self.was_sample_requested {
@@ -53,7 +54,7 @@ impl Heartbeat {
         }
     }
 
-    /// The message of a worker that is at this step.
+    /// Builds the heartbeat message for a worker at `step`.
     pub(super) fn body(&self, step: Step) -> Body {
         let (local_steps, profile) =
             (self.local_steps.load(Ordering::Relaxed), self.timeline.profile().into());

@@ -1,4 +1,4 @@
-//! Tells a shard that has stopped responding from one behind a slow link.
+//! Distinguishes a shard that has stopped responding from one behind a slow link.
 
 use std::time::Duration;
 
@@ -10,11 +10,12 @@ use windlass_transport::{Connection, FrameReceiver};
 use super::control_stream::receive_header;
 use super::error::ClientError;
 
-/// A shard is not silent while its connection has carried this many bytes, since the request or the reply may still be
-/// on a slow link. Heartbeats and keep-alives stay well below it.
+/// The number of bytes that a connection must carry during an idle timeout for its shard to count as active,
+/// since a request or reply may still be crossing a slow link. Heartbeats and keep-alives stay well below
+/// this threshold.
 const TRANSFER_BYTES_MIN: u64 = 256 << 10;
 
-/// Reads the next message of a shard, other than a keep-alive.
+/// Reads the next message from a shard, skipping keep-alives.
 pub(super) async fn next_message(
     (connection, shard): (&Connection, ShardId),
     receiver: &mut FrameReceiver,
@@ -23,7 +24,8 @@ pub(super) async fn next_message(
 ) -> Result<Body, ClientError> {
     let mut transferred_bytes = None;
     loop {
-        // Reading a connection's statistics takes a lock, so the first part of the timeout does without.
+        // Reading a connection's statistics takes a lock, so they are first read after a tenth of the
+        // timeout.
         let timeout =
             if transferred_bytes.is_none() { idle_timeout / 10 } else { idle_timeout - idle_timeout / 10 };
         match receive_header(receiver, buffer, shard, timeout).await {

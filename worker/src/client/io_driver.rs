@@ -1,4 +1,8 @@
-//! Drives a runtime from the thread that needs it, and from another while that one is long away.
+//! Drives the network runtime on the caller's thread, and on a helper I/O thread while the caller computes.
+//!
+//! The owner is the thread that calls `IoDriver::drive`. The I/O thread takes over when the owner has been
+//! outside `drive` for `HANDOFF_DELAY`, or immediately if a background task is running or a long absence is
+//! expected. It hands the runtime back as soon as the owner returns.
 
 use std::future::Future;
 use std::io;
@@ -12,35 +16,37 @@ use tokio::runtime::{Builder, Runtime};
 use tokio::sync::Notify;
 use tokio::task::JoinHandle;
 
-/// A thread that is away for longer has the companion look after the network, which looks for that as often.
-/// Peers are answered late by twice as much at most, which is less than the 25 ms by which QUIC lets an
-/// acknowledgement be late (RFC 9000, section 18.2).
+/// How long the owner may leave the runtime unattended before the I/O thread takes over. The I/O thread also
+/// checks at this interval, so responses to peers are delayed by at most twice this time. That is less than
+/// the 25 ms by which QUIC allows an acknowledgment to be delayed (RFC 9000, section 18.2).
 const HANDOFF_DELAY: Duration = Duration::from_millis(10);
 
-/// A runtime of one thread at a time.
+/// A single-threaded Tokio runtime that is driven alternately by its owner and by a helper I/O thread.
 #[derive(Debug)]
 pub(super) struct IoDriver {
     runtime: Arc<Runtime>,
     handoff: Arc<Handoff>,
     io_thread: Option<thread::JoinHandle<()>>,
-    /// When the owner was last done with the network.
+    /// When the owner last returned from `drive`.
     last_driven_at: Mutex<Option<Instant>>,
-    /// The process that has the companion.
+    /// The ID of the process that started the I/O thread.
     pub(super) process_id: u32,
 }
 
-/// Whose turn it is to drive the runtime.
+/// The shared state that determines whether the owner or the I/O thread drives the runtime.
 #[derive(Debug, Default)]
 struct Handoff {
-    /// Odd while the owner drives the runtime, or waits to.
+    /// A counter that increases when the owner enters or leaves `drive`. It is odd while the owner is driving
+    /// the runtime or waiting to drive it.
     generation: AtomicU64,
-    /// The owner is expected to be long away.
+    /// Whether the owner's last absence exceeded `HANDOFF_DELAY`, so that the next one probably will too.
     expects_long_absence: AtomicBool,
-    /// Something goes on that the owner does not wait for.
+    /// Whether a task is running that the owner is not waiting for.
     has_background_task: AtomicBool,
-    /// The companion sleeps until it is called, since the owner drives the runtime for long.
+    /// Whether the I/O thread is parked without a timeout, because the owner has been driving the runtime for
+    /// a long time.
     is_io_thread_parked: AtomicBool,
-    /// The owner is back, or gone for good.
+    /// Notified when the owner enters `drive` or drops the driver.
     owner_returned: Notify,
     is_shut_down: AtomicBool,
 }
@@ -56,10 +62,10 @@ impl Handoff {
 }
 
 impl IoDriver {
-    /// A runtime and its companion.
+    /// Creates the runtime and starts its I/O thread.
     ///
     /// # Errors
-    /// If the system gives no thread, or nothing to wait for sockets with.
+    /// If the operating system cannot create the thread or the poller for sockets.
     pub(super) fn new() -> io::Result<Self> {
         let runtime = Arc::new(Builder::new_current_thread().enable_all().build()?);
         let handoff = Arc::<Handoff>::default();
@@ -70,12 +76,12 @@ impl IoDriver {
         Ok(Self { runtime, handoff, io_thread: Some(io_thread), last_driven_at, process_id })
     }
 
-    /// Whether this is a copy in a process that was forked, without the companion.
+    /// Whether this is a forked child process, in which the I/O thread does not exist.
     pub(super) fn is_forked(&self) -> bool {
         std::process::id() != self.process_id
     }
 
-    /// Runs a future to its end on this thread, and with it all that the runtime has to do meanwhile.
+    /// Runs a future to completion on this thread, which also runs the runtime's other tasks in the meantime.
     pub(super) fn drive<T>(&self, future: impl Future<Output = T>) -> T {
         let was_long = self.last_driven_at.lock().is_some_and(|left| left.elapsed() > HANDOFF_DELAY);
         self.handoff.generation.fetch_add(1, Ordering::SeqCst);
@@ -93,7 +99,8 @@ impl IoDriver {
         done
     }
 
-    /// Has the companion run a future at once, until somebody drives that to its end.
+    /// Spawns a background task and wakes the I/O thread, which runs the task until the owner takes over to
+    /// await it.
     pub(super) fn spawn<T: Send + 'static>(
         &self,
         future: impl Future<Output = T> + Send + 'static,
@@ -104,7 +111,7 @@ impl IoDriver {
         task
     }
 
-    /// Whether something goes on that the owner does not wait for.
+    /// Records whether a task is running that the owner is not waiting for.
     pub(super) fn set_background_active(&self, is_active: bool) {
         self.handoff.has_background_task.store(is_active, Ordering::SeqCst);
     }
@@ -122,17 +129,17 @@ impl Drop for IoDriver {
         self.handoff.owner_returned.notify_waiters();
         self.wake_io_thread();
         if let Some(io_thread) = self.io_thread.take() {
-            // It has nothing left to do but to end.
+            // The thread has no work left, so it exits promptly.
             let _ = io_thread.join();
         }
     }
 }
 
-/// Drives the runtime whenever its owner has been away for [`HANDOFF_DELAY`], or at once where that is to be
-/// expected.
+/// The I/O thread's main loop. It drives the runtime once the owner has been away for [`HANDOFF_DELAY`], or
+/// immediately if a long absence is expected.
 ///
-/// It looks for that only while the owner comes and goes. If it also did while the owner waits for others, a
-/// thousand workers on a machine would keep a core busy by that alone.
+/// The thread polls only while the owner keeps entering and leaving `drive`. If it also polled while the
+/// owner waits for other workers, the polling of a thousand workers on one node would occupy a whole core.
 fn run_io_thread(runtime: &Runtime, handoff: &Handoff) {
     let mut seen = u64::MAX;
     while !handoff.is_shut_down.load(Ordering::SeqCst) {
@@ -147,7 +154,7 @@ fn run_io_thread(runtime: &Runtime, handoff: &Handoff) {
             continue;
         }
         handoff.is_io_thread_parked.store(true, Ordering::SeqCst);
-        // The owner may have left just before, and then calls nobody.
+        // Check again, because an owner that left just before the flag was set does not wake this thread.
         if !handoff.has_changed_since(generation) {
             thread::park();
         }
@@ -158,7 +165,7 @@ fn run_io_thread(runtime: &Runtime, handoff: &Handoff) {
 async fn wait_for_owner(handoff: &Handoff, away_since: u64) {
     loop {
         let mut returned = std::pin::pin!(handoff.owner_returned.notified());
-        // From here on no word is missed; one that came before shows in the count.
+        // After `enable`, no notification is missed. The check below detects any earlier one.
         returned.as_mut().enable();
         if handoff.has_changed_since(away_since) {
             return;
@@ -186,7 +193,7 @@ mod tests {
                 }
             });
         });
-        // Nobody but the companion drives the runtime here.
+        // Only the I/O thread drives the runtime here.
         while ticks.load(Ordering::SeqCst) < 20 {
             thread::sleep(Duration::from_millis(1));
         }
@@ -246,7 +253,7 @@ mod tests {
                 round
             });
             assert_eq!(slept, round);
-            // Short and long absences, on both sides of the limit.
+            // Test absences both shorter and longer than `HANDOFF_DELAY`.
             thread::sleep(Duration::from_micros(round % 8 * 2000));
         }
     }

@@ -1,7 +1,12 @@
-//! The worker's side of the protocol: join, pull, push, push-pull, leave.
+//! Implements the worker's side of the protocol: join, pull, push, push-pull and leave.
 //!
-//! A [`Client`] knows nothing of models, data or training loops; whatever computes gradients can train with
-//! it.
+//! A [`Client`] is independent of models, data and training loops, so any code that computes gradients can
+//! train with it. It performs the I/O for the `Worker` state machine in `windlass_worker_core`, which makes
+//! the protocol decisions. `BlockingClient` wraps it for compute threads, `OverlappedPush` sends a gradient
+//! during the backward pass, and `Group` runs collective calls.
+//!
+//! A client has one request in flight at a time. A push keeps its sequence number when it is resent, so that
+//! a shard never counts it twice.
 
 mod blocking;
 pub(crate) mod control_stream;
@@ -56,7 +61,7 @@ use windlass_common::wire::{
 use windlass_transport::{
     CongestionControl, Connection, ConnectionStats, Endpoint, Identity, IdentityError, Limits, Pool, Role,
 };
-/// The former name of [`PushResult`].
+/// A compatibility alias of [`PushResult`].
 #[doc(hidden)]
 pub use windlass_worker_core::PushResult as Taken;
 use windlass_worker_core::{AckPolicy, Encoder, Event, Worker};
@@ -98,27 +103,28 @@ pub use self::{
     STATUS_TIMEOUT as STATUS_SILENCE_MAX, Timeouts as Patience,
 };
 
-/// Unused buffers for values and gradients in parts, in times of the model's bytes.
+/// The capacity of the pool of free buffers for streamed parameters and gradients, as a multiple of the
+/// model's size in bytes.
 pub(crate) const POOLED_MODEL_COPIES: usize = 2;
 
-/// How to reach a run.
+/// The address, credentials and timeouts with which a worker joins a run.
 #[derive(Clone, Debug)]
 pub struct JoinOptions {
     /// The coordinator's address, `host:port`.
     pub coordinator: String,
-    /// Who this worker is.
+    /// The identity with which this worker authenticates.
     pub identity: Identity,
     /// How long to try to reach the coordinator and each server.
     pub connect_deadline: Duration,
-    /// How long to wait for those who are connected and silent.
+    /// The timeouts for peers that are connected but unresponsive.
     pub patience: Timeouts,
 }
 
 impl JoinOptions {
-    /// Reads the identity from its file; the deadline is 10 s, and the patience the usual one.
+    /// Loads the identity from a file, and uses a connection timeout of 10 s and the default `Timeouts`.
     ///
     /// # Errors
-    /// If the file is not an identity.
+    /// If the file does not contain a valid identity.
     pub fn new(coordinator: impl Into<String>, identity: &Path) -> Result<Self, IdentityError> {
         let identity = Identity::load(identity)?;
         Ok(Self {
@@ -130,14 +136,17 @@ impl JoinOptions {
     }
 }
 
-/// A worker's place in a run.
+/// A worker's asynchronous connection to a run.
 ///
-/// One request is in flight at a time. When a connection breaks, the request is taken up again over a new
-/// one, under the same number, so that a push counts once. Each request ends: with its answer, with the end
-/// of the run, or with an error when a server says nothing for 30 s ([`Timeouts`]; a shard that makes a
-/// worker wait says every other second whom for, and the coordinator that it lives; how long a worker may
-/// hold others up is the coordinator's to decide). A request whose future is dropped before its end, or that
-/// ended with an error, leaves a client that can only be closed.
+/// One request is in flight at a time. If a connection fails, the request is retried over a new connection
+/// with the same sequence number, so that a push counts only once.
+///
+/// Every request terminates: with its reply, with the end of the run, or with an error after a server has
+/// been silent for 30 s ([`Timeouts`]). Waiting for other workers does not cause a timeout, because every two
+/// seconds the shard reports what it is waiting for and the coordinator sends a keep-alive. The coordinator
+/// decides how long one worker may delay the others.
+///
+/// If a request fails, or its future is dropped before it completes, the client can only be closed.
 #[derive(Debug)]
 pub struct Client {
     endpoint: Endpoint,
@@ -145,10 +154,11 @@ pub struct Client {
     session: ControlStream,
     watch: Arc<RunWatch>,
     route: Arc<ShardRouter>,
-    /// The collective calls of all workers, and their codec state. A call holds the lock while the client rejoins.
+    /// The collective calls of the world group, which contains all workers. `compressor` holds their codec
+    /// state, and a call keeps it locked while the client rejoins.
     world: GroupCalls,
     compressor: Arc<tokio::sync::Mutex<Compressor>>,
-    /// The number of the last upload.
+    /// The sequence number of the last parameter upload.
     last_upload_number: u64,
     /// The last stage whose end this worker has reached.
     last_barrier: Option<Stage>,
@@ -156,7 +166,7 @@ pub struct Client {
     is_loading: bool,
     /// The last validation result, which a restarted coordinator needs again.
     last_validation: Option<ControlRequest>,
-    /// Steps that this worker has made by itself between pushes.
+    /// The number of local steps that this worker has taken, which heartbeats report as progress.
     local_steps: Arc<AtomicU64>,
     connections: Vec<Connection>,
     shard_streams: Vec<ShardStream>,
@@ -165,15 +175,15 @@ pub struct Client {
     /// The row gradients of the next push, by shard.
     attached_rows: Arc<[Vec<RowGradients>]>,
     core: Worker,
-    /// The learning rate of pushes, if not that of the plan.
+    /// The learning rate for pushes, if it overrides the plan's.
     learning_rate: Option<f32>,
-    /// What has become of the last push.
+    /// The outcome of the last push.
     last_push_result: PushResult,
     layout: Layout,
     placement: Placement,
     slice_map: SliceMap,
     gradient_pool: GradientPool,
-    /// For values that are handed on slice by slice.
+    /// The buffer pool for parameters and gradients that are streamed slice by slice.
     pool: Pool,
     encoder: Encoder,
     timing: ClientTiming,
@@ -181,26 +191,28 @@ pub struct Client {
 }
 
 impl Client {
-    /// Joins a run, and resolves when the coordinator has admitted this worker: at the latest when the plan's
-    /// deadline for joining is over, at which the coordinator ends the run.
+    /// Joins a run, and resolves when the coordinator has admitted this worker. The wait is limited by the
+    /// plan's join timeout, after which the coordinator ends the run.
     ///
     /// # Errors
-    /// If the coordinator or a server cannot be reached in time, says nothing, or refuses this worker.
+    /// If the coordinator or a server cannot be reached in time, stops responding, or rejects this worker.
     pub async fn join(options: JoinOptions) -> Result<Self, ClientError> {
         Self::join_inner(options, None, false).await
     }
 
-    /// As [`join`](Self::join), for a worker that loads its data afterward. Training and its clock do not start
-    /// before this worker's first pull.
+    /// Like [`join`](Self::join), but for a worker that loads its data after joining. Training and its timer
+    /// do not start before this worker's first pull.
     ///
     /// # Errors
-    /// As [`join`](Self::join).
+    /// See [`join`](Self::join).
     pub async fn join_before_loading(options: JoinOptions) -> Result<Self, ClientError> {
         Self::join_inner(options, None, true).await
     }
 
-    /// Behind a pointer, so that it is built once, and not again into each program.
-    /// `describe` adds up the features of the worker's data, if the plan is not complete without that.
+    /// Joins a run. `compute_moments` computes the feature statistics of the worker's data, if the
+    /// coordinator needs them to complete the plan.
+    ///
+    /// The future is boxed so that it is compiled once instead of once per calling program.
     pub(crate) fn join_inner(
         options: JoinOptions,
         compute_moments: Option<MomentsFn>,
@@ -239,7 +251,8 @@ impl Client {
                 endpoint.set_link_latency(session.plan.heterogeneity.link_latency);
                 let placement = session.plan.placement()?;
                 match connect(&endpoint, &session, &placement, time_limit, timeouts.silence).await {
-                    // A server was lost meanwhile, and the run goes on in a new lineage.
+                    // A server failed while this worker was connecting, and the run continues in a new
+                    // lineage.
                     Err(error) if error.is_transient() && retries < REJOINS_MAX => retries += 1,
                     Err(error) => {
                         session.withdraw(&error.to_string());
@@ -309,51 +322,53 @@ impl Client {
         &self.session.plan
     }
 
-    /// The model's variables and where each lies in a flat buffer.
+    /// The model's variables and their positions in a flat buffer.
     pub fn layout(&self) -> &Layout {
         &self.layout
     }
 
-    /// Which worker this is.
+    /// This worker's ID.
     pub fn worker(&self) -> WorkerId {
         self.session.envelope.worker
     }
 
-    /// The step that the values at hand are for; after joining, the step to begin with.
+    /// The step that the last pulled parameters are for. Right after joining, this is the step to start from.
     pub fn step(&self) -> Step {
         self.core.step()
     }
 
-    /// The clients whose data this worker has by the newest dealing; what is pushed from now on is computed
-    /// by that. Where workers come and go this may change, and is to be asked after every pull.
+    /// Returns the clients whose data this worker trains on under the latest assignment. Later pushes must be
+    /// computed with this assignment. It can change when workers join or leave, so in such runs call this
+    /// after every pull.
     pub fn assigned(&mut self) -> Arc<[ClientId]> {
         let AssignedClients { membership, clients } = self.session.assigned.borrow_and_update().clone();
         self.session.envelope.membership = membership;
         clients
     }
 
-    /// The earlier name of [`assigned`](Self::assigned).
+    /// A deprecated alias of [`assigned`](Self::assigned).
     #[deprecated(note = "renamed to `assigned`")]
     pub fn hosted(&mut self) -> Arc<[ClientId]> {
         self.assigned()
     }
 
-    /// In a federated round, the clients that this worker is to train on the values at hand.
+    /// The clients that this worker should train in the current federated round, starting from the last
+    /// pulled parameters.
     pub fn clients(&self) -> &[ClientId] {
         self.core.clients()
     }
 
-    /// The work of one batch of this worker's own data.
+    /// Builds the `Work` for a push that covers one batch of this worker's own data.
     pub fn batch(&self, examples: u32, loss: f32) -> Work {
         Work { client: ClientId(self.worker().0), examples, work: examples.into(), loss }
     }
 
-    /// Bytes exchanged with each server.
+    /// The traffic statistics of the connection to each server.
     pub fn meters(&self) -> Vec<ConnectionStats> {
         self.connections.iter().map(Connection::stats).collect()
     }
 
-    /// The range of a variable's values in the flat buffers.
+    /// The range of the named variable in the flat parameter and gradient buffers.
     ///
     /// # Errors
     /// If the model has no such variable.
@@ -365,46 +380,47 @@ impl Client {
         Ok(self.layout.range(VariableId(found.0)))
     }
 
-    /// From now on pushes are applied at this learning rate, or again at that of the plan. A step that is made of
-    /// several pushes takes that of the first worker.
+    /// Sets the learning rate for later pushes. `None` restores the plan's learning rate. A step that
+    /// combines several pushes uses the learning rate of the first worker.
     pub fn set_rate(&mut self, learning_rate: Option<f32>) {
         self.learning_rate = learning_rate;
     }
 
-    /// A buffer for a gradient of the whole model; what it holds is left from before.
+    /// Returns a buffer for a gradient of the whole model. It may contain data from an earlier gradient.
     pub fn gradient(&mut self) -> Gradient {
         self.gradient_pool.take()
     }
 
-    /// A buffer for the values of the whole model.
+    /// Allocates a zeroed buffer for all of the model's parameters.
     pub fn values(&self) -> AlignedFloats {
         AlignedFloats::zeros(self.layout.total() as usize)
     }
 
-    /// Fetches the values for the next step into `values`, which must be the buffer of the last pull as that
-    /// left it: what has not changed on the servers since is not sent again.
+    /// Pulls the parameters for the next step into `parameters`. The buffer must still hold the unmodified
+    /// result of the last pull, because the servers do not resend parameters that have not changed.
     ///
     /// # Errors
-    /// If the run has ended, a server is gone for good, or the buffer has the wrong length.
+    /// If the run has ended, a server is permanently lost, or the buffer has the wrong length.
     pub async fn pull(&mut self, parameters: &mut [f32]) -> Result<Next, ClientError> {
         self.exchange(Event::Pull, None, Some(parameters)).await
     }
 
-    /// Pushes a gradient and resolves when every shard has acknowledged it, or, where pushes are held until a
-    /// round or a buffer is full, when every shard has it. Says what has become of it by then.
+    /// Pushes a gradient, and resolves when every shard has acknowledged it. In modes that hold pushes until
+    /// a round or a buffer is full, it resolves when every shard has received the push. Returns the status of
+    /// the push at that point.
     ///
     /// # Errors
-    /// As [`pull`](Self::pull).
+    /// See [`pull`](Self::pull).
     pub async fn push(&mut self, gradient: Gradient, work: Work) -> Result<PushResult, ClientError> {
         self.exchange(Event::Push { work, pull: false }, Some(PushInput::Gradient(gradient)), None).await?;
         Ok(self.last_push_result)
     }
 
-    /// Pushes a gradient and fetches the values for the next step, in one round trip, into the buffer of the
-    /// last pull as that left it.
+    /// Pushes a gradient and pulls the parameters for the next step in one round trip. `parameters` must
+    /// still hold the unmodified result of the last pull.
     ///
     /// # Errors
-    /// As [`pull`](Self::pull).
+    /// See [`pull`](Self::pull).
     pub async fn push_pull(
         &mut self,
         gradient: Gradient,
@@ -414,20 +430,23 @@ impl Client {
         self.push_pull_input(PushInput::Gradient(gradient), work, parameters).await
     }
 
-    /// Says that this worker has done its part, and fetches the values when all workers have: the result of the
-    /// run. Nothing can be pushed after that. Only a worker that was told that the training is over may be
-    /// given a step instead: the run has gone back, and needs it again.
+    /// Reports that this worker has finished training, and pulls the final parameters once all workers have
+    /// finished. The worker cannot push afterward.
+    ///
+    /// There is one exception: a worker that the servers had notified of the end of training may receive a
+    /// step instead, if the run has rolled back and needs the worker again.
     ///
     /// # Errors
-    /// As [`pull`](Self::pull).
+    /// See [`pull`](Self::pull).
     pub async fn result(&mut self, parameters: &mut [f32]) -> Result<Next, ClientError> {
         self.result_into(Some(parameters)).await
     }
 
-    /// As [`result`](Self::result), for a worker that is about to leave and does not need the parameters.
+    /// Waits until all workers have finished, like [`result`](Self::result), but for a worker that is about
+    /// to leave and does not need the parameters.
     ///
     /// # Errors
-    /// As [`pull`](Self::pull).
+    /// See [`pull`](Self::pull).
     pub async fn wait_for_all(&mut self) -> Result<(), ClientError> {
         self.result_into(None).await.map(drop)
     }
@@ -440,25 +459,26 @@ impl Client {
                 return Err(error);
             }
             match self.exchange(Event::PullFinal, None, parameters.as_deref_mut()).await? {
-                // After a recovery it has only learned that the training is still over.
+                // After a recovery, this reply only confirms that training is still over, so request the
+                // final parameters again.
                 Next::Finished if !self.core.is_done() => {}
                 next => return Ok(next),
             }
         }
     }
 
-    /// Says that a client will not push in this round, so that nobody waits for it.
+    /// Reports that a client will not push in this round, so that the round does not wait for it.
     ///
     /// # Errors
-    /// If the coordinator is gone, or takes nothing for too long.
+    /// If the coordinator has disconnected, or stops reading for too long.
     pub async fn drop_out(&mut self, client: ClientId) -> Result<(), ClientError> {
         let step = self.core.step();
         let sent = self.session.notify(Body::Dropped { client, step }).await;
         self.ignore_if_site_can_rejoin(sent)
     }
 
-    /// As [`drop_out`](Self::drop_out), because the client's update contains NaN or infinity. The run fails if that
-    /// costs three consecutive rounds their quorum.
+    /// Like [`drop_out`](Self::drop_out), but for a client whose update contains NaN or infinity. The run
+    /// fails if this makes three consecutive rounds miss their quorum.
     ///
     /// # Errors
     /// If the run has ended.
@@ -471,15 +491,16 @@ impl Client {
         }
     }
 
-    /// Leaves the run. Leaving before [`Next::Finished`] ends it for all where its membership is fixed; where
-    /// it is elastic, and in a federation, the others go on, and this worker may join again.
+    /// Leaves the run. With fixed membership, leaving before [`Next::Finished`] ends the run for all workers.
+    /// With elastic membership or in a federation, the other workers continue, and this worker may join
+    /// again.
     ///
     /// # Errors
-    /// If the coordinator could not be told within [`Timeouts::farewell`].
+    /// If the coordinator could not be notified within [`Timeouts::leave`].
     pub async fn leave(mut self, report: WorkerReport) -> Result<(), ClientError> {
         self.watch.depart(Departure::Ended);
         let time_limit = self.options.patience.leave;
-        // The spans of its last steps stay with the run.
+        // Take a final sample, so that the run retains the spans of this worker's last steps.
         self.timeline.sample(Instant::now());
         let last = vec![
             self.heartbeat().body(self.core.step().max(self.world.step)),
@@ -490,36 +511,37 @@ impl Client {
         sent
     }
 
-    /// Counts the steps that this worker makes by itself between pushes. While the count grows, those who wait for
-    /// the next push know that it comes.
+    /// Returns a counter that the caller increments for each local step between pushes. While the counter
+    /// grows, the servers know that the worker is making progress toward its next push.
     pub fn local_steps(&self) -> Arc<AtomicU64> {
         Arc::clone(&self.local_steps)
     }
 
-    /// Tells the coordinator what this worker's script measures: numbers by name. They are in the log of the run,
-    /// and those who watch it see them.
+    /// Reports named metrics from this worker's script to the coordinator. They are written to the run's log
+    /// and shown to observers.
     ///
     /// # Errors
-    /// If there are too many, a name is too long, or the coordinator is gone.
+    /// If there are too many metrics, a name is too long, or the coordinator has disconnected.
     pub async fn log(&mut self, metrics: Vec<(String, f64)>) -> Result<(), ClientError> {
         check_metrics(&metrics).map_err(|reason| ClientError::Rejected(Reject::Malformed { reason }))?;
         let sent = self.session.notify(Body::Metrics { metrics }).await;
         self.ignore_if_site_can_rejoin(sent)
     }
 
-    /// Ends the run for all, and says why. In a [federation](Plan::is_federation), only this worker leaves, and
-    /// `reason` is not sent, because it may quote private data.
+    /// Ends the run for all workers, with a reason. In a [federation](Plan::is_federation), only this worker
+    /// leaves, and `reason` is not sent, because it may quote private data.
     ///
     /// # Errors
-    /// If the coordinator could not be told within [`Timeouts::farewell`].
+    /// If the coordinator could not be notified within [`Timeouts::farewell`].
     pub async fn abort(self, reason: String) -> Result<(), ClientError> {
         self.abort_as(reason, None).await
     }
 
-    /// As [`abort`](Self::abort), with a kind of failure that reaches observers and the summary of the run.
+    /// Like [`abort`](Self::abort), but with a failure kind, which is reported to observers and in the run's
+    /// summary.
     ///
     /// # Errors
-    /// As [`abort`](Self::abort).
+    /// See [`abort`](Self::abort).
     pub async fn abort_as(mut self, reason: String, kind: Option<FailureKind>) -> Result<(), ClientError> {
         self.watch.depart(Departure::Ended);
         let time_limit = self.options.patience.farewell;
@@ -529,13 +551,13 @@ impl Client {
         sent
     }
 
-    /// Closes every connection without a word; this worker may join again.
+    /// Closes every connection without sending a leave message. This worker may join again.
     pub async fn close(self) {
         self.watch.depart(Departure::Ended);
         self.endpoint.shutdown(self.options.patience.farewell).await;
     }
 
-    /// As [`close`](Self::close), but tells the coordinator why.
+    /// Like [`close`](Self::close), but reports the reason to the coordinator.
     pub(crate) async fn withdraw(self, reason: String) {
         self.session.withdraw(&reason);
         self.close().await;
@@ -599,7 +621,7 @@ impl Client {
         .await
     }
 
-    /// As [`push_pull`](Self::push_pull), of whatever is pushed.
+    /// Like [`push_pull`](Self::push_pull), but accepts any kind of `PushInput`.
     pub(crate) async fn push_pull_input(
         &mut self,
         pushed: PushInput,
@@ -609,12 +631,13 @@ impl Client {
         self.exchange(Event::Push { work, pull: true }, Some(pushed), Some(parameters)).await
     }
 
-    /// Pushes a gradient that is still being made, as it is made, and fetches the values for the next step,
-    /// which are handed on as they come. Where the codec must know all of the gradient, it is pushed when it
-    /// is done.
+    /// Pushes a gradient in chunks as it is computed, and forwards the next step's parameters to
+    /// `parameter_sender` as they arrive. If the codec needs the whole gradient, the push starts only when
+    /// the gradient is complete.
     ///
     /// # Errors
-    /// As [`pull`](Self::pull), and [`ClientError::Interrupted`] if the gradient was given up.
+    /// The errors of [`pull`](Self::pull), or [`ClientError::Interrupted`] if the caller abandoned the
+    /// gradient.
     pub(crate) async fn push_pull_streamed(
         &mut self,
         work: Work,
@@ -645,15 +668,15 @@ impl Client {
         .await
     }
 
-    /// From now on the next gradient is computed while a push is on its way, if the plan has two in flight:
-    /// values then come into the one of two buffers that [`PipelineState`] names.
+    /// Lets the worker compute the next gradient while a push is in flight, if the plan allows two gradients
+    /// in flight. Pulls then alternate between two parameter buffers, as indicated by [`PipelineState`].
     pub(crate) fn enable_pipelining(&mut self) {
         let core = std::mem::replace(&mut self.core, Worker::new(0, AckPolicy::Settled));
         self.core = core.with_in_flight(self.session.plan.mode.in_flight());
     }
 
-    /// Of whoever computes ahead: which values are where, and what the gradient that is computed ahead is
-    /// good for.
+    /// Returns the current roles of the two parameter buffers, and whether the pipelined gradient can still
+    /// be pushed.
     pub(crate) fn pipeline_state(&self) -> PipelineState {
         let core = &self.core;
         PipelineState {
@@ -663,7 +686,8 @@ impl Client {
         }
     }
 
-    /// As [`push_pull`](Self::push_pull), for an exchange whose time nobody spends.
+    /// Like [`push_pull`](Self::push_pull), but does not record the exchange or encoding time, because the
+    /// worker computes in the meantime.
     pub(crate) async fn push_pull_in_background(
         &mut self,
         gradient: Gradient,

@@ -1,4 +1,4 @@
-//! Tells server 0 how large the features of an owner's data are, if the plan is not complete without that.
+//! Reports the feature statistics of a worker's own data to server 0, if it needs them to complete the plan.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,22 +13,23 @@ use super::control_stream::{COORDINATOR, join_request, open_stream, receive_head
 use super::error::ClientError;
 use super::timeouts::Timeouts;
 
-/// Computes the moments of this worker's data, which the plan names.
+/// A callback that computes the feature statistics of this worker's data, as specified by the plan.
 pub(crate) type MomentsFn = Arc<dyn Fn(&Plan) -> Moments + Send + Sync>;
 
-/// The moments of this worker's data that the plan with this text asks for.
+/// Parses the plan's text and computes the feature statistics of this worker's data on a blocking thread.
 pub(super) async fn compute(plan: &str, compute_moments: Option<MomentsFn>) -> Result<Moments, ClientError> {
     let plan = Plan::parse(plan)?;
     let task =
         tokio::task::spawn_blocking(move || compute_moments.map(|compute_moments| compute_moments(&plan)));
-    // If it panicked it has printed why, and the data are missing all the same.
+    // If the callback panicked, the message has already been printed. Treat the data as missing.
     Ok(task.await.ok().flatten().unwrap_or_default())
 }
 
-/// Sends the moments that the coordinator has asked for, and waits until it has those of all owners.
+/// Sends the feature statistics that the coordinator requested, and waits until it has received them from all
+/// data owners.
 ///
 /// # Errors
-/// If the coordinator cannot be reached, or says nothing for too long.
+/// If the coordinator cannot be reached, or is silent for too long.
 pub(super) async fn report(
     endpoint: &Endpoint,
     coordinator: &str,
@@ -48,7 +49,7 @@ pub(super) async fn report(
         match receive_header(&mut receiver, &mut buffer, COORDINATOR, timeouts.silence).await {
             Ok(_) => {}
             Err(error @ ClientError::Silent { .. }) => return Err(error),
-            // Everyone joins anew, now that the plan is complete.
+            // The stream ends when the plan is complete, and all workers then join again.
             Err(_) => return Ok(()),
         }
     }

@@ -18,18 +18,21 @@ use super::error::ClientError;
 use super::request::Next;
 use super::streaming::{GradientChunk, StreamedParameters};
 
-/// A push whose variables leave one by one, from the last to the first, as a backward pass makes them.
+/// A push that sends each variable's gradient as the backward pass computes it, from the last variable to the
+/// first.
 ///
-/// Its client can do nothing else until it has ended. If it is dropped before, the client can only be closed.
+/// The client can make no other request until the push has ended. If the push is dropped before then, the
+/// client can only be closed.
 #[derive(Debug)]
 pub struct OverlappedPush {
     gradient_sender: UnboundedSender<GradientChunk>,
     incoming: StreamedParameters,
     pool: Pool,
     codec: Codec,
-    /// Where the variables begin that have not left yet; empty if the codec needs the whole gradient.
+    /// The start offsets of the variables that have not been sent yet. Empty if the codec needs the whole
+    /// gradient.
     unsent_offsets: Vec<usize>,
-    /// The gradient has left from here on.
+    /// The gradient has been sent from this offset to its end.
     from: usize,
     step: Step,
     work: (Work, Option<f32>),
@@ -38,10 +41,10 @@ pub struct OverlappedPush {
 }
 
 impl OverlappedPush {
-    /// Begins a push of this work, at a learning rate of its own or that of the plan.
+    /// Begins a push for `work`. If `learning_rate` is `None`, the plan's learning rate applies.
     ///
     /// # Errors
-    /// If the client is of no use any more.
+    /// If the client can no longer be used.
     pub fn begin(
         client: &mut BlockingClient,
         work: Work,
@@ -70,7 +73,8 @@ impl OverlappedPush {
         })
     }
 
-    /// Sends what has not left yet of the gradient, from this variable on. It must not change there any more.
+    /// Sends the unsent part of the gradient from the variable with this index onward. That part must not
+    /// change afterward.
     ///
     /// # Panics
     /// If the gradient is shorter than the model.
@@ -78,17 +82,18 @@ impl OverlappedPush {
         let Some(range) = self.take_unsent(variable) else { return };
         let (from, mut values) = (range.start, self.pool.take(range.len()));
         values.copy_from_slice(&gradient[range]);
-        // If the client has stopped, the end of the exchange says why.
+        // If the exchange has already failed, `end` returns the cause.
         let _ = self.gradient_sender.send(match self.codec {
             Codec::F32 => GradientChunk::Shared { from, bytes: bytes_of(Arc::new(values)) },
             _ => GradientChunk::Part { from, values },
         });
     }
 
-    /// As [`send_from`](Self::send_from), for the bytes of the gradient. If pushes are f32, they are not copied.
+    /// Like [`send_from`](Self::send_from), but takes the gradient as shared bytes. If the push codec is
+    /// `f32`, the bytes are not copied.
     ///
     /// # Panics
-    /// If the gradient is shorter than the model, or is not aligned as floats are.
+    /// If the gradient is shorter than the model, or is not aligned for `f32`.
     pub fn send_shared_from(&mut self, variable: usize, gradient: &Bytes) {
         if self.codec != Codec::F32 {
             return self.send_from(variable, cast_slice(gradient));
@@ -105,10 +110,11 @@ impl OverlappedPush {
         Some(from..std::mem::replace(&mut self.from, from))
     }
 
-    /// Sends the rest, and fetches the values for the next step.
+    /// Sends the rest of the gradient, and pulls the parameters for the next step. If the step has not
+    /// advanced, the gradient is pushed again.
     ///
     /// # Errors
-    /// As [`BlockingClient::push_pull_surely`], which it ends like.
+    /// See [`BlockingClient::push_pull_surely`].
     pub fn end(
         mut self,
         client: &mut BlockingClient,

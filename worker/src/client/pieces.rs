@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-/// Where each piece starts, followed by where the last one ends.
+/// The start offset of each piece of a flat buffer, followed by the end of the last piece.
 #[derive(Debug)]
 pub(super) struct PieceMap(Vec<usize>);
 
@@ -20,7 +20,8 @@ impl PieceMap {
         self.0[self.0.len() - 1]
     }
 
-    /// The pieces that make up a range of the whole buffer, each with the part of it that lies in the range.
+    /// Returns the index of each piece that overlaps `range`, with the overlapping range relative to that
+    /// piece.
     pub(super) fn locate(&self, range: Range<usize>) -> impl Iterator<Item = (usize, Range<usize>)> {
         let first = self.0.partition_point(|&start| start <= range.start) - 1;
         let pieces = (first..self.0.len() - 1).take_while(move |&piece| self.0[piece] < range.end);

@@ -1,23 +1,24 @@
-//! Tells how the values in an answer are written, and applies patches to values at hand.
+//! Detects how the parameters in a pull reply are encoded, and applies patches to cached parameters.
 
 use windlass_common::codec::{CodecError, Patch};
 use windlass_common::ids::Version;
 use windlass_common::wire::{Codec, PayloadSlice, PullReply};
 
-/// How each slice of an answer is written.
+/// The encoding of the slices in a pull reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PullEncoding {
-    /// Its values, as this codec writes them.
+    /// The complete parameters of each slice, encoded with this codec.
     Full(Codec),
-    /// So many patches to those at hand, one for each version since.
+    /// The given number of patches to the cached parameters, one for each version since the cached one.
     Patches(Patch, u64),
 }
 
 impl PullEncoding {
-    /// The form of an answer to whoever has asked for so many slices and has this version of them.
+    /// Determines the encoding of a reply to a pull for `requested` slices, which the worker has cached at
+    /// `cached_version`.
     ///
     /// # Errors
-    /// Says what is wrong with its slices or its length.
+    /// If the reply has the wrong number of slices or the wrong payload length.
     pub(crate) fn detect(
         values: &PullReply,
         requested: usize,
@@ -29,8 +30,8 @@ impl PullEncoding {
             let version_lag =
                 cached_version.and_then(|cached_version| values.version.0.checked_sub(cached_version.0));
             let found = values.parts.len();
-            // All, or nothing where nothing has changed: those that are left out would be of another version
-            // than the others.
+            // The reply must contain all slices, or none if the version is unchanged. Otherwise, the omitted
+            // slices would be at a different version than the rest.
             if found != requested && (found > 0 || version_lag != Some(0)) {
                 return Err(format!("{found} slices, but {requested} were requested"));
             }
@@ -47,7 +48,7 @@ impl PullEncoding {
         }
     }
 
-    /// Bytes of a slice of so many values.
+    /// The encoded size in bytes of a slice with `values` elements.
     fn bytes(self, values: u64) -> u64 {
         match self {
             Self::Full(codec) => codec.payload_bytes([values]).0,
@@ -55,27 +56,27 @@ impl PullEncoding {
         }
     }
 
-    /// Bytes of a slice that has passed [`of`](Self::of), or is part of what has.
+    /// The encoded size in bytes of a slice from a reply that [`detect`](Self::detect) has validated.
     ///
     /// # Panics
-    /// If they are more than fit into memory.
+    /// If the size does not fit in `usize`.
     pub(crate) fn part_bytes(self, part: &PayloadSlice) -> usize {
         usize::try_from(self.bytes(part.elements)).expect("what comes takes no more than the values")
     }
 }
 
-/// Whether these are the patches of a slice, one after the other.
+/// Checks that `bytes` is a sequence of valid patches for a slice with `values` elements.
 ///
 /// # Errors
-/// Says what is wrong with the first that is none.
+/// The error of the first invalid patch.
 pub(crate) fn check_patches(patch: Patch, bytes: &[u8], values: usize) -> Result<(), CodecError> {
     split_patches(patch, bytes, values).try_for_each(|bytes| patch.check(bytes, values))
 }
 
-/// Brings a slice to the version that its patches lead to.
+/// Applies a sequence of patches to a slice, in order.
 ///
 /// # Panics
-/// If they have not passed [`check`].
+/// If the patches would not pass [`check_patches`].
 pub(crate) fn apply_patches(patch: Patch, bytes: &[u8], slice: &mut [f32]) {
     for bytes in split_patches(patch, bytes, slice.len()) {
         patch.apply(bytes, slice).expect("patches are checked when they have come");
@@ -92,7 +93,8 @@ mod tests {
 
     use super::*;
 
-    /// An answer of slices with 64 and 10 values, of which a patch has 10 bytes.
+    /// Builds a reply with up to two slices, of 64 and 10 elements. One version's patches for both take 10
+    /// bytes.
     fn values(codec: &str, version: u64, parts: usize, payload_bytes: u64) -> PullReply {
         let parts = [PayloadSlice { slice: 3, elements: 64 }, PayloadSlice { slice: 5, elements: 10 }]
             [..parts]
@@ -130,7 +132,8 @@ mod tests {
         assert_eq!(of(7, 2, 10, Some(6)), Ok(PullEncoding::Patches(patch, 1)));
         assert_eq!(of(7, 2, 30, Some(4)), Ok(PullEncoding::Patches(patch, 3)));
         assert_eq!(of(7, 0, 0, Some(7)), Ok(PullEncoding::Full(Codec::F32)));
-        // Too few and too many patches, or to nothing that is at hand; slices that are missing.
+        // The invalid replies have too few or too many patches, patches without a usable cached version, or
+        // missing slices.
         for (version, parts, bytes, cached_version) in [
             (7, 2, 10, Some(5)),
             (7, 2, 20, Some(6)),

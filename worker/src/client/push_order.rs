@@ -1,13 +1,15 @@
-//! Sends the buckets of a push one after another, so that replies come down while later buckets still go up.
+//! Sends the buckets of a push one after another, so that replies are downloaded while later buckets are
+//! still being uploaded.
 //!
-//! The last bucket goes first, because a backward pass computes it first. Writing in turn is not enough: quinn accepts a
-//! whole send window at once, and would interleave the streams. So each bucket also has a lower priority than the one
-//! before it.
+//! The last bucket goes first, because a backward pass computes it first. Writing the buckets in order is not
+//! enough: quinn accepts a whole send window at once, and would interleave the streams. Each bucket therefore
+//! also has a lower priority than the one sent before it.
 
 use tokio::sync::oneshot;
 use windlass_transport::Priority;
 
-/// A shard's place among the shards of its server. Dropping it lets the next one write.
+/// A shard's position in the send order of its server's shards. Dropping it lets the next shard's push be
+/// written.
 #[derive(Debug, Default)]
 pub(super) struct PushTurn {
     priority: Option<Priority>,
@@ -16,7 +18,7 @@ pub(super) struct PushTurn {
 }
 
 impl PushTurn {
-    /// The turn of each shard in one push.
+    /// Creates a turn for each shard, for one push.
     pub(super) fn for_shards(shards: usize, buckets: u32) -> Vec<Self> {
         let mut turns: Vec<Self> = (0..shards).map(|_| Self::default()).collect();
         for server_turns in turns.chunks_mut(buckets as usize).filter(|_| buckets > 1) {
@@ -30,7 +32,8 @@ impl PushTurn {
         turns
     }
 
-    /// Waits until the previous bucket has been written. Returns the priority of this one, if there are several.
+    /// Waits until the previous bucket has been written. Returns this bucket's stream priority, or `None` if
+    /// there is only one bucket.
     pub(super) async fn wait(&mut self) -> Option<Priority> {
         if let Some(previous) = self.previous.take() {
             let _ = previous.await;

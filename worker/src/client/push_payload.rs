@@ -1,4 +1,4 @@
-//! Holds what of a gradient on its way goes to each shard.
+//! Holds the payload of a push, split by shard.
 
 use std::sync::Arc;
 
@@ -10,14 +10,14 @@ use windlass_worker_core::Payload;
 
 use super::pieces::PieceMap;
 
-/// A gradient on its way.
+/// The bytes that a push sends to each shard.
 #[derive(Debug)]
 pub(crate) struct PushPayload {
     payloads: Vec<Vec<Bytes>>,
 }
 
 impl PushPayload {
-    /// A gradient that goes as it is, and is not copied.
+    /// Splits an `f32` gradient by shard, without encoding or copying it.
     pub(crate) fn zero_copy(gradient: Arc<AlignedFloats>, slice_map: &SliceMap) -> Self {
         let bytes = bytes_of(gradient);
         let slice = |slice: &SliceRange| bytes.slice(slice.flat.start * 4..slice.flat.end * 4);
@@ -28,7 +28,7 @@ impl PushPayload {
         }
     }
 
-    /// The same for the bytes of a gradient that is in pieces.
+    /// Like `zero_copy`, but for a gradient that is stored in several byte buffers.
     pub(crate) fn from_pieces(pieces: &[Bytes], slice_map: &SliceMap) -> Self {
         let map = PieceMap::new(pieces.iter().map(Bytes::len));
         let locate = |slice: &SliceRange| map.locate(slice.flat.start * 4..slice.flat.end * 4);
@@ -43,24 +43,25 @@ impl PushPayload {
         Self { payloads: (0..slice_map.shards()).map(shard_payload).collect() }
     }
 
-    /// The encoding of a gradient for each shard.
+    /// Wraps one encoded payload per shard.
     pub(crate) fn encoded(payloads: Vec<Payload>) -> Self {
         let bytes = |payload| vec![Bytes::from_owner(SharedPayload(payload))];
         Self { payloads: payloads.into_iter().map(bytes).collect() }
     }
 
-    /// A gradient whose slices have been encoded one by one, for each shard in order.
+    /// Wraps separately encoded slices, listed in order for each shard.
     pub(crate) fn from_slices(payloads: Vec<Vec<Bytes>>) -> Self {
         Self { payloads }
     }
 
-    /// What goes to one shard, in pieces.
+    /// The byte buffers to send to one shard.
     pub(crate) fn payload(&self, shard: usize) -> &[Bytes] {
         &self.payloads[shard]
     }
 }
 
-/// An encoding that goes to the wire, and comes back when nobody reads it any more.
+/// An encoded payload that is shared with the transport. Its buffer can be reused after the transport has
+/// released it.
 pub(crate) struct SharedPayload(pub(crate) Payload);
 
 impl AsRef<[u8]> for SharedPayload {

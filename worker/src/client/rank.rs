@@ -18,8 +18,8 @@ impl Client {
         self.notify(RankNotice::Stepped(work)).await
     }
 
-    /// Announces that this worker makes no further call in any [`Group`](super::Group), so that those of other workers
-    /// fail instead of waiting for it. It may still push.
+    /// Announces that this worker will make no more calls in any [`Group`](super::Group), so that other
+    /// workers' calls fail instead of waiting for it. The worker may still push.
     ///
     /// # Errors
     /// If the run has ended or rolled back.
@@ -27,8 +27,8 @@ impl Client {
         self.notify(RankNotice::Exiting).await
     }
 
-    /// Starts the run again with these variables, all zero. Every client then ends as after a rollback, and its worker
-    /// has to join again.
+    /// Restarts the run with these variables, initialized to zero. Every client's session then ends as it
+    /// would after a rollback, and each worker must join again.
     ///
     /// # Errors
     /// If the servers cannot hold such a model, or the run has ended.

@@ -1,36 +1,36 @@
-//! Defines what a request of the client pushes, and what follows it.
+//! Defines the inputs and results of the client's push and pull requests.
 
 use bytes::Bytes;
 use windlass_common::ids::Step;
 
 use super::gradient_buffers::Gradient;
 
-/// What is to be pushed.
+/// The gradient for a push, in one of the forms that the client accepts.
 #[derive(Debug)]
 pub(crate) enum PushInput {
     Gradient(Gradient),
-    /// A gradient in f32, in pieces that are sent as they are.
+    /// An `f32` gradient in shared byte buffers, which are sent without copying.
     Shared(Vec<Bytes>),
-    /// What has been encoded part by part.
+    /// A gradient that has already been passed to the encoder, part by part.
     Encoded,
 }
 
-/// What comes after a request.
+/// What the worker should do after a request: compute another step, or stop training.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Next {
-    /// The values are those for this step.
+    /// Compute this step with the pulled parameters.
     Step(Step),
-    /// The training has all its examples: leave.
+    /// Training has processed all of its examples, and the worker should leave.
     Finished,
 }
 
-/// What a worker that computes ahead must know of its values and gradient.
+/// The state of the parameter buffers and the pipelined gradient, for a worker with two gradients in flight.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PipelineState {
-    /// The buffer, 0 or 1, with the newest values.
+    /// The index, 0 or 1, of the buffer that holds the latest parameters.
     pub(crate) latest_buffer: usize,
-    /// The one into which the next come.
+    /// The index of the buffer that receives the next pull.
     pub(crate) incoming_buffer: usize,
-    /// Whether the gradient that was computed ahead is that of the next push.
+    /// Whether the gradient that was computed ahead is valid for the next push.
     pub(crate) is_gradient_usable: bool,
 }

@@ -1,7 +1,7 @@
-//! Opens streams for calls to the shards, and reconnects to a server whose connection has broken.
+//! Opens streams for calls to the shards, and reconnects to a server whose connection has failed.
 //!
-//! A broken connection to a server other than server 0 does not end a worker's incarnation, so a call is simply sent
-//! again. The shards recognize what they already have.
+//! Losing the connection to a server other than server 0 does not end a worker's incarnation, so the call is
+//! simply sent again. The shards recognize duplicates.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -23,18 +23,18 @@ use super::error::ClientError;
 use super::idle_timeout::next_message;
 use super::timeouts::{DISCONNECT_REASON_TIMEOUT, REJOINS_MAX};
 
-/// The pause before the first retry. It grows with each one.
+/// The delay before the first retry. It grows linearly with each retry.
 const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 
-/// The way to every shard, for one incarnation of a worker.
+/// Maps each shard to a server connection, for one incarnation of a worker.
 #[derive(Debug)]
 pub(super) struct ShardRouter {
     pub(super) envelope: Envelope,
     pub(super) codecs: Codecs,
-    /// The round-trip time to the farthest server, without queues.
+    /// The round-trip time to the farthest server, excluding queueing delay.
     pub(super) round_trip: Duration,
-    /// The server that adds up the chunks of this node, and the node's workers. It is `None` if a resumed run has placed
-    /// this worker elsewhere.
+    /// The server that sums this node's chunks, and the node's workers. It is `None` if the plan has no such
+    /// server, or if a resumed run has placed this worker on another node.
     pub(super) node_aggregator: Option<(ServerId, Vec<WorkerId>)>,
     uses_shared_memory: bool,
     endpoint: Endpoint,
@@ -44,7 +44,8 @@ pub(super) struct ShardRouter {
     session_end: SessionEnd,
     connect_timeout: Duration,
     idle_timeout: Duration,
-    /// Counts the pieces of transfers, so that a long one does not look like a stall.
+    /// A progress counter that advances with each piece of a transfer, so that a long transfer does not look
+    /// like a stall.
     progress: Arc<AtomicU64>,
 }
 
@@ -55,7 +56,7 @@ pub(super) struct CallStream {
     pub(super) replies: CallReceiver,
 }
 
-/// The direction to the shard.
+/// The sending half of a `CallStream`.
 #[derive(Debug)]
 pub(super) struct CallSender {
     shard: ShardId,
@@ -64,7 +65,7 @@ pub(super) struct CallSender {
     buffer: AlignedVec<16>,
 }
 
-/// The direction from the shard.
+/// The receiving half of a `CallStream`.
 #[derive(Debug)]
 pub(super) struct CallReceiver {
     shard: ShardId,
@@ -118,7 +119,7 @@ impl ShardRouter {
         self.primaries.len() as u32
     }
 
-    /// Notes that a piece of a transfer has moved.
+    /// Records that a piece of a transfer has been sent or received.
     pub(super) fn record_progress(&self) {
         self.progress.fetch_add(1, Ordering::Relaxed);
     }
@@ -128,7 +129,7 @@ impl ShardRouter {
         self.open_at(self.primaries[shard.index()], shard, Body::OpenCalls { shard }, is_metered).await
     }
 
-    /// The server that adds up this node's chunks for a shard of another server.
+    /// The local server that sums this node's chunks for `shard`, if the shard is on another server.
     pub(super) fn summing_server(&self, shard: ShardId) -> Option<ServerId> {
         self.node_aggregator
             .as_ref()
@@ -136,7 +137,7 @@ impl ShardRouter {
             .filter(|&server| server != self.primaries[shard.index()])
     }
 
-    /// Opens a stream to that server, for the chunks of one group.
+    /// Opens a stream to the summing server, for one group's chunks to `shard`.
     pub(super) async fn open_sums(
         &self,
         server: ServerId,
@@ -174,7 +175,8 @@ impl ShardRouter {
     async fn connection(&self, server: ServerId) -> Result<Connection, ClientError> {
         let (address, connection) = &self.servers[&server];
         let mut connection = connection.lock().await;
-        // The control stream has ended with the connection to server 0, and the incarnation with it.
+        // Do not reconnect to server 0. Losing that connection also ends the control stream and the
+        // incarnation.
         if connection.is_closed() && server != ServerId(0) {
             *connection =
                 self.endpoint.connect_to(address, Role::Server(server), self.connect_timeout).await?;
@@ -185,7 +187,7 @@ impl ShardRouter {
         Ok(connection.clone())
     }
 
-    /// Pauses before a request is sent again, or returns its error if that would not help.
+    /// Waits before a retry, or returns `error` if it is permanent or no retries are left.
     pub(super) async fn back_off(&self, error: ClientError, retries: &mut u32) -> Result<(), ClientError> {
         if !error.is_transient() || *retries == REJOINS_MAX {
             return Err(error);
@@ -209,7 +211,7 @@ impl ShardRouter {
             },
             reason = self.session_end.wait() => return Err(reason),
         };
-        // The coordinator is about to give the reason.
+        // The coordinator is probably about to report the cause, so wait briefly for it.
         Err(match timeout(DISCONNECT_REASON_TIMEOUT, self.session_end.wait()).await {
             Ok(reason) => reason,
             Err(_) if error.is_stale_session() => ClientError::lost(COORDINATOR, ConnectionLost::TimedOut),
@@ -237,7 +239,7 @@ impl CallSender {
         self.sender.send(&self.buffer, payload).await.map_err(|error| ClientError::lost(self.shard, error))
     }
 
-    /// Sends a frame whose payload is copied piece by piece, as the stream takes it.
+    /// Sends a frame, copying its payload one piece at a time as the stream accepts it.
     pub(super) async fn send_in_pieces(
         &mut self,
         body: Body,
@@ -261,7 +263,7 @@ impl CallSender {
 }
 
 impl CallReceiver {
-    /// The next reply that is more than a sign of life. A rejection is an error.
+    /// Reads the next reply, skipping keep-alives. A rejection is returned as an error.
     pub(super) async fn next(&mut self) -> Result<Body, ClientError> {
         let from = (&self.connection, self.shard);
         match next_message(from, &mut self.receiver, &mut self.buffer, self.idle_timeout).await? {

@@ -16,12 +16,14 @@ use super::error::ClientError;
 use super::route::{CallStream, ShardRouter};
 use super::timing::HeldTime;
 
-/// Most requests of a lookup that one shard has yet to answer. This bounds the replies that wait on its server.
+/// The maximum number of unanswered lookup requests per shard. This limits the replies that queue up on the
+/// shard's server.
 const LOOKUPS_IN_FLIGHT_MAX: usize = 32;
 
 impl Client {
-    /// Returns the rows of each list of ids, end to end, in one round trip. Ids may be in any order, and may repeat.
-    /// In sync, the rows belong to the same step as the parameters of the last pull.
+    /// Looks up embedding rows in one round trip, and returns the concatenated rows for each list of IDs. IDs
+    /// may be in any order and may repeat. In sync mode, the rows belong to the same step as the parameters
+    /// of the last pull.
     ///
     /// # Errors
     /// If a table is unknown, or the run has ended or rolled back.
@@ -76,10 +78,10 @@ impl Client {
         self.run_world_collective(call, None, None).await
     }
 
-    /// Downloads a table with its optimizer state, and returns the part of each shard.
+    /// Downloads a table with its optimizer state, and returns each shard's part of it.
     ///
     /// # Errors
-    /// As [`lookup`](Self::lookup).
+    /// See [`lookup`](Self::lookup).
     pub async fn fetch_table(&mut self, table: TableId) -> Result<Vec<Table>, ClientError> {
         let mut rejoins = 0;
         loop {
@@ -106,7 +108,7 @@ impl Client {
     }
 }
 
-/// Returns one shard's replies, end to end.
+/// Sends lookup requests to one shard, and returns the concatenated rows of its replies.
 async fn lookup_on_shard(
     route: &ShardRouter,
     (shard, stream): (ShardId, &mut Option<CallStream>),

@@ -1,4 +1,5 @@
-//! Holds what the coordinator has said about the run, where any thread can read it without the client.
+//! Holds the run state reported by the coordinator, so that any thread can read it without access to the
+//! client.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
@@ -8,7 +9,7 @@ use windlass_common::ids::{Lineage, Stage};
 
 use super::error::ClientError;
 
-/// How a client's part in a run has ended.
+/// The reason why a client's participation in a run ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Departure {
     /// The run has ended, or the client has left it.
@@ -17,13 +18,13 @@ pub enum Departure {
     RolledBack,
 }
 
-/// What a client knows of its run, across all its connections.
+/// A thread-safe view of a run's state, which persists when the client reconnects.
 #[derive(Debug, Default)]
 pub struct RunWatch {
     /// Whether the run is about to end, after a last checkpoint.
     pub(super) is_ending: AtomicBool,
     pub(super) is_stopping: AtomicBool,
-    /// Whether all workers restart when one process is lost, so that this one never rejoins.
+    /// Whether all workers restart when any process is lost. If so, this process never rejoins.
     pub(super) restarts_together: AtomicBool,
     pub(super) was_rejected: AtomicBool,
     pub(super) was_late: AtomicBool,
@@ -59,15 +60,17 @@ impl RunWatch {
         Stage(self.stage.load(Ordering::Relaxed))
     }
 
-    /// Waits at most `within` for the client's part in the run to end.
+    /// Waits up to `timeout` for the client's participation in the run to end. Returns `None` if it has not
+    /// ended.
     pub fn wait(&self, timeout: Duration) -> Option<Departure> {
         let mut departure = self.departure.lock();
         self.departed.wait_while_for(&mut departure, |departure| departure.is_none(), timeout);
         *departure
     }
 
-    /// Replaces an error by [`ClientError::RolledBack`] if it means that this process has to be restarted. Where
-    /// all workers restart together, that is true of every lost connection, unless the run has ended.
+    /// Replaces an error with [`ClientError::RolledBack`] if the error means that this process must be
+    /// restarted. If all workers restart together, this applies to every lost connection, unless the run has
+    /// ended.
     pub fn explain(&self, error: ClientError) -> ClientError {
         let is_disconnected = error.is_disconnected();
         if is_disconnected && self.restarts_together.load(Ordering::Relaxed) {
@@ -80,7 +83,8 @@ impl RunWatch {
         *self.departure.lock() == Some(Departure::RolledBack)
     }
 
-    /// Notes the lineage that the client has joined. A new one is a run that has resumed, and so is not ending.
+    /// Records the lineage that the client has joined. A new lineage means that the run has resumed, so it is
+    /// no longer ending.
     pub(super) fn set_lineage(&self, lineage: Lineage) {
         if self.lineage.swap(lineage.0, Ordering::Relaxed) != lineage.0 {
             self.is_ending.store(false, Ordering::Relaxed);
@@ -91,7 +95,7 @@ impl RunWatch {
         self.stage.store(stage.0, Ordering::Relaxed);
     }
 
-    /// Records the departure, unless there has been one.
+    /// Records the departure, unless one has already been recorded.
     pub(super) fn depart(&self, departure: Departure) {
         self.departure.lock().get_or_insert(departure);
         self.departed.notify_all();

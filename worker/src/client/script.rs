@@ -21,16 +21,17 @@ use super::timeline::CompletedExchange;
 use super::{Client, transfer};
 
 impl Client {
-    /// What this client knows of its run, for other threads.
+    /// A view of the run's state that other threads can read.
     pub fn watch(&self) -> &Arc<RunWatch> {
         &self.watch
     }
 
-    /// A handle to a group of workers, whose calls are independent of this client's and of other groups'. Every
-    /// member must describe the group alike, and make one handle for it.
+    /// Creates a handle to a group of workers. The group's calls are independent of those of this client and
+    /// of other groups. Every member must describe the group identically and create exactly one handle for
+    /// it.
     ///
     /// # Errors
-    /// If the id is that of the world group, or the members are not distinct workers that include this one.
+    /// If the ID is that of the world group, or the members are not distinct workers that include this one.
     pub fn group(&self, mut group: wire::Group) -> Result<Group, ClientError> {
         group.members.sort_unstable();
         let is_planned = |worker: &WorkerId| worker.0 < self.plan().cluster.workers_max();
@@ -42,11 +43,11 @@ impl Client {
         Ok(Group::new(group, self.plan(), Arc::clone(&self.route), Arc::clone(&self.watch)))
     }
 
-    /// As [`Group::reduce`], in the group of all workers. The call completes without those that have finished
-    /// training.
+    /// Runs [`Group::reduce`] in the group of all workers. The call does not wait for workers that have
+    /// finished training.
     ///
     /// # Errors
-    /// As [`Group::reduce`], and [`ClientError::RolledBack`].
+    /// The errors of [`Group::reduce`], or [`ClientError::RolledBack`].
     pub async fn reduce(
         &mut self,
         input: Reduce<'_>,
@@ -62,7 +63,8 @@ impl Client {
         self.run_world_collective(call, input.work.map(|_| ClientId(self.worker().0)), None).await
     }
 
-    /// As [`reduce`](Self::reduce), for gradients that arrive through `supplies` and are overwritten with their mean.
+    /// Like [`reduce`](Self::reduce), but the gradients arrive through `inputs` and are overwritten with
+    /// their mean.
     pub(super) async fn reduce_in_place(
         &mut self,
         input: InPlace,
@@ -80,10 +82,10 @@ impl Client {
         self.run_world_collective(call, pushed.map(|_| ClientId(self.worker().0)), Some(feed)).await
     }
 
-    /// As [`Group::gather`], in the group of all workers.
+    /// Runs [`Group::gather`] in the group of all workers.
     ///
     /// # Errors
-    /// As [`reduce`](Self::reduce).
+    /// See [`reduce`](Self::reduce).
     pub async fn gather(
         &mut self,
         bytes: &[u8],
@@ -130,26 +132,27 @@ impl Client {
         Ok(gathered)
     }
 
-    /// The codec state of [`reduce`](Self::reduce), for a checkpoint.
+    /// Serializes the codec state of [`reduce`](Self::reduce) for a checkpoint.
     pub async fn residuals(&self) -> Vec<u8> {
         self.compressor.lock().await.save()
     }
 
-    /// Restores what [`residuals`](Self::residuals) returned.
+    /// Restores the codec state that [`residuals`](Self::residuals) returned.
     ///
     /// # Errors
-    /// If the bytes are something else.
+    /// If the bytes are not a valid codec state.
     pub async fn restore_residuals(&mut self, bytes: &[u8]) -> Result<(), ClientError> {
         Compressor::restore(&mut *self.compressor.lock().await, bytes).map_err(ClientError::invalid)
     }
 
-    /// Replaces the servers' parameters on all shards at once, bypassing their optimizer. With `state` it also
-    /// replaces the script's state, and in an averaging run it is then a restart point for checkpoints.
+    /// Replaces the parameters on all shards at once, bypassing the servers' optimizer. If `state` is given,
+    /// it replaces the script's saved state, and in an averaging run the publication becomes a restart point
+    /// for checkpoints.
     ///
-    /// Both are given in pieces, end to end, and are not copied as a whole.
+    /// The parameters and the state are each given as consecutive pieces, and neither is copied as a whole.
     ///
     /// # Errors
-    /// If `values` has the wrong length, or the run has ended or rolled back.
+    /// If `parameters` has the wrong total length, or the run has ended or rolled back.
     pub async fn publish(
         &mut self,
         parameters: &[&[f32]],
@@ -158,10 +161,11 @@ impl Client {
         self.publish_with_tables(parameters, state, &Tables::default()).await
     }
 
-    /// As [`publish`](Self::publish), and at the same moment replaces some embedding tables with these whole ones.
+    /// Like [`publish`](Self::publish), but also replaces embedding tables in the same publication. Each
+    /// table in `tables` must be complete.
     ///
     /// # Errors
-    /// As [`publish`](Self::publish), or if a table has other settings than the plan's.
+    /// The errors of [`publish`](Self::publish), or if a table's settings differ from the plan's.
     pub async fn publish_with_tables(
         &mut self,
         parameters: &[&[f32]],
@@ -203,12 +207,12 @@ impl Client {
         Ok(())
     }
 
-    /// Fetches the servers' current parameters in exact f32, the script's state, or both from one publication. The
-    /// state is returned, and is empty without `with_state`. This waits only for the run to start, and has no effect
-    /// on pulls.
+    /// Fetches the servers' current parameters in exact `f32`, the script's state, or both from the same
+    /// publication. Returns the state, which is empty unless `with_state` is true. This waits only for the
+    /// run to start, and has no effect on pulls.
     ///
     /// # Errors
-    /// As [`publish`](Self::publish).
+    /// See [`publish`](Self::publish).
     pub async fn fetch(
         &mut self,
         mut parameters: Option<&mut [f32]>,
@@ -230,26 +234,29 @@ impl Client {
         self.core.clear_cached_versions();
     }
 
-    /// Reports that this worker has finished its training with this index, and waits until all workers have. Steps,
-    /// rounds and collectives continue without it meanwhile. Afterward every push is applied, and the worker is idle:
-    /// no timeout runs against it, and if it exits it counts as having left with this report.
+    /// Reports that this worker has finished the training stage with this index, and waits until all workers
+    /// have finished it. In the meantime, steps, rounds and collectives continue without this worker. On
+    /// return, every push has been applied and the worker is idle: no timeout applies to it, and if it exits,
+    /// it counts as having left with `report`.
     ///
-    /// It returns at once if the run has passed that training. An averaging run ignores the index.
+    /// Returns immediately if the run is already past that stage. An averaging run ignores the index.
     ///
     /// # Errors
-    /// If the run has not reached that training, or has ended or rolled back.
+    /// If the run has not reached that stage, or has ended or rolled back.
     pub async fn finish_training(&mut self, index: u32, report: WorkerReport) -> Result<(), ClientError> {
         let index = if self.plan().is_averaging() { self.watch.stage().training() } else { index };
         self.pass_barrier(Stage::of_training(index), report).await
     }
 
-    /// Waits until all workers begin the training with this index, which is at least 1. In a pushing run the servers'
-    /// optimizer and the residuals are reset, and the next request must be a pull.
+    /// Waits until all workers begin the training stage with this index, which must be at least 1. In a run
+    /// whose workers push, the servers' optimizer and the residuals are reset, and the next request must be a
+    /// pull.
     ///
-    /// It returns at once if the run has reached that training. An averaging run ignores the index.
+    /// Returns immediately if the run has already reached that stage. An averaging run ignores the index.
     ///
     /// # Errors
-    /// As [`finish_training`](Self::finish_training), and with fixed membership if a worker has left.
+    /// The errors of [`finish_training`](Self::finish_training), or if a worker has left a run with fixed
+    /// membership.
     pub async fn begin_training(&mut self, index: u32, report: WorkerReport) -> Result<(), ClientError> {
         let index = if self.plan().is_averaging() { self.watch.stage().training() + 1 } else { index };
         let before =
@@ -290,9 +297,9 @@ impl Client {
         Ok(())
     }
 
-    /// Stores this worker's latest value under a key, and returns every worker's by rank without waiting for them. A
-    /// worker that has not posted has an empty value, or `None` if it is lost, has left or waits in
-    /// [`finish_training`](Self::finish_training).
+    /// Stores this worker's latest value under a key, and returns the latest values of all workers by rank,
+    /// without waiting for them. A worker that has not posted has an empty value, or `None` if it is lost,
+    /// has left or is waiting in [`finish_training`](Self::finish_training).
     ///
     /// # Errors
     /// If the key or the value is too long, or the run has ended or rolled back.
@@ -313,7 +320,7 @@ impl Client {
         }
     }
 
-    /// Rejoins so that a request can be sent again, or returns its error if that would not help.
+    /// Rejoins so that a failed request can be retried, or returns the error if rejoining would not help.
     pub(super) async fn recover(&mut self, error: ClientError, rejoins: &mut u32) -> Result<(), ClientError> {
         let recovered = match self.may_rejoin(&error, *rejoins) {
             true => self.rejoin_between_exchanges(error, rejoins).await,

@@ -1,4 +1,7 @@
-//! Reads what a shard says, and puts values where they go.
+//! Reads a shard's replies, and decodes pulled parameters into their destination.
+//!
+//! `ShardReplies` validates the codec, slices and length of each pull reply. It retains the encoded bytes of
+//! the previous pull, so that the shard can omit bytes that have not changed.
 
 use std::time::Duration;
 
@@ -20,42 +23,42 @@ use super::pull_encoding::{self, PullEncoding};
 use super::streaming::{ParameterChunk, ParameterSender};
 use super::timing::HeldTime;
 
-/// What a shard has said.
+/// A message from a shard, after its payload has been read.
 #[derive(Debug)]
 pub(crate) enum ShardReply {
-    /// An answer, and if it ends a request for values how that was held.
+    /// A reply for the worker core. If it completes a pull, it includes how long the shard held that pull.
     Reply(Reply, HeldTime),
-    /// What has been left out of the pushes of a client, the shard's slices end to end.
+    /// A client's saved residual for this shard, with the shard's slices concatenated.
     RestoreResidual { client: ClientId, values: Vec<f32> },
-    /// A word of explanation.
+    /// A notice that explains why a pull is still parked. It has already been logged.
     WaitNotice,
 }
 
-/// What comes from the shard.
+/// The receiving half of a `ShardStream`.
 #[derive(Debug)]
 pub(crate) struct ShardReplies {
     shard: ShardId,
     connection: Connection,
     receiver: FrameReceiver,
     header_buffer: AlignedVec<16>,
-    /// How long the shard may say nothing.
+    /// How long the shard may stay silent before the request fails.
     idle_timeout: Duration,
-    /// The version at hand when the last pull was made.
+    /// The version that the worker had cached when it sent the last pull.
     cached_version: Option<Version>,
-    /// Whether its bytes are where those of the values go that were asked for, so that parts of them may be
-    /// left out.
+    /// Whether the receive buffers still hold the bytes of `cached_version`, so that the shard may omit
+    /// unchanged parts.
     is_in_place: bool,
     codecs: Codecs,
     /// The codec of the last pull.
     requested_codec: Codec,
-    /// What came last of each slice that is not floats.
+    /// The most recently received bytes of each slice, for encodings other than `f32`.
     encoded: Vec<Vec<u8>>,
-    /// The version whose bytes these are, if they are of one.
+    /// The version of the bytes in `encoded`, if they all belong to one version.
     encoded_version: Option<Version>,
 }
 
 impl ShardReplies {
-    /// Reads the payload of rows.
+    /// Reads a payload of embedding rows.
     pub(super) async fn receive_rows(&mut self, rows: &mut [f32]) -> Result<(), ClientError> {
         self.receiver
             .payload(bytemuck::cast_slice_mut(rows))
@@ -85,15 +88,16 @@ impl ShardReplies {
         }
     }
 
-    /// Takes note of a pull, and returns it as it is sent. `stay` says whether its values go where those at hand
-    /// are.
+    /// Records a pull and converts it to its wire form. `reuses_buffer` specifies whether the reply is
+    /// written into the buffer that holds the cached parameters.
     pub(crate) fn prepare_pull(
         &mut self,
         Pull { step, cached_version }: Pull,
         reuses_buffer: bool,
     ) -> wire::Pull {
         let codec = self.codecs.of_pull(step);
-        // The values at hand have been through the run's codec, and are no part of an answer in another.
+        // The cached parameters were decoded with the run's pull codec, so a reply in another codec cannot
+        // build on them.
         (self.requested_codec, self.cached_version) =
             (codec, cached_version.filter(|_| codec == self.codecs.pull));
         self.is_in_place = reuses_buffer
@@ -108,7 +112,8 @@ impl ShardReplies {
         }
     }
 
-    /// Reads one answer; values go where they belong. The shard has so many of them in all.
+    /// Reads one message and delivers any parameters to `destination`. `all` is the total number of
+    /// parameters on this shard.
     pub(crate) async fn receive_reply(
         &mut self,
         destination: &mut ShardDestination<'_>,
@@ -160,7 +165,8 @@ impl ShardReplies {
         Ok(ShardReply::Reply(reply, hold))
     }
 
-    /// Reads the payload of values into their places. `whole` says that each place must be filled.
+    /// Reads the payload of a pull reply into `buffers`. If `expects_all` is true, the reply must contain
+    /// every slice.
     pub(crate) async fn receive(
         &mut self,
         values: &PullReply,
@@ -168,7 +174,7 @@ impl ShardReplies {
         expects_all: bool,
     ) -> Result<(), ClientError> {
         let (encoding, version) = self.begin_receive(values, buffers.len(), expects_all)?;
-        // Parts come in the order of the slices, so each is looked for behind the one before.
+        // Slices arrive in order, so the search for each buffer continues after the previous match.
         let mut rest = buffers.iter_mut().enumerate();
         for part in &values.parts {
             let buffer = rest.find(|(_, (slice, _))| *slice == part.slice);
@@ -189,7 +195,7 @@ impl ShardReplies {
         Ok(())
     }
 
-    /// Reads the payload of values and hands each slice on when it has come.
+    /// Reads the payload of a pull reply, and forwards each slice as soon as it has arrived.
     async fn receive_streamed(
         &mut self,
         values: &PullReply,
@@ -205,7 +211,8 @@ impl ShardReplies {
         let slices = values.parts.iter().map(own).collect::<Result<Vec<_>, _>>()?;
         let shard = self.shard.index();
         let ready_until = |next: usize| slices.get(next).map_or(usize::MAX, |slice| slice.flat.start);
-        // Whoever does not listen any more hears from the exchange how it ended.
+        // Ignore a closed channel. A consumer that has stopped listening learns the outcome from the
+        // exchange.
         let _ =
             sender.send(ParameterChunk::Started { shard, step: values.step, ready_until: ready_until(0) });
         for (i, SliceRange { part, index, flat, .. }) in slices.iter().enumerate() {
@@ -226,8 +233,8 @@ impl ShardReplies {
         Ok(())
     }
 
-    /// How values are written, if it is as they are in this run and they are of as many of the `requested_codec` slices
-    /// as they must be; and the version whose bytes are here when they have been read.
+    /// Validates the codec and slice count of a pull reply. Returns its encoding, and the value for
+    /// `encoded_version` once the payload has been read.
     fn begin_receive(
         &mut self,
         values: &PullReply,
@@ -259,7 +266,7 @@ impl ShardReplies {
         ClientError::protocol(self.shard, what)
     }
 
-    /// Reads the slice of this number, straight into its place if it needs no decoding.
+    /// Reads one slice into `buffer`, without an intermediate copy if it needs no decoding.
     async fn read_slice(
         &mut self,
         codec: Codec,
@@ -287,7 +294,7 @@ impl ShardReplies {
         decoded.map_err(|e| ClientError::protocol(self.shard, format!("slice {}: {e}", part.slice)))
     }
 
-    /// Reads the patches to one slice.
+    /// Reads and validates the patches for one slice.
     async fn read_patches(
         &mut self,
         patch: Patch,
@@ -304,7 +311,7 @@ impl ShardReplies {
         }
     }
 
-    /// What the shard says next.
+    /// Reads the shard's next message, skipping keep-alives.
     pub(crate) async fn next(&mut self) -> Result<Body, ClientError> {
         next_message(
             (&self.connection, self.shard),
@@ -316,7 +323,7 @@ impl ShardReplies {
     }
 }
 
-/// Whom a parked pull waits for.
+/// Describes what a parked pull is waiting for.
 fn describe_wait(wait: &WaitReason) -> String {
     match wait {
         WaitReason::Start => "waiting for the planned servers and workers to join".into(),

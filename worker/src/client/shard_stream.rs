@@ -1,4 +1,4 @@
-//! Carries requests and answers between a client and one shard.
+//! Carries pushes, pulls and their replies between a client and one shard.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,12 +21,12 @@ use super::error::ClientError;
 use super::shard_replies::ShardReplies;
 use super::timeouts::DISCONNECT_REASON_TIMEOUT;
 
-/// What a worker gives a shard for a checkpoint, by client.
+/// The per-client residuals that a worker sends to a shard for a checkpoint.
 #[derive(Debug)]
 pub(crate) struct ResidualsToSend {
     pub(crate) checkpoint: u64,
     pub(crate) residuals: Vec<(ClientId, Vec<f32>)>,
-    /// It does not know any more what is wanted.
+    /// Whether the worker has advanced too far to still have the requested version of the residuals.
     pub(crate) has_advanced: bool,
 }
 
@@ -36,15 +36,15 @@ pub(crate) struct ShardStream {
     outbound: ShardRequests,
     inbound: ShardReplies,
     codecs: Codecs,
-    /// The learning rate of pushes, if not that of the plan.
+    /// The learning rate for pushes, if it overrides the plan's.
     pub(crate) learning_rate: Option<f32>,
-    /// The row gradients that the next push takes along.
+    /// The embedding row gradients to include in the next push.
     pub(crate) rows: Vec<RowGradients>,
-    /// Without this, a pull only waits.
+    /// Whether pulls request parameters. If false, a pull only waits for its step.
     pub(crate) wants_parameters: bool,
 }
 
-/// What goes to the shard.
+/// The sending half of a `ShardStream`.
 #[derive(Debug)]
 pub(crate) struct ShardRequests {
     shard: ShardId,
@@ -69,7 +69,7 @@ impl ShardStream {
         Ok(Self { outbound, inbound, codecs, learning_rate: None, rows: Vec::new(), wants_parameters: true })
     }
 
-    /// Both ways, of which one may be waited for beside the other.
+    /// Borrows the sending and receiving halves, so that they can be used concurrently.
     pub(crate) fn split(&mut self) -> (&mut ShardRequests, &mut ShardReplies) {
         (&mut self.outbound, &mut self.inbound)
     }
@@ -79,8 +79,8 @@ impl ShardStream {
         self.outbound.sender.set_priority(priority);
     }
 
-    /// Sends a push with its payload, a pull or both. With the pull comes whether its values go where those
-    /// at hand are.
+    /// Sends a push with its payload, a pull, or both. The flag in `pull` specifies whether the reply is
+    /// written into the buffer that holds the cached parameters.
     pub(crate) async fn request(
         &mut self,
         envelope: Envelope,
@@ -100,8 +100,8 @@ impl ShardStream {
         self.outbound.send(envelope, body, payload).await
     }
 
-    /// Sends a push whose slices are made one by one, from the last to the first, with a pull or without:
-    /// each when it is there.
+    /// Sends a push and an optional pull. Each slice of the push is sent as soon as it is computed, from the
+    /// last slice to the first.
     pub(crate) async fn request_streamed(
         &mut self,
         envelope: Envelope,
@@ -160,7 +160,8 @@ impl ShardStream {
         }
     }
 
-    /// Reads the payload of values into their places. `whole` says that each place must be filled.
+    /// Reads the payload of a pull reply into `buffers`. If `expects_all` is true, the reply must contain
+    /// every slice.
     pub(crate) async fn receive(
         &mut self,
         values: &PullReply,
@@ -170,7 +171,7 @@ impl ShardStream {
         self.inbound.receive(values, buffers, expects_all).await
     }
 
-    /// Reads the payload of rows.
+    /// Reads a payload of embedding rows.
     pub(crate) async fn receive_rows(&mut self, rows: &mut [f32]) -> Result<(), ClientError> {
         self.inbound.receive_rows(rows).await
     }
@@ -179,14 +180,14 @@ impl ShardStream {
         self.outbound.send(envelope, body, Vec::new()).await
     }
 
-    /// What the shard says next.
+    /// Reads the shard's next message, skipping keep-alives.
     pub(crate) async fn next(&mut self) -> Result<Body, ClientError> {
         self.inbound.next().await
     }
 }
 
-/// A connection to every server and a stream to every shard. If a server is lost meanwhile, the error is the
-/// coordinator's word of that.
+/// Connects to every server and opens a stream to every shard. If a server is lost in the meantime, this
+/// returns the reason that the coordinator reports, if any.
 pub(super) async fn connect(
     endpoint: &Endpoint,
     session: &ControlStream,
@@ -231,7 +232,8 @@ fn encode(buffer: &mut AlignedVec<16>, envelope: Envelope, body: Body) -> Result
 }
 
 impl ShardRequests {
-    /// The body is encoded before the future is created, which keeps it out of each request's allocation.
+    /// Sends one message. The body is encoded before the future is created, so that it does not enlarge the
+    /// future that each request allocates.
     fn send(
         &mut self,
         envelope: Envelope,
@@ -246,14 +248,15 @@ impl ShardRequests {
         }
     }
 
-    /// Gives the shard what it wants for a checkpoint.
+    /// Sends the residuals that the shard requested for a checkpoint.
     pub(crate) async fn send_residuals(
         &mut self,
         envelope: Envelope,
         to_send: ResidualsToSend,
     ) -> Result<(), ClientError> {
         let ResidualsToSend { checkpoint, residuals, has_advanced } = to_send;
-        // A shard gives up a checkpoint if its residual stops arriving, so it must not wait for those of other shards.
+        // A shard abandons a checkpoint if its residuals stop arriving, so this stream must not queue behind
+        // those of other shards.
         self.sender.set_priority(Priority::Normal);
         for (client, values) in residuals {
             let payload_bytes = 4 * values.len() as u64;

@@ -1,4 +1,5 @@
-//! The requests of a site: feature statistics, validation results, and rejoining its study for as long as that takes.
+//! Implements a site's requests: reporting feature statistics and validation results, and rejoining its study
+//! without a retry limit.
 
 use windlass_common::plan::Mode;
 use windlass_common::wire::{ControlRequest, Moments, Reject, check_metrics};
@@ -8,7 +9,8 @@ use super::error::ClientError;
 use super::timeouts::REJOINS_MAX;
 use super::{Client, JoinOptions, moments};
 
-/// Sends the sums that a study's plan still lacks, and waits until its server has those of all sites.
+/// Sends the feature statistics that a study needs to complete its plan, and waits until the server has
+/// received them from all sites.
 ///
 /// # Errors
 /// If the server cannot be reached, or is silent for too long.
@@ -24,8 +26,8 @@ impl Client {
         self.session.welcome.validates_only
     }
 
-    /// Reports the metrics of a global model on this many held-out examples: of the final model with `is_final`, and
-    /// otherwise of the one that was pulled last.
+    /// Reports the metrics of a global model on `examples` held-out examples. They refer to the final model
+    /// if `is_final` is true, and to the last pulled model otherwise.
     ///
     /// # Errors
     /// If there are too many metrics, a name is too long, or the run has ended.
@@ -42,7 +44,8 @@ impl Client {
             _ => self.core.version().map(|version| version.0),
         };
         let question = ControlRequest::Validated { round, examples, metrics };
-        // In fedbuff, a restarted server may give the same number to another model.
+        // Save the result for resending only in fedavg. In fedbuff, a restarted server may reuse the version
+        // number for a different model.
         self.last_validation = matches!(self.plan().mode, Mode::Fedavg(_)).then(|| question.clone());
         match self.session.request(question).await {
             // Rejoining here could move this worker to a later round than its parameters are for.
@@ -51,7 +54,8 @@ impl Client {
         }
     }
 
-    /// Whether a request that has failed after this many rejoins is taken up again.
+    /// Whether a request that failed with `error` may be retried after it has already caused `rejoins`
+    /// rejoins.
     pub(super) fn may_rejoin(&self, error: &ClientError, rejoins: u32) -> bool {
         match error {
             _ if self.plan().study.is_none() => error.is_transient() && rejoins < REJOINS_MAX,

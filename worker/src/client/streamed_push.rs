@@ -1,4 +1,7 @@
-//! Takes in a gradient while it is being made, and hands each of its slices on to the stream of its shard.
+//! Receives a gradient in chunks while it is being computed, and forwards each slice to its shard's stream.
+//!
+//! `StreamedPush` expects the chunks in order from the end of the flat buffer to its start. It retains either
+//! the encoded slices or the whole gradient, so that the same push can be resent after a connection failure.
 
 use std::sync::Arc;
 
@@ -15,24 +18,25 @@ use super::gradient_buffers::{Gradient, GradientPool};
 use super::push_payload::{PushPayload, SharedPayload};
 use super::streaming::GradientChunk;
 
-/// A gradient of which parts go to the wire while others are still being made: from its end to its front.
+/// A push whose gradient is sent in parts, from back to front, while the rest is still being computed.
 #[derive(Debug)]
 pub(crate) struct StreamedPush {
     chunks: UnboundedReceiver<GradientChunk>,
     codec: Codec,
-    /// From here on it has been made.
+    /// The gradient has been computed from this offset to its end.
     computed_from: usize,
     is_complete: bool,
     full_gradient: Option<Gradient>,
-    /// To each shard's stream, which takes the slices from the last to the first.
+    /// A queue to each shard's stream, which carries the slices from last to first.
     queues: Vec<UnboundedSender<Bytes>>,
-    /// What has been encoded, in the same order: it is sent again as it is if it has to be.
+    /// The encoded slices of each shard, from last to first. They are resent unchanged if the push must be
+    /// retried.
     encoded: Vec<Vec<Bytes>>,
 }
 
 impl StreamedPush {
-    /// A gradient of so many values, of which nothing has been made, and for each shard what is made of its
-    /// slices.
+    /// Starts a push of a gradient with `parameter_count` elements. Also returns a receiver of encoded slices
+    /// for each shard.
     pub(crate) fn new(
         chunks: UnboundedReceiver<GradientChunk>,
         codec: Codec,
@@ -55,10 +59,11 @@ impl StreamedPush {
         )
     }
 
-    /// Takes in what is made until it is all. May be dropped at any time and called again.
+    /// Receives and forwards chunks until the gradient is complete. This method is cancel safe, and can be
+    /// called again to resume.
     ///
     /// # Errors
-    /// If whoever made it has given it up.
+    /// If the compute thread has abandoned the gradient.
     pub(crate) async fn complete(
         &mut self,
         encoder: &Mutex<&mut Encoder>,
@@ -114,10 +119,10 @@ impl StreamedPush {
         let _ = self.queues[shard].send(slice);
     }
 
-    /// The gradient as it may have to be sent again.
+    /// Converts the push into a complete payload, in case it has to be resent.
     ///
     /// # Panics
-    /// If it is not complete.
+    /// If the gradient is incomplete.
     pub(crate) fn into_payload(self, gradients: &mut GradientPool, slice_map: &SliceMap) -> PushPayload {
         assert_eq!(self.computed_from, 0, "every part of the gradient was told");
         let whole = self.full_gradient.map(|gradient| gradients.lend(gradient));
@@ -132,21 +137,21 @@ impl StreamedPush {
     }
 }
 
-/// What a request pushes.
+/// The gradient that a request pushes, if any.
 #[derive(Debug)]
 pub(crate) enum OutgoingPush {
     Nothing,
-    /// A gradient that is all there.
+    /// A complete gradient, ready to send.
     Complete(PushPayload),
-    /// One that is being made, and for each shard what is made of its slices.
+    /// A gradient that is still being computed, with a receiver of encoded slices for each shard.
     Streaming(StreamedPush, Vec<UnboundedReceiver<Bytes>>),
 }
 
 impl OutgoingPush {
-    /// Waits until a gradient that is being made is all there.
+    /// Waits for the rest of a streaming gradient, and converts it to `Complete`.
     ///
     /// # Errors
-    /// If whoever made it has given it up.
+    /// If the compute thread has abandoned the gradient.
     pub(crate) async fn complete(
         &mut self,
         gradients: &mut GradientPool,

@@ -1,4 +1,8 @@
-//! Passes a gradient and values in parts between the thread that computes and whoever moves their bytes.
+//! Passes gradients and parameters in chunks between the compute thread and the network task.
+//!
+//! `GradientChunk`s go to the network task during the backward pass, and `ParameterChunk`s come back as the
+//! shards reply. `StreamedParameters` tracks which prefix of the flat buffer has arrived, so that the forward
+//! pass can start before the pull is complete.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -18,40 +22,42 @@ use super::pull_encoding;
 use super::request::Next;
 use super::timing::HeldTime;
 
-/// What has been made of a gradient. At most a part for each variable is on its way.
+/// A finished part of a gradient, sent to the network task. The channel holds at most one part per variable.
 #[derive(Debug)]
 pub(crate) enum GradientChunk {
-    /// It is final from here to where the part before began, or to its end. Parts begin where variables do.
+    /// The final gradient from offset `from` to the start of the previous part, or to the end for the first
+    /// part. Parts start at variable boundaries.
     Part { from: usize, values: PooledFloats },
-    /// The same for a push in f32, whose bytes are sent as they are and retained until the push is answered.
+    /// Like `Part`, but for an `f32` push. The bytes are sent without copying and retained until the push is
+    /// answered.
     Shared { from: usize, bytes: Bytes },
     /// The earlier chunks were the whole gradient. With f32, they must all have been `Shared`.
     End,
-    /// It is done. Where there were parts, they were all of it.
+    /// The complete gradient. If parts were sent before, they covered all of it.
     Whole(Gradient),
 }
 
-/// What has come of values. At most those of one answer are on their way, or as many answers as there were
-/// new lives.
+/// A part of a pull reply or a status update, sent to the compute thread. The channel holds at most one
+/// pull's parameters for each incarnation that the exchange spans.
 #[derive(Debug)]
 pub(crate) enum ParameterChunk {
-    /// A shard has begun to send values for this step. All that it has below `ready_until` in the flat buffer is at
-    /// hand already.
+    /// A shard has started sending its parameters for `step`. Those before offset `ready_until` in the flat
+    /// buffer are already up to date.
     Started { shard: usize, step: Step, ready_until: usize },
-    /// A slice that lies here in the flat buffer.
+    /// The parameters for the range `slice` of the flat buffer.
     Slice { shard: usize, slice: Range<usize>, values: PooledFloats, ready_until: usize },
-    /// Patches to a slice that lies here in the flat buffer; they have been checked.
+    /// Validated patches for the range `slice` of the flat buffer.
     Patches { shard: usize, slice: Range<usize>, patch: Patch, bytes: Vec<u8>, ready_until: usize },
-    /// The exchange begins anew: what has come may be of several versions.
+    /// The exchange is restarting, so the parameters received so far may mix several versions.
     Invalidated,
     /// The exchange has ended.
     Done(ExchangeOutcome),
 }
 
-/// Where values go that are handed on as they come.
+/// The channel through which pulled parameters are forwarded as they arrive.
 pub(crate) type ParameterSender = UnboundedSender<ParameterChunk>;
 
-/// How an exchange in parts ended, and what belongs to the thread that computes.
+/// The result of a streamed exchange, with the state that the compute thread needs for its next step.
 #[derive(Debug)]
 pub(crate) struct ExchangeOutcome {
     pub(crate) result: Result<(Next, PushResult), ClientError>,
@@ -59,33 +65,34 @@ pub(crate) struct ExchangeOutcome {
     pub(crate) gradient: Option<Gradient>,
     pub(crate) clients: Vec<ClientId>,
     pub(crate) assigned: Arc<[ClientId]>,
-    /// How long the gradient was encoded after all of it had been made.
+    /// The time spent encoding after the whole gradient had been computed.
     pub(crate) encode_time: Duration,
-    /// How the shard that answered last held the request.
+    /// How long the last shard to reply held the request.
     pub(crate) held_time: HeldTime,
 }
 
-/// Values on their way.
+/// The compute thread's end of a pull whose parameters are still arriving.
 #[derive(Debug)]
 pub(crate) struct StreamedParameters {
     chunks: UnboundedReceiver<ParameterChunk>,
     driver: Arc<IoDriver>,
-    /// What the values are for, by the first shard that answered.
+    /// The step that the parameters are for, according to the first shard that replied.
     step: Option<Step>,
-    /// Of each shard, below which place of the flat buffer all that it has is there.
+    /// For each shard, the offset in the flat buffer before which all of its parameters have arrived.
     ready_until: Vec<Option<usize>>,
     is_invalidated: bool,
     outcome: Option<Result<ExchangeOutcome, ClientError>>,
 }
 
 impl StreamedParameters {
-    /// Values of so many shards, none of which has answered yet.
+    /// Starts tracking a pull from `shards` shards, none of which has replied yet.
     pub(super) fn new(chunks: UnboundedReceiver<ParameterChunk>, driver: Arc<IoDriver>, shards: u32) -> Self {
         let ready_until = vec![None; shards as usize];
         Self { chunks, driver, step: None, ready_until, is_invalidated: false, outcome: None }
     }
 
-    /// Waits until it is known for which step values come. `None` if none do in one go.
+    /// Waits until the step of the incoming parameters is known. Returns `None` if the exchange ends without
+    /// parameters or is invalidated.
     pub(crate) fn wait_for_step(&mut self, parameters: &mut [f32]) -> Option<Step> {
         while self.step.is_none() && self.outcome.is_none() && !self.is_invalidated {
             self.receive_chunk(parameters);
@@ -93,8 +100,8 @@ impl StreamedParameters {
         self.step.filter(|_| !self.is_invalidated)
     }
 
-    /// Waits until the values up to `end` are there, all of one version on each shard and for one step; false
-    /// if they will not be.
+    /// Waits until all parameters before offset `end` have arrived, for a single step and with a single
+    /// version per shard. Returns false if that can no longer happen.
     pub(crate) fn wait_for(&mut self, end: usize, parameters: &mut [f32]) -> bool {
         loop {
             if self.is_invalidated {
@@ -114,11 +121,11 @@ impl StreamedParameters {
         }
     }
 
-    /// Waits until the exchange has ended, with the values at hand if it ended well; and whether those that
-    /// were waited for are the ones.
+    /// Waits until the exchange has ended. If it succeeded, `parameters` then holds the whole pull. Returns
+    /// the outcome, and whether the parameters that `wait_for` reported earlier are still valid.
     ///
     /// # Errors
-    /// If nobody is there any more to tell how it ended.
+    /// If the network task ended without reporting an outcome.
     pub(crate) fn finish(mut self, parameters: &mut [f32]) -> Result<(ExchangeOutcome, bool), ClientError> {
         loop {
             match self.outcome.take() {

@@ -1,7 +1,7 @@
-//! Cuts the time of a worker into spans: pull, compute, encode, push and wait.
+//! Divides a worker's time into profiling spans: pull, compute, encode, push and wait.
 //!
-//! All time outside the client counts as computing. So does an exchange that goes on behind the computation, until
-//! the worker begins to wait for it.
+//! All time outside the client counts as compute time. So does the time of a background exchange, until the
+//! worker starts waiting for it.
 
 use std::time::{Duration, Instant};
 
@@ -12,7 +12,7 @@ use windlass_common::records::StepTimeOverruns;
 use windlass_common::wire::{Activity, Profile, ProfileSource, Span};
 use windlass_process::unix_us;
 
-/// The spans of a worker, which its heartbeats report.
+/// Records a worker's profiling spans, which its heartbeats report.
 #[derive(Debug)]
 pub struct Timeline(Mutex<TimelineState>);
 
@@ -21,31 +21,32 @@ struct TimelineState {
     recorder: ProfileRecorder,
     worker: WorkerId,
     step: Step,
-    /// The end of the last span; `None` until the first values, since everybody waits for the run to begin.
+    /// The end of the last span. It is `None` until the first parameters arrive, to exclude the wait for the
+    /// run to start.
     cursor: Option<Instant>,
-    /// Time since then that the computing thread has encoded.
+    /// The time that the compute thread has spent encoding since `cursor`.
     encode_time: Duration,
     thread: ThreadState,
-    /// The emulated steps since the last heartbeat.
+    /// The overruns of the emulated step time since the last heartbeat.
     overruns: StepTimeOverruns,
 }
 
-/// What the computing thread is doing.
+/// The current activity of the compute thread.
 #[derive(Clone, Copy, Debug)]
 enum ThreadState {
     Computing,
-    /// It computes while an exchange goes on.
+    /// The thread is computing while an exchange runs in the background.
     Overlapping,
     WaitingSince(Instant),
 }
 
-/// An exchange that has ended.
+/// The details of a finished exchange that are needed to record its spans.
 pub(super) struct CompletedExchange {
-    /// The client whose push it carried, if any.
+    /// The client whose push the exchange carried, if any.
     pub(super) pushed: Option<ClientId>,
-    /// How long the shard that answered last held the request, and when its values began to come.
+    /// How long the last shard to reply held the request, and when its parameters started to arrive.
     pub(super) held: Option<(Duration, Instant)>,
-    /// The step that the worker goes on with.
+    /// The step that the worker computes next.
     pub(super) next_step: Step,
 }
 
@@ -64,12 +65,13 @@ impl Timeline {
         }))
     }
 
-    /// Notes that the next exchange goes on behind the computation.
+    /// Records that the next exchange runs in the background while the worker computes.
     pub fn goes_behind(&self) {
         self.0.lock().thread = ThreadState::Overlapping;
     }
 
-    /// Notes that the worker begins to wait for such an exchange, unless that has ended.
+    /// Records that the worker starts waiting for a background exchange. Does nothing if the exchange has
+    /// already ended.
     pub fn catches_up(&self, now: Instant) {
         if let thread @ ThreadState::Overlapping = &mut self.0.lock().thread {
             *thread = ThreadState::WaitingSince(now);
@@ -101,7 +103,7 @@ impl Timeline {
         inner.step = next;
     }
 
-    /// Notes the time that a push, or a part of it, took to encode.
+    /// Records the time spent encoding a push or a part of it.
     pub(super) fn record_encode(&self, elapsed: Duration) {
         let mut inner = self.0.lock();
         if let ThreadState::Computing = inner.thread {
@@ -109,14 +111,14 @@ impl Timeline {
         }
     }
 
-    /// Notes that an exchange begins.
+    /// Records that the worker starts waiting for an exchange, unless the exchange runs in the background.
     pub(super) fn begin_exchange(&self, now: Instant) {
         if let thread @ ThreadState::Computing = &mut self.0.lock().thread {
             *thread = ThreadState::WaitingSince(now);
         }
     }
 
-    /// Records the spans from the end of the exchange before to the end of this one.
+    /// Records the spans from the end of the previous exchange to the end of this one.
     pub(super) fn end_exchange(
         &self,
         now: Instant,
@@ -150,24 +152,24 @@ impl Timeline {
         inner.recorder.sample(open);
     }
 
-    /// Counts emulated steps.
+    /// Adds overruns of the emulated step time to the next heartbeat.
     pub(crate) fn add_overruns(&self, overruns: StepTimeOverruns) {
         self.0.lock().overruns += overruns;
     }
 
-    /// The emulated steps since the last call.
+    /// Returns the overruns of the emulated step time since the last call.
     pub(super) fn take_overruns(&self) -> StepTimeOverruns {
         std::mem::take(&mut self.0.lock().overruns)
     }
 
-    /// The profile to report now.
+    /// Takes the profile for the next heartbeat.
     pub(super) fn profile(&self) -> Profile {
         self.0.lock().recorder.take_profile()
     }
 }
 
 impl TimelineState {
-    /// Records a span from the end of the last one, if any time lies in between.
+    /// Records a span from the end of the previous span to `end`, unless it would be empty.
     fn record_until(&mut self, end: Instant, activity: Activity, client: Option<ClientId>) {
         let Some(start) = self.cursor.filter(|&cursor| cursor < end) else { return };
         self.recorder.record(self.span(start, end, activity, client));
@@ -184,8 +186,8 @@ impl TimelineState {
 mod tests {
     use super::*;
 
-    /// The spans of a worker whose first values come from 8 to 10 ms. Its push begins at 50 ms and is held from 60 to
-    /// 90, and the next values are there at 100.
+    /// Formats the spans of a worker whose first parameters arrive from 8 to 10 ms. Its push starts at 50 ms
+    /// and is held from 60 to 90 ms, and the next parameters are complete at 100 ms.
     fn spans(before_push: impl Fn(&Timeline), waits_from: u64) -> String {
         let (timeline, zero, ms) = (Timeline::new(WorkerId(1), false), Instant::now(), Duration::from_millis);
         timeline.begin_exchange(zero);

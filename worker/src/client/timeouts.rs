@@ -1,35 +1,39 @@
-//! Says how long a client or an observer waits for a peer that is connected and silent.
+//! Defines how long a client or an observer waits for a peer that is connected but unresponsive.
 
 use std::time::Duration;
 
-/// A coordinator or shard that says nothing for so long is given up. Whoever makes us wait longer says so
-/// every other second.
+/// How long a coordinator or shard may stay silent before it is considered unresponsive. A peer that needs
+/// the client to wait longer sends a message every two seconds.
 pub const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
-/// A coordinator that does not tell an observer for so long how the run stands is given up. It does so five
-/// times a second.
+/// How long an observer waits for a status update before it considers the coordinator unresponsive. The
+/// coordinator normally sends five updates per second.
 pub const STATUS_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long the last message may take to be taken, and again to arrive, and again the connections to end.
+/// The timeout for each phase of closing: writing the last message, waiting for its delivery, and closing the
+/// connections.
 pub const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long the word that a worker leaves may take to arrive: the run waits for it. Longer than a silent
-/// connection lasts.
+/// The timeout for delivering a worker's leave message. The run waits for this message, so the timeout is
+/// longer than the idle timeout of a connection.
 pub const LEAVE_TIMEOUT: Duration = Duration::from_secs(12);
-/// How long the coordinator has to say why shards do not hear this worker any more.
+/// How long to wait for the coordinator to report why the shards have stopped serving this worker.
 pub(super) const DISCONNECT_REASON_TIMEOUT: Duration = Duration::from_secs(2);
-/// How often one request is taken up again over new connections.
+/// The maximum number of times that one request is retried over new connections.
 pub(super) const REJOINS_MAX: u32 = 5;
 
-/// How long a client or an observer waits for a peer that is connected and silent. One that is gone is
-/// noticed by its connection. A peer that is slow is waited for, as long as it goes on.
+/// The timeouts of a client or an observer for a peer that is connected but unresponsive.
+///
+/// The connection itself detects a peer that has died. A slow peer does not time out, because the timeout
+/// restarts whenever the peer makes progress.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timeouts {
-    /// For the next word of a coordinator or shard, and for the next bytes of a frame to come or to be taken:
-    /// [`IDLE_TIMEOUT`].
+    /// The timeout for the next message from a coordinator or shard, and for progress in sending or receiving
+    /// a frame. Defaults to [`IDLE_TIMEOUT`].
     pub silence: Duration,
-    /// For the next word of the coordinator to an observer: [`STATUS_TIMEOUT`].
+    /// An observer's timeout for the next message from the coordinator. Defaults to [`STATUS_TIMEOUT`].
     pub status: Duration,
-    /// For the last message: [`CLOSE_TIMEOUT`].
+    /// The timeout for delivering the last message and for closing connections. Defaults to
+    /// [`CLOSE_TIMEOUT`].
     pub farewell: Duration,
-    /// For the word that a worker leaves: [`LEAVE_TIMEOUT`].
+    /// The timeout for delivering a worker's leave message. Defaults to [`LEAVE_TIMEOUT`].
     pub leave: Duration,
 }
 

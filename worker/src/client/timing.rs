@@ -1,36 +1,36 @@
-//! Adds up on what a worker's time goes beside its computing.
+//! Accumulates the time that a worker spends on encoding and communication.
 
 use std::time::{Duration, Instant};
 
 use windlass_common::wire::WorkerReport;
 
-/// How long this client encoded, and waited for shards.
+/// The total time that a client has spent encoding and waiting for shards.
 #[derive(Debug, Default)]
 pub(super) struct ClientTiming {
     pub(super) encode_time: Duration,
-    /// How the shard that answered last held the last request.
+    /// How long the last shard to reply held the most recent request.
     pub(super) held_time: HeldTime,
-    /// Since the first values were there.
+    /// The exchange times since the first parameters arrived, or `None` before then.
     exchanges: Option<ExchangeTotals>,
 }
 
-/// How long a shard held a request for values, to update them and until others had pushed, and when its
-/// answer began to come.
+/// How long a shard held a pull while it waited for other pushes and updated the parameters, and when its
+/// reply started to arrive.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct HeldTime(pub(super) Option<(Duration, Instant)>);
 
 impl HeldTime {
-    /// What the shard says, whose answer begins now.
+    /// Records the held time reported by a shard whose reply is starting to arrive now.
     pub(super) fn ending_now(held_us: u64) -> Self {
         Self(Some((Duration::from_micros(held_us), Instant::now())))
     }
 
-    /// This one, or the other where there is none.
+    /// Returns `self` if it holds a measurement, and `other` otherwise.
     pub(super) fn or(self, other: Self) -> Self {
         Self(self.0.or(other.0))
     }
 
-    /// As much of it as lies after that moment.
+    /// The part of the held time that falls after `started`.
     pub(crate) fn since(self, started: Instant) -> Duration {
         self.0.map_or(Duration::ZERO, |(held, until)| held.min(until.saturating_duration_since(started)))
     }
@@ -43,8 +43,9 @@ struct ExchangeTotals {
 }
 
 impl ClientTiming {
-    /// Shards have answered what was asked then, when so much had been encoded. The first values do not
-    /// count: everybody waits for the run to begin.
+    /// Records a finished exchange, excluding its encoding time. The exchange began at `started`, when
+    /// `encode_time` was `encoded`. The first exchange is not counted, because it includes the wait for the
+    /// run to start.
     pub(super) fn record_exchange(&mut self, started: Instant, encoded: Duration) {
         let elapsed = started.elapsed().saturating_sub(self.encode_time - encoded);
         if let Some(exchanges) = &mut self.exchanges {
@@ -55,8 +56,8 @@ impl ClientTiming {
         }
     }
 
-    /// What a worker has measured of itself, and this. Of exchanges that went on behind its computing only
-    /// the worker knows how long it waited for them.
+    /// Adds these totals to the worker's own measurements. The worker measures background exchanges itself,
+    /// because only it knows how long it waited for them.
     pub(super) fn add_to_report(&self, report: WorkerReport) -> WorkerReport {
         let us = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
         let (total, held) = self.exchanges.as_ref().map(|e| (e.total, e.held)).unwrap_or_default();
@@ -80,7 +81,7 @@ mod tests {
         let hold = HeldTime(Some((ms(30), until)));
         assert_eq!(hold.since(until - ms(50)), ms(30));
         assert_eq!(hold.since(until - ms(10)), ms(10));
-        // Whoever began to wait when the answer was coming waited for the wire.
+        // A wait that starts after the reply has begun to arrive is spent entirely on the transfer.
         assert_eq!(hold.since(until + ms(1)), Duration::ZERO);
         assert_eq!(HeldTime::default().since(until), Duration::ZERO);
     }

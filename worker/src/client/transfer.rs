@@ -1,4 +1,4 @@
-//! Moves whole parameters and a script's state between a worker and the shards, in exact f32.
+//! Transfers the full parameters, in exact `f32`, and a script's state between a worker and the shards.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -17,13 +17,14 @@ use super::error::ClientError;
 use super::pieces::PieceMap;
 use super::route::{CallStream, ShardRouter};
 
-/// The bytes that are copied at a time.
+/// The number of bytes copied at a time.
 const PIECE_BYTES: usize = 1 << 20;
-/// How often a fetch starts again because a publication has reached only some shards, and the pause before it does.
+/// The maximum number of fetch attempts while a publication has reached only some shards. The attempts are
+/// `REFETCH_DELAY` apart.
 const REFETCHES_MAX: u32 = 50;
 const REFETCH_DELAY: Duration = Duration::from_millis(20);
 
-/// Gives every shard its part of a publication. Returns the work that shard 0 has counted.
+/// Uploads each shard's part of a publication. Returns the work counters of shard 0.
 pub(super) async fn upload(
     route: &ShardRouter,
     slice_map: &SliceMap,
@@ -90,7 +91,8 @@ async fn upload_once(
     }
 }
 
-/// Fetches the parameters into `parameters`, and returns the script's state if that is wanted. Both are of one publication.
+/// Fetches the parameters into `parameters`, and returns the script's state if `state` is true. Both come
+/// from the same publication.
 pub(super) async fn fetch(
     route: &ShardRouter,
     slice_map: &SliceMap,
@@ -124,13 +126,13 @@ pub(super) async fn fetch(
     Err(ClientError::protocol("the servers", "their shards hold different publications"))
 }
 
-/// Where a fetch writes.
+/// The buffers that a fetch writes to.
 struct FetchTarget<'a> {
     parameters: &'a mut [u8],
     state: Vec<u8>,
 }
 
-/// Fetches one shard's part. Returns its publication, and the length of the whole state.
+/// Fetches one shard's part. Returns the ID of the shard's publication and the total length of the state.
 async fn fetch_once(
     route: &ShardRouter,
     slice_map: &SliceMap,
@@ -156,7 +158,8 @@ async fn fetch_once(
     if let FetchTarget { state, .. } = &mut *target.lock()
         && state.len() < total as usize
     {
-        // Zeroed memory is mapped only when it is written, so this is not a `resize`.
+        // Allocate instead of calling `resize`, because newly allocated zeroed memory is mapped only when it
+        // is written.
         *state = vec![0; total as usize];
     }
     let mut buffer = vec![0; PIECE_BYTES.min(found as usize)];

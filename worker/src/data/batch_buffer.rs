@@ -2,8 +2,8 @@
 
 use crate::models::{Batch, normalize_pixels};
 
-/// Examples with their labels, end to end. The features are bytes if the data set has bytes, and floats
-/// otherwise.
+/// A reusable buffer for a batch's features and labels, stored contiguously. The features are bytes if the
+/// dataset stores bytes, and floats otherwise.
 #[derive(Clone, Debug, Default)]
 pub struct BatchBuffer {
     pub(super) bytes: Vec<u8>,
@@ -30,7 +30,7 @@ impl BatchBuffer {
         &mut self.floats
     }
 
-    /// The examples as a model takes them.
+    /// Borrows the examples as a `Batch` for a model.
     pub fn batch(&self) -> Batch<'_> {
         match self.bytes.is_empty() {
             true => Batch::new(&self.floats, &self.labels),

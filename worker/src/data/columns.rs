@@ -1,4 +1,4 @@
-//! Says what each column of a CSV file holds, by the names that its classes and features must have.
+//! Assigns a role to each column of a CSV file, and matches the feature columns against the expected schema.
 
 use std::collections::HashMap;
 use std::path::Path;
@@ -9,32 +9,32 @@ use super::header::NameIndex;
 use super::table::quote;
 use super::{ColumnOptions, DataError, DataNames};
 
-/// The examples that a file has.
+/// The requirements on a CSV file, which depend on whether it is used for training, testing or prediction.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct FileRole<'a> {
-    /// Whether they have owners, as training examples do.
+    /// Whether the examples belong to clients, as training examples do.
     pub(super) has_owners: bool,
-    /// Whether they have labels. Examples that a model is asked about have none, and any further columns.
+    /// Whether the examples have labels. A file for prediction needs no labels and may have extra columns.
     pub(super) has_labels: bool,
-    /// The names that its classes and features must have.
+    /// The class and feature names that the file must match.
     pub(super) expected: Option<ExpectedSchema<'a>>,
 }
 
-/// The names that classes and features must have, in their order.
+/// The ordered class and feature names that a file must match, with the settings for parsing it.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ExpectedSchema<'a> {
     pub(super) classes: &'a [String],
     pub(super) features: &'a [String],
-    /// How numbers are written if the file does not show it.
+    /// The decimal separator to use if the file's numbers do not determine one.
     pub(super) decimal: Option<DecimalSeparator>,
-    /// What missing features are taken for; none if that is still to be found.
+    /// The replacements for missing feature values. Empty if they have not been determined yet.
     pub(super) fill_values: &'a [f32],
-    /// Who says so.
+    /// The source of this schema, for error messages.
     pub(super) origin: &'a str,
 }
 
 impl<'a> ExpectedSchema<'a> {
-    /// The names of a schema, if it has any.
+    /// Converts a plan's schema, or returns `None` if it names neither classes nor features.
     pub(super) fn from_schema_if_named(schema: &'a Schema) -> Option<Self> {
         let has_names = !schema.classes.is_empty() || !schema.features.is_empty();
         has_names.then(|| Self::from_schema(schema))
@@ -46,26 +46,26 @@ impl<'a> ExpectedSchema<'a> {
         Self { classes, features, decimal: *decimal, fill_values, origin: "the plan" }
     }
 
-    /// The names that training examples have, for the rest of the data.
+    /// Uses the names from the training data as the schema for the remaining data.
     pub(super) fn from_names(DataNames { classes, features, missing: fill_values }: &'a DataNames) -> Self {
         Self { classes, features, decimal: None, fill_values, origin: "the plan" }
     }
 }
 
-/// What a column of a file holds.
+/// How a column of a CSV file is used.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum ColumnRole {
-    /// The feature at this place of an example.
+    /// The feature with this index.
     Feature(usize),
     Label,
     Group,
-    /// What is left out.
+    /// A column that is ignored.
     Dropped,
-    /// Nothing, as behind the comma at the end of a line.
+    /// An empty column, such as the one after a trailing comma.
     Unused,
 }
 
-/// What each column holds, and the names of the features in their order.
+/// Returns the role of each column and the ordered feature names.
 pub(super) fn assign_roles(
     file: &Path,
     names: &[String],
@@ -132,7 +132,7 @@ pub(super) fn assign_roles(
     Ok((roles, expected.features.to_vec()))
 }
 
-/// The names, with numbers behind those that have occurred before.
+/// Makes names unique by appending `.1`, `.2` and so on to repeated names.
 fn deduplicate_names<'a>(names: impl Iterator<Item = &'a String>) -> Vec<String> {
     let mut seen: HashMap<&str, usize> = HashMap::new();
     let distinct = names.map(|name| {
@@ -143,13 +143,13 @@ fn deduplicate_names<'a>(names: impl Iterator<Item = &'a String>) -> Vec<String>
     distinct.collect()
 }
 
-/// A name that only one of two lists has.
+/// A column name that occurs only in the file, or only in the expected schema.
 enum NameMismatch<'a> {
     Unknown(&'a str),
     Missing(&'a str),
 }
 
-/// For each name its place among the wanted ones, all of which must be there.
+/// Returns the index of each name in `expected`. Every expected name must occur exactly once.
 fn match_names<'a>(names: &'a [String], expected: &'a [String]) -> Result<Vec<usize>, NameMismatch<'a>> {
     let index = NameIndex::new(expected);
     let mut is_taken = vec![false; expected.len()];
@@ -202,7 +202,7 @@ fn missing_column_error(file: &Path, names: &[String], sought: &str) -> DataErro
     }
 }
 
-/// The first of these names.
+/// Formats the first eight names for an error message.
 pub(super) fn preview_names(names: &[impl AsRef<str>]) -> String {
     let first: Vec<String> = names.iter().take(8).map(|name| quote(name.as_ref())).collect();
     format!("{}{}", first.join(", "), if names.len() > first.len() { " and more" } else { "" })

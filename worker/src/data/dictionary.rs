@@ -1,4 +1,4 @@
-//! Numbers the distinct words of a CSV column.
+//! Dictionary-encodes a CSV column by assigning an integer code to each distinct value.
 
 use std::collections::HashMap;
 
@@ -7,10 +7,10 @@ use windlass_common::plan::DecimalSeparator;
 use super::numbers::canonical_number;
 use super::text::decode;
 
-/// The distinct words of one column, numbered in the order of their first appearance.
+/// A dictionary-encoded column, whose distinct values are numbered in order of first appearance.
 #[derive(Debug, Default)]
 pub(super) struct DictionaryColumn {
-    /// For each row the number of its word in `entries`.
+    /// For each row, the index of its value in `entries`.
     pub(super) row_codes: Vec<u32>,
     pub(super) entries: Vec<DictionaryEntry>,
     code_by_cell: HashMap<Vec<u8>, u32>,
@@ -22,17 +22,17 @@ pub(super) struct DictionaryEntry {
     pub(super) first_line: u64,
 }
 
-/// Why a cell was refused.
+/// The reason why a cell could not be added to a dictionary column.
 #[derive(Debug, PartialEq)]
 pub(super) enum DictionaryError {
-    /// It is empty.
+    /// The cell is empty.
     Empty,
-    /// It would be one distinct word too many.
+    /// The cell would exceed the limit on distinct values.
     TooMany { text: String },
 }
 
 impl DictionaryColumn {
-    /// Adds the cell of the next row. At most `distinct_max` distinct words are possible.
+    /// Appends the next row's cell. The column may have at most `distinct_max` distinct values.
     pub(super) fn add(&mut self, cell: &[u8], line: u64, distinct_max: usize) -> Result<(), DictionaryError> {
         if let Some(&known) = self.code_by_cell.get(cell) {
             self.row_codes.push(known);
@@ -52,8 +52,8 @@ impl DictionaryColumn {
         Ok(())
     }
 
-    /// Makes one word of those that differ in nothing but blanks around them. If all are numbers with these
-    /// decimals, 0 and 0.0 are one, too.
+    /// Merges entries that differ only in surrounding whitespace. If `decimal` is given and all entries are
+    /// numbers in that format, equal numbers such as 0 and 0.0 are also merged.
     pub(super) fn merge_equivalent(&mut self, decimal: Option<DecimalSeparator>) {
         let short = |word: &DictionaryEntry| canonical_number(&word.text, decimal?);
         if let Some(numbers) = self.entries.iter().map(short).collect::<Option<Vec<String>>>() {
@@ -73,7 +73,7 @@ impl DictionaryColumn {
         (self.entries, self.code_by_cell) = (merged, HashMap::new());
     }
 
-    /// The distinct words in sorted order: by value if all are whole numbers, otherwise as text.
+    /// Returns the distinct values, sorted numerically if all are integers and as text otherwise.
     pub(super) fn sorted(&self) -> Vec<&str> {
         let mut sorted: Vec<&str> = self.entries.iter().map(|word| word.text.as_str()).collect();
         sorted.sort_unstable();
@@ -83,7 +83,7 @@ impl DictionaryColumn {
         sorted
     }
 
-    /// For each distinct word its position in sorted order.
+    /// Maps each distinct value to its position in sorted order.
     pub(super) fn ranks(&self) -> HashMap<String, u32> {
         let sorted = self.sorted().into_iter().enumerate();
         sorted.map(|(rank, text)| (text.to_owned(), rank as u32)).collect()
@@ -129,7 +129,7 @@ mod tests {
             merged(&["0", "1.0", "0.0", "1", "2.50"]),
             (vec![0, 1, 0, 1, 2], ["0", "1", "2.5"].map(Into::into).into())
         );
-        // Among names, what looks like a number is a name.
+        // If any entry is not a number, all entries are compared as text.
         assert_eq!(merged(&["1", "1.0", "none"]).0, [0, 1, 2]);
         assert_eq!(merged(&["1", "01"]).0, [0, 1]);
     }

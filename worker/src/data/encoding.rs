@@ -91,7 +91,8 @@ impl<'a> ColumnEncoder<'a> {
         Ok(())
     }
 
-    /// Rejects training data in which none of the `rows` has a known category, as if it spelled them differently.
+    /// Rejects training data in which none of the `rows` has a known category, which suggests that the file
+    /// spells the categories differently.
     pub(super) fn check_any_known(&self, file: &Path, rows: usize) -> Result<(), DataError> {
         if self.unknown.as_ref().is_some_and(|unknown| unknown.rows == rows) {
             return Err(DataError::NoKnownCategory { file: file.to_owned(), column: quote(self.column) });
@@ -99,7 +100,8 @@ impl<'a> ColumnEncoder<'a> {
         Ok(())
     }
 
-    /// Describes the unknown categories in a file with this many rows, if there were any.
+    /// Returns a warning about unknown categories, if there were any. `total` is the number of rows in the
+    /// file.
     pub(super) fn warning(&self, file: &Path, total: usize) -> Option<String> {
         let UnknownCategories { rows, line, text } = self.unknown.as_ref()?;
         Some(format!(

@@ -1,4 +1,4 @@
-//! Says why data cannot be used.
+//! Defines the errors from loading and validating data.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -8,7 +8,7 @@ use super::{BYTES_MAX, CLASSES_MAX, GROUPS_MAX};
 pub(super) const REPEATED_HEADER_HINT: &str =
     "remove that line, and check that the rows below it have the same column order";
 
-/// Why data cannot be used.
+/// An error from loading or validating a dataset.
 #[derive(Debug, thiserror::Error)]
 #[allow(missing_docs)]
 pub enum DataError {

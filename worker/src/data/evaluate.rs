@@ -1,13 +1,14 @@
-//! Scores a model on a whole data set, and checks that the two fit.
+//! Evaluates a model on a whole dataset, and checks that their shapes match.
 
 use super::columns::preview_names;
 use super::{BatchBuffer, Data, DataError, Dataset};
 use crate::models::{EvalMetrics, InputShape, Model};
 
-/// Checks that the model called `model` takes examples with the features and classes of the data.
+/// Checks that a model's numbers of features and classes match those of the data. `model` is the model's
+/// name.
 ///
 /// # Errors
-/// Says what the model takes and what the data has.
+/// If the shapes differ. The error reports both shapes.
 pub fn check_input_shape(model: &str, input: InputShape, data: &Data) -> Result<(), DataError> {
     let (found_features, found_classes) = (data.train.feature_count(), data.train.classes());
     if (input.features, input.classes) == (found_features, found_classes) {
@@ -24,7 +25,7 @@ pub fn check_input_shape(model: &str, input: InputShape, data: &Data) -> Result<
     })
 }
 
-/// Scores the model on all examples, `chunk` at a time (at least 1), which limits the memory that is needed.
+/// Evaluates the model on all examples, in batches of `chunk` (at least 1) to limit memory use.
 pub fn evaluate_model(
     model: &mut dyn Model,
     parameters: &[f32],
@@ -33,7 +34,7 @@ pub fn evaluate_model(
 ) -> EvalMetrics {
     let (mut indices, mut buffer) = (Vec::new(), BatchBuffer::default());
     let mut sum = EvalMetrics::default();
-    // Data sets with more examples than 32 bits can number are refused when they are loaded.
+    // The cast is safe, because loading rejects datasets with more than `u32::MAX` examples.
     let examples = dataset.len() as u32;
     let chunk = u32::try_from(chunk).unwrap_or(u32::MAX).max(1);
     let mut start = 0;

@@ -1,4 +1,4 @@
-//! Finds the header of a CSV file, and with it what separates its columns.
+//! Detects the header row and column separator of a CSV file.
 
 use std::collections::HashMap;
 
@@ -9,9 +9,9 @@ use super::DataError;
 use super::numbers::{CellError, NumberParser};
 use super::text::{NormalizedText, decode};
 
-/// What columns may be separated by.
+/// The supported column separators.
 const SEPARATORS: [u8; 4] = *b",;\t|";
-/// Most rows above the header, such as a title.
+/// The maximum number of rows above the header, such as title rows.
 const PREAMBLE_ROWS_MAX: usize = 50;
 /// The number of rows below a possible header that show which columns are numeric.
 const SAMPLE_ROWS: usize = 20;
@@ -20,20 +20,21 @@ const SAMPLE_ROWS: usize = 20;
 #[derive(Debug)]
 pub(super) struct CsvHeader {
     pub(super) separator: u8,
-    /// Rows above it.
+    /// The number of rows above the header.
     pub(super) preamble_rows: usize,
-    /// The name of each column. It is empty where neither the header nor the first row below it has anything.
+    /// The name of each column. A name is empty if the column is empty in both the header and the first data
+    /// row.
     pub(super) names: Vec<String>,
-    /// The cells that are not empty, as the file spells them.
+    /// The header's nonempty cells in their original spelling, sorted.
     sorted_cells: Vec<String>,
 }
 
 impl CsvHeader {
-    /// The first row that has a column of this name, with whatever separates its columns. If there is none,
-    /// the first row with the most columns is returned, so that an error can name those.
+    /// Finds the first row that contains `required_column`, trying each separator. If there is none, this
+    /// returns the first row with the most columns, so that an error can list them.
     ///
-    /// Titles are usually narrower than the header. Below a row that is at least as wide, the name is taken for a
-    /// cell of the data, unless its row also has text above a numeric column.
+    /// Titles are usually narrower than the header. A matching row below a row that is at least as wide is
+    /// therefore treated as data, unless it also has text above a numeric column.
     pub(super) fn find(text: &mut NormalizedText<'_>, required_column: &str) -> Result<Self, DataError> {
         loop {
             let all =
@@ -47,8 +48,8 @@ impl CsvHeader {
         }
     }
 
-    /// Whether a row repeats the names in any order, as it does where files have been concatenated. A row of numbers is
-    /// data, even if the columns are numbered.
+    /// Whether a row repeats the header's names in any order, as happens when files are concatenated. A row
+    /// of numbers counts as data, even if the column names are numbers.
     pub(super) fn is_repeated_by(&self, row: &ByteRecord) -> bool {
         // The first word rules out almost every row without an allocation.
         let word = row.iter().map(decode).find(|cell| cell.contains(char::is_alphabetic));
@@ -56,7 +57,7 @@ impl CsvHeader {
             && sorted_cells(row) == self.sorted_cells
     }
 
-    /// The number of columns, if the header has one of this name.
+    /// Returns the number of columns, if the header contains `required_column`.
     pub(super) fn width_if_contains(text: &mut NormalizedText<'_>, required_column: &str) -> Option<usize> {
         let header = Self::find(text, required_column).ok()?;
         NameIndex::new(&header.names).find(required_column)?;
@@ -64,11 +65,11 @@ impl CsvHeader {
     }
 }
 
-/// The header, if this is what separates the columns.
+/// The most likely header for one choice of separator.
 struct HeaderCandidate {
     header: CsvHeader,
     has_required_column: bool,
-    /// Whether there is a row below it, so that none of its columns is beyond what has been looked at.
+    /// Whether another row follows the header, which shows that the scanned prefix contains the whole header.
     has_rows: bool,
 }
 
@@ -114,7 +115,7 @@ impl HeaderCandidate {
         self.has_required_column && self.has_rows
     }
 
-    /// Of two candidates the one with the higher rank is the header.
+    /// The key for comparing candidates. The candidate with the highest rank is chosen as the header.
     fn rank(&self) -> (bool, usize) {
         (self.has_required_column, self.header.names.iter().filter(|name| !name.is_empty()).count())
     }
@@ -143,7 +144,7 @@ fn names_numeric_column(row: &ByteRecord, below: &[ByteRecord]) -> bool {
     })
 }
 
-/// A reader of all rows, with any number of cells each.
+/// Creates a CSV reader that returns all rows, including the header, and allows rows of different lengths.
 pub(super) fn reader<R: std::io::Read>(text: R, separator: u8) -> csv::Reader<R> {
     let mut builder = csv::ReaderBuilder::new();
     builder.has_headers(false).flexible(true).delimiter(separator).buffer_capacity(1 << 16).from_reader(text)
@@ -154,15 +155,15 @@ pub(super) fn is_blank(row: &ByteRecord) -> bool {
     row.iter().all(|cell| cell.trim_ascii().is_empty())
 }
 
-/// The name of a column, in one line.
+/// Converts a header cell to a column name, collapsing whitespace and line breaks into single spaces.
 fn name(cell: &[u8]) -> String {
     decode(cell).split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
-/// Finds names among others.
+/// Maps names to their positions in a list, with a case-insensitive fallback.
 pub(super) struct NameIndex {
     exact: HashMap<String, usize>,
-    /// By letters alone, whatever their case. There is no place for those that several names have.
+    /// The positions by lowercase name. An entry is `None` if several names have the same lowercase form.
     case_insensitive: HashMap<String, Option<usize>>,
 }
 
@@ -179,8 +180,8 @@ impl NameIndex {
         Self { exact, case_insensitive }
     }
 
-    /// The place of a name. If it is not there, the only one that differs in nothing but its letter case is
-    /// taken.
+    /// Returns the position of `name`. Without an exact match, a case-insensitive match is used if it is
+    /// unique.
     pub(super) fn find(&self, name: &str) -> Option<usize> {
         self.exact.get(name).copied().or_else(|| *self.case_insensitive.get(&name.to_lowercase())?)
     }

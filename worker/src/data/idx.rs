@@ -1,7 +1,8 @@
-//! Reads data sets in the IDX format of MNIST.
+//! Reads datasets in the IDX format of MNIST.
 //!
-//! A big-endian magic number (0x0803 for three dimensions of bytes, 0x0801 for one), a big-endian 32-bit size
-//! per dimension, then the bytes (Y. LeCun, C. Cortes, C. J. C. Burges, "The MNIST database").
+//! A file consists of a big-endian magic number (0x0803 for a three-dimensional byte array, 0x0801 for a
+//! one-dimensional one), a big-endian 32-bit size per dimension, and then the bytes (Y. LeCun, C. Cortes, C.
+//! J. C. Burges, "The MNIST database").
 
 use std::path::{Path, PathBuf};
 
@@ -10,7 +11,7 @@ use windlass_common::plan::Schema;
 use super::source::FileSource;
 use super::{BYTES_MAX, Data, DataError, DataNames, Dataset, EXAMPLES_MAX, FEATURES_MAX, Features, built_in};
 
-/// The four files of a data set.
+/// The four files of an IDX dataset: images and labels, for training and for testing.
 #[derive(Debug)]
 pub(super) struct IdxFiles {
     train: SplitFiles,
@@ -23,7 +24,7 @@ struct SplitFiles {
     labels: PathBuf,
 }
 
-/// The content of a file.
+/// Whether an IDX file holds images or labels.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum IdxKind {
     Images,
@@ -45,15 +46,16 @@ impl IdxKind {
         }
     }
 
-    /// The magic number: unsigned bytes (0x08) in this many dimensions.
+    /// The magic number, which combines the type code for unsigned bytes (0x08) with the number of
+    /// dimensions.
     fn magic(self) -> u32 {
         0x0800 | self.dimensions() as u32
     }
 }
 
-/// The files of the data set in this folder; `None` if none of them is there.
+/// Finds the files of an IDX dataset in a directory. Returns `None` if none of them is present.
 ///
-/// They are recognised by parts of their names, so that EMNIST's names are understood as well as MNIST's.
+/// Files are recognized by substrings of their names, so that the names of both MNIST and EMNIST work.
 pub(super) fn find(directory: &Path) -> Result<Option<IdxFiles>, DataError> {
     let names = file_names(directory)?;
     let found = [
@@ -95,7 +97,7 @@ fn is_labels(name: &str) -> bool {
     name.contains("labels") && name.contains("idx1")
 }
 
-/// The names of the files in a folder, sorted.
+/// The sorted names of the files in a directory.
 pub(super) fn file_names(directory: &Path) -> Result<Vec<String>, DataError> {
     if let Some(names) = built_in::names(directory) {
         return Ok(names);
@@ -104,8 +106,8 @@ pub(super) fn file_names(directory: &Path) -> Result<Vec<String>, DataError> {
     let mut names = Vec::new();
     for entry in std::fs::read_dir(directory).map_err(read_error)? {
         let entry = entry.map_err(read_error)?;
-        // Some archives unpack into folders that are named like the files. A name that is not Unicode is none
-        // of a data set.
+        // Skip directories, because some archives unpack into directories that are named like the files. Also
+        // skip names that are not Unicode, since they cannot belong to a dataset.
         if entry.path().is_file() {
             names.extend(entry.file_name().into_string());
         }
@@ -114,7 +116,8 @@ pub(super) fn file_names(directory: &Path) -> Result<Vec<String>, DataError> {
     Ok(names)
 }
 
-/// The only name that fits. If a file lies beside its own compressed form, the plain one is taken.
+/// Finds the only file whose name matches `fits`. If a file exists both with and without `.gz`, the
+/// uncompressed one is used.
 fn find_unique(
     directory: &Path,
     names: &[String],
@@ -136,7 +139,7 @@ fn find_unique(
     Ok(found.map(|name| directory.join(name)))
 }
 
-/// Loads training and test examples from the files of this folder.
+/// Loads the training and test examples from their IDX files.
 pub(super) fn load(files: &IdxFiles, directory: &Path) -> Result<Data, DataError> {
     let train = load_pair(&files.train)?;
     let test = load_pair(&files.test)?;
@@ -148,7 +151,7 @@ pub(super) fn load(files: &IdxFiles, directory: &Path) -> Result<Data, DataError
             expected: train.features,
         });
     }
-    // Whether the test examples have other classes is seen when the run's classes are known.
+    // The test labels are validated later, once the run's classes are known.
     let (train, test) = (train.into_dataset(), test.into_dataset());
     let names = DataNames {
         classes: (0..train.classes).map(|class| class.to_string()).collect(),
@@ -157,7 +160,8 @@ pub(super) fn load(files: &IdxFiles, directory: &Path) -> Result<Data, DataError
     Ok(Data { train, test, source: directory.to_owned(), names })
 }
 
-/// Loads the test examples of a folder, which may lack the training examples. `None` if there are none.
+/// Loads the test examples from a directory, which need not contain training examples. Returns `None` if a
+/// test file is missing.
 pub(super) fn load_test(directory: &Path, classes: usize) -> Result<Option<Dataset>, DataError> {
     let names = file_names(directory)?;
     let images = find_unique(directory, &names, "test images", |name| is_test(name) && is_images(name))?;
@@ -168,8 +172,8 @@ pub(super) fn load_test(directory: &Path, classes: usize) -> Result<Option<Datas
 }
 
 impl Data {
-    /// The same data of IDX files with the classes of a schema, some of which may have no examples. If it
-    /// names none, they are those of the training examples.
+    /// Applies a schema's classes to IDX data. Some classes may have no examples. If the schema names no
+    /// classes, those of the training data are used.
     pub(super) fn with_schema_classes(mut self, schema: &Schema) -> Result<Self, DataError> {
         if !schema.classes.is_empty() {
             self.names.classes.clone_from(&schema.classes);
@@ -182,8 +186,8 @@ impl Data {
 }
 
 impl Data {
-    /// The same data of IDX files with this many classes, if they have examples of fewer. CSV files name
-    /// their classes, and stay as they are.
+    /// Extends IDX data to `classes` classes if it has fewer. CSV data has named classes and is returned
+    /// unchanged.
     ///
     /// # Errors
     /// Never, since classes are only added.
@@ -229,7 +233,7 @@ impl IdxExamples {
 }
 
 fn load_pair(pair: &SplitFiles) -> Result<IdxExamples, DataError> {
-    // The labels come first. They are small, and a wrong pair is noticed before the images are read.
+    // Read the labels first. They are small, so an invalid label file is detected before the images are read.
     let labels = parse(&pair.labels, FileSource::open(&pair.labels)?, IdxKind::Labels)?;
     let images = parse(&pair.images, FileSource::open(&pair.images)?, IdxKind::Images)?;
     if images.examples != labels.examples {
@@ -260,7 +264,8 @@ fn parse(file: &Path, mut source: FileSource<'_>, kind: IdxKind) -> Result<IdxCo
     let mut words = header.chunks_exact(4).map(|w| u32::from_be_bytes([w[0], w[1], w[2], w[3]]));
     let truncated = |found: u64, expected| DataError::Truncated { file: owned(), found, expected };
 
-    // A file without a whole magic number is truncated. One with another number is of another kind.
+    // A file without a complete magic number is truncated. A file with a different magic number is of the
+    // wrong kind.
     let magic = words.next().ok_or_else(|| truncated(header.len() as u64, header_len))?;
     if magic != kind.magic() {
         return Err(DataError::Magic {

@@ -20,39 +20,40 @@ use super::{ColumnOptions, DataError, LABEL_COLUMN, table};
 
 /// The usual names of the label column besides the default, in order of preference. Letter case is ignored.
 pub const OTHER_LABEL_COLUMNS: [&str; 2] = ["target", "class"];
-/// The most categories that are inferred for a column. Each takes 4 bytes per row in memory.
+/// The maximum number of categories inferred for a column. Each category takes 4 bytes per row in memory.
 const CATEGORIES_MAX: usize = 100;
 /// A column with more categories than this needs two rows per category, or it is probably an identifier.
 const FEW_CATEGORIES: usize = 10;
-/// A longer cell is free text.
+/// The maximum length of a category in bytes. A longer cell is treated as free text.
 const CATEGORY_BYTES_MAX: usize = 200;
 
 /// A feature column of a CSV file.
 #[derive(Debug, PartialEq)]
 pub struct InferredColumn {
-    /// Its name in the header.
+    /// The column's name in the header.
     pub name: String,
-    /// What its cells contain.
+    /// The inferred type of the column's cells.
     pub kind: ColumnKind,
     /// Whether a cell is empty or has a marker such as `NA`.
     pub has_missing: bool,
 }
 
-/// What the cells of a column contain, apart from missing values.
+/// The type of a column's cells, ignoring missing values.
 #[derive(Debug, PartialEq)]
 pub enum ColumnKind {
     /// Only numbers.
     Numeric,
     /// Only true and false.
     Boolean,
-    /// Text with these few distinct values, sorted.
+    /// Text with a small number of distinct values, which are listed in sorted order.
     Categorical(Vec<String>),
     /// Text that cannot be a feature. The string describes why.
     Unusable(String),
 }
 
-/// The one of [`OTHER_LABEL_COLUMNS`] that the header of a CSV file, or of `train.csv` in a directory, has in place of
-/// the default. Also `None` if the file is unreadable, which loading it reports.
+/// Returns the name from [`OTHER_LABEL_COLUMNS`] that a CSV header uses instead of the default label column,
+/// if any. `path` is a CSV file or a directory with `train.csv`. An unreadable file also gives `None`, and
+/// the error is reported when the file is loaded.
 pub fn other_label_column(path: &Path) -> Option<&'static str> {
     let file =
         if path.is_file() { path.to_owned() } else { table::find_split_file(path, "train").ok()?? };
@@ -103,12 +104,12 @@ struct ColumnStatistics {
     distinct: BTreeSet<String>,
     /// The line and the text of the first number.
     first_number: Option<(u64, String)>,
-    /// The same for the first cell that is neither a number nor missing.
+    /// The line and the text of the first cell that is neither a number nor missing.
     first_text: Option<(u64, String)>,
     has_missing: bool,
     has_non_boolean: bool,
     has_long_text: bool,
-    /// Whether any text is more than a number with a symbol.
+    /// Whether any cell holds text other than a formatted number such as `$5` or `15%`.
     has_word: bool,
 }
 
@@ -144,7 +145,8 @@ impl ColumnStatistics {
         let (count, rows) = (self.distinct.len(), self.rows);
         let not_a_number = format!("{text:?} in line {line} is not a finite number");
         ColumnKind::Unusable(match self.first_number {
-            // One number is enough, so that no amount of typos makes a numeric column categorical.
+            // A single number rules out a categorical column, so that typos can never turn a numeric column
+            // into one.
             Some((line, number)) => format!("{not_a_number}, unlike {number} in line {line}"),
             None if !self.has_word => not_a_number,
             None if self.has_long_text => {

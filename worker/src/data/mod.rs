@@ -1,5 +1,12 @@
-//! Holds the examples of a run: loads them from files, deals them to clients, and streams them to workers in
-//! a seeded order.
+//! Loads a run's examples from files, partitions them among clients, and streams them to workers in a seeded
+//! order.
+//!
+//! `Data` holds a training and a test `Dataset`, read from IDX or CSV files. The `partition` module assigns
+//! training examples to clients, `ExampleStream` selects the examples for each step, and `BatchBuffer`
+//! gathers them for the model.
+//!
+//! A `Dataset` is never empty, all of its examples have the same number of features, and every label is below
+//! its number of classes. Example indices fit in `u32`.
 
 mod batch_buffer;
 pub mod built_in;
@@ -54,26 +61,26 @@ pub use self::{
     load_unlabeled as unlabelled, partition_for_plan as dealt, partition_for_worker as owned,
 };
 
-/// Most examples of one part (training or test). Their numbers have 32 bits.
+/// The maximum number of examples in the training or test set. Example indices have 32 bits.
 pub const EXAMPLES_MAX: u64 = u32::MAX as u64;
-/// Most features of one example.
+/// The maximum number of features per example.
 pub const FEATURES_MAX: u64 = 1 << 20;
-/// Most classes.
+/// The maximum number of classes.
 pub const CLASSES_MAX: usize = 65_536;
-/// Most distinct values of a column that names the owner of an example.
+/// The maximum number of distinct values in the column that identifies each example's client.
 pub const GROUPS_MAX: usize = 1 << 20;
-/// Most bytes of one file, inflated, and of one part's features in memory (16 GiB).
+/// The maximum size of a decompressed file, and of the training or test features in memory (16 GiB).
 pub const BYTES_MAX: u64 = 1 << 34;
-/// The column of a CSV file that holds the labels, unless another is named.
+/// The default name of the label column in a CSV file.
 pub const LABEL_COLUMN: &str = "label";
 
-/// The features of all examples, end to end.
+/// The features of all examples, in row-major order.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Features {
-    /// Pixels, which stand for value / 255. They stay bytes in memory, a quarter of what 32-bit values would
-    /// take.
+    /// 8-bit pixels, which are divided by 255 when they are read. They are stored as bytes, which take a
+    /// quarter of the memory of `f32`.
     Bytes(Vec<u8>),
-    /// Values that stand for themselves.
+    /// Features that need no conversion.
     Floats(Vec<f32>),
 }
 
@@ -86,14 +93,14 @@ impl Features {
     }
 }
 
-/// The owner of each example, from a CSV column.
+/// The grouping of examples by a CSV column that identifies each example's client.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Groups {
     /// The column's name.
     pub column: String,
-    /// For each example the number of its group.
+    /// For each example, the index of its group in `names`.
     pub of_example: Vec<u32>,
-    /// The column's distinct values, sorted; each has an example.
+    /// The column's distinct values, sorted. Each has at least one example.
     pub names: Vec<String>,
 }
 
@@ -109,10 +116,10 @@ pub struct Dataset {
 }
 
 impl Dataset {
-    /// Examples with `features.len() / labels.len()` features each.
+    /// Creates a dataset with `features.len() / labels.len()` features per example.
     ///
     /// # Panics
-    /// If there is no example or no feature, the features do not divide evenly, or a label is not below
+    /// If there are no examples or no features, the features do not divide evenly, or a label is not below
     /// `classes`.
     pub fn new(features: Features, labels: Vec<u32>, classes: usize) -> Self {
         assert!(!labels.is_empty() && features.len() > 0, "a data set has examples with features");
@@ -125,10 +132,10 @@ impl Dataset {
         Self { features, labels, feature_count, classes, groups: None, warnings: Vec::new() }
     }
 
-    /// The same examples with these groups.
+    /// Attaches a grouping to the examples.
     ///
     /// # Panics
-    /// If an example has no group, or a group no name.
+    /// If an example has no group, or a group has no name.
     #[must_use]
     pub fn with_groups(self, groups: Groups) -> Self {
         assert_eq!(groups.of_example.len(), self.len(), "every example has a group");
@@ -137,12 +144,13 @@ impl Dataset {
         Self { groups: Some(groups), ..self }
     }
 
-    /// The owner of each example, if a column that names it was loaded. Test examples have none.
+    /// The group of each example, if a group column was loaded. Test examples have no groups.
     pub fn groups(&self) -> Option<&Groups> {
         self.groups.as_ref()
     }
 
-    /// Warnings about unknown categories in the file. They quote it, so they must stay on this node.
+    /// Warnings about unknown categories in the file. They quote its contents, so they must stay on this
+    /// node.
     pub fn warnings(&self) -> &[String] {
         &self.warnings
     }
@@ -152,23 +160,23 @@ impl Dataset {
         self.labels.len()
     }
 
-    /// Never true: loading refuses a file without examples.
+    /// Always false, because loading rejects a file without examples.
     pub fn is_empty(&self) -> bool {
         self.labels.is_empty()
     }
 
-    /// Bytes that it takes in memory.
+    /// The memory used by the features and labels, in bytes.
     pub fn bytes(&self) -> u64 {
         let feature = if let Features::Bytes(_) = self.features { 1 } else { 4 };
         self.features.len() as u64 * feature + self.labels.len() as u64 * 4
     }
 
-    /// Values of one example.
+    /// Number of features per example.
     pub fn feature_count(&self) -> usize {
         self.feature_count
     }
 
-    /// Labels are 0 to classes - 1.
+    /// Number of classes. Labels range from 0 to `classes - 1`.
     pub fn classes(&self) -> usize {
         self.classes
     }
@@ -178,10 +186,10 @@ impl Dataset {
         &self.labels
     }
 
-    /// Replaces the content of `gathered` by these examples.
+    /// Replaces the contents of `buffer` with the examples at `indices`.
     ///
     /// # Panics
-    /// If there is no example of one of these numbers.
+    /// If an index is out of range.
     pub fn gather(&self, indices: &[u32], buffer: &mut BatchBuffer) {
         let BatchBuffer { bytes, floats, labels } = buffer.clear();
         let width = self.feature_count;
@@ -221,8 +229,8 @@ impl Dataset {
     }
 }
 
-/// Reads a byte of each cache line. The rows are scattered in memory. This way many of them are fetched at
-/// once, where copying one after the other would wait for each.
+/// Prefetches rows by reading one byte of each cache line. The rows are scattered in memory, and this lets
+/// the CPU fetch many at once, whereas copying them one by one would stall on each.
 fn prefetch<'a>(rows: impl Iterator<Item = &'a [u8]>) {
     const LINE: usize = 64;
     let bytes = rows.flat_map(|row| row.iter().step_by(LINE));
@@ -234,28 +242,28 @@ fn prefetch<'a>(rows: impl Iterator<Item = &'a [u8]>) {
 pub struct Data {
     /// The examples to train on.
     pub train: Dataset,
-    /// The examples to score the model on.
+    /// The examples to evaluate the model on.
     pub test: Dataset,
-    /// The folder or file they were loaded from.
+    /// The directory or file that the data was loaded from.
     pub source: PathBuf,
-    /// What the files call their classes and features.
+    /// The class and feature names from the files.
     pub names: DataNames,
 }
 
-/// The names of classes and features, and what the latter usually are.
+/// The class and feature names of a dataset, and the replacements for its missing values.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct DataNames {
-    /// The name of each class. Those of IDX files are numbers.
+    /// The name of each class. For IDX files, the names are the class indices.
     pub classes: Vec<String>,
     /// The feature columns; empty for IDX files.
     pub features: Vec<String>,
-    /// What missing features are taken for; empty if none is missing.
+    /// The replacements for missing feature values. Empty if no value is missing.
     pub missing: Vec<f32>,
 }
 
 impl Data {
-    /// A number with which two machines can check that they have the same data: the XXH3 of sizes, features
-    /// and labels, whatever files they were loaded from.
+    /// Returns a hash with which two nodes can check that they have the same data. It is the XXH3 of the
+    /// sizes, features, labels and groups, and does not depend on which files they were loaded from.
     pub fn fingerprint(&self) -> u64 {
         let mut hash = Xxh3::new();
         self.train.hash(&mut hash);
@@ -264,31 +272,35 @@ impl Data {
     }
 }
 
-/// Loads a data set. The labels of CSV files are in the column `label`.
+/// Loads a dataset. In CSV files, the labels are in the column `label`.
 ///
-/// - A folder with four IDX files, gzip or not: images and labels, training (`train` in the name) and test
-///   (`t10k` or `test`), for example `train-images-idx3-ubyte.gz` or `emnist-digits-test-labels-idx1-ubyte`.
-/// - A folder with `train.csv` and `test.csv`, gzip or not.
-/// - One CSV file, of which one example in six is held out for the test: the first sixth of a permutation
-///   that depends on nothing but the number of examples. Both parts keep the order of the file.
+/// `path` is one of the following:
 ///
-/// CSV files have a row of column names. All columns but the label are numbers, taken as they are. Labels are
-/// words or numbers. In sorted order they become the classes 0, 1, 2 and so on.
+/// - A directory with four IDX files, optionally gzipped: images and labels for training (`train` in the
+///   name) and for testing (`t10k` or `test`), such as `train-images-idx3-ubyte.gz` or
+///   `emnist-digits-test-labels-idx1-ubyte`.
+/// - A directory with `train.csv` and `test.csv`, optionally gzipped.
+/// - A single CSV file, of which one example in six is held out for testing. The test set is the first sixth
+///   of a permutation that depends only on the number of examples. Both sets keep the order of the file.
+///
+/// CSV files have a header row. All columns except the label are numeric and are used without scaling. Labels
+/// are text or numbers, and are mapped in sorted order to the classes 0, 1, 2 and so on.
 ///
 /// # Errors
-/// Names the file at fault, what was found there and what would be right.
+/// If a file is missing or invalid. The error names the file, what it contains and what was expected.
 pub fn load(path: &Path) -> Result<Data, DataError> {
     load_with_columns(path, LABEL_COLUMN, None)
 }
 
-/// Like [`load`], with the labels of CSV files in the column `label_column`, and with a column that names the
-/// owner of each training example, if one is given.
+/// Like [`load`], but reads CSV labels from `label_column`. If `group_column` is given, it identifies the
+/// client that owns each training example.
 ///
-/// That column holds words or whole numbers and is not a feature. The training examples get their [`Groups`]
-/// from it. A test file need not have it.
+/// The group column holds text or integers and is not a feature. It provides the [`Groups`] of the training
+/// examples. A test file may omit it.
 ///
 /// # Errors
-/// Names the file at fault, what was found there and what would be right. IDX files have no such column.
+/// If a file is missing or invalid, or a group column is requested for IDX files. The error names the file,
+/// what it contains and what was expected.
 pub fn load_with_columns(
     path: &Path,
     label_column: &str,
@@ -310,13 +322,13 @@ pub fn is_table(path: &Path) -> bool {
     path.is_file() || matches!(table::find_split_file(path, "train"), Ok(Some(_)))
 }
 
-/// What the columns of CSV files are.
+/// Options that specify how the columns of CSV files are interpreted.
 #[derive(Clone, Copy, Debug)]
 struct ColumnOptions<'a> {
     label: &'a str,
     /// The column that names the owner of a training example.
     group: Option<&'a str>,
-    /// The names that the files must have, unless it has none.
+    /// The schema that the files must match, if it names any classes or features.
     schema: &'a Schema,
     /// Whether numbers that are written in different ways, such as 0 and 0.0, are the same label.
     merges_numeric_labels: bool,
@@ -387,7 +399,7 @@ mod tests {
     #[test]
     fn gather_copies_examples_unchanged() {
         let floats = Dataset::new(Features::Floats(vec![-1.5, 300.0]), vec![0, 1], 2);
-        // Nothing may be left of the earlier content, even of the other kind.
+        // No earlier contents may remain, even if they had the other element type.
         let mut buffer = BatchBuffer { bytes: vec![9; 100], floats: vec![9.0; 100], labels: vec![7; 100] };
         for _ in 0..2 {
             bytes().gather(&[1, 0, 1], &mut buffer);

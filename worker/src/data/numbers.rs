@@ -1,8 +1,8 @@
-//! Reads numbers as people and spreadsheets write them, with a decimal point or a decimal comma.
+//! Parses numbers as people and spreadsheets write them, with a decimal point or a decimal comma.
 //!
-//! 1,500 is one thousand and a half to some, and one and a half to others. The file's other numbers decide:
-//! beside 3.3 it is 1500. Until one has decided, a decimal point is assumed. If that was wrong, the file is
-//! read again.
+//! Depending on the locale, `1,500` means 1500 or 1.5. `NumberParser` resolves this from the file's other
+//! numbers: in a file that also contains `3.3`, it means 1500. A decimal point is assumed until an
+//! unambiguous number appears. If that assumption was wrong, the file is read again.
 
 use windlass_common::plan::DecimalSeparator;
 
@@ -11,21 +11,22 @@ use super::text::decode;
 /// The powers of ten that f32 holds exactly.
 const POWERS_OF_TEN: [f32; 11] = [1e0, 1e1, 1e2, 1e3, 1e4, 1e5, 1e6, 1e7, 1e8, 1e9, 1e10];
 
-/// What programs and people write where there is no value.
+/// The cell contents that mark a missing value, ignoring letter case.
 const MISSING_MARKERS: [&str; 9] = ["na", "n/a", "#n/a", "nan", "null", "none", "-", "?", "."];
 
-/// Why a cell gave no number.
+/// The reason why a cell could not be parsed as a number.
 #[derive(Debug, PartialEq)]
 pub(super) enum CellError {
-    /// It holds none that is finite.
+    /// The cell does not contain a finite number.
     NotNumeric,
-    /// It is in a boolean column, and is neither true nor false.
+    /// The cell is in a boolean column, but is neither true nor false.
     NotBoolean,
-    /// It is empty, or says that there is no value.
+    /// The cell is empty or contains a missing-value marker.
     Missing,
-    /// It shows that numbers are written the other way. The cells before it allowed both.
+    /// The cell shows that the assumed decimal separator is wrong. All earlier cells were valid with either
+    /// separator.
     WrongDecimalSeparator,
-    /// It is written the other way than this earlier cell.
+    /// The cell uses a different decimal separator than the given earlier cell.
     ConflictsWith(SeenCell),
 }
 
@@ -36,13 +37,13 @@ pub(super) struct SeenCell {
     pub(super) text: String,
 }
 
-/// How the numbers of a file are written, as far as it has been read.
+/// Parses the numeric cells of one file, and infers the file's decimal separator from them.
 #[derive(Debug)]
 pub(super) struct NumberParser {
     decimal: DecimalSeparator,
-    /// The first number that can be written in no other way.
+    /// The first number that is valid with only one decimal separator.
     first_unambiguous: Option<SeenCell>,
-    /// The first number like 1.500 and like 1,500.
+    /// The first ambiguous number with a point, such as `1.500`, and the first with a comma, such as `1,500`.
     first_ambiguous: [Option<SeenCell>; 2],
     buffer: String,
 }
@@ -52,20 +53,21 @@ impl NumberParser {
         Self { decimal, first_unambiguous: None, first_ambiguous: [None, None], buffer: String::new() }
     }
 
-    /// How the numbers are written, if one of them has decided that.
+    /// The file's decimal separator, if an unambiguous number has determined it.
     pub(super) fn detected_decimal(&self) -> Option<DecimalSeparator> {
         self.first_unambiguous.as_ref().map(|_| self.decimal)
     }
 
-    /// The number that could be 1500 or 1.5, if none of the file decides. A point is one of the decimals,
-    /// unless there are commas, too, or columns that are separated as where a comma is usual.
+    /// Returns a cell that could mean either 1500 or 1.5, if no other number in the file resolves the
+    /// ambiguity. A point is assumed to be a decimal point, unless numbers with commas also occur or the
+    /// column separator is a semicolon or tab, as is common with decimal commas.
     pub(super) fn ambiguous_cell(self, separator: u8) -> Option<SeenCell> {
         let [point, comma] = self.first_ambiguous;
         let point = point.filter(|_| matches!(separator, b';' | b'\t'));
         if self.first_unambiguous.is_some() { None } else { comma.or(point) }
     }
 
-    /// The number in a cell.
+    /// Parses a cell as a finite number, and records what it reveals about the decimal separator.
     pub(super) fn parse(&mut self, cell: &[u8], line: u64) -> Result<f32, CellError> {
         if let Some(value) = parse_small_integer(cell) {
             return Ok(value);
@@ -126,14 +128,14 @@ pub(super) fn is_missing(text: &str) -> bool {
     text.is_empty() || MISSING_MARKERS.iter().any(|word| text.eq_ignore_ascii_case(word))
 }
 
-/// What the separators of a number say of how it is written.
+/// What the points and commas in a number reveal about its decimal separator.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum NumberFormat {
-    /// It has none.
+    /// The number has neither a point nor a comma.
     Integer,
-    /// Its decimals follow this one.
+    /// The decimal separator must be the given one.
     Unambiguous(DecimalSeparator),
-    /// This one separates decimals or thousands.
+    /// The given character could be either the decimal separator or the thousands separator.
     Ambiguous(DecimalSeparator),
 }
 
@@ -177,7 +179,8 @@ fn has_thousands_groups(text: &str, separator: char) -> bool {
         && groups.all(|group| group.len() == 3 && digits(group))
 }
 
-/// Digits without the blanks or apostrophes between groups of three, as in 1 500,25 and 1'500.25.
+/// Removes spaces or apostrophes between groups of three digits, as in `1 500,25` and `1'500.25`. Returns
+/// `None` if the grouping is invalid.
 fn strip_group_spaces(mantissa: &str) -> Option<std::borrow::Cow<'_, str>> {
     let Some(blank) = mantissa.chars().find(|&c| c.is_whitespace() || c == '\'' || c == '’') else {
         return Some(mantissa.into());
@@ -186,23 +189,23 @@ fn strip_group_spaces(mantissa: &str) -> Option<std::borrow::Cow<'_, str>> {
     has_thousands_groups(whole, blank).then(|| mantissa.replace(blank, "").into())
 }
 
-/// The text with the digits and the minus of ASCII.
+/// Converts the Unicode minus sign and full-width digits, signs and separators to ASCII.
 fn normalize_to_ascii(text: &str) -> std::borrow::Cow<'_, str> {
     if text.is_ascii() {
         return text.into();
     }
     let plain = |c| match c {
         '\u{2212}' | '\u{ff0d}' => '-',
-        // Full-width characters, as Asian keyboards type them.
+        // Full-width characters, as produced by East Asian input methods.
         '\u{ff0b}'..='\u{ff0e}' | '\u{ff10}'..='\u{ff19}' => char::from((u32::from(c) - 0xfee0) as u8),
         _ => c,
     };
     text.chars().map(plain).collect::<String>().into()
 }
 
-/// A number of a few digits. Most are, where features are pixels.
+/// The fast path for short unsigned integers, which make up most cells when the features are pixels.
 fn parse_small_integer(cell: &[u8]) -> Option<f32> {
-    // Up to here each whole number is one in f32.
+    // Every integer with at most this many digits is exactly representable in `f32`.
     const DIGITS_MAX: usize = 7;
     if !(1..=DIGITS_MAX).contains(&cell.len()) {
         return None;
@@ -216,8 +219,9 @@ fn parse_finite(text: &str) -> Option<f32> {
     text.parse().ok().filter(|value: &f32| value.is_finite())
 }
 
-/// The shortest way to write the number in a text, which is the same for 1, 1.0 and 1,0. `None` if there is
-/// no number, or its digits are a name, as in 007 and in numbers too long to be exact.
+/// Returns the shortest spelling of a number, which is the same for `1`, `1.0` and `1,0`. Returns `None` if
+/// the text is not a number or looks like an identifier, such as `007` or a number that is too long to
+/// represent exactly.
 pub(super) fn canonical_number(text: &str, decimal: DecimalSeparator) -> Option<String> {
     let digits = text.trim_start_matches(['-', '+']);
     let has_leading_zero =
@@ -234,8 +238,9 @@ pub(super) fn canonical_number(text: &str, decimal: DecimalSeparator) -> Option<
     value.is_finite().then(|| format!("{}", value + 0.0))
 }
 
-/// A number with few digits. They and the power of ten are exact, so that one division rounds as it should.
-/// Tables are full of them, and it takes a third of the time.
+/// The fast path for decimals with few digits, which are common in tables. It takes a third of the time of
+/// general parsing. The digits and the power of ten are both exact in `f32`, so a single division rounds
+/// correctly.
 fn parse_short_decimal(cell: &[u8]) -> Option<f32> {
     let (sign, digits) = match cell {
         [b'-', rest @ ..] => (-1.0, rest),

@@ -1,10 +1,10 @@
-//! Holds the training examples with their owners.
+//! Stores the training examples together with their assignment to clients.
 
 use windlass_common::ids::ClientId;
 
 use super::{BatchBuffer, Dataset, FeatureNoise};
 
-/// The training examples and their owners.
+/// A training dataset together with the example indices of each client.
 #[derive(Clone, Debug)]
 pub struct PartitionedDataset {
     train: Dataset,
@@ -12,18 +12,18 @@ pub struct PartitionedDataset {
     noise: Option<ClientNoise>,
 }
 
-/// The noise on the features, which depends on the owner.
+/// Feature noise whose variance depends on the client that owns the example.
 #[derive(Clone, Debug)]
 struct ClientNoise {
     seed: u64,
     noise: FeatureNoise,
-    /// The owner of each example.
+    /// The index of the client that owns each example.
     owners: Vec<u32>,
 }
 
 impl PartitionedDataset {
-    /// The examples of these clients. With `sigma` above 0 their features get noise that grows with the
-    /// client.
+    /// Creates a partitioned dataset from the example indices of each client. If `sigma` is positive, the
+    /// features get Gaussian noise whose variance grows with the client index.
     pub fn new(train: Dataset, clients: Vec<Vec<u32>>, seed: u64, sigma: f64) -> Self {
         let noise = (sigma > 0.0).then(|| {
             let mut owners = vec![0; train.len()];
@@ -35,7 +35,7 @@ impl PartitionedDataset {
         Self { train, clients, noise }
     }
 
-    /// The numbers of one client's examples.
+    /// Returns the indices of a client's examples.
     ///
     /// # Panics
     /// If there is no such client.
@@ -43,15 +43,15 @@ impl PartitionedDataset {
         &self.clients[client.index()]
     }
 
-    /// The numbers of these clients' examples together, one client after the other.
+    /// Returns the example indices of the given clients, concatenated in that order.
     pub fn union(&self, clients: &[ClientId]) -> Vec<u32> {
         clients.iter().flat_map(|&client| self.of(client)).copied().collect()
     }
 
-    /// As [`Dataset::gather`], with the noise of the owners.
+    /// Gathers a batch like [`Dataset::gather`], and adds the feature noise of each example's client.
     ///
     /// # Panics
-    /// Those of [`Dataset::gather`].
+    /// In the same cases as [`Dataset::gather`].
     pub fn gather(&self, indices: &[u32], buffer: &mut BatchBuffer) {
         self.train.gather(indices, buffer);
         if let Some(ClientNoise { seed, noise, owners }) = &self.noise {
@@ -83,7 +83,7 @@ mod tests {
         let both = gathered(&noisy, &[3, 0]);
         assert!(both.iter().all(|&x| x != 1.0));
         assert_eq!(both[2..], gathered(&noisy, &[0])[..]);
-        // With noise, bytes become floats.
+        // Adding noise converts byte features to floats.
         let train = Dataset::new(Features::Bytes(vec![51, 255]), vec![0; 2], 1);
         let plain = PartitionedDataset::new(train.clone(), vec![vec![0, 1]], 1, 0.0);
         assert_eq!(gathered(&plain, &[1, 0]), [1.0, 0.2]);

@@ -1,4 +1,4 @@
-//! Loads and deals the data of a run as its plan says, the same for every process.
+//! Loads and partitions a run's data according to its plan, identically in every process.
 
 use std::path::Path;
 
@@ -16,18 +16,19 @@ impl<'a> ColumnOptions<'a> {
             label: &plan.data.label_column,
             group: plan.clients.partition.group_column(),
             schema: &plan.data.schema,
-            // In the classes of older plans 0 and 0.0 are two.
+            // In plan formats up to 2, the labels `0` and `0.0` are different classes.
             merges_numeric_labels: plan.format > 2,
         }
     }
 }
 
-/// Loads the data of a run from this path, with features as they are. If the plan names classes and features,
-/// those of the files are matched to them. If it holds out training examples for validation, they replace the
-/// test data.
+/// Loads a run's data from `path`, without scaling the features.
+///
+/// If the plan lists classes and features, the files' labels and columns are matched to them. If the plan
+/// holds out training examples for validation, those examples replace the test set.
 ///
 /// # Errors
-/// Names the file at fault, what was found there and what would be right.
+/// If the data cannot be loaded. The error names the file, what was found and what was expected.
 pub fn load_for_plan(plan: &Plan, path: &Path) -> Result<Data, DataError> {
     apply_validation_split(load_with_options(path, ColumnOptions::from_plan(plan))?, plan.data.validation)
 }
@@ -42,10 +43,11 @@ pub fn infer_columns(plan: &Plan, path: &Path) -> Result<Vec<InferredColumn>, Da
     infer(train.as_deref().unwrap_or(path), ColumnOptions::from_plan(plan))
 }
 
-/// The moments of a site's training examples, from which the scale of all sites' features is computed.
+/// Computes the feature means and variances of a site's training examples. The moments of all sites are
+/// pooled into a common feature scale.
 ///
 /// # Errors
-/// Those of [`load_for_plan`].
+/// In the same cases as [`load_for_plan`].
 pub(crate) fn moments(plan: &Plan, path: &Path) -> Result<Moments, DataError> {
     let mut moments = load_for_plan(plan, path)?.train.moments();
     // Indicators are not scaled, and their means would reveal how often each category occurs at this site.
@@ -57,11 +59,11 @@ pub(crate) fn moments(plan: &Plan, path: &Path) -> Result<Moments, DataError> {
     Ok(moments)
 }
 
-/// Loads examples to score a model on whose plan names its classes: all of one CSV file, or the test examples
-/// of a folder. No other examples need to be there.
+/// Loads evaluation examples for a model whose plan lists its classes. `path` is either a CSV file, which is
+/// loaded in full, or a directory, which only needs to contain the test set.
 ///
 /// # Errors
-/// Those of [`load_for_plan`].
+/// In the same cases as [`load_for_plan`].
 pub fn load_test_examples(plan: &Plan, path: &Path) -> Result<Dataset, DataError> {
     if path.is_file() {
         return table::load_all(path, ColumnOptions::from_plan(plan));
@@ -75,24 +77,24 @@ pub fn load_test_examples(plan: &Plan, path: &Path) -> Result<Dataset, DataError
     }
 }
 
-/// Loads the rows of a CSV file to ask a model about, in their order. They need no labels, and may have
-/// further columns.
+/// Loads the rows of a CSV file for prediction, in file order. The file needs no labels, and may have extra
+/// columns.
 ///
 /// # Errors
-/// Those of [`load_for_plan`].
+/// In the same cases as [`load_for_plan`].
 pub fn load_unlabeled(plan: &Plan, file: &Path) -> Result<Dataset, DataError> {
     table::load_features(file, ColumnOptions::from_plan(plan))
 }
 
-/// The data with this many training examples held out for validation.
+/// Replaces the test set with `validation` held-out training examples, unless `validation` is 0.
 pub(super) fn apply_validation_split(data: Data, validation: u64) -> Result<Data, DataError> {
     if validation == 0 { Ok(data) } else { data.hold_out_validation(validation) }
 }
 
-/// The training examples of each client, and those that are held out of each client's.
+/// Returns the training examples and the held-out examples of each client.
 ///
 /// # Errors
-/// If the data cannot be dealt so.
+/// If the data cannot be partitioned as the plan specifies.
 pub fn partition_for_plan(
     plan: &Plan,
     data: &Data,
@@ -103,10 +105,10 @@ pub fn partition_for_plan(
     Ok((partitions, held_out))
 }
 
-/// The training examples with their owners, for this worker, with features scaled as the plan says.
+/// Builds a worker's partitioned training set, with the features scaled as the plan specifies.
 ///
 /// # Errors
-/// If the data cannot be dealt as the plan says.
+/// If the data cannot be partitioned as the plan specifies.
 pub fn partition_for_worker(
     plan: &Plan,
     mut data: Data,

@@ -1,4 +1,4 @@
-//! Loads the data of a run while its worker is still joining.
+//! Loads the data in the background while the worker is still joining the run.
 
 use std::path::Path;
 use std::thread::JoinHandle;
@@ -8,14 +8,14 @@ use windlass_common::plan::Plan;
 use super::planned::apply_validation_split;
 use super::{Data, DataError, idx, load_for_plan};
 
-/// IDX files that are being read. Their content does not depend on the plan, unlike that of CSV files, whose
-/// columns the plan names.
+/// A background thread that is loading IDX files. These can be loaded before the plan is known, unlike CSV
+/// files, whose columns the plan specifies.
 #[derive(Debug)]
 pub(crate) struct Preload(JoinHandle<Result<Data, DataError>>);
 
 impl Preload {
-    /// Begins to read the IDX files in this folder, if there are any. Errors are reported only when the plan
-    /// asks for the files.
+    /// Starts loading the IDX files in `directory`, if there are any. Errors are reported later, and only if
+    /// the plan needs these files.
     pub(crate) fn start(directory: &Path) -> Option<Self> {
         let files = idx::find(directory).ok()??;
         let source = directory.to_owned();
@@ -25,17 +25,17 @@ impl Preload {
     }
 }
 
-/// As [`load_for_plan`], with what has been read early.
+/// Loads the data like [`load_for_plan`], but uses the preloaded data if possible.
 ///
 /// # Errors
-/// Those of [`load_for_plan`].
+/// In the same cases as [`load_for_plan`].
 pub(crate) fn load_with_preload(
     plan: &Plan,
     path: &Path,
     preload: Option<Preload>,
 ) -> Result<Data, DataError> {
     let preload = preload.filter(|_| plan.clients.partition.group_column().is_none());
-    // If the thread panicked it has printed why, and loading again shows the same.
+    // If the thread panicked, it has already printed the cause, and loading again reproduces the failure.
     match preload.and_then(|Preload(thread)| thread.join().ok()) {
         Some(data) => {
             apply_validation_split(data?.with_schema_classes(&plan.data.schema)?, plan.data.validation)

@@ -49,8 +49,8 @@ pub(super) fn for_each_row<E: From<DataError>>(
     Ok(())
 }
 
-/// Whether a quote has taken in the rows after it, up to the end of the file or another stray quote. A cell may have
-/// line breaks, but not together with the separators of a whole row.
+/// Whether an unclosed quote has swallowed the following rows, up to the end of the file or another stray
+/// quote. A cell may contain line breaks, unless it also contains enough separators for a whole row.
 pub(super) fn has_open_quote(row: &ByteRecord, separator: u8, columns: usize) -> bool {
     let holds_a_row =
         |cell: &[u8]| cell.contains(&b'\n') && cell.split(|&byte| byte == separator).count() >= columns;
@@ -58,10 +58,10 @@ pub(super) fn has_open_quote(row: &ByteRecord, separator: u8, columns: usize) ->
     cells.contains(&b'\n') && (cells.ends_with(b"\n") || row.len() < columns || row.iter().any(holds_a_row))
 }
 
-/// The line on which a row begins, after it has been read. Lines are counted up to the end of the row.
+/// Returns the line on which `row` begins, given the reader's line number after reading the row.
 pub(super) fn first_line(row: &ByteRecord, next_line: u64) -> u64 {
     let cells = row.as_slice();
-    // A quote that is never closed takes the end of the last line with it.
+    // A quote that is never closed also swallows the file's final newline.
     let is_open = cells.ends_with(b"\n");
     let inside = if cells.contains(&b'\n') { cells.iter().filter(|&&byte| byte == b'\n').count() } else { 0 };
     next_line.saturating_sub(inside as u64 + u64::from(!is_open))

@@ -1,28 +1,29 @@
-//! Chooses by the training data how features are scaled.
+//! Chooses a feature scale based on the training data.
 
 use windlass_common::plan::FeatureScale;
 use windlass_common::wire::Moments;
 
 use super::{Dataset, Features};
 
-/// From this number of features on, values of 0 to 255 are taken for pixels.
+/// The minimum number of features for which values from 0 to 255 are treated as pixels.
 const IMAGE_FEATURES_MIN: usize = 64;
 
 /// How features are scaled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Scaling {
-    /// Pixels as [`Scaling::Pixels`], pixels that have been divided already not at all, all else as
-    /// [`Scaling::Standard`].
+    /// Uses [`Scaling::Pixels`] for raw pixels, no scaling for pixels that are already between 0 and 1, and
+    /// [`Scaling::Standard`] for all other data.
     Auto,
-    /// Each feature to mean 0 and standard deviation 1.
+    /// Standardizes each feature to mean 0 and standard deviation 1.
     Standard,
-    /// All features divided by 255.
+    /// Divides all features by 255.
     Pixels,
 }
 
 impl Dataset {
-    /// The scale that suits these training examples; `None` if their features are to stay as they are. With
-    /// `is_common` it is the same for all features and has no means, as convolutions need it.
+    /// Computes the feature scale for these training examples, or returns `None` if the features need no
+    /// scaling. With `is_uniform`, all features share one divisor and are not centered, as convolutions
+    /// require.
     pub fn scale(&self, scaling: Scaling, is_uniform: bool) -> Option<FeatureScale> {
         let Features::Floats(values) = &self.features else { return None };
         let width = self.feature_count;
@@ -34,7 +35,8 @@ impl Dataset {
         match scaling {
             Scaling::Pixels => uniform_scale(255.0),
             Scaling::Auto if largest <= 1.0 && is_image() => None,
-            // Small counts would become too small to learn from.
+            // The lower bound excludes small counts, which would become too small to learn from if divided
+            // by 255.
             Scaling::Auto if (64.0..=255.0).contains(&largest) && is_image() && is_integral() => {
                 uniform_scale(255.0)
             }
@@ -46,8 +48,8 @@ impl Dataset {
     /// The mean and the variance of each feature.
     pub(super) fn moments(&self) -> Moments {
         let Features::Floats(values) = &self.features else { return Moments::default() };
-        // The sums are of distances to the first example. Squares of the features themselves would lose the digits in
-        // which years, for example, differ.
+        // Accumulate differences from the first example. Squaring the raw features would lose precision for
+        // large values with a small spread, such as years.
         let mut sums = vec![(0.0, 0.0); self.feature_count];
         for example in values.chunks_exact(self.feature_count) {
             for (((sum, squares), value), first) in sums.iter_mut().zip(example).zip(values) {
@@ -65,17 +67,18 @@ impl Dataset {
         Moments { examples: self.len() as u64, means, variances }
     }
 
-    /// Scales the features. Bytes stay as they are.
+    /// Scales the features in place. Byte features are left unchanged.
     pub fn apply(&mut self, scale: &FeatureScale) {
         if let Features::Floats(values) = &mut self.features {
             scale.apply(values);
         }
     }
 
-    /// The feature that does nothing but number the examples, if there is one: whole numbers that rise by a
-    /// little from each example to the next.
+    /// Returns the index of a feature that is merely a row number, if there is one. Such a feature consists
+    /// of integers that increase slightly from each example to the next.
     pub fn numbering(&self) -> Option<usize> {
-        /// Examples between two others may have been held out for the test.
+        /// The largest allowed gap between consecutive row numbers. Gaps occur where examples were held out
+        /// for testing.
         const STEP_MAX: f32 = 20.0;
         const EXAMPLES_MIN: usize = 10;
         let Features::Floats(values) = &self.features else { return None };
@@ -149,7 +152,7 @@ mod tests {
         let numbered =
             |step: fn(usize) -> f32| dataset((0..40).flat_map(|i| [1.5, step(i)]).collect(), 40).numbering();
         assert_eq!(numbered(|i| i as f32), Some(1));
-        // Some are held out.
+        // Held-out examples leave gaps in the numbering.
         assert_eq!(numbered(|i| (i + i / 6) as f32), Some(1));
         assert_eq!(
             (numbered(|i| (i % 20) as f32), numbered(|i| 3.0 * i as f32), numbered(|_| 1.0)),

@@ -1,4 +1,4 @@
-//! Opens files that may be compressed with gzip, and limits how many bytes they give.
+//! Opens files that may be compressed with gzip, and limits the number of bytes read from them.
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read};
@@ -8,14 +8,15 @@ use flate2::bufread::MultiGzDecoder;
 
 use super::{BYTES_MAX, DataError, built_in};
 
-/// Deflate makes at most 1,032 bytes of one: a match of 258 bytes takes two bits.
+/// The maximum compression ratio of Deflate, in which a match of 258 bytes can take as little as two bits.
 const COMPRESSION_RATIO_MAX: u64 = 1032;
 
-/// The content of one file, inflated if it is compressed.
+/// A reader for the contents of a file, which decompresses gzip transparently.
 pub(super) struct FileSource<'a> {
     file: &'a Path,
     content: SourceReader<'a>,
-    /// The most bytes that the file can give. No more are allocated, whatever a header says.
+    /// An upper bound on the file's decompressed size. It caps allocations, regardless of the size that a
+    /// header claims.
     output_bytes_max: u64,
 }
 
@@ -35,7 +36,8 @@ impl<'a> FileSource<'a> {
         Self::new(file, BufReader::with_capacity(1 << 16, opened), length)
     }
 
-    /// Opens a file of this length. Gzip is recognised by its first two bytes, not by the name of the file.
+    /// Wraps the reader of a file that is `length` bytes long. Gzip is recognized by the first two bytes, not
+    /// by the file name.
     pub(super) fn new(file: &'a Path, reader: impl BufRead + 'a, length: u64) -> Result<Self, DataError> {
         let mut reader: Box<dyn BufRead + 'a> = Box::new(reader);
         let start = reader.fill_buf().map_err(|source| DataError::Read { file: file.to_owned(), source })?;
@@ -51,7 +53,7 @@ impl<'a> FileSource<'a> {
         })
     }
 
-    /// Appends up to `count` bytes to `buffer`, fewer only at the end of the file.
+    /// Appends `count` bytes to `buffer`, or fewer if the file ends first.
     pub(super) fn read_up_to(&mut self, count: u64, buffer: &mut Vec<u8>) -> Result<(), DataError> {
         let file = self.file;
         let capacity = usize::try_from(count.min(self.output_bytes_max)).unwrap_or(usize::MAX);
@@ -72,7 +74,7 @@ impl<'a> FileSource<'a> {
         Ok(())
     }
 
-    /// The content as a reader that fails after `BYTES_MAX` bytes.
+    /// Converts the source into a reader that fails if the contents exceed `BYTES_MAX` bytes.
     pub(super) fn into_reader(self) -> Box<dyn Read + 'a> {
         let reader: Box<dyn Read + 'a> = match self.content {
             SourceReader::Plain(reader) => Box::new(reader),

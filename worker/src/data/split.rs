@@ -1,4 +1,4 @@
-//! Takes subsets of a data set, such as the examples held out for validation.
+//! Takes subsets of a dataset, such as the examples held out for validation.
 
 use windlass_common::rng::{Rng, RngPurpose};
 
@@ -8,11 +8,11 @@ use super::{Data, DataError, Dataset, Features, Groups};
 /// every machine.
 const HOLD_OUT_SEED: u64 = 0;
 
-/// The first `held` numbers of a permutation of 0 to `examples` - 1 that depends on nothing else, and the
-/// others. Both are in ascending order.
+/// Splits the indices `0..examples` into `held` held-out indices and the rest, both in ascending order. The
+/// held-out indices are a prefix of a permutation that depends only on `examples`.
 ///
 /// # Panics
-/// If `held` is more than `examples`.
+/// If `held` is greater than `examples`.
 pub(super) fn hold_out(examples: u32, held: usize) -> (Vec<u32>, Vec<u32>) {
     let mut order: Vec<u32> = (0..examples).collect();
     Rng::new(HOLD_OUT_SEED, RngPurpose::Partition).shuffle(&mut order);
@@ -23,10 +23,11 @@ pub(super) fn hold_out(examples: u32, held: usize) -> (Vec<u32>, Vec<u32>) {
 }
 
 impl Dataset {
-    /// These examples in this order, with the same classes. Groups without an example among them are dropped.
+    /// Returns the examples at `indices`, in that order, as a dataset with the same classes. Groups that
+    /// become empty are dropped.
     ///
     /// # Panics
-    /// If there are none, or no example has one of these numbers.
+    /// If `indices` is empty or an index is out of range.
     pub fn subset(&self, indices: &[u32]) -> Self {
         let features = match &self.features {
             Features::Bytes(values) => Features::Bytes(gather_rows(values, self.feature_count, indices)),
@@ -64,20 +65,19 @@ impl Groups {
 }
 
 impl Data {
-    /// Makes this many of the training examples the test set, in place of the old one.
+    /// Replaces the test set with `examples` examples that are removed from the training set.
     ///
-    /// They are the first of a permutation that depends on nothing but the number of training examples. Both
-    /// parts keep the order of the file. The fingerprint changes.
+    /// The held-out examples are a prefix of a permutation that depends only on the number of training
+    /// examples. Both sets stay in file order. The data's fingerprint changes.
     ///
     /// # Errors
-    /// If this many cannot be held out, since at least one must be and one must stay.
+    /// If `examples` is 0, or would leave no training examples.
     pub fn hold_out_validation(self, examples: u64) -> Result<Self, DataError> {
         let found = self.train.len();
         if examples == 0 || examples >= found as u64 {
             return Err(DataError::Validation { sought: examples, found, source_path: self.source });
         }
-        // The number of examples fits into 32 bits, which is checked when they are loaded, and `examples` is
-        // below it.
+        // The casts are lossless: loading checks that `found` fits in 32 bits, and `examples` is smaller.
         let (held, rest) = hold_out(found as u32, examples as usize);
         let mut test = self.train.subset(&held);
         test.groups = None;

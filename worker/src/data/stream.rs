@@ -1,24 +1,25 @@
-//! Gives a worker its examples in an endless order that is a function of the seed.
+//! Provides a worker with an infinite, deterministically shuffled sequence of its examples.
 
 use windlass_common::ids::WorkerId;
 use windlass_common::rng::{Rng, RngPurpose};
 
 use super::DataError;
 
-/// The endless stream of a worker's examples: all of them once per pass, in an order that depends on seed,
-/// worker and pass.
+/// An infinite stream of a worker's example indices. Each example appears once per epoch, in an order that
+/// depends on the seed, the worker and the epoch.
 #[derive(Clone, Debug)]
 pub struct ExampleStream {
     seed: u64,
     worker: WorkerId,
     examples: Vec<u32>,
-    /// The order of the last pass that was asked for. It is a cache, on which no result depends.
+    /// The shuffled order of the most recently requested epoch. This is only a cache, and does not affect
+    /// results.
     order: Vec<u32>,
     cached_epoch: Option<u64>,
 }
 
 impl ExampleStream {
-    /// The stream of the worker that has these examples. Their order matters.
+    /// Creates a stream over a worker's example indices. The order of `examples` affects the shuffled order.
     ///
     /// # Errors
     /// If there are no examples.
@@ -29,20 +30,19 @@ impl ExampleStream {
         Ok(Self { seed, worker, examples, order: Vec::new(), cached_epoch: None })
     }
 
-    /// Number of examples in one pass.
+    /// Returns the number of examples in one epoch.
     pub fn pass_len(&self) -> usize {
         self.examples.len()
     }
 
-    /// Replaces the content of `out` by the examples at positions step * batch to (step + 1) * batch of the
-    /// stream.
+    /// Overwrites `out` with the example indices at stream positions `step * batch..(step + 1) * batch`.
     ///
-    /// The result depends on nothing but the stream's own values and these arguments. A batch may reach into
-    /// the next pass, or be larger than several passes.
+    /// The result depends only on these arguments and those of the constructor, not on earlier calls. A batch
+    /// may extend into the next epoch, or span several epochs.
     pub fn batch(&mut self, step: u64, batch: usize, out: &mut Vec<u32>) {
         out.clear();
         let epoch_len = self.examples.len() as u128;
-        // 128 bits hold the product of any two arguments. Passes beyond 2^64 repeat.
+        // The product cannot overflow 128 bits. Epoch numbers wrap around at 2^64.
         let mut position = u128::from(step) * batch as u128;
         while out.len() < batch {
             let start = (position % epoch_len) as usize;

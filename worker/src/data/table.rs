@@ -19,12 +19,12 @@ use super::{
     Features, GROUPS_MAX, Groups,
 };
 
-/// One example in this many is held out for the test. MNIST has the same ratio.
+/// Without a test file, one example in this many is held out for testing. MNIST has the same ratio.
 const TEST_ONE_IN: usize = 6;
-/// Most characters of a cell that an error quotes.
+/// The maximum number of characters of a cell that an error message quotes.
 const QUOTED_CHARS_MAX: usize = 40;
 
-/// The file of this part in a folder, `train` or `test`, if there is one.
+/// Finds the CSV or TSV file of a split in `directory`, if there is one. `part` is `train` or `test`.
 pub(super) fn find_split_file(directory: &Path, part: &str) -> Result<Option<PathBuf>, DataError> {
     let names = super::idx::file_names(directory)?;
     let fits = |ending: &str| names.iter().find(|name| name.to_lowercase() == format!("{part}{ending}"));
@@ -53,7 +53,7 @@ pub(super) fn load_train_and_test(
     Ok((train.into_dataset(wanted)?, test.into_dataset(wanted)?, names))
 }
 
-/// Loads one file and holds out a sixth of it, at least one example, for the test.
+/// Loads one file and holds out a sixth of its examples, but at least one, as the test set.
 pub(super) fn load_with_holdout(
     file: &Path,
     columns: ColumnOptions<'_>,
@@ -73,14 +73,14 @@ pub(super) fn load_with_holdout(
     Ok((Dataset { warnings: whole.warnings.clone(), ..whole.subset(&rest) }, test, names))
 }
 
-/// Loads all examples of one file, whose classes and features a schema names.
+/// Loads all examples of one file, using the classes and features that the schema lists.
 pub(super) fn load_all(file: &Path, columns: ColumnOptions<'_>) -> Result<Dataset, DataError> {
     let wanted = ExpectedSchema::from_schema(columns.schema);
     CsvTable::open(file, columns, FileRole { has_owners: false, has_labels: true, expected: Some(wanted) })?
         .into_dataset(wanted)
 }
 
-/// Loads the features of one file, which need no labels. All get class 0.
+/// Loads only the features of a file, which needs no label column. Every example gets class 0.
 pub(super) fn load_features(file: &Path, columns: ColumnOptions<'_>) -> Result<Dataset, DataError> {
     let wanted = ExpectedSchema::from_schema(columns.schema);
     let role = FileRole { has_owners: false, has_labels: false, expected: Some(wanted) };
@@ -90,11 +90,11 @@ pub(super) fn load_features(file: &Path, columns: ColumnOptions<'_>) -> Result<D
     Ok(Dataset { warnings: table.warnings, ..dataset })
 }
 
-/// One CSV file.
+/// The parsed contents of a CSV file.
 #[derive(Debug)]
 struct CsvTable {
     file: PathBuf,
-    /// Names of the columns with features.
+    /// The names of the feature columns.
     feature_names: Vec<String>,
     /// The number of inputs per row, after one-hot encoding.
     width: usize,
@@ -102,15 +102,15 @@ struct CsvTable {
     /// The features, row by row.
     values: Vec<f32>,
     labels: DictionaryColumn,
-    /// The name and the words of the group column.
+    /// The name and the dictionary-encoded cells of the group column.
     groups: Option<(String, DictionaryColumn)>,
-    /// How its numbers are written, if one of them has decided that.
+    /// The file's decimal separator, if any of its numbers identifies it unambiguously.
     decimal: Option<DecimalSeparator>,
 }
 
-/// Why a file was not read to its end.
+/// The reason why parsing a file stopped early.
 enum ReadFailure {
-    /// Its numbers are written in the other way.
+    /// The file uses a different decimal separator than was assumed.
     WrongDecimalSeparator,
     Error(DataError),
 }
@@ -126,7 +126,7 @@ impl CsvTable {
         Self::read(file, || FileSource::open(file), columns, role)
     }
 
-    /// Reads a file, and once more if a number shows late that the others were read in the wrong way.
+    /// Parses a file, and starts over if a number reveals that the assumed decimal separator was wrong.
     fn read<'a>(
         file: &'a Path,
         open: impl Fn() -> Result<FileSource<'a>, DataError>,
@@ -269,8 +269,8 @@ impl CsvTable {
         })
     }
 
-    /// The names of its classes and features, and what missing features are taken for, as far as a schema
-    /// does not say them.
+    /// Returns the class names, the feature names and the fill values for missing features. Those that
+    /// `schema` does not specify are derived from the table.
     fn names(&self, schema: &Schema) -> DataNames {
         let own = || self.labels.sorted().into_iter().map(str::to_owned).collect();
         let classes = if schema.classes.is_empty() { own() } else { schema.classes.clone() };
@@ -281,7 +281,7 @@ impl CsvTable {
         DataNames { classes, features: self.feature_names.clone(), missing }
     }
 
-    /// The mean of each feature over the examples that have it.
+    /// Returns the mean of each feature, ignoring missing values.
     fn means(&self) -> Vec<f32> {
         let mut sums = vec![(0.0_f64, 0_u32); self.width];
         for example in self.values.chunks_exact(sums.len()) {
@@ -293,15 +293,17 @@ impl CsvTable {
         sums.into_iter().map(|(sum, count)| (sum / f64::from(count.max(1))) as f32).collect()
     }
 
-    /// Puts the value of its feature where one is missing.
+    /// Replaces each missing value with its feature's entry in `means`.
     fn fill_missing(&mut self, means: &[f32]) {
         for (index, value) in self.values.iter_mut().enumerate().filter(|(_, value)| value.is_nan()) {
             *value = means[index % self.width];
         }
     }
 
+    /// Converts the table into a dataset with the classes and fill values of `wanted`.
+    ///
     /// # Errors
-    /// If a label is none of the wanted classes.
+    /// If a label is not one of the expected classes.
     fn into_dataset(mut self, wanted: ExpectedSchema<'_>) -> Result<Dataset, DataError> {
         let index = NameIndex::new(wanted.classes);
         let class = |label: &DictionaryEntry| {
@@ -360,7 +362,8 @@ fn cell_failure(file: &Path, cell_error: CellError, line: u64, column: &str, cel
     })
 }
 
-/// The beginning of a text. A file of any content must not flood a terminal, or give it commands.
+/// Truncates `text` and replaces its control characters, so that quoting a file in a message can neither
+/// flood the terminal nor send it escape sequences.
 pub(super) fn quote(text: &str) -> String {
     let plain = |c: char| if c.is_control() { char::REPLACEMENT_CHARACTER } else { c };
     let beginning: String = text.chars().take(QUOTED_CHARS_MAX).map(plain).collect();

@@ -1,4 +1,4 @@
-//! Gives the text of a CSV file in one form, in whatever encoding and with whatever line ends it was saved.
+//! Normalizes the encoding and the line endings of a CSV file.
 
 use std::borrow::Cow;
 use std::io::{self, Cursor, Read};
@@ -11,13 +11,15 @@ use unicode_normalization::{UnicodeNormalization, is_nfc};
 use super::DataError;
 use super::source::FileSource;
 
-/// Bytes of the beginning that are looked at before the rest is read.
+/// The number of bytes at the start of a file that are buffered for inspection before the rest is read.
 const LOOKAHEAD_BYTES: u64 = 1 << 20;
-/// Most bytes of the beginning, for headers that are longer.
+/// The size at which the lookahead buffer stops growing for long headers.
 const LOOKAHEAD_BYTES_MAX: u64 = 1 << 26;
 
-/// The text of a file. Its lines end with `\n`, the last one too. It is UTF-8, except for cells in
-/// Windows-1252, which [`decode`] reads: separators and quotes are the same bytes there.
+/// The text of a file, in which every line, including the last, ends with `\n`.
+///
+/// The text is UTF-8, except that cells may be in Windows-1252, which [`decode`] handles. Separators and
+/// quotes are the same bytes in both encodings.
 pub(super) struct NormalizedText<'a> {
     file: &'a Path,
     prefix: Vec<u8>,
@@ -54,12 +56,12 @@ impl<'a> NormalizedText<'a> {
         Ok(text)
     }
 
-    /// The beginning of the text: all of it if it is short, otherwise as much as has been looked at.
+    /// Returns the buffered start of the text, which is the whole text if the file is short.
     pub(super) fn prefix(&self) -> &[u8] {
         &self.prefix
     }
 
-    /// Looks further ahead. False if that is not possible.
+    /// Buffers more of the text. Returns false at the end of the file or at the lookahead limit.
     pub(super) fn extend_prefix(&mut self) -> Result<bool, DataError> {
         let seen = self.prefix.len() as u64;
         Ok(seen < LOOKAHEAD_BYTES_MAX && self.look_ahead(7 * seen.max(LOOKAHEAD_BYTES))? > 0)
@@ -70,7 +72,7 @@ impl<'a> NormalizedText<'a> {
         read.map_err(|error| read_error(self.file, error))
     }
 
-    /// The whole text, from its beginning.
+    /// Returns a reader for the whole text, including the buffered prefix.
     pub(super) fn into_reader(self) -> impl Read + 'a {
         Cursor::new(self.prefix).chain(self.rest)
     }
@@ -84,8 +86,10 @@ pub(super) fn read_error(file: &Path, source: io::Error) -> DataError {
     }
 }
 
-/// The kind of UTF-16 that a text is in. Some programs leave out the mark at its beginning; half of the bytes
-/// of numbers and commas are then 0, and those of no other encoding are.
+/// Detects UTF-16 and its byte order.
+///
+/// Some programs omit the byte order mark. UTF-16 is then recognized by its zero bytes: half the bytes of
+/// digits and commas are zero, unlike in the other encodings.
 fn detect_utf_16(start: &[u8]) -> Option<&'static Encoding> {
     if let Some((encoding, _)) = Encoding::for_bom(start) {
         return Some(encoding).filter(|&encoding| encoding == UTF_16LE || encoding == UTF_16BE);
@@ -99,8 +103,8 @@ fn detect_utf_16(start: &[u8]) -> Option<&'static Encoding> {
     }
 }
 
-/// A cell as text, without blanks around it. What is not UTF-8 is Windows-1252, which gives each byte a
-/// character of its own, so that different cells stay different.
+/// Decodes a cell and trims the surrounding whitespace. Invalid UTF-8 is decoded as Windows-1252, which maps
+/// each byte to a distinct character, so that different cells stay different.
 pub(super) fn decode(cell: &[u8]) -> Cow<'_, str> {
     let blank = |c: char| c.is_whitespace() || c == '\u{feff}';
     match std::str::from_utf8(cell) {
@@ -112,15 +116,15 @@ pub(super) fn decode(cell: &[u8]) -> Cow<'_, str> {
     }
 }
 
-/// The text with each letter and its accent as one character. Some programs write them as two.
+/// Normalizes text to Unicode NFC, because some programs write a letter and its accent as two characters.
 fn to_nfc(text: &str) -> Cow<'_, str> {
     if text.is_ascii() || is_nfc(text) { text.into() } else { text.nfc().collect::<String>().into() }
 }
 
-/// Lines that end with `\n`, of a text with any line ends.
+/// A reader that converts all line endings to `\n`, and adds a final one if it is missing.
 struct NewlineNormalizer<R> {
     reader: R,
-    /// Whether the last byte was `\r`, which has ended a line. A `\n` after it belongs to it.
+    /// Whether the previous byte was `\r`. A `\n` that follows it is part of the same line ending.
     is_after_cr: bool,
     is_mid_line: bool,
 }
@@ -149,7 +153,7 @@ impl<R: Read> Read for NewlineNormalizer<R> {
 }
 
 impl<R> NewlineNormalizer<R> {
-    /// Makes every line end `\n`, and returns the number of bytes that are left.
+    /// Converts line endings to `\n` in place, and returns the new length.
     fn normalize(&mut self, bytes: &mut [u8]) -> usize {
         if !self.is_after_cr && !bytes.contains(&b'\r') {
             return bytes.len();
@@ -188,7 +192,7 @@ mod tests {
             assert_eq!(read(text.as_bytes()), "a\nb\n\nc\n", "{text:?}");
         }
         assert_eq!(read(b""), "");
-        // Whatever is read at once, a line end is one.
+        // A `\r\n` counts as one line ending even if it is split across reads.
         let mut lines =
             NewlineNormalizer { reader: &b"a\r\n\rb\r\n"[..], is_after_cr: false, is_mid_line: false };
         let mut found = Vec::new();
@@ -217,7 +221,7 @@ mod tests {
         assert_eq!(decode("\u{a0}été".as_bytes()), "été");
         let all: std::collections::BTreeSet<_> =
             (0x80..=0xff).map(|byte| decode(&[byte, b'x']).into_owned()).collect();
-        // One of them is a blank.
+        // One of these bytes is whitespace and is trimmed, but its cell is still distinct.
         assert_eq!(all.len(), 128);
     }
 }

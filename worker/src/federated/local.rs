@@ -1,4 +1,4 @@
-//! Trains one client on its own data: local SGD from the values that were pulled.
+//! Trains one client on its own data with local SGD, starting from the pulled parameters.
 
 use windlass_common::ids::ClientId;
 use windlass_common::kernels::floats::AlignedFloats;
@@ -9,18 +9,19 @@ use crate::data::{BatchBuffer, PartitionedDataset};
 use crate::emulation::{Emulation, StepTimeError};
 use crate::models::Model;
 
-/// The work of one local training.
+/// Statistics of one client's local training in one round.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct LocalTrainingStats {
-    /// Local steps.
+    /// The number of local steps taken.
     pub steps: u64,
-    /// Examples whose gradients were computed, counted with repetition.
+    /// The number of examples processed, counting repetitions.
     pub work: u64,
-    /// Mean loss over those examples, each at the values its gradient was computed on.
+    /// The mean loss over the processed examples, each measured at the parameters on which its gradient was
+    /// computed.
     pub loss: f32,
 }
 
-/// Trains clients one after the other in reused buffers.
+/// Runs local training for one client at a time, reusing its buffers across clients.
 #[derive(Debug, Default)]
 pub struct LocalTraining {
     order: Vec<u32>,
@@ -31,18 +32,21 @@ pub struct LocalTraining {
 }
 
 impl LocalTraining {
-    /// Trains a client in a round and writes its pseudo-gradient, start minus end of its values, into `push`.
+    /// Trains a client for one round, and writes its pseudo-gradient (the initial minus the final parameters)
+    /// into `push`.
     ///
-    /// The order of its examples follows from (seed, client, round): one random stream gives a permutation
-    /// for each pass. So the result depends neither on the worker nor on what it trained before.
+    /// The example order is determined by `(seed, client, round)`: one random stream yields a permutation for
+    /// each epoch. The result therefore depends neither on the worker nor on the clients that the worker
+    /// trained before.
     ///
     /// ```text
-    /// g = clipped gradient of the batch + weight_decay w + proximal (w - start)
-    /// v = momentum v + g;   w = w - rate v                                       v = 0 at the beginning of the round
+    /// g = clipped gradient of the batch + weight_decay * w + proximal * (w - start)
+    /// v = momentum * v + g, where v = 0 at the start of the round
+    /// w = w - learning_rate * v
     /// ```
     ///
     /// # Errors
-    /// Never; custom workers depend on this signature.
+    /// Never. The `Result` exists because custom workers depend on this signature.
     #[allow(clippy::too_many_arguments, reason = "each is one thing that the result depends on")]
     pub fn train(
         &mut self,
@@ -103,7 +107,8 @@ impl LocalTraining {
     }
 }
 
-/// The examples, counted with repetition, that [`LocalTraining::train`] processes for a client with `size` examples.
+/// Returns the number of examples, counting repetitions, that [`LocalTraining::train`] processes for a client
+/// with `size` examples.
 pub fn planned_work(work: &LocalWork, size: u64, (seed, client, round): (u64, ClientId, u64)) -> u64 {
     let Some(steps) = work.steps.filter(|_| size > 0) else {
         return size * local_epochs(work, seed, client, round);
@@ -113,7 +118,8 @@ pub fn planned_work(work: &LocalWork, size: u64, (seed, client, round): (u64, Cl
     steps / steps_per_epoch * size + steps % steps_per_epoch * batch
 }
 
-/// The passes of a client in a round; no limit if its steps are counted.
+/// Returns a client's number of epochs in a round, or `u64::MAX` if local training is limited by steps
+/// instead.
 fn local_epochs(work: &LocalWork, seed: u64, client: ClientId, round: u64) -> u64 {
     match work.steps {
         Some(_) => u64::MAX,
@@ -121,8 +127,8 @@ fn local_epochs(work: &LocalWork, seed: u64, client: ClientId, round: u64) -> u6
     }
 }
 
-/// The number of passes, 1 to E - 1, if the client is a straggler in this round (Li et al. 2020, section
-/// 5.2).
+/// Returns the client's reduced number of epochs if it is a straggler in this round. The number is between 1
+/// and E - 1, where E is the planned number of epochs (Li et al. 2020, section 5.2).
 pub fn straggler_epochs(work: &LocalWork, seed: u64, client: ClientId, round: u64) -> Option<u32> {
     if work.stragglers == 0.0 {
         return None;
@@ -132,8 +138,8 @@ pub fn straggler_epochs(work: &LocalWork, seed: u64, client: ClientId, round: u6
     is_straggler.then(|| 1 + rng.below(u64::from(work.passes) - 1) as u32)
 }
 
-/// Shortens a gradient to this L2 norm (Pascanu et al. 2013, "On the difficulty of training recurrent neural
-/// networks", algorithm 1).
+/// Clips a gradient to an L2 norm of at most `norm_max` (Pascanu et al. 2013, "On the difficulty of training
+/// recurrent neural networks", algorithm 1).
 fn clip_gradient_norm(gradient: &mut [f32], norm_max: Option<f64>) {
     let Some(norm_max) = norm_max else { return };
     let norm = gradient.iter().map(|&g| f64::from(g) * f64::from(g)).sum::<f64>().sqrt();
@@ -143,13 +149,13 @@ fn clip_gradient_norm(gradient: &mut [f32], norm_max: Option<f64>) {
     }
 }
 
-/// Whether a local step uses the gradient alone.
+/// Whether local steps use no momentum, weight decay, proximal term or clipping.
 fn is_plain_sgd(work: &LocalWork) -> bool {
     let others = [work.momentum, work.weight_decay, work.proximal];
     work.clip_norm.is_none() && others == [0.0; 3]
 }
 
-/// Makes one local step. A setting that is not asked for is left out rather than added as zero.
+/// Takes one local SGD step. Disabled terms are skipped instead of being added as zero.
 fn sgd_step(
     parameters: &mut [f32],
     gradient: &[f32],

@@ -1,5 +1,12 @@
-//! Holds the loops of federated training: pull, train clients on their own data, push how the values have
-//! changed.
+//! Runs the federated training loops: pull the parameters, train clients on their own data, and push the
+//! parameter changes.
+//!
+//! `FederatedTrainer` has one loop for the rounds of federated averaging (McMahan et al. 2017), one for the
+//! modes without rounds, and one for a site in a study. `LocalTraining` performs a client's local SGD, and
+//! `Validator` evaluates global models on a site's held-out examples.
+//!
+//! Shuffling, dropouts and stragglers are determined by the seed, the client and the round. An update that is
+//! not finite is never pushed.
 
 mod local;
 mod validation;
@@ -25,7 +32,7 @@ use crate::emulation::Emulation;
 use crate::models::Model;
 use crate::training::{client_failure, divergence_failure};
 
-// Earlier names, which released programs may use.
+// Aliases for backward compatibility.
 #[doc(hidden)]
 pub use self::{LocalTrainingStats as Done, straggler_epochs as straggles};
 
@@ -43,10 +50,11 @@ struct FederatedTrainer<'a> {
     report: WorkerReport,
 }
 
-/// Trains clients until the run has reached its goal.
+/// Trains clients until the run is complete.
 ///
 /// # Errors
-/// If the run ends before that, or a client's loss is no longer a number.
+/// If the run ends prematurely, or a client's training diverges. Sites that train in rounds discard a
+/// diverged update instead of failing.
 pub(crate) fn train(
     client: &mut BlockingClient,
     model: Box<dyn Model>,
@@ -117,7 +125,7 @@ impl FederatedTrainer<'_> {
                     trained => trained?,
                 };
                 if self.client.push(push, work).map_err(client_failure)? == PushResult::Unused {
-                    // The round is closed, or has to be started again.
+                    // The round has closed or must be restarted.
                     break;
                 }
             }
@@ -167,7 +175,7 @@ impl FederatedTrainer<'_> {
         let mut next = first;
         let mut draw = 0;
         while let Next::Step(step) = next {
-            // If clients drop out, draws are ahead of steps. No draw is used twice.
+            // Dropouts make the draw index run ahead of the step. Never reuse a draw.
             draw = step.0.max(draw);
             let assigned = Arc::clone(self.client.assigned());
             let mut client = cohort::next_client(self.seed, worker, draw, &assigned);

@@ -8,10 +8,9 @@ use crate::client::{BlockingClient, ClientError, Next};
 use crate::data::{Dataset, evaluate_model};
 use crate::models::Model;
 
-/// The examples that are evaluated at once.
 const EVALUATION_BATCH_SIZE: usize = 256;
 
-/// A site's held-out examples, scaled like those that it trains on.
+/// Evaluates models on a site's held-out examples, which are scaled like its training examples.
 #[derive(Debug)]
 pub(crate) struct Validator(Dataset);
 
@@ -42,7 +41,8 @@ impl Validator {
         client.report_validation(score.examples, metrics, is_final)
     }
 
-    /// Waits for the final model, and evaluates it. Returns a step instead if a restarted server trains on.
+    /// Waits for the final model and evaluates it. Returns the next step instead if a restarted server
+    /// resumes training.
     pub(super) fn evaluate_final_model(
         &self,
         client: &mut BlockingClient,
@@ -51,7 +51,7 @@ impl Validator {
     ) -> Result<Next, ClientError> {
         let next = client.result(parameters)?;
         if next == Next::Finished {
-            // A pull may be compressed.
+            // Fetch the exact parameters, because pulled parameters may be compressed.
             let mut exact = client.values();
             client.fetch(Some(&mut exact), false)?;
             self.evaluate_and_report(client, model, &exact, true)?;

@@ -1,4 +1,5 @@
-//! A worker pushes the buckets of a large model in order, and takes replies while later buckets are still to be sent.
+//! Tests that a worker pushes the buckets of a large model in order, and receives replies while other buckets
+//! are still unsent.
 
 use std::future::pending;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -20,7 +21,7 @@ use crate::scripted::{ScriptedRun, ServerStream};
 const TEST_TIMEOUT: Duration = Duration::from_secs(120);
 const MIB: usize = 1 << 20;
 
-/// One server, with a shard for each of the model's layers.
+/// Creates a run with one server, which has one shard per model layer.
 fn scene(layers: u32, layer_bytes: usize) -> (ScriptedRun, Endpoint) {
     let (mut scene, endpoint) = ScriptedRun::new(layers, Limits::default());
     let layer = |index| Variable::new(format!("layer{index}"), &[layer_bytes as u64 / 4], Initializer::Zeros);
@@ -28,7 +29,7 @@ fn scene(layers: u32, layer_bytes: usize) -> (ScriptedRun, Endpoint) {
     (scene, endpoint)
 }
 
-/// Starts a worker that pulls and then makes one step. Returns the parameters that it ends with.
+/// Starts a worker that pulls and then takes one step. The task returns the worker's final parameters.
 fn spawn_worker(
     scene: &ScriptedRun,
     step: impl FnOnce(&mut BlockingClient, &[f32], &mut [f32]) -> Next + Send + 'static,
@@ -43,7 +44,7 @@ fn spawn_worker(
     })
 }
 
-/// Admits the worker, and answers its first pull. Returns the control stream, and that of each shard.
+/// Admits the worker and answers its first pull. Returns the control stream and the shard streams.
 async fn admit(scene: &ScriptedRun, endpoint: &Endpoint) -> (ServerStream, Vec<ServerStream>) {
     let connection = endpoint.accept().await.unwrap().finish().await.unwrap();
     let (mut control, _) = ServerStream::accept(&connection).await.unwrap();
@@ -71,7 +72,8 @@ async fn reply(scene: &ScriptedRun, shard: usize, stream: &mut ServerStream) {
     stream.send_with_payload(body, payload).await;
 }
 
-/// All of this push fits into the connection's windows, so nothing but the priorities orders it.
+/// The whole push fits in the connection's flow control windows, so only the stream priorities determine the
+/// order of arrival.
 #[tokio::test]
 async fn the_last_bucket_arrives_before_most_of_the_first() {
     const LAYER_MIB: usize = 15;

@@ -1,4 +1,4 @@
-//! Tests of the client against a scripted server.
+//! Tests the client against a scripted server.
 
 #![allow(clippy::unwrap_used, reason = "what fails in a helper fails the test")]
 

@@ -1,6 +1,7 @@
-//! What a worker that pushes in parts does when its connection breaks in the middle, or shards show other
-//! values than they began to: it never mixes versions, pushes each gradient once, and says which values it
-//! was computed on. And the same of one that computes ahead.
+//! Tests workers that stream their pushes or compute ahead.
+//!
+//! Even if the connection breaks during an exchange, or shards switch to other parameters, a worker never
+//! mixes versions, pushes each gradient once, and reports the version that the gradient was computed on.
 
 use std::future::pending;
 use std::sync::Arc;
@@ -20,13 +21,14 @@ use windlass_worker::training::{TrainingOptions, train_with};
 use crate::scripted::{ScriptedRun, ServerStream};
 
 const TEST_TIMEOUT: Duration = Duration::from_secs(60);
-/// Values of the layer in front, and of both.
+/// The number of parameters in the front layer. `TOTAL_LEN` covers both layers.
 const FRONT_LEN: usize = 20_000;
 const TOTAL_LEN: usize = 50_000;
-/// What each of four parts of a gradient takes: enough for it to be worth pushing in parts.
+/// The duration of each of the four phases of a gradient computation. Together they are long enough to enable
+/// streaming.
 const PHASE_TIME: Duration = Duration::from_millis(4);
 
-/// Its gradient is the values that it was shown.
+/// A model that computes layer by layer, and whose gradient equals the parameters that it was given.
 #[derive(Debug)]
 struct LayeredEchoModel;
 
@@ -74,7 +76,8 @@ fn scene(shards: u32) -> (ScriptedRun, Endpoint) {
     (scene, endpoint)
 }
 
-/// Its gradient is the values that it was given. Counts the buffers that it is given for the first time.
+/// A model whose gradient equals the parameters that it was given. It counts newly allocated gradient
+/// buffers.
 #[derive(Debug)]
 struct WholeEchoModel(Arc<AtomicU32>);
 
@@ -88,7 +91,7 @@ impl Model for WholeEchoModel {
     }
 
     fn gradient(&mut self, values: &[f32], _: Batch<'_>, gradient: &mut [f32]) -> f32 {
-        // What has been used holds what was last written to it, and no value here is 0.
+        // A reused buffer still holds its previous gradient, and no gradient element in this test is 0.
         let is_new = gradient.iter().all(|&value| value == 0.0);
         self.0.fetch_add(is_new.into(), Ordering::Relaxed);
         gradient.copy_from_slice(values);
@@ -100,7 +103,7 @@ impl Model for WholeEchoModel {
     }
 }
 
-/// Trains until it is told that the run is over.
+/// Trains until the server reports that the run is finished.
 async fn run_worker(scene: &ScriptedRun) {
     run_worker_with(scene, LayeredEchoModel).await;
 }
@@ -116,7 +119,7 @@ async fn run_worker_with(scene: &ScriptedRun, model: impl Model + 'static) {
     tokio::task::spawn_blocking(train).await.unwrap().unwrap();
 }
 
-/// One life of the worker, as its server sees it.
+/// The server's connection and streams for one incarnation of the worker.
 struct WorkerSession {
     connection: Connection,
     _control: ServerStream,
@@ -162,15 +165,15 @@ impl WorkerSession {
         self.shards[shard].send_with_payload(body, payload).await;
     }
 
-    /// Shows the front layer, and half of the layer behind.
+    /// Sends only the parameters of the front layer and half of the back layer.
     async fn send_partial_parameters(&mut self, scene: &ScriptedRun, shard: usize, step: u64, value: f32) {
         let (body, payload) = scene.pull_reply(ShardId(shard as u32), step, step, value);
         let bytes = payload.len() * (FRONT_LEN + TOTAL_LEN) / 2 / TOTAL_LEN;
         self.shards[shard].send_partial(body, payload.slice(..bytes)).await;
     }
 
-    /// The next word is this push, computed on values that are all alike; the last layers first if it is in
-    /// parts.
+    /// Asserts that the next message is the given push, computed on parameters that all equal `value`. With
+    /// `in_parts`, the last layers must come first.
     async fn expect_push(
         &mut self,
         scene: &ScriptedRun,
@@ -203,7 +206,7 @@ impl WorkerSession {
         self.shards[shard].send(Body::Settled { sequence: Sequence(sequence), outcome }).await;
     }
 
-    /// Two steps, the second of which is pushed in parts and not answered yet.
+    /// Runs two steps. The second push is streamed, and is left unanswered.
     async fn run_first_two_steps(&mut self, scene: &ScriptedRun) {
         for shard in 0..self.shards.len() {
             self.expect_pull(shard, (0, None)).await;
@@ -224,12 +227,12 @@ impl WorkerSession {
             self.settle(shard, sequence).await;
             self.shards[shard].send(Body::Finished { examples: Examples(9), held_us: 0 }).await;
         }
-        // Until the worker has gone.
+        // Wait for the worker to disconnect.
         self.connection.closed().await;
     }
 }
 
-/// Runs both sides to their ends.
+/// Runs the server and the worker to completion.
 async fn run_both(server: impl Future<Output = ()>, worker: impl Future<Output = ()>) {
     let both = async { tokio::join!(server, worker) };
     tokio::time::timeout(TEST_TIMEOUT, both).await.expect("the test must end in time");
@@ -237,7 +240,7 @@ async fn run_both(server: impl Future<Output = ()>, worker: impl Future<Output =
 
 #[tokio::test]
 async fn overlapped_steps_each_use_their_own_parameters() {
-    // In the last two, values stay as they come until they are computed on.
+    // In the last two cases, the parameters stay in their wire format until the model needs them.
     for (shards, pull) in [(1, "f32"), (2, "f32"), (1, "bf16"), (2, "f16")] {
         let (mut scene, endpoint) = scene(shards);
         scene.plan.codecs.pull = pull.parse().unwrap();
@@ -267,14 +270,14 @@ async fn disconnect_during_pull_never_mixes_versions() {
         session.run_first_two_steps(&scene).await;
         session.settle(0, 1).await;
         session.send_partial_parameters(&scene, 0, 2, 3.0).await;
-        // The worker has begun to compute on the front layer, and then everything breaks.
+        // Let the worker start computing on the front layer, then break the connection.
         tokio::time::sleep(PHASE_TIME * 10).await;
         session.connection.close(0, "broken");
         let mut session = admit(&scene, &endpoint, 2, resume_at(2, 2)).await;
         session.expect_pull(0, (2, None)).await;
         session.send_parameters(&scene, 0, 2, 7.0).await;
-        // The push is computed anew, when all values are there; that it is in parts follows from the time it
-        // takes.
+        // The gradient is recomputed once all parameters have arrived. It is streamed because of its long
+        // compute time.
         session.expect_push(&scene, 0, (2, 2, 2), 7.0, true).await;
         session.finish(2).await;
     };
@@ -283,7 +286,8 @@ async fn disconnect_during_pull_never_mixes_versions() {
 
 #[tokio::test]
 async fn disconnect_during_push_resends_it_whole() {
-    // Whether the shards lack the push, or have it. The worker learns from their answer what became of it.
+    // The shards lack the push in the first case, and have it in the second. The worker learns its outcome
+    // from their replies.
     for next in [resume_at(1, 1), resume_at(2, 2)] {
         let (scene, endpoint) = scene(2);
         let server = async {
@@ -297,7 +301,8 @@ async fn disconnect_during_push_resends_it_whole() {
                 session.settle(shard, 0).await;
                 session.send_parameters(&scene, shard, 1, 2.0).await;
             }
-            // The beginning of the push has come: the layer behind, before the front layer has been made.
+            // Wait for the start of the push. The back layer is sent before the front layer's gradient has
+            // been computed.
             let mut header = rkyv::util::AlignedVec::new();
             session.shards[0].receiver.header(1 << 20, &mut header).await.unwrap().unwrap();
             session.connection.close(0, "broken");
@@ -324,7 +329,7 @@ async fn step_mismatch_between_shards_recomputes_gradient() {
     let server = async {
         let mut session = admit(&scene, &endpoint, 1, resume_at(0, 0)).await;
         session.run_first_two_steps(&scene).await;
-        // The first closed a step that the other has not.
+        // Shard 0 has closed a step that shard 1 has not.
         session.settle(1, 1).await;
         session.send_parameters(&scene, 1, 6, 6.0).await;
         tokio::time::sleep(PHASE_TIME * 5).await;
@@ -340,8 +345,8 @@ async fn step_mismatch_between_shards_recomputes_gradient() {
     run_both(server, run_worker(&scene)).await;
 }
 
-/// Each gradient is computed on the values before the last step, into the buffer that does not go to the
-/// wire.
+/// Each gradient is computed on the parameters from before the previous step, into the buffer that is not
+/// being sent.
 #[tokio::test]
 async fn two_in_flight_reuse_parameter_and_gradient_buffers() {
     const PUSHES: u64 = 20;
@@ -359,7 +364,7 @@ async fn two_in_flight_reuse_parameter_and_gradient_buffers() {
                 (push.sequence, push.step, push.base_version),
                 (Sequence(step), Step(step), Version(used))
             );
-            // The values come into the other buffer, which holds those of two pulls before.
+            // The parameters are received into the other buffer, which holds the version from two pulls ago.
             let pull = pull.map(|pull| (pull.step.0, pull.cached_version.map(|version| version.0)));
             assert_eq!(pull, Some((step + 2, (step > 0).then_some(step))));
             assert!(payload.chunks_exact(4).all(|value| value == (used as f32).to_le_bytes()), "push {step}");
@@ -376,12 +381,13 @@ async fn two_in_flight_reuse_parameter_and_gradient_buffers() {
     assert!((2..=5).contains(&new), "{new} buffers for {PUSHES} gradients");
 }
 
-/// Its gradient says where each value is; it makes it in blocks, on values of 2 as the sum of two halves of
-/// the batch, and takes at least so long.
+/// A model that computes its gradient in blocks, and takes at least the given duration. Each gradient element
+/// encodes its own index. When the parameters equal 2, the gradient is accumulated over two halves of the
+/// batch.
 #[derive(Debug)]
 struct BlockwiseModel(Duration);
 
-/// What the gradient is there: few enough digits for bf16.
+/// Returns the gradient element at `index`, which bf16 can represent exactly.
 fn gradient_at(index: usize) -> f32 {
     (index % 251) as f32
 }
@@ -400,7 +406,7 @@ impl Model for BlockwiseModel {
     }
 
     fn gradient_with(&mut self, passes: &mut dyn LayerHooks, _: Batch<'_>) -> Option<f32> {
-        // The front layer begins at 0, the one behind it at FRONT.
+        // The front layer starts at 0, and the back layer at `FRONT_LEN`.
         const CUTS: [usize; 6] = [TOTAL_LEN, FRONT_LEN + 640, FRONT_LEN, 12_800, 64, 0];
         let is_batch_split = passes.values(0..TOTAL_LEN, 0.0)?[0] == 2.0;
         let blocks = || CUTS.windows(2).map(|cut| cut[1]..cut[0]);
@@ -427,8 +433,7 @@ impl Model for BlockwiseModel {
 
 #[tokio::test]
 async fn blockwise_gradient_arrives_at_correct_offsets() {
-    // What takes long is pushed in parts; what does not is encoded block by block, unless the machine was
-    // busy.
+    // A slow gradient is streamed. A fast one is encoded block by block, unless a busy machine slows it down.
     let (short, long) = (Duration::ZERO, PHASE_TIME * 4);
     let cases = [("f32", 2), ("bf16", 1), ("bf16", 2), ("f16", 2)];
     for ((codec, shards), compute_time) in cases.into_iter().flat_map(|case| [(case, short), (case, long)]) {

@@ -1,5 +1,5 @@
-//! What a worker makes of values that come as patches, or without what it has: all of them once, or nothing;
-//! and what it asks for after a break.
+//! Tests pull replies that are patches or that omit unchanged parameters. A worker applies each reply exactly
+//! once or not at all, and requests the right data after a disconnect.
 
 use std::future::Future;
 use std::time::Duration;
@@ -16,7 +16,8 @@ use crate::scripted::{PARAMETER_COUNT, ScriptedRun, ServerStream};
 
 const TEST_TIMEOUT: Duration = Duration::from_secs(40);
 
-/// What the server has sent of the one variable, and sends next. Its shards have a half each.
+/// The server's copy of the parameters that it has sent, against which it computes patches. Each of the two
+/// shards holds half of the model's only variable.
 struct Reference {
     patch: Patch,
     slices: [Vec<f32>; 2],
@@ -28,7 +29,8 @@ impl Reference {
         Self { patch: Patch::for_codec(scene.plan.codecs.pull).unwrap(), slices }
     }
 
-    /// The patch of a shard to values that are another in this version.
+    /// Returns a shard's patch for `version`, and applies it to the reference. The target parameters differ
+    /// from version to version.
     fn next_patch(&mut self, shard: usize, version: u64) -> Vec<u8> {
         let wanted = |i: usize| ((i as u64 * 7 + version * 13) % 101) as f32;
         let values: Vec<f32> = (0..self.slices[shard].len()).map(wanted).collect();
@@ -46,7 +48,7 @@ impl Reference {
     }
 }
 
-/// One life of a worker, as its server sees it.
+/// The server's connection and streams for one incarnation of a worker.
 struct WorkerSession {
     connection: Connection,
     _control: ServerStream,
@@ -95,7 +97,7 @@ impl WorkerSession {
         self.shards[shard].send_with_payload(body, payload.into()).await;
     }
 
-    /// The first pull asks for everything.
+    /// Answers the first pull, which must request the full parameters.
     async fn answer_first_pull(&mut self, scene: &ScriptedRun, reference: &Reference) {
         for shard in 0..2 {
             assert_eq!(self.next_pull_position(shard).await, (0, None));
@@ -103,7 +105,7 @@ impl WorkerSession {
         }
     }
 
-    /// The step and the version at hand that the next pull names.
+    /// Receives the next pull, and returns its step and cached version.
     async fn next_pull_position(&mut self, shard: usize) -> (u64, Option<u64>) {
         let Pull { step, cached_version, .. } = self.next_pull(shard).await;
         (step.0, cached_version.map(|version| version.0))
@@ -142,8 +144,8 @@ async fn push_pull(client: &mut Client, values: &mut [f32]) -> Result<Next, Clie
     client.push_pull(gradient, work, values).await
 }
 
-/// Runs both sides to their ends. What the server has at its end, its connections, it keeps until the worker
-/// is done.
+/// Runs the server and the worker to completion. The server's result, which holds its connections, stays
+/// alive until the worker is done.
 async fn run_both<T, U>(server: impl Future<Output = T>, worker: impl Future<Output = U>) -> (T, U) {
     let both = async { tokio::join!(server, worker) };
     tokio::time::timeout(TEST_TIMEOUT, both).await.expect("the test must end in time")
@@ -156,7 +158,7 @@ async fn patches_advance_local_parameters_to_reply_version() {
     let server = async {
         let mut session = admit(&scene, &endpoint, 1, 0).await;
         session.answer_first_pull(&scene, &reference).await;
-        // One version on, then three.
+        // Advance by one version, and then by three.
         for (sequence, versions) in [(0, 1..2), (1, 2..5)] {
             let last = versions.end - 1;
             for shard in 0..2 {
@@ -247,7 +249,8 @@ async fn invalid_patch_fails_and_leaves_parameters_unchanged() {
     }
 }
 
-/// So many values of which the first are of this version and the others never change.
+/// Returns `count` parameters, of which the first `CHANGING_ELEMENTS` depend on `version` and the rest are
+/// constant.
 fn parameters_at_version(count: usize, version: u64) -> Vec<f32> {
     let mut values = vec![1.0; count];
     values[..CHANGING_ELEMENTS]
@@ -257,7 +260,7 @@ fn parameters_at_version(count: usize, version: u64) -> Vec<f32> {
     values
 }
 
-/// So many values change, in whole blocks.
+/// The number of parameters that change between versions, which is a whole number of blocks.
 const CHANGING_ELEMENTS: usize = 6400;
 
 fn encoded(codec: Codec, count: usize, version: u64) -> Vec<u8> {
@@ -266,7 +269,8 @@ fn encoded(codec: Codec, count: usize, version: u64) -> Vec<u8> {
     bytes
 }
 
-/// The same without what does not change. What is sent in its place must not be looked at.
+/// Encodes the parameters with the unchanged ranges omitted. Those ranges are filled with garbage, which the
+/// worker must ignore.
 fn sparse_payload(codec: Codec, count: usize, version: u64) -> SparsePayload {
     let mut bytes = encoded(codec, count, version);
     let [all, changing] = [count, CHANGING_ELEMENTS].map(|values| codec.pieces(values).unwrap());

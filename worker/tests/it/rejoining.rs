@@ -1,4 +1,5 @@
-//! What a worker does over the wire when a shard has to be asked again, and when it has to begin a new life.
+//! Tests the messages that a worker sends when it must pull from a shard again, or rejoin as a new
+//! incarnation.
 
 use std::future::Future;
 use std::time::Duration;
@@ -13,14 +14,14 @@ use crate::scripted::{ScriptedRun, ServerStream, WORKER, settled_late};
 
 const TEST_TIMEOUT: Duration = Duration::from_secs(40);
 
-/// One life of a worker, as its server sees it.
+/// The server's connections and streams for one incarnation of a worker.
 struct WorkerSession {
     _connections: Vec<Connection>,
     control: ServerStream,
     shards: [ServerStream; 2],
 }
 
-/// Says to a worker that it goes on from here, in this history and life.
+/// Accepts a worker's join, and welcomes it with the given lineage, incarnation and resume point.
 async fn welcome(
     scene: &ScriptedRun,
     endpoint: &Endpoint,
@@ -35,7 +36,7 @@ async fn welcome(
     (connection, control)
 }
 
-/// The streams that a worker that has been admitted opens to the shards, on these connections.
+/// Accepts the shard streams that an admitted worker opens on the given connections.
 async fn accept_shard_streams(
     control: ServerStream,
     connections: Vec<Connection>,
@@ -53,7 +54,7 @@ async fn accept_shard_streams(
     WorkerSession { _connections: connections, control, shards: shards.map(Option::unwrap) }
 }
 
-/// Accepts a worker in this life, to go on from here.
+/// Admits a worker with the given incarnation and resume point, and accepts its shard streams.
 async fn admit(
     scene: &ScriptedRun,
     endpoint: &Endpoint,
@@ -65,13 +66,14 @@ async fn admit(
 }
 
 impl WorkerSession {
-    /// Answers one shard with values that are all alike.
+    /// Sends one shard's pull reply, with every parameter set to `value`.
     async fn send_parameters(&mut self, scene: &ScriptedRun, shard: usize, step: u64, value: f32) {
         let (body, payload) = scene.pull_reply(ShardId(shard as u32), step, step, value);
         self.shards[shard].send_with_payload(body, payload).await;
     }
 
-    /// Answers the first pull of a life, of everything, with values for this step.
+    /// Answers an incarnation's first pull, which must have no cached version, with the parameters for
+    /// `step`.
     async fn answer_first_pull(&mut self, scene: &ScriptedRun, step: u64, value: f32) {
         for shard in 0..2 {
             let request = self.shards[shard].next_message().await;
@@ -80,7 +82,7 @@ impl WorkerSession {
         }
     }
 
-    /// The next word of both shards' streams is this push, in this life.
+    /// Asserts that the next message on both shard streams is the given push from the given incarnation.
     async fn expect_push(&mut self, incarnation: u32, sequence: u64, step: u64, base: u64) {
         for stream in &mut self.shards {
             let Header { body: Body::Push { push, .. }, incarnation: of, .. } = stream.next_message().await
@@ -93,7 +95,7 @@ impl WorkerSession {
         }
     }
 
-    /// Acknowledges the push on both shards, and shows the values that it made.
+    /// Acknowledges the push on both shards, and sends the updated parameters.
     async fn apply(&mut self, scene: &ScriptedRun, sequence: u64, next: u64, value: f32) {
         for shard in 0..2 {
             let outcome = Outcome::Applied { version: Version(next), staleness: 0 };
@@ -122,7 +124,7 @@ fn stale_incarnation(found: u32, current: u32) -> Body {
     Body::Rejected { sequence: Some(Sequence(0)), reason }
 }
 
-/// A worker that has the values for step 0.
+/// Joins the run and pulls the parameters for step 0.
 async fn join_and_pull(scene: &ScriptedRun) -> (Client, AlignedFloats) {
     let mut client = Client::join(scene.join_options(Timeouts::default())).await.unwrap();
     let mut parameters = client.values();
@@ -135,8 +137,8 @@ async fn push_pull(client: &mut Client, parameters: &mut [f32]) -> Result<Next, 
     client.push_pull(gradient, work, parameters).await
 }
 
-/// Runs both sides to their ends. What the server has at its end, its connections, it keeps until the worker
-/// is done.
+/// Runs the server and the worker to completion. The server's result, which holds its connections, stays
+/// alive until the worker is done.
 async fn run_both<T>(server: impl Future<Output = T>, worker: impl Future<Output = ()>) {
     let both = async { tokio::join!(server, worker) };
     tokio::time::timeout(TEST_TIMEOUT, both).await.expect("the test must end in time");
@@ -168,7 +170,7 @@ async fn only_the_lagging_shard_is_pulled_again() {
             .send(Body::Waiting { step: Step(7), wait: WaitReason::Close { step: Step(6) } })
             .await;
         session.send_parameters(&scene, 1, 7, 8.0).await;
-        // Shard 0 was not asked again: its next word is the next push.
+        // The worker did not pull from shard 0 again, so the next message on that stream is the next push.
         session.expect_push(1, 1, 7, 7).await;
         session.apply(&scene, 1, 8, 9.0).await;
         session
@@ -186,14 +188,14 @@ async fn only_the_lagging_shard_is_pulled_again() {
     run_both(server, worker).await;
 }
 
-/// What a life ends with.
+/// How a worker learns that it has been evicted.
 #[derive(Clone, Copy, Debug)]
 enum EvictionSource {
-    /// The coordinator says that the lease has expired.
+    /// The coordinator reports that the lease has expired.
     Coordinator,
-    /// A shard hears this life no more, and then the coordinator says why.
+    /// A shard rejects the incarnation as stale, and then the coordinator reports the reason.
     ShardThenCoordinator,
-    /// A shard hears this life no more, and the coordinator does not come to say why.
+    /// A shard rejects the incarnation as stale, and the coordinator never reports the reason.
     ShardOnly,
 }
 
@@ -220,7 +222,7 @@ async fn evicted_worker_rejoins_and_resends_valid_push() {
             session.answer_first_pull(&scene, 0, 1.0).await;
             session.expect_push(1, 0, 0, 0).await;
             evict_worker(&mut session, how).await;
-            // Some shard lacks the push: the worker is to begin with it.
+            // One shard lacks the push, so the worker must resume by resending it.
             let mut next = admit(&scene, &endpoint, 2, resume_at(0, 0)).await;
             next.expect_push(2, 0, 0, 0).await;
             next.apply(&scene, 0, 1, 2.0).await;
@@ -241,7 +243,7 @@ async fn evicted_worker_rejoins_and_resends_valid_push() {
 
 #[tokio::test]
 async fn settled_or_outdated_push_is_not_reapplied_after_rejoin() {
-    // Where the worker goes on, and what has become of push 0 by that.
+    // Each case is a resume point and the outcome that it implies for push 0.
     for (next, taken) in [(resume_at(1, 3), PushResult::Applied), (resume_at(0, 3), PushResult::Unused)] {
         for how in [EvictionSource::Coordinator, EvictionSource::ShardThenCoordinator] {
             let (scene, endpoint) = ScriptedRun::new(2, Limits::default());
@@ -252,7 +254,7 @@ async fn settled_or_outdated_push_is_not_reapplied_after_rejoin() {
                 evict_worker(&mut session, how).await;
                 let mut session = admit(&scene, &endpoint, 2, next).await;
                 if taken == PushResult::Applied {
-                    // The worker sends it for its outcome.
+                    // The worker resends the push to learn its outcome.
                     session.expect_push(2, 0, 0, 0).await;
                     for stream in &mut session.shards {
                         let outcome = Outcome::Applied { version: Version(1), staleness: 0 };
@@ -260,7 +262,7 @@ async fn settled_or_outdated_push_is_not_reapplied_after_rejoin() {
                     }
                 }
                 for shard in 0..2 {
-                    // The values at hand are whole, since none were on their way.
+                    // The cached parameters are intact, because no pull was in flight.
                     let request = session.shards[shard].next_message().await;
                     assert_eq!(pull_position(&request.body), (3, Some(0)), "nothing is pushed before");
                     session.send_parameters(&scene, shard, 3, 3.0).await;
@@ -279,7 +281,8 @@ async fn settled_or_outdated_push_is_not_reapplied_after_rejoin() {
     }
 }
 
-/// The worker hears of another history, and its connection breaks before it has a stream to every shard.
+/// The worker is welcomed into a new lineage, and its connection breaks before it has a stream to every
+/// shard.
 #[tokio::test]
 async fn parameters_of_old_lineage_are_discarded_after_two_join_attempts() {
     let (mut scene, first) = ScriptedRun::new(1, Limits::default());
@@ -297,9 +300,10 @@ async fn parameters_of_old_lineage_are_discarded_after_two_join_attempts() {
         let broken = welcome(&scene, &first, (2, 2), resume_at(0, 0)).await;
         let other = second.accept().await.unwrap();
         drop(broken);
-        // By then the worker knows. It waits for this one before it opens streams.
+        // Give the worker time to notice. It waits for the second server's connection before it opens
+        // streams.
         tokio::time::sleep(Duration::from_millis(300)).await;
-        // It may have given this one up, since the coordinator is gone.
+        // The worker may have abandoned this connection, because it has lost the coordinator.
         let _other = other.finish().await;
         let mut session = admit(2, 3).await;
         session.answer_first_pull(&scene, 0, 2.0).await;
@@ -322,7 +326,7 @@ async fn ended_run_is_not_rejoined() {
         session.expect_push(1, 0, 0, 0).await;
         session.shards[1].send(stale_incarnation(1, 2)).await;
         session.control.send(Body::Stop(StopReason::failed("worker 1 was lost"))).await;
-        // The client's end of the stream says that it has heard.
+        // The client acknowledges the stop by closing its side of the stream.
         while session.control.receive().await.is_some() {}
     };
     let worker = async {

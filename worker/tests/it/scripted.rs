@@ -1,4 +1,4 @@
-//! A server that says what a test has it say, and nothing else.
+//! A mock server that sends only the messages that a test scripts.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -23,13 +23,13 @@ use windlass_transport::{
 };
 use windlass_worker::client::{JoinOptions, Timeouts};
 
-/// Values of the model. Each shard's part is larger than the smallest window of a stream.
+/// The number of model parameters. Each shard's part is larger than the smallest stream flow control window.
 pub(crate) const PARAMETER_COUNT: u64 = 50_000;
-/// Which worker joins.
+/// The id of the worker under test.
 pub(crate) const WORKER: WorkerId = WorkerId(0);
 const RUN: RunId = RunId(7);
 
-/// Sync with a backup worker, on one server with so many shards.
+/// Returns a sync plan with one backup worker, and one server with `shards` shards.
 pub(crate) fn plan(shards: u32) -> Plan {
     Plan {
         format: FORMAT,
@@ -80,12 +80,12 @@ pub(crate) fn plan(shards: u32) -> Plan {
     }
 }
 
-/// A run with its one server, whose words are up to the test.
+/// A run whose server messages are scripted by the test.
 pub(crate) struct ScriptedRun {
     pub(crate) plan: Plan,
     pub(crate) address: SocketAddr,
     authority: RunAuthority,
-    /// Where the servers after the first are.
+    /// The addresses of all servers except the first.
     other_addresses: Vec<SocketAddr>,
     pub(crate) server: Identity,
     pub(crate) worker: Identity,
@@ -94,7 +94,7 @@ pub(crate) struct ScriptedRun {
 }
 
 impl ScriptedRun {
-    /// An endpoint that listens, and what it takes to reach it.
+    /// Creates a run, with its address and identities, and the listening endpoint of its server.
     pub(crate) fn new(shards: u32, limits: Limits) -> (Self, Endpoint) {
         let authority = RunAuthority::new("scripted").unwrap();
         let issue = |role| authority.issue(role).unwrap();
@@ -106,7 +106,7 @@ impl ScriptedRun {
         (Self { plan, address, authority, other_addresses, server, worker, observer, limits }, endpoint)
     }
 
-    /// One more server with as many shards, and its endpoint.
+    /// Adds a server with the same number of shards, and returns its endpoint.
     pub(crate) fn add_server(&mut self) -> Endpoint {
         let role = Role::Server(ServerId(self.plan.cluster.servers));
         let identity = self.authority.issue(role).unwrap();
@@ -125,7 +125,7 @@ impl ScriptedRun {
         }
     }
 
-    /// Admits whoever asks, in this life, to go on from here.
+    /// Builds a `Welcome` message that admits a peer and has it resume at `next`.
     pub(crate) fn welcome(&self, next: ResumePoint) -> Body {
         Body::Welcome(Welcome {
             validates_only: false,
@@ -152,7 +152,8 @@ impl ScriptedRun {
         slices.map(|(slice, s)| PayloadSlice { slice, elements: s.len }).collect()
     }
 
-    /// Values of a shard, all alike, as the plan would have them written or else as floats.
+    /// Builds a shard's pull reply with every parameter set to `value`. The reply uses the plan's pull codec
+    /// if that is a narrow format, and f32 otherwise.
     pub(crate) fn pull_reply(&self, shard: ShardId, step: u64, version: u64, value: f32) -> (Body, Bytes) {
         let parts = self.parts(shard);
         let codec = Some(self.plan.codecs.pull).filter(|codec| codec.is_narrow()).unwrap_or(Codec::F32);
@@ -177,18 +178,18 @@ impl ScriptedRun {
     }
 }
 
-/// One stream, as the server sees it.
+/// The server's end of a stream.
 pub(crate) struct ServerStream {
     pub(crate) sender: FrameSender,
     pub(crate) receiver: FrameReceiver,
     buffer: AlignedVec<16>,
-    /// The life that the server says its words are for, and the history.
+    /// The incarnation that the server puts in its message headers, together with `lineage`.
     pub(crate) incarnation: u32,
     pub(crate) lineage: u32,
 }
 
 impl ServerStream {
-    /// The next stream of a connection and the first that is said on it.
+    /// Accepts the next stream of a connection, and reads its first message.
     pub(crate) async fn accept(connection: &Connection) -> Option<(Self, Header)> {
         let (sender, receiver) = connection.accept_stream().await.ok()?;
         let mut stream = Self { sender, receiver, buffer: AlignedVec::new(), incarnation: 0, lineage: 0 };
@@ -196,7 +197,7 @@ impl ServerStream {
         Some((stream, first))
     }
 
-    /// The next header; its payload is skipped.
+    /// Receives the next header, and skips its payload.
     pub(crate) async fn receive(&mut self) -> Option<Header> {
         let bytes = self.receiver.header(HEADER_BYTES_MAX, &mut self.buffer).await.ok()??;
         let header = Header::decode(bytes).unwrap();
@@ -204,7 +205,7 @@ impl ServerStream {
         Some(header)
     }
 
-    /// The next header with its payload.
+    /// Receives the next header and its payload.
     pub(crate) async fn receive_with_payload(&mut self) -> Option<(Header, Vec<u8>)> {
         let bytes = self.receiver.header(HEADER_BYTES_MAX, &mut self.buffer).await.ok()??;
         let header = Header::decode(bytes).unwrap();
@@ -213,7 +214,7 @@ impl ServerStream {
         Some((header, payload))
     }
 
-    /// What is heard next, signs of life left out.
+    /// Receives the next message that is not a heartbeat.
     pub(crate) async fn next_message(&mut self) -> Header {
         loop {
             let header = self.receive().await.expect("the client says something");
@@ -227,19 +228,20 @@ impl ServerStream {
         self.send_with_payload(body, Bytes::new()).await;
     }
 
-    /// A client that has gone meanwhile hears nothing, and its test knows.
+    /// Sends a message with a payload. Errors are ignored, because a test may expect the client to have
+    /// disconnected.
     pub(crate) async fn send_with_payload(&mut self, body: Body, payload: Bytes) {
         let bytes = self.encode_header(body);
         let _ = self.sender.send(&bytes, [payload]).await;
     }
 
-    /// Says something with a payload of which parts do not travel.
+    /// Sends a message whose payload has omitted ranges.
     pub(crate) async fn send_sparse(&mut self, body: Body, payload: SparsePayload) {
         let bytes = self.encode_header(body);
         self.sender.send_changes(&bytes, payload).await.unwrap();
     }
 
-    /// Says something and sends only the beginning of its payload.
+    /// Sends a header and only the beginning of its payload.
     pub(crate) async fn send_partial(&mut self, body: Body, payload: Bytes) {
         let bytes = self.encode_header(body);
         self.sender.begin(&bytes, []).await.unwrap();
@@ -255,7 +257,7 @@ impl ServerStream {
     }
 }
 
-/// Bytes of a frame with this body and no payload.
+/// Returns the size in bytes of a frame with this body and no payload.
 pub(crate) fn frame_bytes(body: Body) -> usize {
     let mut bytes = AlignedVec::new();
     Envelope::default().header(body).encode(&mut bytes).unwrap();

@@ -1,4 +1,5 @@
-//! No call of the client, the observer or the training waits for ever for a silent peer.
+//! Tests that no call of the client, the observer or the training loop waits forever for an unresponsive
+//! peer.
 
 use std::collections::BTreeSet;
 use std::future::{Future, pending};
@@ -27,11 +28,11 @@ const TIMEOUTS: Timeouts = Timeouts {
     farewell: Duration::from_millis(900),
     leave: Duration::from_millis(900),
 };
-/// What the deadlines of one case may come to, on a busy machine.
+/// The time limit for one case, which covers all of its timeouts even on a busy machine.
 const TEST_TIMEOUT: Duration = Duration::from_secs(25);
-/// How often a peer that only lives says so.
+/// The interval at which an otherwise idle mock peer sends heartbeats.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(100);
-/// The least that a stream can be allowed ahead of its reader, in bytes.
+/// The smallest allowed flow control window of a stream, in bytes.
 const STREAM_WINDOW_BYTES: u64 = 65_536;
 
 const COORDINATOR_SILENT: &str = "the coordinator has not responded for 2 s";
@@ -43,35 +44,36 @@ const WATCH_TIMED_OUT: &str = "the coordinator has not responded for 1 s";
 const SHARD_SILENT: &str = "shard 0 has not responded for 2 s";
 const SHARD_NOT_READING: &str = "shard 0 has not read any data for 2 s";
 
-/// What the coordinator does after it has read the first word on the control stream. It reads no other.
+/// The mock coordinator's behavior after it reads the first message on the control stream. It reads no
+/// further messages.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum MockCoordinator {
     Mute,
-    /// Says once that somebody is missing.
+    /// Reports once that a worker is missing.
     NotYet,
     /// Sends the first bytes of a frame.
     PartialFrame,
-    /// Admits who asks, tells an observer once how the run stands, and falls silent.
+    /// Admits the peer, sends one heartbeat (or one status to an observer), and then stops responding.
     Welcome,
-    /// Admits who asks, and says ever after that it lives.
+    /// Admits the peer, and then sends heartbeats forever.
     Heartbeats,
 }
 
-/// What a shard does after it has read the first word on its stream.
+/// The mock shard's behavior after it reads the first message on its stream.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum MockShard {
     Mute,
-    /// Sends half of the values that are asked for.
+    /// Sends half of the requested parameters.
     PartialReply,
-    /// Answers pulls, gives a receipt for pushes and then nothing.
+    /// Answers pulls, and acknowledges pushes as held but never settles them.
     Holds,
-    /// Says ever after whom a request waits for.
+    /// Reports forever that the request is still waiting.
     Waits,
 }
 
 use MockCoordinator::{Heartbeats, Mute, NotYet, PartialFrame, Welcome};
 
-/// A run whose server plays these parts.
+/// Starts a run whose server has the given coordinator and shard behaviors.
 fn start_mock(coordinator: MockCoordinator, shard: MockShard) -> Arc<ScriptedRun> {
     start_mock_with_limits(
         coordinator,
@@ -195,7 +197,8 @@ async fn simulate_shard(scene: Arc<ScriptedRun>, mut stream: ServerStream, behav
     }
 }
 
-/// A server that answers the handshake, and on the first stream sends the first bytes of a frame.
+/// Starts a server that completes the handshake, and then sends only the first bytes of a frame on the first
+/// stream.
 async fn start_partial_frame_server(scene: &ScriptedRun) -> quinn::Endpoint {
     let endpoint = quic_config::endpoint(([127, 0, 0, 1], 0).into(), &scene.server, &scene.limits)
         .expect("a port is free");
@@ -212,8 +215,8 @@ async fn start_partial_frame_server(scene: &ScriptedRun) -> quinn::Endpoint {
 
 type OutcomeFuture = Pin<Box<dyn Future<Output = String> + Send>>;
 
-/// The calls that a case is about, what the silence is, what must be said in the end, and how it comes to
-/// that.
+/// A test case: the API calls that it covers, a description of the unresponsive peer, the expected message,
+/// and a future that produces the actual message.
 struct Case {
     calls: &'static [&'static str],
     description: &'static str,
@@ -252,13 +255,14 @@ async fn connect_observer(scene: &ScriptedRun) -> (StatusStream, SnapshotReader)
     connected.expect("an observer that is welcome is let in")
 }
 
-/// Of messages like this one, how many fit after the first into a window that nobody empties.
+/// Returns how many copies of a message fit in the flow control window after the join message, if the peer
+/// never reads.
 fn messages_per_window(body: Body) -> usize {
     let first = frame_bytes(Body::JoinWorker { process: 1, is_loading: false });
     (STREAM_WINDOW_BYTES as usize - first) / frame_bytes(body)
 }
 
-/// Calls of the blocking client, on a thread that may wait.
+/// Joins with a blocking client, and runs `calls` on a thread that may block.
 async fn with_blocking_client(
     scene: Arc<ScriptedRun>,
     calls: impl FnOnce(BlockingClient) -> Result<(), ClientError> + Send + 'static,
@@ -587,7 +591,7 @@ fn observer_cases() -> Vec<Case> {
         case(&["StatusStream::next"], "one status and no other", STATUS_SILENT, async {
             let (mut statuses, _reader) = connect_observer(&start_mock(Welcome, MockShard::Mute)).await;
             loop {
-                // Given up and taken up again all the time, as in a loop that waits for other things too.
+                // Cancel and restart the call repeatedly, as a `select!` loop would.
                 if let Ok(Err(error)) = tokio::time::timeout(HEARTBEAT_INTERVAL, statuses.next()).await {
                     return error.to_string();
                 }
@@ -673,7 +677,8 @@ async fn each_call_times_out_and_names_the_silent_peer() {
     assert!(wrong.is_empty(), "{wrong:#?}");
 }
 
-/// A push to a shard that reads nothing needs windows on both sides that its gradient does not fit into.
+/// A push to a shard that does not read stalls only if the gradient exceeds the flow control windows on both
+/// sides.
 #[tokio::test]
 async fn push_times_out_when_shard_does_not_read() {
     let (scene, endpoint) =
@@ -694,7 +699,7 @@ async fn push_times_out_when_shard_does_not_read() {
     let push = async {
         let mut client = join_and_pull(&scene).await;
         let (mut gradient, work) = (client.gradient(), client.batch(1, 0.0));
-        // Zeros would not travel.
+        // Zeros would not be sent.
         gradient.fill(1.0);
         outcome_message(client.push(gradient, work).await)
     };
@@ -704,8 +709,8 @@ async fn push_times_out_when_shard_does_not_read() {
     }
 }
 
-/// The names of the functions in a source text that wait: those that are asynchronous, or, of a client for
-/// threads, all that are not named as answering at once.
+/// Returns the names of the functions in `source` that may wait. These are the functions whose declarations
+/// start with `begin`, except those listed in `non_blocking`.
 fn find_waiting_functions(
     default_owner: &str,
     source: &str,

@@ -1,4 +1,4 @@
-//! What every store must do, run on each.
+//! The conformance suite that every `Store` implementation must pass.
 
 use std::fs;
 use std::path::Path;
@@ -9,7 +9,7 @@ use windlass_checkpoint::{LocalStore, Pruner, Store, StoreError, latest_valid, o
 use crate::faults::FaultyStore;
 use crate::support::{assert_contents, small_layout, write};
 
-/// Runs on an empty store, and leaves it empty.
+/// Runs the suite on an empty store, and leaves the store empty.
 fn check_conformance(store: &Arc<dyn Store>) {
     let names = |expected: &[&str]| assert_eq!(store.list().unwrap(), expected);
     names(&[]);
@@ -26,7 +26,7 @@ fn check_conformance(store: &Arc<dyn Store>) {
     assert_missing(&**store, "b/three");
     assert_missing(&**store, "c/one");
 
-    // A file is replaced as a whole, by a shorter one too.
+    // A put replaces the whole file, even if the new contents are shorter.
     store.put("b/two", &[b"n"]).unwrap();
     assert_eq!(store.read("b/two").unwrap(), b"n");
 
@@ -56,13 +56,14 @@ fn assert_missing(store: &dyn Store, name: &str) {
     assert_eq!(store.read(name), Err(StoreError::Missing { location: store.place(), name: name.into() }));
 }
 
-/// More than any store takes in one request, in parts whose lengths fit no piece.
+/// Writes a file that is too large for a single request, from parts that are not aligned with the store's
+/// chunks.
 fn check_large_file(store: &dyn Store) {
     let bytes: Vec<u8> = (0..20_000_003_u32).map(|i| (i.wrapping_mul(2_654_435_761) >> 24) as u8).collect();
     let parts: Vec<&[u8]> = bytes.chunks(3_333_333).collect();
     store.put("large/file", &parts).unwrap();
     assert!(store.read("large/file").unwrap() == bytes, "the large file came back otherwise");
-    // A source that fails halfway leaves the old file.
+    // If the source fails partway through, the old file is preserved.
     for length in [10, bytes.len()] {
         let pieces = [Ok(bytes[1..length].into()), Err(std::io::Error::other("the source has failed"))];
         assert!(store.put_pieces("large/file", length as u64, &mut pieces.into_iter()).is_err());
@@ -71,7 +72,7 @@ fn check_large_file(store: &dyn Store) {
     store.delete("large/file").unwrap();
 }
 
-/// Whoever writes a file while others do: one of them is there, whole.
+/// With concurrent writers, a reader always sees the complete file of one writer.
 fn check_concurrent_writes(store: &dyn Store) {
     std::thread::scope(|scope| {
         for writer in 0..4_u8 {
@@ -131,7 +132,7 @@ fn an_object_store_conforms() {
     let location = s3_location();
     check_conformance(&open(&location).unwrap());
     check_conformance(&open(&format!("{location}/deep/prefix/")).unwrap());
-    // A prefix is a folder, not the beginning of a name.
+    // A prefix matches whole path components, so `run` does not include `run-2`.
     let (one, other) =
         (open(&format!("{location}/run")).unwrap(), open(&format!("{location}/run-2")).unwrap());
     other.put("a/b", &[b"x"]).unwrap();
@@ -139,7 +140,7 @@ fn an_object_store_conforms() {
     other.delete("a/b").unwrap();
 }
 
-/// From threads that belong to a runtime, too, and dropped there.
+/// The store can be used and dropped on a thread that belongs to an async runtime.
 #[cfg(feature = "object-store")]
 #[test]
 #[ignore = "needs an S3 service: run scripts/test-s3.sh"]
@@ -203,7 +204,7 @@ fn failed_put_preserves_existing_files() {
     let directory = tempfile::tempdir().unwrap();
     let store = LocalStore::new(directory.path());
     store.put("a/b", &[b"old"]).unwrap();
-    // A folder in the file's place cannot be replaced by a file.
+    // The put fails because a file cannot replace a directory.
     fs::create_dir_all(directory.path().join("a/taken/by")).unwrap();
     let error = store.put("a/taken", &[b"new"]).unwrap_err();
     assert!(
@@ -211,7 +212,7 @@ fn failed_put_preserves_existing_files() {
         "{error}"
     );
     assert_eq!(files(&directory.path().join("a")), ["b", "taken"]);
-    // Nor can a folder be made where a file is.
+    // A directory cannot be created in place of a file either.
     fs::write(directory.path().join("c"), "").unwrap();
     assert!(store.put("c/d", &[b"x"]).is_err());
     assert_eq!(store.list().unwrap(), ["a/b"]);

@@ -1,4 +1,4 @@
-//! No byte of a checkpoint can be changed, lost or added without being noticed.
+//! Tests that every modified, lost or added byte in a checkpoint is detected.
 
 use std::sync::Arc;
 
@@ -17,7 +17,8 @@ fn valid_store() -> Arc<FaultyStore> {
     store_with_checkpoints(1..=2, &small_layout())
 }
 
-/// Checkpoint 2 is not believed for what is wrong with this file, and checkpoint 1 is found in its place.
+/// Asserts that checkpoint 2 is rejected because `file` is damaged, and that checkpoint 1 is selected
+/// instead.
 fn assert_damage_detected(store: &Arc<FaultyStore>, file: &str, what: &str) {
     let shared: Arc<dyn Store> = store.clone();
     let (found, skipped) = latest_valid(&shared).unwrap();
@@ -26,7 +27,7 @@ fn assert_damage_detected(store: &Arc<FaultyStore>, file: &str, what: &str) {
     assert_eq!(skipped[0].number, 2);
     let reason = skipped[0].reason.to_string();
     assert!(reason.starts_with(file), "{file}, {what}: {reason}");
-    // Nor does it give a single value of that file.
+    // Reading the checkpoint directly must not return any data from the damaged file either.
     if let Ok(checkpoint) = Checkpoint::open(&shared, 2) {
         let shard =
             checkpoint.manifest().files.iter().find(|shard| shard.name == file).expect("it is a shard's");
@@ -92,7 +93,8 @@ fn missing_or_swapped_file_is_detected() {
     store.put(&first, &[&files[&second]]).unwrap();
     assert_damage_detected(&store, &first, "the other shard's");
 
-    // The same shard's file of another checkpoint has the same length.
+    // The same shard's file in another checkpoint has the same length, so only the checksum detects this
+    // swap.
     let store = valid_store();
     store.put(&first, &[&files[&shard_file(1, 0)]]).unwrap();
     assert_damage_detected(&store, &first, "another checkpoint's");
@@ -117,7 +119,7 @@ fn manifest_header_must_be_canonical() {
         words[index] = word;
         words.join(" ")
     };
-    // Without a script's state, format 1 differs only in its number.
+    // Without script state, format 1 differs from format 2 only in its version number.
     store.put(&manifest_file(2), &[with(2, "1").as_bytes(), body]).unwrap();
     Checkpoint::open(&(store.clone() as Arc<dyn Store>), 2).unwrap().verify().unwrap();
     let spellings = [
@@ -143,7 +145,7 @@ fn manifest_header_must_be_canonical() {
     }
 }
 
-/// Writes a manifest that is whole, whatever it says.
+/// Writes a manifest with a correct length and checksum, without validating its contents.
 fn put_manifest(store: &dyn Store, manifest: &Manifest) {
     let body = serde_json::to_vec(manifest).unwrap();
     let hash = xxhash_rust::xxh3::xxh3_128(&body);
@@ -206,7 +208,7 @@ fn intact_file_with_wrong_slices_is_detected() {
     let mut fewer = good.clone();
     fewer[1].slices.pop();
     assert_detected(fewer, "a slice that is not in the manifest");
-    // Half of w with what Adam remembers, half without.
+    // One slice of `w` has Adam's state, and the other does not.
     let mut bare = good;
     let values = expected_floats(1, "w", TensorKind::Parameters, 0, 5);
     let slice = windlass_checkpoint::SlicePart {

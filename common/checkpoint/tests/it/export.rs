@@ -1,4 +1,4 @@
-//! One plain file of a checkpoint's values.
+//! Tests exporting a checkpoint's parameters as a plain safetensors file.
 
 use std::fs;
 use std::sync::Arc;
@@ -38,7 +38,7 @@ fn export_matches_final_model_file() {
             tensor.data().as_chunks().0.iter().map(|&bytes| f32::from_le_bytes(bytes)).collect();
         assert_eq!(bits(&stored), bits(&expected_floats(3, name, TensorKind::Parameters, 0, len)));
     }
-    // As the servers write a result.
+    // The bytes match those of the final model file that servers write.
     assert_eq!(bytes, safetensors::serialize(model.tensors(), None).unwrap());
     assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 1, "a temporary file is left");
 }

@@ -1,7 +1,7 @@
-//! A store in memory that fails as disks and services do, for tests and simulations.
+//! An in-memory store that injects the faults of disks and storage services, for tests and simulations.
 //!
-//! It uses no thread and no clock: the same seed, faults and calls give the same outcome. Each operation
-//! draws from a random stream of its own, so that one more draw in one of them changes no other.
+//! The store uses no threads and no clock, so the same seed, faults and calls give the same outcome. Each
+//! operation has its own random stream, so an extra draw in one operation does not affect the others.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io::{self, Cursor, ErrorKind};
@@ -10,25 +10,24 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use windlass_checkpoint::{ByteChunks, Store, StoreError, StoredFile, split_name};
 use windlass_common::rng::{Rng, RngPurpose};
 
-/// A fault of one operation.
+/// A fault that can be injected into a store operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(crate) enum StoreFault {
-    /// A put fails because the disk is full. Nothing has changed.
+    /// A put fails because the disk is full. The store is unchanged.
     Full,
-    /// A put or delete fails because nothing may be written. Nothing has changed.
+    /// A put or delete fails because the store is read-only. The store is unchanged.
     ReadOnly,
-    /// A put fails and leaves a part of the file under its name, which a correct store would not.
+    /// A put fails and leaves a truncated file under the final name, which a correct store never does.
     Torn,
-    /// A put or delete returns well but is not durable: a crash may undo it, or cut the file.
+    /// A put or delete succeeds but is not durable, so a crash may undo it or truncate the file.
     LostSync,
-    /// A read returns well with one bit changed.
+    /// A read succeeds but returns data with one flipped bit.
     FlippedBit,
     /// A read or list fails.
     Unreadable,
 }
 
 impl StoreFault {
-    /// Every fault.
     pub(crate) const ALL: [Self; 6] =
         [Self::Full, Self::ReadOnly, Self::Torn, Self::LostSync, Self::FlippedBit, Self::Unreadable];
 
@@ -54,7 +53,7 @@ enum Operation {
 #[derive(Clone, Debug)]
 struct UnsyncedChange {
     name: String,
-    /// The bytes that were put, or nothing for a file that was deleted.
+    /// The bytes that were written, or `None` for a deletion.
     bytes: Option<Vec<u8>>,
 }
 
@@ -62,7 +61,7 @@ struct UnsyncedChange {
 struct FaultyStoreState {
     /// The files that a reader sees.
     visible: BTreeMap<String, Vec<u8>>,
-    /// The files that a crash leaves in any case.
+    /// The files as of their last durable change.
     durable: BTreeMap<String, Vec<u8>>,
     /// The changes that a crash may undo, in the order of the calls.
     pending: Vec<UnsyncedChange>,
@@ -72,7 +71,7 @@ struct FaultyStoreState {
     fault_counts: BTreeMap<StoreFault, u64>,
 }
 
-/// A store in memory that fails by seed or by script. Without either it is a sound one.
+/// An in-memory store with seeded random faults and scripted faults. Without either, it behaves correctly.
 #[derive(Debug)]
 pub(crate) struct FaultyStore {
     seed: u64,
@@ -85,26 +84,25 @@ impl FaultyStore {
         Self { seed, state: Mutex::default() }
     }
 
-    /// From now on this fault happens to this many of a thousand operations of its kind.
+    /// Injects `fault` at random into `per_thousand` of every 1,000 operations that it applies to.
     pub(crate) fn set_rate(&self, fault: StoreFault, per_thousand: u32) {
         self.state().rates.insert(fault, per_thousand);
     }
 
-    /// This fault happens to the next operation of its kind, after the faults that were scripted before it.
+    /// Queues `fault` for the next operation that it applies to, after any faults that are already queued.
     pub(crate) fn inject(&self, fault: StoreFault) {
         self.state().scripted_faults.push_back(fault);
     }
 
-    /// Removes rates and script. Changes that are not durable stay so.
+    /// Clears all fault rates and queued faults. Unsynced changes remain unsynced.
     pub(crate) fn heal(&self) {
         let mut state = self.state();
         state.rates.clear();
         state.scripted_faults.clear();
     }
 
-    /// Loses power. Files that were put durably are there afterwards. Every other change is, each for itself,
-    /// kept, undone or, if it is a file, cut somewhere: so a later change may be kept and an earlier one
-    /// lost.
+    /// Simulates a power failure. Durable changes survive. Each unsynced change is independently preserved,
+    /// undone or, for a write, truncated, so a later change may survive while an earlier one is lost.
     pub(crate) fn crash(&self) {
         let mut state = self.state();
         let mut rng = self.rng(&mut state);
@@ -132,7 +130,7 @@ impl FaultyStore {
         self.state().visible.clone()
     }
 
-    /// Changes a file for good, without the knowledge of the program that wrote it.
+    /// Durably modifies a file, bypassing the `Store` interface.
     pub(crate) fn tamper(&self, name: &str, change: impl FnOnce(&mut Vec<u8>)) {
         let mut state = self.state();
         if let Some(mut bytes) = state.visible.get(name).cloned() {
@@ -141,7 +139,7 @@ impl FaultyStore {
         }
     }
 
-    /// The number of operations that each fault has happened to.
+    /// Returns how many times each fault has been injected.
     pub(crate) fn fault_counts(&self) -> BTreeMap<StoreFault, u64> {
         self.state().fault_counts.clone()
     }
@@ -156,7 +154,8 @@ impl FaultyStore {
         Rng::new(self.seed, RngPurpose::Storage { operation })
     }
 
-    /// Begins an operation: draws its fault and its random numbers.
+    /// Begins an operation. Returns the locked state, the fault to inject, if any, and the operation's random
+    /// stream.
     fn begin(&self, operation: Operation) -> (MutexGuard<'_, FaultyStoreState>, Option<StoreFault>, Rng) {
         let mut state = self.state();
         let mut rng = self.rng(&mut state);
@@ -182,7 +181,8 @@ impl FaultyStore {
 }
 
 impl FaultyStoreState {
-    /// Makes a change that no crash undoes. Changes of the same file before it do not come back either.
+    /// Applies a change durably, and discards earlier unsynced changes to the same file so that a crash
+    /// cannot restore them.
     fn commit(&mut self, name: &str, bytes: Option<Vec<u8>>) {
         self.pending.retain(|change| change.name != name);
         for files in [&mut self.visible, &mut self.durable] {

@@ -1,4 +1,4 @@
-//! Which checkpoints there are and which may go.
+//! Tests listing and pruning checkpoints.
 
 use std::sync::Arc;
 
@@ -99,13 +99,13 @@ fn only_valid_checkpoints_count_as_retained() {
         assert!([&gone[..], &left].concat().len() == 6, "{gone:?} {left:?}");
         (gone, left)
     };
-    // 6 and 2 are damaged, 4 is unfinished.
+    // Checkpoints 2 and 6 are damaged, and checkpoint 4 is unfinished.
     assert_eq!(pruned(1, None), (vec![1, 3, 4], vec![2, 5, 6]));
     assert_eq!(pruned(2, None), (vec![1, 4], vec![2, 3, 5, 6]));
     assert_eq!(pruned(3, None), (vec![4], vec![1, 2, 3, 5, 6]));
     assert_eq!(pruned(9, None), (vec![4], vec![1, 2, 3, 5, 6]));
     assert_eq!(pruned(0, None), pruned(1, None));
-    // What is being written is left alone, and what is newer.
+    // The checkpoint in progress and all newer ones are left untouched.
     assert_eq!(pruned(1, Some(4)), (vec![1], vec![2, 3, 4, 5, 6]));
     assert_eq!(pruned(2, Some(7)), (vec![1, 4], vec![2, 3, 5, 6]));
 }
@@ -129,7 +129,7 @@ fn pruner_does_not_reread_verified_checkpoints() {
         assert_eq!(pruner.prune(&store, 2, None).unwrap(), [number - 2]);
         assert_eq!(shards(watched.take_read_counts()), 0);
     }
-    // A file that goes is noticed all the same.
+    // A missing file is still detected in a checkpoint that is already marked as valid.
     store.delete(&shard_file(6, 0)).unwrap();
     write(&*store, 7, &small_layout()).unwrap();
     pruner.record_written(7);

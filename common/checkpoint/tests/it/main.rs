@@ -1,4 +1,4 @@
-//! Tests of checkpoints on every store that there is.
+//! Integration tests for checkpoints and all store implementations.
 #![cfg(test)]
 
 mod conformance;

@@ -1,4 +1,4 @@
-//! Values that were written in some slices are read back in any others.
+//! Tests that parameters written with one slicing can be read back with any other.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use crate::support::{
     ADAM_STATES, InstrumentedStore, ReadOne, SliceSpec, bits, expected_floats, manifest, write,
 };
 
-/// Cuts a variable at these places and gives each piece a shard and a number of updates.
+/// Splits a variable at `boundaries`, and assigns each slice a shard and an update count.
 fn split_variable(variable: &str, len: u64, boundaries: &[u64], shards: &[u32]) -> Vec<SliceSpec> {
     let mut ends: Vec<u64> = boundaries.iter().map(|place| 1 + place % len).chain([len]).collect();
     ends.sort_unstable();
@@ -29,7 +29,7 @@ fn split_variable(variable: &str, len: u64, boundaries: &[u64], shards: &[u32]) 
     cuts
 }
 
-/// Length, where it is cut for writing, where for reading, and whose the pieces are.
+/// A variable's length, its slice boundaries for writing and for reading, and the shards that own its slices.
 type SlicingCase = (u64, Vec<u64>, Vec<u64>, Vec<u32>);
 
 fn variables() -> impl Strategy<Value = Vec<SlicingCase>> {
@@ -58,7 +58,7 @@ proptest! {
         let lengths: Vec<(&str, u64)> = names.iter().zip(&variables).map(|(name, v)| (name.as_str(), v.0)).collect();
         prop_assert_eq!(checkpoint.manifest().check_variables(lengths), Ok(()));
 
-        // Another cut, one slice at a time.
+        // Read with a different slicing, one slice at a time.
         let mut asked = Vec::new();
         for (name, (len, _, read, shards)) in names.iter().zip(&variables) {
             for cut in split_variable(name, *len, read, shards) {
@@ -75,7 +75,7 @@ proptest! {
             }
         }
 
-        // The same in one go: each file is read once at most, and no other is.
+        // Read the same slices in one call, which must read each shard file once and no other file.
         watched.take_read_counts();
         let mut outs: Vec<Vec<f32>> = asked.iter().map(|a| vec![0.0; a.3.len()]).collect();
         let mut requests: Vec<ReadRequest<'_>> = asked
@@ -95,8 +95,8 @@ proptest! {
     }
 }
 
-/// A vector over all slices of a file is cut anew like the slices; what only one of two files has is 0 in the
-/// other's.
+/// Residuals are resharded along with their slices. If only one of two files has a residual, it is 0 for the
+/// other file's slices.
 #[test]
 fn residuals_are_resharded() {
     let store: Arc<dyn Store> = InstrumentedStore::new();

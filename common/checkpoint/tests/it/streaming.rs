@@ -1,4 +1,4 @@
-//! Files that are larger than the pieces in which they are written and read.
+//! Tests files that are larger than the chunks in which they are written and read.
 
 use std::fs;
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use windlass_common::plan::Schema;
 
 use crate::support::{ReadOne, manifest};
 
-/// The elements of a slice. No tensor starts or ends where a piece does.
+/// The number of elements in a slice, chosen so that tensor boundaries do not align with chunk boundaries.
 const LEN: usize = 2_500_003;
 
 #[test]
@@ -64,7 +64,7 @@ fn tensors_spanning_chunks_are_written_read_and_exported_exactly() {
         SafeTensors::deserialize(&fs::read(model).unwrap()).unwrap().tensor("w").unwrap().data() == bytes
     );
 
-    // Damage is noticed even if it lies several pieces behind what was asked for.
+    // Damage is detected even if it lies several chunks after the requested range.
     let mut damaged = store.read(&shard_file(1, 1)).unwrap();
     *damaged.last_mut().unwrap() ^= 1;
     store.put(&shard_file(1, 1), &[&damaged]).unwrap();

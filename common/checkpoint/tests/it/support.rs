@@ -1,4 +1,4 @@
-//! Writes checkpoints whose every float says what it is of.
+//! Writes test checkpoints in which every float is derived from its checkpoint, tensor and index.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -11,7 +11,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::faults::{FaultyStore, StoreFault};
 
-/// What Adam remembers.
+/// The names of Adam's optimizer states.
 pub(crate) const ADAM_STATES: [&str; 2] = ["first-moment", "second-moment"];
 
 /// A slice and the shard that owns it.
@@ -28,12 +28,13 @@ pub(crate) fn slice_spec(shard: u32, variable: &str, start: u64, len: u64) -> Sl
     SliceSpec { shard, variable: variable.to_owned(), start, len, updates: 7 }
 }
 
-/// Two shards, two variables, one of them on both.
+/// Returns a layout with two shards and two variables, one of which spans both shards.
 pub(crate) fn small_layout() -> Vec<SliceSpec> {
     vec![slice_spec(0, "w", 0, 5), slice_spec(1, "w", 5, 3), slice_spec(1, "b/scale", 0, 2)]
 }
 
-/// Float `index` of a variable in the checkpoint of this number: any bits at all, also such as are no number.
+/// Returns element `index` of a variable's tensor in checkpoint `number`. It can have any bit pattern,
+/// including NaN.
 pub(crate) fn expected_float(number: u64, variable: &str, kind: TensorKind<'_>, index: u64) -> f32 {
     f32::from_bits(xxh3_64(format!("{number} {variable} {kind:?} {index}").as_bytes()) as u32)
 }
@@ -107,14 +108,14 @@ pub(crate) fn write_shards(
     Ok(files)
 }
 
-/// Writes a checkpoint, the manifest last.
+/// Writes a checkpoint's shard files, and then its manifest.
 pub(crate) fn write(store: &dyn Store, number: u64, specs: &[SliceSpec]) -> Result<(), StoreError> {
     let files = write_shards(store, number, specs)?;
     write_manifest(store, &manifest(number, files))
 }
 
 pub(crate) trait ReadOne {
-    /// Reads a part of a variable. Returns how often the optimizer had changed it.
+    /// Reads a range of a variable, and returns its number of optimizer updates.
     fn read(
         &self,
         variable: &str,
@@ -137,7 +138,7 @@ impl ReadOne for Checkpoint {
     }
 }
 
-/// Whether a checkpoint holds what `write` wrote.
+/// Asserts that a checkpoint contains the data that `write` produces.
 pub(crate) fn assert_contents(checkpoint: &Checkpoint, specs: &[SliceSpec]) {
     let number = checkpoint.manifest().number;
     assert_eq!(*checkpoint.manifest(), manifest(number, checkpoint.manifest().files.clone()));
@@ -157,7 +158,7 @@ pub(crate) fn assert_contents(checkpoint: &Checkpoint, specs: &[SliceSpec]) {
     }
 }
 
-/// A store that holds checkpoints of these numbers.
+/// Creates a store that contains checkpoints with the given numbers.
 pub(crate) fn store_with_checkpoints(
     numbers: impl IntoIterator<Item = u64>,
     specs: &[SliceSpec],
@@ -167,17 +168,17 @@ pub(crate) fn store_with_checkpoints(
     store
 }
 
-/// Counts how often each file is read, and lets a fault befall one operation.
+/// A store wrapper that counts the reads of each file, and can inject a fault into one operation.
 #[derive(Debug)]
 pub(crate) struct InstrumentedStore {
     pub(crate) store: Arc<FaultyStore>,
     reads: Mutex<BTreeMap<String, u32>>,
-    /// What befalls a read or delete, and how many of them pass before.
+    /// The fault to inject into a read or delete, and the number of such operations that succeed first.
     fault: Mutex<Option<(StoreFault, u32)>>,
 }
 
 impl InstrumentedStore {
-    /// An empty store that nothing befalls.
+    /// Creates an empty store without faults.
     pub(crate) fn new() -> Arc<Self> {
         Arc::new(Self {
             store: store_with_checkpoints([], &[]),
@@ -186,12 +187,12 @@ impl InstrumentedStore {
         })
     }
 
-    /// A store of which a few operations pass, and the next fails.
+    /// Wraps `store` so that `after` matching operations succeed, and the next one fails with `fault`.
     pub(crate) fn failing(store: Arc<FaultyStore>, fault: StoreFault, after: u32) -> Arc<dyn Store> {
         Arc::new(Self { store, reads: Mutex::default(), fault: Mutex::new(Some((fault, after))) })
     }
 
-    /// How often each file was read since this was last asked.
+    /// Returns and resets the number of reads of each file.
     pub(crate) fn take_read_counts(&self) -> BTreeMap<String, u32> {
         std::mem::take(&mut *self.reads.lock().expect("nobody panics with it"))
     }

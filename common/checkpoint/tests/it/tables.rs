@@ -26,7 +26,7 @@ fn specs() -> [TableSpec; 2] {
     ]
 }
 
-/// Takes a step on some of 40 ids, and returns them.
+/// Updates a random subset of 40 ids, and returns that subset.
 fn step(table: &mut Table) -> Vec<u64> {
     let mut rng = Rng::new(table.seed(), RngPurpose::Simulation(table.step()));
     let ids = Vec::from_iter((u64::MAX - 39..=u64::MAX).filter(|_| rng.below(5) == 0));
@@ -52,7 +52,7 @@ fn save(tables: &[Table], shards: u32) -> (Arc<FaultyStore>, Checkpoint) {
     save_each(&vec![tables; shards as usize])
 }
 
-/// As `save`, with each shard's part taken from its own tables.
+/// Writes a checkpoint like `save`, but takes each shard's part from a separate set of tables.
 fn save_each(shard_tables: &[&[Table]]) -> (Arc<FaultyStore>, Checkpoint) {
     let shards = shard_tables.len() as u32;
     let dense = [slice_spec(0, "w", 0, 1)];

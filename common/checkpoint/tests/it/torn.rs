@@ -1,4 +1,4 @@
-//! Whatever is torn, the newest checkpoint that is found is the newest whose files are all whole.
+//! Tests that the latest fully intact checkpoint is always found, despite torn writes and crashes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ fn slice_specs() -> Vec<SliceSpec> {
     small_layout().into_iter().chain([slice_spec(2, "c", 0, 3)]).collect()
 }
 
-/// The files of each checkpoint when nothing goes wrong.
+/// Returns the files of each checkpoint as they are written without faults.
 fn intact_files() -> BTreeMap<u64, BTreeMap<String, Vec<u8>>> {
     let of = |number| {
         let store = FaultyStore::new(0);
@@ -31,7 +31,8 @@ fn intact_files() -> BTreeMap<u64, BTreeMap<String, Vec<u8>>> {
     (1..=CHECKPOINTS).map(of).collect()
 }
 
-/// What must be found: looks at the bytes alone.
+/// Determines the expected latest valid checkpoint and the skipped ones, by comparing raw bytes with the
+/// intact files.
 fn oracle(store: &FaultyStore, whole: &BTreeMap<u64, BTreeMap<String, Vec<u8>>>) -> (Option<u64>, Vec<u64>) {
     let found = store.files();
     let is_whole = |number: &u64| whole[number].iter().all(|(name, bytes)| found.get(name) == Some(bytes));
@@ -75,7 +76,8 @@ fn latest_intact_checkpoint_is_found_despite_torn_writes() {
             store.set_rate(fault, per_thousand);
         }
         let mut rng = Rng::new(seed, RngPurpose::Disturbance);
-        // The newest that was written without a fault since the last crash, or before it without a lost sync.
+        // The latest checkpoint that is guaranteed to be durable, because it was written without an error or
+        // a lost sync.
         let mut safe = None;
         for number in 1..=CHECKPOINTS {
             let lost =
@@ -99,7 +101,7 @@ fn latest_intact_checkpoint_is_found_despite_torn_writes() {
         *seen.entry(format!("sound {}", valid.is_some())).or_insert(0) += 1;
         *seen.entry(format!("skipped {}", skipped.len().min(2))).or_insert(0) += 1;
     }
-    // Otherwise this has shown nothing.
+    // The test is meaningful only if every case occurred often enough.
     for case in ["Full", "ReadOnly", "Torn", "LostSync", "sound true", "skipped 0", "skipped 1", "skipped 2"]
     {
         assert!(seen.get(case).is_some_and(|&times| times >= 20), "{case}: {seen:?}");
@@ -175,7 +177,7 @@ fn each_fault_has_its_documented_effect() {
     store.inject(StoreFault::Torn);
     failed(store.put("a/b", &[b"n", b"ew"]));
     assert!([&b""[..], b"n", b"ne"].contains(&&*store.read("a/b").unwrap()));
-    // A script waits for an operation that its fault can befall.
+    // A queued fault waits for an operation that it applies to.
     store.inject(StoreFault::FlippedBit);
     store.put("a/b", &[b"whole"]).unwrap();
     let read = store.read("a/b").unwrap();
@@ -218,7 +220,7 @@ fn crash_preserves_synced_changes_and_may_lose_any_other() {
             kind(files.get("a/safe"), b"safe"),
         );
         *outcomes.entry(outcome).or_insert(0) += 1;
-        // What was decided stays so.
+        // A second crash does not change the outcome of the first.
         store.crash();
         assert_eq!(store.files(), files);
     }
@@ -244,7 +246,7 @@ fn failed_prune_leaves_no_damaged_checkpoint() {
             assert!(!matches!(listed.condition, CheckpointCondition::Damaged(_)), "{listed:?}");
         }
         assert_eq!(find_latest(&store).0.unwrap().manifest().number, 4);
-        // The next one ends it.
+        // The next prune completes the removal.
         let shared: Arc<dyn Store> = store.clone();
         Pruner::default().prune(&shared, 2, None).unwrap();
         let numbers: Vec<u64> = list(&*store).unwrap().into_iter().map(|listed| listed.number).collect();

@@ -1,10 +1,10 @@
-//! Tests of products that are read from their factors, however they are cut.
+//! Tests that any slice of a product is decoded correctly from its factors.
 
 use super::super::conformance::{bits, sample_values};
 use super::*;
 use crate::kernels::sparse::SparsityPattern;
 
-/// A factor that has been read from one end to the other.
+/// A factor whose sparsity pattern is indexed both by row and by column.
 struct TestFactor {
     values: Vec<f32>,
     pixels: Option<Vec<u8>>,
@@ -44,14 +44,14 @@ fn encoded(left: &TestFactor, right: &TestFactor, slice: &Range<usize>) -> Vec<u
     bytes
 }
 
-/// Numbers of which a third is left.
+/// Returns sample values with two thirds of them set to zero.
 fn sparse(seed: u64, len: usize) -> Vec<f32> {
     let mut values = sample_values(seed, len);
     values.iter_mut().enumerate().filter(|(i, _)| i * 7 % 3 > 0).for_each(|(_, value)| *value = 0.0);
     values
 }
 
-/// What the sums are by their definition.
+/// Computes the product directly from its definition.
 fn expected<M: MultiplyAdd>(left: &TestFactor, right: &TestFactor) -> Vec<f32> {
     let (rows, columns) = (left.pattern.columns(), right.pattern.columns());
     let sum = |row: usize, column: usize| {
@@ -92,7 +92,7 @@ fn any_slice_decodes_to_the_product() {
                     let expected = &expected[slice.clone()];
                     assert!(found == expected, "{rows} x {columns}, {terms} terms, {slice:?}");
                 }
-                // The machine's own choice is one of them.
+                // The kernel selected for this CPU must match one of the two variants.
                 let mut found = vec![f32::NAN; slice.len()];
                 multiply(factors, &mut found);
                 assert!(expected.iter().any(|expected| found == expected[slice.clone()]));
@@ -113,7 +113,7 @@ fn factors_are_accepted_only_within_size_limits() {
         (9, 9, 9),
         (900, 900, 257),
     ] {
-        // The most that they can take.
+        // Factors without zeros have the largest encoding.
         let left = TestFactor::new(vec![1.0; terms * rows], rows);
         let right = TestFactor::new(vec![0.5; terms * columns], columns);
         for slice in [0..rows * columns, 64..rows * columns, 64..128.min(rows * columns)] {

@@ -1,4 +1,4 @@
-//! Holds int8 against its layout, its error bounds and the mean that rounding by chance must have.
+//! Tests the int8 codec's byte layout and error bounds, and that stochastic rounding is unbiased.
 
 use super::super::conformance::sample_values;
 use super::*;
@@ -20,7 +20,7 @@ fn round_trip(values: &[f32], dither: Option<Dither>) -> Vec<f32> {
     decoded
 }
 
-/// 1/127 of the largest magnitude in each value's block.
+/// Returns each element's scale: 1/127 of the largest magnitude in its block.
 fn scales(values: &[f32]) -> Vec<f64> {
     let largest = |block: &[f32]| block.iter().fold(0.0, |max: f32, value| max.max(value.abs()));
     values.chunks(64).flat_map(|block| vec![f64::from(largest(block)) / 127.0; block.len()]).collect()
@@ -69,7 +69,8 @@ fn error_is_bounded_for_nearest_and_stochastic_rounding() {
             let (mut largest, decoded) = (0.0_f64, round_trip(&values, dither));
             for ((value, decoded), scale) in values.iter().zip(decoded).zip(scales(&values)) {
                 let error = (f64::from(*value) - f64::from(decoded)).abs();
-                // f32 rounds the scale, its inverse and two products: each by 2^-24 of up to 127 scales.
+                // The scale, its inverse and two products are rounded to f32. Each rounding adds a relative
+                // error of 2^-24 to a magnitude of up to 127 times the scale.
                 assert!(
                     error <= scale * (max + 4.0 * 127.0 / f64::from(1 << 24)),
                     "{value} became {decoded}"
@@ -97,10 +98,11 @@ fn stochastic_rounding_is_unbiased() {
     }
     let (mut total, mut beyond_two) = (0.0, 0);
     for (i, scale) in scales(&values).into_iter().enumerate() {
-        // The variance of a value with the fraction f of a scale is f (1 - f) scales squared.
+        // If element / scale has the fractional part f, the variance is f (1 - f) times the squared scale.
         let fraction = f64::from(values[i]) / scale;
         let variance = (fraction - fraction.floor()) * (fraction.ceil() - fraction) * scale * scale;
-        // What the numbers cannot express: half a 65,536th, and f32's rounding of a whole scale.
+        // The second term allows for limited precision: half of the dither's resolution of 1/65,536, plus f32
+        // rounding, both relative to the scale.
         let error = (variance / DRAWS as f64).sqrt() + scale / 30_000.0;
         let mean = sums[i] / DRAWS as f64;
         assert!(mean.abs() < 4.5 * error, "value {i}: {mean:e} is {} standard errors", mean / error);
@@ -122,13 +124,14 @@ fn stochastic_rounding_preserves_multiples_of_the_scale() {
 
 #[test]
 fn largest_magnitude_never_wraps_around() {
-    // 127 times a rounded scale is not always the largest magnitude: no byte may wrap around to -128.
+    // The scale is rounded, so 127 times the scale can differ from the largest magnitude. Even then, no byte
+    // may wrap around to -128.
     for seed in 0..2_000_u64 {
         let max = f32::from_bits((seed as u32).wrapping_mul(0x9e37_79b9) >> 1 & 0x7eff_ffff).max(1e-30);
         let values = [max, -max, max / 2.0];
         for dither in [None, Some(dither(seed))] {
             let bytes = encoded(&values, dither);
-            // By chance, what is a rounding below 127 may now and then go to 126.
+            // Stochastic rounding may occasionally turn a quotient just below 127 into 126.
             let codes = [bytes[4] as i8, -(bytes[5] as i8)];
             assert!(codes.iter().all(|code| [126, 127].contains(code)), "{max:e} became {codes:?}");
             assert!(dither.is_some() || codes == [127; 2], "{max:e} became {codes:?}");

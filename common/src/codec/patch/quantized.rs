@@ -1,13 +1,13 @@
-//! Writes patches that hold the distance of every value from the reference, in int4.
+//! Encodes patches that hold every parameter's difference from the reference, quantized to int4.
 //!
-//! Fifteen steps are too few for values, and enough for how they change. Each patch leaves at most a fourteenth of a
-//! block's largest distance.
+//! Fifteen levels are too coarse for parameters, but enough for their changes. The error that remains after a
+//! patch is at most 1/14 of the block's largest difference.
 
 use crate::codec::error::CodecError;
 use crate::codec::int4;
 
 const BLOCK: usize = crate::placement::BLOCK as usize;
-/// A scale, and half a byte for each value.
+/// The encoded size of a full block: a scale, plus four bits per element.
 const BLOCK_BYTES: usize = size_of::<f32>() + BLOCK / 2;
 
 pub(super) fn write(values: &[f32], reference: &mut [f32], out: &mut Vec<u8>) {
@@ -18,7 +18,7 @@ pub(super) fn write(values: &[f32], reference: &mut [f32], out: &mut Vec<u8>) {
         }
         let (first, len) = (out.len(), values.len());
         int4::encode_with_residual(&distances[..len], &mut residual[..len], out);
-        // As a worker does it, so that both round alike.
+        // Update the reference with the same code as a worker, so that both round identically.
         apply(&out[first..], reference).expect("what was just written can be read");
     }
 }

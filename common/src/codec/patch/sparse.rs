@@ -1,13 +1,13 @@
-//! Writes patches that hold of each block the few values that the reference is furthest from.
+//! Encodes patches that hold the few parameters in each block that differ most from the reference.
 //!
-//! A patch holds the new values and not how far they have moved. So the chosen values are exact, the
-//! difference is never rounded, and it does no harm if a patch is applied twice.
+//! A patch holds the new parameters instead of their differences. The selected parameters are therefore
+//! exact, no difference is rounded, and applying a patch twice is harmless.
 //!
 //! ```text
-//! for each block, of which k values are chosen:
-//!   k < 8    their indices within the block, a byte each, rising
-//!   k >= 8   8 bytes, a bit for each value, the lowest of the first byte first: 1 for those chosen
-//!            then k values as f32
+//! for each block, with k selected parameters:
+//!   k < 8    their indices within the block, one byte each, in ascending order
+//!   k >= 8   an 8-byte little-endian mask, in which bit i is set if parameter i is selected
+//!            then the k parameters as f32
 //! ```
 
 use multiversion::multiversion;
@@ -17,12 +17,14 @@ use crate::codec::kind::TopKFraction;
 use crate::codec::mask;
 
 const BLOCK: usize = crate::placement::BLOCK as usize;
-/// From this many chosen values of a block on, a mask takes no more bytes than their indices.
+/// The size of a block's index mask. With at least this many selected elements, the mask is no larger than a
+/// list of indices.
 const MASK_BYTES: usize = 8;
-/// Up to this many values are sought one after the other, which is faster than to order the block.
+/// The maximum number of elements to select by repeated scans, which for small counts is faster than
+/// partitioning the block.
 const LINEAR_SCAN_MAX: usize = 4;
 
-/// The share of each block that a patch holds.
+/// The top-k patch format, which sends a fixed fraction of each block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct SparsePatch {
     pub(super) fraction: TopKFraction,
@@ -72,12 +74,13 @@ impl SparsePatch {
         Ok(())
     }
 
-    /// The number of values that are chosen in a block of this length.
+    /// Returns the number of elements to select in a block of length `block`.
     fn selected_count(self, block: usize) -> usize {
         self.fraction.selected_count(block as u64) as usize
     }
 
-    /// The place of each block, and its bytes.
+    /// Iterates over the blocks of a patch, yielding the index of each block's first element and its encoded
+    /// bytes.
     fn blocks(self, bytes: &[u8], values: usize) -> impl Iterator<Item = (usize, &[u8])> {
         let bytes_per_block = block_bytes(self.selected_count(BLOCK));
         (0..values).step_by(BLOCK).zip(bytes.chunks(bytes_per_block))
@@ -92,13 +95,13 @@ pub(super) fn block_bytes(selected_count: usize) -> usize {
     index_bytes(selected_count) + size_of::<f32>() * selected_count
 }
 
-/// What is wrong with the indices of a block.
+/// An error in the encoded indices of a block.
 enum BlockIndexError {
-    /// An index is not above the one before.
+    /// An index is not greater than the previous one.
     NotAscending,
     /// An index is beyond the block.
     OutOfRange { block_len: usize },
-    /// Another number of values is marked than chosen.
+    /// The mask has the wrong number of bits set.
     CountMismatch { found: u32, block_len: usize },
 }
 
@@ -116,7 +119,8 @@ impl BlockIndexError {
     }
 }
 
-/// The places of the chosen values in a block of `block_len`, a bit for each.
+/// Reads and validates the selected indices of a block of `block_len` elements, and returns them as a bit
+/// mask.
 fn read_index_mask(bytes: &[u8], selected_count: usize, block_len: usize) -> Result<u64, BlockIndexError> {
     let mut index_mask = 0_u64;
     if selected_count < MASK_BYTES {
@@ -157,7 +161,8 @@ fn write_blocks(
     }
 }
 
-/// Writes the last block of a variable, which is shorter. The values that it lacks count as nearer than any.
+/// Writes a variable's final, partial block. The missing elements get a distance of -1, so they are never
+/// selected.
 fn write_partial_block(values: &[f32], reference: &mut [f32], selected_count: usize, out: &mut [u8]) {
     let mut distances = [-1; BLOCK];
     for ((distance, value), reference) in distances.iter_mut().zip(values).zip(&*reference) {
@@ -166,7 +171,8 @@ fn write_partial_block(values: &[f32], reference: &mut [f32], selected_count: us
     write_block(values, reference, select_largest(&distances, selected_count), out);
 }
 
-/// The distance of the reference from each value, as whole numbers in the order of the magnitudes, NaN last.
+/// Returns each parameter's distance from the reference, as an integer that sorts by magnitude, with NaN as
+/// the largest.
 #[inline(always)]
 fn distances(values: &[f32; BLOCK], reference: &[f32; BLOCK]) -> [i32; BLOCK] {
     let mut distances = [0; BLOCK];
@@ -181,7 +187,7 @@ fn magnitude(value: f32) -> i32 {
     value.abs().to_bits() as i32
 }
 
-/// The places of the largest distances; of equal ones the first.
+/// Returns a bit mask of the `selected_count` largest distances. Ties go to the lowest index.
 #[inline(always)]
 fn select_largest(distances: &[i32; BLOCK], selected_count: usize) -> u64 {
     if selected_count <= LINEAR_SCAN_MAX {
@@ -198,7 +204,7 @@ fn select_largest(distances: &[i32; BLOCK], selected_count: usize) -> u64 {
     index_mask
 }
 
-/// The same, one after the other.
+/// Like `select_largest`, but scans the block once for each selected element.
 #[inline(always)]
 fn select_largest_by_scan(distances: &[i32; BLOCK], selected_count: usize) -> u64 {
     let mut remaining = *distances;

@@ -1,4 +1,4 @@
-//! Compares patches with a slow choice of the largest distances, and tries bytes that no encoder writes.
+//! Tests patches against a naive selection of the largest distances, and with malformed input.
 
 use proptest::prelude::*;
 
@@ -11,10 +11,11 @@ fn patch(millionths: u32) -> Patch {
     Patch::for_codec(Codec::TopK { share: TopKFraction::from_millionths(millionths).unwrap() }).unwrap()
 }
 
-/// One of each block, some, as many as are marked, and all.
+/// Fractions in millionths that select one element per block, a few, enough to need a mask, and all.
 const FRACTIONS: [u32; 8] = [15_625, 20_000, 50_000, 100_000, 130_000, 300_000, 990_000, 1_000_000];
 
-/// The places that are chosen: those furthest from the reference, NaN first, equal ones by their index.
+/// Returns the indices that should be selected: those furthest from the reference, with NaN first and ties
+/// broken by index.
 fn oracle(values: &[f32], reference: &[f32], millionths: u32) -> Vec<usize> {
     let mut chosen = Vec::new();
     for start in (0..values.len()).step_by(64) {
@@ -25,7 +26,7 @@ fn oracle(values: &[f32], reference: &[f32], millionths: u32) -> Vec<usize> {
         };
         let mut order: Vec<usize> = (start..end).collect();
         order.sort_by(|a, b| size(b).partial_cmp(&size(a)).unwrap().then(a.cmp(b)));
-        // The nearest whole number, a half to the upper one, and at least 1.
+        // Round the count to the nearest integer, with halves rounded up and a minimum of 1.
         let twice = 2 * (end - start) as u64 * u64::from(millionths);
         order.truncate(((twice + 1_000_000) / 2_000_000).max(1) as usize);
         order.sort_unstable();
@@ -51,7 +52,7 @@ fn patch_matches_hand_computed_bytes() {
     patch(15_625).apply(&bytes, &mut worker).unwrap();
     assert_eq!((worker[3], worker[20], worker[68]), (-1.5, 1.0, 2.0));
     assert_eq!(worker, reference);
-    // What was left out comes next; where there is nothing left, the first of the block.
+    // The next patch sends the omitted change. A block without any difference sends its first element.
     assert_eq!(
         write_patch(patch(15_625), &values, &mut reference),
         [20, 0, 0, 0xa0, 0x3f, 0, 0, 0, 0x80, 0x3f]
@@ -87,7 +88,7 @@ fn repeated_patches_deliver_the_whole_difference() {
         patch(15_625).apply(&bytes, &mut worker).unwrap();
         assert_eq!(bits(&worker), bits(&reference));
     }
-    // As numbers: -0 is not further from 0 than 0 is.
+    // Compare as floats, not as bits: -0 has a distance of 0 from 0, so it may never be sent.
     assert_eq!(worker, values);
 }
 
@@ -207,7 +208,7 @@ fn int4_patches_converge_identically_on_server_and_worker() {
         patch.write(&values, &mut reference, &mut bytes);
         assert_eq!(bytes.len(), 36 + 36 + 7);
         patch.apply(&bytes, &mut worker).unwrap();
-        // No encoder writes -8. The blocks before it must stay as they are.
+        // The int4 code -8 is invalid. Rejecting it must leave the earlier blocks unchanged.
         bytes[76] = 0x08;
         assert!(patch.apply(&bytes, &mut worker).is_err());
         assert_eq!(bits(&worker), bits(&reference));

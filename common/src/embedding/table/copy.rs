@@ -11,20 +11,21 @@ use crate::embedding::record_map::RecordMap;
 use crate::embedding::spec::TableSpec;
 use crate::wire::TableBlock;
 
-/// The buckets that one digest covers.
+/// The number of buckets that one digest covers.
 const DIGEST_BUCKETS: usize = 8;
 
 impl Table {
-    /// The table as it is now, without what it retains of the previous step. This copies no rows.
+    /// Returns a snapshot of the table, without the rows retained from the previous step. This copies no
+    /// rows.
     #[must_use]
     pub fn snapshot(&self) -> Self {
         self.snapshot_buckets(self.buckets())
     }
 
-    /// A snapshot of some of the buckets.
+    /// Returns a snapshot of a range of buckets.
     ///
     /// # Panics
-    /// If this part does not have them.
+    /// Panics if this part of the table does not own all of `buckets`.
     #[must_use]
     pub fn snapshot_buckets(&self, buckets: Range<u32>) -> Self {
         let clone_buckets = |maps: &[RecordMap]| {
@@ -86,7 +87,8 @@ impl Table {
         })
     }
 
-    /// Everything that [`TableAssembler`](crate::embedding::TableAssembler) needs to rebuild this part.
+    /// Returns the blocks from which [`TableAssembler`](crate::embedding::TableAssembler) rebuilds this part
+    /// of the table.
     pub fn blocks(&self) -> Box<dyn Iterator<Item = TableBlock> + Send + '_> {
         let previous_step = self.previous.as_ref().map(|previous| previous.step);
         let block = |kind| move |words| TableBlock::Records { kind, words };
@@ -115,7 +117,8 @@ impl Table {
         Self { previous, ..Self::new(spec, buckets, seed, step) }
     }
 
-    /// Stores those of the records that belong to this part. Each replaces any earlier record of its id.
+    /// Inserts the records that belong to this part of the table, and skips the rest. A row or candidate
+    /// replaces any earlier one with the same id.
     pub fn insert(&mut self, kind: RecordKind, words: &[u32]) {
         for stored in words.chunks_exact(self.layout.words(kind)) {
             let id = record::id(stored);
@@ -133,7 +136,8 @@ impl Table {
         }
     }
 
-    /// A hash of the live records in a few buckets. Successive turns cover the whole table.
+    /// Hashes the live records in a few buckets, selected by `turn`. Consecutive turns cycle through the
+    /// whole table.
     pub fn digest(&self, turn: u64) -> u64 {
         let groups = self.rows.len().div_ceil(DIGEST_BUCKETS).max(1);
         let live_records = |kind| {

@@ -8,14 +8,14 @@ use crate::embedding::record::{self, COUNT_OFFSET, RecordKind};
 use crate::embedding::record_map::RecordMap;
 use crate::embedding::spec::TableSpec;
 
-/// The records that the sweep visits for each updated id, and for each update. Expired records then make up less than
-/// a fifth of a table whose ids are all new.
+/// The number of records that the sweep visits per updated id, in addition to `SWEPT_PER_UPDATE` per update.
+/// At this rate, expired records make up less than a fifth of a table whose ids are all new.
 const SWEPT_PER_ID: usize = 4;
 const SWEPT_PER_UPDATE: usize = 64;
-/// A full bucket evicts this fraction of its limit beyond what is necessary, so that it is scanned rarely.
+/// A full bucket evicts an extra `limit / HEADROOM_DIVISOR` records, so that it rarely needs to be scanned.
 const HEADROOM_DIVISOR: usize = 16;
 
-/// Decides whether a stored record still counts.
+/// Decides whether a stored record is live. Expired records and already admitted candidates are dead.
 #[derive(Clone, Copy)]
 pub(super) struct Liveness {
     is_candidate: bool,
@@ -39,16 +39,16 @@ impl Liveness {
     }
 }
 
-/// The position of the sweep.
+/// The position of the incremental sweep that frees dead records.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct SweepCursor {
     next: usize,
-    /// The records that it may still visit.
+    /// The number of records that the sweep may still visit.
     budget: usize,
 }
 
 impl Table {
-    /// Frees the dead records of the next few buckets, before an update of this many ids.
+    /// Frees the dead records of the next few buckets. `ids` is the number of ids in the upcoming update.
     pub(super) fn sweep(&mut self, ids: usize) {
         if self.spec.expire_after.is_none() && self.spec.admit_after == 1 {
             return;
@@ -94,7 +94,8 @@ impl Table {
     }
 }
 
-/// If more than `limit` records are live, removes the least recently updated ones. Among equals, the lowest id goes first.
+/// If more than `limit` records are live, evicts the least recently updated ones. In a tie, the lowest id is
+/// evicted first.
 fn shrink(map: &mut RecordMap, limit: usize, liveness: Liveness, mut on_removal: impl FnMut(&[u32])) {
     if map.len() <= limit {
         return;

@@ -1,4 +1,4 @@
-//! Initial values, admission, expiry and the row limit.
+//! Tests initial rows, admission, expiry and the row limit.
 
 use std::collections::BTreeSet;
 
@@ -61,7 +61,7 @@ fn an_expired_id_that_returns_behaves_like_a_new_id() {
             [&[1][..], &[1, 2], &[1, 2], &[]].iter().for_each(|ids| step(&mut table, ids));
             assert!(columns(&table).ids.contains(&1), "it expires one step later");
             step(&mut table, &[]);
-            // A snapshot keeps the sweep away, so that the old records are still in memory.
+            // The sweep skips buckets that a snapshot shares, so the expired records stay in memory.
             let _snapshot = has_snapshot.then(|| table.snapshot());
             let mut fresh = Table::unsharded(spec, SEED, table.step());
             for _ in 0..5 {

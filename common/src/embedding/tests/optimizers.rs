@@ -1,4 +1,4 @@
-//! The optimizers of rows.
+//! Tests the optimizers for embedding rows.
 
 use super::*;
 

@@ -1,4 +1,4 @@
-//! Dividing ids among shards, and rejecting what a shard cannot use.
+//! Tests the routing of ids to shards, and the rejection of invalid input.
 
 use super::*;
 use crate::embedding::{DIM_MAX, Lookup, Tables, route_gradients, sum_duplicates};

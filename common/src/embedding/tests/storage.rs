@@ -1,4 +1,4 @@
-//! Snapshots and memory.
+//! Tests snapshots and memory usage.
 
 use std::collections::BTreeMap;
 
@@ -46,7 +46,8 @@ fn a_record_map_and_its_clones_behave_like_separate_maps() {
 
 #[test]
 fn a_large_table_takes_at_most_30_percent_more_than_its_rows() {
-    // Memory depends on the rows per bucket. These are as full as those of tables with 1 to 16 million rows.
+    // Memory usage depends on the number of rows per bucket. These buckets are as full as those of tables
+    // with 1 to 16 million rows.
     let (buckets, batch) = (16, 4000);
     let plain = [1, 8, 64].map(|dim| (dim, None));
     for optimizer in all_optimizers(0.0) {

@@ -1,38 +1,40 @@
-//! Adds up contributions with a scale for each, and divides by a number that is not the sum of the scales.
+//! Sums individually scaled contributions, and divides by a number that need not be the sum of the scales.
 //!
-//! For x_1, ..., x_n with scales s_1, ..., s_n and a divisor d it is, in f32 and for each value by itself,
+//! For `x_1, ..., x_n` with scales `s_1, ..., s_n` and a divisor d, the result is computed elementwise in f32
+//! as
 //!
 //! ```text
 //! S = s_1 x_1;   S = S + s_i x_i for i = 2, ..., n;   mean = S / d
 //! ```
 //!
-//! in the order that the caller gives, in the same blocks and with the same rounding as
-//! [`super::weighted_mean`]. Buffered asynchronous averaging needs it (Nguyen et al. 2022, "Federated
-//! Learning with Buffered Asynchronous Aggregation", algorithm 1): a difference computed tau flushes ago
-//! counts s(tau), and the sum over a buffer of K is divided by K and not by the sum of the s. So a buffer of
-//! stale differences moves the model less.
+//! The caller determines the order, and the blocking and rounding match [`super::weighted_mean`].
+//!
+//! Buffered asynchronous aggregation needs this (Nguyen et al. 2022, "Federated Learning with Buffered
+//! Asynchronous Aggregation", algorithm 1). A model delta that is tau flushes old has the scale s(tau), and
+//! the sum of a buffer of K deltas is divided by K instead of by the sum of the scales. A buffer of stale
+//! deltas therefore moves the model less.
 
 use super::{ReduceError, ScaledTerm, combine};
 
 /// The contribution of one worker or client to a scaled mean.
 #[derive(Clone, Copy, Debug)]
 pub struct ScaledContribution<'a> {
-    /// A gradient, or a difference of models.
+    /// The elements of a gradient or a model delta.
     pub values: &'a [f32],
-    /// Its weight, for example for its staleness. It may be 0.
+    /// The contribution's weight, such as a staleness discount. It may be 0.
     pub scale: f32,
 }
 
-/// Writes the sum of `scale * values` over the contributions, in the order given, divided by `divisor`, into
-/// `mean`, which is overwritten.
+/// Overwrites `mean` with the sum of `scale * values` over the contributions, in the given order, divided by
+/// `divisor`.
 ///
-/// A single contribution whose scale is the divisor gives itself, bit for bit: (s x) / s rounds twice and
-/// need not be x. The iterator is cloned once for the checks and once for each block of values, so it should
-/// be cheap to clone, as that of a slice is. Nothing is allocated.
+/// A single contribution whose scale equals the divisor is copied unchanged, because (s x) / s rounds twice
+/// and may differ from x. The iterator is cloned for validation and once per block of elements, so it should
+/// be cheap to clone, like a slice iterator. This function does not allocate.
 ///
 /// # Errors
-/// If there is no contribution, one's length is not that of `mean`, or the divisor is not a positive, finite
-/// number. Then `mean` is as it was.
+/// Fails if there are no contributions, one differs in length from `mean`, or the divisor is not positive and
+/// finite. In that case, `mean` is unchanged.
 pub fn scaled_mean<'a, I>(contributions: I, divisor: f32, mean: &mut [f32]) -> Result<(), ReduceError>
 where
     I: IntoIterator<Item = ScaledContribution<'a>>,
@@ -76,7 +78,7 @@ mod tests {
         Ok(mean)
     }
 
-    /// The definition, one value at a time.
+    /// Computes the scaled mean from its definition, one element at a time.
     fn oracle(inputs: &[(Vec<f32>, f32)], divisor: f32) -> Vec<f32> {
         let mut means = Vec::new();
         for i in 0..inputs[0].0.len() {
@@ -89,7 +91,7 @@ mod tests {
         means
     }
 
-    /// Normal values, and the scales of random stalenesses as FedBuff has them.
+    /// Returns normally distributed contributions, each with FedBuff's scale for a random staleness.
     fn random_inputs(seed: u64, contributions: usize, len: usize) -> Inputs {
         let mut staleness = Rng::new(seed, RngPurpose::Delivery);
         let contribution = |i: usize| {
@@ -196,7 +198,8 @@ mod tests {
             for (i, &found) in mean(&given, divisor as f32).unwrap().iter().enumerate() {
                 let exact = given.iter().map(|(x, s)| f64::from(*s) * f64::from(x[i])).sum::<f64>() / divisor;
                 let size = given.iter().map(|(x, s)| f64::from(*s) * f64::from(x[i].abs())).sum::<f64>() / divisor;
-                // Each of n products and n sums rounds by at most 2^-24 of what they are made of.
+                // Each of the n products and n additions has a rounding error of at most 2^-24 times the
+                // magnitude of its terms.
                 let bound = size * (2 * contributions + 2) as f64 / f64::from(1 << 24);
                 prop_assert!((f64::from(found) - exact).abs() <= bound, "{} is not {}", found, exact);
             }

@@ -1,4 +1,4 @@
-//! Checks that updates that are made apart, in parts or in place have the bits of one plain update.
+//! Checks that out-of-place, split and in-place updates are bitwise identical to a plain update.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use crate::rng::{Rng, RngPurpose};
 #[test]
 fn out_of_place_update_is_identical_and_preserves_previous_state() {
     for optimizer in optimizer_cases() {
-        // Less than a block, whole blocks, and a remainder.
+        // The lengths cover a partial block, a whole block, and whole blocks with a remainder.
         for len in [0, 1, BLOCK - 1, BLOCK, BLOCK + 1, 2 * BLOCK + 300] {
             let mut rng = Rng::new(6, RngPurpose::Delivery);
             let mut current = random_values(&mut rng, len);
@@ -51,7 +51,7 @@ fn out_of_place_update_is_identical_and_preserves_previous_state() {
     }
 }
 
-/// A slice's update, cut at these places and computed from the last part to the first.
+/// Splits a slice's update at `cuts`, and applies the parts from last to first.
 fn apply_in_parts(
     optimizer: &Optimizer,
     before: Option<&[Arc<Vec<f32>>]>,
@@ -115,7 +115,8 @@ fn split_lazy_and_in_place_updates_are_bitwise_identical() {
     }
 }
 
-/// Whether the gradient is made on the way, the state is written apart, and the values change in their place.
+/// Returns every combination of the gradient's block size (`None` if it is materialized), out-of-place state,
+/// and in-place parameters.
 fn all_update_variants() -> impl Iterator<Item = (Option<GradientBlockSize>, bool, bool)> {
     let lazy = [None, Some(GradientBlockSize::Small), Some(GradientBlockSize::Large)];
     lazy.into_iter().flat_map(|lazy| (0..4).map(move |way| (lazy, way & 1 != 0, way & 2 != 0)))
@@ -131,7 +132,8 @@ fn visitor_sees_the_updated_parameters() {
                 (OptimizerState::new(&optimizer, len), OptimizerState::new(&optimizer, len));
             for (block_size, is_state_out_of_place, is_in_place) in all_update_variants() {
                 let mut gradient = random_values(&mut rng, len);
-                // What most optimizers leave as it was.
+                // Zero three blocks of the gradient, so that most optimizers leave those parameters
+                // unchanged.
                 gradient
                     .iter_mut()
                     .skip(CHANGE_TRACKING_BLOCK)

@@ -1,4 +1,4 @@
-//! Compares emulated times with their distributions, and checks how their texts are read and written.
+//! Tests the distributions of emulated step times, and the parsing and formatting of the settings.
 
 use proptest::prelude::*;
 
@@ -31,7 +31,8 @@ fn step_times_have_the_configured_mean_and_deviation() {
         let found = libm::sqrt(variance);
         assert!((found - deviation).abs() <= tolerance, "{text}: the deviation is {found}, not {deviation}");
     }
-    // The two distributions differ in the share above the mean: 1/e against that of a normal above sigma / 2.
+    // The fraction of samples above the mean distinguishes the distributions. It is 1/e for the exponential,
+    // and P(z > sigma / 2) for the log-normal, where z is standard normal.
     for (text, expected) in [("exp:20ms", libm::exp(-1.0)), ("lognormal:20ms:0.5", 0.401_294)] {
         let emulation = emulated(text);
         let long = |&i: &u64| emulation.step_time_us(3, WorkerId(0), 1, Step(i)).unwrap() > 20_000;
@@ -169,8 +170,8 @@ proptest! {
         let emulation = emulated("lognormal:20ms:1.5");
         let time = |seed, worker, step| emulation.step_time_us(seed, WorkerId(worker), 64, Step(step));
         prop_assert_eq!(time(seed, worker, step), time(seed, worker, step));
-        // Other arguments give other draws: of three neighbours at least one differs, even in whole
-        // microseconds.
+        // Different arguments give different samples. At least one of these three variations differs, even
+        // after rounding to whole microseconds.
         let neighbours = [time(!seed, worker, step), time(seed, worker + 1, step), time(seed, worker, !step)];
         prop_assert!(neighbours.iter().any(|&other| other != time(seed, worker, step)));
     }

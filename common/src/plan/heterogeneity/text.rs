@@ -1,4 +1,4 @@
-//! Reads and writes emulated times and rates as the texts of flags.
+//! Parses and formats the flag syntax for emulated times and bandwidths.
 
 use std::fmt;
 use std::str::FromStr;
@@ -10,7 +10,7 @@ use crate::text::written_as_text;
 impl FromStr for StepTime {
     type Err = String;
 
-    /// Reads `const:20ms`, `exp:20ms` or `lognormal:20ms:0.5`; ranges are checked.
+    /// Parses `const:20ms`, `exp:20ms` or `lognormal:20ms:0.5`, and checks the ranges.
     fn from_str(text: &str) -> Result<Self, String> {
         let parts: Vec<&str> = text.trim().split(':').collect();
         let time = match parts[..] {
@@ -45,7 +45,7 @@ impl fmt::Display for StepTime {
 impl FromStr for SlowPattern {
     type Err = String;
 
-    /// Reads `permanent` or `rotate:5`.
+    /// Parses `permanent` or `rotate:5`.
     fn from_str(text: &str) -> Result<Self, String> {
         let error = || format!("invalid slow pattern {text:?}; hint: use permanent or rotate:5");
         let pattern = match text.trim().split_once(':') {
@@ -73,7 +73,7 @@ const TIME_UNITS: [(&str, u64); 3] = [("us", 1), ("ms", 1_000), ("s", 1_000_000)
 impl FromStr for LinkRate {
     type Err = String;
 
-    /// Reads `500kbit`, `100mbit` or `1gbit`, each per second; the range is checked.
+    /// Parses a bandwidth such as `500kbit`, `100mbit` or `1gbit` (per second), and checks its range.
     fn from_str(text: &str) -> Result<Self, String> {
         let error = || {
             format!(
@@ -108,7 +108,7 @@ impl fmt::Display for LinkLatency {
     }
 }
 
-/// A time in microseconds, written in the largest unit that fits.
+/// A duration in microseconds, displayed in the largest unit that divides it exactly.
 pub(super) struct Microseconds(pub(super) u64);
 
 impl FromStr for Microseconds {
@@ -131,7 +131,8 @@ impl fmt::Display for Microseconds {
     }
 }
 
-/// A whole number with its unit. The first unit that the text ends with is taken, so `bit` comes last.
+/// Parses an integer followed by a unit. The first matching suffix is used, so `bit` must come last in
+/// `units`.
 fn parse_with_unit(text: &str, units: &[(&str, u64)]) -> Option<u64> {
     let found = units.iter().find_map(|(unit, size)| Some((text.trim().strip_suffix(unit)?, size)));
     let (number, size) = found?;

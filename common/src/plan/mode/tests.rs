@@ -1,4 +1,4 @@
-//! Tests how modes are read and written, and compares scaling factors with the papers.
+//! Tests the parsing and serialization of modes, and checks the staleness scaling factors against the papers.
 
 use proptest::prelude::*;
 

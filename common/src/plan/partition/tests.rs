@@ -1,4 +1,4 @@
-//! Tests how partitions are read, written and checked.
+//! Tests the parsing, formatting and validation of partition rules.
 
 use proptest::prelude::*;
 
@@ -104,7 +104,7 @@ fn infeasible_counts_are_rejected_without_the_data() {
         "partition dirichlet-class:0.5 gives each client at least 10 examples, so 100 clients need 1000, \
          but there are only 999 training examples; hint: use fewer clients"
     );
-    // Values that came from a file are first checked here.
+    // Settings from a TOML file bypass the flag parser, so `check` is the first to validate them.
     assert!(Partition::Dirichlet { alpha: f64::INFINITY }.check(1, 1).is_err());
     assert!(Partition::Column { column: " x".into() }.check(1, 1).is_err());
 }

@@ -1,12 +1,12 @@
-//! Keeps CUBIC from slowing down for random packet loss.
+//! Keeps CUBIC from slowing down because of random packet loss.
 //!
-//! CUBIC reduces its window for every loss, so 0.1% of random loss limits it to a few Mbit/s on a long path. This
-//! controller changes two things, and on a congested path it still behaves as CUBIC does:
+//! CUBIC reduces its window on every loss, so a random loss rate of 0.1% limits it to a few Mbit/s on a long
+//! path. `LossTolerantCubic` still behaves like CUBIC on a congested path, but makes two changes:
 //!
-//! - Like TCP Veno (Fu and Liew 2003), it passes a loss on only if there is another sign of congestion: a queue on the
-//!   path, or more loss than chance explains.
-//! - Like Compound TCP (Tan et al. 2006), it adds a second window, which grows quickly while there is almost no queue,
-//!   holds while the queue is short, and is given back when it is long.
+//! - Like TCP Veno (Fu and Liew 2003), it reports a loss to CUBIC only if there is another sign of
+//!   congestion: queueing delay, or more loss than chance explains.
+//! - Like Compound TCP (Tan et al. 2006), it adds an extra window, which grows quickly while there is almost
+//!   no queue, stays constant while the queue is short, and shrinks when the queue is long.
 
 use std::any::Any;
 use std::sync::Arc;
@@ -15,14 +15,15 @@ use std::time::{Duration, Instant};
 use quinn::congestion::{Controller, ControllerFactory, CubicConfig};
 use quinn_proto::RttEstimator;
 
-/// The queueing delay from which a loss counts, as a fraction of the round-trip time without a queue. CUBIC reduces
-/// its window to 0.7, which then still fills the path.
+/// The highest queueing delay threshold for treating a loss as congestion, as a fraction of the minimum
+/// round-trip time. At this delay, the window still fills the path after CUBIC has multiplied it by 0.7.
 const QUEUE_DELAY_RATIO_MAX: f64 = 1.0 / 0.7 - 1.0;
-/// The lower limit of that fraction, for paths with short buffers. Less cannot be told apart from jitter.
+/// The lowest queueing delay threshold, for paths with shallow buffers. Smaller delays are indistinguishable
+/// from jitter.
 const QUEUE_DELAY_RATIO_MIN: f64 = 1.0 / 16.0;
-/// The fraction of packets that may be lost at random.
+/// The highest packet loss rate that is attributed to chance rather than congestion.
 const RANDOM_LOSS_MAX: f64 = 0.02;
-/// The second window changes by one byte for this many that are acknowledged.
+/// The number of acknowledged bytes that grow or shrink the extra window by one byte.
 const EXTRA_WINDOW_DIVISOR: u64 = 8;
 
 pub(super) struct Factory(pub(super) Arc<CubicConfig>);
@@ -44,7 +45,7 @@ impl ControllerFactory for Factory {
 
 struct LossTolerantCubic {
     cubic: Box<dyn Controller>,
-    /// The second window, in bytes.
+    /// The delay-based window that is added to CUBIC's, in bytes.
     extra_window: u64,
     path: PathState,
 }
@@ -53,17 +54,17 @@ struct LossTolerantCubic {
 #[derive(Clone, Copy)]
 struct PathState {
     mtu: u16,
-    /// The current and the longest queueing delay, as fractions of the round-trip time without a queue.
+    /// The current queueing delay. Like the peak delay, it is a fraction of the minimum round-trip time.
     queue_delay_ratio: f64,
     peak_queue_delay_ratio: f64,
-    /// Whether a buffer has been full, so that `peak_queue_delay_ratio` is its size.
+    /// Whether a buffer on the path has overflowed, in which case `peak_queue_delay_ratio` reflects its size.
     has_overflowed: bool,
     round_started_at: Instant,
-    /// The current round trip, and the one before.
+    /// The byte counts of the current and the previous round trip.
     rounds: [RoundTripBytes; 2],
 }
 
-/// The bytes whose fate became known in one round trip.
+/// The bytes that were acknowledged or declared lost in one round trip.
 #[derive(Clone, Copy, Default)]
 struct RoundTripBytes {
     acknowledged: u64,
@@ -80,7 +81,7 @@ impl PathState {
         self.peak_queue_delay_ratio = self.peak_queue_delay_ratio.max(self.queue_delay_ratio);
     }
 
-    /// Records a loss, and returns whether there are more than chance explains.
+    /// Records a loss, and returns whether recent losses exceed what chance explains.
     fn record_loss(&mut self, bytes: u64, window: u64) -> bool {
         self.rounds[0].lost += bytes;
         let packets = |bytes: u64| bytes as f64 / f64::from(self.mtu);
@@ -93,8 +94,8 @@ impl PathState {
         is_overflow
     }
 
-    /// The queueing delay that is a sign of congestion. A short buffer must count too, or other flows through it would
-    /// starve.
+    /// The queueing delay ratio above which the path is considered congested. The threshold is lower for a
+    /// shallow buffer, because other flows through that buffer would otherwise starve.
     fn queue_limit(&self) -> f64 {
         if self.has_overflowed {
             (0.75 * self.peak_queue_delay_ratio).clamp(QUEUE_DELAY_RATIO_MIN, QUEUE_DELAY_RATIO_MAX)

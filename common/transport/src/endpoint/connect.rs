@@ -1,4 +1,4 @@
-//! Opens connections, directly or through a tunnel, and tries again while that may help.
+//! Opens connections, directly or through a tunnel, and retries after transient failures.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -18,31 +18,31 @@ use crate::role::Role;
 use crate::tls::Service;
 use crate::tunnel::Dialer;
 
-/// How long an attempt to connect may go unanswered until it is given up for a new one, whose packets follow
-/// each other faster again. It begins with the first value and doubles up to the second.
+/// The initial and maximum timeout for an unanswered connection attempt. The timeout doubles after each such
+/// attempt. Starting a new attempt resets the retransmission backoff.
 ///
-/// A peer may be there and slow, since hundreds connect to it at once. If all of them gave up after a second,
-/// it would answer nothing but attempts that have been given up.
+/// A live peer may be slow because hundreds of processes are connecting at once. If they all gave up after
+/// one second, the peer would only ever answer abandoned attempts.
 const ATTEMPT_TIMEOUT_RANGE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(4));
-/// The pause after an attempt that failed at once. It begins with the first value and doubles up to the
-/// second.
+/// The initial and maximum delay after an attempt that failed immediately. The delay doubles after each
+/// failure.
 const RETRY_BACKOFF_RANGE: (Duration, Duration) = (Duration::from_millis(50), Duration::from_millis(500));
-/// A server that has not answered for this long is reported, while the attempts continue.
+/// How long to wait before reporting an unresponsive server. Connection attempts continue afterward.
 const UNANSWERED_REPORT_DELAY: Duration = Duration::from_secs(6);
 /// How long a server on this node may take to answer.
 const LOOPBACK_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl Endpoint {
-    /// Opens a connection to the process with that role, and returns when both sides have accepted each
+    /// Connects to the process with the `expected` role, and returns once both sides have accepted each
     /// other.
     ///
-    /// Processes start in any order. So it tries again until `within` has passed if nobody answers, or if the
-    /// peer refuses connections for now. That time starts again whenever the peer [defers](crate::Incoming::defer) it. The
-    /// future may be dropped, which gives the attempt up.
+    /// Processes start in any order, so this retries until `time_limit` has passed if the peer does not
+    /// respond or temporarily rejects connections. The time limit restarts whenever the peer
+    /// [defers](crate::Incoming::defer) the connection. Dropping the future cancels the attempt.
     ///
     /// # Errors
-    /// At once if either side rejects the other's certificate, or another role than expected answers. At the
-    /// deadline if nobody has answered.
+    /// Fails immediately if either side rejects the other's certificate, or if the peer has an unexpected
+    /// role. Fails after `time_limit` if the peer has not responded.
     pub async fn connect(
         &self,
         address: SocketAddr,
@@ -52,12 +52,14 @@ impl Endpoint {
         self.connect_to(&address.to_string(), expected, time_limit).await
     }
 
-    /// As [`connect`](Self::connect), to what [`resolve`] takes. A name is resolved before each attempt, since
-    /// a process may come back at another address, and names change some time after that. An address that
-    /// begins with [`tunnel::SCHEME`](crate::tunnel::SCHEME), also in a file, is reached through a tunnel.
+    /// Like [`connect`](Self::connect), for any address that [`resolve`] accepts.
+    ///
+    /// The name is resolved before each attempt, since a process may restart at a different address and its
+    /// name may be updated only later. An address that starts with [`tunnel::SCHEME`](crate::tunnel::SCHEME),
+    /// whether given directly or in a file, is reached through a tunnel.
     ///
     /// # Errors
-    /// Those of [`connect`](Self::connect) and [`resolve`].
+    /// The same as for [`connect`](Self::connect) and [`resolve`].
     pub async fn connect_to(
         &self,
         host_port: &str,
@@ -129,8 +131,9 @@ impl Endpoint {
         }
     }
 
-    /// A node often cannot reach its own floating IP address, at which the coordinator has announced its server. The
-    /// certificate shows whether that server is the one on this node.
+    /// Tries the announced port on the loopback interface. The coordinator may announce a server at its
+    /// node's floating IP address, which that node often cannot reach itself. The certificate shows whether
+    /// the local server is the expected one.
     async fn attempt_on_this_node(&self, announced: SocketAddr, expected: Role) -> Option<Connection> {
         if expected == Role::Server(ServerId(0)) || is_local(announced) {
             return None;
@@ -156,16 +159,16 @@ impl Endpoint {
             quinn::ConnectError::CidsExhausted => AttemptFailure::Transient(error.to_string()),
             other => AttemptFailure::rejected(address, expected, other.to_string()),
         })?;
-        // Only an attempt that nothing has answered is replaced. A peer that is alive but slow is given its
-        // time.
+        // The attempt times out only if there is no response at all, so a live but slow peer can finish the
+        // handshake.
         timeout(attempt_timeout, connecting.handshake_data())
             .await
             .map_err(|_| AttemptFailure::NoAnswer)?
             .map_err(classify)?;
         let connection = connecting.await.map_err(classify)?;
-        // In TLS 1.3 the connecting side is done before the other has seen its certificate. The accepting
-        // side's welcome, an empty one-way stream, says that the certificate was good. So a refusal is known
-        // here and not at first use.
+        // In TLS 1.3, the client finishes its handshake before the server has seen the client's certificate.
+        // The server confirms the certificate with a welcome, which is an empty unidirectional stream.
+        // Waiting for it detects a rejection here rather than at first use.
         connection.accept_uni().await.map_err(classify)?;
         let connection = Connection::new(connection, Arc::clone(&self.link), &self.limits)
             .map_err(|reason| AttemptFailure::rejected(address, expected, reason.to_string()))?;
@@ -176,7 +179,7 @@ impl Endpoint {
         Ok(connection)
     }
 
-    /// The tunnel to this `host:port`. It replaces one to another place.
+    /// Returns the tunnel to this `host:port`, replacing any cached tunnel to a different destination.
     fn dialer(&self, host_port: &str) -> Result<Dialer, TransportError> {
         let mut current = self.dialer.lock();
         match &*current {
@@ -188,7 +191,7 @@ impl Endpoint {
         }
     }
 
-    /// Begins a handshake over the path that leads to this address.
+    /// Starts a handshake with the configuration for the local, remote or tunneled path to this address.
     fn start_handshake(
         &self,
         (address, dialer): (SocketAddr, Option<&Dialer>),

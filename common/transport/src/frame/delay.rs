@@ -9,15 +9,16 @@ use tokio::time::{Instant, sleep_until};
 use super::error::FrameError;
 use super::reassembly::OrderedStream;
 
-/// The chunks that may be in flight. Within a node, each has up to 64 KiB, which fills 1 Gbit/s for a second.
+/// The maximum number of delayed chunks. Within a node, each has up to 64 KiB, so together they cover one
+/// second at 1 Gbit/s.
 const CHUNKS_MAX: usize = 2048;
-/// Timers round up to a whole millisecond, so they are late by about this much.
+/// The approximate lateness of a timer, since timers round up to a whole millisecond.
 const TIMER_LATENESS: Duration = Duration::from_millis(1);
 
 /// A chunk, an error or the end of the stream, with the time at which it is delivered.
 type InFlight = (Instant, Result<Bytes, FrameError>);
 
-/// A stream that is read ahead from the moment that its link has a latency.
+/// A stream that switches to reading ahead and delaying its chunks once its link has an emulated latency.
 #[derive(Debug)]
 pub(super) enum DelayedStream {
     Direct(OrderedStream),
@@ -25,7 +26,7 @@ pub(super) enum DelayedStream {
 }
 
 impl DelayedStream {
-    /// The next bytes, or none at the end of the stream. Cancel safe.
+    /// Returns the next bytes, or an empty buffer at the end of the stream. This method is cancel safe.
     pub(super) async fn next(&mut self, latency: Duration) -> Result<Bytes, FrameError> {
         if !latency.is_zero() && matches!(self, Self::Direct(_)) {
             let (sender, chunks) = mpsc::channel(CHUNKS_MAX);

@@ -1,4 +1,4 @@
-//! Says why a frame could not be sent or read.
+//! Defines the errors for sending and receiving frames.
 
 use std::fmt;
 use std::time::Duration;
@@ -27,7 +27,7 @@ impl fmt::Display for FramePart {
     }
 }
 
-/// Why a frame could not be sent or read. The stream is of no use afterwards.
+/// An error from sending or receiving a frame. The stream is unusable afterward.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
     /// The peer referred to shared memory that it has not written.
@@ -35,13 +35,13 @@ pub enum FrameError {
     SharedMemory {
         /// The first page.
         page: u32,
-        /// The length.
+        /// The announced length in bytes.
         bytes: usize,
     },
-    /// The stream does not carry frames.
+    /// The frame does not start with the magic bytes.
     #[error("a frame begins with the bytes {found:02x?} instead of \"WNDL\"")]
     Magic {
-        /// What it begins with.
+        /// The first four bytes received.
         found: [u8; 4],
     },
     /// The peer uses another version of the framing.
@@ -50,39 +50,39 @@ pub enum FrameError {
          install the same version of Windlass on all nodes"
     )]
     Version {
-        /// Its version.
+        /// The peer's framing version.
         found: u16,
     },
-    /// A reserved field is not 0.
+    /// The payload format is unknown, or the reserved field is not 0.
     #[error("a frame's reserved fields are {found:?} instead of 0")]
     Reserved {
-        /// The two fields, in order.
+        /// The payload format and the reserved field.
         found: (u16, u32),
     },
     /// A sparse payload has no runs, or too many.
     #[error("a sparse payload has {found} runs, expected 1 to {limit}")]
     InvalidRunCount {
-        /// How many there are said to be.
+        /// The declared number of runs.
         found: u32,
-        /// The most that there may be.
+        /// The maximum number of runs.
         limit: usize,
     },
-    /// A payload leaves out what its reader should have, but the reader has nothing.
+    /// The payload omits unchanged bytes, but the receiver has no previous contents to take them from.
     #[error("a sparse payload omits bytes that the receiver does not have")]
     MissingBase,
-    /// A sparse payload is longer than what was read of it.
+    /// Part of a sparse payload was still unread when the next header was requested.
     #[error("a payload is longer than its header specifies")]
     PayloadTooLong,
-    /// A lost packet is still missing long after those that follow it.
+    /// Too much data has arrived after a lost packet that is still missing.
     #[error("more than {limit} bytes have arrived after a lost packet that was never sent again")]
     GapNotFilled {
-        /// The most bytes that are kept.
+        /// The maximum number of out-of-order bytes that are buffered.
         limit: usize,
     },
     /// The header is larger than allowed.
     #[error("a frame's header has {found} bytes, over the limit of {limit}")]
     HeaderTooLong {
-        /// Its length.
+        /// The length of the header in bytes.
         found: usize,
         /// The limit that the reader set.
         limit: usize,
@@ -90,50 +90,50 @@ pub enum FrameError {
     /// The stream ended inside a frame.
     #[error("the stream ended inside the {part} of a frame, after {found} of {expected} bytes")]
     Truncated {
-        /// The part.
+        /// The part of the frame that was being read.
         part: FramePart,
-        /// Bytes that had come.
+        /// The number of bytes received.
         found: usize,
-        /// Bytes that it should have.
+        /// The number of bytes expected.
         expected: usize,
     },
-    /// The peer has given the stream up.
+    /// The peer reset or stopped the stream.
     #[error("the peer reset the stream (code {code})")]
     Reset {
-        /// The peer's number for the reason.
+        /// The peer's error code.
         code: u64,
     },
-    /// The stream was ended on this side.
+    /// This process has already finished the stream.
     #[error("this process has already finished the stream")]
     Finished,
     /// An earlier operation was dropped in the middle of a frame.
     #[error("an earlier frame was abandoned partway, so the stream cannot continue")]
     Interrupted,
-    /// The peer took nothing of what was sent to it for too long.
+    /// The peer accepted no data within the stall timeout.
     #[error("the peer has not read any data for {} s", time_limit.as_secs_f64())]
     WriteStalled {
-        /// How long nothing moved: the patience of the stream.
+        /// The stall timeout of the stream.
         time_limit: Duration,
     },
-    /// The peer stopped in the middle of a frame, and nothing more came for too long.
+    /// The peer stopped in the middle of a frame, and sent no more data within the stall timeout.
     #[error(
         "the peer stopped inside the {part} of a frame, after {found} of {expected} bytes, and sent nothing more for {} s",
         time_limit.as_secs_f64()
     )]
     ReadStalled {
-        /// The part.
+        /// The part of the frame that was being read.
         part: FramePart,
-        /// Bytes that had come.
+        /// The number of bytes received.
         found: usize,
-        /// Bytes that it should have.
+        /// The number of bytes expected.
         expected: usize,
-        /// How long nothing came: the patience of the stream.
+        /// The stall timeout of the stream.
         time_limit: Duration,
     },
-    /// The peer did not confirm in time.
+    /// The peer did not acknowledge the end of the stream in time.
     #[error("the peer did not confirm the end of the stream within {} s", time_limit.as_secs_f64())]
     Unconfirmed {
-        /// The deadline that passed.
+        /// The timeout that expired.
         time_limit: Duration,
     },
     /// The connection ended.

@@ -1,14 +1,14 @@
-//! Makes payloads sparse: leaves out long runs of zeros, and what the reader has already.
+//! Encodes sparse payloads, which omit long runs of zeros or bytes that the receiver already has.
 //!
-//! A gradient has such zeros for weights that no example of a batch reads.
+//! A gradient has long runs of zeros for weights that no example in the batch uses.
 //!
 //! ```text
 //! bytes 0..4    number of runs
-//! then          for each run, in 8 bytes each, how many bytes are sent, and how many after them are left out
-//! then          the bytes that are sent, of all runs end to end
+//! then          for each run, two 8-byte counts: the bytes sent, and the bytes omitted after them
+//! then          the sent bytes of all runs, concatenated
 //! ```
 //!
-//! If a payload is sent in pieces, each piece that is not empty begins so.
+//! If a payload is sent in pieces, each nonempty piece has this layout.
 
 use std::ops::Range;
 
@@ -18,20 +18,21 @@ use windlass_common::kernels::runs::long_runs;
 
 use super::error::FrameError;
 
-/// Most runs in one piece. The bytes sent are as many chunks, and quinn searches them from the first on for
-/// each packet.
+/// The maximum number of runs in one piece of a payload. Each run becomes a separate chunk, and quinn
+/// searches the chunks linearly for every packet.
 const RUNS_MAX: usize = 512;
-/// Fewest bytes that are left out. A shorter gap is sent, since the reader begins anew after each gap.
+/// The minimum length of an omitted gap, in bytes. Shorter gaps are sent, since the receiver has to start a
+/// new copy after each gap.
 pub const GAP_BYTES_MIN: usize = 1024;
-/// Bytes that are compared with zeros together: a part.
+/// The size of the blocks in which a payload is scanned for zeros.
 const BLOCK_BYTES: usize = 256;
-/// Fewest parts in a run of zeros that is left out.
+/// The minimum number of blocks in an omitted run of zeros.
 const GAP_BLOCKS_MIN: usize = GAP_BYTES_MIN / BLOCK_BYTES;
 
-/// How many bytes are sent, and how many after them are left out.
+/// The number of bytes sent, and the number of bytes omitted after them.
 pub(super) type Run = [u64; 2];
 
-/// A sparse payload.
+/// A payload with gaps that are not sent.
 #[derive(Debug, Default)]
 pub struct SparsePayload {
     /// The bytes that are sent.
@@ -40,8 +41,8 @@ pub struct SparsePayload {
 }
 
 impl SparsePayload {
-    /// Appends these bytes without the gaps, which are in order. Short gaps are sent, and so are the last
-    /// ones if there are too many.
+    /// Appends `bytes`, omitting the `gaps`, which must be in order. Short gaps are sent anyway, as are all
+    /// further gaps once the limit on runs is reached.
     pub fn push(&mut self, bytes: &Bytes, gaps: impl IntoIterator<Item = Range<usize>>) {
         let mut sent = 0;
         for gap in gaps.into_iter().filter(|gap| gap.len() >= GAP_BYTES_MIN) {
@@ -64,7 +65,7 @@ impl SparsePayload {
         self.push(bytes, zero_runs(bytes));
     }
 
-    /// How many bytes are sent.
+    /// The number of payload bytes that are actually sent.
     pub fn wire_bytes(&self) -> usize {
         self.chunks.iter().map(Bytes::len).sum()
     }
@@ -80,8 +81,8 @@ impl SparsePayload {
         self.chunks.push(bytes);
     }
 
-    /// Writes the number of runs and the runs, if there are any, and forgets them. Returns the length of the
-    /// payload, gaps included.
+    /// Writes the run count and the runs, if there are any, and clears them. Returns the length of the
+    /// payload, including gaps.
     pub(super) fn put_runs(&mut self, out: &mut impl BufMut) -> u64 {
         if self.runs.is_empty() {
             return 0;
@@ -92,15 +93,16 @@ impl SparsePayload {
     }
 }
 
-/// How many bytes of a payload in one piece are sent when its long runs of zeros are left out.
+/// The number of bytes that remain after omitting long runs of zeros, for a payload that is sent in one
+/// piece.
 pub fn sparse_wire_bytes(payload: &[u8]) -> usize {
     payload.len() - zero_runs(payload).take(RUNS_MAX - 1).map(|zeros| zeros.len()).sum::<usize>()
 }
 
-/// Finds the long runs of zeros, in whole parts.
+/// Finds the long runs of zeros, in whole blocks.
 fn zero_runs(bytes: &[u8]) -> impl Iterator<Item = Range<usize>> {
     const ZEROS: [u8; BLOCK_BYTES] = [0; BLOCK_BYTES];
-    // The first 8 bytes rule out most parts.
+    // Checking the first 8 bytes rules out most blocks.
     let is_zero = move |number| {
         let part = bytes.get(number * BLOCK_BYTES..(number + 1) * BLOCK_BYTES);
         part.is_some_and(|part| part[..8] == ZEROS[..8] && part == ZEROS)
@@ -109,7 +111,7 @@ fn zero_runs(bytes: &[u8]) -> impl Iterator<Item = Range<usize>> {
     runs.map(|parts| parts.start * BLOCK_BYTES..parts.end * BLOCK_BYTES)
 }
 
-/// Reads how many runs follow.
+/// Parses and validates the number of runs.
 pub(super) fn parse_run_count(bytes: [u8; 4]) -> Result<usize, FrameError> {
     let found = u32::from_le_bytes(bytes);
     match found as usize {
@@ -122,7 +124,8 @@ pub(super) fn parse_run_count(bytes: [u8; 4]) -> Result<usize, FrameError> {
 mod tests {
     use super::*;
 
-    /// Tries every choice of zeros among a dozen parts, and compares with a search part by part.
+    /// Tries every combination of zero and nonzero among twelve blocks, and compares the result with a
+    /// block-by-block search.
     #[test]
     fn every_long_run_of_zeros_is_found() {
         const PARTS: usize = 12;
@@ -130,7 +133,7 @@ mod tests {
             let is_zero = |part: usize| chosen >> part & 1 == 1;
             let mut bytes = vec![0; PARTS * BLOCK_BYTES + 30];
             for part in (0..PARTS).filter(|part| !is_zero(*part)) {
-                // Only the first or the last byte of the part is not 0.
+                // Only the first or the last byte of the block is nonzero.
                 bytes[part * BLOCK_BYTES + if part % 2 == 0 { 0 } else { BLOCK_BYTES - 1 }] = 1;
             }
             let all: Vec<usize> = (0..PARTS).collect();

@@ -1,19 +1,19 @@
-//! Defines the first bytes of a frame.
+//! Defines the fixed-size prefix of a frame.
 
 /// The version of the framing.
 pub const FRAME_VERSION: u16 = 2;
-/// Bytes before the header of a frame.
+/// The length of the prefix that precedes a frame's header.
 pub const PREFIX_BYTES: usize = 16;
 
 pub(super) const MAGIC: [u8; 4] = *b"WNDL";
 
-/// What is left out of a payload.
+/// Specifies which bytes of a payload are omitted on the wire.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum PayloadFormat {
-    /// Nothing.
+    /// All bytes are sent.
     Dense = 0,
-    /// Long runs of zeros.
+    /// Long runs of zeros are omitted.
     WithoutZeros = 1,
-    /// What the reader has already.
+    /// Bytes that the receiver already has are omitted.
     Changes = 2,
 }

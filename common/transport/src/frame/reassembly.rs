@@ -10,10 +10,10 @@ use bytes::Bytes;
 use super::error::FrameError;
 use crate::shared_memory::{RecordReader, WindowSlot};
 
-/// The most bytes that may wait for a gap to be filled, which is 14 round trips of 150 ms at 1 Gbit/s. Flow control
-/// does not limit them, since quinn considers them read.
+/// The maximum number of bytes buffered behind a gap, which covers 14 round trips of 150 ms at 1 Gbit/s. Flow
+/// control does not limit these bytes, since quinn considers them read.
 const OUT_OF_ORDER_BYTES_MAX: usize = 256 << 20;
-/// Each chunk counts as at least a packet, whose memory it holds.
+/// The minimum size charged for a buffered chunk, since each chunk keeps the memory of a whole packet alive.
 const CHUNK_BYTES_MIN: usize = 1200;
 
 /// A stream whose bytes are read in order.
@@ -31,7 +31,7 @@ impl OrderedStream {
         Self { stream, reassembly: (!is_local).then(Reassembly::default), records }
     }
 
-    /// The next bytes, or none at the end of the stream. The future may be dropped without losing any.
+    /// Returns the next bytes, or an empty buffer at the end of the stream. This method is cancel safe.
     pub(super) async fn next(&mut self) -> Result<Bytes, FrameError> {
         loop {
             if let Some(bytes) = self.records.pop()? {

@@ -21,18 +21,18 @@ use crate::pacing::EmulatedLink;
 
 /// The next part of a payload.
 enum PayloadSegment {
-    /// This many bytes that were sent.
+    /// The length of a segment that was sent.
     Bytes(usize),
-    /// This many bytes that were left out.
+    /// The length of a segment that was omitted.
     Gap(usize),
 }
 
-/// The receiving half of a stream of frames. Dropping it tells the peer to stop sending.
+/// The receiving half of a stream of frames. Dropping it asks the peer to stop sending.
 #[derive(Debug)]
 pub struct FrameReceiver {
     stream: DelayedStream,
-    /// Bytes that quinn has handed over and that nobody has read yet. It is asked once for each packet,
-    /// however many runs that has.
+    /// Bytes received from quinn that have not been consumed yet. With this buffer, quinn is called once per
+    /// packet, regardless of how many runs the packet contains.
     buffered: Bytes,
     counters: Arc<FrameCounters>,
     link: Arc<EmulatedLink>,
@@ -42,12 +42,13 @@ pub struct FrameReceiver {
     header_filled: usize,
     stall_timeout: Option<Duration>,
     format: PayloadFormat,
-    /// The present run of a sparse payload: the bytes still to be read, and those left out after them.
+    /// The current run of a sparse payload: the bytes that remain to be read, and the bytes omitted after
+    /// them.
     run: Run,
-    /// The runs after it, the last one first.
+    /// The remaining runs, in reverse order.
     runs: Vec<Run>,
-    /// When the emulated link would have delivered what was read last, if the reader still has to wait for
-    /// that.
+    /// When the emulated link delivers the most recently read bytes, if the reader still has to wait for
+    /// them.
     deliver_at: Option<Instant>,
     is_metered: bool,
     interrupted: bool,
@@ -74,35 +75,36 @@ impl FrameReceiver {
         }
     }
 
-    /// Gives up a frame that has begun when nothing more of it, and no payload on another stream of the connection,
-    /// has come for this long. A slow peer is waited for, as long as it goes on.
+    /// Sets how long a partly received frame may make no progress before the read fails. The timeout restarts
+    /// whenever more of the frame arrives, or payload arrives on another stream of the connection, so a peer
+    /// that is merely slow does not time out.
     pub fn set_stall_timeout(&mut self, time_limit: Duration) {
         self.stall_timeout = Some(time_limit);
     }
 
-    /// Sets whether payloads count in the connection's [`Meter`](crate::Meter) from now on. At first they do.
+    /// Sets whether subsequent payloads count toward the [`ConnectionStats`](crate::ConnectionStats). They do
+    /// by default.
     pub fn set_metered(&mut self, is_metered: bool) {
         self.is_metered = is_metered;
     }
 
-    /// Meters this many bytes of a header as payload.
+    /// Counts `bytes` of a header as payload in the connection's statistics.
     pub fn meter_as_payload(&self, bytes: usize) {
         if self.is_metered {
             self.counters.payload_received.fetch_add(bytes as u64, Ordering::Relaxed);
         }
     }
 
-    /// Reads the next frame's header into `buffer`, replacing its content, and returns it; `None` if the
-    /// stream ended cleanly between two frames. The caller must then read or skip exactly as much payload as
-    /// the header says.
+    /// Reads the next frame's header into `buffer`, replacing its contents, and returns the header. Returns
+    /// `None` if the stream ended cleanly between frames. The caller must then read or skip exactly as much
+    /// payload as the header specifies.
     ///
-    /// Waits until a frame comes or the connection ends, so put a deadline around it. The
-    /// [patience](Self::set_stall_timeout) of the stream covers only a frame that has begun. The future may be
-    /// dropped at any time and the method called again: nothing is lost.
+    /// This waits until a frame arrives or the connection closes, so callers should apply a timeout. The
+    /// [stall timeout](Self::set_stall_timeout) applies only once a frame has started. This method is cancel
+    /// safe.
     ///
     /// # Errors
-    /// There is an error for every way in which a frame can be malformed or cut off. `limit` is the largest
-    /// header, in bytes, that is accepted.
+    /// If the frame is malformed or truncated, or its header is longer than `limit` bytes.
     pub async fn header<'b>(
         &mut self,
         limit: usize,
@@ -133,8 +135,8 @@ impl FrameReceiver {
             }
         }
         let (length, format) = parse_prefix(&self.prefix, limit)?;
-        // Progress is kept here and not in the caller's buffer, so that the next call can go on after a
-        // dropped one.
+        // The partial header is stored in `self` rather than in the caller's buffer, so that the next call
+        // can resume after a cancellation.
         self.header.resize(length, 0);
         while self.header_filled < length {
             let end = self.header_filled + self.link.down.piece_bytes(length - self.header_filled);
@@ -155,16 +157,15 @@ impl FrameReceiver {
         Ok(Some(buffer))
     }
 
-    /// Reads the next `into.len()` bytes of payload straight into place. For floats, give
+    /// Reads the next `into.len()` bytes of payload directly into `into`. For floats, pass
     /// `bytemuck::cast_slice_mut(&mut floats)`.
     ///
-    /// Waits until all bytes have come, the connection ends or the [patience](Self::set_stall_timeout) of the
-    /// stream is over. The future must not be dropped midway: afterwards the stream returns only
-    /// [`FrameError::Interrupted`].
+    /// This waits until all bytes have arrived, the connection closes or the [stall
+    /// timeout](Self::set_stall_timeout) expires. This method is not cancel safe: if the future is dropped
+    /// midway, all later reads return [`FrameError::Interrupted`].
     ///
     /// # Errors
-    /// When the stream ends early, nothing more came for too long, the peer gave it up or the connection
-    /// ended.
+    /// If the stream ends early, stalls or is reset by the peer, or the connection closes.
     pub async fn payload(&mut self, into: &mut [u8]) -> Result<(), FrameError> {
         self.read(into, false).await
     }
@@ -224,11 +225,11 @@ impl FrameReceiver {
         .await
     }
 
-    /// Reads the next bytes of payload over the values that the peer knows to be there. The peer leaves out
-    /// those that have not changed.
+    /// Reads the next bytes of payload into a buffer whose current contents the peer knows. The peer omits
+    /// unchanged bytes, which stay as they are.
     ///
     /// # Errors
-    /// As [`payload`](Self::payload).
+    /// The same as for [`payload`](Self::payload).
     pub async fn changes(&mut self, into: &mut [u8]) -> Result<(), FrameError> {
         self.read(into, true).await
     }
@@ -247,10 +248,10 @@ impl FrameReceiver {
         .await
     }
 
-    /// Reads and discards the next `bytes` of payload. Otherwise as [`payload`](Self::payload).
+    /// Like [`payload`](Self::payload), but discards the next `bytes` of payload.
     ///
     /// # Errors
-    /// As [`payload`](Self::payload).
+    /// The same as for [`payload`](Self::payload).
     pub async fn skip_payload(&mut self, bytes: usize) -> Result<(), FrameError> {
         self.visit(bytes, |_, _| Ok(())).await
     }
@@ -280,7 +281,7 @@ impl FrameReceiver {
         Ok(())
     }
 
-    /// Returns the next part of a payload, of whose `expected` bytes `read` have been read.
+    /// Returns the next segment of a payload, after `read` of its `expected` bytes have been read.
     async fn next_segment(&mut self, read: usize, expected: usize) -> Result<PayloadSegment, FrameError> {
         let limit = expected - read;
         if self.format == PayloadFormat::Dense {
@@ -312,7 +313,8 @@ impl FrameReceiver {
         Ok(())
     }
 
-    /// Reads bytes of the runs. `read` and `expected` are those of the payload, for errors.
+    /// Reads part of a sparse payload's run table. `read` and `expected` describe the payload, and are used
+    /// only in errors.
     async fn read_run_bytes(
         &mut self,
         mut into: &mut [u8],
@@ -329,8 +331,8 @@ impl FrameReceiver {
         Ok(())
     }
 
-    /// Waits until there are bytes to read, and returns how many; 0 is the end of the stream. The future may
-    /// be dropped, and the method called again.
+    /// Waits until bytes are buffered and returns their number, or 0 at the end of the stream. This method is
+    /// cancel safe.
     async fn wait_for_bytes(
         &mut self,
         stall_timeout: Option<Duration>,
@@ -345,7 +347,7 @@ impl FrameReceiver {
         Ok(self.buffered.len())
     }
 
-    /// Waits for bytes of a payload, of whose `expected` bytes `read` have been read.
+    /// Waits for more of a payload, after `read` of its `expected` bytes have been read.
     async fn wait_for_payload(&mut self, read: usize, expected: usize) -> Result<(), FrameError> {
         match self.wait_for_bytes(self.stall_timeout, stall_error(FramePart::Payload, read, expected)).await?
         {
@@ -363,15 +365,15 @@ impl FrameReceiver {
         self.pace(bytes).await;
     }
 
-    /// Takes the time of these bytes from the emulated link, and waits until it would have delivered them.
-    /// The time is taken before the wait, so that a dropped call loses nothing but the waiting.
+    /// Reserves time for these bytes on the emulated link, and waits until the link would have delivered
+    /// them. The reservation comes first, so a cancellation interrupts only the wait.
     async fn pace(&mut self, bytes: usize) {
         self.deliver_at = self.link.down.reserve(bytes);
         self.wait_for_link().await;
     }
 
-    /// Waits until the link would have delivered what was read last. The future may be dropped, and the
-    /// method called again.
+    /// Waits until the emulated link would have delivered the most recently read bytes. This method is cancel
+    /// safe.
     async fn wait_for_link(&mut self) {
         if let Some(until) = self.deliver_at {
             sleep_until(until).await;
@@ -396,7 +398,7 @@ impl FrameReceiver {
     }
 }
 
-/// Copies as many bytes as there are, or as fit.
+/// Moves as many bytes as possible from `held` to `into`, and returns their number.
 fn copy_buffered(held: &mut Bytes, into: &mut [u8]) -> usize {
     let read = into.len().min(held.len());
     into[..read].copy_from_slice(&held[..read]);
@@ -404,7 +406,7 @@ fn copy_buffered(held: &mut Bytes, into: &mut [u8]) -> usize {
     read
 }
 
-/// Skips bytes. After the last one the memory of their packet is free.
+/// Discards buffered bytes, and releases the packet's memory once none remain.
 fn discard_buffered(held: &mut Bytes, bytes: usize) {
     match bytes == held.len() {
         true => *held = Bytes::new(),
@@ -420,7 +422,7 @@ fn truncated(part: FramePart, found: usize, expected: usize) -> FrameError {
     FrameError::Truncated { part, found, expected }
 }
 
-/// Checks a prefix. Returns the length of the header, and what is left out of the payload.
+/// Validates a prefix, and returns the header length and the payload format.
 fn parse_prefix(prefix: &[u8; PREFIX_BYTES], limit: usize) -> Result<(usize, PayloadFormat), FrameError> {
     let [m0, m1, m2, m3, v0, v1, f0, f1, l0, l1, l2, l3, z0, z1, z2, z3] = *prefix;
     let magic = [m0, m1, m2, m3];

@@ -35,9 +35,9 @@ pub struct FrameSender {
     chunks: Vec<Bytes>,
     stall_timeout: Option<Duration>,
     omits_zeros: bool,
-    /// Reused for payloads without their zeros.
+    /// A reusable buffer for encoding payloads with their zeros omitted.
     without_zeros: SparsePayload,
-    /// Payload bytes sent so far of a frame that is sent in pieces.
+    /// The payload bytes sent so far, while a frame is being sent in pieces.
     open_frame_bytes: Option<u64>,
     interrupted: bool,
 }
@@ -68,46 +68,48 @@ impl FrameSender {
         }
     }
 
-    /// Gives up a frame when the peer has taken nothing of it for this long. A slow peer is waited for, as
-    /// long as it goes on.
+    /// Sets how long the peer may accept no data before sending a frame fails. The timeout restarts whenever
+    /// the peer makes progress.
     pub fn set_stall_timeout(&mut self, time_limit: Duration) {
         self.stall_timeout = Some(time_limit);
     }
 
-    /// From now on long runs of zeros in payloads are left out. The reader puts them back.
+    /// Omits long runs of zeros from subsequent payloads. The receiver restores them.
     pub fn omit_zeros(&mut self) {
         self.omits_zeros = true;
     }
 
-    /// Sets whether payloads count in the connection's [`Meter`](crate::Meter) from now on. At first they do.
+    /// Sets whether subsequent payloads count toward the [`ConnectionStats`](crate::ConnectionStats). They do
+    /// by default.
     pub fn set_metered(&mut self, is_metered: bool) {
         self.is_metered = is_metered;
     }
 
-    /// Meters this many bytes of a header as payload.
+    /// Counts `bytes` of a header as payload in the connection's statistics.
     pub fn meter_as_payload(&self, bytes: usize) {
         if self.is_metered {
             self.counters.payload_sent.fetch_add(bytes as u64, Ordering::Relaxed);
         }
     }
 
-    /// Sets the priority of what is sent from now on.
+    /// Sets the priority of subsequently sent data.
     pub fn set_priority(&self, priority: Priority) {
         self.is_urgent.store(priority == Priority::High, Ordering::Relaxed);
-        // It fails only on a stream that has ended, which has nothing left to send.
+        // This fails only on a closed stream, which has nothing left to send.
         let _ = self.stream.set_priority(priority.level());
     }
 
-    /// Sends one frame. The header is copied. The payload's chunks are not: they are kept until the peer has
-    /// acknowledged them.
+    /// Sends one frame. The header is copied, whereas the payload's chunks are retained until the peer
+    /// acknowledges them.
     ///
-    /// Returns when quinn has taken all of it. While the peer's window is full, that waits until the
-    /// connection ends or the [patience](Self::set_stall_timeout) of the stream is over. The future must not be
-    /// dropped midway: afterwards, as after an error, the stream returns only [`FrameError::Interrupted`].
+    /// Returns once quinn has accepted the whole frame. If the peer's window stays full, this waits until the
+    /// connection closes or the [stall timeout](Self::set_stall_timeout) expires. This method is not cancel
+    /// safe: after the future is dropped midway, or after an error, the stream returns only
+    /// [`FrameError::Interrupted`].
     ///
     /// # Errors
-    /// When the header is longer than a frame can say, the peer took nothing for too long, it gave the stream
-    /// up or the connection ended.
+    /// If the header is too long for the frame format, the peer stalls or stops the stream, or the connection
+    /// closes.
     pub async fn send(
         &mut self,
         header: &[u8],
@@ -128,10 +130,10 @@ impl FrameSender {
         if is_shared { Bytes::new() } else { parts.concat().into() }
     }
 
-    /// Sends one frame with a payload whose gaps the reader has already. Otherwise as [`send`](Self::send).
+    /// Like [`send`](Self::send), for a sparse payload that omits bytes that the receiver already has.
     ///
     /// # Errors
-    /// As [`send`](Self::send).
+    /// The same as for [`send`](Self::send).
     pub async fn send_changes(
         &mut self,
         header: &[u8],
@@ -144,13 +146,14 @@ impl FrameSender {
         Ok(())
     }
 
-    /// Begins a frame whose payload comes in pieces, and sends the header with the pieces at hand.
-    /// [`chunk`](Self::chunk) must follow for each further piece, and [`end`](Self::end) when the payload is
-    /// as long as the header says. Until then no other frame can be sent. Otherwise as [`send`](Self::send),
-    /// also for each piece by itself.
+    /// Starts a frame whose payload is sent in pieces, and sends the header with the pieces that are ready.
+    ///
+    /// Call [`chunk`](Self::chunk) for each further piece, and [`end`](Self::end) once the payload has the
+    /// length that the header specifies. No other frame can be sent until then. In other respects, sending
+    /// each piece behaves like [`send`](Self::send).
     ///
     /// # Errors
-    /// As [`send`](Self::send).
+    /// The same as for [`send`](Self::send).
     pub async fn begin(
         &mut self,
         header: &[u8],
@@ -160,10 +163,10 @@ impl FrameSender {
         self.write_out().await
     }
 
-    /// Sends the next piece of a frame that has been begun.
+    /// Sends the next piece of the frame that `begin` started.
     ///
     /// # Errors
-    /// As [`send`](Self::send), and if no frame has been begun.
+    /// The same as for [`send`](Self::send), and if no frame is in progress.
     pub async fn chunk(&mut self, bytes: Bytes) -> Result<(), FrameError> {
         let sent = self.open_frame_bytes.filter(|_| !self.interrupted).ok_or(FrameError::Interrupted)?;
         self.chunks.clear();
@@ -171,10 +174,10 @@ impl FrameSender {
         self.write_out().await
     }
 
-    /// Ends a frame that has been begun: its last piece has been sent.
+    /// Completes the frame that `begin` started, after its last piece has been sent.
     ///
     /// # Errors
-    /// If no frame has been begun, or one was given up in its middle.
+    /// If no frame is in progress, or a write was interrupted.
     pub fn end(&mut self) -> Result<(), FrameError> {
         let sent = self.open_frame_bytes.filter(|_| !self.interrupted).ok_or(FrameError::Interrupted)?;
         self.open_frame_bytes = None;
@@ -189,7 +192,7 @@ impl FrameSender {
         self.counters.frames_sent.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Makes prefix, header and payload the next chunks to write. Returns the payload's length.
+    /// Queues the prefix, header and payload for writing. Returns the payload's length.
     fn put(&mut self, header: &[u8], payload: impl IntoIterator<Item = Bytes>) -> Result<u64, FrameError> {
         self.put_header(
             header,
@@ -211,8 +214,7 @@ impl FrameSender {
         Ok(())
     }
 
-    /// Makes the content of the scratch buffer and this payload the next chunks to write. Returns the
-    /// payload's length.
+    /// Queues the contents of the scratch buffer and the payload for writing. Returns the payload's length.
     fn put_payload(&mut self, payload: impl IntoIterator<Item = Bytes>) -> u64 {
         if self.omits_zeros {
             let mut sparse = std::mem::take(&mut self.without_zeros);
@@ -227,7 +229,7 @@ impl FrameSender {
         (staged + self.chunks[1..].iter().map(Bytes::len).sum::<usize>()) as u64
     }
 
-    /// The same for a sparse payload. Its gaps count.
+    /// Like `put_payload`, for a sparse payload. The returned length includes the gaps.
     fn put_sparse(&mut self, payload: &mut SparsePayload) -> u64 {
         let payload_bytes = payload.put_runs(&mut self.scratch);
         self.chunks.push(self.scratch.split().freeze());
@@ -235,8 +237,8 @@ impl FrameSender {
         payload_bytes
     }
 
-    /// Writes the chunks. If the link has a rate, they go piece by piece, each when the link would have
-    /// carried it.
+    /// Writes the queued chunks. On an emulated link with limited bandwidth, each piece is written when the
+    /// link would have carried it.
     async fn write_out(&mut self) -> Result<(), FrameError> {
         self.interrupted = true;
         let up = &self.link.up;
@@ -269,8 +271,8 @@ impl FrameSender {
     }
 
     fn put_prefix(&mut self, header_length: u32, format: PayloadFormat) {
-        // The buffer can be used again once the peer has acknowledged its content. Until then more is
-        // allocated.
+        // The buffer can be reused once the peer has acknowledged its contents. Until then, `reserve`
+        // allocates new memory.
         let needed = PREFIX_BYTES + header_length as usize;
         if self.scratch.capacity() < needed {
             self.scratch.reserve(needed.max(SCRATCH_BYTES));
@@ -282,10 +284,10 @@ impl FrameSender {
         self.scratch.put_u32_le(0);
     }
 
-    /// Ends the stream after the frames sent. The peer's reader sees a clean end.
+    /// Finishes the stream after the frames sent so far. The peer sees a clean end of stream.
     ///
     /// # Errors
-    /// When it was ended before, or a frame was given up in its middle.
+    /// If the stream is already finished, or a frame is incomplete.
     pub fn finish(&mut self) -> Result<(), FrameError> {
         if self.interrupted || self.open_frame_bytes.is_some() {
             return Err(FrameError::Interrupted);
@@ -293,12 +295,12 @@ impl FrameSender {
         self.stream.finish().map_err(|_| FrameError::Finished)
     }
 
-    /// Waits, after [`finish`](Self::finish), until the peer's transport has received everything, but no
-    /// longer than `within`. Only an answer can tell that the peer's *program* has read it. The future may be
-    /// dropped, and the method called again.
+    /// After [`finish`](Self::finish), waits for up to `time_limit` until the peer's transport has received
+    /// all data. Only a reply can confirm that the peer's *application* has read the data. This method is
+    /// cancel safe.
     ///
     /// # Errors
-    /// At the deadline, or when the peer gave the stream up or the connection ended.
+    /// If the timeout expires, the peer stops the stream, or the connection closes.
     pub async fn received(&mut self, time_limit: Duration) -> Result<(), FrameError> {
         check_stopped(
             timeout(time_limit, self.stream.stopped())
@@ -308,7 +310,8 @@ impl FrameSender {
     }
 }
 
-/// As [`write()`], with the payload in shared memory. The first chunk holds the prefix and the header.
+/// Like [`write()`], but sends the payload through shared memory. The first chunk holds the prefix and the
+/// header.
 async fn write_records(
     stream: &mut quinn::SendStream,
     turn: (&WriteQueue, bool),
@@ -358,7 +361,7 @@ fn check_stopped(stopped: Result<Option<quinn::VarInt>, quinn::StoppedError>) ->
     }
 }
 
-/// Writes all of the chunks. The patience begins anew each time that the peer has taken some of them.
+/// Writes all chunks. The stall timeout restarts whenever the peer accepts more data.
 async fn write(
     stream: &mut quinn::SendStream,
     (write_queue, is_urgent): (&WriteQueue, bool),

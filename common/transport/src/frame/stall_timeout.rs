@@ -10,11 +10,11 @@ use tokio::time::sleep;
 
 use super::error::FrameError;
 
-/// How often within the patience a waiting stream checks the progress of the others.
+/// How many times per stall timeout a waiting stream checks whether other streams have made progress.
 const PROGRESS_CHECKS: u32 = 8;
 
-/// Waits until a piece has moved, but no longer than the patience of the stream, if it has one. The patience starts
-/// again when `progress` changes, since the stream may only be waiting for others of a higher priority.
+/// Runs a read or write with an optional stall timeout. The timeout restarts when `progress` changes, since
+/// the stream may only be waiting behind streams of higher priority.
 pub(super) async fn with_stall_timeout<T, E>(
     stall_timeout: Option<Duration>,
     progress: Option<&AtomicU64>,
@@ -29,7 +29,7 @@ where
         if let Poll::Ready(result) = operation.as_mut().poll(cx) {
             return Poll::Ready(Ok(result));
         }
-        // Mostly a piece moves at once. So there is a timer only after one has not.
+        // Most operations complete immediately, so the timer is created only once an operation is pending.
         let Some(time_limit) = stall_timeout else { return Poll::Pending };
         if timer.is_none() {
             timer.set(Some(wait_for_stall(time_limit, progress)));
@@ -43,7 +43,7 @@ where
     }
 }
 
-/// Returns once `progress` has not changed for this long.
+/// Returns once `progress` has not changed for `time_limit`.
 async fn wait_for_stall(time_limit: Duration, progress: Option<&AtomicU64>) {
     let Some(progress) = progress else { return sleep(time_limit).await };
     let (mut seen, mut unchanged) = (progress.load(Ordering::Relaxed), 0);

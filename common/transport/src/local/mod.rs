@@ -1,4 +1,5 @@
-//! Serves peers on the same machine faster: a socket and a thread for each, and one large datagram at a time.
+//! Speeds up connections within a node by giving each peer a dedicated socket and thread, and by reading
+//! large datagrams one at a time.
 
 pub(crate) mod one_datagram;
 pub(crate) mod peer_sockets;

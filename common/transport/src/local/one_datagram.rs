@@ -1,10 +1,11 @@
-//! Reads large datagrams one at a time, so that each stays in a core's caches until its bytes are in place.
+//! Reads large datagrams one at a time, so that each stays in the CPU cache until its bytes reach their
+//! destination.
 //!
-//! Quinn reads 32 datagrams at once and copies each. Only then are they decrypted, and only then does the
-//! program read their bytes. So a payload of large datagrams passes through memory several times. Read one at
-//! a time, each datagram goes all the way before the next one is read over the same buffers.
+//! Quinn normally reads and copies a batch of 32 datagrams, then decrypts them, and only then lets the
+//! application read them. A payload of large datagrams therefore passes through main memory several times.
+//! `UnbatchedSocket` lets each datagram be fully processed before the next one is read into the same buffers.
 //!
-//! On a peer socket this also drops what anybody but the peer has sent.
+//! On a peer socket, it also drops datagrams from any other sender.
 
 use std::io::{self, IoSliceMut};
 use std::net::{SocketAddr, UdpSocket};
@@ -18,29 +19,30 @@ use quinn::{AsyncUdpSocket, Runtime, UdpPoller};
 
 use crate::address::canonical;
 
-/// Datagrams of at least this many bytes are read one at a time. Smaller ones cost more by the number than by
-/// the byte.
+/// The minimum size of a datagram that is read individually. For smaller datagrams, the cost per datagram
+/// outweighs the cost per byte.
 const LARGE_DATAGRAM_BYTES: usize = 16 << 10;
-/// After this many reads without a large datagram, all that have come are read at once.
+/// The number of consecutive reads without a large datagram after which batched reading resumes.
 const SMALL_READS_MAX: u32 = 64;
 
-/// Bytes of a page of memory.
+/// The size of a memory page.
 const PAGE_BYTES: usize = 4096;
-/// Buffers that begin at least this many bytes into a page are fast. Processors of AMD (Zen 3 and 4) take
-/// eight times as long to copy bytes to memory that begins up to 32 bytes further into a page than the
-/// source. The kernel holds large datagrams from the beginning of a page on, and smaller ones from up to 64
-/// bytes behind it.
+/// The smallest offset within a page at which a receive buffer is fast to copy into.
+///
+/// AMD CPUs (Zen 3 and 4) take eight times as long to copy if the destination's page offset is up to 32 bytes
+/// greater than the source's. The kernel stores large datagrams at the start of a page, and smaller ones at
+/// an offset of up to 64 bytes.
 const FAST_PAGE_OFFSET_MIN: usize = 128;
 
 /// A socket whose large datagrams are read one at a time.
 #[derive(Debug)]
 struct UnbatchedSocket {
     socket: Arc<dyn AsyncUdpSocket>,
-    /// The only peer that is heard; `None` is all.
+    /// The only sender whose datagrams are accepted; `None` accepts all senders.
     peer: Option<SocketAddr>,
     /// Reads since the last large datagram.
     small_reads: AtomicU32,
-    /// A large datagram has been read, and another task must take its bytes before the next read.
+    /// Set after reading a large datagram, so that another task can consume it before the next read.
     should_yield: AtomicBool,
 }
 
@@ -55,21 +57,21 @@ impl UnbatchedSocket {
     }
 }
 
-/// Prepares a socket for an endpoint that has few peers. The task that drives it lets other tasks go on after
-/// each large datagram.
+/// Wraps the socket of an endpoint that has few peers. The task that drives the socket yields after each
+/// large datagram.
 ///
 /// # Errors
-/// If the system refuses what quinn asks of it.
+/// If the OS rejects the socket options that quinn needs.
 pub(crate) fn wrap_socket(runtime: &dyn Runtime, socket: UdpSocket) -> io::Result<Arc<dyn AsyncUdpSocket>> {
     Ok(UnbatchedSocket::new(runtime.wrap_udp_socket(socket)?, None))
 }
 
-/// The same for a socket that has been connected to this peer. The kernel may still put packets there that
-/// other peers had sent just before. They are dropped: the endpoint does not know their connections and would
-/// end them.
+/// Like `wrap_socket`, for a socket that is connected to `peer`. The kernel may still deliver packets that
+/// other peers sent just before the socket was connected. These are dropped, because the endpoint does not
+/// know their connections and would reset them.
 ///
 /// # Errors
-/// If the system refuses what quinn asks of it.
+/// If the OS rejects the socket options that quinn needs.
 pub(crate) fn wrap_peer_socket(
     runtime: &dyn Runtime,
     socket: UdpSocket,
@@ -78,8 +80,8 @@ pub(crate) fn wrap_peer_socket(
     Ok(UnbatchedSocket::new(runtime.wrap_udp_socket(socket)?, Some(canonical(peer))))
 }
 
-/// Puts a buffer first into which the kernel copies fast, if there is one. Allocators let large blocks begin
-/// 16 bytes into a page.
+/// Moves a buffer that the kernel can copy into quickly to the front, if there is one. Allocators start large
+/// blocks 16 bytes into a page, which is a slow offset.
 fn move_fast_buffer_first(buffers: &mut [IoSliceMut<'_>]) {
     let is_fast = |buffer: &IoSliceMut<'_>| buffer.as_ptr().addr() % PAGE_BYTES >= FAST_PAGE_OFFSET_MIN;
     if let Some(fast) = buffers.iter().position(is_fast) {
@@ -112,7 +114,7 @@ impl AsyncUdpSocket for UnbatchedSocket {
         let received =
             ready!(self.socket.poll_recv(context, &mut buffers[..batch_size], &mut metas[..batch_size]))?;
         let metas = &mut metas[..received];
-        // The kernel may have joined several datagrams. `stride` is the length of each.
+        // The kernel may have coalesced several datagrams, each of length `stride`.
         let is_large = metas.iter().any(|meta| meta.stride.min(meta.len) >= LARGE_DATAGRAM_BYTES);
         self.small_reads.store(if is_large { 0 } else { small.saturating_add(1) }, Ordering::Relaxed);
         self.should_yield.store(is_large, Ordering::Relaxed);
@@ -151,7 +153,7 @@ mod tests {
 
     use super::*;
 
-    /// Reads once. Returns the datagrams, and how often other tasks had their turn before.
+    /// Reads once, and returns the datagrams and the number of times that the read yielded first.
     async fn read(socket: &dyn AsyncUdpSocket) -> (Vec<Vec<u8>>, u32) {
         let mut memory = vec![vec![0; 20_000]; BATCH_SIZE];
         let mut buffers: Vec<_> = memory.iter_mut().map(|buffer| IoSliceMut::new(buffer)).collect();
@@ -176,10 +178,10 @@ mod tests {
         let send = |len, count| {
             (0..count).for_each(|i| assert_eq!(peer.send_to(&vec![i; len], place).unwrap(), len))
         };
-        // Small ones first: all that are there.
+        // Initially, all available small datagrams are read in one batch.
         send(100, 3);
         let (all, yields) = read(&*socket).await;
-        // The one turn is the wait until the system says that there is something to read.
+        // The read may yield once, to wait until the OS reports the socket as readable.
         assert!(all == [vec![0; 100], vec![1; 100], vec![2; 100]] && yields <= 1);
         send(LARGE_DATAGRAM_BYTES, 1);
         assert_eq!(read(&*socket).await.0.len(), 1);
@@ -188,8 +190,8 @@ mod tests {
             let (one, yields) = read(&*socket).await;
             assert!(one == [vec![i; LARGE_DATAGRAM_BYTES]] && yields >= 1, "{i} after {yields}");
         }
-        // Small datagrams that come next are read one at a time, too, but other tasks have no turn after
-        // each.
+        // Small datagrams that follow large ones are also read one at a time, but without a forced yield
+        // after each.
         for i in 0..SMALL_READS_MAX {
             send(100, 1);
             let (one, yields) = read(&*socket).await;
@@ -228,7 +230,7 @@ mod tests {
         let (own, peer, stranger) = (bound(), bound(), bound());
         let place = own.local_addr().unwrap();
         own.set_nonblocking(true).unwrap();
-        // The socket is not connected, as for a moment when one is made.
+        // The socket is unconnected, as a peer socket briefly is while it is being created.
         let socket = wrap_peer_socket(&TokioRuntime, own, peer.local_addr().unwrap()).unwrap();
         for (sender, bytes) in [(&peer, "one"), (&stranger, "lies"), (&peer, "two"), (&stranger, "more lies")]
         {

@@ -1,15 +1,15 @@
-//! Gives each peer on this machine a socket of its own, and a thread that serves nothing else.
+//! Gives each local peer a dedicated socket (a "peer socket") and a dedicated thread.
 //!
-//! If many peers share a socket, any thread that waits for it reads what comes. The kernel knows only that
-//! one thread wakes another. So it may place the reading thread behind a peer that computes, although another
-//! core is idle. The thread of a peer socket is woken by one peer alone, and the kernel keeps the two beside
-//! each other: one waits whenever the other works. Where workers and a server share the cores, a training
-//! makes a third more steps (docs/internals/optimization-notes.md).
+//! When many peers share a socket, any waiting thread may read any peer's packets. The kernel's scheduler
+//! sees only which thread wakes which, so it may queue the reading thread behind a peer that is computing,
+//! even though another core is idle. A peer socket's thread is woken by only one peer, and the scheduler
+//! keeps the two together, since one waits whenever the other works. When workers and a server share cores,
+//! this increases training throughput by a third (docs/internals/optimization-notes.md).
 //!
-//! A peer socket has the address of the endpoint's own socket and is connected to the peer. So the kernel
-//! gives it what that peer sends, and gives everything else to the endpoint's own. It exists before the peer
-//! is asked to come again with a token (RFC 9000, section 8.1.2), so that the peer's connection is made on
-//! it.
+//! A peer socket is bound to the same address as the endpoint's main socket, and is connected to the peer.
+//! The kernel therefore delivers that peer's packets to it, and all others to the main socket. The peer
+//! socket is created before the peer is sent a Retry packet with a token (RFC 9000, section 8.1.2), so that
+//! the connection is established on the new socket.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -32,20 +32,20 @@ use crate::pacing::EmulatedLink;
 use crate::quic_config;
 use crate::resets::ResetKeys;
 
-/// Connections that one peer may have open on its socket. It needs one, whatever the plan. The others are for those
-/// that it has replaced and that are still closing.
+/// The maximum number of connections on one peer socket. A peer needs only one, regardless of the plan. The
+/// rest allow for replaced connections that are still closing.
 const CONNECTIONS_MAX: usize = 16;
-/// How long a peer socket waits for its first connection. The peer has been asked to come again at once.
+/// How long a peer socket waits for its first connection. The peer has been asked to retry immediately.
 const FIRST_CONNECTION_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long the end of a peer's thread waits until the peer has heard that its connections are closed.
+/// How long an exiting thread waits for its peer to learn that the connections are closed.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Tasks of a peer's thread while there is no connection: the endpoint's driver and [`serve`].
+/// The number of tasks on a peer's thread when there is no connection: the endpoint's driver and [`serve`].
 const IDLE_TASK_COUNT: usize = 2;
 
-/// What every peer socket is made from.
+/// The configuration from which all peer sockets of an endpoint are created.
 #[derive(Debug)]
 pub(crate) struct PeerSocketConfig {
-    /// The endpoint's own socket.
+    /// The endpoint's main socket.
     pub(crate) socket: UdpSocket,
     pub(crate) config: EndpointConfig,
     pub(crate) keys: ResetKeys,
@@ -60,9 +60,9 @@ pub(crate) struct PeerSockets {
     template: PeerSocketConfig,
     limit: AtomicUsize,
     open: Mutex<Vec<PeerSocket>>,
-    /// Peers that have had a connection on the endpoint's own socket. What such a peer sends must go on
-    /// arriving there, whatever it begins next. What looks like a new connection may be a late packet of one
-    /// that exists.
+    /// The peers that have had a connection on the main socket. Their packets must continue to arrive there,
+    /// even if they start another handshake, because an apparent new connection may be a delayed packet of an
+    /// existing one.
     main_socket_peers: Mutex<BTreeSet<SocketAddr>>,
     accepted: mpsc::Sender<Incoming>,
     waiting: tokio::sync::Mutex<mpsc::Receiver<Incoming>>,
@@ -77,7 +77,7 @@ struct PeerSocket {
 }
 
 impl PeerSockets {
-    /// There are no peer sockets yet, and none is opened before [`set_limit`](Self::set_limit) allows any.
+    /// Creates an empty set. No peer socket is opened until [`set_limit`](Self::set_limit) allows it.
     pub(crate) fn new(template: PeerSocketConfig) -> Self {
         let (accepted, waiting) = mpsc::channel(template.limits.incoming);
         let (limit, open, main_socket_peers) = Default::default();
@@ -89,7 +89,7 @@ impl PeerSockets {
         self.limit.store(limit, Ordering::Relaxed);
     }
 
-    /// The next connection that is made on a peer socket. The future may be dropped.
+    /// Waits for the next incoming connection on any peer socket. This method is cancel safe.
     pub(crate) async fn accept(&self) -> Option<Incoming> {
         self.waiting.lock().await.recv().await
     }
@@ -104,13 +104,13 @@ impl PeerSockets {
         self.lock().iter().map(|socket| socket.endpoint.open_connections()).sum()
     }
 
-    /// Notes that a peer has a connection on the endpoint's own socket. It never gets one of its own.
+    /// Records that a peer has a connection on the main socket, so that it never gets a dedicated socket.
     pub(crate) fn pin_to_main_socket(&self, peer: SocketAddr) {
         self.main_socket_peers.lock().unwrap_or_else(PoisonError::into_inner).insert(canonical(peer));
     }
 
-    /// Opens a socket for a peer that has none. The peer must then be asked to come again. False if the peer
-    /// gets none.
+    /// Opens a socket for a peer, unless it already has one. The caller must then send the peer a Retry
+    /// packet. Returns false if the peer cannot have a dedicated socket.
     pub(crate) fn open(self: &Arc<Self>, peer: SocketAddr, own: SocketAddr) -> bool {
         if self.main_socket_peers.lock().unwrap_or_else(PoisonError::into_inner).contains(&canonical(peer)) {
             return false;
@@ -118,7 +118,7 @@ impl PeerSockets {
         let mut open = self.lock();
         let limit = self.limit.load(Ordering::Relaxed);
         if open.iter().any(|socket| socket.peer == peer) {
-            // The peer has not heard yet that it is to come again.
+            // The peer has not received the Retry packet yet.
             return true;
         }
         if open.len() >= limit {
@@ -136,7 +136,8 @@ impl PeerSockets {
         }
     }
 
-    /// Allows no further peer socket. Returns the endpoints that are to be closed and to become idle.
+    /// Prevents new peer sockets from being opened. Returns the existing endpoints, which the caller must
+    /// close and wait for.
     pub(crate) fn close(&self) -> Vec<quinn::Endpoint> {
         self.set_limit(0);
         self.lock().iter().map(|socket| socket.endpoint.clone()).collect()
@@ -169,7 +170,8 @@ impl PeerSocketConfig {
     }
 }
 
-/// Accepts connections on a peer socket until the peer has had none for as long as a handshake may take.
+/// Accepts connections on a peer socket, until a handshake timeout passes with no new connection and none is
+/// open.
 async fn serve(
     sockets: Weak<PeerSockets>,
     endpoint: quinn::Endpoint,
@@ -184,7 +186,7 @@ async fn serve(
     let mut accept_timeout = FIRST_CONNECTION_TIMEOUT;
     while let Some(incoming) = next_handshake(&endpoint, accept_timeout).await {
         if incoming.remote_address() != peer {
-            // This packet came before the socket was connected.
+            // This packet arrived before the socket was connected.
             incoming.ignore();
             continue;
         }
@@ -206,9 +208,10 @@ async fn serve(
     }
     let Some(sockets) = sockets.upgrade() else { return };
     let mut open = sockets.lock();
-    // The socket stays open as long as anything holds a connection that has ended on it. It must not get what
-    // the peer sends when it comes again. If the endpoint is being shut down, connections are still open, and
-    // the peer has to hear of the end first.
+    // The socket stays open as long as any handle to one of its closed connections exists, so it is
+    // disconnected to keep it from receiving the peer's packets when the peer reconnects. This is skipped
+    // during shutdown, when connections are still open and the peer must first be notified that they are
+    // closing.
     if endpoint.open_connections() == 0
         && let Err(error) = quic_config::disconnect_peer_socket(&socket)
     {
@@ -217,7 +220,8 @@ async fn serve(
     open.retain(|socket| socket.peer != peer);
 }
 
-/// The next handshake on a peer socket. `None` once there is no connection, and no task that still holds one.
+/// Waits for the next handshake on a peer socket. Returns `None` once no connection is open and no task still
+/// holds one.
 async fn next_handshake(endpoint: &quinn::Endpoint, accept_timeout: Duration) -> Option<quinn::Incoming> {
     loop {
         let tasks = || Handle::current().metrics().num_alive_tasks();

@@ -1,6 +1,6 @@
-//! Runs work on a thread with a runtime of its own.
+//! Runs tasks on a dedicated thread with its own tokio runtime.
 //!
-//! That pays where waking one more thread for the work would take longer than the work does.
+//! This pays off when waking another thread would take longer than the work itself.
 
 use std::future::Future;
 use std::io;
@@ -9,19 +9,21 @@ use std::thread;
 use tokio::runtime::Builder;
 use tokio::sync::oneshot;
 
-/// Work on a thread of its own. Dropping this tells the thread to end, and does not wait for it.
+/// A handle to a thread with its own runtime. Dropping the handle signals the thread to exit, without waiting
+/// for it.
 #[derive(Debug)]
 pub struct RuntimeThread {
     _shutdown: oneshot::Sender<()>,
 }
 
 impl RuntimeThread {
-    /// Starts a thread of this name, which runs `begin` on a runtime of its own. Returns what `begin` gives,
-    /// so that must not take long. `begin` also gives what is to be done at the end. Tasks that it spawns run
-    /// until then.
+    /// Starts a named thread, and runs `begin` on the thread's runtime.
+    ///
+    /// `begin` produces a value, which is returned, and a cleanup future, which runs at shutdown. The caller
+    /// blocks until `begin` completes, so it must be quick. Tasks that it spawns run until shutdown.
     ///
     /// # Errors
-    /// Those of `begin`, and when the system gives no thread or no runtime.
+    /// If `begin` fails, or the thread or the runtime cannot be created.
     pub fn start<T, E, F, End>(name: &str, begin: impl FnOnce() -> F + Send + 'static) -> Result<(T, Self), E>
     where
         T: Send + 'static,
@@ -31,7 +33,7 @@ impl RuntimeThread {
     {
         let (shutdown_tx, shutdown_rx) = oneshot::channel::<()>();
         let (result_tx, result_rx) = std::sync::mpsc::sync_channel(1);
-        // Everything is made on the thread that drops it.
+        // The runtime and its resources are created on the thread that will drop them.
         let run = move || {
             let runtime = match Builder::new_current_thread().enable_all().build() {
                 Ok(runtime) => runtime,

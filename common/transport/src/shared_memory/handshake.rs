@@ -1,8 +1,9 @@
-//! Gives a connection a window, if its two processes can reach each other on a Unix socket.
+//! Sets up a connection's shared memory window, if its two processes can reach each other over a Unix socket.
 //!
-//! Addresses and host names do not show that, because containers share both. The server therefore sends the name of an
-//! abstract socket and a secret token over the authenticated connection. A worker that presents the token there receives
-//! anonymous memory, which disappears with the last process that has it.
+//! Addresses and host names cannot establish that, because containers can share both. The server therefore
+//! sends the name of an abstract socket and a secret token over the authenticated connection. A worker that
+//! presents the token on that socket receives anonymous memory, which is freed when the last process releases
+//! it.
 
 use std::fs::File;
 use std::io::{self, IoSlice, IoSliceMut};
@@ -25,7 +26,7 @@ use tokio::sync::Semaphore;
 use super::mapping::{CONTROL_BYTES, Mapping};
 use super::window::{Side, WINDOW_BYTES, Window, WindowSlot};
 
-/// Runs the server's side. Each window takes a permit for as long as it exists.
+/// Runs the server's side of the handshake. Each window holds a permit for as long as it exists.
 pub(crate) async fn offer(
     stream: &mut quinn::SendStream,
     slot: &WindowSlot,
@@ -53,7 +54,7 @@ pub(crate) async fn offer(
     send_file(sender, &memory)
 }
 
-/// Runs the worker's side.
+/// Runs the worker's side of the handshake.
 pub(crate) async fn accept(connection: &quinn::Connection, slot: &WindowSlot) -> io::Result<()> {
     let mut offer = connection.accept_uni().await?;
     let name = offer.read_u128().await.map_err(|_| not_offered())?;
@@ -75,12 +76,14 @@ fn random() -> io::Result<u128> {
     Ok(u128::from_le_bytes(bytes.expose()))
 }
 
-/// A leading zero selects the abstract namespace, in which a socket leaves no file.
+/// Returns the socket's path. The leading NUL byte selects the abstract namespace, in which a socket leaves
+/// no file.
 fn socket_path(name: u128) -> String {
     format!("\0windlass-{name:032x}")
 }
 
-/// All pages are allocated now, so that a lack of memory is an error here instead of a SIGBUS later.
+/// Creates the shared memory. All pages are allocated up front, so that running out of memory is an error
+/// here instead of a SIGBUS later.
 fn allocate() -> io::Result<File> {
     let bytes = (CONTROL_BYTES + WINDOW_BYTES) as u64;
     // The memory counts as a file, and exceeding `ulimit -f` would raise SIGXFSZ.
@@ -101,7 +104,7 @@ fn map_sealed(memory: &File) -> io::Result<Mapping> {
     Mapping::new(memory, WINDOW_BYTES)
 }
 
-/// The socket's buffer is empty, so this does not block.
+/// Sends a file descriptor over the socket. The socket's buffer is empty, so this does not block.
 fn send_file(socket: impl AsFd, file: &File) -> io::Result<()> {
     let (mut space, files) = ([MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))], [file.as_fd()]);
     let mut ancillary = SendAncillaryBuffer::new(&mut space);

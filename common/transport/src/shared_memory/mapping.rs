@@ -9,7 +9,7 @@ use std::sync::atomic::AtomicU64;
 
 use memmap2::{MmapOptions, MmapRaw};
 
-/// The mapping starts with this many bytes of atomic words, and the data follow.
+/// The size of the control area of atomic words, which precedes the data in the mapping.
 pub(super) const CONTROL_BYTES: usize = 4096;
 
 #[derive(Debug)]
@@ -23,7 +23,7 @@ impl Mapping {
             return Err(io::Error::other("the shared memory has the wrong size"));
         }
         let mapping = MmapOptions::new().len(len).map_raw(file)?;
-        // A script's loader processes have no use for it.
+        // A script's forked data loader processes do not need the mapping.
         #[cfg(target_os = "linux")]
         mapping.advise(memmap2::Advice::DontFork)?;
         Ok(Self(mapping))
@@ -34,7 +34,7 @@ impl Mapping {
         unsafe { std::slice::from_raw_parts(self.0.as_ptr().cast(), CONTROL_BYTES / 8) }
     }
 
-    /// Writes to pages of the outgoing direction, while the caller holds the lock for them.
+    /// Writes to outgoing pages. The caller must hold the window's write lock.
     pub(super) fn write(&self, start: usize, bytes: &[u8]) {
         let target = self.pointer_to(&(start..start + bytes.len()));
         // SAFETY: The range is within the mapping, and this process never borrows its outgoing pages.
@@ -43,8 +43,9 @@ impl Mapping {
 
     /// Borrows pages of the incoming direction that the peer has handed over.
     pub(super) fn read(&self, range: &Range<usize>) -> &[u8] {
-        // SAFETY: The range is within the mapping, and this process never writes to its incoming pages. The peer does not
-        // either until they are freed. In case it does, they are only copied or read as numbers, for which any bits are valid.
+        // SAFETY: The range is within the mapping, and this process never writes to its incoming pages. The
+        // peer does not write to them either until they are freed. In case a faulty peer does, the bytes are
+        // only copied or read as numbers, for which every bit pattern is valid.
         unsafe { std::slice::from_raw_parts(self.pointer_to(range), range.len()) }
     }
 

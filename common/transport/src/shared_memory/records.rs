@@ -1,12 +1,13 @@
-//! Encodes a stream as records, whose bytes either follow on the stream or lie in the window.
+//! Encodes a stream as records, whose data either follows inline or is in the shared memory window.
 //!
 //! ```text
-//! byte  0      0 if the bytes follow, or 1 if they are in the window
-//! bytes 1..4   their first page
-//! bytes 4..8   their number
+//! byte  0      0 if the data follows inline, or 1 if it is in the window
+//! bytes 1..4   first page of the data
+//! bytes 4..8   length of the data in bytes
 //! ```
 //!
-//! A stream of plain frames starts with neither 0 nor 1, so its first byte tells the reader which kind it has.
+//! A stream of plain frames starts with neither 0 nor 1, so the reader detects the encoding from the first
+//! byte.
 
 use std::sync::Arc;
 
@@ -18,11 +19,13 @@ use crate::frame::FrameError;
 const INLINE: u8 = 0;
 const SHARED: u8 = 1;
 const RECORD_BYTES: usize = 8;
-/// A shorter payload shares a packet with its header.
+/// The minimum size of a payload that is sent through shared memory. A shorter payload shares a packet with
+/// its header.
 const SHARED_BYTES_MIN: usize = 8 << 10;
-/// A longer payload is split, so that the reader can start while the sender still copies.
+/// The size at which a payload is split into several records, so that the reader can start while the sender
+/// is still copying.
 const SHARED_BYTES_MAX: usize = 512 << 10;
-/// Records are allocated this many bytes at a time.
+/// The allocation size of the buffer for record headers, in bytes.
 const SCRATCH_BYTES: usize = 2048;
 
 /// Turns the chunks of a stream into records.
@@ -35,7 +38,7 @@ pub(crate) struct RecordWriter {
     staged: Option<(u32, usize)>,
     /// The parts of the next record.
     batch: Vec<Bytes>,
-    /// What is ready to be written to the stream.
+    /// The chunks that are ready to be written to the stream.
     pub(crate) output: Vec<Bytes>,
 }
 
@@ -47,7 +50,8 @@ impl RecordWriter {
         Some(Self { window, owner: stream.into(), scratch, staged, batch, output })
     }
 
-    /// Copies the payload of the next frame into the window. Returns false if it does not belong there, or finds no room.
+    /// Copies the payload of the next frame into the window. Returns false if the payload is too small for
+    /// shared memory, or the window has no room.
     pub(crate) fn stage(&mut self, parts: &[&[u8]]) -> bool {
         let bytes = parts.iter().map(|part| part.len()).sum();
         let page = (bytes >= SHARED_BYTES_MIN).then(|| self.window.write(self.owner, parts)).flatten();
@@ -81,7 +85,8 @@ impl RecordWriter {
         }
     }
 
-    /// Outputs the batch, unless it belongs in the window and finds no room there.
+    /// Outputs the batch. Returns false if the batch should go through the window, but the window has no
+    /// room.
     pub(crate) fn try_output(&mut self) -> bool {
         let bytes = self.batch_bytes();
         if bytes < SHARED_BYTES_MIN {
@@ -93,7 +98,8 @@ impl RecordWriter {
         self.batch.is_empty()
     }
 
-    /// Outputs the batch once the reader has made room, or else inline. All earlier output must have been written.
+    /// Outputs the batch through the window once the reader has made room, or inline if waiting is not
+    /// possible. All earlier output must have been written.
     pub(crate) async fn output_when_possible(&mut self) {
         while self.window.wait_for_capacity(self.owner, self.batch_bytes()).await {
             if self.try_output() {
@@ -124,7 +130,7 @@ impl RecordWriter {
     }
 }
 
-/// Turns what arrives on a stream back into the chunks that were sent.
+/// Decodes the records of a stream back into the chunks that were sent.
 #[derive(Debug)]
 pub(crate) struct RecordReader {
     window: WindowSlot,
@@ -133,7 +139,7 @@ pub(crate) struct RecordReader {
     has_records: Option<bool>,
     input: Bytes,
     record: Vec<u8>,
-    /// The bytes of an inline record that are still to come.
+    /// The number of bytes remaining in the current inline record.
     inline_bytes: usize,
 }
 
@@ -144,7 +150,7 @@ impl RecordReader {
         Self { window: Arc::clone(window), owner: stream.into(), has_records, input, record, inline_bytes }
     }
 
-    /// Takes the next bytes of the stream, after [`pop`](Self::pop) has returned `None`.
+    /// Supplies the next bytes of the stream. Call this only after [`pop`](Self::pop) has returned `None`.
     pub(crate) fn push(&mut self, input: Bytes) {
         let is_record = || self.window.get().is_some() && matches!(input.first(), Some(&(INLINE | SHARED)));
         self.has_records.get_or_insert_with(is_record);

@@ -17,13 +17,15 @@ use tokio::sync::OwnedSemaphorePermit;
 use super::mapping::Mapping;
 
 const PAGE_BYTES: usize = 32 << 10;
-/// The pages of each direction.
+/// The number of pages per direction.
 const PAGES: usize = 64;
 pub(super) const WINDOW_BYTES: usize = 2 * PAGES * PAGE_BYTES;
-/// After the owner words, one word per direction says that its sender waits, and one that the worker has the window.
+/// The index of the flags that follow the owner words. One word per direction indicates that its sender is
+/// waiting for pages, and the next word indicates that the worker has mapped the window.
 const WAITING_WORDS: usize = 2 * PAGES;
 const ATTACHED_WORD: usize = WAITING_WORDS + 2;
-/// A sender may fill pages until it learns that its stream was closed, so this many closed streams are remembered.
+/// The number of closed streams that are remembered, because a sender may fill pages until it learns that its
+/// stream was closed.
 const CLOSED_STREAMS_MAX: usize = 256;
 
 /// Where a connection stores its window, once it has one.
@@ -58,7 +60,7 @@ pub(crate) struct Window {
     doorbell: UnixStream,
     /// Held while pages are chosen and filled.
     write_lock: Mutex<()>,
-    /// Passes the doorbell on to all streams that wait.
+    /// Forwards a doorbell wakeup to all waiting streams.
     doorbell_notify: tokio::sync::Notify,
     closed_streams: Mutex<VecDeque<PageOwner>>,
     bytes_sent: AtomicU64,
@@ -80,7 +82,7 @@ impl Window {
         })
     }
 
-    /// Tells the server that the worker can read from the window.
+    /// Signals to the server that the worker can read from the window.
     pub(super) fn attach(&self) {
         self.mapping.words()[ATTACHED_WORD].store(1, SeqCst);
     }
@@ -143,7 +145,8 @@ impl Window {
         false
     }
 
-    /// The bytes that the peer has announced, or `None` if it has not written them. Dropping them frees their pages.
+    /// Returns the bytes that the peer has announced, or `None` if the peer has not written them. Dropping
+    /// the result frees their pages.
     pub(super) fn read(self: &Arc<Self>, owner: PageOwner, first_page: u32, bytes: usize) -> Option<Bytes> {
         let first = first_page as usize;
         let pages = first..first.checked_add(bytes.div_ceil(PAGE_BYTES))?;
@@ -161,7 +164,7 @@ impl Window {
         }))
     }
 
-    /// Notes that nothing more is read from this stream.
+    /// Records that this stream will not be read again, and frees its pages.
     pub(super) fn close_stream(&self, owner: PageOwner) {
         let mut closed = self.closed_streams.lock();
         closed.truncate(CLOSED_STREAMS_MAX - 1);
@@ -178,12 +181,12 @@ impl Window {
 
     fn free(&self, pages: Range<usize>, is_done: impl Fn(PageOwner) -> bool) {
         for word in &self.owners(self.incoming())[pages] {
-            // An error means that the page stays as it is.
+            // An error only means that the page's owner is unchanged.
             let _ = word
                 .fetch_update(SeqCst, SeqCst, |owner| (owner != 0 && is_done(PageOwner(owner))).then_some(0));
         }
         if self.mapping.words()[WAITING_WORDS + self.incoming()].swap(0, SeqCst) != 0 {
-            // If this fails, the peer is gone, or has earlier bytes to wake it.
+            // If this fails, the peer is either gone or already has unread doorbell bytes that will wake it.
             #[cfg(target_os = "linux")]
             let _ = rustix::net::send(&self.doorbell, &[1], rustix::net::SendFlags::NOSIGNAL);
         }
@@ -208,7 +211,7 @@ impl Window {
     }
 }
 
-/// Pages that are being read.
+/// Incoming pages that are being read, and are freed on drop.
 struct PageLease {
     window: Arc<Window>,
     owner: PageOwner,

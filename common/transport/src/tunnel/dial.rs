@@ -30,7 +30,7 @@ use crate::quic_config;
 
 /// How long each stage of opening a tunnel may take.
 const STAGE_TIMEOUT: Duration = Duration::from_secs(5);
-/// The least time between two attempts.
+/// The minimum time between two attempts to open a tunnel.
 const ATTEMPT_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The stage at which a tunnel could not be opened.
@@ -39,13 +39,13 @@ pub enum TunnelError {
     /// The server's TCP port cannot be reached directly.
     #[error("no TCP connection: {0}")]
     Connect(String),
-    /// The proxy cannot be reached, or has refused.
+    /// The proxy cannot be reached, or rejected the request.
     #[error("the proxy did not connect: {0}")]
     Proxy(String),
     /// The outer TLS handshake has failed.
     #[error("the TLS handshake of the tunnel failed: {0}")]
     Tls(String),
-    /// Whatever answers does not accept the WebSocket.
+    /// The remote host did not accept the WebSocket upgrade.
     #[error("the WebSocket was not accepted: {0}")]
     WebSocket(String),
 }
@@ -76,21 +76,23 @@ impl Dialer {
     }
 }
 
-/// The proxy that `HTTPS_PROXY` and its relatives select for `host:port`, without its credentials.
+/// Returns the proxy that `HTTPS_PROXY` and related variables select for `host:port`, without its
+/// credentials.
 pub fn proxy_for(host_port: &str) -> Option<String> {
     intercept(host_port).map(|(_, proxy)| without_credentials(proxy.uri()))
 }
 
-/// If the user name contains `@`, the library leaves the rest of it in the address, with the password.
+/// Formats a proxy's address without credentials. This is needed because, if the user name contains `@`, the
+/// library leaves the rest of the name and the password in the address.
 fn without_credentials(proxy: &Uri) -> String {
     let port = proxy.port_u16().map(|port| format!(":{port}")).unwrap_or_default();
     format!("{}://{}{port}/", proxy.scheme_str().unwrap_or("http"), proxy.host().unwrap_or_default())
 }
 
-/// Opens a tunnel to `host:port`, and closes it again.
+/// Checks that a tunnel to `host:port` can be opened, and then closes it.
 ///
 /// # Errors
-/// Names the stage that has failed.
+/// If the tunnel cannot be opened. The error identifies the stage that failed.
 pub async fn probe(host_port: &str, identity: &Identity) -> Result<(), TunnelError> {
     open(host_port, identity, random_token()).await.map(drop)
 }
@@ -104,7 +106,7 @@ fn intercept(host_port: &str) -> Option<(Uri, Intercept)> {
     Matcher::from_env().intercept(&destination).map(|proxy| (destination, proxy))
 }
 
-/// Ends when the endpoint has been dropped.
+/// Opens the tunnel on demand, and reopens it when it breaks. Returns once the endpoint has been dropped.
 async fn keep_open(
     host_port: String,
     identity: Identity,
@@ -112,7 +114,7 @@ async fn keep_open(
     (mut outgoing, incoming): (mpsc::Receiver<QueuedDatagram>, mpsc::Sender<ReceivedDatagram>),
     failure: Arc<Mutex<Option<TunnelError>>>,
 ) {
-    // The datagram that ends a pause is lost, and QUIC sends it again.
+    // The datagram that triggers the opening of an idle tunnel is discarded, and QUIC retransmits it.
     let mut was_busy = false;
     while (was_busy && !outgoing.is_closed()) || outgoing.recv().await.is_some() {
         let next_attempt = Instant::now() + ATTEMPT_INTERVAL;

@@ -23,8 +23,8 @@ use crate::identity::Identity;
 use crate::limits::Limits;
 use crate::quic_config;
 
-/// The most tunnels without an authenticated peer. A further one replaces the oldest, so that idle connections cannot
-/// lock a site out.
+/// The maximum number of tunnels without an authenticated peer. At the limit, a new tunnel evicts the oldest,
+/// so that idle connections cannot lock a site out.
 pub const UNAUTHENTICATED_MAX: usize = 256;
 /// The pause after the system has failed to accept a connection, for example for lack of file descriptors.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -40,7 +40,7 @@ pub struct TunnelListener {
     task: AbortHandle,
 }
 
-/// Exempts a peer's tunnel from the limits on unauthenticated ones, until it is dropped.
+/// A guard that exempts a peer's tunnel from the limits on unauthenticated tunnels while the guard is held.
 #[derive(Debug)]
 pub struct TunnelTrust {
     peer: SocketAddr,
@@ -50,7 +50,7 @@ pub struct TunnelTrust {
 /// A TCP connection, which is closed when this is dropped.
 struct OpenTunnel {
     peer: Arc<OnceLock<SocketAddr>>,
-    /// When it was accepted, or last known to be authenticated.
+    /// When the tunnel was accepted, or was last known to have an authenticated peer.
     trusted_at: Instant,
     task: AbortHandle,
 }
@@ -120,7 +120,7 @@ fn listen(address: SocketAddr) -> std::io::Result<TcpListener> {
     if address.is_ipv6() {
         socket.set_only_v6(false)?;
     }
-    // A restarted server needs its port back at once.
+    // A restarted server must be able to bind the same port immediately.
     socket.set_reuse_address(true)?;
     socket.set_nonblocking(true)?;
     socket.bind(&address.into())?;

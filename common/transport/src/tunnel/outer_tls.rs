@@ -38,7 +38,7 @@ impl WebCertificate {
     }
 }
 
-/// The standard cipher suites, since the peer may be a proxy.
+/// Returns a provider with the standard cipher suites, since the peer may be a proxy.
 fn provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }

@@ -30,7 +30,7 @@ impl TunnelSocket {
         (Arc::new(Self { routes: Mutex::default(), incoming: incoming.into() }), sender)
     }
 
-    /// Returns the queue of the datagrams for this peer, and closes its earlier one.
+    /// Creates the queue of outgoing datagrams for this peer, and closes the peer's previous queue.
     pub(super) fn route(&self, peer: SocketAddr) -> mpsc::Receiver<QueuedDatagram> {
         let (sender, outgoing) = mpsc::channel(QUEUE_MAX);
         let mut routes = self.routes.lock();

@@ -1,4 +1,5 @@
-//! That a peer on this machine sends no more ahead than the socket holds, whatever the kernel has granted.
+//! Tests that a local peer never has more data in flight than the socket buffer holds, whatever size the
+//! kernel granted.
 
 use std::thread;
 use std::time::Duration;
@@ -11,7 +12,7 @@ use crate::support::{LONG_TIMEOUT, Run, SERVER, bounded, manually_driven_runtime
 
 const BYTES: usize = 3 << 20;
 
-/// How many packets are lost of a payload whose reader does nothing for a while, and then reads.
+/// Sends a payload to a receiver that pauses before reading it, and returns the number of lost packets.
 async fn count_lost_packets(socket_buffer: usize) -> u64 {
     let run = Run::with_limits(Limits { socket_buffer, ..Limits::default() });
     let (address_tx, address_rx) = std::sync::mpsc::channel();

@@ -1,4 +1,4 @@
-//! That frames arrive as they were sent, that malformed ones are told apart, and what the meters say.
+//! Tests frame delivery, the errors for malformed frames, and connection statistics.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -49,7 +49,7 @@ async fn frames_of_every_size_arrive_as_sent_and_are_counted() {
         let (mut sender, mut receiver) = pair.opened.open_stream(Priority::High).await.unwrap();
         let sizes = [0usize, 1, 5_000_000, 0, 4096, 123_457];
         for size in sizes {
-            // In several chunks, empty ones among them.
+            // Send the payload in several chunks, including empty ones.
             let (front, back) = (big.slice(..size / 3), big.slice(size / 3..size));
             let head = [&(size as u32).to_le_bytes()[..], &[0xab; 17]].concat();
             sender.send(&head, [front, Bytes::new(), back]).await.unwrap();
@@ -74,7 +74,8 @@ async fn frames_of_every_size_arrive_as_sent_and_are_counted() {
             assert!(meter.mtu > 59_900, "MTU discovery must come near its bound on loopback: {}", meter.mtu);
             assert!(meter.packets_sent > 0 && meter.packets_lost < meter.packets_sent);
         }
-        // The floats return to the pool when the peer has them all and this test lets go.
+        // The buffer returns to the pool once the peer has received all of it and the test has dropped its
+        // references.
         drop((big, floats));
         assert_eq!(pool.retained_bytes() / 5_000_000, 1);
     })
@@ -119,7 +120,8 @@ async fn small_windows_slow_the_sender_and_lose_nothing() {
     .await;
 }
 
-/// Hundreds that connect at once would overrun a socket before anybody could tell them to send less.
+/// Without this limit, hundreds of peers that connect at once would overflow the socket buffer before the
+/// server could shrink their windows.
 #[tokio::test]
 async fn initial_receive_window_limits_new_peer() {
     const BYTES: u64 = 1_000_000;
@@ -132,7 +134,7 @@ async fn initial_receive_window_limits_new_peer() {
         assert_eq!(header(&mut receiver).await.unwrap().unwrap(), b"head");
         let received = || pair.accepted.stats().wire_received;
         tokio::time::sleep(Duration::from_millis(300)).await;
-        // Most of that are packets that look for the largest size.
+        // Most of these bytes are path MTU probes.
         assert!(received() < BYTES / 4, "{}", received());
         pair.accepted.set_receive_window(2 * BYTES as u32);
         while received() < BYTES {
@@ -148,7 +150,8 @@ pub(crate) fn frame(head: &[u8]) -> Vec<u8> {
     [b"WNDL\x02\0\0\0", &(head.len() as u32).to_le_bytes()[..], &[0; 4], head].concat()
 }
 
-/// Sends raw bytes on a stream, ends it, and hands over the reader of the other side.
+/// Sends raw bytes on a stream and finishes it. Returns the peer's receiver, and guards that keep the
+/// connection open.
 pub(crate) async fn raw(bytes: &[u8]) -> (FrameReceiver, impl Sized + use<>) {
     let run = Run::new();
     let (server, address) = run.listen();
@@ -232,7 +235,7 @@ async fn truncated_payload_poisons_stream() {
         assert_eq!(header(&mut receiver).await.unwrap().unwrap(), b"head");
         let cut = FrameError::Truncated { part: FramePart::Payload, found: 10, expected: 11 };
         assert_eq!(receiver.payload(&mut [0; 11]).await.unwrap_err(), cut);
-        // It must not look like a clean end.
+        // The truncation must not look like a clean end of the stream.
         assert_eq!(header(&mut receiver).await.unwrap_err(), FrameError::Interrupted);
 
         let (mut receiver, _guards) = raw(&bytes).await;
@@ -260,7 +263,7 @@ async fn header_read_is_cancel_safe() {
         let mut found = Vec::new();
         let mut rest = bytes[1..].iter();
         while found.len() < 2 {
-            // Dropped after a millisecond, whether or not the last byte has come by then.
+            // The read is canceled after a millisecond, whether or not the last byte has arrived.
             if let Ok(head) = tokio::time::timeout(Duration::from_millis(1), header(&mut receiver)).await {
                 found.push(head.unwrap().unwrap());
             }
@@ -280,7 +283,7 @@ async fn canceled_operations_poison_stream() {
         let pair = pair(Limits { send_window: 65_536, ..limits }).await;
         let (mut sender, _back) = pair.opened.open_stream(Priority::Normal).await.unwrap();
         let payload = Bytes::from(vec![0; 1_000_000]);
-        // Nobody reads, so the windows fill and this cannot end.
+        // The peer does not read, so the flow-control windows fill and the send cannot complete.
         let sending = sender.send(b"head", [payload]);
         assert!(tokio::time::timeout(Duration::from_millis(100), sending).await.is_err());
         assert_eq!(sender.send(b"head", []).await.unwrap_err(), FrameError::Interrupted);
@@ -304,7 +307,7 @@ async fn chunked_frame_equals_whole_frame() {
         let interrupted = Err(FrameError::Interrupted);
         assert_eq!(sender.chunk(payload.slice(..1)).await, interrupted, "no frame has been begun");
         assert_eq!(sender.end(), interrupted);
-        // Whole, in pieces, and whole again.
+        // Send one frame whole, the next in chunks, and a third whole.
         sender.send(b"one", [payload.clone()]).await.unwrap();
         sender.begin(b"two", []).await.unwrap();
         let (_forth, mut receiver) = pair.accepted.accept_stream().await.unwrap();
@@ -312,7 +315,7 @@ async fn chunked_frame_equals_whole_frame() {
         assert_eq!(header(&mut receiver).await.unwrap().unwrap(), b"one");
         receiver.payload(&mut found).await.unwrap();
         assert!(found == payload);
-        // What has been sent of a frame comes before the rest of it is there.
+        // The start of a frame arrives even though the rest has not been sent yet.
         assert_eq!(header(&mut receiver).await.unwrap().unwrap(), b"two");
         for piece in [0..0, 0..1, 1..200_000] {
             sender.chunk(payload.slice(piece.clone())).await.unwrap();
@@ -345,7 +348,7 @@ async fn canceled_chunk_poisons_stream() {
         let pair = pair(Limits { send_window: 65_536, ..limits }).await;
         let (mut sender, _back) = pair.opened.open_stream(Priority::Normal).await.unwrap();
         sender.begin(b"head", []).await.unwrap();
-        // Nobody reads, so the windows fill and this cannot end.
+        // The peer does not read, so the flow-control windows fill and the send cannot complete.
         let sending = sender.chunk(Bytes::from(vec![0; 1_000_000]));
         assert!(tokio::time::timeout(Duration::from_millis(100), sending).await.is_err());
         let interrupted = Err(FrameError::Interrupted);
@@ -367,7 +370,7 @@ async fn dropped_stream_is_reported_to_peer() {
         drop((back, receiver));
         for given_up in [&mut sender, &mut forth] {
             let reported = loop {
-                // The news takes a moment; sending goes on until it has come.
+                // Sends keep succeeding until the peer's notification arrives.
                 if let Err(error) = given_up.send(b"anybody?", []).await {
                     break error;
                 }
@@ -387,7 +390,7 @@ fn waiting_for_stream_end_times_out() {
     let (server, address) = there.block_on(async { run.listen() });
     let (connected, until_connected) = tokio::sync::oneshot::channel::<()>();
     let (stand_still, until_still) = tokio::sync::oneshot::channel();
-    // The peer's runtime runs until both sides have the connection, and then stands still.
+    // The peer's runtime runs until both sides are connected, and is then suspended.
     std::thread::spawn(move || {
         let guards = there.block_on(bounded(async {
             let connection = server.accept().await.unwrap().finish().await.unwrap();
@@ -446,7 +449,8 @@ async fn closing_after_the_answers_delivers_all() {
                     sum += payload.iter().map(|byte| u64::from(*byte)).sum::<u64>();
                     sender.send(&head, []).await.unwrap();
                 }
-                // Ends its side only when it has read everything; that is the peer's leave to close.
+                // The server finishes its side only after reading everything, which signals that the peer can
+                // safely close.
                 sender.finish().unwrap();
                 (sum, connection.closed().await)
             }

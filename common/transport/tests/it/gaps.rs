@@ -1,4 +1,5 @@
-//! Payloads arrive as they were sent where long runs of zeros do not travel, and wrong runs are refused.
+//! Tests that sparse payloads, which omit long runs of zeros or unchanged bytes, arrive intact, and that
+//! invalid runs are rejected.
 
 use bytes::Bytes;
 use windlass_transport::{FrameError, FramePart, Limits, Priority, SparsePayload, sparse_wire_bytes};
@@ -6,7 +7,7 @@ use windlass_transport::{FrameError, FramePart, Limits, Priority, SparsePayload,
 use crate::frames::{frame, header, raw};
 use crate::support::{bounded, pair};
 
-/// Bytes with so many zeros in these places, among others that are not 0.
+/// Returns `len` bytes that are nonzero except in the `(offset, count)` ranges of `zeros`.
 fn payload(len: usize, zeros: &[(usize, usize)]) -> Vec<u8> {
     let mut bytes: Vec<u8> = (0..len).map(|i| 1 + (i % 255) as u8).collect();
     zeros.iter().for_each(|&(at, count)| bytes[at..at + count].fill(0));
@@ -30,9 +31,9 @@ async fn omitted_zeros_are_restored() {
             (100_000, vec![(0, 60_000)], 40_000 + 512),
             (100_000, vec![(40_000, 60_000)], 40_000 + 5 * 512),
             (100_000, vec![(1, 50_000), (50_002, 49_998)], 5 * 512),
-            // Too few to be worth it.
+            // These runs are too short to be worth omitting.
             (100_000, vec![(3000, 900), (5000, 500)], 100_000),
-            // More runs than are told at once.
+            // There are more runs than fit in one list of runs.
             (2_000_000, many, 2_000_000 - 500 * 1024),
         ] {
             let bytes = Bytes::from(payload(len, &zeros));
@@ -44,7 +45,7 @@ async fn omitted_zeros_are_restored() {
                     "{} of {len}, {zeros:?}",
                     sparse_wire_bytes(&bytes)
                 );
-                // At once, and in pieces; read in one piece, in several, and not at all.
+                // Send the payload whole and in chunks. Read it whole, read it in pieces, and skip it.
                 let sending = async {
                     sender.send(b"whole", chunks.clone()).await.unwrap();
                     sender.begin(b"pieces", []).await.unwrap();
@@ -157,7 +158,7 @@ async fn changes_without_base_are_rejected() {
     .await;
 }
 
-/// A frame of this form whose payload begins with these runs.
+/// Builds a frame with the payload encoding `form`, whose payload is `count`, then `runs`, then `bytes`.
 fn sparse_frame(form: u8, count: u32, runs: &[[u64; 2]], bytes: &[u8]) -> Vec<u8> {
     let mut frame = frame(b"head");
     frame[6] = form;
@@ -178,7 +179,7 @@ async fn invalid_runs_are_rejected() {
             assert!(error.to_string().contains(&format!("has {found} runs")), "{error}");
             assert_eq!(header(&mut receiver).await.unwrap_err(), FrameError::Interrupted);
         }
-        // More than the header tells of: bytes, zeros, and a run.
+        // The runs describe more than the expected payload length: extra bytes, extra zeros, or an extra run.
         for runs in [&[[5, 0]][..], &[[4, u64::MAX]], &[[4, 0], [0, 1]]] {
             let (mut receiver, _guards) = raw(&sparse_frame(1, runs.len() as u32, runs, b"12345")).await;
             header(&mut receiver).await.unwrap().unwrap();
@@ -187,7 +188,7 @@ async fn invalid_runs_are_rejected() {
                 assert_eq!(header(&mut receiver).await.unwrap_err(), FrameError::PayloadTooLong, "{runs:?}");
             }
         }
-        // Fewer: the stream ends where more runs would be, or within them.
+        // The runs describe too little: the stream ends before the next list of runs, or inside a list.
         for (bytes, found) in
             [(sparse_frame(1, 1, &[[2, 3]], b"12"), 5), (sparse_frame(1, 2, &[[2, 3]], &[]), 0)]
         {
@@ -196,7 +197,7 @@ async fn invalid_runs_are_rejected() {
             let cut = FrameError::Truncated { part: FramePart::Payload, found, expected: 9 };
             assert_eq!(receiver.payload(&mut [0; 9]).await.unwrap_err(), cut);
         }
-        // Runs of nothing are passed over.
+        // Empty runs are skipped.
         let (mut receiver, _guards) = raw(&sparse_frame(1, 3, &[[0, 0], [1, 0], [0, 2]], b"1")).await;
         header(&mut receiver).await.unwrap().unwrap();
         let mut found = [7; 3];

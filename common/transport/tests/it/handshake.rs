@@ -1,4 +1,5 @@
-//! Who may connect to whom, what is said to those who may not, and that they disturb nobody else.
+//! Tests which peers may connect, the errors that rejected peers get, and that those peers do not affect
+//! other connections.
 
 use std::net::{SocketAddr, UdpSocket};
 use std::time::Duration;
@@ -110,7 +111,8 @@ async fn garbage_and_plaintext_are_ignored() {
         let (server, address) = run.listen();
         let mut accepted = accept_all(&server);
         let socket = UdpSocket::bind(loopback()).unwrap();
-        // A long header of QUIC version 1 with a random rest looks most like the real thing.
+        // A QUIC version 1 long header followed by random bytes is the closest imitation of a real Initial
+        // packet.
         let mut initial = vec![0xc3, 0, 0, 0, 1, 8, 1, 2, 3, 4, 5, 6, 7, 8, 0, 0, 0x44, 0x9e];
         initial.extend((0..1200).map(|i: u32| i.wrapping_mul(2_654_435_761).to_be_bytes()[0]));
         for datagram in
@@ -120,7 +122,7 @@ async fn garbage_and_plaintext_are_ignored() {
         }
         let opened = run.client().connect(address, SERVER, LONG_TIMEOUT).await.unwrap();
         let connection = loop {
-            // The look-alike may show up as a failed handshake, and as nothing else.
+            // The fake packet may cause a failed handshake, but must have no other effect.
             if let Ok(connection) = accepted.recv().await.unwrap() {
                 break connection;
             }
@@ -154,7 +156,7 @@ async fn connecting_before_the_server_is_up_succeeds_once_it_is() {
         let address = placeholder.local_addr().unwrap();
         let client = run.client();
         let connecting = tokio::spawn(async move { client.connect(address, SERVER, LONG_TIMEOUT).await });
-        // The client has certainly begun when something has arrived where nobody answers.
+        // A datagram on the placeholder socket proves that the client has started connecting.
         placeholder.recv_from(&mut [0; 2000]).await.unwrap();
         drop(placeholder);
         let server = Endpoint::bind(address, &run.server, &run.limits).unwrap();
@@ -268,7 +270,7 @@ async fn unfinished_handshake_does_not_block_others() {
         let (server, address) = run.listen();
         let slow = run.client();
         let slow = tokio::spawn(async move { slow.connect(address, SERVER, LONG_TIMEOUT).await });
-        // This one is left lying while another is served.
+        // Leave this handshake unfinished while another client connects.
         let first = server.accept().await.unwrap();
         let mut accepted = accept_all(&server);
         let client = run.client();
@@ -327,7 +329,8 @@ async fn stalled_handshake_times_out_without_affecting_others() {
         let catcher = start_stalled_handshake(&run, address).await;
         let catch_address = catcher.local_addr().unwrap();
 
-        // The server has answered it, and is now waiting for it; a proper client gets through meanwhile.
+        // The server has responded to the stalled client and is waiting for it. Meanwhile, a normal client
+        // can connect.
         let client = run.client();
         let _opened = client.connect(address, SERVER, LONG_TIMEOUT).await.unwrap();
         let (mut served, mut given_up) = (false, None);
@@ -351,7 +354,7 @@ async fn protocol_mismatch_fails_on_both_sides() {
         let run = Run::new();
         let (server, address) = run.listen();
         let mut accepted = accept_all(&server);
-        // Bare quinn with the right certificates connects; without ours it does not.
+        // A plain quinn client connects with the run's TLS configuration, but not with a generic one.
         let plain = quic_config::endpoint(loopback(), &run.worker, &run.limits).unwrap();
         let connection = plain.connect(address, "server-0.windlass").unwrap().await.unwrap();
         assert_eq!(accepted.recv().await.unwrap().unwrap().peer(), WORKER);
@@ -403,8 +406,8 @@ fn a_peer_that_vanishes_is_noticed_after_the_idle_timeout() {
     let (here, there) = (manually_driven_runtime(), manually_driven_runtime());
     let (server, address) = here.block_on(async { run.listen() });
     let client = there.block_on(async { run.client() });
-    // The client's runtime stands still as soon as both have the connection: nothing is said, nothing
-    // answered.
+    // The client's runtime is suspended once both sides are connected, so it neither sends nor acknowledges
+    // anything.
     let (accepted, until_accepted) = tokio::sync::oneshot::channel::<()>();
     let peer = std::thread::spawn(move || {
         let connection = there.block_on(bounded(async {
@@ -466,7 +469,7 @@ async fn peer_roles_are_distinguished() {
         let mut accepted = accept_all(&server);
         for role in [Role::Observer, Role::Worker(WorkerId(0)), Role::Worker(WorkerId(u32::MAX))] {
             let client = Endpoint::client(&authority.issue(role).unwrap(), &limits).unwrap();
-            // If it were closed at once, the server might hear of that before it is done.
+            // Keep the connection open, or the server might see it close before finishing the handshake.
             let _opened = client.connect(address, SERVER, LONG_TIMEOUT).await.unwrap();
             assert_eq!(accepted.recv().await.unwrap().unwrap().peer(), role);
         }

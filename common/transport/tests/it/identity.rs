@@ -1,4 +1,4 @@
-//! What an identity file must hold, and what is said when it does not.
+//! Tests saving and loading identity files, and the errors for invalid ones.
 
 use windlass_common::ids::ServerId;
 use windlass_transport::{Identity, Role, RunAuthority};

@@ -1,4 +1,5 @@
-//! That few peers on this machine get a socket and a thread each, and everybody else what there was before.
+//! Tests that a limited number of local peers each get a dedicated socket and thread, and that the others
+//! share the main socket.
 #![cfg(target_os = "linux")]
 
 use std::net::UdpSocket;
@@ -12,7 +13,8 @@ use windlass_transport::{Connection, Endpoint, Limits, Priority, Role, RunAuthor
 
 use crate::support::{LONG_TIMEOUT, Run, SERVER, bounded, loopback};
 
-/// Serves every connection in a task of its own, which sends each first frame back, and says on what thread.
+/// Spawns a task per connection that echoes the first frame. Each task reports its thread's name on the
+/// returned channel.
 fn echo(endpoint: &Endpoint) -> tokio::sync::mpsc::Receiver<String> {
     let (sender, receiver) = tokio::sync::mpsc::channel(100);
     let endpoint = endpoint.clone();
@@ -61,7 +63,8 @@ async fn the_first_peers_get_a_thread_each_and_the_others_share() {
             assert_eq!(threads.recv().await.unwrap() == "peer socket", i < 2, "client {i}");
             open.push(connection);
         }
-        // It comes again from the same port, first beside its connection and then instead of it.
+        // Client 0 connects again from the same port while its previous connection is open, and then closes
+        // the previous one.
         for _ in 0..2 {
             let again = clients[0].connect(address, SERVER, LONG_TIMEOUT).await.unwrap();
             exchange(&again).await;
@@ -108,7 +111,7 @@ async fn address_stays_bound_until_endpoint_is_dropped() {
         assert!(other.contains("the port is in use"), "{other}");
         server.shutdown(LONG_TIMEOUT).await;
         drop((server, threads));
-        // Its sockets are closed by tasks and threads that end now.
+        // The endpoint's sockets close asynchronously, as its tasks and threads exit.
         while UdpSocket::bind(address).is_err() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
@@ -116,7 +119,8 @@ async fn address_stays_bound_until_endpoint_is_dropped() {
     .await;
 }
 
-/// What it sends must come to the endpoint again, though somebody still holds what has ended on the peer socket.
+/// The peer's packets must reach the main socket again, even while a handle to the closed connection on its
+/// peer socket still exists.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn peer_reconnects_after_its_socket_closes() {
     bounded(async {
@@ -141,7 +145,7 @@ async fn peer_reconnects_after_its_socket_closes() {
         client.connect(address, SERVER, LONG_TIMEOUT).await.unwrap().close(0, "for a while");
         let (_first, is_on_peer_socket) = connections.recv().await.unwrap();
         assert!(is_on_peer_socket);
-        // There is room for one: when another has a peer socket, the first is closed.
+        // The limit is one peer socket, so once another client gets one, the first must have been closed.
         while {
             run.client().connect(address, SERVER, LONG_TIMEOUT).await.unwrap().close(0, "tried");
             !connections.recv().await.unwrap().1
@@ -158,7 +162,7 @@ fn two_servers(authority: &RunAuthority) -> ([Role; 2], [Endpoint; 2]) {
     (roles, roles.map(listen))
 }
 
-/// What one sends to the other must not come to a peer socket that knows nothing of it.
+/// Packets between the two servers must not be routed to a peer socket that does not know their connection.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn two_servers_connect_to_each_other() {
     bounded(async {
@@ -166,7 +170,7 @@ async fn two_servers_connect_to_each_other() {
         let (roles, both) = two_servers(&authority);
         let addresses = [0, 1].map(|i| both[i].local_address().unwrap());
         let mut threads = [0, 1].map(|i| echo(&both[i]));
-        // One has joined before it knew whether there are peer sockets.
+        // One server connects before peer sockets are enabled.
         let joined = both[1].connect(addresses[0], roles[0], LONG_TIMEOUT).await.unwrap();
         both.iter().for_each(|endpoint| endpoint.set_peer_sockets_max(8));
         exchange(&joined).await;
@@ -186,8 +190,8 @@ async fn two_servers_connect_to_each_other() {
     .await;
 }
 
-/// It would take what comes for the connection that there is. A late packet of that looks like a beginning,
-/// too.
+/// A peer socket would capture the packets of the peer's existing connection on the main socket. A delayed
+/// packet of that connection can also look like a new connection attempt.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn peer_on_main_socket_gets_no_peer_socket() {
     bounded(async {
@@ -197,13 +201,13 @@ async fn peer_on_main_socket_gets_no_peer_socket() {
         let mut threads = [0, 1].map(|i| echo(&both[i]));
         let joined = both[1].connect(addresses[0], roles[0], LONG_TIMEOUT).await.unwrap();
         both[1].set_peer_sockets_max(8);
-        // It comes from where the other has joined.
+        // This connection comes from the address that server 1 is already connected to.
         let back = both[0].connect(addresses[1], roles[1], LONG_TIMEOUT).await.unwrap();
         exchange(&back).await;
         assert_ne!(threads[1].recv().await.unwrap(), "peer socket");
         exchange(&joined).await;
         assert_ne!(threads[0].recv().await.unwrap(), "peer socket");
-        // So it is where the other was the first to come.
+        // The same applies if the remote peer opened the existing connection.
         both[0].set_peer_sockets_max(8);
         let client =
             Endpoint::client(&authority.issue(Role::Worker(WorkerId(0))).unwrap(), &Limits::default())

@@ -1,4 +1,4 @@
-//! Payloads go through shared memory without changing what a stream does.
+//! Tests that streams behave the same when their payloads go through shared memory.
 
 use std::future::poll_fn;
 use std::pin::pin;
@@ -16,7 +16,7 @@ use windlass_transport::{FrameError, FrameReceiver, FrameSender, Limits, Priorit
 use super::support::{Pair, bounded, pair};
 
 const MIB: usize = 1 << 20;
-/// The shared memory of one direction.
+/// The size of the shared memory for one direction, in bytes.
 const WINDOW: usize = 2 * MIB;
 
 async fn connected(windows: usize) -> Pair {
@@ -26,7 +26,8 @@ async fn connected(windows: usize) -> Pair {
     pair
 }
 
-/// The ends of a new stream's direction to the server, and of that to the worker.
+/// Opens a stream, and returns the sender and receiver of each direction: first to the server, then to the
+/// worker.
 async fn stream(pair: &Pair) -> [(FrameSender, FrameReceiver); 2] {
     let (mut up, down) = pair.opened.open_stream(Priority::Normal).await.unwrap();
     up.send(b"frame", []).await.unwrap();
@@ -107,7 +108,7 @@ async fn an_unread_stream_blocks_no_other_and_returns_its_pages_when_dropped() {
     bounded(transfer(&mut other, MIB)).await;
     assert_eq!(pair.accepted.stats().shared_memory, 0);
     drop(unread);
-    // The sender has not heard of that yet.
+    // The sender does not know yet that the receiver was dropped.
     stalled.send(b"frame", [payload(WINDOW)]).await.unwrap();
     let [mut next, _] = stream(&pair).await;
     bounded(transfer(&mut next, MIB)).await;

@@ -1,4 +1,5 @@
-//! Every wait ends with a dead peer, and those with a patience also with one that stands still.
+//! Tests that every wait ends if the peer dies, and that waits with a stall timeout also end if the peer
+//! stops making progress.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -38,7 +39,7 @@ fn every_wait_ends_after_the_idle_timeout_of_a_peer_that_is_dead() {
     let client = there.block_on(async { run.client() });
     let (accepted, until_accepted) = tokio::sync::oneshot::channel::<()>();
     let (stands, until_it_stands) = tokio::sync::oneshot::channel::<()>();
-    // The client's runtime stands still in the middle of a frame.
+    // The client's runtime is suspended in the middle of a frame.
     let peer = std::thread::spawn(move || {
         let guards = there.block_on(bounded(async {
             let connection = client.connect(address, SERVER, LONG_TIMEOUT).await.unwrap();
@@ -55,7 +56,7 @@ fn every_wait_ends_after_the_idle_timeout_of_a_peer_that_is_dead() {
         let (mut sender, mut receiver) = connection.accept_stream().await.unwrap();
         assert_eq!(header(&mut receiver).await.unwrap().unwrap(), b"head");
         accepted.send(()).unwrap();
-        // What is sent before would still be acknowledged.
+        // Data sent before the client is suspended would still be acknowledged.
         until_it_stands.await.unwrap();
         let (mut last, mut silent) = connection.open_stream(Priority::Normal).await.unwrap();
         last.send(b"head", []).await.unwrap();
@@ -114,7 +115,7 @@ async fn unread_chunk_times_out() {
         let (mut sender, _back) = pair.opened.open_stream(Priority::Normal).await.unwrap();
         sender.set_stall_timeout(STALL_TIMEOUT);
         sender.begin(b"head", []).await.unwrap();
-        // Between the pieces the sender may take its time.
+        // The stall timeout does not apply between chunks.
         tokio::time::sleep(STALL_TIMEOUT * 2).await;
         sender.chunk(Bytes::from(vec![0; 1000])).await.unwrap();
         assert_eq!(sender.chunk(Bytes::from(vec![0; 1_000_000])).await, write_stalled);
@@ -138,7 +139,7 @@ async fn slow_peer_making_progress_does_not_time_out() {
             let (_forth, mut receiver) = pair.accepted.accept_stream().await.unwrap();
             receiver.set_stall_timeout(STALL_TIMEOUT * 2);
             header(&mut receiver).await.unwrap().unwrap();
-            // Far longer than the patience in all, and never so long without a step.
+            // The whole transfer takes much longer than the stall timeout, but each pause is shorter.
             for _ in 0..20 {
                 tokio::time::sleep(STALL_TIMEOUT / 4).await;
                 receiver.payload(&mut vec![0; WINDOW as usize]).await.unwrap();
@@ -184,7 +185,8 @@ async fn a_frame_waits_as_long_as_payload_arrives_on_another_stream() {
     .await;
 }
 
-/// Sends raw bytes on a stream that stays open, and hands over the reader of the other side.
+/// Sends raw bytes on a stream that stays open. Returns the peer's receiver, and guards that keep the
+/// connection open.
 async fn raw(bytes: &[u8]) -> (FrameReceiver, impl Sized + use<>) {
     let run = Run::new();
     let (server, address) = run.listen();
@@ -235,15 +237,16 @@ async fn stall_timeout_does_not_apply_between_frames() {
     bounded(async {
         let (mut receiver, _guards) = raw(b"WNDL\x02\0\0\0\x04\0\0\0\0\0\0\0head").await;
         header(&mut receiver).await.unwrap().unwrap();
-        // That nothing happens can only be seen by waiting.
+        // The only way to check that no timeout fires is to wait.
         let waiting = tokio::time::timeout(STALL_TIMEOUT * 3, header(&mut receiver)).await;
         assert!(waiting.is_err(), "{waiting:?}");
     })
     .await;
 }
 
-/// What bounds each wait of the transport: a deadline that is an argument or a limit, the patience of the
-/// stream, or the connection alone. Whoever adds a wait has to say here which it is, and to test it.
+/// Lists what bounds each wait in the transport: a timeout from an argument or from the limits, the stream's
+/// stall timeout, or only the lifetime of the connection. A new public async function must be classified here
+/// and tested.
 #[test]
 fn every_public_async_fn_has_known_bound() {
     let sources = [

@@ -1,4 +1,4 @@
-//! Sets the scene for the tests: runs, endpoints and connected pairs.
+//! Test fixtures: run identities, endpoints and connected pairs.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -8,10 +8,10 @@ use windlass_transport::{Connection, Endpoint, Identity, Limits, Role, RunAuthor
 
 pub(crate) const SERVER: Role = Role::Server(ServerId(0));
 pub(crate) const WORKER: Role = Role::Worker(WorkerId(3));
-/// Longer than any test: what is given this much time must end for a better reason.
+/// A timeout longer than any test, for operations that must end for some other reason.
 pub(crate) const LONG_TIMEOUT: Duration = Duration::from_secs(3600);
 
-/// Bounds a test in time.
+/// Runs a test, and panics if it takes more than a minute.
 pub(crate) async fn bounded<T>(test: impl Future<Output = T>) -> T {
     tokio::time::timeout(Duration::from_secs(60), test).await.expect("the test must end within a minute")
 }
@@ -20,7 +20,7 @@ pub(crate) fn loopback() -> SocketAddr {
     ([127, 0, 0, 1], 0).into()
 }
 
-/// A server and a worker of one run.
+/// The identities of a server and a worker of the same run, and their transport limits.
 #[derive(Clone)]
 pub(crate) struct Run {
     pub(crate) server: Identity,
@@ -49,7 +49,7 @@ impl Run {
     }
 }
 
-/// Finishes every handshake in its own task, as a server does, and hands over what became of each.
+/// Finishes every handshake in its own task, as a server does, and sends each result to the returned channel.
 pub(crate) fn accept_all(
     endpoint: &Endpoint,
 ) -> tokio::sync::mpsc::Receiver<Result<Connection, TransportError>> {
@@ -85,7 +85,8 @@ pub(crate) async fn pair(limits: Limits) -> Pair {
     Pair { server, client, accepted, opened }
 }
 
-/// A runtime that stands still, like a stopped process, whenever it is not inside `block_on`.
+/// Returns a runtime that makes progress only inside `block_on`, and otherwise behaves like a suspended
+/// process.
 pub(crate) fn manually_driven_runtime() -> tokio::runtime::Runtime {
     tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap()
 }

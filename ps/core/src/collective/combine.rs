@@ -12,11 +12,12 @@ use windlass_common::wire::{Chunk, CollectiveOp, Reject, Segment};
 
 use super::{ChunkContribution, sum};
 
-/// Splits the payload of a checked chunk into its decoded elements and its opaque bytes. Elements in f32 are not
-/// copied.
+/// Splits the payload of a validated chunk into its decoded elements and its opaque bytes. Elements in f32
+/// are not copied.
 ///
 /// # Errors
-/// If the payload has another length than the chunk announces, or no encoder produces it.
+/// If the payload's length differs from the length that the chunk declares, or the payload is not a valid
+/// encoding.
 pub(crate) fn decode(chunk: &Chunk, payload: Blob, codec: Codec) -> Result<(Arc<Vec<f32>>, Blob), Reject> {
     let (expected, found) = (chunk.payload_bytes(), payload.len() as u64);
     if expected != found {
@@ -39,8 +40,10 @@ pub(crate) fn decode(chunk: &Chunk, payload: Blob, codec: Codec) -> Result<(Arc<
     Ok((Arc::new(elements), opaque.into()))
 }
 
-/// The result of a complete chunk, or `None` if a contribution is flagged as not finite. It consumes their elements.
-/// `nodes` has the node of each worker, or is empty if they are added in order of rank.
+/// Computes the result of a complete chunk, consuming the elements of its contributions. Returns `None` if a
+/// contribution is flagged as not finite.
+///
+/// `nodes` holds the node of each worker, or is empty if the contributions are summed in rank order.
 pub(super) fn reduce(
     contributions: &mut BTreeMap<WorkerId, ChunkContribution>,
     nodes: &[u32],
@@ -76,7 +79,7 @@ pub(super) fn reduce(
     Some(encode(result.unwrap_or_else(|| vec![0.0; len]), segments, codec))
 }
 
-/// The reduction of the members' opaque bytes, which have equal lengths, in order of rank.
+/// Reduces the members' opaque bytes elementwise, in rank order. All inputs have the same length.
 fn reduce_tensors(
     contributions: &BTreeMap<WorkerId, ChunkContribution>,
     element: ElementType,

@@ -23,7 +23,7 @@ fn chunks_match(a: &Chunk, b: &Chunk) -> bool {
     a.call == b.call && lengths(a) == lengths(b) && reduced(a) == reduced(b)
 }
 
-/// The tag of a call, and if `other` has the same tag, what else sets it apart.
+/// Describes a call by its tag. If `other` has the same tag, adds the details that distinguish the two calls.
 fn describe(call: &Call, other: &Call) -> String {
     let tag = &call.tag;
     let ranks = |workers: &[WorkerId]| Vec::from_iter(workers.iter().map(|worker| worker.0));

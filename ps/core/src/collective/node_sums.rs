@@ -1,10 +1,13 @@
-//! Adds up the chunks that the workers of one node send to a shard on another node, so that one sum crosses the network.
+//! Sums the chunks that the workers of one node send to a shard on another node, so that only one sum crosses
+//! the network.
 //!
-//! This is the arrangement of BytePS (Jiang et al., OSDI 2020). Workers send chunk 0 of a call directly to its shard. Its
-//! result shows that their calls match and names the members that take part, so [`NodeSums`] is told whom to wait for.
+//! This is the design of BytePS (Jiang et al., OSDI 2020). Workers send chunk 0 of a call directly to its
+//! shard. The result of that chunk confirms that their calls match and lists the participating members, so
+//! [`NodeSums`] knows which workers to wait for.
 //!
-//! Nothing is retried or retained here. After any fault or a long wait, the call is *declined*, and the workers send the
-//! rest of it directly. The shard then does the same additions in the same order, and recognizes what it already has.
+//! This module neither retries nor retains results. After any fault or a long wait, the call is *declined*,
+//! and the workers send the remaining chunks directly. The shard then performs the same additions in the same
+//! order, and recognizes the chunks that it has already received.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -18,28 +21,28 @@ use super::sum;
 use crate::shard::Reply;
 use crate::{SessionId, Time};
 
-/// How long a chunk waits for the node's other workers. After that, the shard must know who is missing, because it
-/// enforces timeouts and reports stalls.
+/// How many seconds a chunk waits for the node's other workers. After that, the shard needs to know which
+/// workers are missing, because the shard enforces timeouts and reports stalls.
 const COLLECT_TIMEOUT_S: u64 = 2;
 
 /// One worker's chunk.
 #[derive(Clone, Debug)]
 pub struct WorkerChunk {
-    /// Where the result goes.
+    /// The stream on which to send the result.
     pub session: SessionId,
     /// The sender.
     pub worker: WorkerId,
-    /// Its incarnation, which the shard checks.
+    /// The sender's incarnation, which the shard checks.
     pub incarnation: Incarnation,
     /// All workers of the node that send this chunk, in order of rank.
     pub members: Vec<WorkerId>,
     /// The description of the payload.
     pub chunk: Chunk,
-    /// The elements and the note, with the length that the chunk announces.
+    /// The elements followed by the chunk's note. The length is the one that the chunk declares.
     pub payload: Blob,
 }
 
-/// What can happen to [`NodeSums`].
+/// An input to [`NodeSums`].
 #[derive(Clone, Debug)]
 pub enum Event {
     /// A worker has sent a chunk.
@@ -52,7 +55,7 @@ pub enum Event {
     Tick,
 }
 
-/// What the shell must do.
+/// An I/O action that `NodeSums` asks the shell to perform.
 #[derive(Debug)]
 pub enum Effect {
     /// Send this sum and the pieces of its payload to the shard.
@@ -61,15 +64,17 @@ pub enum Effect {
     Reply(SessionId, Reply),
 }
 
-/// The sums of one group of workers for one shard.
+/// Sums the chunks that one node's workers in a group send to one shard.
 #[derive(Debug, Default)]
 pub struct NodeSums {
     /// The latest call that a worker has begun.
     call: CallId,
     is_declined: bool,
-    /// The chunks that wait for workers, by index, with the time of their first summand.
+    /// The chunks that still lack contributions, by index, each with the arrival time of its first
+    /// contribution.
     collecting: BTreeMap<u32, (Time, BTreeMap<WorkerId, WorkerChunk>)>,
-    /// The chunks that wait for their results, with the streams that these go to.
+    /// The chunks that have been forwarded to the shard, by index, each with the streams that wait for its
+    /// result.
     forwarded: BTreeMap<u32, Vec<SessionId>>,
 }
 
@@ -130,7 +135,7 @@ fn decline_reply(session: SessionId, call: CallId) -> Effect {
     Effect::Reply(session, Reply::CallFailed { call, reason })
 }
 
-/// Returns `None` if the chunks do not match.
+/// Sums the workers' chunks into one message for the shard. Returns `None` if the chunks do not match.
 fn sum_chunks(summands: Vec<WorkerChunk>) -> Option<Effect> {
     let (len, _) = sum::size_and_weight(&summands.first()?.chunk);
     let (mut chunks, mut terms, mut notes) = (Vec::new(), Vec::new(), Vec::new());

@@ -1,7 +1,8 @@
-//! Adds f32 contributions in a fixed order, in the memory of the first.
+//! Sums f32 contributions in a fixed order, reusing the buffer of the first contribution.
 //!
-//! If the plan groups the workers by node, each node's contributions are added in order of rank, and then the nodes' sums
-//! in order of node. The result does not depend on whether a node's server or the shard has computed a node's sum.
+//! If the plan groups the workers by node, each node's contributions are added in rank order, and then the
+//! nodes' sums are added in node order. The result does not depend on whether a node's sum was computed by
+//! that node's server or by the shard.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,7 +13,7 @@ use windlass_common::wire::{Chunk, CollectiveOp};
 
 use super::ChunkContribution;
 
-/// Elements, possibly followed by other data, and their factor.
+/// One term of a weighted sum: a buffer of elements, possibly followed by other data, and its weight.
 type WeightedTerm = (Arc<Vec<f32>>, f32);
 
 /// The sum that a node's server has sent in place of its workers' elements.
@@ -22,7 +23,7 @@ pub(crate) struct PartialSum {
     pub(crate) elements: Arc<Vec<f32>>,
 }
 
-/// The number of elements that a chunk adds up, and its weight.
+/// The number of elements that a chunk contributes to a sum, and the chunk's weight.
 pub(super) fn size_and_weight(chunk: &Chunk) -> (usize, f64) {
     match chunk.call.operation {
         CollectiveOp::Combine { .. } => (chunk.opaque.bytes as usize / 4, 1.0),
@@ -41,7 +42,7 @@ pub(super) fn add(terms: Vec<WeightedTerm>, len: usize, divisor: Option<f32>) ->
     Some(sum)
 }
 
-/// Takes the elements of those contributions that have a weight.
+/// Takes the elements out of the contributions, and returns those with a positive weight.
 pub(super) fn take_terms<'a>(
     contributions: impl Iterator<Item = &'a mut ChunkContribution>,
 ) -> Vec<WeightedTerm> {
@@ -56,7 +57,7 @@ pub(super) fn take_terms<'a>(
     contributions.filter_map(term).collect()
 }
 
-/// Takes one sum for each node that has a weight.
+/// Takes the elements out of the contributions, and returns one sum for each node with a positive weight.
 pub(super) fn take_node_terms(
     contributions: &mut BTreeMap<WorkerId, ChunkContribution>,
     nodes: &[u32],
@@ -78,8 +79,8 @@ pub(super) fn take_node_terms(
     by_node.into_values().filter_map(term).collect()
 }
 
-/// A worker whose partial sum does not cover exactly the contributions of its node. That happens if a member has abandoned
-/// the call and finished.
+/// Finds a worker whose partial sum does not cover exactly the contributions of its node. This happens if a
+/// member has abandoned the call and finished.
 pub(super) fn find_outdated(
     contributions: &BTreeMap<WorkerId, ChunkContribution>,
     nodes: &[u32],

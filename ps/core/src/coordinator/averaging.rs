@@ -1,7 +1,8 @@
 //! Decides when an averaging run takes a checkpoint, and when it rolls back.
 //!
-//! The workers hold the optimizer's state, so a checkpoint needs a publication with state from one of them, and a
-//! lost worker cannot be replaced without taking all of them back to such a checkpoint.
+//! In an averaging run, the workers hold the optimizer state. A checkpoint therefore needs a *restart point*:
+//! a publication from one worker that includes this state. `RestartPointTracker` tracks the latest one. A
+//! lost worker can be replaced only by rolling all workers back to such a checkpoint.
 
 use std::collections::BTreeMap;
 
@@ -15,21 +16,23 @@ use crate::Time;
 /// A rollback waits at most this many seconds for the checkpoint that is being written.
 pub const ROLLBACK_DELAY_MAX_S: u64 = 5;
 
-/// The state of the coordinator in an averaging run.
+/// Tracks the latest restart point of an averaging run: the published parameters and optimizer state from
+/// which a checkpoint is made.
 #[derive(Debug)]
 pub(super) struct RestartPointTracker {
-    /// The work in the last restart point that has been ordered, and the flush that follows that order.
+    /// The work counts of the latest restart point that the shards were told to assign, and the number of the
+    /// flush that follows that command.
     restart_point: (WorkCounts, u64),
     /// Whether shard 0 has been asked for a restart point, and has not reported one yet.
     is_requested: bool,
-    /// Whether a restart point waits to become a checkpoint.
+    /// Whether a restart point is ready to be saved as a checkpoint.
     is_ready: bool,
-    /// Whether the shards have been told to free it.
+    /// Whether the shards have been told to free the restart point.
     is_dropped: bool,
 }
 
 impl RestartPointTracker {
-    /// The state of a run that starts from this state; `None` unless it is an averaging run.
+    /// Creates the tracker for a run that starts from `state`. Returns `None` unless it is an averaging run.
     pub(super) fn new(plan: &Plan, state: &RunState) -> Option<Self> {
         let counts = WorkCounts { steps: Step(state.steps), examples: state.examples, records: 0 };
         let new =
@@ -37,7 +40,8 @@ impl RestartPointTracker {
         plan.is_averaging().then_some(new)
     }
 
-    /// What a checkpoint remembers of the run: the work until its restart point.
+    /// Returns the run state to save in a checkpoint: `state` with the step and example counts of the restart
+    /// point.
     pub(super) fn at_restart_point(&self, state: RunState) -> RunState {
         let (WorkCounts { steps, examples, .. }, _) = self.restart_point;
         RunState { steps: steps.0, examples, ..state }
@@ -58,28 +62,30 @@ impl Coordinator {
         }
     }
 
-    /// Whether a restart point waits to become a checkpoint.
+    /// Whether a restart point is ready to be saved as a checkpoint.
     pub(super) fn has_unsaved_restart_point(&self) -> bool {
         self.averaging.as_ref().is_some_and(|averaging| averaging.is_ready)
     }
 
-    /// Saves a restart point that is waiting, or else asks for one if a checkpoint is due. None is being written.
+    /// Saves the restart point if one is ready, or else requests one if a checkpoint is due. Must be called
+    /// only while no checkpoint is in progress.
     pub(super) fn checkpoint_restart_point(&mut self, now: Time, out: &mut Vec<Effect>) {
         let Some(averaging) = &mut self.averaging else { return };
-        // Until the flush is done, the event log may lack records that the restart point holds.
+        // Until the flush is done, the event log may lack records of work that the restart point includes.
         if averaging.is_ready && self.flushes.is_done(averaging.restart_point.1) {
             averaging.is_ready = false;
             self.open_checkpoint(now);
             self.order_cut(BTreeMap::new(), out);
         } else if !averaging.is_ready && !averaging.is_requested && self.checkpoints.is_due(now, 0) {
-            // Shard 0 counts the steps between checkpoints itself, so that the signal comes with a definite call.
+            // Shard 0 counts the steps between checkpoints itself, so that the checkpoint signal is tied to a
+            // specific collective call.
             averaging.is_requested = true;
             out.push(Effect::Order { shard: ShardId(0), order: ShardCommand::RequestCheckpoint });
         }
     }
 
-    /// Has the shards free a restart point that can no longer become a checkpoint. Shard 0 offers it only until it
-    /// counts another step, and reports that step after any such offer.
+    /// Commands the shards to free a restart point that can no longer become a checkpoint. Shard 0 offers a
+    /// restart point only until it counts another step, and always reports that step after any such offer.
     pub(super) fn drop_stale_restart_point(&mut self, out: &mut Vec<Effect>) {
         let Some(averaging) = self.averaging.as_mut().filter(|own| !own.is_ready && !own.is_dropped) else {
             return;
@@ -113,7 +119,8 @@ impl Coordinator {
                 *is_ready || self.checkpoints.is_running() || !self.flushes.is_done(restart_point.1)
             });
         if self.checkpoints.is_shutting_down() {
-            // The run is shutting down. Shard 0 gets a second to report that its restart point is still current.
+            // The run is shutting down. Shard 0 gets one second to report that its restart point is still
+            // current.
             if !is_saving && now >= since.plus_seconds(1) {
                 self.end_without_checkpoint(&reason.clone(), out);
             }

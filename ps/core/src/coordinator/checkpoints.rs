@@ -1,4 +1,12 @@
-//! Decides when a checkpoint is taken, what it holds, and whether it is complete.
+//! Decides when a checkpoint is taken, which pushes it includes, and when it is complete.
+//!
+//! `CheckpointScheduler` runs at most one checkpoint at a time. All shards must capture the same set of
+//! pushes, called the *cut*. In modes where shards apply pushes independently, they pause first, and the cut
+//! includes every push that any shard has settled.
+//!
+//! Once every shard's part is saved, the shell writes a manifest with the coordinator's `RunState`. Only then
+//! is the checkpoint complete. This module also takes the final checkpoint on shutdown, and chooses between
+//! failover, rollback and failure when a server is lost.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,85 +24,90 @@ use super::{Coordinator, Effect, RestorePoint};
 use crate::rules::{self, ApplyRule};
 use crate::{SessionId, Time};
 
-/// A checkpoint that not every shard has taken within this many seconds is postponed, unless a push that it needs is
-/// still being transferred.
+/// A checkpoint is postponed if some shard has not captured its part within this many seconds, unless a push
+/// that the checkpoint needs is still being transferred.
 pub const CHECKPOINT_CUT_TIMEOUT_S: u64 = 5;
-/// A checkpoint that has failed is tried again after this many seconds, unless one is asked for earlier.
+/// A failed checkpoint is retried after this many seconds, unless one is requested earlier.
 pub const CHECKPOINT_RETRY_S: u64 = 10;
 
-/// With an adaptive interval, checkpoints are this many times as far apart as the last one took. That keeps their
-/// cost under 5%, including the time in which the workers prepare their state, which is not measured.
+/// With an adaptive interval, the time between checkpoints is at least this multiple of the last checkpoint's
+/// duration. This keeps the overhead under 5%, including the time that the workers take to prepare their
+/// state, which is not measured.
 pub const CHECKPOINT_INTERVAL_FACTOR: u64 = 30;
 
-/// What the coordinator remembers of a run in a checkpoint.
+/// The coordinator state that is saved in a checkpoint.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct RunState {
     /// The membership version.
     #[serde(rename = "term")]
     pub membership: MembershipVersion,
-    /// The last incarnation of each worker that has had one.
+    /// The latest incarnation of each worker that has ever joined.
     pub incarnations: BTreeMap<WorkerId, Incarnation>,
     /// The step that was open, if the coordinator closes steps.
     pub open: Step,
-    /// Federated rounds closed.
+    /// The number of federated rounds that have closed.
     pub rounds: u64,
-    /// Whether no further round was to be opened.
+    /// Whether the coordinator had decided to open no further round.
     pub concluded: bool,
-    /// The number of rounds that a study was planned with. It continues despite `concluded` if it is given more.
+    /// The planned number of rounds of a study. If the study is resumed with more rounds, it continues
+    /// despite `concluded`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub study_rounds: Option<u64>,
-    /// The norms of the latest accepted updates, if the run rejects outsized ones.
+    /// The norms of the latest accepted updates, if the run rejects updates with outlier norms.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub recent_norms: Vec<f64>,
-    /// Examples applied, as far as the coordinator had heard.
+    /// The number of examples applied, according to the reports that the coordinator had received.
     pub examples: Examples,
-    /// Optimizer steps made, as far as the coordinator had heard.
+    /// The number of optimizer steps taken, according to the reports that the coordinator had received.
     pub steps: u64,
 }
 
-/// A checkpoint that is complete but for its manifest.
+/// The saved parts of a checkpoint whose manifest has yet to be written.
 #[derive(Clone, Debug, PartialEq)]
 pub struct CheckpointParts {
-    /// Its number.
+    /// The checkpoint number.
     pub number: u64,
-    /// The description of each shard's part by its server, in order.
+    /// A description of each shard's part, provided by its server, in shard order.
     pub parts: Vec<String>,
-    /// What the coordinator remembers of the run.
+    /// The coordinator state to save with the checkpoint.
     pub state: RunState,
 }
 
-/// The checkpoints of a run.
+/// Schedules the checkpoints of a run, and tracks the one in progress.
 #[derive(Debug)]
 pub(super) struct CheckpointScheduler {
-    /// The current interval.
+    /// The current interval between checkpoints.
     interval: Cadence,
-    /// The plan's interval in seconds, if slow checkpoints lengthen it.
+    /// The lower bound of an adaptive interval in seconds, taken from the plan. `None` if slow checkpoints do
+    /// not lengthen the interval.
     adaptive_interval_min_s: Option<u64>,
     /// In an averaging run, how long the latest restart point took to reach the servers.
     upload_us: u64,
-    /// Whether shards apply pushes by themselves, and so have to pause.
+    /// Whether shards apply pushes independently of the coordinator, and must therefore pause for a
+    /// checkpoint.
     needs_pause: bool,
     next_number: u64,
-    /// Whether one is wanted now.
+    /// Whether a checkpoint has been requested outside the regular schedule.
     is_requested: bool,
     running: Option<RunningCheckpoint>,
-    /// When the last one was begun, and at which step.
+    /// The time and step at which the last checkpoint started.
     last_started: (Time, u64),
-    /// The earliest time at which a checkpoint that has failed is tried again.
+    /// The earliest time at which a failed checkpoint is retried.
     retry_at: Time,
     status: CheckpointStatus,
-    /// If the run is to end after the checkpoint that is being taken: why, and when at the latest.
+    /// The reason and deadline of the shutdown, if the run ends after a final checkpoint.
     shutdown: Option<(String, Time)>,
 }
 
-/// The checkpoint that is being taken.
+/// The state of the checkpoint in progress.
 #[derive(Debug)]
 struct RunningCheckpoint {
     number: u64,
     started_at: Time,
     /// For each shard that has paused, the first push of each worker that it has not settled.
     paused_shards: BTreeMap<ShardId, BTreeMap<WorkerId, Sequence>>,
-    /// The pushes that the checkpoint holds, once they are known: those of each worker before this one.
+    /// The cut, once it is known: for each worker, the checkpoint includes the pushes before this sequence
+    /// number.
     cut_sequences: Option<BTreeMap<WorkerId, Sequence>>,
     captured_shards: BTreeSet<ShardId>,
     parts: BTreeMap<ShardId, String>,
@@ -103,7 +116,7 @@ struct RunningCheckpoint {
 }
 
 impl CheckpointScheduler {
-    /// The checkpoints of a run that begins, or goes on from one.
+    /// Creates the scheduler for a new run, or for one that resumes from `restore`.
     pub(super) fn new(plan: &Plan, lineage: Lineage, restore: Option<&RestorePoint>, now: Time) -> Self {
         let newest = restore.and_then(|r| {
             let RunState { examples, rounds, .. } = r.state;
@@ -137,7 +150,8 @@ impl CheckpointScheduler {
         }
     }
 
-    /// Starts over from the copies on the servers, and keeps the record of earlier checkpoints.
+    /// Resets the scheduler after a failover to the servers' replicas, and retains the status of earlier
+    /// checkpoints.
     pub(super) fn after_failover(&mut self, plan: &Plan, restore: &RestorePoint, now: Time) {
         let status = CheckpointStatus { is_kept: true, ..self.status() };
         *self = Self::new(plan, status.lineage, Some(restore), now);
@@ -169,12 +183,12 @@ impl CheckpointScheduler {
         self.running.is_some()
     }
 
-    /// When the checkpoint that is being taken was begun.
+    /// The start time of the checkpoint in progress.
     pub(super) fn running_since(&self) -> Option<Time> {
         self.running.as_ref().map(|running| running.started_at)
     }
 
-    /// Adapts the interval to a checkpoint that took this long to write.
+    /// Adapts the interval after a checkpoint that took `write_us` microseconds to write.
     fn adapt_interval(&mut self, write_us: u64) {
         if let Some(interval_min_s) = self.adaptive_interval_min_s {
             let cost_us = write_us.saturating_add(self.upload_us);
@@ -208,7 +222,7 @@ impl RunningCheckpoint {
         self.cut_sequences.iter().flatten().filter(is_behind).map(|(&worker, _)| worker)
     }
 
-    /// Says what the shards that have not taken the checkpoint wait for.
+    /// Describes what is blocking the shards that have not captured their part of the checkpoint.
     fn describe_missing(&self, shards: u32) -> String {
         let behind = (0..shards).map(ShardId).filter(|s| !self.captured_shards.contains(s));
         if self.cut_sequences.is_none() {
@@ -227,14 +241,14 @@ impl RunningCheckpoint {
 }
 
 impl Coordinator {
-    /// Optimizer steps or rounds made so far.
+    /// The number of optimizer steps or rounds completed so far.
     fn completed_steps(&self) -> u64 {
         let closed =
             self.rounds.as_ref().map_or(self.step_tracker.open_step().0, |rounds| rounds.closed_count());
         closed.max(self.progress.steps())
     }
 
-    /// What a checkpoint remembers of the run, apart from its shards.
+    /// The coordinator state to save in a checkpoint.
     fn run_state(&self) -> RunState {
         let joined = self.workers.iter().filter(|(_, w)| w.incarnation > Incarnation(0));
         RunState {
@@ -256,7 +270,7 @@ impl Coordinator {
     }
 
     pub(super) fn on_checkpoint_requested(&mut self, now: Time, session: SessionId, out: &mut Vec<Effect>) {
-        // In a run that is to end the last one is being taken already.
+        // During a shutdown, the final checkpoint is already in progress.
         if self.observers.contains(&session)
             && self.checkpoints.shutdown.is_none()
             && !self.plan.is_process_group()
@@ -266,8 +280,8 @@ impl Coordinator {
         }
     }
 
-    /// Ends the run: after a last checkpoint if there is time for one, or with the result if that is being
-    /// collected.
+    /// Shuts the run down. It first saves a final checkpoint if there is time for one, or the final model if
+    /// that is already being collected.
     pub(super) fn shut_down(&mut self, now: Time, reason: String, out: &mut Vec<Effect>) {
         if let Some(error) = self.completion.store_error() {
             self.fail(format!("{reason}; {}", save_error_message(error)), out);
@@ -285,18 +299,19 @@ impl Coordinator {
             self.checkpoints.shutdown =
                 Some((reason, now.plus_seconds(self.plan.final_checkpoint_timeout_s())));
             self.checkpoints.retry_at = now;
-            // A checkpoint may need pushes and residuals of every worker.
+            // The checkpoint may need pushes and residuals from every worker.
             let sessions = self.workers.values().filter_map(|worker| worker.session);
             out.extend(sessions.map(|session| Effect::Send { session, body: Body::Ending }));
-            // A push of a lost worker that only some shards have would keep the others from the checkpoint.
+            // If a lost worker's push reached only some shards, it would prevent the other shards from
+            // capturing the checkpoint.
             self.fence_lost_workers(out);
             self.checkpoints.is_requested = true;
             self.checkpoint_if_due(now, out);
         }
     }
 
-    /// Ends the run because the process of another server is to end. Nothing is lost with one that has no
-    /// shards, and it may leave.
+    /// Shuts the run down because another server's process is shutting down. A server without shards holds no
+    /// state, so it may leave without ending the run.
     pub(super) fn on_server_shutdown(
         &mut self,
         now: Time,
@@ -327,7 +342,7 @@ impl Coordinator {
         self.fail_with_latest_checkpoint(reason, out);
     }
 
-    /// Ends a run that is shutting down, and whose last checkpoint cannot be taken for this reason.
+    /// Ends a run that is shutting down when `blocker` prevents its final checkpoint.
     pub(super) fn end_without_checkpoint(&mut self, blocker: &str, out: &mut Vec<Effect>) {
         if let Some((reason, _)) = &self.checkpoints.shutdown {
             self.fail_with_latest_checkpoint(
@@ -344,8 +359,8 @@ impl Coordinator {
         self.fail(reason, out);
     }
 
-    /// Why the running checkpoint needs something that only a dead worker could provide. A worker that is merely
-    /// silent may still come back.
+    /// Returns an explanation if the checkpoint in progress needs data that only a dead worker could provide.
+    /// A worker that is merely silent may still come back.
     fn checkpoint_blocker(&self) -> Option<String> {
         let running = self.checkpoints.running.as_ref().filter(|_| self.averaging.is_none())?;
         let mut dead = self.workers.iter().filter(|(_, w)| w.is_member && w.state == WorkerState::Dead);
@@ -383,7 +398,8 @@ impl Coordinator {
         self.check_shutdown_deadline(now, out);
     }
 
-    /// When the checkpoint began, or a worker whose push it needs was last seen in a transfer.
+    /// The later of the checkpoint's start and the last observed transfer by a worker whose push the
+    /// checkpoint needs.
     fn last_progress(&self, running: &RunningCheckpoint) -> Time {
         let behind = running.paused_shards.keys().filter(|shard| !running.captured_shards.contains(shard));
         let awaited = behind.flat_map(|&shard| running.awaited_by(shard));
@@ -393,8 +409,8 @@ impl Coordinator {
             .fold(running.started_at, Time::max)
     }
 
-    /// Whether some shard has yet to take its part of a checkpoint. Then an order could fall into the checkpoint on
-    /// some shards and after it on others.
+    /// Whether some shard has yet to capture its part of a checkpoint. A command sent during that time could
+    /// be included in the checkpoint on some shards but not on others.
     pub(super) fn is_cutting(&self) -> bool {
         let shards = self.plan.cluster.shards() as usize;
         self.checkpoints.running.as_ref().is_some_and(|running| running.captured_shards.len() < shards)
@@ -446,8 +462,8 @@ impl Coordinator {
         self.broadcast_order(&order, out);
     }
 
-    /// Notes that a shard has paused. When all have, the checkpoint holds every push that any of them has
-    /// settled.
+    /// Records that a shard has paused. Once all shards have paused, chooses a cut that includes every push
+    /// that any of them has settled.
     pub(super) fn on_shard_paused(
         &mut self,
         shard: ShardId,
@@ -509,7 +525,7 @@ impl Coordinator {
         }
     }
 
-    /// The manifest is in the store, or could not be written.
+    /// Handles the outcome of writing a checkpoint's manifest to the store.
     pub(super) fn on_checkpoint_saved(
         &mut self,
         now: Time,
@@ -528,7 +544,7 @@ impl Coordinator {
         status.newest = Some(CompletedCheckpoint { number, at_us: now.0, examples, rounds });
         status.failure.clear();
         out.push(Effect::Checkpointed { number, failure: None });
-        // One that was begun before the run was told to end lacks what was done since.
+        // A checkpoint that started before the shutdown request lacks the progress made since then.
         let is_up_to_date = !self.checkpoints.is_requested && !self.has_unsaved_restart_point();
         if let Some((reason, _)) = self.checkpoints.shutdown.take_if(|_| is_up_to_date) {
             self.fail(format!("{reason}; progress is saved in checkpoint {number}"), out);
@@ -540,7 +556,8 @@ impl Coordinator {
     fn on_checkpoint_failed(&mut self, now: Time, reason: String, out: &mut Vec<Effect>) {
         let checkpoints = &mut self.checkpoints;
         let number = checkpoints.running.take().map_or(0, |r| r.number);
-        // The last one may have failed because a worker has left, which the next does not need.
+        // The final checkpoint may have failed because a worker left. The next attempt does not need that
+        // worker.
         let is_shutting_down = checkpoints.is_shutting_down();
         checkpoints.is_requested |= is_shutting_down;
         checkpoints.retry_at = now.plus_seconds(if is_shutting_down { 1 } else { CHECKPOINT_RETRY_S });
@@ -559,9 +576,9 @@ impl Coordinator {
         out.push(Effect::Checkpointed { number, failure: Some(reason) });
     }
 
-    /// Handles the loss of a server. With standbys the run goes on from the copies on the other servers. With
-    /// checkpoints alone all shards and workers go back to the last one together. With neither the run has
-    /// failed.
+    /// Recovers from a fault such as the loss of a server. With standbys, the run fails over to the replicas
+    /// on the other servers. With only checkpoints, all shards and workers roll back to the latest checkpoint
+    /// together. With neither, the run fails, unless its plan restarts all workers together.
     pub(super) fn recover_or_fail(&mut self, reason: String, out: &mut Vec<Effect>) {
         let is_failover = self.plan.cluster.replicas > 0 && self.is_placed();
         let has_no_checkpoints =

@@ -1,12 +1,13 @@
-//! Notices when a training is over or cannot go on, and collects its result.
+//! Detects when training has finished or cannot continue, and collects the final model.
 //!
-//! A worker that has done its part may say so and wait for the result. When all have, the training is over, be
-//! its goal reached or not, and each is sent the result.
+//! A worker that has finished its work may report this and wait for the final parameters. Once all workers
+//! have done so, training ends whether or not it has reached its goal, and each worker receives the final
+//! parameters.
 //!
-//! A worker that is told `Finished` leaves, and nothing waits for its clock any more. When every worker has
-//! left or is lost, and at least one has left, the lost workers are settled under an incarnation that nobody
-//! has, and each shard delivers its result. The loss of a server before that is handled as during the
-//! training.
+//! A worker that receives `Finished` leaves, and its clock no longer blocks other workers. When every worker
+//! has left or is lost, and at least one has left, the lost workers' pushes are settled under an unused
+//! incarnation, and each shard delivers its final parameters. `Completion` tracks the delivery. A server that
+//! is lost before it has delivered is handled in the same way as during training.
 
 use std::collections::BTreeSet;
 
@@ -20,7 +21,7 @@ use super::{
 };
 use crate::{SessionId, Time};
 
-/// Why there is no result.
+/// Formats the error message for a final model that could not be saved.
 pub(super) fn save_error_message(reason: &str) -> String {
     format!("could not write the final model: {reason}")
 }
@@ -42,7 +43,8 @@ impl Completion {
         self.is_concluded
     }
 
-    /// Returns when the wait for the workers to leave began. The first call begins it.
+    /// Returns the time at which the coordinator started waiting for the workers to leave. The first call
+    /// starts the timer.
     pub(super) fn start_leave_timer(&mut self, now: Time) -> Time {
         *self.leaving_since.get_or_insert(now)
     }
@@ -59,7 +61,7 @@ impl Completion {
 }
 
 impl Coordinator {
-    /// Whether a shard of this server has not delivered its part of the result.
+    /// Whether a shard on this server has yet to deliver its final parameters.
     pub(super) fn awaits_result_from(&self, server: ServerId) -> bool {
         self.missing_results().any(|shard| self.primary(shard) == server)
     }
@@ -78,14 +80,14 @@ impl Coordinator {
         }
     }
 
-    /// Makes the current parameters the result.
+    /// Ends training, which makes the current parameters final.
     pub(super) fn conclude_training(&mut self, out: &mut Vec<Effect>) {
         self.completion.is_concluded = true;
         self.broadcast_order(&ShardCommand::Conclude, out);
     }
 
-    /// Collects the result when no worker is active. Once a worker was told that the training has reached its
-    /// goal, none needs to come back.
+    /// Starts collecting the final parameters once no worker is active. After any worker has been told that
+    /// training reached its goal, lost workers do not need to rejoin.
     pub(super) fn finish_if_all_gone(&mut self, out: &mut Vec<Effect>) {
         if self.phase == Phase::Training
             && self.plan.study.is_none()
@@ -94,7 +96,8 @@ impl Coordinator {
             && self.workers.values().all(|w| !w.is_active())
         {
             if self.stages.is_idle() && !self.completion.is_concluded {
-                // Workers have left without asking for the result, and observers still wait for snapshots.
+                // The workers left without requesting the final parameters, and observers are still waiting
+                // for snapshots.
                 self.conclude_training(out);
             }
             self.phase = Phase::Finishing;
@@ -103,7 +106,8 @@ impl Coordinator {
         }
     }
 
-    /// A worker makes no further push. If that is true of all, the training is over.
+    /// Handles a worker's report that it will not push again. Training ends once all workers have reported
+    /// this.
     pub(super) fn on_worker_done(&mut self, now: Time, session: SessionId, out: &mut Vec<Effect>) {
         let Some(id) = self.worker_for_session(session) else { return };
         let Some(worker) = self.workers.get_mut(&id) else { return };
@@ -122,8 +126,8 @@ impl Coordinator {
         }
     }
 
-    /// Ends the training when every worker that takes part has done its part. Once the goal is reached, none that
-    /// is lost needs to come back for that.
+    /// Ends training once every participating worker is done. If the goal has been reached, this does not
+    /// wait for lost workers to rejoin.
     pub(super) fn conclude_if_all_done(&mut self, out: &mut Vec<Effect>) {
         let is_training_complete = self.is_training_complete();
         let members = self.workers.iter().filter(|(id, w)| {
@@ -146,7 +150,7 @@ impl Coordinator {
         }
     }
 
-    /// The first worker by rank that has left after the training had reached its goal.
+    /// The lowest-ranked worker that left after training reached its goal.
     fn first_finished(&self) -> Option<WorkerId> {
         let has_finished = |w: &Worker| w.state == WorkerState::Left && w.report.finished;
         self.workers.iter().find(|(_, w)| has_finished(w)).map(|(&id, _)| id)
@@ -159,15 +163,15 @@ impl Coordinator {
         }
     }
 
-    /// The result could not be written. That is tried again for as long as it takes, since the trained values
-    /// are nowhere else.
+    /// Records that the final model could not be written. The write is retried indefinitely, because the
+    /// trained parameters are not saved anywhere else.
     pub(super) fn on_result_save_failed(&mut self, now: Time, reason: String) {
         if self.phase == Phase::Finishing {
             self.completion.store_error = Some(TimedError { at: now, reason });
         }
     }
 
-    /// Collects the result, and writes it again if that has failed.
+    /// Enforces the timeouts for collecting the final model, and retries a failed write.
     pub(super) fn tick_finishing(&mut self, now: Time, out: &mut Vec<Effect>) {
         if let Some(TimedError { at, .. }) = &mut self.completion.store_error {
             if now >= at.plus_seconds(RESULT_SAVE_RETRY_S) {
@@ -184,7 +188,7 @@ impl Coordinator {
         }
     }
 
-    /// Gives up workers that are away for too long, both during the training and after its end.
+    /// Stops waiting for workers that have been absent for too long, both during and after training.
     pub(super) fn check_worker_timeouts(&mut self, now: Time, out: &mut Vec<Effect>) {
         self.conclude_if_all_done(out);
         let timeout_s = self.plan.cluster.rejoin_deadline_s;
@@ -197,7 +201,7 @@ impl Coordinator {
             return;
         };
         if self.stages.is_idle() && !self.completion.is_concluded {
-            // Idle workers may take as long as they like.
+            // Idle workers have no timeout.
             return;
         }
         let since = self.completion.start_leave_timer(now);
@@ -206,7 +210,8 @@ impl Coordinator {
         if !is_finished && now >= since.plus_seconds(FINISH_CONFIRMATION_TIMEOUT_S) {
             self.fail(format!("{left} left before training finished"), out);
         } else if now >= transferred.plus_seconds(timeout_s.max(FINISH_CONFIRMATION_TIMEOUT_S)) {
-            // These workers are connected and do not leave. The result need not wait for them.
+            // These workers are still connected but have not left. The final model can be collected without
+            // them.
             for (id, worker) in self.workers.iter_mut().filter(|(_, w)| w.is_active()) {
                 worker.state = WorkerState::Dead;
                 worker.session = None;
@@ -219,7 +224,8 @@ impl Coordinator {
         }
     }
 
-    /// Whether the training has all its rounds or examples, or nobody is left who would go on with it.
+    /// Whether training has reached its planned rounds or examples, or has concluded because no worker will
+    /// push again.
     pub(super) fn is_training_complete(&self) -> bool {
         match &self.rounds {
             _ if self.completion.is_concluded => true,
@@ -244,13 +250,13 @@ impl Coordinator {
         }
     }
 
-    /// With elastic membership a training without workers waits for one to join, but not for ever.
+    /// Fails an elastic run that has no workers if none joins within the timeout.
     fn fail_if_no_workers(&mut self, now: Time, timeout_s: u64, out: &mut Vec<Effect>) {
         if self.workers.values().any(|w| w.is_member) || self.first_finished().is_some() {
             return;
         }
         if self.is_training_complete() {
-            // Workers that were given up at the end could not report that they had finished.
+            // Workers that were removed at the end of training could not report that they had finished.
             self.phase = Phase::Finishing;
             self.finalize_if_settled(out);
             return;

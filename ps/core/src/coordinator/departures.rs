@@ -1,4 +1,8 @@
-//! Decides what happens when a worker leaves, dies, falls silent or stalls.
+//! Decides what happens when a worker leaves, dies, stops responding or stalls.
+//!
+//! With fixed membership, a lost worker remains a member and may rejoin. With elastic membership, it is
+//! removed and its clients are reassigned. A removed worker is *fenced*: its incarnation is incremented, so
+//! the shards reject any of its pushes that are still in flight.
 
 use windlass_common::ids::{Step, WorkerId};
 use windlass_common::wire::{Body, Phase, Reject, WorkerReport, WorkerState};
@@ -43,12 +47,13 @@ impl Coordinator {
         out.push(Effect::WorkerEvent { worker: id, description: "left".into() });
         self.finish_if_all_gone(out);
         if self.phase == Phase::Training {
-            // A shard that has fewer examples than another need not wait for this worker.
+            // A shard that has applied fewer examples than the others no longer needs to wait for this
+            // worker.
             self.broadcast_membership(&[], out);
         }
     }
 
-    /// An observer that started a worker reports that its process has ended.
+    /// Handles a report that a worker's process has exited, sent by the observer that launched it.
     pub(super) fn on_worker_exited(
         &mut self,
         now: Time,
@@ -83,7 +88,7 @@ impl Coordinator {
         let has_replicas = self.plan.cluster.replicas > 0;
         let is_not_needed = |id| self.has_no_shards(id) || (has_replicas && !self.is_placed());
         if let Some((id, _)) = server.as_ref().filter(|(id, _)| is_not_needed(*id)) {
-            // The server has no shards, or no process has been told anything yet.
+            // The server has no shards, or the placement has not been announced to any process yet.
             self.servers.remove(id);
         } else if let Some((id, address)) = server
             && (!self.is_past_training() || self.awaits_result_from(id))
@@ -92,8 +97,8 @@ impl Coordinator {
         }
     }
 
-    /// Gives up, or notes, workers that have not been heard of for a lease, and workers that others wait for
-    /// in vain.
+    /// Handles workers that have sent no heartbeat for a full lease, by removing them or marking them as
+    /// silent. Also handles workers that have blocked others for too long.
     pub(super) fn expire_leases(&mut self, now: Time, out: &mut Vec<Effect>) {
         let lease = self.plan.cluster.lease_s;
         let is_silent = |w: &Worker| {
@@ -107,14 +112,15 @@ impl Coordinator {
                 self.reject_worker(id, Reject::LeaseExpired { worker: id, silent_s: lease }, out);
                 self.on_worker_lost(now, id, WorkerState::Silent, &reason, out);
             } else if let Some(worker) = self.workers.get_mut(&id) {
-                // It keeps its place, and goes on if it wakes up in time.
+                // The worker remains a member, and continues if it responds again in time.
                 worker.state = WorkerState::Silent;
                 worker.lost_at = now;
                 out.push(Effect::WorkerEvent { worker: id, description: format!("silent: {reason}") });
                 worker.lost_reason = reason;
             }
         }
-        // One rank may evaluate or upload the model for hours after the others have reached their end.
+        // One rank may evaluate or upload the model for hours after the other ranks have reached the end of
+        // their scripts.
         if !self.is_rank_exiting {
             self.expire_stalled_workers(now, out);
         }
@@ -154,8 +160,8 @@ impl Coordinator {
         }
     }
 
-    /// Handles the loss of a worker. With fixed membership it may come back to its place. Otherwise it
-    /// departs.
+    /// Handles the loss of a worker. With fixed membership, the worker remains a member and may rejoin. With
+    /// elastic membership, it is removed.
     pub(super) fn on_worker_lost(
         &mut self,
         now: Time,
@@ -167,7 +173,7 @@ impl Coordinator {
         if self.is_irreplaceable(id) {
             self.schedule_rollback(now, format!("{id} was lost: {reason}"));
         }
-        // In a run that is shutting down, an idle worker may have had further trainings ahead of it.
+        // During a shutdown, an idle worker that exits may still have had training stages ahead of it.
         let has_left = self.may_exit(id) && !self.checkpoints.is_shutting_down() && !self.is_rolling_back();
         let Some(worker) = self.workers.get_mut(&id) else { return };
         if let Some(session) = worker.session.filter(|_| has_left) {
@@ -193,15 +199,16 @@ impl Coordinator {
         self.finish_if_all_gone(out);
         if self.phase == Phase::Training {
             if self.checkpoints.is_shutting_down() {
-                // The last checkpoint would wait for a push of this worker that only some shards have.
+                // Otherwise the final checkpoint would wait for any push from this worker that reached only
+                // some shards.
                 self.fence_lost_workers(out);
             }
             self.close_if_due(now, out);
         }
     }
 
-    /// Ends the part of a worker: it leaves the open step on all shards at once, nothing waits for it, and
-    /// its clients are assigned to others.
+    /// Removes a worker from the membership. It leaves the open step on all shards at once, is no longer
+    /// waited for, and its clients are assigned to other workers.
     fn remove_member(&mut self, now: Time, id: WorkerId, out: &mut Vec<Effect>) {
         let Some(worker) = self.workers.get_mut(&id) else { return };
         worker.is_member = false;
@@ -221,8 +228,8 @@ impl Coordinator {
         }
     }
 
-    /// Takes a worker out of the open step. In rounds, and wherever else its pushes are made again, they are
-    /// void.
+    /// Removes a worker from the open step. Its pushes for that step become void in federated rounds, and in
+    /// any other mode in which a rejoining worker recomputes them.
     pub(super) fn leave_open_step(&mut self, id: WorkerId) {
         self.step_tracker.remove_worker(id, self.rejoin_rule == RejoinRule::Redo);
         self.federated.guard.retain(|entry| entry.worker != id);
@@ -231,15 +238,16 @@ impl Coordinator {
         }
     }
 
-    /// Shuts out pushes of lost workers that have not arrived yet: they would count on some shards only, and
-    /// after the result was taken. The workers are settled like one that came back.
+    /// Makes the shards reject lost workers' pushes that are still in flight. Such pushes would count on only
+    /// some shards, and after the final parameters were captured. The workers' pushes are settled as if the
+    /// workers had rejoined.
     pub(super) fn fence_lost_workers(&mut self, out: &mut Vec<Effect>) {
         let is_lost = |w: &Worker| matches!(w.state, WorkerState::Silent | WorkerState::Dead);
-        // A worker that has departed has been shut out by then.
+        // A worker that was removed from the membership has already been fenced.
         let lost = self.workers.iter().filter(|(_, w)| is_lost(w) && w.is_member);
         let lost: Vec<WorkerId> = lost.map(|(&id, _)| id).collect();
         for &id in &lost {
-            // A worker that was only silent may wake up.
+            // A worker that was only silent may start responding again.
             let silent_s = self.plan.cluster.lease_s;
             self.reject_worker(id, Reject::LeaseExpired { worker: id, silent_s }, out);
             if let Some(worker) = self.workers.get_mut(&id) {

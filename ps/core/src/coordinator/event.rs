@@ -1,4 +1,4 @@
-//! Lists everything that can happen to the coordinator, and everything it can ask for.
+//! Defines the coordinator's inputs (`Event`) and the actions that it requests from the shell (`Effect`).
 
 use windlass_common::exit::FailureKind;
 use windlass_common::ids::{ClientId, MembershipVersion, ServerId, ShardId, Step, WorkerId};
@@ -13,41 +13,43 @@ use super::checkpoints::CheckpointParts;
 use super::replica_placement::ReplicaInfo;
 use crate::SessionId;
 
-/// What can happen to the coordinator.
+/// An input to the coordinator.
 #[derive(Debug)]
 pub enum Event {
     /// The sites that have enrolled in a study, at the start and whenever they change.
     Roster(Vec<Site>),
-    /// A federation has already waited for its sites while it pooled their feature statistics, and this many came.
+    /// A federation has pooled its sites' feature statistics, and has therefore already waited for the sites
+    /// to join.
     StatisticsPooled {
-        /// The number of sites.
+        /// The number of sites that took part.
         sites: usize,
     },
-    /// A combiner has received a model from the server above.
+    /// A combiner has received a model from its upstream server.
     InstallModel(Box<super::GlobalModel>),
-    /// A server offers its shards.
+    /// A server has connected and is available to host shards.
     ServerJoined {
-        /// Its control stream.
+        /// The server's control stream.
         session: SessionId,
-        /// The server, as its certificate says.
+        /// The server's identity, taken from its certificate.
         server: ServerId,
-        /// The address at which workers reach it.
+        /// The address at which workers reach the server.
         address: String,
-        /// The copies of shards that it has from earlier lineages of the run.
+        /// The shard replicas that the server holds from earlier lineages of the run.
         copies: Vec<ReplicaInfo>,
     },
-    /// A worker asks to take part.
+    /// A worker asks to join the run.
     WorkerJoined {
-        /// Its control stream.
+        /// The worker's control stream.
         session: SessionId,
-        /// The worker, as its certificate says.
+        /// The worker's identity, taken from its certificate.
         worker: WorkerId,
-        /// Its process id, by its own account.
+        /// The process ID that the worker reports.
         process: u32,
-        /// Whether it has yet to load its data.
+        /// Whether the worker has yet to load its data.
         is_loading: bool,
     },
-    /// The launcher of a worker reports that its process is loading, for as long as this session lasts.
+    /// A launcher reports that a worker's process is loading. The report holds for as long as this session
+    /// stays open.
     WorkerStarting {
         /// The launcher's control stream.
         session: SessionId,
@@ -56,140 +58,141 @@ pub enum Event {
     },
     /// A worker has loaded its data.
     WorkerLoaded {
-        /// Its control stream.
+        /// The worker's control stream.
         session: SessionId,
     },
-    /// An observer wants to be told where the shards are, and then to be sent the status of the run.
+    /// An observer requests the shard placement, followed by status updates.
     ObserverJoined {
-        /// Its control stream.
+        /// The observer's control stream.
         session: SessionId,
     },
-    /// An observer wants to be sent the status of the run, also while servers are missing.
+    /// An observer requests status updates, even while servers are missing.
     WatcherJoined {
-        /// Its control stream.
+        /// The observer's control stream.
         session: SessionId,
     },
-    /// A worker is alive.
+    /// A worker has sent a heartbeat.
     Heartbeat {
-        /// Its control stream.
+        /// The worker's control stream.
         session: SessionId,
-        /// The step that it is at.
+        /// The worker's current step.
         step: Step,
-        /// Steps that it has made by itself between pushes.
+        /// The number of local steps that the worker has taken between pushes.
         local_steps: u64,
-        /// What it has measured on its connections.
+        /// The traffic that the worker has measured on its connections.
         traffic: Traffic,
     },
     /// A server is still reading its shards from a checkpoint.
     ServerLoading,
-    /// Another piece of a shard's result has arrived.
+    /// Another piece of a shard's final parameters has arrived.
     ResultArriving,
-    /// The script of a worker has measured something.
+    /// A worker's script has reported metrics.
     Metrics {
-        /// Its control stream.
+        /// The worker's control stream.
         session: SessionId,
-        /// Numbers by name.
+        /// The name and value of each metric.
         metrics: Vec<(String, f64)>,
     },
-    /// The process of a worker has ended.
+    /// A worker's process has exited.
     WorkerExited {
-        /// The control stream of the observer that started it.
+        /// The control stream of the observer that launched the process.
         session: SessionId,
         /// The worker.
         worker: WorkerId,
-        /// Its process id.
+        /// The worker's process ID.
         process: u32,
-        /// How it ended, in words.
+        /// A human-readable description of how the process exited.
         exit_reason: String,
     },
     /// A rank of a process group has sent a notice.
     RankNotice {
-        /// Its control stream.
+        /// The rank's control stream.
         session: SessionId,
-        /// What it reports.
+        /// The notice.
         notice: RankNotice,
     },
-    /// A worker has done its part, and waits for the result.
+    /// A worker has finished training, and is waiting for the final parameters.
     WorkerDone {
-        /// Its control stream.
+        /// The worker's control stream.
         session: SessionId,
     },
-    /// A worker waits at a barrier, publishes or posts.
+    /// A worker has sent a control request, for example to wait at a barrier, publish parameters or post a
+    /// value.
     WorkerRequest {
-        /// Its control stream.
+        /// The worker's control stream.
         session: SessionId,
-        /// The number of the request, for its answer.
+        /// The request number, which the response repeats.
         number: u64,
         /// The request.
         question: ControlRequest,
     },
-    /// A worker has left of its own will.
+    /// A worker has left voluntarily.
     WorkerLeft {
-        /// Its control stream.
+        /// The worker's control stream.
         session: SessionId,
-        /// Its measurements.
+        /// The worker's final measurements.
         report: WorkerReport,
     },
-    /// A worker has closed its connection because it cannot take part, for example with data that does not fit
-    /// the plan. [`Event::SessionLost`] follows, as for every session.
+    /// A worker has closed its connection because it cannot take part, for example because its data does not
+    /// match the plan. [`Event::SessionLost`] follows, as it does for every session.
     WorkerWithdrew {
-        /// Its session.
+        /// The worker's control stream.
         session: SessionId,
-        /// Its reason.
+        /// The reason that the worker gave.
         reason: String,
     },
     /// A control stream has ended.
     SessionLost {
         /// The stream.
         session: SessionId,
-        /// Why it ended, in words.
+        /// A human-readable description of why the stream ended.
         reason: String,
-        /// Whether it ended because nothing was heard. Otherwise the other side or an error has ended it.
+        /// Whether the stream timed out, as opposed to being closed by the peer or by an error.
         is_timeout: bool,
     },
-    /// A worker or the coordinator's own process ends the run.
+    /// A worker or the coordinator's own process aborts the run.
     Abort {
-        /// Its control stream; `None` for the coordinator's own process.
+        /// The sender's control stream, or `None` for the coordinator's own process.
         session: Option<SessionId>,
-        /// The reason, in words.
+        /// A human-readable reason.
         reason: String,
         /// The kind of failure, if it is one that programs treat specially.
         kind: Option<FailureKind>,
     },
-    /// The process of the coordinator is to end.
+    /// The coordinator's process has been asked to shut down.
     ShutDown {
-        /// The reason, in words.
+        /// A human-readable reason.
         reason: String,
     },
-    /// The process of another server is to end.
+    /// Another server's process has been asked to shut down.
     ServerShutDown {
-        /// Its control stream.
+        /// The server's control stream.
         session: SessionId,
         /// The server.
         server: ServerId,
     },
-    /// An observer wants a checkpoint now.
+    /// An observer requests an immediate checkpoint.
     CheckpointRequested {
-        /// Its control stream.
+        /// The observer's control stream.
         session: SessionId,
     },
-    /// An observer wants a server to have no shards any more.
+    /// An observer requests that all shards be moved off a server.
     Drain {
-        /// Its control stream.
+        /// The observer's control stream.
         session: SessionId,
-        /// The server.
+        /// The server to drain.
         server: ServerId,
     },
-    /// The manifest of a checkpoint is in the store, or could not be written.
+    /// An attempt to write a checkpoint's manifest to the store has finished.
     CheckpointSaved {
-        /// Its number.
+        /// The checkpoint number.
         number: u64,
-        /// Why it could not be written.
+        /// Success, or the reason why the manifest could not be written.
         result: Result<(), String>,
     },
     /// A client has dropped out of a round.
     ClientDropped {
-        /// The control stream of its worker.
+        /// The control stream of the client's worker.
         session: SessionId,
         /// The client.
         client: ClientId,
@@ -198,50 +201,52 @@ pub enum Event {
     },
     /// A client has dropped out of a round, because its update contains NaN or infinity.
     NonFiniteUpdate {
-        /// The control stream of its worker.
+        /// The control stream of the client's worker.
         session: SessionId,
         /// The client.
         client: ClientId,
         /// The round.
         step: Step,
     },
-    /// An observer wants training to end early.
+    /// An observer requests that training stop early.
     EarlyStopRequested {
-        /// Its control stream.
+        /// The observer's control stream.
         session: SessionId,
     },
-    /// A report of a shard has come. The values of a result stay with the shell.
+    /// A shard has sent a report. If it comes with final parameters, the shell retains them.
     Report {
         /// The shard.
         shard: ShardId,
         /// The report.
         report: Report,
     },
-    /// A server has sent its counts.
+    /// A server has reported its counters.
     ServerMetrics {
         /// The server.
         server: ServerId,
-        /// The counts since its start.
+        /// The totals since the server started.
         meter: ServerMeter,
     },
-    /// Where the shards are is written down, or could not be. Answers [`Effect::SavePlacement`] at once.
+    /// An attempt to save the shard placement has finished. The shell sends this immediately in response to
+    /// [`Effect::SavePlacement`].
     PlacementSaved(Result<LineagePlacement, String>),
-    /// The result is on disk, or could not be written.
+    /// An attempt to write the final model to disk has finished.
     ResultSaved(Result<(), String>),
-    /// A log of the run cannot be written, for this reason, or can be again: then it is empty.
+    /// One of the run's logs cannot be written, for the given reason. An empty string means that writing
+    /// works again.
     LogWriteError(String),
     /// Time has passed; sent several times a second.
     Tick,
 }
 
-/// What the coordinator asks for.
+/// An action that the coordinator asks the shell to perform.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Effect {
-    /// Send an order to a shard.
+    /// Send a command to a shard.
     Order {
         /// The shard.
         shard: ShardId,
-        /// The order.
+        /// The command.
         order: ShardCommand,
     },
     /// Send a message on a control stream.
@@ -251,54 +256,54 @@ pub enum Effect {
         /// The message.
         body: Body,
     },
-    /// A worker has joined, left or been lost. For the log of the run.
+    /// Log that a worker has joined, left or been lost.
     WorkerEvent {
         /// The worker.
         worker: WorkerId,
-        /// What has happened, in words.
+        /// A human-readable description of the event.
         description: String,
     },
-    /// The script of a worker has measured something. For the log of the run.
+    /// Log the metrics that a worker's script has reported.
     Metrics {
         /// The worker.
         worker: WorkerId,
-        /// The step that it says it is at.
+        /// The step that the worker last reported.
         step: Step,
-        /// Numbers by name.
+        /// The name and value of each metric.
         metrics: Vec<(String, f64)>,
     },
-    /// An update has been discarded. For the log of the run.
+    /// Log that an update has been rejected.
     UpdateRejected {
-        /// The worker that computed it.
+        /// The worker that computed the update.
         worker: WorkerId,
-        /// Its client.
+        /// The client that the update belongs to.
         client: ClientId,
         /// The open step or round.
         step: Step,
-        /// The reason, in words.
+        /// A human-readable reason.
         reason: String,
     },
-    /// The sites of a study have changed. For the log of the run.
+    /// Log that the sites of a study have changed.
     SitesChanged(Vec<Site>),
-    /// A site has evaluated a global model. For the log of the run.
+    /// Log that a site has evaluated a global model.
     SiteValidation {
         /// The site.
         worker: WorkerId,
-        /// Its result.
+        /// The site's validation metrics.
         validation: Validation,
     },
-    /// The results for a global model are final. For the log of the run.
+    /// Log the combined validation metrics of a global model, which are now final.
     ValidationSummary {
-        /// Their weighted mean.
+        /// The weighted mean of the sites' metrics.
         mean: Validation,
         /// The number of sites that have evaluated the model.
         sites: u32,
-        /// Whether they include a quorum of the sites that train.
+        /// Whether those sites include a quorum of the training sites.
         has_quorum: bool,
     },
-    /// Whether a combiner can contribute to the rounds above it has changed.
+    /// Report a change in whether a combiner can contribute to its upstream server's rounds.
     Readiness(super::CombinerReadiness),
-    /// The set of workers has changed. For the log of the run.
+    /// Log that the set of workers has changed.
     MembersChanged {
         /// The new membership version.
         membership: MembershipVersion,
@@ -307,73 +312,72 @@ pub enum Effect {
         /// The clients that are assigned to another worker from now on.
         moved: Vec<ClientTask>,
     },
-    /// All planned processes are there, and step 0 begins. For the log of the run.
+    /// Log that all planned processes have joined and step 0 is starting.
     Started,
-    /// A round is open for these clients. For the log of the run.
+    /// Log that a round has opened.
     RoundOpened {
         /// The round.
         step: Step,
-        /// The clients asked, and the workers that train them.
+        /// The selected clients, and the workers that train them.
         tasks: Vec<ClientTask>,
     },
-    /// Clients of the open round have been assigned to other workers. For the log of the run.
+    /// Log that clients of the open round have been assigned to other workers.
     TasksReassigned {
         /// The round.
         step: Step,
-        /// The clients asked, and the workers that train them.
+        /// The selected clients, and the workers that train them.
         tasks: Vec<ClientTask>,
     },
-    /// A client has dropped out of a round. For the log of the run.
+    /// Log that a client has dropped out of a round.
     ClientDropped {
         /// The round.
         step: Step,
         /// The client.
         client: ClientId,
     },
-    /// A step or round is closed with these pushes; with none it is abandoned. For the log of the run.
+    /// Log that a step or round has closed. An empty cohort means that it was abandoned.
     StepClosed {
         /// The step or round.
         step: Step,
-        /// The pushes, in the order of their reduction.
+        /// The pushes, in the order in which they are reduced.
         cohort: Vec<CohortEntry>,
     },
-    /// It has been decided what a checkpoint holds, and the shards are about to be told. For the counts of
-    /// the run.
+    /// The contents of a checkpoint have been decided, and the shards are about to be notified. The shell
+    /// uses this for the run's counters.
     CheckpointCut {
-        /// Its number.
+        /// The checkpoint number.
         number: u64,
     },
-    /// Every shard's part of a checkpoint is in the store: write its manifest.
+    /// Write a checkpoint's manifest, now that every shard's part is in the store.
     WriteManifest(Box<CheckpointParts>),
-    /// A checkpoint is complete, or has failed. For the log of the run.
+    /// Log that a checkpoint has completed or failed.
     Checkpointed {
-        /// Its number.
+        /// The checkpoint number.
         number: u64,
-        /// Why it has failed.
+        /// The reason for the failure, or `None` on success.
         failure: Option<String>,
     },
-    /// This coordinator is done, and another one starts the run again with this plan. Every process joins again.
+    /// Replace this coordinator with one that restarts the run with the given plan. Every process rejoins.
     RestartWithPlan(Box<Plan>),
-    /// This coordinator is done, and another one goes on with the run in a new lineage. Every process joins
-    /// again.
+    /// Replace this coordinator with one that resumes the run in a new lineage. Every process rejoins.
     RollBack {
-        /// The reason, in words.
+        /// A human-readable reason.
         reason: String,
-        /// Whether the run goes on from the copies on servers, and not from the last checkpoint.
+        /// Whether the run resumes from the servers' replicas instead of the latest checkpoint.
         is_failover: bool,
     },
-    /// The replica placement has been decided. Write it down: processes are told after [`Event::PlacementSaved`]
-    /// alone.
+    /// Save the replica placement that has just been decided. Processes are notified only after
+    /// [`Event::PlacementSaved`].
     SavePlacement(LineagePlacement),
-    /// The standby of a shard is complete. For the log of the run.
+    /// Log that a shard's standby is fully synced.
     StandbySynced {
         /// The shard.
         shard: ShardId,
-        /// The server that has the standby.
+        /// The server that hosts the standby.
         standby: ServerId,
     },
-    /// Every shard has delivered its part of the result. Write it.
+    /// Write the final model, now that every shard has delivered its part.
     SaveResult,
-    /// The run has ended, and every connected process has been told.
+    /// The run has ended, and every connected process has been notified.
     End(StopReason),
 }

@@ -1,4 +1,8 @@
-//! Says in sentences what a run waits for, what is wrong, and what to do.
+//! Produces the human-readable diagnostics in a run's status.
+//!
+//! `wait_reason` describes what the run is waiting for, and `advice` lists current problems with their
+//! remedies. Both only read the coordinator's state, and both return nothing while training proceeds
+//! normally.
 
 #[cfg(test)]
 mod tests;
@@ -13,22 +17,24 @@ use super::members::Worker;
 use super::rounds::Rounds;
 use super::{Coordinator, TimedError};
 
-/// A training that has not begun after this many seconds is mentioned.
+/// Warn if training has not started after this many seconds.
 const STARTUP_WARNING_S: u64 = 5;
-/// A shard that has not reported for this many microseconds is mentioned.
+/// Warn if a shard has not reported for this many microseconds.
 const SILENT_SHARD_WARNING_US: u64 = 3_000_000;
-/// A worker that has not been heard for this many microseconds has missed a heartbeat, and may be gone.
+/// Warn if a worker has sent no heartbeat for this many microseconds, since it may be lost.
 const MISSED_HEARTBEAT_WARNING_US: u64 = 3_000_000;
-/// A worker that others have waited for this many microseconds is mentioned, if that is unusual for the run.
+/// Warn if a worker has blocked others for this many microseconds, provided that such a wait is unusual for
+/// the run.
 const STRAGGLER_WARNING_US: u64 = 3_000_000;
 /// A wait is unusual if it takes this many times as long as an average step.
 const STRAGGLER_WARNING_STEPS: u64 = 3;
-/// A standby that could not be filled for this many seconds is mentioned. At first its server may not be ready.
+/// Warn if a standby has failed to sync for this many seconds. Earlier failures may only mean that its server
+/// is not ready yet.
 const STANDBY_SYNC_WARNING_S: u64 = 3;
-/// A queue of this many requests is mentioned.
+/// Warn if a shard has at least this many queued requests.
 const QUEUE_WARNING_LENGTH: u32 = 128;
 
-/// What the run waits for; empty while it goes on.
+/// Describes what the run is waiting for. Returns an empty string if the run is not waiting.
 pub(super) fn wait_reason(coordinator: &Coordinator) -> String {
     match (coordinator.phase, &coordinator.failure) {
         (_, Some(reason)) => reason.clone(),
@@ -83,7 +89,8 @@ pub(super) fn wait_reason(coordinator: &Coordinator) -> String {
     }
 }
 
-/// Which file of the run cannot be written, and what becomes of that; empty if all can.
+/// Describes which of the run's files cannot be written, and the consequence. Returns an empty string if
+/// there is no write error.
 pub(super) fn write_error_message(coordinator: &Coordinator) -> String {
     match (coordinator.completion.store_error(), coordinator.log_write_error.as_str()) {
         (Some(reason), _) => format!(
@@ -97,10 +104,10 @@ pub(super) fn write_error_message(coordinator: &Coordinator) -> String {
     }
 }
 
-/// The planned servers and workers that are not there, in words. With elastic membership it says how many
-/// workers are missing.
+/// Lists the planned servers and workers that have not joined. With elastic membership, gives the number of
+/// missing workers instead of their names.
 pub(super) fn missing_processes(coordinator: &Coordinator) -> String {
-    // If the copies at hand are enough, the run goes on without the other servers.
+    // If the available replicas cover all shards, the run continues without the other servers.
     let is_away = |s: &ServerId| !coordinator.is_placed() && !coordinator.servers.contains_key(s);
     let servers = (0..coordinator.plan.cluster.servers).map(ServerId).filter(is_away);
     let mut names: Vec<String> = servers.map(|s| s.to_string()).collect();
@@ -122,14 +129,16 @@ pub(super) fn missing_processes(coordinator: &Coordinator) -> String {
     names.join(", ")
 }
 
-/// The lost workers that have to come back for the run to go on. If rounds go on without lost workers, these
-/// are the ones that the open round waits for, once it waits for nothing else and lacks its quorum.
+/// The lost workers that must rejoin for the run to continue.
+///
+/// If rounds can continue without lost workers, a worker is required only when the open round lacks a quorum
+/// and is waiting solely for lost workers.
 fn required_lost_workers(coordinator: &Coordinator) -> Vec<WorkerId> {
     let is_lost = |w: &Worker| matches!(w.state, WorkerState::Silent | WorkerState::Dead);
     let rounds = coordinator.rounds.as_ref().filter(|_| coordinator.plan.goes_on_without_workers());
     match rounds.filter(|_| coordinator.workers.values().any(Worker::is_active)) {
         None => coordinator.workers.iter().filter(|(_, w)| is_lost(w)).map(|(&id, _)| id).collect(),
-        // With a quorum the round would be over as soon as it waits for lost workers alone.
+        // If the round had a quorum, it would have closed as soon as only lost workers were missing.
         Some(rounds)
             if rounds.awaited_workers().all(|id| coordinator.workers.get(&id).is_some_and(is_lost)) =>
         {
@@ -139,10 +148,10 @@ fn required_lost_workers(coordinator: &Coordinator) -> Vec<WorkerId> {
     }
 }
 
-/// What is wrong and what to do, in one or more sentences for each matter.
+/// Describes each current problem and its remedy, with one string per problem.
 pub(super) fn advice(coordinator: &Coordinator, status: &Status) -> Vec<String> {
     match status.phase {
-        // Sites come and go as a matter of course, and the organizer cannot restart them.
+        // Sites routinely connect and disconnect, and the organizer cannot restart them.
         _ if coordinator.plan.study.is_some() => {
             checkpoint_advice(status).into_iter().chain(log_advice(status)).collect()
         }
@@ -202,7 +211,7 @@ fn log_advice(status: &Status) -> Option<String> {
     (!status.unwritten.is_empty()).then(|| format!("{}.", capitalize(&status.unwritten)))
 }
 
-/// Names the shards without a standby, though they should have one.
+/// Warns about shards that should have a standby but do not.
 fn missing_standby_advice(coordinator: &Coordinator, status: &Status) -> Option<String> {
     let unreplicated = status.placement.iter().filter(|replica| replica.standby.is_none());
     let unreplicated: Vec<String> = unreplicated.map(|replica| replica.shard.to_string()).collect();
@@ -224,7 +233,7 @@ fn missing_standby_advice(coordinator: &Coordinator, status: &Status) -> Option<
     })
 }
 
-/// Names the standbys that have not been filled for some time, and why.
+/// Warns about standbys that have failed to sync for some time, and gives the reason.
 fn unsynced_standby_advice(coordinator: &Coordinator) -> impl Iterator<Item = String> {
     let late = coordinator
         .placement
@@ -289,7 +298,7 @@ fn worker_advice(coordinator: &Coordinator, status: &Status, worker: &WorkerStat
     }
 }
 
-/// Says until when a lost worker may come back to its place, and what happens if it does not.
+/// Explains how long a lost worker has to rejoin, and what happens if it does not.
 fn rejoin_advice(coordinator: &Coordinator, id: WorkerId, remedy: &str) -> String {
     if coordinator.lacks_quorum() {
         return format!(
@@ -321,7 +330,7 @@ fn rejoin_advice(coordinator: &Coordinator, id: WorkerId, remedy: &str) -> Strin
     }
 }
 
-/// Says what to do about a worker that is alive, if others wait for it unusually long.
+/// Warns about a live worker that has blocked other workers for unusually long.
 fn straggler_advice(coordinator: &Coordinator, status: &Status, worker: &WorkerStatus) -> Option<String> {
     let id = worker.worker;
     let blocked = status.blocked.iter().filter(|b| b.wait.workers().contains(&id));
@@ -348,7 +357,8 @@ fn straggler_advice(coordinator: &Coordinator, status: &Status, worker: &WorkerS
     ))
 }
 
-/// The workers that wait for this one, with the verb; empty if there are none.
+/// Describes the workers that are waiting for `id`, as in "Worker 0 is waiting". Returns an empty string if
+/// there are none.
 fn describe_waiters(status: &Status, id: WorkerId) -> String {
     let blocked = status.blocked.iter().filter(|b| b.wait.workers().contains(&id));
     let mut waiters: Vec<WorkerId> = blocked.map(|b| b.worker).collect();
@@ -362,7 +372,7 @@ fn describe_waiters(status: &Status, id: WorkerId) -> String {
     }
 }
 
-/// Says so if no worker takes part.
+/// Warns if an elastic run has no members.
 fn no_workers_advice(coordinator: &Coordinator) -> Option<String> {
     let is_elastic = coordinator.plan.cluster.membership != Membership::Fixed;
     let has_finished =
@@ -413,7 +423,7 @@ fn format_seconds(us: u64) -> String {
     format!("{} s", us / 1_000_000)
 }
 
-/// Names as people list them.
+/// Joins names into an English list, such as "a, b and c".
 fn format_list(names: &[String]) -> String {
     match names {
         [before @ .., last] if !before.is_empty() => format!("{} and {last}", before.join(", ")),

@@ -1,11 +1,11 @@
-//! Tracks which of the coordinator's orders every shard has executed.
+//! Tracks which of the coordinator's commands every shard has executed.
 
 use windlass_common::ids::ShardId;
 use windlass_common::wire::ShardCommand;
 
 use super::{Coordinator, Effect};
 
-/// The flushes that have been ordered, and the last one that each shard has reported.
+/// Tracks flushes, the numbered markers that each shard acknowledges after executing all earlier commands.
 #[derive(Debug)]
 pub(super) struct FlushTracker {
     last_issued: u64,
@@ -23,14 +23,15 @@ impl FlushTracker {
         }
     }
 
-    /// Whether every shard has executed the orders before this flush, and its reports until then have arrived.
+    /// Whether every shard has executed the commands sent before this flush, and all of its earlier reports
+    /// have arrived.
     pub(super) fn is_done(&self, number: u64) -> bool {
         self.acknowledged.iter().all(|&reported| reported >= number)
     }
 }
 
 impl Coordinator {
-    /// Asks every shard to confirm the orders so far. Returns the number of this flush.
+    /// Asks every shard to acknowledge the commands sent so far. Returns the number of this flush.
     pub(super) fn flush(&mut self, out: &mut Vec<Effect>) -> u64 {
         self.flushes.last_issued += 1;
         self.broadcast_order(&ShardCommand::Flush { number: self.flushes.last_issued }, out);

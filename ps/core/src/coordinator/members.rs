@@ -1,9 +1,14 @@
-//! Admits workers and settles their pushes.
+//! Admits workers to the run, and settles their earlier pushes.
 //!
-//! Each time that a worker joins, it gets a new incarnation. When the set of workers changes, all shards are
-//! told under a new membership version. For every worker that is new, came back or has left, each shard
-//! answers with the worker's next push there. Then all shards are told at which push the worker is settled.
-//! Only after that may a worker that joins begin.
+//! The coordinator keeps a `Worker` record for each worker, which gets a new incarnation every time it joins.
+//! A change to the set of workers takes three steps, which `PendingAdmission` tracks:
+//!
+//! - The coordinator sends the new set to all shards under a new membership version.
+//! - For every worker that has joined, rejoined or left, each shard replies with the next push that it
+//!   expects from that worker.
+//! - The coordinator chooses one resume point, and all shards settle the worker's pushes up to that point.
+//!
+//! A joining worker may start only after every shard has confirmed the last step.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,61 +23,64 @@ use super::{Coordinator, Effect};
 use crate::rules::{self, ApplyRule, RejoinRule};
 use crate::{SessionId, Time};
 
-/// This many bytes between two heartbeats are a transfer in progress, which no timeout interrupts.
+/// A worker that transfers at least this many bytes between two heartbeats counts as having a transfer in
+/// progress, which timeouts do not interrupt.
 const TRANSFER_BYTES_MIN: u64 = 128 << 10;
 
-/// A worker, as the coordinator knows it.
+/// The coordinator's record of one worker.
 #[derive(Debug)]
 pub(crate) struct Worker {
     pub(super) state: WorkerState,
     pub(super) session: Option<SessionId>,
-    /// Its process id, by its own account.
+    /// The process ID that the worker reported.
     pub(super) pid: u32,
     pub(super) incarnation: Incarnation,
-    /// Whether steps and rounds count on it.
+    /// Whether steps and rounds wait for this worker's pushes.
     pub(super) is_member: bool,
-    /// Whether it has yet to load its data.
+    /// Whether the worker has yet to load its data.
     pub(super) is_loading: bool,
-    /// Whether it makes no further push.
+    /// Whether the worker has reported that it will not push again.
     pub(super) is_done: bool,
-    /// Once it has finished the current stage: the flush after which all its pushes have been reported.
+    /// The flush after which all of the worker's pushes have been reported. Set once the worker has finished
+    /// the current stage.
     pub(super) finish_flush: Option<u64>,
     /// The stage after the last barrier that this incarnation has reached.
     pub(super) reached_stage: Stage,
-    /// The number of its request to pass a barrier, and the stage that ends there.
+    /// The worker's pending barrier request: the request number, and the stage that ends at the barrier.
     pub(super) barrier: Option<(u64, Stage)>,
     pub(super) pending_publish: Option<PendingPublish>,
-    /// Whether it has reported that it cannot take part.
+    /// Whether the worker has reported that it cannot take part.
     has_withdrawn: bool,
-    /// The answers of the shards, until all of them know this incarnation.
+    /// The shards' replies about this incarnation, retained until every shard has settled it.
     pub(super) pending_admission: Option<PendingAdmission>,
-    /// The push at which all shards have settled this incarnation.
+    /// The push sequence number at which all shards have settled this incarnation.
     pub(super) settled_sequence: Option<Sequence>,
-    /// When it was last heard of, once it has been welcomed.
+    /// The time of the worker's last heartbeat. Initialized when the worker is welcomed.
     pub(super) last_heartbeat_at: Option<Time>,
-    /// The step that it says it is at, and since when.
+    /// The step that the worker last reported. `last_step_at` is the time of its last progress.
     pub(super) step: Step,
     pub(super) last_step_at: Time,
-    /// Steps that it says it has made by itself between pushes.
+    /// The number of local steps that the worker reports having taken between pushes.
     local_steps: u64,
-    /// What it has measured on its connections, and when they last carried a transfer.
+    /// The traffic that the worker has measured on its connections. `last_transfer_at` is when they last
+    /// carried a transfer.
     pub(super) traffic: Option<Traffic>,
     pub(super) last_transfer_at: Time,
-    /// What its script measures, by name.
+    /// The metrics reported by the worker's script, by name.
     pub(super) metrics: BTreeMap<String, f64>,
     pub(super) lost_at: Time,
-    /// The last time at which its next process was known to be loading.
+    /// The last time at which the worker's next process was known to be loading.
     pub(super) last_loading_at: Time,
     pub(super) lost_reason: String,
     pub(super) report: WorkerReport,
 }
 
-/// The answers of the shards about an incarnation that is new to them.
+/// The replies collected from the shards while they admit a worker's new incarnation.
 #[derive(Debug, Default)]
 pub(super) struct PendingAdmission {
-    /// The worker's next push on each shard.
+    /// The next push that each shard expects from the worker.
     next_push_by_shard: BTreeMap<ShardId, ResumePoint>,
-    /// The lowest clock of the other workers, on the shard where that is largest.
+    /// The clock of the slowest other worker, taking the maximum over the shards' replies.
     slowest_clock: Option<Step>,
     resume_point: Option<ResumePoint>,
     settled_shards: BTreeSet<ShardId>,
@@ -110,7 +118,7 @@ impl Worker {
         }
     }
 
-    /// A worker that had incarnations before the run was restored.
+    /// Creates the record of a worker whose last incarnation before the run was restored was `incarnation`.
     pub(super) fn restored(now: Time, incarnation: Incarnation) -> Self {
         Self { incarnation, ..Self::expected(now) }
     }
@@ -128,18 +136,18 @@ impl Worker {
         matches!(self.state, WorkerState::Silent | WorkerState::Dead)
     }
 
-    /// Whether it takes part and every shard knows it.
+    /// Whether the worker is active and every shard has admitted it.
     pub(super) fn is_ready(&self) -> bool {
         self.is_active() && self.pending_admission.is_none()
     }
 
-    /// Whether it takes part, every shard knows it, and it is yet to push.
+    /// Whether the worker is active, has been admitted by every shard, and has not finished pushing.
     fn is_training(&self) -> bool {
         self.is_ready() && !self.is_done && !self.has_finished()
     }
 
-    /// Gives the worker an incarnation that nobody has, so that whatever its last one has sent is refused
-    /// from now on.
+    /// Advances the worker to an incarnation that no process uses, so that all messages from its previous
+    /// incarnation are rejected from now on.
     pub(super) fn fence(&mut self) {
         self.incarnation = self.incarnation.next();
         self.pending_admission = Some(PendingAdmission::default());
@@ -157,7 +165,7 @@ impl Coordinator {
         self.plan.cluster.membership != Membership::Fixed
     }
 
-    /// The workers that steps and rounds count on, in order of rank. With fixed membership these are all
+    /// The workers that steps and rounds wait for, in rank order. With fixed membership, these are all
     /// planned workers.
     pub(super) fn members(&self) -> Vec<WorkerId> {
         match self.is_elastic() {
@@ -166,20 +174,22 @@ impl Coordinator {
         }
     }
 
-    /// The workers that take part, that every shard knows and that are yet to push, in order of rank.
+    /// The workers that are active, have been admitted by every shard, and have not finished pushing, in rank
+    /// order.
     pub(super) fn ready_workers(&self) -> Vec<WorkerId> {
         let is_idle = self.stages.is_idle();
         self.workers.iter().filter(|(_, w)| w.is_training() && !is_idle).map(|(&id, _)| id).collect()
     }
 
-    /// The number of workers that training needs to begin: those planned, minus any that are excused.
+    /// The number of workers required to start training: the planned workers, minus those that training can
+    /// start without.
     pub(super) fn workers_needed_to_start(&self) -> usize {
         let excused = self.workers.values().filter(|w| self.can_start_without(w)).count();
         let planned = (self.plan.cluster.workers as usize).saturating_sub(excused);
         self.federated.awaited_site_count(planned).max(1)
     }
 
-    /// Whether training may begin without a worker that has joined and has gone again of its own accord. A worker
+    /// Whether training may start without this worker, because it joined and then left voluntarily. A worker
     /// that crashed is still awaited, since it may be restarted.
     pub(super) fn can_start_without(&self, worker: &Worker) -> bool {
         let is_optional = self.is_elastic() || self.plan.goes_on_without_workers();
@@ -199,7 +209,7 @@ impl Coordinator {
         }
     }
 
-    /// Takes out a worker that is not expected to come back soon.
+    /// Marks a worker as lost and not expected to rejoin soon.
     pub(super) fn withdraw(&mut self, now: Time, id: WorkerId, reason: &str, out: &mut Vec<Effect>) {
         self.workers.entry(id).and_modify(|worker| worker.has_withdrawn = true);
         self.exclude_sites(|worker| worker.has_withdrawn);
@@ -286,8 +296,8 @@ impl Coordinator {
         self.reassign_round_tasks(out);
     }
 
-    /// Tells every shard which workers take part now. Each shard answers for the workers that it did not
-    /// know. `moved` are the clients that are assigned to another worker from now on.
+    /// Sends the current membership to every shard. Each shard replies for the incarnations that are new to
+    /// it. `moved` lists the clients that have been reassigned to another worker.
     pub(super) fn broadcast_membership(&mut self, moved: &[ClientTask], out: &mut Vec<Effect>) {
         let known = self.workers.iter().filter(|(_, w)| w.incarnation > Incarnation(0));
         let (members, departed): (Vec<_>, Vec<_>) = match self.is_elastic() {
@@ -318,7 +328,8 @@ impl Coordinator {
     ) {
         let shards = self.plan.cluster.shards() as usize;
         let is_training = self.phase == Phase::Training;
-        // A worker that did not take part at the checkpoint begins with the slowest of those that did.
+        // A worker that was not a member at the checkpoint starts at the clock of the slowest worker that
+        // was.
         let restored_slowest =
             self.restore.as_ref().filter(|r| !r.members.contains(&id)).map(|r| r.slowest_clock);
         let (step, apply) = (self.step_tracker.open_step(), rules::mode_rules(&self.plan).0);
@@ -335,9 +346,10 @@ impl Coordinator {
         let mut next = if resends_missing { resumes.min() } else { resumes.max() }.expect("there is a shard");
         if is_elastic && worker.is_member && is_training {
             next.step = match apply {
-                // The open step has its cohort already.
+                // The cohort of the open step is already fixed.
                 ApplyRule::Hold { .. } => step.next(),
-                // The worker begins with the others: nobody waits for steps at which it was not there.
+                // The worker starts at the other workers' clock, so that they do not wait for steps that it
+                // missed.
                 ApplyRule::Immediate { .. } | ApplyRule::Mix { .. } => {
                     next.step.max(pending.slowest_clock.unwrap_or_default())
                 }
@@ -345,8 +357,8 @@ impl Coordinator {
             };
         }
         if let (Phase::Gathering, ApplyRule::Hold { .. }) = (self.phase, apply) {
-            // This worker had joined for a step that was yet to come, in a run that has been restored since.
-            // It is there when the open step goes on, and takes part in it.
+            // This worker may have joined for a future step before the run was restored. It is present when
+            // the open step resumes, so it takes part in that step.
             next.step = step;
         }
         if let (Some(slowest), ApplyRule::Immediate { .. } | ApplyRule::Mix { .. }) =
@@ -355,7 +367,7 @@ impl Coordinator {
             next.step = next.step.max(slowest);
         }
         if let (true, ApplyRule::Hold { .. }) = (self.stages.is_idle(), apply) {
-            // The open step is the first of the next training.
+            // The open step is the first step of the next training stage.
             next.step = step;
         }
         pending.resume_point = Some(next);
@@ -408,8 +420,8 @@ impl Coordinator {
         }
     }
 
-    /// Assigns the clients anew among the workers that take part, once the training has begun. Returns the
-    /// clients that have moved.
+    /// Reassigns the clients among the current members of an elastic run, once training has started. Returns
+    /// the clients that have moved.
     pub(super) fn reassign_clients(&mut self) -> Vec<ClientTask> {
         match self.is_elastic() && self.phase == Phase::Training {
             true => self.client_assignment.deal_anew(&self.members()),
@@ -417,7 +429,8 @@ impl Coordinator {
         }
     }
 
-    /// If clients have moved, tells each worker its own, except `beside`, which is about to be welcomed.
+    /// If any clients have moved, sends each worker its client list. Skips `except`, which is about to
+    /// receive the list in its welcome message.
     pub(super) fn send_client_assignments(
         &self,
         moved: &[ClientTask],
@@ -436,7 +449,7 @@ impl Coordinator {
         }
     }
 
-    /// Assigns the clients of the open round that no worker trains any more to workers that take part.
+    /// Reassigns the open round's clients whose workers have left to current members.
     pub(super) fn reassign_round_tasks(&mut self, out: &mut Vec<Effect>) {
         if !self.is_elastic() || self.phase != Phase::Training {
             return;
@@ -451,14 +464,16 @@ impl Coordinator {
         }
     }
 
-    /// Notes that a worker has pushed. In a round it may be at one step for long, and is not stalled.
+    /// Records that a worker has pushed. During a round, a worker may stay at one step for a long time
+    /// without being stalled.
     pub(super) fn record_worker_progress(&mut self, now: Time, worker: WorkerId) {
         if let Some(worker) = self.workers.get_mut(&worker) {
             worker.last_step_at = now;
         }
     }
 
-    /// Notes that a worker is alive. One that was silent takes part again if it has not been given up.
+    /// Records a worker's heartbeat. A silent worker becomes active again, unless it has already been
+    /// removed.
     pub(super) fn on_heartbeat(
         &mut self,
         now: Time,

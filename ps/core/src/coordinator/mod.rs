@@ -1,4 +1,12 @@
-//! Decides which workers take part in a run, when steps close for all shards, and when the run is over.
+//! Decides which workers take part in a run, when steps close on all shards, and when the run ends.
+//!
+//! `Coordinator` is a state machine that performs no I/O. The shell passes it each `Event` with the current
+//! time, and executes the `Effect`s that it produces. A run moves through the phases `Gathering`, `Training`
+//! and `Finishing`, and ends as `Done` or `Failed`.
+//!
+//! When the coordinator closes a step, it sends the same cohort to every shard, so all shards apply the same
+//! pushes. Each coordinator serves exactly one lineage. After a rollback or failover, the shell creates a new
+//! coordinator from a `RestorePoint`, and every process rejoins.
 
 mod averaging;
 mod checkpoints;
@@ -61,22 +69,24 @@ use crate::rules::{self, RejoinRule};
 use crate::shard::ShardState;
 use crate::{SessionId, Time};
 
-/// Observers that may be connected at once.
+/// The maximum number of observers that may be connected at the same time.
 pub const OBSERVERS_MAX: usize = 64;
-/// After a worker has left because the training reached its goal, the coordinator must hear from the shards
-/// that it did within this many seconds.
+/// After a worker leaves because training has reached its goal, the shards must confirm within this many
+/// seconds that the goal was reached.
 pub const FINISH_CONFIRMATION_TIMEOUT_S: u64 = 10;
-/// Seconds within which the shards deliver the result.
+/// The timeout in seconds for the shards to deliver the final parameters. It restarts whenever a piece
+/// arrives.
 pub const RESULT_TIMEOUT_S: u64 = 120;
-/// Seconds between two attempts to write the result.
+/// The number of seconds between attempts to write the final model.
 pub const RESULT_SAVE_RETRY_S: u64 = 1;
-/// The pushes held for a step are complete within this many seconds after a pull has begun to wait for
-/// nothing else. Otherwise they never will be, and the step is abandoned.
+/// The timeout in seconds for a step to close, counted from when a pull is blocked only by that. If the held
+/// pushes are not complete by then, they never will be, and the step is abandoned.
 pub const STEP_CLOSE_TIMEOUT_S: u64 = 3;
-/// Seconds between two notices of what is still missing, to the workers that have joined.
+/// The number of seconds between the startup notices that inform connected workers of what the run is still
+/// waiting for.
 pub const STARTUP_NOTICE_INTERVAL_S: u64 = 2;
 
-/// Makes the decisions that concern the whole run.
+/// The state machine that makes run-wide decisions about membership, steps, checkpoints and recovery.
 #[derive(Debug)]
 pub struct Coordinator {
     plan: Plan,
@@ -92,7 +102,6 @@ pub struct Coordinator {
     placement: ReplicaPlacement,
     workers: BTreeMap<WorkerId, Worker>,
     rejoin_rule: RejoinRule,
-    /// The client assignment.
     client_assignment: ClientAssignment,
     observers: Observers,
     step_tracker: StepTracker,
@@ -103,18 +112,19 @@ pub struct Coordinator {
     checkpoints: CheckpointScheduler,
     completion: Completion,
     failure: Option<String>,
-    /// Whether it has failed by a worker's own fault, and would again.
+    /// Whether the run failed because of an error in a worker, which would recur after a restart.
     is_failure_permanent: bool,
-    /// Why a log of the run cannot be written; empty while it can.
+    /// The reason why one of the run's logs cannot be written. Empty if there is no error.
     log_write_error: String,
     stages: StageTracker,
     flushes: FlushTracker,
     posts: PostStore,
     /// The number of publications in this lineage.
     publication_count: u64,
-    /// `None` in a pushing run.
+    /// The restart point state of an averaging run. `None` if workers push their updates to the servers
+    /// instead.
     averaging: Option<RestartPointTracker>,
-    /// Why the run is about to roll back, and since when.
+    /// The reason for a scheduled rollback, and the time at which it was scheduled.
     pending_rollback: Option<(String, Time)>,
     /// Whether a rank of a process group has reached the end of its script.
     is_rank_exiting: bool,
@@ -124,45 +134,47 @@ pub struct Coordinator {
 struct Server {
     session: SessionId,
     address: String,
-    /// The copies of shards that it has from earlier lineages.
+    /// The shard replicas that the server holds from earlier lineages.
     copies: Vec<ReplicaInfo>,
 }
 
-/// Why an operation that will be retried has failed, and when.
+/// The reason and time of a failure of an operation that will be retried.
 #[derive(Debug)]
 struct TimedError {
     at: Time,
     reason: String,
 }
 
-/// The state that a run goes on from.
+/// The state from which a run resumes.
 #[derive(Clone, Debug, PartialEq)]
 pub struct RestorePoint {
-    /// The replica placement of the earlier lineage, if the run goes on from the copies on servers.
+    /// The replica placement of the previous lineage, if the run resumes from the servers' replicas.
     pub previous_placement: Option<LineagePlacement>,
-    /// The checkpoint, or the last one before the copies; `None` if there is none.
+    /// The checkpoint to resume from or, in a failover, the latest checkpoint. `None` if there is no
+    /// checkpoint.
     pub checkpoint: Option<u64>,
-    /// When the checkpoint was written, in microseconds since 1970, if that is known.
+    /// When the checkpoint was written, in microseconds since the Unix epoch, or 0 if unknown.
     pub saved_at_us: u64,
-    /// What the coordinator remembers of the run.
+    /// The saved coordinator state.
     pub state: RunState,
-    /// The workers that took part then.
+    /// The workers that were members when the state was saved.
     pub members: BTreeSet<WorkerId>,
-    /// The lowest clock of those workers.
+    /// The lowest clock among `members`.
     pub slowest_clock: Step,
-    /// The number of the next checkpoint, above that of any that was begun.
+    /// The number of the next checkpoint, which is higher than that of any checkpoint ever started.
     pub next_checkpoint: u64,
-    /// The newer checkpoints that are damaged, in words; empty if there are none.
+    /// A human-readable description of any newer checkpoints that are damaged. Empty if there are none.
     pub damaged_checkpoints: String,
     /// The stage of the run.
     pub stage: Stage,
 }
 
 impl RestorePoint {
-    /// Goes on from this checkpoint. `shards` is what each of its shards knew of the workers.
+    /// Creates a restore point from a checkpoint. `shards` holds each shard's saved state, including its
+    /// records of the workers.
     pub fn new(checkpoint: u64, mut state: RunState, shards: &[ShardState], next: u64) -> Self {
         let mut members = BTreeSet::new();
-        // A shard may have heard of an incarnation after the coordinator's part was taken.
+        // A shard may have learned of a newer incarnation after the coordinator's state was captured.
         for row in shards.iter().flat_map(|shard| &shard.workers) {
             let incarnation = state.incarnations.entry(row.worker).or_default();
             *incarnation = row.incarnation.max(*incarnation);
@@ -184,12 +196,14 @@ impl RestorePoint {
             state.open = state.open.min(open);
         }
         let checkpoint = Some(checkpoint);
-        // A failover may catch the shards in different stages. No worker has passed that barrier then.
+        // A failover may catch the shards in different stages. In that case, no worker has passed the barrier
+        // between those stages.
         let stage = shards.iter().map(|shard| shard.stage).min().unwrap_or_default();
         Self { checkpoint, members, slowest_clock, stage, ..Self::from_scratch(state, next) }
     }
 
-    /// Goes on from the initial values, if no checkpoint was complete.
+    /// Creates a restore point that restarts from the initial parameters, for a run without a complete
+    /// checkpoint.
     pub fn from_scratch(state: RunState, next_checkpoint: u64) -> Self {
         Self {
             previous_placement: None,
@@ -204,20 +218,21 @@ impl RestorePoint {
         }
     }
 
-    /// Goes on from the copies on servers. How far they are is known when the servers have joined.
+    /// Creates a restore point that resumes from the servers' replicas. Their progress becomes known once the
+    /// servers have joined.
     pub fn from_replicas(placed: LineagePlacement, state: RunState, next: u64) -> Self {
         Self { previous_placement: Some(placed), ..Self::from_scratch(state, next) }
     }
 }
 
 impl Coordinator {
-    /// Makes a coordinator that waits for the planned servers and workers.
+    /// Creates a coordinator for a new run, which waits for the planned servers and workers.
     pub fn new(plan: Plan, now: Time) -> Self {
         Self::in_lineage(plan, Lineage(0), None, now)
     }
 
-    /// Makes a coordinator that waits for the planned servers and workers, and then goes on with a run in a
-    /// new lineage.
+    /// Creates a coordinator that waits for the planned servers and workers, and then resumes a run in a new
+    /// lineage.
     pub fn restored(plan: Plan, lineage: Lineage, restore: RestorePoint, now: Time) -> Self {
         Self::in_lineage(plan, lineage, Some(restore), now)
     }
@@ -270,12 +285,12 @@ impl Coordinator {
         }
     }
 
-    /// How often the run has been restored.
+    /// The current lineage, which counts how many times the run has been restored.
     pub fn lineage(&self) -> Lineage {
         self.lineage
     }
 
-    /// The present membership version.
+    /// The current membership version.
     pub fn membership(&self) -> MembershipVersion {
         self.membership
     }
@@ -285,20 +300,22 @@ impl Coordinator {
         self.workers.get(&worker).map_or(Incarnation(0), |w| w.incarnation)
     }
 
-    /// The measurements of each worker; zero for one that has not left.
+    /// The measurements that each worker reported when it left or reached a barrier. They are zero until
+    /// then.
     pub fn worker_reports(&self) -> impl Iterator<Item = (WorkerId, WorkerReport)> + '_ {
         self.workers.iter().map(|(&id, w)| (id, w.report))
     }
 
-    /// The latest time at which the coordinator must be called again, besides its usual ticks.
+    /// The time by which the coordinator must be called again, in addition to its regular ticks.
     pub fn deadline(&self) -> Option<Time> {
         self.rounds.as_ref()?.deadline()
     }
 
-    /// Handles an event, and adds what is to be done to `out`.
+    /// Handles an event, and appends the resulting effects to `out`.
     pub fn handle(&mut self, now: Time, event: Event, out: &mut Vec<Effect>) {
         self.now = now;
-        // These come with every push, and cannot complete a barrier or a publication.
+        // These events are frequent (the reports come with every push), and cannot complete a barrier or a
+        // publication.
         let is_routine = matches!(
             event,
             Event::Heartbeat { .. }
@@ -355,7 +372,7 @@ impl Coordinator {
             Event::Report { shard, report } => self.on_shard_report(now, shard, report, out),
             Event::ServerMetrics { server, meter } => self.progress.record_server_metrics(server, meter),
             Event::PlacementSaved(placed) => self.on_placement_saved(now, placed, out),
-            // A run that has failed meanwhile stays failed.
+            // A run that has failed in the meantime stays failed.
             Event::ResultSaved(Ok(())) if self.phase == Phase::Finishing => {
                 self.end(Phase::Done, StopReason::Completed, out)
             }
@@ -378,7 +395,8 @@ impl Coordinator {
                 self.on_worker_settled(now, shard, (worker, incarnation), void, out)
             }
             Report::Arrived { entry, incarnation, step, squared_norm } => {
-                // If a worker makes its pushes again, those of an earlier incarnation are void by now.
+                // In modes where a rejoining worker recomputes its pushes, those from an earlier incarnation
+                // are already void.
                 let is_void =
                     self.rejoin_rule == RejoinRule::Redo && self.incarnation(entry.worker) != incarnation;
                 if !is_void {
@@ -412,7 +430,7 @@ impl Coordinator {
             }
             Report::Flushed { number } => self.flushes.acknowledge(shard, number),
             Report::RestartPoint { is_requested } => self.on_restart_point(is_requested),
-            // It is only logged.
+            // Evaluation points are only logged.
             Report::EvaluationPoint { .. } => {}
             Report::Replicated => self.on_standby_synced(shard, out),
             Report::ReplicationFailed { reason } => self.on_standby_sync_failed(now, shard, reason),
@@ -436,18 +454,18 @@ impl Coordinator {
             out.push(Effect::RoundOpened { step, tasks: tasks.clone() });
             self.broadcast_order(&ShardCommand::Open { step, tasks }, out);
         } else if rounds.ended_early() {
-            // Shards notice the planned end by themselves.
+            // Only an early end needs a command, because the shards detect the planned end themselves.
             self.broadcast_order(&ShardCommand::Conclude, out);
         }
     }
 
-    /// Closes the open step if its cohort is complete, or if the round is over without that.
+    /// Closes the open step if its cohort is complete, or if the round has ended without a complete cohort.
     fn close_if_due(&mut self, now: Time, out: &mut Vec<Effect>) {
         let cohort = match &self.rounds {
             Some(rounds) => {
                 rounds.ready_cohort(now, |id| self.workers.get(&id).is_none_or(|w| !w.is_active()))
             }
-            // The shards have been told that the training is over, or are about to be.
+            // The shards have been notified that training is over, or are about to be.
             None if self.completion.is_concluded() || self.federated.is_concluded() => None,
             None => self.step_tracker.ready_cohort(|| !self.ready_workers().is_empty()),
         };
@@ -457,7 +475,7 @@ impl Coordinator {
         }
     }
 
-    /// Closes the open step with no push if the pulls that wait for it have waited in vain.
+    /// Closes the open step with an empty cohort if pulls have waited too long for it to close.
     fn abandon_if_stuck(&mut self, now: Time, out: &mut Vec<Effect>) {
         let since = self.shard_reports.awaiting_close_since(self.step_tracker.open_step());
         let is_stuck = since.is_some_and(|since| now >= since.plus_seconds(STEP_CLOSE_TIMEOUT_S));
@@ -526,7 +544,8 @@ impl Coordinator {
         }
         rounds.conclude();
         match rounds.is_finished() {
-            // Nobody takes part, so that no round is open by whose end the shards would hear of it.
+            // There are no members, so there is no open round whose closing would notify the shards of the
+            // stop.
             true => self.open_round(now, out),
             false => self.close_if_due(now, out),
         }
@@ -567,7 +586,7 @@ impl Coordinator {
         self.send_status(out);
     }
 
-    /// A process has failed. That ends the run, unless it is a site of a federation.
+    /// Handles a fatal error in a process. This ends the run, unless the process is a site of a federation.
     fn on_abort(
         &mut self,
         now: Time,
@@ -588,7 +607,7 @@ impl Coordinator {
         }
     }
 
-    /// Whether a session belongs to a process that takes part now, and not to an earlier incarnation.
+    /// Whether a session belongs to a current participant, as opposed to an earlier incarnation.
     fn is_current_session(&self, session: SessionId) -> bool {
         self.workers.values().any(|w| w.session == Some(session))
             || self.servers.values().any(|s| s.session == session)

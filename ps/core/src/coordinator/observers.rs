@@ -1,4 +1,4 @@
-//! Keeps the processes that watch a run informed.
+//! Admits observers, the processes that watch a run without training, and sends them status updates.
 
 use windlass_common::wire::{Body, Reject, ResumePoint};
 
@@ -9,7 +9,7 @@ use crate::SessionId;
 #[derive(Debug, Default)]
 pub(super) struct Observers {
     sessions: Vec<SessionId>,
-    /// Those that are welcomed once the shards have been placed.
+    /// The observers that will be welcomed once the shards have been placed.
     waiting: Vec<SessionId>,
 }
 
@@ -29,7 +29,8 @@ impl Observers {
 }
 
 impl Coordinator {
-    /// Welcomes an observer, or, if not `at_once`, leaves that until the shards are placed.
+    /// Registers an observer. It is welcomed immediately if `welcome_now` is set, and otherwise once the
+    /// shards are placed.
     pub(super) fn on_observer_joined(
         &mut self,
         session: SessionId,

@@ -10,7 +10,7 @@ use windlass_common::wire::{
 use super::Coordinator;
 use super::members::Worker;
 
-/// Each worker's keys and values, the most recently posted last.
+/// The key-value pairs that each worker has posted, from oldest to newest.
 #[derive(Debug, Default)]
 pub(super) struct PostStore(BTreeMap<WorkerId, VecDeque<(String, Vec<u8>)>>);
 
@@ -30,7 +30,8 @@ impl PostStore {
 }
 
 impl Coordinator {
-    /// Stores a value, and returns those of all workers. A worker without one has an empty value if it may still post.
+    /// Stores a worker's value, and returns every worker's latest value for the key. A worker that has not
+    /// posted one is represented by an empty value if it may still post, and otherwise by `None`.
     pub(super) fn post(
         &mut self,
         id: WorkerId,

@@ -25,7 +25,7 @@ impl Coordinator {
         }
     }
 
-    /// Starts the run again with another model. The worker gets an answer only if that is impossible.
+    /// Restarts the run with a different model. The worker receives a response only if the model is rejected.
     pub(super) fn define_model(
         &mut self,
         (worker, request): (WorkerId, u64),

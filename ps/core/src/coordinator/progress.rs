@@ -1,4 +1,8 @@
-//! Adds up the progress of the run from the reports of its shards.
+//! Aggregates the shards' reports into the overall progress of the run.
+//!
+//! `ProgressTracker` counts examples, steps and pushes, and maintains moving averages of the loss and of each
+//! worker's staleness. Every push goes to every shard, so only shard 0's records are counted. The end of
+//! training is detected from the shard that has applied the most examples.
 
 use std::collections::BTreeMap;
 
@@ -6,42 +10,42 @@ use windlass_common::ids::{Examples, MembershipVersion, ServerId, ShardId, Step,
 use windlass_common::plan::{Goal, Plan};
 use windlass_common::wire::{CheckpointStatus, Outcome, Phase, ServerMeter, SettledPushRecord, Status};
 
-/// The loss shown is a mean over about this many pushes.
+/// The reported loss is a moving average over approximately this many pushes.
 const LOSS_WINDOW_PUSHES: f32 = 50.0;
-/// The staleness shown is a mean over about this many pushes of a worker.
+/// A worker's reported staleness is a moving average over approximately this many of its pushes.
 const STALENESS_WINDOW_PUSHES: f32 = 20.0;
 
 /// The progress of the run. Counts are those of shard 0, since every push goes to every shard.
 #[derive(Debug, Default)]
 pub(crate) struct ProgressTracker {
     examples: Examples,
-    /// Examples applied on the shard that has most. If shards apply pushes by themselves, those that are void
-    /// on some shard are missing there.
+    /// The highest number of examples applied on any shard. If shards apply pushes independently, their
+    /// counts can differ, because a push may be void on only some shards.
     leading_shard_examples: Examples,
     steps: u64,
     pushes: u64,
     loss: Option<f32>,
-    /// The pushes that `loss` is the mean of, up to [`LOSS_WINDOW_PUSHES`].
+    /// The number of pushes averaged in `loss`, capped at [`LOSS_WINDOW_PUSHES`].
     loss_sample_count: f32,
     first_applied_us: Option<u64>,
     clocks: BTreeMap<WorkerId, Step>,
-    /// The mean staleness of each worker's pushes, over about [`STALENESS_WINDOW_PUSHES`].
+    /// The moving average of each worker's staleness, over approximately [`STALENESS_WINDOW_PUSHES`] pushes.
     staleness: BTreeMap<WorkerId, f32>,
     meters: BTreeMap<ServerId, ServerMeter>,
 }
 
 impl ProgressTracker {
-    /// The progress of a run that has been restored.
+    /// Creates a tracker that starts from the counts of a restored run.
     pub(crate) fn restored(examples: Examples, steps: u64) -> Self {
         Self { examples, leading_shard_examples: examples, steps, ..Self::default() }
     }
 
-    /// Examples applied on shard 0.
+    /// The number of examples applied on shard 0.
     pub(crate) fn examples(&self) -> Examples {
         self.examples
     }
 
-    /// Optimizer steps of shard 0.
+    /// The number of optimizer steps taken on shard 0.
     pub(crate) fn steps(&self) -> u64 {
         self.steps
     }
@@ -79,7 +83,8 @@ impl ProgressTracker {
         }
     }
 
-    /// Examples applied on the shard that is furthest, which is the first to tell workers of the end.
+    /// The number of examples applied on the shard that is furthest ahead. That shard is the first to notify
+    /// workers that training has ended.
     pub(crate) fn leading_shard_examples(&self) -> Examples {
         self.leading_shard_examples
     }
@@ -92,7 +97,7 @@ impl ProgressTracker {
         self.clocks.get(&worker).copied().unwrap_or_default()
     }
 
-    /// Mean staleness of a worker's last pushes, if there were any.
+    /// The mean staleness of a worker's recent pushes, or `None` if none has been applied.
     pub(crate) fn staleness(&self, worker: WorkerId) -> Option<f32> {
         self.staleness.get(&worker).copied()
     }

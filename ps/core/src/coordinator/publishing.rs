@@ -1,24 +1,28 @@
-//! Orders the shards to assign what a worker has uploaded, at a moment that no checkpoint straddles.
+//! Publishes a worker's uploaded parameters by commanding all shards to assign them.
+//!
+//! The command is delayed while shards are capturing a checkpoint, so a checkpoint includes a publication on
+//! either all shards or none. The worker's `PendingPublish` is answered once a flush confirms that every
+//! shard has executed the command.
 
 use windlass_common::ids::WorkerId;
 use windlass_common::wire::{ControlResponse, PublicationId, ShardCommand, WorkCounts};
 
 use super::{Coordinator, Effect};
 
-/// A worker's request to publish.
+/// A worker's unanswered request to publish the parameters that it has uploaded.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct PendingPublish {
-    /// The number of the request, for its answer.
+    /// The request number, which the response repeats.
     pub(super) request: u64,
     pub(super) upload: u64,
     pub(super) has_state: bool,
     pub(super) counts: WorkCounts,
-    /// The flush that follows its order, once it has been ordered.
+    /// The number of the flush that follows the `Assign` command, once that command has been sent.
     pub(super) flush: Option<u64>,
 }
 
 impl Coordinator {
-    /// Orders the publications that are waiting, and answers those that every shard has assigned.
+    /// Sends the commands for pending publications, and answers the requests that every shard has completed.
     pub(super) fn advance_publications(&mut self, out: &mut Vec<Effect>) {
         let publishers = self.workers.iter().filter_map(|(&id, worker)| Some((id, worker.pending_publish?)));
         for (id, publishing) in Vec::from_iter(publishers) {

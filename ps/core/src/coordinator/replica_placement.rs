@@ -1,15 +1,17 @@
-//! Decides the replica placement: which servers have the primary and the standby of each shard.
+//! Decides the replica placement: which servers host the primary and the standby of each shard.
 //!
-//! Each time that the run goes on in a new lineage, every server that joins says which copies of shards it
-//! has, and how far they are. A copy is sound if it holds all that the shard has shown. In the lineage that
-//! was placed last, these are the primary's copy, and the standby's once that was complete. The primary's is
-//! taken if it is there. Otherwise the standby's is promoted. Other copies of earlier lineages are dropped.
+//! When the run resumes in a new lineage, each joining server describes its replicas and their progress with
+//! `ReplicaInfo`. A replica is up to date if it contains every update that its shard has made visible. In the
+//! most recently placed lineage, this holds for the primary, and for the standby once it has fully synced.
+//! The primary is chosen if it is available, and otherwise the standby is promoted. Other replicas from
+//! earlier lineages are dropped.
 //!
-//! Every change of the servers of shards begins a new lineage: a server is lost or comes back, a standby is
-//! lost or differs from its primary, a server is drained, server 0 is restarted. That costs every worker a
-//! connection and every server a refill, and saves a protocol for each case. The coordinator does not write
-//! down how it closed steps. A shard remembers the last closing, and if no shard has got it, nobody has acted
-//! upon it.
+//! Every placement change starts a new lineage: a server is lost, rejoins or is drained, a standby is lost or
+//! diverges from its primary, or server 0 restarts. Every worker must then reconnect and every server must
+//! resync, but no case needs its own protocol.
+//!
+//! The coordinator does not persist the cohorts with which it closed steps. Each shard retains the last
+//! `Close` command, and if no shard received a command, no process can have acted on it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -30,34 +32,35 @@ use super::{Coordinator, Effect, RestorePoint, Server, TimedError};
 use crate::shard::ShardState;
 use crate::{SessionId, Time};
 
-/// A run that goes on from copies waits this many seconds for servers that it does not need for them.
+/// During a failover, the run waits this many seconds for servers whose replicas it can do without.
 pub const FAILOVER_JOIN_TIMEOUT_S: u64 = 1;
-/// Where the shards are is written down again after so many seconds, if that could not be done.
+/// The number of seconds between attempts to save the shard placement.
 pub const PLACEMENT_RETRY_S: u64 = 1;
 
-/// A server's description of a copy of a shard.
+/// A server's description of a shard replica that it holds.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplicaInfo {
     /// The shard.
     pub shard: ShardId,
-    /// The lineage that the copy is in.
+    /// The lineage that the replica belongs to.
     pub lineage: Lineage,
-    /// Whether it is the primary's copy. Otherwise it is that of a standby that was complete.
+    /// Whether the replica was the primary. Otherwise it was a fully synced standby.
     pub is_primary: bool,
-    /// The state of the copy, apart from the values.
+    /// The replica's state, excluding its parameters.
     pub state: ShardState,
-    /// Whether no further round was to be opened.
+    /// Whether the coordinator had decided to open no further round.
     pub concluded: bool,
     /// The pushes with which the coordinator closed the step before the open one.
     pub closed: Vec<CohortEntry>,
 }
 
-/// Whether this server's copy is known to hold all that its shard has shown, since `placed` was decided last.
+/// Whether this server's replica is known to contain every update that its shard has made visible, given that
+/// `placed` is the latest placement.
 fn is_up_to_date(placed: &LineagePlacement, server: ServerId, copy: &ReplicaInfo) -> bool {
     if copy.lineage == placed.lineage {
         return true;
     }
-    // The copy was chosen for this lineage, and its server was not told.
+    // An older replica is still valid if it was chosen for that lineage and its server was never notified.
     let placement = placed.placement.get(copy.shard.index());
     let from = placed.from.get(copy.shard.index()).copied().flatten();
     placement.is_some_and(|replicas| replicas.primary == server) && from == Some(copy.lineage)
@@ -66,14 +69,14 @@ fn is_up_to_date(placed: &LineagePlacement, server: ServerId, copy: &ReplicaInfo
 /// The servers of each shard, and the state of their standbys.
 #[derive(Debug, Default)]
 pub(super) struct ReplicaPlacement {
-    /// Empty until the placement has been decided.
+    /// The primary and standby server of each shard. Empty until the placement has been decided.
     shards: Vec<Replicas>,
     /// The shards whose standby has a complete copy.
     synced: BTreeSet<ShardId>,
-    /// The latest error of each standby that cannot be synced, with the time of its first.
+    /// The latest error of each standby that cannot be synced, with the time of its first error.
     standby_errors: BTreeMap<ShardId, TimedError>,
     write_error: Option<TimedError>,
-    /// The servers that get no shards.
+    /// The servers that have been drained, and are assigned no shards.
     drained: Vec<ServerId>,
     /// A request to drain a server, while the new placement is being saved.
     draining: Option<(SessionId, ServerId)>,
@@ -100,15 +103,15 @@ impl Coordinator {
         !self.placement.shards.is_empty()
     }
 
-    /// Whether a server has no shards, so that nothing is lost with it: it has been drained, or the run has
-    /// gone on without it.
+    /// Whether a server hosts no replicas, so that losing it loses no state. This is the case if it has been
+    /// drained, or if the run has resumed without it.
     pub(super) fn has_no_shards(&self, server: ServerId) -> bool {
         let uses_server =
             |replicas: &Replicas| replicas.primary == server || replicas.standby == Some(server);
         self.plan.cluster.replicas > 0 && self.is_placed() && !self.placement.shards.iter().any(uses_server)
     }
 
-    /// The server that has the primary of a shard.
+    /// The server that hosts the primary of a shard.
     pub fn primary(&self, shard: ShardId) -> ServerId {
         match self.placement.shards.get(shard.index()) {
             Some(replicas) => replicas.primary,
@@ -138,8 +141,8 @@ impl Coordinator {
             out.push(Effect::Send { session, body: Body::ControlRejected(reason) });
             return;
         }
-        // Before the placement no process has been told anything. The loss of this server's earlier process
-        // was only noticed late.
+        // Rejoining is harmless before the placement, because nothing has been announced to any process. It
+        // only means that the loss of the server's previous process was detected late.
         let may_rejoin = self.plan.cluster.replicas > 0 && (!self.is_placed() || self.has_no_shards(server));
         if let Some(previous) = self.servers.get(&server).filter(|_| !may_rejoin) {
             let reason = format!("{server} joined a second time, from {address} after {}", previous.address);
@@ -155,7 +158,7 @@ impl Coordinator {
             return;
         }
         if self.is_placed() {
-            // The run has gone on without this server.
+            // The run has already resumed without this server.
             self.recover_or_fail(format!("{server} at {address} has rejoined"), out);
             return;
         }
@@ -169,7 +172,7 @@ impl Coordinator {
         self.place_if_possible(self.now, out);
     }
 
-    /// Decides the replica placement, once all servers are there that are needed for it.
+    /// Decides the replica placement once all required servers have joined.
     pub(super) fn place_if_possible(&mut self, now: Time, out: &mut Vec<Effect>) {
         let is_backing_off = |error: &TimedError| now < error.at.plus_seconds(PLACEMENT_RETRY_S);
         if self.is_placed()
@@ -196,7 +199,8 @@ impl Coordinator {
         };
         match placed {
             Ok(None) => {}
-            // Without standbys everybody knows it from the plan.
+            // Without standbys, every process can derive the placement from the plan, so it need not be
+            // saved.
             Ok(Some(placed)) if self.plan.cluster.replicas == 0 => {
                 self.on_placement_saved(now, Ok(placed), out)
             }
@@ -205,8 +209,8 @@ impl Coordinator {
         }
     }
 
-    /// Where the shards are if the run goes on with the copies that servers have; `None` while one may yet
-    /// come.
+    /// Computes the placement for resuming from the servers' replicas. Returns `None` if a replica is missing
+    /// and a server that holds it may still join.
     fn placement_from_replicas(
         &self,
         previous: &LineagePlacement,
@@ -214,7 +218,7 @@ impl Coordinator {
     ) -> Result<Option<LineagePlacement>, String> {
         let mut chosen = BTreeMap::<ShardId, (ServerId, &ReplicaInfo)>::new();
         for (&server, copy) in self.servers.iter().flat_map(|(id, s)| s.copies.iter().map(move |c| (id, c))) {
-            // Sound copies hold all that was shown, and the primary's may hold more.
+            // Every up-to-date replica contains all visible updates, but the primary may contain more.
             let rank = |server, copy: &ReplicaInfo| {
                 (copy.lineage, !previous.drained.contains(&server), copy.is_primary)
             };
@@ -253,7 +257,7 @@ impl Coordinator {
         servers.filter(|server| self.plan.cluster.may_own_shards(*server) && !drained.contains(server))
     }
 
-    /// The standby of a shard is the next server that is there.
+    /// Pairs each primary with a standby on the next eligible server, wrapping around after the last.
     fn placement_for(&self, primaries: Vec<ServerId>, drained: &[ServerId]) -> Vec<Replicas> {
         let eligible = Vec::from_iter(self.eligible_servers(drained));
         let replicas = |primary| {
@@ -264,7 +268,8 @@ impl Coordinator {
         primaries.into_iter().map(replicas).collect()
     }
 
-    /// It is written down where the shards are, or could not be: then nobody is told, and it is tried again.
+    /// Handles the outcome of saving the placement. After a failure, the placement is not announced: the save
+    /// is retried, or the drain request that caused it is rejected.
     pub(super) fn on_placement_saved(
         &mut self,
         now: Time,
@@ -290,7 +295,7 @@ impl Coordinator {
         }
     }
 
-    /// The servers of the shards are these: whoever is there is told.
+    /// Adopts a placement, and announces it to the connected processes.
     fn apply_placement(&mut self, now: Time, placed: LineagePlacement, out: &mut Vec<Effect>) {
         let copies = self.selected_replicas(&placed);
         (self.placement.shards, self.placement.drained) = (placed.placement, placed.drained);
@@ -306,7 +311,7 @@ impl Coordinator {
                 Effect::Send { session, body }
             }));
         }
-        // A step that the coordinator had closed is closed on every shard.
+        // If a step was closed on only some shards, close it on the others too.
         if self.rounds.is_some()
             && let Some(ahead) = copies.iter().find(|copy| copy.state.open == open)
         {
@@ -319,7 +324,7 @@ impl Coordinator {
         self.welcome_waiting_observers(out);
     }
 
-    /// The copies that the primaries go on with, if there are any.
+    /// The replicas from which the primaries resume. Empty unless this is a failover.
     fn selected_replicas(&self, placed: &LineagePlacement) -> Vec<ReplicaInfo> {
         let chosen = (0..).map(ShardId).zip(placed.placement.iter().zip(&placed.from));
         let copy = |(shard, (replicas, from)): (ShardId, (&Replicas, &Option<Lineage>))| {
@@ -349,12 +354,12 @@ impl Coordinator {
         let is_elastic = self.is_elastic();
         for (id, worker) in &mut self.workers {
             let last = state.incarnations.get(id).copied().unwrap_or_default();
-            // A worker that has joined meanwhile needs an incarnation that no copy knows.
+            // A worker that has joined in the meantime needs an incarnation that no replica has seen.
             let incarnation_min = if worker.pending_admission.is_some() { last.next() } else { last };
             worker.incarnation = worker.incarnation.max(incarnation_min);
             if is_elastic && !worker.is_active() && last > Incarnation(0) {
-                // This worker may have been lost at the same time, with a push that only some shards have. It
-                // is settled like any that departs.
+                // This worker may have been lost together with the server, after a push that reached only
+                // some shards. Its pushes are settled like those of any departed worker.
                 worker.fence();
             }
         }
@@ -368,7 +373,8 @@ impl Coordinator {
         self.restore = Some(restore);
     }
 
-    /// The state that the shards begin with. The shell adds how much of each shard is in the log of the run.
+    /// The state from which the shards start. The shell fills in how much of each shard's history is already
+    /// in the run's log.
     pub fn initial_state(&self) -> InitialState {
         match &self.restore {
             Some(RestorePoint { previous_placement: Some(_), .. }) => {
@@ -379,13 +385,14 @@ impl Coordinator {
         }
     }
 
-    /// The addresses of all servers, in order; empty for one that is away.
+    /// The addresses of all servers, in order. The address of a server that is not connected is empty.
     pub fn addresses(&self) -> Vec<String> {
         let address = |id| self.servers.get(&ServerId(id)).map(|s| s.address.clone()).unwrap_or_default();
         (0..self.plan.cluster.servers).map(address).collect()
     }
 
-    /// Drains a server: the run goes on with the standbys of its shards, and the server gets no shards again.
+    /// Drains a server: the run fails over to the standbys of its shards, and the server is never assigned
+    /// shards again.
     pub(super) fn drain(&mut self, session: SessionId, server: ServerId, out: &mut Vec<Effect>) {
         if !self.observers.contains(&session) {
             return;
@@ -425,7 +432,7 @@ impl Coordinator {
         }));
     }
 
-    /// The servers of each shard, if there are standbys.
+    /// The servers and sync status of each shard. Empty if the run has no standbys.
     pub(super) fn replica_statuses(&self) -> Vec<ReplicaStatus> {
         if self.plan.cluster.replicas == 0 {
             return Vec::new();
@@ -445,13 +452,13 @@ impl Coordinator {
         self.recover_or_fail(format!("the standby of {shard}{location} is lost: {reason}"), out);
     }
 
-    /// Notes that the standby of a shard could not be filled.
+    /// Records that a shard's standby could not be synced.
     pub(super) fn on_standby_sync_failed(&mut self, now: Time, shard: ShardId, reason: String) {
         let at = self.placement.standby_errors.get(&shard).map_or(now, |error| error.at);
         self.placement.standby_errors.insert(shard, TimedError { at, reason });
     }
 
-    /// Notes that the standby of a shard is complete.
+    /// Records that a shard's standby is fully synced.
     pub(super) fn on_standby_synced(&mut self, shard: ShardId, out: &mut Vec<Effect>) {
         self.placement.standby_errors.remove(&shard);
         if self.placement.synced.insert(shard) {

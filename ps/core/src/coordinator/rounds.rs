@@ -1,21 +1,22 @@
-//! Opens federated rounds, and decides when one is over and with which pushes.
+//! Opens the rounds of federated averaging (McMahan et al., 2017), and decides when and with which pushes
+//! they close.
 //!
-//! | a round is over | it is closed with |
-//! |---|---|
-//! | when as many pushes are complete as the plan's `cohort` | these |
-//! | at its deadline | the complete pushes |
-//! | when each client that was asked has pushed or dropped out | the complete pushes |
-//! | when there is a quorum, and all missing clients belong to lost workers | the complete pushes |
+//! A push is complete once every shard has it. `Rounds` closes a round with its complete pushes when:
 //!
-//! A round that is over with fewer pushes than the plan's `quorum` is abandoned: it is closed with none, and
+//! - their number reaches the plan's `cohort`,
+//! - the round's deadline passes,
+//! - every selected client has pushed or dropped out, or
+//! - there is a quorum, and all missing clients belong to lost workers.
+//!
+//! A round that ends with fewer pushes than the plan's `quorum` is abandoned: it closes with no pushes, but
 //! still counts as a round. A federation may keep it open instead (`federation.rs`).
 //!
-//! Cohorts follow from plan and round alone, not from the workers that are there, nor from earlier draws.
-//! The exception is workers that have finished training: their clients are not drawn, and a round that asks fewer
-//! clients than its cohort or quorum needs only those.
+//! Client sampling depends only on the plan and the round number, not on the connected workers or on earlier
+//! samples. The exception is that clients of workers that have finished training are not sampled. A round
+//! that selects fewer clients than its cohort or quorum needs only those clients.
 //!
-//! Whether a round is over is asked at each push. So what that depends on is kept up to date, and not counted
-//! anew: a round asks up to 16,384 clients.
+//! The conditions are checked on every push, and a round selects up to 16,384 clients, so `OpenRound`
+//! maintains the necessary sets incrementally.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,7 +27,7 @@ use windlass_common::wire::{ClientTask, CohortEntry};
 
 use crate::Time;
 
-/// The rounds of a run.
+/// Tracks the federated rounds of a run.
 #[derive(Debug)]
 pub(crate) struct Rounds {
     fedavg: Fedavg,
@@ -36,24 +37,25 @@ pub(crate) struct Rounds {
     open_round: Option<OpenRound>,
     closed_count: u64,
     is_concluded: bool,
-    /// Whether a round has been opened since the workers joined. Before that they still load their data.
+    /// Whether a round has been opened since the workers joined. Until then, they may still be loading their
+    /// data.
     has_opened_round: bool,
-    /// Workers that were away for too long. Nothing waits for their clients.
+    /// The workers that have been absent for too long. Rounds do not wait for their clients.
     excluded_workers: BTreeSet<WorkerId>,
 }
 
-/// The round that is open.
+/// The state of the round in progress.
 #[derive(Debug)]
 struct OpenRound {
-    /// One for each client that was asked, in order of the clients.
+    /// One task for each selected client, sorted by client.
     tasks: Vec<ClientTask>,
     /// Clients that will not push.
     dropped_clients: BTreeSet<ClientId>,
-    /// Clients that nothing waits for, because their workers are away.
+    /// The clients that the round does not wait for, because their workers are absent.
     absent_clients: BTreeSet<ClientId>,
-    /// The pushes that every shard has, of workers that the clients are assigned to.
+    /// The pushes that every shard has received, and that came from the client's assigned worker.
     complete_pushes: BTreeSet<CohortEntry>,
-    /// The clients that may still push, by the worker that they are assigned to. No worker is without any.
+    /// The clients that may still push, grouped by their assigned worker. No set is empty.
     awaited_clients: BTreeMap<WorkerId, BTreeSet<ClientId>>,
     deadline: Option<Time>,
 }
@@ -67,7 +69,7 @@ impl OpenRound {
         open
     }
 
-    /// The worker that a client is assigned to, if the client was asked.
+    /// The worker that a client is assigned to, if the client was selected for this round.
     fn worker_of(&self, client: ClientId) -> Option<WorkerId> {
         let found = self.tasks.binary_search_by_key(&client, |task| task.client);
         found.ok().map(|index| self.tasks[index].worker)
@@ -77,7 +79,7 @@ impl OpenRound {
         self.dropped_clients.contains(&client) || self.absent_clients.contains(&client)
     }
 
-    /// Counts the missing clients anew. This is for changes that are rarer than pushes.
+    /// Rebuilds `awaited_clients` from scratch. Use this only for changes that are less frequent than pushes.
     fn recompute_awaited(&mut self) {
         let pushed: BTreeSet<ClientId> = self.complete_pushes.iter().map(|entry| entry.client).collect();
         self.awaited_clients.clear();
@@ -88,7 +90,6 @@ impl OpenRound {
         }
     }
 
-    /// Notes that a client of this worker is not waited for any more.
     fn stop_waiting_for(&mut self, client: ClientId, worker: WorkerId) {
         if let Some(clients) = self.awaited_clients.get_mut(&worker) {
             clients.remove(&client);
@@ -114,12 +115,12 @@ impl Rounds {
         }
     }
 
-    /// Whether no further round is to be opened.
+    /// Whether opening further rounds has been ruled out.
     pub(crate) fn is_concluded(&self) -> bool {
         self.is_concluded
     }
 
-    /// Rounds closed.
+    /// The number of rounds that have closed.
     pub(crate) fn closed_count(&self) -> u64 {
         self.closed_count
     }
@@ -129,7 +130,7 @@ impl Rounds {
         self.open_round.is_none() && (self.is_concluded || self.closed_count >= self.fedavg.rounds)
     }
 
-    /// Makes the open round the last.
+    /// Prevents further rounds from opening, which makes the open round the last one.
     pub(crate) fn conclude(&mut self) {
         self.is_concluded = true;
     }
@@ -139,13 +140,13 @@ impl Rounds {
         self.is_finished() && self.closed_count < self.fedavg.rounds
     }
 
-    /// Whether a round is to be opened as soon as a worker can take part in it.
+    /// Whether a round should open as soon as a worker can take part in it.
     pub(crate) fn needs_new_round(&self) -> bool {
         self.open_round.is_none() && !self.is_finished()
     }
 
-    /// Opens the next round, if there is one and a worker to take part in it. Returns the clients that it
-    /// asks.
+    /// Opens the next round, if any rounds remain and a worker can take part. Returns the round and its
+    /// tasks.
     pub(crate) fn open_next(
         &mut self,
         now: Time,
@@ -169,7 +170,7 @@ impl Rounds {
             [] => cohort::assign_tasks(*hosting, &chosen, &self.client_sizes, assignment, members),
             _ => self.sample_excluding(retired, assignment, members)?,
         };
-        // The time of the first round begins with the first push or dropout.
+        // The first round's deadline is counted from its first push or dropout.
         let deadline = deadline_ms.filter(|_| self.has_opened_round).map(|ms| deadline_after(now, ms));
         let is_away = |w: WorkerId| self.excluded_workers.contains(&w) || members.binary_search(&w).is_err();
         let absent = tasks.iter().filter(|t| is_away(t.worker)).map(|t| t.client).collect();
@@ -178,7 +179,8 @@ impl Rounds {
         Some((Step(self.closed_count), tasks))
     }
 
-    /// The tasks of a round in which these workers take no part; `None` if no client can be trained.
+    /// Samples the tasks of a round without the `retired` workers. Returns `None` if no client can be
+    /// trained.
     fn sample_excluding(
         &self,
         retired: &[WorkerId],
@@ -197,7 +199,8 @@ impl Rounds {
         let sizes = Vec::from_iter(
             available.iter().filter_map(|client| self.client_sizes.get(client.index()).copied()),
         );
-        // A list names clients by their number among all clients.
+        // A list sampler refers to clients by their index among all clients, so it cannot be applied to a
+        // subset.
         let sampler = if matches!(sampler, Sampler::List { .. }) { &Sampler::Uniform } else { sampler };
         let count = available.len() as u32;
         let indices =
@@ -206,8 +209,10 @@ impl Rounds {
         Some(cohort::assign_tasks(*hosting, &chosen, &self.client_sizes, assignment, &members))
     }
 
-    /// Withdraws the tasks of these workers, in order of rank, unless they have pushed for them. Returns the round's
-    /// tasks if they have changed. With none left, the round has never been open.
+    /// Withdraws the tasks that the `retired` workers have not pushed yet. `retired` must be sorted by rank.
+    ///
+    /// Returns the round's tasks if they have changed. If no task remains, the round is treated as if it had
+    /// never opened.
     pub(crate) fn retire(&mut self, retired: &[WorkerId]) -> Option<(Step, Vec<ClientTask>)> {
         let open = self.open_round.as_mut().filter(|_| !retired.is_empty())?;
         let pushed: BTreeSet<ClientId> = open.complete_pushes.iter().map(|entry| entry.client).collect();
@@ -223,19 +228,21 @@ impl Rounds {
         Some((Step(self.closed_count), tasks))
     }
 
-    /// Ends a stage. The time of the next round begins with its first push, as that of the first round does.
+    /// Drops the open round at the end of a stage. As in the first round, the next round's deadline is
+    /// counted from its first push.
     pub(crate) fn pause(&mut self) {
         (self.open_round, self.has_opened_round) = (None, false);
     }
 
-    /// Whether a worker was away for so long that nothing waits for it.
+    /// Whether rounds no longer wait for a worker, because it has been absent for too long.
     pub(crate) fn is_excluded(&self, worker: WorkerId) -> bool {
         self.excluded_workers.contains(&worker)
     }
 
-    /// Assigns the clients of the open round whose workers have left to others, which train them from the
-    /// start. A client whose data no other worker has will not push. Returns the tasks of the round, if they
-    /// have changed.
+    /// Reassigns the open round's clients whose workers have left. Their new workers restart the clients'
+    /// local training. A client whose data no other worker has will not push.
+    ///
+    /// Returns the round's tasks if they have changed.
     pub(crate) fn reassign_tasks(
         &mut self,
         assignment: &ClientAssignment,
@@ -259,7 +266,8 @@ impl Rounds {
                 open.absent_clients.insert(task.client);
                 continue;
             }
-            // A federation gives up a site that withdraws before its clients are assigned to others.
+            // The client may be marked as absent, because a federation excludes a withdrawing site before
+            // reassigning its clients.
             open.absent_clients.remove(&task.client);
             task.worker = match self.fedavg.hosting {
                 Hosting::Fixed => host,
@@ -276,7 +284,8 @@ impl Rounds {
         has_changed.then(|| (Step(self.closed_count), open.tasks.clone()))
     }
 
-    /// Gives up a worker that was away for too long. From now on its clients are asked in vain.
+    /// Excludes a worker that has been absent for too long. Its clients may still be selected, but rounds no
+    /// longer wait for them.
     pub(crate) fn exclude(&mut self, worker: WorkerId) {
         if self.excluded_workers.insert(worker)
             && let Some(open) = &mut self.open_round
@@ -287,7 +296,7 @@ impl Rounds {
         }
     }
 
-    /// Notes that a worker has come back. From the next round on its clients are waited for again.
+    /// Records that a worker has rejoined. Rounds wait for its clients again, starting with the next round.
     pub(crate) fn readmit(&mut self, worker: WorkerId) {
         self.excluded_workers.remove(&worker);
     }
@@ -318,12 +327,12 @@ impl Rounds {
         (open.tasks.len() > asked).then(|| (Step(self.closed_count), open.tasks.clone()))
     }
 
-    /// Drops the open round, and makes this one the next.
+    /// Drops the open round, and makes `step` the next round.
     pub(crate) fn skip_to(&mut self, step: Step) {
         (self.open_round, self.closed_count) = (None, step.0);
     }
 
-    /// Stops the time of the open round. It starts again from zero with [`Self::start_deadline`].
+    /// Clears the open round's deadline. [`Self::start_deadline`] restarts the timer from zero.
     pub(crate) fn suspend_deadline(&mut self) {
         self.open_round.iter_mut().for_each(|open| open.deadline = None);
     }
@@ -332,20 +341,21 @@ impl Rounds {
         self.open_round.is_some()
     }
 
-    /// Notes that a client has pushed in the open round, or dropped out of it.
+    /// Starts the open round's deadline timer, unless it is already running. Called when a client pushes or
+    /// drops out, and when a quorum is restored.
     pub(crate) fn start_deadline(&mut self, now: Time) {
         if let (Some(open), Some(ms)) = (&mut self.open_round, self.fedavg.deadline_ms) {
             open.deadline.get_or_insert(deadline_after(now, ms));
         }
     }
 
-    /// The latest time at which the open round is over.
+    /// The time at which the open round ends at the latest.
     pub(crate) fn deadline(&self) -> Option<Time> {
         self.open_round.as_ref()?.deadline
     }
 
-    /// Notes that a client will not push in this round. Returns whether that is news: the round is open, and
-    /// has asked this client of this worker.
+    /// Records that a client will not push in this round. Returns whether this is a new dropout, which
+    /// requires that the round is open and has assigned this client to this worker.
     pub(crate) fn record_dropout(&mut self, client: ClientId, worker: WorkerId, step: Step) -> bool {
         if step == Step(self.closed_count)
             && let Some(open) = &mut self.open_round
@@ -357,8 +367,8 @@ impl Rounds {
         false
     }
 
-    /// Notes that every shard has this push. It does not count if its client is assigned to another worker by
-    /// now.
+    /// Records that every shard has received this push. The push is ignored if its client has since been
+    /// assigned to another worker.
     pub(crate) fn record_push(&mut self, entry: CohortEntry) {
         if let Some(open) = &mut self.open_round
             && open.worker_of(entry.client) == Some(entry.worker)
@@ -368,7 +378,7 @@ impl Rounds {
         }
     }
 
-    /// Notes that what a worker has pushed in the open round is void.
+    /// Discards a worker's pushes in the open round.
     pub(crate) fn void_pushes(&mut self, worker: WorkerId) {
         if let Some(open) = &mut self.open_round {
             open.complete_pushes.retain(|entry| entry.worker != worker);
@@ -381,10 +391,11 @@ impl Rounds {
         self.open_round.iter().flat_map(|open| open.awaited_clients.keys().copied())
     }
 
-    /// The pushes to close the open round with, as the table of this module says; `None` if it stays open.
-    /// `is_lost` says which workers are away.
+    /// Returns the pushes with which to close the open round, following the rules in the module
+    /// documentation, or `None` if the round stays open. `is_lost` identifies the absent workers.
     ///
-    /// A lost worker may come back, so its clients are given up only if there is a quorum without them.
+    /// A lost worker may rejoin, so the round stops waiting for its clients only if there is a quorum without
+    /// them.
     pub(crate) fn ready_cohort(
         &self,
         now: Time,
@@ -404,7 +415,6 @@ impl Rounds {
         }
     }
 
-    /// Closes the open round.
     pub(crate) fn close(&mut self) {
         self.open_round = None;
         self.closed_count += 1;

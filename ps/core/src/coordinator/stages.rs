@@ -1,9 +1,10 @@
-//! Decides when the workers have passed the barrier at the end of a training, or before the next one.
+//! Decides when the workers pass the barriers between training stages and idle stages.
 //!
-//! A worker that has finished a training is no longer waited for by steps, rounds and collective calls. Its last push
-//! may be complete on the shards before the coordinator has heard of it, so a flush comes before any decision that
-//! depends on its pushes. When all workers have finished, the run is idle until all of them begin the next training,
-//! or leave.
+//! `StageTracker` holds the current stage. Steps, rounds and collective calls no longer wait for a worker
+//! that has finished a training stage. The worker's last push may be complete on the shards before the
+//! coordinator receives their reports, so a flush precedes any decision that depends on its pushes.
+//!
+//! When all workers have finished, the run is idle until all of them start the next training stage or leave.
 
 use windlass_common::ids::{ShardId, Stage, WorkerId};
 use windlass_common::plan::{Cadence, Mode, Plan};
@@ -18,12 +19,13 @@ use super::{Coordinator, Effect};
 use crate::shard::REPORTED_WAITS_MAX;
 use crate::{SessionId, Time};
 
-/// The stage of a run.
+/// Tracks the current stage of a run, which alternates between training and idle.
 #[derive(Debug)]
 pub(super) struct StageTracker {
     stage: Stage,
     world: Vec<WorkerId>,
-    /// The flush that follows the order to enter the stage. Workers pass the barrier when it is done.
+    /// The flush that follows the command to enter the stage. Workers pass the barrier once this flush is
+    /// done.
     entry_flush: u64,
     /// Whether an observer has asked the workers to stop training.
     is_stopping: bool,
@@ -39,7 +41,7 @@ impl StageTracker {
         self.is_stopping
     }
 
-    /// Whether the run is between two trainings, or after the last.
+    /// Whether the run is between two training stages, or past the last one.
     pub(super) fn is_idle(&self) -> bool {
         self.stage.is_idle()
     }
@@ -120,7 +122,7 @@ impl Coordinator {
         self.workers.entry(id).and_modify(|worker| worker.finish_flush = Some(flush));
     }
 
-    /// Whether the coordinator has heard of every push of the workers that have finished.
+    /// Whether the coordinator has received the reports for all pushes of the workers that have finished.
     pub(super) fn are_finishes_flushed(&self) -> bool {
         self.workers
             .values()
@@ -128,18 +130,19 @@ impl Coordinator {
             .all(|flush| self.flushes.is_done(flush))
     }
 
-    /// Whether a worker is between two trainings, or after the last.
+    /// Whether a worker is between two training stages, or past the last one.
     pub(super) fn is_idle(&self, worker: &Worker) -> bool {
         self.stages.stage.is_idle() && worker.reached_stage >= self.stages.stage
     }
 
-    /// Whether a worker's process may end without a word, and then counts as having left after finishing.
+    /// Whether a worker's process may exit without notice, and still count as having finished and left
+    /// normally.
     pub(super) fn may_exit(&self, id: WorkerId) -> bool {
         let is_done = |worker: &Worker| self.is_idle(worker) || (worker.is_done && self.averaging.is_some());
         self.phase == Phase::Training && self.workers.get(&id).is_some_and(is_done)
     }
 
-    /// Does what barriers, publications and rollbacks were waiting for, if it has become possible.
+    /// Advances the pending barriers, publications and rollbacks whose conditions are now met.
     pub(super) fn advance(&mut self, now: Time, out: &mut Vec<Effect>) {
         if self.phase != Phase::Training {
             return;
@@ -160,17 +163,18 @@ impl Coordinator {
         self.roll_back_if_due(now, out);
     }
 
-    /// The workers whose clients no round may ask, in order of rank.
+    /// The workers whose clients must not be selected for a round, in rank order.
     pub(super) fn retired_workers(&self) -> Vec<WorkerId> {
-        // Where all sites are asked, one that is away keeps its task, so that it can join the open round.
+        // If every round selects all sites, an absent site keeps its task, so that it can join the open
+        // round.
         let selects_all =
             matches!(&self.plan.mode, Mode::Fedavg(fedavg) if fedavg.asked == self.plan.clients.count);
-        // A study asks only the sites that are present, and adds those that arrive.
+        // A study selects only the sites that are present, and adds others as they join.
         let resamples =
             self.plan.study.is_some() || (self.plan.is_open() && !(self.plan.is_federation() && selects_all));
         let is_retired = |id: WorkerId, worker: &Worker| {
             let has_finished = worker.finish_flush.is_some_and(|flush| self.flushes.is_done(flush));
-            // In an open-ended run no other worker takes over the client of one that is away.
+            // In an open-ended run, no other worker takes over the client of an absent worker.
             let is_away = resamples && (self.is_excluded(id) || (self.is_elastic() && !worker.is_member));
             has_finished || is_away
         };
@@ -181,8 +185,8 @@ impl Coordinator {
         self.rounds.as_ref().is_some_and(|rounds| rounds.is_excluded(id))
     }
 
-    /// Takes the workers that no longer train out of the open round. A round that loses all its clients is drawn
-    /// again, and does not count.
+    /// Removes the workers that no longer train from the open round. A round that loses all its clients does
+    /// not count, and is sampled again.
     pub(super) fn retire_from_round(&mut self, now: Time, out: &mut Vec<Effect>) {
         let retired = self.retired_workers();
         let Some((step, tasks)) = self.rounds.as_mut().and_then(|rounds| rounds.retire(&retired)) else {
@@ -246,7 +250,8 @@ impl Coordinator {
         self.broadcast_order(&ShardCommand::EnterStage { stage }, out);
         for worker in self.workers.values_mut() {
             (worker.finish_flush, worker.last_step_at) = (None, now);
-            // The next training continues without a worker that has left, so its leaving does not end the run.
+            // The next training stage continues without a worker that has left, so that worker's departure
+            // does not end the run.
             worker.report.finished &= stage.is_idle();
         }
         self.step_tracker.restart(&self.ready_workers());
@@ -263,14 +268,14 @@ impl Coordinator {
         }
     }
 
-    /// Applies a buffer that will not fill any more.
+    /// Applies the pushes in a partially filled buffer that will receive no more.
     pub(super) fn apply_trailing_pushes(&mut self, now: Time, out: &mut Vec<Effect>) {
         if let Some(cohort) = self.step_tracker.trailing_pushes().filter(|_| !self.is_training_complete()) {
             self.close_step(now, cohort, out);
         }
     }
 
-    /// Answers the workers that wait for the end of a stage that is over.
+    /// Responds to the workers that are waiting at the barrier of a stage that has ended.
     fn release_barriers(&mut self, out: &mut Vec<Effect>) {
         if !self.flushes.is_done(self.stages.entry_flush) {
             return;
@@ -284,7 +289,8 @@ impl Coordinator {
         }
     }
 
-    /// Adds the workers that wait at a barrier to the report of shard 0, so that the status names whom they wait for.
+    /// Adds the workers that are waiting at a barrier to shard 0's report, so that the status shows which
+    /// workers are blocking them.
     pub(super) fn with_barrier_waits(&self, shard: ShardId, mut report: ShardReport) -> ShardReport {
         if shard == ShardId(0) {
             let wait = || WaitReason::Result { training: self.missing_at_barrier().collect() };
@@ -294,7 +300,7 @@ impl Coordinator {
         report
     }
 
-    /// Tells the workers to stop training and to finish normally.
+    /// Asks the workers to stop training and finish normally.
     pub(super) fn stop_training(&mut self, out: &mut Vec<Effect>) {
         self.stages.is_stopping = true;
         if self.averaging.is_some() {
@@ -307,12 +313,12 @@ impl Coordinator {
 }
 
 impl Worker {
-    /// Whether nothing waits for it in the current stage.
+    /// Whether the worker has finished the current stage, and is therefore no longer waited for.
     pub(super) fn has_finished(&self) -> bool {
         self.finish_flush.is_some()
     }
 
-    /// Whether it will reach no further barrier.
+    /// Whether the worker is done or has left, and will therefore reach no further barrier.
     fn has_left(&self) -> bool {
         self.is_done || self.state == WorkerState::Left
     }

@@ -1,4 +1,9 @@
-//! Decides when training starts: once enough workers have joined, and those present have loaded their data.
+//! Decides when training starts: once enough workers have joined, and the connected workers have loaded their
+//! data.
+//!
+//! `Startup` holds the timers. Joining is limited by the join timeout, which restarts while a process is
+//! known to be loading. Loading is limited by the stall timeout. A federation with a quorum starts without
+//! the sites that miss these timeouts.
 
 use std::collections::BTreeMap;
 
@@ -8,15 +13,16 @@ use windlass_common::wire::{Body, Phase, ShardCommand, WorkerState};
 use super::{Coordinator, Effect, STARTUP_NOTICE_INTERVAL_S, explain};
 use crate::{SessionId, Time};
 
-/// The timers of a run that waits for its processes.
+/// The timers of a run that is waiting for its processes to join and load their data.
 #[derive(Debug)]
 pub(super) struct Startup {
     started_at: Time,
-    /// When enough workers had joined, while the start waits for some of them to load their data.
+    /// The time at which enough workers had joined. Set only while some of them are still loading their data.
     loading_since: Option<Time>,
-    /// The workers whose processes are loading before they join: the session that reports it, and since when.
+    /// The workers whose processes are loading and have not joined yet, each with the session that reported
+    /// this and the time of the report.
     starting_workers: BTreeMap<WorkerId, (SessionId, Time)>,
-    /// When the waiting processes were last told which others are missing.
+    /// The last time that the waiting processes were notified of which processes are missing.
     notified_at: Time,
 }
 
@@ -55,7 +61,8 @@ impl Coordinator {
         }
     }
 
-    /// Restarts the join timeout. The server stops reporting after the stall timeout.
+    /// Restarts the join timeout while a server loads a checkpoint. The server stops reporting this after the
+    /// stall timeout.
     pub(super) fn on_server_loading(&mut self, now: Time) {
         if self.phase == Phase::Gathering {
             self.startup.started_at = now;
@@ -87,8 +94,8 @@ impl Coordinator {
         }
     }
 
-    /// Starts training if it can start. A worker that is lost while the others load does not delay the start: it is
-    /// treated like one that is lost during training.
+    /// Starts training if enough workers are ready. A worker that is lost while the others load their data
+    /// does not delay the start: it is treated as if it were lost during training.
     pub(super) fn start_if_ready(&mut self, now: Time, out: &mut Vec<Effect>) {
         if self.plan.study.is_some() {
             return self.start_study_if_due(now, out);
@@ -119,11 +126,11 @@ impl Coordinator {
             self.broadcast_order(&ShardCommand::Start, out);
         }
         self.open_round(now, out);
-        // In a run that goes on again, they may have said so before.
+        // In a resumed run, the workers may have already reported that they are done.
         self.conclude_if_all_done(out);
     }
 
-    /// Waits for the planned processes to join.
+    /// Enforces the join timeout and sends startup notices while the planned processes join.
     pub(super) fn tick_gathering(&mut self, now: Time, out: &mut Vec<Effect>) {
         self.place_if_possible(now, out);
         if self.has_ended() {
@@ -153,7 +160,8 @@ impl Coordinator {
             && now.seconds_since(self.startup.notified_at) >= STARTUP_NOTICE_INTERVAL_S
         {
             self.startup.notified_at = now;
-            // Where there are standbys, servers are welcomed when it is written down which shards they have.
+            // With standbys, servers also wait, because they are welcomed only after the shard placement is
+            // saved.
             let waits = self.plan.cluster.replicas > 0 && !self.is_placed();
             let servers = self.servers.values().filter(|_| waits).map(|s| s.session);
             for session in self.workers.values().filter_map(|w| w.session).chain(servers) {
@@ -162,7 +170,8 @@ impl Coordinator {
         }
     }
 
-    /// Loading can take much longer than joining, so it is limited by the stall timeout.
+    /// Enforces the timeout for loading data. Loading can take much longer than joining, so the stall timeout
+    /// applies.
     pub(super) fn tick_loading(&mut self, now: Time, out: &mut Vec<Effect>) {
         self.start_if_ready(now, out);
         let Some(since) = self.startup.loading_since else { return };

@@ -1,4 +1,8 @@
-//! Puts together the status of the run.
+//! Assembles the status of the run from worker records and shard reports.
+//!
+//! `ShardReports` retains each shard's latest report and measures how long requests have been blocked. The
+//! coordinator also uses these times to detect stalled workers and stuck steps. The status omits waits
+//! shorter than one second.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,12 +15,13 @@ use super::rounds::Rounds;
 use super::{Coordinator, Effect, explain};
 use crate::{SessionId, Time};
 
-/// The last report of each shard, and since when requests wait for others.
+/// The latest report from each shard, and the time at which each blocked request started waiting.
 #[derive(Debug, Default)]
 pub(super) struct ShardReports {
     shards: BTreeMap<ShardId, (Time, ShardReport)>,
     blocked: BTreeMap<(ShardId, WorkerId), (Time, Step, WaitReason)>,
-    /// Workers that others wait for, and since when without a break.
+    /// The workers that are blocking other workers, each with the start of its current uninterrupted period
+    /// of blocking.
     blocking_workers: BTreeMap<WorkerId, Time>,
 }
 
@@ -45,12 +50,12 @@ impl ShardReports {
         }
     }
 
-    /// Workers that others wait for, and since when.
+    /// The workers that are blocking other workers, each with the time at which the blocking started.
     pub(super) fn blocking_workers(&self) -> impl Iterator<Item = (WorkerId, Time)> {
         self.blocking_workers.iter().map(|(&worker, &since)| (worker, since))
     }
 
-    /// Since when a pull has waited for nothing but the closing of this step.
+    /// The earliest time since which a pull has been waiting only for the coordinator to close step `open`.
     pub(super) fn awaiting_close_since(&self, open: Step) -> Option<Time> {
         let waits = self.blocked.values().filter(|(_, _, wait)| *wait == WaitReason::Close { step: open });
         waits.map(|(since, ..)| *since).min()
@@ -95,7 +100,7 @@ impl ShardReports {
 }
 
 impl Coordinator {
-    /// Notes what the script of a worker measures.
+    /// Records the metrics that a worker's script has reported.
     pub(super) fn on_worker_metrics(
         &mut self,
         session: SessionId,
@@ -104,7 +109,7 @@ impl Coordinator {
     ) {
         let Some(id) = self.worker_for_session(session) else { return };
         let Some(worker) = self.workers.get_mut(&id) else { return };
-        // The log of the run is JSON, which has no other numbers.
+        // The run's log is JSON, which supports only finite numbers.
         metrics.retain(|(_, value)| value.is_finite());
         worker.metrics.extend(metrics.iter().cloned());
         while worker.metrics.len() > METRICS_MAX {

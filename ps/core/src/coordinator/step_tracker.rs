@@ -1,4 +1,9 @@
-//! Finds the cohort of a step: the first pushes that are complete on every shard.
+//! Selects the cohort of a step: the first pushes that have arrived on every shard.
+//!
+//! `StepTracker` collects the shards' arrival reports. A push is *complete* once every shard has it, and only
+//! complete pushes can be in a cohort. `CloseRule` determines how many pushes a step needs, and
+//! `LeftoverPolicy` determines what happens to the rest. With backup workers (Chen et al., 2016), a step
+//! closes without its slowest pushes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,48 +13,47 @@ use windlass_common::wire::CohortEntry;
 
 use crate::rules::{self, ApplyRule};
 
-/// What becomes of held pushes that are not in the cohort of a step.
+/// The handling of held pushes that are not in the cohort when a step closes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum LeftoverPolicy {
-    /// They are late: they were for that step alone.
+    /// The pushes are settled as late, because they were valid only for that step.
     Late,
-    /// They stay held, and count for a later step.
+    /// The pushes stay held, and count toward a later step.
     CarryOver,
 }
 
 /// The rule for when a step has enough pushes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum CloseRule {
-    /// This many pushes, of a fixed set of workers.
+    /// The step needs this many pushes from a fixed set of workers.
     Count(usize),
-    /// This many pushes, whichever workers made them, and however often.
+    /// The step needs this many pushes from any workers. One worker may contribute several.
     Buffer(usize),
-    /// The pushes of all members that were there when the step was opened and still are, except `backup` of
-    /// them.
+    /// The step needs pushes from all but `backup` of the workers that have been members since it opened.
     Members { backup: usize },
-    /// This rule never closes a step: a shard or the rounds decide.
+    /// The tracker never closes a step, because the shards or `Rounds` decide that.
     Never,
 }
 
-/// The pushes for the open step, and the shards on which they have arrived.
+/// Tracks which shards have received each push for the open step, and decides when the step can close.
 #[derive(Debug)]
 pub(crate) struct StepTracker {
     shard_count: usize,
     leftover_policy: LeftoverPolicy,
     close_rule: CloseRule,
     open_step: Step,
-    /// The workers that were there when the step was opened and still are.
+    /// The workers that have been members since the step opened.
     expected_workers: BTreeSet<WorkerId>,
-    /// Those that make no further push.
+    /// The workers that will not push again.
     done_workers: BTreeSet<WorkerId>,
-    /// Pushes that some shard lacks.
+    /// The pushes that some shard still lacks, each with the shards that have received it.
     incomplete_pushes: BTreeMap<CohortEntry, BTreeSet<ShardId>>,
-    /// Pushes that every shard has, in the order of their reduction.
+    /// The pushes that every shard has received, in the order in which they are reduced.
     complete_pushes: BTreeSet<CohortEntry>,
 }
 
 impl StepTracker {
-    /// Takes the rule from the plan's mode and membership. `open` is the open step.
+    /// Creates a tracker at step `open`, with the rules for the plan's mode and membership.
     pub(crate) fn new(plan: &Plan, open: Step) -> Self {
         let (enough, rest) = match (rules::mode_rules(plan).0, plan.cluster.membership) {
             (ApplyRule::Hold { backup }, Membership::Fixed) => {
@@ -94,12 +98,12 @@ impl StepTracker {
         }
     }
 
-    /// Begins the training with these workers.
+    /// Sets the workers that the open step waits for.
     pub(crate) fn begin(&mut self, ready: &[WorkerId]) {
         self.expected_workers = ready.iter().copied().collect();
     }
 
-    /// Starts a stage with these workers. The shards have settled every push of the stage before.
+    /// Starts a stage with these workers. The shards have already settled every push of the previous stage.
     pub(crate) fn restart(&mut self, ready: &[WorkerId]) {
         (self.done_workers, self.incomplete_pushes, self.complete_pushes) = Default::default();
         self.begin(ready);
@@ -111,15 +115,14 @@ impl StepTracker {
         is_trailing.then(|| self.complete_pushes.iter().copied().collect())
     }
 
-    /// The step that is open.
     pub(crate) fn open_step(&self) -> Step {
         self.open_step
     }
 
-    /// Notes that a push has arrived on a shard that was at this step. Returns whether it is complete by
-    /// that: every shard has it.
+    /// Records that a push has arrived on a shard whose open step was `step`. Returns whether this arrival
+    /// completes the push, meaning that every shard now has it.
     pub(crate) fn record_arrival(&mut self, shard: ShardId, entry: CohortEntry, step: Step) -> bool {
-        // A shard that was at an earlier step has dropped the push since, unless left-over pushes are kept.
+        // A shard that was at an earlier step has since dropped the push, unless leftover pushes carry over.
         if (step != self.open_step && self.leftover_policy != LeftoverPolicy::CarryOver)
             || self.complete_pushes.contains(&entry)
         {
@@ -135,12 +138,12 @@ impl StepTracker {
         is_complete
     }
 
-    /// The pushes to close the open step with; `None` if it stays open. With no pushes it is abandoned: no
-    /// worker is left that was there when it was opened, and `anyone` says that some worker can begin with
-    /// the next step.
+    /// Returns the pushes with which to close the open step, or `None` if it stays open.
     ///
-    /// This is asked at every arrival. So as long as there are too few pushes it takes the same time however
-    /// many there are.
+    /// An empty cohort abandons the step. This happens when none of the step's original workers remains, and
+    /// `has_ready_worker` reports that some worker can start the next step.
+    ///
+    /// This is called on every arrival, so it takes constant time for as long as there are too few pushes.
     pub(crate) fn ready_cohort(&self, has_ready_worker: impl FnOnce() -> bool) -> Option<Vec<CohortEntry>> {
         let required = match self.close_rule {
             CloseRule::Never => return None,
@@ -154,7 +157,7 @@ impl StepTracker {
         if self.complete_pushes.len() < required {
             return None;
         }
-        // A worker that joined meanwhile is in the next step.
+        // A worker that joined after the step opened takes part from the next step on.
         let counts = |e: &&CohortEntry| match self.close_rule {
             CloseRule::Members { .. } => self.expected_workers.contains(&e.worker),
             _ => true,
@@ -163,9 +166,10 @@ impl StepTracker {
         (cohort.len() >= required).then_some(cohort)
     }
 
-    /// Whether the open step may be abandoned when none of its pushes can be complete any more: a push may be
-    /// late on one shard and held on another. That is so if no push that is held for this step counts for a
-    /// later one.
+    /// Whether the open step may be abandoned when none of its pushes can become complete.
+    ///
+    /// This applies to buffered modes in which held pushes do not carry over to a later step. There, a push
+    /// may be late on one shard and held on another.
     pub(crate) fn may_be_abandoned(&self) -> bool {
         matches!(self.close_rule, CloseRule::Buffer(_)) && self.leftover_policy == LeftoverPolicy::Late
     }
@@ -182,24 +186,25 @@ impl StepTracker {
         self.open_step = self.open_step.next();
     }
 
-    /// Takes a complete push out of the open step.
+    /// Removes a complete push from the open step.
     pub(crate) fn reject(&mut self, entry: CohortEntry) {
         self.complete_pushes.remove(&entry);
     }
 
-    /// Drops the open step, and opens this one.
+    /// Drops the open step, and opens `step` instead.
     pub(crate) fn skip_to(&mut self, step: Step) {
         (self.open_step, self.incomplete_pushes, self.complete_pushes) =
             (step, BTreeMap::new(), BTreeSet::new());
     }
 
-    /// Waits no longer for this worker, until it departs or joins again. What it has pushed counts.
+    /// Stops waiting for this worker, until it departs or rejoins. Its existing pushes still count.
     pub(crate) fn mark_done(&mut self, worker: WorkerId) {
         self.expected_workers.remove(&worker);
         self.done_workers.insert(worker);
     }
 
-    /// Takes a worker out of the open step. Its pushes are void, or still count.
+    /// Removes a worker from the open step. Its pushes are discarded if `is_void` is set, and otherwise still
+    /// count.
     pub(crate) fn remove_worker(&mut self, worker: WorkerId, is_void: bool) {
         self.expected_workers.remove(&worker);
         self.done_workers.remove(&worker);

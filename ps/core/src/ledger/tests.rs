@@ -1,4 +1,4 @@
-//! Checks what a ledger takes, holds and forgets, over pushes, incarnations and checkpoints.
+//! Tests which pushes a ledger accepts, holds and evicts, across incarnations and checkpoints.
 
 use windlass_common::ids::Version;
 

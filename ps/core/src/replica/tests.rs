@@ -1,4 +1,4 @@
-//! Opens and shuts gates, and reads what they let through.
+//! Tests when a replication gate delays and releases effects.
 
 use std::collections::VecDeque;
 

@@ -1,4 +1,8 @@
-//! Makes a step of the pushes that are held for it, and records the outcome of each.
+//! Aggregates a step's held pushes into one optimizer update, and records the outcome of each push.
+//!
+//! Pushes are reduced in the sort order of `CohortEntry`, so the result does not depend on their arrival
+//! order. Each outcome is written to the ledger before the worker is notified. After the update, the shard
+//! answers the parked pulls that no longer need to wait.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,8 +17,8 @@ use crate::rules::{self, ApplyRule};
 use crate::store::{PushedGradient, StepGradient};
 
 impl<B: PushedGradient> Shard<B> {
-    /// Applies the open step with the pushes of this cohort. Other pushes that were for this step alone are
-    /// late.
+    /// Applies the open step with the pushes of this cohort. Other pushes that were valid only for this step
+    /// are settled as late.
     pub(super) fn close_step(&mut self, now: Time, cohort: &[CohortEntry], out: &mut Vec<Effect>) {
         let held = std::mem::take(&mut self.held);
         let chosen: BTreeSet<&CohortEntry> = cohort.iter().collect();
@@ -29,8 +33,8 @@ impl<B: PushedGradient> Shard<B> {
         self.apply_step(now, members, leftover, mean.as_deref().map(Vec::as_slice), out);
     }
 
-    /// Makes a step of these pushes, or of `mean` if that is known already. The pushes in `rest` stay held
-    /// for a later step, or are late.
+    /// Takes a step with the pushes in `members`, using `mean` if their mean has already been computed. The
+    /// pushes in `leftover` either stay held for a later step or are settled as late.
     pub(super) fn apply_step(
         &mut self,
         now: Time,
@@ -72,7 +76,7 @@ impl<B: PushedGradient> Shard<B> {
         self.after_apply(now, out);
     }
 
-    /// The clock of a worker when the step that its push was held for has been closed.
+    /// A worker's clock after the step that its push was held for has closed.
     fn clock_after(&self, held: &HeldPush<B>) -> Step {
         match self.apply_rule {
             ApplyRule::Buffer { .. } => held.push.step.next(),
@@ -92,7 +96,7 @@ impl<B: PushedGradient> Shard<B> {
         }
     }
 
-    /// Makes one optimizer step with these pushes; with none the values stay.
+    /// Takes one optimizer step with these pushes. If there are none, the parameters do not change.
     fn aggregate_and_update(&mut self, members: &BTreeMap<CohortEntry, HeldPush<B>>, learning_rate: f32) {
         if members.is_empty() {
             return;
@@ -104,7 +108,7 @@ impl<B: PushedGradient> Shard<B> {
                     rules::scaled_learning_rate(scaling, 1.0, version.0 - h.push.base_version.0)
                 };
                 let examples: u64 = members.values().map(|h| u64::from(h.push.examples)).sum();
-                // Workers that train by themselves for a time have done more or less in it.
+                // Workers that take local steps for a fixed time process different numbers of examples.
                 let weight = |h: &HeldPush<B>| match self.is_weighted_by_examples {
                     true => (f64::from(h.push.examples) * members.len() as f64 / examples as f64) as f32,
                     false => 1.0,
@@ -170,7 +174,7 @@ impl<B: PushedGradient> Shard<B> {
         self.settle(now, held, worker, Outcome::Applied { version, staleness }, clock, out);
     }
 
-    /// Records the outcome of a push, and only then tells the worker.
+    /// Records the outcome of a push, and only then notifies the worker.
     pub(super) fn settle(
         &mut self,
         now: Time,

@@ -1,8 +1,12 @@
-//! Counts the work of an averaging run, and decides which signals its workers get.
+//! Counts the work of an averaging run, and decides when to signal its workers to evaluate, checkpoint or
+//! stop.
 //!
-//! Chunk 0 of every call of the world group reaches shard 0, so that shard counts for the run. The other shards learn
-//! the counts with each publication. Every shard retains the last publication with state, the *restart point*,
-//! because checkpoints hold exactly that. It is freed once training has continued past it.
+//! Chunk 0 of every call in the world group goes to shard 0, so that shard counts the work of the whole run.
+//! The other shards receive the counts with each publication.
+//!
+//! On every shard, `AveragingState` retains the *restart point*: the last publication that included the
+//! script's state. A checkpoint contains exactly this restart point, which is freed once training has
+//! continued past it.
 
 use windlass_common::ids::{ClientId, Examples, Sequence, ShardId, Stage, Step, Version, WorkerId};
 use windlass_common::plan::{Cadence, Plan};
@@ -15,18 +19,18 @@ use crate::store::PushedGradient;
 /// The state of a shard in an averaging run.
 #[derive(Debug)]
 pub(super) struct AveragingState {
-    /// The work so far. Only shard 0 counts between publications.
+    /// The work done so far. Between publications, only shard 0 updates these counts.
     pub(super) counts: WorkCounts,
     pub(super) restart_point: ShardImage,
     checkpoint_interval: Cadence,
-    /// The steps at the last restart point that became a checkpoint.
+    /// The step count of the last restart point that became a checkpoint.
     last_checkpoint_step: Step,
     is_checkpoint_requested: bool,
     pub(super) is_stopping: bool,
 }
 
 impl AveragingState {
-    /// The state of a run that starts from this image; `None` unless it is an averaging run.
+    /// Creates the state for a run that starts from `image`. Returns `None` unless it is an averaging run.
     pub(super) fn new(plan: &Plan, image: impl FnOnce() -> ShardImage) -> Option<Self> {
         let restart_point = plan.is_averaging().then(image)?;
         let state = &restart_point.state;
@@ -47,7 +51,7 @@ impl AveragingState {
             || matches!(self.checkpoint_interval, Cadence::Steps(every) if steps >= every)
     }
 
-    /// Reports the restart point, which satisfies the wish for a checkpoint if there is one.
+    /// Reports the restart point to the coordinator. This satisfies any checkpoint that is requested or due.
     fn report_restart_point(&mut self, out: &mut Vec<Effect>) {
         let is_requested = self.wants_checkpoint();
         if is_requested {
@@ -57,7 +61,8 @@ impl AveragingState {
         out.push(Effect::Report(Report::RestartPoint { is_requested }));
     }
 
-    /// Asks the workers for a restart point, unless the last one still has all their work.
+    /// Requests a restart point from the workers, or reports the existing one if it still includes all their
+    /// work.
     pub(super) fn request_checkpoint(&mut self, out: &mut Vec<Effect>) {
         self.is_checkpoint_requested = true;
         if self.counts.records == self.restart_point.state.pushes {
@@ -67,7 +72,8 @@ impl AveragingState {
 }
 
 impl<B: PushedGradient> Shard<B> {
-    /// Counts the work that workers report, each under a sequence number. Returns the signals for them, and the steps so far.
+    /// Counts the work that workers report, each with a sequence number. Returns the signals to send to the
+    /// workers, and the number of steps so far.
     pub(super) fn count_work(
         &mut self,
         now: Time,
@@ -80,7 +86,7 @@ impl<B: PushedGradient> Shard<B> {
         let is_step = work.iter().any(|(.., work)| work.is_step);
         let mut recorded = Vec::from_iter(work.iter().copied().filter(|(.., work)| work.examples > 0));
         if recorded.is_empty() && is_step {
-            // The coordinator learns of steps from records alone.
+            // The coordinator learns of steps only through records, so every step needs at least one.
             recorded.extend(work.first());
         }
         let examples: u64 = recorded.iter().map(|(.., work)| u64::from(work.examples)).sum();
@@ -102,7 +108,7 @@ impl<B: PushedGradient> Shard<B> {
         (signals, Some(counts.steps))
     }
 
-    /// The record of a worker's work, which reads like that of a push in sync.
+    /// Builds the record of a worker's work, in the same form as the record of a push in sync mode.
     fn work_record(
         &self,
         now: Time,

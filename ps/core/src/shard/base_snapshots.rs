@@ -1,12 +1,16 @@
-//! Keeps the values that each worker was sent last, since its next push is computed on them.
+//! Retains the parameters that each worker last pulled, which are the *base* on which its next push is
+//! computed.
 //!
-//! Fedasync and delay compensation need the values that a push was computed on. A shard refers to the
-//! snapshot that it sent each worker last; with two gradients in flight, to those for its last two steps. A
-//! push on other values is refused in fedasync. With delay compensation it counts uncorrected.
+//! Fedasync (Xie et al., 2019) and delay compensation (Zheng et al., 2017) need the base to apply a push.
+//! `BaseSnapshots` holds the last snapshot sent to each worker, or those of its last two steps if it has two
+//! gradients in flight. A push with any other base is rejected in fedasync, and applied without correction
+//! under delay compensation.
 //!
-//! The references are part of no checkpoint and no copy. With a pull codec the base is what the shard
-//! encoded, not what the worker decoded. If values are sent as patches it is the reference, which the worker
-//! has. A standby has sent nobody anything, so it is told the corrected gradient.
+//! With a pull codec, the base is the parameters before encoding, not the worker's decoded copy. If pulls are
+//! sent as patches, the base is the reference, which the worker has.
+//!
+//! Base snapshots are neither checkpointed nor replicated. A standby has answered no pulls, so it receives
+//! the corrected gradient instead.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -14,7 +18,7 @@ use windlass_common::ids::{Step, Version, WorkerId};
 
 use crate::store::Snapshot;
 
-/// The values that each worker was sent: those for one step for each of its gradients in flight.
+/// The parameter snapshots most recently sent to each worker, one for each gradient in flight.
 #[derive(Debug)]
 pub(super) struct BaseSnapshots {
     per_worker_max: usize,
@@ -22,12 +26,12 @@ pub(super) struct BaseSnapshots {
 }
 
 impl BaseSnapshots {
-    /// Nothing has been sent yet. `in_flight` is the number of gradients that a worker has in flight.
+    /// Creates an empty set of snapshots. `in_flight` is the number of gradients that a worker has in flight.
     pub(super) fn new(in_flight: u32) -> Self {
         Self { per_worker_max: in_flight as usize, sent: BTreeMap::new() }
     }
 
-    /// Notes that a worker is sent these values. They replace earlier ones for the same step.
+    /// Records that a snapshot is being sent to a worker. It replaces an earlier snapshot for the same step.
     pub(super) fn record_sent(&mut self, worker: WorkerId, step: Step, snapshot: Snapshot) {
         let sent = self.sent.entry(worker).or_insert_with(|| VecDeque::with_capacity(self.per_worker_max));
         if sent.back().is_some_and(|(sent_step, _)| *sent_step == step) {
@@ -38,30 +42,30 @@ impl BaseSnapshots {
         sent.push_back((step, snapshot));
     }
 
-    /// The values that a worker was sent last.
+    /// The snapshot most recently sent to a worker.
     pub(super) fn last(&self, worker: WorkerId) -> Option<&Snapshot> {
         self.sent.get(&worker)?.back().map(|(_, snapshot)| snapshot)
     }
 
-    /// The values of a version, if they are kept for this worker.
+    /// The snapshot with this version, if it is still retained for the worker.
     pub(super) fn find(&self, worker: WorkerId, version: Version) -> Option<&Snapshot> {
         let mut sent = self.sent.get(&worker)?.iter().map(|(_, snapshot)| snapshot);
         sent.find(|snapshot| snapshot.version == version)
     }
 
-    /// Keeps the values of these workers alone.
+    /// Drops the snapshots of the workers for which `should_retain` returns false.
     pub(super) fn retain(&mut self, should_retain: impl Fn(WorkerId) -> bool) {
         self.sent.retain(|&worker, _| should_retain(worker));
     }
 
-    /// Makes the pushes in progress count from these parameters. Their staleness stays the same.
+    /// Rebases the pushes in flight onto the `assigned` parameters. Version numbers are preserved, so
+    /// staleness does not change.
     pub(super) fn replace(&mut self, assigned: &Snapshot) {
         for (_, base) in self.sent.values_mut().flatten() {
             base.version = std::mem::replace(base, assigned.clone()).version;
         }
     }
 
-    /// Keeps no values.
     pub(super) fn clear(&mut self) {
         self.sent.clear();
     }

@@ -1,4 +1,8 @@
-//! Passes the chunks of collective calls to their groups, and tells the groups which members are still there.
+//! Dispatches script requests, and routes the chunks of collective calls to their groups.
+//!
+//! A shard has one `GroupCalls` per group, and supplies it with each member's state from the ledger. A chunk
+//! is accepted only for the current stage, and only from a worker that has not finished. Calls are neither
+//! replicated nor checkpointed.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -13,7 +17,7 @@ use crate::ledger::Ledger;
 use crate::store::PushedGradient;
 use crate::{SessionId, Time};
 
-/// Most groups that a shard knows in one stage.
+/// The maximum number of collective groups that a shard tracks in one stage.
 pub const GROUPS_MAX: usize = 4096;
 
 impl<B: PushedGradient> Shard<B> {
@@ -72,7 +76,7 @@ impl<B: PushedGradient> Shard<B> {
         Ok(())
     }
 
-    /// Counts a node's sum as one contribution of each of its workers.
+    /// Counts a node's sum as one contribution from each of the node's workers.
     fn handle_node_sum(
         &mut self,
         now: Time,
@@ -118,7 +122,8 @@ impl<B: PushedGradient> Shard<B> {
     ) -> Result<(), Reject> {
         let chunk = &contribution.chunk;
         let (call, group) = (&chunk.call, chunk.call.group.id);
-        // Calls are neither replicated nor part of a cut. They are safe only where every failure rolls back.
+        // Calls are neither replicated nor part of a checkpoint cut, so they can safely update rows only in
+        // runs where every failure causes a rollback.
         if call.operation == CollectiveOp::UpdateRows && (self.averaging.is_none() || group != GroupId::WORLD)
         {
             return Err(invalid_call(
@@ -126,7 +131,8 @@ impl<B: PushedGradient> Shard<B> {
             ));
         }
         self.check_rows(&chunk.rows)?;
-        // Shards hear at different times that a worker has finished, so its chunks would count on only some.
+        // Shards learn at different times that a worker has finished, so its chunks would count on only some
+        // shards.
         if call.id.stage != self.stage || self.ledger.is_done(worker) {
             return Err(Reject::OutOfStep { worker, tag: call.tag.clone() });
         }
@@ -140,7 +146,7 @@ impl<B: PushedGradient> Shard<B> {
         )
     }
 
-    /// Answers every chunk that no longer waits, after the members or their states have changed.
+    /// Answers every chunk that has been unblocked by a change to the members or their states.
     pub(super) fn complete_chunks(&mut self, now: Time, out: &mut Vec<Effect>) {
         let open = |(&group, calls): (&GroupId, &GroupCalls)| (group, calls.open_indices());
         for (group, indices) in Vec::from_iter(self.groups.iter().map(open)) {
@@ -168,21 +174,21 @@ impl<B: PushedGradient> Shard<B> {
         );
     }
 
-    /// Fails the calls that have outlasted their timeouts.
+    /// Fails the calls that have timed out.
     pub(super) fn expire_calls(&mut self, now: Time, out: &mut Vec<Effect>) {
         let presence = member_states(&self.ledger, &self.exiting_workers, self.stage.is_idle());
         self.groups.values_mut().for_each(|calls| calls.expire(now, &presence, out));
     }
 
-    /// Forgets the calls, uploads and fetches of a worker's earlier incarnation.
+    /// Discards the calls, uploads and fetches of a worker's previous incarnation.
     pub(super) fn forget_requests_of(&mut self, worker: WorkerId) {
-        // Before the start no call has completed, and calls do not need a worker that has finished.
+        // No call completes before training starts, and calls do not need a worker that has finished.
         let is_needed = self.has_started && !self.ledger.is_done(worker);
         self.groups.values_mut().for_each(|calls| calls.on_worker_rejoined(worker, is_needed));
         self.publications.forget(worker);
     }
 
-    /// The workers that wait in a call, with their steps and what they wait for.
+    /// The workers that are blocked in a collective call, each with its step and wait reason.
     pub(super) fn waiting_calls(&self) -> impl Iterator<Item = (WorkerId, Step, WaitReason)> {
         let waiting = |calls| {
             GroupCalls::waiting_members(
@@ -196,7 +202,7 @@ impl<B: PushedGradient> Shard<B> {
         })
     }
 
-    /// Shows the workers that wait in a call or a fetch that this shard is alive.
+    /// Sends keep-alives to the workers that are blocked in a collective call or a fetch.
     pub(super) fn notify_waiting_calls(&self, out: &mut Vec<Effect>) {
         let mut sessions: BTreeSet<SessionId> = self.publications.fetching_sessions().collect();
         for calls in self.groups.values() {
@@ -205,7 +211,7 @@ impl<B: PushedGradient> Shard<B> {
         out.extend(sessions.into_iter().map(|session| Effect::Reply { session, reply: Reply::KeepAlive }));
     }
 
-    /// The bytes that collective calls hold on this shard.
+    /// The memory that collective calls use on this shard, in bytes.
     pub fn call_bytes(&self) -> u64 {
         self.groups.values().map(GroupCalls::bytes).sum()
     }

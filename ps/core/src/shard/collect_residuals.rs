@@ -1,18 +1,19 @@
 //! Collects the workers' residuals for each checkpoint, and restores them to workers that have lost them.
 //!
-//! When a shard has taken its part of a checkpoint, it asks each worker for the residuals as of the pushes in
-//! that part, before it sends the worker anything later. The shard goes on meanwhile. The part is complete
-//! when all workers have answered. A worker replaces a residual only when it has heard from all shards that
-//! the push is settled. So it can give the residual exactly, whichever shard asks first.
+//! After capturing its part of a checkpoint, a shard asks each worker for its residuals as of the pushes in
+//! that part, before sending the worker any later reply. Training continues in the meantime, and
+//! `ResidualCollector` holds the part until all workers have responded. A worker replaces a residual only
+//! after all shards have reported the push as settled, so it can supply the exact residual regardless of
+//! which shard asks first.
 //!
-//! - A shard may ask before it has restored a worker's residuals, while other shards have restored theirs.
-//!   The worker then gives it nothing of these: its part would be zeros.
-//! - A worker that joins again may only then learn that a later push has counted. It answers that it has gone
-//!   on, and the checkpoint fails.
-//! - After a rollback a worker forgets all residuals, even at the same push number: that may have been
-//!   another push.
-//! - The replication log has no residuals. After a promotion each worker is asked for all that it has. A
-//!   residual that no worker has in memory is lost until the run goes back to a checkpoint.
+//! - A shard may ask before it has restored a worker's residuals, while other shards have already restored
+//!   their parts. The worker then omits those residuals, because this shard's part would be all zeros.
+//! - A worker may learn only on rejoining that a later push was applied. It responds that the residual has
+//!   been overwritten, and the checkpoint fails.
+//! - After a rollback, a worker discards all residuals even if its sequence number is unchanged, because that
+//!   number may have referred to a different push.
+//! - The replication log contains no residuals. After a promotion, each worker is asked for all of its
+//!   residuals. A residual that no worker has in memory is lost until the run rolls back to a checkpoint.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,60 +26,63 @@ use crate::residuals::{Residual, ResidualTable, Residuals};
 use crate::store::PushedGradient;
 use crate::{SessionId, Time};
 
-/// Seconds that a part of a checkpoint waits for the next piece of a residual. A worker answers with its next
-/// request, so it may compute for this long. That is longer than
-/// [`CHECKPOINT_CUT_TIMEOUT_S`](crate::coordinator::CHECKPOINT_CUT_TIMEOUT_S), since nothing stands still meanwhile.
+/// The number of seconds that a shard's checkpoint part waits for the next piece of a residual.
+///
+/// A worker responds with its next request, so it may compute for this long first. The timeout is longer than
+/// [`CHECKPOINT_CUT_TIMEOUT_S`](crate::coordinator::CHECKPOINT_CUT_TIMEOUT_S) because training is not paused
+/// during the wait.
 pub const RESIDUAL_TIMEOUT_S: u64 = 60;
 
-/// What a shard knows of residuals.
+/// A shard's stored residuals, and its state for collecting them from workers and restoring them.
 #[derive(Debug)]
 pub(super) struct ResidualCollector {
     pub(super) table: ResidualTable,
-    /// Number of clients.
     client_count: u32,
     /// Whether workers choose the clients that they train.
     workers_choose_clients: bool,
     incarnations: BTreeMap<WorkerId, IncarnationState>,
-    /// The incarnations that have given all their residuals for some checkpoint.
+    /// The worker incarnations that have sent all their residuals for some checkpoint.
     fully_collected: BTreeMap<WorkerId, Incarnation>,
     collection: Option<PendingCollection>,
-    /// The workers that have finished the current training. They send no requests, so they cannot be asked.
+    /// The workers that have finished the current training stage. They send no requests, so they cannot be
+    /// asked for residuals.
     finished_workers: BTreeSet<WorkerId>,
 }
 
-/// What a shard knows of a worker's present incarnation.
+/// Tracks which residuals a worker's current incarnation already has.
 #[derive(Debug, Default)]
 struct IncarnationState {
-    /// The push that it began with.
+    /// The sequence number of the incarnation's first push.
     first_sequence: Sequence,
-    /// The clients whose residuals it has, as far as there are any.
+    /// The clients for which the incarnation already has the residual, if one exists.
     known_clients: BTreeSet<ClientId>,
-    /// Whether it has been sent all residuals that the worker gave before.
+    /// Whether the incarnation has been sent all residuals that the worker stored earlier.
     is_restored: bool,
 }
 
-/// A part of a checkpoint that waits for residuals.
+/// A shard's checkpoint part that is waiting for the workers' residuals.
 #[derive(Debug)]
 struct PendingCollection {
     checkpoint: u64,
-    /// When the part was taken, or a piece of a residual last arrived.
+    /// The time at which the part was captured, or at which a piece of a residual last arrived.
     last_progress_at: Time,
     image: Box<ShardImage>,
     outstanding: BTreeMap<WorkerId, OutstandingRequest>,
 }
 
-/// What a worker has yet to give.
+/// A request for residuals that a worker has not fully answered yet.
 #[derive(Debug)]
 struct OutstandingRequest {
-    /// The first of its pushes that is not in the part, and the first step of which no push is.
+    /// The worker's first push that is not in the checkpoint part, and the first step that has no push in it.
     next: ResumePoint,
-    /// The sessions on which it was asked. An answer counts on each of them: if a later request cancelled an earlier
-    /// one, part of an answer could be dropped and its end accepted.
+    /// The sessions on which the worker was asked. A response is accepted on any of them. If a later request
+    /// canceled an earlier one, part of a response could be dropped while its end was accepted.
     sessions: BTreeSet<SessionId>,
 }
 
 impl ResidualCollector {
-    /// What is known when a shard begins. `None` if the codec is unbiased, and so has no residuals.
+    /// Creates a collector with these initial residuals. Returns `None` if the push codec is unbiased, and
+    /// therefore has no residuals.
     pub(super) fn new(plan: &Plan, residuals: Residuals) -> Option<Self> {
         plan.codecs.push.is_biased().then(|| Self {
             table: ResidualTable::new(plan.mode.is_hosting_balanced(), residuals),
@@ -91,7 +95,7 @@ impl ResidualCollector {
         })
     }
 
-    /// Notes that a push has been taken in.
+    /// Records that a push has been accepted.
     pub(super) fn record_push(&mut self, client: ClientId, worker: WorkerId, sequence: Sequence) {
         self.table.record_push(client, worker, sequence);
         let state = self.incarnations.entry(worker).or_default();
@@ -100,12 +104,12 @@ impl ResidualCollector {
         }
     }
 
-    /// Notes that a worker has a new incarnation, which goes on with this push.
+    /// Records that a worker has a new incarnation, which resumes at push `first_sequence`.
     pub(super) fn start_incarnation(&mut self, worker: WorkerId, first_sequence: Sequence) {
         self.incarnations.insert(worker, IncarnationState { first_sequence, ..IncarnationState::default() });
     }
 
-    /// Forgets the checkpoint and the incarnations of the lineage that ends.
+    /// Discards the pending checkpoint and the incarnation records when a lineage ends.
     pub(super) fn leave_lineage(&mut self) {
         self.collection = None;
         self.table.abort_checkpoint();
@@ -115,8 +119,8 @@ impl ResidualCollector {
 }
 
 impl<B: PushedGradient> Shard<B> {
-    /// Keeps a part of a checkpoint until the residuals have come. It is complete at once if there are none
-    /// to give.
+    /// Holds a checkpoint part until the workers' residuals have arrived. If there are none to collect, the
+    /// part is saved immediately.
     pub(super) fn start_residual_collection(
         &mut self,
         now: Time,
@@ -128,7 +132,7 @@ impl<B: PushedGradient> Shard<B> {
             out.push(Effect::SaveImage { checkpoint, image });
             return;
         };
-        // All residuals are added when the workers have answered.
+        // The residuals are added back once all workers have responded.
         image.residuals.clear();
         let unsettled: BTreeMap<WorkerId, Sequence> = self.ledger.first_unsettled().collect();
         collector.table.begin_checkpoint(|worker| unsettled.get(&worker).copied().unwrap_or_default());
@@ -148,7 +152,8 @@ impl<B: PushedGradient> Shard<B> {
         self.finish_collection_if_complete(out);
     }
 
-    /// Asks a worker for the residuals that it owes, before it is sent anything else by this shard.
+    /// Asks a worker for any residuals that a checkpoint still needs. Must be called before this shard sends
+    /// the worker any other reply.
     pub(super) fn request_residuals(&mut self, worker: WorkerId, session: SessionId, out: &mut Vec<Effect>) {
         let Some(collector) = &mut self.residuals else { return };
         let Some(PendingCollection { checkpoint, outstanding, .. }) = &mut collector.collection else {
@@ -165,7 +170,7 @@ impl<B: PushedGradient> Shard<B> {
         out.push(Effect::Reply { session, reply });
     }
 
-    /// Takes in what a worker gives for a checkpoint. It is dropped if no checkpoint waits for it.
+    /// Handles a worker's residuals message. The message is dropped if no checkpoint is waiting for it.
     pub(super) fn handle_residuals(&mut self, now: Time, message: ResidualsMessage, out: &mut Vec<Effect>) {
         let ResidualsMessage { session, run, lineage, worker, incarnation, checkpoint, part } = message;
         if self.check_sender(run, lineage, worker, incarnation).is_err() {
@@ -220,7 +225,8 @@ impl<B: PushedGradient> Shard<B> {
         }
     }
 
-    /// Completes checkpoints without the residuals of a worker that has finished the current training.
+    /// Lets checkpoints complete without the residuals of a worker that has finished the current training
+    /// stage.
     pub(super) fn skip_residuals_of(&mut self, worker: WorkerId, out: &mut Vec<Effect>) {
         let Some(collector) = &mut self.residuals else { return };
         collector.finished_workers.insert(worker);
@@ -230,7 +236,7 @@ impl<B: PushedGradient> Shard<B> {
         self.finish_collection_if_complete(out);
     }
 
-    /// Starts a training without the residuals of the one before.
+    /// Discards the residuals of the previous training stage when a new one starts.
     pub(super) fn reset_residuals(&mut self, out: &mut Vec<Effect>) {
         self.fail_collection("the next training began before all residuals had arrived".into(), out);
         if let Some(collector) = &mut self.residuals {
@@ -240,7 +246,7 @@ impl<B: PushedGradient> Shard<B> {
         }
     }
 
-    /// Gives up the part of a checkpoint, and reports why.
+    /// Aborts the pending checkpoint part, and reports the reason to the coordinator.
     fn fail_collection(&mut self, reason: String, out: &mut Vec<Effect>) {
         if let Some(checkpoint) = self.abort_collection() {
             out.push(Effect::Report(Report::CheckpointSaved { checkpoint, part: Err(reason) }));
@@ -254,7 +260,7 @@ impl<B: PushedGradient> Shard<B> {
         Some(collection.checkpoint)
     }
 
-    /// Notes that the coordinator has given up a checkpoint.
+    /// Aborts the collection for a checkpoint that the coordinator has canceled.
     pub(super) fn cancel_collection_for(&mut self, checkpoint: u64) {
         let is_same_checkpoint = |collector: &ResidualCollector| {
             collector.collection.as_ref().is_some_and(|k| k.checkpoint == checkpoint)
@@ -264,7 +270,7 @@ impl<B: PushedGradient> Shard<B> {
         }
     }
 
-    /// Gives up a part that has waited too long for a worker, or whose worker has left.
+    /// Fails the pending checkpoint part if a worker that it waits for has timed out or left.
     pub(super) fn expire_collection(&mut self, now: Time, out: &mut Vec<Effect>) {
         let Some(PendingCollection { last_progress_at, outstanding, .. }) =
             self.residuals.as_ref().and_then(|collector| collector.collection.as_ref())
@@ -284,8 +290,8 @@ impl<B: PushedGradient> Shard<B> {
         self.fail_collection(reason, out);
     }
 
-    /// Sends a worker the residuals of these clients, if its incarnation may not have them. Values for the
-    /// clients follow.
+    /// Sends a worker the residuals of these clients, if its current incarnation may not have them. This
+    /// precedes the reply with the parameters on which the clients train.
     pub(super) fn restore_residuals(
         &mut self,
         worker: WorkerId,
@@ -317,7 +323,7 @@ impl<B: PushedGradient> Shard<B> {
         }
     }
 
-    /// Number of values in the residuals that the shard keeps.
+    /// The total number of elements in the residuals that the shard stores.
     pub(super) fn residual_element_count(&self) -> u64 {
         self.residuals.as_ref().map_or(0, |collector| collector.table.element_count())
     }

@@ -1,15 +1,17 @@
-//! Takes a shard's part of a checkpoint, which holds the same pushes of each worker on every shard.
+//! Captures a shard's part of a checkpoint (`ShardImage`) at a consistent *cut*, which includes the same
+//! pushes on every shard.
 //!
-//! If each shard applies pushes by itself, the coordinator first lets all of them pause and report how far
-//! they are. A push that one of them has settled belongs to the checkpoint. It is on its way to the others,
-//! and they settle it, too. Later pushes are set aside until then, at most one per worker.
+//! If shards apply pushes independently, the coordinator first makes all of them pause and report their
+//! progress. A push that any shard has settled belongs to the checkpoint. It is in flight to the other
+//! shards, which settle it too. Later pushes are deferred until then, at most one per worker.
 //!
-//! If the coordinator closes steps, its order to take the checkpoint comes between the same two steps on
-//! every shard, and nothing has to pause (Chandy and Lamport 1985; the streams of orders are the channels).
+//! If the coordinator closes steps, its checkpoint command arrives between the same two steps on every shard,
+//! so no shard has to pause (Chandy and Lamport 1985, with the command streams as the channels).
 //!
-//! Workers take no part in the cut. A push that no shard has seen can be left to the time after it, and one
-//! that some shard has seen is on its way to the others. Nothing is copied: the next update finds the
-//! optimizer's state shared, and writes the new one into spare buffers in the same pass over memory.
+//! Workers are not involved in the cut: a push that no shard has seen can be placed after it, and a push that
+//! some shard has seen is already in flight to the others. Capturing copies no buffers. The next update sees
+//! that the optimizer state is shared, and writes the new state into spare buffers in the same pass over
+//! memory.
 
 use std::collections::BTreeMap;
 
@@ -32,34 +34,34 @@ use crate::store::{PushedGradient, SliceState, UpdateCounters};
 /// A shard's part of a checkpoint.
 #[derive(Clone, Debug, Default)]
 pub struct ShardImage {
-    /// Its state apart from the values.
+    /// The shard's counters and worker records.
     pub state: ShardState,
-    /// Its slices, in the order of its shape.
+    /// The shard's slices, in the order of its `ShardShape`.
     pub slices: Vec<SliceState>,
-    /// The residuals of clients.
+    /// The clients' compression residuals.
     pub residuals: Residuals,
-    /// Its part of the script's state.
+    /// The shard's part of the script's state.
     pub script: ScriptState,
-    /// Its part of the embedding tables.
+    /// The shard's part of the embedding tables.
     pub tables: Tables,
 }
 
-/// The state of a shard apart from its values.
+/// A shard's counters and worker records, without its parameters.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ShardState {
-    /// How often it had applied something.
+    /// The number of updates that the shard had applied.
     pub version: Version,
     /// The first step that had not been applied.
     pub open: Step,
-    /// Examples applied.
+    /// The number of examples applied.
     pub examples: Examples,
-    /// Pushes settled.
+    /// The number of pushes settled.
     pub pushes: u64,
-    /// When the values were made, in microseconds since 1970.
+    /// The time of the last parameter update, in microseconds since the Unix epoch.
     pub made_us: u64,
-    /// Pushes that count on other shards and not on this one.
+    /// The number of pushes that were applied on other shards but are void on this one.
     pub partial: u64,
-    /// The clock of each worker, and the outcomes of its last pushes.
+    /// The clock of each worker, and the outcomes of its recent pushes.
     pub workers: Vec<LedgerRow>,
     /// The stage of the run.
     #[serde(default)]
@@ -67,7 +69,7 @@ pub struct ShardState {
     /// The last publication.
     #[serde(default)]
     pub publication: PublicationId,
-    /// The number of versions that are publications and not optimizer steps.
+    /// The number of versions that were created by publications instead of optimizer steps.
     #[serde(default)]
     pub assignments: u64,
 }
@@ -79,25 +81,27 @@ impl ShardState {
     }
 }
 
-/// How far a shard is with a checkpoint.
+/// A shard's progress toward capturing its part of a checkpoint.
 #[derive(Debug, Default)]
 pub(super) enum CutState {
     #[default]
     None,
-    /// The shard has paused, and does not know yet what belongs to the checkpoint.
+    /// The shard has paused, and does not yet know which pushes the checkpoint includes.
     Paused { checkpoint: u64 },
-    /// The checkpoint is taken when all pushes before these have been settled.
+    /// The shard captures its part once each worker's pushes below its sequence number in `before` have been
+    /// settled.
     Draining { checkpoint: u64, before: BTreeMap<WorkerId, Sequence> },
 }
 
 impl<B: PushedGradient> Shard<B> {
-    /// Restores a shard from a checkpoint, of this run or of one with other numbers of shards and workers.
+    /// Restores a shard from a checkpoint, which may come from a run with different numbers of shards and
+    /// workers.
     ///
     /// # Errors
-    /// If the plan cannot be placed; a checked plan can.
+    /// If the plan's variables cannot be placed on shards. This cannot happen with a validated plan.
     ///
     /// # Panics
-    /// If the slices are not those of the shard.
+    /// If the image's slices do not match the shard's shape.
     pub fn restored(
         plan: &Plan,
         run: RunId,
@@ -128,7 +132,7 @@ impl<B: PushedGradient> Shard<B> {
         Ok(shard)
     }
 
-    /// What a checkpoint would hold of this shard now.
+    /// Captures the shard's current contents, as a checkpoint would store them.
     pub fn image(&self) -> ShardImage {
         let residuals =
             self.residuals.as_ref().map(|collector| collector.table.snapshot()).unwrap_or_default();
@@ -142,9 +146,9 @@ impl<B: PushedGradient> Shard<B> {
         }
     }
 
-    /// The state of the shard apart from its values.
+    /// The shard's current counters and worker records.
     pub fn state(&self) -> ShardState {
-        // Pushes that were held for the open step alone are made for it again.
+        // Held pushes that are valid only for the open step will be recomputed for that step.
         let held = |worker| match self.apply_rule {
             ApplyRule::Buffer { .. } => None,
             _ => self.held.iter().find(|(e, _)| e.worker == worker).map(|(_, h)| h.push.step),
@@ -191,14 +195,15 @@ impl<B: PushedGradient> Shard<B> {
         self.cancel_collection_for(canceled);
     }
 
-    /// Whether a push is set aside because it does not belong to the checkpoint that is being taken. Only a
-    /// worker's next push is: any other has no effect, and is answered at once.
+    /// Whether a push must be deferred because it comes after the cut of the checkpoint in progress. Only a
+    /// worker's next expected push is deferred. Any other push has no effect, and is answered immediately.
     pub(super) fn must_defer(&self, worker: WorkerId, sequence: Sequence) -> bool {
         let next = self.ledger.next_push(worker).unwrap_or_default().sequence;
         sequence == next && !self.is_before_cut(worker, sequence)
     }
 
-    /// Whether a push may take effect before the checkpoint that is being taken, if there is one.
+    /// Whether a push may take effect before the checkpoint in progress is captured. Always true if there is
+    /// no such checkpoint.
     pub(super) fn is_before_cut(&self, worker: WorkerId, sequence: Sequence) -> bool {
         match &self.cut {
             CutState::None => true,
@@ -207,14 +212,14 @@ impl<B: PushedGradient> Shard<B> {
         }
     }
 
-    /// Takes a checkpoint of an averaging run, which holds the last restart point.
+    /// Saves the latest restart point as this shard's checkpoint part in an averaging run.
     pub(super) fn cut_at_restart_point(&self, checkpoint: u64, out: &mut Vec<Effect>) {
         let Some(averaging) = &self.averaging else { return };
         out.push(Effect::SaveImage { checkpoint, image: Box::new(averaging.restart_point.clone()) });
         out.push(Effect::Report(Report::CheckpointTaken { checkpoint }));
     }
 
-    /// Takes the checkpoint if all pushes that belong to it are settled here.
+    /// Captures this shard's checkpoint part if all pushes before the cut have been settled on this shard.
     pub(super) fn take_cut_if_due(&mut self, now: Time, out: &mut Vec<Effect>) {
         let CutState::Draining { checkpoint, before } = &self.cut else { return };
         let settled: BTreeMap<WorkerId, Sequence> = self.ledger.first_unsettled().collect();
@@ -230,17 +235,19 @@ impl<B: PushedGradient> Shard<B> {
         self.replay_deferred(now, out);
     }
 
-    /// Handles the requests that were set aside. Those that still have to wait are set aside again.
+    /// Handles the deferred requests. Any that must still wait are deferred again.
     fn replay_deferred(&mut self, now: Time, out: &mut Vec<Effect>) {
         for (_, request) in std::mem::take(&mut self.deferred_requests) {
             self.handle_request(now, request, out);
         }
-        // The last one that was missing may have done its part meanwhile.
+        // The last worker whose push was missing may have finished training in the meantime.
         self.close_if_all_have_pushed(now, out);
     }
 
-    /// Sets a request aside. Each worker has one at a time. A request of an earlier incarnation came over a
-    /// stream that is gone, and a second one of the same incarnation is a copy.
+    /// Defers a request until the cut allows it.
+    ///
+    /// A worker has one request at a time, so only one is stored. A request from an earlier incarnation
+    /// arrived on a stream that has closed, and a second request from the same incarnation is a duplicate.
     pub(super) fn defer(&mut self, request: Request<B>) {
         let waiting = self.deferred_requests.get(&request.worker);
         if waiting.is_none_or(|waiting| waiting.incarnation < request.incarnation) {

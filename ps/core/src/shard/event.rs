@@ -1,4 +1,5 @@
-//! Lists everything that can happen to a shard, and everything it can ask for.
+//! Defines a shard's inputs (`Event`), the actions that it requests from the shell (`Effect`), and its
+//! replies (`Reply`).
 
 use windlass_common::blob::Blob;
 use windlass_common::embedding::Tables;
@@ -16,255 +17,255 @@ use crate::residuals::Residual;
 use crate::shard::{ScriptState, ShardImage, Upload};
 use crate::store::{SharedSlice, Snapshot};
 
-/// What can happen to a shard. `B` holds the gradient of a push.
+/// An input to a shard. `B` is the buffer type that holds the gradient of a push.
 #[derive(Debug)]
 pub enum Event<B> {
-    /// A worker asks for something.
+    /// A worker sends a push, a pull or both.
     Request(Request<B>),
     /// A worker sends a residual for a checkpoint.
     Residuals(ResidualsMessage),
     /// A worker takes part in a collective call, publishes, fetches or looks up rows.
     Script(ScriptRequest),
-    /// An observer asks for the values at an evaluation point.
+    /// An observer requests the parameters at an evaluation point.
     PullSnapshot {
-        /// Where the answer goes.
+        /// The stream on which to reply.
         session: SessionId,
         /// The number of the evaluation point.
         point: u64,
     },
-    /// An observer asks for rows as they were at an evaluation point.
+    /// An observer requests embedding rows as they were at an evaluation point.
     LookupSnapshot {
-        /// Where the answer goes.
+        /// The stream on which to reply.
         session: SessionId,
         /// The number of the evaluation point.
         point: u64,
-        /// The ids.
+        /// The table and the row IDs to look up.
         request: RowRequest,
     },
-    /// A stream has ended, and no answer can be sent there any more.
+    /// A stream has closed, so replies can no longer be sent on it.
     SessionClosed {
         /// The stream.
         session: SessionId,
     },
-    /// The coordinator gives an order.
+    /// The coordinator has sent a command.
     Order(ShardCommand),
     /// Time has passed; sent about once a second.
     Tick,
 }
 
-/// A worker's request.
+/// A worker's request to push a gradient, pull parameters, or both.
 #[derive(Debug)]
 pub struct Request<B> {
-    /// Where the answer goes.
+    /// The stream on which to reply.
     pub session: SessionId,
     /// The run that the worker takes part in.
     pub run: RunId,
-    /// The lineage that the worker knows.
+    /// The lineage that the worker believes to be current.
     pub lineage: Lineage,
-    /// The worker, as its certificate says.
+    /// The worker's identity, taken from its certificate.
     pub worker: WorkerId,
     /// The membership version under which the client was assigned.
     pub membership: MembershipVersion,
-    /// Its incarnation.
+    /// The worker's incarnation.
     pub incarnation: Incarnation,
-    /// A push and its gradient: the shard's slices end to end.
+    /// The push, if any, and its gradient, with the shard's slices concatenated.
     pub push: Option<(Push, B)>,
-    /// The values it asks for.
+    /// The request for parameters, if any.
     pub pull: Option<Pull>,
 }
 
 /// A worker's request that involves no push or pull.
 #[derive(Clone, Debug)]
 pub struct ScriptRequest {
-    /// Where the answer goes.
+    /// The stream on which to reply.
     pub session: SessionId,
-    /// The worker, as its certificate says, with its run, lineage and incarnation.
+    /// The worker's identity, taken from its certificate, with its run, lineage and incarnation.
     pub from: Envelope,
-    /// What it asks for.
+    /// The requested operation.
     pub kind: ScriptRequestKind,
 }
 
-/// What a [`ScriptRequest`] asks for.
+/// The operation that a [`ScriptRequest`] requests.
 #[derive(Clone, Debug)]
 pub enum ScriptRequestKind {
     /// A chunk of a collective call, with its payload.
     Chunk(Box<Chunk>, Blob),
-    /// The sum of a node's chunks, which its server sends in the name of the first worker.
+    /// The sum of a node's chunks, which the node's server sends under the identity of the first worker.
     NodeSum(NodeSum, Blob),
-    /// The shard's part of a publication.
+    /// An upload of this shard's part of a publication.
     Upload(Upload),
-    /// The current parameters and the script's state.
+    /// A request for the current parameters and the script's state.
     Fetch(Fetch),
-    /// The rows that the worker computes this step on.
+    /// A request for the embedding rows that the worker needs to compute this step.
     Lookup(Step, RowRequest),
-    /// The shard's whole part of an embedding table.
+    /// A request for this shard's entire part of an embedding table.
     FetchTable(TableId),
 }
 
-/// A part of a worker's residuals for a checkpoint.
+/// One message of a worker's response to a checkpoint's request for residuals.
 #[derive(Clone, Debug)]
 pub struct ResidualsMessage {
-    /// The stream on which the worker was asked.
+    /// The stream on which the residuals were requested.
     pub session: SessionId,
     /// The run that the worker takes part in.
     pub run: RunId,
-    /// The lineage that the worker knows.
+    /// The lineage that the worker believes to be current.
     pub lineage: Lineage,
-    /// The worker, as its certificate says.
+    /// The worker's identity, taken from its certificate.
     pub worker: WorkerId,
-    /// Its incarnation.
+    /// The worker's incarnation.
     pub incarnation: Incarnation,
-    /// The checkpoint.
+    /// The checkpoint number.
     pub checkpoint: u64,
-    /// The part.
+    /// The contents of the message.
     pub part: ResidualsPart,
 }
 
-/// A part of a worker's residuals.
+/// The contents of a `ResidualsMessage`: a residual, or the status of the transfer.
 #[derive(Clone, Debug)]
 pub enum ResidualsPart {
     /// The residual of a client.
     Residual {
         /// The client.
         client: ClientId,
-        /// The residual, with a value for each of the shard's.
+        /// The residual, with one element for each of the shard's parameters.
         residual: Residual,
     },
     /// Another piece of a residual has arrived.
     InProgress,
     /// All residuals have been sent.
     Complete,
-    /// The worker no longer has the residuals as they were then.
+    /// The worker has already overwritten the residuals that the checkpoint needs.
     Overwritten,
 }
 
-/// What a shard asks for.
+/// An action that a shard asks the shell to perform.
 #[derive(Debug)]
 pub enum Effect {
-    /// Pass this to the program that hosts the study.
+    /// Pass a model or a mean update to the program that hosts the study.
     Export {
-        /// What it is.
+        /// The kind of data being exported.
         kind: super::ExportKind,
-        /// The shard's slices, end to end.
+        /// Buffers that, when concatenated, cover the shard's slices in order.
         pieces: Vec<SharedSlice>,
     },
-    /// Send an answer to a worker or an observer.
+    /// Send a reply to a worker or an observer.
     Reply {
-        /// The stream that it goes to.
+        /// The stream on which to reply.
         session: SessionId,
-        /// The answer.
+        /// The reply.
         reply: Reply,
     },
     /// Send a report to the coordinator.
     Report(Report),
-    /// Send the standby what [`next_log_entry`](super::Shard::next_log_entry) gives, before anything that comes after
-    /// this is shown.
+    /// Send the standby the entry that [`next_log_entry`](super::Shard::next_log_entry) returns, before any
+    /// later effect becomes visible.
     Replicate,
-    /// Write a record to the log of the run.
+    /// Write the record of a settled push to the run's log.
     Record(SettledPushRecord),
-    /// Write the shard's part of a checkpoint, and tell the coordinator whether it is written.
+    /// Write the shard's part of a checkpoint, and report the outcome to the coordinator.
     SaveImage {
         /// The number of the checkpoint.
         checkpoint: u64,
         /// The shard's part.
         image: Box<ShardImage>,
     },
-    /// Deliver the result to the coordinator: the values after all workers have left.
+    /// Deliver the final parameters to the coordinator, after all workers have left.
     FinalResult {
-        /// The values.
+        /// The final parameters.
         snapshot: Snapshot,
         /// The embedding tables.
         tables: Tables,
-        /// Pushes that count on other shards and not on this one.
+        /// The number of pushes that were applied on other shards but are void on this one.
         partial: u64,
     },
 }
 
-/// An answer to a worker or an observer.
+/// A shard's reply to a worker or an observer.
 #[derive(Debug)]
 pub enum Reply {
-    /// A receipt: the push is held.
+    /// A receipt for a push that has arrived and is held until its step closes.
     Held {
-        /// The push.
+        /// The sequence number of the push.
         sequence: Sequence,
-        /// The step it is held for.
+        /// The step that the push is held for.
         step: Step,
     },
-    /// An acknowledgement: the push is settled.
+    /// An acknowledgment that a push has its final outcome.
     Settled {
-        /// The push.
+        /// The sequence number of the push.
         sequence: Sequence,
         /// The outcome of the push.
         outcome: Outcome,
     },
-    /// Values: the slices asked for that have changed in `snapshot` since `have`.
+    /// The parameters for a pull: the requested slices of `snapshot` that have changed since version `have`.
     Parameters {
-        /// The step they are for.
+        /// The step that the parameters are for.
         step: Step,
-        /// The values.
+        /// The shard's parameters.
         snapshot: Snapshot,
-        /// The version that the asker has.
+        /// The version that the requester has cached.
         have: Option<Version>,
-        /// The slices asked for; empty for all.
+        /// The requested slices. Empty means all slices.
         slices: Vec<u32>,
-        /// In a federated round, the clients that the worker is to train.
+        /// In a federated round, the clients that the worker must train.
         clients: Vec<ClientId>,
-        /// Whether the asker still has that version in the memory that the payload goes into.
+        /// Whether the requester's receive buffer still contains version `have`.
         in_place: bool,
     },
-    /// Asks for residuals: a checkpoint has been cut, and holds the worker's pushes before `next` and none of
-    /// a round from its step on.
+    /// Requests the worker's residuals for a checkpoint. The checkpoint includes the worker's pushes before
+    /// `next.sequence`, and no push from round `next.step` or later.
     CollectResiduals {
-        /// The checkpoint.
+        /// The checkpoint number.
         checkpoint: u64,
         /// The first push that is not in the checkpoint.
         next: ResumePoint,
-        /// Whether residuals that the worker has sent before are wanted again.
+        /// Whether the worker must also resend the residuals that it has sent before.
         all: bool,
     },
-    /// The residuals of these clients, for an incarnation that may not know them.
+    /// Restores client residuals to a worker incarnation that may not have them.
     RestoreResidual {
         /// The residuals by client.
         residuals: Vec<(ClientId, Residual)>,
     },
-    /// The training has reached its goal.
+    /// Training has reached its goal.
     Finished {
-        /// The examples applied.
+        /// The number of examples applied.
         examples: Examples,
     },
-    /// The pull is parked.
+    /// The pull is parked, because it cannot be answered yet.
     Waiting {
-        /// The step it asked for.
+        /// The step that the pull requested.
         step: Step,
-        /// What it waits for.
+        /// The reason for the wait.
         wait: WaitReason,
     },
-    /// The request is refused and has had no effect.
+    /// The request was rejected and had no effect.
     Rejected {
-        /// The number of the push, if there was one.
+        /// The sequence number of the push, if the request contained one.
         sequence: Option<Sequence>,
-        /// Why it is refused.
+        /// The reason for the rejection.
         reason: Reject,
     },
     /// The result of a chunk of a collective call.
     ChunkResult {
-        /// Its description.
+        /// The header that describes the result.
         result: Box<ChunkResult>,
-        /// The pieces of its payload.
+        /// The pieces of the result's payload.
         payload: Vec<Blob>,
     },
     /// A collective call has failed.
     CallFailed {
         /// The call.
         call: CallId,
-        /// Why it has failed.
+        /// The reason for the failure.
         reason: Reject,
     },
-    /// A call or a fetch is still waiting.
+    /// The shard is alive, and a request such as a collective call or a fetch is still pending.
     KeepAlive,
-    /// The shard has an upload.
+    /// The shard has received an upload.
     Uploaded {
-        /// The work that it has counted, in an averaging run.
+        /// The work that the shard has counted, in an averaging run.
         counts: WorkCounts,
     },
     /// The answer to a fetch.
@@ -273,23 +274,23 @@ pub enum Reply {
         publication: PublicationId,
         /// The shard's parameters.
         slices: Vec<SharedSlice>,
-        /// Its part of the script's state.
+        /// The shard's part of the script's state.
         state: ScriptState,
     },
-    /// The rows that were looked up, end to end.
+    /// The embedding rows that were looked up, concatenated.
     Rows(Vec<f32>),
-    /// A snapshot of the table that was asked for.
+    /// A snapshot of the requested embedding table.
     Table(Tables),
-    /// The evaluation point has not been reached.
+    /// The requested evaluation point has not been reached yet.
     SnapshotPending {
-        /// Its number.
+        /// The number of the evaluation point.
         point: u64,
-        /// The position of the shard, in examples or rounds.
+        /// The shard's progress so far, in examples or rounds.
         position: u64,
     },
-    /// The snapshot is gone, or will never exist.
+    /// The requested snapshot has been evicted, or will never exist.
     NoSnapshot {
-        /// The next one there is.
+        /// The next evaluation point for which a snapshot is available.
         next: Option<u64>,
     },
 }

@@ -1,4 +1,8 @@
-//! Passes a shard's parameters, or a combiner's mean, to the program that hosts a study, and installs its models.
+//! Exchanges models between a shard and the program that hosts a study.
+//!
+//! A shard exports either its parameters or, on a combiner, the mean update of a round (`ExportKind`). A
+//! combiner does not apply that mean itself. Instead, it installs the next global model from its upstream
+//! server.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,7 +16,7 @@ use super::{Effect, HeldPush, ScriptState, Shard};
 use crate::Time;
 use crate::store::{PushedGradient, SharedSlice};
 
-/// What a shard exports.
+/// The kind of data that a shard exports to the program that hosts a study.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum ExportKind {
     /// The parameters that this round starts from.
@@ -23,7 +27,7 @@ pub enum ExportKind {
         step: Step,
         /// The sum of the weights.
         examples: u64,
-        /// The examples that were computed, counted with repetition.
+        /// The number of examples processed, counting repetitions.
         work: u64,
         /// The weighted mean of the losses.
         loss: f32,
@@ -35,7 +39,8 @@ impl<B: PushedGradient> Shard<B> {
         out.push(Effect::Export { kind: ExportKind::Model(self.open_step), pieces: self.store.parameters() });
     }
 
-    /// Exports the mean of a round instead of applying it. The parameters stay, under a new version.
+    /// Exports the mean of a round instead of applying it. The parameters do not change, but get a new
+    /// version.
     pub(super) fn export_mean(
         &mut self,
         members: &BTreeMap<CohortEntry, HeldPush<B>>,
@@ -58,7 +63,8 @@ impl<B: PushedGradient> Shard<B> {
         self.store.assign(self.store.parameters(), self.store.version().next());
     }
 
-    /// Adopts the model for a round of the server above. Updates of an earlier round are late.
+    /// Installs the upstream server's model for a round. Updates still held for an earlier round are settled
+    /// as late.
     pub(super) fn install_global_model(
         &mut self,
         now: Time,

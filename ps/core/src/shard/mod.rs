@@ -1,4 +1,12 @@
-//! Decides, for one shard, when a push counts and when a pull is answered.
+//! Decides, for one shard of the model, when a push is applied and when a pull is answered.
+//!
+//! `Shard` is a state machine that consumes `Event`s and produces `Effect`s. It holds its parameters in a
+//! `ParameterStore`, and each worker's progress in a `Ledger`. The mode's `ApplyRule` determines whether a
+//! push is applied immediately or *held* until its step closes. The `ReleaseRule` determines whether a pull
+//! is answered immediately or *parked*.
+//!
+//! A worker's request is accepted only if its run, lineage and incarnation are current. A push takes effect
+//! at most once, and each worker has at most one parked pull.
 
 mod apply;
 mod averaging;
@@ -62,14 +70,15 @@ use crate::store::{
 };
 use crate::{SessionId, Time};
 
-/// Memory for the values at evaluation points, in bytes. There is always room for [`SNAPSHOTS_MIN`] of them.
+/// The memory budget for parameter snapshots at evaluation points, in bytes. There is always room for
+/// [`SNAPSHOTS_MIN`] snapshots, even if they exceed the budget.
 pub const SNAPSHOT_BUDGET_BYTES: u64 = 256 << 20;
 
-/// Seconds between two notices: a parked pull is told what it waits for, and an observer that its evaluation
-/// point has not been reached.
+/// The number of seconds between notices to a waiting peer. A worker with a parked pull receives the reason
+/// for the wait, and an observer is notified that its evaluation point has not been reached.
 pub const WAITING_NOTICE_INTERVAL_S: u64 = 2;
 
-/// One shard: its values, the state of each worker, and the requests that wait.
+/// One shard of the model: its parameters, the state of each worker, and the pending requests.
 #[derive(Debug)]
 pub struct Shard<B> {
     run: RunId,
@@ -79,11 +88,11 @@ pub struct Shard<B> {
     release_rule: ReleaseRule,
     rejoin_rule: RejoinRule,
     is_elastic: bool,
-    /// Whether clients push. Otherwise each worker pushes for itself.
+    /// Whether pushes are made on behalf of federated clients. Otherwise each worker pushes for itself.
     is_federated: bool,
-    /// Whether a worker may push only for the client with its own number.
+    /// Whether a worker may push only for the client whose ID equals its rank.
     has_one_client_per_worker: bool,
-    /// Whether pushes in a buffer count by their examples.
+    /// Whether buffered pushes are weighted by their number of examples.
     is_weighted_by_examples: bool,
     aggregation: Aggregation,
     /// Whether the mean of a round is exported instead of applied.
@@ -97,47 +106,49 @@ pub struct Shard<B> {
     /// The first step that has not been applied.
     open_step: Step,
     counters: UpdateCounters,
-    /// Pushes for the open step, in the order of their reduction.
+    /// The pushes held for the open step, in the order in which they are reduced.
     held: BTreeMap<CohortEntry, HeldPush<B>>,
-    /// The clients asked in the open round, with their workers.
+    /// The clients selected for the open round, with their workers.
     tasks: Vec<ClientTask>,
     /// Tasks not yet announced to their workers: they were assigned after the worker had begun the round.
     unannounced_tasks: BTreeSet<ClientTask>,
-    /// Whether the coordinator has said that the training is over.
+    /// Whether the coordinator has announced the end of training.
     is_concluded: bool,
-    /// The values that workers were sent last, if a push is applied with those that it was computed on.
+    /// The parameters last sent to each worker, in modes that need the parameters that a push was computed
+    /// on.
     base_snapshots: BaseSnapshots,
-    /// At most one pull per worker.
+    /// The pulls that cannot be answered yet, at most one per worker.
     parked: BTreeMap<WorkerId, ParkedPull>,
-    /// The values that the step before was computed on, for a worker that computes it again.
+    /// The parameters that the previous step was computed on, for a worker that must recompute that step.
     previous_snapshot: Option<Snapshot>,
     snapshots: EvaluationSnapshots,
     partial_pushes: u64,
     cut: CutState,
-    /// Requests whose pushes do not belong to the checkpoint that is being taken. At most one per worker.
+    /// The requests whose pushes come after the cut of the checkpoint in progress, at most one per worker.
     deferred_requests: BTreeMap<WorkerId, Request<B>>,
     log: ReplicationLog<B>,
-    /// The residuals, if the codec leaves something out of pushes for good.
+    /// The residual state, if the push codec is biased and therefore needs error feedback.
     residuals: Option<ResidualCollector>,
-    /// When the shard has last reported its state.
+    /// The time of the shard's last status report.
     last_report_at: Time,
     /// The number of shards in the run.
     shard_count: u32,
     stage: Stage,
     /// The collective calls of this stage.
     groups: BTreeMap<GroupId, GroupCalls>,
-    /// The node of each worker, if those calls add up each node's contributions first.
+    /// The node of each worker, if collective calls first sum the contributions within each node. Otherwise
+    /// empty.
     worker_nodes: Arc<[u32]>,
-    /// When the workers that wait in calls were last notified.
+    /// The last time that keep-alives were sent to workers blocked in collective calls.
     last_keep_alive_at: Time,
     publications: Publications,
-    /// `None` in a pushing run.
+    /// The state of an averaging run. `None` if workers push their updates to the servers instead.
     averaging: Option<AveragingState>,
     /// The workers that have left their groups.
     exiting_workers: BTreeSet<WorkerId>,
 }
 
-/// Answers to this session go nowhere.
+/// A placeholder session, whose replies are discarded.
 const NO_SESSION: SessionId = SessionId(u64::MAX);
 
 #[derive(Debug)]
@@ -146,7 +157,7 @@ struct HeldPush<B> {
     membership: MembershipVersion,
     incarnation: Incarnation,
     push: Push,
-    /// `None` on a standby that was told only the mean of several pushes.
+    /// The gradient, or `None` on a standby that received only the mean of the step's pushes.
     gradient: Option<B>,
 }
 
@@ -190,10 +201,10 @@ struct ParkedPull {
 }
 
 impl<B: PushedGradient> Shard<B> {
-    /// Makes a shard of a run, with its initial values.
+    /// Creates a shard with its initial parameters.
     ///
     /// # Errors
-    /// If the plan cannot be placed; a checked plan can.
+    /// If the plan's variables cannot be placed on shards. This cannot happen with a validated plan.
     pub fn new(plan: &Plan, run: RunId, lineage: Lineage, id: ShardId) -> Result<Self, PlanError> {
         let (layout, placement) = (plan.layout()?, plan.placement()?);
         let store =
@@ -203,8 +214,8 @@ impl<B: PushedGradient> Shard<B> {
         Ok(shard)
     }
 
-    /// Makes a shard that has these slices instead of its initial values. It takes no snapshot, because the store
-    /// would cache it with counts that the caller has yet to restore.
+    /// Creates a shard from these slices instead of its initial parameters. This takes no snapshot, because
+    /// the store would cache it with counters that the caller has yet to restore.
     fn with_slices(
         plan: &Plan,
         (run, lineage, id): (RunId, Lineage, ShardId),
@@ -275,7 +286,7 @@ impl<B: PushedGradient> Shard<B> {
         Ok(shard)
     }
 
-    /// Sets the codec in which workers are sent values.
+    /// Sets the codec in which parameters are sent to workers.
     fn set_pull_codec(&mut self, codec: Codec, references: Option<Vec<SharedSlice>>) {
         match Patch::for_codec(codec) {
             Some(patch) => self.store.enable_patches(patch, references),
@@ -284,22 +295,22 @@ impl<B: PushedGradient> Shard<B> {
         }
     }
 
-    /// From now on these threads help to update large slices.
+    /// Sets the thread pool that updates large slices in parallel.
     pub fn set_thread_pool(&mut self, thread_pool: Arc<dyn ForkJoin>) {
         self.store.set_thread_pool(thread_pool);
     }
 
-    /// The slices of the shard.
+    /// The layout of the shard's slices.
     pub fn shape(&self) -> &ShardShape {
         &self.shape
     }
 
-    /// Most pushes of one worker that may be held at once.
+    /// The maximum number of pushes that may be held for one worker at the same time.
     pub fn held_max(&self) -> usize {
         self.ledger.outcomes_max()
     }
 
-    /// The present values.
+    /// Returns a snapshot of the current parameters.
     pub fn snapshot(&mut self) -> Snapshot {
         self.store.snapshot(self.open_step, self.counters)
     }
@@ -309,7 +320,7 @@ impl<B: PushedGradient> Shard<B> {
         self.snapshots.points_after(point)
     }
 
-    /// Handles an event, and adds what is to be done to `out`.
+    /// Handles an event, and appends the resulting effects to `out`.
     pub fn handle(&mut self, now: Time, event: Event<B>, out: &mut Vec<Effect>) {
         match event {
             Event::Request(request) => self.handle_request(now, request, out),
@@ -380,7 +391,7 @@ impl<B: PushedGradient> Shard<B> {
 
     fn tick(&mut self, now: Time, out: &mut Vec<Effect>) {
         let mut parked = std::mem::take(&mut self.parked);
-        // It is the same for all pulls that wait for pushes.
+        // All pulls that wait for pushes have the same wait reason, so it is computed only once.
         let missing = OnceCell::new();
         for (&worker, p) in
             parked.iter_mut().filter(|(_, p)| now.seconds_since(p.notified_at) >= WAITING_NOTICE_INTERVAL_S)

@@ -1,4 +1,8 @@
-//! Carries out the coordinator's orders on one shard.
+//! Executes the coordinator's commands on one shard.
+//!
+//! Each `ShardCommand` is appended to the replication log before it is executed, except for checkpoint
+//! commands and those that only the primary needs. After every command, the shard checks whether a checkpoint
+//! cut, a collective call or a fetch can now complete.
 
 use std::collections::BTreeMap;
 
@@ -18,7 +22,7 @@ impl<B: PushedGradient> Shard<B> {
             order,
             ShardCommand::Pause { .. } | ShardCommand::Cut { .. } | ShardCommand::CancelCheckpoint { .. }
         );
-        // A standby has no uploads, so an assignment has a log entry of its own.
+        // A standby has no uploads, so an assignment is replicated through a dedicated log entry.
         let is_local = matches!(
             order,
             ShardCommand::Finalize | ShardCommand::Assign { .. } | ShardCommand::Flush { .. }
@@ -38,8 +42,8 @@ impl<B: PushedGradient> Shard<B> {
                     }
                     let mut next = self.ledger.next_push(worker).unwrap_or_default();
                     if self.apply_rule == ApplyRule::HoldAll {
-                        // Others may have gone on without a worker that had done its part, and need it again
-                        // since the run has gone back. What is open waits for it.
+                        // The other workers may have continued without this worker after it finished, and
+                        // need it again now that the run has rolled back. The open step waits for it.
                         next.step = next.step.max(self.open_step);
                     }
                     if let Some(collector) = &mut self.residuals {
@@ -48,8 +52,8 @@ impl<B: PushedGradient> Shard<B> {
                     let slowest = self.ledger.slowest_clock_excluding(worker);
                     out.push(Effect::Report(Report::Admitted { worker, incarnation, next, slowest }));
                 }
-                // A worker that comes back may push once more what it had computed before, so its values are
-                // kept.
+                // A worker that rejoins may resend a gradient that it computed earlier, so its base snapshots
+                // are retained.
                 if let ApplyRule::Immediate { .. } = self.apply_rule {
                     let ledger = &self.ledger;
                     self.base_snapshots.retain(|worker| ledger.is_member(worker));
@@ -125,7 +129,7 @@ impl<B: PushedGradient> Shard<B> {
             }
             ShardCommand::Conclude => {
                 self.is_concluded = true;
-                // No further push comes that could complete their step.
+                // No further push will arrive to complete the step of the held pushes.
                 let held = std::mem::take(&mut self.held);
                 self.settle_late(now, &held, out);
                 self.after_apply(now, out);
@@ -158,7 +162,8 @@ impl<B: PushedGradient> Shard<B> {
         out: &mut Vec<Effect>,
     ) -> u64 {
         let missing = self.ledger.void_up_to(worker, next);
-        // If the coordinator closes steps for all shards, a push that one of them lacks counts on none.
+        // If the coordinator closes steps for all shards, a push that one shard lacks is applied on none, so
+        // it is not partial.
         if self.rejoin_rule == RejoinRule::SkipMissing {
             self.partial_pushes += missing.len() as u64;
         }

@@ -1,8 +1,8 @@
-//! Replaces a shard's parameters by those that a worker publishes, and answers fetches.
+//! Replaces a shard's parameters with those that a worker publishes, and answers fetches.
 //!
-//! A worker first uploads its parameters to every shard. The coordinator then orders all shards to assign them, at
-//! the same place among its other orders. So a publication whose worker dies midway has no effect, and a checkpoint
-//! has it on all shards or on none.
+//! A worker first sends an `Upload` to every shard. The coordinator then commands all shards to assign the
+//! uploaded parameters, at the same position in each command stream. As a result, a publication has no effect
+//! if its worker dies midway, and a checkpoint includes it on either all shards or none.
 
 use std::collections::BTreeMap;
 
@@ -21,35 +21,35 @@ use crate::{SessionId, Time};
 pub struct ScriptState {
     /// The bytes on this shard. The state is split evenly over the shards, in order.
     pub part: Blob,
-    /// The length of the whole state.
+    /// The length of the whole state across all shards, in bytes.
     pub total: u64,
 }
 
 impl ScriptState {
-    /// Its lengths.
+    /// The lengths of this shard's part and of the whole state.
     pub fn size(&self) -> StateSize {
         StateSize { part: self.part.len() as u64, total: self.total }
     }
 }
 
-/// A shard's part of a publication.
+/// One shard's part of the parameters and state that a worker publishes.
 #[derive(Clone, Debug)]
 pub struct Upload {
-    /// The running number of the worker's uploads.
+    /// The sequence number of this upload among the worker's uploads.
     pub number: u64,
     /// The shard's slices, in order.
     pub slices: Vec<SharedSlice>,
-    /// The new state; `None` keeps the stored one.
+    /// The new script state, or `None` to keep the stored state.
     pub state: Option<ScriptState>,
     /// The shard's part of the embedding tables that are replaced.
     pub tables: Tables,
 }
 
-/// What a shard has of publications.
+/// A shard's record of the latest publication, with its pending uploads and fetches.
 #[derive(Debug, Default)]
 pub(super) struct Publications {
     pub(super) last: PublicationId,
-    /// The number of versions that are publications and not optimizer steps.
+    /// The number of versions that were created by publications instead of optimizer steps.
     pub(super) assignments: u64,
     pub(super) state: ScriptState,
     /// The number of each worker's latest upload, and the upload itself until it is assigned.
@@ -96,7 +96,7 @@ impl<B: PushedGradient> Shard<B> {
             let reason = format!("the upload does not have the lengths of {}", self.shape.shard);
             return Err(Reject::InvalidCall { reason });
         }
-        // A copy that was delayed on a broken stream must not replace a later upload.
+        // A duplicate that was delayed on a broken stream must not replace a later upload.
         if self.publications.uploads.get(&worker).is_none_or(|(latest, _)| upload.number > *latest) {
             self.publications.uploads.insert(worker, (upload.number, Some(upload)));
         }
@@ -105,7 +105,7 @@ impl<B: PushedGradient> Shard<B> {
         Ok(())
     }
 
-    /// Executes the order to assign a worker's upload.
+    /// Executes the coordinator's command to replace the parameters with a worker's upload.
     pub(super) fn assign_upload(
         &mut self,
         now: Time,
@@ -138,7 +138,8 @@ impl<B: PushedGradient> Shard<B> {
         self.after_apply(now, out);
     }
 
-    /// Assigns parameters in a pushing run, where they are a new version but not a step.
+    /// Assigns parameters in a run whose workers push updates. The assignment creates a new version, but does
+    /// not count as a step.
     pub(super) fn assign_between_steps(
         &mut self,
         publication: PublicationId,

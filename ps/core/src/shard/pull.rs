@@ -1,4 +1,7 @@
-//! Answers a pull, or parks it and says what it waits for.
+//! Answers a pull with parameters, or parks it until the mode's `ReleaseRule` allows an answer.
+//!
+//! Parked pulls are checked again after each update, and after commands that may unblock them. `wait_reason`
+//! both decides whether a pull must wait and supplies the reason that appears in notices and status reports.
 
 use windlass_common::ids::{ClientId, Step, WorkerId};
 use windlass_common::wire::{ClientTask, Pull, Reject, WaitReason};
@@ -36,10 +39,10 @@ impl<B: PushedGradient> Shard<B> {
         Ok(())
     }
 
-    /// Answers a pull, or parks it.
     fn answer_or_park(&mut self, now: Time, worker: WorkerId, parked: ParkedPull, out: &mut Vec<Effect>) {
         let session = parked.session;
-        // A finished shard shows them, too: another one may still lack that worker's last push.
+        // Even a finished shard serves the previous step's parameters, because another shard may still lack
+        // this worker's last push.
         let previous = self.snapshot_for_recompute(parked.pull.step);
         let is_for_result = parked.pull.step == Step::RESULT;
         let has_ended = self.is_finished() && previous.is_none() || self.has_stopped(worker);
@@ -65,44 +68,45 @@ impl<B: PushedGradient> Shard<B> {
         out.push(Effect::Reply { session, reply });
     }
 
-    /// Whether a worker makes no further push in this stage.
+    /// Whether a worker will not push again in this stage.
     pub(super) fn has_stopped(&self, worker: WorkerId) -> bool {
         self.ledger.is_done(worker) || self.stage.is_idle()
     }
 
-    /// The step and the values that answer a pull that need not wait.
+    /// The step and the parameters with which to answer a pull that does not need to wait.
     fn snapshot_for_step(&mut self, requested_step: Step) -> (Step, Snapshot) {
         match self.apply_rule {
             ApplyRule::Immediate { .. } | ApplyRule::Mix { .. } | ApplyRule::Buffer { .. } => {
                 (requested_step, self.snapshot())
             }
-            // A worker that was left behind goes on with the step that is open.
+            // A worker that has fallen behind skips ahead to the open step.
             ApplyRule::HoldAll | ApplyRule::Hold { .. } | ApplyRule::Round { .. } => {
                 (self.open_step, self.snapshot())
             }
         }
     }
 
-    /// The clients of a worker that are asked in the open round and whose pushes this shard lacks.
+    /// The worker's clients that are selected for the open round, and whose pushes this shard has not
+    /// received.
     fn pending_clients(&self, worker: WorkerId) -> Vec<ClientId> {
         let is_missing = |t: &&ClientTask| t.worker == worker && !self.has_pushed_for(t.client, worker);
         self.tasks.iter().filter(is_missing).map(|t| t.client).collect()
     }
 
-    /// The values that the step before was computed on, if that is the step asked for and the cohort is
-    /// fixed. A worker that was restarted computes its push again with them.
+    /// The parameters that the previous step was computed on, if that is the requested step and the cohort is
+    /// fixed. A restarted worker uses them to recompute its push.
     fn snapshot_for_recompute(&self, requested_step: Step) -> Option<(Step, Snapshot)> {
         let previous = self.previous_snapshot.as_ref().filter(|p| p.step == requested_step)?;
         (self.apply_rule == ApplyRule::HoldAll).then(|| (requested_step, previous.clone()))
     }
 
-    /// Whether a pull has to wait. This does not name the missing workers, which takes much longer if there
-    /// are many.
+    /// Whether a pull must wait. This avoids listing the missing workers, which is much slower when there are
+    /// many.
     fn must_wait(&self, worker: WorkerId, step: Step) -> bool {
         self.wait_reason(worker, step, || WaitReason::Close { step: self.open_step }).is_some()
     }
 
-    /// What pulls wait for while pushes for the open step are missing.
+    /// The wait reason for pulls that are blocked by missing pushes for the open step.
     pub(super) fn missing_pushes(&self) -> WaitReason {
         match self.apply_rule {
             ApplyRule::Round { .. } => {
@@ -133,13 +137,14 @@ impl<B: PushedGradient> Shard<B> {
             return (!self.is_concluded)
                 .then(|| WaitReason::Result { training: self.ledger.training_members().collect() });
         }
-        // Most of the time all workers together have not as many, and nobody's need be counted.
+        // The total number of held pushes is usually below the limit, which avoids counting this worker's
+        // pushes.
         let is_at_limit = |limit: usize| self.held.len() >= limit && self.held_count(worker) >= limit;
         if self.apply_rule.held_max().is_some_and(is_at_limit) {
             return Some(WaitReason::Close { step: self.open_step });
         }
-        // A worker that asks for the next round is done with this one, and may have dropped some of its
-        // clients. Only tasks that it has not heard of count then.
+        // A worker that requests the next round has finished this one, and may have dropped some of its
+        // clients. In that case, only tasks that have not been announced to it count.
         let has_task = || match step > self.open_step {
             true => self.unannounced_tasks.iter().any(|t| t.worker == worker),
             false => !self.pending_clients(worker).is_empty(),

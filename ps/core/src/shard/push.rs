@@ -1,4 +1,8 @@
-//! Takes in a push: refuses it, applies it at once, or holds it for its step.
+//! Handles an incoming push by rejecting it, applying it immediately, or holding it until its step closes.
+//!
+//! A push is first validated against the shard's shape and classified by the ledger, so a retry is answered
+//! without being applied again. The mode's `ApplyRule` then determines how a new push is handled. Held pushes
+//! are reported to the coordinator, except under `HoldAll`, where the shard closes the step itself.
 
 use windlass_common::ids::{ClientId, Sequence, Step, Version, WorkerId};
 use windlass_common::plan::{ClientWeighting, StaleGradientPolicy};
@@ -20,7 +24,7 @@ impl<B: PushedGradient> Shard<B> {
     ) -> Result<(), Reject> {
         let Push { sequence, step, base_version, client, .. } = held.push;
         if !self.has_started {
-            // Nobody has values to compute on yet, and workers may still be missing.
+            // No worker has received parameters to compute on yet, and some workers may not have joined.
             return Err(Reject::NotStarted);
         }
         self.shape.check_push(&held.push)?;
@@ -41,7 +45,8 @@ impl<B: PushedGradient> Shard<B> {
                 return Ok(());
             }
             Admission::Held => {
-                // The worker has lost its stream and asks again. The acknowledgement goes to the new stream.
+                // The worker is retrying after losing its stream. The acknowledgment must go to the new
+                // stream.
                 let entry = CohortEntry { client, worker, sequence };
                 if let Some(waiting) = self.held.get_mut(&entry) {
                     waiting.session = held.session;
@@ -124,7 +129,7 @@ impl<B: PushedGradient> Shard<B> {
         }
     }
 
-    /// Takes the next push of a worker. The push after it is for the step `next`.
+    /// Accepts a worker's next push. The following push will be for step `next`.
     fn accept_push(&mut self, worker: WorkerId, client: ClientId, sequence: Sequence, next: Step) {
         self.ledger.accept_push(worker, next);
         if let Some(collector) = &mut self.residuals {
@@ -132,7 +137,8 @@ impl<B: PushedGradient> Shard<B> {
         }
     }
 
-    /// The values of this version, if they are kept for the worker and something has been applied since.
+    /// The parameters at version `base`, if they are retained for this worker and are older than the current
+    /// version.
     fn stale_base_snapshot(&self, worker: WorkerId, base: Version) -> Option<Snapshot> {
         let sent = self.base_snapshots.find(worker, base)?;
         (base < self.store.version()).then(|| sent.clone())
@@ -159,13 +165,14 @@ impl<B: PushedGradient> Shard<B> {
         self.after_apply(now, out);
     }
 
-    /// Whether pushes are decoded while they are applied, and should come encoded.
+    /// Whether pushes are decoded during the update, and should therefore be passed to the shard still
+    /// encoded.
     pub fn decodes_during_update(&self) -> bool {
         self.apply_rule.decodes_during_update(self.shape.codecs.push)
     }
 
-    /// Whether a worker goes on when it has the receipts of a push. In sync it waits for the outcome, and
-    /// ignores receipts.
+    /// Whether a worker continues as soon as it has the `Held` receipts for a push. In sync mode, it waits
+    /// for the outcome instead, and ignores receipts.
     pub fn needs_receipts(&self) -> bool {
         !matches!(self.apply_rule, ApplyRule::HoldAll | ApplyRule::Hold { .. })
     }
@@ -207,7 +214,7 @@ impl<B: PushedGradient> Shard<B> {
         let (incarnation, squared_norm) = (held.incarnation, self.squared_norm(&held));
         out.push(Effect::Reply { session: held.session, reply: Reply::Held { sequence, step } });
         self.held.insert(entry, held);
-        // With `HoldAll` the members are known, and this shard closes the step by itself.
+        // With `HoldAll`, the members are known, so this shard closes the step without the coordinator.
         if self.apply_rule != ApplyRule::HoldAll {
             out.push(Effect::Report(Report::Arrived { entry, incarnation, step, squared_norm }));
         } else if self.held.len() >= self.ledger.training_count() {
@@ -216,8 +223,8 @@ impl<B: PushedGradient> Shard<B> {
         Ok(())
     }
 
-    /// Closes the open step where this shard does that by itself, if nobody's push is missing. A checkpoint may
-    /// come before.
+    /// Closes the open step if this shard closes steps locally and every training member has pushed. The step
+    /// stays open if a checkpoint must be captured first.
     pub(super) fn close_if_all_have_pushed(&mut self, now: Time, out: &mut Vec<Effect>) {
         let is_due = self.closes_steps_locally()
             && !self.held.is_empty()
@@ -260,9 +267,11 @@ impl<B: PushedGradient> Shard<B> {
         if self.is_federated { self.store.squared_norm(held.elements()) } else { 0.0 }
     }
 
-    /// Whether a worker may push for this client in the open round. With elastic membership clients may be
-    /// assigned to other workers. Another shard, and through it the worker, may have heard of that before
-    /// this shard does. The coordinator counts only pushes of the workers that the clients are assigned to.
+    /// Whether a worker may push for this client in the open round.
+    ///
+    /// With elastic membership, only the client is checked, because clients may be reassigned. The worker may
+    /// learn of a reassignment from another shard before this shard does. The coordinator counts only the
+    /// pushes from each client's assigned worker.
     fn is_selected(&self, client: ClientId, worker: WorkerId) -> bool {
         match self.is_elastic {
             true => self.tasks.binary_search_by_key(&client, |t| t.client).is_ok(),
@@ -270,7 +279,7 @@ impl<B: PushedGradient> Shard<B> {
         }
     }
 
-    /// Whether a step is made when all workers have pushed for it, which this shard sees by itself.
+    /// Whether this shard closes a step without the coordinator, once all workers have pushed for it.
     pub(super) fn closes_steps_locally(&self) -> bool {
         self.apply_rule == ApplyRule::HoldAll
     }
@@ -280,7 +289,7 @@ impl<B: PushedGradient> Shard<B> {
         self.held.range(entry(Sequence(0))..=entry(Sequence(u64::MAX))).next().is_some()
     }
 
-    /// Whether a worker has pushed, in modes in which workers push for themselves.
+    /// Whether a push from this worker is held. Applies only to modes in which workers push for themselves.
     pub(super) fn has_pushed(&self, worker: WorkerId) -> bool {
         self.has_pushed_for(ClientId(worker.0), worker)
     }

@@ -1,12 +1,13 @@
-//! Writes the replication log of a primary, and applies it on the standby.
+//! Writes the replication log on a primary, and replays it on the standby.
 //!
-//! A shard's state follows from its pushes and orders, in their order. Pulls and notices do not change it. So
-//! the standby gets the whole state once, and then each push and order. If a step takes one push of every
-//! worker, the standby gets only their mean.
+//! A shard's state is determined by its sequence of pushes and commands. Pulls and notices do not change it.
+//! The standby therefore receives the full state once, followed by a `LogEntry` for each push and command. If
+//! a step takes one push from every worker, the standby receives only their mean. Periodic digests verify
+//! that the replicas are identical.
 //!
-//! If the coordinator chooses the pushes of a step, the standby gets each push as it is held. The coordinator
-//! chooses among the pushes that shards have reported, and a shard must not lose a push that it has reported
-//! when it loses its server.
+//! If the coordinator selects the pushes of a step, the standby receives each push as soon as it is held. The
+//! coordinator selects among the pushes that shards have reported, so a reported push must survive the loss
+//! of the shard's server.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -34,22 +35,23 @@ use crate::store::{
     take_or_allocate,
 };
 
-/// Versions between two comparisons of the digests of primary and standby.
+/// The number of versions between comparisons of the primary's and the standby's digests.
 pub const DIGEST_INTERVAL_VERSIONS: u64 = 1000;
 
-/// Buffers with gradients made for the standby that are kept for reuse. Others are freed.
+/// The maximum number of free buffers retained for gradients that are computed for the standby. Any others
+/// are deallocated.
 const SPARE_GRADIENTS_MAX: usize = 8;
 
-/// The floats of a log entry.
+/// The tensor data that accompanies a replication log entry.
 #[derive(Clone, Debug)]
 pub enum LogPayload<B> {
-    /// There are none.
+    /// The entry has no payload.
     None,
     /// A gradient, sent as its worker encoded it.
     Gradient(B),
-    /// Vectors, sent end to end.
+    /// Float vectors, sent concatenated.
     Pieces(Vec<Arc<Vec<f32>>>),
-    /// The same, and embedding tables, whose blocks are sent ahead of the entry.
+    /// Float vectors as in `Pieces`, plus embedding tables whose blocks are sent ahead of the entry.
     WithTables(Vec<Arc<Vec<f32>>>, Tables),
 }
 
@@ -75,20 +77,21 @@ pub enum ReplicationError {
     MissingState,
 }
 
-/// The replication log of a shard, and what is kept for the log of the run.
+/// A shard's outgoing replication log, and the push records that it retains for the run's log.
 #[derive(Debug)]
 pub(super) struct ReplicationLog<B> {
-    /// Whether the run has standbys. Then the shard keeps what one may need later.
+    /// Whether the run has standbys. If so, the shard retains the data that a standby may need later.
     is_enabled: bool,
-    /// Whether a standby is being sent the log.
+    /// Whether the log is currently being streamed to a standby.
     is_streaming: bool,
     /// Entries that have not been sent yet.
     unsent: VecDeque<(LogEntry, LogPayload<B>)>,
-    /// Records that the log of the run is not known to hold.
+    /// The push records that have not been confirmed as written to the run's log.
     pub(super) unconfirmed_records: VecDeque<SettledPushRecord>,
     /// The pushes with which the coordinator closed the last step.
     last_cohort: Vec<CohortEntry>,
-    /// Buffers for gradients made for the standby. The last ones may still be on their way.
+    /// Reusable buffers for gradients that are computed for the standby. The most recent ones may still be in
+    /// flight.
     spare_gradients: Recycler<Vec<f32>>,
 }
 
@@ -104,7 +107,7 @@ impl<B> ReplicationLog<B> {
         }
     }
 
-    /// Keeps a buffer for reuse once it has been sent.
+    /// Returns a buffer to the pool, to be reused after it has been sent.
     fn recycle(&mut self, buffer: SharedSlice) {
         self.spare_gradients.recycle(buffer);
         self.spare_gradients.trim_free(SPARE_GRADIENTS_MAX);
@@ -112,12 +115,12 @@ impl<B> ReplicationLog<B> {
 }
 
 impl<B: PushedGradient> Shard<B> {
-    /// The next log entry. There is one for each [`Effect::Replicate`].
+    /// Removes and returns the next unsent log entry. There is one entry for each [`Effect::Replicate`].
     pub fn next_log_entry(&mut self) -> Option<(LogEntry, LogPayload<B>)> {
         self.log.unsent.pop_front()
     }
 
-    /// Begins a log for a standby: the whole state, and from then on each change.
+    /// Starts streaming to a standby: first the full state, and then every change.
     pub fn begin_replication(&mut self, out: &mut Vec<Effect>) {
         self.log.unsent.clear();
         self.log.is_streaming = true;
@@ -132,7 +135,7 @@ impl<B: PushedGradient> Shard<B> {
             .iter()
             .filter_map(|(e, h)| Some((h.to_logged(e.worker), h.gradient.clone()?)))
             .collect();
-        // If a step takes one push of every worker, their mean follows when all have come.
+        // If a step takes one push from every worker, only their mean is logged, once all have arrived.
         if self.closes_steps_locally() {
             return;
         }
@@ -141,13 +144,14 @@ impl<B: PushedGradient> Shard<B> {
         }
     }
 
-    /// Ends the log, since the standby is gone.
+    /// Stops streaming and discards the unsent entries, because the standby is gone.
     pub fn end_replication(&mut self) {
         self.log.is_streaming = false;
         self.log.unsent.clear();
     }
 
-    /// Logs that the standby has the whole state. From here on the primary shows only what it has confirmed.
+    /// Logs that the standby has the full state. From this point, the primary exposes only changes that the
+    /// standby has confirmed.
     pub fn log_sync_complete(&mut self, out: &mut Vec<Effect>) {
         self.append_to_log(LogEntry::InSync, LogPayload::None, out);
     }
@@ -179,8 +183,8 @@ impl<B: PushedGradient> Shard<B> {
         }
     }
 
-    /// The same for a push with delay compensation. The standby does not know what the worker was sent, so it
-    /// gets the corrected gradient.
+    /// Logs a push with delay compensation. The standby does not know which parameters the worker pulled, so
+    /// it receives the corrected gradient.
     pub(super) fn log_compensated(
         &mut self,
         now: Time,
@@ -238,7 +242,7 @@ impl<B: PushedGradient> Shard<B> {
         self.append_to_log(log_entry, LogPayload::with_tables(floats, tables), out);
     }
 
-    /// Repeats an assignment on the standby.
+    /// Replays the assignment of published parameters on the standby.
     fn replay_assignment(
         &mut self,
         publication: PublicationId,
@@ -267,7 +271,8 @@ impl<B: PushedGradient> Shard<B> {
         }
     }
 
-    /// Reports what became of a push, and keeps the record until the log of the run is known to hold it.
+    /// Emits the record of a settled push. With standbys, the record is also retained until it is confirmed
+    /// as written to the run's log.
     pub(super) fn emit_record(&mut self, mut record: SettledPushRecord, out: &mut Vec<Effect>) {
         // In the event log, versions count optimizer steps.
         let assignments = self.publications.assignments;
@@ -287,7 +292,7 @@ impl<B: PushedGradient> Shard<B> {
         }
     }
 
-    /// Notes the pushes with which the coordinator has closed a step.
+    /// Records the pushes with which the coordinator has closed a step.
     pub(super) fn set_last_cohort(&mut self, cohort: &[CohortEntry]) {
         if self.log.is_enabled {
             cohort.clone_into(&mut self.log.last_cohort);
@@ -299,13 +304,13 @@ impl<B: PushedGradient> Shard<B> {
         &self.log.last_cohort
     }
 
-    /// Whether the run has standbys. Then payloads are kept as their workers encoded them, since each may go
-    /// to a standby.
+    /// Whether the run has standbys. If so, push payloads are retained in their original encoding, since any
+    /// of them may be sent to a standby.
     pub fn is_replicated(&self) -> bool {
         self.log.is_enabled
     }
 
-    /// Whether the coordinator opens no further round.
+    /// Whether the coordinator has ended training, and will open no further round.
     pub fn is_concluded(&self) -> bool {
         self.is_concluded
     }
@@ -315,7 +320,8 @@ impl<B: PushedGradient> Shard<B> {
         self.lineage
     }
 
-    /// A digest of the values, the optimizer's state, the clocks and some of the rows, the same on every copy.
+    /// A digest of the parameters, the optimizer state, the clocks and a subset of the embedding rows. It is
+    /// identical on every replica.
     pub fn digest(&self) -> u64 {
         let mut lanes = [0x9e37_79b9_7f4a_7c15_u64; 8];
         let mut add = |lane: usize, value: u64| {
@@ -397,13 +403,13 @@ impl<B: PushedGradient> Shard<B> {
         (full_state, floats)
     }
 
-    /// Makes a copy of another server's shard from its whole state, with the floats that came with it.
+    /// Creates a replica of another server's shard from its full state and the accompanying floats.
     ///
     /// # Errors
-    /// If there are not as many floats as the shard has.
+    /// If the number of floats does not match the shard, or the plan's variables cannot be placed on shards.
     ///
     /// # Panics
-    /// If the plan cannot be placed; a checked plan can.
+    /// Does not panic with a validated plan.
     pub(crate) fn from_full_state(
         plan: &Plan,
         (run, lineage, id): (RunId, Lineage, ShardId),
@@ -466,7 +472,7 @@ impl<B: PushedGradient> Shard<B> {
         Ok(shard)
     }
 
-    /// Applies a log entry. The effects are dropped, since a copy answers no worker.
+    /// Applies a log entry. The resulting effects are discarded, because a standby does not reply to workers.
     pub(crate) fn replay_entry(
         &mut self,
         log_entry: LogEntry,
@@ -532,9 +538,10 @@ impl<B: PushedGradient> Shard<B> {
         Ok(())
     }
 
-    /// Takes the shard into a new lineage, with every push that was settled or held. No worker is a member
-    /// yet, and requests that waited are dropped. Records that the log of the run does not hold are reported
-    /// again.
+    /// Moves the shard into a new lineage, preserving every settled or held push.
+    ///
+    /// No worker is a member until it rejoins, and pending requests are dropped. The records after number
+    /// `logged` are missing from the run's log, and are emitted again.
     #[must_use]
     pub fn into_lineage(mut self, lineage: Lineage, logged: u64, out: &mut Vec<Effect>) -> Self {
         self.lineage = lineage;

@@ -1,4 +1,5 @@
-//! Reports the state of a shard: how far it is, how much memory it holds, and what its parked pulls wait for.
+//! Reports a shard's status to the coordinator: its progress, its memory use, and why its parked pulls are
+//! waiting.
 
 use std::cell::OnceCell;
 
@@ -8,9 +9,9 @@ use super::{Effect, Shard};
 use crate::Time;
 use crate::store::PushedGradient;
 
-/// Seconds between two reports.
+/// The number of seconds between a shard's status reports.
 pub const SHARD_REPORT_INTERVAL_S: u64 = 1;
-/// Most parked pulls that a report describes.
+/// The maximum number of blocked requests that a status report describes.
 pub const REPORTED_WAITS_MAX: usize = 16;
 
 impl<B: PushedGradient> Shard<B> {
@@ -30,7 +31,7 @@ impl<B: PushedGradient> Shard<B> {
         }
     }
 
-    /// The state of the shard. The shell adds the length of its queue.
+    /// Builds the shard's status report. The shell fills in the queue length.
     fn shard_report(&self) -> ShardReport {
         let missing = OnceCell::new();
         let blocked = self.parked.iter().take(REPORTED_WAITS_MAX).filter_map(|(&worker, parked)| {
@@ -42,7 +43,7 @@ impl<B: PushedGradient> Shard<B> {
         let tables = self.table_statuses(false);
         let parameter_bytes = self.store.bytes() + tables.iter().map(|table| table.bytes).sum::<u64>();
         let gradient_bytes = self.held.len() as u64 * self.shape.parameter_count() * 4;
-        // In f32 the gradient's own bytes are the encoded push.
+        // In f32, the gradient buffer is also the encoded push, so there is no second copy.
         let encoded_bytes = match self.is_replicated() && self.shape.codecs.push != Codec::F32 {
             true => self.held.values().map(|held| held.push.payload_bytes).sum(),
             false => 0,

@@ -1,6 +1,7 @@
 //! Answers lookups in a shard's embedding tables, and applies the row gradients of a step.
 //!
-//! Row gradients are part of a push or of a collective call, and so count exactly when that does.
+//! Row gradients are sent as part of a push or a collective call, so they take effect exactly when that push
+//! or call does.
 
 use windlass_common::embedding::{RecordKind, Table};
 use windlass_common::ids::{Step, WorkerId};
@@ -15,7 +16,8 @@ impl<B: PushedGradient> Shard<B> {
         self.tables.check_gradients(gradients).map_err(invalid_rows)
     }
 
-    /// Looks up rows for a worker's step. That never waits: the pull or the call before it has obeyed the release rule.
+    /// Looks up rows for a worker's step. A lookup never waits, because the preceding pull or call has
+    /// already satisfied the release rule.
     pub(super) fn lookup(&self, worker: WorkerId, step: Step, request: &RowRequest) -> Result<Reply, Reject> {
         let table = self.tables.check_request(request).map_err(invalid_rows)?;
         let is_applied = self.previous_snapshot.as_ref().is_some_and(|previous| previous.step == step);
@@ -60,14 +62,15 @@ impl<B: PushedGradient> Shard<B> {
         self.tables.update(&members, examples as f32, learning_rate);
     }
 
-    /// Takes a step with the sum of the row gradients of a collective call. Its members have weighted them.
+    /// Takes a step with the sum of a collective call's row gradients, which the members have already
+    /// weighted.
     pub(super) fn apply_summed_rows<'a>(&mut self, gradients: impl Iterator<Item = &'a [RowGradients]>) {
         let (members, default_rate) =
             (Vec::from_iter(gradients.map(|rows| (rows, 1.0))), self.learning_rate());
         self.tables.update(&members, 1.0, |learning_rate| learning_rate.unwrap_or(default_rate));
     }
 
-    /// The size of each table. An exact count leaves out expired rows, but has to read all rows.
+    /// The size of each table. An exact count excludes expired rows, but has to read all rows.
     pub(super) fn table_statuses(&self, is_exact: bool) -> Vec<TableStatus> {
         let status = |table: &Table| TableStatus {
             name: table.spec().name.clone(),

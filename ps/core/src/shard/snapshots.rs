@@ -1,4 +1,8 @@
-//! Keeps the values at evaluation points until an observer has had time to fetch them.
+//! Retains the parameters at evaluation points, so that observers have time to fetch them.
+//!
+//! `EvaluationSnapshots` holds a bounded number of snapshots and evicts the oldest first, so a slow observer
+//! misses points instead of delaying training. A request for a future point waits until the point is reached
+//! or training ends.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -10,42 +14,44 @@ use crate::shard::event::{Effect, Reply};
 use crate::store::Snapshot;
 use crate::{SessionId, Time};
 
-/// Fewest evaluation points kept, however large the model.
+/// The minimum capacity for evaluation snapshots, regardless of the model's size.
 pub const SNAPSHOTS_MIN: u64 = 2;
-/// Most evaluation points kept; the oldest is dropped first. Each costs at most one copy of the values.
+/// The maximum number of evaluation snapshots retained. The oldest is evicted first. Each costs at most one
+/// copy of the parameters.
 pub const SNAPSHOTS_MAX: u64 = 256;
-/// Observers that may wait for a point at once.
+/// The maximum number of observers that may wait for an evaluation point at the same time.
 pub const SNAPSHOT_WAITERS_MAX: usize = 64;
 
-/// The values at evaluation points. Point n is the first version whose position, in examples or rounds, is at
-/// least n times `interval`.
+/// The parameter snapshots at recent evaluation points. Point n is the first version whose position, in
+/// examples or rounds, is at least n times `interval`.
 #[derive(Debug)]
 pub(crate) struct EvaluationSnapshots {
     interval: u64,
     capacity: usize,
-    /// The first point that is kept.
+    /// The first evaluation point for which a snapshot is taken.
     first_point: u64,
     retained: VecDeque<(u64, Snapshot)>,
-    /// The embedding tables at those points, and this shard's share of the memory for them. Only built-in models are
-    /// evaluated on their tables, so the others have no share.
+    /// The embedding tables at the retained points. `table_bytes_max` is this shard's memory budget for them.
+    /// Only built-in models are evaluated on their tables, so other models have no budget.
     tables: BTreeMap<u64, Tables>,
     table_bytes_max: Option<u64>,
-    /// The point that the next snapshot would be kept for.
+    /// The next evaluation point for which a snapshot is due.
     next_point: u64,
     waiters: BTreeMap<SessionId, Waiter>,
     has_ended: bool,
 }
 
-/// An observer that waits for a point.
+/// An observer that is waiting for an evaluation point.
 #[derive(Debug)]
 struct Waiter {
     point: u64,
-    /// When it was last told that the point has not been reached.
+    /// The last time that the observer was notified that the point has not been reached.
     notified_at: Time,
 }
 
 impl EvaluationSnapshots {
-    /// Keeps up to `capacity` evaluation points, within the limits.
+    /// Creates an empty set with room for `capacity` snapshots, clamped to the range from `SNAPSHOTS_MIN` to
+    /// `SNAPSHOTS_MAX`.
     pub(crate) fn new(plan: &Plan, capacity: u64) -> Self {
         let (interval, first_point) = (plan.training.evaluate_every, u64::from(!plan.has_snapshots()));
         let capacity = capacity.clamp(SNAPSHOTS_MIN, SNAPSHOTS_MAX) as usize;
@@ -63,14 +69,15 @@ impl EvaluationSnapshots {
         }
     }
 
-    /// Notes that the shard begins with values at this position. The points before it are gone.
+    /// Resets the snapshots for a shard that resumes at `position`. Earlier evaluation points are no longer
+    /// available.
     pub(crate) fn resume_at(&mut self, position: u64) {
         self.retained.clear();
         self.tables.clear();
         self.next_point = (position / self.interval).max(self.first_point);
     }
 
-    /// The number of evaluation points kept.
+    /// The number of retained snapshots.
     pub(crate) fn len(&self) -> usize {
         self.retained.len()
     }
@@ -89,12 +96,12 @@ impl EvaluationSnapshots {
         self.tables.get(&point)
     }
 
-    /// Whether the next point has been reached.
+    /// Whether the next evaluation point has been reached.
     pub(crate) fn is_due(&self, position: u64) -> bool {
         !self.has_ended && position / self.interval >= self.next_point
     }
 
-    /// Keeps the values for the point that they have reached.
+    /// Retains a snapshot for the evaluation point that `position` has reached.
     pub(crate) fn insert(
         &mut self,
         position: u64,
@@ -117,7 +124,7 @@ impl EvaluationSnapshots {
         self.answer_waiters(out);
     }
 
-    /// Notes that no further point will be reached.
+    /// Records that no further evaluation point will be reached.
     pub(crate) fn end(&mut self, out: &mut Vec<Effect>) {
         self.has_ended = true;
         self.answer_waiters(out);
@@ -138,7 +145,7 @@ impl EvaluationSnapshots {
         self.answer_waiters(out);
     }
 
-    /// Tells the observers that wait, every so often, that the shard is alive and has not reached their
+    /// Periodically notifies waiting observers that the shard is alive but has not reached their evaluation
     /// point.
     pub(crate) fn notify_waiters(&mut self, now: Time, position: u64, out: &mut Vec<Effect>) {
         let is_due = |waiter: &Waiter| now.seconds_since(waiter.notified_at) >= WAITING_NOTICE_INTERVAL_S;
@@ -151,7 +158,7 @@ impl EvaluationSnapshots {
         }
     }
 
-    /// Forgets all observers that wait. Their streams are gone.
+    /// Removes all waiting observers, because their streams have closed.
     pub(crate) fn clear_waiters(&mut self) {
         self.waiters.clear();
     }

@@ -1,4 +1,5 @@
-//! Takes a shard from one training into the idle period after it, and from there into the next training.
+//! Moves a shard from a training stage into the following idle stage, and from there into the next training
+//! stage.
 
 use windlass_common::ids::{Stage, Step, WorkerId};
 
@@ -27,8 +28,8 @@ impl<B: PushedGradient> Shard<B> {
         }
     }
 
-    /// The step of a worker that counts its own steps. After the first training it does not know its step, since
-    /// all clocks have been aligned, and asks for step 0.
+    /// The step for a pull, in modes where each worker counts its own steps. After the first training stage,
+    /// all clocks have been aligned, so the worker does not know its step and requests step 0.
     pub(super) fn worker_step(&self, worker: WorkerId, requested: Step) -> Step {
         match self.ledger.next_push(worker) {
             Some(next) if self.stage > Stage(0) => requested.max(next.step),

@@ -1,4 +1,10 @@
-//! Keeps a slice's values as they are encoded for workers: encoded once for all who ask, in recycled memory.
+//! Caches the wire encoding of a slice's parameters, so that each version is encoded once for all workers.
+//!
+//! `EncodingCache` holds the `SliceEncoding` of one version. It is filled either by the first pull or, while
+//! pulls are expected, eagerly by a `SliceEncoder` during the update. Eager encoding also tracks how long
+//! each block has been unchanged, so that unchanged ranges need not be encoded or sent again.
+//!
+//! `EncodingBufferPool` recycles the buffers. A buffer is overwritten only when it has no readers left.
 
 use std::iter::once;
 use std::ops::Range;
@@ -14,31 +20,31 @@ use windlass_common::recycler::Recycler;
 
 use super::{SPARE_BUFFERS_MAX, SharedSlice};
 
-/// After a version that was asked for, this many versions are expected to be asked for, too. A version may be
-/// overtaken by the next one before anybody has come to ask.
+/// The number of versions that are encoded eagerly after a version was pulled. It is more than one because a
+/// version may be superseded before any worker pulls it.
 const EAGER_ENCODE_VERSIONS: u8 = 2;
 
-/// The encoded values of a slice, and for how long they have not changed.
+/// The encoded parameters of a slice, and how long each block of them has been unchanged.
 #[derive(Clone, Debug, Default)]
 pub struct SliceEncoding {
-    /// The encoded bytes; empty in f32, where the values are sent as they are.
+    /// The encoded bytes. Empty for f32, where the parameters are sent as they are.
     pub bytes: Vec<u8>,
-    /// The version of the values, if it is known.
+    /// The version of the encoded parameters, if known.
     version: Option<Version>,
-    /// The age of each block of 64 values, if it is known.
+    /// The age of each block of 64 elements. Empty if the ages are unknown.
     block_ages: Vec<BlockAge>,
 }
 
-/// Fewest unchanged blocks in a row whose bytes are left as they are. To begin anew after fewer takes longer
-/// than to encode them.
+/// The minimum number of consecutive unchanged blocks that the encoder skips. For fewer blocks, restarting
+/// the encoder takes longer than encoding them.
 const SKIPPED_BLOCKS_MIN: usize = 8;
 
-/// For how many versions a block has not changed; 255 is that many or more.
+/// The number of versions for which a block has been unchanged. Saturates at 255.
 pub(super) type BlockAge = u8;
 
 impl SliceEncoding {
-    /// Finds the runs of at least `least` bytes, of `len`, that have not changed since the version `have`, in
-    /// order.
+    /// Returns, in order, the ranges of at least `bytes_min` bytes that are unchanged since `cached_version`.
+    /// `len` is the size of the slice's payload in bytes.
     fn unchanged_ranges(
         &self,
         cached_version: Version,
@@ -47,11 +53,11 @@ impl SliceEncoding {
     ) -> impl Iterator<Item = Range<usize>> {
         let block_len = BLOCK as usize;
         let behind = self.version.and_then(|version| versions_between(cached_version, version));
-        // If `have` is older than ages can count, nothing is known of what has changed since.
+        // If `cached_version` is older than a `BlockAge` can count, any block may have changed since.
         let (behind, ages) = behind.map_or((0, &[][..]), |behind| (behind, &self.block_ages));
         let FixedWidthLayout { header_bytes, element_bytes } =
             codec.pieces(ages.len() * block_len).expect("each value has bytes of its own");
-        // The last block may have fewer values.
+        // The last block may be shorter.
         let byte_offset = move |block: usize| (header_bytes + block * block_len * element_bytes).min(len);
         let runs = long_runs(ages.len(), bytes_min.div_ceil(block_len * element_bytes), move |block| {
             ages[block] >= behind
@@ -61,35 +67,37 @@ impl SliceEncoding {
     }
 }
 
-/// The number of versions from one to a later one, if ages reach as far.
+/// Returns the number of versions from `earlier` to `later`, if it fits in a `BlockAge`.
 fn versions_between(earlier: Version, later: Version) -> Option<BlockAge> {
     BlockAge::try_from(later.0.saturating_sub(earlier.0)).ok()
 }
 
-/// The encoded values of one version, once there are any, and the memory for them until then.
+/// Caches the encoding of one version of a slice. Until the version is encoded, it holds a spare buffer to
+/// encode into.
 #[derive(Debug, Default)]
 pub(super) struct EncodingCache {
-    /// All workers of a run are sent the same codec.
+    /// The encoding and its codec. One entry is enough, because all workers of a run pull with the same
+    /// codec.
     encoding: OnceLock<(Codec, Arc<SliceEncoding>)>,
     spare_buffer: Mutex<Option<Arc<SliceEncoding>>>,
     is_requested: AtomicBool,
 }
 
-/// Values in the form in which they are sent.
+/// A slice's parameters in wire format.
 #[derive(Clone, Debug)]
 pub enum WireSlice {
-    /// In f32: the bytes of the values themselves.
+    /// The f32 parameters, sent as they are, with their block ages if known.
     Raw(SharedSlice, Option<Arc<SliceEncoding>>),
-    /// In any other codec.
+    /// The parameters encoded with any codec other than f32.
     Encoded(Arc<SliceEncoding>),
 }
 
 impl WireSlice {
-    /// Finds the runs of at least `least` bytes that have not changed since the version `have`, in order, as
-    /// far as that is known.
+    /// Returns, in order, the ranges of at least `bytes_min` bytes that are known to be unchanged since
+    /// `cached_version`.
     ///
     /// # Panics
-    /// If the values are not in this codec.
+    /// If the parameters are not encoded with `codec`.
     pub fn unchanged_ranges(
         &self,
         cached_version: Version,
@@ -107,29 +115,29 @@ impl WireSlice {
 }
 
 impl EncodingCache {
-    /// These values in the form in which they are sent. They are encoded now if nobody has asked before. In
-    /// f32 nothing is copied.
+    /// Returns `values` in wire format, encoding them first if they are not cached yet. For f32, nothing is
+    /// copied.
     pub(super) fn wire_slice(&self, values: &SharedSlice, codec: Codec) -> WireSlice {
         self.is_requested.store(true, Ordering::Relaxed);
         if codec == Codec::F32 {
-            // An observer is sent f32, whatever the codec of workers is.
+            // Observers receive f32 regardless of the workers' codec, so the cached codec may differ.
             let cached = self.encoding.get().filter(|(cached, _)| *cached == codec);
             return WireSlice::Raw(Arc::clone(values), cached.map(|(_, encoding)| Arc::clone(encoding)));
         }
         WireSlice::Encoded(Arc::clone(self.get_or_encode(codec, |bytes| codec.encode_alone(values, bytes))))
     }
 
-    /// Whether the values have been encoded.
+    /// Returns whether the parameters have been encoded.
     #[cfg(test)]
     pub(super) fn is_encoded(&self) -> bool {
         self.encoding.get().is_some()
     }
 
-    /// The bytes in this codec. If nobody has asked before, `encode` writes them over those of an earlier
-    /// version.
+    /// Returns the cached encoding. If there is none yet, `encode` writes it into a buffer that may still
+    /// hold an earlier version.
     ///
     /// # Panics
-    /// If the values have been encoded in another codec.
+    /// If the parameters were already encoded with another codec.
     fn get_or_encode(&self, codec: Codec, encode: impl FnOnce(&mut Vec<u8>)) -> &Arc<SliceEncoding> {
         let (cached_codec, encoding) = self.encoding.get_or_init(|| {
             let memory = self.spare_buffer.lock().unwrap_or_else(PoisonError::into_inner).take();
@@ -144,8 +152,8 @@ impl EncodingCache {
         encoding
     }
 
-    /// Sets the encoded values of this version, with the age of each block, so that nobody has to encode them
-    /// any more.
+    /// Stores an eagerly computed encoding with its version and block ages, so that pulls do not have to
+    /// encode.
     pub(super) fn set(
         &self,
         codec: Codec,
@@ -160,8 +168,8 @@ impl EncodingCache {
     }
 }
 
-/// Takes the memory that `written` keeps, and makes it as long as the encoded values of a slice are. Nobody
-/// else may have `written`.
+/// Takes the spare buffer of `cache` and resizes it to hold `len` encoded elements. `cache` must not be
+/// shared.
 pub(super) fn take_buffer(cache: &mut Arc<EncodingCache>, codec: Codec, len: usize) -> Arc<SliceEncoding> {
     let exclusive = Arc::get_mut(cache).expect("nobody has been shown what is as new");
     let memory = exclusive.spare_buffer.get_mut().unwrap_or_else(PoisonError::into_inner).take();
@@ -175,16 +183,15 @@ pub(super) fn take_buffer(cache: &mut Arc<EncodingCache>, codec: Codec, len: usi
     encoding
 }
 
-/// Encodes values piece by piece as they are made.
+/// Encodes a slice's parameters piece by piece while an update computes them.
 #[derive(Debug)]
 pub(super) struct SliceEncoder<'a> {
     codec: Codec,
     len: usize,
     bytes: &'a mut [u8],
-    /// The age of each block of 64 values.
+    /// The age of each block of 64 elements.
     ages: &'a mut [BlockAge],
-    /// What is added to the age of a block that does not change: 1, or 0 if the ages in the version before
-    /// are not known.
+    /// The amount added to the age of an unchanged block: 1, or 0 if the previous version's ages are unknown.
     age_increment: BlockAge,
     /// Blocks unchanged for at least this many versions are already encoded in this buffer; `None` if no
     /// block is.
@@ -192,8 +199,8 @@ pub(super) struct SliceEncoder<'a> {
 }
 
 impl<'a> SliceEncoder<'a> {
-    /// Prepares a slice of `len` values for this version. `ages` are those of the version before, or empty if
-    /// they are not known.
+    /// Creates an encoder for one version of a slice with `len` elements. `ages` holds the previous version's
+    /// block ages, or is empty if they are unknown.
     pub(super) fn new(
         (version, codec, len): (Version, Codec, usize),
         encoding: &'a mut Arc<SliceEncoding>,
@@ -206,11 +213,12 @@ impl<'a> SliceEncoder<'a> {
         Self { codec, len, bytes: &mut encoding.bytes, ages, age_increment, buffer_age }
     }
 
-    /// Encodes the values from `at` on. `same` has a bit for each block that has not changed.
+    /// Encodes `values`, which start at element `at` of the slice. `unchanged` has a bit set for each
+    /// unchanged block.
     pub(super) fn write(&mut self, at: usize, values: &[f32], unchanged: UnchangedMask) {
         let block_len = BLOCK as usize;
         let ages = &mut self.ages[at / block_len..(at + values.len()).div_ceil(block_len)];
-        // There is no branch here: which blocks have changed follows no pattern that a processor could learn.
+        // This loop is meant to be branchless, because the CPU cannot predict which blocks have changed.
         for (i, age) in (0..).zip(&mut *ages) {
             *age = if unchanged >> i & 1 == 0 { 0 } else { age.saturating_add(self.age_increment) };
         }
@@ -218,7 +226,7 @@ impl<'a> SliceEncoder<'a> {
             return;
         }
         let is_encoded = |block: usize| self.buffer_age.is_some_and(|buffer_age| ages[block] >= buffer_age);
-        // The last block may have fewer values.
+        // The last block may be shorter.
         let element_offset = |block: usize| values.len().min(block * block_len);
         let (mut from, end) = (0, ages.len());
         for skipped in long_runs(end, SKIPPED_BLOCKS_MIN, is_encoded).chain(once(end..end)) {
@@ -230,7 +238,7 @@ impl<'a> SliceEncoder<'a> {
         }
     }
 
-    /// Encodes all values, without knowing which of them have changed.
+    /// Encodes the whole slice, treating every block as changed.
     pub(super) fn write_all(&mut self, values: &[f32]) {
         let chunk_len = BLOCK as usize * UnchangedMask::BITS as usize;
         for (i, values) in values.chunks(chunk_len).enumerate() {
@@ -239,21 +247,21 @@ impl<'a> SliceEncoder<'a> {
     }
 }
 
-/// The buffers of earlier versions of a slice, some of which may still be read.
+/// Recycles the encoding buffers of a slice's earlier versions, some of which may still have readers.
 #[derive(Debug, Default)]
 pub(super) struct EncodingBufferPool {
     buffers: Recycler<SliceEncoding>,
-    /// The number of versions that are still expected to be asked for.
+    /// The number of upcoming versions that are expected to be pulled, and so are encoded eagerly.
     eager_versions_left: u8,
 }
 
 impl EncodingBufferPool {
-    /// Whether anybody is expected to ask for the next version.
+    /// Returns whether the next version is expected to be pulled.
     pub(super) fn expects_pull(&self) -> bool {
         self.eager_versions_left > 0
     }
 
-    /// Empties `written` for the next values. Its readers keep what they have.
+    /// Resets `cache` for the next version. Existing readers keep the old encoding.
     pub(super) fn recycle(&mut self, cache: &mut Arc<EncodingCache>) {
         let is_requested = cache.is_requested.load(Ordering::Relaxed);
         self.eager_versions_left =
@@ -262,12 +270,12 @@ impl EncodingBufferPool {
             self.buffers.recycle(Arc::clone(encoding));
         }
         if Arc::get_mut(cache).is_none() {
-            // Something keeps the version.
+            // A snapshot still refers to the old cache.
             *cache = Arc::default();
         }
         let exclusive = Arc::get_mut(cache).expect("nobody else has it any more");
         *exclusive.is_requested.get_mut() = false;
-        // If nothing keeps the version, its buffer can be used again from here on.
+        // Unless the old version still has readers, this makes its buffer reusable.
         drop(exclusive.encoding.take());
         let memory = exclusive.spare_buffer.get_mut().unwrap_or_else(PoisonError::into_inner);
         if memory.is_none() {
@@ -301,7 +309,7 @@ mod tests {
         earlier.recycle(&mut written);
         let third = write(&written, 3);
         assert_eq!((third.bytes.as_ptr(), third.bytes.len(), second.bytes[0]), (place, 100, 2));
-        // A version that is kept elsewhere keeps its encoded values.
+        // A version that is still referenced elsewhere retains its encoding.
         let kept = Arc::clone(&written);
         earlier.recycle(&mut written);
         assert_eq!(kept.get_or_encode(Codec::Bf16, |_| unreachable!()).bytes[0], 3);

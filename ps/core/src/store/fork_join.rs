@@ -1,29 +1,34 @@
-//! Divides the update of a large slice among the threads that a shard has been lent.
+//! Splits the update of a large slice across a thread pool.
+//!
+//! The core starts no threads, so the caller supplies the pool through the `ForkJoin` trait. The result is
+//! bitwise identical for any number of threads.
 
 use std::fmt::Debug;
 
 use windlass_common::optimizer::UpdatePass;
 use windlass_common::placement::BLOCK;
 
-/// Fewest values for a thread. A slice of less than twice as many is updated by one thread.
+/// The minimum number of elements per thread. A slice with fewer than twice as many is updated by one thread.
 ///
-/// Measured with one thread and with two of a rayon pool on two EPYC cores that others used too, in turn,
-/// best of hundreds. SGD: 256 Ki values take 39 us and 57 us, 512 Ki 132 and 118, 1 Mi 419 and 301, 4 Mi 2.3
-/// ms and 1.4. Adam: 128 Ki take 48 us and 58 us, 256 Ki 98 and 85, 1 Mi 798 and 666. Waking the other thread
-/// takes about 15 us.
+/// Measured by alternating between one thread and two threads of a rayon pool on two shared EPYC cores,
+/// taking the best of hundreds of runs. Waking the second thread takes about 15 us. The times for one and two
+/// threads were:
+/// - SGD: 39 and 57 us for 256 Ki elements, 132 and 118 us for 512 Ki, 419 and 301 us for 1 Mi, and 2.3 and
+///   1.4 ms for 4 Mi.
+/// - Adam: 48 and 58 us for 128 Ki elements, 98 and 85 us for 256 Ki, and 798 and 666 us for 1 Mi.
 pub(super) const ELEMENTS_PER_THREAD_MIN: usize = 512 << 10;
 
-/// Threads that a shard is lent. It has none of its own besides the one that runs it.
+/// A thread pool on which a shard can parallelize updates. The shard itself has only the thread that runs it.
 pub trait ForkJoin: Debug + Send + Sync {
-    /// How many threads there are.
+    /// Returns the number of threads in the pool.
     fn count(&self) -> usize;
 
-    /// Runs both, at the same time if a thread is free, and returns when both are done.
+    /// Runs both closures, in parallel if a thread is free, and returns when both have finished.
     fn both(&self, one: &mut (dyn FnMut() + Send), other: &mut (dyn FnMut() + Send));
 }
 
-/// Computes the update, with as many threads as its size is worth. Parts begin at multiples of [`BLOCK`]
-/// values. However many there are, the bits are the same.
+/// Applies the update with as many threads as its size justifies. Each part starts at a multiple of [`BLOCK`]
+/// elements. The result is bitwise identical for any number of parts.
 pub(super) fn apply(pass: UpdatePass<'_>, pool: Option<&dyn ForkJoin>) {
     match pool {
         Some(pool) => split_and_apply(pass, pool, pool.count()),

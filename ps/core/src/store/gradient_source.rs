@@ -1,4 +1,7 @@
-//! Represents the gradient of a push: floats, or encoded bytes that are decoded when they are needed.
+//! Represents the gradient of a push, either as floats or as encoded bytes that are decoded on demand.
+//!
+//! `PushedGradient` abstracts over both forms. `LazyGradient` implements `GradientSource`, which decodes one
+//! range at a time. It validates the payload on construction, so decoding cannot fail during an update.
 
 use std::fmt;
 use std::ops::Range;
@@ -6,18 +9,18 @@ use std::ops::Range;
 use windlass_common::codec::CodecError;
 use windlass_common::wire::Codec;
 
-/// A gradient for one shard: a value for each of the shard's, its slices end to end.
+/// A gradient for one shard. It has one element per parameter, with the shard's slices concatenated.
 pub trait PushedGradient: Clone {
-    /// All values as floats.
+    /// Returns the whole gradient as floats.
     fn floats(&self) -> &[f32];
 
-    /// The number of values.
+    /// Returns the number of elements.
     fn count(&self) -> usize {
         self.floats().len()
     }
 
-    /// The encoded values, if they are not floats yet. A reader that needs each value once can do without the
-    /// floats.
+    /// Returns the encoded gradient, if it is decoded lazily. A caller that reads each element only once can
+    /// use this to avoid materializing the floats.
     fn source(&self) -> Option<&dyn GradientSource> {
         None
     }
@@ -29,29 +32,30 @@ impl<T: AsRef<[f32]> + Clone> PushedGradient for T {
     }
 }
 
-/// A gradient for one shard that is decoded when it is needed.
+/// A gradient for one shard that is decoded on demand, one range at a time.
 pub trait GradientSource: fmt::Debug + Sync {
-    /// Decodes a range of the shard into `block`, which is as long. The range lies in one slice and begins at
-    /// a multiple of 64 values in it.
+    /// Decodes a range of the shard into `block`, which must have the same length. The range must lie within
+    /// one slice and start at a multiple of 64 elements in that slice.
     fn write(&self, of_shard: Range<usize>, block: &mut [f32]);
 }
 
-/// The encoded slices of a push.
+/// The encoded slices of a push, validated but not yet decoded.
 pub struct LazyGradient<M> {
     codec: Codec,
     bytes: M,
-    /// For each slice, in order, its place in the shard and the place of its bytes.
+    /// Each slice's element range in the shard and byte range in `bytes`, sorted by position in the shard.
     slices: Vec<(Range<usize>, Range<usize>)>,
 }
 
 impl<M: AsRef<[u8]>> LazyGradient<M> {
-    /// Checks the bytes of slices that belong in these places of the shard, one after the other.
+    /// Validates and wraps `bytes`, which holds one encoded slice for each of the shard's element `ranges`,
+    /// in that order.
     ///
     /// # Errors
-    /// If the codec writes no such bytes, or they are too many or too few.
+    /// If the bytes are invalid for the codec or have the wrong length.
     ///
     /// # Panics
-    /// If slices in this codec have no [`pieces`](Codec::pieces).
+    /// If the codec cannot decode a slice in [`pieces`](Codec::pieces).
     pub fn new(codec: Codec, ranges: Vec<Range<usize>>, bytes: M) -> Result<Self, CodecError> {
         let (all, mut end) = (bytes.as_ref(), 0);
         let mut slices = Vec::with_capacity(ranges.len());
@@ -72,7 +76,7 @@ impl<M: AsRef<[u8]>> LazyGradient<M> {
         Ok(Self { codec, bytes, slices })
     }
 
-    /// The number of values.
+    /// Returns the total number of elements in all slices.
     pub fn element_count(&self) -> usize {
         self.slices.iter().map(|(range, _)| range.len()).sum()
     }
@@ -82,10 +86,10 @@ impl<M: AsRef<[u8]>> LazyGradient<M> {
         self.bytes.as_ref()
     }
 
-    /// Decodes all values.
+    /// Decodes the whole gradient into `floats`.
     ///
     /// # Panics
-    /// If a place is not in `floats`.
+    /// If a slice's range is out of bounds for `floats`.
     pub fn decode(&self, floats: &mut [f32]) {
         for (range, bytes) in &self.slices {
             let bytes = &self.bytes()[bytes.clone()];
@@ -118,8 +122,7 @@ mod tests {
 
     const SLICE_RANGES: [Range<usize>; 3] = [1100..1164, 0..1000, 1000..1100];
 
-    /// The encoded slices for these places, and the values that they are decoded to, in the order of the
-    /// shard.
+    /// Returns a payload for `SLICE_RANGES`, and the elements that it decodes to in shard order.
     fn encode_slices(codec: Codec) -> (Vec<u8>, Vec<f32>) {
         let (mut bytes, mut values) = (Vec::new(), vec![f32::NAN; 1164]);
         for range in SLICE_RANGES {

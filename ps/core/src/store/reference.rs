@@ -1,17 +1,18 @@
-//! Keeps the reference that workers have when values are sent as patches, and the last patches to it.
+//! Maintains the reference, the parameters that all workers share when pulls are sent as sparse patches.
 //!
-//! All workers share one reference. Each version brings it nearer to the values by one patch, whether anybody
-//! asks for that version or not, so that it follows from the values alone. A worker that has the reference of
-//! some versions ago is sent the patches since then. A worker that has none, or is too far behind, is sent
-//! the whole reference. After a restore every worker asks for all, since its lineage has changed.
+//! Each version moves the `Reference` closer to the true parameters by one patch, whether or not the version
+//! is pulled, so the reference depends only on the parameter history. A worker that is a few versions behind
+//! receives the patches that it missed. A worker that has no reference, or is too far behind, receives the
+//! whole reference. After a restore, every worker requests the whole reference because the lineage has
+//! changed.
 //!
-//! The reference is state: it is part of checkpoints, of what a standby is given and of its digest. The
-//! patches are part of none of these. Workers compute on the reference. So the values that a push was
-//! computed on are the reference of their version: the bases of fedasync and of delay compensation, and in
-//! sync the values of the step before. Updates, observers, evaluation and results use the values themselves.
+//! The reference is part of checkpoints, of the state sent to a standby, and of its digest. The patches are
+//! not. Workers compute on the reference, so the base of a push is the reference at its version. This applies
+//! to the bases of fedasync and delay compensation, and to the previous step's parameters in sync mode.
+//! Updates, observers, evaluation and results use the true parameters.
 //!
-//! A patch chooses its values per block and not per variable. A block lies in one slice whatever the number
-//! of shards, and one pass is enough.
+//! A patch selects elements per block rather than per variable. A block lies within one slice for any number
+//! of shards, and a single pass is enough.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -24,30 +25,30 @@ use windlass_common::wire::PayloadSlice;
 
 use super::{EncodedBytes, SharedSlice, Snapshot, SnapshotSlice, take_or_allocate};
 
-/// Most patches that are kept. Together they always have fewer bytes than the reference.
+/// The maximum number of retained patches. Their total size is also always less than that of the reference.
 pub const PATCHES_MAX: usize = 64;
 
-/// Values that are copied at a time when the reference is written apart: whole blocks that fit into the
-/// nearest cache.
+/// The number of elements copied at a time when the reference is updated out of place. It is a whole number
+/// of blocks that fits in the L1 cache.
 const COPY_CHUNK_ELEMENTS: usize = 4096;
 
-/// What workers are sent of a shard, and how it follows the values.
+/// The approximation of a shard's parameters that workers hold, and the latest patches to it.
 #[derive(Debug)]
 pub(super) struct Reference {
     patch: Patch,
     parts: Vec<PayloadSlice>,
     slices: Vec<SharedSlice>,
-    /// For each slice, buffers that may still be read.
+    /// Recycled buffers for each slice, which may still have readers.
     spares: Vec<Recycler<Vec<f32>>>,
-    /// The last patches, up to that of the newest version. Each has all slices, end to end.
+    /// The latest patches, ending with that of the newest version. Each covers all slices, concatenated.
     patches: VecDeque<EncodedBytes>,
     patches_max: usize,
-    /// Memory of patches that are no longer kept.
+    /// The recycled buffers of evicted patches.
     spare_patches: Recycler<Vec<u8>>,
 }
 
 impl Reference {
-    /// Begins with this reference, without patches that lead to it.
+    /// Creates a reference from `slices`, with an empty patch history.
     pub(super) fn new(patch: Patch, parts: Vec<PayloadSlice>, slices: Vec<SharedSlice>) -> Self {
         let values: u64 = parts.iter().map(|part| part.elements).sum();
         let patch_bytes: u64 = parts.iter().map(|part| patch.bytes(part.elements)).sum();
@@ -58,16 +59,16 @@ impl Reference {
         Self { patch, parts, slices, spares, patches, patches_max, spare_patches }
     }
 
-    /// Sets memory aside, so that the first checkpoint is as fast as the others.
+    /// Preallocates spare buffers, so that the first checkpoint is as fast as later ones.
     pub(super) fn preallocate(&mut self) {
         for (spares, slice) in self.spares.iter_mut().zip(&self.slices) {
-            // Not zeros: the system maps memory of zeros only when it is first written.
+            // Fill with NaN, because the OS maps zeroed memory only when it is first written.
             spares.recycle(Arc::new(vec![f32::NAN; slice.len()]));
         }
     }
 
-    /// Follows the values of the next version. The reference changes in place, unless something refers to it
-    /// as it was.
+    /// Moves the reference toward the next version's parameters and records the patch. Each slice is updated
+    /// in place unless it still has readers.
     pub(super) fn advance<'a>(&mut self, values: impl Iterator<Item = &'a SharedSlice>, spares_max: usize) {
         let mut encoded_patch = self.take_patch_buffer();
         let bytes = Arc::get_mut(&mut encoded_patch).expect("nobody reads it");
@@ -95,10 +96,10 @@ impl Reference {
         }
     }
 
-    /// Empty memory for a patch.
+    /// Returns an empty buffer for a patch.
     fn take_patch_buffer(&mut self) -> EncodedBytes {
         let mut buffer = self.spare_patches.take().unwrap_or_default();
-        // A patch that is still being sent is freed when it has arrived.
+        // The buffer of a patch that is still being sent is freed after delivery.
         self.spare_patches.trim_free(1);
         if let Some(bytes) = Arc::get_mut(&mut buffer) {
             bytes.clear();
@@ -106,23 +107,23 @@ impl Reference {
         buffer
     }
 
-    /// The kind of its patches.
+    /// Returns the patch format.
     pub(super) fn patch(&self) -> Patch {
         self.patch
     }
 
-    /// The whole reference, in order.
+    /// Returns all slices of the reference, in order.
     pub(super) fn slices(&self) -> &[SharedSlice] {
         &self.slices
     }
 
-    /// Bytes of the reference and of the patches that are kept.
+    /// Returns the size of the reference and the retained patches, in bytes.
     pub(super) fn bytes(&self) -> u64 {
         let values: u64 = self.slices.iter().map(|slice| 4 * slice.len() as u64).sum();
         values + self.patches.iter().map(|patch| patch.len() as u64).sum::<u64>()
     }
 
-    /// What can be sent of it now.
+    /// Returns a snapshot of the current reference and the retained patches.
     pub(super) fn snapshot(&self) -> ReferenceSnapshot {
         let mut end = 0;
         let places = self.parts.iter().map(|part| {
@@ -142,31 +143,32 @@ impl Reference {
 #[derive(Clone, Debug)]
 pub(super) struct ReferenceSnapshot {
     slices: Arc<[SharedSlice]>,
-    /// Where the bytes of each slice are in a patch.
+    /// The byte range of each slice within a patch.
     patch_ranges: Arc<[Range<usize>]>,
     patches: Arc<[EncodedBytes]>,
 }
 
 impl ReferenceSnapshot {
-    /// The patches that lead here from the version `behind` versions ago, if they are all there.
+    /// Returns the patches of the last `behind` versions, or `None` if not all of them are retained.
     fn patches_since(&self, behind: u64) -> Option<&[EncodedBytes]> {
         let first = self.patches.len().checked_sub(usize::try_from(behind).ok()?)?;
         Some(&self.patches[first..])
     }
 }
 
-/// What a worker is sent of one slice.
+/// The data that a worker receives for one slice when pulls are sent as patches.
 #[derive(Clone, Debug)]
 pub enum PulledSlice<'a> {
     /// The whole slice.
     Whole(SharedSlice),
-    /// These bytes of each patch, to be applied one after the other to the version that the worker has.
+    /// The patches that the worker applies in order to its cached version, and this slice's byte range within
+    /// each.
     Patches(&'a [EncodedBytes], Range<usize>),
 }
 
 impl Snapshot {
-    /// What a worker is sent of these values if they go as patches: of the slices asked for those that have
-    /// changed since the version that it has. An empty request asks for all.
+    /// Returns the data to send for each requested slice that has changed since the worker's version `have`,
+    /// when pulls are sent as patches. If `requested` is empty, all slices are requested.
     pub fn pulled_slices_since<'a>(
         &'a self,
         have: Option<Version>,
@@ -187,8 +189,8 @@ impl Snapshot {
         })
     }
 
-    /// The values that a worker computes on when it was sent this snapshot: the reference if values go as
-    /// patches, and otherwise the values before they were encoded. They can be sent again, as a whole.
+    /// Returns the parameters that a worker computes on after pulling this snapshot: the reference if pulls
+    /// are sent as patches, and otherwise the unencoded parameters. The result can be sent again in full.
     #[must_use]
     pub fn as_pulled(self) -> Self {
         match &self.reference {
@@ -197,13 +199,14 @@ impl Snapshot {
         }
     }
 
-    /// The values alone, for readers that are no workers. What workers are sent is not kept with them.
+    /// Returns the snapshot without its reference and cached encodings, for readers other than workers.
     #[must_use]
     pub fn parameters_only(self) -> Self {
         self.with_parameters(self.parameters())
     }
 
-    /// These values at this version.
+    /// Returns a snapshot of the same version with `values` as its parameters, and no reference or cached
+    /// encodings.
     fn with_parameters<'a>(&self, values: impl Iterator<Item = &'a SharedSlice>) -> Self {
         let slices = self.slices.iter().zip(values).map(|(slice, values)| SnapshotSlice {
             parameters: values.clone(),

@@ -1,4 +1,7 @@
-//! Checks requests against the slices that a shard has.
+//! Validates pushes and pulls against a shard's slices and codecs.
+//!
+//! `ShardShape` holds no parameters, so a connection can check a request before reading its payload. A valid
+//! push contains each of the shard's slices exactly once, in any order.
 
 use std::ops::Range;
 
@@ -7,15 +10,14 @@ use windlass_common::placement::Placement;
 use windlass_common::plan::{BATCH_MAX, Codecs, WORK_MAX};
 use windlass_common::wire::{Codec, PayloadSlice, Pull, Push, Reject};
 
-/// The slices of a shard, which is all that is needed to check a request.
+/// The slice lengths and codecs of a shard, which are enough to validate a request.
 #[derive(Clone, Debug)]
 pub struct ShardShape {
-    /// The shard.
+    /// The ID of the shard.
     pub shard: ShardId,
-    /// Its slices in the order of their numbers, each with its number within the run's placement and its
-    /// length.
+    /// The shard's slices, each with its index in the run's placement and its length, sorted by index.
     pub parts: Vec<PayloadSlice>,
-    /// The codecs of pushes to the shard and of its answers to workers.
+    /// The codecs for pushes to the shard and for pulls from it.
     pub codecs: Codecs,
 }
 
@@ -25,16 +27,16 @@ impl ShardShape {
         Self { shard, parts: parts_of(placement, shard), codecs }
     }
 
-    /// The number of values of all slices.
+    /// Returns the total number of parameters in all slices.
     pub fn parameter_count(&self) -> u64 {
         self.parts.iter().map(|p| p.elements).sum()
     }
 
-    /// Checks that a push announces every slice of this shard once, in any order and with its length, and a
-    /// payload to match.
+    /// Checks that a push lists every slice of this shard exactly once, in any order and with the correct
+    /// length. Also checks its codec, payload size, example count and work.
     ///
     /// # Errors
-    /// Names the first slice that is not right.
+    /// Returns the first problem found.
     pub fn check_push(&self, push: &Push) -> Result<(), Reject> {
         if push.parts != self.parts {
             self.ranges_of(&push.parts)?;
@@ -60,11 +62,10 @@ impl ShardShape {
         Ok(())
     }
 
-    /// The places of these parts among the values of this shard, its slices end to end. Each slice must be
-    /// there once.
+    /// Returns the element range of each of `parts` within the shard's concatenated slices.
     ///
     /// # Errors
-    /// Names the first slice that is not right.
+    /// If a slice is unknown, has the wrong length, or does not appear exactly once.
     pub fn ranges_of(&self, parts: &[PayloadSlice]) -> Result<Vec<Range<usize>>, Reject> {
         let mut end = 0;
         let unclaimed = self.parts.iter().map(|part| {
@@ -73,7 +74,7 @@ impl ShardShape {
         });
         let mut unclaimed: Vec<Option<Range<usize>>> = unclaimed.collect();
         let mut ranges = Vec::with_capacity(unclaimed.len());
-        // A list longer than the shard's is not gone through to its end.
+        // Examine no more entries than the shard has slices, however long the list is.
         for part in parts.iter().take(unclaimed.len()) {
             let index = self.slice_index(part.slice, Some(part.elements))?;
             ranges.extend(unclaimed[index].take());
@@ -86,18 +87,18 @@ impl ShardShape {
         }
     }
 
-    /// Checks that a worker asks for values in the codec of this run.
+    /// Checks that a pull requests the run's codec.
     ///
     /// # Errors
-    /// If it asks for another one.
+    /// If the pull requests another codec.
     pub fn check_pull(&self, pull: &Pull) -> Result<(), Reject> {
         check_codec(self.codecs.of_pull(pull.step), pull.codec)
     }
 
-    /// Checks that this shard has the slice, with this length if one is given.
+    /// Checks that this shard has the slice, and that its length is `values` if that is given.
     ///
     /// # Errors
-    /// Says what is wrong with it.
+    /// If the slice is unknown or has another length.
     pub fn check_slice(&self, slice: u32, values: Option<u64>) -> Result<(), Reject> {
         self.slice_index(slice, values).map(|_| ())
     }

@@ -1,4 +1,7 @@
-//! Combines the pushes of one step, a block of a slice at a time.
+//! Combines the pushes of one step into a single gradient, one block at a time.
+//!
+//! `StepGradient` lists the aggregation methods. `CompensatedPush` applies the delay compensation of DC-ASGD
+//! (Zheng et al. 2017). All pushes must have been validated on arrival.
 
 use std::ops::Range;
 
@@ -8,44 +11,46 @@ use windlass_common::kernels::robust::trimmed_mean;
 
 use super::{GradientSource, Snapshot};
 
-/// Pushes that make one step, in order. Each holds the shard's slices end to end.
+/// The pushes of one step, in order, and how to aggregate them. Each push holds the shard's slices
+/// concatenated.
 #[derive(Clone, Copy, Debug)]
 pub enum StepGradient<'a> {
-    /// Their mean, weighted by counts.
+    /// The mean of the pushes, weighted by their counts.
     Mean(&'a [Contribution<'a>]),
-    /// Their unweighted mean, without this many of the largest and smallest elements of each coordinate.
+    /// The unweighted mean of the pushes, after dropping the given number of largest and smallest elements
+    /// per coordinate.
     TrimmedMean(&'a [Contribution<'a>], usize),
-    /// Their sum, each times its scale, divided by this number.
+    /// The sum of the pushes, each multiplied by its scale, divided by the given divisor.
     ScaledSum(&'a [ScaledContribution<'a>], f32),
-    /// One push, corrected for what has changed since the values that it was computed on.
+    /// A single push with delay compensation.
     Compensated(CompensatedPush<'a>),
-    /// One push that is decoded when it is needed.
+    /// A single push that is decoded on demand.
     Encoded(&'a dyn GradientSource),
 }
 
-/// A push with delay compensation: it is corrected for what has changed since the values that it was computed
-/// on.
+/// A push with delay compensation, which corrects the gradient for how the parameters have changed since it
+/// was computed.
 #[derive(Clone, Copy, Debug)]
 pub struct CompensatedPush<'a> {
-    /// The shard's slices of the gradient, end to end.
+    /// The gradient, with the shard's slices concatenated.
     pub gradient: &'a [f32],
-    /// The values that it was computed on.
+    /// The parameters that the gradient was computed on.
     pub base_snapshot: &'a Snapshot,
     /// The strength of the correction.
     pub lambda: f32,
 }
 
 impl CompensatedPush<'_> {
-    /// Writes the corrected gradient for a range of the shard. The values there are `current` now, and were
-    /// `pulled`.
+    /// Writes the corrected gradient for a range of the shard into `block`. `current` holds the range's
+    /// current parameters, and `pulled` holds those that the gradient was computed on.
     pub(super) fn write(self, range: Range<usize>, current: &[f32], pulled: &[f32], block: &mut [f32]) {
         compensate(&self.gradient[range], current, pulled, self.lambda, block);
     }
 }
 
 impl StepGradient<'_> {
-    /// Writes what the pushes combine to for a range of the shard. The values there are `current` now, and
-    /// were `pulled` if that matters.
+    /// Writes the aggregated gradient for a range of the shard into `block`. `current` and `pulled` hold the
+    /// range's current and base parameters, which only delay compensation uses.
     pub(super) fn write(self, range: Range<usize>, current: &[f32], pulled: &[f32], block: &mut [f32]) {
         let result = match self {
             Self::Mean(pushes) => {

@@ -1,4 +1,8 @@
-//! Keeps a slice's newest values and what is needed to make the next ones.
+//! Stores one slice's latest parameters, optimizer state and spare buffers.
+//!
+//! A `StoredSlice` is copy-on-write: an update runs in place if the parameters have no readers, and otherwise
+//! writes to a spare buffer, so snapshots never change. The update accesses the slice through
+//! `UpdateBuffers`.
 
 use std::sync::Arc;
 
@@ -11,46 +15,47 @@ use windlass_common::wire::{Codec, PayloadSlice};
 use super::SharedSlice;
 use super::encoding::{self, BlockAge, EncodingBufferPool, EncodingCache, SliceEncoder};
 
-/// Longest slice, in values, that is encoded as it is updated: 1 MiB of them. Longer ones are encoded by the
-/// threads of the sessions, several versions or slices at once.
+/// The maximum length of a slice that is encoded during its update, in elements (1 MiB of f32). Longer slices
+/// are encoded on the session threads, which can work on several versions or slices in parallel.
 pub(super) const EAGER_ENCODE_ELEMENTS_MAX: usize = 1 << 18;
 
-/// A slice.
+/// One slice's parameters, with their optimizer state and cached encoding.
 #[derive(Debug)]
 pub(super) struct StoredSlice {
     pub(super) part: PayloadSlice,
-    /// How it is updated, if not by the shard's optimizer and rate.
+    /// An update rule that overrides the shard's optimizer and learning rate for this slice.
     pub(super) rule: Option<UpdateRule>,
-    /// Where this slice lies in the shard's part of a gradient.
+    /// The element offset of this slice within the shard's gradient.
     pub(super) offset: usize,
     pub(super) changed_at: Version,
     pub(super) current: SharedSlice,
-    /// The encoded values, if somebody has asked for them or is expected to.
+    /// The cached encoding of the parameters, filled if they have been pulled or are expected to be.
     pub(super) encoded: Arc<EncodingCache>,
-    /// Memory for the encoded values of the next versions.
+    /// Recycled buffers for encoding later versions.
     pub(super) encode_buffers: EncodingBufferPool,
-    /// The age of each block of 64 values; empty if the last ones were not encoded as they were made.
+    /// The age of each block of 64 elements. Empty if the latest version was not encoded eagerly.
     pub(super) block_ages: Vec<BlockAge>,
     pub(super) state: OptimizerState,
-    /// Buffers as long as the slice, for values and for vectors of the state, whichever needs one.
+    /// Spare buffers of the slice's length, used for both parameters and optimizer state vectors.
     pub(super) spares: Recycler<Vec<f32>>,
 }
 
-/// A slice while its next values are made.
+/// The buffers of a slice that one update reads and writes.
 pub(super) struct UpdateBuffers<'a> {
     pub(super) rule: Option<UpdateRule>,
     pub(super) offset: usize,
-    /// The present values; `None` if nobody reads them, and then they are in `next`.
+    /// The current parameters. `None` if they have no readers, in which case `next` holds them and is updated
+    /// in place.
     pub(super) current: Option<&'a [f32]>,
     pub(super) next: &'a mut [f32],
     pub(super) state: &'a mut OptimizerState,
     pub(super) spares: &'a mut Recycler<Vec<f32>>,
-    /// Encodes the next values as they are made, if they are expected to be asked for.
+    /// The encoder for the new parameters, if they are encoded eagerly because a pull is expected.
     pub(super) encode_target: Option<SliceEncoder<'a>>,
 }
 
 impl StoredSlice {
-    /// Replaces the values without reading the present ones.
+    /// Replaces the parameters without reading the current ones.
     pub(super) fn replace(&mut self, version: Version, values: SharedSlice) {
         assert_eq!(values.len(), self.current.len(), "the length of slice {}", self.part.slice);
         self.encode_buffers.recycle(&mut self.encoded);
@@ -58,7 +63,8 @@ impl StoredSlice {
         (self.current, self.changed_at) = (values, version);
     }
 
-    /// Calls `make` to make the next values, in place of the present ones if nobody reads those.
+    /// Calls `compute` to produce the next version's parameters, in place if the current ones have no
+    /// readers.
     pub(super) fn update_with(
         &mut self,
         version: Version,
@@ -98,7 +104,7 @@ impl StoredSlice {
     }
 }
 
-/// A buffer that nobody reads any more, or a new one.
+/// Returns a spare buffer that has no readers, or allocates a new one.
 pub(crate) fn take_or_allocate(spares: &mut Recycler<Vec<f32>>, len: usize) -> SharedSlice {
     spares.take().unwrap_or_else(|| Arc::new(vec![0.0; len]))
 }

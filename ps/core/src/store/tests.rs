@@ -1,4 +1,4 @@
-//! Compares stores whose values are read, encoded or divided among threads with stores that nobody looks at.
+//! Checks that snapshots, encoding and parallel updates do not change a store's results.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -13,7 +13,7 @@ use super::fork_join::ELEMENTS_PER_THREAD_MIN;
 use super::stored_slice::EAGER_ENCODE_ELEMENTS_MAX;
 use super::*;
 
-/// Two slices, whose lengths are no multiples of any block.
+/// The lengths of two slices, neither of which is a multiple of any block size.
 const LENGTHS: [u64; 2] = [1337, 70];
 
 fn store(optimizer: Optimizer, interval: Cadence) -> ParameterStore {
@@ -27,13 +27,13 @@ fn store_with_lengths(lengths: [u64; 2], optimizer: Optimizer, interval: Cadence
     ParameterStore::new(&layout, &placement, ShardId(0), optimizer, 7, interval)
 }
 
-/// Every optimizer, plain and with whatever weight decay it can have.
+/// Returns every optimizer with its defaults, and again with weight decay if it supports that.
 fn optimizers() -> Vec<Optimizer> {
     let decaying = Optimizer::all().map(|o| format!("{}:weight_decay=0.03125", o.name()).parse());
     Optimizer::all().into_iter().chain(decaying.into_iter().filter_map(Result::ok)).collect()
 }
 
-/// A gradient that differs for each value and each update.
+/// Returns a gradient that varies by element and by update.
 fn gradient(update: u32) -> Vec<f32> {
     let len = LENGTHS.iter().sum::<u64>() as u32;
     (0..len).map(|i| ((i * 37 + update * 101) % 211) as f32 / 64.0 - 1.5).collect()
@@ -46,7 +46,7 @@ fn apply(store: &mut ParameterStore, update: u32) {
     store.apply(StepGradient::Mean(if update.is_multiple_of(2) { &both[..1] } else { &both }), 0.01);
 }
 
-/// The bits of each slice's values and of each vector of its state, and how often it was updated.
+/// Returns the bit patterns of each slice's parameters and optimizer state, and its update count.
 fn bits(slices: &[SliceState]) -> Vec<(Vec<Vec<u32>>, u64)> {
     let of = |vector: &SharedSlice| vector.iter().map(|x| x.to_bits()).collect();
     let all =
@@ -102,7 +102,7 @@ fn concurrent_checkpoint_does_not_affect_results() {
     for optimizer in optimizers() {
         for interval in [Cadence::Never, Cadence::Steps(3)] {
             let (mut baseline, mut retained) = (store(optimizer, Cadence::Never), store(optimizer, interval));
-            // Up to two checkpoints are being written at a time, each during five updates.
+            // Up to two checkpoints are in progress at a time, and each lasts five updates.
             let mut images: Vec<(u32, Vec<SliceState>)> = Vec::new();
             for update in 0..30 {
                 images.retain(|(started, _)| update - started < 5);
@@ -139,8 +139,8 @@ fn lazy_and_eager_decoding_are_bitwise_identical() {
                 let mut decoded = vec![f32::NAN; one + other];
                 undecoded.decode(&mut decoded);
                 before.apply(StepGradient::Mean(&[Contribution { values: &decoded, count: 3 }]), 0.01);
-                // Now and then somebody reads the values, which then do not change in place, or asks for
-                // their bytes.
+                // Sometimes request the encoding, and sometimes hold a snapshot to force an out-of-place
+                // update.
                 let shown = lazy.snapshot(Step(0), UpdateCounters::default());
                 if update % 3 == 0 {
                     assert!(shown.encoded_since(None, &[], codec).count() > 0);
@@ -154,7 +154,7 @@ fn lazy_and_eager_decoding_are_bitwise_identical() {
     }
 }
 
-/// The addresses of the first slice's values and vectors.
+/// Returns the addresses of the first slice's parameter and optimizer state buffers.
 fn buffer_addresses(slices: &[SliceState]) -> impl Iterator<Item = *const f32> {
     [&slices[0].parameters].into_iter().chain(&slices[0].optimizer_state.vectors).map(|v| v.as_ptr())
 }
@@ -205,7 +205,7 @@ fn nothing_is_preallocated_without_checkpoints() {
     }
 }
 
-/// What workers are sent of each slice.
+/// Returns the bytes that workers receive for each slice.
 fn wire_bytes(snapshot: &Snapshot, codec: Codec) -> Vec<Vec<u8>> {
     let bytes = |(_, sent): (PayloadSlice, WireSlice)| match sent {
         WireSlice::Raw(values, _) => values.iter().flat_map(|value| value.to_le_bytes()).collect(),
@@ -261,7 +261,7 @@ fn parameters_are_encoded_eagerly_while_being_pulled() {
                     .collect();
                 let sent = wire_bytes(&snapshot, codec);
                 assert_eq!(sent, expected, "{codec}, {optimizer}, update {update}");
-                // Some versions are kept for a while, with values and bytes.
+                // Retain some snapshots for a while, with their parameters and encodings.
                 if update % 3 == 0 {
                     retained.push((snapshot, sent));
                 }
@@ -281,7 +281,7 @@ fn parameters_are_encoded_eagerly_while_being_pulled() {
     }
 }
 
-/// The bytes of the first slice in a codec, and the ranges that are said not to have changed since a version.
+/// Returns the encoded bytes of the first slice, and the ranges reported as unchanged since version `have`.
 fn pull_first_slice(store: &mut ParameterStore, codec: Codec, have: Version) -> (Vec<u8>, Vec<Range<usize>>) {
     let snapshot = store.snapshot(Step(0), UpdateCounters::default());
     let sent = snapshot.encoded_since(None, &[], codec).next().unwrap().1;
@@ -295,19 +295,19 @@ fn ranges_reported_as_unchanged_are_unchanged() {
         let mut store = store_with_lengths([LEN as u64, 70], Optimizer::default(), Cadence::Never);
         store.set_pull_codec(codec);
         let mut shown = vec![(0, pull_first_slice(&mut store, codec, Version(0)).0)];
-        // The version in which each third has last changed. None is known before values are encoded as they
-        // are made.
+        // The version in which each third of the slice last changed. Changes are tracked only once eager
+        // encoding has started.
         let mut changed = [1; 3];
         for version in 1..14 {
-            // One third has a gradient of zeros, but for one value.
+            // The gradient of one third is zero, except for a single element.
             let (mut gradient, third) = (vec![0.5; LEN + 70], version % 3);
             gradient[third * (LEN / 3)..][..LEN / 3].fill(0.0);
             gradient[third * (LEN / 3) + 5000] = 0.5;
             store.apply(StepGradient::Mean(&[Contribution { values: &gradient, count: 1 }]), 0.25);
             let others = (0..3).filter(|&other| other != third);
             others.for_each(|other| changed[other] = version);
-            // Nobody asks for some versions, so the last of them and the next one are not encoded as they are
-            // made.
+            // Several versions are not pulled, so the last of them and the following one are not encoded
+            // eagerly.
             if (6..10).contains(&version) {
                 changed = [version + 1; 3];
             }
@@ -347,7 +347,7 @@ fn no_unchanged_ranges_for_very_old_versions() {
     same(&mut store, 0);
     for version in 1..300 {
         store.apply(StepGradient::Mean(&[Contribution { values: &gradient, count: 1 }]), 0.25);
-        // Before the first update nothing was encoded as it was made.
+        // Nothing was encoded eagerly before the first update.
         for behind in [1, 2, 254, 255].into_iter().filter(|behind| *behind < version) {
             let half = same(&mut store, version - behind);
             assert!(half.abs_diff(20_000) < 256, "{behind} before {version}: {half} bytes");
@@ -393,7 +393,7 @@ fn large_slices_are_encoded_on_demand() {
     assert_eq!(are_encoded(&store), [false, true]);
 }
 
-/// Starts a thread for each piece of work, and counts the pieces.
+/// A thread pool that spawns a thread for each fork and counts the forks.
 #[derive(Debug)]
 struct CountingThreads {
     count: usize,
@@ -416,7 +416,8 @@ impl ForkJoin for CountingThreads {
 
 #[test]
 fn parallel_update_is_bitwise_identical() {
-    // One slice is too short for two threads. The other is long enough for three, and no multiple of a block.
+    // One slice is too short for two threads. The other is long enough for three and is not a multiple of the
+    // block size.
     let lengths = [2 * ELEMENTS_PER_THREAD_MIN as u64 - 1, 3 * ELEMENTS_PER_THREAD_MIN as u64 + 77];
     let len = lengths.iter().sum::<u64>() as usize;
     let gradients: Vec<Vec<f32>> = (0..3_usize)
@@ -425,7 +426,7 @@ fn parallel_update_is_bitwise_identical() {
     let pushes: Vec<_> =
         gradients.iter().zip(1..).map(|(values, count)| Contribution { values, count }).collect();
     let scaled: Vec<_> = gradients.iter().map(|values| ScaledContribution { values, scale: 0.75 }).collect();
-    // Optimizers whose state has no, one and two vectors.
+    // These optimizers have zero, one and two state vectors.
     for optimizer in ["sgd", "momentum", "adam"].map(|name| name.parse::<Optimizer>().unwrap()) {
         let mut baseline = store_with_lengths(lengths, optimizer, Cadence::Never);
         let mut parallel: Vec<(ParameterStore, Arc<CountingThreads>)> = [1, 2, 3, 5]
@@ -447,8 +448,8 @@ fn parallel_update_is_bitwise_identical() {
             baseline.apply(combined, 0.01);
             let expected = bits(&baseline.slices());
             for (store, threads) in &mut parallel {
-                // While somebody holds slices, the state is written apart. This happens in one of the two
-                // updates.
+                // Hold the slices during one of the updates, so that the optimizer state is written out of
+                // place.
                 let held = matches!(combined, StepGradient::ScaledSum(..)).then(|| store.slices());
                 store.apply(combined, 0.01);
                 drop(held);
@@ -468,7 +469,7 @@ fn fused_and_unfused_delay_compensation_match() {
         for update in 0..12 {
             let pulled = fused.snapshot(Step(0), UpdateCounters::default());
             let before = fused.slices();
-            // The values have not changed since then, or have been updated once or twice.
+            // Make the push stale by zero, one or two updates.
             (0..update % 3).for_each(|n| apply(&mut fused, 50 + n));
             (0..update % 3).for_each(|n| apply(&mut unfused, 50 + n));
             let gradient = gradient(update);

@@ -1,7 +1,7 @@
-//! Removes the oldest lines about pushes from a log that has grown long. All other lines stay.
+//! Compacts a large event log by removing its oldest push events. All other events are retained.
 //!
-//! A thread copies what stays into a new file while the log is written on. The new file then gets the lines
-//! that were written meanwhile, and takes the place of the old one.
+//! A background thread copies the retained lines to a new file while logging continues. The lines written in
+//! the meantime are then appended to the new file, which replaces the old one.
 
 #[cfg(test)]
 mod tests;
@@ -11,21 +11,21 @@ use std::io::{self, BufRead, BufReader, BufWriter, Read, Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
 use std::thread::{self, JoinHandle};
 
-/// A log that is being shortened.
+/// An event log compaction in progress.
 pub(super) struct Compaction {
-    /// The file that is to take the log's place.
+    /// The path of the new file that will replace the log.
     path: PathBuf,
     thread: JoinHandle<io::Result<(File, u64)>>,
     /// The length of the log when the thread began to copy it.
     copy_end: u64,
 }
 
-/// How long lines about pushes may become, if this much of them is to stay.
+/// Returns the total size of push events that triggers a compaction down to `retained_bytes`.
 pub(super) fn threshold_bytes(retained_bytes: u64) -> u64 {
     retained_bytes.saturating_add(retained_bytes / 2)
 }
 
-/// Whether a line of the event log tells what became of a push, or how long pushes took.
+/// Returns whether a line of the event log records a push's outcome or push timings.
 pub fn is_push_event(line: &[u8]) -> bool {
     let event = line.iter().position(|&byte| byte == b',').map_or(line, |at| &line[at..]);
     ["applied", "late", "void", "rejected", "times"].iter().any(|name| {
@@ -33,7 +33,7 @@ pub fn is_push_event(line: &[u8]) -> bool {
     })
 }
 
-/// The bytes of all lines about pushes in a log.
+/// Returns the total size of the push events in a log, in bytes.
 pub(super) fn count_push_bytes(path: &Path) -> io::Result<u64> {
     let (mut reader, mut line, mut push_bytes) = (BufReader::new(File::open(path)?), Vec::new(), 0);
     while reader.read_until(b'\n', &mut line)? > 0 {
@@ -43,8 +43,8 @@ pub(super) fn count_push_bytes(path: &Path) -> io::Result<u64> {
     Ok(push_bytes)
 }
 
-/// Copies the beginning of a log, up to the byte `copy_end`, without its first lines about pushes, which come to
-/// `surplus` bytes or a little more. Also returns how many they are.
+/// Copies the first `copy_end` bytes of a log, skipping the oldest push events until at least `surplus` bytes
+/// are removed. Returns the new file and the number of bytes removed.
 fn copy_compacted(from: &Path, to: &Path, copy_end: u64, surplus: u64) -> io::Result<(File, u64)> {
     let mut reader = BufReader::new(File::open(from)?.take(copy_end));
     let mut writer = BufWriter::with_capacity(1 << 16, File::create(to)?);
@@ -63,8 +63,8 @@ fn copy_compacted(from: &Path, to: &Path, copy_end: u64, surplus: u64) -> io::Re
 }
 
 impl Compaction {
-    /// Begins to copy a log without its oldest lines about pushes, which come to `surplus` bytes. All of the log
-    /// has been written.
+    /// Starts copying a log without its oldest `surplus` bytes of push events. The log must have been
+    /// flushed.
     pub(super) fn start(log: &Path, surplus: u64) -> io::Result<Self> {
         let (from, path, copy_end) =
             (log.to_owned(), log.with_extension("jsonl.new"), fs::metadata(log)?.len());
@@ -74,13 +74,13 @@ impl Compaction {
         Ok(Self { path, thread, copy_end })
     }
 
-    /// Whether [`finish`](Self::finish) would not wait.
+    /// Returns whether the copy is done, so that [`finish`](Self::finish) does not have to wait for it.
     pub(super) fn is_ready(&self) -> bool {
         self.thread.is_finished()
     }
 
-    /// Puts the copy in the place of the log, with the lines that were written meanwhile. Returns it, and the
-    /// bytes of the lines that are gone. If that fails, the log is as it was.
+    /// Appends the lines written in the meantime to the copy, and replaces the log with it. Returns the new
+    /// file and the number of bytes removed. On failure, the log is unchanged.
     pub(super) fn finish(self, log: &Path) -> io::Result<(File, u64)> {
         let Self { path, thread, copy_end } = self;
         let copied = thread

@@ -1,6 +1,6 @@
-//! Passes on what is measured of a run: to those who watch it, to its log, and to its last status.
+//! Publishes a run's telemetry to observers, the event log and the final status file.
 //!
-//! The coordinator's core knows nothing of this, so that no decision depends on who watches.
+//! Telemetry bypasses the coordinator core, so that no decision depends on whether the run is being observed.
 
 use std::time::Instant;
 
@@ -16,8 +16,9 @@ use crate::coordinator::evaluation_points::ShardArrival;
 use crate::coordinator::profiles::LastStatus;
 
 impl CoordinatorThread {
-    /// Tells servers and workers that the coordinator is alive, and asks for a sample if somebody watches. Sent by
-    /// this thread itself, since it is this thread that must be alive.
+    /// Sends a keepalive to servers and workers, or a sample request if an observer has subscribed to
+    /// profiles. The coordinator thread sends it itself, because the message must prove that this thread is
+    /// alive.
     pub(super) fn send_keepalive(&mut self) {
         let is_watched = self.sessions.values().any(|session| session.wants_profiles);
         if is_watched {
@@ -30,7 +31,7 @@ impl CoordinatorThread {
         });
     }
 
-    /// Does what is due at a tick.
+    /// Collects the local profiles, and publishes profiles and logs a curve point when they are due.
     pub(super) fn tick_telemetry(&mut self) {
         self.record_profiles(self.meters.profiles());
         if let Some(profiles) = self.profiles.take_due(Instant::now()) {
@@ -51,7 +52,8 @@ impl CoordinatorThread {
         }
     }
 
-    /// Writes down the state in which the run ends. The run is whole without it.
+    /// Saves the run's final status. A failure is only logged, because the run's result does not depend on
+    /// this file.
     pub(super) fn end_telemetry(&mut self) {
         self.meters.sample();
         self.record_profiles(self.meters.profiles());
@@ -64,7 +66,8 @@ impl CoordinatorThread {
         }
     }
 
-    /// Logs what the run had cost at an evaluation point, once this is the last shard to reach it.
+    /// Records that a shard has reached an evaluation point. Once all shards have, logs the run's cost up to
+    /// that point.
     pub(super) fn log_evaluation_point(
         &mut self,
         shard: ShardId,

@@ -1,4 +1,5 @@
-//! Computes a worker's gradients, with two in flight ahead of the answers, and pushes them in turn.
+//! Computes a simulated worker's gradients and pushes them in order. With two gradients in flight, the next
+//! computation starts before the previous push is answered.
 
 use windlass_common::ids::{ClientId, Step, Version};
 use windlass_common::rng::{Rng, RngPurpose};
@@ -9,29 +10,31 @@ use super::{
 };
 use crate::problem::{self, Problem};
 
-/// A gradient that has been begun.
+/// A gradient whose computation is in progress.
 #[derive(Debug)]
 pub(super) struct PendingGradient {
     step: Step,
-    /// The buffer whose values it is computed on, and their version on each shard.
+    /// The index of the parameter buffer that the gradient is computed on. `base_versions` holds its version
+    /// on each shard.
     buffer: usize,
     base_versions: Vec<Version>,
-    /// Whether it belongs to another step or lineage than the next push.
+    /// Whether the gradient belongs to a different step or lineage than the next push.
     is_obsolete: bool,
 }
 
-/// A gradient that is to be pushed.
+/// A computed gradient that has not been pushed yet.
 #[derive(Debug)]
 pub(super) struct UnsentGradient {
     step: Step,
     base_versions: Vec<Version>,
     work: Work,
-    /// Whether the push also asks for values.
+    /// Whether the push also requests new parameters.
     pull: bool,
 }
 
 impl Driver {
-    /// Every shard has answered: pushes the gradient that was computed meanwhile, or begins with the next.
+    /// Continues after every shard has replied, by pushing the gradient that was computed in the meantime or
+    /// starting the next one.
     pub(super) fn handle_ready(
         &mut self,
         step: Step,
@@ -56,7 +59,7 @@ impl Driver {
         self.compute_or_pull(effects, requests);
     }
 
-    /// The values for a round are there. Chooses the clients that are trained on them.
+    /// Determines which assigned clients train and which drop out, once a round's parameters have arrived.
     fn select_clients(&mut self, step: Step, requests: &mut Vec<DriverRequest>) {
         let ComputeMode::Rounds { seed, dropout, .. } = self.compute_mode else { return };
         let clients = self.core.clients();
@@ -75,7 +78,7 @@ impl Driver {
         );
     }
 
-    /// Computes what comes next, or asks for the next values.
+    /// Starts the next gradient, or pulls new parameters if no clients remain in this round.
     pub(super) fn compute_or_pull(&mut self, effects: &mut Vec<Effect>, requests: &mut Vec<DriverRequest>) {
         if matches!(self.compute_mode, ComputeMode::Rounds { .. }) && self.remaining_clients.is_empty() {
             self.core.handle(Event::Pull, effects);
@@ -84,7 +87,7 @@ impl Driver {
         }
     }
 
-    /// Begins with a gradient for this step, on the newest values.
+    /// Starts computing the gradient for `step` on the latest parameters.
     fn start_gradient(&mut self, step: Step, requests: &mut Vec<DriverRequest>) {
         let buffer = self.core.latest_buffer();
         let base_versions = self.versions[buffer].clone();
@@ -98,8 +101,8 @@ impl Driver {
         }
     }
 
-    /// Ends the present computation, and pushes the gradient unless the push before has not been answered
-    /// yet.
+    /// Finishes the current computation, and pushes the gradient unless the previous push is still
+    /// unanswered.
     pub(crate) fn compute(
         &mut self,
         problem: &dyn Problem,
@@ -107,7 +110,7 @@ impl Driver {
         requests: &mut Vec<DriverRequest>,
     ) {
         if self.step_limit.is_some() && self.computing.is_none() {
-            // It had done its part before it was ready with this.
+            // The worker finished training before this computation completed.
             return;
         }
         let computing = self.computing.take().expect("who has computed has begun to");
@@ -157,15 +160,15 @@ impl Driver {
         Work { client, examples: problem.client(client).examples, work, loss }
     }
 
-    /// Whether a worker ends the run in place of this push: its loss is not finite, or that which a client
-    /// has come to is not.
+    /// Returns whether the worker must abort the run instead of pushing, because its loss or a client's
+    /// pseudo-gradient is not finite.
     fn has_diverged(&self, work: Work) -> bool {
         let is_finite = |values: &[f32]| values.iter().all(|value| value.is_finite());
         !work.loss.is_finite()
             || !matches!(self.compute_mode, ComputeMode::Batch) && !is_finite(&self.next_gradient)
     }
 
-    /// Pushes the computed gradient, and begins with the next one if that need not wait for the answer.
+    /// Pushes the computed gradient, and starts the next one immediately if two may be in flight.
     fn push(
         &mut self,
         computed: UnsentGradient,

@@ -1,4 +1,4 @@
-//! Looks up the rows of a worker's step, and computes their gradients.
+//! Looks up the embedding rows for a worker's step, and computes their gradients.
 
 use windlass_common::embedding::{Lookup, route_gradients};
 use windlass_common::ids::{ShardId, Step};
@@ -8,7 +8,7 @@ use windlass_ps_core::shard::{ScriptRequest, ScriptRequestKind};
 use super::{Driver, DriverRequest};
 use crate::problem::RowBatch;
 
-/// One table's part of a push.
+/// One embedding table's part of a push.
 #[derive(Clone, Debug, PartialEq)]
 pub struct PushedRows {
     /// The row of each id, as the worker received it.

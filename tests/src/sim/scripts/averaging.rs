@@ -13,7 +13,7 @@ use super::rows::check_downloads;
 use crate::audit::assert_bitwise_eq;
 use crate::pieces::lend;
 
-/// The index of the operation at which a script with this state continues, and each worker's residuals.
+/// Parses a saved script state into the index of the next operation and each worker's residuals.
 pub(super) fn parse_state(state: &[u8]) -> (usize, Vec<&[u8]>) {
     let mut records = Vec::new();
     let mut rest = state;
@@ -25,7 +25,8 @@ pub(super) fn parse_state(state: &[u8]) -> (usize, Vec<&[u8]>) {
     (records.pop().map_or(0, <[u8]>::len), records)
 }
 
-/// Length-prefixed records: each worker's residuals, and then as many bytes as there are operations done.
+/// Encodes the script state as length-prefixed records. There is one record for each worker's residuals,
+/// followed by one whose length is the number of completed operations.
 fn encode_state(next: usize, workers: u32, residuals: &Gathered) -> Vec<u8> {
     let of = |rank| {
         residuals.contributions.iter().find(|(worker, _)| worker.0 == rank).map(|(_, own)| own.clone())
@@ -89,7 +90,7 @@ async fn perform(client: &mut Client<'_>, oracle: &Oracle, index: usize, compres
         Action::Mean { inputs, work, mean } => {
             let note = |worker: &WorkerId| vec![index as u8; worker.index() * index % 5];
             let (elements, weight) = &inputs[position];
-            // Only tensors must be cut alike on all workers.
+            // Only gradient tensors must be split identically on all workers.
             let lengths = match work {
                 Some(_) => client.config.tensor_lengths(),
                 None => {
@@ -113,7 +114,7 @@ async fn perform(client: &mut Client<'_>, oracle: &Oracle, index: usize, compres
                 work,
             };
             let (context, mut out) = (client.context(None, "averaging"), vec![7.0; elements.len()]);
-            // Workers that reduce in place and workers that do not take part in the same call.
+            // Mix in-place and out-of-place reduces in the same call.
             let gathered = if work.is_some() && !(index + position).is_multiple_of(3) {
                 let call = InPlace { lengths, weight: *weight, work };
                 let (call, (lent, returned)) =

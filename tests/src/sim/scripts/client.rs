@@ -1,4 +1,5 @@
-//! Connects a simulated script to the world, as the real client connects one to the network.
+//! Connects a simulated training script to the simulator, as the real client connects a script to the
+//! network.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
@@ -26,7 +27,7 @@ use super::config::Config;
 use super::node_sums::SumKey;
 use crate::sim::EventCounts;
 
-/// What reaches a worker.
+/// A message or stream failure that a worker receives.
 #[derive(Debug)]
 pub(super) enum Incoming {
     Control(Envelope, Body),
@@ -34,7 +35,7 @@ pub(super) enum Incoming {
     Broken(SessionId),
 }
 
-/// What a worker sends.
+/// A message that a worker sends.
 #[derive(Debug)]
 pub(super) enum Outgoing {
     Control(coordinator::Event),
@@ -42,28 +43,29 @@ pub(super) enum Outgoing {
     Summand(SumKey, Box<WorkerChunk>),
 }
 
-/// The messages of one process.
+/// The incoming and outgoing message queues of one worker process.
 #[derive(Debug, Default)]
 pub(super) struct Mailbox {
     pub(super) incoming: VecDeque<Incoming>,
     pub(super) outgoing: Vec<Outgoing>,
-    /// Whether the script is in the midst of a training, where it may be killed.
+    /// Whether the script is in a training stage, which is when the simulator may kill it.
     pub(super) is_training: bool,
 }
 
-/// What the scripts and the world note for each other's checks.
+/// State that the scripts and the simulator share in order to check each other.
 #[derive(Debug, Default)]
 pub(super) struct Observations {
     pub(super) counts: EventCounts,
     pub(super) session_count: u64,
-    /// Of an averaging run in this lineage: the signals of each operation, the steps at the last checkpoint, and the
-    /// examples at the last publication.
+    /// The signals of each operation in the current lineage of an averaging run. The next two fields hold the
+    /// step count at the last checkpoint and the example count at the last publication.
     pub(super) signals: BTreeMap<usize, Signals>,
     pub(super) checkpointed_steps: u64,
     pub(super) published_examples: u64,
-    /// The operation after the last publication that was to become a checkpoint.
+    /// The index of the operation after the last publication that was meant to become a checkpoint.
     pub(super) checkpointed_operation: usize,
-    /// Of a pushing run: each worker's pushes in each training, and the parameters after each training.
+    /// In a pushing run, each worker's number of pushes in each training stage. `results` holds the
+    /// parameters after each stage.
     pub(super) pushes: BTreeMap<(usize, WorkerId), usize>,
     pub(super) results: BTreeMap<usize, Vec<f32>>,
     pub(super) has_killed: bool,
@@ -76,7 +78,7 @@ impl Observations {
     }
 }
 
-/// A worker that has joined.
+/// The client through which a simulated script communicates after joining the run.
 pub(super) struct Client<'a> {
     pub(super) config: &'a Config,
     pub(super) rank: WorkerId,
@@ -87,7 +89,7 @@ pub(super) struct Client<'a> {
     envelope: Envelope,
     slice_map: SliceMap,
     core: Worker,
-    /// The streams for calls and for pushes, by shard.
+    /// Each shard's stream for collective calls. Pushes use `push_sessions`.
     call_sessions: Vec<SessionId>,
     push_sessions: Vec<SessionId>,
     /// The group of the last call.
@@ -157,7 +159,8 @@ impl<'a> Client<'a> {
         self.mailbox.borrow_mut().outgoing.push(Outgoing::Shard(shard, session, event));
     }
 
-    /// The next message. A stream for calls that breaks is replaced.
+    /// Waits for the next message. If a stream for collective calls has broken, replaces it and also returns
+    /// its shard.
     async fn receive(&mut self) -> (Incoming, Option<ShardId>) {
         let incoming = receive(&self.mailbox).await;
         let Incoming::Broken(session) = incoming else { return (incoming, None) };
@@ -168,7 +171,8 @@ impl<'a> Client<'a> {
         (incoming, shard.map(|shard| ShardId(shard as u32)))
     }
 
-    /// The context of the next call of the world group, or of a group of these members.
+    /// Returns the context for the next collective call among `members`, or in the world group if `members`
+    /// is `None`.
     pub(super) fn context(&mut self, members: Option<&[WorkerId]>, tag: &str) -> CallContext {
         let group = match members {
             None => {
@@ -238,7 +242,8 @@ impl<'a> Client<'a> {
         self.call_while_supplying(call, Vec::new(), &[]).await
     }
 
-    /// Gives an in-place reduce one piece per incoming message or when nothing is in flight, and then its note.
+    /// Runs a collective call. For an in-place reduce, supplies one piece after each incoming message or
+    /// whenever no chunk is in flight, and supplies the note last.
     pub(super) async fn call_while_supplying(
         &mut self,
         mut call: Collective<'_>,
@@ -300,7 +305,8 @@ impl<'a> Client<'a> {
         self.call(Collective::gather(context, bytes, receivers)).await
     }
 
-    /// Sends one request to each shard on a new stream, again if that breaks. Returns the replies.
+    /// Sends one request to each shard on a new stream, retries if the stream breaks, and returns the
+    /// replies.
     pub(super) async fn ask_shards(
         &mut self,
         request: impl Fn(&Self, ShardId) -> ScriptRequestKind,
@@ -425,8 +431,8 @@ impl<'a> Client<'a> {
         self.stage = info;
     }
 
-    /// Pulls, or pushes a gradient with this value in every element. Returns the first parameter of each shard that
-    /// sent any, or `None` if training is over.
+    /// Pushes a gradient whose elements all equal `gradient`, or only pulls if it is `None`. Returns the
+    /// first parameter from each shard that sent parameters, or `None` if training is over.
     pub(super) async fn exchange(&mut self, gradient: Option<f32>, pull: bool) -> Option<Vec<f32>> {
         let work = Work { client: ClientId(self.rank.0), examples: 4, work: 4, loss: 0.0 };
         let event = gradient.map_or(core::Event::Pull, |_| core::Event::Push { work, pull });
@@ -505,7 +511,8 @@ impl<'a> Client<'a> {
         self.mailbox.borrow_mut().outgoing.push(outgoing);
     }
 
-    /// Ends the script of an idle worker in one of three ways: with the result, by leaving, or without a word.
+    /// Ends an idle worker's script. With `exit_kind` 0 the worker pulls the final result and leaves, with 1
+    /// it only leaves, and with 2 it exits without notifying the coordinator.
     pub(super) async fn end(mut self, exit_kind: u64) {
         if exit_kind == 0 {
             self.send_to_coordinator(coordinator::Event::WorkerDone { session: self.control });

@@ -1,4 +1,4 @@
-//! Draws a run of scripts from a seed.
+//! Generates the configuration of a simulated run of training scripts from a seed.
 
 use std::fmt;
 
@@ -15,27 +15,29 @@ use windlass_worker_core::collective::Chunking;
 use crate::cluster::{constant_schedule, fedavg, local_work, pull_codecs};
 use crate::sim::random_tables;
 
-/// A run of scripts, and what goes wrong in it.
+/// The configuration of a simulated run of training scripts, including its faults.
 #[derive(Clone, Debug)]
 pub struct Config {
     pub(super) plan: Plan,
     pub(super) chunking: Chunking,
-    /// For each training, the operations or pushes that each worker makes in it.
+    /// For each training stage, the number of operations or pushes that each worker performs.
     pub(super) operation_counts: Vec<Vec<usize>>,
     /// Whether rank 0 of a pushing run also publishes between its pushes.
     pub(super) publishes_midway: bool,
-    /// Of 1,000 requests to shards, how many break their stream, and how many are duplicated.
+    /// The number of shard requests per 1,000 that break their stream. `duplicates_per_mille` is the number
+    /// that are duplicated.
     pub(super) breaks_per_mille: u64,
     pub(super) duplicates_per_mille: u64,
-    /// The most workers or servers that are killed.
+    /// The maximum number of times that a worker is killed, possibly along with a server.
     pub(super) kills_max: u32,
     /// Whether an observer asks for checkpoints.
     pub(super) requests_checkpoints: bool,
-    /// A worker that runs on another node than the plan says, as it may after a resume.
+    /// A worker that runs on a different node than the plan specifies, as can happen after a resume.
     pub(super) displaced_worker: Option<WorkerId>,
 }
 
-/// The random numbers of one part of a simulation. They do not overlap with those of the cluster of the same seed.
+/// Returns the random stream for one part of a script simulation, separate from the streams that generate the
+/// cluster simulation of the same seed.
 pub(super) fn rng(seed: u64, part: u64) -> Rng {
     Rng::new(seed, RngPurpose::Simulation(1 << 60 | part))
 }
@@ -45,14 +47,16 @@ pub(in crate::sim) fn pick<T: Clone>(rng: &mut Rng, choices: &[T]) -> T {
 }
 
 impl Config {
-    /// The run of this seed. Half of all are averaging runs.
+    /// Generates a configuration from a seed. Half of all seeds give averaging runs, and the rest give
+    /// pushing runs.
     pub fn random(seed: u64) -> Self {
         let rng = &mut rng(seed, 0);
         let (workers, is_averaging) = (1 + rng.below(4) as u32, rng.below(2) == 0);
         Self::sample(seed, rng, workers, is_averaging)
     }
 
-    /// An averaging run whose nodes add up their workers' chunks. Some nodes have one worker, or no server.
+    /// Generates an averaging run in which each node sums its workers' chunks locally. Some nodes have only
+    /// one worker, or no server.
     pub fn random_with_node_sums(seed: u64) -> Self {
         let rng = &mut rng(seed, 1 << 50);
         let layouts: [&[u32]; 6] =
@@ -113,7 +117,8 @@ impl Config {
         }
     }
 
-    /// The [drawn](Self::random) run with embedding tables and without codecs, if it is an averaging run.
+    /// Generates a [random](Self::random) configuration with embedding tables and without compression.
+    /// Returns `None` unless the seed gives an averaging run.
     pub fn random_with_tables(seed: u64) -> Option<Self> {
         let mut config = Some(Self::random(seed)).filter(|config| config.plan.is_averaging())?;
         (config.plan.model.tables, config.plan.codecs) = (random_tables(seed), Codecs::default());

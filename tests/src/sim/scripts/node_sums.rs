@@ -1,4 +1,4 @@
-//! Stands in for the tasks with which servers add up the chunks of their nodes.
+//! Simulates the server tasks that sum the chunks of the workers on their node.
 
 use windlass_common::ids::{GroupId, ServerId, ShardId};
 use windlass_ps_core::SessionId;
@@ -7,7 +7,7 @@ use windlass_ps_core::shard::Reply;
 
 use super::client::Incoming;
 
-/// The server that adds, and the shard and the group that it does so for.
+/// Identifies a summing task by the server that runs it, the destination shard and the group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct SumKey {
     pub(super) server: ServerId,
@@ -18,12 +18,12 @@ pub(super) struct SumKey {
 #[derive(Debug, Default)]
 pub(super) struct SumTask {
     pub(super) core: NodeSums,
-    /// Its stream to the shard.
+    /// The task's stream to the shard.
     pub(super) stream: Option<SessionId>,
 }
 
 impl SumTask {
-    /// The event for what has arrived on its stream. A failure ends that stream.
+    /// Converts a message from the shard into an event for the core. A failure also closes the stream.
     pub(super) fn receive(&mut self, incoming: Incoming) -> Option<Event> {
         match incoming {
             Incoming::Reply(_, Reply::ChunkResult { result, payload }) => {

@@ -1,4 +1,5 @@
-//! Draws the operations of an averaging script, and computes their results in one process without chunks or shards.
+//! Generates the operations of an averaging script, and computes their expected results in one process
+//! without chunks or shards.
 
 use windlass_common::codec::{Codec, CodecScratch};
 use windlass_common::ids::WorkerId;
@@ -12,14 +13,15 @@ use crate::oracle::TableOracle;
 /// One collective operation, with every participant's input in order of rank.
 #[derive(Clone, Debug)]
 pub(super) enum Action {
-    /// A reduce. With `work` it is one of gradients, whose mean is subtracted from the parameters: each participant's
-    /// examples, and whether it is a step.
+    /// A reduce that computes a weighted mean. If `work` is set, the inputs are gradients and their mean is
+    /// subtracted from the parameters. `work` holds each participant's example count and whether the call
+    /// counts as a step.
     Mean {
         inputs: Vec<(Vec<f32>, f64)>,
         work: Option<(Vec<u32>, bool)>,
         mean: Option<Vec<f32>>,
     },
-    /// An all-reduce of `torch.distributed` among some of the participants.
+    /// A `torch.distributed` all-reduce among some of the participants.
     Sum {
         members: Vec<WorkerId>,
         inputs: Vec<(Vec<f32>, f64)>,
@@ -29,9 +31,10 @@ pub(super) enum Action {
         inputs: Vec<Vec<u8>>,
         receivers: Option<Vec<WorkerId>>,
     },
-    /// A message from the first participant to the last, in a group of their own.
+    /// A message from the first participant to the last, in a dedicated group.
     Message(Vec<u8>),
-    /// The last participant reduces another number of elements than the others.
+    /// A reduce that must fail, because the last participant passes a different number of elements than the
+    /// others.
     Mismatch {
         elements: usize,
     },
@@ -44,13 +47,14 @@ pub(super) struct Operation {
     pub(super) participants: Vec<WorkerId>,
     pub(super) rows: Option<RowAction>,
     pub(super) action: Action,
-    /// Whether the script follows the signals of this call, and whether it publishes its state without any.
+    /// Whether the script acts on this call's evaluation and checkpoint signals. With `publishes_state`, it
+    /// publishes its state even without a signal.
     pub(super) follows_signals: bool,
     pub(super) publishes_state: bool,
     pub(super) after: ExpectedState,
 }
 
-/// The parameters, and the work that has led to them.
+/// The expected parameters and tables, and the numbers of steps and examples that produced them.
 #[derive(Clone, Debug)]
 pub(super) struct ExpectedState {
     pub(super) parameters: Vec<f32>,
@@ -124,7 +128,7 @@ impl Oracle {
         index.checked_sub(1).map_or(&self.initial, |last| &self.operations[last].after)
     }
 
-    /// The state of the run at the end of a training.
+    /// The state of the run at the end of a training stage.
     pub(super) fn after_training(&self, training: usize) -> &ExpectedState {
         self.before(self.operations.partition_point(|operation| operation.training <= training))
     }
@@ -135,7 +139,8 @@ fn random_bytes(rng: &mut Rng) -> Vec<u8> {
     (0..len).map(|_| rng.bits() as u8).collect()
 }
 
-/// Elements and their weight. Those of weight 0 are NaN, which must not matter.
+/// Generates one participant's elements and weight. Inputs with weight 0 are filled with NaN, which must not
+/// affect the result.
 fn random_input(rng: &mut Rng, len: usize) -> (Vec<f32>, f64) {
     let weight = pick(rng, &[0.0, 0.3, 1.0, 3.0, 7.0]);
     ((0..len).map(|_| if weight == 0.0 { f32::NAN } else { rng.unit() as f32 - 0.5 }).collect(), weight)
@@ -152,7 +157,8 @@ fn random_gather(rng: &mut Rng, participants: &[WorkerId]) -> Action {
     Action::Gather { inputs: participants.iter().map(|_| random_bytes(rng)).collect(), receivers }
 }
 
-/// A reduce of gradients. `feedback` has each worker's number of encoded gradients, and its residual.
+/// Generates a gradient reduce and applies it to `progress`. `feedback` holds each worker's error feedback
+/// state, which is its number of encoded gradients and its residual.
 fn random_gradient_step(
     config: &Config,
     rng: &mut Rng,

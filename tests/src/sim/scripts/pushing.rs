@@ -1,4 +1,4 @@
-//! The script of a pushing run, with several trainings that each start from a publication.
+//! The script of a pushing run, with several training stages that each start from published parameters.
 
 use windlass_common::ids::Stage;
 use windlass_common::plan::{Membership, Mode, StaleGradientPolicy};
@@ -7,12 +7,13 @@ use super::client::Client;
 use super::config::Config;
 use crate::audit::assert_bitwise_eq;
 
-/// The state that is published with parameters of this value. Its bytes show which publication a part is of.
+/// Returns the script state to publish with parameters that all equal `value`. Its bytes identify the
+/// publication that a part belongs to.
 fn state_for(value: f32) -> Vec<u8> {
     vec![(value / 1000.0) as u8; 9 + (value / 1000.0) as usize]
 }
 
-/// Every element of every gradient.
+/// The value of every element of every gradient.
 const GRADIENT: f32 = 4.0;
 
 pub(super) async fn run(mut client: Client<'_>) {
@@ -27,7 +28,8 @@ pub(super) async fn run(mut client: Client<'_>) {
                 client.publish(&vec![initial; elements], Some(&state_for(initial))).await;
             }
             match training {
-                // It fails if a worker that has passed it is killed before a slower one has its result.
+                // Ignore errors. The gather fails if a worker that has completed it is killed before a slower
+                // worker gets its result.
                 0 => drop(client.gather(&[], None).await),
                 _ => client.pass_barrier(Stage(stage.0 - 1)).await,
             }
@@ -96,7 +98,8 @@ async fn train(client: &mut Client<'_>, training: usize, pushes: usize, initial:
     client.set_training(false);
 }
 
-/// How many whole gradients a training subtracts, if that does not depend on timing.
+/// Returns the multiple of `GRADIENT` that a training stage subtracts from the parameters, or `None` if it
+/// cannot be predicted independently of timing.
 fn expected_steps(config: &Config, lengths: &[usize]) -> Option<f32> {
     let (all, longest) = (lengths.iter().sum::<usize>() as f32, lengths.iter().copied().max()? as f32);
     match &config.plan.mode {

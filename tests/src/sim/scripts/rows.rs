@@ -1,4 +1,4 @@
-//! The part of an averaging script that trains embedding tables, and what it must result in.
+//! The part of an averaging script that trains embedding tables, and its expected results.
 
 use windlass_common::embedding::{Lookup, Table, Tables, route_gradients, sum_duplicates};
 use windlass_common::ids::{Step, TableId, WorkerId};
@@ -14,15 +14,15 @@ use crate::oracle::TableOracle;
 use crate::problem::RowBatch;
 use crate::tables::TableContents;
 
-/// The learning rate of the plan, and of the single step that a loaded table has had.
+/// The plan's learning rate, which is also used for the single step that prepares a table for loading.
 const LEARNING_RATE: f32 = 1.0;
 
-/// What the participants of an operation do with the tables before it.
+/// An action on the embedding tables that the participants perform before an operation.
 #[derive(Clone, Debug)]
 pub(super) enum RowAction {
-    /// Each looks up its batches, and all update the rows together.
+    /// Each participant looks up the rows of its batches, and then all update the rows collectively.
     Update(Vec<Vec<RowBatch>>),
-    /// The first replaces these tables, as a script does when it loads them.
+    /// The first participant replaces these tables, as a script does when it loads them.
     Load(Tables),
 }
 
@@ -61,12 +61,13 @@ impl RowAction {
         Self::Update(batches)
     }
 
-    /// Plays the part of the participant at this place.
+    /// Performs the action as the participant at index `position`.
     pub(super) async fn perform(&self, client: &mut Client<'_>, position: usize, before: &ExpectedState) {
         match self {
             Self::Update(batches) => update(client, &batches[position], &before.tables).await,
             Self::Load(tables) => {
-                // Another worker may still be publishing a restart point, which takes the tables that the shards have.
+                // Another worker may still be publishing a restart point, which captures the shards' current
+                // tables.
                 client.gather(&[], None).await.expect("all are ready for the tables");
                 if position == 0 {
                     client.observations.borrow_mut().published_examples = before.examples;

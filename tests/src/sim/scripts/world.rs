@@ -30,9 +30,9 @@ use crate::sim::queue::EventQueue;
 
 const RUN: RunId = RunId(7);
 const TICK_INTERVAL_US: u64 = 200_000;
-/// No run takes this long.
+/// A run that takes this much virtual time is considered hung.
 const HANG_TIMEOUT_US: u64 = 600_000_000;
-/// The control streams of the observer and of the servers. Workers count theirs from 1.
+/// The observer's control session. The servers' sessions follow it, and worker sessions are numbered from 1.
 const OBSERVER_SESSION: SessionId = SessionId(1 << 40);
 const FIRST_SERVER_SESSION: u64 = OBSERVER_SESSION.0 + 1;
 
@@ -43,7 +43,8 @@ enum ScriptSimEvent {
     ToCoordinator(coordinator::Event),
     ToShard(ShardId, shard::Event<Vec<f32>>),
     ToSums(SumKey, node_sums::Event),
-    /// To the process with this control stream, or to the sums with this stream to a shard.
+    /// A message for the worker with this control session, or for the summing task with this stream to a
+    /// shard.
     ToWorker(SessionId, Incoming),
     ManifestWritten(Box<CheckpointParts>),
 }
@@ -70,9 +71,9 @@ pub(super) struct World<'a> {
     is_logged: bool,
     rng: Rng,
     now: u64,
-    /// What is going to happen in this lineage.
+    /// The pending events of the current lineage.
     queue: EventQueue<ScriptSimEvent>,
-    /// The longest delay of each channel, and when its last message arrives.
+    /// Each channel's maximum delay, and the arrival time of its last message.
     channels: BTreeMap<Channel, (u64, u64)>,
     coordinator: Coordinator,
     shards: Vec<Shard<Vec<f32>>>,
@@ -80,13 +81,15 @@ pub(super) struct World<'a> {
     /// The server of a node that has been lost in this lineage.
     lost_node: Option<ServerId>,
     slice_map: SliceMap,
-    /// The processes by their control streams, and the process of each other stream.
+    /// The worker processes, keyed by control session. `stream_owners` maps every other stream to its
+    /// process.
     processes: BTreeMap<SessionId, Process<'a>>,
     stream_owners: BTreeMap<SessionId, SessionId>,
     images: BTreeMap<u64, BTreeMap<ShardId, ShardImage>>,
     latest_checkpoint: Option<CheckpointParts>,
     remaining_kills: u32,
-    /// Whether a worker, or else a server, has been killed in this lineage of an averaging run.
+    /// The kills in the current lineage of an averaging run. It is `Some(true)` if only workers were killed,
+    /// `Some(false)` if a server was killed, and otherwise `None`.
     killed_worker: Option<bool>,
     recorded_examples: u64,
     results: BTreeMap<ShardId, (Vec<SharedSlice>, Tables)>,
@@ -158,7 +161,7 @@ impl<'a> World<'a> {
         self.observations.borrow_mut().counts.add(what, 1);
     }
 
-    /// Schedules something within this many microseconds, in no particular order.
+    /// Schedules an event at a random time within `within_us`, with no ordering guarantee.
     fn schedule_within(&mut self, within_us: u64, sim_event: ScriptSimEvent) {
         self.queue.push(self.now + self.rng.below(within_us), sim_event);
     }
@@ -170,7 +173,7 @@ impl<'a> World<'a> {
         self.queue.push(*last, sim_event);
     }
 
-    /// Starts the servers from the latest checkpoint, and all scripts.
+    /// Starts the servers from the latest checkpoint, and schedules all scripts to start.
     fn begin_lineage(&mut self) {
         let (plan, lineage) = (&self.config.plan, self.coordinator.lineage());
         let shard = |id| match &self.latest_checkpoint {
@@ -228,7 +231,7 @@ impl<'a> World<'a> {
         self.coordinator = Coordinator::restored(plan, lineage, restore, Time(self.now));
         self.results.clear();
         self.begin_lineage();
-        // The launcher reports the ends of the old processes when the new ones may already be training.
+        // The launcher may report the exits of the old processes after the new ones have started training.
         for (control, Process { rank: worker, .. }) in std::mem::take(&mut self.processes) {
             let (process, exit_reason) = (control.0 as u32, "it was restarted".into());
             self.schedule_within(
@@ -278,7 +281,8 @@ impl<'a> World<'a> {
         task.receive(incoming).into_iter().for_each(|event| self.handle_node_sum_event(key, event));
     }
 
-    /// Sends a chunk to the server of its node. It may be duplicated, or break its stream.
+    /// Sends a worker's chunk to the server on its node. The chunk may be duplicated, or its stream may
+    /// break.
     fn send_summand(&mut self, control: SessionId, key: SumKey, summand: Box<WorkerChunk>) {
         let (session, event) = (summand.session, node_sums::Event::WorkerChunk(summand));
         self.stream_owners.insert(session, control);
@@ -341,7 +345,7 @@ impl<'a> World<'a> {
         );
     }
 
-    /// Lets a script run until it waits again.
+    /// Delivers a message to a script, runs the script until it waits again, and sends its outgoing messages.
     fn deliver(&mut self, control: SessionId, incoming: Option<Incoming>) {
         let Some(Process { rank, mailbox, script }) = self.processes.get_mut(&control) else { return };
         mailbox.borrow_mut().incoming.extend(incoming);
@@ -386,7 +390,8 @@ impl<'a> World<'a> {
         self.send(Channel::Up(session), ScriptSimEvent::ToCoordinator(lost));
     }
 
-    /// A worker has been killed, and in an averaging run sometimes a server or its whole node too.
+    /// Handles a killed worker. In an averaging run, sometimes also kills a server or the worker's whole
+    /// node.
     fn kill(&mut self, rank: WorkerId) {
         self.remaining_kills -= 1;
         self.count("script workers killed");
@@ -411,7 +416,7 @@ impl<'a> World<'a> {
         }
     }
 
-    /// Sends a request to a shard. One of a script may be duplicated, or break its stream.
+    /// Sends a request to a shard. A `ScriptRequest` may be duplicated, or its stream may break.
     fn request(
         &mut self,
         control: SessionId,
@@ -450,7 +455,8 @@ impl<'a> World<'a> {
             matches!(event, shard::Event::Order(ShardCommand::EnterStage { stage }) if !stage.is_idle());
         let (shard, mut effects) = (&mut self.shards[id.index()], Vec::new());
         shard.handle(Time(self.now), event, &mut effects);
-        // A window of each worker's chunks and of results, in the world group and in every pair.
+        // A shard may buffer one window of chunks per worker and one of results, both in the world group and
+        // in the groups of two.
         let (chunking, workers) = (self.config.chunking, u64::from(self.config.plan.cluster.workers));
         let chunks = 2 * u64::from(chunking.window) * (workers + 1);
         assert!(shard.call_bytes() <= chunks * (4 * chunking.elements as u64 + 200), "{id} holds too much");
@@ -552,7 +558,7 @@ impl<'a> World<'a> {
         }
     }
 
-    /// The parameters in these slices of every shard.
+    /// Assembles the full parameter vector from the slices of every shard.
     fn join_slices(&self, shards: impl Iterator<Item = Vec<SharedSlice>>) -> Vec<f32> {
         let mut parameters = vec![0.0; self.config.tensor_lengths().iter().sum()];
         for (shard, slices) in shards.enumerate() {

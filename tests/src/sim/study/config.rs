@@ -25,16 +25,17 @@ pub(super) const SECOND_US: u64 = 1_000_000;
 pub struct Config {
     pub(super) seed: u64,
     pub(super) plan: Plan,
-    /// The rounds of the study, the server steps in fedbuff, or the rounds of the server above a combiner.
+    /// The planned number of rounds. In fedbuff it counts server steps, and for a combiner it counts the
+    /// upstream server's rounds.
     pub(super) rounds: u64,
-    /// The rounds that are added when the study has ended.
+    /// The number of rounds to add by resuming the study after it completes.
     pub(super) extra_rounds: u64,
     pub(super) sites: Vec<SiteConfig>,
-    /// Each fault, after the number of messages that precede it.
+    /// The faults to inject, each with the number of messages that precede it.
     pub(super) faults: Vec<(u64, Fault)>,
     /// Whether half of the checkpoints cannot be written.
     pub(super) has_faulty_disk: bool,
-    /// Whether nothing at all goes wrong, and every site is there from the start to the end.
+    /// Whether the study has no faults at all, and every site participates from start to end.
     pub(super) is_fault_free: bool,
 }
 
@@ -42,34 +43,34 @@ pub struct Config {
 pub(super) struct SiteConfig {
     pub(super) kind: SiteKind,
     pub(super) enrolls_at: u64,
-    /// The number of updates after which its script ends.
+    /// The number of updates after which the site's script ends.
     pub(super) epochs: u64,
     pub(super) examples: u32,
     pub(super) epoch_us: u64,
-    /// What is wrong with the updates of these epochs.
+    /// A defect in the site's updates, and the range of epochs that it affects.
     pub(super) flaw: Option<(UpdateFlaw, Range<u64>)>,
 }
 
-/// What is wrong with an update.
+/// A defect that is injected into a site's update.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum UpdateFlaw {
     /// One element is NaN, and the site sends the update.
     Nan,
     /// One element is NaN, and the site discards the update.
     DiscardedNan,
-    /// It is 1e9 times too large.
+    /// The update is 1e9 times too large.
     Outsized,
 }
 
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Fault {
-    /// A site's process ends. It is started again after this time, or never.
+    /// A site's process crashes. It restarts after `downtime_us`, or never if that is `None`.
     Crash {
         site: usize,
         disconnect: Disconnect,
         downtime_us: Option<u64>,
     },
-    /// A site cannot reach the server for this long.
+    /// A site cannot reach the server for `downtime_us`.
     Outage {
         site: usize,
         disconnect: Disconnect,
@@ -83,7 +84,7 @@ pub(super) enum Fault {
     },
 }
 
-/// What the server notices when a site's connection ends.
+/// How the end of a site's connection appears to the server.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Disconnect {
     Closed,
@@ -92,7 +93,8 @@ pub(super) enum Disconnect {
 }
 
 impl Config {
-    /// The study of this seed. Of five, three use fedavg, one uses fedbuff, and one is a combiner.
+    /// Generates a study from a seed. Three in five studies use fedavg, one in five uses fedbuff, and one in
+    /// five is a combiner.
     pub fn random(seed: u64) -> Self {
         let rng = &mut Rng::new(seed, RngPurpose::Simulation(u64::from_be_bytes(*b"study\0\0\0")));
         let (planned, rounds, is_fault_free) = (1 + rng.below(5) as u32, 1 + rng.below(5), rng.below(8) == 0);
@@ -120,7 +122,7 @@ impl Config {
 /// A plan as `windlass serve` builds it, with short timeouts.
 fn random_plan(rng: &mut Rng, (planned, rounds): (u32, u64), is_fault_free: bool) -> Plan {
     let mut plan = sim::Config::new(0, Mode::Sync { backup: 0 }, planned, 1000).plan();
-    // Empty slots cost time, so most studies have few.
+    // Unused site slots slow the simulation down, so most studies have few.
     let slots = if rng.below(32) == 0 { SITES_MAX } else { 8 };
     let variable = |name| Variable::new(name, &[2], Initializer::Zeros);
     plan.model = Model::new("simulated", ["a", "b", "c"].map(variable).into());

@@ -6,7 +6,7 @@ use super::config::{Disconnect, Fault, SECOND_US};
 use super::network::{StudySimEvent, ToServer};
 use super::world::World;
 
-/// After this time the transport reports a connection on which it has heard nothing.
+/// The transport reports a connection as lost after receiving no packets for this long.
 const IDLE_TIMEOUT_US: u64 = 10 * SECOND_US;
 
 impl World<'_> {
@@ -36,7 +36,7 @@ impl World<'_> {
         }
     }
 
-    /// Ends a site's connection. What the site has sent is still delivered.
+    /// Closes a site's connection. Messages that the site has already sent are still delivered.
     pub(super) fn disconnect(&mut self, site: usize, how: Disconnect) {
         let Some(session) = self.sites[site].session else { return };
         let lost =

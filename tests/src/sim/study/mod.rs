@@ -1,7 +1,8 @@
-//! Simulates studies with the real cores: sites that come and go, faulty updates, restarts of the server, combiners.
+//! Simulates studies with the real cores, including sites that join and leave, faulty updates, server
+//! restarts and combiners.
 //!
-//! The world plays the part of the programs around the cores. The oracle recomputes every model from the logged
-//! cohorts, and checks each decision of the coordinator against what the sites have really done.
+//! `World` simulates the programs around the cores. `Oracle` recomputes every model from the logged cohorts,
+//! and checks each of the coordinator's decisions against the sites' actual behavior.
 
 mod config;
 mod faults;
@@ -17,10 +18,11 @@ pub use config::Config;
 
 use super::EventCounts;
 
-/// Plays a study to its end, and returns how often things happened. With `is_logged` it prints every event.
+/// Simulates a study to its end and returns its event counts. If `is_logged` is true, prints every event.
 ///
 /// # Panics
-/// If a model differs from the oracle's, a rule of studies is broken, or the study hangs although it has a quorum.
+/// Panics if a model differs from the oracle's, an invariant is violated, or the study hangs although it has
+/// a quorum.
 pub fn simulate_and_verify(config: &Config, is_logged: bool) -> EventCounts {
     world::World::new(config, is_logged).simulate()
 }

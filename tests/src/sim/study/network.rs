@@ -10,20 +10,20 @@ use windlass_ps_core::{SessionId, shard};
 
 use crate::sim::queue::EventQueue;
 
-/// Something that is about to happen.
+/// A scheduled event in a simulated study.
 #[derive(Debug)]
 pub(super) enum StudySimEvent {
-    /// It is lost if the server has ended since this lineage.
+    /// A message for the server, which is dropped if the given lineage has ended.
     Server(Lineage, ToServer),
-    /// It is lost if the site no longer has this connection.
+    /// A message for a site, which is dropped if the site no longer has this session.
     Site(usize, SessionId, ToSite),
     Enroll(usize),
-    /// A site tries to connect. It is void if another attempt has been scheduled since.
+    /// A site tries to connect. The event is ignored if a newer attempt has been scheduled.
     Connect {
         site: usize,
         attempt: u64,
     },
-    /// This process of a site has completed an epoch.
+    /// A site's process completes an epoch.
     Trained {
         site: usize,
         process: u32,
@@ -36,9 +36,9 @@ pub(super) enum StudySimEvent {
 pub(super) enum ToServer {
     Coordinator(coordinator::Event),
     Shard(ShardId, shard::Event<Vec<f32>>),
-    /// The manifest of a checkpoint has been written, or could not be.
+    /// The write of a checkpoint's manifest completes or fails.
     Manifest(Box<CheckpointParts>),
-    /// The open round's deadline has come.
+    /// The open round's deadline is reached.
     Deadline,
     Uplink(ToUplink),
 }
@@ -49,7 +49,7 @@ pub(super) enum ToUplink {
     Closed {
         round: u64,
     },
-    /// The server above has answered a pull.
+    /// The upstream server has answered a pull.
     Pulled,
 }
 

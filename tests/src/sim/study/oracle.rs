@@ -1,4 +1,4 @@
-//! Keeps the true state of a simulated study, against which the coordinator's decisions are checked.
+//! Tracks the ground truth of a simulated study, against which the coordinator's decisions are checked.
 
 mod aggregation;
 mod ending;
@@ -22,14 +22,14 @@ pub(super) struct Oracle<'a> {
     target: Option<f64>,
     enrolled: BTreeSet<usize>,
     revoked: BTreeSet<usize>,
-    /// The sites that have reported that they have no further epoch.
+    /// The sites that have reported that they have no epochs left.
     out_of_epochs: BTreeSet<usize>,
-    /// The update that was last sent under each number.
+    /// The latest update sent by each worker under each sequence number.
     sent_updates: BTreeMap<(WorkerId, Sequence), Update>,
     /// The model that each step starts from.
     models: BTreeMap<Step, Vec<f32>>,
     open_step: Step,
-    /// For a combiner, the models from the server above, by their rounds.
+    /// For a combiner, the upstream server's models by round. The key `None` holds the final model.
     upstream_models: BTreeMap<Option<u64>, Vec<f32>>,
     /// For a combiner, the mean of each round, and its weight.
     means: BTreeMap<Step, (Vec<f32>, u64)>,
@@ -42,19 +42,20 @@ pub(super) struct Oracle<'a> {
     since_restart: StateSinceRestart,
 }
 
-/// What has happened since the server was last started.
+/// The part of the oracle's state that resets whenever the server starts.
 #[derive(Default)]
 struct StateSinceRestart {
-    /// The sites that this server knows to be out of epochs. A restarted site learns that only with its next model.
+    /// The sites that the server knows to be out of epochs. A restarted site discovers that it has none left
+    /// only when it receives its next model.
     finished: BTreeSet<usize>,
     rejected: BTreeSet<CohortEntry>,
     rejections: BTreeMap<WorkerId, u32>,
-    /// Whether the open round has lost an update to a rejection.
+    /// Whether an update was rejected in the open round.
     is_round_spoiled: bool,
     spoiled_rounds: u32,
     validations: BTreeMap<(u64, WorkerId), Validation>,
     summarized: BTreeSet<u64>,
-    /// The round whose model has reached the target.
+    /// The first round whose model reached the target accuracy.
     last_round: Option<u64>,
 }
 
@@ -79,7 +80,7 @@ impl<'a> Oracle<'a> {
         }
     }
 
-    /// Checks one effect of the coordinator, and follows it.
+    /// Checks one of the coordinator's effects, and updates the oracle's state accordingly.
     pub(super) fn check(&mut self, effect: &Effect, counts: &mut EventCounts) {
         match effect {
             Effect::StepClosed { step, cohort } => self.check_closed(*step, cohort, counts),
@@ -156,12 +157,13 @@ impl<'a> Oracle<'a> {
         self.sent_updates.insert((worker, sequence), update.clone());
     }
 
-    /// The server above a combiner has sent the model of a round, or the final model.
+    /// Records a model that a combiner received from its upstream server. `round` is `None` for the final
+    /// model.
     pub(super) fn record_upstream_model(&mut self, round: Option<u64>, parameters: &[f32]) {
         self.upstream_models.insert(round, parameters.to_vec());
     }
 
-    /// The server has started from a checkpoint at this step.
+    /// Records that the server has started or resumed at step `open`.
     pub(super) fn server_started(&mut self, open: Step) {
         if self.has_rounds() && !self.config.plan.is_combiner() {
             assert!(
@@ -188,7 +190,7 @@ impl<'a> Oracle<'a> {
         self.config.sites[site].kind == SiteKind::Trainer
     }
 
-    /// The sites whose updates count.
+    /// Returns the enrolled training sites that have not been revoked.
     fn trainers(&self) -> impl Iterator<Item = usize> {
         self.enrolled.difference(&self.revoked).copied().filter(|&site| self.is_trainer(site))
     }

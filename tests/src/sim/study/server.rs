@@ -1,4 +1,4 @@
-//! Plays the part of a study's server: it performs the effects of the coordinator and the shards.
+//! Simulates a study's server by performing the effects of the coordinator and the shards.
 
 use std::collections::BTreeMap;
 
@@ -15,16 +15,16 @@ use super::network::{Stream, StudySimEvent, ToServer, ToSite, ToUplink};
 use super::uplink::Uplink;
 use super::world::{RUN, World, shard_elements};
 
-/// The session on which the server offers its own shards.
+/// The session on which the server joins its own coordinator.
 const OWN_SESSION: SessionId = SessionId(u64::MAX - 1);
 
-/// What is lost when the server is killed.
+/// The server's in-memory state, which is lost when the server is killed.
 pub(super) struct Server {
     coordinator: Coordinator,
     shards: Vec<Shard<Vec<f32>>>,
     /// Each shard's part of the checkpoint that is being taken.
     images: BTreeMap<ShardId, ShardImage>,
-    /// When that checkpoint was begun.
+    /// The time at which the checkpoint in progress was cut.
     cut_at: Option<Time>,
     /// The deadline for which a wake-up has been scheduled.
     deadline: Option<Time>,
@@ -103,7 +103,7 @@ impl World<'_> {
         self.net.send(stream, StudySimEvent::Server(self.lineage, message));
     }
 
-    /// Delivers a heartbeat of every connected site, and a tick to every core.
+    /// Delivers a heartbeat from every connected site, and a tick to every core.
     pub(super) fn tick_server(&mut self) {
         if self.server.is_none() {
             return;
@@ -183,7 +183,7 @@ impl World<'_> {
         self.send_to_server(Stream::ToUplink, ToServer::Uplink(report));
     }
 
-    /// Delivers a message once a file has been written.
+    /// Delivers a message after a delay that simulates writing a file.
     fn deliver_after_write(&mut self, message: ToServer) {
         let duration = 3 * self.net.sample_delay();
         self.net.schedule_after(duration, StudySimEvent::Server(self.lineage, message));
@@ -213,10 +213,10 @@ impl World<'_> {
         }
     }
 
-    /// Returns what the coordinator is told about the effect.
+    /// Performs a shard's effect, and returns the resulting report for the coordinator, if any.
     fn perform_for_shard(&mut self, shard: ShardId, effect: shard::Effect) -> Option<Report> {
         match effect {
-            // They recur with every tick, and a study decides nothing by them.
+            // These effects recur with every tick and do not influence a study's decisions.
             shard::Effect::Reply { reply: Reply::Waiting { .. }, .. }
             | shard::Effect::Report(Report::Shard(_) | Report::EvaluationPoint { .. })
             | shard::Effect::Replicate => None,
@@ -267,7 +267,7 @@ impl World<'_> {
         }
     }
 
-    /// Checks that a shard's slices are bitwise its part of `whole`.
+    /// Checks that a shard's slices are bitwise identical to its part of `whole`.
     fn check_part<'p>(
         &self,
         shard: ShardId,

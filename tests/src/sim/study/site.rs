@@ -1,4 +1,5 @@
-//! Plays the part of a site: it validates each global model, trains on it, pushes, and rejoins forever.
+//! Simulates a site, which validates each global model, trains on it, pushes the update, and rejoins without
+//! a retry limit.
 
 mod requests;
 
@@ -14,41 +15,43 @@ use super::network::{Stream, StudySimEvent, ToServer, ToSite};
 use super::update::{Update, metrics};
 use super::world::World;
 
-/// The pause before a site that was turned away connects again.
+/// The delay before a rejected site reconnects.
 const REJOIN_DELAY_US: u64 = SECOND_US / 5;
 
 #[derive(Debug)]
 pub(super) struct Site {
     pub(super) session: Option<SessionId>,
-    /// What the coordinator has welcomed the current connection as.
+    /// The lineage and incarnation under which the coordinator admitted the current connection.
     admitted: Option<(Lineage, Incarnation)>,
-    /// The number of the only attempt to connect that counts, and its earliest time.
+    /// The number of the latest connection attempt, which supersedes earlier ones. It starts no earlier than
+    /// `offline_until`.
     attempt: u64,
     offline_until: u64,
-    /// The epochs that its script has, and has completed. A restarted script continues with the next one.
+    /// The total number of epochs in the site's script. A restarted script continues after `epochs_done`.
     epochs: u64,
     epochs_done: u64,
     process_number: u32,
     process: Process,
 }
 
-/// What is lost when a site crashes.
+/// A site's in-memory state, which is lost when the site crashes.
 #[derive(Debug)]
 struct Process {
     core: Worker,
     activity: Activity,
     parameters: Vec<f32>,
     update: Option<Update>,
-    /// The last result, which is sent again after rejoining.
+    /// The latest validation result, which is sent again after rejoining.
     validation: Option<ControlRequest>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Activity {
-    /// It has not enrolled, has crashed for good, or was revoked.
+    /// The site has not enrolled, has crashed permanently, or was revoked.
     Off,
     Starting,
-    /// It waits for a model, for the result, or for a push for this step.
+    /// The site is waiting for a model, for the final result, or for the outcome of its push for step
+    /// `pushed`.
     Exchanging {
         pushed: Option<Step>,
     },
@@ -56,7 +59,7 @@ enum Activity {
         is_final: bool,
     },
     Training,
-    /// It has the final model.
+    /// The site has received the final model and left.
     Left,
 }
 
@@ -100,7 +103,7 @@ impl World<'_> {
         self.restart_process(site, Some(0));
     }
 
-    /// Replaces a site's process by one that starts after this time, or never.
+    /// Replaces a site's process with one that starts after the given delay, or never if `after` is `None`.
     pub(super) fn restart_process(&mut self, index: usize, after: Option<u64>) {
         let site = &mut self.sites[index];
         site.process_number += 1;
@@ -141,10 +144,11 @@ impl World<'_> {
                     (site.process_number, site.process.activity == Activity::Starting);
                 site.session = Some(session);
                 self.sessions.push(index);
-                // It is not delayed, since a handshake keeps it from overtaking the site's previous request to join.
+                // The join is delivered without delay, because a real handshake prevents it from overtaking
+                // the site's previous join request.
                 self.handle_coordinator_event(Event::WorkerJoined { session, worker, process, is_loading });
             }
-            // A site rejoins only with its next request.
+            // A site rejoins only when it makes its next request.
             Activity::Off | Activity::Training | Activity::Left => {}
         }
     }

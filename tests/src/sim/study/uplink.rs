@@ -1,4 +1,4 @@
-//! Plays the part of a combiner's uplink, and of the server above it.
+//! Simulates a combiner's uplink and the upstream server that it connects to.
 
 use windlass_common::ids::Step;
 use windlass_ps_core::coordinator::{CombinerReadiness, Event, GlobalModel};
@@ -7,7 +7,7 @@ use super::config::{PARAMETER_COUNT, SECOND_US};
 use super::network::{StudySimEvent, ToServer, ToUplink};
 use super::world::World;
 
-/// What a combiner's host knows.
+/// The state of a combiner's connection to the upstream server.
 #[derive(Debug, Default)]
 pub(super) struct Uplink {
     readiness: CombinerReadiness,
@@ -18,12 +18,12 @@ pub(super) struct Uplink {
 
 #[derive(Clone, Copy, Debug, Default)]
 enum UplinkState {
-    /// It is no member of the study above.
+    /// The combiner is not a member of the upstream study.
     #[default]
     Disconnected,
-    /// It waits for the server above.
+    /// The uplink is waiting for a model from the upstream server.
     Pulling,
-    /// It waits for the combiner to close this round.
+    /// The uplink is waiting for the combiner to close this round.
     Training(u64),
 }
 
@@ -36,7 +36,7 @@ impl World<'_> {
         }
         let Uplink { readiness, closed, state } = self.server().uplink;
         match (state, readiness) {
-            // The server above may restart and repeat the round, or go through rounds without this combiner.
+            // The upstream server may restart and repeat the round, or complete rounds without this combiner.
             (UplinkState::Training(round), _) if closed == Some(round) => {
                 self.pull_upstream(&[0, 1, 1, 1, 1, 2])
             }
@@ -53,7 +53,8 @@ impl World<'_> {
         }
     }
 
-    /// Asks the server above for a model. It has closed one of these numbers of rounds by then.
+    /// Pulls a model from the upstream server, which first advances by a number of rounds chosen at random
+    /// from `rounds`.
     fn pull_upstream(&mut self, rounds: &[u64]) {
         let rounds = if self.config.is_fault_free { &[] } else { rounds };
         let has_closed = Some(self.upstream_round) == self.server().uplink.closed;
@@ -65,7 +66,8 @@ impl World<'_> {
             .schedule_after(delay, StudySimEvent::Server(self.lineage, ToServer::Uplink(ToUplink::Pulled)));
     }
 
-    /// A round that the combiner has closed is installed again, as when the uplink has yet to hear of that.
+    /// Installs the upstream server's current model. This may repeat a round that the combiner has closed, as
+    /// happens when the uplink has not yet learned of the close.
     fn install_upstream_model(&mut self) {
         let number = self.upstream_round.min(self.config.rounds);
         let round = Some(number).filter(|&round| round < self.config.rounds);

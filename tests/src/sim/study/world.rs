@@ -15,9 +15,10 @@ use super::site::Site;
 use crate::sim::EventCounts;
 
 pub(super) const RUN: RunId = RunId(0x57d);
-/// A study in which nothing but ticks happen for this long waits forever. No timeout, outage or epoch is as long.
+/// A study with no events other than ticks for this long is considered to wait forever. Every timeout, outage
+/// and epoch is shorter.
 const INACTIVITY_TIMEOUT_US: u64 = 14 * SECOND_US;
-/// A study with more messages than this is going in circles.
+/// The maximum number of messages in a study. A study that needs more is considered livelocked.
 const MESSAGES_MAX: u64 = 200_000;
 
 pub(super) struct World<'a> {
@@ -33,11 +34,12 @@ pub(super) struct World<'a> {
     pub(super) server: Option<Server>,
     pub(super) lineage: Lineage,
     pub(super) checkpoint: Option<Checkpoint>,
-    /// Whether no checkpoint has failed or been overdue. Otherwise a restart may repeat rounds, and even the end.
+    /// Whether the server may be restarted, which requires that no checkpoint has failed or been overdue.
+    /// Otherwise a restart could repeat rounds, or even the end of the study.
     pub(super) may_restart: bool,
     /// The membership version and the incarnations in the decision log.
     pub(super) saved_membership: RunState,
-    /// The open round of the server above a combiner.
+    /// The open round of a combiner's upstream server.
     pub(super) upstream_round: u64,
     pub(super) oracle: Oracle<'a>,
     pub(super) stop: Option<StopReason>,

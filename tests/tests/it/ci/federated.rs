@@ -1,4 +1,5 @@
-//! Shows which federated runs end with the same bits, and that rounds and buffers count right.
+//! Tests that equivalent federated runs are bitwise identical, and that rounds and buffers count pushes
+//! correctly.
 
 use windlass_common::ids::{ShardId, WorkerId};
 use windlass_common::optimizer::{FedAdam, FedYogi, Momentum, Optimizer, Sgd};
@@ -18,7 +19,7 @@ use windlass_tests::seeds::{runs_all_seeds, seeds};
 const SHARDS: [u32; 3] = [1, 2, 5];
 const HOSTINGS: [Hosting; 2] = [Hosting::Fixed, Hosting::Balanced];
 
-/// Runs to the end, which must be a good one, and judges what must hold in every run.
+/// Simulates a run, and asserts that it completes and that each push counts once.
 fn run_to_completion(config: &Config, problem: &dyn Problem) -> Run {
     let run = run(config, problem);
     assert_eq!(run.stop, StopReason::Completed, "{config:?}");
@@ -34,7 +35,7 @@ fn pace(seed: u64) -> LinkSpeeds {
     if seed.is_multiple_of(2) { LinkSpeeds::Uniform } else { LinkSpeeds::Skewed }
 }
 
-/// One to three deaths at moments that the seed chooses, some of them of the same worker.
+/// Draws one to three worker crashes at random times. The same worker may crash more than once.
 fn random_kills(seed: u64, workers: u32, deliveries: u64) -> Vec<WorkerFault> {
     let mut rng = Rng::new(seed, RngPurpose::Partition);
     let count = 1 + rng.below(3);
@@ -107,7 +108,7 @@ fn uniform_weights_differ_from_example_weights() {
     }
 }
 
-/// The premise of the comparisons above: each of these would be noticed.
+/// Confirms that the comparisons above would detect a wrong summation order or wrong weights.
 #[test]
 fn wrong_order_or_weights_change_the_oracle_result() {
     let problem = MlpProblem::with_uneven_batches(11, 8, 3);
@@ -284,7 +285,7 @@ fn one_local_step_of_all_clients_is_a_synchronous_step() {
     }
 }
 
-/// The modes in which pushes wait in a buffer, over gradients and over clients' work.
+/// The modes that buffer pushes: softsync and batchsync for gradients, and fedbuff for client updates.
 fn buffered_modes(size: u32, scaling: StalenessScaling) -> [Mode; 3] {
     [
         Mode::Softsync { buffer: size, scaling, stale: StaleGradientPolicy::Kept },

@@ -1,4 +1,4 @@
-//! Shows that a cluster as large as the limits allow runs in reasonable time: 1,000 workers on 64 shards.
+//! Tests that a cluster of the maximum size, 1,000 workers on 64 shards, runs in reasonable time.
 
 use std::time::Instant;
 

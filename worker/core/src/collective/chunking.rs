@@ -1,4 +1,7 @@
-//! Decides how large the chunks of a call are, and which elements each one holds.
+//! Chooses the chunk sizes of a collective call, and which elements each chunk holds.
+//!
+//! `Chunking` splits the input into a list of `PieceSpan` ranges per chunk, with every element in exactly one
+//! chunk. All members must use the same sizes, but each chooses its own window based on its round-trip time.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -10,21 +13,26 @@ use windlass_common::wire::{
     CHUNK_ELEMENTS_MAX, CollectiveOp, NOTE_BYTES_MAX, SEGMENTS_MAX, WINDOW_BYTES_MAX, WINDOW_MAX,
 };
 
-/// The elements in a usual chunk, which are 128 KiB in f32. It stays in a core's cache, and on a slow link the first
-/// result comes back early.
+/// The default number of elements per chunk (128 KiB in f32). A chunk of this size stays in a core's cache,
+/// and on a slow link the first result returns early.
 const DEFAULT_CHUNK_ELEMENTS: usize = 1 << 15;
-/// Headers list the members. With more than these, they would add over 1% to a usual chunk.
+/// The largest group that uses the default chunk size. Headers list the members, so in a larger group they
+/// would add over 1% to each chunk.
 const DEFAULT_CHUNK_MEMBERS_MAX: usize = 64;
-/// The chunks in flight to all nearby servers together, and the least for each. A result needs every member's chunk, so
-/// with more, the connections that get ahead take bandwidth from the one that all members wait for.
+/// The total number of chunks in flight to all nearby servers, although each gets at least
+/// `SERVER_WINDOW_MIN`. A result needs every member's chunk, so with a larger window, connections that get
+/// ahead take bandwidth from the one that all members are waiting for.
 const LAN_WINDOW_CHUNKS: u32 = 16;
 const SERVER_WINDOW_MIN: u32 = 4;
-/// The most for one nearby server. That is up to half of a connection's window, so other streams always have room.
+/// The maximum number of chunks in flight to one nearby server. They fill at most half of a connection's flow
+/// control window, so other streams always have capacity.
 const LAN_SERVER_WINDOW_MAX: u32 = 8;
-/// A sum per node costs a round trip, which a call of less than 64 KiB does not make up for.
+/// The minimum number of elements for a call to use per-node sums. These cost an extra round trip, which does
+/// not pay off below 64 KiB.
 const NODE_SUM_ELEMENTS_MIN: u64 = 1 << 14;
-/// A step waits for the node with the most chunks, so short calls have smaller ones, until each node has this many. With 2
-/// million parameters on six nodes, that makes a step 5% faster.
+/// The target minimum number of chunks per node. A step waits for the node with the most chunks, so short
+/// calls use smaller chunks to balance the load. With 2 million parameters on six nodes, this makes a step 5%
+/// faster.
 const CHUNKS_PER_NODE_MIN: u64 = 32;
 const SHRINK_FACTOR_MAX: u64 = 4;
 const LINK_BYTES_PER_S: f64 = 1e9 / 8.0;
@@ -32,15 +40,17 @@ const LINK_BYTES_PER_S: f64 = 1e9 / 8.0;
 /// The sizes of chunks, and how many are in flight.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Chunking {
-    /// The elements in a chunk of a reduce, a multiple of 64.
+    /// The number of elements in a chunk of a reduce, which is a multiple of 64.
     pub elements: usize,
-    /// Each member's bytes in chunk 0 of a gather, which is sent before the others' lengths are known.
+    /// The number of bytes per member in chunk 0 of a gather, which is sent before the other members' lengths
+    /// are known.
     pub first_bytes: usize,
-    /// The bytes of all members in a later chunk of a gather.
+    /// The total number of bytes from all members in each later chunk of a gather.
     pub bytes: usize,
-    /// The chunks in flight to each shard.
+    /// The maximum number of chunks in flight to each shard.
     pub window: u32,
-    /// If the run has sums per node, the fewest elements of a call that uses them. Its chunk 0 is then empty.
+    /// The minimum number of elements for a call to use per-node sums, or `None` if the run has none. Chunk 0
+    /// of such a call is empty.
     pub summed_from: Option<u64>,
     /// The number of nodes with a server, or 1 if that is unknown.
     pub server_nodes: u32,
@@ -50,14 +60,14 @@ pub struct Chunking {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct PieceSpan {
     pub(super) piece: usize,
-    /// The elements, counted within the piece.
+    /// The element range within the piece.
     pub(super) range: Range<usize>,
     /// Where the piece starts among the elements of all pieces.
     offset: usize,
 }
 
 impl PieceSpan {
-    /// The elements, counted over all pieces.
+    /// Returns the element range within the concatenation of all pieces.
     pub(super) fn flat_range(&self) -> Range<usize> {
         self.offset + self.range.start..self.offset + self.range.end
     }
@@ -85,13 +95,14 @@ impl Chunking {
         }
     }
 
-    /// Takes the nodes of this run into account.
+    /// Adapts the chunking to the plan's node topology.
     pub fn on_nodes_of(self, plan: &Plan) -> Self {
         let server_nodes = plan.topology.node_count().unwrap_or(1).min(plan.cluster.shard_servers());
         Self { summed_from: plan.summed_nodes().map(|_| NODE_SUM_ELEMENTS_MIN), server_nodes, ..self }
     }
 
-    /// The sizes for one call. Two nodes have the same traffic however the chunks are divided between them.
+    /// Shrinks the chunks of a short call to balance it across nodes. Two nodes need no balancing, because
+    /// they have the same traffic however the chunks are divided.
     pub(super) fn fitted_to(self, operation: &CollectiveOp) -> Self {
         let Some(elements) = operation.summable_elements().filter(|_| self.server_nodes > 2) else {
             return self;
@@ -102,15 +113,16 @@ impl Chunking {
         Self { elements: self.elements / shrink, bytes: self.bytes / shrink, window, ..self }
     }
 
-    /// Whether the nodes add up this call. Its chunk 0 then only establishes which members take part.
+    /// Returns whether the call uses per-node sums. If so, its chunk 0 only establishes which members take
+    /// part.
     pub(super) fn is_summed(self, operation: &CollectiveOp) -> bool {
         self.summed_from
             .zip(operation.summable_elements())
             .is_some_and(|(minimum, elements)| elements >= minimum)
     }
 
-    /// Sets the window of a worker whose servers are this far away. It covers two round trips at 1 Gbit/s, so the
-    /// members of a call may have different windows.
+    /// Sets the window from the worker's round-trip time to its servers. The window covers two round trips at
+    /// 1 Gbit/s, so the members of a call may have different windows.
     pub fn with_window(self, servers: u32, shards_per_server: u32, round_trip: Duration) -> Self {
         let near = (LAN_WINDOW_CHUNKS / servers).clamp(SERVER_WINDOW_MIN, LAN_SERVER_WINDOW_MAX);
         let far_bytes = (2.0 * round_trip.as_secs_f64() * LINK_BYTES_PER_S) as usize;
@@ -118,13 +130,14 @@ impl Chunking {
         Self { window: (near.max(far) / shards_per_server).max(1), ..self }
     }
 
-    /// Each member's bytes in a later chunk of a gather in which this many members have more to send.
+    /// Returns the number of bytes per member in each later chunk of a gather, when `senders` members have
+    /// more data to send.
     pub(super) fn bytes_per_sender(self, senders: usize) -> usize {
         (self.bytes / senders.max(1)).max(self.first_bytes.div_ceil(4))
     }
 
-    /// Cuts pieces of these lengths into at least one chunk. With `is_coded`, a piece is only cut where a codec's
-    /// block ends. Otherwise the chunks do not depend on where pieces end.
+    /// Splits pieces with these lengths into one or more chunks. With `is_coded`, a piece is split only at
+    /// codec block boundaries. Otherwise chunk boundaries are independent of piece boundaries.
     pub(super) fn split(self, lengths: &[usize], is_coded: bool) -> Vec<Vec<PieceSpan>> {
         let (mut chunks, mut chunk, mut capacity, mut offset) = (Vec::new(), Vec::new(), self.elements, 0);
         for (piece, &len) in lengths.iter().enumerate() {
@@ -150,7 +163,7 @@ impl Chunking {
     }
 }
 
-/// A hash of the lengths of pieces (FNV-1a over words), by which members notice that theirs differ.
+/// Hashes the piece lengths (FNV-1a over words), so that a mismatch between members can be detected.
 pub(super) fn hash_lengths(lengths: &[usize]) -> u64 {
     let mix = |hash: u64, &len: &usize| (hash ^ len as u64).wrapping_mul(0x0100_0000_01b3);
     lengths.iter().fold(0xcbf2_9ce4_8422_2325, mix)

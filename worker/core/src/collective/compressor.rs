@@ -1,4 +1,7 @@
 //! Encodes the gradients of reduces, with error feedback if the codec is biased (Karimireddy et al. 2019).
+//!
+//! A `Compressor` carries the residual from one call to the next. It commits a new residual only when a call
+//! finishes and its gradient has contributed to the mean, so a chunk that is resent has identical bytes.
 
 use windlass_common::blob::bytes_of_floats;
 use windlass_common::codec::{Codec, CodecScratch, PreparedCodec, Rounding};
@@ -13,23 +16,24 @@ pub struct Compressor {
     codec: Codec,
     seed: u64,
     worker: WorkerId,
-    /// The gradients encoded so far, which keys stochastic rounding.
+    /// The number of gradients applied so far, which keys the random numbers for stochastic rounding.
     calls: u64,
     /// The lengths of the tensors that the residual belongs to.
     lengths: Vec<usize>,
     residual: Vec<f32>,
-    /// Of the call in progress: its tensors' lengths, the gradient plus the residual, and the next residual.
+    /// The tensor lengths of the call in progress. For that call, `corrected_gradient` is the gradient plus
+    /// the residual, and `next_residual` is the new residual.
     next_lengths: Vec<usize>,
     corrected_gradient: Vec<f32>,
     next_residual: Vec<f32>,
-    /// Whether the residual belongs to those tensors.
+    /// Whether the residual matches the tensor lengths of the call in progress.
     has_residual: bool,
     prepared_codecs: Vec<PreparedCodec>,
     scratch: CodecScratch,
 }
 
 impl Compressor {
-    /// The state of a worker that has sent no gradient yet.
+    /// Creates the compressor of a worker that has not sent a gradient yet.
     pub fn new(codec: Codec, seed: u64, worker: WorkerId) -> Self {
         let (lengths, residual, next_lengths, corrected_gradient, next_residual, prepared_codecs, scratch) =
             Default::default();
@@ -49,9 +53,10 @@ impl Compressor {
         }
     }
 
-    /// Everything that later calls depend on. Empty if the codec has no state.
+    /// Serializes all state that later calls depend on. The result is empty if the codec is stateless.
     ///
-    /// The layout is the number of calls, the number of tensors and their lengths as u64, and then the residual as f32.
+    /// The layout is the number of calls, the number of tensors and their lengths as u64, followed by the
+    /// residual as f32.
     pub fn save(&self) -> Vec<u8> {
         if !self.codec.is_biased() && self.codec != (Codec::Int8 { rounding: Rounding::Stochastic }) {
             return Vec::new();
@@ -63,10 +68,10 @@ impl Compressor {
         bytes
     }
 
-    /// Restores what [`save`](Self::save) returned. Empty bytes reset the state.
+    /// Restores a state returned by [`save`](Self::save). Empty input resets the state.
     ///
     /// # Errors
-    /// If the bytes are not a saved state. Then nothing changes.
+    /// If the bytes are not a saved state. The compressor is then unchanged.
     pub fn restore(&mut self, bytes: &[u8]) -> Result<(), String> {
         let parsed = if bytes.is_empty() { Some(Default::default()) } else { parse_saved_state(bytes) };
         (self.calls, self.lengths, self.residual) = parsed.ok_or("these bytes are not saved residuals")?;
@@ -129,7 +134,7 @@ impl Compressor {
         }
     }
 
-    /// Ends a call. Only a gradient that has counted changes the state.
+    /// Ends a call. The state changes only if the gradient contributed to the mean.
     pub(super) fn finish(&mut self, was_applied: bool) {
         if !was_applied {
             return;

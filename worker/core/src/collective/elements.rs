@@ -1,4 +1,8 @@
 //! Reads the chunks of a reduce from the caller's buffers, and writes their means back.
+//!
+//! `ReduceElements` encodes and decodes the chunks, using either separate or in-place `ReduceBuffers`. If any
+//! chunk has no mean because a contribution was not finite, the whole output is filled with NaN and the
+//! residual is unchanged.
 
 use std::fmt;
 
@@ -12,7 +16,7 @@ use super::compressor::{Compressor, is_finite};
 /// One tensor of an in-place reduce. The call owns it, and overwrites it with the mean.
 pub type Piece = Box<dyn AsMut<[f32]> + Send>;
 
-/// Where the elements come from, and where their mean goes.
+/// The input and output buffers of a reduce.
 pub(super) enum ReduceBuffers<'a> {
     Separate {
         pieces: &'a [&'a [f32]],
@@ -37,7 +41,7 @@ impl ReduceBuffers<'_> {
         }
     }
 
-    /// The memory of a chunk's spans, which lie in different pieces in ascending order.
+    /// Returns the bytes of a chunk's spans, which must lie in distinct pieces in ascending order.
     fn bytes_of(&mut self, spans: &[PieceSpan]) -> Vec<&[u8]> {
         let (Some(first), Some(last)) = (spans.first(), spans.last()) else { return Vec::new() };
         let pieces = match self {
@@ -66,18 +70,19 @@ impl fmt::Debug for ReduceBuffers<'_> {
     }
 }
 
-/// The elements of a reduce.
+/// The buffers, chunk layout and compression state of a reduce in progress.
 #[derive(Debug)]
 pub(super) struct ReduceElements<'a> {
     buffers: ReduceBuffers<'a>,
     lengths: Vec<usize>,
     /// The spans of each chunk.
     chunks: Vec<Vec<PieceSpan>>,
-    /// `None` if the call is exact.
+    /// The gradient compressor, or `None` if the call is lossless.
     compressor: Option<&'a mut Compressor>,
     pub(super) weight: f64,
     pub(super) work: Option<CallWork>,
-    /// Whether a codec can encode this member's pieces so far, and whether every chunk so far has had a mean.
+    /// Whether this member's pieces so far are finite, as a codec requires. `are_all_finite` tracks whether
+    /// every chunk so far has returned a mean.
     pub(super) is_finite: bool,
     are_all_finite: bool,
     is_mean_finite: bool,
@@ -107,7 +112,7 @@ impl<'a> ReduceElements<'a> {
         elements
     }
 
-    /// Takes the next piece of an in-place reduce.
+    /// Supplies the next piece of an in-place reduce.
     pub(super) fn supply(&mut self, mut piece: Piece) -> Result<(), String> {
         let (index, found) = (self.buffers.supplied_count(), (*piece).as_mut().len());
         match &mut self.buffers {
@@ -134,8 +139,8 @@ impl<'a> ReduceElements<'a> {
         self.chunks[index as usize].last().is_none_or(|span| span.piece < self.buffers.supplied_count())
     }
 
-    /// Returns the segments of a chunk and the parts of their encoding. Only a codec writes to `payload`, since an exact
-    /// chunk consists of the caller's own memory.
+    /// Returns the segments of a chunk and the parts of their encoding. `payload` is used only with a codec,
+    /// because an uncompressed chunk borrows the caller's buffers.
     pub(super) fn encode<'b>(
         &'b mut self,
         index: u32,
@@ -161,7 +166,7 @@ impl<'a> ReduceElements<'a> {
         (spans.iter().map(segment).collect(), vec![payload])
     }
 
-    /// Writes the mean of a chunk. There is none if a contribution was not finite.
+    /// Decodes a chunk's mean into the output. `mean` is `None` if a contribution was not finite.
     pub(super) fn decode(&mut self, index: u32, mean: Option<&[u8]>, codec: Codec) -> Result<(), String> {
         let Some(mut bytes) = mean else {
             self.are_all_finite = false;
@@ -181,7 +186,7 @@ impl<'a> ReduceElements<'a> {
     /// Ends the call, and returns whether its mean is finite.
     pub(super) fn finish(mut self) -> bool {
         if !self.are_all_finite {
-            // Which chunks have a mean depends on when they were sent, so none of them counts.
+            // Which chunks have a mean depends on when they were sent, so discard all of them.
             self.chunks.iter().flatten().for_each(|span| self.buffers.output(span).fill(f32::NAN));
         }
         if let Some(compressor) = self.compressor {

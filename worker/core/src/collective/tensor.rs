@@ -1,4 +1,7 @@
 //! Reads the chunks of a call from the caller's tensors, and writes the results into them.
+//!
+//! `Tensors` describes either an elementwise reduction or a copy between members. All members know the length
+//! in advance, so they compute the same byte range for each chunk.
 
 use std::ops::Range;
 
@@ -11,24 +14,24 @@ use super::Chunking;
 /// One member's buffers for a call whose length all members know.
 #[derive(Debug)]
 pub enum Tensors<'a> {
-    /// The members' `data` are reduced. A receiver's is overwritten with the result.
+    /// Reduces the members' `data` elementwise, and overwrites each receiver's `data` with the result.
     Combine {
         /// This member's elements.
         data: &'a mut [u8],
-        /// Their type.
+        /// The type of the elements.
         element: ElementType,
-        /// How they are combined.
+        /// The operation that combines the elements.
         reduction: Reduction,
     },
     /// Each sender's bytes go to every receiver except itself.
     Copy {
-        /// The bytes of each sender.
+        /// The number of bytes per sender.
         bytes: usize,
         /// The number of senders.
         senders: usize,
-        /// This member's bytes; empty if it is no sender.
+        /// This member's bytes. Empty if the member is not a sender.
         input: &'a [u8],
-        /// A buffer for each other sender; none if this member is no receiver.
+        /// An output buffer for every other sender. Empty if this member is not a receiver.
         outputs: Vec<(WorkerId, &'a mut [u8])>,
     },
 }
@@ -37,7 +40,7 @@ impl Tensors<'_> {
     /// Checks the buffers' lengths.
     ///
     /// # Errors
-    /// If they do not fit the call.
+    /// If a buffer has the wrong length for the call.
     pub fn check(&self) -> Result<(), String> {
         let fits = match self {
             Self::Combine { data, element, .. } => data.len() % element.bytes() == 0,
@@ -81,7 +84,8 @@ impl Tensors<'_> {
         end(index as usize)..end(index as usize + 1)
     }
 
-    /// What this member sends in a chunk. A chunk is never sent after its result has overwritten it.
+    /// Returns the bytes that this member sends in a chunk. A chunk is never sent after its result has
+    /// overwritten it.
     pub(super) fn input(&self, index: u32, chunking: Chunking) -> &[u8] {
         match self {
             Self::Combine { data, .. } => &data[self.range(index, chunking)],
@@ -90,7 +94,7 @@ impl Tensors<'_> {
         }
     }
 
-    /// Writes the result of a chunk. The payload has the length that the result announces.
+    /// Writes a chunk's result to the output buffers. `payload` must have the length that `result` declares.
     pub(super) fn accept(
         &mut self,
         index: u32,

@@ -1,5 +1,8 @@
-//! Encodes slices of unknown length: gradients of weights as sufficient factors, and other values as they
-//! are.
+//! Encodes slices for `Codec::Factors`, which sends weight gradients as sufficient factors and other
+//! gradients in dense form.
+//!
+//! The encoded lengths are not known in advance, so `FactoredSlices` buffers each slice separately until the
+//! payload is assembled.
 
 use std::ops::Range;
 
@@ -7,12 +10,12 @@ use windlass_common::codec::Codec;
 use windlass_common::codec::factors::{self, FactoredGradient};
 use windlass_common::slice_map::{SliceMap, SliceRange};
 
-/// The slices of each shard, as they are encoded.
+/// The encoded bytes of a factored push, indexed by shard and then by slice.
 #[derive(Clone, Debug)]
 pub(super) struct FactoredSlices(Vec<Vec<Vec<u8>>>);
 
 impl FactoredSlices {
-    /// Empty slices.
+    /// Creates an empty buffer for each slice.
     pub(super) fn new(slice_map: &SliceMap) -> Self {
         Self(
             (0..slice_map.shards())
@@ -26,7 +29,7 @@ impl FactoredSlices {
         self.0.iter_mut().flatten().for_each(Vec::clear);
     }
 
-    /// Encodes the values from number `from` of the flat buffer on, as they are.
+    /// Encodes `values` in dense form. They start at index `from` of the flat gradient.
     pub(super) fn write(&mut self, slice_map: &SliceMap, from: usize, values: &[f32]) {
         for (SliceRange { shard, index, flat, .. }, overlap) in
             slice_map.overlapping(from..from + values.len())
@@ -36,8 +39,8 @@ impl FactoredSlices {
         }
     }
 
-    /// Whether the factors of the variable at this range of the flat buffer take no more bytes than its
-    /// values, in each slice.
+    /// Returns whether, in every slice of the variable at `range`, the factors take no more bytes than the
+    /// dense gradient.
     pub(super) fn factors_fit(
         slice_map: &SliceMap,
         range: Range<usize>,
@@ -61,7 +64,7 @@ impl FactoredSlices {
         }
     }
 
-    /// Appends the payload of a shard. All its slices have been encoded.
+    /// Appends a shard's payload to `out`. All of the shard's slices must have been encoded.
     pub(super) fn append_payload(&self, shard: usize, out: &mut Vec<u8>) {
         self.0[shard].iter().for_each(|slice| Codec::Factors.append_slice(slice, out));
     }

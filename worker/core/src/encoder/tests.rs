@@ -1,4 +1,4 @@
-//! Tests what is sent of gradients, and what becomes of residuals.
+//! Tests gradient encoding and error-feedback residuals.
 
 use windlass_common::ids::ShardId;
 use windlass_common::kernels::sparse::{MatrixElements, SparseMatrix, SparsityPattern};
@@ -21,12 +21,12 @@ fn encoder(codec: &str, shards: u32) -> (Encoder, Placement, Codec) {
     (Encoder::new(codec, 1, &layout, &placement), placement, codec)
 }
 
-/// Whole numbers, so that sums are exact. Those of one step differ from those of another.
+/// Returns a gradient that varies by step. Its elements are integers, so that sums are exact.
 fn gradient(step: u64) -> Vec<f32> {
     (0..8010_u64).map(|i| ((i * 2_654_435_761 + step * 40_503) % 511) as f32 - 255.0).collect()
 }
 
-/// What shards decode, in the order of the flat buffer.
+/// Decodes the payloads as the shards would, and returns the flat gradient.
 fn decoded(payloads: &[Payload], placement: &Placement, codec: Codec) -> Vec<f32> {
     let layout = layout();
     let mut flat = vec![f32::NAN; layout.total() as usize];
@@ -62,7 +62,7 @@ fn decoded_gradient_is_independent_of_shard_count() {
     }
 }
 
-/// Karimireddy et al. 2019, algorithm 1, to the bit.
+/// Checks for a bitwise match with Karimireddy et al. 2019, algorithm 1.
 #[test]
 fn compression_error_is_added_to_next_gradient() {
     for codec in Codec::all().into_iter().filter(|codec| codec.is_biased()) {
@@ -76,7 +76,7 @@ fn compression_error_is_added_to_next_gradient() {
             let sent = decoded(&payloads, &placement, codec);
             residual = p.iter().zip(&sent).map(|(p, sent)| p - sent).collect();
             if step % 3 == 2 {
-                // What a shard does not count goes into the residual.
+                // The part that a shard does not apply returns to the residual.
                 encoder.apply_feedback(ResidualFeedback::Unused { shard: 1 });
                 for slice in placement.of_shard(ShardId(1)) {
                     let from = layout().range(slice.variable).start + slice.start as usize;
@@ -137,7 +137,7 @@ fn released_payload_buffers_are_reused() {
     assert!(addresses(&third).iter().all(|a| first_addresses.contains(a)));
 }
 
-/// Slices are encoded in any order, each from a copy of its values.
+/// Encodes the slices in reverse order, each from a copy of its elements.
 fn encode_by_slice(encoder: &mut Encoder, gradient: &mut [f32], step: u64) -> Vec<Payload> {
     encoder.begin_slices(CLIENT, Step(step));
     let pieces: Vec<Vec<Range<usize>>> = (0..encoder.slice_map.shards())
@@ -158,8 +158,7 @@ fn encode_by_slice(encoder: &mut Encoder, gradient: &mut [f32], step: u64) -> Ve
     payloads
 }
 
-/// Parts are encoded from the last to the first, each from a copy of its values; variables begin at 0, 5000
-/// and 5010.
+/// Encodes the gradient in parts, from last to first. The variables start at 0, 5000 and 5010.
 fn encode_by_part(encoder: &mut Encoder, gradient: &mut [f32], step: u64) -> Vec<Payload> {
     const BOUNDARIES: [&[usize]; 3] =
         [&[0, 8010], &[0, 64, 2112, 5010, 5010 + 2944, 8010], &[0, 4992, 5000, 5010 + 64, 8010]];
@@ -181,13 +180,13 @@ fn incremental_encoding_matches_whole_encoding() {
                 let [one, two, three] = &mut gradients;
                 assert!(Encoder::supports_parts(codec), "{codec}");
                 let expected = whole.encode(one, CLIENT, Step(step)).unwrap();
-                // The ways to encode may follow each other.
+                // An encoder may switch between encoding methods from one push to the next.
                 let in_slices = match step {
                     5 => sliced.encode(two, CLIENT, Step(step)).unwrap(),
                     _ => encode_by_slice(sliced, two, step),
                 };
                 if step == 4 {
-                    // A push that was begun and not ended is dropped.
+                    // An unfinished push is discarded.
                     in_parts.begin_parts(CLIENT, Step(step));
                     in_parts.encode_part(5000, &mut [1e9; 10]);
                 }
@@ -213,7 +212,7 @@ fn incremental_encoding_matches_whole_encoding() {
 
 #[test]
 fn products_are_factored_and_other_variables_are_dense() {
-    // The variable of 5000 values has 100 rows of 50.
+    // The variable with 5000 elements has 100 rows and 50 columns.
     const TERMS: usize = 10;
     let left: Vec<f32> = (0..TERMS * 100).map(|i| (i % 8) as f32).collect();
     let right: Vec<f32> = (0..TERMS * 50).map(|i| (i % 5) as f32).collect();
@@ -237,7 +236,7 @@ fn products_are_factored_and_other_variables_are_dense() {
         assert!(encoder.supports_product(0..5000, TERMS, 50), "{shards} shards");
         assert!(!encoder.supports_product(0..5000, 60, 50), "that would be more bytes than the values");
         for _ in 0..2 {
-            // A push that was begun and not ended is dropped.
+            // An unfinished push is discarded.
             encoder.begin_parts(CLIENT, Step(1));
             encoder.encode_part(0, &mut gradient(2));
             encoder.begin_parts(CLIENT, Step(1));
@@ -246,7 +245,7 @@ fn products_are_factored_and_other_variables_are_dense() {
             encoder.encode_product(0..5000, &product);
             let payloads = encoder.end_parts();
             let bytes: usize = payloads.iter().map(|payload| payload.len()).sum();
-            // Each shard is sent the right factor.
+            // Each shard receives its own copy of the right-hand factor.
             assert!(bytes < 4 * 8010 - if shards == 1 { 6000 } else { 0 } + 100 * shards as usize, "{bytes}");
             assert!(decoded(&payloads, &placement, codec) == expected, "{shards} shards");
             encoder.apply_feedback(ResidualFeedback::Committed);
@@ -263,7 +262,7 @@ fn unused_push_returns_entirely_to_residual() {
             push_and_commit(&mut encoder, 3, 0);
             let mut p = gradient(1);
             encoder.encode(&mut p, CLIENT, Step(1));
-            // A second report changes nothing.
+            // Duplicate feedback has no effect.
             for shard in (0..shards as usize).chain(0..shards as usize) {
                 encoder.apply_feedback(ResidualFeedback::Unused { shard });
             }
@@ -281,7 +280,7 @@ fn undone_push_does_not_affect_residual() {
         let (mut encoder, placement, _) = encoder(&codec.to_string(), 2);
         push_and_commit(&mut encoder, 3, 0);
         encoder.encode(&mut gradient(1), CLIENT, Step(1));
-        // One shard reports that the push does not count, before it turns out that the push never was.
+        // One shard reports the push as unused before the push is undone.
         encoder.apply_feedback(ResidualFeedback::Unused { shard: 0 });
         encoder.apply_feedback(ResidualFeedback::Undone);
         let mut p = gradient(2);
@@ -293,7 +292,7 @@ fn undone_push_does_not_affect_residual() {
     }
 }
 
-/// Pushes for a client in a step, whose push is taken; what was encoded.
+/// Encodes and commits a client's push for a step. Returns the gradient with the residual added.
 fn push_and_commit(encoder: &mut Encoder, client: u32, step: u64) -> Vec<f32> {
     let mut p = gradient(step);
     encoder.encode(&mut p, ClientId(client), Step(step));
@@ -327,7 +326,7 @@ fn new_encoder_resumes_from_exported_residuals() {
         }
         assert_eq!(push_and_commit(&mut encoder, 3, 3), push_and_commit(&mut other, 3, 3));
         assert_eq!(encoder.export_residuals(0, ResidualVersion::Current, false).len(), 1, "one has changed");
-        // An encoder that knows the residual ignores what a shard sends.
+        // An encoder that has its own residual ignores the shard's copy.
         let expected = push_and_commit(&mut encoder, 3, 4);
         let zeros = vec![0.0; other.slice_map.shard_slices(0).iter().map(|piece| piece.flat.len()).sum()];
         assert!(other.restore_residual(0, CLIENT, &zeros).is_ok());
@@ -335,7 +334,7 @@ fn new_encoder_resumes_from_exported_residuals() {
     }
 }
 
-/// A shard may ask for a checkpoint before it has told what it knows.
+/// A shard may request residuals for a checkpoint before it has restored its own part of them.
 #[test]
 fn partly_restored_residual_is_exported_only_to_restored_shards() {
     let (mut encoder, ..) = encoder("topk:1%", 2);

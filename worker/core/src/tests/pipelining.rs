@@ -1,8 +1,10 @@
-//! Tests on which values each of two gradients in flight is computed, and when one is thrown away.
+//! Tests which parameters each of two gradients in flight is computed on, and when a pipelined gradient is
+//! discarded.
 
 use super::*;
 
-/// Two shards and two gradients in flight, joined, with values of version 0 for steps 0 and 1.
+/// Returns a worker with two shards and two gradients in flight. It has joined and has pulled version 0 for
+/// steps 0 and 1.
 fn pipelined_worker() -> Worker {
     let mut worker = Worker::new(2, AckPolicy::Settled).with_in_flight(2);
     handle(&mut worker, admitted(resume_at(0, 0)));
@@ -14,8 +16,8 @@ fn pipelined_worker() -> Worker {
     worker
 }
 
-/// The base of a push that goes to all shards, the step of its pull, and what each shard is told to be at
-/// hand.
+/// Returns the base version of a push that goes to both shards, the step of its pull, and the cached version
+/// that the pull reports to each shard.
 fn summarize_push(sent: &[Effect]) -> (u64, u64, [Option<u64>; 2]) {
     let numbers = |effect: &Effect| match effect {
         Effect::Send { push: Some(push), pull: Some(pull), .. } => {
@@ -32,7 +34,8 @@ fn push(worker: &mut Worker) -> (u64, u64, [Option<u64>; 2]) {
     summarize_push(&handle(worker, PUSH))
 }
 
-/// Both shards give values, after which the next push is for this step and the buffers have changed places.
+/// Delivers the parameters of both shards. Asserts that the next push is then for `step` and that the two
+/// buffers have been swapped.
 fn deliver_parameters(worker: &mut Worker, values: [Reply; 2], step: u64) {
     let incoming = worker.incoming_buffer();
     assert_ne!(incoming, worker.latest_buffer());
@@ -51,7 +54,8 @@ fn acknowledge(worker: &mut Worker, sequence: u64) {
     }
 }
 
-/// Pushes 0 to 2 are made, and the answer to the last has not come: push 3 is computed on version 2.
+/// Returns a worker that has sent pushes 0 to 2 and awaits the reply to push 2. Push 3 is being computed on
+/// version 2.
 fn worker_with_push_in_flight() -> Worker {
     let mut worker = pipelined_worker();
     for (sequence, sent) in [(0, (0, 2, [None; 2])), (1, (0, 3, [Some(0); 2])), (2, (1, 4, [Some(1); 2]))] {

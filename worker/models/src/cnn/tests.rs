@@ -1,9 +1,10 @@
-//! Compares the network's gradient with finite differences of a slow network that is written separately.
+//! Checks the CNN's gradient against finite differences of an independent, slow reference implementation.
 
 use super::*;
 use crate::{Features, oracle};
 
-/// Small enough for a slow oracle. The second stage has one product per kernel row, as in the real network.
+/// Dimensions that are small enough for the slow reference implementation. The second stage has one matrix
+/// product per kernel row, as in the full-size network.
 const SMALL: CnnSizes = CnnSizes { side: 8, filters: [5, 6], hidden: 7, classes: 3 };
 
 fn check(sizes: CnnSizes, examples: usize, coordinates: usize) {
@@ -19,7 +20,7 @@ fn check(sizes: CnnSizes, examples: usize, coordinates: usize) {
 fn gradients_match_finite_differences() {
     check(SMALL, 1, 30);
     check(SMALL, 5, 30);
-    // This batch is cut into two parts.
+    // This batch is split into two micro-batches.
     check(CnnSizes { side: 4, filters: [2, 3], hidden: 3, classes: 2 }, 70, 10);
 }
 
@@ -49,7 +50,7 @@ fn non_contiguous_images_are_supported() {
     let parameters = oracle::parameters(&model, 1);
     let (features, labels) = oracle::examples(model.input(), 6);
     let expected = model.score(&parameters, Batch::new(&features, &labels));
-    // The same images in the memory order of columns.
+    // The same images in column-major order.
     let transposed = oracle::transposed_features(Batch::new(&features, &labels));
     let batch = Batch { features: Features::Floats(transposed.t()), labels: &labels };
     assert_eq!(model.score(&parameters, batch), expected);

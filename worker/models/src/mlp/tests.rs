@@ -1,12 +1,12 @@
-//! Compares the network's gradient with finite differences of a slow network that is written separately.
+//! Checks the MLP's gradient against finite differences of an independent, slow reference implementation.
 
 use super::*;
 use crate::oracle;
 
 #[test]
 fn gradients_match_finite_differences() {
-    // 600 examples are cut into two parts. Layers of 32 outputs or more leave out inputs that are 0.
-    // Otherwise they are computed in tiles, unless they have too many inputs.
+    // 600 examples are split into two micro-batches. Layers with at least 32 outputs skip the zeros of sparse
+    // inputs. Otherwise they use the tiled kernels, unless they have too many inputs.
     for (sizes, examples) in [
         (&[7, 5][..], 4),
         (&[6, 9, 3], 1),
@@ -45,7 +45,7 @@ fn wide_layers_skip_zeros_in_sparse_inputs() {
         let mut gradient = vec![f32::NAN; parameters.len()];
         model.gradient(&parameters, batch, &mut gradient);
         assert_eq!(model.input_caches[0].is_sparse, expected, "{outputs} outputs, others are {others_are}");
-        // A weight that no example reads has no gradient, and the others have.
+        // A weight row has a nonzero gradient exactly when its feature is nonzero in some example.
         let is_read = |feature: usize| features[feature..].iter().step_by(10).any(|&value| value != 0.0);
         for (feature, row) in gradient[..10 * outputs].chunks(outputs).enumerate() {
             assert_eq!(row.iter().any(|&g| g != 0.0), is_read(feature), "feature {feature}");
@@ -55,7 +55,8 @@ fn wide_layers_skip_zeros_in_sparse_inputs() {
 
 #[test]
 fn sgd_step_subtracts_the_scaled_gradient() {
-    // Features that are mostly 0 and not, layers in tiles and not, and a batch that is cut.
+    // The cases cover sparse and dense features, tiled and untiled layers, and a batch that is split into
+    // micro-batches.
     for (sizes, one_in, examples) in [
         (&[30, 40, 33, 3][..], 4, 10),
         (&[30, 40, 33, 3], 4, 100),
@@ -90,8 +91,8 @@ fn non_contiguous_features_are_supported() {
 
 #[test]
 fn byte_features_match_float_features() {
-    // Features that are mostly 0 and not, a layer for which that makes no difference, and a batch that is
-    // cut.
+    // The cases cover sparse and dense features, a layer that is too narrow to use sparsity, and a batch that
+    // is split into micro-batches.
     for (sizes, one_in, examples) in
         [(&[30, 40, 3][..], 5, 9), (&[30, 40, 3], 1, 9), (&[30, 4], 5, 9), (&[6, 33, 3], 4, 600)]
     {

@@ -1,4 +1,4 @@
-//! Averages gradients in place, starting while the backward pass still computes the later ones.
+//! Averages gradients in place, starting while the backward pass is still computing the remaining gradients.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -10,10 +10,10 @@ use super::{BlockingClient, InterruptibleClient, reclaim_client};
 use crate::client::error::ClientError;
 use crate::client::group::ReduceInput;
 
-/// A reduce of an averaging run that overwrites its tensors with their mean.
+/// An all-reduce that overwrites its input tensors with their mean across workers, in an averaging run.
 ///
-/// After [`send`](Self::send), its client can do nothing else until it has [finished](Self::finish). If it is dropped
-/// before that, the client can only be closed.
+/// After [`send`](Self::send), the client can make no other request until the reduce has
+/// [finished](Self::finish). If the reduce is dropped before then, the client can only be closed.
 #[derive(Debug)]
 pub struct InPlaceReduce {
     input_sender: mpsc::UnboundedSender<ReduceInput>,
@@ -40,7 +40,7 @@ impl ReduceRequest {
 }
 
 impl InPlaceReduce {
-    /// Describes the call, but sends nothing yet. `tag` completes the phrase "worker 1 is ...".
+    /// Prepares the reduce without sending anything. `tag` completes the phrase "worker 1 is ...".
     pub fn new(input: InPlace, tag: &str) -> Self {
         let (input_sender, input_receiver) = mpsc::unbounded_channel();
         Self {
@@ -49,7 +49,7 @@ impl InPlaceReduce {
         }
     }
 
-    /// Hands over the next tensors, which another thread then exchanges.
+    /// Supplies the next tensors, which are exchanged in the background.
     ///
     /// # Errors
     /// If the client can no longer be used. Errors of the exchange are returned by [`finish`](Self::finish).
@@ -70,10 +70,10 @@ impl InPlaceReduce {
         })
     }
 
-    /// Hands over the remaining tensors and the note, and waits until every tensor holds its mean.
+    /// Supplies the remaining tensors and the note, and waits until every tensor holds its mean.
     ///
     /// # Errors
-    /// As [`BlockingClient::reduce`], and if the tensors do not have the announced lengths.
+    /// The errors of [`BlockingClient::reduce`], or if the tensors do not have the declared lengths.
     pub fn finish(
         self,
         client: &mut BlockingClient,
@@ -93,7 +93,7 @@ impl InPlaceReduce {
 
     fn supply_all(&self, pieces: Vec<Piece>) {
         for piece in pieces {
-            // If the call has failed, its result says why.
+            // Sending fails if the call has already failed, and `finish` then returns the cause.
             let _ = self.input_sender.send(ReduceInput::Piece(piece));
         }
     }

@@ -1,4 +1,4 @@
-//! The requests of a user's script, for threads that compute.
+//! Blocking versions of the requests that a user's training script makes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,32 +14,33 @@ use crate::client::io_driver::IoDriver;
 use crate::client::run_watch::RunWatch;
 
 impl BlockingClient {
-    /// As [`Client::watch`](crate::client::Client::watch).
+    /// The run state that other threads can observe. See [`Client::watch`](crate::client::Client::watch).
     pub fn watch(&self) -> &Arc<RunWatch> {
         &self.watch
     }
 
-    /// As [`Client::group`](crate::client::Client::group). The handle can be moved to another thread.
+    /// Like [`Client::group`](crate::client::Client::group), but returns a blocking handle, which can be
+    /// moved to another thread.
     ///
     /// # Errors
-    /// As there.
+    /// The same as for `Client::group`.
     pub fn group(&mut self, group: wire::Group) -> Result<BlockingGroup, ClientError> {
         Ok(BlockingGroup { group: self.client()?.group(group)?, driver: Arc::clone(&self.driver) })
     }
 
-    /// As [`Client::reduce`](crate::client::Client::reduce).
+    /// The blocking version of [`Client::reduce`](crate::client::Client::reduce).
     ///
     /// # Errors
-    /// As there.
+    /// The same as for the async version.
     pub fn reduce(&mut self, input: Reduce<'_>, out: &mut [f32], tag: &str) -> Result<Gathered, ClientError> {
         let inner = reclaim_client(&mut self.slot, &self.driver)?;
         self.driver.drive(inner.interrupt.race(inner.client.reduce(input, out, tag)))
     }
 
-    /// As [`Client::gather`](crate::client::Client::gather).
+    /// The blocking version of [`Client::gather`](crate::client::Client::gather).
     ///
     /// # Errors
-    /// As there.
+    /// The same as for the async version.
     pub fn gather(
         &mut self,
         bytes: &[u8],
@@ -50,7 +51,7 @@ impl BlockingClient {
         self.driver.drive(inner.interrupt.race(inner.client.gather(bytes, receivers, tag)))
     }
 
-    /// As [`Client::residuals`](crate::client::Client::residuals).
+    /// The blocking version of [`Client::residuals`](crate::client::Client::residuals).
     ///
     /// # Errors
     /// If the client can no longer be used.
@@ -59,28 +60,28 @@ impl BlockingClient {
         Ok(self.driver.drive(inner.client.residuals()))
     }
 
-    /// As [`Client::restore_residuals`](crate::client::Client::restore_residuals).
+    /// The blocking version of [`Client::restore_residuals`](crate::client::Client::restore_residuals).
     ///
     /// # Errors
-    /// As there.
+    /// The same as for the async version.
     pub fn restore_residuals(&mut self, bytes: &[u8]) -> Result<(), ClientError> {
         let inner = reclaim_client(&mut self.slot, &self.driver)?;
         self.driver.drive(inner.client.restore_residuals(bytes))
     }
 
-    /// As [`Client::publish`](crate::client::Client::publish).
+    /// The blocking version of [`Client::publish`](crate::client::Client::publish).
     ///
     /// # Errors
-    /// As there.
+    /// The same as for the async version.
     pub fn publish(&mut self, parameters: &[&[f32]], state: Option<&[&[u8]]>) -> Result<(), ClientError> {
         let inner = reclaim_client(&mut self.slot, &self.driver)?;
         self.driver.drive(inner.interrupt.race(inner.client.publish(parameters, state)))
     }
 
-    /// As [`Client::fetch`](crate::client::Client::fetch).
+    /// The blocking version of [`Client::fetch`](crate::client::Client::fetch).
     ///
     /// # Errors
-    /// As there.
+    /// The same as for the async version.
     pub fn fetch(
         &mut self,
         parameters: Option<&mut [f32]>,
@@ -90,7 +91,7 @@ impl BlockingClient {
         self.driver.drive(inner.interrupt.race(inner.client.fetch(parameters, with_state)))
     }
 
-    /// As [`Client::forget_pull`](crate::client::Client::forget_pull).
+    /// Calls [`Client::forget_pull`](crate::client::Client::forget_pull) on the underlying client.
     ///
     /// # Errors
     /// If the client can no longer be used.
@@ -98,61 +99,61 @@ impl BlockingClient {
         self.client().map(|client| client.forget_pull())
     }
 
-    /// As [`Client::finish_training`](crate::client::Client::finish_training).
+    /// The blocking version of [`Client::finish_training`](crate::client::Client::finish_training).
     ///
     /// # Errors
-    /// As there.
+    /// The same as for the async version.
     pub fn finish_training(&mut self, index: u32, report: WorkerReport) -> Result<(), ClientError> {
         let inner = reclaim_client(&mut self.slot, &self.driver)?;
         self.driver.drive(inner.interrupt.race(inner.client.finish_training(index, report)))
     }
 
-    /// As [`Client::begin_training`](crate::client::Client::begin_training).
+    /// The blocking version of [`Client::begin_training`](crate::client::Client::begin_training).
     ///
     /// # Errors
-    /// As there.
+    /// The same as for the async version.
     pub fn begin_training(&mut self, index: u32, report: WorkerReport) -> Result<(), ClientError> {
         let inner = reclaim_client(&mut self.slot, &self.driver)?;
         self.driver.drive(inner.interrupt.race(inner.client.begin_training(index, report)))
     }
 
-    /// As [`Client::post`](crate::client::Client::post).
+    /// The blocking version of [`Client::post`](crate::client::Client::post).
     ///
     /// # Errors
-    /// As there.
+    /// The same as for the async version.
     pub fn post(&mut self, key: &str, value: &[u8]) -> Result<Vec<Option<Vec<u8>>>, ClientError> {
         let inner = reclaim_client(&mut self.slot, &self.driver)?;
         self.driver.drive(inner.interrupt.race(inner.client.post(key, value)))
     }
 
-    /// As [`Client::report_step`](crate::client::Client::report_step).
+    /// The blocking version of [`Client::report_step`](crate::client::Client::report_step).
     ///
     /// # Errors
-    /// As there.
+    /// The same as for the async version.
     pub fn report_step(&mut self, work: CallWork) -> Result<(), ClientError> {
         let inner = reclaim_client(&mut self.slot, &self.driver)?;
         self.driver.drive(inner.client.report_step(work))
     }
 
-    /// As [`Client::leave_groups`](crate::client::Client::leave_groups).
+    /// The blocking version of [`Client::leave_groups`](crate::client::Client::leave_groups).
     ///
     /// # Errors
-    /// As there.
+    /// The same as for the async version.
     pub fn leave_groups(&mut self) -> Result<(), ClientError> {
         let inner = reclaim_client(&mut self.slot, &self.driver)?;
         self.driver.drive(inner.client.leave_groups())
     }
 
-    /// As [`Client::define_model`](crate::client::Client::define_model).
+    /// The blocking version of [`Client::define_model`](crate::client::Client::define_model).
     ///
     /// # Errors
-    /// As there.
+    /// The same as for the async version.
     pub fn define_model(&mut self, variables: Vec<ModelVariable>) -> Result<(), ClientError> {
         let inner = reclaim_client(&mut self.slot, &self.driver)?;
         self.driver.drive(inner.interrupt.race(inner.client.define_model(variables)))
     }
 
-    /// As [`Client::set_rate`](crate::client::Client::set_rate).
+    /// Sets the learning rate for later pushes. See [`Client::set_rate`](crate::client::Client::set_rate).
     ///
     /// # Errors
     /// If the client can no longer be used.
@@ -161,24 +162,24 @@ impl BlockingClient {
     }
 }
 
-/// A [`Group`] whose methods wait. Its calls end when the run ends or its client is closed.
+/// A [`Group`] with blocking methods. Pending calls fail when the run ends or the group's client is closed.
 #[derive(Debug)]
 pub struct BlockingGroup {
     group: Group,
-    // Dropped last, because the group's streams belong to its runtime.
+    // Dropped last, because the group's streams belong to the driver's runtime.
     driver: Arc<IoDriver>,
 }
 
 impl BlockingGroup {
-    /// As [`Group::set_timeout`].
+    /// Limits how long later calls wait for a member. See [`Group::set_timeout`].
     pub fn set_timeout(&mut self, timeout: Option<Duration>) {
         self.group.set_timeout(timeout);
     }
 
-    /// As [`Group::reduce`].
+    /// The blocking version of [`Group::reduce`].
     ///
     /// # Errors
-    /// As there.
+    /// The same as for the async version.
     pub fn reduce(
         &mut self,
         input: Reduce<'_>,
@@ -190,10 +191,10 @@ impl BlockingGroup {
         self.driver.drive(self.group.reduce(input, out, compressor, tag))
     }
 
-    /// As [`Group::gather`].
+    /// The blocking version of [`Group::gather`].
     ///
     /// # Errors
-    /// As there.
+    /// The same as for the async version.
     pub fn gather(
         &mut self,
         bytes: &[u8],
@@ -204,10 +205,10 @@ impl BlockingGroup {
         self.driver.drive(self.group.gather(bytes, receivers, tag))
     }
 
-    /// As [`Group::exchange`].
+    /// The blocking version of [`Group::exchange`].
     ///
     /// # Errors
-    /// As there.
+    /// The same as for the async version.
     pub fn exchange(
         &mut self,
         tensors: Tensors<'_>,

@@ -1,5 +1,5 @@
-//! Tests sound, damaged and arbitrary IDX files: each gives an error that names what was found, or is read
-//! whole.
+//! Tests valid, corrupt and arbitrary IDX files. Each is either read completely or rejected with a
+//! descriptive error.
 
 use std::io::Write;
 
@@ -66,7 +66,7 @@ fn malformed_files_are_rejected_with_details() {
     );
     assert!(error(&file(0x0803, &[u32::MAX; 3], &[])).contains("pixels per image"));
     assert!(error(&file(0x0803, &[u32::MAX, 1024, 1024], &[])).contains("more than 17179869184 bytes"));
-    // A header that promises 16 GiB costs no memory.
+    // A header that declares 16 GiB does not cause that much memory to be allocated.
     assert!(error(&file(0x0803, &[1 << 24, 32, 32], &[1])).contains("ends after 17 bytes"));
     assert!(error(&gzip(&file(0x0803, &[1 << 24, 32, 32], &[1]))).contains("ends after 17 bytes"));
 }
@@ -94,7 +94,7 @@ proptest! {
         }
     }
 
-    /// A changed header can fit a shorter file: two of the three examples are a valid file too.
+    /// A mutated header can match a truncated file: two of the three examples also form a valid file.
     #[test]
     fn mutated_file_is_rejected_or_fully_parsed(
         place in 0_usize..28, byte: u8, compressed: bool, cut in 0_usize..40,

@@ -4,35 +4,35 @@ use std::fmt;
 
 use super::ClientPartitions;
 
-/// Most clients that are all shown.
+/// The maximum number of clients for which the table lists every client.
 const CLIENTS_SHOWN_MAX: usize = 20;
-/// If there are more clients, only this many are shown after the summary.
+/// The number of clients listed when there are more than `CLIENTS_SHOWN_MAX`.
 const PREVIEW_CLIENTS: usize = 10;
-/// Most classes that have columns.
+/// The maximum number of classes for which the table has a column per class.
 const CLASSES_SHOWN_MAX: usize = 20;
 
 /// How many examples of each class every client has.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClassTable {
-    /// The counts of one client after the other, one for each class.
+    /// The example counts, as a row-major matrix of shape `[clients, classes]`.
     counts: Vec<u32>,
     classes: usize,
     unused: usize,
 }
 
-/// The smallest, the median and the largest of some numbers.
+/// The minimum, median and maximum of a set of counts.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Spread {
-    /// The smallest.
+    /// The smallest count.
     pub min: u64,
-    /// The number in the middle, or the mean of the two in the middle.
+    /// The middle count, or the mean of the two middle counts.
     pub median: f64,
-    /// The largest.
+    /// The largest count.
     pub max: u64,
 }
 
 impl ClassTable {
-    /// Counts the dealt examples by these labels, which are 0 to `classes` - 1.
+    /// Counts each client's examples by class. The labels range from 0 to `classes - 1`.
     ///
     /// # Panics
     /// If an example has no label, a label is not below `classes`, or there are no classes.
@@ -62,22 +62,22 @@ impl ClassTable {
         self.unused
     }
 
-    /// The clients in their order, each with the number of its examples in each class.
+    /// Iterates over the clients in order, yielding each client's example count per class.
     pub fn rows(&self) -> impl ExactSizeIterator<Item = &[u32]> {
         self.counts.chunks_exact(self.classes)
     }
 
-    /// Examples of each client.
+    /// The number of examples of each client.
     pub fn sizes(&self) -> Vec<u64> {
         self.rows().map(example_count).collect()
     }
 
-    /// The spread of the clients' sizes; `None` without clients.
+    /// The spread of the number of examples per client, or `None` if there are no clients.
     pub fn size_spread(&self) -> Option<Spread> {
         Spread::from_counts(self.sizes())
     }
 
-    /// The spread of the number of classes that a client has examples of; `None` without clients.
+    /// The spread of the number of distinct classes per client, or `None` if there are no clients.
     pub fn class_spread(&self) -> Option<Spread> {
         Spread::from_counts(self.rows().map(|row| classes_present(row) as u64).collect())
     }
@@ -108,8 +108,9 @@ impl fmt::Display for Spread {
 }
 
 impl fmt::Display for ClassTable {
-    /// Writes a summary and then one line for each client, or only for the first ones if there are many. A
-    /// dot means no example of the class. If there are many classes, they have no columns.
+    /// Writes a summary followed by one line per client, or only the first few clients if there are many. A
+    /// dot means that the client has no examples of a class. The class columns are omitted if there are many
+    /// classes.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let examples: u64 = self.sizes().iter().sum();
         write!(f, "{} clients, {examples} examples", self.clients())?;

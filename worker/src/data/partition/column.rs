@@ -1,9 +1,9 @@
-//! Deals each example to the client that a CSV column names.
+//! Assigns each example to the client that a CSV column identifies.
 
 use super::DataPartitionError;
 use crate::data::Groups;
 
-/// One client for each distinct value of the column among the training examples, in sorted order of the
+/// Creates one partition for each distinct value of the column in the training data, in sorted order of the
 /// values.
 pub(super) fn partition(
     groups: Option<&Groups>,
@@ -18,7 +18,7 @@ pub(super) fn partition(
         return Err(DataPartitionError::ColumnClients { column: column.to_owned(), values, clients });
     }
     let mut partitions = vec![Vec::new(); clients];
-    // Data sets with more examples than 32 bits can number are refused when they are loaded.
+    // The index cannot overflow, because loading rejects datasets with more than `u32::MAX` examples.
     for (example, &group) in (0_u32..).zip(&groups.of_example) {
         partitions[group as usize].push(example);
     }

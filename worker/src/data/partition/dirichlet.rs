@@ -1,5 +1,5 @@
-//! Deals examples by class shares that each client draws from a Dirichlet distribution around the class
-//! prior.
+//! Partitions examples by class proportions that each client draws from a Dirichlet distribution centered on
+//! the class prior.
 
 use windlass_common::rng::{Rng, RngPurpose};
 
@@ -7,12 +7,14 @@ use super::ClientPartitions;
 use super::gamma::DirichletLogWeights;
 use super::iid::shuffled_classes;
 
-/// Client k draws q_k ~ Dir(alpha p), p being the shares of the classes in all examples, and then floor(n/K)
-/// examples: each time a class by q_k, and one of its examples that is still free. Clients draw in their
-/// order. When a class runs out, q_k is renormalised over the others (Hsu et al. 2019).
+/// Partitions `n` examples among `K` clients with Dirichlet label skew (Hsu et al. 2019).
 ///
-/// The fewer than K examples that remain are not used. The last clients find only what the others left, so
-/// that even with a large alpha some of them miss a class.
+/// Each client `k` in turn draws `q_k ~ Dir(alpha p)`, where `p` holds the class proportions of the whole
+/// dataset. It then takes `floor(n/K)` examples, each by sampling a class from `q_k` and taking an unassigned
+/// example of that class. When a class runs out, `q_k` is renormalized over the other classes.
+///
+/// The remaining examples, fewer than `K`, are unused. The last clients can take only what the others left,
+/// so some of them lack a class even with a large `alpha`.
 pub(super) fn partition(
     seed: u64,
     labels: &[u32],
@@ -34,7 +36,7 @@ pub(super) fn partition(
             q.write_cdf(|class| !remaining[class].is_empty(), &mut cdf);
             while assigned.len() < client_size {
                 let sample = rng.unit();
-                // Classes without examples have no width, so they are never drawn.
+                // An exhausted class has an empty interval in the CDF, so it is never drawn.
                 let class = cdf.partition_point(|&end| end <= sample);
                 let example = remaining[class].pop().expect("a class that is drawn has an example left");
                 assigned.push(example);
@@ -52,8 +54,8 @@ pub(super) fn partition(
 mod tests {
     use super::*;
 
-    /// The mean over clients of the sum of squared class shares, E[sum q^2] = sum p (1 - p) / (alpha + 1) +
-    /// p^2.
+    /// The sum of squared class proportions, averaged over the clients. Its expected value is
+    /// `E[sum q^2] = sum (p (1 - p) / (alpha + 1) + p^2)`.
     fn concentration(partitions: &ClientPartitions, labels: &[u32], classes: usize) -> f64 {
         let client_concentration = |client: &Vec<u32>| {
             let mut counts = vec![0.0; classes];
@@ -65,7 +67,8 @@ mod tests {
 
     #[test]
     fn client_skew_matches_alpha() {
-        // Sixteen clients that take 1/100 of the data each: hardly a class runs out before they are done.
+        // Only the first 16 clients are measured. Each takes 1/100 of the data, so a class rarely runs out
+        // before they finish.
         let labels: Vec<u32> = (0..100_000).map(|i| [0, 0, 0, 0, 0, 1, 1, 1, 2, 2][i % 10]).collect();
         for alpha in [0.5, 5.0, 1e6] {
             let mean = (0..20)
@@ -76,7 +79,7 @@ mod tests {
                 })
                 .sum::<f64>()
                 / 20.0;
-            // With 1,000 examples, sampling adds (1 - E) / 1000.
+            // With 1,000 examples per client, sampling noise adds `(1 - exact) / 1000`.
             let exact = 0.62 / (alpha + 1.0) + 0.38;
             let expected = exact + (1.0 - exact) / 1000.0;
             assert!((mean - expected).abs() < 0.03, "alpha {alpha}: {mean}, expected {expected}");

@@ -1,4 +1,4 @@
-//! Deals each class by shares that are drawn from a symmetric Dirichlet distribution over the clients.
+//! Partitions each class among the clients, in proportions drawn from a symmetric Dirichlet distribution.
 
 use windlass_common::plan::{DIRICHLET_CLASS_DRAWS_MAX, DIRICHLET_CLASS_EXAMPLES_MIN};
 use windlass_common::rng::{Rng, RngPurpose};
@@ -6,12 +6,13 @@ use windlass_common::rng::{Rng, RngPurpose};
 use super::gamma::DirichletLogWeights;
 use super::iid::shuffled_classes;
 
-/// Splits each class over the clients by Dir(beta), in the order of the classes. A client that has n/K
-/// examples gets no more. All is redrawn until each client has [`DIRICHLET_CLASS_EXAMPLES_MIN`] (NIID-Bench,
-/// Li et al. 2022).
+/// Splits each class in turn among the clients, in proportions drawn from `Dir(beta)`. With `n` examples and
+/// `K` clients, a client that already has `n/K` examples receives no more. The whole partition is redrawn
+/// until every client has at least [`DIRICHLET_CLASS_EXAMPLES_MIN`] examples (NIID-Bench, Li et al. 2022).
 ///
 /// # Errors
-/// The largest number of examples that the smallest client had in any of [`DIRICHLET_CLASS_DRAWS_MAX`] draws.
+/// If all [`DIRICHLET_CLASS_DRAWS_MAX`] draws fail. The error is the largest number of examples that the
+/// smallest client had in any draw.
 pub(super) fn partition(
     seed: u64,
     labels: &[u32],
@@ -33,8 +34,8 @@ pub(super) fn partition(
     Ok(partitions)
 }
 
-/// Where each client's part of each class ends. Whether a draw is accepted depends on the sizes of the parts
-/// alone, so only these are drawn anew.
+/// Returns the end offset of each client's part of each class. Whether a draw is accepted depends only on the
+/// sizes of the parts, so only the sizes are redrawn.
 fn find_split_points(seed: u64, sizes: &[usize], clients: usize, beta: f64) -> Result<Vec<Vec<usize>>, u64> {
     let mut reached = 0;
     for draw in 0..DIRICHLET_CLASS_DRAWS_MAX {
@@ -106,7 +107,8 @@ mod tests {
 
     #[test]
     fn failure_reports_the_best_minimum_size() {
-        // Almost each of ten classes goes to one client as a whole, which cannot serve a hundred clients.
+        // Each of the ten classes goes almost entirely to a single client, so most of the hundred clients get
+        // nothing.
         assert_eq!(find_split_points(3, &SIZES, 100, 1e-4), Err(0));
         let reached = find_split_points(3, &[60, 60], 10, 1.0).unwrap_err();
         assert!((1..10).contains(&reached), "{reached}");

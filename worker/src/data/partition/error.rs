@@ -1,10 +1,10 @@
-//! Says why examples cannot be dealt.
+//! Defines the errors from partitioning examples among clients.
 
 use windlass_common::plan::{
     DIRICHLET_CLASS_DRAWS_MAX, DIRICHLET_CLASS_EXAMPLES_MIN, Partition, PartitionError,
 };
 
-/// Why examples cannot be dealt.
+/// An error from partitioning a dataset among clients.
 #[derive(Debug, PartialEq, thiserror::Error)]
 #[allow(missing_docs)]
 pub enum DataPartitionError {

@@ -1,17 +1,19 @@
-//! Draws Dirichlet shares as logarithms, so that no concentration is too small.
+//! Samples Dirichlet proportions in log space, so that very small concentrations do not underflow.
 
 use std::f64::consts::PI;
 
 use windlass_common::rng::Rng;
 
-/// The logarithm of a gamma deviate of this shape and scale 1 (Marsaglia and Tsang 2000, "A Simple Method for
-/// Generating Gamma Variables").
+/// Returns the logarithm of a sample from the gamma distribution with this shape and scale 1 (Marsaglia and
+/// Tsang 2000, "A Simple Method for Generating Gamma Variables").
 ///
-/// A deviate of a small shape is often too small for f64: of shape 0.001 every second one is below 10^-301.
-/// Its logarithm is not. `libm` gives the same bits on every machine.
+/// With a small shape, the sample itself often underflows `f64`, but its logarithm does not. At shape 0.001,
+/// half of all samples are below 10^-301. `libm` is used because its results are bitwise identical on every
+/// machine.
 fn sample_log_gamma(rng: &mut Rng, shape: f64) -> f64 {
     if shape < 1.0 {
-        // Section 6: a deviate of shape + 1, times U^(1/shape).
+        // Following section 6 of the paper, multiply a sample for `shape + 1` by `U^(1/shape)`, where `U` is
+        // uniform.
         let larger = sample_log_gamma(rng, shape + 1.0);
         return larger + libm::log(rng.unit()) / shape;
     }
@@ -31,26 +33,29 @@ fn sample_log_gamma(rng: &mut Rng, shape: f64) -> f64 {
     }
 }
 
-/// One standard normal deviate (Box and Muller 1958). The second one of the pair is not used.
+/// Draws one standard normal sample (Box and Muller 1958). The second sample of the pair is not used.
 fn sample_normal(rng: &mut Rng) -> f64 {
     let radius = libm::sqrt(-2.0 * libm::log(rng.unit()));
     radius * libm::cos(2.0 * PI * rng.unit())
 }
 
-/// Dirichlet shares before they are divided by their sum, so that they can be renormalised over some of them.
+/// The unnormalized log weights of a Dirichlet sample, which can be normalized over any subset of the
+/// entries.
 #[derive(Debug)]
 pub(super) struct DirichletLogWeights(Vec<f64>);
 
 impl DirichletLogWeights {
-    /// One draw from the Dirichlet distribution with these concentrations, all above 0.
+    /// Draws one sample from the Dirichlet distribution with these concentrations, which must all be
+    /// positive.
     pub(super) fn sample(rng: &mut Rng, concentrations: impl Iterator<Item = f64>) -> Self {
         Self(concentrations.map(|concentration| sample_log_gamma(rng, concentration)).collect())
     }
 
-    /// Replaces the content of `ends` by the running sums of the shares, renormalised over the open ones. The
-    /// last open share ends at exactly 1, and a closed one ends where the one before it does.
+    /// Overwrites `cdf` with the cumulative proportions, normalized over the entries for which `is_open`
+    /// returns true. The CDF is exactly 1 from the last open entry onward, and the other entries have
+    /// probability 0 unless they are open.
     ///
-    /// At least one share must be open.
+    /// At least one entry must be open.
     pub(super) fn write_cdf(&self, is_open: impl Fn(usize) -> bool, cdf: &mut Vec<f64>) {
         let open = self.0.iter().enumerate().filter(|&(index, _)| is_open(index));
         let largest = open.clone().fold(f64::NEG_INFINITY, |largest, (_, &ln)| largest.max(ln));
@@ -91,7 +96,8 @@ mod tests {
             let values: Vec<f64> = (0..n).map(|_| sample_log_gamma(&mut rng, shape).exp()).collect();
             let mean = values.iter().sum::<f64>() / f64::from(n);
             let variance = values.iter().map(|v| (v - mean).powi(2)).sum::<f64>() / f64::from(n);
-            // Four standard errors: of the mean sqrt(a / n), of the variance sqrt((2 a^2 + 6 a) / n).
+            // Allow four standard errors. For shape `a`, the standard error is `sqrt(a / n)` for the mean and
+            // `sqrt((2 a^2 + 6 a) / n)` for the variance.
             let error = |moment: f64| 4.0 * (moment / f64::from(n)).sqrt();
             assert!((mean - shape).abs() < error(shape), "shape {shape}: mean {mean}");
             let bound = error(2.0 * shape * shape + 6.0 * shape);
@@ -101,7 +107,8 @@ mod tests {
 
     #[test]
     fn log_gamma_mean_matches_digamma() {
-        // Shape 1: minus the Euler-Mascheroni constant; shape 0.001 as digamma(0.001) = -1000.5756.
+        // The expected mean is `digamma(shape)`: minus the Euler-Mascheroni constant for shape 1, and
+        // -1000.5756 for shape 0.001.
         for (shape, expected, deviation) in [(1.0, -0.577_215_7, 1.2825), (0.001, -1000.5756, 1000.0)] {
             let mut rng = rng(5);
             let n = 50_000;
@@ -143,7 +150,7 @@ mod tests {
         assert!((cdf[0] - 1.0 / 6.0).abs() < 1e-12 && cdf[1] == cdf[2] && cdf[3] == 1.0, "{cdf:?}");
         weights.write_cdf(|index| index != 3 && index != 0, &mut cdf);
         assert_eq!(cdf, [0.0, 1.0, 1.0, 1.0]);
-        // The last open share has the whole, however small it was.
+        // The only open entry gets probability 1, however small its weight is.
         weights.write_cdf(|index| index == 2, &mut cdf);
         assert_eq!(cdf, [0.0, 0.0, 1.0, 1.0]);
     }

@@ -1,18 +1,20 @@
-//! Holds out some of each client's examples, to score the model on.
+//! Holds out some of each client's examples for evaluation.
 
 use windlass_common::rng::{Rng, RngPurpose};
 
 use super::ClientPartitions;
 
-/// Random parts below this number belong to the partition rules. From here on there is one for the held-out
-/// examples of each client.
+/// The first random stream for held-out examples, which use one stream per client. Lower stream numbers
+/// belong to the partition rules.
 const RNG_STREAM_OFFSET: u64 = 1 << 63;
 
-/// Holds out this share of each client's examples, rounded down. A client keeps at least one. The choice
-/// depends on the seed, the client and its number of examples. Both lists keep their order.
+/// Removes `fraction` of each client's examples, rounded down, and returns the removed examples per client.
+///
+/// Every client retains at least one example. The selection depends on the seed, the client and its number of
+/// examples. Both the retained and the held-out examples stay in their original order.
 ///
 /// # Panics
-/// If the share is not in [0, 1].
+/// If `fraction` is not in `[0, 1]`.
 pub fn hold_out(partitions: &mut ClientPartitions, fraction: f64, seed: u64) -> Vec<Vec<u32>> {
     assert!((0.0..=1.0).contains(&fraction), "a share is a number between 0 and 1");
     let split_client = |(client, examples): (u64, &mut Vec<u32>)| {

@@ -1,14 +1,15 @@
-//! Deals examples at random: one permutation, cut evenly or into given sizes.
+//! Partitions examples at random, by splitting one permutation evenly or into given sizes.
 
 use windlass_common::rng::{Rng, RngPurpose};
 
-/// Deals the examples 0 to `examples` - 1 at random to `clients` clients, whose shares differ by at most one.
+/// Randomly partitions the example indices `0..examples` among `clients` clients. Partition sizes differ by
+/// at most one.
 ///
-/// One permutation, which depends on the seed alone, is cut into consecutive parts, the larger ones first. If
-/// there are more clients than examples, the last clients get none.
+/// A permutation that depends only on the seed is split into consecutive parts, with the larger parts first.
+/// If there are more clients than examples, the last clients get none.
 ///
 /// # Panics
-/// If there are no clients, or more examples than 32 bits can number.
+/// If there are no clients, or the number of examples does not fit in 32 bits.
 pub fn partition_iid(seed: u64, examples: usize, clients: usize) -> Vec<Vec<u32>> {
     assert!(clients > 0, "examples are dealt to at least one client");
     let count = u32::try_from(examples).expect("examples are numbered with 32 bits");
@@ -17,13 +18,13 @@ pub fn partition_iid(seed: u64, examples: usize, clients: usize) -> Vec<Vec<u32>
     split_by_sizes(&order, &even_sizes(examples, clients))
 }
 
-/// `total` in `parts` sizes that differ by at most one, the larger ones first.
+/// Splits `total` into `parts` sizes that differ by at most one, with the larger sizes first.
 pub(super) fn even_sizes(total: usize, parts: usize) -> Vec<usize> {
     let (base_size, larger) = (total / parts, total % parts);
     (0..parts).map(|part| base_size + usize::from(part < larger)).collect()
 }
 
-/// Cuts the items into consecutive parts of these sizes.
+/// Splits `items` into consecutive parts of the given sizes.
 pub(super) fn split_by_sizes(items: &[u32], sizes: &[usize]) -> Vec<Vec<u32>> {
     let mut rest = items;
     sizes
@@ -36,9 +37,9 @@ pub(super) fn split_by_sizes(items: &[u32], sizes: &[usize]) -> Vec<Vec<u32>> {
         .collect()
 }
 
-/// The examples of each class, in an order that depends on the seed alone.
+/// Returns the example indices of each class, in a random order that depends only on the seed.
 pub(super) fn shuffled_classes(seed: u64, labels: &[u32], classes: usize) -> Vec<Vec<u32>> {
-    // Data sets with more examples than 32 bits can number are refused when they are loaded.
+    // The cast is lossless, because loading rejects datasets whose size does not fit in 32 bits.
     let mut order: Vec<u32> = (0..labels.len() as u32).collect();
     Rng::new(seed, RngPurpose::Partition).shuffle(&mut order);
     let mut examples = vec![Vec::new(); classes];
@@ -73,7 +74,7 @@ mod tests {
         // The permutation is the same for any number of clients.
         assert_eq!(partition_iid(1, 600, 7).concat(), partition_iid(1, 600, 100).concat());
         assert_ne!(partition_iid(1, 600, 1)[0], (0..600).collect::<Vec<_>>());
-        // Runs of earlier versions have dealt the examples like this.
+        // This order must not change, so that existing runs stay reproducible.
         assert_eq!(partition_iid(7, 12, 3).concat(), [1, 8, 9, 7, 4, 2, 5, 10, 11, 0, 6, 3]);
     }
 }

@@ -1,15 +1,16 @@
-//! Deals the examples of each label to the clients that own the label.
+//! Partitions the examples of each label among the clients that own that label.
 
 use windlass_common::rng::{Rng, RngPurpose};
 
 use super::iid::{even_sizes, shuffled_classes, split_by_sizes};
 
-/// Each client owns `per_client` labels. The examples of each label are split evenly among its owners, in the
-/// order of the clients and the larger parts first.
+/// Assigns `per_client` labels to each client, and splits the examples of each label evenly among its owners,
+/// in client order and with the larger parts first.
 ///
-/// As in NIID-Bench, client i owns label i mod C and others at random. C counts the labels that occur. With
-/// fewer clients than labels, client i owns every label that is i modulo the number of clients, so that every
-/// label has an owner. That needs clients * `per_client` to be at least C.
+/// As in NIID-Bench, client i owns label i mod C plus randomly chosen labels, where C is the number of labels
+/// that occur in the data. With fewer clients than labels, client i owns every label that equals i modulo the
+/// number of clients, so that every label has an owner. This requires `clients * per_client` to be at least
+/// C.
 pub(super) fn partition(
     seed: u64,
     labels: &[u32],
@@ -35,7 +36,7 @@ pub(super) fn partition(
     partitions
 }
 
-/// The labels of one client.
+/// Chooses the labels that `client` owns.
 fn client_labels(seed: u64, labels: usize, client: usize, clients: usize, per_client: usize) -> Vec<usize> {
     let mut owned: Vec<usize> = (client % labels..labels).step_by(clients.min(labels)).collect();
     let mut others: Vec<usize> = (0..labels).filter(|label| !owned.contains(label)).collect();

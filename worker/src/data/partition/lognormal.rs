@@ -1,16 +1,17 @@
-//! Deals examples at random, in log-normal sizes.
+//! Partitions examples at random, with log-normally distributed partition sizes.
 
 use windlass_common::rng::{self, Rng, RngPurpose};
 
 use super::iid::split_by_sizes;
 
-/// One permutation, cut into parts whose sizes are in proportion to exp(sigma z), z standard normal.
+/// Splits a random permutation into parts whose sizes are proportional to `exp(sigma * z)`, where `z` is
+/// standard normal.
 ///
-/// A client whose part would be below 1 gets 1. The others share the rest in proportion, rounded by the
-/// largest remainder, so that the sizes sum to all examples. There must be at least as many examples as
-/// clients.
+/// A client whose part would be smaller than one example gets one. The other clients share the rest
+/// proportionally, rounded by the largest remainder method so that the sizes sum to `examples`. There must be
+/// at least as many examples as clients.
 pub(super) fn partition(seed: u64, examples: usize, clients: usize, sigma: f64) -> Vec<Vec<u32>> {
-    // Data sets with more examples than 32 bits can number are refused when they are loaded.
+    // The cast is lossless, because loading rejects datasets whose size does not fit in 32 bits.
     let mut order: Vec<u32> = (0..examples as u32).collect();
     Rng::new(seed, RngPurpose::Partition).shuffle(&mut order);
     split_by_sizes(&order, &sizes(examples, &weights(seed, clients, sigma)))
@@ -22,12 +23,12 @@ fn weights(seed: u64, clients: usize, sigma: f64) -> Vec<f64> {
     normal.into_iter().map(|z| libm::exp(sigma * f64::from(z))).collect()
 }
 
-/// Whole numbers of at least 1 in proportion to the weights, whose sum is `total`.
+/// Returns sizes that are proportional to `weights`, are at least 1, and sum to `total`.
 fn sizes(total: usize, weights: &[f64]) -> Vec<usize> {
     let mut ascending: Vec<usize> = (0..weights.len()).collect();
     ascending.sort_by(|&a, &b| weights[a].total_cmp(&weights[b]));
-    // For each weight its sum with all heavier ones, added up from the heaviest down, so that nothing is ever
-    // subtracted.
+    // Compute the sum of each weight and all larger weights. Accumulating from the largest weight down avoids
+    // floating-point subtraction.
     let mut suffix_sums = vec![0.0; ascending.len()];
     let mut sum = 0.0;
     for (index, &client) in ascending.iter().enumerate().rev() {
@@ -57,7 +58,8 @@ fn sizes(total: usize, weights: &[f64]) -> Vec<usize> {
     for &(_, client) in remainders.iter().cycle().take(remaining.saturating_sub(assigned)) {
         sizes[client] += 1;
     }
-    // Rounding in f64 may have given one too many, which the heaviest client gives back.
+    // Rounding in f64 may have assigned one example too many. Take it from the client with the largest
+    // weight.
     sizes[ascending[ascending.len() - 1]] -= assigned.saturating_sub(remaining);
     sizes
 }
@@ -95,7 +97,8 @@ mod tests {
             let logs: Vec<f64> = sizes.iter().map(|&size| (size as f64).ln()).collect();
             let mean = logs.iter().sum::<f64>() / 2000.0;
             let deviation = (logs.iter().map(|ln| (ln - mean).powi(2)).sum::<f64>() / 2000.0).sqrt();
-            // Three standard errors of a deviation, sigma / sqrt(2 n), are 5 %.
+            // The standard error of a sample standard deviation is sigma / sqrt(2 n), so three standard
+            // errors are 5%.
             assert!((deviation - sigma).abs() <= 0.05 * sigma, "sigma {sigma}: {deviation}");
         }
     }

@@ -1,4 +1,4 @@
-//! Deals the training examples to clients.
+//! Partitions the training examples among clients.
 
 mod class_table;
 mod column;
@@ -26,38 +26,40 @@ pub use noise::FeatureNoise;
 
 use super::Dataset;
 
-// Earlier names, which released programs may use.
+// Aliases for backward compatibility.
 #[doc(hidden)]
 pub use self::{
     ClientPartitions as Dealt, DataPartitionError as DealError, partition_dataset as deal,
     partition_iid as deal_iid,
 };
 
-/// The training examples of each client. Every example is in exactly one place.
+/// The assignment of training examples to clients. Every example appears exactly once, in `clients` or in
+/// `unused`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClientPartitions {
-    /// For each client the numbers of its examples, in ascending order. With [`Partition::Iid`] they are in
-    /// the order of the permutation that was cut, on which runs of earlier versions depend.
+    /// The example indices of each client, in ascending order. With [`Partition::Iid`] they stay in the order
+    /// of the random permutation, because the reproducibility of existing runs depends on that order.
     pub clients: Vec<Vec<u32>>,
-    /// The examples that no client got, in ascending order. Only [`Partition::Dirichlet`] leaves any, fewer
-    /// than there are clients.
+    /// The examples that are not assigned to any client, in ascending order. Only [`Partition::Dirichlet`]
+    /// leaves examples unused, and always fewer than the number of clients.
     pub unused: Vec<u32>,
 }
 
 impl ClientPartitions {
-    /// Gives the examples 0 to `examples` - 1 to one client, as with [`Partition::Own`].
+    /// Assigns the examples `0..examples` to a single client, as with [`Partition::Own`].
     pub fn whole(examples: u32) -> Self {
         Self { clients: vec![(0..examples).collect()], unused: vec![] }
     }
 }
 
-/// Deals the training examples to this many clients, each of which gets at least one.
+/// Partitions the training examples among `clients` clients, each of which gets at least one example.
 ///
-/// The result depends on nothing but the arguments, and on no part of the data but labels and groups.
+/// The result depends only on the arguments. It uses the dataset's labels and groups, but not its features.
 ///
 /// # Errors
-/// Says what is not possible with this data and this many clients, and what would be. [`Partition::Own`] is
-/// an error, since each worker has its data already, see [`ClientPartitions::whole`].
+/// If the rule cannot be satisfied with this data and number of clients. The error suggests settings that
+/// would work. [`Partition::Own`] is always an error, because each worker already has its data; see
+/// [`ClientPartitions::whole`].
 pub fn partition_dataset(
     partition: &Partition,
     seed: u64,

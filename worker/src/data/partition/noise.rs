@@ -1,31 +1,31 @@
-//! Adds Gaussian noise to the features, whose variance grows from client to client.
+//! Adds Gaussian noise to the features, with a variance that grows with the client index.
 
 use windlass_common::rng::{self, RngPurpose};
 
-/// Values that are made at a time, on the stack. The number is even, because normal deviates are made in
-/// pairs.
+/// The number of noise samples that are generated at a time, on the stack. It is even because normal deviates
+/// are generated in pairs.
 const CHUNK_ELEMENTS: usize = 256;
 
-/// Gaussian noise on the features. That of client k of K (from 0) has variance sigma (k + 1) / K (Li et al.
-/// 2022, NIID-Bench, "noise-based feature imbalance").
+/// Per-client Gaussian noise on the features. For client k of K, counting from 0, the variance is
+/// `sigma * (k + 1) / K` (Li et al. 2022, NIID-Bench, "noise-based feature imbalance").
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct FeatureNoise {
-    /// The variance of the last client's noise; not negative.
+    /// The variance of the last client's noise. It must not be negative.
     pub sigma: f64,
     /// Number of clients.
     pub clients: u32,
 }
 
 impl FeatureNoise {
-    /// Variance of the noise of one client, from 0.
+    /// Returns the noise variance of the client with the given zero-based index.
     pub fn variance(&self, client: u32) -> f64 {
         self.sigma * (f64::from(client) + 1.0) / f64::from(self.clients)
     }
 
-    /// Adds the noise of one example of one client to its features.
+    /// Adds noise to the features of one example, which `client` owns.
     ///
-    /// It depends on nothing but the seed, the example's number and the client's variance, so that an example
-    /// has the same noise every time. Features that leave their range are not clipped.
+    /// The noise depends only on the seed, the example's index and the client's variance, so an example gets
+    /// the same noise every time. Features are not clipped to their original range.
     pub fn add(&self, seed: u64, client: u32, example: u32, features: &mut [f32]) {
         let deviation = libm::sqrt(self.variance(client));
         if deviation == 0.0 {

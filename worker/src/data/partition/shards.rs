@@ -1,14 +1,16 @@
-//! Deals shards of the examples, sorted by label, to clients.
+//! Sorts the examples by label, splits them into shards, and assigns the shards to clients.
 
 use windlass_common::rng::{Rng, RngPurpose};
 
 use super::iid::{even_sizes, split_by_sizes};
 
-/// Sorts the examples by label, and within a label by number. Cuts them into clients * `per_client` shards
-/// whose sizes differ by at most one, the larger ones first. Deals `per_client` shards to each client, in an
-/// order that depends on the seed alone (McMahan et al. 2017).
+/// Assigns `per_client` label-sorted shards of the examples to each client (McMahan et al. 2017).
+///
+/// The examples are sorted by label and then by index, and split into `clients * per_client` shards whose
+/// sizes differ by at most one, with the larger shards first. The shards are assigned in a random order that
+/// depends only on the seed.
 pub(super) fn partition(seed: u64, labels: &[u32], clients: usize, per_client: usize) -> Vec<Vec<u32>> {
-    // Data sets with more examples than 32 bits can number are refused when they are loaded.
+    // The cast is lossless, because loading rejects datasets whose size does not fit in 32 bits.
     let mut sorted: Vec<u32> = (0..labels.len() as u32).collect();
     sorted.sort_by_key(|&example| labels[example as usize]);
     let shards = split_by_sizes(&sorted, &even_sizes(labels.len(), clients * per_client));
@@ -27,7 +29,7 @@ mod tests {
     #[test]
     fn a_client_has_whole_shards_of_the_sorted_examples() {
         let labels = [1, 0, 1, 0, 2, 2, 1, 0];
-        // In sorted order 1 3 7 | 0 2 6 | 4 5, as three shards of 3, 3 and 2.
+        // The sorted examples form three shards of sizes 3, 3 and 2: 1 3 7 | 0 2 6 | 4 5.
         let mut partitions = partition(4, &labels, 3, 1);
         partitions.sort_unstable();
         assert_eq!(partitions, [vec![0, 2, 6], vec![1, 3, 7], vec![4, 5]]);

@@ -1,4 +1,4 @@
-//! Compares every rule with what its paper says, on random labels and on MNIST.
+//! Checks each partition rule against its paper, on random labels and on MNIST.
 
 use std::path::Path;
 use std::sync::LazyLock;
@@ -8,7 +8,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::data::{Features, Groups};
 
-/// A data set with MNIST's training labels, and groups by the number of the example.
+/// A dataset with MNIST's training labels, and 100 groups that are derived from the example index.
 static MNIST: LazyLock<Dataset> = LazyLock::new(|| {
     let folder = concat!(env!("CARGO_MANIFEST_DIR"), "/../data/mnist");
     labeled_dataset(crate::data::load(Path::new(folder)).unwrap().train.labels().to_vec(), 10, 100)
@@ -32,7 +32,7 @@ fn table(partitions: &ClientPartitions, train: &Dataset) -> ClassTable {
     ClassTable::new(partitions, train.labels(), train.classes())
 }
 
-/// Every rule, with parameters by which 100 clients can share MNIST.
+/// Every partition rule, with settings that can split MNIST among 100 clients.
 const RULES: [&str; 10] = [
     "iid",
     "shards:2",
@@ -70,7 +70,7 @@ proptest! {
                 prop_assert!(first.clients.iter().all(|own| own.is_sorted()));
             }
         } else {
-            // There are enough examples for all, so only these rules can fail.
+            // There is at least one example per client, so only these rules can fail.
             prop_assert!(matches!(rule, 1 | 2 | 5 | 7 | 8), "{:?}", first);
         }
     }
@@ -86,8 +86,8 @@ fn every_rule_partitions_mnist_deterministically() {
     }
 }
 
-/// Two machines, and two versions of this program, must deal examples alike. A number that changes here
-/// changes every run.
+/// Partitions must be identical across machines and program versions. If one of these hashes changes, so does
+/// every run that uses the rule.
 #[test]
 fn partitions_match_golden_hashes() {
     let found = RULES.map(|rule| {
@@ -129,7 +129,7 @@ fn two_shards_of_mnist_have_six_hundred_examples_and_mostly_two_digits() {
     assert!(spread.max <= 4 && spread.median == 2.0, "{spread}");
 }
 
-/// The mean over clients of the sum of squared class shares, averaged over this many seeds.
+/// Returns the sum of a client's squared class fractions, averaged over all clients and over `seeds` seeds.
 fn concentration(rule: &str, clients: u32, seeds: u64) -> f64 {
     let client_concentration = |row: &[u32]| {
         let size = f64::from(row.iter().sum::<u32>());
@@ -144,8 +144,8 @@ fn concentration(rule: &str, clients: u32, seeds: u64) -> f64 {
     (0..seeds).map(seed_concentration).sum::<f64>() / (seeds as f64 * f64::from(clients))
 }
 
-/// Both Dirichlet rules were written a second time, in plain Python with its own generator
-/// (`random.gammavariate`). The expected values are means over 6 to 200 of its draws, with standard errors of
+/// The expected values come from an independent implementation of both Dirichlet rules in plain Python, with
+/// a different generator (`random.gammavariate`). They are means over 6 to 200 draws, with standard errors of
 /// at most 0.006.
 #[test]
 fn dirichlet_skew_matches_a_reference_implementation() {
@@ -172,8 +172,9 @@ fn a_small_dirichlet_alpha_leaves_few_digits_and_a_large_one_the_prior() {
     assert_eq!((few.sizes(), few.unused()), (vec![857; 70], 10));
     let many = table(&partition_by("dirichlet:1000000", 1, &MNIST, 100).unwrap(), &MNIST);
     assert!(few.class_spread().unwrap().median < 5.0, "{few}");
-    // Digit 1 has 6,742 of 60,000 examples: 67 of 600 are expected, with a deviation of at most 7.7. The last
-    // clients have what the others left, whatever they would draw.
+    // Digit 1 accounts for 6,742 of 60,000 examples, so 67 of a client's 600 are expected, with a standard
+    // deviation of at most 7.7. The last clients are skipped, because they get the leftover examples
+    // regardless of their draws.
     assert!(many.rows().take(80).all(|row| (67_i64 - i64::from(row[1])).abs() < 40), "{many}");
 }
 

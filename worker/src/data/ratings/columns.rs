@@ -10,7 +10,8 @@ use crate::data::header::NameIndex;
 use crate::data::table::quote;
 use crate::data::text::decode;
 
-/// Each role with its usual [normalized](normalize) names, the most specific first.
+/// The column roles, each with its conventional [normalized](normalize) column names, starting with the most
+/// specific.
 const ROLES: [(&str, &str); 3] = [
     ("user", "userid uid customerid custid reviewerid memberid visitorid user customer reviewer username"),
     (
@@ -25,17 +26,19 @@ const RATING: usize = 2;
 /// An error lists at most this many characters of the header.
 const LISTED_CHARS_MAX: usize = 200;
 
-/// The value of [`RatingSchema::header`] for this training file. Errors are left to reading its ratings.
+/// Returns the value of [`RatingSchema::header`] for a training file. Errors are ignored here, because
+/// reading the ratings reports them.
 pub fn read_header(file: &Path, columns: &RatingColumns) -> Vec<String> {
     let found = first_record(file).and_then(|records| ColumnPositions::find(&records, columns, true).ok());
     found.filter(|found| found.has_header).map(|found| found.fields).unwrap_or_default()
 }
 
-/// Adapts the columns that were specified for the training file to a `file` that may have another layout.
+/// Adapts the columns that were specified for the training file to a `file` that may have a different layout.
 ///
-/// If `file` has a header, a position gives way to the name that it had in training, or else to a usual name. If
-/// there is neither, the position is kept only as long as nothing shows that the layouts differ.
-/// An unreadable `file` is no error here, because reading its ratings reports that.
+/// If `file` has a header, a column that was specified by position is looked up by its name in the training
+/// file, or else by a conventional name. If neither is found, the position is used unless there is evidence
+/// that the layouts differ. An unreadable `file` is not an error here, because reading its ratings reports
+/// the problem.
 pub fn adapt_columns(schema: &RatingSchema, file: &Path) -> RatingColumns {
     let fields = first_record(file).map(|records| fields_of(&records)).unwrap_or_default();
     let RatingSchema { columns, header: names, .. } = schema;
@@ -55,8 +58,8 @@ pub fn adapt_columns(schema: &RatingSchema, file: &Path) -> RatingColumns {
         return columns.clone();
     }
     if named.iter().flatten().count() < 2 {
-        // Without a header, the file may have either the default order or that of training. Where the two differ,
-        // requiring the column's name turns a guess into an error.
+        // A file without a header may use either the default column order or that of the training file. Where
+        // the two differ, require the column by name, so that loading fails instead of guessing.
         let [user, item, rating] = [0, 1, 2].map(|role| {
             let displaced =
                 find_name(names, role, None).filter(|&found| found != role && named[role].is_none());
@@ -71,7 +74,7 @@ pub fn adapt_columns(schema: &RatingSchema, file: &Path) -> RatingColumns {
     let [user, item, rating] =
         [0, 1, 2].map(|role| match (flags[role].and_then(parse_position), named[role]) {
             (Some(_), Some(found)) if usual(role) == Some(found) => None,
-            // A name that is a number would be taken for a position.
+            // A numeric column name would be misread as a position.
             (Some(_), Some(found)) if parse_position(&fields[found]).is_some() => {
                 Some((found + 1).to_string())
             }
@@ -82,19 +85,19 @@ pub fn adapt_columns(schema: &RatingSchema, file: &Path) -> RatingColumns {
     RatingColumns { user, item, rating }
 }
 
-/// The columns of one file.
+/// The zero-based positions of the user, item and rating columns in a file.
 pub(super) struct ColumnPositions {
     pub(super) user: usize,
     pub(super) item: usize,
     /// `None` if the ratings are not needed.
     pub(super) rating: Option<usize>,
     pub(super) has_header: bool,
-    /// The first record.
+    /// The fields of the file's first record.
     fields: Vec<String>,
 }
 
 impl ColumnPositions {
-    /// `records` must be at its first record.
+    /// Locates the columns and detects whether the file has a header. `records` must be at its first record.
     pub(super) fn find(
         records: &RatingRecords<'_>,
         columns: &RatingColumns,
@@ -105,7 +108,8 @@ impl ColumnPositions {
         let numbered = flags.map(|flag| parse_position(flag?));
         let named =
             [0, 1, 2].map(|role| find_name(&fields, role, flags[role].filter(|_| numbered[role].is_none())));
-        // One match may be an id such as `user`. A word in place of the rating can only be a column name.
+        // A single matching name does not prove that this is a header, because it may be an id such as
+        // `user`. A word in the rating column can only be a column name.
         let is_word = |field: &String| field.starts_with(char::is_alphabetic);
         let has_header = named.iter().flatten().count() > 1
             || fields.get(numbered[RATING].or(named[RATING]).unwrap_or(RATING)).is_some_and(is_word);
@@ -162,7 +166,8 @@ impl ColumnPositions {
     }
 }
 
-/// Skips a pipe, which can be read only once.
+/// Opens `file` and advances to its first record. Returns `None` on errors, and for a pipe, which can be read
+/// only once.
 fn first_record(file: &Path) -> Option<RatingRecords<'_>> {
     let mut records = file.is_file().then(|| RatingRecords::open(file))?.ok()?;
     records.advance().ok()?.then_some(records)
@@ -176,7 +181,8 @@ fn parse_position(flag: &str) -> Option<usize> {
     flag.parse::<usize>().ok()?.checked_sub(1)
 }
 
-/// An unused column such as `hotel_id`, if `item` is a title, which may be that of a review. A plain `id` numbers the rows.
+/// Finds an unused id column such as `hotel_id`, if the `item` column is named `title` and so may hold review
+/// titles instead of items. A column named just `id` is ignored, because it numbers the rows.
 fn find_competing_id_column<'a>(
     fields: &'a [String],
     item: usize,
@@ -192,7 +198,7 @@ fn find_competing_id_column<'a>(
     })
 }
 
-/// The position of `name`, or without one, of a usual name for the role.
+/// Returns the position of the column `name`. If `name` is `None`, looks for a conventional name of `role`.
 fn find_name(fields: &[String], role: usize, name: Option<&str>) -> Option<usize> {
     let normalized = Vec::from_iter(fields.iter().map(|field| normalize(field)));
     let position = |name: &str| normalized.iter().position(|field| field == name);
@@ -202,7 +208,7 @@ fn find_name(fields: &[String], role: usize, name: Option<&str>) -> Option<usize
     }
 }
 
-/// Makes `userId`, `User-ID` and RecBole's `user_id:token` the same name.
+/// Normalizes a column name, so that `userId`, `User-ID` and RecBole's `user_id:token` compare equal.
 fn normalize(name: &str) -> String {
     name.chars()
         .take_while(|&c| c != ':')

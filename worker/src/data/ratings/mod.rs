@@ -32,9 +32,9 @@ pub fn key_of(id: &str) -> u64 {
 pub struct Ratings {
     /// The [key](key_of) of each rating's user.
     pub users: Vec<u64>,
-    /// The key of its item.
+    /// The key of each rating's item.
     pub items: Vec<u64>,
-    /// The rating itself.
+    /// The value of each rating.
     pub values: Vec<f32>,
 }
 
@@ -74,7 +74,7 @@ impl Ratings {
         })
     }
 
-    /// The mean, the standard deviation and the range.
+    /// Returns the mean, standard deviation and range of the ratings.
     pub fn scale(&self) -> RatingScale {
         let (values, count) = (|| self.values.iter().copied().map(f64::from), self.values.len() as f64);
         let mean = values().sum::<f64>() / count;
@@ -95,12 +95,12 @@ impl Ratings {
         format!("{:016x}", hash.digest())
     }
 
-    /// The size in memory.
+    /// Returns the size of the ratings in memory, in bytes.
     pub fn bytes(&self) -> u64 {
         (self.values.len() * (2 * size_of::<u64>() + size_of::<f32>())) as u64
     }
 
-    /// Removes and returns `count` ratings. Which ones depends only on the number of ratings.
+    /// Removes and returns `count` ratings. The selection depends only on `count` and the number of ratings.
     fn hold_out(&mut self, count: usize) -> Self {
         // The limit on the size of a file keeps the number of ratings below 2^32.
         let (held, rest) = hold_out(self.values.len() as u32, count);
@@ -157,7 +157,7 @@ impl RatingFiles {
 pub struct RatingData {
     /// The ratings to train on.
     pub train: Ratings,
-    /// The ratings of `--validation`.
+    /// The ratings that `--validation` holds out.
     pub validation: Option<Ratings>,
     /// The test ratings.
     pub test: TestRatings,
@@ -166,17 +166,17 @@ pub struct RatingData {
 /// The test ratings. A separate file is read on demand, so workers do not need it.
 #[derive(Debug)]
 pub enum TestRatings {
-    /// A part of the training file.
+    /// Ratings that were held out of the training file.
     HeldOut(Ratings),
     /// A separate file, with its columns.
     File(PathBuf, RatingColumns),
 }
 
 impl TestRatings {
-    /// Returns the ratings.
+    /// Returns the test ratings, reading them from their file if necessary.
     ///
     /// # Errors
-    /// As [`Ratings::read`].
+    /// In the same cases as [`Ratings::read`].
     pub fn load(self) -> Result<Ratings, DataError> {
         match self {
             Self::HeldOut(ratings) => Ok(ratings),

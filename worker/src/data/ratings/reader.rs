@@ -12,9 +12,9 @@ use crate::data::DataError;
 use crate::data::error::REPEATED_HEADER_HINT;
 use crate::data::text::decode;
 
-/// Squared errors of ratings up to this magnitude fit into an f32.
+/// The largest accepted magnitude of a rating, chosen so that squared errors fit in an f32.
 const RATING_MAX: f32 = 1e15;
-/// Unix time has been above this since 1973.
+/// The smallest value that is treated as a timestamp. Unix time has been above it since 1973.
 const TIMESTAMP_MIN: f32 = 1e8;
 
 /// One row of a ratings file, with the ids as they are written there.
@@ -24,7 +24,7 @@ pub struct RatingRow<'a> {
     pub user: Cow<'a, str>,
     /// The item's id.
     pub item: Cow<'a, str>,
-    /// `None` if the file was opened with [`RatingReader::open_pairs`].
+    /// The rating, or `None` if the file was opened with [`RatingReader::open_pairs`].
     pub rating: Option<f32>,
 }
 
@@ -58,10 +58,10 @@ impl<'a> RatingReader<'a> {
         Ok(reader)
     }
 
-    /// As [`open`](Self::open), but reads only the users and the items.
+    /// Opens a file like [`open`](Self::open), but reads only the users and the items.
     ///
     /// # Errors
-    /// As there.
+    /// If the file is unreadable or empty, or lacks the user or item column.
     pub fn open_pairs(file: &'a Path, columns: &RatingColumns) -> Result<Self, DataError> {
         Self::new(file, columns, false)
     }
@@ -71,7 +71,7 @@ impl<'a> RatingReader<'a> {
         self.positions.has_header
     }
 
-    /// The columns that are read, by name or by position, for a message.
+    /// Describes the columns that are read, by name or by position, for use in messages.
     pub fn describe_columns(&self) -> String {
         self.positions.describe()
     }
@@ -117,7 +117,8 @@ impl<'a> RatingReader<'a> {
         let Some(position) = self.positions.rating else { return Ok(None) };
         let field = self.field(position, "rating")?;
         let number = match field.split_once(',') {
-            // Before three digits, a comma may separate thousands.
+            // Treat a comma as a decimal separator, unless three digits follow, in which case it may separate
+            // thousands.
             Some((whole, decimals)) if decimals.len() != 3 => format!("{whole}.{decimals}").parse::<f32>(),
             _ => field.parse(),
         };

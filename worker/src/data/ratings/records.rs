@@ -12,15 +12,16 @@ use crate::data::rows::{csv_error, first_line, has_open_quote};
 use crate::data::source::FileSource;
 use crate::data::text::{NormalizedText, decode, read_error};
 
-/// Earlier separators win, because later ones also occur within fields, as in titles and lists of genres.
+/// Field separators in order of priority. The later ones rank lower because they also occur within fields,
+/// such as titles and lists of genres.
 const SEPARATORS: [&str; 5] = ["\t", "::", ";", ",", "|"];
 
-/// The records of a file that are not blank. All have as many fields as the first.
+/// A reader for the non-blank records of a ratings file. Every record must have as many fields as the first.
 pub(super) struct RatingRecords<'a> {
     pub(super) file: &'a Path,
     /// The current record.
     pub(super) record: ByteRecord,
-    /// The line on which it begins.
+    /// The line on which the current record begins.
     pub(super) line: u64,
     field_count: Option<usize>,
     format: RecordFormat<'a>,
@@ -31,7 +32,8 @@ enum RecordFormat<'a> {
         reader: Box<csv::Reader<Box<dyn Read + 'a>>>,
         separator: u8,
     },
-    /// Separators that a CSV reader does not support: `::`, or any whitespace for `None`.
+    /// Line-by-line splitting, for separators that the CSV reader does not support: `::`, or any whitespace
+    /// if `separator` is `None`.
     Lines {
         reader: BufReader<Box<dyn Read + 'a>>,
         separator: Option<&'static str>,
@@ -69,7 +71,7 @@ impl<'a> RatingRecords<'a> {
         Ok(false)
     }
 
-    /// An error in the current record.
+    /// Creates an error that points to the current record.
     pub(super) fn error(&self, problem: impl Into<String>, hint: impl Into<String>) -> DataError {
         ratings_error(self.file, Some(self.line), problem, hint)
     }
@@ -80,7 +82,8 @@ impl<'a> RatingRecords<'a> {
                 let has_record =
                     reader.read_byte_record(&mut self.record).map_err(|error| csv_error(self.file, error))?;
                 self.line = first_line(&self.record, reader.position().line());
-                // A review may span lines and contain commas, so a complete record with further columns is trusted.
+                // A review may span lines and contain commas, so skip the check for unclosed quotes if the
+                // record is complete and has more than three columns.
                 let width = self.field_count.unwrap_or(usize::MAX);
                 let is_trusted =
                     width > 3 && self.record.len() == width && !self.record.as_slice().ends_with(b"\n");

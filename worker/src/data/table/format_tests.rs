@@ -1,4 +1,4 @@
-//! Tests that a table is the same however a program or a person has saved it.
+//! Tests that a table loads identically regardless of its CSV dialect and encoding.
 
 use super::tests::LABEL_ONLY;
 use super::*;
@@ -19,7 +19,8 @@ fn plain_csv() -> String {
     format!("length,width,price,label\n{}\n", ROWS.join("\n"))
 }
 
-/// Cells in quotes if they hold one of these.
+/// Rewrites the sample table with another separator and cell format. Cells that contain the separator are
+/// quoted.
 fn reformat_csv(separator: &str, format_cell: impl Fn(&str) -> String) -> String {
     let row = |line: &str| {
         let cells = line.split(',').map(|cell| match format_cell(cell) {
@@ -31,7 +32,8 @@ fn reformat_csv(separator: &str, format_cell: impl Fn(&str) -> String) -> String
     plain_csv().lines().map(|line| row(line) + "\n").collect()
 }
 
-/// The number with this between thousands and this before decimals; other cells as they are.
+/// Formats a numeric cell with the given thousands and decimal separators. Other cells are returned
+/// unchanged.
 fn format_number(cell: &str, thousands: &str, point: &str) -> String {
     if cell.parse::<f64>().is_err() {
         return cell.to_owned();
@@ -99,7 +101,7 @@ fn all_csv_dialects_load_identically() {
     }
     let utf_16: Vec<u8> = format!("\u{feff}{plain}").encode_utf16().flat_map(u16::to_le_bytes).collect();
     same("UTF-16", &utf_16);
-    // Its characters up to 255 have the same numbers in Unicode.
+    // The characters used here have the same code points in Windows-1252 as in Unicode.
     let windows_1252: Vec<u8> = plain.chars().map(|c| u8::try_from(u32::from(c)).unwrap()).collect();
     same("Windows-1252", &windows_1252);
 }
@@ -141,7 +143,7 @@ fn ambiguous_input_is_reported_with_its_line() {
         error("a,b,label\n1.5,2,x\n2,\"1,5\",y\n")
             .starts_with(" line 3, column b: 1,5 and 1.5 in line 2 use different")
     );
-    // Lines are counted as an editor does.
+    // Line numbers match those that a text editor shows.
     for line_end in ["\n", "\r\n", "\r"] {
         let text = "A title\n\na,label\n\n1,x\n,\n\ntwo,y\n".replace('\n', line_end);
         assert_eq!(

@@ -1,5 +1,5 @@
-//! Tests sound and arbitrary tables: each is read into the right columns, or gives an error with line and
-//! column.
+//! Tests that valid and arbitrary tables are either parsed into the correct columns or rejected with an error
+//! that gives the line and column.
 
 use super::*;
 use crate::data::BatchBuffer;

@@ -1,7 +1,9 @@
-//! Endpoints whose sizes and times follow from a seed alone, and what they are named by.
+//! Creates endpoints whose packet sizes and timing depend only on a seed, along with their addresses and
+//! identities.
 //!
-//! TLS takes its keys from the system, so the bytes on the wire differ from run to run. Ed25519 signatures
-//! are all of one length, those of ECDSA are not; with them the *sizes* are the same.
+//! TLS generates its keys from system randomness, so the bytes on the wire differ between runs. The
+//! identities use Ed25519, whose signatures have a fixed length, unlike those of ECDSA, so the packet *sizes*
+//! are reproducible.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, LazyLock};
@@ -26,7 +28,7 @@ pub(crate) fn worker(number: u32) -> Role {
     Role::Worker(WorkerId(number))
 }
 
-/// The server has port 1, worker n port 100 + n.
+/// Returns the address of a role: port 1 for the server, and port 100 + n for worker n.
 pub(crate) fn address(role: Role) -> SocketAddr {
     let port = match role {
         Role::Worker(WorkerId(number)) => 100 + number as u16,
@@ -35,7 +37,7 @@ pub(crate) fn address(role: Role) -> SocketAddr {
     ([192, 0, 2, 1], port).into()
 }
 
-/// An endpoint on the network that draws every random number of its own, apart from those of TLS, by the
+/// Creates an endpoint on the simulated network. All of its randomness, except that of TLS, derives from the
 /// seed.
 pub(crate) fn endpoint(network: &Arc<Network>, seed: u64, role: Role) -> Endpoint {
     endpoint_with(network, seed, role, Limits::default())
@@ -57,7 +59,7 @@ pub(crate) fn endpoint_with(network: &Arc<Network>, seed: u64, role: Role, limit
     Endpoint::from_quinn(inner, identity, &limits).unwrap()
 }
 
-/// Connection ids of 8 bytes.
+/// Generates 8-byte connection IDs from a seed.
 struct SeededIdGenerator(Rng);
 
 impl ConnectionIdGenerator for SeededIdGenerator {
@@ -74,7 +76,7 @@ impl ConnectionIdGenerator for SeededIdGenerator {
     }
 }
 
-/// Makes tokens of stateless resets. Nobody attacks here, so they need not be hard to guess.
+/// A key for stateless reset tokens. These tests have no attacker, so the tokens may be predictable.
 struct FixedKey(u64);
 
 impl HmacKey for FixedKey {
@@ -99,7 +101,7 @@ impl HmacKey for FixedKey {
     }
 }
 
-/// The identities of one run, made once.
+/// Returns the identity for a role. All identities belong to one run and are generated once.
 fn identity(role: Role) -> &'static Identity {
     static IDENTITIES: LazyLock<Vec<Identity>> = LazyLock::new(|| {
         let mut params = params(&[], 1);

@@ -1,7 +1,7 @@
-//! A server and workers push and pull as a run does, and note what they see and when.
+//! Simulates the pushes and pulls between a server and its workers, and records a timestamped trace.
 //!
-//! Each push is answered by an acknowledgement and by the values. A worker that loses its connection opens
-//! another one and sends the push again under the same number; the server counts it once.
+//! The server answers each push with an acknowledgment and the parameters. A worker that loses its connection
+//! reconnects and resends the push with the same sequence number, and the server applies it only once.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -17,13 +17,13 @@ use windlass_transport::{
 use super::endpoints::{SERVER, WORKERS, address, endpoint, worker};
 use super::network::{Conditions, Network, SentDatagram};
 
-/// Values of the model, and pushes of each worker.
+/// The number of parameters in the model.
 pub(crate) const PARAMETER_COUNT: usize = 20_000;
 pub(crate) const PUSHES: u64 = 12;
-/// Longer than anything takes, in virtual time.
+/// A timeout longer than any operation takes in virtual time.
 const LONG_TIMEOUT: Duration = Duration::from_secs(3600);
 
-/// What happened, and when: virtual microseconds, who, what.
+/// An event that one process observed, with its virtual time in microseconds.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct TraceEvent {
     at_us: u128,
@@ -31,28 +31,28 @@ pub(crate) struct TraceEvent {
     description: String,
 }
 
-/// All that a run was.
+/// The complete record of a simulated run.
 #[derive(Debug)]
 pub(crate) struct RunTrace {
     pub(crate) events: Vec<TraceEvent>,
     pub(crate) sent: Vec<SentDatagram>,
     pub(crate) reordered: u64,
-    /// The values at the end.
+    /// The final parameters.
     pub(crate) parameters: Vec<f32>,
-    /// What the server settled, in order.
+    /// The worker and sequence number of each push that the server settled, in order.
     pub(crate) settled: Vec<(u32, u64)>,
-    /// Pushes that came once more after they had been settled.
+    /// The number of pushes that arrived again after they had been settled.
     pub(crate) repeated: u64,
-    /// How often workers connected.
+    /// The total number of connections that the workers opened.
     pub(crate) connections: u64,
-    /// Each worker's last connection.
+    /// The statistics of each worker's last connection.
     pub(crate) meters: Vec<ConnectionStats>,
-    /// The virtual time of it all.
+    /// The duration of the run in virtual time.
     pub(crate) elapsed: Duration,
 }
 
 impl RunTrace {
-    /// What a reader of two courses compares: every event and every datagram, in order, with times and sizes.
+    /// Returns every event and datagram in order, with times and sizes, for comparing two runs.
     pub(crate) fn transcript(&self) -> (&[TraceEvent], &[SentDatagram]) {
         (&self.events, &self.sent)
     }
@@ -67,7 +67,7 @@ struct Shared {
 #[derive(Default)]
 struct Model {
     parameters: Vec<f32>,
-    /// The next number of each worker.
+    /// The next sequence number expected from each worker.
     next: BTreeMap<u32, u64>,
     settled: Vec<(u32, u64)>,
     repeated: u64,
@@ -79,13 +79,13 @@ impl Shared {
     }
 }
 
-/// A gradient of whole numbers, so that their sum has the same bits in every order.
+/// Returns an integer-valued gradient, so that sums of gradients are bitwise identical in any order.
 pub(crate) fn gradient(worker: u32, sequence: u64) -> Vec<f32> {
     (0..PARAMETER_COUNT as u64).map(|i| ((i * 31 + sequence * 7 + u64::from(worker)) % 17) as f32).collect()
 }
 
-/// Lets every worker make its pushes over such a network, in a runtime whose clock stands still while
-/// anything can go on.
+/// Runs all workers' pushes over a network with these conditions. The virtual clock advances only when no
+/// task can make progress.
 pub(crate) fn run(seed: u64, conditions: &Conditions) -> RunTrace {
     let runtime =
         tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
@@ -158,7 +158,7 @@ fn push(worker: u32, sequence: u64) -> Body {
     Body::Push { push, pull: Some(pull) }
 }
 
-/// The next frame's header, or `None` where the stream ends.
+/// Reads the next frame's header, or returns `None` at the end of the stream.
 async fn next_header(receiver: &mut FrameReceiver) -> Result<Option<Header>, FrameError> {
     let mut buffer = AlignedVec::new();
     Ok(receiver.header(1 << 16, &mut buffer).await?.map(|bytes| Header::decode(bytes).unwrap()))
@@ -224,7 +224,7 @@ async fn session(
 }
 
 impl Model {
-    /// Applies a push unless it has been; its values and their version either way.
+    /// Applies a push unless it is a duplicate. Returns the current version and parameters in either case.
     fn apply_push(&mut self, worker: u32, sequence: u64, gradient: &[f32]) -> (u64, Vec<f32>) {
         let next = self.next.entry(worker).or_default();
         assert!(sequence == *next || sequence + 1 == *next, "push {sequence} where {next} is expected");
@@ -243,7 +243,7 @@ impl Model {
 
 type Link = (Connection, FrameSender, FrameReceiver);
 
-/// Makes all pushes of a worker, over as many connections as it takes.
+/// Sends all of a worker's pushes, reconnecting as often as necessary.
 async fn train(endpoint: Endpoint, number: u32, shared: Arc<Shared>) -> (u64, ConnectionStats) {
     let role = worker(number);
     let mut link: Option<Link> = None;
@@ -278,7 +278,7 @@ async fn push_pull(link: &mut Link, number: u32, sequence: u64, shared: &Shared)
     let payload = bytes_of(Arc::new(gradient(number, sequence)));
     sender.send(&encoded(number, push(number, sequence)), [payload]).await?;
     loop {
-        // Only the end of the connection ends a stream here.
+        // In this test, a stream ends only when its connection closes.
         let Some(header) = next_header(receiver).await? else { return Err(connection.closed().await.into()) };
         match header.body {
             Body::Settled { sequence: settled, outcome } => {
@@ -287,7 +287,7 @@ async fn push_pull(link: &mut Link, number: u32, sequence: u64, shared: &Shared)
             }
             Body::Parameters(values) => {
                 let received = read_floats(receiver, values.payload_bytes).await?;
-                // Whole numbers below 2^24: the sum is exact.
+                // The parameters are integers below 2^24, so the sum is exact.
                 let sum: u64 = received.iter().map(|value| *value as u64).sum();
                 shared.record(
                     worker(number),

@@ -1,4 +1,5 @@
-//! Real quinn, real TLS and real frames over a network in memory, in virtual time: one seed, one course.
+//! Tests real quinn, TLS and framing over an in-memory network in virtual time. The same seed always produces
+//! the same trace.
 
 mod ci;
 mod endpoints;
@@ -16,18 +17,19 @@ use self::endpoints::WORKERS;
 use self::exchange::{PARAMETER_COUNT, PUSHES, RunTrace, gradient, run};
 use self::network::{Conditions, DeliveryOutcome};
 
-/// Seeds of the usual form; among so many, some acknowledgement is lost.
+/// The default number of seeds, which is large enough that at least one run loses an acknowledgment.
 const DEFAULT_SEED_COUNT: u64 = 20;
 
-/// The usual seeds, or those that the environment variable `WINDLASS_TORTURE` names as `50` or `7..8`.
+/// Returns the default seeds, or those that the environment variable `WINDLASS_TORTURE` specifies, such as
+/// `50` or `7..8`.
 fn seeds() -> std::ops::Range<u64> {
     let Ok(text) = std::env::var("WINDLASS_TORTURE") else { return 0..DEFAULT_SEED_COUNT };
     let (first, end) = text.split_once("..").unwrap_or(("0", &text));
     first.parse().expect("it is a number")..end.parse().expect("it is a number")
 }
 
-/// Loss, duplicates and overtaking of up to 4 % each, and three cuts; every other seed cuts once for longer
-/// than the 10 s after which a silent connection is given up.
+/// Returns conditions with up to 4% each of loss, duplication and reordering, and three outages. For even
+/// seeds, one outage exceeds the idle timeout of 10 s.
 fn faulty_conditions(seed: u64) -> Conditions {
     let mut rng = Rng::new(seed, RngPurpose::Disturbance);
     let mut probability = || 0.01 + rng.unit() * 0.03;
@@ -50,7 +52,8 @@ fn faulty_conditions(seed: u64) -> Conditions {
     }
 }
 
-/// Every push has been settled once, in the order of its worker, and the values are their sum.
+/// Asserts that every push was settled exactly once, in its worker's order, and that the parameters are the
+/// sum of the gradients.
 fn check(trace: &RunTrace) {
     let mut next = BTreeMap::new();
     for &(worker, sequence) in &trace.settled {

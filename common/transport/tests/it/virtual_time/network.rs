@@ -1,7 +1,7 @@
-//! A network in memory that loses, doubles, overtakes and cuts by a seed, by tokio's clock.
+//! An in-memory network with seeded loss, duplication, reordering and outages, driven by tokio's clock.
 //!
-//! A link keeps the order of its datagrams: independent random delays would overtake all the time, and look
-//! like loss.
+//! A link preserves the order of its datagrams unless it reorders one deliberately. Independent random delays
+//! would reorder them constantly, which QUIC would mistake for loss.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
@@ -18,22 +18,22 @@ use windlass_common::rng::{Rng, RngPurpose};
 use windlass_transport::quic_config::quinn::udp::{RecvMeta, Transmit};
 use windlass_transport::quic_config::quinn::{AsyncUdpSocket, UdpPoller};
 
-/// Datagrams that quinn may hand over at once, as on Linux.
+/// The maximum number of datagrams that quinn may send in one call, as on Linux.
 const SEGMENTS_MAX: usize = 10;
-/// What a socket's buffer holds, bytes; what comes when it is full is lost.
+/// The size of a socket's receive buffer, in bytes. Datagrams that do not fit are dropped.
 const INBOX_BYTES: usize = 4 << 20;
 
-/// What the links do. Shares are from 0 to 1.
+/// The faults and delays of the simulated links. Probabilities range from 0 to 1.
 #[derive(Clone, Debug)]
 pub(crate) struct Conditions {
     pub(crate) loss: f64,
     pub(crate) duplication: f64,
-    /// The share that is held back, so that later ones overtake it.
+    /// The probability that a datagram is delayed, so that later ones overtake it.
     pub(crate) reordering: f64,
     pub(crate) reorder_delay: Duration,
-    /// The least and the most that a datagram takes.
+    /// The minimum and maximum one-way latency.
     pub(crate) delay: (Duration, Duration),
-    /// When nothing passes: from, to, since the beginning.
+    /// The intervals in which all datagrams are dropped, as start and end times since the network started.
     pub(crate) outages: Vec<(Duration, Duration)>,
     pub(crate) bottleneck: Option<Bottleneck>,
 }
@@ -50,7 +50,8 @@ impl Bottleneck {
     const PAYLOAD_MAX: usize = 1472;
     const HEADERS: usize = 28;
 
-    /// Returns how long a datagram takes to pass, unless it is dropped. The link is busy until `free_at`.
+    /// Returns a datagram's queuing and transmission delay, or `None` if it is dropped. The link is busy
+    /// until `free_at`.
     fn pass(self, bytes: usize, now: Instant, free_at: &mut Instant) -> Option<Duration> {
         if bytes > Self::PAYLOAD_MAX || *free_at > now + self.queue {
             return None;
@@ -76,7 +77,7 @@ impl Conditions {
     }
 }
 
-/// What became of a datagram when it was sent.
+/// The outcome that the network chose for a datagram when it was sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum DeliveryOutcome {
     Delivered,
@@ -86,7 +87,8 @@ pub(crate) enum DeliveryOutcome {
     LostInOutage,
 }
 
-/// A datagram that was sent: microseconds since the beginning, from and to which port, bytes of UDP payload.
+/// The record of a sent datagram: the microseconds since the network started, the source and destination
+/// ports, and the size of the UDP payload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct SentDatagram {
     pub(crate) at_us: u128,
@@ -96,7 +98,8 @@ pub(crate) struct SentDatagram {
     pub(crate) outcome: DeliveryOutcome,
 }
 
-/// All links and sockets. Each pair of addresses has a link in each direction, made when it is first used.
+/// The simulated network, with all its links and sockets. Each pair of addresses has a link in each
+/// direction, created on first use.
 pub(crate) struct Network {
     seed: u64,
     conditions: Conditions,
@@ -109,18 +112,18 @@ pub(crate) struct Network {
 struct State {
     links: BTreeMap<(SocketAddr, SocketAddr), Link>,
     inboxes: BTreeMap<SocketAddr, Inbox>,
-    /// By the time at which they are due and, at one time, by the order in which they were sent.
+    /// The undelivered datagrams, ordered by delivery time and then by the order in which they were sent.
     in_flight: BTreeMap<(Instant, u64), Datagram>,
     posted: u64,
     sent: Vec<SentDatagram>,
     reordered: u64,
-    /// When the bottleneck is free again, by whether it leads to port 1.
+    /// When each direction of the bottleneck becomes free. The key is true for the direction toward port 1.
     free_at: BTreeMap<bool, Instant>,
 }
 
 struct Link {
     rng: Rng,
-    /// When the last datagram that was not held back is due.
+    /// The delivery time of the last datagram that was not delayed for reordering.
     last: Instant,
     held_until: Option<Instant>,
 }
@@ -140,7 +143,7 @@ struct Inbox {
 }
 
 impl Network {
-    /// Begins now; a task of the present runtime delivers.
+    /// Starts the network's clock, and spawns the delivery task on the current runtime.
     pub(crate) fn start(seed: u64, conditions: Conditions) -> Arc<Self> {
         let network = Arc::new(Self {
             seed,
@@ -158,17 +161,17 @@ impl Network {
         Arc::new(Socket { network: Arc::clone(self), address })
     }
 
-    /// Microseconds since the beginning.
+    /// Returns the microseconds since the network started.
     pub(crate) fn now_us(&self) -> u128 {
         self.started_at.elapsed().as_micros()
     }
 
-    /// Every datagram so far.
+    /// Returns the record of every datagram sent so far.
     pub(crate) fn sent(&self) -> Vec<SentDatagram> {
         self.state().sent.clone()
     }
 
-    /// How often a later datagram came first.
+    /// Returns how many times a datagram overtook an earlier one.
     pub(crate) fn reordered(&self) -> u64 {
         self.state().reordered
     }
@@ -182,8 +185,8 @@ impl Network {
         self.conditions.outages.iter().any(|(from, to)| (*from..*to).contains(&at))
     }
 
-    /// Decides what becomes of a datagram. Each draws the same number of random numbers, whatever becomes of
-    /// it.
+    /// Chooses a datagram's outcome and schedules its delivery. Every datagram consumes the same number of
+    /// random draws, regardless of its outcome.
     fn send(&self, datagram: Datagram) {
         let now = Instant::now();
         let conditions = &self.conditions;
@@ -240,7 +243,7 @@ impl Network {
         self.posted.notify_one();
     }
 
-    /// Takes what is due now to the sockets, and says when the next one is.
+    /// Delivers the datagrams that are due, and returns when the next one is due.
     fn deliver_due(&self) -> Option<Instant> {
         let now = Instant::now();
         let mut state = self.state();
@@ -263,7 +266,8 @@ impl Network {
     }
 }
 
-/// Runs until the runtime ends. Which branch is looked at first is no matter of chance.
+/// Delivers datagrams until the runtime shuts down. The `select!` is biased to keep the polling order
+/// deterministic.
 async fn deliver(network: Arc<Network>) {
     loop {
         match network.deliver_due() {
@@ -279,7 +283,7 @@ async fn deliver(network: Arc<Network>) {
     }
 }
 
-/// One end of the network, as quinn wants it.
+/// A socket on the simulated network that implements quinn's UDP interface.
 struct Socket {
     network: Arc<Network>,
     address: SocketAddr,
@@ -291,7 +295,7 @@ impl fmt::Debug for Socket {
     }
 }
 
-/// The network takes whatever is sent.
+/// A poller that is always ready, because sending on the simulated network never blocks.
 #[derive(Debug)]
 struct AlwaysWritable;
 
@@ -353,7 +357,7 @@ impl AsyncUdpSocket for Socket {
         SEGMENTS_MAX
     }
 
-    /// Else quinn would not look for a larger MTU.
+    /// Returns false, because quinn would otherwise disable MTU discovery.
     fn may_fragment(&self) -> bool {
         false
     }

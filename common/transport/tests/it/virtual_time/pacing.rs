@@ -1,4 +1,5 @@
-//! An emulated link makes connections as slow as its rate, and all connections of a process share it.
+//! Tests that an emulated link limits connections to its bandwidth, and that all connections of a process
+//! share it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -43,7 +44,8 @@ async fn connect(client: &Endpoint, server: &Endpoint) -> (Connection, Connectio
     )
 }
 
-/// Asserts that the work takes the 0.16 s of 2 MB at 100 Mbit/s, apart from bursts and the last piece in flight.
+/// Asserts that `work` takes about 0.16 s, the time for 2 MB at 100 Mbit/s. The tolerance allows for bursts
+/// and the last piece in flight.
 async fn assert_time_of_two_megabytes(what: &str, work: impl AsyncFnOnce()) {
     let start = Instant::now();
     work().await;
@@ -57,7 +59,7 @@ fn payload(bytes: usize) -> Bytes {
 
 async fn send(sender: &mut FrameSender, bytes: usize) {
     let payload = payload(bytes);
-    // Two chunks, neither a whole number of pieces.
+    // Send two chunks, neither of which is a multiple of the size of a paced piece.
     let (front, back) = (payload.slice(..bytes / 3), payload.slice(bytes / 3..));
     sender.send(&(bytes as u32).to_le_bytes(), [front, back]).await.unwrap();
 }
@@ -78,7 +80,8 @@ struct Stream {
 }
 
 impl Stream {
-    /// A stream that has carried something both ways, so that the connection has found its MTU and its pace.
+    /// Opens a stream and warms it up in both directions, so that the connection's MTU and sending rate have
+    /// settled.
     async fn open(from: &Connection, to: &Connection) -> Self {
         let mut client = from.open_stream(Priority::Normal).await.unwrap();
         let (server, ()) = tokio::join!(async { to.accept_stream().await.unwrap() }, send(&mut client.0, MB));
@@ -101,7 +104,7 @@ impl Stream {
 async fn sends_and_reads_are_limited_by_link_rate() {
     on_network(async |network| {
         let pair = pair(&network).await;
-        // A stream that was there before the rate has it, too.
+        // The rate limit also applies to streams that were opened before it was set.
         let mut stream = Stream::open(&pair.opened, &pair.accepted).await;
         pair.client.set_link_rate(RATE);
         assert_time_of_two_megabytes("sent", async || stream.up(2 * MB).await).await;
@@ -175,9 +178,9 @@ async fn all_connections_of_an_endpoint_share_its_link() {
         for client in &clients {
             let (opened, accepted) = connect(client, &server).await;
             streams.push(Stream::open(&opened, &accepted).await);
-            // A second stream has no share of its own either.
+            // A second stream does not get additional bandwidth either.
             streams.push(Stream::open(&opened, &accepted).await);
-            // Between the two connections, by a clone.
+            // Set the rate after the first connection and before the second, through a clone of the endpoint.
             server.clone().set_link_rate(RATE);
         }
         let [a, b, c, d] = &mut streams[..] else { panic!("two streams on each of two connections") };
@@ -212,7 +215,7 @@ async fn repeatedly_canceled_header_read_is_still_paced() {
         }
         // 4,016 bytes take 0.32 s.
         assert!(cancellations > 0 && start.elapsed() >= Duration::from_millis(310), "{:?}", start.elapsed());
-        // Without a rate the next 5 MB take no 400 s.
+        // If the limit were not removed, the next 5 MB would take 400 s and the test would time out.
         pair.server.set_link_rate(None);
         stream.up(5 * MB).await;
     })

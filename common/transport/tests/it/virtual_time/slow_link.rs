@@ -1,4 +1,4 @@
-//! Connects to a peer that takes long to answer.
+//! Tests connecting to a peer that is slow to respond.
 
 use std::time::Duration;
 

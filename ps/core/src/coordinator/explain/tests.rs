@@ -1,4 +1,4 @@
-//! Brings a coordinator into each situation and reads what it says.
+//! Drives a coordinator into each situation, and checks its status messages.
 
 use windlass_common::ids::{ClientId, Incarnation, Sequence, ShardId, Step, Version};
 use windlass_common::plan::{ClientWeighting, Clients, Fedavg, Hosting, LocalWork, Mode, Plan, Sampler};
@@ -38,7 +38,8 @@ fn fedavg(quorum: u32) -> Mode {
     })
 }
 
-/// A coordinator with shards that admit and settle at once. Worker n has session n, server n session 100 + n.
+/// A coordinator with mock shards that admit and settle workers immediately. Worker n uses session n, and
+/// server n uses session 100 + n.
 struct TestRun {
     coordinator: Coordinator,
     now: Time,
@@ -61,7 +62,7 @@ impl TestRun {
         run
     }
 
-    /// A run whose three workers have joined, one second later.
+    /// Creates a run, joins three workers and advances the time by one second.
     fn training(plan: Plan) -> Self {
         let mut run = Self::gathering(plan);
         for worker in 0..3 {
@@ -110,7 +111,8 @@ impl TestRun {
         }
     }
 
-    /// Lets this many seconds pass, in which these workers are alive and both shards report this state.
+    /// Advances the time by `seconds`. Every second, `workers` send heartbeats and both shards send a default
+    /// report.
     fn advance(&mut self, seconds: u64, workers: &[u32]) {
         self.advance_with_report(seconds, workers, &ShardReport::default());
     }
@@ -127,7 +129,6 @@ impl TestRun {
         }
     }
 
-    /// A heartbeat of each of these workers arrives.
     fn send_heartbeats(&mut self, workers: &[u32]) {
         for &worker in workers {
             let session = SessionId(worker.into());
@@ -151,7 +152,7 @@ impl TestRun {
         });
     }
 
-    /// The push of this worker's client for the first round arrives on every shard.
+    /// Reports that every shard has received the first round's push from this worker's client.
     fn push(&mut self, worker: u32) {
         let entry = CohortEntry { client: ClientId(worker), worker: WorkerId(worker), sequence: Sequence(0) };
         for shard in 0..SERVERS {
@@ -170,7 +171,8 @@ impl TestRun {
     }
 }
 
-/// The report of a shard on which `waiters` wait for step 4 because the pushes of `missing` are not there.
+/// Builds the report of a shard on which `waiters` are waiting for step 4, because the pushes of `missing`
+/// have not arrived.
 fn blocked_report(waiters: &[u32], missing: &[u32]) -> ShardReport {
     let missing: Vec<WorkerId> = missing.iter().copied().map(WorkerId).collect();
     let wait =
@@ -297,7 +299,7 @@ fn voluntary_departure_produces_no_advice() {
 #[test]
 fn unusually_slow_straggler_is_named() {
     let mut run = TestRun::training(plan(FIXED, Mode::Sync { backup: 0 }));
-    // A step takes a fifth of a second, so three seconds are unusual.
+    // A step takes a fifth of a second, so a three-second wait is unusual.
     run.advance_with_report(3, &[0, 1, 2], &blocked_report(&[0, 2], &[1]));
     assert_eq!(run.advice(), [""; 0]);
     run.advance_with_report(1, &[0, 1, 2], &blocked_report(&[0, 2], &[1]));
@@ -305,7 +307,7 @@ fn unusually_slow_straggler_is_named() {
          4, so it is slow or hung: check its log. It times out after 600 s without a step.";
     assert_eq!(run.advice(), [sentence]);
 
-    // A step takes twenty seconds, so ten are nothing.
+    // A step takes twenty seconds, so a ten-second wait is normal.
     let mut slow = TestRun::training(plan(FIXED, Mode::Sync { backup: 0 }));
     slow.advance(100, &[0, 1, 2]);
     slow.advance_with_report(11, &[0, 1, 2], &blocked_report(&[0, 2], &[1]));
@@ -338,7 +340,7 @@ fn a_silent_shard_and_a_long_queue_are_named() {
 fn rounds_with_quorum_continue_without_lost_worker() {
     let mut run = TestRun::training(plan(FIXED, fedavg(2)));
     run.kill(1);
-    // The other two train. Those that are done also wait for the one that is not.
+    // The other two workers keep training. The first to finish also waits for the one that is still training.
     for report in [blocked_report(&[], &[]), blocked_report(&[0], &[1, 2])] {
         run.advance_with_report(3, &[0, 2], &report);
         assert_eq!(run.waiting(), "");

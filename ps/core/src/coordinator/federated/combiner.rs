@@ -1,4 +1,8 @@
-//! Makes the rounds of a combiner follow those of the server above it.
+//! Synchronizes a combiner's rounds with those of its upstream server.
+//!
+//! A combiner acts as a server to its own sites, and as a single site to the upstream server. It reports its
+//! `CombinerReadiness` whenever that changes, and opens a round only after installing the round's
+//! `GlobalModel` on its shards.
 
 use windlass_common::ids::{ShardId, Step};
 use windlass_common::slice_map::SliceMap;
@@ -9,36 +13,36 @@ use crate::Time;
 use crate::coordinator::rounds::Rounds;
 use crate::coordinator::{Coordinator, Effect};
 
-/// Whether a combiner can contribute to the rounds above it.
+/// Whether a combiner can contribute to its upstream server's rounds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum CombinerReadiness {
-    /// It lacks a quorum of its own sites.
+    /// The combiner lacks a quorum of its own sites.
     #[default]
     Waiting,
-    /// It can complete a round.
+    /// The combiner can complete a round.
     Ready,
-    /// Its sites have run out of epochs.
+    /// The combiner's sites have run out of epochs.
     Finished,
 }
 
-/// A model from the server above.
+/// A model that a combiner has received from its upstream server.
 #[derive(Clone, Debug, PartialEq)]
 pub struct GlobalModel {
-    /// The round to train it in; `None` if it is the final model.
+    /// The round in which to train the model, or `None` if it is the final model.
     pub round: Option<Step>,
-    /// All variables, end to end.
+    /// The parameters of all variables, concatenated.
     pub parameters: Vec<f32>,
     /// The opaque state that scripts fetch with the parameters.
     pub state: Vec<u8>,
 }
 
-/// What a combiner has told and been told by the server above.
+/// The state of a combiner's exchange with its upstream server.
 #[derive(Debug, Default)]
 pub(super) struct UpstreamState {
     readiness: CombinerReadiness,
-    /// The round whose model the shards have.
+    /// The round whose model is installed on the shards.
     installed_round: Option<Step>,
-    /// What the sites have reported before a restarted combiner knows its round again.
+    /// Validation results that sites reported before a restarted combiner learned the current round.
     pub(super) early_validations: Validations,
 }
 
@@ -64,9 +68,9 @@ impl Coordinator {
         }
     }
 
-    /// Gives the shards a global model, and opens its round. A round that is still open is dropped.
+    /// Installs a global model on the shards, and opens its round. Any round that is still open is dropped.
     pub(crate) fn install_global_model(&mut self, now: Time, model: &GlobalModel, out: &mut Vec<Effect>) {
-        // The final model must not share its number with one that the sites have validated.
+        // The final model must not share its round number with a model that the sites have already validated.
         let unused = if self.awaits_upstream() {
             self.step_tracker.open_step()
         } else {

@@ -24,7 +24,8 @@ impl Coordinator {
         }
     }
 
-    /// Whether this is a federation in which the sites that `counts` selects have enough clients for a quorum.
+    /// Whether this run is a federation in which the sites selected by `counts` have enough clients for a
+    /// quorum.
     pub(crate) fn has_quorum_of(&self, counts: impl Fn(WorkerId, &Worker) -> bool) -> bool {
         let hosts = (0..self.plan.clients.count).map(|client| self.client_assignment.of(ClientId(client)));
         let hosts = hosts.filter(|id| self.federated.trains(*id));
@@ -32,7 +33,7 @@ impl Coordinator {
         self.plan.is_federation() && selected.take(self.quorum()).count() == self.quorum()
     }
 
-    /// Whether so many scripts have finished their epochs that no further round can have a quorum.
+    /// Whether too many sites have finished their epochs for any further round to reach a quorum.
     fn is_exhausted(&self) -> bool {
         if self.plan.study.is_some() {
             return self.is_study_exhausted();
@@ -51,7 +52,7 @@ impl Coordinator {
         !(self.is_training_complete() || is_concluded || self.stages.is_idle() || self.is_exhausted())
     }
 
-    /// Whether a federation cannot train until a site arrives.
+    /// Whether a federation cannot train until another site joins.
     pub(crate) fn lacks_quorum(&self) -> bool {
         self.plan.is_federation()
             && self.rounds.is_some()
@@ -59,14 +60,16 @@ impl Coordinator {
             && !self.has_quorum_of(|_, worker| worker.is_active() && !worker.has_finished())
     }
 
-    /// When the run stops waiting for sites to return. A site whose process is loading extends that.
+    /// The time at which the run stops waiting for sites to rejoin. The timeout restarts while a site's
+    /// process is loading.
     pub(crate) fn quorum_deadline(&self) -> Time {
         let since = self.federated.waiting_since.unwrap_or(self.now);
         let since = self.workers.values().map(|worker| worker.last_loading_at).fold(since, Time::max);
         since.plus_seconds(self.plan.cluster.rejoin_deadline_s)
     }
 
-    /// The pushes with which a round that is over is closed, or `None` if it has to wait for a quorum instead.
+    /// Returns the pushes with which to close a round that has ended, or `None` if the round must stay open
+    /// until a quorum is present.
     pub(crate) fn enforce_quorum(&mut self, now: Time, cohort: Vec<CohortEntry>) -> Option<Vec<CohortEntry>> {
         if !self.plan.is_federation() || self.rounds.is_none() || cohort.len() >= self.quorum() {
             return Some(cohort);
@@ -81,7 +84,8 @@ impl Coordinator {
         None
     }
 
-    /// Gives up sites that have been away for too long, and ends a run that has waited too long for a quorum.
+    /// Excludes sites that have been absent for too long, and ends a run that has waited too long for a
+    /// quorum.
     pub(crate) fn check_site_timeouts(&mut self, now: Time, out: &mut Vec<Effect>) {
         let timeout = self.plan.cluster.rejoin_deadline_s;
         let is_overdue = |w: &Worker| w.is_lost() && now >= w.awaited_since().plus_seconds(timeout);
@@ -112,7 +116,7 @@ impl Coordinator {
         );
     }
 
-    /// Stops waiting for these sites until they join again.
+    /// Stops waiting for the sites selected by `is_excluded` until they rejoin.
     pub(crate) fn exclude_sites(&mut self, is_excluded: impl Fn(&Worker) -> bool) {
         if let Some(rounds) = self.rounds.as_mut().filter(|_| self.plan.is_federation()) {
             let sites = self.workers.iter().filter(|(_, worker)| is_excluded(worker));
@@ -127,7 +131,7 @@ impl Coordinator {
         self.withdraw(now, id, reason, out);
     }
 
-    /// Ends the training of the remaining sites if they are too few for a quorum. Returns whether they are.
+    /// Ends training on the remaining sites if too few remain for a quorum. Returns whether too few remain.
     pub(crate) fn stop_if_exhausted(&mut self, out: &mut Vec<Effect>) -> bool {
         let is_exhausted = self.is_exhausted();
         if is_exhausted && self.plan.study.is_none() {

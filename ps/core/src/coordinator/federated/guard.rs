@@ -1,6 +1,9 @@
-//! Decides which federated updates are rejected, and when that means that training has diverged.
+//! Decides which federated updates are rejected, and when repeated rejections mean that training has
+//! diverged.
 //!
-//! Each shard reports its part of an update's squared norm, so all shards get the same decision.
+//! Each shard reports its part of an update's squared norm, and `UpdateGuard` sums the parts, so the same
+//! decision applies to all shards. An update is rejected if it is not finite, comes from a site that only
+//! validates, or has a norm above the plan's optional multiple of the median.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -11,23 +14,24 @@ use windlass_common::wire::{CohortEntry, Outcome, SettledPushRecord, ShardComman
 use crate::coordinator::{Coordinator, Effect};
 use crate::{SessionId, Time};
 
-/// Training has diverged once rejections have cost this many consecutive rounds their quorum. Without rounds, it has
-/// diverged once every worker has had this many consecutive updates rejected.
+/// Training counts as diverged once this many consecutive rounds have missed their quorum because of rejected
+/// updates. In modes without rounds, it counts as diverged once every worker has had this many consecutive
+/// updates rejected.
 const REJECTION_STREAK_MAX: u32 = 3;
-/// A round with fewer updates than this has no meaningful median of its own.
+/// The minimum number of updates needed for a meaningful median norm.
 const MEDIAN_UPDATES_MIN: usize = 3;
-/// The number of accepted updates whose norms are remembered.
+/// The number of recently accepted updates whose norms are retained.
 const RECENT_NORMS_MAX: usize = 32;
 
-/// The norms of held and of recently accepted updates.
+/// Tracks the norms of held and recently accepted updates, in order to reject outliers and detect divergence.
 #[derive(Debug, Default)]
 pub(crate) struct UpdateGuard {
     squared_norms: BTreeMap<CohortEntry, BTreeMap<ShardId, f64>>,
     recent_norms: VecDeque<f64>,
-    /// Whether the open round has lost an update.
+    /// Whether an update has been rejected in the open round.
     has_rejected: bool,
     failed_round_streak: u32,
-    /// Without rounds, the consecutive rejections of each worker on each shard.
+    /// In modes without rounds, the number of consecutive rejections of each worker on each shard.
     rejection_streaks: BTreeMap<(WorkerId, ShardId), u32>,
 }
 
@@ -40,7 +44,7 @@ impl UpdateGuard {
         self.recent_norms.iter().copied().collect()
     }
 
-    /// Remembers the norms of a step's updates. This must precede the step's checkpoint.
+    /// Records the norms of a step's accepted updates. Must be called before the step's checkpoint is taken.
     pub(crate) fn accept(&mut self, cohort: &[CohortEntry]) {
         for entry in cohort {
             self.recent_norms.push_back(self.norm(entry));
@@ -52,7 +56,7 @@ impl UpdateGuard {
         self.squared_norms.entry(entry).or_default().insert(shard, squared_norm);
     }
 
-    /// Forgets the updates that no longer count.
+    /// Discards the norms of the updates for which `counts` returns false.
     pub(crate) fn retain(&mut self, counts: impl Fn(&CohortEntry) -> bool) {
         self.squared_norms.retain(|entry, _| counts(entry));
     }
@@ -61,8 +65,8 @@ impl UpdateGuard {
         self.squared_norms.get(entry).map_or(0.0, |parts| parts.values().sum::<f64>().sqrt())
     }
 
-    /// The norm that those of this cohort are compared with. Of two middle ones it is the lower, since half of a
-    /// small cohort may be faulty.
+    /// The median norm against which this cohort's updates are compared. With an even count, this is the
+    /// lower of the two middle norms, since half of a small cohort may be faulty.
     fn median_norm(&self, cohort: &[CohortEntry], is_round: bool) -> f64 {
         let (own, recent) = (cohort.iter().map(|entry| self.norm(entry)), self.recent_norms.iter().copied());
         let mut norms: Vec<f64> =
@@ -77,7 +81,8 @@ impl UpdateGuard {
 }
 
 impl Coordinator {
-    /// Whether an update that every shard has may count. Otherwise this rejects it.
+    /// Checks an update that every shard has received, and rejects it if it is invalid. Returns whether it is
+    /// valid.
     pub(crate) fn validate_update(&mut self, entry: CohortEntry, out: &mut Vec<Effect>) -> bool {
         let reason = match self.federated.guard.norm(&entry).is_finite() {
             _ if self.federated.is_validator(entry.worker) => "its site has enrolled only to validate",
@@ -88,7 +93,8 @@ impl Coordinator {
         false
     }
 
-    /// Rejects the outsized updates of a cohort. Returns the cohort to close the step with, unless it stays open.
+    /// Rejects the updates in a cohort whose norms are too large. Returns the cohort with which to close the
+    /// step, or `None` if the step stays open.
     pub(crate) fn reject_outliers(
         &mut self,
         mut cohort: Vec<CohortEntry>,
@@ -121,7 +127,7 @@ impl Coordinator {
         self.broadcast_order(&ShardCommand::Reject { entry }, out);
     }
 
-    /// A client has discarded its own update, because it contains NaN or infinity.
+    /// Handles a client that has discarded its own update because the update contains NaN or infinity.
     pub(crate) fn on_non_finite_update(
         &mut self,
         now: Time,
@@ -144,7 +150,7 @@ impl Coordinator {
         }
     }
 
-    /// Notes that a step has closed with this cohort, and fails a run that has diverged.
+    /// Records that a step has closed with this cohort, and fails the run if it has diverged.
     pub(crate) fn check_round_divergence(&mut self, cohort: &[CohortEntry], out: &mut Vec<Effect>) {
         let (guard, carries_over) = (&mut self.federated.guard, self.rounds.is_none());
         guard.retain(|entry| carries_over && cohort.binary_search(entry).is_err());
@@ -158,7 +164,7 @@ impl Coordinator {
         }
     }
 
-    /// Follows the outcomes of updates in a mode without rounds.
+    /// Counts consecutive rejected updates in federated modes without rounds.
     pub(crate) fn track_rejections(
         &mut self,
         shard: ShardId,
@@ -195,7 +201,7 @@ impl Coordinator {
 
     fn fail_as_diverged(&mut self, problem: &str, out: &mut Vec<Effect>) {
         if self.federated.is_concluded {
-            // It has its final model, which the rejected updates have not touched.
+            // The study already has its final model, which the rejected updates did not affect.
             return;
         }
         let hint = "lower the sites' learning rate, or check their data for NaN";

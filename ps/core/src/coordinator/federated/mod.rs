@@ -1,4 +1,8 @@
-//! The rules of federations, studies and combiners.
+//! Implements the coordinator's rules for federations, studies and combiners.
+//!
+//! A federation is a run that can continue without some of its sites. A study is a federation of invited
+//! sites, and a combiner represents its own sites as one site to an upstream server. The submodules share
+//! `FederationState`.
 
 mod combiner;
 mod federation;
@@ -20,16 +24,17 @@ pub use study_start::{StudySize, waiting_for_sites};
 use super::RunState;
 use crate::Time;
 
-/// The state of these rules.
+/// The coordinator's state for federations, studies and combiners.
 #[derive(Debug, Default)]
 pub(super) struct FederationState {
-    /// Since when the run has been waiting for sites to return.
+    /// The time at which the run started waiting for sites to rejoin.
     waiting_since: Option<Time>,
-    /// The most sites that the start waits for, if the others have already missed the join timeout.
+    /// The maximum number of sites to wait for at startup, if the other sites have already missed the join
+    /// timeout.
     awaited_sites_max: Option<usize>,
     /// The roster of a study.
     sites: BTreeMap<WorkerId, Site>,
-    /// Since when a quorum has been waiting for the other sites of a study.
+    /// The time at which a starting study reached a quorum and began waiting for its remaining sites.
     quorum_since: Option<Time>,
     is_concluded: bool,
     validations: validation::Validations,
@@ -47,12 +52,12 @@ impl FederationState {
         self.awaited_sites_max = Some(sites);
     }
 
-    /// How many of the planned sites the start waits for.
+    /// The number of planned sites to wait for at startup.
     pub(super) fn awaited_site_count(&self, planned: usize) -> usize {
         planned.min(self.awaited_sites_max.unwrap_or(planned))
     }
 
-    /// Whether a study closes no further step, although the shards may not know that yet.
+    /// Whether a study has decided to close no further step. The shards may not have been notified yet.
     pub(super) fn is_concluded(&self) -> bool {
         self.is_concluded
     }

@@ -1,8 +1,9 @@
-//! Decides which sites a study's rounds ask, and when it ends.
+//! Decides which sites take part in a study's rounds, and when the study ends.
 //!
-//! A study never gives up waiting for its sites, and they never wait for each other outside a round. It opens a round
-//! only once the previous one is in a checkpoint, so a restart of the server costs no site an epoch. Likewise it gives
-//! out the final model only once its end is in a checkpoint, because a site that has left does not return.
+//! A study waits for its sites indefinitely, and sites never wait for each other outside a round. A round
+//! opens only after the previous round is saved in a checkpoint, so no site loses an epoch when the server
+//! restarts. Likewise, the final model is released only after a checkpoint records the end of the study,
+//! because a site that has left does not return.
 
 use windlass_common::wire::{Phase, Reject, ShardCommand, Site, SiteStatus};
 
@@ -11,14 +12,16 @@ use crate::coordinator::members::Worker;
 use crate::coordinator::rounds::Rounds;
 use crate::coordinator::{Coordinator, Effect};
 
-/// A study waits only this many seconds for a checkpoint that needs its sites' residuals. A site sends them with its
-/// next request, which may follow a long epoch, or need the next round to be open.
+/// A study waits at most this many seconds for a checkpoint that needs its sites' residuals. A site sends its
+/// residuals with its next request, which may come only after a long epoch, or only once the next round is
+/// open.
 pub const STUDY_RESIDUAL_TIMEOUT_S: u64 = 5;
 
 impl Coordinator {
     pub(crate) fn on_roster_changed(&mut self, now: Time, sites: Vec<Site>, out: &mut Vec<Effect>) {
         out.push(Effect::SitesChanged(sites.clone()));
-        // Revoking a site also closes its connection, and that news may arrive before the roster does.
+        // Revoking a site also closes its connection, and the disconnect may be reported before the new
+        // roster.
         for site in sites.iter().filter(|site| site.is_revoked && !self.federated.is_revoked(site.worker)) {
             if let Some(worker) = self.workers.get_mut(&site.worker).filter(|worker| worker.is_lost()) {
                 worker.lost_reason = "it was revoked".into();
@@ -48,7 +51,8 @@ impl Coordinator {
         self.federated.sites.values().map(status).collect()
     }
 
-    /// Whether the next round, or the end, has to wait for a checkpoint, which this begins if necessary.
+    /// Starts a checkpoint if one is due, and returns whether the next round or the end of the study must
+    /// wait for a checkpoint.
     pub(crate) fn awaits_checkpoint(&mut self, now: Time, out: &mut Vec<Effect>) -> bool {
         if self.plan.study.is_none() {
             return false;
@@ -59,7 +63,7 @@ impl Coordinator {
         self.checkpoints.running_since().is_some_and(|since| !is_overdue(since))
     }
 
-    /// Adds the sites that have joined to the open round.
+    /// Adds newly joined sites to the open round.
     pub(crate) fn add_new_sites_to_round(&mut self, out: &mut Vec<Effect>) {
         let present = self.workers.iter().filter(|(_, worker)| worker.is_member && !worker.has_finished());
         let present = Vec::from_iter(present.map(|(&id, _)| id));
@@ -80,8 +84,8 @@ impl Coordinator {
         is_concluded || self.has_all_steps() || self.is_study_exhausted()
     }
 
-    /// Whether so many scripts have run out of epochs that no further round can have a quorum. In fedbuff, one site is
-    /// enough to fill a buffer.
+    /// Whether too many sites have run out of epochs for any further round to reach a quorum. In fedbuff, one
+    /// site is enough to fill a buffer.
     pub(super) fn is_study_exhausted(&self) -> bool {
         let needed = if self.rounds.is_some() { self.quorum() } else { 1 };
         let finished =
@@ -90,7 +94,7 @@ impl Coordinator {
         is_short && self.are_finishes_flushed()
     }
 
-    /// Opens the next round, ends training or collects the result, if that has become possible.
+    /// Opens the next round, ends training or collects the final model, if that has become possible.
     pub(crate) fn advance_study(&mut self, now: Time, out: &mut Vec<Effect>) {
         if self.plan.study.is_none() || self.phase != Phase::Training {
             return;
@@ -109,7 +113,7 @@ impl Coordinator {
         }
         let timeout = self.plan.cluster.stall_deadline_s;
         if now >= self.completion.start_leave_timer(now).plus_seconds(timeout) {
-            // They can fetch the final model from the registry.
+            // The disconnected sites can fetch the final model from the registry.
             let remaining = self.workers.iter().filter(|(_, worker)| worker.is_active()).map(|(&id, _)| id);
             for id in Vec::from_iter(remaining) {
                 self.disconnect_site(
@@ -126,9 +130,9 @@ impl Coordinator {
         }
     }
 
-    /// Decides that the current parameters are the result, and asks for a checkpoint that records this.
+    /// Marks the current parameters as final, and requests a checkpoint that records this decision.
     pub(crate) fn conclude_study(&mut self) {
-        // The checkpoint after the last round already shows that no other follows.
+        // The checkpoint after the last planned round already shows that no further round follows.
         let is_recorded = self.federated.is_concluded || (self.rounds.is_some() && self.has_all_steps());
         if !is_recorded && !self.plan.is_combiner() {
             self.checkpoints.request();
@@ -140,7 +144,7 @@ impl Coordinator {
         }
     }
 
-    /// Lets the sites have the current parameters as the result.
+    /// Releases the current parameters to the sites as the final model.
     pub(super) fn end_training(&mut self, out: &mut Vec<Effect>) {
         self.conclude_study();
         self.conclude_training(out);

@@ -1,4 +1,8 @@
-//! Decides which sites a study waits for when it starts, or when its server has been restarted.
+//! Decides which sites a study waits for when it starts, or after its server restarts.
+//!
+//! `StudySize` derives the expected number of sites from the plan and the roster. An unfinished study never
+//! starts without a quorum. The timeouts for the remaining sites count from the moment that a quorum is
+//! present.
 
 use std::collections::BTreeSet;
 
@@ -10,12 +14,13 @@ use crate::Time;
 use crate::coordinator::members::Worker;
 use crate::coordinator::{Coordinator, Effect};
 
-/// The numbers of sites that follow from a study's `--sites` and its roster.
+/// The site counts of a study, derived from its `--sites` option and its roster.
 #[derive(Clone, Copy, Debug)]
 pub struct StudySize {
-    /// The direct members that train. Until the planned sites have enrolled, this includes them.
+    /// The number of direct members that train, including planned sites that have not enrolled yet.
     pub members: usize,
-    /// The sites that the first round waits for. A revoked one is awaited only if another invitation replaces it.
+    /// The number of sites that the first round waits for. A revoked site counts only if another invitation
+    /// replaces it.
     pub awaited: usize,
 }
 
@@ -33,7 +38,7 @@ impl StudySize {
     }
 }
 
-/// Says what a study is waiting for.
+/// Formats the status message of a study that is waiting for sites.
 pub fn waiting_for_sites(ready: usize, awaited: usize, absent: &[&Site], finished: &[&Site]) -> String {
     let names = |sites: &[&Site]| Vec::from_iter(sites.iter().map(|site| site.name.as_str())).join(", ");
     let groups: Vec<String> = [("not ready", absent), ("out of epochs", finished)]
@@ -54,7 +59,8 @@ impl Coordinator {
         self.workers.get(&id).is_some_and(|worker| worker.is_ready() && !worker.is_loading)
     }
 
-    /// The training sites that are connected and have loaded their data, including those that are out of epochs.
+    /// The number of training sites that are connected and have loaded their data, including those that are
+    /// out of epochs.
     fn present_sites(&self) -> usize {
         self.workers.keys().filter(|&&id| self.is_present(id) && self.federated.trains(id)).count()
     }
@@ -63,7 +69,7 @@ impl Coordinator {
         self.federated.sites.values().filter(|site| site.trains() && !self.is_present(site.worker))
     }
 
-    /// Says how many of the `awaited` sites could train now, and which of the invited ones could not.
+    /// Describes how many of the `awaited` sites are ready to train, and which invited sites are not.
     pub(crate) fn describe_wait(&self, awaited: usize) -> String {
         let trainers = self.federated.sites.values().filter(|site| site.trains());
         let (finished, unfinished): (Vec<_>, Vec<_>) =
@@ -73,7 +79,7 @@ impl Coordinator {
         waiting_for_sites(ready.len(), awaited, &absent, &finished)
     }
 
-    /// The number of sites that the start still waits for, including those that are present.
+    /// The number of sites currently required to start, including those that are already present.
     pub(crate) fn awaited_sites(&self, now: Time) -> usize {
         let (cluster, since) = (&self.plan.cluster, self.federated.quorum_since.unwrap_or(now));
         let is_within = |seconds| now < since.plus_seconds(seconds);
@@ -83,7 +89,7 @@ impl Coordinator {
                 returning.extend(restore.members.iter().filter(|_| is_within(cluster.rejoin_deadline_s)));
                 false
             }
-            // A combiner has no checkpoint that tells which sites it had.
+            // A combiner has no checkpoint that records which sites it had.
             Some(_) if self.plan.is_combiner() => is_within(cluster.rejoin_deadline_s),
             _ => is_within(cluster.join_deadline_s),
         };
@@ -92,8 +98,8 @@ impl Coordinator {
         self.federated.awaited_site_count(planned).max(self.present_sites() + missing)
     }
 
-    /// The sites that have been training since before the server's restart. They rejoin only when their epoch ends, so
-    /// they get as long as a round would give them.
+    /// The sites that have been training since before the server restarted. They rejoin only when their epoch
+    /// ends, so they are given as much time as a round would allow.
     fn sites_still_training(&self, waited_ms: u64) -> BTreeSet<WorkerId> {
         let (Some(restore), Mode::Fedavg(fedavg)) = (&self.restore, &self.plan.mode) else {
             return BTreeSet::new();

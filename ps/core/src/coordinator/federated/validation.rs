@@ -1,4 +1,7 @@
-//! Combines the metrics that sites report for each global model.
+//! Combines the validation metrics that sites report for each global model.
+//!
+//! Each site counts once per round. A study reaches its target accuracy only if a quorum of training sites
+//! has reported an accuracy and the weighted mean meets the target.
 
 use std::collections::BTreeMap;
 
@@ -7,11 +10,11 @@ use windlass_common::wire::{ShardCommand, Validation};
 
 use crate::coordinator::{Coordinator, Effect};
 
-/// The latest result of each site.
+/// The latest validation result of each site.
 pub(super) type Validations = BTreeMap<WorkerId, Validation>;
 
 impl Coordinator {
-    /// Records a site's result for the model of a round, or for the final model.
+    /// Records a site's validation result for the model of a round, or for the final model.
     pub(crate) fn on_validation(
         &mut self,
         worker: WorkerId,
@@ -19,12 +22,14 @@ impl Coordinator {
         (examples, mut metrics): (u64, Vec<(String, f64)>),
         out: &mut Vec<Effect>,
     ) {
-        // The log of the run is JSON, which has only finite numbers. A percentage could reach any target.
+        // The run's log is JSON, which supports only finite numbers. An accuracy reported as a percentage
+        // could exceed any target.
         metrics
             .retain(|(name, value)| value.is_finite() && (name != "accuracy" || (0.0..=1.0).contains(value)));
         let latest = self.step_tracker.open_step().0;
         let validation = Validation { round: round.unwrap_or(latest), examples, metrics };
-        // A restarted combiner counts from 0 until it has a model, and its final model has a number of its own.
+        // A restarted combiner counts rounds from 0 until it receives a model, and its final model has a
+        // separate round number.
         let is_renumbered =
             self.plan.is_combiner() && (self.awaits_upstream() || self.completion.is_concluded());
         if is_renumbered && round >= Some(latest) {
@@ -49,8 +54,8 @@ impl Coordinator {
         }
     }
 
-    /// Reports the weighted mean for the current model, just before that is replaced or delivered. Returns whether
-    /// the model has reached the target of a study.
+    /// Reports the weighted mean of the current model's metrics, just before the model is replaced or
+    /// delivered. Returns whether the model has reached the study's target accuracy.
     pub(crate) fn summarize_validations(&self, out: &mut Vec<Effect>) -> bool {
         let round = self.step_tracker.open_step().0;
         let current =
@@ -67,7 +72,7 @@ impl Coordinator {
         let has_reached = target.zip(mean.metric("accuracy")).is_some_and(|(target, found)| found >= target);
         out.push(Effect::ValidationSummary { mean, sites, has_quorum });
         if has_quorum && self.plan.study.is_some() && !self.plan.is_combiner() {
-            // It may turn out to be the best model.
+            // This model may turn out to be the best one.
             self.broadcast_order(&ShardCommand::Export, out);
         }
         has_reached

@@ -1,4 +1,4 @@
-//! Lets servers join with copies of all kinds, and reads where the shards are put.
+//! Joins servers that hold various replicas, and checks the resulting shard placement.
 
 use windlass_common::ids::{Incarnation, MembershipVersion, Sequence, Version, WorkerId};
 use windlass_common::plan::{Membership, Plan, StalenessScaling};
@@ -21,8 +21,8 @@ fn plan() -> Plan {
     plan
 }
 
-/// A run whose last placement was that of lineage 4. The last incarnation of each worker is known from the
-/// log.
+/// A run that is failing over from the placement of lineage 4. The last incarnation of each worker is known
+/// from the log.
 struct FailoverRun {
     coordinator: Coordinator,
     now: Time,
@@ -52,7 +52,7 @@ impl FailoverRun {
         Self { coordinator, now, effects: Vec::new() }
     }
 
-    /// Something happens. Where the shards are can be written down.
+    /// Handles an event, and reports success for any request to save the placement.
     fn handle(&mut self, event: Event) {
         let before = self.effects.len();
         self.coordinator.handle(self.now, event, &mut self.effects);
@@ -101,8 +101,8 @@ fn replica_info(shard: u32, lineage: u32, is_primary: bool) -> ReplicaInfo {
     ReplicaInfo { shard, lineage, is_primary, state, concluded: false, closed: Vec::new() }
 }
 
-/// The copies of a server in a run whose standbys were all complete: its own shard, and that of the server
-/// before.
+/// The replicas on a server when all standbys were synced: the primary of its own shard, and the standby of
+/// the previous server's shard.
 fn synced_replicas(server: u32) -> Vec<ReplicaInfo> {
     vec![replica_info(server, 4, true), replica_info((server + SERVERS - 1) % SERVERS, 4, false)]
 }
@@ -178,7 +178,7 @@ fn worker_joining_before_replicas_gets_fresh_incarnation() {
     for server in 0..SERVERS {
         run.join_server(100 + u64::from(server), server, synced_replicas(server));
     }
-    // The shards have heard of incarnation 4, which is in no log. A shard answers only for an incarnation
+    // The shards have seen incarnation 4, which was never logged. A shard replies only for an incarnation
     // that is new to it.
     assert_eq!(run.coordinator.incarnation(WorkerId(0)), Incarnation(5));
     let is_announced = |e: &Effect| match e {
@@ -233,8 +233,8 @@ fn elastic_worker_lost_with_server_is_settled() {
     for server in 0..SERVERS {
         run.join_server(100 + u64::from(server), server, synced_replicas(server));
     }
-    // Worker 1 may have pushed to some shards only, and never come back. So all are told of an incarnation
-    // that nobody has.
+    // Worker 1 may have pushed to only some shards, and may never rejoin. It is therefore fenced on all
+    // shards with an unused incarnation.
     let is_announced = |e: &Effect| match e {
         Effect::Order { order: ShardCommand::Membership { departed, .. }, .. } => {
             departed.iter().any(|m| m.worker == WorkerId(1) && m.incarnation == Incarnation(5))

@@ -1,4 +1,4 @@
-//! Feeds standbys what their primaries do, in each mode, and promotes them after anything that has happened.
+//! Replicates random workloads to a standby in each mode, and promotes the standby at arbitrary points.
 
 mod tables;
 
@@ -64,7 +64,7 @@ fn modes() -> [Mode; 6] {
     ]
 }
 
-/// What drives a primary: workers that push, come back in other lives, and a coordinator.
+/// Generates random events for a primary: pushes, pulls, worker restarts and coordinator commands.
 struct RandomWorkload {
     plan: Plan,
     rng: Rng,
@@ -101,7 +101,7 @@ impl RandomWorkload {
         }
     }
 
-    /// Everybody takes part, and the training begins.
+    /// Admits all workers and starts training.
     fn begin(&mut self, shard: &mut Shard<Vec<f32>>, out: &mut Vec<Effect>) {
         let order = self.membership();
         for order in [order, ShardCommand::Start] {
@@ -114,7 +114,8 @@ impl RandomWorkload {
         ShardCommand::Open { step: shard.state().open, tasks }
     }
 
-    /// The next thing that happens. What a worker pushes follows from where the shard has it.
+    /// Sends the next random event. A push takes its sequence number and step from the shard's record of the
+    /// worker.
     fn step(&mut self, shard: &mut Shard<Vec<f32>>, out: &mut Vec<Effect>) {
         self.now += 1 + self.rng.below(1000);
         let now = Time(self.now);
@@ -160,7 +161,8 @@ impl RandomWorkload {
         let held = shard.held.keys().filter(|e| e.worker == WorkerId(worker)).count() as u64;
         let Some(row) = row else { return };
         let is_round = matches!(self.plan.mode, Mode::Fedavg(_));
-        // In rounds what is held counts as pushed; now and then a round is over before a push comes.
+        // In rounds, held pushes count as already sent. Occasionally a push arrives after its round has
+        // closed.
         let sequence = if is_round { row.sequence } else { Sequence(row.sequence.0 + held) };
         let step = match &self.plan.mode {
             Mode::Fedavg(_) if state.open.0 > 0 && self.rng.below(4) == 0 => Step(state.open.0 - 1),
@@ -211,7 +213,7 @@ impl RandomWorkload {
     }
 }
 
-/// A primary with its standby, which is told at once what there is to tell.
+/// A primary and its standby, which receives every log entry immediately.
 struct ReplicaPair {
     plan: Plan,
     primary: Shard<Vec<f32>>,
@@ -233,7 +235,7 @@ impl ReplicaPair {
                 Effect::Replicate => {
                     let (mut log_entry, floats) = self.primary.next_log_entry().expect("one for each");
                     let number = self.gate.next_entry_number();
-                    // Whoever sends it on has the push as it was written, and of all else the floats.
+                    // A push is forwarded in its original encoding. All other payloads are sent as floats.
                     let is_gradient = matches!(floats, LogPayload::Gradient(_));
                     let encoded_bytes = log_entry.encoded_push_mut().map(|push| push.payload_bytes);
                     assert_eq!(encoded_bytes.is_some(), is_gradient, "{log_entry:?}");
@@ -299,7 +301,7 @@ fn element_count(floats: &LogPayload<Vec<f32>>) -> u64 {
     }
 }
 
-/// A primary that has done so many things, the standby being begun after some of them.
+/// Runs `events` random events on a primary, and syncs the standby after `synced_after` of them.
 fn simulate(plan: &Plan, seed: u64, synced_after: u64, events: u64) -> (ReplicaPair, RandomWorkload) {
     let (mut pair, mut workload) = (ReplicaPair::new(plan), RandomWorkload::new(plan, seed));
     let mut effects = Vec::new();
@@ -320,7 +322,8 @@ fn simulate(plan: &Plan, seed: u64, synced_after: u64, events: u64) -> (ReplicaP
     (pair, workload)
 }
 
-/// What goes on in a new lineage: each worker in another life, what is missing pushed again.
+/// Continues the workload in a new lineage, in which every worker has a new incarnation and resends its
+/// missing pushes.
 fn resume_in_new_lineage(
     shard: Shard<Vec<f32>>,
     workload: &mut RandomWorkload,
@@ -354,7 +357,8 @@ fn standby_matches_primary_and_can_be_promoted_at_any_point() {
                 let (_, mut twin_workload) = simulate(&plan, seed, seed % 6, events);
                 let (reported, logged) = (pair.records.clone(), pair.primary.state().pushes / 2);
                 let promoted = pair.standby.into_synced_shard().expect("it has all");
-                // Where pushes are held until all have come, a promoted copy holds none.
+                // In sync mode, pushes are not replicated until all have arrived, so a promoted standby holds
+                // none.
                 if !pair.primary.held.keys().eq(promoted.held.keys()) {
                     assert_eq!(plan.mode, Mode::Sync { backup: 0 });
                     assert!(promoted.held.is_empty());
@@ -371,7 +375,7 @@ fn standby_matches_primary_and_can_be_promoted_at_any_point() {
                     resume_in_new_lineage(pair.primary, &mut twin_workload, logged);
                 assert_eq!(digests, expected, "{:?} seed {seed} after {events}", plan.mode);
                 assert_eq!(records, expected_records, "{:?} seed {seed} after {events}", plan.mode);
-                // What the log may lack comes again, and first.
+                // The records that the run's log may lack are emitted again, before any new ones.
                 let missing: Vec<SettledPushRecord> =
                     reported.into_iter().filter(|r| r.number > logged).collect();
                 assert!(records.starts_with(&missing), "{:?} seed {seed} after {events}", plan.mode);
@@ -531,7 +535,7 @@ fn standby_is_unsynced_until_sync_complete_entry() {
     pair.primary.log_sync_complete(&mut effects);
     pair.replicate(&effects);
     assert!(pair.standby.synced_shard().is_some());
-    // Begun anew, it has not all until it is told so again.
+    // After replication restarts, the standby is unsynced until it receives another `InSync` entry.
     let mut effects = Vec::new();
     pair.primary.begin_replication(&mut effects);
     pair.gate = ReplicationGate::default();

@@ -1,4 +1,5 @@
-//! Compares what workers are sent with a reference that is kept by hand, however many read it.
+//! Checks that workers receive the same reference as an independent computation, regardless of the number of
+//! readers.
 
 use proptest::prelude::*;
 use windlass_common::ids::{ShardId, Step};
@@ -11,7 +12,7 @@ use windlass_common::plan::Cadence;
 use super::super::{ParameterStore, SliceState, StepGradient, UpdateCounters};
 use super::*;
 
-/// Lengths that are no multiples of a block, one of them longer than what is copied at once.
+/// Slice lengths that are not multiples of the block size. One exceeds `COPY_CHUNK_ELEMENTS`.
 const LENGTHS: [u64; 3] = [1337, 70, 5000];
 
 fn patch(text: &str) -> Patch {
@@ -28,7 +29,7 @@ fn store(pull: &str) -> ParameterStore {
     store
 }
 
-/// An update that differs for each value and each version.
+/// Applies a gradient that varies by element and by version.
 fn apply(store: &mut ParameterStore) {
     let (version, len) = (store.version().0, LENGTHS.iter().sum::<u64>());
     let value = |i| ((i * 37 + version * 101) % 211) as f32 / 64.0 - 1.5;
@@ -44,7 +45,7 @@ fn references(store: &ParameterStore) -> Vec<Vec<u32>> {
     to_bits(store.slices().into_iter().map(|slice| slice.reference.unwrap()))
 }
 
-/// A worker's values, and their version.
+/// A worker's cached parameters and their version.
 #[derive(Clone)]
 struct Worker {
     cached_version: Option<Version>,
@@ -56,7 +57,8 @@ impl Worker {
         Self { cached_version: None, slices: LENGTHS.map(|len| vec![f32::NAN; len as usize]).to_vec() }
     }
 
-    /// Takes what the worker is sent. Returns the number of patches, or `None` if it was sent all.
+    /// Pulls from `snapshot`. Returns the number of patches applied, or `None` if the whole reference was
+    /// sent.
     fn pull(&mut self, patch: Patch, snapshot: &Snapshot) -> Option<usize> {
         let mut count = Some(0);
         for (part, sent) in snapshot.pulled_slices_since(self.cached_version, &[]) {
@@ -98,7 +100,7 @@ fn reference_is_independent_of_readers() {
             let expected = to_bits(expected_reference.iter().cloned().map(Arc::new));
             assert_eq!(references(&unobserved), expected, "{pull}, version {version}");
             assert_eq!(references(&observed), expected, "{pull}, version {version}");
-            // Nothing refers to the reference, or one snapshot does, or several.
+            // Vary whether zero, one or several snapshots hold the reference.
             retained.retain(|_| version % 7 != 0);
             if version % 3 > 0 {
                 retained.push((snapshot(&mut observed), expected));

@@ -32,7 +32,7 @@ fn membership_event(number: u64) -> EventLine {
     EventLine { at_us: number, event: Event::Membership { worker: WorkerId(0), what } }
 }
 
-/// The moments of the lines about pushes, and of the others.
+/// Returns the timestamps of the push events, and those of all other events.
 fn timestamps(path: &Path) -> (Vec<u64>, Vec<u64>) {
     let text = fs::read_to_string(path).unwrap();
     let lines = text.lines().map(|line| serde_json::from_str::<EventLine>(line).unwrap());
@@ -58,7 +58,7 @@ fn compaction_removes_only_oldest_push_events() {
             compactions += 1;
             log.start_compaction();
         }
-        // Lines are written while the log is shortened.
+        // Finish only occasionally, so that lines are written during compaction.
         if number % 7 == 0 {
             log.finish_compaction(true);
         }

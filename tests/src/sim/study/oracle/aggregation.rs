@@ -1,10 +1,11 @@
-//! Combines the updates of a cohort in the slow, obvious way.
+//! A simple reference implementation of the rules that aggregate a cohort's updates.
 
 use windlass_common::plan::{AggregationRule, Mode, Plan};
 
 use crate::sim::study::config::PARAMETER_COUNT;
 
-/// What these updates combine to, and the sum of their weights. Each comes with its site's number of examples.
+/// Returns the aggregate of the updates and the sum of their weights. Each update is paired with its site's
+/// number of examples.
 pub(super) fn combine(plan: &Plan, updates: &[(&[f32], u32)]) -> (Vec<f32>, u64) {
     let most = plan.aggregation.weight_max.unwrap_or(u32::MAX);
     let weights = Vec::from_iter(updates.iter().map(|&(_, examples)| examples.min(most)));

@@ -7,7 +7,8 @@ use crate::sim::EventCounts;
 use crate::sim::study::site::Site;
 
 impl Oracle<'_> {
-    /// Whether this many sites without epochs leave too few for a quorum.
+    /// Returns whether too few sites remain to continue training once `finished` sites have run out of
+    /// epochs.
     fn is_exhausted_by(&self, finished: usize) -> bool {
         let is_buffered = matches!(self.config.plan.mode, windlass_common::plan::Mode::Fedbuff { .. });
         finished > 0 && self.member_count() - finished < if is_buffered { 1 } else { self.quorum() }
@@ -45,7 +46,7 @@ impl Oracle<'_> {
         assert!(!self.has_concluded, "the study fails after the final model was given out");
     }
 
-    /// Nothing happens any more.
+    /// Checks that a study with no further activity has a valid reason to wait.
     pub(in crate::sim::study) fn check_waiting(&self, sites: &[Site]) {
         let running = self.trainers().filter(|&site| sites[site].is_running());
         let (finished, training): (Vec<usize>, Vec<usize>) = running
@@ -55,7 +56,7 @@ impl Oracle<'_> {
             !self.is_exhausted_by(finished.len()),
             "the study hangs although sites {finished:?} have finished"
         );
-        // A combiner gets the final model from the registry above.
+        // A combiner gets the final model from the upstream server's registry.
         let is_over = self.has_concluded || self.open_step.0 >= self.rounds;
         assert!(!is_over || self.config.plan.is_combiner(), "the study hangs after its last round");
     }

@@ -1,4 +1,4 @@
-//! Checks which updates count, and recomputes the model from them.
+//! Checks which updates are accepted, and recomputes the model from them.
 
 use windlass_common::ids::Step;
 use windlass_common::plan::Mode;
@@ -75,7 +75,8 @@ impl Oracle<'_> {
         }
     }
 
-    /// An outsized update may count only if it is compared mostly with others like it.
+    /// Checks that an outsized update is accepted only if the updates that its norm is compared with are
+    /// mostly outsized too.
     fn check_norms(&mut self, cohort: &[CohortEntry]) {
         let outsized =
             cohort.iter().filter(|entry| self.update(entry).flaw == Some(UpdateFlaw::Outsized)).count();
@@ -112,7 +113,7 @@ impl Oracle<'_> {
         self.models.insert(self.open_step, model);
     }
 
-    /// A combiner has adopted the latest model from the server above, as that of this step.
+    /// Checks and records that a combiner installed the latest upstream model as the model for `step`.
     pub(super) fn check_installed(&mut self, step: Step, counts: &mut EventCounts) {
         assert!(step >= self.open_step, "a combiner goes back from round {} to {step}", self.open_step);
         counts.add("rounds skipped by combiners", u64::from(step > self.open_step));

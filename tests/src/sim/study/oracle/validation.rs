@@ -8,7 +8,8 @@ use super::Oracle;
 impl Oracle<'_> {
     pub(super) fn check_validation(&mut self, worker: WorkerId, validation: &Validation) {
         if !self.has_rounds() {
-            // After a restart, a site may report a lost model whose number has been used again. Its last result counts.
+            // After a restart, a site may report on a lost model whose version number has been reused. Only
+            // the site's latest result counts.
             self.since_restart.validations.retain(|&(_, site), _| site != worker);
         }
         let earlier = self.since_restart.validations.insert((validation.round, worker), validation.clone());
@@ -51,7 +52,8 @@ impl Oracle<'_> {
         }
     }
 
-    /// Every site has evaluated every model. The start does not wait for a validator, so that may miss the first ones.
+    /// Checks that every site has evaluated every model. A validator may miss the first models, because the
+    /// study starts without waiting for it.
     pub(super) fn check_all_validated(&self) {
         for site in 0..self.config.sites.len() {
             let rounds = self.since_restart.validations.keys().filter(|(_, worker)| worker.index() == site);

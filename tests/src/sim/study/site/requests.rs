@@ -53,7 +53,8 @@ impl World<'_> {
         self.send_to_shard(session, shard, Event::Request(request));
     }
 
-    /// Updates are never really compressed, so a site has no residuals. A checkpoint still waits for its answer.
+    /// Answers a shard's request for residuals. Simulated updates are never actually compressed, so a site
+    /// has no residuals, but the checkpoint still waits for the answer.
     pub(super) fn send_residuals(
         &mut self,
         index: usize,

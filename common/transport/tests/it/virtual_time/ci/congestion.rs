@@ -1,4 +1,4 @@
-//! Transfers over a link with a limited rate, a long delay, a finite queue and random loss.
+//! Tests congestion control over a link with limited bandwidth, high latency, a finite queue and random loss.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -17,7 +17,7 @@ use crate::virtual_time::network::{Bottleneck, Conditions, DeliveryOutcome, Netw
 const CHUNK: usize = 1 << 19;
 static DATA: [u8; CHUNK] = [1; CHUNK];
 
-/// A path, whose queue is given as a fraction of its round-trip time.
+/// A simulated network path. `queue` is the maximum queuing delay as a fraction of the round-trip time.
 #[derive(Clone, Copy, Debug)]
 struct Path {
     mbit: f64,
@@ -73,7 +73,7 @@ async fn receive_chunk(receiver: &mut FrameReceiver) {
     receiver.skip_payload(CHUNK).await.unwrap();
 }
 
-/// Sends chunks without end on a new stream, and counts the bytes that arrive.
+/// Sends chunks forever on a new stream, and counts the bytes that arrive.
 async fn flood((opened, accepted): &(Connection, Connection), received: &AtomicU64) {
     let (mut sender, _replies) = opened.open_stream(Priority::Normal).await.unwrap();
     let sending = async {
@@ -91,7 +91,8 @@ async fn flood((opened, accepted): &(Connection, Connection), received: &AtomicU
     join(sending, receiving).await;
 }
 
-/// The fraction of the link that each of these flows gets, after it has run for `warm_up_s`.
+/// Runs one flow per controller, and returns the fraction of the bandwidth that each gets after `warm_up_s`
+/// seconds.
 fn link_fractions(
     path: Path,
     controllers: &[CongestionControl],
@@ -112,8 +113,8 @@ fn link_fractions(
     })
 }
 
-/// Plays ten steps of training, in each of which the server returns 8 MiB chunk by chunk. Returns the fraction of the
-/// link's rate that they reach, and the fraction of all bytes that is dropped.
+/// Simulates ten training steps, in each of which the server echoes 8 MiB chunk by chunk. Returns the
+/// throughput as a fraction of the bandwidth, and the fraction of all bytes that were dropped.
 fn train(path: Path, controller: CongestionControl) -> (f64, f64) {
     const STEPS: usize = 10;
     const CHUNKS: usize = 16;
@@ -211,7 +212,7 @@ fn streams_share_a_full_connection_evenly_and_a_stream_that_is_not_read_delays_n
         send_chunk(&mut unread).await;
         let _ignored = pair.1.accept_stream().await.unwrap();
         let received = [(); 4].map(|()| AtomicU64::new(0));
-        // One task polls all of them, always in the same order.
+        // One task polls all flows, always in the same order.
         let flows = join_all(received.iter().map(|received| flood(&pair, received)));
         timeout(Duration::from_secs(20), join(send_chunk(&mut unread), flows)).await.unwrap_err();
         let chunks = received.map(|bytes| bytes.into_inner() / CHUNK as u64);

@@ -1,4 +1,4 @@
-//! Replicates embedding tables, including those that a worker publishes.
+//! Tests the replication of embedding tables, including those that a worker publishes.
 
 use windlass_common::embedding::{RowOptimizer, Table, TableSpec};
 use windlass_common::wire::{Reject, RowRequest};
