@@ -20,7 +20,7 @@ impl Blob {
     /// # Panics
     /// If `words` does not have exactly `len.div_ceil(4)` elements.
     pub fn from_words(words: Vec<f32>, len: usize) -> Self {
-        assert_eq!(words.len(), len.div_ceil(4), "the words of {len} bytes");
+        assert_eq!(words.len(), len.div_ceil(4), "wrong number of words for {len} bytes");
         Self { words: Arc::new(words), len }
     }
 

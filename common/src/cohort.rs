@@ -28,7 +28,7 @@ pub fn sample_cohort(
     sizes: &[u32],
     sample_size: u32,
 ) -> Vec<ClientId> {
-    assert!(sample_size <= clients, "a round asks at most every client");
+    assert!(sample_size <= clients, "the sample size must not exceed the number of clients");
     let mut rng = Rng::new(seed, RngPurpose::Cohort { round });
     let mut chosen: Vec<u32> = match sampler {
         Sampler::Uniform => {
@@ -158,7 +158,7 @@ impl ClientAssignment {
         let mut slots = capacity.into_iter().flat_map(|(worker, slots)| std::iter::repeat_n(worker, slots));
         let mut moved = Vec::with_capacity(moving.len());
         for client in moving {
-            self.of[client] = slots.next().expect("there is a place for every client");
+            self.of[client] = slots.next().expect("the members have capacity for every client");
             moved.push(ClientTask { client: ClientId(client as u32), worker: self.of[client] });
         }
         moved
@@ -185,7 +185,7 @@ fn assign_balanced(cohort: &[ClientId], sizes: &[u32], members: &[WorkerId]) -> 
     let mut tasks: Vec<ClientTask> = order
         .into_iter()
         .map(|client| {
-            let mut least_loaded = loads.peek_mut().expect("there is a worker");
+            let mut least_loaded = loads.peek_mut().expect("there is at least one member");
             let Reverse((load, member)) = &mut *least_loaded;
             *load += u64::from(size(client));
             ClientTask { client, worker: members[*member] }
@@ -287,7 +287,7 @@ mod tests {
                 .map(|w| kept(&w).saturating_sub(assignment.clients_of(*w).len()))
                 .sum::<usize>();
             let orphaned = (0..10).filter(|&c| !members.contains(&before.of(ClientId(c)))).count();
-            assert_eq!(moved.len(), over + orphaned, "nobody else moves");
+            assert_eq!(moved.len(), over + orphaned, "only excess and orphaned clients should move");
             assert_eq!(assignment.deal_anew(&members), []);
         }
         let mut own = ClientAssignment::own(4);

@@ -27,7 +27,7 @@ macro_rules! number {
         impl $name {
             /// The number as an index into a slice.
             pub fn index(self) -> usize {
-                usize::try_from(self.0).expect("an id of this process fits the address space")
+                usize::try_from(self.0).expect("an id fits in usize")
             }
 
             /// Returns this number incremented by one.

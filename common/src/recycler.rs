@@ -103,12 +103,12 @@ mod tests {
             assert_eq!(
                 count_allocations(1000, read_rounds, |_| false),
                 read_rounds + 1,
-                "{read_rounds} on their way"
+                "{read_rounds} in flight"
             );
             assert_eq!(
                 count_allocations(1000, read_rounds, |round| round % 50 == 7),
                 read_rounds + 1 + 20,
-                "{read_rounds} on their way and 20 kept"
+                "{read_rounds} in flight and 20 retained"
             );
         }
     }
@@ -118,7 +118,7 @@ mod tests {
         let (mut spares, buffers) = (Recycler::default(), [1, 2, 3, 4, 5].map(Arc::new));
         buffers.iter().for_each(|buffer| spares.recycle(Arc::clone(buffer)));
         spares.trim_free(1);
-        assert_eq!(spares.len(), 5, "all are read");
+        assert_eq!(spares.len(), 5, "all buffers are in use");
         let [one, two, three, four, five] = buffers;
         drop((one, three, four));
         spares.trim_free(1);

@@ -163,7 +163,7 @@ impl Rng {
     /// # Panics
     /// If `bound` is 0, since the range is then empty.
     pub fn below(&mut self, bound: u64) -> u64 {
-        assert!(bound > 0, "no number is below 0");
+        assert!(bound > 0, "the bound must be positive");
         let threshold = bound.wrapping_neg() % bound;
         loop {
             let product = u128::from(self.bits()) * u128::from(bound);
@@ -198,7 +198,7 @@ impl Rng {
 /// # Panics
 /// If `start` is odd, since samples are generated in pairs.
 pub fn normal(seed: u64, purpose: RngPurpose<'_>, start: u64, deviation: f64, values: &mut [f32]) {
-    assert!(start.is_multiple_of(2), "normal deviates are made in pairs");
+    assert!(start.is_multiple_of(2), "start must be even, because normal samples are generated in pairs");
     let mut rng = Rng::new(seed, purpose);
     // A pair of samples consumes two u64 numbers, which are four words of the generator.
     rng.0.set_word_pos(u128::from(start / 2) * 4);

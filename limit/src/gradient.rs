@@ -129,7 +129,7 @@ impl<'a> GradientWorkload<'a> {
     }
 
     pub(crate) fn compute(&mut self, values: &[f32], gradient: &mut [f32]) {
-        let batch = self.batches.next().expect("they begin anew").batch();
+        let batch = self.batches.next().expect("the batches repeat forever").batch();
         black_box(self.model.gradient(values, batch, gradient));
     }
 
@@ -137,7 +137,7 @@ impl<'a> GradientWorkload<'a> {
     /// `Factors`.
     pub(crate) fn compute_and_encode(&mut self, values: &[f32], computed: &mut ComputedGradient) {
         let Some(encoder) = &mut computed.encoder else { return self.compute(values, &mut computed.values) };
-        let batch = self.batches.next().expect("they begin anew").batch();
+        let batch = self.batches.next().expect("the batches repeat forever").batch();
         encoder.begin_parts(ClientId(0), Step(0));
         let whole = FlatBuffers::new(values, &mut computed.values);
         let mut encoding = EncodingSink { encoder, whole, end: values.len() };

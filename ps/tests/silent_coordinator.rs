@@ -145,7 +145,7 @@ async fn run_with_mock_coordinator<F: Future<Output = ()>>(
     tokio::select! {
         () = coordinate => unreachable!(),
         served = tokio::time::timeout(bound, serve_with_idle_timeout(options, IDLE_TIMEOUT, |_| {}, interrupted)) => {
-            let failure = served.expect("it must end in time").unwrap_err();
+            let failure = served.expect("the server exits before the timeout").unwrap_err();
             (failure.exit, failure.to_string())
         }
     }
@@ -254,12 +254,13 @@ async fn first_messages_after_join(plan: Plan, count: usize) -> Vec<Body> {
     };
     let received = tokio::select! {
         served = &mut server => panic!("{served:?}"),
-        received = tokio::time::timeout(Duration::from_secs(20), shard_server) => received.expect("a sign of life"),
+        received = tokio::time::timeout(Duration::from_secs(20), shard_server) => received.expect("the coordinator sends messages before the timeout"),
     };
     end.send(()).unwrap();
-    let served =
-        tokio::time::timeout(Duration::from_secs(20), server).await.expect("it ends when it is told to");
-    assert!(served.is_err(), "nobody trained");
+    let served = tokio::time::timeout(Duration::from_secs(20), server)
+        .await
+        .expect("the server exits when interrupted");
+    assert!(served.is_err(), "the run cannot complete without workers");
     received
 }
 

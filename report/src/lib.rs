@@ -52,7 +52,7 @@ mod tests {
     fn json_round_trips_after_divergence() {
         let mut comparison = sample::comparison(3, 2);
         let same: Comparison = serde_json::from_str(&json(&comparison)).unwrap();
-        assert!(json(&same) == json(&comparison), "a comparison does not read back");
+        assert!(json(&same) == json(&comparison), "the comparison changed in a JSON round trip");
         comparison.modes[0].runs[0].curve[1].loss = f64::NAN;
         comparison.modes[0].runs[0].best_accuracy = f64::INFINITY;
         let same: Comparison = serde_json::from_str(&json(&comparison)).unwrap();

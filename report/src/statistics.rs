@@ -206,7 +206,11 @@ mod tests {
             find_crossing(curve, 0.5).map(|at| (at.cost.steps, at.is_upper_bound))
         };
         assert_eq!(found(&curve(&[0.5])), Some((0.0, false)), "the initial model costs nothing");
-        assert_eq!(found(&curve(&[0.2, 0.9])), Some((1.0, true)), "the untrained model is no bracket");
+        assert_eq!(
+            found(&curve(&[0.2, 0.9])),
+            Some((1.0, true)),
+            "must not interpolate from the untrained model"
+        );
         assert_eq!(found(&curve(&[0.2, 0.9])[1..]), Some((1.0, true)));
         // The crossing is halfway between steps 1 and 3.
         assert_eq!(found(&curve(&[0.1, 0.25, f64::NAN, 0.75])), Some((2.0, false)));

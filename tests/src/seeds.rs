@@ -32,5 +32,5 @@ fn seed_multiplier() -> f64 {
 
 fn env_number<T: FromStr>(variable: &str) -> Option<T> {
     let text = std::env::var(variable).ok()?;
-    Some(text.parse().unwrap_or_else(|_| panic!("{variable} is {text:?}; it takes a number")))
+    Some(text.parse().unwrap_or_else(|_| panic!("{variable} must be a number, but is {text:?}")))
 }

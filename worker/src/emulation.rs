@@ -286,7 +286,10 @@ mod tests {
         timer.set_aside(Duration::from_millis(30));
         let at = timer.started_at;
         timer.reach(0.25);
-        assert!(at.elapsed() >= Duration::from_millis(40), "a quarter of 40 ms behind a wait of 30");
+        assert!(
+            at.elapsed() >= Duration::from_millis(40),
+            "expected a quarter of the 40 ms step after a 30 ms wait"
+        );
         timer.reach(0.75);
         assert!(at.elapsed() >= Duration::from_millis(60));
         // Oversleeping does not count as computation.
@@ -295,14 +298,18 @@ mod tests {
         timer.started_at -= Duration::from_millis(50);
         emulation.finish(timer);
         assert_eq!(emulation.time_debt, Duration::ZERO);
-        assert!(emulation.overruns().lost_us >= 50_000, "but it is lost time");
+        assert!(emulation.overruns().lost_us >= 50_000, "oversleeping counts as lost time");
         let (mut emulation, timer) = (Emulation { heterogeneity, ..Emulation::none() }, emulation.begin());
         let late = StepTimer {
             started_at: Instant::now() - Duration::from_millis(25),
             excluded_time: Duration::ZERO,
             ..timer
         };
-        assert_eq!(late.remaining_sleep(0.5), Duration::ZERO, "what is late already does not sleep");
+        assert_eq!(
+            late.remaining_sleep(0.5),
+            Duration::ZERO,
+            "a step that is behind schedule does not sleep"
+        );
         let elapsed = emulation.finish(late);
         assert!(elapsed >= Duration::from_millis(40) && elapsed == emulation.computing(), "{elapsed:?}");
         // A step that is never finished is not counted.

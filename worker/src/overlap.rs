@@ -99,7 +99,7 @@ pub(crate) struct OverheadTimes {
 impl OverlapState {
     /// Creates the initial state for a model with `values` parameters.
     pub(crate) fn new(plan: &Plan, values: usize) -> Self {
-        let layout = plan.layout().expect("a checked plan has a layout");
+        let layout = plan.layout().expect("a validated plan has a layout");
         Self {
             is_allowed: plan_allows_overlap(plan),
             can_stream_parts: plan.codecs.push.is_elementwise(),
@@ -271,8 +271,10 @@ impl<'a> OverlappedStep<'a> {
         if let Some(ended) = self.early_result {
             return ended;
         }
-        let incoming =
-            self.incoming.take().expect("a gradient is given up for want of values that were to come");
+        let incoming = self
+            .incoming
+            .take()
+            .expect("without an early result, a gradient is abandoned only while parameters are arriving");
         let wait_started = Instant::now();
         let (next, _) = self.overlap.finish_exchange(incoming, self.client, self.parameters);
         self.overlap.times.exchange += wait_started.elapsed();
@@ -281,7 +283,7 @@ impl<'a> OverlappedStep<'a> {
 
     /// Returns the step's timer, which the caller must finish, and the gradient.
     pub(crate) fn finish(self) -> (StepTimer, StepGradient) {
-        assert_eq!(self.ready_from, 0, "every part of the gradient was told");
+        assert_eq!(self.ready_from, 0, "the model must report every part of the gradient");
         let computed = match (self.gradient, self.active_push) {
             (Some(gradient), Some(pushing)) => StepGradient::Streaming(pushing, gradient),
             (Some(gradient), None) => StepGradient::Whole(gradient),
@@ -397,7 +399,7 @@ impl LayerHooks for OverlappedStep<'_> {
         let encoding = Instant::now();
         let (is_first, part) =
             (until == self.parameters.len(), &mut self.overlap.part_buffer[self.part_range.clone()]);
-        assert_eq!(part.len(), until - from, "what there was room for has been made");
+        assert_eq!(part.len(), until - from, "the completed gradient part must match the requested buffer");
         // If the client has stopped, the next push reports the error.
         let _ = self.client.encode_part(is_first, from, part);
         self.timer.set_aside(encoding.elapsed());
@@ -409,7 +411,7 @@ impl LayerHooks for OverlappedStep<'_> {
 
     fn product(&mut self, range: Range<usize>, product: &FactoredGradient<'_>, progress: f64) {
         self.pace_to(progress);
-        assert_eq!(range.end, self.ready_from, "what is behind it has been made");
+        assert_eq!(range.end, self.ready_from, "the gradient after this range must already be complete");
         self.ready_from = range.start;
         let encoding = Instant::now();
         let _ = self.client.encode_product(range, product);

@@ -295,7 +295,8 @@ impl<'a> BatchLoader<'a> {
         let size = self.batch_size.min(self.stream.pass_len());
         self.stream.batch(step.0, size, &mut self.indices);
         self.data.gather(&self.indices, &mut self.batch_buffer);
-        let examples = u32::try_from(self.indices.len()).expect("a checked plan has a batch below 2^24");
+        let examples =
+            u32::try_from(self.indices.len()).expect("a validated plan has a batch size below 2^24");
         Ok((self.batch_buffer.batch(), examples))
     }
 }

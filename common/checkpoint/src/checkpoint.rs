@@ -164,7 +164,9 @@ impl Checkpoint {
             }
             if !ranges.is_empty() {
                 reader.scan(ranges, |index, offset, piece| {
-                    let residual = found.get_mut(&names[index / overlaps.len()]).expect("it was inserted");
+                    let residual = found
+                        .get_mut(&names[index / overlaps.len()])
+                        .expect("the residual was inserted before the scan");
                     let out: &mut [u8] =
                         cast_slice_mut(&mut residual[overlaps[index % overlaps.len()].target_offset..]);
                     out[offset..][..piece.len()].copy_from_slice(piece);
@@ -184,7 +186,7 @@ impl Checkpoint {
     /// If the range extends beyond the state, whose length is [`Manifest::script_bytes`].
     pub fn read_script_state(&self, start: usize, out: &mut [u8]) -> Result<(), CheckpointError> {
         let (end, mut file_start) = (start + out.len(), 0);
-        assert!(end as u64 <= self.manifest.script_bytes(), "the script's state has {end} bytes");
+        assert!(end as u64 <= self.manifest.script_bytes(), "the script state is shorter than {end} bytes");
         for file in &self.manifest.files {
             let file_end = file_start + file.script_bytes as usize;
             let (from, to) = (start.max(file_start), end.min(file_end));
@@ -248,7 +250,9 @@ impl Checkpoint {
             for &(file, slice) in slices[first..].iter().take_while(|(_, slice)| slice.start < end) {
                 let upto = end.min(slice.start + slice.values);
                 *updates = if next == start { slice.updates } else { slice.updates.min(*updates) };
-                let out = rest.split_off_mut(..(upto - next) as usize).expect("it ends within the request");
+                let out = rest
+                    .split_off_mut(..(upto - next) as usize)
+                    .expect("the overlap ends within the request");
                 by_file.entry(file).or_default().push(FileRead {
                     slice,
                     kind,

@@ -55,12 +55,16 @@ impl<'a> ByteSource<'a> {
     /// # Panics
     /// If the range is out of bounds, or splits a repeated float.
     pub fn slice(&self, Range { start: from, end }: Range<u64>) -> Self {
-        assert!(from <= end && end <= self.bytes(), "bytes {from}..{end} of {}", self.bytes());
+        assert!(
+            from <= end && end <= self.bytes(),
+            "byte range {from}..{end} is out of bounds for length {}",
+            self.bytes()
+        );
         match *self {
             Self::Memory(memory) => Self::Memory(&memory[from as usize..end as usize]),
             Self::File { file, start, .. } => Self::File { file, start: start + from, bytes: end - from },
             Self::Repeated { value, .. } => {
-                assert!(from % 4 == 0 && end % 4 == 0, "bytes {from}..{end} of floats");
+                assert!(from % 4 == 0 && end % 4 == 0, "byte range {from}..{end} splits a float");
                 Self::Repeated { value, count: (end - from) / 4 }
             }
         }

@@ -230,7 +230,7 @@ fn create_unique_temporary(directory: &Path, file: &OsStr) -> io::Result<(PathBu
             Ok(file) => return Ok((path, file)),
         }
     }
-    unreachable!("there are more numbers than files")
+    unreachable!("an unused temporary file name always exists")
 }
 
 /// Lists the names in a directory that are valid UTF-8, which includes all names that the store creates. A

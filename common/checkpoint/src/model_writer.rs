@@ -160,6 +160,6 @@ fn schema_metadata(schema: &Schema) -> Option<HashMap<String, String>> {
     let fill_values = schema.input_columns().into_iter().zip(missing.iter().flatten().copied());
     let missing = fill_values.filter(|(column, _)| !categories.contains_key(column)).collect();
     let names = serde_json::to_string(&Names { classes, features, booleans, categories, missing })
-        .expect("names are text");
+        .expect("the schema can be serialized as JSON");
     (!classes.is_empty()).then(|| HashMap::from([(SCHEMA_METADATA_KEY.to_owned(), names)]))
 }

@@ -118,18 +118,19 @@ pub fn write_shard(
         assert!(parameters.bytes() > 0, "the slice of {variable} at {start} is empty");
         floats.push((tensor_name(&TensorKind::Parameters, start, variable), parameters));
         for &(state, content) in states {
-            assert!(
-                !state.contains('/'),
-                "the state {state} has a name that cannot be told from a variable's"
+            assert!(!state.contains('/'), "the name of optimizer state {state} must not contain a slash");
+            assert_eq!(
+                content.bytes(),
+                parameters.bytes(),
+                "optimizer state {state} of {variable} at {start} has the wrong length"
             );
-            assert_eq!(content.bytes(), parameters.bytes(), "the state {state} of {variable} at {start}");
             floats.push((tensor_name(&TensorKind::OptimizerState(state), start, variable), content));
         }
     }
     let total_bytes: u64 = slices.iter().map(|slice| slice.parameters.bytes()).sum();
     for ResidualPart { name, values: parameters } in residuals {
-        assert!(!name.contains('/'), "what is left out has the name {name}");
-        assert_eq!(size_of_val(*parameters) as u64, total_bytes, "what is left out under the name {name}");
+        assert!(!name.contains('/'), "the name of residual {name} must not contain a slash");
+        assert_eq!(size_of_val(*parameters) as u64, total_bytes, "residual {name} has the wrong length");
         floats.push((format!("{RESIDUAL_PREFIX}{name}"), ByteSource::from_floats(parameters)));
     }
     let mut tensors = Vec::from_iter(floats.into_iter().map(|(name, content)| (name, Dtype::F32, content)));

@@ -65,7 +65,8 @@ pub fn log_to_stderr() {
 /// If `default_filter` is needed and is invalid, or logging has already been started.
 pub fn start_log(default_filter: &str) {
     let requested = std::env::var(LOG_VARIABLE).ok().and_then(|text| text.parse::<Targets>().ok());
-    let targets = requested.unwrap_or_else(|| default_filter.parse().expect("the usual targets can be read"));
+    let targets =
+        requested.unwrap_or_else(|| default_filter.parse().expect("the default log filter is valid"));
     tracing_subscriber::fmt()
         .with_max_level(LevelFilter::TRACE)
         .with_writer(std::io::stderr)

@@ -35,7 +35,7 @@ pub fn encode(values: &[f32], out: &mut Vec<u8>) {
 /// # Panics
 /// If `residual` and `values` differ in length.
 pub fn encode_with_residual(values: &[f32], residual: &mut [f32], out: &mut Vec<u8>) {
-    assert_eq!(values.len(), residual.len(), "values and their residuals");
+    assert_eq!(values.len(), residual.len(), "the residual must be as long as the input");
     let words = words::append_zeroed(values, out);
     narrow_all(values, words);
     compute_residual(values, words, residual);

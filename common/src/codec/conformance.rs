@@ -52,7 +52,7 @@ fn decoded(codec: Codec, bytes: &[u8], values: usize) -> Result<Vec<f32>, CodecE
     let result = codec.decode(bytes, &mut out);
     assert_eq!(codec.check(bytes, values), result, "{codec}: check and decode agree");
     if result.is_err() {
-        assert_eq!(bits(&out), before, "{codec}: an error leaves the values as they were");
+        assert_eq!(bits(&out), before, "{codec}: an error must leave the output unchanged");
     }
     result.map(|()| out)
 }
@@ -196,7 +196,11 @@ fn error_feedback_is_exact_for_dyadic_numbers() {
             values
         });
         let lossy = residual.iter().any(|&value| value != 0.0);
-        assert_eq!(lossy, is_lossy_on_dyadic_input(codec), "{codec}: the test has something to feed back");
+        assert_eq!(
+            lossy,
+            is_lossy_on_dyadic_input(codec),
+            "{codec}: exactly the lossy codecs must leave a residual"
+        );
         for i in 0..64 {
             assert_eq!(sent[i] + residual[i], intended[i], "{codec}, value {i}");
         }

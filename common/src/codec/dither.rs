@@ -172,6 +172,6 @@ mod tests {
         for other in [block(2, 0, 0, 5), block(1, 1, 0, 5), block(1, 0, 1, 5), block(1, 0, 0, 6)] {
             assert_ne!(first, other);
         }
-        assert_ne!(first, block(1, 0, 0, 5 + (1 << 32)), "nor are places counted in 32 bits");
+        assert_ne!(first, block(1, 0, 0, 5 + (1 << 32)), "block indices must not wrap around at 32 bits");
     }
 }

@@ -31,7 +31,7 @@ pub(super) fn write(values: &[f32], words: &mut [[u8; BYTES]]) {
 /// # Panics
 /// If `residual` and `values` differ in length.
 pub fn encode_with_residual(values: &[f32], residual: &mut [f32], out: &mut Vec<u8>) {
-    assert_eq!(values.len(), residual.len(), "values and their residuals");
+    assert_eq!(values.len(), residual.len(), "the residual must be as long as the input");
     encode_chunks(values, words::append_zeroed(values, out), |at, words| {
         let range = at..at + words.len();
         let residual = &mut residual[range.clone()];

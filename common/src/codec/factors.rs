@@ -389,7 +389,10 @@ fn multiply_block<
         row.scatter(column, &mut to[..B]);
     }
     // Looking up a row in a table of references is faster than computing its address for each term.
-    let terms = memory.0.each_ref().map(|row| row.first_chunk::<B>().expect("it is longer"));
+    let terms = memory
+        .0
+        .each_ref()
+        .map(|row| row.first_chunk::<B>().expect("a padded row is at least as long as a block"));
     // The indices below are relative to the start of the first row, which may precede the slice.
     let first = factors.first_column;
     let columns = B.min(factors.columns - column);

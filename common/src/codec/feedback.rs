@@ -134,7 +134,7 @@ fn top_k_converges_with_error_feedback_and_never_without() {
     let with = problem.distance(&problem.train(top_one_codec(16), true, 30_000));
     assert!(with < 1e-3 * begin, "from {begin} to {with}");
     let without = problem.train(top_one_codec(16), false, 30_000);
-    assert_eq!(without[1..], problem.initial_point()[1..], "only the first value has moved");
+    assert_eq!(without[1..], problem.initial_point()[1..], "only the first parameter may change");
     assert!(problem.distance(&without) >= begin);
 }
 

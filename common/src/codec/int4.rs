@@ -41,7 +41,7 @@ pub(super) fn encode(values: &[f32], out: &mut Vec<u8>) {
 /// # Panics
 /// If `residual` and `values` differ in length.
 pub(super) fn encode_with_residual(values: &[f32], residual: &mut [f32], out: &mut Vec<u8>) {
-    assert_eq!(values.len(), residual.len(), "values and their residuals");
+    assert_eq!(values.len(), residual.len(), "the residual must be as long as the input");
     let before = out.len();
     out.resize(before + encoded_bytes(values.len() as u64) as usize, 0);
     let (scales, codes) = out[before..].split_at_mut(scale_bytes(values.len()));

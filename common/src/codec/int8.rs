@@ -87,7 +87,10 @@ pub(super) fn write(
 ) {
     assert!(start.is_multiple_of(BLOCK as u64), "slices start at multiples of {BLOCK}");
     assert!(at.is_multiple_of(BLOCK), "parts of a slice start at multiples of {BLOCK}");
-    assert!(residual.as_ref().is_none_or(|r| r.len() == values.len()), "a residual of each value");
+    assert!(
+        residual.as_ref().is_none_or(|r| r.len() == values.len()),
+        "the residual must be as long as the input"
+    );
     let (scales, codes) = out.split_at_mut(scale_bytes(slice_len));
     let scales = &mut scales.as_chunks_mut().0[at / BLOCK..][..values.len().div_ceil(BLOCK)];
     let (whole, rest) = values.as_chunks();
@@ -119,7 +122,10 @@ fn quantize_blocks(
     codes: &mut [[u8; BLOCK]],
     mut residual: Option<&mut [Block]>,
 ) {
-    assert!(values.len() == scales.len() && values.len() == codes.len(), "a scale and bytes for each block");
+    assert!(
+        values.len() == scales.len() && values.len() == codes.len(),
+        "each block needs a scale and codes"
+    );
     let groups = values
         .chunks(BLOCKS_PER_GROUP)
         .zip(scales.chunks_mut(BLOCKS_PER_GROUP))
@@ -251,7 +257,7 @@ pub fn check(bytes: &[u8], values: usize) -> Result<(), CodecError> {
         let invalid = invalid.find(|(_, scale)| !is_valid_scale(*scale, SCALE_MAX));
         return Err(invalid
             .map(|(index, scale)| CodecError::InvalidScale { index, bits: scale.to_bits() })
-            .expect("one is none"));
+            .expect("at least one scale is invalid"));
     }
     if has_invalid_code(codes) {
         let index = codes.iter().position(|&code| code == 0x80).unwrap_or_default();

@@ -206,14 +206,14 @@ impl Codec {
     /// multiple of 64, or the part extends beyond the slice.
     pub fn decode_part(self, bytes: &[u8], len: usize, start: usize, out: &mut [f32]) {
         assert!(start.is_multiple_of(BLOCK as usize), "parts of a slice start at multiples of {BLOCK}");
-        assert!(start + out.len() <= len, "a part of {len} values");
+        assert!(start + out.len() <= len, "the part must lie within the slice's {len} elements");
         match self {
             Self::F32 => plain::decode_part(bytes, start, out),
             Self::Bf16 => bf16::decode_part(bytes, start, out),
             Self::F16 => f16::decode_part(bytes, start, out),
             Self::Int8 { .. } => int8::decode_part(bytes, len, start, out),
             Self::TopK { .. } | Self::Sign | Self::Factors | Self::Int4 => {
-                unreachable!("slices in {self} have no pieces")
+                unreachable!("{self} has no fixed-width layout")
             }
         }
     }
@@ -244,7 +244,7 @@ impl PreparedCodec {
     /// Panics if [`encode`](Self::encode) would, or if `residual` and `values` differ in length.
     pub fn encode_with_residual(&self, start: u64, values: &[f32], residual: &mut [f32], out: &mut Vec<u8>) {
         assert!(start.is_multiple_of(BLOCK), "slices start at multiples of {BLOCK}");
-        assert_eq!(values.len(), residual.len(), "values and their residuals");
+        assert_eq!(values.len(), residual.len(), "the residual must be as long as the input");
         match *self {
             Self::F32 => {
                 plain::encode(values, out);

@@ -56,7 +56,7 @@ impl Patch {
     /// # Panics
     /// Panics if `values` and `reference` differ in length.
     pub fn write(self, values: &[f32], reference: &mut [f32], out: &mut Vec<u8>) {
-        assert_eq!(values.len(), reference.len(), "values and their reference");
+        assert_eq!(values.len(), reference.len(), "the reference must be as long as the parameters");
         match self.0 {
             PatchKind::Sparse(sparse) => sparse.write(values, reference, out),
             PatchKind::Quantized => quantized::write(values, reference, out),

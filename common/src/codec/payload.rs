@@ -40,7 +40,7 @@ impl Codec {
     /// Panics if the codec is not stateless (see `is_for_values_alone`).
     pub fn encode_alone(self, values: &[f32], out: &mut Vec<u8>) {
         let bytes = self.fixed_bytes(values.len() as u64).expect(STATELESS_CODEC_REQUIRED);
-        out.resize(usize::try_from(bytes).expect("an encoded slice is in memory"), 0);
+        out.resize(usize::try_from(bytes).expect("the size of an encoded slice fits in usize"), 0);
         self.encode_piece(values, 0, values.len(), out);
     }
 
@@ -54,7 +54,7 @@ impl Codec {
         assert_eq!(
             Some(out.len() as u64),
             self.fixed_bytes(slice_len as u64),
-            "bytes of {slice_len} values in {self}"
+            "wrong buffer size for {slice_len} elements in {self}"
         );
         let prepared = match self {
             Self::F32 => PreparedCodec::F32,
@@ -117,7 +117,7 @@ impl Codec {
             end - values..end
         });
         self.decode_places(ranges, bytes, out)?;
-        assert_eq!(end, out.len(), "every value has its place in a slice");
+        assert_eq!(end, out.len(), "the slices must cover the whole output");
         Ok(())
     }
 
@@ -203,12 +203,12 @@ impl PreparedCodec {
         assert!(offset.is_multiple_of(BLOCK as usize), "parts of a slice start at multiples of {BLOCK}");
         match *self {
             Self::Int8 { dither } => int8::write(values, (start, slice_len), offset, dither, residual, out),
-            _ if residual.is_some() => unreachable!("this codec has no bias"),
+            _ if residual.is_some() => unreachable!("only int8 can encode part of a slice with a residual"),
             Self::F32 => plain::write(values, words::range_mut(out, offset, values.len())),
             Self::Bf16 => bf16::narrow_all(values, words::range_mut(out, offset, values.len())),
             Self::F16 => f16::write(values, words::range_mut(out, offset, values.len())),
             Self::TopK { .. } | Self::Sign { .. } | Self::Factors | Self::Int4 => {
-                unreachable!("slices in this codec have no pieces")
+                unreachable!("this codec has no fixed-width layout")
             }
         }
     }
@@ -333,7 +333,7 @@ mod tests {
             assert!(codec.decode_payload([64, 256, 80], &bytes, &mut decoded).is_err(), "{codec}");
             for length in 0..bytes.len() - 1 {
                 let short = codec.decode_payload([64, 256, 80], &bytes[..length], &mut decoded);
-                assert!(short.is_err(), "{codec} takes {length} bytes");
+                assert!(short.is_err(), "{codec} accepted a payload truncated to {length} bytes");
             }
         }
     }

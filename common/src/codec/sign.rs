@@ -63,7 +63,7 @@ fn pack_signs(group: &[f32; 64]) -> u64 {
 /// # Panics
 /// Panics if `residual` and `values` differ in length.
 pub fn encode_with_residual(values: &[f32], scale: f32, residual: &mut [f32], out: &mut Vec<u8>) {
-    assert_eq!(values.len(), residual.len(), "values and their residuals");
+    assert_eq!(values.len(), residual.len(), "the residual must be as long as the input");
     encode(values, scale, out);
     for (residual, &value) in residual.iter_mut().zip(values) {
         *residual = if value < 0.0 { value + scale } else { value - scale };

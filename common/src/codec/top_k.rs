@@ -211,7 +211,7 @@ mod tests {
                 cost < 1.1 * information,
                 "{millionths} millionths: {cost} bits, information {information}"
             );
-            assert!(cost > 0.95 * information, "less than it can be: {cost} bits, information {information}");
+            assert!(cost > 0.95 * information, "{cost} bits per index is below the entropy of {information}");
         }
     }
 

@@ -20,7 +20,10 @@ use multiversion::multiversion;
 #[multiversion(targets("x86_64+avx2"))]
 pub fn compensate(gradient: &[f32], current: &[f32], pulled: &[f32], lambda: f32, compensated: &mut [f32]) {
     let lengths = [gradient.len(), current.len(), pulled.len()];
-    assert!(lengths.iter().all(|&len| len == compensated.len()), "they are equally long: {lengths:?}");
+    assert!(
+        lengths.iter().all(|&len| len == compensated.len()),
+        "the inputs must be as long as the output: {lengths:?}"
+    );
     for (((result, &g), &w), &pulled) in compensated.iter_mut().zip(gradient).zip(current).zip(pulled) {
         *result = g + ((lambda * g) * g) * (w - pulled);
     }

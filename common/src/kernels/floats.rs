@@ -94,7 +94,7 @@ impl fmt::Debug for AlignedFloats {
 /// Panics if the lengths differ.
 #[multiversion(targets("x86_64+avx2"))]
 pub fn add(sum: &mut [f32], values: &[f32]) {
-    assert_eq!(sum.len(), values.len(), "what is added up has one length");
+    assert_eq!(sum.len(), values.len(), "both operands must have the same length");
     for (sum, value) in sum.iter_mut().zip(values) {
         *sum += value;
     }

@@ -57,7 +57,7 @@ pub fn add_row<M: MultiplyAdd, const W: usize, const V: usize, const B: usize>(
     value: f32,
     row: &[f32; B],
 ) {
-    const { assert!(W + V == B, "each has its sum") };
+    const { assert!(W + V == B, "there must be one sum per element of the row") };
     add_terms::<M, W>(&mut sums.0, value, row.first_chunk().expect("it is as long"));
     add_terms::<M, V>(&mut sums.1, value, row.last_chunk().expect("it is as long"));
 }

@@ -47,7 +47,7 @@ impl MatrixElement for f32 {
 
     #[inline(always)]
     fn read(bytes: &[u8]) -> Self {
-        Self::from_le_bytes(*bytes.first_chunk().expect("a value has as many bytes"))
+        Self::from_le_bytes(*bytes.first_chunk().expect("an encoded f32 has 4 bytes"))
     }
 }
 

@@ -429,7 +429,7 @@ fn mismatched_lengths_or_state_panic() {
                 learning_rate: 0.1,
             });
         });
-        assert!(outcome.is_err(), "{optimizer} takes the state of {other}");
+        assert!(outcome.is_err(), "{optimizer} accepted the state of {other}");
     }
 }
 

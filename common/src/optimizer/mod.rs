@@ -307,6 +307,6 @@ impl<'a> Hyperparameter<'a> {
 fn assert_lengths<const N: usize>(expected: usize, found: [usize; N]) {
     assert!(
         found.iter().all(|&len| len == expected),
-        "an update of {expected} values has slices of {found:?} values"
+        "an update of {expected} parameters has buffers of lengths {found:?}"
     );
 }

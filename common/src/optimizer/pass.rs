@@ -113,14 +113,14 @@ impl<'a> UpdatePass<'a> {
     ) -> Self {
         let SliceUpdate { current, next, gradient, state, learning_rate } = update;
         let (len, vectors) = (next.len(), optimizer.state_vectors());
-        assert_eq!(state.vectors.len(), vectors, "vectors of the state of {optimizer}");
+        assert_eq!(state.vectors.len(), vectors, "wrong number of state vectors for {optimizer}");
         current.iter().for_each(|current| assert_lengths(len, [current.len()]));
         if let UpdateGradient::Materialized(gradient) = gradient {
             assert_lengths(len, [gradient.len()]);
         }
         state.vectors.iter().for_each(|vector| assert_lengths(len, [vector.len()]));
         let previous_state = previous_state.map(|previous_state| {
-            assert_eq!(previous_state.len(), vectors, "vectors of the state before the update");
+            assert_eq!(previous_state.len(), vectors, "wrong number of vectors in the previous state");
             previous_state.iter().for_each(|vector| assert_lengths(len, [vector.len()]));
             let mut previous_state = previous_state.iter().map(|vector| vector.as_slice());
             std::array::from_fn(|_| previous_state.next().unwrap_or_default())
@@ -275,8 +275,9 @@ impl<'a> UpdatePass<'a> {
     /// Kernels are elementwise, so blocking does not affect the result.
     pub(super) fn run<const N: usize>(self, kernel: impl Fn(&[f32], &mut [f32], &[f32], [&mut [f32]; N])) {
         let Self { start, current, next, gradient, mut next_state, previous_state, visitor, .. } = self;
-        let next_state: &mut [&mut [f32]; N] =
-            (&mut next_state[..N]).try_into().expect("no optimizer has more vectors than VECTORS_MAX");
+        let next_state: &mut [&mut [f32]; N] = (&mut next_state[..N])
+            .try_into()
+            .expect("no optimizer has more than STATE_VECTORS_MAX state vectors");
         if let (UpdateGradient::Materialized(gradient), Some(current), None, None) =
             (gradient, current, previous_state, &visitor)
         {

@@ -550,7 +550,7 @@ impl Plan {
 
     /// Serializes the plan to the TOML that [`Plan::parse`] reads. Equal plans produce identical text.
     pub fn to_text(&self) -> String {
-        toml::to_string(self).expect("a checked plan has no value that TOML cannot hold")
+        toml::to_string(self).expect("a validated plan can be serialized to TOML")
     }
 
     /// Returns a hash of the serialized plan, which processes compare to verify that they have the same plan.

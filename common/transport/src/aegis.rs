@@ -49,7 +49,7 @@ static SUITE: LazyLock<Tls13CipherSuite> = LazyLock::new(|| Tls13CipherSuite {
 });
 
 fn aes() -> &'static Tls13CipherSuite {
-    TLS13_AES_128_GCM_SHA256.tls13().expect("the suite is one of TLS 1.3")
+    TLS13_AES_128_GCM_SHA256.tls13().expect("the AES-GCM suite is a TLS 1.3 suite")
 }
 
 struct AegisAlgorithm;
@@ -60,7 +60,7 @@ impl Algorithm for AegisAlgorithm {
     }
 
     fn header_protection_key(&self, key: AeadKey) -> Box<dyn HeaderProtectionKey> {
-        aes().quic.expect("the suite is one for QUIC").header_protection_key(key)
+        aes().quic.expect("the AES-GCM suite supports QUIC").header_protection_key(key)
     }
 
     fn aead_key_len(&self) -> usize {
@@ -79,7 +79,7 @@ impl AegisPacketKey {
     fn cipher(&self, packet: u64) -> Aegis128L<TAG_BYTES> {
         let mut nonce = [0; 16];
         nonce[..12].copy_from_slice(&Nonce::new(&self.iv, packet).0);
-        Aegis128L::new(self.key.as_ref().first_chunk().expect("keys are as long as was asked for"), &nonce)
+        Aegis128L::new(self.key.as_ref().first_chunk().expect("the key has the requested length"), &nonce)
     }
 }
 
@@ -169,8 +169,8 @@ mod tests {
             key().decrypt_in_place(packet, header, &mut bytes).is_ok()
         };
         assert!(is_accepted(0, &header, protected.clone()));
-        assert!(!is_accepted(1, &header, protected.clone()), "another number");
-        assert!(!is_accepted(0, &header[1..], protected.clone()), "another header");
+        assert!(!is_accepted(1, &header, protected.clone()), "wrong packet number");
+        assert!(!is_accepted(0, &header[1..], protected.clone()), "wrong header");
         for at in 0..protected.len() {
             let mut changed = protected.clone();
             changed[at] ^= 1;

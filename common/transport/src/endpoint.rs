@@ -324,7 +324,7 @@ impl Endpoint {
             }
         };
         if timeout(within, idle).await.is_err() {
-            tracing::debug!(?within, "left connections behind that had not ended in time");
+            tracing::debug!(?within, "timed out waiting for connections to close");
         }
     }
 }

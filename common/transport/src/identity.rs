@@ -457,6 +457,6 @@ mod tests {
                 (io::ErrorKind::AlreadyExists, b"first".into())
             );
         }
-        assert_eq!(std::fs::read_dir(directory.path()).unwrap().count(), 2, "nothing else is left");
+        assert_eq!(std::fs::read_dir(directory.path()).unwrap().count(), 2, "no temporary files remain");
     }
 }

@@ -236,10 +236,14 @@ mod tests {
         assert_eq!(pool.retained_bytes(), 3 * 64 * 4);
         let address = drop_and_get_address(pool.take(64));
         pool.release_idle();
-        assert_eq!(pool.retained_bytes(), 64 * 4, "two idled while one was in use");
+        assert_eq!(
+            pool.retained_bytes(),
+            64 * 4,
+            "the two idle buffers are freed, and the used one is retained"
+        );
         assert_eq!(drop_and_get_address(pool.take(64)), address);
         pool.release_idle();
-        assert_eq!(pool.retained_bytes(), 64 * 4, "it was in use again");
+        assert_eq!(pool.retained_bytes(), 64 * 4, "the buffer was used again, so it is retained");
         pool.release_idle();
         assert_eq!(pool.retained_bytes(), 0);
         assert_eq!(pool.take(64).len(), 64);
@@ -260,7 +264,7 @@ mod tests {
         assert_eq!(
             thread::spawn(elsewhere).join().unwrap(),
             [others, address],
-            "and those of others before new ones"
+            "a thread reuses its own buffers, then those of other threads, before allocating"
         );
         // The thread that returned the buffers has exited, but any other thread can reuse them.
         let again = [0, 1].map(|_| pool.take(64)).map(|buffer| buffer.as_ptr() as usize);

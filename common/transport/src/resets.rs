@@ -38,7 +38,7 @@ impl ResetKeys {
         Self {
             token_key: Arc::new(hmac::Key::new(hmac::HMAC_SHA256, derived("stateless reset").as_ref())),
             connection_id_key: u64::from_le_bytes(
-                ids.as_ref()[..8].try_into().expect("a hash of 32 bytes has 8"),
+                ids.as_ref()[..8].try_into().expect("the slice has exactly 8 bytes"),
             ),
             process: RandomState::new().hash_one(port) as u16,
             endpoints: AtomicU16::new(0),

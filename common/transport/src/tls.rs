@@ -155,7 +155,7 @@ mod tests {
         let quickest = provider().cipher_suites[0].suite();
         assert_eq!(negotiated_suite(provider(), provider()), Some(quickest));
         let aes = Some(CipherSuite::TLS13_AES_128_GCM_SHA256);
-        assert_eq!(negotiated_suite(common(), provider()), aes, "a server without instructions for AES");
-        assert_eq!(negotiated_suite(provider(), common()), aes, "a worker without them");
+        assert_eq!(negotiated_suite(common(), provider()), aes, "the server has no AES instructions");
+        assert_eq!(negotiated_suite(provider(), common()), aes, "the worker has no AES instructions");
     }
 }

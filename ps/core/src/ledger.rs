@@ -349,7 +349,11 @@ impl Ledger {
     pub fn settle(&mut self, worker: WorkerId, sequence: Sequence, outcome: Outcome, clock: Step) {
         let entry = self.entry_mut(worker);
         let age = (entry.next.sequence.0 - sequence.0) as usize;
-        let index = entry.outcomes.len().checked_sub(age).expect("a push is settled soon after it was taken");
+        let index = entry
+            .outcomes
+            .len()
+            .checked_sub(age)
+            .expect("a push is settled before its ledger entry is evicted");
         let slot = &mut entry.outcomes[index];
         assert!(slot.is_none(), "push {sequence} of {worker} is settled twice");
         *slot = Some(outcome);
@@ -386,11 +390,11 @@ impl Ledger {
     }
 
     fn entry(&self, worker: WorkerId) -> &WorkerClock {
-        self.entries.get(&worker).expect("only members are asked about")
+        self.entries.get(&worker).expect("the worker has a ledger entry")
     }
 
     fn entry_mut(&mut self, worker: WorkerId) -> &mut WorkerClock {
-        self.entries.get_mut(&worker).expect("only members are asked about")
+        self.entries.get_mut(&worker).expect("the worker has a ledger entry")
     }
 }
 

@@ -223,10 +223,10 @@ mod tests {
             let mut table = table(is_by_worker);
             assert_eq!(found(&table, W[0], 3), Some(1.0));
             table.record_push(C, W[0], Sequence(3));
-            assert_eq!(found(&table, W[0], 4), None, "what push 3 has left out is not known");
-            assert_eq!(found(&table, W[0], 3), Some(1.0), "push 3 is made again");
+            assert_eq!(found(&table, W[0], 4), None, "the residual after push 3 is unknown");
+            assert_eq!(found(&table, W[0], 3), Some(1.0), "push 3 is recomputed");
             table.undo_push(C, W[0], Sequence(3));
-            assert_eq!(found(&table, W[0], 4), Some(1.0), "push 3 came to nothing");
+            assert_eq!(found(&table, W[0], 4), Some(1.0), "push 3 was undone");
         }
     }
 
@@ -234,13 +234,17 @@ mod tests {
     fn residual_belongs_to_client_or_worker() {
         assert_eq!(found(&table(true), W[1], 0), None);
         let mut table = table(false);
-        assert_eq!(found(&table, W[1], 0), Some(1.0), "whoever trains the client has it");
+        assert_eq!(found(&table, W[1], 0), Some(1.0), "any worker of the client gets its residual");
         table.record_push(C, W[1], Sequence(0));
         assert_eq!(found(&table, W[0], 3), None);
         table.begin_checkpoint(|_| Sequence(1));
         table.update(C, W[1], residual(2.0));
         table.complete_checkpoint();
-        assert_eq!(table.snapshot(), BTreeMap::from([((C, W[1]), residual(2.0))]), "it is one");
+        assert_eq!(
+            table.snapshot(),
+            BTreeMap::from([((C, W[1]), residual(2.0))]),
+            "a client has only one residual"
+        );
         assert_eq!((found(&table, W[0], 3), table.clients_of(W[1]).count()), (Some(2.0), 1));
     }
 
@@ -290,7 +294,7 @@ mod tests {
         table.record_push(C, W[0], Sequence(3));
         table.record_push(C, W[0], Sequence(8));
         table.begin_checkpoint(|_| Sequence(8));
-        assert_eq!(found(&table, W[0], 8), None, "it is yet to be given");
+        assert_eq!(found(&table, W[0], 8), None, "the updated residual has not arrived yet");
         table.update(C, W[0], residual(2.0));
         assert_eq!(found(&table, W[0], 8), Some(2.0));
         assert_eq!(found(&table, W[0], 9), None, "push 8 is later than the checkpoint");

@@ -83,7 +83,7 @@ impl Cluster {
                 self.coordinator.handle(Time(0), event, &mut effects);
                 effects.into_iter().for_each(|effect| self.handle_coordinator_effect(effect));
             } else {
-                let (shard, event) = self.to_shards.pop_front().expect("somebody has something to do");
+                let (shard, event) = self.to_shards.pop_front().expect("the cluster has a pending event");
                 let mut effects = Vec::new();
                 self.shards[shard].handle(Time(0), event, &mut effects);
                 effects.into_iter().for_each(|effect| self.handle_shard_effect(shard, effect));

@@ -292,7 +292,10 @@ impl ParameterStore {
     /// # Panics
     /// If the codec is stochastic, or its output depends on other parts of the variable.
     pub fn set_pull_codec(&mut self, codec: Codec) {
-        assert!(codec.is_for_values_alone(), "{codec} does not write values by themselves");
+        assert!(
+            codec.is_for_values_alone(),
+            "{codec} cannot encode a slice independently and deterministically"
+        );
         self.pull_codec = Some(codec);
     }
 
@@ -308,7 +311,7 @@ impl ParameterStore {
         });
         let parts: Vec<PayloadSlice> = self.slices.iter().map(|s| s.part).collect();
         let has_same_shape = slices.iter().map(|s| s.len() as u64).eq(parts.iter().map(|part| part.elements));
-        assert!(has_same_shape, "a reference has every value of its shard");
+        assert!(has_same_shape, "a reference has the same shape as its shard's parameters");
         let mut reference = Reference::new(patch, parts, slices);
         if self.spares_to_preallocate > 0 {
             reference.preallocate();

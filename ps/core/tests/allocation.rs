@@ -96,7 +96,7 @@ fn applying_allocates_nothing() {
         };
         assert!(
             count_allocations(&mut apply) > 0,
-            "{optimizer}: the first takes a second buffer for the values"
+            "{optimizer}: the first update allocates a second parameter buffer"
         );
         assert_eq!(count_allocations(|| (0..10).for_each(|_| apply())), 0, "{optimizer}");
     }
@@ -132,7 +132,7 @@ fn eager_encoding_allocates_nothing() {
             })
         };
         let warmup_allocations: Vec<usize> = (0..3 * VERSIONS_RETAINED).map(&mut step).collect();
-        assert!(warmup_allocations[0] > 0, "{codec}: memory for what is sent");
+        assert!(warmup_allocations[0] > 0, "{codec}: the first update allocates buffers for pulls");
         let more: usize = (0..30).map(&mut step).sum();
         // Allow one buffer and one `Arc` for each slice of a retained version. Buffers that were retained
         // long ago are not recycled.

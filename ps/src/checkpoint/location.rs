@@ -114,7 +114,7 @@ fn claim_unique_directory(root: &str, name: &str) -> anyhow::Result<String> {
             }
         }
     }
-    unreachable!("there are more numbers than folders")
+    unreachable!("some directory suffix is always unused")
 }
 
 #[cfg(test)]
@@ -148,7 +148,7 @@ mod tests {
         create_run_directory(directory.path(), "b", true);
         for given in [root.clone(), format!("{root}/"), format!("{root}/mine-1-2")] {
             let again = claim_checkpoint_location(&second, "mine 1", &given).unwrap();
-            assert_eq!(again, format!("{root}/mine-1-2"), "whoever goes on says {given}");
+            assert_eq!(again, format!("{root}/mine-1-2"), "resuming with {given}");
         }
         let remote = |location: &str| claim_unique_directory(location, "x").unwrap();
         assert!(remote("s3://bucket/runs").starts_with("s3://bucket/runs/x-"));

@@ -199,7 +199,7 @@ impl WriterThread {
             image.tables.iter().map(|(_, table)| table.into()).collect(),
         )?;
         let part = WrittenPart { file: ShardFile { rows, ..file }, state: image.state.clone() };
-        Ok(serde_json::to_string(&part).expect("what a shard knows can be written as JSON"))
+        Ok(serde_json::to_string(&part).expect("shard state is serializable as JSON"))
     }
 
     fn commit_manifest(

@@ -190,7 +190,7 @@ async fn serve_stream(
                 Ok(handle) => {
                     let pool = Arc::clone(&shared.pool);
                     if let Err(error) = standby::serve(shared.envelope, stream, number, handle, pool).await {
-                        tracing::debug!(%peer, %shard, %error, "a standby gets no more of the replication log");
+                        tracing::debug!(%peer, %shard, %error, "the replication stream to a standby has ended");
                     }
                     return;
                 }

@@ -128,7 +128,8 @@ impl PushReader {
         pool: &Pool,
         push: &mut Push,
     ) -> Result<Result<Gradient, CodecError>, FrameError> {
-        let values = usize::try_from(self.shape.parameter_count()).expect("a shard's values are in memory");
+        let values =
+            usize::try_from(self.shape.parameter_count()).expect("a shard's parameters fit in memory");
         let in_order = push.parts == self.shape.parts;
         let ranges = || self.shape.ranges_of(&push.parts).expect("the push has been checked");
         if self.decodes_lazily {

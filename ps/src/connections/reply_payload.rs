@@ -46,7 +46,9 @@ pub(crate) fn encode(
         Reply::Held { sequence, step } => Body::Held { sequence, step },
         Reply::Settled { sequence, outcome } => Body::Settled { sequence, outcome },
         Reply::CollectResiduals { checkpoint, next, all } => Body::CollectResiduals { checkpoint, next, all },
-        Reply::RestoreResidual { .. } => unreachable!("it is as many frames as there are clients"),
+        Reply::RestoreResidual { .. } => {
+            unreachable!("residuals are encoded separately, one frame per client")
+        }
         Reply::ChunkResult { .. }
         | Reply::CallFailed { .. }
         | Reply::Table(_)

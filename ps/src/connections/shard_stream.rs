@@ -159,7 +159,7 @@ impl RequestReader {
             return self.reject_and_close(reason).await;
         }
         let values = usize::try_from(self.shard.push_reader.shape.parameter_count())
-            .expect("a shard's values are in memory");
+            .expect("a shard's parameters fit in memory");
         let (&Header { run, lineage, worker, incarnation, .. }, session) = (header, self.session);
         let sent = |checkpoint, part| {
             Event::Residuals(ResidualsMessage {
@@ -206,7 +206,8 @@ impl RequestReader {
             if push.payload_bytes > limit {
                 return self.reject_and_close(reason).await.map(|()| None);
             }
-            let bytes = usize::try_from(push.payload_bytes).expect("no more than twice a shard's bytes");
+            let bytes =
+                usize::try_from(push.payload_bytes).expect("the payload is at most twice the shard's size");
             self.receiver.skip_payload(bytes).await?;
             let _ = self.replies.send(Reply::Rejected { sequence: Some(push.sequence), reason }.into()).await;
             return Ok(None);

@@ -178,7 +178,7 @@ impl EventLog {
     /// Delays the next attempt until the push events have grown by half again, because the disk may have no
     /// space for a copy.
     fn postpone_compaction(&mut self, error: &io::Error) {
-        tracing::warn!(%error, "could not shorten the event log");
+        tracing::warn!(%error, "could not compact the event log");
         self.push_bytes_max = compaction::threshold_bytes(self.push_bytes);
     }
 

@@ -481,7 +481,7 @@ impl CoordinatorThread {
             server => match self.core.session_of(server) {
                 Some(session) => self.send(session, Body::Order { shard, order }),
                 None => {
-                    tracing::error!(%shard, %server, "dropping an order for a shard whose server is not connected")
+                    tracing::error!(%shard, %server, "dropping a command for a shard whose server is not connected")
                 }
             },
         }
@@ -583,7 +583,7 @@ impl CoordinatorThread {
             steps: first.steps(),
             rounds,
             files,
-            state: serde_json::to_value(manifest_state).expect("what is remembered can be written as JSON"),
+            state: serde_json::to_value(manifest_state).expect("manifest state is serializable as JSON"),
         };
         self.checkpoints.checkpoint_writer.queue_manifest(
             manifest,

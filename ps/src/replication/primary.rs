@@ -70,7 +70,7 @@ async fn replicate(server: Arc<StandbyServer>, route: StandbyRoute, handle: Shar
             Ok(()) => return,
             Err(why) => format!("{why:#}"),
         };
-        tracing::debug!(shard = %route.shard, standby = %route.standby, why, "the standby gets no replication log");
+        tracing::debug!(shard = %route.shard, standby = %route.standby, why, "replication to the standby was interrupted");
         if !handle.notify_standby_lost(why) {
             return;
         }

@@ -104,7 +104,7 @@ pub(crate) async fn run_shard_server(
             (Err(failure), None) => return Err(failure),
             // A restarting coordinator may respond once and then disappear again.
             (Err(failure), Some((since, _))) if since.elapsed() < join_timeout => {
-                tracing::debug!(%failure, "the coordinator is not back");
+                tracing::debug!(%failure, "the coordinator is still unavailable");
             }
             (Err(failure), Some(_)) => return Err(failure),
         }
@@ -116,8 +116,7 @@ impl ShardServer<'_> {
     /// The message with which this server joins.
     fn join_request(&self) -> Body {
         let AdvertisedAddress { address, port } = self.advertised.clone();
-        let json =
-            |copy| serde_json::to_string(&copy).expect("what is known of a shard can be written as JSON");
+        let json = |copy| serde_json::to_string(&copy).expect("replica information is serializable as JSON");
         Body::JoinServer {
             address,
             port,

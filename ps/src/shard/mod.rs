@@ -260,7 +260,7 @@ fn run(
     loop {
         {
             let mut guard = executor.lock();
-            let active = guard.as_mut().expect("only this thread takes the desk away");
+            let active = guard.as_mut().expect("only this thread removes the executor");
             let mut is_running = true;
             for _ in 0..INPUT_BATCH_MAX {
                 is_running = match queue.try_recv() {
@@ -278,7 +278,7 @@ fn run(
             }
             std::mem::swap(&mut outbox, &mut active.outbox);
             if !is_running {
-                let executor = guard.take().expect("it was there just now");
+                let executor = guard.take().expect("the executor was present when the lock was acquired");
                 drop(guard);
                 outbox.drain(..).for_each(&mut report);
                 return executor.shard;

@@ -156,7 +156,7 @@ pub(super) fn plot_area(x: &Axis, top: f64, bottom: f64) -> String {
 
 /// Adds tooltips to a figure that has a [`plot_area`]. They respond to the pointer and to the arrow keys.
 pub(super) fn with_tooltips(figure: &Figure, readouts: &[TooltipSeries]) -> String {
-    let readouts = serde_json::to_string(readouts).expect("texts and numbers can be written as JSON");
+    let readouts = serde_json::to_string(readouts).expect("strings and numbers can be serialized as JSON");
     format!(
         "<div tabindex=\"0\" role=\"group\" aria-label=\"{}: use the arrow keys to inspect\" data-readouts=\"{}\">{}</div>",
         escape(&figure.title),

@@ -37,13 +37,13 @@ pub fn bits(values: &[f32]) -> Vec<u32> {
 /// If they differ.
 #[track_caller]
 pub fn assert_bitwise_eq(found: &[f32], expected: &[f32], what: &str) {
-    assert_eq!(found.len(), expected.len(), "{what}: number of values");
+    assert_eq!(found.len(), expected.len(), "{what}: the number of elements differs");
     let differ = |i: &usize| found[*i].to_bits() != expected[*i].to_bits();
     let different: Vec<usize> = (0..found.len()).filter(differ).collect();
     if let Some(&i) = different.first() {
         let (count, of) = (different.len(), found.len());
         panic!(
-            "{what}: {count} of {of} values differ; value {i} is {}, it should be {}",
+            "{what}: {count} of {of} elements differ; element {i} is {}, expected {}",
             found[i], expected[i]
         );
     }
@@ -80,7 +80,7 @@ pub fn assert_each_push_counts_once(run: &Run) {
         if is_atomic_across_shards(&run.plan.mode) {
             let applied = |o: &Option<Outcome>| matches!(o, Some(Outcome::Applied { .. }));
             let same = outcomes.windows(2).all(|pair| applied(&pair[0]) == applied(&pair[1]));
-            assert!(same, "{worker} sequence {sequence} counts on some shards: {outcomes:?}");
+            assert!(same, "{worker} sequence {sequence} was applied on only some shards: {outcomes:?}");
         } else {
             let void = outcomes.iter().filter(|o| **o == Some(Outcome::Void)).count();
             // A push is lost if it was void on one shard at the restored checkpoint, and reached the other
@@ -92,7 +92,7 @@ pub fn assert_each_push_counts_once(run: &Run) {
     }
     for (worker, count) in count_pushes_per_worker(&pushes) {
         let numbered = (0..count).all(|n| pushes.contains(&(worker, Sequence(n))));
-        assert!(numbered, "the pushes of {worker} are numbered without gaps");
+        assert!(numbered, "the sequence numbers of {worker} have a gap");
     }
     let void = |h: &History| match is_atomic_across_shards(&run.plan.mode) {
         // A push that no shard applies does not count as partial.
@@ -102,7 +102,7 @@ pub fn assert_each_push_counts_once(run: &Run) {
     assert_eq!(
         run.partial_pushes,
         run.histories.iter().map(void).collect::<Vec<_>>(),
-        "what is void is counted"
+        "the partial push counts do not match the void records"
     );
 }
 
@@ -135,7 +135,8 @@ fn assert_same_gradient_on_all_shards(run: &Run, worker: WorkerId, sequence: Seq
     });
     assert!(
         same,
-        "{worker} sequence {sequence} is applied with the gradients of several lives: {incarnations:?}"
+        "{worker} sequence {sequence} was applied with different gradients from incarnations \
+         {incarnations:?}"
     );
 }
 
@@ -226,7 +227,7 @@ fn check_shard_staleness_bound(history: &History, bound: u64, run_is_elastic: bo
                 {
                     assert!(
                         clock + bound >= record.step.0,
-                        "{record:?} was computed on what was handed out when the slowest was at {clock}"
+                        "{record:?} was computed on parameters sent when the slowest clock was only {clock}"
                     );
                 }
                 let clock = clocks.entry(record.worker).or_default();
@@ -239,7 +240,7 @@ fn check_shard_staleness_bound(history: &History, bound: u64, run_is_elastic: bo
                     let clock = slowest(&clocks);
                     assert!(
                         clock + bound >= step.0,
-                        "{session:?} got values for step {step}, the slowest is at {clock}"
+                        "{session:?} got parameters for step {step}, but the slowest clock is only {clock}"
                     );
                     if let Some(worker) = history.worker_of(*session) {
                         slowest_clock_at_send.insert((worker, *version), clock);
@@ -263,7 +264,7 @@ fn check_shard_staleness_bound(history: &History, bound: u64, run_is_elastic: bo
                     }
                     assert!(
                         clock + bound < step.0,
-                        "{worker} waits for step {step}, the slowest is at {clock}"
+                        "{worker} waits needlessly for step {step}; the slowest clock is {clock}"
                     );
                     waited += 1;
                 }

@@ -38,7 +38,7 @@ pub fn assert_matches_replay(run: &Run, problem: &dyn Problem) {
     for (shard, history) in run.histories.iter().enumerate() {
         for record in history.records().filter(|r| matches!(r.outcome, Outcome::Applied { .. })) {
             let pushed = find_push(run, record);
-            assert_eq!(record.base, pushed.base_versions[shard], "{record:?} names what it was computed on");
+            assert_eq!(record.base, pushed.base_versions[shard], "{record:?} has the wrong base version");
             steps.insert((record.worker, record.incarnation, record.sequence), record.step);
         }
     }
@@ -102,11 +102,11 @@ fn replay_shard(run: &Run, shard: ShardId, initial: &[f32]) -> (Vec<Vec<f32>>, R
                     model.step(&weighted(count), learning_rate);
                 }
                 &Mode::Async { scaling, .. } | &Mode::Ssp { scaling, .. } => {
-                    assert_eq!(pushes.len(), 1, "each push is a step by itself");
+                    assert_eq!(pushes.len(), 1, "each update must consist of exactly one push");
                     let (push, mut gradient) = (pushes[0], parts[0].clone());
                     if stale.compensated.contains(&(push.worker, push.sequence)) {
                         let lambda = compensation_lambda(&run.plan.mode)
-                            .expect("what is compensated is so by a lambda");
+                            .expect("a mode with compensated pushes has a lambda");
                         let now = &versions[latest as usize];
                         let then = references.at_version(versions, push.base.index());
                         for (i, g) in gradient.iter_mut().enumerate() {
@@ -116,7 +116,7 @@ fn replay_shard(run: &Run, shard: ShardId, initial: &[f32]) -> (Vec<Vec<f32>>, R
                     model.step(&gradient, scale_by_staleness(scaling, learning_rate, latest - push.base.0));
                 }
                 &Mode::Softsync { buffer, scaling, .. } | &Mode::Fedbuff { buffer, scaling, .. } => {
-                    assert_eq!(pushes.len(), buffer as usize, "a buffer is full when it makes a step");
+                    assert_eq!(pushes.len(), buffer as usize, "each update must consist of a full buffer");
                     let factors: Vec<f32> =
                         pushes.iter().map(|r| scale_by_staleness(scaling, 1.0, latest - r.base.0)).collect();
                     let mut sum: Vec<f32> = parts[0].iter().map(|x| factors[0] * x).collect();
@@ -127,7 +127,7 @@ fn replay_shard(run: &Run, shard: ShardId, initial: &[f32]) -> (Vec<Vec<f32>>, R
                     model.step(&sum, learning_rate);
                 }
                 &Mode::Fedasync { scaling, .. } => {
-                    assert_eq!(pushes.len(), 1, "each push is mixed by itself");
+                    assert_eq!(pushes.len(), 1, "fedasync must mix in exactly one push per update");
                     let mixing_weight = scale_by_staleness(scaling, learning_rate, latest - pushes[0].base.0);
                     let base = references.at_version(versions, pushes[0].base.index());
                     for (i, x) in model.parameters.iter_mut().enumerate() {
@@ -189,7 +189,7 @@ fn assert_images_match_replay(
             let updates = u64::from(model.updates());
             assert!(
                 image.update_counts.iter().all(|u| *u == updates),
-                "{context}: {:?} is {updates}",
+                "{context}: the update counts are {:?}, expected {updates}",
                 image.update_counts
             );
         }
@@ -206,7 +206,7 @@ pub(super) fn scale_by_staleness(scaling: StalenessScaling, learning_rate: f32, 
 
 pub(super) fn find_push<'r>(run: &'r Run, r: &SettledPushRecord) -> &'r RecordedPush {
     let pushed = run.gradients.get(&(r.worker, r.incarnation, r.sequence));
-    let pushed = pushed.unwrap_or_else(|| panic!("nobody computed {r:?}"));
+    let pushed = pushed.unwrap_or_else(|| panic!("no worker computed {r:?}"));
     let work = pushed.work;
     assert_eq!((r.client, r.examples, r.work), (work.client, work.examples, work.work), "{r:?}");
     pushed
@@ -216,7 +216,7 @@ pub(super) fn find_push<'r>(run: &'r Run, r: &SettledPushRecord) -> &'r Recorded
 fn round_trip_codec(codec: Codec, values: &mut [f32]) {
     let mut bytes = Vec::new();
     codec.encode_alone(values, &mut bytes);
-    codec.decode_payload([values.len()], &bytes, values).expect("what was encoded can be decoded");
+    codec.decode_payload([values.len()], &bytes, values).expect("a freshly encoded payload is valid");
 }
 
 /// Asserts that the decoded gradient is within the codec's error bound of the computed one. Biased codecs are

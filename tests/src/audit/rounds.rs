@@ -19,7 +19,7 @@ use crate::cluster::Run;
 /// If any of these conditions is violated.
 pub fn assert_cohorts_match_log(run: &Run) -> (usize, usize) {
     for (number, (step, _)) in run.closed_steps.iter().enumerate() {
-        assert_eq!(step.0, number as u64, "steps are closed one after the other");
+        assert_eq!(step.0, number as u64, "steps must be closed consecutively");
     }
     for shard in (0..run.plan.cluster.shards()).map(ShardId) {
         let mut by_version: BTreeMap<u64, BTreeSet<CohortEntry>> = BTreeMap::new();
@@ -34,19 +34,22 @@ pub fn assert_cohorts_match_log(run: &Run) -> (usize, usize) {
         // If the run ends after a number of examples, only the shards know when it is over. Steps that the
         // coordinator closes after that are not applied.
         let ends_by_rounds = matches!(run.plan.mode, Mode::Fedavg(_));
-        assert!(applied.len() == logged.len() || !ends_by_rounds, "{shard} has closed every round");
-        assert_eq!(applied, logged[..applied.len()], "what {shard} has applied");
+        assert!(applied.len() == logged.len() || !ends_by_rounds, "{shard} did not apply every closed round");
+        assert_eq!(applied, logged[..applied.len()], "the cohorts that {shard} applied differ from the log");
     }
     let Mode::Fedavg(fedavg) = &run.plan.mode else { return (0, 0) };
-    assert_eq!(run.opened_rounds.len(), run.closed_steps.len(), "every round that is opened is closed");
+    assert_eq!(run.opened_rounds.len(), run.closed_steps.len(), "every opened round must be closed");
     let (mut empty, mut small) = (0, 0);
     for ((step, tasks), (closed, cohort)) in run.opened_rounds.iter().zip(&run.closed_steps) {
         assert_eq!(step, closed);
         let clients: BTreeSet<ClientId> = cohort.iter().map(|e| e.client).collect();
-        assert_eq!(clients.len(), cohort.len(), "{cohort:?} names each client once");
-        assert_eq!(tasks.len(), fedavg.asked as usize, "so many are asked in round {step}");
+        assert_eq!(clients.len(), cohort.len(), "{cohort:?} contains a client twice");
+        assert_eq!(tasks.len(), fedavg.asked as usize, "wrong number of clients selected in round {step}");
         let was_asked = |e: &CohortEntry| tasks.iter().any(|t| (t.client, t.worker) == (e.client, e.worker));
-        assert!(cohort.iter().all(was_asked), "{cohort:?} in round {step} is of those asked: {tasks:?}");
+        assert!(
+            cohort.iter().all(was_asked),
+            "{cohort:?} in round {step} contains a client that was not selected: {tasks:?}"
+        );
         let possible = fedavg.quorum..=fedavg.cohort;
         assert!(cohort.is_empty() || possible.contains(&(cohort.len() as u32)), "{cohort:?}");
         empty += usize::from(cohort.is_empty());
@@ -61,7 +64,7 @@ fn assert_steps_match_log(run: &Run) {
         run.closed_steps.iter().flat_map(|(step, cohort)| cohort.iter().map(|e| (*e, *step))).collect();
     for r in run.histories.iter().flat_map(|h| h.records()) {
         if matches!(r.outcome, Outcome::Applied { .. }) {
-            assert_eq!(steps.get(&cohort_entry(r)), Some(&r.step), "{r:?} counts in its own round");
+            assert_eq!(steps.get(&cohort_entry(r)), Some(&r.step), "{r:?} was applied in the wrong round");
         }
     }
 }

@@ -46,7 +46,7 @@ pub(super) fn verify(plan: &Plan, shard: usize, history: &History) -> u64 {
                 let is_first = in_flight > 1 && !follows && is_for(step.next());
                 assert!(
                     is_for(step) || is_first,
-                    "shard {shard} takes {record:?}, and has sent its worker the steps and versions {:?}",
+                    "shard {shard} applied {record:?}, but sent its worker only the steps and versions {:?}",
                     sent.versions
                 );
                 ahead += u64::from(in_flight > 1 && !is_first);

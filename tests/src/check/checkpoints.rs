@@ -103,7 +103,8 @@ fn assert_matches_cut(shard: usize, part: &CheckpointPart<'_>) {
         let is_later = part.cut.get(worker).is_some_and(|before| number >= before);
         assert!(
             !is_later || *outcome == Outcome::Void,
-            "checkpoint {checkpoint:?} has on shard {shard} push {number} of {worker}, which is later than it"
+            "checkpoint {checkpoint:?} on shard {shard} contains push {number} of {worker}, which is \
+             after the cut"
         );
     }
 }
@@ -112,7 +113,7 @@ fn assert_matches_cut(shard: usize, part: &CheckpointPart<'_>) {
 fn assert_pushes_settled_on_other(context: &str, part: &CheckpointPart<'_>, other: &CheckpointPart<'_>) {
     for (push, outcome) in part.outcomes.iter().filter(|(_, outcome)| **outcome != Outcome::Void) {
         let has = other.outcomes.contains_key(push);
-        assert!(has, "{context}: push {push:?} is {outcome:?} on the one, and the other lacks it");
+        assert!(has, "{context}: push {push:?} is {outcome:?} on the first shard, but missing on the second");
     }
 }
 

@@ -49,7 +49,11 @@ pub(super) fn verify(run: &Run) -> Option<Vec<Vec<(WorkerId, ClientId)>>> {
         for (number, cohort) in cohorts.iter().enumerate() {
             let fewer = may_be_fewer && (1..size).contains(&cohort.len());
             let is_valid = size == 0 || cohort.len() == size || fewer;
-            assert!(is_valid, "version {} of shard {shard} is made of {cohort:?}, not of {size}", number + 1);
+            assert!(
+                is_valid,
+                "version {} of shard {shard} has the cohort {cohort:?}, expected {size} pushes",
+                number + 1
+            );
         }
     }
     if size == 1 && !matches!(run.plan.mode, Mode::Sync { .. } | Mode::Softsync { .. } | Mode::Fedbuff { .. })
@@ -58,17 +62,26 @@ pub(super) fn verify(run: &Run) -> Option<Vec<Vec<(WorkerId, ClientId)>>> {
     }
     let longest = shard_cohorts.iter().max_by_key(|cohorts| cohorts.len()).cloned().unwrap_or_default();
     for (shard, cohorts) in shard_cohorts.iter().enumerate() {
-        assert!(longest.starts_with(cohorts), "shard {shard} has other cohorts than another");
-        assert!(!is_complete || cohorts.len() == longest.len(), "shard {shard} ends behind another");
+        assert!(
+            longest.starts_with(cohorts),
+            "the cohorts of shard {shard} differ from those of another shard"
+        );
+        assert!(
+            !is_complete || cohorts.len() == longest.len(),
+            "shard {shard} ended with fewer versions than another shard"
+        );
     }
     if run.plan.mode != (Mode::Sync { backup: 0 }) || is_elastic {
         for (number, (step, _)) in (0_u64..).zip(&run.closed_steps) {
-            assert_eq!(step.0, number, "steps are closed one after the other");
+            assert_eq!(step.0, number, "steps must be closed consecutively");
         }
         let logged =
             run.closed_steps.iter().map(|(_, cohort)| cohort.iter().copied().collect::<BTreeSet<_>>());
         let logged: Vec<BTreeSet<CohortEntry>> = logged.filter(|cohort| !cohort.is_empty()).collect();
-        assert!(logged.starts_with(&longest), "the shards have applied what the coordinator did not close");
+        assert!(
+            logged.starts_with(&longest),
+            "the shards applied a cohort that the coordinator did not close"
+        );
     }
     match &run.plan.mode {
         Mode::Sync { backup } if is_elastic => {
@@ -105,11 +118,11 @@ fn verify_cohort_membership(run: &Run, backup: usize, done: &BTreeSet<WorkerId>)
         let began = |closed: &usize| *closed <= number;
         let memberships: Vec<_> = run.memberships.iter().filter(|(closed, _)| began(closed)).collect();
         let Some((_, members)) = memberships.last() else {
-            panic!("step {step} is closed before anybody takes part")
+            panic!("step {step} was closed before any worker joined")
         };
         for entry in cohort {
             let is_member = members.iter().any(|m| m.worker == entry.worker);
-            assert!(is_member, "step {step} counts {entry:?}, who takes no part: {members:?}");
+            assert!(is_member, "step {step} includes {entry:?}, which is not among the members {members:?}");
         }
         // Consider the membership version in which the previous step closed, and all versions since.
         let since = memberships.iter().rposition(|(closed, _)| *closed < number).unwrap_or(0);
@@ -124,7 +137,10 @@ fn verify_cohort_membership(run: &Run, backup: usize, done: &BTreeSet<WorkerId>)
         let is_missing =
             |e: &&&CohortEntry| !cohort.iter().any(|c| c.worker == e.worker) && !done.contains(&e.worker);
         let missing = expected.iter().filter(is_missing).count();
-        assert!(missing <= backup, "step {step} is closed with {cohort:?}, and {expected:?} are there");
+        assert!(
+            missing <= backup,
+            "step {step} was closed with {cohort:?}, although {expected:?} are still members"
+        );
         before = Some(cohort);
     }
 }
@@ -153,14 +169,14 @@ fn verify_rounds(run: &Run, fedavg: &Fedavg, is_complete: bool) {
         assert_eq!(step, closed, "rounds are closed in the order in which they were opened");
         let clients: BTreeSet<ClientId> = cohort.iter().map(|e| e.client).collect();
         assert_eq!(clients.len(), cohort.len(), "round {step} counts a client twice: {cohort:?}");
-        assert_eq!(tasks.len(), fedavg.asked as usize, "so many are asked in round {step}");
+        assert_eq!(tasks.len(), fedavg.asked as usize, "wrong number of clients selected in round {step}");
         for entry in cohort {
             let was_asked = tasks.iter().any(|t| (t.client, t.worker) == (entry.client, entry.worker));
-            assert!(was_asked, "round {step} counts {entry:?}, who was not asked");
+            assert!(was_asked, "round {step} includes {entry:?}, which was not selected");
         }
         let possible = fedavg.quorum..=fedavg.cohort;
         let is_possible = cohort.is_empty() || possible.contains(&(cohort.len() as u32));
-        assert!(is_possible, "round {step} is closed with {}, {possible:?} are possible", cohort.len());
+        assert!(is_possible, "round {step} was closed with {} pushes, expected {possible:?}", cohort.len());
         assert!(
             !cohort.is_empty() || may_abandon(run, fedavg, *step),
             "round {step} did not wait for a quorum"
@@ -173,7 +189,7 @@ fn verify_rounds(run: &Run, fedavg: &Fedavg, is_complete: bool) {
                 CohortEntry { client: record.client, worker: record.worker, sequence: record.sequence };
             let closed = run.closed_steps.get(record.step.index());
             let counts = closed.is_some_and(|(_, cohort)| cohort.contains(&entry));
-            assert!(counts, "{record:?} counts in a round other than its own");
+            assert!(counts, "{record:?} was applied in the wrong round");
         }
     }
 }

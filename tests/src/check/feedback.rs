@@ -75,7 +75,7 @@ pub(super) fn verify(run: &Run) -> EventCounts {
                 None if is_first_push(run, record) && uses_rounds(run) && rollbacks > 0 => {
                     assert!(
                         has_known_residual(run, record, None, pushed),
-                        "{context}: its residual is of no push"
+                        "{context}: its residual does not match any earlier push"
                     );
                 }
                 None if is_first_push(run, record) => {
@@ -101,7 +101,7 @@ pub(super) fn verify(run: &Run) -> EventCounts {
                         let is_valid = has_known_residual(run, record, Some(earlier), pushed);
                         assert!(
                             is_valid,
-                            "{context} after push {}: its residual is of no push",
+                            "{context} after push {}: its residual does not match any earlier push",
                             before.sequence
                         );
                         continue;

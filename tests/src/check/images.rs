@@ -35,10 +35,10 @@ pub(super) fn verify(context: &str, ledger: &LedgerChecker<'_>, kept: &RecordedI
         examples = examples.max(worker.examples);
     }
     let state = &kept.state;
-    assert_eq!(state.version.0, version, "{context} keeps in {checkpoint:?} another version than it has");
-    assert_eq!(state.examples.0, examples, "{context} keeps in {checkpoint:?} other examples than it has");
+    assert_eq!(state.version.0, version, "{context} saved the wrong version in {checkpoint:?}");
+    assert_eq!(state.examples.0, examples, "{context} saved the wrong example count in {checkpoint:?}");
     if !renumbers_pending_pushes(plan) {
-        assert_eq!(state.partial, void, "{context} keeps in {checkpoint:?} other void pushes than it has");
+        assert_eq!(state.partial, void, "{context} saved the wrong number of void pushes in {checkpoint:?}");
     }
     for row in &state.workers {
         let Some(worker) = ledger.workers.get(&row.worker) else {
@@ -46,36 +46,55 @@ pub(super) fn verify(context: &str, ledger: &LedgerChecker<'_>, kept: &RecordedI
             if !row.member && row.sequence.0 == 0 && row.outcomes.is_empty() {
                 continue;
             }
-            panic!("{context} keeps in {checkpoint:?} a worker that nobody knows: {row:?}")
+            panic!("{context} saved an unknown worker in {checkpoint:?}: {row:?}")
         };
         let next = worker.next_sequence - worker.trailing_held_count();
-        assert_eq!(row.sequence.0, next, "{context} keeps in {checkpoint:?} another next push: {row:?}");
+        assert_eq!(
+            row.sequence.0, next,
+            "{context} saved the wrong next sequence number in {checkpoint:?}: {row:?}"
+        );
         let expected: Vec<Outcome> = (0..next).rev().map(|number| outcome(worker, number)).collect();
         let found: Vec<Outcome> = row.outcomes.iter().rev().copied().collect();
         assert!(
             expected.starts_with(&found),
-            "{context} keeps in {checkpoint:?} {row:?}, it was {expected:?}"
+            "{context} saved the wrong outcomes in {checkpoint:?}: {row:?}, expected {expected:?}"
         );
         // A held push displaces an outcome, which is missing after a restore.
         let least = RETAINED_OUTCOMES.min(expected.len()).saturating_sub(worker.held.len().max(1));
         let is_valid = (least..=RETAINED_OUTCOMES + held_pushes_max(plan)).contains(&found.len());
-        assert!(is_valid, "{context} keeps in {checkpoint:?} {} outcomes of {:?}", found.len(), row.worker);
+        assert!(
+            is_valid,
+            "{context} saved the wrong number of outcomes in {checkpoint:?}: {} for {:?}",
+            found.len(),
+            row.worker
+        );
         match &plan.mode {
             Mode::Sync { .. } if !renumbers_pending_pushes(plan) => {
                 let is_at_open_step = (row.step, row.clock) == (state.open, state.open);
                 let is_valid = (is_at_open_step || worker.was_done) && state.open.0 == version;
-                assert!(is_valid, "{context} keeps in {checkpoint:?} at version {version} {row:?}");
+                assert!(
+                    is_valid,
+                    "{context} saved a step in {checkpoint:?} that does not match version {version}: {row:?}"
+                );
             }
             Mode::Async { .. } | Mode::Ssp { .. } | Mode::Fedasync { .. } => {
                 let is_valid = (row.step.0, row.clock.0) == (worker.clock, worker.clock);
-                assert!(is_valid, "{context} keeps in {checkpoint:?} {row:?}, its clock is {}", worker.clock);
+                assert!(
+                    is_valid,
+                    "{context} saved the wrong step or clock in {checkpoint:?}: {row:?}, expected {}",
+                    worker.clock
+                );
             }
             _ => {}
         }
     }
     let kept: Vec<WorkerId> = state.workers.iter().map(|row| row.worker).collect();
     let forgotten = ledger.workers.iter().find(|(id, worker)| worker.next_sequence > 0 && !kept.contains(id));
-    assert!(forgotten.is_none(), "{context} forgets in {checkpoint:?} {:?}", forgotten.map(|(id, _)| id));
+    assert!(
+        forgotten.is_none(),
+        "{context} omitted a worker from {checkpoint:?}: {:?}",
+        forgotten.map(|(id, _)| id)
+    );
 }
 
 /// The outcome of a push. A push that is held while a later one is settled is void.

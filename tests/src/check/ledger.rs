@@ -146,7 +146,10 @@ pub(super) fn verify(plan: &Plan, shard: usize, history: &History) {
             HistoryEntry::Handled { .. } => {
                 let group = std::mem::take(&mut group);
                 let answer = &ledger.label;
-                assert!(!is_final || group.records.is_empty(), "{answer} changes after its result was taken");
+                assert!(
+                    !is_final || group.records.is_empty(),
+                    "{answer} settled a push after it was finalized"
+                );
                 is_final |= matches!(group.order, Some(ShardCommand::Finalize));
                 ledger.check_group(&group, GroupEnd::Handled);
                 assert_held_within_limits(&ledger.label, plan, &ledger.workers);
@@ -197,7 +200,12 @@ impl LedgerChecker<'_> {
                     self.handle_push(&request, sequence, group, &mut pushed);
                 } else {
                     let own = |r: &&&SettledPushRecord| (r.worker, r.sequence) == (request.worker, sequence);
-                    assert_eq!(group.records.iter().find(own), None, "{} hears {request:?}", self.label);
+                    assert_eq!(
+                        group.records.iter().find(own),
+                        None,
+                        "{} accepted {request:?}, which is not from a current member",
+                        self.label
+                    );
                 }
             }
         }
@@ -207,7 +215,7 @@ impl LedgerChecker<'_> {
             .values()
             .next()
             .filter(|_| end == GroupEnd::Handled && self.paused_for_checkpoint.is_none());
-        assert_eq!(waits, None, "{} leaves aside what it could take in", self.label);
+        assert_eq!(waits, None, "{} still defers a request although it is not paused", self.label);
     }
 
     fn is_from_current_member(&self, request: &RecordedRequest) -> bool {
@@ -227,7 +235,7 @@ impl LedgerChecker<'_> {
             let is_rejected = matches!(group.replies.as_slice(), [(session, ShardAnswer::Rejected)] if *session == request.session.0);
             assert!(
                 is_rejected && group.records.is_empty(),
-                "{} must refuse {request:?} without effect, and said {:?}",
+                "{} must reject {request:?} without effect, but replied {:?}",
                 self.label,
                 group.replies
             );
@@ -269,7 +277,7 @@ impl LedgerChecker<'_> {
             if let Some(incarnation) = worker.held.remove(&number) {
                 assert_eq!(
                     incarnation, record.incarnation,
-                    "{what} settles what another life has pushed: {record:?}"
+                    "{what} settled a held push with the wrong incarnation: {record:?}"
                 );
                 let is_redone = group.membership_change.is_some() || end == GroupEnd::Truncated;
                 assert!(!is_void || is_redone, "{what} makes a held push void for no reason: {record:?}");
@@ -285,25 +293,34 @@ impl LedgerChecker<'_> {
                 assert!(is_settling && is_void, "{what} settles a push that it does not have: {record:?}");
                 assert_eq!(
                     number, worker.next_sequence,
-                    "{what} leaves out a push of {}: {record:?}",
+                    "{what} skipped a push of {}: {record:?}",
                     record.worker
                 );
                 worker.next_sequence += 1;
             }
         }
         let left = pushed.first();
-        assert_eq!(left, None, "{what} has taken a push and says nothing of it: {:?}", group.replies);
+        assert_eq!(
+            left, None,
+            "{what} accepted a push, but neither held nor settled it: {:?}",
+            group.replies
+        );
     }
 
     /// Handles a restore: the shard returns to the state of the checkpoint or replica, and has no members
     /// yet.
     fn handle_restore(&mut self, lineage: Lineage, image: Option<&RecordedImage>, from: RestoreSource) {
-        assert!(lineage > self.lineage, "{} goes on in lineage {lineage} after {}", self.label, self.lineage);
+        assert!(
+            lineage > self.lineage,
+            "{} resumed in lineage {lineage}, which is not later than {}",
+            self.label,
+            self.lineage
+        );
         self.lineage = lineage;
         match from {
             RestoreSource::Checkpoint => self.assert_matches_checkpoint(image),
             RestoreSource::Primary | RestoreSource::Standby => {
-                images::verify(&self.label, self, image.expect("a copy is something"));
+                images::verify(&self.label, self, image.expect("a restore from a replica has an image"));
             }
         }
         self.paused_for_checkpoint = None;
@@ -325,9 +342,13 @@ impl LedgerChecker<'_> {
     /// Checks that a restored shard has the state in its checkpoint, except that no worker is a member.
     fn assert_matches_checkpoint(&self, restored: Option<&RecordedImage>) {
         let Some(restored) = restored else { return };
-        let mut image = self.image.expect("what is gone on from has been taken").clone();
+        let mut image = self.image.expect("the restored checkpoint is in the history").clone();
         image.state.workers.iter_mut().for_each(|row| row.member = false);
-        assert_eq!(*restored, image, "{} begins with other than its checkpoint holds", self.label);
+        assert_eq!(
+            *restored, image,
+            "{} was restored to a state that differs from its checkpoint",
+            self.label
+        );
     }
 }
 
@@ -350,20 +371,20 @@ fn check_push_response(
     if sequence.0 > worker.next_sequence {
         assert!(
             is_rejected && !own,
-            "{what} must refuse {request:?}: push {} comes first",
+            "{what} must reject {request:?}, because push {} is next",
             worker.next_sequence
         );
         return None;
     }
     if sequence.0 < worker.next_sequence {
         if let Some(incarnation) = worker.held.get_mut(&sequence.0) {
-            assert!(is_held, "{what} must say that it holds {request:?}, and said {:?}", group.replies);
+            assert!(is_held, "{what} must report {request:?} as held, but replied {:?}", group.replies);
             // The shard holds the copy that arrived first, so the record has that copy's incarnation.
             let _ = incarnation;
         } else {
             assert!(
                 (is_settled || is_rejected) && !own,
-                "{what} must say what has become of {request:?}, and said {:?}",
+                "{what} must report the outcome of {request:?}, but replied {:?}",
                 group.replies
             );
         }

@@ -145,7 +145,11 @@ impl PullChecker {
         if let Outcome::Applied { version, .. } = record.outcome {
             self.latest_version = version;
             if has_one_version_per_step(plan) {
-                assert_eq!(record.step.0 + 1, version.0, "each step is one version: {record:?}");
+                assert_eq!(
+                    record.step.0 + 1,
+                    version.0,
+                    "each step must produce exactly one version: {record:?}"
+                );
                 self.open_step = version.0;
             }
         }
@@ -173,17 +177,17 @@ impl PullChecker {
                     .get(&worker)
                     .filter(|(parked_session, _)| *parked_session == session)
                     .map(|(_, step)| *step);
-                assert!(asked.is_some(), "{shard} gives {worker} values that it has not asked for");
+                assert!(asked.is_some(), "{shard} sent {worker} parameters that it did not request");
                 let asked = asked.unwrap_or_default();
-                assert!(self.is_started, "{shard} gives {worker} values before everybody is there");
+                assert!(self.is_started, "{shard} sent {worker} parameters before training started");
                 self.check_sent_parameters(plan, shard, worker, (asked, *step, *version), clients);
                 self.unannounced_tasks.retain(|task| task.worker != worker);
                 self.parked.remove(&worker);
             }
             ShardAnswer::Finished => {
                 let has_end = self.is_finished(plan) || self.done.contains(&worker);
-                assert!(has_end, "{shard} tells {worker} of an end that is not there");
-                assert!(self.is_started, "{shard} tells {worker} of the end before everybody is there");
+                assert!(has_end, "{shard} sent {worker} Finished before training ended");
+                assert!(self.is_started, "{shard} sent {worker} Finished before training started");
                 self.parked.retain(|_, (parked_session, _)| *parked_session != session);
             }
             ShardAnswer::Rejected => self.parked.retain(|_, (parked_session, _)| *parked_session != session),
@@ -204,10 +208,13 @@ impl PullChecker {
         clients: &[ClientId],
     ) {
         if asked == Step::RESULT {
-            assert!(self.is_concluded, "{shard} gives {worker} a result while others train");
+            assert!(
+                self.is_concluded,
+                "{shard} sent {worker} the final parameters while others were still training"
+            );
             assert_eq!(
                 version, self.latest_version,
-                "{shard} gives {worker} an older version for the result"
+                "{shard} sent {worker} an outdated version as the final parameters"
             );
             return;
         }
@@ -227,7 +234,7 @@ impl PullChecker {
                 );
             }
             Mode::Sync { .. } => {
-                assert_eq!(step.0, version.0, "{context}: not the values of that step");
+                assert_eq!(step.0, version.0, "{context}: the version does not match the step");
                 let is_again = step == asked && step.0 + 1 == self.open_step;
                 assert!(
                     step.0 == self.open_step || is_again,
@@ -300,7 +307,7 @@ impl PullChecker {
                 }
                 Mode::Fedavg(_) => self.remaining_clients(worker).is_empty(),
             };
-            assert!(must_wait, "{worker} waits for step {step} on {shard} for nothing");
+            assert!(must_wait, "{worker} waits needlessly for step {step} on {shard}");
         }
     }
 }

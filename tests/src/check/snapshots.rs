@@ -112,10 +112,13 @@ pub(super) fn verify(plan: &Plan, shard: usize, history: &History) -> u64 {
                     if *answer == ShardAnswer::NotReached {
                         let point = waiting.get(&session).copied();
                         let is_yet_to_come = point.is_some_and(|point| point >= next) && !is_finished;
-                        assert!(is_yet_to_come, "shard {shard} says that point {point:?} is yet to come");
+                        assert!(
+                            is_yet_to_come,
+                            "shard {shard} wrongly reported point {point:?} as not reached yet"
+                        );
                         continue;
                     }
-                    let point = waiting.remove(&session).expect("who is told has asked");
+                    let point = waiting.remove(&session).expect("every reply has a matching request");
                     let next_retained = retained_points.range(point + 1..).next().map(|(point, _)| *point);
                     let expected = match retained_points.get(&point) {
                         Some(version) => {
@@ -127,14 +130,18 @@ pub(super) fn verify(plan: &Plan, shard: usize, history: &History) -> u64 {
                     };
                     assert!(
                         expected,
-                        "shard {shard} is asked for point {point} and says {answer:?}; it has kept {retained_points:?}"
+                        "shard {shard} answered a request for point {point} with {answer:?}, but should \
+                         have {retained_points:?}"
                     );
                     answers += 1;
                 }
                 let is_due =
                     |point: &u64| retained_points.contains_key(point) || *point < next || is_finished;
                 let late = waiting.values().find(|point| is_due(point));
-                assert_eq!(late, None, "shard {shard} lets an observer wait for a point that has been");
+                assert_eq!(
+                    late, None,
+                    "shard {shard} keeps an observer waiting for a point that it could answer"
+                );
                 assert!(
                     waiting.len() < SNAPSHOT_WAITERS_MAX,
                     "shard {shard} lets {} observers wait",

@@ -75,9 +75,7 @@ pub(crate) enum DriverRequest {
         steps: u64,
     },
     /// Abort the whole run, and exit.
-    Abort {
-        reason: String,
-    },
+    Abort { reason: String },
 }
 
 /// The lifecycle state of a simulated worker.
@@ -244,14 +242,18 @@ impl Driver {
         match body {
             Body::Welcome(welcome) => {
                 let plan = Plan::parse(&welcome.plan).expect("the coordinator sends a plan that can be read");
-                assert_eq!(plan.hash(), welcome.plan_hash, "both sides have the same plan");
+                assert_eq!(
+                    plan.hash(),
+                    welcome.plan_hash,
+                    "the worker and the coordinator must have the same plan"
+                );
                 assert_eq!(welcome.servers.len(), plan.cluster.servers as usize);
                 self.handle_welcome((welcome.next, false), incarnation, self.lineage, gradients, requests);
             }
             Body::Stop(_) | Body::ControlRejected(Reject::Ended) => self.state = DriverState::Done,
             Body::ControlRejected(Reject::StaleIncarnation { .. }) => self.state = DriverState::Superseded,
             Body::NotReady { .. } => {}
-            other => panic!("{} in incarnation {incarnation} is told {other:?}", self.id),
+            other => panic!("{} in incarnation {incarnation} received an unexpected {other:?}", self.id),
         }
     }
 
@@ -333,7 +335,7 @@ impl Driver {
             Reply::RestoreResidual { residuals } => {
                 for (client, values) in residuals {
                     let recalled = self.encoder.restore_residual(shard.index(), client, &values);
-                    recalled.expect("a shard tells as many values as it has");
+                    recalled.expect("a restored residual has one element per parameter of its shard");
                 }
                 return;
             }
@@ -342,7 +344,7 @@ impl Driver {
             Reply::Waiting { .. } => return,
             Reply::Rejected { reason, .. } => Told::Rejected(reason),
             Reply::NoSnapshot { .. } | Reply::SnapshotPending { .. } => {
-                panic!("a worker asks for no snapshot")
+                panic!("workers never request snapshots")
             }
             other => panic!("only scripts are sent {other:?}"),
         };
@@ -418,15 +420,20 @@ impl Driver {
             WireSlice::Raw(values, _) => destination.copy_from_slice(values),
             WireSlice::Encoded(encoding) => {
                 let decoded = codec.decode_payload([destination.len()], &encoding.bytes, destination);
-                decoded.expect("what was encoded can be decoded");
+                decoded.expect("a freshly encoded payload is valid");
             }
         }
         let FixedWidthLayout { header_bytes, element_bytes } =
-            codec.pieces(destination.len()).expect("values have their places");
+            codec.pieces(destination.len()).expect("the pull codec has a fixed-width layout");
         for same in have.into_iter().flat_map(|have| sent.unchanged_ranges(have, codec, 1)) {
             let same = (same.start - header_bytes) / element_bytes..(same.end - header_bytes) / element_bytes;
             let bits = |values: &[f32]| values[same.clone()].iter().map(|v| v.to_bits()).collect::<Vec<_>>();
-            assert_eq!(bits(&before), bits(destination), "slice {} is as it was", part.slice);
+            assert_eq!(
+                bits(&before),
+                bits(destination),
+                "slice {} differs in a range that is marked as unchanged",
+                part.slice
+            );
         }
     }
 
@@ -437,7 +444,7 @@ impl Driver {
             PulledSlice::Whole(values) => destination.copy_from_slice(&values),
             PulledSlice::Patches(patches, bytes) => {
                 for sent in patches {
-                    patch.apply(&sent[bytes.clone()], destination).expect("what was written can be applied");
+                    patch.apply(&sent[bytes.clone()], destination).expect("a patch from the shard is valid");
                 }
             }
         }
@@ -455,7 +462,7 @@ impl Driver {
             let lengths: Vec<usize> = slices.iter().map(|slice| slice.len as usize).collect();
             let mut decoded = vec![0.0; lengths.iter().sum()];
             let done = self.codecs.push.decode_payload(lengths.iter().copied(), &payload, &mut decoded);
-            done.expect("what was encoded can be decoded");
+            done.expect("a freshly encoded payload is valid");
             let mut rest = decoded.as_slice();
             for (slice, len) in slices.iter().zip(lengths) {
                 let (values, later) = rest.split_at(len);
@@ -485,7 +492,7 @@ impl Driver {
                 self.state = DriverState::Superseded;
             }
             Effect::Failed(reason) => {
-                panic!("{} in incarnation {} is refused: {reason}", self.id, self.incarnation)
+                panic!("{} in incarnation {} was rejected: {reason}", self.id, self.incarnation)
             }
         }
     }

@@ -91,7 +91,11 @@ impl Cluster<'_> {
             self.now = self.now.max(deadline);
             self.deliver_to_coordinator(coordinator::Event::Tick);
             let next = self.coordinator.deadline();
-            assert!(next != Some(deadline), "a round goes on after its deadline: {}", self.describe_waits());
+            assert!(
+                next != Some(deadline),
+                "a round is still open after its deadline: {}",
+                self.describe_waits()
+            );
             return;
         }
         if let Some((deliveries, now)) = restart {
@@ -112,7 +116,11 @@ impl Cluster<'_> {
         }
         self.now = self.now.plus_seconds(JOIN_TIMEOUT_S.max(REJOIN_TIMEOUT_S) + 1);
         self.deliver_to_coordinator(coordinator::Event::Tick);
-        assert!(self.stop.is_some(), "nothing is on its way and nobody gives up: {}", self.describe_waits());
+        assert!(
+            self.stop.is_some(),
+            "deadlock: no messages are in flight and no timeout fired: {}",
+            self.describe_waits()
+        );
     }
 
     pub(super) fn describe_waits(&mut self) -> String {

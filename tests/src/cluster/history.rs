@@ -266,7 +266,7 @@ impl History {
     pub(crate) fn up_to_checkpoint(&self, checkpoint: Option<(Lineage, u64)>) -> Self {
         let Some(checkpoint) = checkpoint else { return Self::default() };
         let is_match = |entry: &HistoryEntry| matches!(entry, HistoryEntry::Image(image) if image.checkpoint == checkpoint);
-        let at = self.entries.iter().position(is_match).expect("a shard goes on from what it has taken");
+        let at = self.entries.iter().position(is_match).expect("the restored checkpoint is in the history");
         let mut history = self.prefix(at + 1);
         if let Some(workers) = self.rejoined.get(&checkpoint).filter(|workers| !workers.is_empty()) {
             history.entries.insert(at, HistoryEntry::RejoinedAfterCut(workers.clone()));
@@ -417,11 +417,15 @@ impl History {
         outcome: Outcome,
         latest: Version,
     ) {
-        let worker = self.sessions.get(&session).expect("who is told has asked");
+        let worker = self.sessions.get(&session).expect("every reply has a matching request");
         let recorded = self.outcomes.get(&(*worker, sequence));
-        assert_eq!(recorded, Some(&outcome), "{worker} is told that its push {sequence} is {outcome:?}");
+        assert_eq!(
+            recorded,
+            Some(&outcome),
+            "{worker} was notified that push {sequence} is {outcome:?}, which does not match its record"
+        );
         if let Outcome::Applied { version, .. } = outcome {
-            assert!(version <= latest, "{worker} is told of version {version} before it exists");
+            assert!(version <= latest, "{worker} was notified of version {version} before it existed");
         }
     }
 
@@ -476,7 +480,9 @@ fn summarize_reply(reply: &Reply) -> ShardAnswer {
         Reply::Rejected { .. } => ShardAnswer::Rejected,
         Reply::NoSnapshot { next } => ShardAnswer::NoSnapshot(*next),
         Reply::SnapshotPending { .. } => ShardAnswer::NotReached,
-        Reply::CollectResiduals { .. } | Reply::RestoreResidual { .. } => unreachable!("they are no answers"),
+        Reply::CollectResiduals { .. } | Reply::RestoreResidual { .. } => {
+            unreachable!("residual messages are not recorded as replies")
+        }
         other => unreachable!("only scripts are sent {other:?}"),
     }
 }

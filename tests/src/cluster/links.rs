@@ -158,8 +158,8 @@ mod tests {
     fn links_are_fifo_and_interleaved_by_seed() {
         for pace in [LinkSpeeds::Uniform, LinkSpeeds::Skewed] {
             let order = delivery_order(1, pace);
-            assert_eq!(order, delivery_order(1, pace), "the seed decides");
-            assert_ne!(order, delivery_order(2, pace), "and nothing else");
+            assert_eq!(order, delivery_order(1, pace), "the same seed must give the same order");
+            assert_ne!(order, delivery_order(2, pace), "a different seed must give a different order");
             for shard in 0..3 {
                 let steps: Vec<u64> =
                     order.iter().filter(|(l, _)| *l == link(shard)).map(|(_, s)| *s).collect();

@@ -229,7 +229,7 @@ impl<'a> Cluster<'a> {
             (Node::Worker(worker, _), message) => self.deliver_to_worker(worker, link, message),
             // A server node only joins, so it ignores control messages.
             (Node::Server(_), Message::Control(..)) => {}
-            (to, message) => panic!("{to:?} takes no {message:?}"),
+            (to, message) => panic!("{to:?} received an unexpected message: {message:?}"),
         }
         if self.coordinator.deadline().is_some_and(|deadline| self.now >= deadline) {
             self.deliver_to_coordinator(coordinator::Event::Tick);
@@ -257,7 +257,7 @@ impl<'a> Cluster<'a> {
             (_, Message::Control(body, incarnation, _)) => {
                 driver.handle_control(body, incarnation, &mut self.gradients, &mut requests);
             }
-            (from, message) => panic!("{worker} takes no {message:?} from {from:?}"),
+            (from, message) => panic!("{worker} received an unexpected {message:?} from {from:?}"),
         }
         if driver.state == DriverState::Superseded {
             self.restarts.push((self.deliveries, worker));
@@ -280,7 +280,7 @@ impl<'a> Cluster<'a> {
                 DriverRequest::GradientDiscarded => {}
                 DriverRequest::Lookup(..) => panic!("this run has no embedding tables"),
                 DriverRequest::SendResiduals(shard, residuals) => {
-                    panic!("{worker} gives {shard} something for no checkpoint: {residuals:?}")
+                    panic!("{worker} sent residuals to {shard} outside a checkpoint: {residuals:?}")
                 }
                 DriverRequest::Send(shard, request) => {
                     let link = Link { from: node, to: Node::Shard(shard) };
@@ -326,10 +326,10 @@ impl<'a> Cluster<'a> {
                     self.links.send(self.sessions[&session], Message::Reply(reply));
                 }
                 shard::Effect::Report(report) => self.report(id, report),
-                shard::Effect::Replicate => panic!("{id} tells a standby that the plan does not have"),
+                shard::Effect::Replicate => panic!("{id} tried to replicate, but the plan has no standbys"),
                 shard::Effect::Export { .. } => panic!("this run is not a study"),
                 shard::Effect::SaveImage { .. } => {
-                    panic!("{id} takes a checkpoint of which nobody has asked")
+                    panic!("{id} took a checkpoint that was not requested")
                 }
                 shard::Effect::FinalResult { snapshot, partial, .. } => {
                     let (version, examples) = (snapshot.version, snapshot.examples);
@@ -396,7 +396,7 @@ impl<'a> Cluster<'a> {
                 | coordinator::Effect::RollBack { .. }
                 | coordinator::Effect::SavePlacement(_)
                 | coordinator::Effect::StandbySynced { .. }) => {
-                    panic!("the plan keeps no checkpoints and no copies: {other:?}")
+                    panic!("unexpected effect in a run without checkpoints or standbys: {other:?}")
                 }
                 other @ (coordinator::Effect::UpdateRejected { .. }
                 | coordinator::Effect::SitesChanged(_)
@@ -406,7 +406,7 @@ impl<'a> Cluster<'a> {
                     panic!("this run is not a study, and its updates are valid: {other:?}")
                 }
                 coordinator::Effect::End(stop) => {
-                    assert_eq!(self.stop, None, "a run ends once");
+                    assert_eq!(self.stop, None, "the run ended twice");
                     self.stop = Some(stop);
                 }
             }

@@ -23,7 +23,7 @@ impl PushContents {
             end - part.elements as usize..end
         });
         let undecoded = LazyGradient::new(codec, ranges.collect(), payload);
-        Self::Encoded(Arc::new(undecoded.expect("what was encoded can be decoded")))
+        Self::Encoded(Arc::new(undecoded.expect("a payload that a worker encoded is valid")))
     }
 }
 
@@ -31,7 +31,7 @@ impl PushedGradient for PushContents {
     fn floats(&self) -> &[f32] {
         match self {
             Self::Floats(floats) => floats,
-            Self::Encoded(_) => panic!("a push whose values are needed once is not decoded as a whole"),
+            Self::Encoded(_) => panic!("a gradient that is read only once must not be decoded as a whole"),
         }
     }
 

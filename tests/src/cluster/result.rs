@@ -66,7 +66,7 @@ impl Cluster<'_> {
             plan: self.plan,
             layout: self.layout,
             placement: self.placement,
-            stop: self.stop.expect("a run is over when it is handed out"),
+            stop: self.stop.expect("the run has ended before its result is collected"),
             parameters,
             histories: self.histories,
             gradients: self.gradients,

@@ -31,7 +31,7 @@ pub fn train_cohorts(plan: &Plan, problem: &dyn Problem, cohorts: &[Vec<(WorkerI
                     };
                     (weight, train(problem, client, step, learning_rate, &model.parameters).pseudo_gradient)
                 }
-                other => panic!("{other} has no common steps"),
+                other => panic!("{other} has no global steps or rounds"),
             }
         };
         let pushes: Vec<(u32, Vec<f32>)> = cohort.iter().map(compute_push).collect();

@@ -42,7 +42,11 @@ pub fn federated(
     weighting: WeightingVariant,
 ) -> Vec<f32> {
     let Mode::Fedavg(fedavg) = &plan.mode else { panic!("{} has no rounds", plan.mode) };
-    assert_eq!((fedavg.asked, fedavg.quorum), (fedavg.cohort, fedavg.cohort), "everyone is waited for");
+    assert_eq!(
+        (fedavg.asked, fedavg.quorum),
+        (fedavg.cohort, fedavg.cohort),
+        "rounds must wait for all clients"
+    );
     let mut model = OracleModel::from_plan(plan);
     for round in 0..fedavg.rounds {
         let clients = match fedavg.sampler {

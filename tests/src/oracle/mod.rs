@@ -228,11 +228,11 @@ pub fn replay<'r>(
     let mut last = 0;
     for record in records {
         if let Outcome::Applied { version, staleness } = record.outcome {
-            assert!(version.0 >= last, "versions rise: {record:?}");
+            assert!(version.0 >= last, "versions must not decrease: {record:?}");
             assert_eq!(
                 staleness,
                 version.0 - 1 - record.base.0,
-                "staleness counts the versions between: {record:?}"
+                "staleness must equal the number of updates since the base version: {record:?}"
             );
             last = version.0;
             by_version.entry(version.0).or_default().push(record);
@@ -241,11 +241,11 @@ pub fn replay<'r>(
     let mut examples = Examples(0);
     let mut versions = vec![model.parameters.clone()];
     for (number, mut pushes) in by_version {
-        assert_eq!(number, versions.len() as u64, "no version is left out");
+        assert_eq!(number, versions.len() as u64, "a version is missing from the records");
         pushes.sort_by_key(|r| (r.client, r.worker, r.sequence));
         step(&mut model, &pushes, examples, &versions);
         examples.0 += pushes.iter().map(|r| r.work).sum::<u64>();
-        assert!(pushes.iter().all(|r| r.examples_applied == examples), "examples add up: {pushes:?}");
+        assert!(pushes.iter().all(|r| r.examples_applied == examples), "wrong example total: {pushes:?}");
         versions.push(model.parameters.clone());
     }
     (versions, model)
@@ -287,6 +287,6 @@ mod tests {
     fn means_match_hand_computation() {
         assert_eq!(weighted_mean(&[(1, &[1.0]), (3, &[5.0])]), [4.0]);
         assert_eq!(weighted_mean(&[(7, &[0.1])]), [0.1]);
-        assert_eq!(weighted_mean(&[(1, &[1e8]), (1, &[-1e8]), (1, &[1.0])]), [1.0 / 3.0], "the order counts");
+        assert_eq!(weighted_mean(&[(1, &[1e8]), (1, &[-1e8]), (1, &[1.0])]), [1.0 / 3.0], "order matters");
     }
 }

@@ -183,9 +183,13 @@ mod tests {
             };
             let slope = (at(before + 1e-2) - at(before - 1e-2)) / 2e-2;
             parameters[i] = before;
-            assert!((slope - gradient[i]).abs() < 2e-2, "value {i}: {slope} is not {}", gradient[i]);
+            assert!(
+                (slope - gradient[i]).abs() < 2e-2,
+                "parameter {i}: expected {slope}, got {}",
+                gradient[i]
+            );
             checked += usize::from(gradient[i].abs() > 2e-2);
         }
-        assert!(checked > 10, "the gradient is not zero");
+        assert!(checked > 10, "too few gradient elements are large enough to check");
     }
 }

@@ -52,7 +52,10 @@ impl Problem for Quadratic {
     }
 
     fn gradient(&self, worker: WorkerId, step: Step, parameters: &[f32], gradient: &mut [f32]) -> f32 {
-        assert!(self.batch.is_power_of_two() && self.workers.is_power_of_two(), "else the mean rounds");
+        assert!(
+            self.batch.is_power_of_two() && self.workers.is_power_of_two(),
+            "an exact mean needs powers of two"
+        );
         let first = self.first_example(worker, step);
         for (i, (g, w)) in gradient.iter_mut().zip(parameters).enumerate() {
             let sum: f32 = (0..u64::from(self.batch)).map(|j| w - Self::target(first + j, i as u64)).sum();

@@ -141,7 +141,7 @@ mod tests {
     fn matching_scenario_is_unchanged() {
         assert_eq!(run_scenario(TEXT), Ok(TEXT.to_owned()));
         let unanswered = TEXT.split("----").next().unwrap();
-        assert_eq!(run_scenario(unanswered), Ok(TEXT.to_owned()), "a new file gets its answers");
+        assert_eq!(run_scenario(unanswered), Ok(TEXT.to_owned()), "missing output must be filled in");
     }
 
     #[test]

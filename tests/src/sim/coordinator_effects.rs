@@ -36,7 +36,7 @@ impl World<'_> {
                 }
                 server => {
                     let stream = self.order_streams[server.index()];
-                    let stream = stream.expect("orders are given when every server has joined");
+                    let stream = stream.expect("shard commands are sent only after every server has joined");
                     let body = Body::Order { shard, order };
                     self.send(stream, DOWN, Message::Control(body, Incarnation(0), self.lineage));
                 }
@@ -91,7 +91,7 @@ impl World<'_> {
             }
             Effect::TasksReassigned { step, tasks } => {
                 let open = self.current_history().opened_rounds.last_mut().filter(|(open, _)| *open == step);
-                open.expect("only the round that is open is dealt anew").1 = tasks;
+                open.expect("only the open round's tasks are reassigned").1 = tasks;
                 self.counts.add("dealt anew", 1);
             }
             Effect::MembersChanged { membership, members, .. } => {
@@ -115,14 +115,14 @@ impl World<'_> {
                 match failure {
                     None => self.counts.add("checkpoints complete", 1),
                     Some(why) => {
-                        assert!(!why.is_empty(), "a checkpoint that comes to nothing says why");
+                        assert!(!why.is_empty(), "a failed checkpoint must report a reason");
                         let is_late = why.contains("postponed");
                         self.counts.add(if is_late { "postponed" } else { "checkpoints not kept" }, 1);
                     }
                 }
             }
             Effect::RollBack { .. } | Effect::RestartWithPlan(_) => {
-                panic!("the run goes back before anything else is done")
+                panic!("rollbacks and restarts are handled before all other effects")
             }
             Effect::SavePlacement(placed) => self.save_placement(placed),
             Effect::StandbySynced { .. } => {
@@ -139,7 +139,7 @@ impl World<'_> {
                 self.queue.push(at, SimEvent::ResultStored(self.lineage));
             }
             Effect::End(stop) => {
-                assert_eq!(self.stop, None, "a run ends once");
+                assert_eq!(self.stop, None, "the run ended twice");
                 self.log.note(self.now, || format!("the run ends: {stop:?}"));
                 self.stop = Some(stop);
                 self.ended_at = Some(self.now);

@@ -133,7 +133,7 @@ impl World<'_> {
                     (ProcessId::Server(server), Message::ReplicationAck(number)) => {
                         self.handle_standby_confirmation(server, shard, stream, number);
                     }
-                    (process_id, message) => panic!("{process_id} takes no {message:?}"),
+                    (process_id, message) => panic!("{process_id} received an unexpected {message:?}"),
                 }
             }
             (StreamKind::WorkerControl(worker), Message::Control(body, incarnation, lineage)) => {
@@ -145,7 +145,7 @@ impl World<'_> {
             (StreamKind::Shard(worker, shard), Message::Reply(reply)) => {
                 self.handle_shard_reply(worker, shard, stream, reply);
             }
-            (kind, message) => panic!("{kind:?} takes no {message:?}"),
+            (kind, message) => panic!("unexpected message on stream {kind:?}: {message:?}"),
         }
     }
 

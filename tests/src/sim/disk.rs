@@ -283,7 +283,7 @@ mod tests {
         store.begin_write(6, NAME, WRITER, part());
         assert!(store.finish_write(7, NAME).is_ok());
         store.handle_crash(8, WRITER, true);
-        assert!(store.read(8, NAME).is_ok(), "a disk that keeps its word loses nothing");
+        assert!(store.read(8, NAME).is_ok(), "a synced file must survive a node crash");
     }
 
     #[test]
@@ -297,7 +297,7 @@ mod tests {
             assert!(store.finish_write(at, name).is_ok());
         }
         store.handle_crash(SYNC_DELAY_US + 1, WRITER, false);
-        assert!(store.read(SYNC_DELAY_US + 1, NAME).is_ok(), "a process takes nothing with it");
+        assert!(store.read(SYNC_DELAY_US + 1, NAME).is_ok(), "a written file must survive a process crash");
         store.handle_crash(SYNC_DELAY_US + 1, WRITER, true);
         assert!(store.read(SYNC_DELAY_US + 1, NAME).is_err());
         assert!(store.read(SYNC_DELAY_US + 1, old).is_ok() && store.read(SYNC_DELAY_US + 1, other).is_ok());

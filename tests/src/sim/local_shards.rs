@@ -119,7 +119,7 @@ impl World<'_> {
         let lineage_history = self.lineages.get_mut(&lineage).expect("every lineage has a history");
         let history = &mut lineage_history.histories[id.index()];
         history.begin_event(&event);
-        let local = self.local_shards.get_mut(&(server, id)).expect("it was there");
+        let local = self.local_shards.get_mut(&(server, id)).expect("the shard was found above");
         local.shard.handle(at, event, &mut effects);
         let log_position = history.replicated_count();
         if !is_tick || !effects.is_empty() {
@@ -160,7 +160,7 @@ impl World<'_> {
                 GateDecision::SendAllButTail(session, reply) => {
                     local.gated_log_positions.push_back(log_position);
                     let before = local.unfinished_replies.insert(session, (reply, Vec::new()));
-                    assert!(before.is_none(), "a session is sent values in the middle of others");
+                    assert!(before.is_none(), "two parameter replies overlap on one session");
                     self.counts.add("values begun before a standby had confirmed", 1);
                 }
             }
@@ -185,7 +185,7 @@ impl World<'_> {
         let Some((values, queued_replies)) =
             self.local_shard(server, id).and_then(|h| h.unfinished_replies.remove(&session))
         else {
-            panic!("values end that were not begun");
+            panic!("the gate released the tail of a reply that was never started");
         };
         for reply in std::iter::once(values).chain(queued_replies) {
             self.perform_shard_effect(server, id, log_position, Effect::Reply { session, reply });

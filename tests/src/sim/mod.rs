@@ -182,7 +182,7 @@ fn run_to_end(mut world: World<'_>, is_logged: bool) -> SimOutcome {
     while let Some((at, event)) = world.queue.pop() {
         world.event_count += 1;
         assert!(world.event_count < EVENTS_MAX, "the run does not end: {}", world.describe_waits());
-        assert!(at >= world.now, "time goes back for {event:?}");
+        assert!(at >= world.now, "an event was scheduled in the past: {event:?}");
         world.now = at;
         world.handle_event(event);
         if is_logged {
@@ -432,7 +432,7 @@ impl<'a> World<'a> {
     }
 
     fn process_mut(&mut self, process_id: ProcessId) -> &mut Process {
-        self.processes.get_mut(&process_id).expect("every place has a process")
+        self.processes.get_mut(&process_id).expect("every process ID has a process")
     }
 
     /// Returns the current time on a process's clock.
@@ -473,8 +473,8 @@ pub fn simulate_and_verify(config: &Config, is_logged: bool) -> SimOutcome {
         StopReason::Completed => outcome.counts.add("completed", 1),
         StopReason::Failed { reason, .. } => {
             let may_fail = !config.must_complete() || outcome.counts.get("diverged") > 0;
-            assert!(may_fail, "the run had to get over what went wrong, and ended: {reason}");
-            assert!(!reason.is_empty(), "a run that fails says why");
+            assert!(may_fail, "the run should have survived its faults, but failed: {reason}");
+            assert!(!reason.is_empty(), "a failed run must report a reason");
             outcome.counts.add("failed by name", 1);
         }
     }

@@ -11,7 +11,7 @@ impl World<'_> {
     pub(super) fn into_outcome(mut self) -> SimOutcome {
         assert!(
             self.ended_at.is_some(),
-            "nothing is on its way and nobody gives up: {}",
+            "the run is deadlocked, with no pending messages or timeouts: {}",
             self.describe_waits()
         );
         let (mut values, mut partial) = (Vec::new(), Vec::new());

@@ -68,9 +68,13 @@ impl CoordinatorLog {
         let before = log.len();
         for record in records {
             let at = record.number as usize;
-            assert!(at <= log.len() + 1, "the log of {shard} ends with {}, and {record:?} comes", log.len());
+            assert!(
+                at <= log.len() + 1,
+                "gap in the log of {shard} between record {} and {record:?}",
+                log.len()
+            );
             match at.checked_sub(1).and_then(|at| log.get(at)) {
-                Some(known) => assert_eq!(*known, Some(record), "the log of {shard} has another record {at}"),
+                Some(known) => assert_eq!(*known, Some(record), "{shard} logged a different record {at}"),
                 None => log.push(Some(record)),
             }
         }
@@ -88,7 +92,8 @@ impl World<'_> {
         if let Some(promoted) = lineage_history.promoted_log_positions[id.index()] {
             assert!(
                 log_position <= promoted,
-                "{id} shows in lineage {lineage} what it has done after it was told {promoted}, where its copy was promoted"
+                "{id} exposed a change in lineage {lineage} after entry {promoted}, where its standby was \
+                 promoted"
             );
             self.counts.add("shown by the deposed", 1);
         }
@@ -103,7 +108,7 @@ impl World<'_> {
             return;
         }
         let lineage = self.lineage;
-        assert_eq!(placed.lineage, lineage, "placement are those of the lineage that begins");
+        assert_eq!(placed.lineage, lineage, "the placement must belong to the new lineage");
         self.log.note(self.now, || format!("placed: {:?}, from {:?}", placed.placement, placed.from));
         if placed.from.iter().any(Option::is_some) {
             self.resume_from_replicas(&placed);
@@ -120,13 +125,13 @@ impl World<'_> {
             .coordinator_log
             .last_placement
             .as_ref()
-            .expect("copies are of a lineage that was placed")
+            .expect("replicas belong to a lineage with a saved placement")
             .lineage;
         let mut lineage_history = LineageHistory::new(self.config.shards());
         let (mut open, mut promotions) = (Step(0), 0);
         for (at, replicas) in placed.placement.iter().enumerate() {
             let (id, server) = (ShardId(at as u32), replicas.primary);
-            let from = placed.from[at].expect("all shards are gone on with");
+            let from = placed.from[at].expect("every shard resumes from a replica");
             let local = self.local_shards.get(&(server, id)).filter(|local| local.lineage == from);
             let replica =
                 self.standbys.get(&(server, id)).filter(|replica| replica.standby.lineage() == from);
@@ -134,15 +139,14 @@ impl World<'_> {
                 (Some(local), _) => (local.shard.state(), None),
                 (None, Some(replica)) => {
                     let shard = replica.standby.synced_shard();
-                    let shard = shard.unwrap_or_else(|| {
-                        panic!("the copy of {id} on {server} that is promoted has not all")
-                    });
+                    let shard = shard
+                        .unwrap_or_else(|| panic!("the promoted standby of {id} on {server} is not synced"));
                     (shard.state(), Some(replica.applied_entries))
                 }
                 // The replica was dropped after its server joined.
                 (None, None) => match self.dropped_replicas.get(&(server, id, from)) {
                     Some(dropped) => dropped.clone(),
-                    None => panic!("{server} never had a copy of {id} of lineage {from}"),
+                    None => panic!("{server} never had a replica of {id} in lineage {from}"),
                 },
             };
             open = open.max(state.open);
@@ -155,12 +159,13 @@ impl World<'_> {
                 let is_needed = !self.local_shards.iter().any(is_there);
                 assert!(
                     is_needed || from < last,
-                    "the standby of {id} on {server} is promoted, and its primary is there"
+                    "the standby of {id} on {server} was promoted although its primary is available"
                 );
                 let seen = before.visible_log_positions[at].unwrap_or(0);
                 assert!(
                     seen <= log_position,
-                    "{id}: the copy on {server} has done what it was told up to {log_position}, and what came after {seen} was seen"
+                    "{id}: the standby on {server} applied {log_position} entries, but the effects of \
+                     {seen} were visible"
                 );
                 before.promoted_log_positions[at] = Some(log_position);
             }
@@ -175,7 +180,7 @@ impl World<'_> {
                 .filter(|(lineage, lineage_history)| **lineage <= last && lineage_history.is_started);
             for (lineage, lineage_history) in since {
                 let is_unseen = lineage_history.visible_log_positions[at].is_none();
-                assert!(is_unseen, "{id} goes on from lineage {from}, and lineage {lineage} has shown more");
+                assert!(is_unseen, "{id} resumes from lineage {from}, but had visible effects in {lineage}");
             }
             let replica_records: Vec<SettledPushRecord> =
                 lineage_history.histories[at].records().filter(|r| r.number > 0).copied().collect();
@@ -184,7 +189,7 @@ impl World<'_> {
                 known.is_none_or(|known| replica_records.get(at) == Some(&known))
             };
             let is_done = logged.iter().enumerate().all(is_same);
-            assert!(is_done, "the log of {id} has what its copy has not done");
+            assert!(is_done, "the log of {id} has a record that its replica lacks");
         }
         let before = &self.lineages[&last];
         if matches!(self.plan.mode, Mode::Fedavg(_)) {
@@ -192,7 +197,7 @@ impl World<'_> {
             lineage_history.opened_rounds =
                 before.opened_rounds[..closed.min(before.opened_rounds.len())].to_vec();
             lineage_history.closed_steps = before.closed_steps[..closed].to_vec();
-            assert_eq!(closed as u64, open.0, "copies have closed a round that the coordinator did not");
+            assert_eq!(closed as u64, open.0, "the replicas closed a round that the coordinator did not");
             lineage_history.memberships =
                 before.memberships.iter().filter(|(at, _)| *at <= closed).cloned().collect();
         }
@@ -222,8 +227,7 @@ impl World<'_> {
                     (None, Some(replica)) => (replica.standby.into_synced_shard(), RestoreSource::Standby),
                     (None, None) => (None, RestoreSource::Standby),
                 };
-                let shard =
-                    shard.unwrap_or_else(|| panic!("{server} has not the copy of {id} that it goes on with"));
+                let shard = shard.unwrap_or_else(|| panic!("{server} has no replica of {id} to resume from"));
                 let mut effects = Vec::new();
                 let shard = shard.into_lineage(lineage, logged[id.index()], &mut effects);
                 recovered.push((id, shard, source, effects));
@@ -286,7 +290,10 @@ impl World<'_> {
         self.counts.add("copies given up", 1);
         // A round without pushes can close before all shards have learned that the previous round closed.
         let is_apart = reason.contains("too many steps apart");
-        assert!(self.may_lose_state || is_apart, "copies are given up, and nothing was lost: {reason}");
+        assert!(
+            self.may_lose_state || is_apart,
+            "replicas were abandoned although no state was lost: {reason}"
+        );
     }
 
     /// The number of records of each shard in the log.

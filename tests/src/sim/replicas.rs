@@ -161,7 +161,8 @@ impl World<'_> {
     /// Sends the standby the next log entry, whose position in the lineage is `log_position`.
     pub(super) fn send_log_entry(&mut self, server: ServerId, id: ShardId, log_position: u64, is_last: bool) {
         let Some(local) = self.local_shard(server, id) else { return };
-        let (log_entry, floats) = local.shard.next_log_entry().expect("each word of it stands for one");
+        let (log_entry, floats) =
+            local.shard.next_log_entry().expect("each Replicate effect has a log entry");
         let (number, lineage) = (local.gate.next_entry_number(), local.lineage);
         let digest = is_last.then(|| local.shard.digest());
         let Some(link) = &mut local.standby_link else { return };
@@ -223,7 +224,7 @@ impl World<'_> {
                 );
                 result.map_err(|refused| match refused {
                     StandbyError::Entry(error) => {
-                        panic!("{id} on s{}: the copy cannot follow: {error}", server.0)
+                        panic!("{id} on s{}: the standby could not apply a log entry: {error}", server.0)
                     }
                     other => other.to_string(),
                 })
@@ -232,17 +233,18 @@ impl World<'_> {
         let Some(connection) = self.net.streams[stream].connection else { return };
         match result {
             Ok(confirmed) => {
-                assert_eq!(entry.lineage, lineage, "the standby of {id} takes what another lineage tells it");
-                let replica = self.standbys.get_mut(&(server, id)).expect("it has taken something");
-                assert_eq!(confirmed, number, "the standby of {id} confirms what it was not told");
+                assert_eq!(entry.lineage, lineage, "the standby of {id} accepted another lineage's entry");
+                let replica =
+                    self.standbys.get_mut(&(server, id)).expect("the standby just applied an entry");
+                assert_eq!(confirmed, number, "the standby of {id} confirmed the wrong entry");
                 assert!(
                     is_first_entry || log_position == replica.applied_entries + 1,
-                    "the standby of {id} has missed something"
+                    "the standby of {id} missed a log entry"
                 );
                 (replica.stream, replica.applied_entries) = (Some(stream), log_position);
                 if let (Some(shard), Some(expected)) = (replica.standby.synced_shard(), digest) {
                     self.counts.add("digests compared", 1);
-                    assert_eq!(shard.digest(), expected, "the standby of {id} is other than its primary was");
+                    assert_eq!(shard.digest(), expected, "the standby of {id} diverged from its primary");
                 }
                 self.send(stream, DOWN, Message::ReplicationAck(number));
             }
@@ -276,7 +278,7 @@ impl World<'_> {
             entry.tables,
         );
         let is_fenced = matches!(result, Err(StandbyError::WrongLineage { .. }));
-        assert!(is_fenced, "the standby of {id} is told by lineage {} and answers {result:?}", entry.lineage);
+        assert!(is_fenced, "the standby of {id} did not fence off old lineage {}: {result:?}", entry.lineage);
         self.counts.add("late log entries refused", 1);
     }
 
@@ -299,7 +301,12 @@ impl World<'_> {
         for released in released_effects {
             let log_position =
                 self.local_shard(server, id).and_then(|local| local.gated_log_positions.pop_front());
-            self.release_gated_effect(server, id, log_position.expect("it waited"), released);
+            self.release_gated_effect(
+                server,
+                id,
+                log_position.expect("each deferred effect has a log position"),
+                released,
+            );
         }
         let Some(local) = self.local_shard(server, id) else { return };
         let lineage = local.lineage;
@@ -346,7 +353,7 @@ impl World<'_> {
             if let Some(link) = &mut local.standby_link {
                 link.stream = None;
             }
-            assert!(local.gated_log_positions.is_empty(), "nothing waits for a standby that has not all");
+            assert!(local.gated_log_positions.is_empty(), "no effect may wait for an unsynced standby");
             self.counts.add("lost during refill", 1);
             let at = self.now + CONNECT_RETRY_INTERVAL_US;
             self.queue.push(

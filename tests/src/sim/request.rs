@@ -216,14 +216,14 @@ impl World<'_> {
             return;
         }
         if slot.is_rejoining() {
-            let driver = slot.driver.as_mut().expect("who joins again has been at work");
+            let driver = slot.driver.as_mut().expect("a rejoining worker has a driver");
             let (lineage_history, mut driver_requests) =
                 (self.lineages.get_mut(&driver.lineage()), Vec::new());
             let lineage_history = lineage_history.expect("every lineage has a history");
             driver.compute(&self.config.problem, &mut lineage_history.gradients, &mut driver_requests);
             assert!(
                 driver_requests.is_empty(),
-                "{worker} asks for nothing before it has joined again: {driver_requests:?}"
+                "{worker} made requests before it had rejoined: {driver_requests:?}"
             );
             return;
         }
@@ -231,7 +231,7 @@ impl World<'_> {
             self.exit_process(ProcessId::Worker(worker), reason, false);
             return;
         }
-        let driver = slot.driver.as_mut().expect("who computes has values");
+        let driver = slot.driver.as_mut().expect("a computing worker has a driver");
         if slot.is_leave_requested {
             self.leave(worker, false, 0);
             return;
@@ -266,7 +266,7 @@ impl World<'_> {
         };
         if self.now >= last_received_at + timeout_us {
             let was_stopped = self.processes.values().any(|p| p.last_pause.1 > last_received_at);
-            assert!(was_stopped, "nobody says anything to {worker} for 30 s: {}", self.describe_waits());
+            assert!(was_stopped, "{worker} received no reply for 30 s: {}", self.describe_waits());
             self.counts.add("silent", 1);
             self.exit_process(process_id, "nothing was said for 30 s".into(), false);
             return;

@@ -146,7 +146,7 @@ impl World<'_> {
         let (lineage, number) = (self.lineage, complete.number);
         for shard in (0..self.config.shards()).map(ShardId) {
             let is_kept = self.disk.was_written(FileName::Part(lineage, number, shard));
-            assert!(is_kept, "the manifest of checkpoint {number} comes before the part of {shard} is kept");
+            assert!(is_kept, "checkpoint {number}: the manifest was written before the part of {shard}");
         }
         let content = FileContent::Manifest(Rc::new(complete));
         self.disk.begin_write(self.now, FileName::Manifest(lineage, number), ServerId(0), content);
@@ -239,7 +239,7 @@ impl World<'_> {
             }
             return;
         }
-        assert!(self.lineages.keys().all(|before| *before < lineage), "lineage {lineage} has been before");
+        assert!(self.lineages.keys().all(|before| *before < lineage), "lineage {lineage} is not new");
         let next = self.disk.next_checkpoint_number(self.now);
         let restore = match &base {
             Some((checkpoint, complete, images)) => {

@@ -49,7 +49,7 @@ impl SavedCheckpoint {
             for (slice, state) in self.placement.of_shard(shard).iter().zip(&image.slices) {
                 let start = self.layout.range(slice.variable).start + slice.start as usize;
                 let range = start..start + slice.len as usize;
-                assert_eq!(state.optimizer_state.updates, updates, "every slice is of one step");
+                assert_eq!(state.optimizer_state.updates, updates, "slices must be from the same step");
                 whole[0][range.clone()].copy_from_slice(&state.parameters);
                 for (to, vector) in
                     whole[1..].iter_mut().zip(state.optimizer_state.vectors.iter().chain(&state.reference))
@@ -112,7 +112,7 @@ impl SavedCheckpoint {
                 let whole = whole.entry(owner).or_insert_with(|| vec![0.0; self.layout.total() as usize]);
                 let mut values = residual.iter().copied();
                 for slice in self.placement.of_shard(from) {
-                    whole[range_of(slice)].fill_with(|| values.next().expect("it has a value for each"));
+                    whole[range_of(slice)].fill_with(|| values.next().expect("a residual covers its shard"));
                 }
             }
         }
@@ -131,7 +131,7 @@ impl SavedCheckpoint {
 /// Panics in the same cases as [`simulate`](super::simulate), and if the run is not configured to survive the
 /// loss of a server.
 pub fn simulate_from(config: &Config, saved: &SavedCheckpoint) -> SimOutcome {
-    assert!(config.survives_server_loss(), "only such a run looks at what has been kept");
+    assert!(config.survives_server_loss(), "only a run that survives server loss reads checkpoints");
     let mut world = World::new(config, false);
     let images = saved.reshard(&world.placement);
     let checkpoint = (Lineage(0), saved.number);

@@ -217,7 +217,7 @@ impl World<'_> {
             Body::Order { shard, order } => self.handle_remote_order(server, shard, order),
             Body::Stop(stop) => self.exit_process(process_id, format!("the run has ended: {stop:?}"), true),
             Body::ControlRejected(reason) => self.exit_process(process_id, reason.to_string(), false),
-            other => panic!("{process_id} is told {other:?}"),
+            other => panic!("{process_id} received an unexpected control message: {other:?}"),
         }
     }
 
@@ -237,7 +237,7 @@ impl World<'_> {
         if is_there && self.stop.is_none() && self.coordinator.deadline() == Some(at) {
             self.handle_coordinator_event(Event::Tick);
             let is_still_open = self.stop.is_none() && self.coordinator.deadline() == Some(at);
-            assert!(!is_still_open, "a round goes on after its deadline");
+            assert!(!is_still_open, "a round is still open after its deadline");
         }
     }
 

@@ -27,7 +27,7 @@ impl World<'_> {
                 let is_late = process.is_running && self.now > since + EXIT_TIMEOUT_US + connect_timeout_us;
                 assert!(
                     !is_late,
-                    "{process_id} has not ended within 60 s of the run: {}",
+                    "{process_id} did not exit within 60 s of the end of the run: {}",
                     self.describe_waits()
                 );
             }
@@ -40,7 +40,7 @@ impl World<'_> {
             let stall_timeout_us = longest * 1_100_000 + STALL_MARGIN_US;
             assert!(
                 self.now < since + stall_timeout_us,
-                "the run has stood still since {} s: {}",
+                "the run has made no progress since {} s: {}",
                 since as f64 / 1e6,
                 self.describe_waits()
             );

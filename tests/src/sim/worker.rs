@@ -236,7 +236,7 @@ impl World<'_> {
                 }
             }
             Body::Welcome(welcome) => {
-                assert_eq!(slot.phase, WorkerPhase::Joining, "{worker} is welcomed when it has asked");
+                assert_eq!(slot.phase, WorkerPhase::Joining, "{worker} was welcomed while not joining");
                 slot.welcome = Some((welcome.next, incarnation, lineage));
                 slot.is_from_replicas = matches!(welcome.initial_state, InitialState::Copies { .. });
                 slot.primaries = welcome.placement.iter().map(|replicas| replicas.primary).collect();
@@ -258,7 +258,7 @@ impl World<'_> {
             // Only scripts stop on request.
             Body::Stopping => {}
             Body::ControlRejected(reason) => self.stop_worker(worker, reason.to_string()),
-            other => panic!("{worker} is told {other:?}"),
+            other => panic!("{worker} received an unexpected control message: {other:?}"),
         }
     }
 
@@ -292,7 +292,7 @@ impl World<'_> {
             self.exit_process(ProcessId::Worker(worker), reason, false);
             return;
         }
-        let (next, incarnation, lineage) = slot.welcome.expect("it has been welcomed");
+        let (next, incarnation, lineage) = slot.welcome.expect("the worker has been welcomed");
         let from_copies = slot.is_from_replicas;
         let mut driver = match slot.driver.take() {
             Some(driver) => {

@@ -204,9 +204,9 @@ fn full_disk_fails_checkpoints_but_not_the_run() {
             assert_eq!(outcome.run.stop, StopReason::Completed, "{config}");
             assert!(outcome.counts.get("checkpoints not kept") >= 1, "{config}: {}", outcome.counts);
             assert_eq!(outcome.counts.get("rolled back"), 0, "{config}");
-            let last = outcome.checkpoints.last().expect("what can be written is");
+            let last = outcome.checkpoints.last().expect("checkpoints succeed once the disk has space");
             let steps = if config.clients.is_some() { ROUNDS } else { PUSHES };
-            assert!(last.steps() + 4 >= steps, "{config}: the last is of step {}", last.steps());
+            assert!(last.steps() + 4 >= steps, "{config}: the last checkpoint is at step {}", last.steps());
             let complete = outcome.counts.get("checkpoints complete");
             assert_eq!(outcome.checkpoints.len() as u64, complete, "{config}");
         }

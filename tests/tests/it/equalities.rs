@@ -189,10 +189,10 @@ fn backup_workers_make_one_cohort_per_step_on_every_shard() {
         });
         let mut cohorts = std::collections::BTreeMap::<u64, usize>::new();
         steps.for_each(|step| *cohorts.entry(step).or_default() += 1);
-        assert!(cohorts.values().all(|&size| size == 3), "three of five make a step: {cohorts:?}");
+        assert!(cohorts.values().all(|&size| size == 3), "each cohort must have 3 workers: {cohorts:?}");
     }
     println!("{late} pushes were late");
-    assert!(late > 500 || !runs_all_seeds(), "some are late: {late}");
+    assert!(late > 500 || !runs_all_seeds(), "too few late pushes: {late}");
 }
 
 #[test]
@@ -294,7 +294,11 @@ fn delay_compensation_matches_replay() {
                     assert!(counts.get("compensated") > 0, "{}: {counts}", config.mode);
                     assert_eq!(counts.get("stale without their values"), 0, "{}: {counts}", config.mode);
                     let without = run_to_completion(&Config { mode: plain, ..config.clone() }, &problem);
-                    assert!(run.parameters != without.parameters, "{} makes a difference", config.mode);
+                    assert!(
+                        run.parameters != without.parameters,
+                        "compensation has no effect in {}",
+                        config.mode
+                    );
                 }
             }
         }
@@ -336,7 +340,7 @@ fn ssp_respects_its_bound_and_matches_replay() {
             assert_matches_replay(&run, &problem);
         }
         println!("{mode:?}: {waited} waits");
-        assert!(waited > 100 || !runs_all_seeds(), "in {mode:?} some have to wait: {waited}");
+        assert!(waited > 100 || !runs_all_seeds(), "too few waits in {mode:?}: {waited}");
     }
 }
 
@@ -368,15 +372,15 @@ fn worker_crashes_do_not_change_sync_result() {
                 run_to_completion(&Config { seed, shards, kills, link_speeds, ..base.clone() }, &problem);
             died += run.deaths;
             assert_bitwise_eq(&run.parameters, &expected, &format!("{shards} shards"));
-            assert_eq!(run.partial_pushes, vec![0; shards as usize], "nothing is void");
+            assert_eq!(run.partial_pushes, vec![0; shards as usize], "no push may be void");
             for ((worker, incarnation, sequence), pushed) in &run.gradients {
                 let first = run.gradients.iter().find(|((w, _, s), _)| (w, s) == (worker, sequence));
-                let (_, first) = first.expect("it is there itself");
+                let (_, first) = first.expect("a push matches at least itself");
                 // Ignore which process computed the push.
                 let first = RecordedPush { process: pushed.process, ..first.clone() };
                 assert!(
                     first == *pushed,
-                    "{worker} computes push {sequence} again in incarnation {incarnation}"
+                    "{worker} recomputed push {sequence} differently in incarnation {incarnation}"
                 );
             }
         }
@@ -413,7 +417,7 @@ fn async_and_ssp_apply_each_push_at_most_once_despite_crashes() {
     println!("{died} deaths, {partial} pushes void somewhere");
     assert!(
         !runs_all_seeds() || (died > 500 && partial > 50),
-        "{died} died, {partial} pushes were void somewhere"
+        "too few faults: {died} crashes, {partial} partial pushes"
     );
 }
 

@@ -41,7 +41,7 @@ fn files_have_no_import_cycles() {
     for (sources, directory) in ACYCLIC_DIRECTORIES {
         let mut files = BTreeMap::new();
         read_sources(&Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(sources), "", &mut files);
-        assert!(files.keys().any(|file| file.starts_with(directory)), "{sources}/{directory} has sources");
+        assert!(files.keys().any(|file| file.starts_with(directory)), "{sources}/{directory} is empty");
         let modules = Modules::parse(&files);
         let mut imports = modules.imports();
         imports.retain(|file, _| file.starts_with(directory));
@@ -49,7 +49,7 @@ fn files_have_no_import_cycles() {
             found.push_str(&format!("{sources}: {}\n", format_cycle(&files)));
         }
     }
-    assert!(found.is_empty(), "files import each other in loops:\n{found}");
+    assert!(found.is_empty(), "found import cycles:\n{found}");
 }
 
 /// This covers paths in expressions as well as `use` lines, but not tests.

@@ -79,7 +79,7 @@ fn waiting_or_paused_workers_break_the_staleness_law() {
     let ssp =
         Mode::Ssp { staleness: Some(1), scaling: StalenessScaling::None, compensation: None, in_flight: 1 };
     let bounded = staleness(&timed_config(1, ssp, workers, ONE_STRAGGLER, 2000));
-    assert!(bounded < 2.7, "the fast wait for the slow one, so that less goes on meanwhile: {bounded}");
+    assert!(bounded < 2.7, "waiting for the straggler should reduce staleness: {bounded}");
     let kind = FaultKind::Pause(ProcessId::Worker(WorkerId(0)), 5_000_000);
     let faults = vec![Fault { after_messages: 500, kind }];
     let paused = Config { faults, ..timed_config(1, ASYNC, workers, CONSTANT, 2000) };
@@ -87,11 +87,11 @@ fn waiting_or_paused_workers_break_the_staleness_law() {
     let is_stale =
         |r: &&SettledPushRecord| matches!(r.outcome, Outcome::Applied { staleness, .. } if staleness > 300);
     let stale = outcome.run.histories[0].records().filter(is_stale).count();
-    assert_eq!(stale, 1, "one gradient is as old as its worker was stopped");
+    assert_eq!(stale, 1, "exactly one gradient should be stale by the length of the pause");
 }
 
 fn steps_per_second(played: &SimOutcome) -> f64 {
-    let (first, last) = played.settled_span.expect("something has been applied");
+    let (first, last) = played.settled_span.expect("at least one push was settled");
     let steps = played.run.histories[0].records().map(|r| r.outcome).filter_map(|outcome| match outcome {
         Outcome::Applied { version, .. } => Some(version.0),
         _ => None,

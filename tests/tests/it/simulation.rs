@@ -126,7 +126,7 @@ fn diverging_run_fails_as_diverged() {
         let schedule = constant_schedule(if mode.local().is_some() { 1.0 } else { rate });
         let config = Config { schedule, ..Config::new(1, mode, 2, 10_000) };
         let StopReason::Failed { reason, kind } = simulate_and_verify(&config, false).run.stop else {
-            panic!("{config} completes")
+            panic!("the run should have diverged: {config}")
         };
         assert_eq!(kind, Some(FailureKind::Diverged), "{config}: {reason}");
     }
@@ -250,7 +250,7 @@ fn random_scripts_match_their_oracle() {
 fn simulation_is_deterministic() {
     for config in seeds(30).map(Config::random).chain(seeds(30).filter_map(Config::random_with_tables)) {
         let (first, second) = (simulate(&config, true), simulate(&config, true));
-        assert!(first.log.len() > 20, "{config} is written down");
+        assert!(first.log.len() > 20, "the log is too short: {config}");
         assert_eq!(first.log, second.log, "{config}");
         assert_eq!(first.run.histories, second.run.histories, "{config}");
         assert_eq!(first.exits, second.exits, "{config}");
@@ -280,7 +280,7 @@ fn fault_free_run_completes() {
     }
     assert!(
         runs_without_restarts > 80 || !runs_all_seeds(),
-        "processes end by themselves in {} runs",
+        "workers restarted without an injected fault in {} runs",
         100 - runs_without_restarts
     );
 }

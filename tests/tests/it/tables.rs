@@ -135,7 +135,7 @@ fn a_run_resumes_on_2_then_5_then_1_shards() {
             assert_identical(&resumed.run, &uninterrupted.run, &config);
             assert!(
                 (1..pushes).contains(&resumed.run.applied_count(ShardId(0))),
-                "{config} resumes in the middle"
+                "the run did not resume midway: {config}"
             );
             (saved, pushes) = (resumed.checkpoints, resumed.run.applied_count(ShardId(0)));
         }

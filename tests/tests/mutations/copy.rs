@@ -74,17 +74,17 @@ impl WorkspaceCopy {
         let directory = self.work_dir.with_file_name("patched");
         for name in &names {
             let copy = directory.join(name);
-            fs::create_dir_all(copy.parent().expect("it is in a folder"))
+            fs::create_dir_all(copy.parent().expect("a file has a parent directory"))
                 .expect("the target folder can be written");
             fs::write(copy, self.read_original(name)).expect("the target folder can be written");
         }
         let mut git = Command::new("git");
         // The directory is inside a Git clone, but Git must not treat it as part of that repository.
-        git.env("GIT_CEILING_DIRECTORIES", directory.parent().expect("it is not the root"));
+        git.env("GIT_CEILING_DIRECTORIES", directory.parent().expect("the directory has a parent"));
         let done = git.current_dir(&directory).arg("apply").arg(patch).output().expect("git can be run");
         let reason = String::from_utf8_lossy(&done.stderr);
         assert!(done.status.success(), "{} does not apply any more: {reason}", patch.display());
-        let patched = |name: &str| fs::read_to_string(directory.join(name)).expect("it has been written");
+        let patched = |name: &str| fs::read_to_string(directory.join(name)).expect("the file was written");
         names.into_iter().map(|name| (name.to_owned(), patched(name))).collect()
     }
 
@@ -109,7 +109,7 @@ impl WorkspaceCopy {
         let names = |directory: &Path| -> BTreeSet<PathBuf> {
             let entries = fs::read_dir(directory.join(part)).into_iter().flatten();
             entries
-                .map(|entry| part.join(entry.expect("a folder can be listed").file_name()))
+                .map(|entry| part.join(entry.expect("a directory can be listed").file_name()))
                 .filter(wanted)
                 .collect()
         };
@@ -138,7 +138,7 @@ impl WorkspaceCopy {
 /// The workspace's manifest with only the copied members.
 fn reduced_manifest(text: &str) -> String {
     let (before, rest) = text.split_once("members = [").expect("the workspace lists its members");
-    let (_, after) = rest.split_once(']').expect("the list ends");
+    let (_, after) = rest.split_once(']').expect("the member list has a closing bracket");
     format!("{before}members = {COPIED_PATHS:?}{after}")
 }
 

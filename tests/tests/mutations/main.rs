@@ -180,7 +180,7 @@ fn mutation_name(patch: &Path) -> String {
 
 /// The copy of the workspace in this subdirectory of the target directory.
 fn copy_in(directory: &str) -> WorkspaceCopy {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the crate lies in the workspace");
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the crate is in the workspace");
     let folder = target().join(directory);
     WorkspaceCopy {
         source_root: root.to_path_buf(),
@@ -190,7 +190,7 @@ fn copy_in(directory: &str) -> WorkspaceCopy {
 }
 
 fn target() -> &'static Path {
-    Path::new(env!("CARGO_TARGET_TMPDIR")).parent().expect("it lies in the target folder")
+    Path::new(env!("CARGO_TARGET_TMPDIR")).parent().expect("it is inside the target directory")
 }
 
 /// This test compiles nothing, so it can run in the default suite and catch changes that invalidate a patch.
@@ -217,7 +217,7 @@ fn every_mutation_is_caught() {
     let baseline = Mutant::unchanged(&copy);
     baseline.build_hunt();
     let failed = baseline.failing_tests(&TEST_MODULES);
-    assert!(failed.is_empty(), "with no rule broken these fail: {failed:?}");
+    assert!(failed.is_empty(), "tests fail without any mutation: {failed:?}");
 
     let (started, mut survivors, mut tested) = (Instant::now(), Vec::new(), 0);
     for (number, name) in
@@ -229,7 +229,7 @@ fn every_mutation_is_caught() {
         survivors.extend((!is_caught).then_some(name));
     }
     println!("{tested} mutations in {} s", started.elapsed().as_secs());
-    assert!(survivors.is_empty(), "not noticed as they should be: {}", survivors.join(", "));
+    assert!(survivors.is_empty(), "mutations not caught as required: {}", survivors.join(", "));
 }
 
 /// A failing seed that `hunt` found, with its failure message.
@@ -297,17 +297,17 @@ impl<'a> Mutant<'a> {
         let mut hunt = Command::new(self.copy.target_dir.join("debug/hunt"));
         hunt.args(["--seeds", &format!("{seeds:?}"), "--until-failure"])
             .env(merge::MUTATION_ENV_VAR, self.number.to_string());
-        let mut child = hunt.stdout(Stdio::piped()).spawn().expect("what was built can be run");
+        let mut child = hunt.stdout(Stdio::piped()).spawn().expect("the hunt binary can be started");
         let started = Instant::now();
         while child.try_wait().expect("it is a child").is_none() {
             if started.elapsed() >= HUNT_TIMEOUT {
                 child.kill().expect("it is a child");
                 child.wait().expect("it is a child");
-                panic!("{name}: the hunt has not ended within {} s", HUNT_TIMEOUT.as_secs());
+                panic!("{name}: hunt did not finish within {} s", HUNT_TIMEOUT.as_secs());
             }
             thread::sleep(Duration::from_millis(20));
         }
-        let output = child.wait_with_output().expect("it has ended");
+        let output = child.wait_with_output().expect("hunt has exited");
         let out = String::from_utf8_lossy(&output.stdout);
         if output.status.success() {
             return None;
@@ -316,7 +316,7 @@ impl<'a> Mutant<'a> {
         let (_, failure) = out.split_once("\nhunt --seed ").unwrap_or_else(|| panic!("{name}:\n{out}"));
         let mut lines = failure.lines();
         let seed: u64 =
-            lines.next().and_then(|l| l.split(' ').next()?.parse().ok()).expect("the hunt names the seed");
+            lines.next().and_then(|l| l.split(' ').next()?.parse().ok()).expect("hunt prints the seed");
         let reason = lines.nth(1).unwrap_or_default().trim().chars().take(120).collect();
         Some(HuntFailure { seed, reason })
     }

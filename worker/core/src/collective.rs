@@ -135,7 +135,11 @@ impl<'a> Collective<'a> {
         compressor: &'a mut Compressor,
     ) -> Self {
         let lengths = Vec::from_iter(input.pieces.iter().map(|piece| piece.len()));
-        assert_eq!(lengths.iter().sum::<usize>(), out.len(), "the mean is as long as the pieces");
+        assert_eq!(
+            lengths.iter().sum::<usize>(),
+            out.len(),
+            "the output length must equal the total length of the pieces"
+        );
         let (buffers, weight_and_work) =
             (ReduceBuffers::Separate { pieces: input.pieces, out }, (input.weight, input.work));
         let call = Self::new_reduce(

@@ -172,7 +172,7 @@ impl Encoder {
             return None;
         }
         let values = self.variables.last().map_or(0, |variable| variable.end);
-        assert_eq!(gradient.len(), values, "a gradient has a value for each of the model");
+        assert_eq!(gradient.len(), values, "the gradient must have one element per model parameter");
         if Self::supports_parts(self.codec) {
             self.begin_parts(client, step);
             self.encode_part(0, gradient);
@@ -197,7 +197,7 @@ impl Encoder {
     /// # Panics
     /// If the codec does not [support parts](Self::supports_parts).
     pub fn begin_parts(&mut self, client: ClientId, step: Step) {
-        assert!(Self::supports_parts(self.codec), "a part can be encoded by itself");
+        assert!(Self::supports_parts(self.codec), "the codec must support encoding in parts");
         self.begin_push(client, step);
         self.prepare(None, client, step);
         self.partial_payloads.clear();
@@ -207,7 +207,7 @@ impl Encoder {
         for shard in 0..self.slice_map.shards() {
             let mut payload = self.take_buffer(shard);
             let length = self.byte_ranges[shard].last().map_or(0, |bytes| bytes.end);
-            Arc::get_mut(&mut payload).expect("nobody reads it").resize(length, 0);
+            Arc::get_mut(&mut payload).expect("the buffer has no readers").resize(length, 0);
             self.partial_payloads.push(payload);
         }
     }
@@ -223,7 +223,8 @@ impl Encoder {
         }
         self.add_residual(from, values);
         for (piece, overlap) in self.slice_map.overlapping(from..from + values.len()) {
-            let payload = Arc::get_mut(&mut self.partial_payloads[piece.shard]).expect("nobody reads it yet");
+            let payload = Arc::get_mut(&mut self.partial_payloads[piece.shard])
+                .expect("the payload buffer is not shared");
             let (place, at) = ((piece.start, piece.flat.len()), overlap.start - piece.flat.start);
             let values = &values[overlap.start - from..overlap.end - from];
             let residual = self.codec.is_biased().then(|| &mut self.pending_residual[overlap]);
@@ -244,7 +245,7 @@ impl Encoder {
     /// # Panics
     /// If the variable [cannot be encoded as factors](Self::supports_product).
     pub fn encode_product(&mut self, variable: Range<usize>, product: &FactoredGradient<'_>) {
-        let slices = self.factored.as_mut().expect("the codec takes products");
+        let slices = self.factored.as_mut().expect("the codec supports factored gradients");
         slices.write_product(&self.slice_map, variable, product);
     }
 
@@ -253,7 +254,7 @@ impl Encoder {
         if let Some(slices) = self.factored.take() {
             for shard in 0..self.slice_map.shards() {
                 let mut payload = self.take_buffer(shard);
-                let out = Arc::get_mut(&mut payload).expect("nobody reads it");
+                let out = Arc::get_mut(&mut payload).expect("the buffer has no readers");
                 out.clear();
                 slices.append_payload(shard, out);
                 self.partial_payloads.push(payload);
@@ -273,7 +274,7 @@ impl Encoder {
     /// # Panics
     /// If the codec needs a whole variable to encode a slice (see [`Codec::is_elementwise`]).
     pub fn begin_slices(&mut self, client: ClientId, step: Step) {
-        assert!(self.codec.is_elementwise(), "a slice can be encoded by itself");
+        assert!(self.codec.is_elementwise(), "the codec must support encoding slices independently");
         self.begin_push(client, step);
         self.prepare(None, client, step);
     }
@@ -285,7 +286,7 @@ impl Encoder {
     /// If the length of `values` differs from that of the slice.
     pub fn encode_slice(&mut self, shard: usize, index: usize, values: &mut [f32]) -> Payload {
         let SliceRange { variable, start, flat, .. } = &self.slice_map.shard_slices(shard)[index];
-        assert_eq!(values.len(), flat.len(), "the values of a slice");
+        assert_eq!(values.len(), flat.len(), "the element count must match the slice");
         self.add_residual(flat.start, values);
         let mut out = vec![0; self.byte_ranges[shard][index].len()];
         let residual = self.codec.is_biased().then(|| &mut self.pending_residual[flat.clone()]);
@@ -360,7 +361,7 @@ impl Encoder {
 
     fn encode_shard(&mut self, shard: usize, gradient: &[f32]) -> Payload {
         let mut buffer = self.take_buffer(shard);
-        let bytes = Arc::get_mut(&mut buffer).expect("nobody reads it");
+        let bytes = Arc::get_mut(&mut buffer).expect("the buffer has no readers");
         bytes.clear();
         for SliceRange { variable, start, flat, .. } in self.slice_map.shard_slices(shard) {
             let residual = self.codec.is_biased().then(|| &mut self.pending_residual[flat.clone()]);
@@ -413,7 +414,9 @@ impl Encoder {
         let slices = &self.slice_map.shard_slices(shard)[slices];
         let lengths = || slices.iter().map(|piece| piece.flat.len());
         let mut values = vec![0.0; lengths().sum()];
-        self.codec.decode_payload(lengths(), payload, &mut values).expect("it was encoded here");
+        self.codec
+            .decode_payload(lengths(), payload, &mut values)
+            .expect("a payload from this encoder can be decoded");
         let mut rest = values.as_slice();
         for SliceRange { flat, .. } in slices {
             let (head, tail) = rest.split_at(flat.len());

@@ -159,7 +159,7 @@ impl Worker {
         let is_possible = in_flight == 1 || in_flight == 2 && self.ack_policy == AckPolicy::Settled;
         assert!(
             is_possible,
-            "{in_flight} gradients in flight where a push waits until {:?}",
+            "{in_flight} gradients in flight are not supported with ack policy {:?}",
             self.ack_policy
         );
         Self { lookahead: u64::from(in_flight - 1), ..self }
@@ -298,7 +298,7 @@ impl Worker {
                 let compute_buffer = self.latest_buffer;
                 for link in &mut self.links {
                     let latest = link.cached_versions[compute_buffer]
-                        .expect("a gradient is computed on values that were pulled");
+                        .expect("parameters are pulled before a gradient is pushed");
                     // A rollback may have lost the version that a repeated gradient was computed on.
                     link.base =
                         if repeats { link.base.min(latest) } else { link.pipelined_base.unwrap_or(latest) };
@@ -535,9 +535,9 @@ impl Worker {
         if self.links.iter().any(|l| l.awaits_ack) {
             return;
         }
-        let pushed = self.in_flight.take().expect("what is taken was in flight");
+        let pushed = self.in_flight.take().expect("an acknowledged push was in flight");
         if self.links.iter().all(|l| l.is_void) {
-            self.next = self.pending_resume.take().expect("only what was sent again is told to be void");
+            self.next = self.pending_resume.take().expect("only a resent push is marked as void");
             out.extend([
                 Effect::Feedback(ResidualFeedback::Undone),
                 Effect::PushCompleted(PushResult::Unused),

@@ -102,7 +102,7 @@ fn missing_push_is_resent_with_same_sequence() {
     for effect in sent {
         let Effect::Send { push: Some(push), pull: Some(pull), .. } = effect else { panic!("{effect:?}") };
         assert_eq!((push.sequence, push.base), (Sequence(0), Version(0)));
-        assert_eq!(pull.cached_version, None, "values that were on their way are not trusted");
+        assert_eq!(pull.cached_version, None, "partially received parameters are not trusted");
     }
 }
 
@@ -119,7 +119,7 @@ fn delivered_push_is_resent_to_learn_its_outcome() {
         handle(&mut worker, PUSH);
         handle(&mut worker, admitted(resume_at(1, 3)));
         let sent = handle(&mut worker, admitted(resume_at(1, 3)));
-        assert_eq!(sent.len(), 2, "also when it joins once more");
+        assert_eq!(sent.len(), 2, "the push is also resent after a second rejoin");
         for effect in sent {
             let Effect::Send { push: Some(push), pull, .. } = effect else { panic!("{effect:?}") };
             assert_eq!(push.sequence, Sequence(0));
@@ -185,7 +185,7 @@ fn push_held_by_replicas_completes_when_parameters_arrive() {
             assert_eq!(
                 reply(&mut worker, 0, collect_residuals(0, 0)),
                 [send_residuals(0, ResidualVersion::Current)],
-                "it is in no checkpoint"
+                "the checkpoint excludes the push"
             );
         }
         let mut without = worker.clone();
@@ -351,7 +351,7 @@ fn receipts_complete_a_push_within_a_round() {
     }
     let pull = Pull { step: Step(1), cached_version: Some(Version(0)) };
     assert_eq!(handle(&mut worker, Event::Pull)[1], Effect::Send { shard: 1, push: None, pull: Some(pull) });
-    assert!(reply(&mut worker, 0, applied(0)).is_empty(), "what became of them is of no concern");
+    assert!(reply(&mut worker, 0, applied(0)).is_empty(), "later outcomes of held pushes are ignored");
 }
 
 #[test]
@@ -369,7 +369,7 @@ fn push_is_unused_after_round_closes_or_worker_rejoins() {
     assert_eq!(
         handle(&mut worker, Event::Pull)[0],
         Effect::Send { shard: 0, push: None, pull: Some(pull) },
-        "the round is asked for again"
+        "the same round is requested again"
     );
 }
 
@@ -388,7 +388,7 @@ fn residuals_are_sent_as_of_last_checkpointed_push() {
     assert_eq!(
         reply(&mut worker, 0, collect_residuals(0, 0)),
         [send_residuals(0, ResidualVersion::Current)],
-        "the push on its way is later"
+        "the push in flight comes after the checkpoint"
     );
     // Shard 0 settles the push before the next checkpoint, while it is still in flight to shard 1.
     reply(&mut worker, 0, applied(0));
@@ -397,7 +397,7 @@ fn residuals_are_sent_as_of_last_checkpointed_push() {
     assert_eq!(
         reply(&mut worker, 1, collect_residuals(0, 0)),
         [send_residuals(1, ResidualVersion::Unavailable)],
-        "it has been settled since"
+        "a push has settled since the checkpoint"
     );
     // Sequence numbers from the old lineage do not apply in the new one.
     handle(&mut worker, restored(resume_at(0, 0), false));
@@ -453,7 +453,7 @@ fn late_push_residual_goes_to_all_shards_or_none() {
     assert_eq!(
         reply(&mut worker, 1, collect_residuals(0, 1)),
         [send_residuals(1, ResidualVersion::Unavailable)],
-        "shard 0 lacks it"
+        "shard 0 lacks the late push's residual"
     );
 }
 

@@ -323,7 +323,8 @@ impl Model for Cnn {
     fn gradient(&mut self, parameters: &[f32], batch: Batch<'_>, gradient: &mut [f32]) -> f32 {
         assert_eq!(parameters.len(), self.parameter_count(), "flat buffers fit the model");
         assert_eq!(gradient.len(), self.parameter_count(), "flat buffers fit the model");
-        self.gradient_with(&mut FlatBuffers::new(parameters, gradient), batch).expect("all values are there")
+        self.gradient_with(&mut FlatBuffers::new(parameters, gradient), batch)
+            .expect("all parameters are available")
     }
 
     fn gradient_with(&mut self, hooks: &mut dyn LayerHooks, batch: Batch<'_>) -> Option<f32> {
@@ -353,7 +354,7 @@ impl Model for Cnn {
         let mut progress = self.progress(batch.len());
         for micro_batch in batch.chunks(MICRO_BATCH_SIZE) {
             let hooks = &mut FlatBuffers::new(parameters, &mut []);
-            self.forward(hooks, micro_batch, &mut progress).expect("all values are there");
+            self.forward(hooks, micro_batch, &mut progress).expect("all parameters are available");
             score += loss::evaluate(&mut self.logits, micro_batch.labels, self.sizes.classes);
         }
         score
@@ -364,7 +365,7 @@ impl Model for Cnn {
         let mut progress = self.progress(batch.len());
         for micro_batch in batch.chunks(MICRO_BATCH_SIZE) {
             self.forward(&mut FlatBuffers::new(parameters, &mut []), micro_batch, &mut progress)
-                .expect("all values are there");
+                .expect("all parameters are available");
             loss::probabilities(&mut self.logits, self.sizes.classes, probabilities);
         }
     }

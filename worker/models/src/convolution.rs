@@ -30,7 +30,7 @@ pub(super) struct Convolution {
 impl Convolution {
     /// Creates a convolution for images of `side` x `side` pixels, which must be at least 2 x 2.
     pub(super) fn new(side: usize, in_channels: usize, out_channels: usize) -> Self {
-        assert!(side >= 2, "a row with its margin is as long as the kernel's shift");
+        assert!(side >= 2, "a padded row must be at least as long as the kernel's largest shift");
         Self { side, in_channels, out_channels }
     }
 

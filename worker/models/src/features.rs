@@ -66,7 +66,8 @@ impl Features<'_> {
                 for (example, to) in buffer.chunks_exact_mut(self.of_each().max(1)).enumerate() {
                     self.write(example, [to]);
                 }
-                ArrayView2::from_shape(values.dim(), buffer).expect("there is room for each")
+                ArrayView2::from_shape(values.dim(), buffer)
+                    .expect("the buffer was resized to fit the features")
             }
         }
     }

@@ -50,7 +50,7 @@ pub trait LayerHooks {
     /// `room` and [`made`](Self::made). The range ends where the already final part of the gradient begins.
     /// Called only if [`takes_product`](Self::takes_product) returns true.
     fn product(&mut self, _range: Range<usize>, _product: &FactoredGradient<'_>, _done: f64) {
-        unreachable!("products are not wanted")
+        unreachable!("these hooks do not accept factored gradients")
     }
 }
 
@@ -194,7 +194,7 @@ mod tests {
 
         fn made(&mut self, from: usize, done: f64) {
             let until = self.emitted.last().map_or(self.parameters.len(), |(range, _)| range.start);
-            assert_eq!(self.buffer_range, from..until, "what there was room for");
+            assert_eq!(self.buffer_range, from..until, "the final range must match the last gradient buffer");
             let range_in_buffer = if self.buffer.len() == self.parameters.len() {
                 self.buffer_range.clone()
             } else {
@@ -226,18 +226,21 @@ mod tests {
         let mut layer_ends = Vec::new();
         for range in &hooks.requested {
             let is_new = range.end > end;
-            assert!(!is_new || range.start <= end, "{range:?} with all behind {end}");
+            assert!(!is_new || range.start <= end, "{range:?} leaves a gap after {end}");
             end = end.max(range.end);
             layer_ends.extend((is_new && layers.contains(&end)).then_some(end));
         }
-        assert_eq!(layer_ends, layers[1..], "each layer is asked for in turn");
+        assert_eq!(layer_ends, layers[1..], "the layers are requested in order");
         let mut until = values.len();
         for (range, values) in &hooks.emitted {
-            assert!(range.end == until && layers.contains(&range.start), "{range:?} behind {until}");
+            assert!(
+                range.end == until && layers.contains(&range.start),
+                "{range:?} must start at a layer and end at {until}"
+            );
             assert_eq!(bits(values), bits(&expected[range.clone()]), "{range:?} is final");
             until = range.start;
         }
-        assert_eq!(until, 0, "all of it is told");
+        assert_eq!(until, 0, "the whole gradient is emitted");
         assert!(
             hooks.fractions.is_sorted() && hooks.fractions.iter().all(|share| (0.0..=1.0).contains(share))
         );

@@ -216,7 +216,8 @@ impl<'a> Batch<'a> {
 
 fn rows<T>(values: &[T], rows: usize) -> ArrayView2<'_, T> {
     let width = values.len().checked_div(rows).unwrap_or(0);
-    ArrayView2::from_shape((rows, width), values).expect("every example has the same features")
+    ArrayView2::from_shape((rows, width), values)
+        .expect("every example must have the same number of features")
 }
 
 /// A part of a batch that is processed separately, because the whole batch would need too much memory.

@@ -244,7 +244,8 @@ impl Model for Mlp {
     fn gradient(&mut self, parameters: &[f32], batch: Batch<'_>, gradient: &mut [f32]) -> f32 {
         assert_eq!(parameters.len(), self.parameter_count(), "flat buffers fit the model");
         assert_eq!(gradient.len(), self.parameter_count(), "flat buffers fit the model");
-        self.gradient_with(&mut FlatBuffers::new(parameters, gradient), batch).expect("all values are there")
+        self.gradient_with(&mut FlatBuffers::new(parameters, gradient), batch)
+            .expect("all parameters are available")
     }
 
     fn gradient_with(&mut self, hooks: &mut dyn LayerHooks, batch: Batch<'_>) -> Option<f32> {
@@ -283,7 +284,7 @@ impl Model for Mlp {
         }
         let mut progress = self.progress(batch.len());
         let hooks = &mut FlatBuffers::new(parameters, &mut []);
-        self.forward(hooks, batch, &mut progress).expect("all values are there");
+        self.forward(hooks, batch, &mut progress).expect("all parameters are available");
         let logits = self.outputs.last_mut().expect("a network has at least one layer");
         // All gradients are linear in the gradient of the logits, so the learning rate is applied there.
         let scale = -learning_rate / batch.len() as f32;
@@ -299,7 +300,7 @@ impl Model for Mlp {
         let mut progress = self.progress(batch.len());
         for micro_batch in batch.chunks(MICRO_BATCH_SIZE) {
             let hooks = &mut FlatBuffers::new(parameters, &mut []);
-            self.forward(hooks, micro_batch, &mut progress).expect("all values are there");
+            self.forward(hooks, micro_batch, &mut progress).expect("all parameters are available");
             let logits = self.outputs.last_mut().expect("a network has at least one layer");
             score += loss::evaluate(logits, micro_batch.labels, self.input.classes);
         }
@@ -311,7 +312,7 @@ impl Model for Mlp {
         let mut progress = self.progress(batch.len());
         for micro_batch in batch.chunks(MICRO_BATCH_SIZE) {
             self.forward(&mut FlatBuffers::new(parameters, &mut []), micro_batch, &mut progress)
-                .expect("all values are there");
+                .expect("all parameters are available");
             let logits = self.outputs.last_mut().expect("a network has at least one layer");
             loss::probabilities(logits, self.input.classes, probabilities);
         }

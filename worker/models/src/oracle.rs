@@ -138,12 +138,15 @@ fn check_directional_derivative(model: &mut dyn Model, batch: Batch<'_>, gradien
         model.score(&values, batch).loss()
     };
     let rise = (moved(1.0) - moved(-1.0)) / (2.0 * step * square);
-    assert!((rise - 1.0).abs() < 0.02, "the loss rises by {rise} times what the gradient says");
+    assert!(
+        (rise - 1.0).abs() < 0.02,
+        "the loss increases by {rise} times the amount that the gradient predicts"
+    );
 }
 
 /// Returns a transposed copy of a batch's feature matrix.
 pub(super) fn transposed_features(batch: Batch<'_>) -> Array2<f32> {
-    let Features::Floats(values) = batch.features else { unreachable!("they are floats") };
+    let Features::Floats(values) = batch.features else { unreachable!("the features are floats") };
     values.t().as_standard_layout().into_owned()
 }
 

@@ -191,7 +191,9 @@ fn multiply_block<
         match &mut memory {
             Some(AlignedRows(memory)) => {
                 memory.iter_mut().zip(right).for_each(|(to, row)| to[..B].copy_from_slice(row));
-                rows = memory.each_ref().map(|row| row.first_chunk().expect("it is longer"));
+                rows = memory
+                    .each_ref()
+                    .map(|row| row.first_chunk().expect("an aligned row is at least as wide as the block"));
             }
             None => rows.iter_mut().zip(right).for_each(|(to, row)| *to = row),
         }
@@ -294,7 +296,10 @@ mod tests {
                         "what is added",
                     );
                 }
-                assert_eq!(results_by_type[0], results_by_type[1], "pixels and what they mean");
+                assert_eq!(
+                    results_by_type[0], results_by_type[1],
+                    "pixels and normalized floats give the same results"
+                );
             }
         }
     }

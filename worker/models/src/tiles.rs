@@ -236,7 +236,7 @@ fn compute_tile<M: MultiplyAdd, const P: usize, const W: usize, const BEYOND: bo
 /// constants, so that the accumulators stay in registers from the first term to the last.
 macro_rules! add_terms {
     ($sums:ident, $b:ident, $a:expr) => {
-        const { assert!(P <= 14, "all rows are written out below") };
+        const { assert!(P <= 14, "only 14 rows are unrolled") };
         add_terms!($sums, $b, $a, 0 1 2 3 4 5 6 7 8 9 10 11 12 13)
     };
     ($sums:ident, $b:ident, $a:expr, $($p:literal)*) => { $(if $p < P {

@@ -44,9 +44,12 @@ impl<'a, const P: usize, const W: usize> OperandIter<'a, P, W> {
             let last_a_index = end(a_step, (P - 1).checked_mul(stride));
             assert!(
                 last_a_index.is_some_and(|at| at < a.len()),
-                "all that is read of the one matrix is there"
+                "all reads of the left matrix must be in bounds"
             );
-            assert!(end(b_step, Some(W)).is_some_and(|end| end <= b.len()), "and of the other");
+            assert!(
+                end(b_step, Some(W)).is_some_and(|end| end <= b.len()),
+                "all reads of the right matrix must be in bounds"
+            );
         }
         let a = StridedColumn { first: a.as_ptr(), stride, lifetime: PhantomData };
         Self { remaining: count, a, a_step, b: b.as_ptr(), b_step }

@@ -145,7 +145,7 @@ impl ControlStream {
                     if error.is_transient()
                         && first_lost.get_or_insert_with(Instant::now).elapsed() < time_limit =>
                 {
-                    tracing::debug!(%error, "asking again to join");
+                    tracing::debug!(%error, "retrying the join request");
                     sleep(JOIN_RETRY_DELAY).await;
                 }
                 joined => return joined,
@@ -228,7 +228,7 @@ impl ControlStream {
                 if let Err(error) = sent {
                     // Tasks that wait for the coordinator detect the failure on the receiving side of the
                     // stream.
-                    tracing::debug!(%error, "signs of life are no longer sent");
+                    tracing::debug!(%error, "stopped sending heartbeats");
                     return;
                 }
             }

@@ -234,7 +234,8 @@ impl Client {
                                         ShardReply::RestoreResidual { client, values } => {
                                             let restored =
                                                 encoder.lock().restore_residual(shard, client, &values);
-                                            restored.expect("the link has checked how many values came");
+                                            restored
+                                                .expect("the shard stream has checked the residual's length");
                                             continue;
                                         }
                                     };

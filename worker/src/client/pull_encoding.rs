@@ -61,7 +61,7 @@ impl PullEncoding {
     /// # Panics
     /// If the size does not fit in `usize`.
     pub(crate) fn part_bytes(self, part: &PayloadSlice) -> usize {
-        usize::try_from(self.bytes(part.elements)).expect("what comes takes no more than the values")
+        usize::try_from(self.bytes(part.elements)).expect("an encoded slice is no larger than its parameters")
     }
 }
 
@@ -79,7 +79,7 @@ pub(crate) fn check_patches(patch: Patch, bytes: &[u8], values: usize) -> Result
 /// If the patches would not pass [`check_patches`].
 pub(crate) fn apply_patches(patch: Patch, bytes: &[u8], slice: &mut [f32]) {
     for bytes in split_patches(patch, bytes, slice.len()) {
-        patch.apply(bytes, slice).expect("patches are checked when they have come");
+        patch.apply(bytes, slice).expect("patches are validated on receipt");
     }
 }
 

@@ -124,7 +124,7 @@ impl StreamedPush {
     /// # Panics
     /// If the gradient is incomplete.
     pub(crate) fn into_payload(self, gradients: &mut GradientPool, slice_map: &SliceMap) -> PushPayload {
-        assert_eq!(self.computed_from, 0, "every part of the gradient was told");
+        assert_eq!(self.computed_from, 0, "every part of the gradient must have been received");
         let whole = self.full_gradient.map(|gradient| gradients.lend(gradient));
         if let (Some(gradient), Codec::F32) = (whole, self.codec) {
             return PushPayload::zero_copy(gradient, slice_map);

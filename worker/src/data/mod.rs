@@ -122,8 +122,14 @@ impl Dataset {
     /// If there are no examples or no features, the features do not divide evenly, or a label is not below
     /// `classes`.
     pub fn new(features: Features, labels: Vec<u32>, classes: usize) -> Self {
-        assert!(!labels.is_empty() && features.len() > 0, "a data set has examples with features");
-        assert!(features.len().is_multiple_of(labels.len()), "every example has the same features");
+        assert!(
+            !labels.is_empty() && features.len() > 0,
+            "a dataset needs at least one example and one feature"
+        );
+        assert!(
+            features.len().is_multiple_of(labels.len()),
+            "every example must have the same number of features"
+        );
         assert!(
             labels.iter().all(|&label| (label as usize) < classes),
             "labels are below the number of classes"

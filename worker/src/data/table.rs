@@ -141,7 +141,9 @@ impl CsvTable {
         }
         read.map_err(|stop| match stop {
             ReadFailure::Error(error) => error,
-            ReadFailure::WrongDecimalSeparator => unreachable!("a number that decides has been seen by then"),
+            ReadFailure::WrongDecimalSeparator => {
+                unreachable!("the first attempt has determined the decimal separator")
+            }
         })
     }
 

@@ -223,7 +223,8 @@ impl FederatedTrainer<'_> {
         }
         self.report.steps += 1;
         self.report.work += stats.work;
-        let examples = u32::try_from(self.data.of(client).len()).expect("examples are numbered with 32 bits");
+        let examples =
+            u32::try_from(self.data.of(client).len()).expect("the number of examples fits in 32 bits");
         Ok((push, Work { client, examples, work: stats.work, loss }))
     }
 }

@@ -50,9 +50,9 @@ impl Model for LayeredEchoModel {
         let front = passes.values(0..FRONT_LEN, 0.0)?.to_vec();
         std::thread::sleep(PHASE_TIME);
         let all = passes.values(0..TOTAL_LEN, 0.2)?.to_vec();
-        assert!(front == all[..FRONT_LEN], "values that were shown change");
+        assert!(front == all[..FRONT_LEN], "parameters changed after the model had read them");
         let back = passes.values(FRONT_LEN + 640..TOTAL_LEN, 0.2)?;
-        assert!(back == &all[FRONT_LEN + 640..], "values are where they are asked for");
+        assert!(back == &all[FRONT_LEN + 640..], "the parameters must match the requested range");
         std::thread::sleep(PHASE_TIME);
         passes.loss(0.5, 0.4)?;
         std::thread::sleep(PHASE_TIME);
@@ -195,10 +195,7 @@ impl WorkerSession {
         assert_eq!(push.parts, parts);
         let values = payload.chunks_exact(4).map(|bytes| f32::from_le_bytes(bytes.try_into().unwrap()));
         let others: Vec<f32> = values.filter(|&found| found != value).take(5).collect();
-        assert!(
-            others.is_empty(),
-            "push {sequence} was computed on {others:?}, too, and not on {value} alone"
-        );
+        assert!(others.is_empty(), "push {sequence} was computed on {others:?}, expected only {value}");
     }
 
     async fn settle(&mut self, shard: usize, sequence: u64) {

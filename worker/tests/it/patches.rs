@@ -180,7 +180,10 @@ async fn patches_advance_local_parameters_to_reply_version() {
     };
     let ((_session, expected), found) = run_both(server, worker).await;
     assert!(*found == *expected, "the values are those of the reference");
-    assert!(found.contains(&1.0) && found.iter().any(|&v| v != 1.0), "some have changed");
+    assert!(
+        found.contains(&1.0) && found.iter().any(|&v| v != 1.0),
+        "some parameters must have changed, but not all"
+    );
 }
 
 #[tokio::test]
@@ -202,8 +205,8 @@ async fn disconnect_during_patch_refetches_only_incomplete_shards() {
         tokio::time::sleep(Duration::from_millis(300)).await;
         session.connection.close(0, "broken");
         let mut session = admit(&scene, &endpoint, 2, 1).await;
-        assert_eq!(session.next_pull_position(0).await, (1, Some(1)), "the first shard's have come");
-        assert_eq!(session.next_pull_position(1).await, (1, None), "the second's have not");
+        assert_eq!(session.next_pull_position(0).await, (1, Some(1)), "the first shard's patch has arrived");
+        assert_eq!(session.next_pull_position(1).await, (1, None), "the second shard's patch is incomplete");
         let patch = reference.next_patch(0, 2);
         session.send_reply(&scene, 0, 2, patch).await;
         reference.next_patch(1, 2);
@@ -292,7 +295,10 @@ async fn omitted_bytes_are_taken_from_previous_version() {
         let server = async {
             let mut session = admit(&scene, &endpoint, 1, 0).await;
             for (shard, &count) in counts.iter().enumerate() {
-                assert!(!session.next_pull(shard).await.in_place, "{codec}: there is nothing yet");
+                assert!(
+                    !session.next_pull(shard).await.in_place,
+                    "{codec}: the worker has no parameters yet"
+                );
                 session.send_reply(&scene, shard, 0, encoded(codec, count, 0)).await;
             }
             for version in [1, 2] {
@@ -313,7 +319,7 @@ async fn omitted_bytes_are_taken_from_previous_version() {
             let mut session = admit(&scene, &endpoint, 2, 3).await;
             for (shard, &count) in counts.iter().enumerate() {
                 let Pull { in_place, .. } = session.next_pull(shard).await;
-                assert!(!in_place, "{codec}: some of the answer may have come");
+                assert!(!in_place, "{codec}: part of the reply may have arrived");
                 session.send_applied(shard, 2).await;
                 session.send_reply(&scene, shard, 3, encoded(codec, count, 3)).await;
             }

@@ -87,7 +87,7 @@ impl WorkerSession {
         for stream in &mut self.shards {
             let Header { body: Body::Push { push, .. }, incarnation: of, .. } = stream.next_message().await
             else {
-                panic!("a push is awaited")
+                panic!("expected a push")
             };
             let Push { sequence: s, step: t, base_version: b, .. } = push;
             assert_eq!((of, s, t), (Incarnation(incarnation), Sequence(sequence), Step(step)));
@@ -264,7 +264,7 @@ async fn settled_or_outdated_push_is_not_reapplied_after_rejoin() {
                 for shard in 0..2 {
                     // The cached parameters are intact, because no pull was in flight.
                     let request = session.shards[shard].next_message().await;
-                    assert_eq!(pull_position(&request.body), (3, Some(0)), "nothing is pushed before");
+                    assert_eq!(pull_position(&request.body), (3, Some(0)), "no push precedes this pull");
                     session.send_parameters(&scene, shard, 3, 3.0).await;
                 }
                 session

@@ -217,7 +217,7 @@ impl ServerStream {
     /// Receives the next message that is not a heartbeat.
     pub(crate) async fn next_message(&mut self) -> Header {
         loop {
-            let header = self.receive().await.expect("the client says something");
+            let header = self.receive().await.expect("expected a message from the client");
             if !matches!(header.body, Body::Heartbeat { .. }) {
                 return header;
             }

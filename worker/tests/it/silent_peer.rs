@@ -238,13 +238,13 @@ fn outcome_message<T>(result: Result<T, ClientError>) -> String {
 }
 
 async fn join_client(scene: &ScriptedRun) -> Client {
-    Client::join(scene.join_options(TIMEOUTS)).await.expect("a worker that is welcome joins")
+    Client::join(scene.join_options(TIMEOUTS)).await.expect("an admitted worker can join")
 }
 
 async fn join_and_pull(scene: &ScriptedRun) -> Client {
     let mut client = join_client(scene).await;
     let mut values = client.values();
-    client.pull(&mut values).await.expect("a shard that answers is heard");
+    client.pull(&mut values).await.expect("a pull from a responsive shard succeeds");
     assert!(values.iter().all(|&v| v == 1.0));
     client
 }
@@ -252,7 +252,7 @@ async fn join_and_pull(scene: &ScriptedRun) -> Client {
 async fn connect_observer(scene: &ScriptedRun) -> (StatusStream, SnapshotReader) {
     let (address, timeout) = (scene.address.to_string(), Duration::from_secs(20));
     let connected = Observer::connect_with(&address, &scene.observer, timeout, TIMEOUTS).await;
-    connected.expect("an observer that is welcome is let in")
+    connected.expect("an admitted observer can connect")
 }
 
 /// Returns how many copies of a message fit in the flow control window after the join message, if the peer

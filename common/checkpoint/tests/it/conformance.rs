@@ -62,7 +62,7 @@ fn check_large_file(store: &dyn Store) {
     let bytes: Vec<u8> = (0..20_000_003_u32).map(|i| (i.wrapping_mul(2_654_435_761) >> 24) as u8).collect();
     let parts: Vec<&[u8]> = bytes.chunks(3_333_333).collect();
     store.put("large/file", &parts).unwrap();
-    assert!(store.read("large/file").unwrap() == bytes, "the large file came back otherwise");
+    assert!(store.read("large/file").unwrap() == bytes, "the large file did not round-trip");
     // If the source fails partway through, the old file is preserved.
     for length in [10, bytes.len()] {
         let pieces = [Ok(bytes[1..length].into()), Err(std::io::Error::other("the source has failed"))];
@@ -110,7 +110,7 @@ fn local_store_conforms() {
     let path = directory.path().join("some/where");
     let store: Arc<dyn Store> = open(path.to_str().unwrap()).unwrap();
     check_conformance(&store);
-    assert_eq!(fs::read_dir(&path).unwrap().count(), 0, "folders are left");
+    assert_eq!(fs::read_dir(&path).unwrap().count(), 0, "directories were left behind");
 }
 
 #[test]
@@ -163,7 +163,7 @@ fn missing_bucket_is_named() {
     let (scheme, _) = location.split_once("://").unwrap();
     let store = open(&format!("{scheme}://gone-with-the-wind/x")).unwrap();
     let text = |result: Result<(), StoreError>| match result.unwrap_err() {
-        StoreError::Missing { .. } => panic!("a file is said to be missing"),
+        StoreError::Missing { .. } => panic!("a missing bucket was reported as a missing file"),
         error => error.to_string(),
     };
     let large = vec![0; 9 << 20];
@@ -194,7 +194,7 @@ fn leftover_temporary_files_are_unlisted_and_swept() {
     assert_eq!(store.list().unwrap().len(), 3);
     assert_eq!(Pruner::default().prune(&store, 1, Some(3)).unwrap(), [0_u64; 0]);
     assert_eq!([1, 2, 3].map(|number| leftover(number).exists()), [false, false, true]);
-    assert!(!leftover(2).parent().unwrap().exists(), "an empty folder is left");
+    assert!(!leftover(2).parent().unwrap().exists(), "an empty directory was left behind");
     assert!(directory.path().join("notes.txt").exists());
     assert_eq!(latest_valid(&store).unwrap().0.unwrap().manifest().number, 1);
 }

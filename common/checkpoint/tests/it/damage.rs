@@ -29,8 +29,12 @@ fn assert_damage_detected(store: &Arc<FaultyStore>, file: &str, what: &str) {
     assert!(reason.starts_with(file), "{file}, {what}: {reason}");
     // Reading the checkpoint directly must not return any data from the damaged file either.
     if let Ok(checkpoint) = Checkpoint::open(&shared, 2) {
-        let shard =
-            checkpoint.manifest().files.iter().find(|shard| shard.name == file).expect("it is a shard's");
+        let shard = checkpoint
+            .manifest()
+            .files
+            .iter()
+            .find(|shard| shard.name == file)
+            .expect("the damaged file is a shard file");
         for slice in &shard.slices {
             let mut out = vec![0.0; slice.values as usize];
             let error =
@@ -55,7 +59,7 @@ fn any_flipped_bit_is_detected() {
             }
         }
     }
-    assert!(tried > 9 * 1000, "the files are too small to show anything: {tried}");
+    assert!(tried > 9 * 1000, "the files are too small for a meaningful test: {tried}");
     let shared: Arc<dyn Store> = store;
     assert_contents(&latest_valid(&shared).unwrap().0.unwrap(), &small_layout());
 }

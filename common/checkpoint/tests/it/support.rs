@@ -164,7 +164,7 @@ pub(crate) fn store_with_checkpoints(
     specs: &[SliceSpec],
 ) -> Arc<FaultyStore> {
     let store = Arc::new(FaultyStore::new(0));
-    numbers.into_iter().for_each(|number| write(&*store, number, specs).expect("nothing befalls it"));
+    numbers.into_iter().for_each(|number| write(&*store, number, specs).expect("no faults are injected"));
     store
 }
 

@@ -77,7 +77,7 @@ fn error_is_bounded_for_nearest_and_stochastic_rounding() {
                 );
                 largest = largest.max(error / scale);
             }
-            assert!(largest > 0.95 * max, "{largest}: it gets that large");
+            assert!(largest > 0.95 * max, "the largest error, {largest}, should be close to the bound");
         }
     }
 }
@@ -107,10 +107,13 @@ fn stochastic_rounding_is_unbiased() {
         let mean = sums[i] / DRAWS as f64;
         assert!(mean.abs() < 4.5 * error, "value {i}: {mean:e} is {} standard errors", mean / error);
         beyond_two += u32::from(mean.abs() > 2.0 * error);
-        assert!(squares[i] / DRAWS as f64 <= 1.3 * variance + scale * scale / 100.0, "value {i} varies more");
+        assert!(
+            squares[i] / DRAWS as f64 <= 1.3 * variance + scale * scale / 100.0,
+            "the variance of element {i} is too high"
+        );
         total += mean / error;
     }
-    assert!(total.abs() < 4.5 * 192_f64.sqrt(), "all of them together: {total}");
+    assert!(total.abs() < 4.5 * 192_f64.sqrt(), "the total bias is too large: {total}");
     assert!(beyond_two < 24, "{beyond_two} of 192 are beyond two standard errors");
 }
 

@@ -19,7 +19,7 @@ pub(super) fn write(values: &[f32], reference: &mut [f32], out: &mut Vec<u8>) {
         let (first, len) = (out.len(), values.len());
         int4::encode_with_residual(&distances[..len], &mut residual[..len], out);
         // Update the reference with the same code as a worker, so that both round identically.
-        apply(&out[first..], reference).expect("what was just written can be read");
+        apply(&out[first..], reference).expect("a freshly encoded patch is valid");
     }
 }
 

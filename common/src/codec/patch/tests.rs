@@ -38,7 +38,7 @@ fn oracle(values: &[f32], reference: &[f32], millionths: u32) -> Vec<usize> {
 fn write_patch(patch: Patch, values: &[f32], reference: &mut [f32]) -> Vec<u8> {
     let mut bytes = vec![7, 8];
     patch.write(values, reference, &mut bytes);
-    assert_eq!(bytes[..2], [7, 8], "it is appended");
+    assert_eq!(bytes[..2], [7, 8], "the existing bytes must be preserved");
     bytes.split_off(2)
 }
 
@@ -109,7 +109,7 @@ fn malformed_patches_are_rejected() {
     let error = |millionths, bytes: &[u8], values: usize| {
         let mut slice = vec![1.0; values];
         let error = patch(millionths).apply(bytes, &mut slice).unwrap_err();
-        assert_eq!(slice, vec![1.0; values], "they are as they were");
+        assert_eq!(slice, vec![1.0; values], "a rejected patch must not change the slice");
         error
     };
     let two_element_block = |indices: [u8; 2]| [&indices[..], &[0; 8]].concat();

@@ -59,7 +59,7 @@ fn an_expired_id_that_returns_behaves_like_a_new_id() {
             let mut table = empty_table(&spec);
             // With admission, id 1 gets a row and id 2 remains a candidate.
             [&[1][..], &[1, 2], &[1, 2], &[]].iter().for_each(|ids| step(&mut table, ids));
-            assert!(columns(&table).ids.contains(&1), "it expires one step later");
+            assert!(columns(&table).ids.contains(&1), "row 1 should not expire until the next step");
             step(&mut table, &[]);
             // The sweep skips buckets that a snapshot shares, so the expired records stay in memory.
             let _snapshot = has_snapshot.then(|| table.snapshot());

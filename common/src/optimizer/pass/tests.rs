@@ -167,7 +167,11 @@ fn visitor_sees_the_updated_parameters() {
                 let (mut visited, mut rest) = (vec![f32::NAN; len], len);
                 let pass = optimizer.begin(is_state_out_of_place.then_some(&before.vectors), update);
                 pass.apply_and_visit(|at, values, same| {
-                    assert_eq!(at + values.len(), rest, "each once, the last first");
+                    assert_eq!(
+                        at + values.len(),
+                        rest,
+                        "each chunk must be visited once, from last to first"
+                    );
                     rest = at;
                     assert!(at.is_multiple_of(crate::placement::BLOCK as usize));
                     for (i, after) in values.chunks(CHANGE_TRACKING_BLOCK).enumerate() {

@@ -291,7 +291,7 @@ impl FrameReceiver {
             if self.runs.is_empty() {
                 self.read_runs(read, expected).await?;
             }
-            self.run = self.runs.pop().expect("there is one at least");
+            self.run = self.runs.pop().expect("a run table has at least one run");
         }
         let [bytes, gap] =
             self.run.map(|bytes| usize::try_from(bytes).map_or(limit, |bytes| bytes.min(limit)));

@@ -34,7 +34,7 @@ where
         if timer.is_none() {
             timer.set(Some(wait_for_stall(time_limit, progress)));
         }
-        ready!(timer.as_mut().as_pin_mut().expect("it was set").poll(cx));
+        ready!(timer.as_mut().as_pin_mut().expect("the timer was set above").poll(cx));
         Poll::Ready(Err(time_limit))
     });
     match result.await {

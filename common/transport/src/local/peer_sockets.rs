@@ -130,7 +130,7 @@ impl PeerSockets {
                 true
             }
             Err(error) => {
-                tracing::debug!(%peer, %error, "no socket of its own for this peer");
+                tracing::debug!(%peer, %error, "could not open a dedicated socket for this peer");
                 false
             }
         }

@@ -98,7 +98,11 @@ pub async fn probe(host_port: &str, identity: &Identity) -> Result<(), TunnelErr
 }
 
 fn random_token() -> u128 {
-    u128::from_le_bytes(generate(&SystemRandom::new()).expect("TLS needs random numbers too").expose())
+    u128::from_le_bytes(
+        generate(&SystemRandom::new())
+            .expect("the system's random number generator must work, since TLS also needs it")
+            .expose(),
+    )
 }
 
 fn intercept(host_port: &str) -> Option<(Uri, Intercept)> {

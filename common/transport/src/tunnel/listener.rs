@@ -180,7 +180,8 @@ async fn serve(
     let read_token = |request: &Request, response: Response| {
         let token =
             request.uri().path().strip_prefix(PATH).and_then(|hex| u128::from_str_radix(hex, 16).ok());
-        let not_found = || http::Response::builder().status(404).body(None).expect("the status exists");
+        let not_found =
+            || http::Response::builder().status(404).body(None).expect("404 is a valid status code");
         peer.get_or_init(|| synthetic_address(token.unwrap_or_default()));
         token.map(|_| response).ok_or_else(not_found)
     };

@@ -218,7 +218,11 @@ async fn each_malformed_frame_has_distinct_error() {
             let error = header(&mut receiver).await.unwrap_err();
             assert_eq!(error, expected);
             assert!(error.to_string().contains(message), "\"{error}\" does not say \"{message}\"");
-            assert_eq!(header(&mut receiver).await.unwrap_err(), expected, "a spoilt stream stays spoilt");
+            assert_eq!(
+                header(&mut receiver).await.unwrap_err(),
+                expected,
+                "a poisoned stream must keep returning the same error"
+            );
         }
         let (mut receiver, _guards) = raw(&frame(&[7; HEADER_LIMIT])).await;
         assert_eq!(header(&mut receiver).await.unwrap().unwrap(), vec![7; HEADER_LIMIT]);
@@ -305,7 +309,7 @@ async fn chunked_frame_equals_whole_frame() {
         let (mut sender, _back) = pair.opened.open_stream(Priority::Normal).await.unwrap();
         let payload: Bytes = (0..300_000_u32).map(|i| (i % 251) as u8).collect::<Vec<u8>>().into();
         let interrupted = Err(FrameError::Interrupted);
-        assert_eq!(sender.chunk(payload.slice(..1)).await, interrupted, "no frame has been begun");
+        assert_eq!(sender.chunk(payload.slice(..1)).await, interrupted, "no frame is in progress");
         assert_eq!(sender.end(), interrupted);
         // Send one frame whole, the next in chunks, and a third whole.
         sender.send(b"one", [payload.clone()]).await.unwrap();

@@ -20,7 +20,10 @@ async fn both_sides_know_each_other_by_certificate() {
         assert_eq!(pair.accepted.peer(), WORKER);
         assert_eq!(pair.opened.peer(), SERVER);
         assert_eq!(pair.opened.remote_address(), pair.server.local_address().unwrap());
-        assert!(pair.accepted.remote_address().is_ipv4(), "an IPv4 peer is shown as one");
+        assert!(
+            pair.accepted.remote_address().is_ipv4(),
+            "an IPv4 peer must be reported with an IPv4 address"
+        );
         assert!(!pair.opened.is_closed());
         assert_eq!((pair.server.role(), pair.client.role()), (SERVER, WORKER));
     })
@@ -340,7 +343,7 @@ async fn stalled_handshake_times_out_without_affecting_others() {
                 Err(error) => given_up = Some(error.to_string()),
             }
         }
-        assert!(served, "the proper client was kept waiting by the silent one");
+        assert!(served, "the stalled handshake delayed the normal client");
         let expected = format!("the handshake with {catch_address} failed: it did not finish within 0.5 s");
         assert_eq!(given_up.unwrap(), expected);
     })

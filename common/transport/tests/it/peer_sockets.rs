@@ -44,7 +44,7 @@ async fn exchange(connection: &Connection) {
     let (mut header, mut back) = (AlignedVec::new(), vec![0; 200_000]);
     assert_eq!(from.header(100, &mut header).await.unwrap().unwrap(), b"head");
     from.payload(&mut back).await.unwrap();
-    assert!(sent == back, "other bytes came back");
+    assert!(sent == back, "the echoed bytes differ from those sent");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -106,7 +106,10 @@ async fn address_stays_bound_until_endpoint_is_dropped() {
         let connection = client.connect(address, SERVER, LONG_TIMEOUT).await.unwrap();
         exchange(&connection).await;
         assert_eq!(threads.recv().await.unwrap(), "peer socket");
-        assert!(UdpSocket::bind(address).is_err(), "two processes would have one address");
+        assert!(
+            UdpSocket::bind(address).is_err(),
+            "another socket must not be able to bind the same address"
+        );
         let other = Endpoint::bind(address, &run.server, &Limits::default()).unwrap_err().to_string();
         assert!(other.contains("the port is in use"), "{other}");
         server.shutdown(LONG_TIMEOUT).await;

@@ -343,7 +343,8 @@ impl Coordinator {
         }
         let resumes = pending.next_push_by_shard.values().copied();
         let resends_missing = self.rejoin_rule == RejoinRule::ResendMissing;
-        let mut next = if resends_missing { resumes.min() } else { resumes.max() }.expect("there is a shard");
+        let mut next = if resends_missing { resumes.min() } else { resumes.max() }
+            .expect("a run has at least one shard");
         if is_elastic && worker.is_member && is_training {
             next.step = match apply {
                 // The cohort of the open step is already fixed.

@@ -272,8 +272,9 @@ impl Rounds {
             task.worker = match self.fedavg.hosting {
                 Hosting::Fixed => host,
                 Hosting::Balanced => {
-                    let least_loaded =
-                        (0..loads.len()).min_by_key(|&w| (loads[w], w)).expect("there is a member");
+                    let least_loaded = (0..loads.len())
+                        .min_by_key(|&w| (loads[w], w))
+                        .expect("the run has at least one member");
                     loads[least_loaded] += 1;
                     members[least_loaded]
                 }
@@ -481,17 +482,25 @@ mod tests {
     #[test]
     fn a_round_is_over_with_its_cohort_or_at_its_deadline() {
         let mut rounds = rounds(3, 4, 2, Some(5));
-        assert_eq!(rounds.deadline(), None, "nobody has been heard");
+        assert_eq!(rounds.deadline(), None, "no client has pushed or dropped out yet");
         rounds.start_deadline(Time(0));
         assert_eq!(cohort_size_after(&mut rounds, 4_999, &[0, 1]), None);
-        assert_eq!(cohort_size_after(&mut rounds, 0, &[0, 1, 3]), Some(3), "the fourth is not waited for");
+        assert_eq!(
+            cohort_size_after(&mut rounds, 0, &[0, 1, 3]),
+            Some(3),
+            "the fourth client is not awaited"
+        );
         assert_eq!(cohort_size_after(&mut rounds, 5_000, &[0, 1]), Some(2));
-        assert_eq!(cohort_size_after(&mut rounds, 5_000, &[0]), Some(0), "without a quorum it is abandoned");
+        assert_eq!(
+            cohort_size_after(&mut rounds, 5_000, &[0]),
+            Some(0),
+            "a round without a quorum is abandoned"
+        );
         rounds.start_deadline(Time(1_000));
-        assert_eq!(rounds.deadline(), Some(Time(5_000)), "it is the first word that counts");
+        assert_eq!(rounds.deadline(), Some(Time(5_000)), "only the first call starts the timer");
         rounds.close();
         open(&mut rounds, 7_000).unwrap();
-        assert_eq!(rounds.deadline(), Some(Time(12_000)), "later rounds begin when they are opened");
+        assert_eq!(rounds.deadline(), Some(Time(12_000)), "later rounds start their timer when they open");
     }
 
     #[test]
@@ -523,7 +532,7 @@ mod tests {
         assert_eq!(
             cohort_size_after(&mut rounds, 0, &[1]),
             Some(0),
-            "clients 0 and 2 are never heard, and one is no quorum"
+            "clients 0 and 2 are excluded, and one push is not a quorum"
         );
         rounds.close();
         rounds.readmit(WorkerId(0));
@@ -553,7 +562,7 @@ mod tests {
         assert_eq!(
             rounds.reassign_tasks(&ClientAssignment::dealt(6, &MEMBERS), &[]),
             None,
-            "there is nobody to take them"
+            "no worker remains to take over the clients"
         );
         let mut assignment = ClientAssignment::dealt(6, &MEMBERS);
         assignment.deal_anew(&MEMBERS[1..]);
@@ -567,7 +576,7 @@ mod tests {
         assert_eq!(
             cohort_size_after(&mut own, 0, &[0, 2]),
             Some(0),
-            "nobody else has the data of client 1, and two are no quorum"
+            "no other worker has the data of client 1, and two pushes are not a quorum"
         );
     }
 }

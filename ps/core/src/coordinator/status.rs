@@ -187,7 +187,10 @@ mod tests {
         shard_reports.record(second(1), ShardId(0), report(&[1, 2], 5));
         shard_reports.record(second(2), ShardId(1), report(&[2], 5));
         assert_eq!(holding(&shard_reports), [(1, 1), (2, 1)]);
-        assert!(shard_reports.blocked(second(1)).is_empty(), "a moment is no wait");
+        assert!(
+            shard_reports.blocked(second(1)).is_empty(),
+            "waits shorter than one second are not reported"
+        );
         shard_reports.record(second(3), ShardId(0), report(&[2], 5));
         assert_eq!(holding(&shard_reports), [(2, 1)]);
         let blocked = shard_reports.blocked(second(5));

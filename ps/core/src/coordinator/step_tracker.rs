@@ -267,7 +267,7 @@ mod tests {
         let push = |closing: &mut StepTracker, worker: u32| {
             let step = closing.open_step();
             let on = [0, 1].map(|shard| closing.record_arrival(ShardId(shard), entry(worker), step));
-            assert_eq!(on, [false, true], "it is complete when the second shard has it");
+            assert_eq!(on, [false, true], "a push is complete once the second shard has it");
         };
         let workers = |numbers: &[u32]| numbers.iter().copied().map(WorkerId).collect::<Vec<_>>();
         let mut all = closing(LeftoverPolicy::Late, CloseRule::Members { backup: 0 });
@@ -278,9 +278,13 @@ mod tests {
         all.remove_worker(WorkerId(1), true);
         assert_eq!(all.ready_cohort(|| true).map(|c| c.len()), Some(2));
         all.remove_worker(WorkerId(0), true);
-        assert_eq!(all.ready_cohort(|| true), Some(vec![entry(2)]), "what the departed has pushed is void");
+        assert_eq!(
+            all.ready_cohort(|| true),
+            Some(vec![entry(2)]),
+            "the pushes of a departed worker are void"
+        );
         all.remove_worker(WorkerId(2), true);
-        assert_eq!(all.ready_cohort(|| false), None, "nobody could begin the next");
+        assert_eq!(all.ready_cohort(|| false), None, "no worker could start the next step");
         assert_eq!(all.ready_cohort(|| true), Some(vec![]));
         all.close(&[], &workers(&[5]));
         assert_eq!((all.open_step(), all.ready_cohort(|| true)), (Step(1), None));
@@ -292,6 +296,6 @@ mod tests {
         most.remove_worker(WorkerId(2), true);
         assert_eq!(most.ready_cohort(|| true).map(|c| c.len()), Some(1));
         most.remove_worker(WorkerId(0), true);
-        assert_eq!(most.ready_cohort(|| true), None, "one push at least");
+        assert_eq!(most.ready_cohort(|| true), None, "a step needs at least one push");
     }
 }

@@ -17,7 +17,7 @@ fn effects_wait_until_preceding_log_entries_are_confirmed() {
         let mut rng = Rng::new(seed, RngPurpose::Simulation(10));
         let mut gate = ReplicationGate::default();
         let is_let_through = |passed: GateDecision| matches!(passed, GateDecision::Proceed(_));
-        assert!(is_let_through(gate.submit(report(0), |_| true)), "a gate that is open lets all through");
+        assert!(is_let_through(gate.submit(report(0), |_| true)), "an open gate delays no effects");
         gate.next_entry_number();
         assert!(is_let_through(gate.submit(report(0), |_| true)));
         gate.close();
@@ -33,21 +33,27 @@ fn effects_wait_until_preceding_log_entries_are_confirmed() {
                     gate.confirm(confirmed, &mut out);
                     for released in &out {
                         let (needed, expected) = waiting.pop_front().unwrap();
-                        assert_eq!(number(released), expected, "in their order");
+                        assert_eq!(number(released), expected, "effects are released in order");
                         assert!(
                             needed <= confirmed,
-                            "{expected} needs {needed}, and {confirmed} is confirmed"
+                            "effect {expected} needs entry {needed}, but the last confirmed entry is {confirmed}"
                         );
                         released_count += 1;
                     }
-                    assert!(waiting.front().is_none_or(|(needed, _)| *needed > confirmed), "and at once");
+                    assert!(
+                        waiting.front().is_none_or(|(needed, _)| *needed > confirmed),
+                        "confirmed effects are released immediately"
+                    );
                 }
                 _ => match gate.submit(report(effect), |_| true) {
                     GateDecision::Proceed(_) => {
-                        assert!(confirmed >= last, "nothing that was told is unconfirmed")
+                        assert!(
+                            confirmed >= last,
+                            "an effect proceeds only if all sent entries are confirmed"
+                        )
                     }
                     GateDecision::Defer => waiting.push_back((last, effect)),
-                    GateDecision::SendAllButTail(..) => panic!("these are no values"),
+                    GateDecision::SendAllButTail(..) => panic!("only parameter replies are sent early"),
                 },
             }
             assert_eq!(gate.deferred_count(), waiting.len());

@@ -24,7 +24,7 @@ impl<B: PushedGradient> Shard<B> {
         let chosen: BTreeSet<&CohortEntry> = cohort.iter().collect();
         let (members, leftover): (BTreeMap<_, _>, BTreeMap<_, _>) =
             held.into_iter().partition(|(entry, _)| chosen.contains(entry));
-        assert_eq!(members.len(), cohort.len(), "a step is closed when each of its cohort has pushed");
+        assert_eq!(members.len(), cohort.len(), "every push in the cohort is held when its step closes");
         let mean = match self.closes_steps_locally() {
             true => self.log_step(now, &members, out),
             false => None,

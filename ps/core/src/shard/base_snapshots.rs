@@ -104,11 +104,7 @@ mod tests {
             assert_eq!(retained(&bases), (oldest..=3).collect::<Vec<_>>());
             bases.record_sent(a, Step(3), snapshot(5));
             let replaced: Vec<u64> = (oldest..3).chain([5]).collect();
-            assert_eq!(
-                retained(&bases),
-                replaced,
-                "who asks for a step again goes on with the answer to that"
-            );
+            assert_eq!(retained(&bases), replaced, "a repeated pull replaces the snapshot for its step");
             assert_eq!(bases.last(a).map(|s| s.version), Some(Version(5)));
             bases.retain(|worker| worker == b);
             assert!(retained(&bases).is_empty() && bases.last(b).is_some());

@@ -399,7 +399,7 @@ impl<B: PushedGradient> Shard<B> {
             p.notified_at = now;
             let step = p.pull.step;
             let missing = || missing.get_or_init(|| self.missing_pushes()).clone();
-            let wait = self.wait_reason(worker, step, missing).expect("a parked pull waits for something");
+            let wait = self.wait_reason(worker, step, missing).expect("a parked pull has a wait reason");
             out.push(Effect::Reply { session: p.session, reply: Reply::Waiting { step, wait } });
         }
         self.parked = parked;

@@ -56,7 +56,7 @@ impl SliceEncoding {
         // If `cached_version` is older than a `BlockAge` can count, any block may have changed since.
         let (behind, ages) = behind.map_or((0, &[][..]), |behind| (behind, &self.block_ages));
         let FixedWidthLayout { header_bytes, element_bytes } =
-            codec.pieces(ages.len() * block_len).expect("each value has bytes of its own");
+            codec.pieces(ages.len() * block_len).expect("the codec has a fixed width per element");
         // The last block may be shorter.
         let byte_offset = move |block: usize| (header_bytes + block * block_len * element_bytes).min(len);
         let runs = long_runs(ages.len(), bytes_min.div_ceil(block_len * element_bytes), move |block| {
@@ -142,13 +142,13 @@ impl EncodingCache {
         let (cached_codec, encoding) = self.encoding.get_or_init(|| {
             let memory = self.spare_buffer.lock().unwrap_or_else(PoisonError::into_inner).take();
             let mut encoding = memory.unwrap_or_default();
-            let exclusive = Arc::get_mut(&mut encoding).expect("memory for bytes has no readers");
+            let exclusive = Arc::get_mut(&mut encoding).expect("the encoding buffer is not shared");
             encode(&mut exclusive.bytes);
             exclusive.version = None;
             exclusive.block_ages.clear();
             (codec, encoding)
         });
-        assert_eq!(*cached_codec, codec, "the workers of a run are sent values in one codec");
+        assert_eq!(*cached_codec, codec, "all workers of a run pull with the same codec");
         encoding
     }
 
@@ -160,26 +160,26 @@ impl EncodingCache {
         mut encoding: Arc<SliceEncoding>,
         (version, ages): (Version, &[BlockAge]),
     ) {
-        let exclusive = Arc::get_mut(&mut encoding).expect("memory for bytes has no readers");
+        let exclusive = Arc::get_mut(&mut encoding).expect("the encoding buffer is not shared");
         exclusive.version = Some(version);
         exclusive.block_ages.clear();
         exclusive.block_ages.extend_from_slice(ages);
-        self.encoding.set((codec, encoding)).expect("the values of a version are written once");
+        self.encoding.set((codec, encoding)).expect("each version is encoded only once");
     }
 }
 
 /// Takes the spare buffer of `cache` and resizes it to hold `len` encoded elements. `cache` must not be
 /// shared.
 pub(super) fn take_buffer(cache: &mut Arc<EncodingCache>, codec: Codec, len: usize) -> Arc<SliceEncoding> {
-    let exclusive = Arc::get_mut(cache).expect("nobody has been shown what is as new");
+    let exclusive = Arc::get_mut(cache).expect("a newly reset cache is not shared");
     let memory = exclusive.spare_buffer.get_mut().unwrap_or_else(PoisonError::into_inner).take();
     let mut encoding = memory.unwrap_or_default();
     let needed = match codec {
         Codec::F32 => 0,
-        _ => codec.fixed_bytes(len as u64).expect("values are written by themselves"),
+        _ => codec.fixed_bytes(len as u64).expect("the pull codec has a fixed encoded size"),
     };
-    let needed = usize::try_from(needed).expect("an encoded slice is in memory");
-    Arc::get_mut(&mut encoding).expect("memory for bytes has no readers").bytes.resize(needed, 0);
+    let needed = usize::try_from(needed).expect("an encoded slice fits in memory");
+    Arc::get_mut(&mut encoding).expect("the encoding buffer is not shared").bytes.resize(needed, 0);
     encoding
 }
 
@@ -206,7 +206,7 @@ impl<'a> SliceEncoder<'a> {
         encoding: &'a mut Arc<SliceEncoding>,
         ages: &'a mut Vec<BlockAge>,
     ) -> Self {
-        let encoding = Arc::get_mut(encoding).expect("memory for bytes has no readers");
+        let encoding = Arc::get_mut(encoding).expect("the encoding buffer is not shared");
         let buffer_age = encoding.version.take().and_then(|earlier| versions_between(earlier, version));
         let age_increment = BlockAge::from(!ages.is_empty());
         ages.resize(len.div_ceil(BLOCK as usize), 0);
@@ -273,7 +273,7 @@ impl EncodingBufferPool {
             // A snapshot still refers to the old cache.
             *cache = Arc::default();
         }
-        let exclusive = Arc::get_mut(cache).expect("nobody else has it any more");
+        let exclusive = Arc::get_mut(cache).expect("the cache is no longer shared");
         *exclusive.is_requested.get_mut() = false;
         // Unless the old version still has readers, this makes its buffer reusable.
         drop(exclusive.encoding.take());
@@ -304,7 +304,7 @@ mod tests {
         earlier.recycle(&mut written);
         let second = write(&written, 2);
         assert_eq!((first.bytes[0], second.bytes[0]), (1, 2));
-        assert_ne!(second.bytes.as_ptr(), place, "the first is still read");
+        assert_ne!(second.bytes.as_ptr(), place, "the first buffer still has a reader");
         drop(first);
         earlier.recycle(&mut written);
         let third = write(&written, 3);

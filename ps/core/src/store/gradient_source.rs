@@ -60,10 +60,10 @@ impl<M: AsRef<[u8]>> LazyGradient<M> {
         let (all, mut end) = (bytes.as_ref(), 0);
         let mut slices = Vec::with_capacity(ranges.len());
         for range in ranges {
-            assert!(codec.pieces(range.len()).is_some(), "{codec} is decoded piece by piece");
+            assert!(codec.pieces(range.len()).is_some(), "{codec} must support piecewise decoding");
             let expected = codec.fixed_bytes(range.len() as u64).expect("pieces have a known length");
             let start = end;
-            end += usize::try_from(expected).expect("an encoded slice is in memory");
+            end += usize::try_from(expected).expect("an encoded slice fits in memory");
             let slice = all.get(start..end);
             let short = CodecError::TruncatedPayload { expected, found: all.len().saturating_sub(start) };
             codec.check(slice.ok_or(short)?, range.len())?;

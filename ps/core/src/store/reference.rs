@@ -71,7 +71,7 @@ impl Reference {
     /// in place unless it still has readers.
     pub(super) fn advance<'a>(&mut self, values: impl Iterator<Item = &'a SharedSlice>, spares_max: usize) {
         let mut encoded_patch = self.take_patch_buffer();
-        let bytes = Arc::get_mut(&mut encoded_patch).expect("nobody reads it");
+        let bytes = Arc::get_mut(&mut encoded_patch).expect("the patch buffer is not shared");
         for ((values, reference), spares) in values.zip(&mut self.slices).zip(&mut self.spares) {
             if let Some(reference) = Arc::get_mut(reference) {
                 self.patch.write(values, reference, bytes);

@@ -178,11 +178,7 @@ fn checkpoint_uses_only_preallocated_buffers() {
             apply(&mut store, checkpoint);
         }
         let most = own.len() - 1 - optimizer.state_vectors();
-        assert_eq!(
-            store.slices[0].spares.len(),
-            most,
-            "{optimizer}: nothing was taken and nothing given back"
-        );
+        assert_eq!(store.slices[0].spares.len(), most, "{optimizer}: no buffer was allocated or freed");
     }
 }
 
@@ -195,12 +191,16 @@ fn nothing_is_preallocated_without_checkpoints() {
             apply(&mut store, update);
         }
         let after: Vec<*const f32> = buffer_addresses(&store.slices()).collect();
-        assert_eq!(after, before, "{optimizer} changes values and state in place");
+        assert_eq!(after, before, "{optimizer} updates parameters and state in place");
         assert_eq!(store.slices[0].spares.len(), 0, "{optimizer}");
         let read = store.snapshot(Step(0), UpdateCounters::default());
         apply(&mut store, 4);
         drop(read);
-        assert_ne!(store.slices[0].current.as_ptr(), before[0], "{optimizer}: what is read stays");
+        assert_ne!(
+            store.slices[0].current.as_ptr(),
+            before[0],
+            "{optimizer}: a buffer with readers is not overwritten"
+        );
         assert_eq!(store.slices[0].spares.len(), 1, "{optimizer}");
     }
 }
@@ -274,9 +274,9 @@ fn parameters_are_encoded_eagerly_while_being_pulled() {
             drop(retained);
             apply(&mut asked, 0);
             apply(&mut asked, 1);
-            assert_eq!(are_encoded(&asked), [true; 2], "expected once more");
+            assert_eq!(are_encoded(&asked), [true; 2], "one more version is encoded eagerly");
             apply(&mut asked, 2);
-            assert_eq!(are_encoded(&asked), [false; 2], "nobody asks any more");
+            assert_eq!(are_encoded(&asked), [false; 2], "eager encoding stops without pulls");
         }
     }
 }

@@ -63,7 +63,11 @@ impl Driver {
     fn select_clients(&mut self, step: Step, requests: &mut Vec<DriverRequest>) {
         let ComputeMode::Rounds { seed, dropout, .. } = self.compute_mode else { return };
         let clients = self.core.clients();
-        assert!(!clients.is_empty(), "{} is given values in a round in which it has a client", self.id);
+        assert!(
+            !clients.is_empty(),
+            "{} received parameters for a round in which it has no clients",
+            self.id
+        );
         let drops_out = |client: &ClientId| {
             let purpose = RngPurpose::Dropout { client: client.0, round: step.0 };
             Rng::new(seed, purpose).unit() < dropout
@@ -93,7 +97,7 @@ impl Driver {
         let base_versions = self.versions[buffer].clone();
         let before =
             self.computing.replace(PendingGradient { step, buffer, base_versions, is_obsolete: false });
-        assert!(before.is_none(), "{} computes one gradient at a time: {before:?}", self.id);
+        assert!(before.is_none(), "{} started a gradient while still computing {before:?}", self.id);
         if self.plan.has_tables() {
             self.look_up(step, requests);
         } else {
@@ -113,7 +117,7 @@ impl Driver {
             // The worker finished training before this computation completed.
             return;
         }
-        let computing = self.computing.take().expect("who has computed has begun to");
+        let computing = self.computing.take().expect("a computation is in progress");
         if computing.is_obsolete {
             self.start_gradient(self.core.step(), requests);
             return;
@@ -121,7 +125,11 @@ impl Driver {
         let PendingGradient { step, buffer, base_versions, .. } = computing;
         let values = &self.parameters[buffer];
         let is_received = |value: &f32| value.to_bits() != MISSING_PARAMETER.to_bits();
-        assert!(values.iter().all(is_received), "{} has all values before it computes", self.id);
+        assert!(
+            values.iter().all(is_received),
+            "{} computed a gradient before receiving all parameters",
+            self.id
+        );
         let (work, pull) = match self.compute_mode.clone() {
             ComputeMode::Batch => {
                 let loss = problem.gradient(self.id, step, values, &mut self.next_gradient);
@@ -129,7 +137,10 @@ impl Driver {
                 (Work { client: ClientId(self.id.0), examples, work: examples.into(), loss }, true)
             }
             ComputeMode::Rounds { learning_rate, .. } => {
-                let client = self.remaining_clients.pop_front().expect("who computes has a client to train");
+                let client = self
+                    .remaining_clients
+                    .pop_front()
+                    .expect("a computing worker has a client left to train");
                 (self.train(problem, client, step, learning_rate), false)
             }
             ComputeMode::RandomClient { seed, learning_rate, hosted_clients } => {
@@ -196,7 +207,12 @@ impl Driver {
             assert!(self.plan.has_tables(), "only a worker that rejoined during a lookup drops its push");
             return requests.push(DriverRequest::GradientDiscarded);
         };
-        assert_eq!(step, self.core.step(), "{} pushes what it has computed for another step", self.id);
+        assert_eq!(
+            step,
+            self.core.step(),
+            "{} pushed a gradient that was computed for another step",
+            self.id
+        );
         self.steps += 1;
         self.last_pushed_step = Some(step);
         let (key, rows) = ((self.id, self.incarnation, sequence), std::mem::take(&mut self.rows));
@@ -205,7 +221,7 @@ impl Driver {
         let pushed =
             RecordedPush { computed, with_residual, decoded, rows, base_versions, work, step, process };
         let before = gradients.insert(key, pushed);
-        assert_eq!(before, None, "a life computes each push once: {key:?}");
+        assert_eq!(before, None, "an incarnation computed the same push twice: {key:?}");
         if self.in_flight > 1 {
             self.start_gradient(step.next(), requests);
         }

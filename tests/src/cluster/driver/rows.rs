@@ -37,8 +37,8 @@ impl Driver {
     pub(super) fn look_up(&mut self, step: Step, requests: &mut Vec<DriverRequest>) {
         let (batches, shards) = (RowBatch::for_step(&self.plan, self.id, step), self.sessions.len());
         let wanted = Vec::from_iter(batches.iter().map(|batch| (batch.table, &batch.ids[..])));
-        let lookup =
-            Lookup::new(&self.plan.model.tables, shards as u32, &wanted).expect("the tables are the plan's");
+        let lookup = Lookup::new(&self.plan.model.tables, shards as u32, &wanted)
+            .expect("the batches refer to the plan's tables");
         self.lookup = Some(PendingLookup { batches, lookup, replies: vec![Vec::new(); shards] });
         self.send_lookup(requests);
         self.compute_if_answered(requests);
@@ -59,7 +59,8 @@ impl Driver {
     }
 
     pub(super) fn receive_rows(&mut self, shard: ShardId, rows: &[f32], requests: &mut Vec<DriverRequest>) {
-        self.lookup.as_mut().expect("rows answer a lookup").replies[shard.index()].extend(rows);
+        self.lookup.as_mut().expect("rows arrive only while a lookup is pending").replies[shard.index()]
+            .extend(rows);
         self.compute_if_answered(requests);
     }
 

@@ -45,7 +45,7 @@ pub(super) async fn run(mut client: Client<'_>, oracle: &Oracle) {
         let mut compressor = Compressor::new(config.plan.codecs.push, config.plan.seed, rank);
         let resumed = start.checked_sub(1).map(|last| oracle.operations[last].training);
         if resumed == Some(training) {
-            compressor.restore(residuals[rank.index()]).expect("they were saved");
+            compressor.restore(residuals[rank.index()]).expect("saved residuals are valid");
         }
         client.set_training(true);
         for (index, operation) in oracle.operations.iter().enumerate().skip(start) {
@@ -82,7 +82,7 @@ async fn perform(client: &mut Client<'_>, oracle: &Oracle, index: usize, compres
     let operation = &oracle.operations[index];
     let Operation { participants, action, after, .. } = operation;
     let (rank, first, last) = (client.rank, participants[0], participants[participants.len() - 1]);
-    let position = participants.iter().position(|&worker| worker == rank).expect("it takes part");
+    let position = participants.iter().position(|&worker| worker == rank).expect("the rank participates");
     if let Some(rows) = &operation.rows {
         rows.perform(client, position, oracle.before(index)).await;
     }
@@ -134,7 +134,7 @@ async fn perform(client: &mut Client<'_>, oracle: &Oracle, index: usize, compres
                     &format!("the mean of operation {index} on {rank} ({gathered:?})"),
                 ),
                 None => {
-                    assert!(!is_finite, "an overflow reaches {rank}");
+                    assert!(!is_finite, "{rank} did not observe the overflow");
                     client.count("script calls that overflow");
                 }
             }
@@ -170,7 +170,7 @@ async fn perform(client: &mut Client<'_>, oracle: &Oracle, index: usize, compres
             let input = Reduce { pieces: &[&zeros], weight: 1.0, note: &[], is_gradient: false, work: None };
             let failed = client.call(Collective::reduce(context, input, &mut out, compressor)).await;
             let is_named = matches!(failed, Err(Reject::CallMismatch { first: a, second: b, .. }) if (a, b) == (first, last));
-            assert!(is_named, "a mismatch gives {rank} {failed:?}");
+            assert!(is_named, "{rank} expected a call mismatch, but got {failed:?}");
             return client.count("script mismatches");
         }
     };

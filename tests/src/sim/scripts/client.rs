@@ -257,7 +257,7 @@ impl<'a> Client<'a> {
                     Some(piece) => call.supply(piece),
                     None => call.supply_note(note.to_vec()),
                 };
-                supplied.expect("the input is as announced");
+                supplied.expect("the input matches the declared lengths");
             }
             self.send_chunks(&mut call, &sums);
             if !call.is_supplied() {
@@ -342,7 +342,7 @@ impl<'a> Client<'a> {
         });
         loop {
             if let Incoming::Control(_, Body::Answer { number, answer }) = self.receive().await.0 {
-                assert_eq!(number, self.request_count, "a question is answered once");
+                assert_eq!(number, self.request_count, "each control request must get exactly one response");
                 return answer;
             }
         }
@@ -404,7 +404,7 @@ impl<'a> Client<'a> {
             .enumerate()
         {
             let Reply::Fetched { slices, state, .. } = reply else {
-                panic!("a fetch is answered with {reply:?}")
+                panic!("unexpected reply to a fetch: {reply:?}")
             };
             self.slice_map
                 .shard_slices(shard)
@@ -421,7 +421,7 @@ impl<'a> Client<'a> {
         let answer =
             self.ask_coordinator(ControlRequest::Barrier { stage, report: WorkerReport::default() }).await;
         let Ok(ControlResponse::BarrierPassed(info)) = answer else {
-            panic!("{} is not let past stage {stage}: {answer:?}", self.rank)
+            panic!("{} could not pass the barrier of stage {stage}: {answer:?}", self.rank)
         };
         assert!(info.stage > stage, "a barrier ends its stage");
         if info.stage.training() > self.stage.stage.training() && !self.config.plan.is_averaging() {

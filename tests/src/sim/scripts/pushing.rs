@@ -75,14 +75,14 @@ async fn train(client: &mut Client<'_>, training: usize, pushes: usize, initial:
         assert_eq!(
             pulled,
             Some(vec![initial; config.plan.cluster.shards() as usize]),
-            "the first pull of a training"
+            "the first pull of a training stage"
         );
     }
     for push in done..pushes {
         if pulled.is_none() {
             assert!(
                 client.observations.borrow().has_killed,
-                "only a restarted worker finds its training over"
+                "a training stage ended early although no worker was killed"
             );
             break;
         }

@@ -68,13 +68,13 @@ impl RowAction {
             Self::Load(tables) => {
                 // Another worker may still be publishing a restart point, which captures the shards' current
                 // tables.
-                client.gather(&[], None).await.expect("all are ready for the tables");
+                client.gather(&[], None).await.expect("the gather before the load succeeds");
                 if position == 0 {
                     client.observations.borrow_mut().published_examples = before.examples;
                     client.publish_with_tables(&before.parameters, None, tables).await;
                     client.count("script tables loaded");
                 }
-                client.gather(&[], None).await.expect("all wait for the tables");
+                client.gather(&[], None).await.expect("the gather after the load succeeds");
             }
         }
     }
@@ -101,14 +101,14 @@ async fn update(client: &mut Client<'_>, batches: &[RowBatch], expected: &[Table
 async fn look_up(client: &mut Client<'_>, &RowBatch { table, ref ids, .. }: &RowBatch) -> Vec<f32> {
     let plan = &client.config.plan;
     let lookup = Lookup::new(&plan.model.tables, plan.cluster.shards(), &[(table, ids)])
-        .expect("the table is the plan's");
+        .expect("the table is in the plan");
     let replies = client.ask_shards(|_, shard| {
         let ids = lookup.requests(shard).iter().flat_map(|(request, _)| request.ids.clone()).collect();
         ScriptRequestKind::Lookup(Step(0), RowRequest { table, ids })
     });
     let rows = replies.await.into_iter().map(|reply| match reply {
         Reply::Rows(rows) => rows,
-        other => panic!("a lookup is answered with {other:?}"),
+        other => panic!("unexpected reply to a lookup: {other:?}"),
     });
     lookup.assemble(&Vec::from_iter(rows)).remove(0)
 }
@@ -119,7 +119,7 @@ pub(super) async fn check_downloads(client: &mut Client<'_>, expected: &[TableOr
         let replies = client.ask_shards(|_, _| ScriptRequestKind::FetchTable(id)).await;
         let parts = replies.iter().map(|reply| match reply {
             Reply::Table(part) => part,
-            other => panic!("a request for a table is answered with {other:?}"),
+            other => panic!("unexpected reply to a table fetch: {other:?}"),
         });
         assert_tables(parts, expected, "a downloaded table");
     }

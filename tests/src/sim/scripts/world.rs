@@ -206,7 +206,7 @@ impl<'a> World<'a> {
 
     fn roll_back(&mut self, why: &str) {
         let killed_worker =
-            self.killed_worker.take().unwrap_or_else(|| panic!("the run rolls back for no fault: {why}"));
+            self.killed_worker.take().unwrap_or_else(|| panic!("the run rolled back without a fault: {why}"));
         let next = self.images.keys().next_back().map_or(1, |last| last + 1);
         let (restore, start) = match &self.latest_checkpoint {
             None => (RestorePoint::from_scratch(RunState::default(), next), 0),
@@ -312,7 +312,7 @@ impl<'a> World<'a> {
                         && self.config.kills_max == 0;
                     assert!(
                         !is_faultless || matches!(reply, shard::Reply::ChunkResult { .. }),
-                        "{key:?} is held up"
+                        "the node sum {key:?} stalled in a run without faults"
                     );
                     self.reply(session, reply);
                 }
@@ -459,16 +459,16 @@ impl<'a> World<'a> {
         // in the groups of two.
         let (chunking, workers) = (self.config.chunking, u64::from(self.config.plan.cluster.workers));
         let chunks = 2 * u64::from(chunking.window) * (workers + 1);
-        assert!(shard.call_bytes() <= chunks * (4 * chunking.elements as u64 + 200), "{id} holds too much");
+        assert!(shard.call_bytes() <= chunks * (4 * chunking.elements as u64 + 200), "{id} buffers too much");
         if begins_training && !self.config.plan.is_averaging() {
             let ShardImage { slices, state, .. } = shard.image();
             assert!(
                 slices.iter().all(|slice| slice.optimizer_state.updates == 0),
-                "a training starts with a new optimizer"
+                "a training stage must start with a reset optimizer"
             );
             assert!(
                 state.workers.is_sorted_by(|a, b| a.clock == b.clock),
-                "a training starts with equal clocks"
+                "a training stage must start with equal clocks"
             );
         }
         for effect in effects {
@@ -605,7 +605,7 @@ impl<'a> World<'a> {
         if !self.config.plan.is_averaging() {
             let observations = self.observations.borrow();
             let fetched = observations.results.get(&(self.config.operation_counts.len() - 1));
-            assert!(fetched.is_some() || observations.has_killed, "the run ends before its last training");
+            assert!(fetched.is_some() || observations.has_killed, "the run ended before its last stage");
             return fetched
                 .into_iter()
                 .for_each(|fetched| assert_bitwise_eq(&parameters, fetched, "the final model"));

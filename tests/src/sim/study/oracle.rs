@@ -168,7 +168,7 @@ impl<'a> Oracle<'a> {
         if self.has_rounds() && !self.config.plan.is_combiner() {
             assert!(
                 open.0 + 1 >= self.open_step.0,
-                "a restart goes back from round {} to {open}",
+                "a restart lost more than one round, from round {} to {open}",
                 self.open_step
             );
         }

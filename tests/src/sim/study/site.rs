@@ -243,7 +243,7 @@ impl World<'_> {
                 Reply::CollectResiduals { checkpoint, next, all }
             }
             shard::Reply::Rejected { reason, .. } => return self.handle_rejection(index, &reason),
-            other => panic!("site {index} did not ask for {other:?}"),
+            other => panic!("site {index} received an unexpected reply: {other:?}"),
         };
         let mut effects = Vec::new();
         process.core.handle(worker::Event::Reply { shard, reply }, &mut effects);

@@ -86,7 +86,7 @@ impl<'a> World<'a> {
             let sim_event = self.net.pop();
             if !matches!(sim_event, StudySimEvent::Tick) {
                 (messages, active_at) = (messages + 1, self.net.now);
-                assert!(messages < MESSAGES_MAX, "the study goes in circles");
+                assert!(messages < MESSAGES_MAX, "the study is livelocked");
                 self.log(&sim_event);
             }
             self.handle_event(sim_event);

@@ -328,7 +328,7 @@ fn buffered_modes_match_replay() {
                         match r.outcome {
                             Outcome::Applied { staleness: 0, .. } | Outcome::Void => {}
                             Outcome::Applied { .. } if kept => stale += 1,
-                            Outcome::Applied { .. } => panic!("{r:?} is stale and counts"),
+                            Outcome::Applied { .. } => panic!("{r:?} is stale but was applied"),
                             Outcome::Late { .. } => late += 1,
                             Outcome::Rejected => panic!("{r:?} is valid and was rejected"),
                         }

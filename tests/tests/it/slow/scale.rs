@@ -26,7 +26,10 @@ fn assert_completes(config: &Config) {
     println!("{} in {:.1} s: {}", config.mode, started.elapsed().as_secs_f64(), outcome.counts);
     assert_eq!(outcome.run.stop, StopReason::Completed);
     let settled = outcome.run.histories.iter().map(|h| h.records().count());
-    assert!(settled.min().unwrap_or(0) >= WORKERS as usize, "everybody has pushed to every shard");
+    assert!(
+        settled.min().unwrap_or(0) >= WORKERS as usize,
+        "a shard settled fewer pushes than there are workers"
+    );
 }
 
 #[test]

@@ -102,13 +102,13 @@ fn residual_is_per_client_and_lineage() {
     assert_eq!(push(&mut encoder, 1, ResidualFeedback::Committed), first, "another client has no residual");
     let second = push(&mut encoder, 0, ResidualFeedback::Undone);
     assert_ne!(second, first);
+    assert_eq!(push(&mut encoder, 0, ResidualFeedback::Committed), second, "a repeated push is identical");
+    assert_ne!(push(&mut encoder, 0, ResidualFeedback::Reset), second);
     assert_eq!(
         push(&mut encoder, 0, ResidualFeedback::Committed),
-        second,
-        "a push that is made again is the same"
+        first,
+        "residuals are discarded with their lineage"
     );
-    assert_ne!(push(&mut encoder, 0, ResidualFeedback::Reset), second);
-    assert_eq!(push(&mut encoder, 0, ResidualFeedback::Committed), first, "residuals go with their history");
 }
 
 #[test]
@@ -131,7 +131,10 @@ fn released_payload_buffers_are_reused() {
     let first = encoder.encode(&mut gradient(0), CLIENT, Step(0)).unwrap();
     let first_addresses = addresses(&first);
     let second = encoder.encode(&mut gradient(1), CLIENT, Step(1)).unwrap();
-    assert!(addresses(&second).iter().all(|a| !first_addresses.contains(a)), "the first is still read");
+    assert!(
+        addresses(&second).iter().all(|a| !first_addresses.contains(a)),
+        "the first payloads are still in use"
+    );
     drop(first);
     let third = encoder.encode(&mut gradient(2), CLIENT, Step(2)).unwrap();
     assert!(addresses(&third).iter().all(|a| first_addresses.contains(a)));
@@ -234,7 +237,10 @@ fn products_are_factored_and_other_variables_are_dense() {
     for shards in SHARDS {
         let (mut encoder, placement, codec) = encoder("factors", shards);
         assert!(encoder.supports_product(0..5000, TERMS, 50), "{shards} shards");
-        assert!(!encoder.supports_product(0..5000, 60, 50), "that would be more bytes than the values");
+        assert!(
+            !encoder.supports_product(0..5000, 60, 50),
+            "the factors would be larger than the dense gradient"
+        );
         for _ in 0..2 {
             // An unfinished push is discarded.
             encoder.begin_parts(CLIENT, Step(1));
@@ -309,23 +315,30 @@ fn new_encoder_resumes_from_exported_residuals() {
         push_and_commit(&mut encoder, 4, 0);
         for shard in 0..shards as usize {
             let exported = encoder.export_residuals(shard, ResidualVersion::Current, false);
-            assert_eq!(exported.len(), 2, "each client's");
+            assert_eq!(exported.len(), 2, "one residual per client");
             for (client, values) in exported {
                 assert!(other.restore_residual(shard, client, &values).is_ok());
-                assert!(other.restore_residual(shard, client, &values[1..]).is_err(), "it is too short");
+                assert!(
+                    other.restore_residual(shard, client, &values[1..]).is_err(),
+                    "the residual is too short"
+                );
             }
             assert!(
                 encoder.export_residuals(shard, ResidualVersion::Current, false).is_empty(),
-                "the shard has it"
+                "the shard already has these residuals"
             );
             assert_eq!(
                 encoder.export_residuals(shard, ResidualVersion::Current, true).len(),
                 2,
-                "it wants it again"
+                "the shard requests all residuals again"
             );
         }
         assert_eq!(push_and_commit(&mut encoder, 3, 3), push_and_commit(&mut other, 3, 3));
-        assert_eq!(encoder.export_residuals(0, ResidualVersion::Current, false).len(), 1, "one has changed");
+        assert_eq!(
+            encoder.export_residuals(0, ResidualVersion::Current, false).len(),
+            1,
+            "one residual has changed"
+        );
         // An encoder that has its own residual ignores the shard's copy.
         let expected = push_and_commit(&mut encoder, 3, 4);
         let zeros = vec![0.0; other.slice_map.shard_slices(0).iter().map(|piece| piece.flat.len()).sum()];
@@ -349,7 +362,7 @@ fn partly_restored_residual_is_exported_only_to_restored_shards() {
         assert_eq!(
             other.export_residuals(0, ResidualVersion::Current, all).len(),
             usize::from(all),
-            "it has told it itself"
+            "the shard already has the residual that it restored"
         );
     }
     assert!(other.restore_residual(1, second.0, &second.1).is_ok());
@@ -358,7 +371,7 @@ fn partly_restored_residual_is_exported_only_to_restored_shards() {
     assert_eq!(
         [0, 1].map(|shard| other.export_residuals(shard, ResidualVersion::Current, false).len()),
         [1, 1],
-        "it is its own now"
+        "after a push, the residual is exported to all shards"
     );
 }
 
@@ -380,12 +393,16 @@ fn pre_round_residual_is_retained_until_next_round() {
         2,
         "round 1 is over by then"
     );
-    assert_eq!(push_and_commit(&mut encoder, 3, 1), first, "the first came to nothing");
+    assert_eq!(
+        push_and_commit(&mut encoder, 3, 1),
+        first,
+        "the first attempt does not affect a repeated push"
+    );
     let after = encoder.export_residuals(0, ResidualVersion::Current, true);
     push_and_commit(&mut encoder, 4, 2);
     assert_eq!(
         encoder.export_residuals(0, ResidualVersion::Before(Step(2)), true),
         after,
-        "round 2 is not in it"
+        "the export excludes round 2"
     );
 }

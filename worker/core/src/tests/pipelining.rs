@@ -41,7 +41,7 @@ fn deliver_parameters(worker: &mut Worker, values: [Reply; 2], step: u64) {
     assert_ne!(incoming, worker.latest_buffer());
     let mut last = Vec::new();
     for (shard, values) in values.into_iter().enumerate() {
-        assert_eq!(worker.incoming_buffer(), incoming, "what is computed on is not touched");
+        assert_eq!(worker.incoming_buffer(), incoming, "replies do not overwrite the buffer in use");
         last = reply(worker, shard, values);
     }
     assert_eq!(last, [Effect::Ready { step: Step(step) }]);
@@ -90,7 +90,7 @@ fn gradient_uses_parameters_from_two_pushes_earlier() {
             _ => None,
         })
         .collect();
-    assert_eq!(bases, [3, 4], "shards have versions of their own");
+    assert_eq!(bases, [3, 4], "each shard has its own version");
 }
 
 #[test]
@@ -99,18 +99,18 @@ fn disconnect_invalidates_only_incoming_buffer() {
     reply(&mut worker, 0, applied(2));
     reply(&mut worker, 0, parameters_reply(4, 3));
     let sent = handle(&mut worker, admitted(resume_at(2, 2)));
-    assert_eq!(summarize_push(&sent), (1, 4, [Some(3), None]), "it is sent again with its base");
+    assert_eq!(summarize_push(&sent), (1, 4, [Some(3), None]), "the push is resent with its original base");
     acknowledge(&mut worker, 2);
     deliver_parameters(&mut worker, [parameters_reply(4, 3), parameters_reply(4, 3)], 3);
     assert!(worker.has_pipelined_gradient());
-    assert_eq!(push(&mut worker), (2, 5, [Some(2); 2]), "the other buffer is whole");
+    assert_eq!(push(&mut worker), (2, 5, [Some(2); 2]), "the other buffer is still valid");
 }
 
 #[test]
 fn pipelined_gradient_survives_push_settling_while_disconnected() {
     let mut worker = worker_with_push_in_flight();
     let sent = handle(&mut worker, admitted(resume_at(3, 3)));
-    assert_eq!(summarize_push(&sent), (1, 4, [None; 2]), "it is sent again for its outcome");
+    assert_eq!(summarize_push(&sent), (1, 4, [None; 2]), "the push is resent to learn its outcome");
     acknowledge(&mut worker, 2);
     deliver_parameters(&mut worker, [parameters_reply(4, 9), parameters_reply(4, 9)], 3);
     assert!(worker.has_pipelined_gradient());
@@ -124,13 +124,13 @@ fn pipelined_gradient_for_wrong_step_is_discarded() {
     assert_eq!(sent[0], Effect::PushCompleted(PushResult::Unused));
     let pull = Some(Pull { step: Step(8), cached_version: None });
     assert_eq!(sent[1], Effect::Send { shard: 0, push: None, pull });
-    assert!(!worker.has_pipelined_gradient(), "whoever computes may stop");
+    assert!(!worker.has_pipelined_gradient(), "the computation of the pipelined gradient may stop");
     deliver_parameters(&mut worker, [parameters_reply(8, 9), parameters_reply(8, 9)], 7);
     assert!(!worker.has_pipelined_gradient());
-    assert_eq!(push(&mut worker), (9, 9, [Some(2); 2]), "it is computed on the newest values");
+    assert_eq!(push(&mut worker), (9, 9, [Some(2); 2]), "the gradient is computed on the latest parameters");
     acknowledge(&mut worker, 2);
     deliver_parameters(&mut worker, [parameters_reply(9, 10), parameters_reply(9, 10)], 8);
-    assert_eq!(push(&mut worker).0, 9, "and so is the one after it");
+    assert_eq!(push(&mut worker).0, 9, "the next gradient uses the same parameters");
 }
 
 #[test]
@@ -152,7 +152,7 @@ fn pipelined_gradient_from_old_lineage_is_discarded() {
     assert_eq!(sent[1], Effect::Send { shard: 0, push: None, pull });
     deliver_parameters(&mut worker, [parameters_reply(2, 1), parameters_reply(2, 1)], 1);
     assert!(!worker.has_pipelined_gradient());
-    assert_eq!(push(&mut worker), (1, 3, [None; 2]), "neither buffer is of this history");
+    assert_eq!(push(&mut worker), (1, 3, [None; 2]), "neither buffer belongs to the new lineage");
 }
 
 #[test]

@@ -180,7 +180,7 @@ fn missing_or_ambiguous_file_is_named() {
     assert_eq!(load_directory(&[]).unwrap_err(), "nothing");
     let mut files = mnist_files();
     files.push(("train-images-idx3-ubyte.gz", vec![]));
-    assert!(load_directory(&files).is_ok(), "the plain file is taken");
+    assert!(load_directory(&files).is_ok(), "the uncompressed file is preferred");
     files.push(("other-train-images-idx3-ubyte", images()));
     let error = load_directory(&files).unwrap_err();
     assert!(

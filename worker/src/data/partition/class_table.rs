@@ -37,7 +37,7 @@ impl ClassTable {
     /// # Panics
     /// If an example has no label, a label is not below `classes`, or there are no classes.
     pub fn new(partitions: &ClientPartitions, labels: &[u32], classes: usize) -> Self {
-        assert!(classes > 0, "examples have classes");
+        assert!(classes > 0, "there must be at least one class");
         let mut counts = vec![0; partitions.clients.len() * classes];
         for (row, examples) in counts.chunks_exact_mut(classes).zip(&partitions.clients) {
             for &example in examples {

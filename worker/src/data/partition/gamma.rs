@@ -60,7 +60,7 @@ impl DirichletLogWeights {
         let open = self.0.iter().enumerate().filter(|&(index, _)| is_open(index));
         let largest = open.clone().fold(f64::NEG_INFINITY, |largest, (_, &ln)| largest.max(ln));
         let total: f64 = open.clone().map(|(_, &ln)| libm::exp(ln - largest)).sum();
-        let last_open = open.map(|(index, _)| index).last().expect("a share is open");
+        let last_open = open.map(|(index, _)| index).last().expect("at least one entry must be open");
         cdf.clear();
         let mut sum = 0.0;
         for (index, &ln) in self.0.iter().enumerate() {

@@ -16,7 +16,7 @@ const RNG_STREAM_OFFSET: u64 = 1 << 63;
 /// # Panics
 /// If `fraction` is not in `[0, 1]`.
 pub fn hold_out(partitions: &mut ClientPartitions, fraction: f64, seed: u64) -> Vec<Vec<u32>> {
-    assert!((0.0..=1.0).contains(&fraction), "a share is a number between 0 and 1");
+    assert!((0.0..=1.0).contains(&fraction), "the held-out fraction must be between 0 and 1");
     let split_client = |(client, examples): (u64, &mut Vec<u32>)| {
         // 0.29 of 100 is 28.999999999999996 in f64, and must become 29.
         let count = (fraction * examples.len() as f64 + 1e-9) as usize;

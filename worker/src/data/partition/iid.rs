@@ -11,8 +11,8 @@ use windlass_common::rng::{Rng, RngPurpose};
 /// # Panics
 /// If there are no clients, or the number of examples does not fit in 32 bits.
 pub fn partition_iid(seed: u64, examples: usize, clients: usize) -> Vec<Vec<u32>> {
-    assert!(clients > 0, "examples are dealt to at least one client");
-    let count = u32::try_from(examples).expect("examples are numbered with 32 bits");
+    assert!(clients > 0, "partitioning requires at least one client");
+    let count = u32::try_from(examples).expect("the number of examples fits in 32 bits");
     let mut order: Vec<u32> = (0..count).collect();
     Rng::new(seed, RngPurpose::Partition).shuffle(&mut order);
     split_by_sizes(&order, &even_sizes(examples, clients))

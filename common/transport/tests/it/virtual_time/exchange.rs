@@ -198,7 +198,7 @@ async fn session(
         assert_eq!(peer, super::endpoints::worker(worker));
         let payload_bytes = header.body.payload_bytes();
         let Body::Push { push: Push { sequence, .. }, pull: Some(pull) } = header.body else {
-            panic!("workers push and pull")
+            panic!("expected a push with an attached pull")
         };
         let received = read_floats(&mut receiver, payload_bytes).await?;
         assert!(received == gradient(worker, sequence.0), "worker {worker}, push {sequence}");

@@ -66,7 +66,7 @@ fn check(trace: &RunTrace) {
     for gradient in (0..WORKERS).flat_map(|worker| (0..PUSHES).map(move |push| gradient(worker, push))) {
         sum.iter_mut().zip(gradient).for_each(|(sum, value)| *sum += value);
     }
-    assert!(trace.parameters == sum, "the values are the sum of all gradients");
+    assert!(trace.parameters == sum, "the parameters must equal the sum of all gradients");
 }
 
 fn count(trace: &RunTrace, fate: DeliveryOutcome) -> usize {
@@ -96,7 +96,10 @@ fn runs_are_deterministic_and_pushes_apply_exactly_once() {
         assert!(first.0 == second.0, "seed {seed}: {differing:?}");
         let differing = first.1.iter().zip(second.1).find(|(a, b)| a != b);
         assert!(first.1 == second.1, "seed {seed}: {differing:?}");
-        assert!(earlier.iter().all(|other| other.transcript().0 != first.0), "seed {seed} is another course");
+        assert!(
+            earlier.iter().all(|other| other.transcript().0 != first.0),
+            "seed {seed} produced the same trace as an earlier seed"
+        );
         println!(
             "seed {seed}: {} events, {} datagrams, {} lost, {} overtaken, {} cut, {} connections, {} repeated, {:?}",
             trace.events.len(),
@@ -113,7 +116,7 @@ fn runs_are_deterministic_and_pushes_apply_exactly_once() {
     let repeated: u64 = earlier.iter().map(|trace| trace.repeated).sum();
     assert!(
         repeated > 0 || seeds().end - seeds().start < DEFAULT_SEED_COUNT,
-        "some acknowledgement was lost, and its push sent again"
+        "at least one seed must lose an acknowledgment and resend its push"
     );
 }
 

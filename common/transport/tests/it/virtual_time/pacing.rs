@@ -20,7 +20,9 @@ const MB: usize = 1_000_000;
 async fn on_network(test: impl AsyncFnOnce(Arc<Network>)) {
     let network =
         Network::start(1, Conditions { delay: (Duration::ZERO, Duration::ZERO), ..Conditions::fault_free() });
-    tokio::time::timeout(Duration::from_secs(60), test(network)).await.expect("the test ends in time");
+    tokio::time::timeout(Duration::from_secs(60), test(network))
+        .await
+        .expect("the test must end within a minute of virtual time");
 }
 
 /// A client and a server, with both ends of a connection between them.

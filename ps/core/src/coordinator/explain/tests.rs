@@ -193,7 +193,7 @@ fn a_healthy_run_gives_no_advice() {
         for membership in [FIXED, ELASTIC] {
             let mut run = TestRun::gathering(plan(membership, mode.clone()));
             run.advance(4, &[]);
-            assert_eq!(run.advice(), [""; 0], "a moment of gathering is usual");
+            assert_eq!(run.advice(), [""; 0], "a short wait at startup is normal");
             for worker in 0..3 {
                 run.join(worker);
             }
@@ -350,7 +350,7 @@ fn rounds_with_quorum_continue_without_lost_worker() {
     run.push(0);
     assert_eq!(run.waiting(), "");
     run.push(2);
-    assert_eq!(run.coordinator.status().rounds, closed + 1, "two are a quorum");
+    assert_eq!(run.coordinator.status().rounds, closed + 1, "two pushes form a quorum");
 }
 
 #[test]
@@ -375,7 +375,7 @@ fn round_without_quorum_waits_for_lost_workers() {
     run.kill(2);
     run.kill(0);
     assert_eq!(run.waiting(), waiting);
-    assert!(run.advice()[0].contains("or the run will fail"), "nobody is left to go on");
+    assert!(run.advice()[0].contains("or the run will fail"), "no worker remains to continue the run");
 }
 
 #[test]

@@ -124,7 +124,7 @@ fn primaries_resume_immediately_when_all_servers_join() {
     let position = |is: fn(&Effect) -> bool| run.effects.iter().position(is).unwrap();
     let decided = position(|e| matches!(e, Effect::SavePlacement(_)));
     let welcomed = position(|e| matches!(e, Effect::Send { body: Body::Welcome(_), .. }));
-    assert!(decided < welcomed, "it is written down before anybody is told");
+    assert!(decided < welcomed, "the placement must be saved before it is announced");
 }
 
 #[test]
@@ -132,7 +132,7 @@ fn a_standby_is_promoted_when_its_primary_stays_away() {
     let mut run = FailoverRun::new();
     run.join_server(100, 0, synced_replicas(0));
     run.join_server(102, 2, synced_replicas(2));
-    assert_eq!(run.saved_placement(), None, "the primary of shard 1 may be about to come");
+    assert_eq!(run.saved_placement(), None, "the primary of shard 1 may still join");
     run.advance_seconds(FAILOVER_JOIN_TIMEOUT_S);
     let placed = run.saved_placement().unwrap();
     let expected = [replicas(0, Some(2)), replicas(2, Some(0)), replicas(2, Some(0))];
@@ -151,7 +151,7 @@ fn replica_of_deposed_primary_is_ignored() {
     assert_eq!(run.saved_placement(), None, "shard 1 may be on the server that is missing");
     assert!(!run.has_abandoned_failover());
     run.join_server(102, 2, Vec::new());
-    assert!(run.has_abandoned_failover(), "nobody has all of shard 1 and 2: {:?}", run.effects);
+    assert!(run.has_abandoned_failover(), "no server has a complete replica of shard 1: {:?}", run.effects);
 }
 
 #[test]
@@ -166,8 +166,8 @@ fn selected_replica_stays_valid_if_its_server_was_not_notified() {
         is_up_to_date(&placed, ServerId(server), &replica_info(shard, lineage, true))
     };
     assert!(is_sound(0, 0, 2) && is_sound(1, 1, 3) && is_sound(2, 0, 4));
-    assert!(!is_sound(1, 0, 2), "another server was not chosen");
-    assert!(!is_sound(0, 0, 3), "another copy was not chosen");
+    assert!(!is_sound(1, 0, 2), "this server is not the chosen one");
+    assert!(!is_sound(0, 0, 3), "this replica is not the chosen one");
 }
 
 #[test]
@@ -210,11 +210,11 @@ fn server_rejoining_before_loss_is_detected_does_not_abort_failover() {
         is_timeout: false,
     });
     run.join_server(102, 2, synced_replicas(2));
-    let placed = run.saved_placement().expect("all are there");
+    let placed = run.saved_placement().expect("all servers have joined");
     assert_eq!(
         placed.placement[1],
         replicas(2, Some(0)),
-        "the standby is promoted: the primary has nothing any more"
+        "the standby is promoted because the primary has lost its replica"
     );
     assert!(!run.has_abandoned_failover(), "{:?}", run.effects);
 }

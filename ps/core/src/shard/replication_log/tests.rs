@@ -233,7 +233,8 @@ impl ReplicaPair {
         for effect in effects {
             match effect {
                 Effect::Replicate => {
-                    let (mut log_entry, floats) = self.primary.next_log_entry().expect("one for each");
+                    let (mut log_entry, floats) =
+                        self.primary.next_log_entry().expect("every Replicate effect has a log entry");
                     let number = self.gate.next_entry_number();
                     // A push is forwarded in its original encoding. All other payloads are sent as floats.
                     let is_gradient = matches!(floats, LogPayload::Gradient(_));
@@ -356,7 +357,7 @@ fn standby_matches_primary_and_can_be_promoted_at_any_point() {
                 let (pair, mut workload) = simulate(&plan, seed, seed % 6, events);
                 let (_, mut twin_workload) = simulate(&plan, seed, seed % 6, events);
                 let (reported, logged) = (pair.records.clone(), pair.primary.state().pushes / 2);
-                let promoted = pair.standby.into_synced_shard().expect("it has all");
+                let promoted = pair.standby.into_synced_shard().expect("the standby is synced");
                 // In sync mode, pushes are not replicated until all have arrived, so a promoted standby holds
                 // none.
                 if !pair.primary.held.keys().eq(promoted.held.keys()) {
@@ -393,9 +394,9 @@ fn standby_has_same_reference_with_patch_pulls() {
             let (pair, mut workload) = simulate(&plan, 1, synced_after, 70);
             let (_, mut twin_workload) = simulate(&plan, 1, synced_after, 70);
             let logged = pair.primary.state().pushes;
-            let standby = pair.standby.into_synced_shard().expect("it has all");
+            let standby = pair.standby.into_synced_shard().expect("the standby is synced");
             let references = |shard: &Shard<Vec<f32>>| -> Vec<Vec<u32>> {
-                let reference = |slice: SliceState| slice.reference.expect("there is one");
+                let reference = |slice: SliceState| slice.reference.expect("patch pulls have a reference");
                 let slices = shard.store.slices().into_iter().map(reference);
                 slices.map(|slice| slice.iter().map(|x| x.to_bits()).collect()).collect()
             };
@@ -403,7 +404,7 @@ fn standby_has_same_reference_with_patch_pulls() {
             assert_eq!(found, references(&pair.primary), "{:?}", plan.mode);
             let values = standby.store.slices().into_iter().map(|slice| slice.parameters);
             let values: Vec<Vec<u32>> = values.map(|v| v.iter().map(|x| x.to_bits()).collect()).collect();
-            assert_ne!(found, values, "{:?}: and it is not the values", plan.mode);
+            assert_ne!(found, values, "{:?}: the reference must differ from the parameters", plan.mode);
             if plan.mode != (Mode::Sync { backup: 0 }) {
                 let (digests, _) = resume_in_new_lineage(standby, &mut workload, logged);
                 let (expected, _) = resume_in_new_lineage(pair.primary, &mut twin_workload, logged);
@@ -419,7 +420,10 @@ fn encoded_pushes_are_replicated_with_encoded_length() {
         let mut plan = plan(mode);
         plan.codecs.push = "int8".parse().unwrap();
         let (pair, _) = simulate(&plan, 1, 3, 70);
-        assert_eq!(pair.standby.synced_shard().expect("it has all").digest(), pair.primary.digest());
+        assert_eq!(
+            pair.standby.synced_shard().expect("the standby is synced").digest(),
+            pair.primary.digest()
+        );
     }
 }
 
@@ -444,7 +448,7 @@ fn held_push_memory_includes_encoded_bytes_only_when_replicated() {
                 _ => None,
             });
             workload.request(shard, 0, true, &mut Vec::new());
-            report.expect("it says how it stands each second")
+            report.expect("a shard reports its status every second")
         };
         let (before, after) = (bytes(&mut shard), bytes(&mut shard));
         let values = shard.shape().parameter_count();
@@ -507,13 +511,13 @@ fn standby_rejects_wrong_lineage_and_log_gaps() {
     assert_eq!(take(0, 2, order()), Err(StandbyError::Gap { expected: 3, found: 2 }));
     assert_eq!(take(0, 4, order()), Err(StandbyError::Gap { expected: 3, found: 4 }));
     assert_eq!(take(0, 3, order()), Ok(3));
-    assert!(pair.standby.synced_shard().is_some(), "what is refused changes nothing");
+    assert!(pair.standby.synced_shard().is_some(), "rejected entries do not change the standby");
     let digest = pair.primary.digest() ^ 1;
     let mut take = |number, log_entry| {
         pair.standby.apply_entry(&plan, Lineage(0), number, log_entry, Vec::new(), Default::default())
     };
     assert!(matches!(take(4, LogEntry::Digest { version: Version(0), digest }), Err(StandbyError::Entry(_))));
-    assert!(pair.standby.synced_shard().is_none(), "one that is other than its primary is of no use");
+    assert!(pair.standby.synced_shard().is_none(), "a standby that differs from its primary is discarded");
     let mut empty = Standby::<Vec<f32>>::new(RunId(7), Lineage(0), SHARD);
     assert_eq!(
         empty.apply_entry(&plan, Lineage(0), 1, order(), Vec::new(), Default::default()),
@@ -549,8 +553,11 @@ fn promoted_standby_reports_no_snapshot_after_training_ends() {
     let mut pair = ReplicaPair::new(&plan(fedavg));
     pair.primary.handle(Time(0), Event::Order(ShardCommand::Conclude), &mut Vec::new());
     pair.sync_standby();
-    let mut copy =
-        pair.standby.into_synced_shard().expect("it has all").into_lineage(Lineage(1), 0, &mut Vec::new());
+    let mut copy = pair.standby.into_synced_shard().expect("the standby is synced").into_lineage(
+        Lineage(1),
+        0,
+        &mut Vec::new(),
+    );
     let (session, mut effects) = (SessionId(9), Vec::new());
     copy.handle(Time(1), Event::PullSnapshot { session, point: 1 << 40 }, &mut effects);
     let is_no_snapshot =
@@ -613,7 +620,10 @@ fn parameter_replies_overtake_only_acknowledgments() {
     assert!(
         matches!(gate.submit(values(), |_| true), GateDecision::SendAllButTail(to, Reply::Parameters { .. }) if to == session)
     );
-    assert!(matches!(gate.submit(values(), |_| true), GateDecision::Defer), "in the middle of others");
+    assert!(
+        matches!(gate.submit(values(), |_| true), GateDecision::Defer),
+        "another parameter reply is still unfinished"
+    );
     let mut released = Vec::new();
     gate.confirm(2, &mut released);
     let [DeferredOutput::Effect(first), DeferredOutput::ReplyTail(ended), DeferredOutput::Effect(last)] =
@@ -627,17 +637,17 @@ fn parameter_replies_overtake_only_acknowledgments() {
     gate.next_entry_number();
     assert!(
         matches!(gate.submit(values(), |_| true), GateDecision::SendAllButTail(..)),
-        "what was shown bars nothing"
+        "released replies no longer block the session"
     );
 
     let mut gate = unconfirmed();
     assert!(matches!(gate.submit(restore_residual(), |_| true), GateDecision::Defer));
     assert!(
         matches!(gate.submit(values(), |_| true), GateDecision::Defer),
-        "what it says is to be known before"
+        "residuals must arrive before the parameters"
     );
     assert!(
         matches!(unconfirmed().submit(values(), |to| to != session), GateDecision::Defer),
-        "they are not to be begun"
+        "early sending is disabled for this session"
     );
 }

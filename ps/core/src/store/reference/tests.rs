@@ -107,7 +107,7 @@ fn reference_is_independent_of_readers() {
             }
             for (snapshot, then) in &retained {
                 let pulled = snapshot.clone().as_pulled();
-                assert_eq!(to_bits(pulled.parameters().cloned()), *then, "what was shown does not change");
+                assert_eq!(to_bits(pulled.parameters().cloned()), *then, "a snapshot never changes");
             }
         }
         let is_all = pull == "topk:100%";
@@ -125,11 +125,15 @@ fn lagging_worker_gets_patches_or_full_reference() {
     let patches_max = (bytes / patch_bytes) as usize;
     assert!(
         (40..PATCHES_MAX).contains(&patches_max),
-        "as many patches as are shorter than the whole: {patches_max}"
+        "the size of the reference limits the patch count: {patches_max}"
     );
     let mut all = vec![Worker::new(); patches_max + 3];
     for worker in &mut all {
-        assert_eq!(worker.pull(patch, &snapshot(&mut store)), None, "who has nothing is sent all");
+        assert_eq!(
+            worker.pull(patch, &snapshot(&mut store)),
+            None,
+            "a new worker receives the whole reference"
+        );
         apply(&mut store);
     }
     let snapshot = snapshot(&mut store);
@@ -137,7 +141,7 @@ fn lagging_worker_gets_patches_or_full_reference() {
         let expected = Some(i + 1).filter(|behind| *behind <= patches_max);
         assert_eq!(worker.pull(patch, &snapshot), expected, "{} versions behind", i + 1);
         assert_eq!(worker.bits(), references(&store), "{} versions behind", i + 1);
-        assert_eq!(worker.pull(patch, &snapshot), Some(0), "and then nothing");
+        assert_eq!(worker.pull(patch, &snapshot), Some(0), "an up-to-date worker receives no patches");
     }
     let reference = store.reference.as_ref().unwrap();
     assert!(reference.bytes() < 2 * bytes, "{} bytes", reference.bytes());

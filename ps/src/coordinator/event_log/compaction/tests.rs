@@ -71,12 +71,12 @@ fn compaction_removes_only_oldest_push_events() {
     assert_eq!(
         latest,
         (1_001 - latest.len() as u64..=1_000).collect::<Vec<_>>(),
-        "none is missing in between"
+        "the retained push events have no gaps"
     );
     let bytes = count_push_bytes(&path).unwrap();
-    assert_eq!(bytes, log.push_bytes, "a log that is opened again is as long");
+    assert_eq!(bytes, log.push_bytes, "the tracked size matches the file");
     assert!((9_700..17_000).contains(&bytes), "{bytes}");
-    assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 1, "nothing else is left");
+    assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 1, "no temporary file remains");
 }
 
 #[test]
@@ -90,7 +90,7 @@ fn failed_compaction_leaves_log_unchanged() {
     assert!(log.needs_compaction());
     log.start_compaction();
     log.finish_compaction(true);
-    assert!(!log.needs_compaction(), "it is not tried again at once");
+    assert!(!log.needs_compaction(), "compaction is not retried immediately");
     log.flush();
     assert_eq!(timestamps(&path).0.len(), 10);
 }

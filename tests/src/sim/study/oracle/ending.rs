@@ -43,7 +43,7 @@ impl Oracle<'_> {
             }
         };
         assert!(kind == Some(FailureKind::Diverged) && has_diverged, "the study fails: {reason}");
-        assert!(!self.has_concluded, "the study fails after the final model was given out");
+        assert!(!self.has_concluded, "the study failed after distributing the final model");
     }
 
     /// Checks that a study with no further activity has a valid reason to wait.

@@ -15,8 +15,7 @@ impl Oracle<'_> {
     }
 
     pub(super) fn check_rejected(&mut self, entry: CohortEntry, counts: &mut EventCounts) {
-        let flaw =
-            self.update(&entry).flaw.unwrap_or_else(|| panic!("{entry:?} is healthy and was rejected"));
+        let flaw = self.update(&entry).flaw.unwrap_or_else(|| panic!("{entry:?} is valid but was rejected"));
         counts.add(
             if flaw == UpdateFlaw::Outsized { "outsized updates rejected" } else { "NaN updates rejected" },
             1,
@@ -26,13 +25,16 @@ impl Oracle<'_> {
 
     pub(super) fn check_closed(&mut self, step: Step, cohort: &[CohortEntry], counts: &mut EventCounts) {
         assert_eq!(step, self.open_step, "steps close in order");
-        assert!(!self.has_concluded, "step {step} closes after the final model was given out");
+        assert!(!self.has_concluded, "step {step} closed after the final model was distributed");
         assert!(step.0 < self.rounds, "step {step} is beyond the end");
         assert!(
             self.since_restart.last_round.is_none_or(|last| step.0 <= last),
             "the target was reached before {step}"
         );
-        assert!(self.since_restart.spoiled_rounds < 3, "training continues after three spoiled rounds");
+        assert!(
+            self.since_restart.spoiled_rounds < 3,
+            "training continued after three rounds were lost to rejections"
+        );
         let is_spoiled = std::mem::take(&mut self.since_restart.is_round_spoiled) && cohort.is_empty();
         self.since_restart.spoiled_rounds =
             if is_spoiled { self.since_restart.spoiled_rounds + 1 } else { 0 };
@@ -89,7 +91,7 @@ impl Oracle<'_> {
                         || (self.accepted.len() < 3 && 2 * outsized > cohort.len())
                 }
             };
-            assert!(is_usual, "an outsized update counts in step {}", self.open_step);
+            assert!(is_usual, "an outsized update was accepted in step {}", self.open_step);
         }
         self.accepted.extend((0..cohort.len()).map(|index| (self.open_step, index < outsized)));
     }

@@ -32,7 +32,7 @@ impl Oracle<'_> {
                 assert_eq!(
                     result.metric("loss"),
                     Some(expected),
-                    "site {site} evaluated another model than {round}"
+                    "site {site} evaluated the wrong model for round {round}"
                 );
             }
         }
