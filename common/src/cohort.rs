@@ -129,7 +129,7 @@ impl ClientAssignment {
     /// Rebalances the clients across `members`, in rank order, and returns the clients that moved.
     ///
     /// Afterward, the members' client counts differ by at most one. As few clients as possible move.
-    pub fn deal_anew(&mut self, members: &[WorkerId]) -> Vec<ClientTask> {
+    pub fn reassign(&mut self, members: &[WorkerId]) -> Vec<ClientTask> {
         if self.own || members.is_empty() {
             return Vec::new();
         }
@@ -162,6 +162,12 @@ impl ClientAssignment {
             moved.push(ClientTask { client: ClientId(client as u32), worker: self.of[client] });
         }
         moved
+    }
+
+    /// An alias that released programs may use.
+    #[doc(hidden)]
+    pub fn deal_anew(&mut self, members: &[WorkerId]) -> Vec<ClientTask> {
+        self.reassign(members)
     }
 }
 
@@ -273,7 +279,7 @@ mod tests {
             let mut members = workers(&[0, 1, 2, 3, 4, 5]);
             members.retain(|_| rng.below(3) > 0);
             let before = assignment.clone();
-            let moved = assignment.deal_anew(&members);
+            let moved = assignment.reassign(&members);
             if members.is_empty() {
                 assert_eq!(assignment, before);
                 continue;
@@ -288,10 +294,10 @@ mod tests {
                 .sum::<usize>();
             let orphaned = (0..10).filter(|&c| !members.contains(&before.of(ClientId(c)))).count();
             assert_eq!(moved.len(), over + orphaned, "only excess and orphaned clients should move");
-            assert_eq!(assignment.deal_anew(&members), []);
+            assert_eq!(assignment.reassign(&members), []);
         }
         let mut own = ClientAssignment::own(4);
-        assert_eq!(own.deal_anew(&workers(&[1, 2])), []);
+        assert_eq!(own.reassign(&workers(&[1, 2])), []);
         assert_eq!(own.clients_of(WorkerId(3)), ids([3]));
     }
 

@@ -187,7 +187,7 @@ async fn coordinator_that_stops_reading_times_out() {
     let deaf = |mut coordinator: ControlStream| async move {
         coordinator.welcome().await;
         // The final parameters do not fit in the stream's flow control window.
-        coordinator.send(Body::Order { shard: ShardId(1), order: ShardCommand::Finalize }).await;
+        coordinator.send(Body::Command { shard: ShardId(1), command: ShardCommand::Finalize }).await;
         loop {
             tokio::time::sleep(KEEPALIVE_INTERVAL).await;
             coordinator.send(Body::Alive).await;

@@ -377,7 +377,7 @@ impl Client {
         let lent = gradient.iter().map(|piece| LentBytes::new(piece).map(Bytes::from_owner));
         let (lent, values) = (lent.collect::<PyResult<Vec<_>>>()?, values.as_slice_mut()?);
         if in_background {
-            self.timeline.goes_behind();
+            self.timeline.start_overlap();
         }
         self.call(py, |joined| {
             let (overlapped, own) = (joined.overlapped.take(), joined.batch(examples, loss));
@@ -638,7 +638,7 @@ impl Client {
 
     /// Records that training starts waiting for a background push.
     fn catch_up(&self) {
-        self.timeline.catches_up(Instant::now());
+        self.timeline.end_overlap(Instant::now());
     }
 
     /// Records how long training waited for a background push.

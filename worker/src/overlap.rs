@@ -166,7 +166,7 @@ impl OverlapState {
     ) -> Result<(Next, Option<StreamedParameters>), ClientError> {
         let wait_started = Instant::now();
         self.last_pushed_at = Some(wait_started);
-        client.timeline().catches_up(wait_started);
+        client.timeline().end_overlap(wait_started);
         self.streamed_gradients += 1;
         let StreamingPush { chunk_sender, mut incoming, .. } = pushing;
         // If the client has stopped, the result of the exchange reports the cause.

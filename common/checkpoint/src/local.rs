@@ -145,7 +145,7 @@ impl Store for LocalStore {
         self.remove(directory, file).map_err(|error| StoreError::failed("delete", self.path(name), &error))
     }
 
-    fn try_out(&self) -> Result<(), StoreError> {
+    fn probe(&self) -> Result<(), StoreError> {
         self.check_writable().map_err(|error| StoreError::failed("write to", self.place(), &error))
     }
 

@@ -22,7 +22,7 @@ use object_store::path::Path;
 use object_store::{Error, ObjectStoreExt, PutPayload, RetryConfig, WriteMultipart};
 use tokio::runtime::{Builder, Runtime};
 
-use crate::content::{CHUNK_BYTES, Pieces};
+use crate::content::{ByteChunks, CHUNK_BYTES};
 use crate::error::StoreError;
 use crate::name;
 use crate::store::{Store, StoredFile};
@@ -111,12 +111,12 @@ impl ObjectStore {
     }
 
     fn path(&self, name: &str) -> Result<Path, StoreError> {
-        let (directory, file) = name::parts(name)?;
+        let (directory, file) = name::split_name(name)?;
         Ok(self.prefix.clone().join(directory).join(file))
     }
 
     /// Uploads a file in parts of `CHUNK_BYTES`, or in larger parts if there would be too many.
-    async fn upload(&self, path: &Path, bytes: u64, pieces: &mut Pieces<'_>) -> Result<(), Error> {
+    async fn upload(&self, path: &Path, bytes: u64, pieces: &mut ByteChunks<'_>) -> Result<(), Error> {
         let read_error = |error: io::Error| Error::Generic { store: "source", source: error.into() };
         if bytes <= CHUNK_BYTES {
             let whole = pieces.collect::<io::Result<Vec<_>>>().map_err(read_error)?.concat();
@@ -168,7 +168,7 @@ impl ObjectStore {
 }
 
 impl Store for ObjectStore {
-    fn put_pieces(&self, name: &str, bytes: u64, pieces: &mut Pieces<'_>) -> Result<(), StoreError> {
+    fn put_pieces(&self, name: &str, bytes: u64, pieces: &mut ByteChunks<'_>) -> Result<(), StoreError> {
         let path = self.path(name)?;
         self.block_on(self.upload(&path, bytes, pieces))
             .map_err(|error| self.store_error("write", name, &error))
@@ -196,7 +196,7 @@ impl Store for ObjectStore {
         for object in found {
             let Some(rest) = object.location.prefix_match(&self.prefix) else { continue };
             let name = rest.map(|part| part.as_ref().to_owned()).collect::<Vec<_>>().join("/");
-            if name::parts(&name).is_ok() {
+            if name::split_name(&name).is_ok() {
                 files.push(name);
             }
         }

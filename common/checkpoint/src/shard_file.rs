@@ -128,10 +128,10 @@ pub fn write_shard(
         }
     }
     let total_bytes: u64 = slices.iter().map(|slice| slice.parameters.bytes()).sum();
-    for ResidualPart { name, values: parameters } in residuals {
+    for ResidualPart { name, values: residual } in residuals {
         assert!(!name.contains('/'), "the name of residual {name} must not contain a slash");
-        assert_eq!(size_of_val(*parameters) as u64, total_bytes, "residual {name} has the wrong length");
-        floats.push((format!("{RESIDUAL_PREFIX}{name}"), ByteSource::from_floats(parameters)));
+        assert_eq!(size_of_val(*residual) as u64, total_bytes, "residual {name} has the wrong length");
+        floats.push((format!("{RESIDUAL_PREFIX}{name}"), ByteSource::from_floats(residual)));
     }
     let mut tensors = Vec::from_iter(floats.into_iter().map(|(name, content)| (name, Dtype::F32, content)));
     if script_state.bytes() > 0 {

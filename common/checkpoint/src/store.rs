@@ -76,7 +76,7 @@ pub trait Store: Send + Sync + Debug {
     ///
     /// # Errors
     /// If a test file cannot be written or removed.
-    fn try_out(&self) -> Result<(), StoreError> {
+    fn probe(&self) -> Result<(), StoreError> {
         let name = format!("try-out/{}", std::process::id());
         self.put(&name, &[b"x"])?;
         self.delete(&name)

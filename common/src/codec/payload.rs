@@ -23,7 +23,7 @@ pub struct FixedWidthLayout {
 impl Codec {
     /// Whether the codec is stateless, as [`encode_alone`](Self::encode_alone) requires. A stateless codec
     /// depends neither on random numbers nor on other parts of the variable.
-    pub fn is_for_values_alone(self) -> bool {
+    pub fn is_stateless(self) -> bool {
         match self {
             Self::F32 | Self::Bf16 | Self::F16 | Self::Int8 { rounding: Rounding::Nearest } => true,
             Self::Int8 { rounding: Rounding::Stochastic }
@@ -34,10 +34,16 @@ impl Codec {
         }
     }
 
+    /// An alias that released programs may use.
+    #[doc(hidden)]
+    pub fn is_for_values_alone(self) -> bool {
+        self.is_stateless()
+    }
+
     /// Encodes a slice without any per-variable state, replacing the contents of `out`.
     ///
     /// # Panics
-    /// Panics if the codec is not stateless (see `is_for_values_alone`).
+    /// Panics if the codec is not stateless (see `is_stateless`).
     pub fn encode_alone(self, values: &[f32], out: &mut Vec<u8>) {
         let bytes = self.fixed_bytes(values.len() as u64).expect(STATELESS_CODEC_REQUIRED);
         out.resize(usize::try_from(bytes).expect("the size of an encoded slice fits in usize"), 0);
@@ -284,7 +290,7 @@ mod tests {
     #[test]
     fn encoding_in_parts_matches_encoding_the_whole_slice() {
         let values = values();
-        for codec in Codec::all().into_iter().filter(|codec| codec.is_for_values_alone()) {
+        for codec in Codec::all().into_iter().filter(|codec| codec.is_stateless()) {
             let mut expected = Vec::new();
             codec.prepare(&values, 1, RngPurpose::Delivery, &mut CodecScratch::default()).encode(
                 0,

@@ -15,7 +15,7 @@ pub trait MatrixElement: Copy + fmt::Debug {
     const BYTES: usize;
 
     /// Whether the element is nonzero. NaN counts as nonzero, and -0 counts as zero.
-    fn is_not_0(self) -> bool;
+    fn is_nonzero(self) -> bool;
 
     /// Converts the element to the float that it represents.
     fn value(self) -> f32;
@@ -31,7 +31,7 @@ impl MatrixElement for f32 {
     const BYTES: usize = size_of::<Self>();
 
     #[inline(always)]
-    fn is_not_0(self) -> bool {
+    fn is_nonzero(self) -> bool {
         self.to_bits() << 1 != 0
     }
 
@@ -67,7 +67,7 @@ impl MatrixElement for u8 {
     const BYTES: usize = 1;
 
     #[inline(always)]
-    fn is_not_0(self) -> bool {
+    fn is_nonzero(self) -> bool {
         self != 0
     }
 
@@ -180,9 +180,9 @@ fn find_nonzeros<T: MatrixElement>(values: &[T], columns: usize, words: &mut Vec
     for row in values.chunks_exact(columns.max(1)) {
         for chunk in row.chunks(WORD_BITS) {
             let bits = match chunk.first_chunk::<WORD_BITS>() {
-                Some(all) => pack_bits(&all.map(|value| u8::from(value.is_not_0()))),
+                Some(all) => pack_bits(&all.map(|value| u8::from(value.is_nonzero()))),
                 None => {
-                    (0..).zip(chunk).fold(0, |bits, (at, value)| bits | u64::from(value.is_not_0()) << at)
+                    (0..).zip(chunk).fold(0, |bits, (at, value)| bits | u64::from(value.is_nonzero()) << at)
                 }
             };
             count += bits.count_ones() as usize;

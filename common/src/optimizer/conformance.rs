@@ -210,7 +210,7 @@ fn train(
     for update in 0..updates {
         let gradient = random_values(&mut rng, values.len());
         let learning_rate = 0.01 + update as f32 * 0.001;
-        let mut next = vec![f32::NAN; values.len()]; // whatever is left of it would show
+        let mut next = vec![f32::NAN; values.len()]; // Any element that is not overwritten fails the test.
         for (&(from, to), state) in bounds.iter().zip(&mut states) {
             let (current, next) = (Some(&current[from..to]), &mut next[from..to]);
             let gradient = UpdateGradient::Materialized(&gradient[from..to]);

@@ -286,7 +286,7 @@ impl Codecs {
     }
 
     fn check(self) -> Result<(), PlanError> {
-        if self.pull.is_for_values_alone() || Patch::for_codec(self.pull).is_some() {
+        if self.pull.is_stateless() || Patch::for_codec(self.pull).is_some() {
             return Ok(());
         }
         let hint = "use f32, bf16, f16, int8, int4, or topk with at least 1.5625% (1 in 64 parameters)";
@@ -616,8 +616,14 @@ impl Plan {
 
     /// Whether the run can continue after permanently losing a worker, because a round's quorum is smaller
     /// than its cohort.
-    pub fn goes_on_without_workers(&self) -> bool {
+    pub fn tolerates_lost_workers(&self) -> bool {
         matches!(&self.mode, Mode::Fedavg(fedavg) if fedavg.quorum < fedavg.cohort)
+    }
+
+    /// An alias that released programs may use.
+    #[doc(hidden)]
+    pub fn goes_on_without_workers(&self) -> bool {
+        self.tolerates_lost_workers()
     }
 
     /// Whether the workers are independent sites: each has its own clients, and a round does not need them all. A site
@@ -626,7 +632,7 @@ impl Plan {
         let is_pinned = self.has_own_clients()
             || matches!(&self.mode, Mode::Fedavg(fedavg) if fedavg.hosting == Hosting::Fixed);
         let is_coupled = self.clients.shared_state || self.is_process_group();
-        self.study.is_some() || (self.goes_on_without_workers() && is_pinned && !is_coupled)
+        self.study.is_some() || (self.tolerates_lost_workers() && is_pinned && !is_coupled)
     }
 
     /// Whether worker i always hosts exactly client i, which no other worker can take over.

@@ -134,7 +134,7 @@ pub enum Body {
     /// The run cannot start yet. `missing` describes what it is waiting for.
     NotReady { missing: String },
     /// A command from the coordinator to a shard on another server.
-    Order { shard: ShardId, order: ShardCommand },
+    Command { shard: ShardId, command: ShardCommand },
     /// The coordinator's heartbeat. Sent every 2 s to participating servers and workers, which might
     /// otherwise receive no message for a long time.
     Alive,

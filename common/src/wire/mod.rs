@@ -285,9 +285,9 @@ mod tests {
             Body::ResidualsSent { checkpoint: 5, has_advanced: false },
             Body::RestoreResidual { client: ClientId(9), payload_bytes: 2600 },
             Body::Stop(StopReason::failed("worker 1 is gone")),
-            Body::Order {
+            Body::Command {
                 shard: ShardId(1),
-                order: ShardCommand::Open {
+                command: ShardCommand::Open {
                     step: Step(4),
                     tasks: vec![ClientTask { client: ClientId(9), worker: WorkerId(1) }],
                 },

@@ -28,7 +28,7 @@ pub enum LogEntry {
     /// These pushes were applied as one step. The payload is their mean.
     Step { at_us: u64, pushes: Vec<LoggedPush>, payload_bytes: u64 },
     /// The shard received a command from the coordinator.
-    Order { at_us: u64, order: ShardCommand },
+    Command { at_us: u64, command: ShardCommand },
     /// A publication replaced the parameters. The payload holds them, and then the script's state if there is a new
     /// one.
     Assign { publication: PublicationId, state: Option<StateSize>, payload_bytes: u64 },
@@ -75,7 +75,7 @@ impl LogEntry {
             }
             Self::Held(logged) | Self::Push { logged, .. } => logged.push.payload_bytes,
             Self::Step { payload_bytes, .. } | Self::Assign { payload_bytes, .. } => *payload_bytes,
-            Self::Order { .. } | Self::Digest { .. } | Self::InSync => 0,
+            Self::Command { .. } | Self::Digest { .. } | Self::InSync => 0,
         }
     }
 }

@@ -34,9 +34,9 @@ pub(crate) fn suite() -> Option<SupportedCipherSuite> {
     #[cfg(target_arch = "x86_64")]
     let is_supported = is_x86_feature_detected!("aes") && is_x86_feature_detected!("avx");
     #[cfg(target_arch = "aarch64")]
-    let suits = std::arch::is_aarch64_feature_detected!("aes");
+    let is_supported = std::arch::is_aarch64_feature_detected!("aes");
     #[cfg(not(any(target_arch = "x86_64", target_arch = "aarch64")))]
-    let suits = false;
+    let is_supported = false;
     is_supported.then(|| SupportedCipherSuite::Tls13(&SUITE))
 }
 

@@ -93,8 +93,8 @@ impl Cluster {
 
     fn handle_coordinator_effect(&mut self, effect: coordinator::Effect) {
         match effect {
-            coordinator::Effect::Order { shard, order } => {
-                self.to_shards.push_back((shard.index(), shard::Event::Order(order)));
+            coordinator::Effect::Command { shard, command } => {
+                self.to_shards.push_back((shard.index(), shard::Event::Command(command)));
             }
             coordinator::Effect::Send { session, body: Body::Welcome(_) }
                 if session.0 < self.workers.len() as u64 =>

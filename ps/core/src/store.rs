@@ -292,10 +292,7 @@ impl ParameterStore {
     /// # Panics
     /// If the codec is stochastic, or its output depends on other parts of the variable.
     pub fn set_pull_codec(&mut self, codec: Codec) {
-        assert!(
-            codec.is_for_values_alone(),
-            "{codec} cannot encode a slice independently and deterministically"
-        );
+        assert!(codec.is_stateless(), "{codec} cannot encode a slice independently and deterministically");
         self.pull_codec = Some(codec);
     }
 

@@ -40,7 +40,7 @@ pub fn claim_checkpoint_location(run_directory: &Path, name: &str, given: &str) 
         }
         _ => claim_unique_directory(&root, name).with_context(error_context)?,
     };
-    open(&location)?.try_out().with_context(error_context)?;
+    open(&location)?.probe().with_context(error_context)?;
     write_file(&run_directory.join(CHECKPOINT_LOCATION_FILE), &[location.as_bytes(), b"\n"])
         .with_context(|| format!("could not write {CHECKPOINT_LOCATION_FILE}"))?;
     Ok(location)
@@ -53,7 +53,7 @@ pub fn claim_checkpoint_location(run_directory: &Path, name: &str, given: &str) 
 pub fn check_checkpoint_location(given: &str) -> anyhow::Result<()> {
     let error_context = || format!("cannot store checkpoints in `--checkpoints {given}`");
     let root = absolute_location(given).with_context(error_context)?;
-    open(&root).and_then(|store| store.try_out()).with_context(error_context)
+    open(&root).and_then(|store| store.probe()).with_context(error_context)
 }
 
 /// Makes a location absolute, so that the run can be resumed from any working directory.

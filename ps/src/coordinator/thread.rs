@@ -111,7 +111,7 @@ pub(crate) fn spawn(
         placement_sender,
         placement,
         local_shards: BTreeMap::new(),
-        pending_orders: Vec::new(),
+        pending_commands: Vec::new(),
         at_cut: TalliesAtCut::default(),
         plan,
         run,
@@ -163,9 +163,9 @@ struct CoordinatorThread {
     /// save.
     at_restart_point: RunTally,
     sessions: HashMap<SessionId, ControlSession>,
-    /// The shards in this process. Commands for a shard that has not started yet wait in `pending_orders`.
+    /// The shards in this process. Commands for a shard that has not started yet wait in `pending_commands`.
     local_shards: BTreeMap<ShardId, ShardHandle>,
-    pending_orders: Vec<(ShardId, ShardCommand)>,
+    pending_commands: Vec<(ShardId, ShardCommand)>,
     /// Sends the replica placement to the task that starts the shards.
     placement_sender: mpsc::Sender<PlacedShards>,
     placement: SharedPlacement,
@@ -295,8 +295,8 @@ impl CoordinatorThread {
                 }
             }
             CoordinatorInput::LocalShard { shard, handle } => {
-                for (_, order) in self.pending_orders.extract_if(.., |(target, _)| *target == shard) {
-                    handle.send_order(order);
+                for (_, command) in self.pending_commands.extract_if(.., |(target, _)| *target == shard) {
+                    handle.send_command(command);
                 }
                 self.local_shards.insert(shard, handle);
             }
@@ -343,7 +343,7 @@ impl CoordinatorThread {
 
     fn execute_effect(&mut self, effect: Effect) {
         match effect {
-            Effect::Order { shard, order } => self.send_order(shard, order),
+            Effect::Command { shard, command } => self.send_command(shard, command),
             Effect::SavePlacement(placed) => {
                 let written = self.commit_placement(&placed);
                 self.handle_event(Event::PlacementSaved(written.map(|()| placed)));
@@ -472,14 +472,14 @@ impl CoordinatorThread {
         }
     }
 
-    fn send_order(&mut self, shard: ShardId, order: ShardCommand) {
+    fn send_command(&mut self, shard: ShardId, command: ShardCommand) {
         match self.core.primary(shard) {
             ServerId(0) => match self.local_shards.get(&shard) {
-                Some(handle) => handle.send_order(order),
-                None => self.pending_orders.push((shard, order)),
+                Some(handle) => handle.send_command(command),
+                None => self.pending_commands.push((shard, command)),
             },
             server => match self.core.session_of(server) {
-                Some(session) => self.send(session, Body::Order { shard, order }),
+                Some(session) => self.send(session, Body::Command { shard, command }),
                 None => {
                     tracing::error!(%shard, %server, "dropping a command for a shard whose server is not connected")
                 }
@@ -546,7 +546,7 @@ impl CoordinatorThread {
         }
         for (&shard, &records) in &self.logged.clone() {
             if self.acknowledged_records.insert(shard, records) != Some(records) {
-                self.send_order(shard, ShardCommand::Logged { records });
+                self.send_command(shard, ShardCommand::Logged { records });
             }
         }
     }

@@ -303,10 +303,10 @@ async fn run_lineage(
                     idle_timer.as_mut().reset(Instant::now() + idle_timeout);
                     shared.meters.sample();
                 }
-                Ok(Header { body: Body::Order { shard, order }, .. }) => {
+                Ok(Header { body: Body::Command { shard, command }, .. }) => {
                     idle_timer.as_mut().reset(Instant::now() + idle_timeout);
                     if let Some((_, link)) = shared.shards().iter().find(|(id, _)| *id == shard) {
-                        link.send_order(order);
+                        link.send_command(command);
                     }
                 }
                 Ok(Header { body: Body::Stop(stop), .. }) => break LineageOutcome::Stop(stop),

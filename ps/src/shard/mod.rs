@@ -41,7 +41,7 @@ use crate::shard::replica_log::NumberedEntry;
 pub(crate) const QUEUED_REQUESTS_MAX: usize = 256;
 /// The queue capacity for coordinator commands to a shard. Each membership change produces one, and with
 /// backup workers so does each step.
-const QUEUED_ORDERS_MAX: usize = 4096;
+const QUEUED_COMMANDS_MAX: usize = 4096;
 /// The maximum number of queued inputs handled between checks of the clock.
 const INPUT_BATCH_MAX: usize = 16;
 /// The number of pending messages for the coordinator at which sessions stop handling requests inline and
@@ -138,8 +138,8 @@ impl ShardHandle {
     }
 
     /// Queues a command from the coordinator.
-    pub(crate) fn send_order(&self, order: ShardCommand) {
-        self.enqueue(ShardInput::Event(Event::Order(order), None));
+    pub(crate) fn send_command(&self, command: ShardCommand) {
+        self.enqueue(ShardInput::Event(Event::Command(command), None));
     }
 
     /// Notifies the shard that a session has ended.
@@ -177,7 +177,7 @@ impl ShardHandle {
             Err(TrySendError::Disconnected(_)) => {}
             Err(TrySendError::Full(input)) => {
                 tracing::warn!(
-                    limit = QUEUED_REQUESTS_MAX + QUEUED_ORDERS_MAX,
+                    limit = QUEUED_REQUESTS_MAX + QUEUED_COMMANDS_MAX,
                     "the queue of a shard is full, so senders are blocked"
                 );
                 self.enqueue_blocking(input);
@@ -218,7 +218,7 @@ pub(crate) fn spawn(
     profiler: Profiler,
     report: impl FnMut(ShardMessage) + Send + 'static,
 ) -> std::io::Result<(ShardHandle, JoinHandle<Shard<Gradient>>)> {
-    let (inputs, receiver) = channel::bounded(QUEUED_REQUESTS_MAX + QUEUED_ORDERS_MAX);
+    let (inputs, receiver) = channel::bounded(QUEUED_REQUESTS_MAX + QUEUED_COMMANDS_MAX);
     let (retains_payload, decodes_lazily) = (shard.is_replicated(), shard.decodes_during_update());
     let settled_max = shard.held_max();
     let push_reader = PushReader { shape: Arc::new(shard.shape().clone()), retains_payload, decodes_lazily };

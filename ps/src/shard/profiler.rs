@@ -28,8 +28,8 @@ impl ProfiledWork {
                 let sender = (from.worker, ClientId(from.worker.0));
                 chunk.work.map(|_| Self::Push { step: chunk.step, sender, learning_rate: None })
             }
-            Event::Order(ShardCommand::Open { step, .. }) => Some(Self::Open(*step)),
-            Event::Order(ShardCommand::Close { step, .. }) => Some(Self::Close(*step)),
+            Event::Command(ShardCommand::Open { step, .. }) => Some(Self::Open(*step)),
+            Event::Command(ShardCommand::Close { step, .. }) => Some(Self::Close(*step)),
             _ => None,
         }
     }
@@ -39,7 +39,7 @@ impl ProfiledWork {
         match entry {
             LogEntry::Push { logged, .. } => Some(Self::from_push(logged.worker, &logged.push)),
             LogEntry::Step { pushes, .. } => Some(Self::Close(pushes.first()?.push.step)),
-            LogEntry::Order { order: ShardCommand::Close { step, .. }, .. } => Some(Self::Close(*step)),
+            LogEntry::Command { command: ShardCommand::Close { step, .. }, .. } => Some(Self::Close(*step)),
             _ => None,
         }
     }

@@ -138,7 +138,7 @@ fn from_coordinator() -> Vec<Body> {
         Body::AssignClients { clients: vec![CLIENT] },
         Body::DescribeData { plan: "format = 4".into() },
         Body::NotReady { missing: "server 1".into() },
-        Body::Order { shard: SHARD, order: ShardCommand::Start },
+        Body::Command { shard: SHARD, command: ShardCommand::Start },
         Body::Alive,
         Body::Sample,
         Body::Ending,
@@ -227,7 +227,7 @@ fn to_shard() -> Vec<Body> {
         Body::TableBlock { shard: SHARD, table: TABLE, block },
         Body::OpenStore,
         Body::Replicate { shard: SHARD, stream: 1 },
-        Body::LogEntry { number: 1, log_entry: LogEntry::Order { at_us: 1, order: ShardCommand::Start } },
+        Body::LogEntry { number: 1, log_entry: LogEntry::Command { at_us: 1, command: ShardCommand::Start } },
     ]
 }
 

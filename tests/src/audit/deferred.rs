@@ -21,10 +21,9 @@ impl DeferredRequests {
     /// Updates the deferred requests with the next entry of a history.
     pub(crate) fn observe(&mut self, entry: &HistoryEntry) {
         match entry {
-            HistoryEntry::Order(ShardCommand::Pause { .. }) => self.is_paused = true,
-            HistoryEntry::Order(ShardCommand::CancelCheckpoint { .. }) | HistoryEntry::CheckpointTaken(_) => {
-                self.is_paused = false
-            }
+            HistoryEntry::Command(ShardCommand::Pause { .. }) => self.is_paused = true,
+            HistoryEntry::Command(ShardCommand::CancelCheckpoint { .. })
+            | HistoryEntry::CheckpointTaken(_) => self.is_paused = false,
             HistoryEntry::Restored { .. } => *self = Self::default(),
             HistoryEntry::Request(request) if self.is_paused => {
                 if let Some((sequence, ..)) = request.push {

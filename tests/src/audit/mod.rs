@@ -206,12 +206,12 @@ fn check_shard_staleness_bound(history: &History, bound: u64, run_is_elastic: bo
                 }
             }
             // A joining worker's clock advances to the step at which it joins the others.
-            HistoryEntry::Order(ShardCommand::Settle { worker, next, void_missing: true, .. }) => {
+            HistoryEntry::Command(ShardCommand::Settle { worker, next, void_missing: true, .. }) => {
                 let clock = clocks.entry(*worker).or_default();
                 *clock = (*clock).max(next.step.0);
             }
-            HistoryEntry::Order(ShardCommand::Done { worker }) => drop(done.insert(*worker)),
-            HistoryEntry::Order(order) => started |= *order == ShardCommand::Start,
+            HistoryEntry::Command(ShardCommand::Done { worker }) => drop(done.insert(*worker)),
+            HistoryEntry::Command(command) => started |= *command == ShardCommand::Start,
             HistoryEntry::SnapshotRequest { .. } => {}
             HistoryEntry::Request(request) => {
                 if let Some(step) = request.pull.filter(|step| *step != Step::RESULT) {

@@ -77,7 +77,7 @@ fn checkpoint_parts(history: &History) -> Vec<CheckpointPart<'_>> {
             HistoryEntry::Record(record) => {
                 outcomes.insert((record.worker, record.sequence), record.outcome);
             }
-            HistoryEntry::Order(ShardCommand::Cut { before: ordered_cut, .. }) => {
+            HistoryEntry::Command(ShardCommand::Cut { before: ordered_cut, .. }) => {
                 cut = ordered_cut.iter().copied().collect()
             }
             HistoryEntry::Image(image) => {
@@ -129,10 +129,9 @@ fn assert_pauses_end_in_time(run: &Run, shard: usize, history: &History) -> u64 
     let (mut since, mut begins, mut ends, mut pauses) = (None::<Time>, false, false, 0);
     for entry in history.entries() {
         match entry {
-            HistoryEntry::Order(ShardCommand::Pause { .. }) => begins = true,
-            HistoryEntry::Order(ShardCommand::CancelCheckpoint { .. }) | HistoryEntry::CheckpointTaken(_) => {
-                ends = true
-            }
+            HistoryEntry::Command(ShardCommand::Pause { .. }) => begins = true,
+            HistoryEntry::Command(ShardCommand::CancelCheckpoint { .. })
+            | HistoryEntry::CheckpointTaken(_) => ends = true,
             HistoryEntry::Restored { .. } => (since, begins, ends) = (None, false, false),
             HistoryEntry::Handled { at, .. } => {
                 let lasted = since.map_or(0, |since| at.0.saturating_sub(since.0));

@@ -38,7 +38,7 @@ pub(super) fn verify(run: &Run) -> Option<Vec<Vec<(WorkerId, ClientId)>>> {
     };
     // Steps do not wait for workers that have finished.
     let done_worker = |entry: &cluster::HistoryEntry| match entry {
-        cluster::HistoryEntry::Order(ShardCommand::Done { worker }) => Some(*worker),
+        cluster::HistoryEntry::Command(ShardCommand::Done { worker }) => Some(*worker),
         _ => None,
     };
     let done_on_shards =

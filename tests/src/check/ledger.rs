@@ -20,7 +20,7 @@ const SYNC_WITHOUT_BACKUPS: Mode = Mode::Sync { backup: 0 };
 #[derive(Default)]
 struct EventEntries<'a> {
     request: Option<&'a RecordedRequest>,
-    order: Option<&'a ShardCommand>,
+    command: Option<&'a ShardCommand>,
     /// The workers that joined with a new incarnation, and those that left.
     membership_change: Option<(&'a [Member], &'a [WorkerId])>,
     records: Vec<&'a SettledPushRecord>,
@@ -112,7 +112,7 @@ pub(super) fn verify(plan: &Plan, shard: usize, history: &History) {
     for entry in history.entries() {
         match entry {
             HistoryEntry::Request(request) => group.request = Some(request),
-            HistoryEntry::Order(order) => group.order = Some(order),
+            HistoryEntry::Command(command) => group.command = Some(command),
             HistoryEntry::MembershipChanged { joined, departed } => {
                 group.membership_change = Some((joined, departed))
             }
@@ -145,12 +145,12 @@ pub(super) fn verify(plan: &Plan, shard: usize, history: &History) {
             }
             HistoryEntry::Handled { .. } => {
                 let group = std::mem::take(&mut group);
-                let answer = &ledger.label;
+                let label = &ledger.label;
                 assert!(
                     !is_final || group.records.is_empty(),
-                    "{answer} settled a push after it was finalized"
+                    "{label} settled a push after it was finalized"
                 );
-                is_final |= matches!(group.order, Some(ShardCommand::Finalize));
+                is_final |= matches!(group.command, Some(ShardCommand::Finalize));
                 ledger.check_group(&group, GroupEnd::Handled);
                 assert_held_within_limits(&ledger.label, plan, &ledger.workers);
             }
@@ -170,7 +170,7 @@ impl LedgerChecker<'_> {
                 worker.incarnation = worker.incarnation.max(member.incarnation);
             }
         }
-        match group.order {
+        match group.command {
             Some(ShardCommand::Pause { checkpoint }) => self.paused_for_checkpoint = Some(*checkpoint),
             Some(ShardCommand::CancelCheckpoint { checkpoint })
                 if self.paused_for_checkpoint == Some(*checkpoint) =>
@@ -191,7 +191,10 @@ impl LedgerChecker<'_> {
             return;
         }
         let resumes_deferred = group.is_after_image
-            || matches!(group.order, Some(ShardCommand::Cut { .. } | ShardCommand::CancelCheckpoint { .. }));
+            || matches!(
+                group.command,
+                Some(ShardCommand::Cut { .. } | ShardCommand::CancelCheckpoint { .. })
+            );
         for request in self.deferred.values().filter(|_| resumes_deferred).copied().collect::<Vec<_>>() {
             let sequence = request.push.map(|(sequence, ..)| sequence).unwrap_or_default();
             if group.answers(&request, sequence) {
@@ -286,7 +289,7 @@ impl LedgerChecker<'_> {
                 worker.next_sequence += 1;
             } else {
                 let is_settling = matches!(
-                    group.order,
+                    group.command,
                     Some(ShardCommand::Settle { worker, void_missing: true, next, .. })
                         if *worker == record.worker && record.sequence < next.sequence
                 );

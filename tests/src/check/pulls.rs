@@ -59,7 +59,7 @@ pub(super) fn verify(plan: &Plan, shard: usize, history: &History) {
                     state.parked.insert(asked.worker, (asked.session, step));
                 }
             }
-            HistoryEntry::Order(order) => state.handle_order(order),
+            HistoryEntry::Command(command) => state.handle_command(command),
             HistoryEntry::MembershipChanged { joined, departed } => {
                 for member in joined {
                     state.incarnations.insert(member.worker, member.incarnation);
@@ -112,8 +112,8 @@ impl PullChecker {
         };
     }
 
-    fn handle_order(&mut self, order: &ShardCommand) {
-        match order {
+    fn handle_command(&mut self, command: &ShardCommand) {
+        match command {
             ShardCommand::Start => self.is_started = true,
             ShardCommand::Done { worker } => drop(self.done.insert(*worker)),
             ShardCommand::Open { tasks, .. } => {

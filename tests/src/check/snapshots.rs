@@ -89,8 +89,8 @@ pub(super) fn verify(plan: &Plan, shard: usize, history: &History) -> u64 {
                     is_finished |= position >= plan.goal().total();
                 }
             }
-            HistoryEntry::Order(ShardCommand::Close { step, .. }) if step.0 == closed => closed += 1,
-            HistoryEntry::Order(ShardCommand::Conclude) => is_finished = true,
+            HistoryEntry::Command(ShardCommand::Close { step, .. }) if step.0 == closed => closed += 1,
+            HistoryEntry::Command(ShardCommand::Conclude) => is_finished = true,
             HistoryEntry::Answer { session, answer } if history.worker_of(*session).is_none() => {
                 replies.push((*session, answer))
             }

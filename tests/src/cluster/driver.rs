@@ -307,13 +307,13 @@ impl Driver {
         gradients: &mut RecordedPushes,
         requests: &mut Vec<DriverRequest>,
     ) {
-        use windlass_worker_core::Reply as Told;
+        use windlass_worker_core::Reply as CoreReply;
         if self.state != DriverState::Training {
             return;
         }
         let core_reply = match reply {
-            Reply::Held { sequence, .. } => Told::Held { sequence },
-            Reply::Settled { sequence, outcome } => Told::Settled { sequence, outcome },
+            Reply::Held { sequence, .. } => CoreReply::Held { sequence },
+            Reply::Settled { sequence, outcome } => CoreReply::Settled { sequence, outcome },
             Reply::Parameters { step, snapshot, have, slices, clients, .. } => {
                 match Patch::for_codec(self.codecs.pull) {
                     Some(patch) => {
@@ -327,10 +327,10 @@ impl Driver {
                     }
                 }
                 self.versions[self.core.incoming_buffer()][shard.index()] = snapshot.version;
-                Told::Parameters { step, version: snapshot.version, clients }
+                CoreReply::Parameters { step, version: snapshot.version, clients }
             }
             Reply::CollectResiduals { checkpoint, next, all } => {
-                Told::CollectResiduals { checkpoint, next, all }
+                CoreReply::CollectResiduals { checkpoint, next, all }
             }
             Reply::RestoreResidual { residuals } => {
                 for (client, values) in residuals {
@@ -340,9 +340,9 @@ impl Driver {
                 return;
             }
             Reply::Rows(rows) => return self.receive_rows(shard, &rows, requests),
-            Reply::Finished { .. } => Told::Finished,
+            Reply::Finished { .. } => CoreReply::Finished,
             Reply::Waiting { .. } => return,
-            Reply::Rejected { reason, .. } => Told::Rejected(reason),
+            Reply::Rejected { reason, .. } => CoreReply::Rejected(reason),
             Reply::NoSnapshot { .. } | Reply::SnapshotPending { .. } => {
                 panic!("workers never request snapshots")
             }

@@ -25,7 +25,7 @@ pub enum HistoryEntry {
     /// A request arrived. It caused the entries up to the next [`HistoryEntry::Handled`].
     Request(RecordedRequest),
     /// The coordinator sent a command other than `Membership`.
-    Order(ShardCommand),
+    Command(ShardCommand),
     /// The set of workers has changed.
     MembershipChanged {
         /// Workers that are new, or have a new incarnation.
@@ -186,7 +186,7 @@ impl History {
                     pull: request.pull.as_ref().map(|p| p.step),
                 }));
             }
-            Event::Order(ShardCommand::Membership { members, .. }) => {
+            Event::Command(ShardCommand::Membership { members, .. }) => {
                 let now: BTreeMap<_, _> = members.iter().map(|m| (m.worker, m.incarnation)).collect();
                 let before = std::mem::replace(&mut self.members, now);
                 let is_new = |m: &&Member| before.get(&m.worker) != Some(&m.incarnation);
@@ -194,7 +194,7 @@ impl History {
                 let departed = before.into_keys().filter(|w| !self.members.contains_key(w)).collect();
                 self.entries.push(HistoryEntry::MembershipChanged { joined, departed });
             }
-            Event::Order(order) => self.entries.push(HistoryEntry::Order(order.clone())),
+            Event::Command(command) => self.entries.push(HistoryEntry::Command(command.clone())),
             Event::SessionClosed { session } => self.entries.push(HistoryEntry::SessionClosed(*session)),
             Event::PullSnapshot { session, point } => {
                 self.entries.push(HistoryEntry::SnapshotRequest { session: *session, point: *point });
@@ -346,7 +346,7 @@ impl History {
             matches!(
                 entry,
                 HistoryEntry::Request(_)
-                    | HistoryEntry::Order(_)
+                    | HistoryEntry::Command(_)
                     | HistoryEntry::MembershipChanged { .. }
                     | HistoryEntry::SnapshotRequest { .. }
                     | HistoryEntry::SessionClosed(_)

@@ -139,7 +139,7 @@ mod tests {
     }
 
     fn numbered_message(step: u64) -> Message {
-        Message::Shard(Event::Order(ShardCommand::Close { step: Step(step), cohort: Vec::new() }))
+        Message::Shard(Event::Command(ShardCommand::Close { step: Step(step), cohort: Vec::new() }))
     }
 
     fn delivery_order(seed: u64, pace: LinkSpeeds) -> Vec<(Link, u64)> {
@@ -148,7 +148,7 @@ mod tests {
             (0..3).for_each(|shard| links.send(link(shard), numbered_message(step)));
         }
         let step = |message| match message {
-            Message::Shard(Event::Order(ShardCommand::Close { step, .. })) => step.0,
+            Message::Shard(Event::Command(ShardCommand::Close { step, .. })) => step.0,
             other => panic!("{other:?}"),
         };
         std::iter::from_fn(|| links.deliver()).map(|(link, message)| (link, step(message))).collect()
@@ -157,15 +157,15 @@ mod tests {
     #[test]
     fn links_are_fifo_and_interleaved_by_seed() {
         for pace in [LinkSpeeds::Uniform, LinkSpeeds::Skewed] {
-            let order = delivery_order(1, pace);
-            assert_eq!(order, delivery_order(1, pace), "the same seed must give the same order");
-            assert_ne!(order, delivery_order(2, pace), "a different seed must give a different order");
+            let command = delivery_order(1, pace);
+            assert_eq!(command, delivery_order(1, pace), "the same seed must give the same order");
+            assert_ne!(command, delivery_order(2, pace), "a different seed must give a different order");
             for shard in 0..3 {
                 let steps: Vec<u64> =
-                    order.iter().filter(|(l, _)| *l == link(shard)).map(|(_, s)| *s).collect();
+                    command.iter().filter(|(l, _)| *l == link(shard)).map(|(_, s)| *s).collect();
                 assert_eq!(steps, (0..20).collect::<Vec<_>>());
             }
-            assert!(order.chunks(3).any(|c| c.iter().any(|(l, _)| *l == c[0].0 && *l != c[1].0)));
+            assert!(command.chunks(3).any(|c| c.iter().any(|(l, _)| *l == c[0].0 && *l != c[1].0)));
         }
     }
 

@@ -370,12 +370,12 @@ impl<'a> Cluster<'a> {
         self.coordinator.handle(self.now, event, &mut effects);
         for effect in effects {
             match effect {
-                coordinator::Effect::Order { shard, order } => {
-                    if let (ShardId(0), ShardCommand::Close { step, cohort }) = (shard, &order) {
+                coordinator::Effect::Command { shard, command } => {
+                    if let (ShardId(0), ShardCommand::Close { step, cohort }) = (shard, &command) {
                         self.closed_steps.push((*step, cohort.clone()));
                     }
                     let link = Link { from: Node::Coordinator, to: Node::Shard(shard) };
-                    self.links.send(link, Message::Shard(shard::Event::Order(order)));
+                    self.links.send(link, Message::Shard(shard::Event::Command(command)));
                 }
                 coordinator::Effect::Send { session, body } => self.send(session, body),
                 coordinator::Effect::RoundOpened { step, tasks } => self.opened_rounds.push((step, tasks)),

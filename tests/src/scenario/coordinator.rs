@@ -289,23 +289,23 @@ impl CoordinatorHarness {
         let mut effects = Vec::new();
         self.coordinator.handle(self.now, event, &mut effects);
         let mut reports = Vec::new();
-        let mut orders: Vec<(ShardId, ShardCommand)> = Vec::new();
+        let mut commands: Vec<(ShardId, ShardCommand)> = Vec::new();
         for effect in effects {
-            if let Effect::Order { shard, order } = effect {
-                reports.extend(self.mock_shard_reports(shard, &order));
-                orders.push((shard, order));
-                if orders.len() == self.shards as usize {
-                    lines.extend(self.format_orders(std::mem::take(&mut orders)));
+            if let Effect::Command { shard, command } = effect {
+                reports.extend(self.mock_shard_reports(shard, &command));
+                commands.push((shard, command));
+                if commands.len() == self.shards as usize {
+                    lines.extend(self.format_commands(std::mem::take(&mut commands)));
                 }
             } else {
                 if let Effect::SavePlacement(placed) = &effect {
                     self.shard_locations.clone_from(placed);
                 }
-                lines.extend(self.format_orders(std::mem::take(&mut orders)));
+                lines.extend(self.format_commands(std::mem::take(&mut commands)));
                 lines.extend(self.format_effect(effect));
             }
         }
-        lines.extend(self.format_orders(orders));
+        lines.extend(self.format_commands(commands));
         reports
             .into_iter()
             .filter(|_| self.shards_auto_reply)
@@ -315,22 +315,22 @@ impl CoordinatorHarness {
     }
 
     /// Formats shard commands. A command that is sent to every shard takes a single line.
-    fn format_orders(&self, orders: Vec<(ShardId, ShardCommand)>) -> Vec<String> {
-        match &orders[..] {
+    fn format_commands(&self, commands: Vec<(ShardId, ShardCommand)>) -> Vec<String> {
+        match &commands[..] {
             [(_, first), ..]
-                if orders.len() == self.shards as usize && orders.iter().all(|(_, o)| o == first) =>
+                if commands.len() == self.shards as usize && commands.iter().all(|(_, o)| o == first) =>
             {
-                vec![format!("order {}", render::order(first))]
+                vec![format!("order {}", render::command(first))]
             }
-            _ => orders
+            _ => commands
                 .iter()
-                .map(|(shard, order)| format!("order {shard}: {}", render::order(order)))
+                .map(|(shard, command)| format!("order {shard}: {}", render::command(command)))
                 .collect(),
         }
     }
 
-    fn mock_shard_reports(&mut self, shard: ShardId, order: &ShardCommand) -> Vec<Event> {
-        let reports = match order {
+    fn mock_shard_reports(&mut self, shard: ShardId, command: &ShardCommand) -> Vec<Event> {
+        let reports = match command {
             ShardCommand::Membership { members, departed, .. } => {
                 let fresh = |m: &&windlass_common::wire::Member| {
                     self.known_incarnations.insert((shard, m.worker), m.incarnation) != Some(m.incarnation)
@@ -380,7 +380,7 @@ impl CoordinatorHarness {
 
     fn format_effect(&self, effect: Effect) -> Option<String> {
         Some(match effect {
-            Effect::Order { .. } | Effect::Started | Effect::Metrics { .. } | Effect::SitesChanged(_) => {
+            Effect::Command { .. } | Effect::Started | Effect::Metrics { .. } | Effect::SitesChanged(_) => {
                 return None;
             }
             // These effects are omitted because the shard commands carry the same information.

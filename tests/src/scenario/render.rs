@@ -73,8 +73,8 @@ pub(super) fn wait(wait: &WaitReason) -> String {
     }
 }
 
-pub(super) fn order(order: &ShardCommand) -> String {
-    match order {
+pub(super) fn command(command: &ShardCommand) -> String {
+    match command {
         ShardCommand::Membership { membership, members, departed } => {
             let member = |m: &Member| format!(" {}@{}", worker_name(m.worker), m.incarnation);
             let gone = |m: &Member| format!(" -{}@{}", worker_name(m.worker), m.incarnation);

@@ -274,7 +274,7 @@ impl ShardHarness {
         Ok(())
     }
 
-    fn build_order(&mut self, command: &Command) -> Result<ShardCommand, String> {
+    fn build_command(&mut self, command: &Command) -> Result<ShardCommand, String> {
         Ok(match command.name.as_str() {
             "join" | "gone" | "depart" => {
                 for worker in command.workers()? {
@@ -503,9 +503,9 @@ impl Harness for ShardHarness {
                 shards.into_iter().for_each(|shard| lines.extend(self.handle(shard, Event::Tick)));
             }
             _ => {
-                let order = self.build_order(command)?;
+                let command = self.build_command(command)?;
                 for shard in shards {
-                    lines.extend(self.handle(shard, Event::Order(order.clone())));
+                    lines.extend(self.handle(shard, Event::Command(command.clone())));
                 }
             }
         }

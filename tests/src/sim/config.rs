@@ -439,9 +439,9 @@ impl fmt::Display for Config {
         if self.codecs != Codecs::default() {
             write!(f, "{} up, {} down, ", self.codecs.push, self.codecs.pull)?;
         }
-        let ComputeTime { mean_us, is_exponential, straggler: bandwidth_limits } = self.compute;
+        let ComputeTime { mean_us, is_exponential, straggler } = self.compute;
         write!(f, "steps {}{mean_us}us", if is_exponential { "exponential " } else { "" })?;
-        if let Some((worker, factor)) = bandwidth_limits {
+        if let Some((worker, factor)) = straggler {
             write!(f, " w{} x{factor}", worker.0)?;
         }
         let NetworkConfig { delay_us, jitter_us, loss_ppm, bandwidth_limits } = &self.network;

@@ -25,19 +25,19 @@ impl World<'_> {
     }
 
     pub(super) fn perform_coordinator_effect(&mut self, effect: Effect) {
-        if let Effect::Order { order: ShardCommand::Done { worker }, .. } = &effect {
+        if let Effect::Command { command: ShardCommand::Done { worker }, .. } = &effect {
             self.current_history().done_workers.insert(*worker);
         }
         match effect {
-            Effect::Order { shard, order } => match self.coordinator.primary(shard) {
+            Effect::Command { shard, command } => match self.coordinator.primary(shard) {
                 ServerId(0) => {
                     let stream = self.local_streams[shard.index()];
-                    self.send(stream, DOWN, Message::Shard(shard::Event::Order(order)));
+                    self.send(stream, DOWN, Message::Shard(shard::Event::Command(command)));
                 }
                 server => {
-                    let stream = self.order_streams[server.index()];
+                    let stream = self.command_streams[server.index()];
                     let stream = stream.expect("shard commands are sent only after every server has joined");
-                    let body = Body::Order { shard, order };
+                    let body = Body::Command { shard, command };
                     self.send(stream, DOWN, Message::Control(body, Incarnation(0), self.lineage));
                 }
             },

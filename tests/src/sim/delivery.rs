@@ -102,7 +102,7 @@ impl World<'_> {
             (StreamKind::Local(_), _) if !self.local_streams.contains(&stream) => {}
             (StreamKind::ServerControl(server), Message::Coordinator(event)) => {
                 if let coordinator::Event::ServerJoined { .. } = event {
-                    self.order_streams[server.index()] = Some(stream);
+                    self.command_streams[server.index()] = Some(stream);
                 }
                 self.handle_coordinator_event(event);
             }

@@ -110,8 +110,8 @@ impl World<'_> {
         let Some(local) = self.local_shard(server, id) else { return };
         let is_tick = matches!(event, shard::Event::Tick);
         match event {
-            shard::Event::Order(ShardCommand::Pause { .. }) => local.is_pausing = true,
-            shard::Event::Order(ShardCommand::CancelCheckpoint { .. }) => local.is_pausing = false,
+            shard::Event::Command(ShardCommand::Pause { .. }) => local.is_pausing = true,
+            shard::Event::Command(ShardCommand::CancelCheckpoint { .. }) => local.is_pausing = false,
             _ => {}
         }
         let lineage = local.lineage;

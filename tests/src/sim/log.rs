@@ -74,7 +74,7 @@ pub(super) fn describe_message(message: &Message) -> String {
             let pull = request.pull.as_ref().map_or(String::new(), |p| format!("pull step {}", p.step));
             format!("{push}{pull} (incarnation {})", request.incarnation)
         }
-        Message::Shard(shard::Event::Order(order)) => describe_order(order),
+        Message::Shard(shard::Event::Command(command)) => describe_command(command),
         Message::Shard(event) => format!("{event:?}"),
         Message::Coordinator(coordinator::Event::Report { shard, report }) => match report {
             Report::Records(records) => format!("{shard}: {} records", records.len()),
@@ -84,7 +84,9 @@ pub(super) fn describe_message(message: &Message) -> String {
         Message::Control(Body::Welcome(welcome), incarnation, lineage) => {
             format!("welcome, next {:?}, incarnation {incarnation}, lineage {lineage}", welcome.next)
         }
-        Message::Control(Body::Order { shard, order }, ..) => format!("{shard}: {}", describe_order(order)),
+        Message::Control(Body::Command { shard, command }, ..) => {
+            format!("{shard}: {}", describe_command(command))
+        }
         Message::Control(body, ..) => format!("{body:?}"),
         Message::Reply(shard::Reply::Parameters { step, snapshot, clients, .. }) => {
             format!("values step {step} version {} clients {clients:?}", snapshot.version)
@@ -98,8 +100,8 @@ pub(super) fn describe_message(message: &Message) -> String {
     text.chars().take(DESCRIPTION_CHARS_MAX).collect()
 }
 
-fn describe_order(order: &ShardCommand) -> String {
-    match order {
+fn describe_command(command: &ShardCommand) -> String {
+    match command {
         ShardCommand::Membership { membership, members, .. } => {
             let members: Vec<String> =
                 members.iter().map(|m| format!("w{}.{}", m.worker.0, m.incarnation)).collect();

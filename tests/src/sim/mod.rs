@@ -150,9 +150,9 @@ struct World<'a> {
     /// The streams between the coordinator and the shards of its own process.
     local_streams: Vec<usize>,
     /// The streams on which the coordinator sends shard commands to the other servers.
-    order_streams: Vec<Option<usize>>,
+    command_streams: Vec<Option<usize>>,
     /// For each server, the commands for shards that it has not created yet.
-    pending_orders: Vec<Vec<(ShardId, wire::ShardCommand)>>,
+    pending_commands: Vec<Vec<(ShardId, wire::ShardCommand)>>,
     next_fault: usize,
     is_disk_full: bool,
     stray_session_count: u64,
@@ -264,8 +264,8 @@ impl<'a> World<'a> {
             deadline: None,
             lineages: BTreeMap::from([(Lineage(0), LineageHistory::new(config.shards()))]),
             disk,
-            order_streams: vec![None; config.servers as usize],
-            pending_orders: vec![Vec::new(); config.servers as usize],
+            command_streams: vec![None; config.servers as usize],
+            pending_commands: vec![Vec::new(); config.servers as usize],
             local_shards,
             standbys: BTreeMap::new(),
             welcomes: vec![(Vec::new(), InitialState::Fresh); config.servers as usize],

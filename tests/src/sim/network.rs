@@ -315,7 +315,7 @@ fn estimated_bytes(message: &Message) -> u64 {
             100 + changed.map(|(part, _)| part.elements * 4).sum::<u64>()
         }
         Message::Control(Body::Welcome(welcome), ..) => 200 + welcome.plan.len() as u64,
-        Message::Control(Body::Order { order: ShardCommand::Membership { members, .. }, .. }, ..) => {
+        Message::Control(Body::Command { command: ShardCommand::Membership { members, .. }, .. }, ..) => {
             100 + 8 * members.len() as u64
         }
         Message::Replicate(entry) => 100 + entry.log_entry.payload_bytes(),

@@ -314,9 +314,9 @@ impl World<'_> {
         }
         self.coordinator_log.sync();
         for (id, records) in (0..).map(ShardId).zip(self.logged_record_counts()) {
-            self.perform_coordinator_effect(Decision::Order {
+            self.perform_coordinator_effect(Decision::Command {
                 shard: id,
-                order: ShardCommand::Logged { records },
+                command: ShardCommand::Logged { records },
             });
         }
     }

@@ -205,7 +205,7 @@ impl World<'_> {
         self.is_restoring = true;
         self.deadline = None;
         self.shard_servers[0].is_admitted = false;
-        self.order_streams.fill(None);
+        self.command_streams.fill(None);
         self.local_streams.clear();
         match self.has_replicas() {
             true => self.shard_servers[0].is_serving = false,
@@ -370,8 +370,8 @@ impl World<'_> {
         }
         let shard_server = &mut self.shard_servers[server.index()];
         (shard_server.joining_lineage, shard_server.is_admitted) = (None, true);
-        for (shard, order) in std::mem::take(&mut self.pending_orders[server.index()]) {
-            self.handle_shard_event(server, shard, shard::Event::Order(order));
+        for (shard, command) in std::mem::take(&mut self.pending_commands[server.index()]) {
+            self.handle_shard_event(server, shard, shard::Event::Command(command));
         }
     }
 
@@ -448,11 +448,11 @@ impl World<'_> {
 
     /// Delivers a command to a shard on a remote server, or queues it if the server has not created the shard
     /// yet.
-    pub(super) fn handle_remote_order(&mut self, server: ServerId, shard: ShardId, order: ShardCommand) {
+    pub(super) fn handle_remote_command(&mut self, server: ServerId, shard: ShardId, command: ShardCommand) {
         if self.shard_servers[server.index()].joining_lineage.is_some() {
-            self.pending_orders[server.index()].push((shard, order));
+            self.pending_commands[server.index()].push((shard, command));
         } else {
-            self.handle_shard_event(server, shard, shard::Event::Order(order));
+            self.handle_shard_event(server, shard, shard::Event::Command(command));
         }
     }
 

@@ -107,7 +107,7 @@ impl World<'_> {
         let timeout_us =
             if self.config.survives_server_loss() { RECOVERY_CONNECT_TIMEOUT_US } else { CONNECT_TIMEOUT_US };
         let deadline = self.time_after(process_id, timeout_us);
-        self.pending_orders[server.index()].clear();
+        self.pending_commands[server.index()].clear();
         let shard_server = &mut self.shard_servers[server.index()];
         shard_server.join_attempts += 1;
         (shard_server.control, shard_server.joining_lineage, shard_server.is_admitted) = (None, None, false);
@@ -214,7 +214,7 @@ impl World<'_> {
                 self.queue.push(at, SimEvent::ShardStateLoaded { server, generation, lineage });
             }
             Body::NotReady { .. } => {}
-            Body::Order { shard, order } => self.handle_remote_order(server, shard, order),
+            Body::Command { shard, command } => self.handle_remote_command(server, shard, command),
             Body::Stop(stop) => self.exit_process(process_id, format!("the run has ended: {stop:?}"), true),
             Body::ControlRejected(reason) => self.exit_process(process_id, reason.to_string(), false),
             other => panic!("{process_id} received an unexpected control message: {other:?}"),

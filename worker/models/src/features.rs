@@ -25,11 +25,17 @@ impl Features<'_> {
     }
 
     /// Number of features per example.
-    pub fn of_each(&self) -> usize {
+    pub fn feature_count(&self) -> usize {
         match self {
             Self::Floats(values) => values.ncols(),
             Self::Bytes(values) => values.ncols(),
         }
+    }
+
+    /// An alias that released programs may use.
+    #[doc(hidden)]
+    pub fn of_each(&self) -> usize {
+        self.feature_count()
     }
 
     /// Reborrows the features with a shorter lifetime.
@@ -63,7 +69,7 @@ impl Features<'_> {
             Self::Floats(values) => values.reborrow(),
             Self::Bytes(values) => {
                 buffer.resize(values.len(), 0.0);
-                for (example, to) in buffer.chunks_exact_mut(self.of_each().max(1)).enumerate() {
+                for (example, to) in buffer.chunks_exact_mut(self.feature_count().max(1)).enumerate() {
                     self.write(example, [to]);
                 }
                 ArrayView2::from_shape(values.dim(), buffer)
@@ -136,7 +142,7 @@ mod tests {
         let all = ArrayView2::from_shape((2, 3), &bytes).unwrap();
         let transposed = all.t().as_standard_layout().into_owned();
         for features in [Features::Bytes(all), Features::Bytes(transposed.t())] {
-            assert_eq!((features.examples(), features.of_each()), (2, 3));
+            assert_eq!((features.examples(), features.feature_count()), (2, 3));
             let mut written = [f32::NAN; 3];
             let (first, others) = written.split_at_mut(1);
             features.write(0, [first, others]);

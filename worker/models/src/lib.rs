@@ -206,9 +206,9 @@ impl<'a> Batch<'a> {
     fn check(&self, input: InputShape) {
         assert_eq!(self.features.examples(), self.labels.len(), "a batch has one label per example");
         assert!(
-            self.is_empty() || self.features.of_each() == input.features,
+            self.is_empty() || self.features.feature_count() == input.features,
             "the batch has {} features, the model takes {}",
-            self.features.of_each(),
+            self.features.feature_count(),
             input.features
         );
     }

@@ -57,8 +57,9 @@ impl InputCache {
     fn prepare_forward<'a>(&'a mut self, features: &'a Features<'_>, layer: &Dense) -> LayerInput<'a> {
         let values = features.as_contiguous().filter(|_| layer.outputs() >= SPARSE_OUTPUTS_MIN);
         self.is_sparse = values.is_some_and(|values| {
-            self.pattern.index_rows(values, features.of_each());
-            let nonzeros_max = (features.examples() * features.of_each()) as f32 * layer.sparse_density_max();
+            self.pattern.index_rows(values, features.feature_count());
+            let nonzeros_max =
+                (features.examples() * features.feature_count()) as f32 * layer.sparse_density_max();
             self.pattern.nonzero_count() <= nonzeros_max as usize
         });
         if !self.is_sparse {
@@ -79,7 +80,7 @@ impl InputCache {
         match (features.as_contiguous().filter(|_| self.is_sparse), features) {
             (Some(values), _) => LayerInput::Sparse(SparseMatrix { values, pattern: &self.pattern }),
             (None, Features::Floats(values)) => LayerInput::Dense(values.reborrow()),
-            (None, Features::Bytes(_)) => LayerInput::dense(&self.floats, features.of_each()),
+            (None, Features::Bytes(_)) => LayerInput::dense(&self.floats, features.feature_count()),
         }
     }
 }

@@ -602,7 +602,7 @@ impl BlockingClient {
         &mut self,
         BackgroundExchange(mut receiver): BackgroundExchange,
     ) -> Result<(Next, AlignedFloats, HeldTime), ClientError> {
-        self.timeline.catches_up(std::time::Instant::now());
+        self.timeline.end_overlap(std::time::Instant::now());
         reclaim_client(&mut self.slot, &self.driver)?;
         self.refresh_assignment();
         let (next, parameters, hold) = receiver.try_recv().map_err(|_| ClientError::Interrupted)?;
@@ -626,7 +626,7 @@ impl BlockingClient {
     {
         reclaim_client(&mut self.slot, &self.driver)?;
         if let ClientSlot::Foreground(inner) = std::mem::replace(&mut self.slot, ClientSlot::Empty) {
-            self.timeline.goes_behind();
+            self.timeline.start_overlap();
             self.slot = ClientSlot::Background(self.driver.spawn(exchange(inner)));
         }
         Ok(())

@@ -122,7 +122,7 @@ impl OverlappedPush {
         parameters: &mut [f32],
     ) -> Result<Next, ClientError> {
         let wait_started = Instant::now();
-        client.timeline().catches_up(wait_started);
+        client.timeline().end_overlap(wait_started);
         let expected = client.values;
         if let Some(found) = [gradient.len(), parameters.len()].into_iter().find(|&len| len != expected) {
             return Err(ClientError::Length { expected, found });

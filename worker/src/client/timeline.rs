@@ -66,16 +66,28 @@ impl Timeline {
     }
 
     /// Records that the next exchange runs in the background while the worker computes.
-    pub fn goes_behind(&self) {
+    pub fn start_overlap(&self) {
         self.0.lock().thread = ThreadState::Overlapping;
+    }
+
+    /// An alias that released programs may use.
+    #[doc(hidden)]
+    pub fn goes_behind(&self) {
+        self.start_overlap();
     }
 
     /// Records that the worker starts waiting for a background exchange. Does nothing if the exchange has
     /// already ended.
-    pub fn catches_up(&self, now: Instant) {
+    pub fn end_overlap(&self, now: Instant) {
         if let thread @ ThreadState::Overlapping = &mut self.0.lock().thread {
             *thread = ThreadState::WaitingSince(now);
         }
+    }
+
+    /// An alias that released programs may use.
+    #[doc(hidden)]
+    pub fn catches_up(&self, now: Instant) {
+        self.end_overlap(now);
     }
 
     /// Records that the worker has waited for a call of a process group, which ran on another thread.
@@ -198,7 +210,7 @@ mod tests {
         before_push(&timeline);
         timeline.record_encode(ms(5));
         timeline.begin_exchange(zero + ms(50));
-        timeline.catches_up(zero + ms(waits_from));
+        timeline.end_overlap(zero + ms(waits_from));
         let (pushed, held) = (Some(ClientId(1)), Some((ms(30), zero + ms(90))));
         timeline.end_exchange(zero + ms(100), CompletedExchange { pushed, held, next_step: Step(5) });
         timeline.sample(zero + ms(103));
@@ -218,6 +230,6 @@ mod tests {
     #[test]
     fn background_exchange_counts_only_while_awaited() {
         let expected = "pull 4: 2, compute 4: 60, wait 4: 20, pull 5: 10, compute 5: 3";
-        assert_eq!(spans(Timeline::goes_behind, 70), expected);
+        assert_eq!(spans(Timeline::start_overlap, 70), expected);
     }
 }

@@ -473,7 +473,7 @@ impl Supervisor {
 
     fn restart(&mut self, exited: Exited) -> Outcome<()> {
         let is_elastic = matches!(self.plan.cluster.membership, Membership::Elastic { .. });
-        let is_optional = is_worker(&exited.role) && (is_elastic || self.plan.goes_on_without_workers());
+        let is_optional = is_worker(&exited.role) && (is_elastic || self.plan.tolerates_lost_workers());
         let notice = match self.processes.restart(&exited)? {
             Some(notice) => notice,
             None if is_optional => {

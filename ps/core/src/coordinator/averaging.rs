@@ -80,7 +80,7 @@ impl Coordinator {
             // Shard 0 counts the steps between checkpoints itself, so that the checkpoint signal is tied to a
             // specific collective call.
             averaging.is_requested = true;
-            out.push(Effect::Order { shard: ShardId(0), order: ShardCommand::RequestCheckpoint });
+            out.push(Effect::Command { shard: ShardId(0), command: ShardCommand::RequestCheckpoint });
         }
     }
 
@@ -93,7 +93,7 @@ impl Coordinator {
         let (counts, flush) = averaging.restart_point;
         if self.flushes.is_done(flush) && self.progress.steps() > counts.steps.0 {
             averaging.is_dropped = true;
-            self.broadcast_order(&ShardCommand::DropRestartPoint, out);
+            self.broadcast_command(&ShardCommand::DropRestartPoint, out);
         }
     }
 

@@ -387,7 +387,7 @@ impl Coordinator {
                 let (number, missing) = (running.number, running.describe_missing(shards));
                 let reason =
                     format!("checkpoint {number} is postponed: {missing} for {CHECKPOINT_CUT_TIMEOUT_S} s");
-                self.broadcast_order(&ShardCommand::CancelCheckpoint { checkpoint: number }, out);
+                self.broadcast_command(&ShardCommand::CancelCheckpoint { checkpoint: number }, out);
                 self.on_checkpoint_failed(now, reason, out);
             }
         } else if self.phase == Phase::Training && self.averaging.is_some() {
@@ -441,7 +441,7 @@ impl Coordinator {
         let number = self.open_checkpoint(now);
         self.checkpoints.clear_request();
         match self.checkpoints.needs_pause {
-            true => self.broadcast_order(&ShardCommand::Pause { checkpoint: number }, out),
+            true => self.broadcast_command(&ShardCommand::Pause { checkpoint: number }, out),
             false => self.order_cut(BTreeMap::new(), out),
         }
     }
@@ -453,13 +453,13 @@ impl Coordinator {
         };
         let Some(running) = &mut self.checkpoints.running else { return };
         running.state = state;
-        let order = ShardCommand::Cut {
+        let command = ShardCommand::Cut {
             checkpoint: running.number,
             before: before.iter().map(|(&w, &s)| (w, s)).collect(),
         };
         running.cut_sequences = Some(before);
         out.push(Effect::CheckpointCut { number: running.number });
-        self.broadcast_order(&order, out);
+        self.broadcast_command(&command, out);
     }
 
     /// Records that a shard has paused. Once all shards have paused, chooses a cut that includes every push
@@ -508,7 +508,7 @@ impl Coordinator {
         match part {
             Err(reason) => {
                 let reason = format!("could not save checkpoint {checkpoint}: {shard}: {reason}");
-                self.broadcast_order(&ShardCommand::CancelCheckpoint { checkpoint }, out);
+                self.broadcast_command(&ShardCommand::CancelCheckpoint { checkpoint }, out);
                 self.on_checkpoint_failed(now, reason, out);
             }
             Ok(part) => {

@@ -83,7 +83,7 @@ impl Coordinator {
     /// Ends training, which makes the current parameters final.
     pub(super) fn conclude_training(&mut self, out: &mut Vec<Effect>) {
         self.completion.is_concluded = true;
-        self.broadcast_order(&ShardCommand::Conclude, out);
+        self.broadcast_command(&ShardCommand::Conclude, out);
     }
 
     /// Starts collecting the final parameters once no worker is active. After any worker has been told that
@@ -116,7 +116,7 @@ impl Coordinator {
         }
         out.push(Effect::WorkerEvent { worker: id, description: "finished training".into() });
         self.step_tracker.mark_done(id);
-        self.broadcast_order(&ShardCommand::Done { worker: id }, out);
+        self.broadcast_command(&ShardCommand::Done { worker: id }, out);
         if self.plan.training.share.is_some() || self.plan.study.is_some() {
             self.finish_stage(id, out);
         }
@@ -159,7 +159,7 @@ impl Coordinator {
     pub(super) fn finalize_if_settled(&self, out: &mut Vec<Effect>) {
         if self.workers.values().all(|w| w.pending_admission.is_none()) {
             self.summarize_validations(out);
-            self.broadcast_order(&ShardCommand::Finalize, out);
+            self.broadcast_command(&ShardCommand::Finalize, out);
         }
     }
 
@@ -239,7 +239,7 @@ impl Coordinator {
         let is_overdue = |w: &Worker| is_lost(w) && now >= w.awaited_since().plus_seconds(timeout_s);
         let has_active_worker = self.workers.values().any(Worker::is_active);
         if let Some(rounds) =
-            self.rounds.as_mut().filter(|_| has_active_worker && self.plan.goes_on_without_workers())
+            self.rounds.as_mut().filter(|_| has_active_worker && self.plan.tolerates_lost_workers())
         {
             for (&id, _) in self.workers.iter().filter(|(_, w)| is_overdue(w)) {
                 rounds.exclude(id);

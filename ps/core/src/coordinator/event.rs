@@ -243,11 +243,11 @@ pub enum Event {
 #[derive(Clone, Debug, PartialEq)]
 pub enum Effect {
     /// Send a command to a shard.
-    Order {
+    Command {
         /// The shard.
         shard: ShardId,
         /// The command.
-        order: ShardCommand,
+        command: ShardCommand,
     },
     /// Send a message on a control stream.
     Send {

@@ -135,7 +135,7 @@ pub(super) fn missing_processes(coordinator: &Coordinator) -> String {
 /// and is waiting solely for lost workers.
 fn required_lost_workers(coordinator: &Coordinator) -> Vec<WorkerId> {
     let is_lost = |w: &Worker| matches!(w.state, WorkerState::Silent | WorkerState::Dead);
-    let rounds = coordinator.rounds.as_ref().filter(|_| coordinator.plan.goes_on_without_workers());
+    let rounds = coordinator.rounds.as_ref().filter(|_| coordinator.plan.tolerates_lost_workers());
     match rounds.filter(|_| coordinator.workers.values().any(Worker::is_active)) {
         None => coordinator.workers.iter().filter(|(_, w)| is_lost(w)).map(|(&id, _)| id).collect(),
         // If the round had a quorum, it would have closed as soon as only lost workers were missing.
@@ -308,7 +308,7 @@ fn rejoin_advice(coordinator: &Coordinator, id: WorkerId, remedy: &str) -> Strin
     }
     let absent_s = coordinator.workers.get(&id).map_or(0, |w| coordinator.now.seconds_since(w.lost_at));
     let remaining_s = coordinator.plan.cluster.rejoin_deadline_s.saturating_sub(absent_s);
-    if !coordinator.plan.goes_on_without_workers() || !coordinator.workers.values().any(Worker::is_active) {
+    if !coordinator.plan.tolerates_lost_workers() || !coordinator.workers.values().any(Worker::is_active) {
         return format!(
             "{remedy} with the same identity within {remaining_s} s, or the run will fail. `windlass train` restarts \
              dead processes automatically."

@@ -34,7 +34,7 @@ impl Coordinator {
     /// Asks every shard to acknowledge the commands sent so far. Returns the number of this flush.
     pub(super) fn flush(&mut self, out: &mut Vec<Effect>) -> u64 {
         self.flushes.last_issued += 1;
-        self.broadcast_order(&ShardCommand::Flush { number: self.flushes.last_issued }, out);
+        self.broadcast_command(&ShardCommand::Flush { number: self.flushes.last_issued }, out);
         self.flushes.last_issued
     }
 }

@@ -192,7 +192,7 @@ impl Coordinator {
     /// Whether training may start without this worker, because it joined and then left voluntarily. A worker
     /// that crashed is still awaited, since it may be restarted.
     pub(super) fn can_start_without(&self, worker: &Worker) -> bool {
-        let is_optional = self.is_elastic() || self.plan.goes_on_without_workers();
+        let is_optional = self.is_elastic() || self.plan.tolerates_lost_workers();
         worker.state == WorkerState::Left || (worker.has_withdrawn && is_optional)
     }
 
@@ -315,7 +315,7 @@ impl Coordinator {
         self.membership = self.membership.next();
         let membership = self.membership;
         out.push(Effect::MembersChanged { membership, members: members.clone(), moved: moved.to_vec() });
-        self.broadcast_order(&ShardCommand::Membership { membership, members, departed }, out);
+        self.broadcast_command(&ShardCommand::Membership { membership, members, departed }, out);
     }
 
     pub(super) fn on_worker_admitted(
@@ -372,8 +372,8 @@ impl Coordinator {
             next.step = step;
         }
         pending.resume_point = Some(next);
-        let order = ShardCommand::Settle { worker: id, incarnation, next, void_missing: !resends_missing };
-        self.broadcast_order(&order, out);
+        let command = ShardCommand::Settle { worker: id, incarnation, next, void_missing: !resends_missing };
+        self.broadcast_command(&command, out);
     }
 
     pub(super) fn on_worker_settled(
@@ -425,7 +425,7 @@ impl Coordinator {
     /// the clients that have moved.
     pub(super) fn reassign_clients(&mut self) -> Vec<ClientTask> {
         match self.is_elastic() && self.phase == Phase::Training {
-            true => self.client_assignment.deal_anew(&self.members()),
+            true => self.client_assignment.reassign(&self.members()),
             false => Vec::new(),
         }
     }
@@ -461,7 +461,7 @@ impl Coordinator {
         let Some(rounds) = &mut self.rounds else { return };
         if let Some((step, tasks)) = rounds.reassign_tasks(&self.client_assignment, &members) {
             out.push(Effect::TasksReassigned { step, tasks: tasks.clone() });
-            self.broadcast_order(&ShardCommand::Open { step, tasks }, out);
+            self.broadcast_command(&ShardCommand::Open { step, tasks }, out);
         }
     }
 

@@ -452,10 +452,10 @@ impl Coordinator {
         let Some(rounds) = &mut self.rounds else { return };
         if let Some((step, tasks)) = rounds.open_next(now, &self.client_assignment, &members, &retired) {
             out.push(Effect::RoundOpened { step, tasks: tasks.clone() });
-            self.broadcast_order(&ShardCommand::Open { step, tasks }, out);
+            self.broadcast_command(&ShardCommand::Open { step, tasks }, out);
         } else if rounds.ended_early() {
             // Only an early end needs a command, because the shards detect the planned end themselves.
-            self.broadcast_order(&ShardCommand::Conclude, out);
+            self.broadcast_command(&ShardCommand::Conclude, out);
         }
     }
 
@@ -500,7 +500,7 @@ impl Coordinator {
             }
         }
         out.push(Effect::StepClosed { step, cohort: cohort.clone() });
-        self.broadcast_order(&ShardCommand::Close { step, cohort: cohort.clone() }, out);
+        self.broadcast_command(&ShardCommand::Close { step, cohort: cohort.clone() }, out);
         self.open_round(now, out);
         self.check_round_divergence(&cohort, out);
         if self.rounds.is_none() {
@@ -648,8 +648,8 @@ impl Coordinator {
         out.push(Effect::End(stop));
     }
 
-    fn broadcast_order(&self, order: &ShardCommand, out: &mut Vec<Effect>) {
+    fn broadcast_command(&self, command: &ShardCommand, out: &mut Vec<Effect>) {
         let shards = (0..self.plan.cluster.shards()).map(ShardId);
-        out.extend(shards.map(|shard| Effect::Order { shard, order: order.clone() }));
+        out.extend(shards.map(|shard| Effect::Command { shard, command: command.clone() }));
     }
 }

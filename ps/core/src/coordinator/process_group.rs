@@ -13,14 +13,14 @@ impl Coordinator {
         };
         match notice {
             RankNotice::Stepped(work) => {
-                out.push(Effect::Order {
+                out.push(Effect::Command {
                     shard: ShardId(0),
-                    order: ShardCommand::CountWork { worker, work },
+                    command: ShardCommand::CountWork { worker, work },
                 });
             }
             RankNotice::Exiting => {
                 self.is_rank_exiting = true;
-                self.broadcast_order(&ShardCommand::LeftGroups { worker }, out);
+                self.broadcast_command(&ShardCommand::LeftGroups { worker }, out);
             }
         }
     }

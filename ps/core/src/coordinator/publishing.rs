@@ -51,7 +51,7 @@ impl Coordinator {
         let PendingPublish { upload, has_state, counts, .. } = publishing;
         self.publication_count += 1;
         let publication = PublicationId { lineage: self.lineage, number: self.publication_count };
-        self.broadcast_order(&ShardCommand::Assign { worker, upload, publication, counts }, out);
+        self.broadcast_command(&ShardCommand::Assign { worker, upload, publication, counts }, out);
         let flush = self.flush(out);
         if has_state {
             self.record_restart_point(counts, flush);

@@ -317,7 +317,10 @@ impl Coordinator {
         {
             for behind in copies.iter().filter(|copy| copy.state.open < open) {
                 let (step, cohort) = (behind.state.open, ahead.closed.clone());
-                out.push(Effect::Order { shard: behind.shard, order: ShardCommand::Close { step, cohort } });
+                out.push(Effect::Command {
+                    shard: behind.shard,
+                    command: ShardCommand::Close { step, cohort },
+                });
             }
         }
         self.broadcast_membership(&[], out);

@@ -507,7 +507,7 @@ mod tests {
     fn dropped_clients_are_not_awaited() {
         let mut rounds = rounds(3, 3, 2, None);
         rounds.record_dropout(ClientId(2), WorkerId(0), Step(0));
-        rounds.record_dropout(ClientId(1), WorkerId(0), Step(0)); // Not its client.
+        rounds.record_dropout(ClientId(1), WorkerId(0), Step(0)); // The client belongs to another worker.
         rounds.record_dropout(ClientId(1), WorkerId(1), Step(1)); // Not this round.
         assert_eq!(cohort_size_after(&mut rounds, 0, &[0]), None);
         assert_eq!(cohort_size_after(&mut rounds, 0, &[0, 1]), Some(2));
@@ -565,7 +565,7 @@ mod tests {
             "no worker remains to take over the clients"
         );
         let mut assignment = ClientAssignment::dealt(6, &MEMBERS);
-        assignment.deal_anew(&MEMBERS[1..]);
+        assignment.reassign(&MEMBERS[1..]);
         let (step, tasks) = rounds.reassign_tasks(&assignment, &MEMBERS[1..]).unwrap();
         assert_eq!((step, tasks.len()), (Step(0), 3));
         assert!(tasks.iter().all(|t| t.worker == WorkerId(1)));

@@ -117,7 +117,7 @@ impl Coordinator {
             return;
         }
         self.step_tracker.mark_done(id);
-        self.broadcast_order(&ShardCommand::Finished { worker: id }, out);
+        self.broadcast_command(&ShardCommand::Finished { worker: id }, out);
         let flush = self.flush(out);
         self.workers.entry(id).and_modify(|worker| worker.finish_flush = Some(flush));
     }
@@ -194,7 +194,7 @@ impl Coordinator {
         };
         let is_empty = tasks.is_empty();
         out.push(Effect::TasksReassigned { step, tasks: tasks.clone() });
-        self.broadcast_order(&ShardCommand::Open { step, tasks }, out);
+        self.broadcast_command(&ShardCommand::Open { step, tasks }, out);
         if is_empty {
             self.open_round(now, out);
         }
@@ -242,12 +242,12 @@ impl Coordinator {
 
     fn enter_next_stage(&mut self, now: Time, out: &mut Vec<Effect>) {
         self.apply_trailing_pushes(now, out);
-        if self.is_elastic() || self.plan.goes_on_without_workers() {
+        if self.is_elastic() || self.plan.tolerates_lost_workers() {
             self.stages.world = self.barrier_waiters().map(|(id, _)| id).collect();
         }
         let stage = self.stages.stage.next();
         self.stages.stage = stage;
-        self.broadcast_order(&ShardCommand::EnterStage { stage }, out);
+        self.broadcast_command(&ShardCommand::EnterStage { stage }, out);
         for worker in self.workers.values_mut() {
             (worker.finish_flush, worker.last_step_at) = (None, now);
             // The next training stage continues without a worker that has left, so that worker's departure
@@ -304,7 +304,7 @@ impl Coordinator {
     pub(super) fn stop_training(&mut self, out: &mut Vec<Effect>) {
         self.stages.is_stopping = true;
         if self.averaging.is_some() {
-            out.push(Effect::Order { shard: ShardId(0), order: ShardCommand::RequestStop });
+            out.push(Effect::Command { shard: ShardId(0), command: ShardCommand::RequestStop });
         }
         let welcomed = self.workers.values().filter(|worker| worker.pending_admission.is_none());
         let sessions = welcomed.filter_map(|worker| worker.session);

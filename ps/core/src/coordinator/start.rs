@@ -123,7 +123,7 @@ impl Coordinator {
             self.send_client_assignments(&moved, None, out);
         }
         if !self.awaits_upstream() {
-            self.broadcast_order(&ShardCommand::Start, out);
+            self.broadcast_command(&ShardCommand::Start, out);
         }
         self.open_round(now, out);
         // In a resumed run, the workers may have already reported that they are done.

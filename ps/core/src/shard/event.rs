@@ -48,7 +48,7 @@ pub enum Event<B> {
         session: SessionId,
     },
     /// The coordinator has sent a command.
-    Order(ShardCommand),
+    Command(ShardCommand),
     /// Time has passed; sent about once a second.
     Tick,
 }

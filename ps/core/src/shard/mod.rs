@@ -13,10 +13,10 @@ mod averaging;
 mod base_snapshots;
 mod calls;
 mod collect_residuals;
+mod commands;
 mod cut;
 mod event;
 mod exports;
-mod orders;
 mod publications;
 mod pull;
 mod push;
@@ -337,7 +337,7 @@ impl<B: PushedGradient> Shard<B> {
                 self.groups.values_mut().for_each(|calls| calls.on_session_closed(session));
                 self.publications.on_session_closed(session);
             }
-            Event::Order(order) => self.handle_order(now, order, out),
+            Event::Command(command) => self.handle_command(now, command, out),
             Event::Tick => self.tick(now, out),
         }
     }

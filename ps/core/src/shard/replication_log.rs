@@ -163,9 +163,13 @@ impl<B: PushedGradient> Shard<B> {
         }
     }
 
-    pub(super) fn log_order(&mut self, now: Time, order: &ShardCommand, out: &mut Vec<Effect>) {
+    pub(super) fn log_command(&mut self, now: Time, command: &ShardCommand, out: &mut Vec<Effect>) {
         if self.log.is_streaming {
-            self.append_to_log(LogEntry::Order { at_us: now.0, order: order.clone() }, LogPayload::None, out);
+            self.append_to_log(
+                LogEntry::Command { at_us: now.0, command: command.clone() },
+                LogPayload::None,
+                out,
+            );
         }
     }
 
@@ -364,8 +368,8 @@ impl<B: PushedGradient> Shard<B> {
         if let Some(previous) = &self.previous_snapshot {
             floats.extend(previous.parameters().cloned());
         }
-        let optimizer_state = &self.publications.state;
-        floats.extend((!optimizer_state.part.is_empty()).then(|| Arc::clone(optimizer_state.part.words())));
+        let script_state = &self.publications.state;
+        floats.extend((!script_state.part.is_empty()).then(|| Arc::clone(script_state.part.words())));
         let previous = self.previous_snapshot.as_ref().map(|p| PreviousSnapshot {
             version: p.version,
             step: p.step,
@@ -397,7 +401,7 @@ impl<B: PushedGradient> Shard<B> {
             stage: self.stage,
             publication: self.publications.last,
             assignments: self.publications.assignments,
-            state: optimizer_state.size(),
+            state: script_state.size(),
             payload_bytes: floats.iter().map(|f| 4 * f.len() as u64).sum(),
         };
         (full_state, floats)
@@ -516,7 +520,7 @@ impl<B: PushedGradient> Shard<B> {
                 }
                 self.apply_step(Time(at_us), members, BTreeMap::new(), Some(floats.floats()), &mut discarded);
             }
-            LogEntry::Order { at_us, order } => self.handle_order(Time(at_us), order, &mut discarded),
+            LogEntry::Command { at_us, command } => self.handle_command(Time(at_us), command, &mut discarded),
             LogEntry::Assign { publication, state, .. } => {
                 self.tables.replace(tables);
                 self.replay_assignment(publication, state, floats.floats())?

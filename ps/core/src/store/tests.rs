@@ -221,7 +221,7 @@ fn are_encoded(store: &ParameterStore) -> [bool; 2] {
 
 #[test]
 fn parameters_are_encoded_eagerly_while_being_pulled() {
-    for codec in Codec::all().into_iter().filter(|codec| codec.is_for_values_alone()) {
+    for codec in Codec::all().into_iter().filter(|codec| codec.is_stateless()) {
         for optimizer in optimizers() {
             let (mut asked, mut baseline) =
                 (store(optimizer, Cadence::Never), store(optimizer, Cadence::Never));
@@ -291,7 +291,7 @@ fn pull_first_slice(store: &mut ParameterStore, codec: Codec, have: Version) -> 
 #[test]
 fn ranges_reported_as_unchanged_are_unchanged() {
     const LEN: usize = 20_031;
-    for codec in Codec::all().into_iter().filter(|codec| codec.is_for_values_alone()) {
+    for codec in Codec::all().into_iter().filter(|codec| codec.is_stateless()) {
         let mut store = store_with_lengths([LEN as u64, 70], Optimizer::default(), Cadence::Never);
         store.set_pull_codec(codec);
         let mut shown = vec![(0, pull_first_slice(&mut store, codec, Version(0)).0)];

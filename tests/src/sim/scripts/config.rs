@@ -78,7 +78,7 @@ impl Config {
     fn sample(seed: u64, rng: &mut Rng, workers: u32, is_averaging: bool) -> Self {
         let mut plan = random_plan(seed, rng, workers);
         if is_averaging {
-            let pulls = Vec::from_iter(pull_codecs().into_iter().filter(|codec| codec.is_for_values_alone()));
+            let pulls = Vec::from_iter(pull_codecs().into_iter().filter(|codec| codec.is_stateless()));
             let coded = Codecs { push: pick(rng, &Codec::all()), pull: pick(rng, &pulls) };
             plan.codecs = pick(rng, &[Codecs::default(), coded, coded]);
         } else {

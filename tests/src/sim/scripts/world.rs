@@ -54,7 +54,7 @@ enum ScriptSimEvent {
 enum Channel {
     Up(SessionId),
     Down(SessionId),
-    Orders(ShardId),
+    Commands(ShardId),
     Reports(ShardId),
 }
 
@@ -452,7 +452,7 @@ impl<'a> World<'a> {
 
     fn handle_shard_event(&mut self, id: ShardId, event: shard::Event<Vec<f32>>) {
         let begins_training =
-            matches!(event, shard::Event::Order(ShardCommand::EnterStage { stage }) if !stage.is_idle());
+            matches!(event, shard::Event::Command(ShardCommand::EnterStage { stage }) if !stage.is_idle());
         let (shard, mut effects) = (&mut self.shards[id.index()], Vec::new());
         shard.handle(Time(self.now), event, &mut effects);
         // A shard may buffer one window of chunks per worker and one of results, both in the world group and
@@ -516,10 +516,10 @@ impl<'a> World<'a> {
         self.coordinator.handle(Time(self.now), event, &mut effects);
         for effect in effects {
             match effect {
-                coordinator::Effect::Order { shard, order } => {
+                coordinator::Effect::Command { shard, command } => {
                     self.send(
-                        Channel::Orders(shard),
-                        ScriptSimEvent::ToShard(shard, shard::Event::Order(order)),
+                        Channel::Commands(shard),
+                        ScriptSimEvent::ToShard(shard, shard::Event::Command(command)),
                     );
                 }
                 coordinator::Effect::Send { session, body } => {

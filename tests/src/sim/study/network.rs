@@ -62,7 +62,7 @@ pub(super) enum ToSite {
 /// An ordered stream. A site's connection has one in each direction for each shard, and for the coordinator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Stream {
-    Orders(ShardId),
+    Commands(ShardId),
     Reports(ShardId),
     Up(SessionId, Option<ShardId>),
     Down(SessionId, Option<ShardId>),

@@ -84,16 +84,16 @@ impl<'a> Oracle<'a> {
     pub(super) fn check(&mut self, effect: &Effect, counts: &mut EventCounts) {
         match effect {
             Effect::StepClosed { step, cohort } => self.check_closed(*step, cohort, counts),
-            Effect::Order { shard: ShardId(0), order: ShardCommand::Reject { entry } } => {
+            Effect::Command { shard: ShardId(0), command: ShardCommand::Reject { entry } } => {
                 self.check_rejected(*entry, counts)
             }
-            Effect::Order { shard: ShardId(0), order: ShardCommand::Install { step, .. } } => {
+            Effect::Command { shard: ShardId(0), command: ShardCommand::Install { step, .. } } => {
                 self.check_installed(*step, counts)
             }
-            Effect::Order { shard: ShardId(0), order: ShardCommand::Conclude } => {
+            Effect::Command { shard: ShardId(0), command: ShardCommand::Conclude } => {
                 self.check_concluded(counts)
             }
-            Effect::Order { shard: ShardId(0), order: ShardCommand::Done { worker } } => {
+            Effect::Command { shard: ShardId(0), command: ShardCommand::Done { worker } } => {
                 self.since_restart.finished.extend(self.out_of_epochs.get(&(worker.0 as usize)))
             }
             Effect::UpdateRejected { worker, .. } => {

@@ -135,7 +135,7 @@ impl World<'_> {
         }
         self.may_restart &= !is_overdue;
         for effect in effects {
-            if !matches!(effect, Effect::Order { .. } | Effect::Send { .. }) {
+            if !matches!(effect, Effect::Command { .. } | Effect::Send { .. }) {
                 self.log(&effect);
             }
             self.oracle.check(&effect, &mut self.counts);
@@ -145,10 +145,10 @@ impl World<'_> {
 
     fn perform(&mut self, effect: Effect) {
         match effect {
-            Effect::Order { shard, order } => {
+            Effect::Command { shard, command } => {
                 self.send_to_server(
-                    Stream::Orders(shard),
-                    ToServer::Shard(shard, shard::Event::Order(order)),
+                    Stream::Commands(shard),
+                    ToServer::Shard(shard, shard::Event::Command(command)),
                 );
             }
             Effect::Send { session: OWN_SESSION, .. } | Effect::Send { body: Body::NotReady { .. }, .. } => {}

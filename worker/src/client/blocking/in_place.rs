@@ -80,7 +80,7 @@ impl InPlaceReduce {
         pieces: Vec<Piece>,
         note: &[u8],
     ) -> Result<Gathered, ClientError> {
-        client.timeline.catches_up(Instant::now());
+        client.timeline.end_overlap(Instant::now());
         self.supply_all(pieces);
         let _ = self.input_sender.send(ReduceInput::Note(note.to_vec()));
         let driver = Arc::clone(&client.driver);

@@ -88,13 +88,13 @@ impl TestRun {
         while let Some(event) = events.pop() {
             let mut effects = Vec::new();
             self.coordinator.handle(self.now, event, &mut effects);
-            let orders = effects.into_iter().filter_map(|effect| match effect {
-                Effect::Order { shard, order } => Some((shard, order)),
+            let commands = effects.into_iter().filter_map(|effect| match effect {
+                Effect::Command { shard, command } => Some((shard, command)),
                 _ => None,
             });
-            for (shard, order) in orders {
+            for (shard, command) in commands {
                 let report = |report| Event::Report { shard, report };
-                match order {
+                match command {
                     ShardCommand::Membership { members, departed, .. } => {
                         events.extend(members.into_iter().chain(departed).map(|m| {
                             let (worker, incarnation) = (m.worker, m.incarnation);

@@ -90,14 +90,14 @@ impl Coordinator {
         for shard in (0..placement.shards()).map(ShardId) {
             let parts = slices.shard_slices(shard.index()).iter();
             let parts = parts.map(|slice| model.parameters[slice.flat.clone()].to_vec()).collect();
-            let order = ShardCommand::Install { step, slices: parts, state: model.state.clone() };
-            out.push(Effect::Order { shard, order });
+            let command = ShardCommand::Install { step, slices: parts, state: model.state.clone() };
+            out.push(Effect::Command { shard, command });
         }
         self.rounds.iter_mut().for_each(|rounds| Rounds::skip_to(rounds, step));
         self.step_tracker.skip_to(step);
         self.federated.guard.retain(|_| false);
         if self.federated.upstream.installed_round.replace(step).is_none() {
-            self.broadcast_order(&ShardCommand::Start, out);
+            self.broadcast_command(&ShardCommand::Start, out);
         }
         for (worker, result) in std::mem::take(&mut self.federated.upstream.early_validations) {
             if model.round == Some(Step(result.round)) {

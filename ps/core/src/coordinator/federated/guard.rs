@@ -124,7 +124,7 @@ impl Coordinator {
             self.federated.guard.has_rejected = true;
         }
         out.push(Effect::UpdateRejected { worker, client, step, reason: reason.to_owned() });
-        self.broadcast_order(&ShardCommand::Reject { entry }, out);
+        self.broadcast_command(&ShardCommand::Reject { entry }, out);
     }
 
     /// Handles a client that has discarded its own update because the update contains NaN or infinity.

@@ -70,7 +70,7 @@ impl Coordinator {
         let rounds = self.rounds.as_mut().filter(|_| self.plan.study.is_some());
         if let Some((step, tasks)) = rounds.and_then(|rounds| rounds.add_workers(&present)) {
             out.push(Effect::TasksReassigned { step, tasks: tasks.clone() });
-            self.broadcast_order(&ShardCommand::Open { step, tasks }, out);
+            self.broadcast_command(&ShardCommand::Open { step, tasks }, out);
         }
     }
 

@@ -73,7 +73,7 @@ impl Coordinator {
         out.push(Effect::ValidationSummary { mean, sites, has_quorum });
         if has_quorum && self.plan.study.is_some() && !self.plan.is_combiner() {
             // This model may turn out to be the best one.
-            self.broadcast_order(&ShardCommand::Export, out);
+            self.broadcast_command(&ShardCommand::Export, out);
         }
         has_reached
     }

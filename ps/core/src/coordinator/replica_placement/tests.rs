@@ -182,7 +182,7 @@ fn worker_joining_before_replicas_gets_fresh_incarnation() {
     // that is new to it.
     assert_eq!(run.coordinator.incarnation(WorkerId(0)), Incarnation(5));
     let is_announced = |e: &Effect| match e {
-        Effect::Order { order: ShardCommand::Membership { members, .. }, .. } => {
+        Effect::Command { command: ShardCommand::Membership { members, .. }, .. } => {
             members.iter().any(|m| m.worker == WorkerId(0) && m.incarnation == Incarnation(5))
         }
         _ => false,
@@ -236,7 +236,7 @@ fn elastic_worker_lost_with_server_is_settled() {
     // Worker 1 may have pushed to only some shards, and may never rejoin. It is therefore fenced on all
     // shards with an unused incarnation.
     let is_announced = |e: &Effect| match e {
-        Effect::Order { order: ShardCommand::Membership { departed, .. }, .. } => {
+        Effect::Command { command: ShardCommand::Membership { departed, .. }, .. } => {
             departed.iter().any(|m| m.worker == WorkerId(1) && m.incarnation == Incarnation(5))
         }
         _ => false,

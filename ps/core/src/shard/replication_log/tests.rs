@@ -103,13 +103,13 @@ impl RandomWorkload {
 
     /// Admits all workers and starts training.
     fn begin(&mut self, shard: &mut Shard<Vec<f32>>, out: &mut Vec<Effect>) {
-        let order = self.membership();
-        for order in [order, ShardCommand::Start] {
-            shard.handle(Time(self.now), Event::Order(order), out);
+        let command = self.membership();
+        for command in [command, ShardCommand::Start] {
+            shard.handle(Time(self.now), Event::Command(command), out);
         }
     }
 
-    fn open_round_order(&self, shard: &Shard<Vec<f32>>) -> ShardCommand {
+    fn open_round_command(&self, shard: &Shard<Vec<f32>>) -> ShardCommand {
         let tasks = (0..WORKERS).map(|w| ClientTask { client: ClientId(w), worker: WorkerId(w) }).collect();
         ShardCommand::Open { step: shard.state().open, tasks }
     }
@@ -123,12 +123,12 @@ impl RandomWorkload {
         match self.rng.below(20) {
             0 => {
                 self.incarnations[worker as usize] += 1;
-                let order = self.membership();
-                shard.handle(now, Event::Order(order), out);
+                let command = self.membership();
+                shard.handle(now, Event::Command(command), out);
             }
             1 => {
                 let records = shard.state().pushes / 2;
-                shard.handle(now, Event::Order(ShardCommand::Logged { records }), out);
+                shard.handle(now, Event::Command(ShardCommand::Logged { records }), out);
             }
             2 | 3 => self.request(shard, worker, false, out),
             4 | 5 => {
@@ -136,9 +136,9 @@ impl RandomWorkload {
                 let (step, count) = (shard.state().open, self.rng.below(held.len() as u64 + 1) as usize);
                 if let Mode::Fedavg(_) = self.plan.mode {
                     let cohort = held[..count].to_vec();
-                    shard.handle(now, Event::Order(ShardCommand::Close { step, cohort }), out);
-                    let open = self.open_round_order(shard);
-                    shard.handle(now, Event::Order(open), out);
+                    shard.handle(now, Event::Command(ShardCommand::Close { step, cohort }), out);
+                    let open = self.open_round_command(shard);
+                    shard.handle(now, Event::Command(open), out);
                 }
             }
             6 => shard.handle(now, Event::Tick, out),
@@ -308,8 +308,8 @@ fn simulate(plan: &Plan, seed: u64, synced_after: u64, events: u64) -> (ReplicaP
     let mut effects = Vec::new();
     workload.begin(&mut pair.primary, &mut effects);
     if let Mode::Fedavg(_) = plan.mode {
-        let open = workload.open_round_order(&pair.primary);
-        pair.primary.handle(Time(0), Event::Order(open), &mut effects);
+        let open = workload.open_round_command(&pair.primary);
+        pair.primary.handle(Time(0), Event::Command(open), &mut effects);
     }
     pair.replicate(&effects);
     for number in 0..events {
@@ -338,8 +338,8 @@ fn resume_in_new_lineage(
     let mut digests = Vec::new();
     for _ in 0..30 {
         if let Mode::Fedavg(_) = workload.plan.mode {
-            let open = workload.open_round_order(&shard);
-            shard.handle(Time(workload.now), Event::Order(open), &mut effects);
+            let open = workload.open_round_command(&shard);
+            shard.handle(Time(workload.now), Event::Command(open), &mut effects);
         }
         workload.step(&mut shard, &mut effects);
         digests.push(shard.digest());
@@ -437,8 +437,8 @@ fn held_push_memory_includes_encoded_bytes_only_when_replicated() {
         let (mut shard, mut workload) =
             (Shard::new(&plan, RunId(7), Lineage(0), SHARD).unwrap(), RandomWorkload::new(&plan, 1));
         workload.begin(&mut shard, &mut Vec::new());
-        let open = workload.open_round_order(&shard);
-        shard.handle(Time(0), Event::Order(open), &mut Vec::new());
+        let open = workload.open_round_command(&shard);
+        shard.handle(Time(0), Event::Command(open), &mut Vec::new());
         let mut bytes = |shard: &mut Shard<Vec<f32>>| {
             workload.now += 2_000_000;
             let mut out = Vec::new();
@@ -500,17 +500,17 @@ fn standby_rejects_wrong_lineage_and_log_gaps() {
     let mut take = |lineage, number, log_entry| {
         pair.standby.apply_entry(&plan, Lineage(lineage), number, log_entry, Vec::new(), Default::default())
     };
-    let order = || LogEntry::Order { at_us: 0, order: ShardCommand::Start };
+    let command = || LogEntry::Command { at_us: 0, command: ShardCommand::Start };
     for lineage in [1, 2] {
         let (current, found) = (Lineage(0), Lineage(lineage));
         assert_eq!(
-            take(lineage, 3, order()),
+            take(lineage, 3, command()),
             Err(StandbyError::WrongLineage { shard: SHARD, current, found })
         );
     }
-    assert_eq!(take(0, 2, order()), Err(StandbyError::Gap { expected: 3, found: 2 }));
-    assert_eq!(take(0, 4, order()), Err(StandbyError::Gap { expected: 3, found: 4 }));
-    assert_eq!(take(0, 3, order()), Ok(3));
+    assert_eq!(take(0, 2, command()), Err(StandbyError::Gap { expected: 3, found: 2 }));
+    assert_eq!(take(0, 4, command()), Err(StandbyError::Gap { expected: 3, found: 4 }));
+    assert_eq!(take(0, 3, command()), Ok(3));
     assert!(pair.standby.synced_shard().is_some(), "rejected entries do not change the standby");
     let digest = pair.primary.digest() ^ 1;
     let mut take = |number, log_entry| {
@@ -520,7 +520,7 @@ fn standby_rejects_wrong_lineage_and_log_gaps() {
     assert!(pair.standby.synced_shard().is_none(), "a standby that differs from its primary is discarded");
     let mut empty = Standby::<Vec<f32>>::new(RunId(7), Lineage(0), SHARD);
     assert_eq!(
-        empty.apply_entry(&plan, Lineage(0), 1, order(), Vec::new(), Default::default()),
+        empty.apply_entry(&plan, Lineage(0), 1, command(), Vec::new(), Default::default()),
         Err(ReplicationError::MissingState.into())
     );
     assert!(empty.into_synced_shard().is_none());
@@ -551,7 +551,7 @@ fn standby_is_unsynced_until_sync_complete_entry() {
 fn promoted_standby_reports_no_snapshot_after_training_ends() {
     let [_, _, _, fedavg, ..] = modes();
     let mut pair = ReplicaPair::new(&plan(fedavg));
-    pair.primary.handle(Time(0), Event::Order(ShardCommand::Conclude), &mut Vec::new());
+    pair.primary.handle(Time(0), Event::Command(ShardCommand::Conclude), &mut Vec::new());
     pair.sync_standby();
     let mut copy = pair.standby.into_synced_shard().expect("the standby is synced").into_lineage(
         Lineage(1),

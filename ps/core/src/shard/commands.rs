@@ -17,20 +17,20 @@ use crate::rules::{ApplyRule, RejoinRule};
 use crate::store::PushedGradient;
 
 impl<B: PushedGradient> Shard<B> {
-    pub(super) fn handle_order(&mut self, now: Time, order: ShardCommand, out: &mut Vec<Effect>) {
-        let is_checkpoint_order = matches!(
-            order,
+    pub(super) fn handle_command(&mut self, now: Time, command: ShardCommand, out: &mut Vec<Effect>) {
+        let is_checkpoint_command = matches!(
+            command,
             ShardCommand::Pause { .. } | ShardCommand::Cut { .. } | ShardCommand::CancelCheckpoint { .. }
         );
         // A standby has no uploads, so an assignment is replicated through a dedicated log entry.
         let is_local = matches!(
-            order,
+            command,
             ShardCommand::Finalize | ShardCommand::Assign { .. } | ShardCommand::Flush { .. }
         );
-        if !is_checkpoint_order && !is_local {
-            self.log_order(now, &order, out);
+        if !is_checkpoint_command && !is_local {
+            self.log_command(now, &command, out);
         }
-        match order {
+        match command {
             ShardCommand::Membership { membership, members, departed } => {
                 let changed = self.ledger.set_members(membership, &members, &departed);
                 for Member { worker, incarnation } in changed {
