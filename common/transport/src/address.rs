@@ -47,6 +47,10 @@ pub async fn resolve(text: &str, time_limit: Duration) -> Result<SocketAddr, Tra
     if text.contains('/') {
         return resolve_from_file(text, time_limit).await;
     }
+    resolve_host(text, time_limit).await
+}
+
+async fn resolve_host(text: &str, time_limit: Duration) -> Result<SocketAddr, TransportError> {
     if let Ok(address) = text.parse() {
         return Ok(address);
     }
@@ -98,7 +102,7 @@ async fn resolve_from_file(file: &str, time_limit: Duration) -> Result<SocketAdd
         let read = tokio::task::spawn_blocking(move || std::fs::read_to_string(path)).await;
         let reason = match read.unwrap_or_else(|error| Err(std::io::Error::other(error))) {
             Ok(text) if text.trim().is_empty() => "the file is empty".to_owned(),
-            Ok(text) => match Box::pin(resolve(text.trim(), LOOKUP_TIMEOUT.min(time_limit))).await {
+            Ok(text) => match resolve_host(text.trim(), LOOKUP_TIMEOUT.min(time_limit)).await {
                 Ok(address) => return Ok(address),
                 Err(error) => error.to_string(),
             },

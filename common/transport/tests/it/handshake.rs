@@ -441,6 +441,15 @@ async fn keep_alives_hold_idle_connection_open() {
 }
 
 #[tokio::test]
+async fn address_file_that_names_itself_is_rejected() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let path = file.path().to_str().unwrap();
+    std::fs::write(path, path).unwrap();
+    let error = resolve(path, Duration::ZERO).await.unwrap_err().to_string();
+    assert!(error.contains("invalid address"), "{error}");
+}
+
+#[tokio::test]
 async fn addresses_resolve_or_report_errors() {
     bounded(async {
         for text in ["127.0.0.1:7171", "[::1]:7171"] {
