@@ -11,7 +11,7 @@ pub enum CodecError {
          non-finite elements"
     )]
     InvalidScale { index: usize, bits: u32 },
-    #[error("element {index} is encoded as -128; expected -127 to 127")]
+    #[error("element {index} is encoded as the most negative integer, which the codec never uses")]
     InvalidCode { index: usize },
     #[error("the padding bits of the last byte are not zero")]
     NonZeroPadding,

@@ -100,8 +100,9 @@ pub(super) fn check(bytes: &[u8], values: usize) -> Result<(), CodecError> {
     }
     let is_invalid = |code: u8| code & 0xf == 8 || code >> 4 == 8;
     let has_nonzero_padding = !values.is_multiple_of(2) && codes.last().is_some_and(|code| code >> 4 != 0);
-    match codes.iter().position(|&code| is_invalid(code)).or(has_nonzero_padding.then(|| codes.len() - 1)) {
-        Some(index) => Err(CodecError::InvalidCode { index }),
+    match codes.iter().position(|&code| is_invalid(code)) {
+        _ if has_nonzero_padding => Err(CodecError::NonZeroPadding),
+        Some(byte) => Err(CodecError::InvalidCode { index: 2 * byte + usize::from(codes[byte] & 0xf != 8) }),
         None => Ok(()),
     }
 }
@@ -173,5 +174,9 @@ mod tests {
             assert!(check(&other, 3).is_err(), "{byte:x} at {place}");
         }
         assert!(check(&bytes, 5).is_err());
+        bytes[4] = 0x80;
+        assert_eq!(check(&bytes, 3), Err(CodecError::InvalidCode { index: 1 }));
+        bytes[4..].copy_from_slice(&[0, 0x17]);
+        assert_eq!(check(&bytes, 3), Err(CodecError::NonZeroPadding));
     }
 }
