@@ -446,7 +446,10 @@ impl CoordinatorHarness {
                 )
             }
             Effect::Checkpointed { number, failure: None } => format!("checkpoint {number} is complete"),
-            Effect::Checkpointed { failure: Some(why), .. } => format!("no checkpoint: {why}"),
+            Effect::Checkpointed { number, failure: Some(reason) } => {
+                assert_ne!(number, 0, "a failed checkpoint is reported with its number");
+                format!("no checkpoint: {reason}")
+            }
             Effect::RestartWithPlan(plan) => {
                 format!("start again with {} variables", plan.model.variables.len())
             }

@@ -535,6 +535,7 @@ impl Coordinator {
     ) {
         let Some(running) = self.checkpoints.running.take_if(|r| r.number == number) else { return };
         if let Err(why) = result {
+            self.checkpoints.running = Some(running);
             self.on_checkpoint_failed(now, format!("could not save checkpoint {number}: {why}"), out);
             return;
         }
