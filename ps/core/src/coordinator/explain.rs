@@ -390,7 +390,7 @@ fn no_workers_advice(coordinator: &Coordinator) -> Option<String> {
 fn silent_shard_advice(coordinator: &Coordinator, status: &Status) -> Vec<String> {
     let mut silent: BTreeMap<ServerId, Vec<&ShardStatus>> = BTreeMap::new();
     for shard in status.shards.iter().filter(|s| s.silent_us >= SILENT_SHARD_WARNING_US) {
-        silent.entry(coordinator.plan.cluster.server_of(shard.shard)).or_default().push(shard);
+        silent.entry(coordinator.primary(shard.shard)).or_default().push(shard);
     }
     let sentence = |(server, shards): (ServerId, Vec<&ShardStatus>)| {
         let names: Vec<String> = shards.iter().map(|s| s.shard.to_string()).collect();

@@ -138,7 +138,7 @@ impl Coordinator {
         }
         let missing = match (explain::missing_processes(self), self.placement.write_error()) {
             (_, Some(error)) => error.to_owned(),
-            (missing, None) if missing.is_empty() => "a shard is not ready: not all servers".to_owned(),
+            (missing, None) if missing.is_empty() => "a shard".to_owned(),
             (missing, None) => missing,
         };
         let timeout_s = self.plan.cluster.join_deadline_s;
