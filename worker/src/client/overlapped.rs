@@ -139,7 +139,9 @@ impl OverlappedPush {
         times.record_exchange(wait_started, times.encode_time - encoding);
         match next {
             Next::Step(step) if step == self.step => {
-                client.client()?.attached_rows = self.rows;
+                let inner = client.client()?;
+                inner.attached_rows = self.rows;
+                inner.core.repeat_push();
                 client.push_pull_surely(&[gradient], self.work, parameters)
             }
             next => Ok(next),
