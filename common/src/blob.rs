@@ -10,6 +10,7 @@ use bytemuck::{cast_slice, cast_slice_mut};
 /// Immutable bytes, aligned for f32. Clones share the memory.
 #[derive(Clone, Default)]
 pub struct Blob {
+    /// The bytes, stored as floats for alignment and padded to a multiple of 4.
     words: Arc<Vec<f32>>,
     len: usize,
 }
@@ -48,6 +49,7 @@ impl Blob {
 /// Builds a [`Blob`] from pieces of any length, without clearing its memory first.
 #[derive(Debug, Default)]
 pub struct BlobBuilder {
+    /// The bytes appended so far, stored as floats for alignment and padded with zeros.
     words: Vec<f32>,
     len: usize,
 }

@@ -83,6 +83,7 @@ pub fn assign_tasks(
 /// A map from each client to the worker that holds its data.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClientAssignment {
+    /// The worker that holds each client's data, indexed by client id.
     of: Vec<WorkerId>,
     /// Whether each worker brings its own data (`--partition own`), in which case clients cannot be
     /// reassigned.

@@ -11,6 +11,7 @@ const TIMEOUT_MAX_S: u64 = 86_400;
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("invalid duration `{text}`; hint: {hint}")]
 pub struct DurationError {
+    /// The input that was rejected.
     text: String,
     hint: &'static str,
 }

@@ -57,6 +57,7 @@ pub struct Placement {
     slices: Vec<Slice>,
     /// The range of each shard's slices in `slices`.
     ranges: Vec<Range<usize>>,
+    /// The number of consecutive parts of the model that are each placed on their own shards.
     buckets: u32,
 }
 
@@ -64,6 +65,7 @@ pub struct Placement {
 #[derive(Clone, Copy)]
 struct BucketSegment {
     variable: VariableId,
+    /// The index of the segment's first parameter within the variable.
     start: u64,
     len: u64,
 }

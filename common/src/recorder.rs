@@ -22,8 +22,11 @@ const ROUNDS_MAX: usize = 4096;
 /// Collects the timing profile of one worker, shard or standby.
 #[derive(Debug)]
 pub struct ProfileRecorder {
+    /// The totals and sampled spans that `take_profile` will return next.
     profile: Profile,
+    /// The latest spans that have not been sampled yet, oldest first.
     ring: VecDeque<Span>,
+    /// Whether steps are federated rounds, each of which gets separate totals.
     has_rounds: bool,
 }
 

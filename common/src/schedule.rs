@@ -27,6 +27,7 @@ pub const MILESTONES_MAX: usize = 64;
 /// schedule does not know n, so it uses a fixed fraction.
 pub const WARM_UP_START_FRACTION: f64 = 0.1;
 
+/// The allowed values of the peak learning rate.
 const LEARNING_RATE_RANGE: RangeInclusive<f64> = 1e-30..=1e6;
 
 /// The learning rate schedule of a run.

@@ -124,7 +124,9 @@ pub struct Client {
     runtime: tokio::runtime::Runtime,
     send: quinn::SendStream,
     receive: quinn::RecvStream,
+    /// The dummy payload of every push.
     gradient: Bytes,
+    /// The buffer that receives each reply.
     parameters: Vec<u8>,
     _endpoint: quinn::Endpoint,
 }

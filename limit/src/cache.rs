@@ -29,7 +29,7 @@ pub fn cache_path() -> Option<PathBuf> {
     Some(cache.join("windlass").join("limits.json"))
 }
 
-/// Builds a key from all settings that the costs of a push depend on.
+/// Builds a key from the model, the data, the cluster, the optimizer and the codecs. Modes share an entry.
 fn cache_key(plan: &Plan, cores: usize) -> String {
     let (cluster, training, codecs) = (&plan.cluster, &plan.training, &plan.codecs);
     format!(

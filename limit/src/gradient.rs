@@ -52,8 +52,11 @@ impl SampleBatches {
 /// A computed gradient: its raw elements, or its encoded payloads if the codec sends weight gradients as
 /// products of factors.
 pub(crate) struct ComputedGradient {
+    /// The gradient's elements before encoding.
     values: AlignedFloats,
+    /// Encodes the gradient during the backward pass. `None` unless the codec is `Factors`.
     encoder: Option<Encoder>,
+    /// The encoded gradient for each shard. Empty if there is no `encoder`.
     payloads: Vec<Payload>,
 }
 
@@ -78,6 +81,7 @@ impl ComputedGradient {
 /// Encodes a gradient while it is computed.
 struct EncodingSink<'a> {
     encoder: &'a mut Encoder,
+    /// The parameter and gradient buffers of the whole model.
     whole: FlatBuffers<'a>,
     /// The offset at which the encoded part of the gradient starts. Encoding proceeds from back to front.
     end: usize,

@@ -65,8 +65,11 @@ impl Stores {
 pub(crate) struct UpdateWorkload<'a> {
     layout: &'a Layout,
     stores: Stores,
+    /// The push side: encodes, decodes and applies gradients.
     up: PushWorkload,
+    /// The pull side: encodes and decodes parameters.
     down: PullWorkload,
+    /// Used instead of `down` if pulls are sent as patches.
     patches: Option<PatchWorkload>,
 }
 
@@ -217,7 +220,9 @@ const ENCODE_CHUNK_ELEMENTS: usize = 32_768;
 struct PullWorkload {
     codec: Codec,
     scratch: CodecScratch,
+    /// A reusable buffer for one encoded variable.
     bytes: Vec<u8>,
+    /// The decoded parameters of the whole model.
     out: AlignedFloats,
 }
 
@@ -306,9 +311,11 @@ pub(crate) fn changed_pull_bytes(
 /// A benchmark workload that applies patches to pulled parameters. Writing the patches is part of each
 /// update, so it is not measured here.
 struct PatchWorkload {
+    /// The patch format of the pull codec.
     patch: Patch,
     /// The patch for each variable.
     bytes: Vec<Vec<u8>>,
+    /// The worker's copy of each variable, to which the patches are applied.
     slices: Vec<Vec<f32>>,
     /// The number of patches in one pull reply.
     versions: usize,

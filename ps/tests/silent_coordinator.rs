@@ -22,6 +22,7 @@ use windlass_transport::{
     Endpoint, FrameReceiver, FrameSender, Identity, Limits, Priority, Role, RunAuthority,
 };
 
+/// How long the server under test waits for an unresponsive coordinator.
 const IDLE_TIMEOUT: Duration = Duration::from_millis(1_500);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -79,6 +80,7 @@ fn plan() -> Plan {
 struct ControlStream {
     sender: FrameSender,
     receiver: FrameReceiver,
+    /// A reusable buffer for received frame headers.
     buffer: AlignedVec<16>,
 }
 

@@ -88,8 +88,10 @@ fn unequal_conditions(comparison: &Comparison) -> Vec<String> {
     warnings
 }
 
+/// Checks the rows of a comparison for problems that need a warning.
 struct CaveatChecker<'a> {
     comparison: &'a Comparison,
+    /// All rows of the comparison.
     all: &'a [Series<'a>],
 }
 

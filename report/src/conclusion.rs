@@ -10,35 +10,43 @@ use crate::series::{Series, describe_outcome, series};
 use crate::statistics::Mean;
 use crate::sweep::{split_by_sweep_value, sweep_lines};
 
+/// A function that reads one quantity from a `Cost`.
 type CostGetter = fn(&Cost) -> f64;
 
 /// A cost by which rows are ranked.
 #[derive(Clone, Copy)]
 struct RankingCriterion {
+    /// The phrase that introduces the winner, such as "Shortest time".
     superlative: &'static str,
+    /// The name of the cost in sentences without a winner, such as "Time".
     noun: &'static str,
     unit: Unit,
+    /// Reads the quantity that rows are ranked by.
     field: CostGetter,
 }
 
+/// Ranks rows by the seconds to reach the target.
 const TIME: RankingCriterion = RankingCriterion {
     superlative: "Shortest time",
     noun: "Time",
     unit: Unit::Seconds,
     field: |cost| cost.seconds,
 };
+/// Ranks rows by bytes on the wire, including protocol overhead.
 const TRAFFIC: RankingCriterion = RankingCriterion {
     superlative: "Least traffic",
     noun: "Traffic",
     unit: Unit::Bytes,
     field: Cost::wire_bytes,
 };
+/// Ranks rows by bytes sent in both directions, excluding protocol overhead.
 const PAYLOAD: RankingCriterion = RankingCriterion {
     superlative: "Least payload",
     noun: "Payload",
     unit: Unit::Bytes,
     field: Cost::payload_bytes,
 };
+/// Ranks rows by the number of examples processed.
 const EXAMPLES: RankingCriterion = RankingCriterion {
     superlative: "Fewest examples",
     noun: "Examples",

@@ -9,6 +9,7 @@ use crate::data::{Comparison, Cost, Outcome, RunResult};
 use crate::series::{Series, series};
 use crate::sweep::{sweep_lines, throughput};
 
+/// The CSV column names for a `Cost`, in the order of `cost_cells`.
 const COST_COLUMNS: [&str; 9] = [
     "seconds",
     "steps",

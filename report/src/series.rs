@@ -25,6 +25,7 @@ pub(crate) struct Series<'a> {
     pub(crate) name: String,
     /// A display name that is unique among the rows.
     pub(crate) label: String,
+    /// The settings and runs of the training mode in this row.
     pub(crate) mode: &'a ModeResult,
 }
 
@@ -32,9 +33,13 @@ pub(crate) struct Series<'a> {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct ClientTotals {
     pub(crate) client: u64,
+    /// The number of updates that the client was asked for.
     pub(crate) requested: u64,
+    /// The number of updates that contributed to the model.
     pub(crate) aggregated: u64,
+    /// The number of updates that arrived too late to be used.
     pub(crate) late: u64,
+    /// The number of updates that were lost because the client dropped out.
     pub(crate) dropped: u64,
     /// The client's accuracy, averaged over the runs that measured it.
     pub(crate) accuracy: Option<f64>,

@@ -7,6 +7,7 @@ use crate::series::Series;
 #[derive(Debug)]
 pub(crate) struct SettingValues<'a> {
     pub(crate) name: &'a str,
+    /// The setting's category, such as data, model or cluster.
     pub(crate) kind: SettingKind,
     /// Each value with the rows that have it. Rows to which the setting does not apply are in none of them.
     pub(crate) values: Vec<(&'a str, Vec<&'a Series<'a>>)>,

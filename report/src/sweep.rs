@@ -1,4 +1,4 @@
-//! Arranges the rows of a sweep by value and by mode, and computes how throughput scales with workers.
+//! Groups the results of `windlass compare --vary` by the varied setting and by mode, and computes how throughput scales with workers.
 
 use crate::data::{Comparison, ModeResult, Sweep};
 use crate::series::Series;

@@ -33,6 +33,7 @@ impl Column {
 /// One row, which may belong to a series.
 #[derive(Debug)]
 pub(crate) struct Row {
+    /// The index of the `Series` whose colored marker the row shows in HTML.
     pub(crate) series: Option<usize>,
     pub(crate) cells: Vec<String>,
 }
@@ -46,6 +47,7 @@ pub(crate) struct Table {
     pub(crate) notes: Vec<String>,
 }
 
+/// The number of spaces between columns.
 const COLUMN_GAP: usize = 2;
 
 impl Table {

@@ -66,6 +66,7 @@ pub(crate) fn overview(comparison: &Comparison) -> Option<Table> {
 const CONFIDENCE_INTERVAL_NOTE: &str = "Results are means over seeds. ± gives the 95% confidence interval (Student's t) and is \
                          omitted for a single run.";
 
+/// The footnote that explains the "as separate clients" traffic column.
 const SEPARATE_CLIENTS_NOTE: &str = "A worker that simulates several clients shares downloads among them. \"As separate \
                                 clients\" is calculated, not measured: the uploaded payload, plus one whole model for \
                                 each client that trains, without protocol overhead.";

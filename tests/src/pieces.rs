@@ -6,8 +6,10 @@ use windlass_worker_core::collective::Piece;
 
 /// A tensor that is sent back to its lender when the collective call drops it.
 struct LentTensor {
+    /// The tensor's position among those lent.
     index: usize,
     elements: Vec<f32>,
+    /// The channel on which the index and elements are returned when the tensor is dropped.
     lender: Sender<(usize, Vec<f32>)>,
 }
 

@@ -39,16 +39,20 @@ pub struct StepTimeError {
 /// Emulates a worker's speed by padding each step to a sampled duration.
 #[derive(Debug)]
 pub struct Emulation {
+    /// The plan's settings for worker speeds, from which step durations are sampled.
     heterogeneity: Heterogeneity,
     seed: u64,
     worker: WorkerId,
+    /// The number of workers in the plan.
     workers: u32,
+    /// The index of the next step to finish, which determines its sampled duration.
     step: u64,
     /// The time by which earlier steps exceeded their sampled durations. Later steps sleep less to
     /// compensate.
     time_debt: Duration,
     /// The total time spent in steps, including the sleep that pads them.
     computing: Duration,
+    /// Cumulative statistics on how often and how far steps have exceeded their emulated durations.
     overruns: StepTimeOverruns,
     /// Reports the overruns to the coordinator.
     timeline: Option<Arc<Timeline>>,

@@ -32,7 +32,9 @@ pub struct Observer;
 /// A stream of status updates from a run's coordinator, which also carries control requests.
 #[derive(Debug)]
 pub struct StatusStream {
+    /// The control stream to the coordinator.
     session: ControlStream,
+    /// Keeps the local QUIC endpoint alive for as long as the stream is in use.
     _endpoint: Endpoint,
 }
 
@@ -48,11 +50,15 @@ pub enum StatusEvent {
 /// Fetches the model's parameters at evaluation points.
 #[derive(Debug)]
 pub struct SnapshotReader {
+    /// The header fields sent with every request, such as the run ID and lineage.
     envelope: Envelope,
     parameter_count: usize,
+    /// Where each shard's slices lie in the flat parameter buffer.
     slice_map: SliceMap,
     shard_streams: Vec<ShardStream>,
+    /// The coordinator's latest message, watched so that a pull fails if the coordinator times out.
     coordinator_messages: watch::Receiver<CoordinatorMessage>,
+    /// Keeps the server connections open for as long as the reader is in use.
     _connections: Vec<Connection>,
 }
 
@@ -371,6 +377,7 @@ async fn wait_for_coordinator_timeout(messages: &mut watch::Receiver<Coordinator
     }
 }
 
+/// A shard's reply header or, if it lacks the snapshot, the next evaluation point to request, if any.
 type ShardSnapshotReply = Result<PullReply, Option<u64>>;
 
 async fn receive_snapshot(

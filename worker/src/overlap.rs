@@ -62,11 +62,13 @@ fn plan_allows_overlap(plan: &Plan) -> bool {
 /// steps.
 #[derive(Debug)]
 pub(crate) struct OverlapState {
+    /// Whether the plan permits overlapping computation with communication.
     is_allowed: bool,
     /// Whether the push codec can encode a part of a gradient before the others are known.
     can_stream_parts: bool,
     /// The offset of each variable in the flat parameter buffer.
     variable_offsets: Vec<usize>,
+    /// Reusable buffers into which parts of the gradient are copied for sending.
     pool: Pool,
     /// Whether each part of a gradient can be encoded as soon as it is computed, so that the whole gradient
     /// need not be stored.
@@ -75,6 +77,7 @@ pub(crate) struct OverlapState {
     part_buffer: AlignedFloats,
     /// The time that the previous gradient took to compute.
     last_compute_time: Option<Duration>,
+    /// The total time that the compute thread has spent waiting for shards and copying gradients.
     times: OverheadTimes,
     /// The time at which the most recent streamed gradient was complete.
     last_pushed_at: Option<Instant>,
@@ -184,17 +187,22 @@ impl OverlapState {
 /// the backward pass sends gradient parts as it computes them.
 #[derive(Debug)]
 pub(crate) struct OverlappedStep<'a> {
+    /// The buffers and statistics that persist across steps.
     pub(crate) overlap: &'a mut OverlapState,
     pub(crate) client: &'a mut BlockingClient,
     pub(crate) parameters: &'a mut [f32],
+    /// Measures this step's compute time, and paces it if step durations are emulated.
     timer: StepTimer,
     step: Step,
+    /// The clients assigned when the step began. The gradient is abandoned if they change.
     assigned: Arc<[ClientId]>,
+    /// The number of examples in this step's batch.
     examples: u32,
     /// This step's parameters, if they are still arriving.
     incoming: Option<StreamedParameters>,
     /// The range of parameters that the model requested most recently.
     requested_range: Range<usize>,
+    /// Whether this step's push starts before the backward pass has finished.
     is_streaming: bool,
     /// The whole gradient, unless it is encoded part by part.
     gradient: Option<Gradient>,
@@ -204,6 +212,7 @@ pub(crate) struct OverlappedStep<'a> {
     ready_from: usize,
     /// Whether an emulated step duration is spread over the layers, instead of being padded only at the end.
     is_paced_per_layer: bool,
+    /// The streamed push, which starts once the forward pass has produced a finite loss.
     active_push: Option<StreamingPush>,
     /// The next step or the error to return, if this gradient has to be abandoned.
     early_result: Option<Result<Next, ClientError>>,
@@ -223,6 +232,7 @@ pub(crate) enum StepGradient {
 /// A push in progress, whose gradient is sent in parts during the backward pass.
 #[derive(Debug)]
 pub(crate) struct StreamingPush {
+    /// Passes finished parts of the gradient to the network task.
     chunk_sender: UnboundedSender<GradientChunk>,
     /// The parameters that arrive in reply to the push.
     incoming: StreamedParameters,

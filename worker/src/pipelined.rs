@@ -20,6 +20,7 @@ use crate::training::{BatchLoader, check_loss, client_failure, microseconds};
 struct PendingGradient {
     gradient: Gradient,
     loss: f32,
+    /// The number of examples in the gradient's batch.
     examples: u32,
 }
 

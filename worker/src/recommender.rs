@@ -104,9 +104,12 @@ impl RowPenalty {
 /// on MovieLens 100K from 0.908 to 0.916.
 struct RatingBatches {
     ratings: Ratings,
+    /// The shuffled sequence of indices into `ratings`, which is the same on all workers.
     stream: ExampleStream,
+    /// The number of clients in the run, which take turns drawing batches.
     clients: u64,
     batch_size: usize,
+    /// The positions in `ratings` of the current batch.
     indices: Vec<u32>,
 }
 

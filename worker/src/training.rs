@@ -260,8 +260,11 @@ pub(crate) struct BatchLoader<'a> {
     seed: u64,
     worker: WorkerId,
     batch_size: usize,
+    /// The clients whose examples `stream` draws from.
     assigned: Arc<[ClientId]>,
+    /// The shuffled sequence of the assigned clients' example indices.
     stream: ExampleStream,
+    /// The dataset indices of the current batch's examples.
     indices: Vec<u32>,
     batch_buffer: BatchBuffer,
 }
@@ -328,6 +331,7 @@ pub(crate) fn microseconds(time: Duration) -> u64 {
     u64::try_from(time.as_micros()).unwrap_or(u64::MAX)
 }
 
+/// The model and partitioned data that a training loop needs, already checked against the plan.
 struct TrainingInputs {
     model: Box<dyn Model>,
     data: PartitionedDataset,

@@ -58,7 +58,9 @@ pub struct VariableRange<'a> {
 /// A range of elements that two buffers of concatenated slices have in common, with its offset in each
 /// buffer.
 struct SliceOverlap {
+    /// The index of the range's first element in the file's concatenated slices.
     source_offset: usize,
+    /// The index of the range's first element in the concatenation of the requested slices.
     target_offset: usize,
     len: usize,
 }
@@ -96,9 +98,11 @@ pub struct Checkpoint {
 /// The part of a read request that one stored slice can serve.
 struct FileRead<'a> {
     slice: &'a SliceEntry,
+    /// Whether to read the slice's parameters or one of its optimizer states.
     kind: TensorKind<'a>,
     /// The index of the first element within the slice.
     slice_offset: usize,
+    /// The part of the request's destination buffer that this slice fills.
     out: &'a mut [f32],
 }
 

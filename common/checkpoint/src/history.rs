@@ -132,6 +132,7 @@ fn summary(
 /// on every call.
 #[derive(Clone, Debug, Default)]
 pub struct Pruner {
+    /// The numbers of the checkpoints that this process has verified or written.
     verified: BTreeSet<u64>,
 }
 

@@ -183,6 +183,7 @@ pub(crate) struct TemporaryFile {
     file: File,
     /// The temporary path, or `None` once the file has been renamed.
     path: Option<PathBuf>,
+    /// The final path, to which `persist` renames the file.
     target: PathBuf,
 }
 

@@ -16,6 +16,7 @@ use crate::row_file::RowFile;
 use crate::shard_file::{ShardFile, SliceEntry, checksum_hex};
 use crate::store::Store;
 
+/// The text at the start of every manifest file.
 const MAGIC: &str = "windlass checkpoint ";
 /// The latest checkpoint format version. Increment it when the files or the meaning of a field change.
 const FORMAT: u64 = 3;

@@ -25,9 +25,11 @@ pub const SCHEMA_METADATA_KEY: &str = "windlass";
 #[derive(Debug)]
 pub struct ModelWriter {
     path: PathBuf,
+    /// The encoded safetensors header, which `finish` writes at the start of the file.
     header: Vec<u8>,
     /// The offset of each variable in the file.
     offsets: Vec<u64>,
+    /// The buffered first layer, if a feature scale must be folded into it.
     first_layer: Option<FirstLayer>,
     /// The temporary file, which is created on the first write.
     file: Option<TemporaryFile>,
@@ -37,7 +39,9 @@ pub struct ModelWriter {
 /// be folded into it.
 #[derive(Debug)]
 struct FirstLayer {
+    /// The scaling that was applied to the input features during training.
     scale: FeatureScale,
+    /// The shape of the weight tensor.
     shape: Vec<u64>,
     /// The weights and the biases.
     tensors: [Vec<f32>; 2],

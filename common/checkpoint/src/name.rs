@@ -3,6 +3,7 @@
 use crate::error::StoreError;
 
 const DIRECTORY_PREFIX: &str = "checkpoint-";
+/// The manifest's file name within a checkpoint directory.
 const MANIFEST: &str = "manifest";
 
 /// Returns the directory name of checkpoint `number`.

@@ -33,15 +33,18 @@ const UPLOAD_PARTS_MAX: u64 = 9_000;
 const CONCURRENT_PARTS_MAX: usize = 2;
 /// The maximum number of retries of a failed request. The next constant limits their total duration.
 const RETRIES: usize = 5;
+/// The maximum total time to spend retrying one request.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A store under a prefix in an object storage bucket.
 #[derive(Debug)]
 pub struct ObjectStore {
+    /// The client for the cloud storage service.
     service: Arc<dyn object_store::ObjectStore>,
     /// The store's URL, without a trailing slash.
     location: String,
     bucket: String,
+    /// The path within the bucket under which all files are stored.
     prefix: Path,
     /// The runtime that executes requests. It is `None` only while the store is being dropped.
     runtime: Option<Runtime>,
@@ -225,6 +228,7 @@ impl Store for ObjectStore {
 struct Download<'a> {
     store: &'a ObjectStore,
     path: Path,
+    /// The byte range of the object that has not been read yet.
     rest: Range<u64>,
 }
 

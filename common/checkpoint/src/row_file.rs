@@ -64,7 +64,9 @@ impl TableEntry {
 #[allow(missing_debug_implementations, reason = "an iterator has none")]
 pub struct TablePart<'a> {
     pub(crate) spec: &'a TableSpec,
+    /// The manifest entry that describes these records.
     pub(crate) entry: TableEntry,
+    /// The row records and then the admission candidates' records, in blocks of 32-bit words.
     pub(crate) blocks: Box<dyn Iterator<Item = io::Result<Vec<u32>>> + Send + 'a>,
 }
 
@@ -153,8 +155,11 @@ impl RowFile {
 }
 
 struct RowFileReader<'a> {
+    /// The manifest entry, with the file's expected length and checksum.
     file: &'a RowFile,
+    /// The open file in the store.
     stored: StoredFile<'a>,
+    /// The checksum of the bytes read so far.
     hash: Xxh3,
 }
 

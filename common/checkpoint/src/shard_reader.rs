@@ -23,8 +23,11 @@ use crate::store::{Store, StoredFile};
 /// An open shard file whose header has been read. Its contents are unverified until it has been read to the
 /// end.
 pub(crate) struct ShardReader<'a> {
+    /// The manifest entry, with the file's expected length, checksum and slices.
     file: &'a ShardFile,
+    /// The safetensors header, with each tensor's type, shape and offsets.
     metadata: Metadata,
+    /// The open file, whose checksum is computed as it is read.
     source: HashingReader<'a>,
 }
 
@@ -193,8 +196,11 @@ impl<'a> ShardReader<'a> {
 
 /// A reader that computes the checksum of a stored file as it is read.
 struct HashingReader<'a> {
+    /// The open file in the store.
     stored: StoredFile<'a>,
+    /// The checksum of the bytes read so far.
     hash: Xxh3,
+    /// The number of bytes read so far.
     position: u64,
 }
 

@@ -34,12 +34,14 @@ pub struct ExportedTable<'a> {
 #[derive(Debug)]
 pub struct TablesWriter {
     file: TemporaryFile,
+    /// The write position of each table, in the order given to `create`.
     cursors: Vec<TableCursor>,
 }
 
 /// The file offsets at which a table's next ids and rows are written.
 #[derive(Debug)]
 struct TableCursor {
+    /// The layout of the table's records, from which the ids and weights are extracted.
     layout: RecordLayout,
     ids_offset: u64,
     weight_offset: u64,

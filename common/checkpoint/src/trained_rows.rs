@@ -11,7 +11,9 @@ use crate::TablesReader;
 /// The trained rows of a table.
 #[derive(Debug)]
 pub struct TrainedRows {
+    /// The index of each key's row in `weights`.
     positions: HashMap<u64, usize>,
+    /// The concatenated rows, each with `dim` elements.
     weights: Vec<f32>,
     dim: usize,
 }

@@ -3,7 +3,9 @@
 /// CPU time of the whole machine, in ticks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CpuTicks {
+    /// The ticks since boot that the hypervisor gave to other virtual machines.
     stolen: u64,
+    /// All ticks since boot, including idle and stolen ones.
     total: u64,
 }
 

@@ -19,7 +19,9 @@ const DUPLICATE_SIGTERM_WINDOW: Duration = Duration::from_secs(1);
 pub struct ShutdownSignals {
     interrupt: Signal,
     terminate: Signal,
+    /// The SIGHUP listener, or `None` if the process was started with SIGHUP ignored.
     hangup: Option<Signal>,
+    /// The time of the last shutdown request that was not dropped as a duplicate.
     last_received_at: Option<Instant>,
 }
 

@@ -5,6 +5,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::rng::{self, Rng};
 
+/// An arbitrary id for the random stream that stochastic rounding uses in these tests.
 const PURPOSE: RngPurpose<'static> = RngPurpose::PushRounding { source: 1, variable: 2, step: 3 };
 
 /// Returns every codec, including top-k with fractions from one millionth to 100%.

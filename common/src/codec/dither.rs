@@ -21,6 +21,7 @@ pub(super) const BLOCK: usize = crate::placement::BLOCK as usize;
 /// A keyed generator of stochastic rounding noise for one variable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Dither {
+    /// The variable's random bits, which are hashed with an element's position to get its noise.
     key: u64,
 }
 
@@ -50,6 +51,7 @@ impl Dither {
     }
 }
 
+/// The increment of the SplitMix64 generator: 2^64 divided by the golden ratio.
 const GOLDEN_GAMMA: u64 = 0x9e37_79b9_7f4a_7c15;
 
 fn mix64(mut bits: u64) -> u64 {

@@ -209,13 +209,18 @@ pub fn decode(bytes: &[u8], out: &mut [f32]) -> Result<(), CodecError> {
 /// The parsed header and the encoded rows of a factored slice.
 #[derive(Clone, Copy, Debug)]
 struct EncodedFactors<'a> {
+    /// The number of columns of the weight gradient, which is the number of layer outputs.
     columns: usize,
+    /// The number of examples that each element of the gradient sums over.
     terms: usize,
     /// Whether the left factor's elements are pixel bytes, or `None` if the header has an unknown element
     /// type.
     has_pixel_inputs: Option<bool>,
+    /// The column at which the slice starts in its first row.
     first_column: usize,
+    /// The number of gradient rows that the slice spans, including partial ones.
     rows: usize,
+    /// The encoded sparse rows of both factors, in groups of up to `TERMS_PER_GROUP` examples.
     groups: &'a [u8],
 }
 
@@ -286,7 +291,9 @@ fn read_mask_word(bytes: &[u8]) -> u64 {
 /// An encoded row: a bitmask of its nonzero elements, and the bytes of those elements.
 #[derive(Clone, Copy, Debug, Default)]
 struct SparseRow<'a> {
+    /// One bit per element, lowest bit first, which is set if the element is nonzero.
     mask: &'a [u8],
+    /// The bytes of the nonzero elements that have not been consumed yet.
     values: &'a [u8],
 }
 
@@ -365,6 +372,7 @@ fn multiply_blocks<M: MultiplyAdd, T: MatrixElement>(factors: EncodedFactors<'_>
     }
 }
 
+/// The panic message for a parse failure that `check` has ruled out.
 const CHECKED: &str = "the bytes have been checked";
 
 /// Computes a block of `B = W + V` columns for all rows, and returns `B`. The block may extend past the

@@ -7,7 +7,9 @@ use super::*;
 use crate::rng::Rng;
 
 struct LeastSquaresProblem {
+    /// The features `a_i` and the target `b_i` of each example.
     examples: Vec<(Vec<f32>, f32)>,
+    /// The initial parameters.
     start: Vec<f32>,
     solution: Vec<f32>,
     learning_rate: f32,

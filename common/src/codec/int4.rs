@@ -15,6 +15,7 @@ use multiversion::multiversion;
 use super::error::CodecError;
 use super::{NON_FINITE_SCALE, ROUNDING_BIAS, is_valid_scale};
 
+/// The number of elements that share one quantization scale.
 const BLOCK: usize = 64;
 /// The largest magnitude of a quantized element.
 const CODE_MAX: f32 = 7.0;

@@ -27,6 +27,7 @@ const SCALE_MAX: f32 = f32::from_bits(0x7c01_0203);
 /// The number of blocks whose scales are computed together, before any of those blocks is quantized.
 const BLOCKS_PER_GROUP: usize = 8;
 
+/// The elements that share one quantization scale.
 type Block = [f32; BLOCK];
 
 /// Returns the size in bytes of the scales for `values` elements.

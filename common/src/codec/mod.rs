@@ -85,6 +85,7 @@ const ROUNDING_BIAS: f32 = 12_582_912.0;
 /// Reusable scratch memory for [`Codec::prepare`].
 #[derive(Clone, Debug, Default)]
 pub struct CodecScratch {
+    /// The absolute values of the candidates for top-k selection, as f32 bit patterns.
     magnitudes: Vec<u32>,
 }
 

@@ -9,6 +9,7 @@ use crate::placement::BLOCK;
 
 /// The size of the length prefix of a variable-length slice.
 const LENGTH_BYTES: usize = size_of::<u64>();
+/// The panic message for using a codec that needs per-variable state without preparing it.
 const STATELESS_CODEC_REQUIRED: &str = "a plan has no codec for values that needs more than those";
 
 /// The layout of an encoded slice in which every element takes the same whole number of bytes.

@@ -22,7 +22,9 @@ pub(super) struct RiceWriter<'a> {
     out: &'a mut Vec<u8>,
     /// The pending bits that are not in `out` yet, least significant first. There are fewer than 32.
     bits: u64,
+    /// The number of pending bits in `bits`.
     count: u32,
+    /// The Rice parameter: the number of low bits of each integer that are written verbatim.
     parameter: u32,
 }
 
@@ -61,9 +63,11 @@ impl<'a> RiceWriter<'a> {
 /// Reads Rice-coded integers from a byte slice.
 #[derive(Clone, Debug)]
 pub(super) struct RiceReader<'a> {
+    /// The remaining input, whose first byte may be partly consumed.
     bytes: &'a [u8],
     /// The number of bits already consumed from the first byte, from 0 to 7.
     bit_offset: u32,
+    /// The Rice parameter: the number of low bits of each integer that are stored verbatim.
     parameter: u32,
 }
 

@@ -8,6 +8,7 @@ use super::kind::TopKFraction;
 /// The number of samples used to estimate the threshold. Sampling pays off only if the variable has at least
 /// `ELEMENTS_PER_SAMPLE_MIN` elements per sample.
 const SAMPLES: usize = 1024;
+/// The smallest ratio of a variable's length to `SAMPLES` at which sampling is used.
 const ELEMENTS_PER_SAMPLE_MIN: usize = 4;
 
 /// The elements of a variable that top-k selects, described by a magnitude threshold.

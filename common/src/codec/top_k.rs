@@ -19,7 +19,9 @@ use super::kind::TopKFraction;
 use super::rice::{self, RiceReader, RiceWriter};
 use super::select::TopKSelection;
 
+/// The format tag of a slice that stores only the selected elements and their index gaps.
 const SPARSE: u8 = 0;
+/// The format tag of a slice that stores every element, with 0 for those not selected.
 const DENSE: u8 = 1;
 /// The size of the sparse form's header, which holds the format tag and the element count.
 const HEADER_BYTES: usize = 9;

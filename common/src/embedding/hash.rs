@@ -1,5 +1,6 @@
 //! Derives an id's bucket and its initial row. Checkpoints and exported tables depend on these exact functions.
 
+/// The increment of the SplitMix64 generator: 2^64 divided by the golden ratio.
 const GOLDEN_GAMMA: u64 = 0x9e37_79b9_7f4a_7c15;
 
 /// One step of SplitMix64 (Steele, Lea and Flood 2014), which is a bijection.

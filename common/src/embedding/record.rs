@@ -12,7 +12,9 @@
 
 use bytemuck::{cast_slice, cast_slice_mut};
 
+/// The length of the id at the start of a record, in 32-bit words.
 const ID_WORDS: usize = 2;
+/// The length of a record's last-update step number, in 32-bit words.
 const STEP_WORDS: usize = 2;
 /// The word offset of a candidate's occurrence count. The count is 0 once the id has been admitted.
 pub(super) const COUNT_OFFSET: usize = ID_WORDS;

@@ -16,13 +16,17 @@ const PAGE_RECORDS: usize = 32;
 /// The index's maximum load factor, in percent. Above it, the index is rebuilt with a load factor of
 /// `LOAD_PERCENT_MIN`.
 const LOAD_PERCENT_MAX: usize = 80;
+/// The hash index's load factor just after it is rebuilt, in percent.
 const LOAD_PERCENT_MIN: usize = 55;
 
 /// A copy-on-write map from ids to fixed-length records.
 #[derive(Clone, Debug)]
 pub(super) struct RecordMap {
+    /// The main layer of records, which snapshots may share.
     base: Arc<RecordLayer>,
+    /// The records written while `base` was shared, which override those in `base`.
     changes: Option<Arc<RecordLayer>>,
+    /// The number of distinct ids across both layers.
     len: usize,
 }
 
@@ -124,12 +128,15 @@ fn merge(base: &mut Arc<RecordLayer>, changes: Option<Arc<RecordLayer>>) -> &mut
 /// A general hash table takes up to 11 bytes per record even for bare positions, and this one takes 5 to 7.
 #[derive(Clone, Debug)]
 struct RecordLayer {
+    /// The length of one record, in 32-bit words.
     record_words: usize,
     len: usize,
+    /// The records in order of insertion, with up to `PAGE_RECORDS` in each allocation.
     pages: Vec<Vec<u32>>,
     /// The hash index. An empty slot is 0. In other slots, the low bits are a record's position plus one, and
     /// the high bits are a tag from the id's hash, which avoids most reads of the wrong record.
     index: Vec<u32>,
+    /// The bits of an `index` slot that hold the record's position plus one.
     position_mask: u32,
 }
 

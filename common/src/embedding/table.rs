@@ -16,20 +16,28 @@ use eviction::{Liveness, SweepCursor};
 #[derive(Clone, Debug)]
 pub struct Table {
     spec: Arc<TableSpec>,
+    /// The lengths of the parts of each record, derived from `spec`.
     layout: RecordLayout,
+    /// The seed from which new rows are initialized.
     seed: u64,
     /// The number of updates so far.
     step: u64,
+    /// The range of hash buckets that this part of the table owns.
     buckets: Range<u32>,
+    /// The weights and optimizer state of the admitted ids, in one map per owned bucket.
     rows: Vec<RecordMap>,
+    /// The occurrence counts of the ids that are waiting for a row, in one map per owned bucket.
     candidates: Vec<RecordMap>,
+    /// The undo log from which `lookup_previous` reads rows as they were before an update.
     previous: Option<PreviousRows>,
+    /// The progress of the incremental scan that frees expired records and admitted candidates.
     sweep: SweepCursor,
 }
 
 /// An undo log for looking up rows as they were at an earlier step.
 #[derive(Clone, Debug, Default)]
 struct PreviousRows {
+    /// The table's update count when this log was started.
     step: u64,
     /// The old weights of the rows that were changed or evicted after `step`. If an id occurs twice, its
     /// first record is used.

@@ -155,9 +155,12 @@ impl FromIterator<(TableId, Table)> for Tables {
 /// Rebuilds a shard's part of tables from their [blocks](Tables::blocks).
 #[derive(Clone, Debug)]
 pub struct TableAssembler {
+    /// The settings of the plan's tables, indexed by table id.
     specs: Arc<[TableSpec]>,
     shard: ShardId,
+    /// The total number of shards in the run.
     shards: u32,
+    /// The tables built from the blocks added so far, which may be incomplete.
     received: Tables,
 }
 

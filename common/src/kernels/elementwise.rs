@@ -85,8 +85,10 @@ pub fn reduce(element: ElementType, reduction: Reduction, tensors: &[&[u8]], out
     }
 }
 
+/// The operation, input tensors and output buffer of one call to `reduce`.
 struct ReduceJob<'a> {
     reduction: Reduction,
+    /// The inputs as little-endian bytes, in the order in which they are combined.
     tensors: &'a [&'a [u8]],
     out: &'a mut [u8],
 }

@@ -12,7 +12,9 @@ const CACHE_LINE_FLOATS: usize = 16;
 /// A buffer of floats that starts on a cache line boundary.
 #[derive(Default)]
 pub struct AlignedFloats {
+    /// The underlying allocation, including the padding needed for alignment.
     memory: Vec<f32>,
+    /// The index in `memory` at which the aligned buffer begins.
     start: usize,
     len: usize,
 }

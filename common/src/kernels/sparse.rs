@@ -109,6 +109,7 @@ pub struct SparseMatrix<'a, V = MatrixElements<'a>> {
 /// word.
 #[derive(Clone, Debug, Default)]
 pub struct SparsityPattern {
+    /// The number of columns in the matrix.
     columns: usize,
     /// The row-major bitmap, with shape `[rows, words per row]`.
     by_row: Vec<u64>,

@@ -27,10 +27,7 @@
 //! [`FedAdagrad`], [`FedAdam`] and [`FedYogi`] are designed for this case. They have no weight decay, because
 //! that belongs in the clients' local training.
 //!
-//! # Adding an optimizer
-//! Add a file with the hyperparameters, their ranges, the kernel and a citation. Add a variant to
-//! [`Optimizer`], list it in `Optimizer::all`, and add its match arms here and in `pass.rs`. Then add its
-//! oracles to `conformance.rs`, and its default learning rate to `cli/src/config/plan.rs`.
+//! `ARCHITECTURE.md` lists the steps for adding an optimizer.
 
 mod adagrad;
 mod adam;
@@ -273,6 +270,7 @@ impl Optimizer {
 struct Hyperparameter<'a> {
     name: &'static str,
     value: &'a mut f64,
+    /// The allowed values.
     range: RangeInclusive<f64>,
 }
 

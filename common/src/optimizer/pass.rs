@@ -77,11 +77,13 @@ pub type UnchangedMask = u64;
 pub struct UpdatePass<'a> {
     optimizer: Optimizer,
     pub(super) learning_rate: f32,
+    /// The number of optimizer updates applied to the slice, including this one.
     update_number: u64,
     /// The offset of this part in the slice.
     start: usize,
     /// The current parameters, or `None` if `next` holds them and is updated in place.
     current: Option<&'a [f32]>,
+    /// The buffer that receives the updated parameters.
     next: &'a mut [f32],
     gradient: UpdateGradient<'a>,
     /// The output state vectors. Entries that the optimizer does not use are empty.

@@ -95,6 +95,7 @@ impl fmt::Display for Cadence {
      seconds from `1s` to `168h`, such as `30s` or `10min`"
 )]
 pub struct ParseCadenceError {
+    /// The input that was rejected.
     found: String,
 }
 

@@ -17,7 +17,9 @@ pub const DIRICHLET_CLASS_EXAMPLES_MIN: u64 = 10;
 /// The maximum number of attempts to sample a valid [`Partition::DirichletClass`] before it fails.
 pub const DIRICHLET_CLASS_DRAWS_MAX: u64 = 1000;
 
+/// The allowed values of a Dirichlet partition's `alpha` or `beta`.
 const CONCENTRATION_RANGE: RangeInclusive<f64> = 1e-6..=1e6;
+/// The allowed standard deviations of the log of a client's size, in a log-normal partition.
 const SIGMA_RANGE: RangeInclusive<f64> = 0.0..=10.0;
 
 /// A rule for partitioning the training examples among clients.

@@ -34,7 +34,9 @@ pub const WEIGHT_RANGE: std::ops::RangeInclusive<f64> = 1e-30..=1e30;
 /// The position of a call among those of its group. Every stage counts from 0.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Archive, Serialize, Deserialize)]
 pub struct CallId {
+    /// The stage of the run (the period between two barriers) in which the call is made.
     pub stage: Stage,
+    /// The number of earlier calls of the group in this stage.
     pub sequence: u64,
 }
 
@@ -44,6 +46,7 @@ pub struct Group {
     pub id: GroupId,
     /// The members in ascending order, which is the order of every reduction.
     pub members: Vec<WorkerId>,
+    /// Whether a call skips a member that has finished training, or fails.
     pub on_finished: OnFinished,
 }
 
@@ -142,6 +145,7 @@ pub struct Call {
 /// Consecutive elements that are encoded together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct Segment {
+    /// The number of elements in the segment.
     pub elements: u32,
     /// The encoded length of the segment; 0 if the chunk carries no elements.
     pub bytes: u32,
@@ -161,7 +165,9 @@ pub struct CallWork {
 /// One worker's part of one chunk of a call. The payload holds the segments and then the opaque bytes.
 #[derive(Clone, Debug, PartialEq, Archive, Serialize, Deserialize)]
 pub struct Chunk {
+    /// The collective call that this chunk belongs to.
     pub call: Call,
+    /// The position of this chunk within its call, counted from 0.
     pub index: u32,
     /// The worker has this shard's answers to all chunks before this index, so the shard may free them.
     pub answered_below: u32,
@@ -173,7 +179,9 @@ pub struct Chunk {
     /// False if the codec found NaN or infinity in any element of the call. The chunk then carries no
     /// elements.
     pub is_finite: bool,
+    /// The sizes of the separately encoded runs of elements in the payload, used only in a mean.
     pub segments: Vec<Segment>,
+    /// The size of the raw bytes that follow the segments: a mean's note, or another call's data.
     pub opaque: OpaqueSize,
     /// The gradients for embedding rows, used only in [`CollectiveOp::UpdateRows`].
     pub rows: Vec<RowGradients>,
@@ -273,6 +281,7 @@ impl Chunk {
 /// holds the weighted sum in f32, unless all weights are 0, followed by the workers' notes.
 #[derive(Clone, Debug, PartialEq, Archive, Serialize, Deserialize)]
 pub struct NodeSum {
+    /// The sender and header of each chunk in the sum, in rank order.
     pub chunks: Vec<(WorkerId, Incarnation, Chunk)>,
 }
 
@@ -329,9 +338,11 @@ impl Signals {
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct ChunkResult {
     pub call: CallId,
+    /// The position of the answered chunk within its call.
     pub index: u32,
     /// False if a contribution was flagged as not finite. Then the payload holds no mean.
     pub is_finite: bool,
+    /// The length of the encoded mean or reduction at the start of the payload.
     pub mean_bytes: u32,
     /// The participating members in order, with the size of their opaque data. A member that is not a
     /// receiver gets 0 bytes from each.

@@ -260,6 +260,7 @@ pub enum Body {
 /// The maximum number of metrics per worker. Their number and the length of their names in bytes are limited
 /// because every status includes all of them.
 pub const METRICS_MAX: usize = 32;
+/// The maximum length of a metric's name, in bytes.
 const METRIC_NAME_MAX: usize = 64;
 
 /// Checks a script's metrics against the limits.
@@ -279,7 +280,9 @@ pub fn check_metrics(metrics: &[(String, f64)]) -> Result<(), String> {
 /// Describes a slice in a payload by its index in the run's placement and its number of elements.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct PayloadSlice {
+    /// The slice's index in `Placement::slices`.
     pub slice: u32,
+    /// The number of elements in the slice.
     pub elements: u64,
 }
 
@@ -326,6 +329,7 @@ pub struct Pull {
     pub cached_version: Option<Version>,
     /// The requested slices; empty means every slice of the shard.
     pub slices: Vec<u32>,
+    /// The encoding in which the worker wants to receive the parameters.
     pub codec: Codec,
     /// Whether the payload is read into a buffer that still holds `cached_version`. If so, unchanged
     /// parameters within a slice are also omitted.
@@ -481,6 +485,7 @@ pub enum ShardCommand {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct Member {
     pub worker: WorkerId,
+    /// The number that distinguishes this start of the worker from its other restarts.
     pub incarnation: Incarnation,
 }
 
@@ -498,6 +503,7 @@ pub struct ClientTask {
 pub struct CohortEntry {
     pub client: ClientId,
     pub worker: WorkerId,
+    /// The sequence number of the push among those of its worker.
     pub sequence: Sequence,
 }
 
@@ -590,17 +596,21 @@ pub struct SettledPushRecord {
     pub membership: MembershipVersion,
     pub worker: WorkerId,
     pub incarnation: Incarnation,
+    /// The sequence number of the push among those of its worker.
     pub sequence: Sequence,
     pub step: Step,
     /// The version that the gradient was computed on.
     pub base: Version,
+    /// The client whose data the gradient was computed on.
     pub client: ClientId,
+    /// The weight of the push: the batch size, or the number of the client's examples.
     pub examples: u32,
     /// The number of examples processed for the push.
     pub work: u64,
     /// The total number of examples applied on the shard, including this push.
     pub examples_applied: Examples,
     pub loss: f32,
+    /// Whether the push was applied, late, void or rejected.
     pub outcome: Outcome,
 }
 

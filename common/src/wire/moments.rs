@@ -16,6 +16,7 @@ use crate::plan::{FeatureScale, Schema};
 pub struct Moments {
     /// The number of examples, or 0 if they cannot be read.
     pub examples: u64,
+    /// The mean of each input feature.
     pub means: Vec<f64>,
     /// The population variances.
     pub variances: Vec<f64>,

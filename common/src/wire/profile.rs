@@ -12,6 +12,7 @@ use crate::ids::{ClientId, ShardId, Step, WorkerId};
 /// The timing measurements of one worker, shard or standby. They never affect a run's decisions.
 #[derive(Clone, Debug, PartialEq, Archive, Serialize, Deserialize, serde::Serialize, serde::Deserialize)]
 pub struct Profile {
+    /// The worker, shard or standby that was measured.
     pub source: ProfileSource,
     /// The cumulative times since the worker's process or the shard's lineage started.
     pub total: ActivityTimes,
@@ -74,12 +75,16 @@ pub struct Span {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[derive(Archive, Serialize, Deserialize, serde::Serialize, serde::Deserialize)]
 pub struct ActivityTimes {
+    /// The number of pushes that a worker sent, or that a shard or standby received.
     pub pushes: u64,
     pub pull_us: u64,
     pub compute_us: u64,
     pub encode_us: u64,
+    /// A worker's time sending pushes, or a shard's time from a round's first push to its close.
     pub push_us: u64,
+    /// A worker's time with its request held by a shard, or a shard's time before a round's first push.
     pub wait_us: u64,
+    /// The time that a shard or standby spent processing and applying pushes.
     pub update_us: u64,
 }
 

@@ -93,6 +93,7 @@ pub struct StateSize {
 #[derive(Clone, Debug, PartialEq, Archive, Serialize, Deserialize)]
 pub struct LoggedPush {
     pub worker: WorkerId,
+    /// The membership version under which the push's client was assigned.
     pub membership: MembershipVersion,
     pub incarnation: Incarnation,
     pub push: Push,
@@ -101,6 +102,7 @@ pub struct LoggedPush {
 /// The state of a shard at one moment, excluding its tensor data.
 #[derive(Clone, Debug, Default, PartialEq, Archive, Serialize, Deserialize)]
 pub struct ShardCopy {
+    /// The version of the shard's parameters.
     pub version: Version,
     /// The first step that has not been applied.
     pub open_step: Step,
@@ -114,12 +116,15 @@ pub struct ShardCopy {
     pub partial: u64,
     /// Whether training has started. `concluded` is set once no further round will be opened.
     pub started: bool,
+    /// Whether training has ended, so that no further round will be opened.
     pub concluded: bool,
+    /// The latest version of the run's worker membership that the shard knows.
     pub membership: MembershipVersion,
     /// The clients selected for the open round, with their workers.
     pub tasks: Vec<ClientTask>,
     /// The pushes with which the coordinator closed the last step.
     pub last_cohort: Vec<CohortEntry>,
+    /// The progress and recent push outcomes of each worker, including those that have left.
     pub workers: Vec<WorkerClock>,
     /// Push records that may not be in the run's event log yet.
     pub records: Vec<SettledPushRecord>,
@@ -127,10 +132,13 @@ pub struct ShardCopy {
     pub updates: Vec<u64>,
     /// Describes the parameters of the previous step, if they are retained.
     pub previous: Option<PreviousSnapshot>,
+    /// The run's current stage, which is the period between two barriers.
     pub stage: Stage,
     /// The latest publication. `assignments` counts the versions that publications have produced.
     pub publication: PublicationId,
+    /// The number of parameter versions that came from publications instead of optimizer steps.
     pub assignments: u64,
+    /// The size of the training script's state, whose part on this shard ends the payload.
     pub state: StateSize,
     pub payload_bytes: u64,
 }
@@ -140,7 +148,9 @@ pub struct ShardCopy {
 pub struct PreviousSnapshot {
     pub version: Version,
     pub step: Step,
+    /// The number of examples applied up to this version.
     pub examples: Examples,
+    /// The number of pushes settled before this version.
     pub pushes: u64,
     pub updated_at_us: u64,
 }

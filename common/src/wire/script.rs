@@ -43,6 +43,7 @@ pub enum ControlRequest {
 /// Selects the data that a worker fetches from a shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct Fetch {
+    /// Whether to fetch the shard's parameters.
     pub parameters: bool,
     /// Whether to fetch the script's state. An averaging run retains the state only until training continues
     /// past its restart point.
@@ -83,6 +84,7 @@ pub enum ControlResponse {
 /// The stage of a run.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct StageInfo {
+    /// The number of the current stage, which advances when the workers pass a barrier.
     pub stage: Stage,
     /// The members of the world group in this stage.
     pub world: Vec<WorkerId>,
@@ -104,6 +106,7 @@ pub struct WorkCounts {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[derive(Archive, Serialize, Deserialize, serde::Serialize, serde::Deserialize)]
 pub struct PublicationId {
+    /// The lineage (version history) in which the parameters were published.
     pub lineage: Lineage,
     pub number: u64,
 }

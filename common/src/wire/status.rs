@@ -19,6 +19,7 @@ use crate::ids::{
 #[derive(Clone, Debug, PartialEq, Archive, Serialize, Deserialize, serde::Serialize, serde::Deserialize)]
 pub struct Status {
     pub phase: Phase,
+    /// The version of the run's worker membership.
     #[serde(rename = "term")]
     pub membership: MembershipVersion,
     /// Examples applied on shard 0.
@@ -41,6 +42,7 @@ pub struct Status {
     pub metrics: Vec<(String, f64)>,
     /// Microseconds since 1970 at which the first push was applied.
     pub first_applied_us: Option<u64>,
+    /// The server-side counters of network traffic and shard busy time.
     pub meter: ServerMeter,
     /// The status of each worker, ordered by id.
     pub workers: Vec<WorkerStatus>,
@@ -54,6 +56,7 @@ pub struct Status {
     pub tables: Vec<TableStatus>,
     /// Requests that have been blocked for at least a second, ordered by shard and worker.
     pub blocked: Vec<BlockedPull>,
+    /// The newest checkpoint, and the counts of attempts, failures and recoveries.
     pub checkpoints: CheckpointStatus,
     /// The servers of each shard, ordered by shard; empty if there are no standbys.
     #[serde(rename = "seats")]
@@ -108,6 +111,7 @@ pub struct CheckpointStatus {
     /// The number of checkpoints begun since the coordinator's process started. `failed` counts those that
     /// failed.
     pub begun: u64,
+    /// The number of checkpoints that have failed since the coordinator's process started.
     pub failed: u64,
     /// Why the last checkpoint failed; empty if it did not.
     pub failure: String,
@@ -122,6 +126,7 @@ pub struct CompletedCheckpoint {
     pub at_us: u64,
     /// The examples applied as of the checkpoint. `rounds` counts the federated rounds closed by then.
     pub examples: Examples,
+    /// The number of federated rounds closed as of the checkpoint.
     pub rounds: u64,
 }
 
@@ -158,10 +163,12 @@ pub struct WorkerStatus {
     pub staleness: Option<f32>,
     /// The UDP payload bytes sent, as reported by the worker. `bytes_down` counts those received.
     pub bytes_up: u64,
+    /// The UDP payload bytes received, as reported by the worker.
     pub bytes_down: u64,
     /// The round-trip time from [`Traffic`]. Like `packet_loss`, it is `None` before the worker's first
     /// heartbeat.
     pub round_trip_us: Option<u64>,
+    /// The fraction of packets lost so far on the worker's worst connection.
     pub packet_loss: Option<f32>,
     /// The number of clients assigned to the worker.
     pub clients: u32,
@@ -172,6 +179,7 @@ pub struct WorkerStatus {
 pub struct Traffic {
     /// The UDP payload bytes sent. `bytes_down` counts those received.
     pub bytes_up: u64,
+    /// The UDP payload bytes that the worker has received.
     pub bytes_down: u64,
     /// The longest smoothed round-trip time, in microseconds.
     pub round_trip_us: u64,
@@ -184,6 +192,7 @@ pub struct Traffic {
 #[derive(Archive, Serialize, Deserialize, serde::Serialize, serde::Deserialize)]
 pub struct ShardStatus {
     pub shard: ShardId,
+    /// The latest version of the shard's parameters.
     pub version: Version,
     /// The first step that has not been applied.
     pub open: Step,

@@ -20,8 +20,10 @@ pub struct Site {
     /// The worker slot that the site occupies.
     pub worker: WorkerId,
     pub name: String,
+    /// Whether the member trains, only evaluates, or combines the updates of other sites.
     pub kind: SiteKind,
     pub is_revoked: bool,
+    /// Whether the member is only invited, has enrolled, or is training.
     #[serde(default)]
     pub presence: Presence,
     /// For a combiner, the number of connected sites that it reports.
@@ -76,6 +78,7 @@ pub struct SiteCounts {
 pub struct Validation {
     /// The model's version: the number of rounds before it.
     pub round: u64,
+    /// The number of held-out examples that the metrics were computed on.
     pub examples: u64,
     #[serde(serialize_with = "by_name", deserialize_with = "from_names")]
     pub metrics: Vec<(String, f64)>,
@@ -86,6 +89,7 @@ pub struct Validation {
 pub struct SiteStatus {
     #[serde(flatten)]
     pub site: Site,
+    /// The site's latest evaluation of the global model on its held-out data.
     pub validation: Option<Validation>,
 }
 

@@ -19,6 +19,7 @@ use rustls::{CipherSuite, Error, SupportedCipherSuite, Tls13CipherSuite};
 use ::aegis::aegis128l::Aegis128L;
 
 const KEY_BYTES: usize = 16;
+/// The length of the authentication tag that is appended to each packet.
 const TAG_BYTES: usize = 16;
 
 /// The environment variable that disables AEGIS for a process when set to `off`. The process then uses
@@ -52,6 +53,7 @@ fn aes() -> &'static Tls13CipherSuite {
     TLS13_AES_128_GCM_SHA256.tls13().expect("the AES-GCM suite is a TLS 1.3 suite")
 }
 
+/// Creates AEGIS-128L packet keys and AES header protection keys for rustls.
 struct AegisAlgorithm;
 
 impl Algorithm for AegisAlgorithm {
@@ -72,6 +74,7 @@ impl Algorithm for AegisAlgorithm {
 struct AegisPacketKey {
     /// rustls zeroes the key when it is dropped.
     key: AeadKey,
+    /// The initialization vector, which is combined with the packet number to form each nonce.
     iv: Iv,
 }
 

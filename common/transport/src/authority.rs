@@ -21,6 +21,7 @@ const VALIDITY: Duration = Duration::from_secs(365 * 24 * 3600);
 /// The certificate authority of one run. The process that starts a run creates the authority, issues an
 /// identity for each process, and then drops the authority.
 pub struct RunAuthority {
+    /// The self-signed CA certificate, and the private key that signs the run's certificates.
     issuer: CertifiedIssuer<'static, KeyPair>,
 }
 

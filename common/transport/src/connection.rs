@@ -33,18 +33,27 @@ const SHARED_MEMORY_TIMEOUT: Duration = Duration::from_secs(5);
 /// dropped.
 #[derive(Clone, Debug)]
 pub struct Connection {
+    /// The underlying QUIC connection.
     inner: quinn::Connection,
+    /// The peer's role, according to its verified certificate.
     peer: Role,
+    /// The SHA-256 fingerprint of the peer's public key, in hexadecimal.
     peer_key: Arc<str>,
+    /// The frame and payload byte counts of all streams of this connection.
     counters: Arc<FrameCounters>,
+    /// The emulated bandwidth limit and latency for this peer.
     link: Arc<EmulatedLink>,
+    /// The streams that are waiting for flow-control credit, in the order in which they get it.
     write_queue: Arc<WriteQueue>,
+    /// The memory shared with a peer on the same node, once it has been set up.
     window: WindowSlot,
+    /// Whether `accept_shared_memory` has already been called.
     has_answered_offer: Arc<AtomicBool>,
     /// The size of the socket's receive buffer.
     socket_buffer_bytes: u32,
     /// Whether this process has a dedicated socket and thread for the peer.
     has_peer_socket: bool,
+    /// Whether the peer is on the same node.
     is_local: bool,
 }
 

@@ -45,16 +45,21 @@ const ADDRESS_VALIDATION_THRESHOLD: usize = 64;
 /// [`set_peer_sockets_max`](Self::set_peer_sockets_max).
 #[derive(Clone, Debug)]
 pub struct Endpoint {
+    /// The underlying QUIC endpoint on the main socket.
     inner: quinn::Endpoint,
+    /// The timeouts, buffer sizes, flow-control windows and connection limits.
     limits: Limits,
     role: Role,
+    /// The emulated bandwidth limit and latency that this endpoint's connections share.
     link: Arc<EmulatedLink>,
     /// The configurations for remote peers. The quinn endpoint's defaults are for local peers.
     remote_configs: (ClientConfig, Arc<ServerConfig>),
+    /// The dedicated sockets and threads for peers on this node, if `bind` created this endpoint.
     peer_sockets: Option<Arc<PeerSockets>>,
     /// A separate endpoint for outgoing connections, used once peer sockets are enabled. If the main socket
     /// were used, replies from a peer with a dedicated socket would arrive at the dedicated socket instead.
     outgoing: Arc<OnceLock<quinn::Endpoint>>,
+    /// This process's TLS certificate and private key, and the run's CA certificate.
     identity: Identity,
     /// The service that outgoing connections request.
     service: Service,

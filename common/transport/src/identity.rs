@@ -177,7 +177,9 @@ pub struct Identity {
     role: Role,
     certificate: CertificateDer<'static>,
     key: PrivateKeyDer<'static>,
+    /// The run's CA certificate, against which peers are verified.
     authority: CertificateDer<'static>,
+    /// The text that the identity was parsed from, which includes the private key.
     pem: String,
     /// The file that the identity was loaded from, if any.
     file: Option<PathBuf>,
@@ -336,6 +338,7 @@ pub(crate) fn key_fingerprint(certificate: &CertificateDer<'_>) -> Result<String
     Ok(crate::key::fingerprint(&parsed.subject_public_key_info()))
 }
 
+/// The certificates and the private keys found in a PEM text.
 type Sections = (Vec<CertificateDer<'static>>, Vec<PrivateKeyDer<'static>>);
 
 fn sections(text: &str) -> Result<Sections, IdentityError> {

@@ -19,9 +19,13 @@ pub(crate) const DEFERRED: quinn::VarInt = quinn::VarInt::from_u32(503);
 /// An incoming connection whose handshake has yet to be finished. Dropping it aborts the attempt.
 #[derive(Debug)]
 pub struct Incoming {
+    /// The QUIC handshake in progress, or the connection if it is already established.
     pub(crate) inner: Handshake,
+    /// The address of the connecting peer.
     pub(crate) address: SocketAddr,
+    /// The endpoint's settings, which supply the handshake timeout and the socket buffer size.
     pub(crate) limits: Limits,
+    /// The endpoint's emulated bandwidth limit and latency, for the new connection to use.
     pub(crate) link: Arc<EmulatedLink>,
     /// The runtime that drives the connection's socket.
     pub(crate) runtime: Handle,

@@ -10,6 +10,7 @@ use crate::identity::{Identity, IdentityError};
 /// The first byte of an uncompressed P-256 point, which is followed by two coordinates (SEC 1, section
 /// 2.3.3).
 const POINT_TAG: u8 = 4;
+/// The length of a public key as an uncompressed P-256 point: a tag and two 32-byte coordinates.
 const POINT_BYTES: usize = 65;
 
 /// A private key (ECDSA, P-256).

@@ -38,7 +38,9 @@ pub struct ConnectionStats {
 /// The frame and payload counters that all streams of a connection share.
 #[derive(Debug, Default)]
 pub(crate) struct FrameCounters {
+    /// The payload bytes of completely sent frames, including the bytes that sparse payloads omit.
     pub(crate) payload_sent: AtomicU64,
+    /// The payload bytes of completed reads, including the bytes that sparse payloads omit.
     pub(crate) payload_received: AtomicU64,
     /// Bytes of payload that have arrived, counted while a frame is still being read.
     pub(crate) payload_arrived: AtomicU64,

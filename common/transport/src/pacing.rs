@@ -21,6 +21,7 @@ pub(crate) const PIECE_BYTES: usize = 16 * 1024;
 /// than a packet. Slicing lets the receiver's link carry the start of a piece while the sender's link carries
 /// its end, as on a real network.
 const SLICE_DURATION: Duration = Duration::from_millis(1);
+/// The lower bound on the size into which paced writes are split, which is about one packet.
 const SLICE_BYTES_MIN: usize = 1200;
 /// The maximum idle time that a link may make up for with a burst. Timers fire up to 1 ms late, or later on a
 /// busy machine. Without bursts, that time would be lost on every piece, and a fast link would fall short of
@@ -36,6 +37,7 @@ pub(crate) struct EmulatedLink {
     pub(crate) down: Pacer,
     /// The delay added to all incoming data, or 0 for none.
     latency_us: AtomicU64,
+    /// Whether the endpoint is a server's, in which case only workers' traffic is delayed.
     is_server: bool,
 }
 
@@ -75,6 +77,7 @@ pub(crate) struct Pacer {
     bits_per_s: AtomicU64,
     /// When the link will have carried all reserved bytes, in nanoseconds since `origin`.
     free_at_ns: AtomicU64,
+    /// When the pacer was created, which is time zero for `free_at_ns`.
     origin: Instant,
 }
 

@@ -24,14 +24,19 @@ pub struct Pool {
     inner: Arc<PoolInner>,
 }
 
+/// The state that all clones of a `Pool` and its loaned buffers share.
 struct PoolInner {
+    /// The maximum total size of the unused buffers; a buffer that would exceed it is freed.
     retained_bytes_max: usize,
     free_lists: Mutex<FreeLists>,
 }
 
+/// A pool's unused buffers, grouped by size class.
 #[derive(Default)]
 struct FreeLists {
+    /// The total size of all unused buffers.
     bytes: usize,
+    /// The unused buffers, keyed by their length in floats.
     buffers: BTreeMap<usize, FreeList>,
 }
 
@@ -40,6 +45,7 @@ struct FreeLists {
 /// returned one. The buffers at the front have therefore been idle the longest.
 #[derive(Default)]
 struct FreeList {
+    /// The unused buffers, oldest first, each with the thread that returned it.
     buffers: Vec<(ThreadId, AlignedFloats)>,
     /// The minimum length of `buffers` since the last call of [`Pool::release_idle`], which is the number of
     /// buffers that were not needed.
@@ -132,6 +138,7 @@ fn size_class(len: usize) -> usize {
 
 /// A buffer of floats on loan from a [`Pool`], to which it returns when dropped.
 pub struct PooledFloats {
+    /// The allocation, whose length is `len` rounded up to a size class.
     buffer: AlignedFloats,
     len: usize,
     pool: Arc<PoolInner>,
@@ -190,6 +197,7 @@ where
     Bytes::from_owner(FloatBytesOwner(owner))
 }
 
+/// Keeps shared floats alive while a `Bytes` refers to their memory.
 struct FloatBytesOwner<T: ?Sized>(Arc<T>);
 
 impl<T: AsRef<[f32]> + ?Sized> AsRef<[u8]> for FloatBytesOwner<T> {

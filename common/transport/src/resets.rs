@@ -23,10 +23,13 @@ use crate::identity::Identity;
 /// The stateless reset keys that all endpoints listening on one port share.
 #[derive(Debug)]
 pub(crate) struct ResetKeys {
+    /// The HMAC key from which QUIC stateless reset tokens are derived.
     token_key: Arc<hmac::Key>,
+    /// The hash key with which an endpoint recognizes its connection ids, even after a restart.
     connection_id_key: u64,
     /// A random number that distinguishes this process from earlier ones.
     process: u16,
+    /// The number of endpoints configured so far, which gives each a distinct connection id prefix.
     endpoints: AtomicU16,
 }
 
@@ -64,7 +67,9 @@ type EndpointMark = [[u8; 2]; 2];
 
 /// Generates connection ids that start with their endpoint's mark.
 struct MarkedIdGenerator {
+    /// The connection id prefix that identifies this process and endpoint.
     mark: EndpointMark,
+    /// The generator for the part of each connection id that follows the mark.
     rest: HashedConnectionIdGenerator,
 }
 

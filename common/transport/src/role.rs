@@ -25,6 +25,7 @@ pub enum Role {
 #[error("invalid role \"{0}\"; hint: use server-N, worker-N or observer")]
 pub struct RoleError(String);
 
+/// The suffix that turns a role into the DNS name in its certificate.
 const DOMAIN: &str = ".windlass";
 
 impl Role {

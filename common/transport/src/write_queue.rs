@@ -16,11 +16,14 @@ use std::task::{Context, Poll, Wake, Waker};
 #[derive(Debug, Default)]
 pub(crate) struct WriteQueue(Mutex<Vec<Arc<Writer>>>);
 
+/// A stream write that is waiting for flow-control credit.
 #[derive(Debug)]
 struct Writer {
+    /// Whether the stream has high priority, which puts it ahead of ordinary writers in the queue.
     is_urgent: bool,
     /// Whether the writer is new, or quinn has woken it since its last attempt, so that a write may succeed.
     is_ready: AtomicBool,
+    /// The waker of the task that is waiting to write.
     task: Mutex<Waker>,
 }
 

@@ -47,12 +47,15 @@ pub(crate) enum MemberState {
 /// One member's part of a chunk.
 #[derive(Debug)]
 pub(crate) struct ChunkContribution {
+    /// The header that identifies the call and describes the payload.
     pub(crate) chunk: Chunk,
     /// The decoded elements, possibly followed by other data. Empty if the chunk has none.
     pub(crate) elements: Arc<Vec<f32>>,
+    /// The raw bytes that are forwarded to other members, or reduced in a `Combine` call.
     pub(crate) opaque: Blob,
     /// The sum that includes this member's elements, if they were sent through the server on its node.
     pub(crate) partial_sum: Option<PartialSum>,
+    /// The streams that wait for the result. Each retry may add one.
     pub(crate) sessions: Vec<SessionId>,
     pub(crate) arrived_at: Time,
 }
@@ -90,8 +93,11 @@ type ChunkPosition = (u64, u32);
 /// The result of a chunk, for all members.
 #[derive(Debug)]
 struct ChunkOutcome {
+    /// The header of the reply.
     result: ChunkResult,
+    /// The encoded result of the reduction. Empty if a contribution was not finite.
     mean: Blob,
+    /// The raw bytes to forward, each with its sender.
     opaque: Vec<(WorkerId, Blob)>,
 }
 

@@ -54,7 +54,9 @@ pub enum Admission {
 pub struct Ledger {
     /// The number of outcomes retained per worker.
     outcomes_max: usize,
+    /// The latest membership version that the shard has received.
     membership: MembershipVersion,
+    /// The progress and recent push outcomes of each current or former member.
     entries: BTreeMap<WorkerId, WorkerClock>,
     /// The number of members that have not finished pushing.
     training_count: usize,

@@ -47,8 +47,11 @@ pub struct ReplicationGate {
     /// The number of the last log entry sent. `last_confirmed` is the last one that the standby has
     /// confirmed.
     last_sent: u64,
+    /// The number of the last log entry that the standby has confirmed.
     last_confirmed: u64,
+    /// Whether effects must wait for the standby's confirmation.
     is_closed: bool,
+    /// The delayed outputs in order, each with the number of the log entry that it waits for.
     deferred: VecDeque<(u64, DeferredOutput)>,
     /// For each session, the number of deferred outputs that a parameter reply must not overtake.
     blocked_sessions: BTreeMap<SessionId, u32>,
@@ -205,9 +208,13 @@ pub enum StandbyError {
 pub struct Standby<B> {
     run: RunId,
     lineage: Lineage,
+    /// The shard that this standby replicates.
     id: ShardId,
+    /// The replica. `None` until the full state arrives, and after an entry fails to replay.
     shard: Option<Shard<B>>,
+    /// The number of the last log entry applied.
     last_confirmed: u64,
+    /// Whether the replica contains every update that the primary has made visible.
     is_synced: bool,
 }
 

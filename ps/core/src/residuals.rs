@@ -43,6 +43,7 @@ struct SequenceRange {
 #[derive(Clone, Copy, Debug)]
 struct WorkerTurn {
     worker: WorkerId,
+    /// The sequence number of the first push in the series.
     first: Sequence,
 }
 

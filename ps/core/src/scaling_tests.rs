@@ -18,6 +18,7 @@ use crate::coordinator::{self, Coordinator};
 use crate::shard::{self, Reply, Request, Shard};
 use crate::{SessionId, Time, fixtures};
 
+/// An arbitrary run ID, shared by all shards and requests.
 const RUN: RunId = RunId(1);
 /// The total number of pushes in each measurement, regardless of the step size.
 const TIMED_PUSHES: u32 = 1 << 15;
@@ -30,7 +31,9 @@ const SLOWDOWN_MAX: u32 = 20;
 struct Cluster {
     coordinator: Coordinator,
     shards: Vec<Shard<Vec<f32>>>,
+    /// The events that the coordinator has yet to handle.
     to_coordinator: VecDeque<coordinator::Event>,
+    /// The events that the shards have yet to handle, each with its shard's index.
     to_shards: VecDeque<(usize, shard::Event<Vec<f32>>)>,
     workers: Vec<FakeWorker>,
     /// The latest version that any worker has received.

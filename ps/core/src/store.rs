@@ -86,7 +86,9 @@ pub struct Snapshot {
 
 #[derive(Clone, Debug)]
 struct SnapshotSlice {
+    /// The slice's ID and number of elements.
     part: PayloadSlice,
+    /// The version at which the slice was last updated.
     changed_version: Version,
     parameters: SharedSlice,
     /// The cached encoding in which the parameters are sent to workers.

@@ -19,7 +19,9 @@ use crate::checkpoint::writer::{ManifestState, REFERENCE_STATE_NAME, parse_resid
 
 /// The checkpoint that a run resumes from, with the run's statistics at that point.
 pub(crate) struct ResumeCheckpoint {
+    /// The state from which the coordinator resumes.
     pub(crate) restore: RestorePoint,
+    /// The serialized run statistics, or `None` if there is no valid checkpoint.
     pub(crate) tally: Option<serde_json::Value>,
 }
 

@@ -21,6 +21,7 @@ use windlass_transport::{Connection, FrameReceiver, FrameSender, Priority};
 /// The largest payload of a frame. A reader asks for one at a time, so that an open file holds no flow control credit.
 const CHUNK_BYTES: usize = 8 << 20;
 
+/// A request or reply in an operation on the checkpoint store of server 0.
 #[derive(Debug, Serialize, Deserialize)]
 enum RelayMessage {
     /// Chunks with this many bytes in total follow.
@@ -146,8 +147,11 @@ fn handle_request(store: &dyn Store, stream: &mut RelayStream) -> anyhow::Result
 #[derive(Debug)]
 struct RelayedStore {
     runtime: Handle,
+    /// The connection to server 0.
     coordinator: Connection,
+    /// The path of the checkpoint directory on server 0.
     location: String,
+    /// How long a transfer may stall before it fails.
     timeout: Duration,
 }
 
@@ -227,6 +231,7 @@ impl Store for RelayedStore {
 /// Reads a file through the relay. Chunks start small and grow, because some readers need only the header.
 struct Download {
     stream: RelayStream,
+    /// The last chunk received, with the read position in it.
     chunk: Cursor<Vec<u8>>,
     next_chunk_bytes: usize,
 }
@@ -266,9 +271,12 @@ pub(crate) fn open(
 /// the relay. Direct access lets all servers write in parallel.
 #[derive(Debug)]
 struct DirectOrRelayedStore {
+    /// The checkpoint directory, accessed through this server's file system.
     direct: Arc<dyn Store>,
     relayed: RelayedStore,
+    /// This server's ID, which makes the name of its probe file unique.
     server: ServerId,
+    /// Whether this server sees the same directory as server 0. Unset until a probe completes.
     is_shared: OnceLock<bool>,
 }
 

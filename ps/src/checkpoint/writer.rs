@@ -35,13 +35,16 @@ pub(crate) const REFERENCE_STATE_NAME: &str = "pull-reference";
 /// Describes a shard's written part of a checkpoint to the coordinator.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct WrittenPart {
+    /// The manifest entry for the shard's file.
     pub(crate) file: ShardFile,
+    /// The shard's counters and worker records, excluding its parameters.
     pub(crate) state: ShardState,
 }
 
 /// The coordinator and shard state that is stored in a checkpoint's manifest.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct ManifestState {
+    /// The coordinator's state at the checkpoint.
     pub(crate) run: RunState,
     /// The shards' states, in order.
     pub(crate) shards: Vec<ShardState>,
@@ -67,6 +70,7 @@ pub(crate) type PartCallback = Box<dyn FnOnce(Report) + Send>;
 /// A callback that runs when a checkpoint is complete, or receives the reason why it failed.
 pub(crate) type ManifestCallback = Box<dyn FnOnce(Result<(), String>) + Send>;
 
+/// A request to write a shard's part of a checkpoint, or its manifest.
 enum WriteJob {
     Part { checkpoint: u64, shard: ShardId, image: Box<ShardImage>, done: PartCallback },
     Manifest { manifest: Box<Manifest>, keep: usize, log: Option<File>, done: ManifestCallback },
@@ -138,11 +142,15 @@ fn is_finite(image: &ShardImage) -> bool {
         && image.tables.iter().all(|(_, table)| table.is_finite())
 }
 
+/// The state of the thread that writes checkpoints.
 struct WriterThread {
     store: Arc<dyn Store>,
     layout: Layout,
+    /// The assignment of variable slices to shards.
     placement: Placement,
+    /// The names of the optimizer's state vectors, in order.
     state_names: &'static [&'static str],
+    /// Deletes old checkpoints.
     pruner: Pruner,
 }
 

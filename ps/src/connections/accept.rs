@@ -33,16 +33,21 @@ const FIRST_FRAME_BYTES_MAX: usize = 64 << 10;
 pub(crate) struct ConnectionContext {
     /// How long a peer may pause in the middle of a frame.
     pub(crate) idle_timeout: Duration,
+    /// The header fields that identify the current run and lineage.
     pub(crate) envelope: Envelope,
+    /// Whether the run is a study, which restricts the messages that sites may send.
     pub(crate) is_study: bool,
     /// The shards of this server, once they are known.
     pub(crate) served: OnceLock<ServedShards>,
+    /// The reusable buffers into which gradients are read.
     pub(crate) pool: Arc<Pool>,
+    /// The server's traffic and timing measurements.
     pub(crate) meters: Arc<Meters>,
     pub(crate) connections: ConnectionTable,
     /// The tasks that sum the chunks of this node's workers. `None` unless the plan uses per-node sums.
     pub(crate) sums: Option<Arc<SumTasks>>,
     pub(crate) next_session_id: Arc<AtomicU64>,
+    /// The state for serving control streams. `None` except on server 0.
     pub(crate) control: Option<Arc<ControlContext>>,
     /// A lock that each observer stream holds for reading while it fetches parameters.
     pub(crate) observer_lock: RwLock<()>,

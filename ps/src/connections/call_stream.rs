@@ -50,13 +50,18 @@ pub(crate) async fn serve(
     result
 }
 
+/// Reads and validates the requests on a call stream, and forwards them to the shard.
 struct CallReader {
     session: SessionId,
+    /// The role in the peer's certificate.
     peer: Role,
+    /// Whether the run is a study, which restricts the messages that sites may send.
     is_study: bool,
     receiver: FrameReceiver,
     shard: ShardHandle,
+    /// The number of shards in the run.
     shards: u32,
+    /// The server's measurements, to which uploaded bytes are added.
     meters: Arc<Meters>,
 }
 

@@ -13,6 +13,7 @@ const BASE_WINDOW_BYTES: u32 = 8 << 20;
 /// The maximum window size for a remote peer. All remote peers share `REMOTE_WINDOW_BUDGET_BYTES`, as long as
 /// that gives each more than the minimum.
 const REMOTE_WINDOW_BYTES_MAX: u32 = 64 << 20;
+/// The total flow-control window that is divided among remote peers.
 const REMOTE_WINDOW_BUDGET_BYTES: u32 = 2 << 30;
 /// The maximum number of planned workers for which each peer on this machine gets a dedicated socket.
 const DEDICATED_SOCKET_WORKERS_MAX: usize = 8;
@@ -67,14 +68,18 @@ pub(crate) fn open_peer_sockets(endpoint: &Endpoint, plan: &Plan) {
 /// The open connections of one lineage. When the run rolls back, all of them are closed and every peer
 /// reconnects.
 pub(crate) struct ConnectionTable {
+    /// The maximum number of concurrent streams per connection.
     streams_max: u32,
     /// One permit per shared-memory window. `None` if the plan does not use shared memory.
     shared_windows: Option<Arc<Semaphore>>,
+    /// The tracked connections, and whether new ones are still accepted.
     inner: Mutex<ConnectionLists>,
 }
 
+/// The connections of a `ConnectionTable`, grouped by the kind of socket that they use.
 #[derive(Default)]
 struct ConnectionLists {
+    /// The connections that share the server's main socket.
     open: Vec<Connection>,
     /// The connections that have a dedicated socket.
     dedicated: Vec<Connection>,

@@ -28,6 +28,7 @@ pub(crate) struct Meters {
 struct WorkerTraffic {
     /// The total traffic of closed connections.
     closed_total: ServerMeter,
+    /// The worker connections whose traffic is not in `closed_total` yet.
     open: Vec<Connection>,
 }
 

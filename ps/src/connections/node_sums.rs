@@ -27,6 +27,7 @@ use super::read_while_writing;
 use crate::clock;
 use crate::shard::message::PendingReply;
 
+/// How often a sum task checks its timeouts.
 const TICK_INTERVAL: Duration = Duration::from_millis(500);
 /// A task without streams ends after this long. Groups open new streams for every call.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -35,11 +36,14 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The maximum number of concurrent sum tasks.
 const TASKS_MAX: usize = 1 << 14;
+/// The capacity of a sum task's queues for messages from workers and from the shard.
 const QUEUED_INPUTS_MAX: usize = 64;
 /// The maximum number of sums queued for sending to one shard.
 const QUEUED_SUMS_MAX: usize = windlass_common::wire::WINDOW_MAX as usize;
 
+/// Identifies a sum task by its destination shard and its collective group.
 type TaskKey = (ShardId, GroupId);
+/// The header and payload pieces of a sum that is queued for a shard.
 type OutgoingSum = (NodeSum, Vec<Blob>);
 
 enum SumTaskInput {
@@ -52,8 +56,11 @@ enum SumTaskInput {
 pub(crate) struct SumTasks {
     cluster: Cluster,
     endpoint: Endpoint,
+    /// The header fields that identify the current run and lineage.
     envelope: Envelope,
+    /// The server's measurements, to which the bytes of sums and their results are added.
     meters: Arc<Meters>,
+    /// The input queue of each running task, by shard and group.
     tasks: Mutex<BTreeMap<TaskKey, mpsc::Sender<SumTaskInput>>>,
     /// The connection to each server, once it has been needed.
     connections: Vec<tokio::sync::Mutex<Option<Connection>>>,

@@ -26,13 +26,16 @@ pub(crate) struct EncodedGradient {
     encoded: LazyGradient<PooledBytes>,
     /// The fully decoded gradient, filled the first time a caller needs all elements at once.
     floats: OnceLock<PooledFloats>,
+    /// Provides the buffer for `floats`.
     pool: Pool,
 }
 
 /// Bytes in a pooled buffer of floats.
 #[derive(Debug)]
 struct PooledBytes {
+    /// The backing buffer, reinterpreted as bytes.
     floats: PooledFloats,
+    /// The number of bytes in use.
     bytes: usize,
 }
 
@@ -107,6 +110,7 @@ impl Gradient {
 /// Reads and decodes the payloads of pushes to one shard.
 #[derive(Clone, Debug)]
 pub(crate) struct PushReader {
+    /// The shard's slice lengths and codecs.
     pub(crate) shape: Arc<ShardShape>,
     /// Whether encoded payloads are retained alongside the floats, for forwarding to a standby.
     pub(crate) retains_payload: bool,

@@ -66,14 +66,20 @@ pub(crate) async fn serve(
 #[derive(Clone, Default)]
 struct LatestPull(Arc<Mutex<Option<(Instant, Codec)>>>);
 
+/// Reads and validates the requests on a shard stream, and forwards them to the shard.
 struct RequestReader {
     session: SessionId,
+    /// The role in the peer's certificate.
     peer: Role,
     receiver: FrameReceiver,
     shard: ShardHandle,
+    /// The reusable buffers into which gradients are read.
     pool: Arc<Pool>,
+    /// The stream's reply queue, used to reject requests without involving the shard.
     replies: mpsc::Sender<PendingReply>,
+    /// The arrival time and codec of the latest pull, shared with the reply writer.
     latest_pull: LatestPull,
+    /// A reusable buffer for frame headers.
     header: AlignedVec<16>,
 }
 

@@ -39,11 +39,13 @@ const RESULT_PIECE_FLOATS: u64 = 1 << 18;
 /// The state that all control sessions share.
 pub(crate) struct ControlContext {
     pub(crate) plan: Plan,
+    /// The input queue of the coordinator thread.
     pub(crate) inputs: Sender<CoordinatorInput>,
     /// A guard that each control stream holds a clone of until it has finished writing. It is taken when the
     /// run ends.
     pub(crate) flush_guard: Mutex<Option<mpsc::Sender<()>>>,
     pub(crate) next_session_id: Arc<AtomicU64>,
+    /// The primary and standby server of each shard, once they have been saved.
     pub(crate) placement: SharedPlacement,
     pub(crate) final_model: Arc<FinalModel>,
     /// The checkpoints, which other servers may read and write through this one.
@@ -94,12 +96,16 @@ pub(crate) async fn serve(
     result
 }
 
+/// Reads and validates the messages on a control stream, and forwards them to the coordinator.
 struct ControlReader {
+    /// The state that all control sessions share.
     control: Arc<ControlContext>,
     session: SessionId,
+    /// The role in the peer's certificate.
     peer: Role,
     connection: Connection,
     receiver: FrameReceiver,
+    /// A reusable buffer for frame headers.
     header: AlignedVec<16>,
 }
 

@@ -16,6 +16,7 @@ const POINT_SPACING_DIVISOR: u64 = 200;
 pub(super) struct CurveAccumulator {
     /// The time of the first point, and the earliest time for the next one.
     times: Option<(Time, Time)>,
+    /// The number of pushes applied since the last point, excluding those without examples.
     pushes: u64,
     /// The number of pushes with a known loss. Scripts report NaN when the loss is unknown.
     pushes_with_loss: u64,

@@ -27,6 +27,7 @@ const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) struct DecisionHistory {
     /// The run's ID, if the run has started.
     pub(crate) run: Option<RunId>,
+    /// The latest lineage that has started.
     pub(crate) lineage: Lineage,
     /// The last membership version, and the last incarnation of each worker.
     pub(crate) membership_state: RunState,

@@ -11,11 +11,13 @@ use windlass_ps_core::shard::SNAPSHOTS_MAX;
 #[derive(Debug, Default)]
 pub(super) struct EvaluationPoints(BTreeMap<u64, PendingPoint>);
 
+/// The measurements at an evaluation point that some shards have yet to reach.
 #[derive(Debug, Default)]
 struct PendingPoint {
     shards_arrived: u32,
     /// The time at which shard 0 reached the point. `examples_wasted` is also from shard 0.
     at_us: u64,
+    /// The number of examples processed so far for pushes that were not applied.
     examples_wasted: u64,
     /// Each server's traffic counters when its last shard reached the point.
     meters: BTreeMap<ServerId, ServerMeter>,
@@ -24,11 +26,14 @@ struct PendingPoint {
 /// One shard's arrival at an evaluation point.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ShardArrival {
+    /// The number of the evaluation point.
     pub(super) point: u64,
     pub(super) shard: ShardId,
     pub(super) server: ServerId,
     pub(super) at_us: u64,
+    /// The server's cumulative traffic counters when the shard reached the point.
     pub(super) meter: ServerMeter,
+    /// The number of examples processed so far for pushes that were not applied.
     pub(super) examples_wasted: u64,
 }
 

@@ -24,6 +24,7 @@ const RETAINED_PUSH_BYTES: u64 = 100_000_000;
 pub(crate) struct EventLog {
     path: PathBuf,
     file: BufWriter<File>,
+    /// A reusable buffer for serializing one event.
     line: Vec<u8>,
     /// Whether lines may be missing.
     is_incomplete: bool,
@@ -32,8 +33,11 @@ pub(crate) struct EventLog {
     /// The total size of the push events in the log. When it exceeds `push_bytes_max`, compaction reduces it
     /// to `retained_push_bytes`.
     push_bytes: u64,
+    /// The total size of push events above which the log is compacted.
     push_bytes_max: u64,
+    /// The total size of the newest push events that compaction retains.
     retained_push_bytes: u64,
+    /// The background removal of old push events, if one is in progress.
     compaction: Option<Compaction>,
 }
 

@@ -35,9 +35,12 @@ pub(crate) struct ModelPiece {
 /// Assembles the final model file of one lineage from the parameters of all shards.
 pub(crate) struct FinalModel {
     path: PathBuf,
+    /// The assignment of variable slices to shards.
     placement: Placement,
     writer: Mutex<ModelWriter>,
+    /// The parameters from other servers that are not durable in the file yet.
     received: Mutex<PendingPieces>,
+    /// The final embedding tables, which are written to a separate file.
     pub(crate) tables: Mutex<FinalTables>,
 }
 

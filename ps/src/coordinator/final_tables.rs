@@ -17,17 +17,21 @@ use windlass_common::wire::TableBlock;
 /// have arrived, because its layout depends on the row counts.
 pub(crate) struct FinalTables {
     path: PathBuf,
+    /// The definition of each embedding table, indexed by table ID.
     specs: Vec<TableSpec>,
+    /// Each shard's rows of each table.
     parts: BTreeMap<(TableId, ShardId), ShardTable>,
     /// An anonymous temporary file for the blocks from other servers, and its length.
     spool: Option<(File, u64)>,
 }
 
+/// One shard's part of a final embedding table, from this server or another.
 enum ShardTable {
     Local(Table),
     Received { seed: u64, rows: u64, blocks: Vec<ReceivedBlock> },
 }
 
+/// A block of embedding rows from another server, held in the spool file or in memory.
 enum ReceivedBlock {
     Spooled {
         offset: u64,

@@ -65,8 +65,10 @@ pub(crate) enum LineageEnd {
 /// The replica placement of a lineage, and the state that its shards begin with.
 #[derive(Debug)]
 pub(crate) struct PlacedShards {
+    /// The primary and standby server of each shard.
     pub(crate) placement: Vec<Replicas>,
     pub(crate) initial_state: InitialState,
+    /// The address of each server, indexed by server ID. Empty if the run has no standbys.
     pub(crate) addresses: Vec<String>,
 }
 

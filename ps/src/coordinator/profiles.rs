@@ -22,6 +22,7 @@ pub struct LastStatus {
 /// The newest profile of each source, with its newest spans.
 #[derive(Debug, Default)]
 pub(super) struct ProfileCollector {
+    /// The newest timing profile of each worker, shard and standby.
     latest: BTreeMap<ProfileSource, Profile>,
     /// When to send the responses to the latest sample request to observers.
     publish_at: Option<Instant>,

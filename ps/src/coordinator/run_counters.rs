@@ -18,6 +18,7 @@ use super::summary::RunTally;
 /// A run's cumulative statistics, and how far each shard's push records have been logged.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct RunCounters {
+    /// The cumulative statistics from which the run's summary is built.
     pub(crate) tally: RunTally,
     /// The number of each shard's last push record in the event log.
     pub(crate) logged: BTreeMap<ShardId, u64>,

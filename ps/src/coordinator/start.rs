@@ -23,6 +23,7 @@ pub(crate) struct LineageStart {
     pub(crate) restore: Option<RestorePoint>,
     /// The run's statistics at the start of the lineage.
     pub(crate) counters: RunCounters,
+    /// The write-ahead log of lineages, membership changes and placements.
     pub(crate) decisions: DecisionLog,
 }
 

@@ -66,6 +66,7 @@ impl StudyLink {
 
 /// The coordinator thread's end of a [`StudyLink`].
 pub(crate) struct StudyReporter {
+    /// The channel to the program that hosts the study.
     reports: mpsc::UnboundedSender<StudyReport>,
     /// Each shard's parts of exports that are still waiting for other shards. All shards export in the same
     /// order.

@@ -15,13 +15,20 @@ use windlass_common::wire::{Status, StopReason, WorkerReport};
 /// all shards.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct RunTally {
+    /// The number of pushes settled, whether or not they were applied.
     pushes: u64,
+    /// The number of pushes that were dropped because their step closed without them.
     late: u64,
+    /// The number of pushes that were voided or rejected.
     void: u64,
+    /// The number of pushes that a shard missed but another received, summed over the shards.
     partial: u64,
     steps: u64,
+    /// The number of examples applied.
     examples: u64,
+    /// When the first push was applied, in microseconds since the Unix epoch.
     first_us: Option<u64>,
+    /// When the latest push was applied, in microseconds since the Unix epoch.
     last_us: u64,
     /// The total downtime, measured from the last step before each interruption to the first step after it.
     #[serde(default)]
@@ -29,14 +36,19 @@ pub(crate) struct RunTally {
     /// Whether the run has resumed and has not applied a push since.
     #[serde(skip)]
     goes_on: bool,
+    /// A histogram that maps each staleness, in versions, to its number of applied pushes.
     staleness: BTreeMap<u64, u64>,
+    /// The label of the training mode, as shown in the summary.
     mode: String,
+    /// Whether applied and late pushes are also counted per client, as in federated modes.
     by_client: bool,
+    /// When training first started, in microseconds since the Unix epoch.
     started_us: Option<u64>,
     /// The number of examples processed for pushes that were not applied.
     wasted: u64,
     /// The number of steps or rounds that closed without a push.
     abandoned: u64,
+    /// The participation counts of each federated client, by client ID.
     clients: BTreeMap<u32, ClientTally>,
     /// The number of applied pushes per worker.
     #[serde(default)]
@@ -53,7 +65,9 @@ pub(crate) struct RunTally {
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 struct OpenRoundClients {
+    /// The clients selected for the round.
     asked: Vec<ClientId>,
+    /// The clients that dropped out, or whose updates were rejected.
     dropped: Vec<ClientId>,
 }
 

@@ -39,6 +39,7 @@ use crate::coordinator::summary::RunTally;
 use crate::run::directory::RunDirectory;
 use crate::shard::ShardHandle;
 
+/// How often the coordinator checks its timeouts and flushes the event log.
 const TICK_INTERVAL: Duration = Duration::from_millis(200);
 /// The interval between event log syncs in a run with standbys. After each sync, shards are notified of which
 /// records are durable.
@@ -48,10 +49,12 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The coordinator thread's state for one control stream.
 struct ControlSession {
+    /// The queue of messages to send to the peer.
     outgoing: mpsc::Sender<OutgoingMessage>,
     connection: Connection,
     /// Whether the peer has been admitted to the run with a `Welcome` message.
     is_admitted: bool,
+    /// Whether the peer has subscribed to timing profiles.
     wants_profiles: bool,
 }
 
@@ -143,40 +146,53 @@ pub(crate) fn spawn(
 /// decisions up to the cut, and `settled` counts the pushes settled on shard 0.
 #[derive(Default)]
 struct TalliesAtCut {
+    /// The statistics when the coordinator ordered the cut.
     decided: RunTally,
+    /// The statistics when shard 0 captured its part, or at the restart point of an averaging run.
     settled: RunTally,
 }
 
 struct CoordinatorThread {
     plan: Plan,
     run: RunId,
+    /// The state machine that makes the decisions, without performing I/O.
     core: Coordinator,
     directory: RunDirectory,
+    /// The run's event log.
     log: EventLog,
+    /// The write-ahead log of lineages, membership changes and placements.
     decisions: DecisionLog,
+    /// The checkpoint writer, and the location that it writes to.
     checkpoints: CheckpointTarget,
     /// The sender through which the checkpoint writer reports back to this thread.
     input_sender: Sender<CoordinatorInput>,
+    /// The cumulative statistics from which the run's summary is built.
     tally: RunTally,
+    /// The statistics to save with the checkpoint in progress.
     at_cut: TalliesAtCut,
     /// The statistics at the last restart point of an averaging run, which is the state that its checkpoints
     /// save.
     at_restart_point: RunTally,
+    /// The open control streams of workers, servers and observers.
     sessions: HashMap<SessionId, ControlSession>,
     /// The shards in this process. Commands for a shard that has not started yet wait in `pending_commands`.
     local_shards: BTreeMap<ShardId, ShardHandle>,
+    /// The commands for local shards that have not started yet.
     pending_commands: Vec<(ShardId, ShardCommand)>,
     /// Sends the replica placement to the task that starts the shards.
     placement_sender: mpsc::Sender<PlacedShards>,
+    /// The primary and standby server of each shard, shared with the control streams.
     placement: SharedPlacement,
     /// The number of each shard's last record in the event log. `acknowledged_records` has the last one
     /// confirmed to the shard.
     logged: BTreeMap<ShardId, u64>,
+    /// For each shard, the number of the last push record confirmed to it as durable.
     acknowledged_records: BTreeMap<ShardId, u64>,
     last_log_sync: Instant,
     final_model: Arc<FinalModel>,
     /// The final parameters of the shards of this process.
     final_parameters: BTreeMap<ShardId, Vec<SharedSlice>>,
+    /// A reusable buffer for the effects that `core` produces.
     effects: Vec<Effect>,
     /// The error from logging the last membership decision, or an empty string if that succeeded.
     decision_log_error: String,
@@ -184,9 +200,13 @@ struct CoordinatorThread {
     reported_log_error: String,
     /// The measurements of the shards in this process.
     meters: Arc<Meters>,
+    /// Sends reports to the program that hosts the study, if there is one.
     study: Option<StudyReporter>,
+    /// The newest timing profile of each worker, shard and standby.
     profiles: ProfileCollector,
+    /// Accumulates loss and staleness for the next point of the training curves.
     curve: CurveAccumulator,
+    /// The evaluation points that some shards have reached, but not yet all.
     evaluation_points: EvaluationPoints,
     next_keepalive: Instant,
     /// Reports how this lineage ended. `None` once it has ended.

@@ -37,8 +37,10 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Identifies a shard and the server that hosts its standby.
 #[derive(Clone)]
 pub(crate) struct StandbyRoute {
+    /// The header fields that identify the current run and lineage.
     pub(crate) envelope: Envelope,
     pub(crate) shard: ShardId,
+    /// The server that hosts the standby.
     pub(crate) standby: ServerId,
     pub(crate) address: String,
     /// How long the standby may pause in the middle of a frame.

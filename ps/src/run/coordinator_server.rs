@@ -53,6 +53,7 @@ pub(crate) struct CoordinatorOptions<'a> {
     /// The address at which other servers reach this one. If empty, they use the address at which they
     /// joined.
     pub(crate) advertise: String,
+    /// How long a peer may pause in the middle of a frame.
     pub(crate) idle_timeout: Duration,
 }
 
@@ -300,6 +301,7 @@ async fn run_lineage(
 /// once the shards of server 0 can accept commands.
 struct LocalServerJoin {
     address: String,
+    /// The shard replicas that server 0 holds from earlier lineages.
     copies: Vec<ReplicaInfo>,
 }
 

@@ -146,11 +146,13 @@ fn outlier_warnings(features: &[String], sites: &[(&Site, &Moments)]) -> Vec<Str
 /// Accepts connections from data owners and collects their feature means and variances.
 struct MomentsCollector<'a> {
     endpoint: &'a Endpoint,
+    /// The serialized plan, which is sent to each data owner.
     plan: String,
     feature_count: usize,
     connections: Arc<ConnectionTable>,
     moments_sender: mpsc::Sender<(WorkerId, Moments)>,
     moments_receiver: mpsc::Receiver<(WorkerId, Moments)>,
+    /// The example count and the feature means and variances from each data owner.
     moments_by_worker: BTreeMap<WorkerId, Moments>,
 }
 

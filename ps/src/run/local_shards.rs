@@ -45,18 +45,25 @@ impl IdleShard {
 
 /// Owns a server's shards and their threads across lineages.
 pub(crate) struct LocalShards {
+    /// The ID of this server.
     id: ServerId,
+    /// The stopped primaries and standbys, from which the next lineage may resume.
     idle: BTreeMap<ShardId, IdleShard>,
+    /// The thread of each running primary, which returns the shard's state when it stops.
     primaries: Vec<(ShardId, JoinHandle<Shard<Gradient>>)>,
+    /// The thread that sends replication logs to the standbys, if there are any.
     replication: Option<RuntimeThread>,
     /// The thread pool that this server's primary shards share for updating large slices.
     update_pool: Option<Arc<UpdatePool>>,
+    /// The server's traffic and timing measurements.
     pub(crate) meters: Arc<Meters>,
 }
 
 /// The handles through which connections reach a server's shards and standbys in one lineage.
 pub(crate) struct ServedShards {
+    /// The primary and standby server of every shard in the run.
     pub(crate) placement: Vec<Replicas>,
+    /// The shards that this server is the primary of.
     pub(crate) shards: Vec<(ShardId, ShardHandle)>,
     pub(crate) standbys: Vec<(ShardId, StandbyHandle)>,
 }
@@ -72,9 +79,13 @@ pub(crate) fn final_report(snapshot: &Snapshot, partial: u64) -> (Report, Vec<Ar
 /// The configuration from the coordinator with which a server starts its shards for a lineage.
 pub(crate) struct LineageSetup<'a> {
     pub(crate) plan: &'a Plan,
+    /// The header fields that identify the run and the new lineage.
     pub(crate) envelope: Envelope,
+    /// The primary and standby server of each shard.
     pub(crate) placement: Vec<Replicas>,
+    /// Whether shards start from the initial parameters, a checkpoint or retained replicas.
     pub(crate) initial_state: &'a InitialState,
+    /// The storage that holds the run's checkpoints.
     pub(crate) store: &'a Arc<dyn Store>,
 }
 

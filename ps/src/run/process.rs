@@ -18,13 +18,16 @@ use crate::runtime::{InterruptSignal, new_gradient_pool, run_blocking};
 
 /// The state of a server process that outlasts a lineage.
 pub(crate) struct ProcessState<'a> {
+    /// The server's QUIC endpoint.
     pub(crate) endpoint: &'a Endpoint,
     pub(crate) local_shards: LocalShards,
     /// The next session ID. IDs are unique across lineages.
     pub(crate) next_session_id: Arc<AtomicU64>,
     /// How long a peer may pause in the middle of a frame.
     pub(crate) idle_timeout: Duration,
+    /// A future that completes when the process is asked to shut down.
     pub(crate) interrupted: InterruptSignal<'a>,
+    /// Whether server 0 has seen `interrupted` complete, and so must not poll it again.
     pub(crate) is_interrupted: bool,
 }
 

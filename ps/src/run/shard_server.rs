@@ -63,9 +63,12 @@ enum LineageOutcome {
 
 /// A server that holds shards and joins the coordinator.
 struct ShardServer<'a> {
+    /// The state that outlasts a lineage.
     process: ProcessState<'a>,
     id: ServerId,
+    /// The address of server 0.
     coordinator: &'a str,
+    /// The address at which peers reach this server.
     advertised: AdvertisedAddress,
 }
 

@@ -29,6 +29,7 @@ const UNCONFIRMED_ENTRIES_MAX: u64 = 64;
 /// The outgoing reply queue of one session.
 struct ReplyQueue {
     replies: mpsc::Sender<PendingReply>,
+    /// The session's connection, which is closed if the queue overflows.
     connection: Connection,
     /// Whether replies cross a network or an emulated link, and so take time to arrive.
     is_remote: bool,
@@ -42,11 +43,15 @@ pub(super) struct ShardExecutor {
     pub(super) shard: Shard<Gradient>,
     /// The shard's input queue, which is used here only to report its length.
     queue: Receiver<ShardInput>,
+    /// The reply queue of each attached session.
     sessions: HashMap<SessionId, ReplyQueue>,
+    /// The records of settled pushes that are waiting to be sent to the coordinator as a batch.
     records: Vec<SettledPushRecord>,
+    /// The effects that the core has produced and that are not yet executed or deferred.
     effects: Vec<Effect>,
     /// Defers effects until the standby has confirmed the state that they expose.
     gate: ReplicationGate,
+    /// The channel for replication log entries, or `None` without a standby.
     standby: Option<mpsc::UnboundedSender<NumberedEntry>>,
     /// Whether links to all workers are emulated.
     has_emulated_links: bool,
@@ -58,6 +63,7 @@ pub(super) struct ShardExecutor {
     in_sync_at_entry: Option<u64>,
     /// The last evaluation point that has been reported.
     evaluation_point: u64,
+    /// The counters for traffic and busy time.
     meters: Arc<Meters>,
     profiler: Profiler,
     /// Messages for the coordinator, in order.

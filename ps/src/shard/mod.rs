@@ -55,6 +55,7 @@ pub(crate) const INLINE_ROW_IDS_MAX: usize = 2048;
 /// How long a session spins on the shard's lock before queuing its request. This covers several pushes of
 /// [`INLINE_PARAMETERS_MAX`] elements.
 const LOCK_SPIN_TIMEOUT: Duration = Duration::from_micros(500);
+/// The minimum interval at which a shard checks its timeouts and flushes its push records.
 const TICK_INTERVAL: Duration = Duration::from_millis(100);
 /// The tick interval per shard in the run, which lengthens the interval in large plans. Otherwise thousands
 /// of shards would keep several cores busy with ticks and their reports alone.
@@ -63,6 +64,7 @@ const TICK_INTERVAL_PER_SHARD: Duration = Duration::from_micros(250);
 /// A cloneable handle for submitting requests and commands to a running shard.
 #[derive(Clone)]
 pub(crate) struct ShardHandle {
+    /// Reads push payloads from a session's stream in the form that this shard needs.
     pub(crate) push_reader: PushReader,
     /// The maximum number of one worker's pushes that can settle together when a step or round closes.
     pub(crate) settled_max: usize,
@@ -72,6 +74,7 @@ pub(crate) struct ShardHandle {
     pub(crate) table_copies: TableAssembler,
     /// The shard's executor. `None` once the shard's thread has exited.
     executor: Arc<Mutex<Option<ShardExecutor>>>,
+    /// The queue of requests and commands for the shard's thread.
     inputs: Sender<ShardInput>,
     /// The shard's thread. It takes inputs from the queue, and sleeps while there are none.
     thread: Thread,

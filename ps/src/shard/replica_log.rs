@@ -9,5 +9,6 @@ use crate::connections::push_payload::Gradient;
 pub(crate) struct NumberedEntry {
     pub(crate) number: u64,
     pub(crate) log_entry: LogEntry,
+    /// The entry's payload, such as a pushed gradient.
     pub(crate) floats: LogPayload<Gradient>,
 }

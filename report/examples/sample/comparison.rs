@@ -9,6 +9,7 @@ use super::{
 struct ModeProfile {
     name: &'static str,
     learning_rate: f64,
+    /// Whether the learning rate was chosen for this mode instead of shared by all modes.
     has_own_learning_rate: bool,
     /// The number of examples over which the error falls by a factor of e.
     error_decay_examples: f64,
@@ -16,6 +17,7 @@ struct ModeProfile {
     final_accuracy: f64,
     examples_per_second: f64,
     examples_per_push: u64,
+    /// The mean staleness of pushes, in versions.
     staleness: f64,
     idle_fraction: f64,
     /// The fraction of pushes that arrive late.
@@ -23,6 +25,7 @@ struct ModeProfile {
     is_federated: bool,
 }
 
+/// The settings for each row of the sample comparison.
 #[rustfmt::skip]
 const MODE_PROFILES: [ModeProfile; 12] = [
     ModeProfile { name: "sync", learning_rate: 0.1, has_own_learning_rate: false, error_decay_examples: 52e3, final_accuracy: 0.979, examples_per_second: 9e3, examples_per_push: 64, staleness: 0.0, idle_fraction: 0.58, late_fraction: 0.0, is_federated: false },
@@ -40,6 +43,7 @@ const MODE_PROFILES: [ModeProfile; 12] = [
 ];
 
 const TARGET_ACCURACY: f64 = 0.97;
+/// The number of federated clients.
 const CLIENTS: u64 = 100;
 const BUDGET_EPOCHS: f64 = 8.0;
 const TRAIN_EXAMPLES: u64 = 60_000;

@@ -6,7 +6,9 @@ pub(crate) struct Axis {
     low: f64,
     high: f64,
     scale: Scale,
+    /// The pixel position of `low`.
     from_px: f64,
+    /// The pixel position of `high`.
     to_px: f64,
 }
 
@@ -18,6 +20,7 @@ pub(crate) enum Scale {
     Log,
 }
 
+/// The largest absolute value of an axis bound. Beyond it, a default range is used.
 const MAGNITUDE_MAX: f64 = 1e18;
 
 impl Axis {

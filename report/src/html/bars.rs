@@ -8,6 +8,7 @@ use crate::format::{Unit, compact_number, format_value};
 use crate::series::{Series, missing_rows_note};
 use crate::statistics::mean;
 
+/// The explanation in a caption for why a row has no bars.
 const NO_DATA_REASON: &str = "no completed run measured it";
 
 /// The bars of one row of the comparison.

@@ -29,6 +29,7 @@ impl Canvas {
 #[derive(Debug)]
 pub(crate) struct Drawing {
     pub(crate) height: f64,
+    /// The SVG elements, without the enclosing `svg` tag.
     pub(crate) body: String,
 }
 
@@ -40,7 +41,9 @@ pub(crate) struct Figure {
     pub(crate) legend: String,
     /// Plain text that explains how to read the figure.
     pub(crate) caption: String,
+    /// The drawing for print and wide pages.
     pub(crate) wide: Drawing,
+    /// The drawing for narrow pages.
     pub(crate) narrow: Drawing,
 }
 

@@ -7,6 +7,7 @@ use super::legend::{marker, marker_entry, series_color, swatch_entry};
 use crate::format::{compact_number, count_tick};
 use crate::series::{ClientTotals, Series};
 
+/// A function that reads an update count from a client's totals.
 type CountGetter = fn(&ClientTotals) -> u64;
 
 /// Draws the outcomes of each client's updates, if any mode is federated.

@@ -63,10 +63,12 @@ impl CostAxis {
 /// A run's `(cost, metric)` points, sorted by cost. The metric is the accuracy in percent, or the loss.
 type Curve = Vec<(f64, f64)>;
 
+/// The learning curves of one row of the comparison.
 struct SeriesCurves<'a> {
     series: &'a Series<'a>,
     /// Each run's curve, and whether the run completed.
     runs: Vec<(Curve, bool)>,
+    /// The mean curve of the completed runs.
     mean: Curve,
 }
 

@@ -7,6 +7,7 @@ use crate::series::Series;
 /// The number of series colors that the style sheet defines.
 pub(crate) const COLOR_COUNT: usize = 12;
 
+/// The SVG `stroke-dasharray` values that distinguish lines. The first is solid.
 const DASH_PATTERNS: [&str; 12] = [
     "",
     "8 3",

@@ -28,6 +28,7 @@ pub(crate) use escape::{ellipsize, escape, px};
 /// Columns with at least this drop priority are omitted in print, where a table cannot scroll.
 const PRINT_DROP_PRIORITY_MIN: u8 = 4;
 
+/// The CSS that is embedded in reports and dashboard pages.
 pub(crate) const STYLE: &str = include_str!("style.css");
 
 /// Generates the repetitive CSS rules for the twelve series colors and the twelve heatmap shades.

@@ -24,6 +24,7 @@ struct PlottedMetric<'a> {
     is_cost_to_target: bool,
     /// The result that perfect scaling would give at each sweep value.
     ideal: Vec<f64>,
+    /// Returns a row's result for each seed.
     values: SeedValuesFn<'a>,
 }
 
@@ -129,8 +130,11 @@ fn scaling(sweep: &Sweep) -> [PlottedMetric<'static>; 2] {
 #[derive(Clone, Copy)]
 struct SweepPoint {
     mean: f64,
+    /// The minimum over seeds.
     low: f64,
+    /// The maximum over seeds.
     high: f64,
+    /// Whether the true cost may be lower, because a run's first evaluation already met the target.
     is_upper_bound: bool,
 }
 

@@ -12,6 +12,7 @@ use crate::html::{escape, px};
 /// The maximum number of points drawn per line. `CHART_POINTS_MAX` limits the total over all lines. Beyond
 /// these limits, neighboring points are averaged.
 const LINE_POINTS_MAX: usize = 200;
+/// The maximum number of points drawn over all lines of a chart.
 const CHART_POINTS_MAX: usize = 2000;
 
 /// One data series of a line chart.
@@ -31,7 +32,9 @@ pub(super) struct LineChart<'a> {
     /// Whether the vertical axis includes 0, so that small changes are not exaggerated.
     pub(super) includes_zero: bool,
     pub(super) caption: &'a str,
+    /// The run's events, which are drawn as vertical lines.
     pub(super) marks: &'a [EventMarker],
+    /// The user's choice of horizontal axis and visible range.
     pub(super) view: &'a View,
 }
 

@@ -131,12 +131,15 @@ pub struct EventMarker {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
 #[allow(missing_docs, reason = "each field is named after its activity")]
 pub struct TimeBreakdown {
+    /// The number of pushes sent or received during the measured time.
     pub pushes: u64,
     pub pull_s: f64,
     pub compute_s: f64,
     pub encode_s: f64,
     pub push_s: f64,
+    /// The seconds spent waiting for other processes.
     pub wait_s: f64,
+    /// The seconds that a shard spent processing pushes and applying updates.
     pub update_s: f64,
 }
 

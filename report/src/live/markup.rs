@@ -27,6 +27,7 @@ impl Section {
 /// A table cell. All text is escaped when the cell is constructed.
 pub(super) struct Cell {
     html: String,
+    /// False for an optional metric that is missing. A column of only such cells is hidden.
     has_value: bool,
 }
 
@@ -140,6 +141,7 @@ pub(super) fn filled_path(class: &str, path: &str) -> String {
 #[derive(Serialize)]
 pub(super) struct TooltipSeries {
     pub(super) name: String,
+    /// Each tooltip's starting value on the horizontal axis, and its text.
     pub(super) texts: Vec<(f32, String)>,
 }
 

@@ -27,6 +27,7 @@ pub use runs::overview;
 pub use sites::{LiveCombiner, LiveSite, LiveStudy, LiveValidation};
 pub use view::{Tab, View, XAxis};
 
+/// The CSS that the dashboard adds to `STYLE`.
 const LIVE_STYLE: &str = include_str!("live.css");
 /// The JavaScript that every page loads from `/live.js`.
 pub const SCRIPT: &str = include_str!("live.js");

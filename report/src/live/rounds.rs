@@ -10,8 +10,10 @@ use crate::format::{Unit, count_tick, format_value, time_unit};
 
 /// The number of recent rounds in the time breakdown charts. `ROWS_MAX` is the number in the cohort table.
 const COLUMNS_MAX: usize = 40;
+/// The maximum number of recent rounds in the cohort table.
 const ROWS_MAX: usize = 10;
 
+/// The activities in the stacked bars of client time per round.
 const CLIENT_SEGMENTS: [StackSegment; 4] = [
     ("pull", "download", |times| times.pull_s),
     ("compute", "training", |times| times.compute_s),
@@ -19,6 +21,7 @@ const CLIENT_SEGMENTS: [StackSegment; 4] = [
     ("wait", "waiting", |times| times.wait_s),
 ];
 
+/// The activities in the stacked bars of server time per round.
 const SERVER_SEGMENTS: [StackSegment; 3] = [
     ("wait", "waiting for the first update", |times| times.wait_s),
     ("push", "collecting the remaining updates", |times| times.push_s),

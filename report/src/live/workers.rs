@@ -14,6 +14,7 @@ use crate::html::canvas::{Canvas, Drawing, Figure, TextAnchor, axis_below, recta
 /// The maximum number of workers in the timeline.
 const TIMELINE_ROWS_MAX: usize = 16;
 
+/// The phases of a worker's step, as shown in the timeline and the step time chart.
 const ACTIVITIES: [StackSegment; 5] = [
     ("pull", "pull", |times| times.pull_s),
     ("compute", "compute", |times| times.compute_s),

@@ -19,6 +19,7 @@ use crate::tables::TableContents;
 struct VersionObservations<'a> {
     /// The pushes whose update produced this version.
     pushes: Vec<&'a SettledPushRecord>,
+    /// The embedding lookups whose rows must match this version.
     lookups: Vec<&'a RecordedLookup>,
     /// Copies of the tables, each with its purpose.
     copies: Vec<(&'static str, &'a [TableContents])>,

@@ -28,9 +28,13 @@ use windlass_tests::sim::{self, Config, EventCounts, MODE_NAMES, scripts, study}
 const USAGE: &str = "usage: hunt [--seeds FIRST..END] [--threads N] [--only MODE] [--until-failure]
        hunt [--only MODE] --seed N
 MODE is one of sync, backup, async, ssp, softsync, batchsync, fedavg, quorum, fedbuff, fedasync, scripts, studies, tables, nodes.";
+/// The `--only` name for averaging runs with per-node sums.
 const NODES: &str = "nodes";
+/// The `--only` name for runs of simulated training scripts.
 const SCRIPTS: &str = "scripts";
+/// The `--only` name for studies whose sites join and leave.
 const STUDIES: &str = "studies";
+/// The `--only` name for runs with embedding tables.
 const TABLES: &str = "tables";
 /// How often the progress is shown.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
@@ -42,8 +46,10 @@ thread_local! {
 
 struct Flags {
     seeds: Range<u64>,
+    /// A single seed to replay with its events printed, instead of searching `seeds`.
     seed: Option<u64>,
     threads: u64,
+    /// The one mode or kind of run to simulate, or `None` for all.
     only: Option<String>,
     until_failure: bool,
 }
@@ -131,11 +137,14 @@ fn parse_flags() -> Result<Flags, String> {
 /// The results of all threads.
 #[derive(Default)]
 struct HuntResults {
+    /// How often each kind of event occurred in the runs that passed.
     counts: EventCounts,
     runs_per_mode: BTreeMap<&'static str, u64>,
+    /// The number of cluster runs that ended for each reason.
     stop_reasons: BTreeMap<String, u64>,
     /// The seed, the name for `--only`, the configuration and the reason of each failure.
     failures: Vec<(u64, &'static str, String, String)>,
+    /// The longest time that one seed took to simulate, and that seed.
     slowest_seed: (Duration, u64),
 }
 

@@ -11,7 +11,9 @@ use crate::cluster::{History, HistoryEntry, ShardAnswer};
 /// The parameter versions that one shard has sent to a worker, and the worker's last applied push.
 #[derive(Default)]
 struct SentVersions {
+    /// The step and version of the parameters sent for steps that have no applied push yet.
     versions: BTreeSet<(Step, Version)>,
+    /// The incarnation and step of the worker's latest push that the shard has applied.
     last_applied_push: Option<(Incarnation, Step)>,
 }
 

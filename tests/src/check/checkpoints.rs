@@ -18,7 +18,9 @@ const ABORT_DELIVERY_TIMEOUT_US: u64 = 20_000_000;
 
 /// A shard's part of a checkpoint, with the outcomes of all pushes settled before it.
 struct CheckpointPart<'a> {
+    /// The shard state that was saved in the checkpoint.
     image: &'a RecordedImage,
+    /// The outcome of each push settled before the checkpoint, by worker and sequence number.
     outcomes: BTreeMap<(WorkerId, Sequence), Outcome>,
     /// The cut that the coordinator chose: for each worker, the first sequence number that is not in the
     /// checkpoint.

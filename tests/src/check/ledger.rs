@@ -19,11 +19,15 @@ const SYNC_WITHOUT_BACKUPS: Mode = Mode::Sync { backup: 0 };
 /// it form separate groups.
 #[derive(Default)]
 struct EventEntries<'a> {
+    /// The worker's request, if the event was one.
     request: Option<&'a RecordedRequest>,
+    /// The coordinator's command, if the event was one.
     command: Option<&'a ShardCommand>,
     /// The workers that joined with a new incarnation, and those that left.
     membership_change: Option<(&'a [Member], &'a [WorkerId])>,
+    /// The records of the pushes that the event settled.
     records: Vec<&'a SettledPushRecord>,
+    /// The shard's replies, each with the ID of the session that it was sent to.
     replies: Vec<(u64, &'a ShardAnswer)>,
     /// Whether these entries follow a checkpoint that was taken during the same event.
     is_after_image: bool,
@@ -60,11 +64,13 @@ enum GroupEnd {
 pub(super) struct WorkerLedger {
     is_member: bool,
     incarnation: Incarnation,
+    /// The sequence number that the shard must accept next from this worker.
     pub(super) next_sequence: u64,
     /// Held pushes, with the incarnations that made them.
     pub(super) held: BTreeMap<u64, Incarnation>,
     /// The number of settled steps, in modes where workers advance independently.
     pub(super) clock: u64,
+    /// The outcome of each settled push, by sequence number.
     pub(super) outcomes: BTreeMap<u64, Outcome>,
     /// The shard's count of applied examples when it settled this worker's last push.
     pub(super) examples: u64,
@@ -82,14 +88,17 @@ impl WorkerLedger {
 
 /// Reconstructs a shard's ledger from its history, and checks the shard's responses against it.
 pub(super) struct LedgerChecker<'a> {
+    /// The shard's name in assertion messages.
     label: String,
     pub(super) plan: &'a Plan,
+    /// Each worker's membership and pushes, as reconstructed so far.
     pub(super) workers: BTreeMap<WorkerId, WorkerLedger>,
     lineage: Lineage,
     /// The checkpoint for which the shard pauses.
     paused_for_checkpoint: Option<u64>,
     /// Requests whose pushes wait until a checkpoint has been taken.
     deferred: BTreeMap<WorkerId, RecordedRequest>,
+    /// The shard's state in its latest checkpoint, which a restore from a checkpoint must match.
     image: Option<&'a RecordedImage>,
 }
 

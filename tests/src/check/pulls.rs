@@ -13,21 +13,29 @@ use crate::cluster::{History, HistoryEntry, RecordedImage, RestoreSource, ShardA
 /// The state that determines how a shard must answer pulls, reconstructed from its history.
 #[derive(Default)]
 struct PullChecker {
+    /// Whether the shard has received the command to start training.
     is_started: bool,
+    /// Whether the shard has received `Conclude`, after which it may send the final parameters.
     is_concluded: bool,
     /// The open step or round, which equals the number closed so far.
     open_step: u64,
     latest_version: Version,
+    /// The number of examples in the updates that the shard has applied.
     examples: u64,
+    /// The assignments of clients to workers in the open round.
     tasks: Vec<ClientTask>,
     /// The tasks that were added to the open round after it began, and have not been announced to their
     /// workers yet.
     unannounced_tasks: BTreeSet<ClientTask>,
+    /// The pushes that the shard has accepted but not yet settled.
     held: BTreeSet<(WorkerId, Sequence, ClientId)>,
+    /// The incarnation of each worker that is currently a member.
     incarnations: BTreeMap<WorkerId, Incarnation>,
     /// The workers that have finished training.
     done: BTreeSet<WorkerId>,
+    /// The session and requested step of each worker's unanswered pull.
     parked: BTreeMap<WorkerId, (SessionId, Step)>,
+    /// The requests that wait while the shard is paused for a checkpoint.
     deferred: DeferredRequests,
     lineage: Lineage,
     /// The push in the request that is being handled.

@@ -112,39 +112,52 @@ enum ComputeMode {
 #[derive(Debug)]
 pub(crate) struct Driver {
     id: WorkerId,
+    /// The worker's process number, which distinguishes its restarts.
     process: u32,
     run: RunId,
     lineage: Lineage,
     incarnation: Incarnation,
+    /// The real worker state machine under test.
     core: Worker,
     plan: Plan,
+    /// The range of each model variable in the flat parameter buffer.
     layout: Layout,
+    /// The assignment of parameter slices to shards.
     placement: Placement,
     /// The two parameter buffers. For each buffer, `versions` holds the version that each shard reported.
     parameters: [Vec<f32>; 2],
+    /// The parameter versions, indexed by buffer and then by shard.
     versions: [Vec<Version>; 2],
+    /// The maximum number of gradients that are being computed or awaiting a reply.
     in_flight: u32,
     /// The gradient that is being computed.
     computing: Option<PendingGradient>,
     /// The gradient that has been computed but not yet pushed. Its elements are in `next_gradient`.
     computed: Option<UnsentGradient>,
+    /// The buffer that a gradient is computed into before it is pushed.
     next_gradient: Vec<f32>,
     /// The last pushed gradient. `decoded_gradient` is the same gradient as the shards decode it.
     gradient: Vec<f32>,
+    /// The last pushed gradient, as the shards decode it.
     decoded_gradient: Vec<f32>,
+    /// The embedding lookup that is waiting for replies, if any.
     lookup: Option<PendingLookup>,
     /// The row gradients for the last lookup. `routed_rows` holds each shard's part of them.
     rows: Vec<PushedRows>,
+    /// The embedding row gradients to push, indexed by shard.
     routed_rows: Vec<Vec<RowGradients>>,
     codecs: Codecs,
+    /// Compresses gradients and holds their residuals.
     encoder: Encoder,
     /// The encoded payload for each shard. It is empty if the gradient is sent as raw floats.
     payloads: Vec<Vec<u8>>,
     /// Whether shards decode pushes while they apply them.
     shards_decode_lazily: bool,
+    /// Whether pushes contain batch gradients or the pseudo-gradients of federated clients.
     compute_mode: ComputeMode,
     /// Clients that are yet to be trained in this round.
     remaining_clients: VecDeque<ClientId>,
+    /// The number of gradients that the worker has pushed.
     steps: u64,
     /// The number of steps after which the worker stops and waits for the final parameters, unless training
     /// ends earlier. `None` if the worker does not need the final parameters.
@@ -153,6 +166,7 @@ pub(crate) struct Driver {
     last_pushed_step: Option<Step>,
     /// This incarnation's session with each shard.
     sessions: Vec<SessionId>,
+    /// Whether the worker simulates a hang by joining but never computing a gradient.
     is_silent: bool,
     pub(crate) state: DriverState,
 }

@@ -146,6 +146,7 @@ pub(crate) struct RecordedLookup {
     /// The shard version that the rows must match.
     pub(crate) version: Version,
     pub(crate) request: RowRequest,
+    /// The returned embedding rows, concatenated in the order of the requested IDs.
     pub(crate) rows: Vec<f32>,
 }
 
@@ -160,6 +161,7 @@ pub struct History {
     entries: Vec<HistoryEntry>,
     /// The number of replication log entries sent in this lineage.
     replicated_count: u64,
+    /// The outcome of each settled push, by worker and sequence number.
     outcomes: BTreeMap<(WorkerId, Sequence), Outcome>,
     /// The current members and their incarnations.
     members: BTreeMap<WorkerId, Incarnation>,

@@ -32,7 +32,7 @@ pub struct Link {
     pub to: Node,
 }
 
-/// A message on a link.
+/// A message in transit between two parts of the simulated cluster.
 #[derive(Debug)]
 pub(crate) enum Message {
     /// An event for the coordinator.
@@ -59,8 +59,10 @@ pub enum LinkSpeeds {
     Skewed,
 }
 
+/// One link's in-flight messages and its chance of delivering next.
 #[derive(Debug)]
 struct LinkQueue {
+    /// The link's relative probability of delivering next.
     weight: u64,
     messages: VecDeque<Message>,
 }
@@ -68,6 +70,7 @@ struct LinkQueue {
 /// All links and their in-flight messages.
 #[derive(Debug)]
 pub(super) struct Links {
+    /// Whether all links are equally likely to deliver next.
     speeds: LinkSpeeds,
     rng: Rng,
     queues: BTreeMap<Link, LinkQueue>,

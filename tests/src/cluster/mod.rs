@@ -87,44 +87,62 @@ impl Drop for ReplayHintGuard<'_> {
 /// The cluster's state for one worker ID, across restarts of the worker's process.
 #[derive(Debug)]
 struct WorkerSlot {
+    /// The number of times that the worker has restarted or reconnected.
     process_number: u32,
     /// The running worker, or `None` while it is dead or disconnected.
     driver: Option<Driver>,
     /// The state of a worker that has lost its connections, retained until it reconnects.
     disconnected_driver: Option<Driver>,
+    /// The worker's control session with the coordinator.
     session: SessionId,
 }
 
+/// The coordinator, shards, workers and links of one in-memory run.
 #[derive(Debug)]
 struct Cluster<'a> {
     config: &'a Config,
+    /// The synthetic model and data from which workers compute gradients.
     problem: &'a dyn Problem,
     plan: Plan,
+    /// The range of each model variable in the flat parameter buffer.
     layout: Layout,
+    /// The assignment of parameter slices to shards.
     placement: Placement,
     run: RunId,
     now: Time,
+    /// The number of messages delivered so far.
     deliveries: u64,
+    /// The number of worker processes killed so far.
     deaths: u64,
+    /// The number of times that a worker has been disconnected.
     connection_losses: u64,
     links: Links,
     coordinator: Coordinator,
     shards: Vec<Shard<PushContents>>,
+    /// The recorded inputs and outputs of each shard.
     histories: Vec<History>,
     /// Each shard's records that have not yet been reported to the coordinator.
     unreported: Vec<Vec<SettledPushRecord>>,
+    /// Each worker's current process and control session.
     worker_slots: BTreeMap<WorkerId, WorkerSlot>,
     /// The link that carries the replies of each session.
     sessions: BTreeMap<SessionId, Link>,
     next_session: u64,
+    /// The worker kills that have not been injected yet.
     kills: Vec<WorkerFault>,
+    /// The worker disconnections that have not been injected yet.
     disconnects: Vec<WorkerFault>,
     /// The delivery counts at which dead workers restart and disconnected workers rejoin.
     restarts: Vec<(u64, WorkerId)>,
+    /// Every pushed gradient, by worker, incarnation and sequence number.
     gradients: RecordedPushes,
+    /// Each round that the coordinator opened, with its assignment of clients to workers.
     opened_rounds: Vec<(Step, Vec<ClientTask>)>,
+    /// Each step that the coordinator closed, with the pushes in its cohort.
     closed_steps: Vec<(Step, Vec<wire::CohortEntry>)>,
+    /// Each shard's final parameters, and the number of pushes that only other shards applied.
     results: BTreeMap<ShardId, (Snapshot, u64)>,
+    /// Why the run ended, or `None` while it is in progress.
     stop: Option<StopReason>,
 }
 

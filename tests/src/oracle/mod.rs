@@ -31,8 +31,10 @@ pub struct OracleModel {
     /// The parameters, in layout order.
     pub parameters: Vec<f32>,
     optimizer: Optimizer,
+    /// Each parameter's momentum, or its sum of squared gradients for Adagrad.
     first_moment: Vec<f32>,
     second_moment: Vec<f32>,
+    /// The number of optimizer steps taken.
     updates: u32,
 }
 

@@ -20,6 +20,7 @@ pub struct TableOracle {
     /// How often rows were created, admitted, expired and evicted.
     pub counts: EventCounts,
     spec: TableSpec,
+    /// The seed for the initial values of rows.
     seed: u64,
     step: u64,
     /// Each row, with the step of its last update.
@@ -119,6 +120,7 @@ impl TableOracle {
 /// One embedding row, represented as a small model with its own optimizer state.
 #[derive(Clone, Debug)]
 struct OracleRow {
+    /// The row's elements and their optimizer state.
     model: OracleModel,
     /// The accumulator of row-wise Adagrad, which is SGD with a learning rate per row.
     squared_gradient_sum: f32,

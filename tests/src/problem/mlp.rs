@@ -6,9 +6,12 @@ use windlass_common::rng::{self, Rng, RngPurpose};
 
 use super::{ClientWorkload, Problem};
 
+/// The number of input features per example.
 const INPUTS: usize = 23;
+/// The number of units in the hidden layer.
 const HIDDEN: usize = 47;
 const CLASSES: usize = 5;
+/// The number of examples in the synthetic dataset.
 const EXAMPLES: usize = 200;
 
 /// A softmax classifier with one hidden ReLU layer, on seeded synthetic data. The worker and the step
@@ -16,6 +19,7 @@ const EXAMPLES: usize = 200;
 #[derive(Debug)]
 pub struct MlpProblem {
     seed: u64,
+    /// The features of all examples, as a row-major matrix of `EXAMPLES` by `INPUTS`.
     inputs: Vec<f32>,
     labels: Vec<usize>,
     /// Size of the batch of worker 0.

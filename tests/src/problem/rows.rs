@@ -7,6 +7,7 @@ use windlass_common::wire::RowGradients;
 
 use super::noisy_quadratic::{mix_hash, unit_fraction};
 
+/// The number of different row ids that batches draw from.
 const DISTINCT_IDS: u64 = 32;
 const BATCH_IDS_MAX: u64 = 8;
 
@@ -18,6 +19,7 @@ pub struct RowBatch {
     /// The ids, in any order.
     pub ids: Vec<u64>,
     dim: usize,
+    /// The seed for the batch's synthetic gradients and learning rate.
     seed: u64,
 }
 

@@ -19,7 +19,9 @@ pub(super) struct Command {
     pub(super) name: String,
     /// The positional words after the command name.
     pub(super) words: Vec<String>,
+    /// The line's `key=value` pairs.
     settings: BTreeMap<String, String>,
+    /// The keys that have been read, so that unknown settings can be reported.
     used_keys: RefCell<Vec<String>>,
 }
 

@@ -19,9 +19,11 @@ use super::command::{self, Command};
 use super::shards::{build_plan, parse_seconds};
 use super::{Harness, render};
 
+/// A real coordinator with mock shards, driven by scenario commands.
 #[derive(Debug)]
 pub(super) struct CoordinatorHarness {
     coordinator: Coordinator,
+    /// The number of mock shards.
     shards: u32,
     now: Time,
     /// The name of each session. For example, `w0#2` is the second session that worker 0 opened.

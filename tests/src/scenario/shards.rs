@@ -25,11 +25,13 @@ use super::command::{self, Command};
 use super::{Harness, render};
 use crate::cluster::constant_schedule;
 
+/// The arbitrary run ID that the shards accept.
 const RUN: RunId = RunId(0xa);
 
 /// The worker, incarnation and stream number that a session belongs to. The worker is `None` for an observer.
 type SessionOwner = (Option<WorkerId>, Incarnation, u32);
 
+/// The real shards of a run, driven by scenario commands instead of a coordinator and workers.
 #[derive(Debug)]
 pub(super) struct ShardHarness {
     plan: Plan,
@@ -38,11 +40,15 @@ pub(super) struct ShardHarness {
     images: Vec<Option<ShardImage>>,
     shards: Vec<Shard<Vec<f32>>>,
     now: Time,
+    /// The version of the latest membership sent to the shards.
     membership: MembershipVersion,
+    /// The incarnation of each worker that is currently a member.
     members: BTreeMap<WorkerId, Incarnation>,
+    /// The incarnation of each worker that the `depart` command has removed.
     departed: BTreeMap<WorkerId, Incarnation>,
     /// The latest incarnation of each worker, including workers that have left.
     incarnations: BTreeMap<WorkerId, Incarnation>,
+    /// The worker or observer of each session, indexed by session ID.
     session_owners: Vec<SessionOwner>,
     /// The latest push that arrived for each client and worker. The `close` command builds its cohort from
     /// these.

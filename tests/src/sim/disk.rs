@@ -66,15 +66,21 @@ fn checksum(bytes: &[u8]) -> u64 {
         .fold(0xcbf2_9ce4_8422_2325, |sum, byte| (sum ^ u64::from(*byte)).wrapping_mul(0x100_0000_01b3))
 }
 
+/// A checkpoint part or manifest on the simulated disk.
 #[derive(Debug)]
 struct File {
+    /// The server that wrote the file, and whose crash can damage it.
     writer: ServerId,
+    /// The undamaged content, which a read returns if the checksum of `bytes` matches.
     content: FileContent,
     /// The stored bytes, which may be corrupted or truncated.
     bytes: Vec<u8>,
     expected_checksum: u64,
+    /// Whether the write has finished.
     is_written: bool,
+    /// The time in microseconds at which the write finished, or began if it is unfinished.
     written_at: u64,
+    /// The time in microseconds from which readers can see the file.
     visible_at: u64,
     /// Whether the file survives a crash as soon as it is written.
     is_synced: bool,
@@ -92,7 +98,9 @@ pub(super) struct SimDisk {
     write_outage: (u64, &'static str),
     /// The run's latest lineage. This record survives every fault.
     lineage: Option<Lineage>,
+    /// The number of reads into which a bit flip was injected.
     pub(super) corrupt_reads: u64,
+    /// The number of fully written files that node crashes have truncated or removed.
     pub(super) lost_files: u64,
 }
 

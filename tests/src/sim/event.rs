@@ -81,6 +81,7 @@ pub(super) struct Process {
     /// The drift of the process's clock, in parts per million. A positive drift means that the clock runs
     /// fast.
     pub(super) clock_drift_ppm: i64,
+    /// The reading of the process's clock when the simulation starts.
     pub(super) clock_offset_us: u64,
 }
 

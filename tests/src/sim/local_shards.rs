@@ -24,6 +24,7 @@ const RECORDS_PER_REPORT_MAX: usize = 256;
 pub(super) struct LocalShard {
     pub(super) shard: Shard<PushContents>,
     pub(super) lineage: Lineage,
+    /// Defers effects until the standby has confirmed the state that they expose.
     pub(super) gate: ReplicationGate,
     /// For each deferred effect, the number of log entries that were sent to the standby before it.
     pub(super) gated_log_positions: VecDeque<u64>,
@@ -35,6 +36,7 @@ pub(super) struct LocalShard {
     pub(super) has_lost_standby: bool,
     /// Whether the shard is pausing for a checkpoint.
     pub(super) is_pausing: bool,
+    /// The records of settled pushes that have not been sent to the coordinator yet.
     pub(super) unreported_records: Vec<SettledPushRecord>,
 }
 

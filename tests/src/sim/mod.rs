@@ -99,21 +99,28 @@ pub struct SimOutcome {
     pub settled_span: Option<(u64, u64)>,
 }
 
+/// The whole state of a simulated run: its processes, network, disk and pending events.
 #[derive(Debug)]
 struct World<'a> {
     config: &'a Config,
     plan: Plan,
+    /// The range of each model variable in the flat parameter buffer.
     layout: Layout,
+    /// The assignment of parameter slices to shards.
     placement: Placement,
     run: RunId,
+    /// The global virtual time, in microseconds.
     now: u64,
     event_count: u64,
     /// The number of messages delivered so far. Faults are scheduled by this count.
     delivered_messages: u64,
+    /// The scheduled events, earliest first.
     queue: EventQueue<SimEvent>,
     rng: Rng,
     net: SimNetwork,
+    /// The run state and clock of each server and worker.
     processes: BTreeMap<ProcessId, Process>,
+    /// Each worker's state across restarts, indexed by worker ID.
     worker_slots: Vec<SimWorkerSlot>,
     shard_servers: Vec<server::ShardServer>,
     coordinator: Coordinator,
@@ -125,6 +132,7 @@ struct World<'a> {
     lineage_write_deadline: u64,
     /// The initial history, if the run resumes from another run's checkpoint.
     resumed_history: Option<LineageHistory>,
+    /// The coordinator's deadline for which a wake-up has been scheduled.
     deadline: Option<Time>,
     /// The primaries, keyed by server and shard.
     local_shards: BTreeMap<(ServerId, ShardId), LocalShard>,
@@ -132,6 +140,7 @@ struct World<'a> {
     standbys: BTreeMap<(ServerId, ShardId), replicas::LocalStandby>,
     /// The replica placement and initial state from each server's latest welcome message.
     welcomes: Vec<(Vec<Replicas>, InitialState)>,
+    /// The replica placement and push records that the coordinator has written to disk.
     coordinator_log: CoordinatorLog,
     /// The final state of each dropped replica and, for a standby, the number of log entries that it had
     /// applied.
@@ -145,6 +154,7 @@ struct World<'a> {
     saved_membership: RunState,
     /// The images from which server 0 creates its shards when it receives its welcome message.
     first_server_images: Option<Vec<ShardImage>>,
+    /// The recorded history of every lineage so far.
     lineages: BTreeMap<Lineage, LineageHistory>,
     disk: SimDisk,
     /// The streams between the coordinator and the shards of its own process.
@@ -153,18 +163,28 @@ struct World<'a> {
     command_streams: Vec<Option<usize>>,
     /// For each server, the commands for shards that it has not created yet.
     pending_commands: Vec<Vec<(ShardId, wire::ShardCommand)>>,
+    /// The index of the next fault to inject among those in the configuration.
     next_fault: usize,
+    /// Whether the next write of the final result fails because the disk is full.
     is_disk_full: bool,
+    /// The number of session IDs allocated for injected requests.
     stray_session_count: u64,
     /// The total duration of all process pauses and network partitions.
     total_downtime_us: u64,
+    /// Each shard's final parameters, and the number of pushes that only other shards applied.
     results: BTreeMap<ShardId, (Snapshot, u64)>,
+    /// Why the coordinator ended the run, or `None` if it has not.
     stop: Option<StopReason>,
+    /// The time in microseconds at which the run ended or permanently lost its coordinator.
     ended_at: Option<u64>,
+    /// The time in microseconds of the last settled push or other progress, for detecting stalls.
     last_progress_at: u64,
+    /// The times in microseconds at which the first and the latest push were settled.
     settled_span: Option<(u64, u64)>,
+    /// The time in microseconds and the reason of each process's exit.
     exits: BTreeMap<ProcessId, (u64, String)>,
     log: Log,
+    /// How often each kind of event has occurred.
     counts: EventCounts,
 }
 

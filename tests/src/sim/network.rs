@@ -35,8 +35,11 @@ const CONSECUTIVE_LOSSES_MAX: u32 = 12;
 /// A one-way network path between two processes.
 #[derive(Clone, Debug)]
 pub(super) struct Link {
+    /// The one-way latency in microseconds, before jitter.
     pub(super) delay: u64,
+    /// The bandwidth limit, or `None` if it is unlimited.
     pub(super) bytes_per_s: Option<u64>,
+    /// The time in microseconds at which a bandwidth-limited link finishes sending its backlog.
     free_at: u64,
     /// The time until which a partition blocks this link.
     pub(super) partitioned_until: u64,
@@ -64,12 +67,14 @@ pub(super) struct InFlightMessage {
     /// The time of the latest transmission.
     pub(super) sent_at: u64,
     pub(super) arrives_at: u64,
+    /// The number of retransmissions because of a partition, which determines the backoff.
     pub(super) retries: u32,
 }
 
 /// One direction of a stream.
 #[derive(Debug, Default)]
 pub(super) struct StreamHalf {
+    /// The messages in flight, oldest first.
     pub(super) queue: VecDeque<InFlightMessage>,
     /// Whether a message was permanently lost, in which case later messages are never delivered.
     pub(super) is_broken: bool,
@@ -83,6 +88,7 @@ pub(super) struct Stream {
     pub(super) connection: Option<usize>,
     /// Whether the server has accepted the stream, which happens when the first message arrives.
     pub(super) is_accepted: bool,
+    /// The stream's two directions, indexed by `UP` and `DOWN`.
     pub(super) halves: [StreamHalf; 2],
 }
 
@@ -105,10 +111,12 @@ impl ConnectionEnd {
 /// A connection from a worker or a server to a server.
 #[derive(Debug)]
 pub(super) struct Connection {
+    /// The worker or server that opened the connection.
     pub(super) client: ProcessId,
     pub(super) server: ServerId,
     /// The client's end, followed by the server's end.
     pub(super) ends: [ConnectionEnd; 2],
+    /// The indices of the connection's streams in `SimNetwork::streams`.
     pub(super) streams: Vec<usize>,
 }
 
@@ -124,10 +132,15 @@ pub(super) struct SimNetwork {
     rng: Rng,
     process_count: usize,
     server_count: usize,
+    /// The one-way paths, indexed by server, then by peer process, then by direction.
     links: Vec<Link>,
+    /// The maximum random delay that is added to a message's latency.
     jitter_us: u64,
+    /// The probability that a transmission is lost, in parts per million.
     loss_ppm: u64,
+    /// Every connection opened so far, including closed ones.
     pub(super) connections: Vec<Connection>,
+    /// Every stream opened so far, indexed by session ID.
     pub(super) streams: Vec<Stream>,
     /// The connections with at least one open end.
     pub(super) open_connections: Vec<usize>,

@@ -25,6 +25,7 @@ pub(super) struct CoordinatorLog {
     pub(super) records: Vec<Vec<Option<SettledPushRecord>>>,
     /// For each shard, the number of records that would survive a node crash.
     pub(super) synced_counts: Vec<usize>,
+    /// The number of coordinator ticks so far, which determines when the log is synced.
     ticks: u64,
 }
 

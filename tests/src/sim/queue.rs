@@ -5,7 +5,9 @@ use std::collections::BinaryHeap;
 
 #[derive(Debug)]
 struct ScheduledEvent<T> {
+    /// The virtual time at which the event is due, in microseconds.
     at: u64,
+    /// The insertion order, which breaks ties between simultaneous events.
     sequence: u64,
     event: T,
 }

@@ -26,9 +26,11 @@ const DUPLICATE_DELAY_US_MAX: u64 = 3_000_000;
 pub(super) struct StandbyLink {
     /// The server of the standby.
     pub(super) to: ServerId,
+    /// The index of the replication stream, or `None` while the primary is connecting.
     pub(super) stream: Option<usize>,
     /// The number of the `InSync` entry that ends the standby's initial sync, once that entry has been sent.
     synced_entry_number: Option<u64>,
+    /// Whether the primary has reported the end of the initial sync to the coordinator.
     pub(super) is_sync_reported: bool,
 }
 
@@ -42,8 +44,10 @@ impl StandbyLink {
 #[derive(Clone, Debug)]
 pub(crate) struct ReplicationMessage {
     pub(crate) lineage: Lineage,
+    /// The entry's sequence number on the current stream, which the standby confirms.
     pub(crate) number: u64,
     pub(crate) log_entry: LogEntry,
+    /// The entry's payload, such as a pushed gradient.
     pub(crate) floats: PushContents,
     /// The embedding tables sent with the entry. They share their rows with the primary's tables until the
     /// entry arrives.

@@ -29,12 +29,17 @@ const WRITE_RETRY_INTERVAL_US: u64 = 1_000_000;
 pub(super) struct LineageHistory {
     /// The checkpoint from which this lineage resumed.
     pub(super) base_checkpoint: Option<(Lineage, u64)>,
+    /// The recorded inputs and outputs of each shard.
     pub(super) histories: Vec<History>,
+    /// Every pushed gradient, by worker, incarnation and sequence number.
     pub(super) gradients: RecordedPushes,
     /// The pushes that a rollback discarded.
     pub(super) rolled_back_pushes: Vec<(WorkerId, RecordedPush)>,
+    /// Each round that the coordinator opened, with its assignment of clients to workers.
     pub(super) opened_rounds: Vec<(windlass_common::ids::Step, Vec<windlass_common::wire::ClientTask>)>,
+    /// Each step that the coordinator closed, with the pushes in its cohort.
     pub(super) closed_steps: Vec<(windlass_common::ids::Step, Vec<windlass_common::wire::CohortEntry>)>,
+    /// For each membership change, the number of steps closed before it and the resulting members.
     pub(super) memberships: Vec<(usize, Vec<windlass_common::wire::Member>)>,
     /// The workers that reported that they finished training.
     pub(super) done_workers: BTreeSet<WorkerId>,
@@ -44,6 +49,7 @@ pub(super) struct LineageHistory {
     /// visible effect. `promoted_log_positions` holds the number that the standby had applied when it was
     /// promoted.
     pub(super) visible_log_positions: Vec<Option<u64>>,
+    /// For each shard whose standby was promoted, the number of log entries that it had applied.
     pub(super) promoted_log_positions: Vec<Option<u64>>,
     /// For each checkpoint, the numbers of closed steps and of membership versions at the time of its cut.
     pub(super) cuts: BTreeMap<u64, (usize, usize)>,

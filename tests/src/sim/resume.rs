@@ -23,9 +23,13 @@ use super::{Config, SimOutcome, World, run_to_end};
 pub struct SavedCheckpoint {
     /// The checkpoint number.
     pub number: u64,
+    /// The list of the checkpoint's parts, with the coordinator's saved state.
     manifest: CheckpointParts,
+    /// The saved state of each shard.
     images: Vec<ShardImage>,
+    /// The range of each model variable in the flat parameter buffer.
     layout: Layout,
+    /// The assignment of parameter slices to shards in the run that took the checkpoint.
     placement: Placement,
 }
 

@@ -40,9 +40,12 @@ pub(super) enum WorkerPhase {
 /// The simulator's state for one worker ID, across restarts of the worker's process.
 #[derive(Debug)]
 pub(super) struct SimWorkerSlot {
+    /// Increases with each process start, so that events for an earlier process are ignored.
     pub(super) generation: u32,
     pub(super) phase: WorkerPhase,
+    /// The worker's training state, which exists from when it starts working until it exits.
     pub(super) driver: Option<Driver>,
+    /// The index of the control stream to the coordinator.
     pub(super) control: Option<usize>,
     /// The connection to each server, or `None` if it is not established yet.
     pub(super) connections: Vec<Option<usize>>,
@@ -50,6 +53,7 @@ pub(super) struct SimWorkerSlot {
     pub(super) streams: Vec<usize>,
     /// The server that hosts each shard's primary.
     pub(super) primaries: Vec<ServerId>,
+    /// The resume point, incarnation and lineage that the coordinator last admitted the worker with.
     pub(super) welcome: Option<(ResumePoint, Incarnation, Lineage)>,
     /// Whether the lineage that the worker joined was resumed from replicas.
     pub(super) is_from_replicas: bool,
@@ -59,6 +63,7 @@ pub(super) struct SimWorkerSlot {
     pub(super) is_evicted: bool,
     /// Whether the worker has been asked to leave.
     pub(super) is_leave_requested: bool,
+    /// The number of rejoin attempts for the current request.
     pub(super) rejoins: u32,
     /// The time at which the worker stops trying to connect to the servers that it needs.
     pub(super) connect_deadline: u64,
@@ -67,7 +72,9 @@ pub(super) struct SimWorkerSlot {
     pub(super) request_count: u64,
     /// The time of the last message from each shard. `control_received_at` is the same for the coordinator.
     pub(super) shard_received_at: Vec<u64>,
+    /// The time of the last message from the coordinator, in microseconds.
     pub(super) control_received_at: u64,
+    /// The sequence number of the latest push that this process has sent.
     pub(super) last_push: Option<Sequence>,
     pub(super) computed_steps: u64,
     pub(super) remaining_restarts: u32,

@@ -94,10 +94,13 @@ pub struct Gathered {
 /// One member's state for a collective call in progress.
 #[derive(Debug)]
 pub struct Collective<'a> {
+    /// The group, ID, tag and operation that every chunk carries.
     call: Call,
     step: Step,
     codecs: Codecs,
+    /// The chunk sizes, and how many chunks may be in flight to each shard.
     chunking: Chunking,
+    /// How long the shards wait for other members. `None` waits indefinitely.
     timeout_us: Option<u64>,
     /// Whether the call uses per-node sums. If so, chunk 0 is empty and the nodes sum the later chunks.
     is_summed: bool,
@@ -105,7 +108,9 @@ pub struct Collective<'a> {
     node_peers: Vec<WorkerId>,
     /// The latest chunk that a codec has encoded.
     encoded: Vec<u8>,
+    /// The input and output buffers, if the call is a reduce.
     elements: Option<ReduceElements<'a>>,
+    /// The input and output buffers, if the call is a tensor operation.
     tensors: Option<Tensors<'a>>,
     /// The row gradients for each shard, if the call updates rows.
     rows: Vec<Vec<RowGradients>>,
@@ -120,6 +125,7 @@ pub struct Collective<'a> {
     has_result: Vec<bool>,
     /// For each shard, the first chunk without a result and the next one to send.
     cursors: Vec<(u32, u32)>,
+    /// The members' bytes and the servers' status received so far.
     gathered: Gathered,
 }
 

@@ -57,15 +57,18 @@ const POOLED_PAYLOADS_MAX: usize = 4;
 #[derive(Clone, Debug)]
 pub struct Encoder {
     codec: Codec,
+    /// The run's seed, used for stochastic rounding.
     seed: u64,
     /// Where each variable lies in the flat buffer.
     variables: Vec<Range<usize>>,
     /// Which variables are running statistics; empty if none is. Each push corrects those toward the latest batches, so
     /// corrections that are delayed in a residual would add up and overshoot.
     is_statistic: Vec<bool>,
+    /// Where each shard's slices lie in the flat gradient.
     slice_map: SliceMap,
     /// The byte range of each slice within its shard's payload, if the codec has a fixed length per slice.
     byte_ranges: Vec<Vec<Range<usize>>>,
+    /// The codec state for the push being encoded, indexed by variable.
     prepared_codecs: Vec<PreparedCodec>,
     scratch: CodecScratch,
     /// Each shard's payload buffers, which are reused once they have been sent.
@@ -81,6 +84,7 @@ pub struct Encoder {
     /// For each client that has pushed in a round that may still be open, that round and the client's
     /// residual before the push.
     pre_round_residuals: BTreeMap<ClientId, (Step, Option<Residual>)>,
+    /// Whether a commit saves the previous residual, so that the push can be repeated in its round.
     retains_pre_round_residuals: bool,
     /// For each client whose residual is being restored, the shards that have supplied their part. The slices
     /// of other shards are not known yet.
@@ -102,6 +106,7 @@ pub struct Encoder {
 struct Residual {
     /// An ID that is unique among this encoder's residuals.
     id: u64,
+    /// The error for each model parameter, laid out like the flat gradient.
     values: AlignedFloats,
 }
 

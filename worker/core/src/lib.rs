@@ -37,18 +37,22 @@ pub use event::{
 struct InFlightPush {
     sequence: Sequence,
     step: Step,
+    /// The client, example count and loss that the push reports.
     work: Work,
 }
 
 /// A shard's request for the worker's residuals, to be saved in a checkpoint.
 #[derive(Clone, Copy, Debug)]
 struct ResidualRequest {
+    /// The number of the checkpoint that the residuals are for.
     checkpoint: u64,
     /// The first push that the checkpoint excludes.
     next: ResumePoint,
+    /// Whether the shard wants every residual, including those unchanged since the last export.
     all: bool,
 }
 
+/// The worker's protocol state for one shard: parameter versions and outstanding replies.
 #[derive(Clone, Debug, Default)]
 struct ShardLink {
     /// The version of this shard's parameters in each of the two buffers.
@@ -76,6 +80,7 @@ struct ShardLink {
 /// Tracks the residuals exported for a mid-round checkpoint, so that all shards receive a consistent version.
 #[derive(Clone, Copy, Debug)]
 struct RoundResidualExport {
+    /// The number of the checkpoint that the residuals were exported for.
     checkpoint: u64,
     /// The first step whose pushes are all excluded from the checkpoint.
     first_excluded_step: Step,
@@ -88,16 +93,19 @@ struct RoundResidualExport {
 /// awaits.
 #[derive(Clone, Debug)]
 pub struct Worker {
+    /// Whether a push completes once the shards hold it, or only once its outcome is known.
     ack_policy: AckPolicy,
     /// The number of gradients computed while a push is in flight, either 0 or 1.
     lookahead: u64,
     /// The lineage that the worker's state belongs to.
     lineage: Option<Lineage>,
+    /// The parameter versions and outstanding replies, indexed by shard.
     links: Vec<ShardLink>,
     /// The index of the buffer with the latest parameters.
     latest_buffer: usize,
     /// The sequence number and step of the next push.
     next: ResumePoint,
+    /// The push that is waiting for acknowledgments, if any.
     in_flight: Option<InFlightPush>,
     /// A push that every shard has received, according to the resume point at the last rejoin. It may only be
     /// held, and is lost if the run fails over to replicas that lack it. Any parameters that arrive include
@@ -113,6 +121,7 @@ pub struct Worker {
     /// Where to resume once the outcome of a resent push is known. Some shards may have received that push
     /// before the worker rejoined.
     pending_resume: Option<ResumePoint>,
+    /// Whether the current request includes a pull that has not completed yet.
     wants_parameters: bool,
     /// Whether the worker has made its last push and is pulling the final parameters.
     is_done: bool,

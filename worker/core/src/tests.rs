@@ -33,7 +33,9 @@ fn applied(sequence: u64) -> Reply {
     Reply::Settled { sequence: Sequence(sequence), outcome }
 }
 
+/// An arbitrary client, example count and loss for the test pushes to report.
 const WORK: Work = Work { client: ClientId(0), examples: 64, work: 64, loss: 0.5 };
+/// An event that pushes a gradient and pulls the next step's parameters.
 const PUSH: Event = Event::Push { work: WORK, pull: true };
 
 fn resume_at(sequence: u64, step: u64) -> ResumePoint {

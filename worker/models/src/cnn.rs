@@ -27,7 +27,9 @@ const MICRO_BATCH_SIZE: usize = 64;
 pub(super) struct CnnSizes {
     /// Height and width of the images, a multiple of 4.
     pub(super) side: usize,
+    /// The number of output channels of each of the two convolutions.
     pub(super) filters: [usize; 2],
+    /// The number of units in the hidden dense layer.
     pub(super) hidden: usize,
     pub(super) classes: usize,
 }
@@ -40,7 +42,9 @@ pub(super) struct CnnSizes {
 /// Data", section 3).
 pub struct Cnn {
     sizes: CnnSizes,
+    /// The two convolution and max-pooling blocks, in forward order.
     stages: [ConvStage; 2],
+    /// The fully connected hidden layer and output layer.
     dense: [Dense; 2],
     /// The current input image, with zero padding.
     image: Vec<f32>,
@@ -49,13 +53,17 @@ pub struct Cnn {
     /// The flattened outputs of the second stage for the current micro-batch. `flat_delta` holds their
     /// gradients.
     flat: Vec<f32>,
+    /// The gradient of the loss with respect to `flat`.
     flat_delta: Vec<f32>,
+    /// The activations of the hidden dense layer for the current micro-batch.
     hidden: Vec<f32>,
+    /// The gradient of the loss with respect to the hidden layer's outputs before ReLU.
     hidden_delta: Vec<f32>,
     /// The outputs of the last layer, which the loss function overwrites with their gradients.
     logits: Vec<f32>,
     /// The gradient of the first stage's output for the current image, computed with `flipped_kernel`.
     feature_maps_delta: Vec<f32>,
+    /// The second convolution's kernel, rotated by 180 degrees with input and output channels swapped.
     flipped_kernel: Vec<f32>,
     /// Scratch space for transposing matrices.
     transpose_buffer: AlignedFloats,

@@ -22,6 +22,7 @@ const PADDING: usize = KERNEL_SIZE / 2;
 /// out_channels]`.
 #[derive(Clone, Debug)]
 pub(super) struct Convolution {
+    /// The height and width of the input and output in pixels, excluding padding.
     side: usize,
     in_channels: usize,
     out_channels: usize,

@@ -87,7 +87,9 @@ impl Accumulate {
 /// by its bias of shape `[outputs]`.
 #[derive(Clone, Debug)]
 pub(super) struct Dense {
+    /// The number of input features.
     inputs: usize,
+    /// The number of output features.
     outputs: usize,
     /// Where the weight starts in the flat buffer.
     start: usize,

@@ -57,6 +57,7 @@ pub trait LayerHooks {
 /// Hooks backed by complete parameter and gradient buffers, for callers that need only the finished gradient.
 #[derive(Debug)]
 pub struct FlatBuffers<'a> {
+    /// The parameters of all variables, concatenated.
     values: &'a [f32],
     gradient: &'a mut [f32],
     /// The range of the most recently requested parameters.
@@ -95,7 +96,9 @@ impl LayerHooks for FlatBuffers<'_> {
 /// Tracks the completed fraction of a gradient computation by counting multiplications.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ComputeProgress {
+    /// The number of multiplications completed so far.
     done: u64,
+    /// The number of multiplications in the batch's forward and backward passes.
     total: u64,
 }
 

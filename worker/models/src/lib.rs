@@ -223,6 +223,7 @@ fn rows<T>(values: &[T], rows: usize) -> ArrayView2<'_, T> {
 /// A part of a batch that is processed separately, because the whole batch would need too much memory.
 #[derive(Clone, Debug)]
 struct MicroBatch {
+    /// The range of example indices within the full batch.
     examples: Range<usize>,
     /// Whether this is the last micro-batch, after which the gradient is final.
     is_last: bool,

@@ -19,7 +19,9 @@ const INIT_RANGE: f64 = 0.05;
 /// only dense parameter.
 #[derive(Clone, Debug)]
 pub struct MatrixFactorization {
+    /// The number of latent factors per user or item, excluding the bias.
     factors: u32,
+    /// The optimizer that the servers apply to the rows of both embedding tables.
     row_optimizer: RowOptimizer,
     /// The L2 penalty of each rating on its two rows. Decay on the servers would count once per step, so its strength
     /// would depend on the batch size.

@@ -28,6 +28,7 @@ const SPARSE_OUTPUTS_MIN: usize = 32;
 /// cross-entropy loss.
 pub struct Mlp {
     layers: Vec<Dense>,
+    /// The number of features per example and the number of classes.
     input: InputShape,
     /// The preprocessed input of each layer.
     input_caches: Vec<InputCache>,
@@ -47,6 +48,7 @@ pub struct Mlp {
 struct InputCache {
     /// Whether the input has enough zeros that skipping them is faster.
     is_sparse: bool,
+    /// The positions of the input's nonzero elements.
     pattern: SparsityPattern,
     /// The input converted to floats, used only if it consists of bytes and is not sparse.
     floats: Vec<f32>,

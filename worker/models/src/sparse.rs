@@ -92,12 +92,14 @@ struct SparseLayout<'a> {
     masks: &'a [u64],
     /// The distance in `masks` between consecutive output rows. Each row has `masks_per_row` words.
     mask_stride: usize,
+    /// The number of 64-bit words in `masks` for each output row.
     masks_per_row: usize,
     /// The index of the first element.
     offset: usize,
     /// The distance in elements between consecutive rows. `term_stride` is the distance between consecutive
     /// terms of a row.
     row_stride: usize,
+    /// The distance in elements between consecutive terms of one output row's sum.
     term_stride: usize,
     /// The minimum number of output rows at which the dense operand's rows are copied to aligned memory.
     copy_rows_min: usize,

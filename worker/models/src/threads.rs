@@ -22,7 +22,9 @@ pub struct Threaded {
     models: Vec<Box<dyn Model>>,
     /// Gradients of all parts but the first, which is written straight into the caller's buffer.
     gradients: Vec<Vec<f32>>,
+    /// The mean loss over each thread's part of the last training batch.
     losses: Vec<f32>,
+    /// The results for each thread's part of the last evaluation batch.
     metrics: Vec<EvalMetrics>,
     pool: rayon::ThreadPool,
 }

@@ -43,7 +43,9 @@ impl ReductionLoops {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct StridedLoop {
     pub(super) count: usize,
+    /// The number of elements by which each iteration advances in the left operand.
     pub(super) a_stride: usize,
+    /// The number of elements by which each iteration advances in the right operand.
     pub(super) b_stride: usize,
 }
 

@@ -12,18 +12,25 @@ use std::marker::PhantomData;
 /// another.
 #[derive(Debug)]
 pub(super) struct OperandIter<'a, const P: usize, const W: usize> {
+    /// The number of iterations left.
     remaining: usize,
+    /// The `P` elements of the left matrix that the next iteration yields.
     a: StridedColumn<'a, P>,
+    /// The number of elements by which each iteration advances in the left matrix.
     a_step: usize,
+    /// A pointer to the `W` elements of the right matrix that the next iteration yields.
     b: *const f32,
+    /// The number of elements by which each iteration advances in the right matrix.
     b_step: usize,
 }
 
 /// A view of `P` matrix elements that are `stride` apart.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct StridedColumn<'a, const P: usize> {
+    /// A pointer to the element in row 0.
     first: *const f32,
     stride: usize,
+    /// Ties `first` to the borrow of the matrix that it points into.
     lifetime: PhantomData<&'a [f32]>,
 }
 

@@ -52,13 +52,19 @@ use super::{Client, JoinOptions, MomentsFn, PushResult, Work};
 pub struct BlockingClient {
     plan: Plan,
     worker: WorkerId,
+    /// The number of parameters in the model.
     pub(super) values: usize,
+    /// The underlying async client, or the background task that currently owns it.
     slot: ClientSlot,
     /// A buffer for the gradient that is computed during a background exchange.
     spare_gradient: Option<Gradient>,
+    /// The clients to train in the current federated round, as of the last request.
     clients: Vec<ClientId>,
+    /// The clients whose data is assigned to this worker, as of the last request.
     assigned: Arc<[ClientId]>,
+    /// Records how this worker spends its time, for profiling.
     timeline: Arc<Timeline>,
+    /// The run state that other threads can read, such as whether the run is ending.
     watch: Arc<RunWatch>,
     // Dropped last, because the fields above may own tasks on the driver's runtime.
     driver: Arc<IoDriver>,
@@ -104,11 +110,13 @@ const GRACE_PERIOD_MAX: Duration = Duration::from_secs(10);
 
 /// Tracks whether this worker has been interrupted, and enforces the grace period.
 struct InterruptSignal {
+    /// Resolves when the worker is interrupted.
     future: Pin<Box<dyn Future<Output = ()> + Send>>,
     /// When the interrupt was received.
     received_at: Option<Instant>,
     /// Whether the worker keeps running after an interrupt, because a final checkpoint may need it.
     has_grace_period: bool,
+    /// Reports whether the run is about to end, which extends the grace period.
     watch: Arc<RunWatch>,
 }
 

@@ -48,6 +48,7 @@ pub(crate) enum CoordinatorMessage {
 /// The clients whose data a worker trains on, starting at a membership version.
 #[derive(Clone, Debug)]
 pub(crate) struct AssignedClients {
+    /// The membership version from which this assignment applies.
     pub(crate) membership: MembershipVersion,
     pub(crate) clients: Arc<[ClientId]>,
 }
@@ -64,30 +65,40 @@ pub(crate) struct ProfileSampling {
 /// A worker's or observer's session with the coordinator, which lasts from one join to the next.
 #[derive(Debug)]
 pub(crate) struct ControlStream {
+    /// The header fields sent with every message, such as the worker ID and lineage.
     pub(crate) envelope: Envelope,
     pub(crate) plan: Plan,
+    /// The coordinator's reply to the join, with the server addresses and the point to resume from.
     pub(crate) welcome: Welcome,
     pub(crate) latest_message: watch::Receiver<CoordinatorMessage>,
+    /// The latest list of clients whose data the coordinator has assigned to this worker.
     pub(crate) assigned: watch::Receiver<AssignedClients>,
+    /// The coordinator's requests for profile samples, and the profiles that it has sent.
     pub(crate) sampling: Arc<ProfileSampling>,
     /// The timeouts that apply to the coordinator.
     pub(crate) timeouts: Timeouts,
+    /// The connection that carries this stream.
     coordinator: Connection,
+    /// The sending half of the stream, shared with the heartbeat task.
     control: Arc<Mutex<FrameSender>>,
     /// The step reported in each heartbeat.
     step: Arc<AtomicU64>,
     heartbeat_task: Option<AbortHandle>,
     /// The sequence number of the last request, used to find its response in `answers`.
     last_request_number: u64,
+    /// The coordinator's responses, each with the sequence number of its request.
     answers: mpsc::UnboundedReceiver<NumberedAnswer>,
 }
 
+/// A request's sequence number, and the coordinator's response or rejection.
 type NumberedAnswer = (u64, Result<ControlResponse, Reject>);
 
 /// Waits for the end of a [`ControlStream`] without borrowing it.
 #[derive(Debug)]
 pub(crate) struct SessionEnd {
+    /// The coordinator's latest status, or the reason why the control stream ended.
     latest_message: watch::Receiver<CoordinatorMessage>,
+    /// The connection to the coordinator, whose close reason explains a disconnect.
     coordinator: Connection,
     timeouts: Timeouts,
 }
@@ -115,9 +126,13 @@ impl SessionEnd {
 
 /// The channels and shared state to which control stream messages are delivered.
 struct Listeners {
+    /// Publishes the coordinator's latest status, or the reason why the stream ended.
     message_sender: watch::Sender<CoordinatorMessage>,
+    /// Publishes each new list of clients assigned to this worker.
     assignment_sender: watch::Sender<AssignedClients>,
+    /// Forwards the coordinator's responses to `ControlStream::request`.
     answers: mpsc::UnboundedSender<NumberedAnswer>,
+    /// The shared state that records when the run is stopping, ending or rolled back.
     run: Arc<RunWatch>,
 }
 

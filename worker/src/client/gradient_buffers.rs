@@ -35,7 +35,9 @@ impl DerefMut for Gradient {
 /// may still be in flight.
 #[derive(Debug)]
 pub(crate) struct GradientPool {
+    /// The number of elements in each buffer, which is the model's parameter count.
     len: usize,
+    /// The buffers of earlier pushes, which are reused once the transport has released them.
     recycler: Recycler<AlignedFloats>,
 }
 

@@ -32,6 +32,7 @@ use super::timing::HeldTime;
 /// must make the group's calls in the same order. If the worker rejoins the run, its groups fail from then on.
 #[derive(Debug)]
 pub struct Group {
+    /// The sequence numbers, streams and settings for this group's collective calls.
     pub(super) calls: GroupCalls,
 }
 
@@ -63,6 +64,7 @@ impl fmt::Debug for ReduceInput {
 /// The source of the remaining input of a collective call that has already started.
 #[derive(Debug)]
 pub(super) struct InputFeed {
+    /// Yields the call's tensors, and then its note, as the caller supplies them.
     pub(super) inputs: UnboundedReceiver<ReduceInput>,
     /// When the latest input arrived. After the final input, the caller is only waiting for the result.
     pub(super) last_input_at: Instant,
@@ -71,21 +73,27 @@ pub(super) struct InputFeed {
 /// The state shared by a group's collective calls, including their sequence numbers and streams.
 #[derive(Debug)]
 pub(super) struct GroupCalls {
+    /// The group's ID and members, as sent to the shards.
     pub(super) group: wire::Group,
+    /// Opens streams to the server that hosts each shard.
     route: Arc<ShardRouter>,
+    /// The shared run state, which supplies the current stage and detects rollbacks.
     watch: Arc<RunWatch>,
+    /// The chunk sizes, and the number of chunks in flight to each shard.
     chunking: Chunking,
     next_call_id: CallId,
     /// The worker's current step.
     pub(super) step: Step,
     /// The streams of earlier calls, by shard. A call takes them, and puts back only those that end cleanly.
     streams: Vec<ShardCallStreams>,
+    /// How long a call may wait for another member, if the caller has set a limit.
     timeout: Option<Duration>,
 }
 
 /// The streams that carry collective calls to one shard.
 #[derive(Debug, Default)]
 struct ShardCallStreams {
+    /// The stream to the shard's own server, which bypasses per-node summing.
     direct: Option<CallStream>,
     /// The stream that passes through the server that sums this node's chunks.
     aggregated: Option<CallStream>,
@@ -292,10 +300,14 @@ impl GroupCalls {
 
 /// Sends the chunks of a collective call whose indices are below `end`, and receives their results.
 struct ChunkExchange<'a, 'b, 'c> {
+    /// Opens streams to the server that hosts each shard.
     route: &'a ShardRouter,
     group: GroupId,
+    /// The collective call in progress, shared by the concurrent exchanges with all shards.
     call: &'a Mutex<&'b mut Collective<'c>>,
+    /// The exclusive upper bound on the indices of the chunks to exchange.
     end: u32,
+    /// How long the call's first chunk waited on its shard for the other members.
     held: &'a Mutex<HeldTime>,
     /// Wakes the streams when the call has been given more of its input.
     input_ready: &'a Notify,

@@ -20,10 +20,14 @@ const HEARTBEAT_INTERVAL_MAX: Duration = Duration::from_secs(2);
 /// The data sources and schedule of a worker's heartbeats.
 #[derive(Debug)]
 pub(crate) struct Heartbeat {
+    /// The server connections whose traffic statistics each heartbeat reports.
     connections: Vec<Connection>,
+    /// The worker's progress counter, which advances with local steps and pieces of transfers.
     local_steps: Arc<AtomicU64>,
+    /// The source of the profile that each heartbeat carries.
     timeline: Arc<Timeline>,
     interval: Duration,
+    /// Whether the coordinator triggered the latest heartbeat by requesting a profile sample.
     was_sample_requested: bool,
 }
 

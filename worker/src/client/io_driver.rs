@@ -25,6 +25,7 @@ const HANDOFF_DELAY: Duration = Duration::from_millis(10);
 #[derive(Debug)]
 pub(super) struct IoDriver {
     runtime: Arc<Runtime>,
+    /// The state shared with the I/O thread that determines which thread drives the runtime.
     handoff: Arc<Handoff>,
     io_thread: Option<thread::JoinHandle<()>>,
     /// When the owner last returned from `drive`.
@@ -39,7 +40,7 @@ struct Handoff {
     /// A counter that increases when the owner enters or leaves `drive`. It is odd while the owner is driving
     /// the runtime or waiting to drive it.
     generation: AtomicU64,
-    /// Whether the owner's last absence exceeded `HANDOFF_DELAY`, so that the next one probably will too.
+    /// Whether the training thread last left the I/O idle for over `HANDOFF_DELAY`, and so probably will again.
     expects_long_absence: AtomicBool,
     /// Whether a task is running that the owner is not waiting for.
     has_background_task: AtomicBool,

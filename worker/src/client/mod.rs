@@ -149,14 +149,19 @@ impl JoinOptions {
 /// If a request fails, or its future is dropped before it completes, the client can only be closed.
 #[derive(Debug)]
 pub struct Client {
+    /// The local QUIC endpoint from which all server connections are made.
     endpoint: Endpoint,
     options: JoinOptions,
+    /// The control stream to the coordinator, which is replaced on each rejoin.
     session: ControlStream,
+    /// The run state that other threads can read, such as whether the run is ending.
     watch: Arc<RunWatch>,
+    /// Opens streams to the shards for calls other than pushes and pulls.
     route: Arc<ShardRouter>,
     /// The collective calls of the world group, which contains all workers. `compressor` holds their codec
     /// state, and a call keeps it locked while the client rejoins.
     world: GroupCalls,
+    /// The codec state, including the residual, for gradient reduces across all workers.
     compressor: Arc<tokio::sync::Mutex<Compressor>>,
     /// The sequence number of the last parameter upload.
     last_upload_number: u64,
@@ -168,25 +173,34 @@ pub struct Client {
     last_validation: Option<ControlRequest>,
     /// The number of local steps that this worker has taken, which heartbeats report as progress.
     local_steps: Arc<AtomicU64>,
+    /// One connection per server in use, including the coordinator.
     connections: Vec<Connection>,
+    /// The streams for pushes and pulls, indexed by shard.
     shard_streams: Vec<ShardStream>,
     /// The streams of earlier lookups, by shard.
     lookup_streams: Vec<Option<CallStream>>,
     /// The row gradients of the next push, by shard.
     attached_rows: Arc<[Vec<RowGradients>]>,
+    /// The protocol state machine, which decides what to send and what to repeat after a reconnect.
     core: Worker,
     /// The learning rate for pushes, if it overrides the plan's.
     learning_rate: Option<f32>,
     /// The outcome of the last push.
     last_push_result: PushResult,
+    /// The model's variables and their positions in a flat buffer.
     layout: Layout,
+    /// The assignment of the model's slices to shards.
     placement: Placement,
+    /// Where each shard's slices lie in the flat parameter and gradient buffers.
     slice_map: SliceMap,
     gradient_pool: GradientPool,
     /// The buffer pool for parameters and gradients that are streamed slice by slice.
     pool: Pool,
+    /// Compresses pushed gradients and retains their error-feedback residuals.
     encoder: Encoder,
+    /// The time spent on encoding and exchanges, for the worker's report.
     timing: ClientTiming,
+    /// Records how this worker spends its time, for profiling.
     timeline: Arc<Timeline>,
 }
 

@@ -26,7 +26,9 @@ use super::streaming::{GradientChunk, StreamedParameters};
 #[derive(Debug)]
 pub struct OverlappedPush {
     gradient_sender: UnboundedSender<GradientChunk>,
+    /// The next step's parameters, as they arrive from the shards.
     incoming: StreamedParameters,
+    /// Reusable buffers into which parts of the gradient are copied for sending.
     pool: Pool,
     codec: Codec,
     /// The start offsets of the variables that have not been sent yet. Empty if the codec needs the whole
@@ -35,6 +37,7 @@ pub struct OverlappedPush {
     /// The gradient has been sent from this offset to its end.
     from: usize,
     step: Step,
+    /// The work that the push reports and its learning rate override, in case it has to be repeated.
     work: (Work, Option<f32>),
     /// The attached row gradients, in case the push has to be repeated.
     rows: Arc<[Vec<RowGradients>]>,

@@ -12,8 +12,11 @@ use windlass_transport::Priority;
 /// written.
 #[derive(Debug, Default)]
 pub(super) struct PushTurn {
+    /// The stream priority of this shard's push, or `None` if there is only one bucket.
     priority: Option<Priority>,
+    /// Resolves once the preceding shard's push has been written.
     previous: Option<oneshot::Receiver<()>>,
+    /// Wakes the following shard's turn when it is dropped.
     next: Option<oneshot::Sender<()>>,
 }
 

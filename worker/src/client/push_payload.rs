@@ -13,6 +13,7 @@ use super::pieces::PieceMap;
 /// The bytes that a push sends to each shard.
 #[derive(Debug)]
 pub(crate) struct PushPayload {
+    /// The byte buffers to send, in order, indexed by shard.
     payloads: Vec<Vec<Bytes>>,
 }
 

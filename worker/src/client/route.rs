@@ -29,6 +29,7 @@ const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 /// Maps each shard to a server connection, for one incarnation of a worker.
 #[derive(Debug)]
 pub(super) struct ShardRouter {
+    /// The header fields sent with every message, such as the worker ID and lineage.
     pub(super) envelope: Envelope,
     pub(super) codecs: Codecs,
     /// The round-trip time to the farthest server, excluding queueing delay.
@@ -37,10 +38,13 @@ pub(super) struct ShardRouter {
     /// server, or if a resumed run has placed this worker on another node.
     pub(super) node_aggregator: Option<(ServerId, Vec<WorkerId>)>,
     uses_shared_memory: bool,
+    /// The local QUIC endpoint, used to reconnect to servers.
     endpoint: Endpoint,
     /// The address of each server, and the connection to it.
     servers: BTreeMap<ServerId, (String, Mutex<Connection>)>,
+    /// The server that hosts each shard's primary, indexed by shard.
     primaries: Vec<ServerId>,
+    /// Detects the end of the session with the coordinator, which cancels pending requests.
     session_end: SessionEnd,
     connect_timeout: Duration,
     idle_timeout: Duration,
@@ -52,7 +56,9 @@ pub(super) struct ShardRouter {
 /// A stream for calls to one shard.
 #[derive(Debug)]
 pub(super) struct CallStream {
+    /// The sending half of the stream.
     pub(super) requests: CallSender,
+    /// The receiving half of the stream.
     pub(super) replies: CallReceiver,
 }
 
@@ -60,8 +66,10 @@ pub(super) struct CallStream {
 #[derive(Debug)]
 pub(super) struct CallSender {
     shard: ShardId,
+    /// The header fields sent with every message, such as the worker ID and lineage.
     envelope: Envelope,
     sender: FrameSender,
+    /// Scratch space for encoding message headers.
     buffer: AlignedVec<16>,
 }
 
@@ -71,6 +79,7 @@ pub(super) struct CallReceiver {
     shard: ShardId,
     connection: Connection,
     receiver: FrameReceiver,
+    /// Scratch space for receiving message headers.
     buffer: AlignedVec<16>,
     idle_timeout: Duration,
 }

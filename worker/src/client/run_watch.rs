@@ -23,14 +23,21 @@ pub enum Departure {
 pub struct RunWatch {
     /// Whether the run is about to end, after a last checkpoint.
     pub(super) is_ending: AtomicBool,
+    /// Whether an observer has asked the workers to stop training and finish normally.
     pub(super) is_stopping: AtomicBool,
     /// Whether all workers restart when any process is lost. If so, this process never rejoins.
     pub(super) restarts_together: AtomicBool,
+    /// Whether the server has rejected an update of this site since the last `take_rejection`.
     pub(super) was_rejected: AtomicBool,
+    /// Whether an update has missed its round's deadline since the last `take_lateness`.
     pub(super) was_late: AtomicBool,
+    /// The number of the lineage that the client last joined, which changes when the run resumes.
     lineage: AtomicU32,
+    /// The run's `Stage`, as of this worker's join or its last barrier.
     stage: AtomicU32,
+    /// Why the client's participation in the run ended, or `None` while it continues.
     departure: Mutex<Option<Departure>>,
+    /// Wakes waiting threads when `departure` is set.
     departed: Condvar,
 }
 

@@ -24,7 +24,9 @@ use super::timeouts::DISCONNECT_REASON_TIMEOUT;
 /// The per-client residuals that a worker sends to a shard for a checkpoint.
 #[derive(Debug)]
 pub(crate) struct ResidualsToSend {
+    /// The number of the checkpoint that the residuals are for.
     pub(crate) checkpoint: u64,
+    /// Each client's residual for this shard, with the shard's slices concatenated.
     pub(crate) residuals: Vec<(ClientId, Vec<f32>)>,
     /// Whether the worker has advanced too far to still have the requested version of the residuals.
     pub(crate) has_advanced: bool,
@@ -49,6 +51,7 @@ pub(crate) struct ShardStream {
 pub(crate) struct ShardRequests {
     shard: ShardId,
     sender: FrameSender,
+    /// Scratch space for encoding message headers.
     buffer: AlignedVec<16>,
 }
 

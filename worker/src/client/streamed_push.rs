@@ -21,11 +21,14 @@ use super::streaming::GradientChunk;
 /// A push whose gradient is sent in parts, from back to front, while the rest is still being computed.
 #[derive(Debug)]
 pub(crate) struct StreamedPush {
+    /// Receives the parts of the gradient from the compute thread, from last to first.
     chunks: UnboundedReceiver<GradientChunk>,
     codec: Codec,
     /// The gradient has been computed from this offset to its end.
     computed_from: usize,
+    /// Whether the compute thread has delivered the whole gradient.
     is_complete: bool,
+    /// The whole unencoded gradient, if the caller supplied it, from which an `f32` push is resent.
     full_gradient: Option<Gradient>,
     /// A queue to each shard's stream, which carries the slices from last to first.
     queues: Vec<UnboundedSender<Bytes>>,

@@ -60,10 +60,13 @@ pub(crate) type ParameterSender = UnboundedSender<ParameterChunk>;
 /// The result of a streamed exchange, with the state that the compute thread needs for its next step.
 #[derive(Debug)]
 pub(crate) struct ExchangeOutcome {
+    /// What the worker should do next and the outcome of its push, or the exchange's error.
     pub(crate) result: Result<(Next, PushResult), ClientError>,
     /// A buffer for the next gradient, if the caller computes into the client's buffers.
     pub(crate) gradient: Option<Gradient>,
+    /// The clients to train in the current federated round.
     pub(crate) clients: Vec<ClientId>,
+    /// The clients whose data is assigned to this worker after the exchange.
     pub(crate) assigned: Arc<[ClientId]>,
     /// The time spent encoding after the whole gradient had been computed.
     pub(crate) encode_time: Duration,
@@ -74,13 +77,17 @@ pub(crate) struct ExchangeOutcome {
 /// The compute thread's end of a pull whose parameters are still arriving.
 #[derive(Debug)]
 pub(crate) struct StreamedParameters {
+    /// Receives parameter slices and status updates from the network task.
     chunks: UnboundedReceiver<ParameterChunk>,
+    /// Runs the network I/O on the compute thread while it waits for a chunk.
     driver: Arc<IoDriver>,
     /// The step that the parameters are for, according to the first shard that replied.
     step: Option<Step>,
     /// For each shard, the offset in the flat buffer before which all of its parameters have arrived.
     ready_until: Vec<Option<usize>>,
+    /// Whether the parameters received so far may mix different steps or versions.
     is_invalidated: bool,
+    /// The result of the exchange, or `None` while it is still running.
     outcome: Option<Result<ExchangeOutcome, ClientError>>,
 }
 

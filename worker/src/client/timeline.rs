@@ -16,16 +16,20 @@ use windlass_process::unix_us;
 #[derive(Debug)]
 pub struct Timeline(Mutex<TimelineState>);
 
+/// The spans recorded so far and the worker's current activity, behind the lock of `Timeline`.
 #[derive(Debug)]
 struct TimelineState {
+    /// Collects finished spans into the profiles that heartbeats report.
     recorder: ProfileRecorder,
     worker: WorkerId,
+    /// The training step that new spans are attributed to.
     step: Step,
     /// The end of the last span. It is `None` until the first parameters arrive, to exclude the wait for the
     /// run to start.
     cursor: Option<Instant>,
     /// The time that the compute thread has spent encoding since `cursor`.
     encode_time: Duration,
+    /// Whether the compute thread is computing, overlapping with an exchange, or waiting for one.
     thread: ThreadState,
     /// The overruns of the emulated step time since the last heartbeat.
     overruns: StepTimeOverruns,

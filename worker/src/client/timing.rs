@@ -36,9 +36,12 @@ impl HeldTime {
     }
 }
 
+/// The cumulative time that a client has spent waiting for requests to the shards.
 #[derive(Debug, Default)]
 struct ExchangeTotals {
+    /// The time spent in exchanges, excluding encoding.
     total: Duration,
+    /// The part of `total` during which a shard held the request before replying.
     held: Duration,
 }
 

@@ -22,6 +22,7 @@ const PIECE_BYTES: usize = 1 << 20;
 /// The maximum number of fetch attempts while a publication has reached only some shards. The attempts are
 /// `REFETCH_DELAY` apart.
 const REFETCHES_MAX: u32 = 50;
+/// The delay before fetching again when the shards returned different publications.
 const REFETCH_DELAY: Duration = Duration::from_millis(20);
 
 /// Uploads each shard's part of a publication. Returns the work counters of shard 0.
@@ -128,7 +129,9 @@ pub(super) async fn fetch(
 
 /// The buffers that a fetch writes to.
 struct FetchTarget<'a> {
+    /// The caller's flat `f32` parameter buffer, viewed as bytes. Empty if no parameters are fetched.
     parameters: &'a mut [u8],
+    /// The training script's serialized state, assembled from the shards' parts.
     state: Vec<u8>,
 }
 

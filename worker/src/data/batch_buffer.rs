@@ -6,7 +6,9 @@ use crate::models::{Batch, normalize_pixels};
 /// dataset stores bytes, and floats otherwise.
 #[derive(Clone, Debug, Default)]
 pub struct BatchBuffer {
+    /// The features as row-major 8-bit pixels. Empty if `floats` holds them.
     pub(super) bytes: Vec<u8>,
+    /// The features as row-major floats. Empty if `bytes` holds them.
     pub(super) floats: Vec<f32>,
     pub(super) labels: Vec<u32>,
 }

@@ -23,7 +23,9 @@ pub(super) struct FileRole<'a> {
 /// The ordered class and feature names that a file must match, with the settings for parsing it.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ExpectedSchema<'a> {
+    /// The class names, indexed by label.
     pub(super) classes: &'a [String],
+    /// The names of the feature columns, in the order of the model's inputs.
     pub(super) features: &'a [String],
     /// The decimal separator to use if the file's numbers do not determine one.
     pub(super) decimal: Option<DecimalSeparator>,

@@ -12,13 +12,18 @@ use super::text::decode;
 pub(super) struct DictionaryColumn {
     /// For each row, the index of its value in `entries`.
     pub(super) row_codes: Vec<u32>,
+    /// The column's distinct values, indexed by code.
     pub(super) entries: Vec<DictionaryEntry>,
+    /// Maps a cell's raw bytes to its index in `entries`.
     code_by_cell: HashMap<Vec<u8>, u32>,
 }
 
+/// One distinct value of a CSV column.
 #[derive(Debug)]
 pub(super) struct DictionaryEntry {
+    /// The decoded cell, without surrounding whitespace.
     pub(super) text: String,
+    /// The line of the file on which the value first appears, for messages.
     pub(super) first_line: u64,
 }
 

@@ -13,14 +13,19 @@ use super::text::decode;
 /// The encoder of one feature column.
 #[derive(Debug)]
 pub(super) struct ColumnEncoder<'a> {
+    /// The column's name, for messages.
     column: &'a str,
     /// The index of the column's first input.
     offset: usize,
+    /// Whether cells are read as numbers, booleans or one-hot categories.
     encoding: ColumnEncoding<'a>,
+    /// Whether a missing value becomes NaN, to be filled in later, instead of an error.
     allows_missing: bool,
+    /// The count and first example of the cells that matched no category, if there were any.
     unknown: Option<UnknownCategories>,
 }
 
+/// How the cells of a feature column are converted to model inputs.
 #[derive(Debug)]
 enum ColumnEncoding<'a> {
     Number,
@@ -32,8 +37,11 @@ enum ColumnEncoding<'a> {
 /// The cells that match no category: how many there are, and the first one.
 #[derive(Debug)]
 struct UnknownCategories {
+    /// The number of rows whose cell matched no category.
     rows: usize,
+    /// The line number of the first unmatched cell.
     line: u64,
+    /// The text of the first unmatched cell, shortened for messages.
     text: String,
 }
 

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use super::{BYTES_MAX, CLASSES_MAX, GROUPS_MAX};
 
+/// The remedy suggested when a file's header row appears again among its data rows.
 pub(super) const REPEATED_HEADER_HINT: &str =
     "remove that line, and check that the rows below it have the same column order";
 

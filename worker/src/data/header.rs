@@ -68,6 +68,7 @@ impl CsvHeader {
 /// The most likely header for one choice of separator.
 struct HeaderCandidate {
     header: CsvHeader,
+    /// Whether the row contains the column name that identifies the header, usually the label's.
     has_required_column: bool,
     /// Whether another row follows the header, which shows that the scanned prefix contains the whole header.
     has_rows: bool,
@@ -162,6 +163,7 @@ fn name(cell: &[u8]) -> String {
 
 /// Maps names to their positions in a list, with a case-insensitive fallback.
 pub(super) struct NameIndex {
+    /// The position of each name's first occurrence, keyed by its case-sensitive spelling.
     exact: HashMap<String, usize>,
     /// The positions by lowercase name. An entry is `None` if several names have the same lowercase form.
     case_insensitive: HashMap<String, Option<usize>>,

@@ -18,6 +18,7 @@ pub(super) struct IdxFiles {
     test: SplitFiles,
 }
 
+/// The paths of the image and label files of either the training set or the test set.
 #[derive(Debug)]
 struct SplitFiles {
     images: PathBuf,
@@ -218,9 +219,11 @@ impl Dataset {
     }
 }
 
+/// The images and labels read from one pair of IDX files.
 struct IdxExamples {
     pixels: Vec<u8>,
     labels: Vec<u8>,
+    /// The number of pixels per image.
     features: usize,
 }
 
@@ -247,11 +250,14 @@ fn load_pair(pair: &SplitFiles) -> Result<IdxExamples, DataError> {
     Ok(IdxExamples { pixels: images.bytes, labels: labels.bytes, features: images.features as usize })
 }
 
+/// The dimensions and raw data of one IDX file.
 #[derive(Debug, PartialEq)]
 struct IdxContent {
+    /// The number of images or labels in the file.
     examples: u64,
     /// Bytes per example.
     features: u64,
+    /// The pixels or labels that follow the header.
     bytes: Vec<u8>,
 }
 

@@ -99,6 +99,7 @@ pub(super) fn infer(file: &Path, columns: ColumnOptions<'_>) -> Result<Vec<Infer
 /// A summary of a column's cells, whose size does not grow with the file.
 #[derive(Debug, Default)]
 struct ColumnStatistics {
+    /// The number of rows seen so far, including those with a missing value.
     rows: usize,
     /// The distinct cells that are not numbers, up to one more than the limit.
     distinct: BTreeSet<String>,
@@ -108,6 +109,7 @@ struct ColumnStatistics {
     first_text: Option<(u64, String)>,
     has_missing: bool,
     has_non_boolean: bool,
+    /// Whether any non-numeric cell is longer than `CATEGORY_BYTES_MAX`.
     has_long_text: bool,
     /// Whether any cell holds text other than a formatted number such as `$5` or `15%`.
     has_word: bool,

@@ -110,8 +110,11 @@ pub struct Dataset {
     features: Features,
     labels: Vec<u32>,
     feature_count: usize,
+    /// The number of classes. Every label is below it.
     classes: usize,
+    /// The client that owns each example, if a group column was loaded.
     groups: Option<Groups>,
+    /// Messages about suspicious contents of the source file, such as unknown categories.
     warnings: Vec<String>,
 }
 
@@ -331,6 +334,7 @@ pub fn is_table(path: &Path) -> bool {
 /// Options that specify how the columns of CSV files are interpreted.
 #[derive(Clone, Copy, Debug)]
 struct ColumnOptions<'a> {
+    /// The name of the column that holds the labels.
     label: &'a str,
     /// The column that names the owner of a training example.
     group: Option<&'a str>,

@@ -40,11 +40,13 @@ pub(super) struct SeenCell {
 /// Parses the numeric cells of one file, and infers the file's decimal separator from them.
 #[derive(Debug)]
 pub(super) struct NumberParser {
+    /// The decimal separator that the file is assumed to use.
     decimal: DecimalSeparator,
     /// The first number that is valid with only one decimal separator.
     first_unambiguous: Option<SeenCell>,
     /// The first ambiguous number with a point, such as `1.500`, and the first with a comma, such as `1,500`.
     first_ambiguous: [Option<SeenCell>; 2],
+    /// Scratch space for rewriting a number with a decimal point and no thousands separators.
     buffer: String,
 }
 

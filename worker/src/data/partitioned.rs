@@ -7,8 +7,11 @@ use super::{BatchBuffer, Dataset, FeatureNoise};
 /// A training dataset together with the example indices of each client.
 #[derive(Clone, Debug)]
 pub struct PartitionedDataset {
+    /// The training examples of all clients.
     train: Dataset,
+    /// The indices in `train` of each client's examples, indexed by client ID.
     clients: Vec<Vec<u32>>,
+    /// The per-client Gaussian noise that is added to the features of each batch, if any.
     noise: Option<ClientNoise>,
 }
 
@@ -16,6 +19,7 @@ pub struct PartitionedDataset {
 #[derive(Clone, Debug)]
 struct ClientNoise {
     seed: u64,
+    /// The noise level and client count, which determine each client's variance.
     noise: FeatureNoise,
     /// The index of the client that owns each example.
     owners: Vec<u32>,

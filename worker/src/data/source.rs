@@ -13,13 +13,16 @@ const COMPRESSION_RATIO_MAX: u64 = 1032;
 
 /// A reader for the contents of a file, which decompresses gzip transparently.
 pub(super) struct FileSource<'a> {
+    /// The file's path, for error messages.
     file: &'a Path,
+    /// The reader that yields the file's bytes, decompressed if necessary.
     content: SourceReader<'a>,
     /// An upper bound on the file's decompressed size. It caps allocations, regardless of the size that a
     /// header claims.
     output_bytes_max: u64,
 }
 
+/// A reader that passes a file's bytes through or decompresses them with gzip.
 enum SourceReader<'a> {
     Plain(Box<dyn BufRead + 'a>),
     Gzip(Box<MultiGzDecoder<Box<dyn BufRead + 'a>>>),
@@ -84,6 +87,7 @@ impl<'a> FileSource<'a> {
     }
 }
 
+/// A reader that fails with `FileTooLarge` once its input exceeds a byte limit.
 struct LimitedReader<R> {
     reader: R,
     remaining_bytes: u64,

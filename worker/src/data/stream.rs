@@ -11,10 +11,12 @@ use super::DataError;
 pub struct ExampleStream {
     seed: u64,
     worker: WorkerId,
+    /// The dataset indices of the worker's examples, before shuffling.
     examples: Vec<u32>,
     /// The shuffled order of the most recently requested epoch. This is only a cache, and does not affect
     /// results.
     order: Vec<u32>,
+    /// The epoch that `order` was shuffled for, if any.
     cached_epoch: Option<u64>,
 }
 

@@ -98,9 +98,11 @@ struct CsvTable {
     feature_names: Vec<String>,
     /// The number of inputs per row, after one-hot encoding.
     width: usize,
+    /// Messages about suspicious contents, such as unknown categories or skipped rows.
     warnings: Vec<String>,
     /// The features, row by row.
     values: Vec<f32>,
+    /// The dictionary-encoded label column, whose codes are not yet class indices.
     labels: DictionaryColumn,
     /// The name and the dictionary-encoded cells of the group column.
     groups: Option<(String, DictionaryColumn)>,

@@ -21,8 +21,11 @@ const LOOKAHEAD_BYTES_MAX: u64 = 1 << 26;
 /// The text is UTF-8, except that cells may be in Windows-1252, which [`decode`] handles. Separators and
 /// quotes are the same bytes in both encodings.
 pub(super) struct NormalizedText<'a> {
+    /// The file's path, for error messages.
     file: &'a Path,
+    /// The buffered start of the text, from which the header and separator are detected.
     prefix: Vec<u8>,
+    /// The reader for the text that follows `prefix`.
     rest: NewlineNormalizer<Box<dyn Read + 'a>>,
 }
 
@@ -126,6 +129,7 @@ struct NewlineNormalizer<R> {
     reader: R,
     /// Whether the previous byte was `\r`. A `\n` that follows it is part of the same line ending.
     is_after_cr: bool,
+    /// Whether the output so far ends in an unterminated line.
     is_mid_line: bool,
 }
 

@@ -24,10 +24,13 @@ pub struct LocalTrainingStats {
 /// Runs local training for one client at a time, reusing its buffers across clients.
 #[derive(Debug, Default)]
 pub struct LocalTraining {
+    /// The client's example indices, shuffled for the current epoch.
     order: Vec<u32>,
     batch_buffer: BatchBuffer,
+    /// The client's copy of the parameters, which local steps update.
     parameters: AlignedFloats,
     gradient: AlignedFloats,
+    /// The SGD momentum buffer, which is zeroed for each client and round. Empty without momentum.
     velocity: AlignedFloats,
 }
 

@@ -38,15 +38,23 @@ pub use self::{LocalTrainingStats as Done, straggler_epochs as straggles};
 
 /// The state of a worker that trains clients.
 struct FederatedTrainer<'a> {
+    /// This worker's connection to the run, as opposed to a federated client that it trains.
     client: &'a mut BlockingClient,
     model: Box<dyn Model>,
+    /// The training examples, partitioned by client.
     data: PartitionedDataset,
     seed: u64,
+    /// The settings for local training, such as the epochs, batch size and learning rate.
     work: LocalWork,
+    /// The probability that a selected client drops out of a round.
     dropout: f64,
+    /// Runs each client's local SGD, reusing its buffers.
     training: LocalTraining,
+    /// Times local steps, and pads them to emulate the worker speed that the plan specifies.
     emulation: Emulation,
+    /// The most recently pulled global parameters, from which each client starts.
     parameters: AlignedFloats,
+    /// The counts of updates and processed examples, which are reported when the worker leaves.
     report: WorkerReport,
 }
 

@@ -23,6 +23,7 @@ use crate::scripted::{ScriptedRun, ServerStream};
 const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 /// The number of parameters in the front layer. `TOTAL_LEN` covers both layers.
 const FRONT_LEN: usize = 20_000;
+/// The number of parameters in both layers of the test model.
 const TOTAL_LEN: usize = 50_000;
 /// The duration of each of the four phases of a gradient computation. Together they are long enough to enable
 /// streaming.
@@ -122,7 +123,9 @@ async fn run_worker_with(scene: &ScriptedRun, model: impl Model + 'static) {
 /// The server's connection and streams for one incarnation of the worker.
 struct WorkerSession {
     connection: Connection,
+    /// Keeps the control stream open, so that the worker's session does not end.
     _control: ServerStream,
+    /// The server's end of each shard's stream, indexed by shard.
     shards: Vec<ServerStream>,
 }
 

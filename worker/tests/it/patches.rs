@@ -19,7 +19,9 @@ const TEST_TIMEOUT: Duration = Duration::from_secs(40);
 /// The server's copy of the parameters that it has sent, against which it computes patches. Each of the two
 /// shards holds half of the model's only variable.
 struct Reference {
+    /// The patch format of the plan's pull codec.
     patch: Patch,
+    /// The parameters that the worker should have after applying all patches, indexed by shard.
     slices: [Vec<f32>; 2],
 }
 
@@ -51,7 +53,9 @@ impl Reference {
 /// The server's connection and streams for one incarnation of a worker.
 struct WorkerSession {
     connection: Connection,
+    /// Keeps the control stream open, so that the worker's session does not end.
     _control: ServerStream,
+    /// The server's end of each shard's stream, indexed by shard.
     shards: Vec<ServerStream>,
 }
 

@@ -16,8 +16,11 @@ const TEST_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// The server's connections and streams for one incarnation of a worker.
 struct WorkerSession {
+    /// Keeps the worker's connections open until the session is dropped.
     _connections: Vec<Connection>,
+    /// The coordinator's end of the control stream.
     control: ServerStream,
+    /// The server's end of each shard's stream, indexed by shard.
     shards: [ServerStream; 2],
 }
 

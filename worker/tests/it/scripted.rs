@@ -27,6 +27,7 @@ use windlass_worker::client::{JoinOptions, Timeouts};
 pub(crate) const PARAMETER_COUNT: u64 = 50_000;
 /// The id of the worker under test.
 pub(crate) const WORKER: WorkerId = WorkerId(0);
+/// An arbitrary run ID that the mock server puts in its message headers.
 const RUN: RunId = RunId(7);
 
 /// Returns a sync plan with one backup worker, and one server with `shards` shards.
@@ -83,13 +84,19 @@ pub(crate) fn plan(shards: u32) -> Plan {
 /// A run whose server messages are scripted by the test.
 pub(crate) struct ScriptedRun {
     pub(crate) plan: Plan,
+    /// The listening address of the first server, which is the coordinator.
     pub(crate) address: SocketAddr,
+    /// The run's certificate authority, which issues the identities of added servers.
     authority: RunAuthority,
     /// The addresses of all servers except the first.
     other_addresses: Vec<SocketAddr>,
+    /// The credentials of the first server.
     pub(crate) server: Identity,
+    /// The credentials with which the worker under test joins.
     pub(crate) worker: Identity,
+    /// The credentials with which an observer connects.
     pub(crate) observer: Identity,
+    /// The mock servers' transport limits, such as stream counts and flow control windows.
     pub(crate) limits: Limits,
 }
 
@@ -182,9 +189,11 @@ impl ScriptedRun {
 pub(crate) struct ServerStream {
     pub(crate) sender: FrameSender,
     pub(crate) receiver: FrameReceiver,
+    /// Scratch space for receiving message headers.
     buffer: AlignedVec<16>,
     /// The incarnation that the server puts in its message headers, together with `lineage`.
     pub(crate) incarnation: u32,
+    /// The lineage number that the server puts in its message headers.
     pub(crate) lineage: u32,
 }
 

@@ -22,6 +22,7 @@ use windlass_worker::training::{TrainingOptions, train, train_and_fetch, train_w
 
 use crate::scripted::{ScriptedRun, ServerStream, frame_bytes};
 
+/// Shortened client timeouts, whose durations appear in the expected error messages.
 const TIMEOUTS: Timeouts = Timeouts {
     silence: Duration::from_millis(2_000),
     status: Duration::from_millis(1_600),
@@ -35,13 +36,21 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(100);
 /// The smallest allowed flow control window of a stream, in bytes.
 const STREAM_WINDOW_BYTES: u64 = 65_536;
 
+/// The error that a worker reports when the coordinator sends nothing.
 const COORDINATOR_SILENT: &str = "the coordinator has not responded for 2 s";
+/// The error that an observer reports when the coordinator sends no status.
 const STATUS_SILENT: &str = "the coordinator has not responded for 1.6 s";
+/// The error that a worker reports when the coordinator stops reading its messages.
 const COORDINATOR_NOT_READING: &str = "the coordinator has not read any data for 2 s";
+/// The error that an observer reports when the coordinator stops reading its requests.
 const STATUS_NOT_READING: &str = "the coordinator has not read any data for 1.6 s";
+/// The error that a worker reports when the coordinator does not read its leave or abort message.
 const FAREWELL_NOT_READING: &str = "the coordinator has not read any data for 0.9 s";
+/// The error that `Observer::watch` reports when the coordinator does not answer within 1 s.
 const WATCH_TIMED_OUT: &str = "the coordinator has not responded for 1 s";
+/// The error that a worker or observer reports when a shard stops responding.
 const SHARD_SILENT: &str = "shard 0 has not responded for 2 s";
+/// The error that a worker reports when a shard stops reading its push.
 const SHARD_NOT_READING: &str = "shard 0 has not read any data for 2 s";
 
 /// The mock coordinator's behavior after it reads the first message on the control stream. It reads no
@@ -213,14 +222,19 @@ async fn start_partial_frame_server(scene: &ScriptedRun) -> quinn::Endpoint {
     endpoint
 }
 
+/// A future that runs a test case and yields its error or success message.
 type OutcomeFuture = Pin<Box<dyn Future<Output = String> + Send>>;
 
 /// A test case: the API calls that it covers, a description of the unresponsive peer, the expected message,
 /// and a future that produces the actual message.
 struct Case {
+    /// The names of the public functions that this case covers, such as `Client::pull`.
     calls: &'static [&'static str],
+    /// How the mock peer misbehaves, for the test's output.
     description: &'static str,
+    /// The text that the message from `outcome` must start with.
     expected_message: &'static str,
+    /// Runs the case and yields the actual error or success message.
     outcome: OutcomeFuture,
 }
 

@@ -11,6 +11,7 @@ use windlass_common::plan::Schema;
 use crate::faults::FaultyStore;
 use crate::support::{bits, expected_floats, small_layout, store_with_checkpoints};
 
+/// The name and shape of each variable in the test checkpoint.
 const SHAPES: [(&str, &[u64]); 2] = [("w", &[2, 4]), ("b/scale", &[2])];
 
 fn open_checkpoint() -> (Arc<FaultyStore>, Checkpoint) {

@@ -41,6 +41,7 @@ impl StoreFault {
     }
 }
 
+/// A kind of store call into which a fault can be injected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Operation {
     Put,
@@ -52,6 +53,7 @@ enum Operation {
 /// A change that a crash may undo.
 #[derive(Clone, Debug)]
 struct UnsyncedChange {
+    /// The name of the file that was written or deleted.
     name: String,
     /// The bytes that were written, or `None` for a deletion.
     bytes: Option<Vec<u8>>,
@@ -65,8 +67,11 @@ struct FaultyStoreState {
     durable: BTreeMap<String, Vec<u8>>,
     /// The changes that a crash may undo, in the order of the calls.
     pending: Vec<UnsyncedChange>,
+    /// The faults that `inject` has queued, in the order in which they will occur.
     scripted_faults: VecDeque<StoreFault>,
+    /// The probability of each random fault, per 1,000 operations that it applies to.
     rates: BTreeMap<StoreFault, u32>,
+    /// The number of operations and crashes so far, which selects the next random stream.
     operations: u64,
     fault_counts: BTreeMap<StoreFault, u64>,
 }

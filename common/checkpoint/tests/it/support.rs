@@ -19,8 +19,10 @@ pub(crate) const ADAM_STATES: [&str; 2] = ["first-moment", "second-moment"];
 pub(crate) struct SliceSpec {
     pub(crate) shard: u32,
     pub(crate) variable: String,
+    /// The index of the slice's first element within the variable.
     pub(crate) start: u64,
     pub(crate) len: u64,
+    /// The number of optimizer updates applied to the slice.
     pub(crate) updates: u64,
 }
 
@@ -114,6 +116,7 @@ pub(crate) fn write(store: &dyn Store, number: u64, specs: &[SliceSpec]) -> Resu
     write_manifest(store, &manifest(number, files))
 }
 
+/// A shorthand for calling `Checkpoint::read_all` with a single request.
 pub(crate) trait ReadOne {
     /// Reads a range of a variable, and returns its number of optimizer updates.
     fn read(
@@ -172,6 +175,7 @@ pub(crate) fn store_with_checkpoints(
 #[derive(Debug)]
 pub(crate) struct InstrumentedStore {
     pub(crate) store: Arc<FaultyStore>,
+    /// The number of times that each file has been opened, keyed by name.
     reads: Mutex<BTreeMap<String, u32>>,
     /// The fault to inject into a read or delete, and the number of such operations that succeed first.
     fault: Mutex<Option<(StoreFault, u32)>>,

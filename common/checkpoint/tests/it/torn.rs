@@ -15,6 +15,7 @@ use crate::support::{
     store_with_checkpoints, write,
 };
 
+/// The number of checkpoints that a simulated run tries to write.
 const CHECKPOINTS: u64 = 6;
 
 fn slice_specs() -> Vec<SliceSpec> {

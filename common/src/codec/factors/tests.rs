@@ -7,7 +7,9 @@ use crate::kernels::sparse::SparsityPattern;
 /// A factor whose sparsity pattern is indexed both by row and by column.
 struct TestFactor {
     values: Vec<f32>,
+    /// The elements as 8-bit pixels, if the factor is to be encoded in that form.
     pixels: Option<Vec<u8>>,
+    /// The positions of the nonzero elements.
     pattern: SparsityPattern,
 }
 
@@ -62,6 +64,7 @@ fn expected<M: MultiplyAdd>(left: &TestFactor, right: &TestFactor) -> Vec<f32> {
     (0..rows).flat_map(|row| (0..columns).map(move |column| sum(row, column))).collect()
 }
 
+/// The functions that multiply the factors, with and without fused multiply-add.
 const KERNELS: [fn(EncodedFactors<'_>, &mut [f32]); 2] = [multiply_with::<Fused>, multiply_with::<Unfused>];
 
 #[test]

@@ -6,6 +6,7 @@
 use crate::codec::error::CodecError;
 use crate::codec::int4;
 
+/// The number of parameters that share one quantization scale.
 const BLOCK: usize = crate::placement::BLOCK as usize;
 /// The encoded size of a full block: a scale, plus four bits per element.
 const BLOCK_BYTES: usize = size_of::<f32>() + BLOCK / 2;

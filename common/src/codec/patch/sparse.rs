@@ -16,6 +16,7 @@ use crate::codec::error::CodecError;
 use crate::codec::kind::TopKFraction;
 use crate::codec::mask;
 
+/// The number of consecutive parameters from which each top-k selection is made.
 const BLOCK: usize = crate::placement::BLOCK as usize;
 /// The size of a block's index mask. With at least this many selected elements, the mask is no larger than a
 /// list of indices.
@@ -27,6 +28,7 @@ const LINEAR_SCAN_MAX: usize = 4;
 /// The top-k patch format, which sends a fixed fraction of each block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct SparsePatch {
+    /// The fraction of each block's parameters that a patch contains.
     pub(super) fraction: TopKFraction,
 }
 

@@ -11,6 +11,7 @@ use crate::embedding::spec::TableSpec;
 /// The number of records that the sweep visits per updated id, in addition to `SWEPT_PER_UPDATE` per update.
 /// At this rate, expired records make up less than a fifth of a table whose ids are all new.
 const SWEPT_PER_ID: usize = 4;
+/// The number of records that the sweep may visit per update, before adding the per-id budget.
 const SWEPT_PER_UPDATE: usize = 64;
 /// A full bucket evicts an extra `limit / HEADROOM_DIVISOR` records, so that it rarely needs to be scanned.
 const HEADROOM_DIVISOR: usize = 16;
@@ -18,6 +19,7 @@ const HEADROOM_DIVISOR: usize = 16;
 /// Decides whether a stored record is live. Expired records and already admitted candidates are dead.
 #[derive(Clone, Copy)]
 pub(super) struct Liveness {
+    /// Whether the records being checked are admission candidates rather than rows.
     is_candidate: bool,
     /// Records whose last step is this one or earlier have expired.
     expired_through: Option<u64>,
@@ -42,6 +44,7 @@ impl Liveness {
 /// The position of the incremental sweep that frees dead records.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct SweepCursor {
+    /// The next bucket to sweep, as an index into `Table::rows`.
     next: usize,
     /// The number of records that the sweep may still visit.
     budget: usize,

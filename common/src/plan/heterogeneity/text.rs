@@ -66,8 +66,10 @@ impl fmt::Display for SlowPattern {
     }
 }
 
+/// Each unit's suffix with its size in bits per second, largest first.
 const BANDWIDTH_UNITS: [(&str, u64); 4] =
     [("gbit", 1_000_000_000), ("mbit", 1_000_000), ("kbit", 1_000), ("bit", 1)];
+/// Each unit's suffix with its length in microseconds, shortest first.
 const TIME_UNITS: [(&str, u64); 3] = [("us", 1), ("ms", 1_000), ("s", 1_000_000)];
 
 impl FromStr for LinkRate {

@@ -4,6 +4,7 @@ use proptest::prelude::*;
 
 use super::*;
 
+/// The staleness scaling that `hinge:10:4` should parse to.
 const HINGE: StalenessScaling = StalenessScaling::Hinge { a: 10.0, b: 4.0 };
 
 #[test]

@@ -26,6 +26,7 @@ const RANDOM_LOSS_MAX: f64 = 0.02;
 /// The number of acknowledged bytes that grow or shrink the extra window by one byte.
 const EXTRA_WINDOW_DIVISOR: u64 = 8;
 
+/// Creates a `LossTolerantCubic` congestion controller for each connection.
 pub(super) struct Factory(pub(super) Arc<CubicConfig>);
 
 impl ControllerFactory for Factory {
@@ -43,10 +44,13 @@ impl ControllerFactory for Factory {
     }
 }
 
+/// A CUBIC congestion controller that ignores packet loss without other signs of congestion.
 struct LossTolerantCubic {
+    /// The standard CUBIC controller, which sees only the losses that are attributed to congestion.
     cubic: Box<dyn Controller>,
     /// The delay-based window that is added to CUBIC's, in bytes.
     extra_window: u64,
+    /// The queueing delay and packet loss measured on the network path.
     path: PathState,
 }
 
@@ -56,9 +60,11 @@ struct PathState {
     mtu: u16,
     /// The current queueing delay. Like the peak delay, it is a fraction of the minimum round-trip time.
     queue_delay_ratio: f64,
+    /// The highest queueing delay so far, as a fraction of the minimum round-trip time.
     peak_queue_delay_ratio: f64,
     /// Whether a buffer on the path has overflowed, in which case `peak_queue_delay_ratio` reflects its size.
     has_overflowed: bool,
+    /// When the current round trip began; it ends once a packet sent after this is acknowledged.
     round_started_at: Instant,
     /// The byte counts of the current and the previous round trip.
     rounds: [RoundTripBytes; 2],

@@ -209,7 +209,7 @@ impl Endpoint {
     }
 }
 
-/// Why an attempt failed, which decides whether to try again.
+/// Why a connection attempt failed, which decides whether to try again.
 enum AttemptFailure {
     NoAnswer,
     Deferred,

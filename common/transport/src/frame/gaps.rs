@@ -37,6 +37,7 @@ pub(super) type Run = [u64; 2];
 pub struct SparsePayload {
     /// The bytes that are sent.
     pub(super) chunks: Vec<Bytes>,
+    /// The layout of the payload, as pairs of bytes sent and bytes omitted after them.
     runs: Vec<Run>,
 }
 

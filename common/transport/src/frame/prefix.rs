@@ -5,6 +5,7 @@ pub const FRAME_VERSION: u16 = 2;
 /// The length of the prefix that precedes a frame's header.
 pub const PREFIX_BYTES: usize = 16;
 
+/// The bytes at the start of every frame.
 pub(super) const MAGIC: [u8; 4] = *b"WNDL";
 
 /// Specifies which bytes of a payload are omitted on the wire.

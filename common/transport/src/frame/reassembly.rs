@@ -22,6 +22,7 @@ pub(crate) struct OrderedStream {
     stream: quinn::RecvStream,
     /// `None` if quinn orders the bytes, as it does for the few, large packets within a node.
     reassembly: Option<Reassembly>,
+    /// The decoder that replaces references to shared memory with the bytes that they point to.
     records: RecordReader,
 }
 
@@ -63,7 +64,9 @@ impl OrderedStream {
 struct Reassembly {
     /// The offset of the next chunk to return.
     next_offset: u64,
+    /// The chunks that have arrived but have not been returned, keyed by stream offset in bytes.
     chunks: BTreeMap<u64, Bytes>,
+    /// The total size of `chunks`, counting each as at least `CHUNK_BYTES_MIN`.
     buffered_bytes: usize,
 }
 

@@ -34,13 +34,21 @@ pub struct FrameReceiver {
     /// Bytes received from quinn that have not been consumed yet. With this buffer, quinn is called once per
     /// packet, regardless of how many runs the packet contains.
     buffered: Bytes,
+    /// The frame and payload byte counts that all streams of the connection share.
     counters: Arc<FrameCounters>,
+    /// The emulated bandwidth limit and latency that delay reads.
     link: Arc<EmulatedLink>,
+    /// The buffer for the fixed-size start of a frame, with its header length and payload format.
     prefix: [u8; PREFIX_BYTES],
+    /// The number of bytes of `prefix` received so far.
     prefix_filled: usize,
+    /// The buffer for the header being received, which survives a canceled read.
     header: AlignedVec<16>,
+    /// The number of bytes of `header` received so far.
     header_filled: usize,
+    /// How long a partly received frame may make no progress before the read fails.
     stall_timeout: Option<Duration>,
+    /// Whether the current frame's payload is complete, omits zeros, or omits unchanged bytes.
     format: PayloadFormat,
     /// The current run of a sparse payload: the bytes that remain to be read, and the bytes omitted after
     /// them.
@@ -50,7 +58,9 @@ pub struct FrameReceiver {
     /// When the emulated link delivers the most recently read bytes, if the reader still has to wait for
     /// them.
     deliver_at: Option<Instant>,
+    /// Whether payloads count toward the connection's statistics.
     is_metered: bool,
+    /// Set during a payload read, so that later reads fail if that read fails or is canceled.
     interrupted: bool,
 }
 

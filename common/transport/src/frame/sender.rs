@@ -26,19 +26,29 @@ pub struct FrameSender {
     stream: quinn::SendStream,
     /// `None` if the connection had no shared memory when the stream was opened.
     records: Option<RecordWriter>,
+    /// The frame and payload byte counts that all streams of the connection share.
     counters: Arc<FrameCounters>,
+    /// The emulated bandwidth limit that delays writes.
     link: Arc<EmulatedLink>,
+    /// The queue in which the connection's streams wait for flow-control credit.
     write_queue: Arc<WriteQueue>,
+    /// Whether the stream has high priority, and so gets flow-control credit first.
     is_urgent: AtomicBool,
+    /// Whether payloads count toward the connection's statistics.
     is_metered: bool,
+    /// A reusable buffer for frame prefixes, headers and the run tables of sparse payloads.
     scratch: BytesMut,
+    /// The parts of the current frame that are queued for writing.
     chunks: Vec<Bytes>,
+    /// How long the peer may accept no data before a send fails.
     stall_timeout: Option<Duration>,
+    /// Whether long runs of zeros are omitted from payloads, for the receiver to restore.
     omits_zeros: bool,
     /// A reusable buffer for encoding payloads with their zeros omitted.
     without_zeros: SparsePayload,
     /// The payload bytes sent so far, while a frame is being sent in pieces.
     open_frame_bytes: Option<u64>,
+    /// Set during a write, so that later sends fail if that write fails or is canceled.
     interrupted: bool,
 }
 

@@ -47,27 +47,37 @@ const IDLE_TASK_COUNT: usize = 2;
 pub(crate) struct PeerSocketConfig {
     /// The endpoint's main socket.
     pub(crate) socket: UdpSocket,
+    /// The QUIC endpoint settings, to which each peer socket adds the reset keys.
     pub(crate) config: EndpointConfig,
+    /// The keys for QUIC stateless resets, which are shared with the main socket.
     pub(crate) keys: ResetKeys,
+    /// The QUIC and TLS settings for accepting connections.
     pub(crate) server: ServerConfig,
     pub(crate) limits: Limits,
+    /// The emulated bandwidth limit and latency, which are shared with the main socket.
     pub(crate) link: Arc<EmulatedLink>,
 }
 
 /// The peer sockets of an endpoint, and the threads that serve them.
 #[derive(Debug)]
 pub(crate) struct PeerSockets {
+    /// The configuration from which each new peer socket is created.
     template: PeerSocketConfig,
+    /// The maximum number of peer sockets that may be open at once; 0 disables them.
     limit: AtomicUsize,
+    /// The sockets that are currently open, one per peer.
     open: Mutex<Vec<PeerSocket>>,
     /// The peers that have had a connection on the main socket. Their packets must continue to arrive there,
     /// even if they start another handshake, because an apparent new connection may be a delayed packet of an
     /// existing one.
     main_socket_peers: Mutex<BTreeSet<SocketAddr>>,
+    /// The sending end of the queue on which the peers' threads hand over incoming connections.
     accepted: mpsc::Sender<Incoming>,
+    /// The incoming connections from all peer sockets that `accept` has not returned yet.
     waiting: tokio::sync::Mutex<mpsc::Receiver<Incoming>>,
 }
 
+/// A socket and thread dedicated to one peer on the same node.
 #[derive(Debug)]
 struct PeerSocket {
     peer: SocketAddr,

@@ -13,6 +13,7 @@ use tokio::sync::oneshot;
 /// for it.
 #[derive(Debug)]
 pub struct RuntimeThread {
+    /// A channel that signals the thread to exit when it is dropped.
     _shutdown: oneshot::Sender<()>,
 }
 

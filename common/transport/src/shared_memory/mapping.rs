@@ -12,6 +12,7 @@ use memmap2::{MmapOptions, MmapRaw};
 /// The size of the control area of atomic words, which precedes the data in the mapping.
 pub(super) const CONTROL_BYTES: usize = 4096;
 
+/// A memory-mapped file shared with another process: atomic control words, followed by data.
 #[derive(Debug)]
 pub(super) struct Mapping(MmapRaw);
 

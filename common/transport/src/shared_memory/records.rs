@@ -16,8 +16,11 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use super::window::{PageOwner, Window, WindowSlot};
 use crate::frame::FrameError;
 
+/// The tag of a record whose data follows it on the QUIC stream.
 const INLINE: u8 = 0;
+/// The tag of a record whose data is in shared memory.
 const SHARED: u8 = 1;
+/// The size of a record's header, which holds its tag, first page and data length.
 const RECORD_BYTES: usize = 8;
 /// The minimum size of a payload that is sent through shared memory. A shorter payload shares a packet with
 /// its header.
@@ -31,8 +34,11 @@ const SCRATCH_BYTES: usize = 2048;
 /// Turns the chunks of a stream into records.
 #[derive(Debug)]
 pub(crate) struct RecordWriter {
+    /// The connection's shared memory.
     window: Arc<Window>,
+    /// The id that marks shared memory pages as belonging to this stream.
     owner: PageOwner,
+    /// A reusable buffer for record headers.
     scratch: BytesMut,
     /// The first page and the length of a payload that is in the window before its header is sent.
     staged: Option<(u32, usize)>,
@@ -133,11 +139,15 @@ impl RecordWriter {
 /// Decodes the records of a stream back into the chunks that were sent.
 #[derive(Debug)]
 pub(crate) struct RecordReader {
+    /// The connection's shared memory, once it has been set up.
     window: WindowSlot,
+    /// The id that marks shared memory pages as belonging to this stream.
     owner: PageOwner,
     /// Whether the stream consists of records, once its first byte has arrived.
     has_records: Option<bool>,
+    /// The bytes from the QUIC stream that have not been decoded yet.
     input: Bytes,
+    /// The bytes of the next record header that have arrived so far.
     record: Vec<u8>,
     /// The number of bytes remaining in the current inline record.
     inline_bytes: usize,

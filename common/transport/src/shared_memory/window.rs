@@ -16,13 +16,16 @@ use tokio::sync::OwnedSemaphorePermit;
 
 use super::mapping::Mapping;
 
+/// The unit in which shared memory is allocated to streams, which is not the OS page size.
 const PAGE_BYTES: usize = 32 << 10;
 /// The number of pages per direction.
 const PAGES: usize = 64;
+/// The size of a connection's shared memory for both directions, excluding the control words.
 pub(super) const WINDOW_BYTES: usize = 2 * PAGES * PAGE_BYTES;
 /// The index of the flags that follow the owner words. One word per direction indicates that its sender is
 /// waiting for pages, and the next word indicates that the worker has mapped the window.
 const WAITING_WORDS: usize = 2 * PAGES;
+/// The index of the control word that the worker sets once it has mapped the shared memory.
 const ATTACHED_WORD: usize = WAITING_WORDS + 2;
 /// The number of closed streams that are remembered, because a sender may fill pages until it learns that its
 /// stream was closed.
@@ -54,7 +57,9 @@ pub(super) enum Side {
 /// The shared memory of one connection.
 #[derive(Debug)]
 pub(crate) struct Window {
+    /// The mapped memory, which holds the control words and the pages of both directions.
     mapping: Mapping,
+    /// Whether this process is the server or the worker, which selects the pages that it writes.
     side: Side,
     /// A byte on this socket wakes a sender that waits for pages.
     doorbell: UnixStream,
@@ -62,6 +67,7 @@ pub(crate) struct Window {
     write_lock: Mutex<()>,
     /// Forwards a doorbell wakeup to all waiting streams.
     doorbell_notify: tokio::sync::Notify,
+    /// The streams that will not be read again, newest first, whose incoming pages may be freed.
     closed_streams: Mutex<VecDeque<PageOwner>>,
     bytes_sent: AtomicU64,
     bytes_received: AtomicU64,
@@ -213,9 +219,13 @@ impl Window {
 
 /// Incoming pages that are being read, and are freed on drop.
 struct PageLease {
+    /// The shared memory that contains the pages.
     window: Arc<Window>,
+    /// The stream that the pages were sent on.
     owner: PageOwner,
+    /// The indices of the pages among those of the incoming direction.
     pages: Range<usize>,
+    /// The byte range of the contents within the mapping's data area.
     data: Range<usize>,
 }
 

@@ -54,6 +54,7 @@ pub enum TunnelError {
 #[derive(Clone, Debug)]
 pub(crate) struct Dialer {
     pub(crate) endpoint: quinn::Endpoint,
+    /// The synthetic address by which QUIC refers to the server at the other end of the tunnel.
     pub(crate) server: SocketAddr,
     /// Why the last attempt to open the tunnel failed, if it did.
     pub(crate) failure: Arc<Mutex<Option<TunnelError>>>,

@@ -35,23 +35,30 @@ type TrustedPeers = Arc<Mutex<HashMap<SocketAddr, usize>>>;
 /// The server's end of all tunnels. Dropping it closes them.
 #[derive(Debug)]
 pub struct TunnelListener {
+    /// The endpoint that accepts the QUIC connections inside the tunnels.
     endpoint: Endpoint,
+    /// The number of authenticated QUIC connections from each tunnel's synthetic address.
     trusted: TrustedPeers,
+    /// The task that accepts TCP connections and closes unauthenticated tunnels.
     task: AbortHandle,
 }
 
 /// A guard that exempts a peer's tunnel from the limits on unauthenticated tunnels while the guard is held.
 #[derive(Debug)]
 pub struct TunnelTrust {
+    /// The synthetic address of the authenticated peer's tunnel.
     peer: SocketAddr,
+    /// The listener's counts of authenticated connections, in which this guard counts as one.
     trusted: TrustedPeers,
 }
 
 /// A TCP connection, which is closed when this is dropped.
 struct OpenTunnel {
+    /// The peer's synthetic address, which is set during the WebSocket handshake.
     peer: Arc<OnceLock<SocketAddr>>,
     /// When the tunnel was accepted, or was last known to have an authenticated peer.
     trusted_at: Instant,
+    /// The task that performs the tunnel's handshakes and relays its datagrams.
     task: AbortHandle,
 }
 

@@ -76,6 +76,7 @@ fn verifier(
 /// Accepts the study's own server, or a certificate for the host name that the system's roots trust.
 #[derive(Debug)]
 struct StudyOrWebVerifier {
+    /// The verifier that trusts only the study's own certificate authority.
     study: Arc<WebPkiServerVerifier>,
 }
 

@@ -19,7 +19,9 @@ use super::{QUEUE_MAX, QueuedDatagram, ReceivedDatagram};
 /// A socket with one tunnel to each peer. Like a network, it drops what it cannot deliver.
 #[derive(Debug)]
 pub(super) struct TunnelSocket {
+    /// The queue of outgoing datagrams for each tunnel, keyed by the peer's synthetic address.
     routes: Mutex<HashMap<SocketAddr, mpsc::Sender<QueuedDatagram>>>,
+    /// The datagrams received from all tunnels, each with its sender's address.
     incoming: Mutex<mpsc::Receiver<ReceivedDatagram>>,
 }
 
@@ -71,6 +73,7 @@ impl AsyncUdpSocket for TunnelSocket {
     }
 }
 
+/// A poller that is always ready, since a tunnel socket drops datagrams instead of blocking.
 #[derive(Debug)]
 struct AlwaysWritable;
 

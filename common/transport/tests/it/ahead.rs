@@ -10,6 +10,7 @@ use windlass_transport::{Limits, Priority};
 
 use crate::support::{LONG_TIMEOUT, Run, SERVER, bounded, manually_driven_runtime};
 
+/// The size of the test payload.
 const BYTES: usize = 3 << 20;
 
 /// Sends a payload to a receiver that pauses before reading it, and returns the number of lost packets.

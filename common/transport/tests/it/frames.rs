@@ -12,6 +12,7 @@ use crate::support::{
     LONG_TIMEOUT, Run, SERVER, accept_all, bounded, loopback, manually_driven_runtime, pair,
 };
 
+/// The maximum frame header length that the receivers in these tests accept, in bytes.
 const HEADER_LIMIT: usize = 1000;
 
 pub(crate) async fn header(receiver: &mut FrameReceiver) -> Result<Option<Vec<u8>>, FrameError> {

@@ -15,7 +15,9 @@ use crate::support::{
     LONG_TIMEOUT, Run, SERVER, accept_all, bounded, loopback, manually_driven_runtime, pair,
 };
 
+/// How long a frame may make no progress before its read or write fails.
 const STALL_TIMEOUT: Duration = Duration::from_millis(400);
+/// The per-stream flow-control window in bytes, which is small so that senders block quickly.
 const WINDOW: u64 = 65_536;
 
 fn small_window_limits() -> Limits {

@@ -6,7 +6,9 @@ use std::time::Duration;
 use windlass_common::ids::{ServerId, WorkerId};
 use windlass_transport::{Connection, Endpoint, Identity, Limits, Role, RunAuthority, TransportError};
 
+/// The role in the test server's certificate.
 pub(crate) const SERVER: Role = Role::Server(ServerId(0));
+/// The role in the test worker's certificate.
 pub(crate) const WORKER: Role = Role::Worker(WorkerId(3));
 /// A timeout longer than any test, for operations that must end for some other reason.
 pub(crate) const LONG_TIMEOUT: Duration = Duration::from_secs(3600);
@@ -23,8 +25,11 @@ pub(crate) fn loopback() -> SocketAddr {
 /// The identities of a server and a worker of the same run, and their transport limits.
 #[derive(Clone)]
 pub(crate) struct Run {
+    /// The server's TLS identity.
     pub(crate) server: Identity,
+    /// The worker's TLS identity.
     pub(crate) worker: Identity,
+    /// The transport timeouts, windows and buffer sizes for both endpoints.
     pub(crate) limits: Limits,
 }
 
@@ -66,7 +71,9 @@ pub(crate) fn accept_all(
 
 /// A connected pair with the endpoints that keep it alive.
 pub(crate) struct Pair {
+    /// The server's listening endpoint.
     pub(crate) server: Endpoint,
+    /// The worker's endpoint, which opened the connection.
     pub(crate) client: Endpoint,
     /// The server's side.
     pub(crate) accepted: Connection,

@@ -69,6 +69,7 @@ pub enum Effect {
 pub struct NodeSums {
     /// The latest call that a worker has begun.
     call: CallId,
+    /// Whether summing has been abandoned for `call`, so workers must send directly to the shard.
     is_declined: bool,
     /// The chunks that still lack contributions, by index, each with the arrival time of its first
     /// contribution.

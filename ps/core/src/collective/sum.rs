@@ -19,6 +19,7 @@ type WeightedTerm = (Arc<Vec<f32>>, f32);
 /// The sum that a node's server has sent in place of its workers' elements.
 #[derive(Clone, Debug)]
 pub(crate) struct PartialSum {
+    /// The workers whose contributions are in the sum, in rank order.
     pub(crate) members: Vec<WorkerId>,
     pub(crate) elements: Arc<Vec<f32>>,
 }

@@ -89,11 +89,13 @@ pub(super) struct CheckpointScheduler {
     next_number: u64,
     /// Whether a checkpoint has been requested outside the regular schedule.
     is_requested: bool,
+    /// The checkpoint in progress, if any.
     running: Option<RunningCheckpoint>,
     /// The time and step at which the last checkpoint started.
     last_started: (Time, u64),
     /// The earliest time at which a failed checkpoint is retried.
     retry_at: Time,
+    /// The latest checkpoint and the failures so far, as reported to observers.
     status: CheckpointStatus,
     /// The reason and deadline of the shutdown, if the run ends after a final checkpoint.
     shutdown: Option<(String, Time)>,
@@ -109,8 +111,11 @@ struct RunningCheckpoint {
     /// The cut, once it is known: for each worker, the checkpoint includes the pushes before this sequence
     /// number.
     cut_sequences: Option<BTreeMap<WorkerId, Sequence>>,
+    /// The shards that have captured their part in memory, but may not have saved it yet.
     captured_shards: BTreeSet<ShardId>,
+    /// The description of each shard's saved part, provided by its server.
     parts: BTreeMap<ShardId, String>,
+    /// The coordinator state at the cut.
     state: RunState,
     has_all_parts: bool,
 }

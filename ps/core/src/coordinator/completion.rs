@@ -29,11 +29,15 @@ pub(super) fn save_error_message(reason: &str) -> String {
 /// The progress of a run from the end of training to its saved model.
 #[derive(Debug, Default)]
 pub(super) struct Completion {
+    /// Whether the shards have been notified that no worker will push again.
     is_concluded: bool,
+    /// When the coordinator started waiting for the remaining workers to leave.
     leaving_since: Option<Time>,
     /// When collecting the final parameters began, or last made progress.
     collecting_since: Option<Time>,
+    /// The shards that have delivered their final parameters.
     delivered_shards: BTreeSet<ShardId>,
+    /// The latest failure to write the final model.
     store_error: Option<TimedError>,
 }
 

@@ -8,7 +8,9 @@ use super::{Coordinator, Effect};
 /// Tracks flushes, the numbered markers that each shard acknowledges after executing all earlier commands.
 #[derive(Debug)]
 pub(super) struct FlushTracker {
+    /// The number of the latest flush sent to the shards.
     last_issued: u64,
+    /// The highest flush number that each shard has acknowledged, indexed by shard.
     acknowledged: Vec<u64>,
 }
 

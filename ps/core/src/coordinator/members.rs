@@ -31,9 +31,11 @@ const TRANSFER_BYTES_MIN: u64 = 128 << 10;
 #[derive(Debug)]
 pub(crate) struct Worker {
     pub(super) state: WorkerState,
+    /// The worker's control stream, while it is connected.
     pub(super) session: Option<SessionId>,
     /// The process ID that the worker reported.
     pub(super) pid: u32,
+    /// Increases whenever the worker joins or is fenced, so that stale messages are rejected.
     pub(super) incarnation: Incarnation,
     /// Whether steps and rounds wait for this worker's pushes.
     pub(super) is_member: bool,
@@ -48,6 +50,7 @@ pub(crate) struct Worker {
     pub(super) reached_stage: Stage,
     /// The worker's pending barrier request: the request number, and the stage that ends at the barrier.
     pub(super) barrier: Option<(u64, Stage)>,
+    /// The worker's unanswered request to publish its uploaded parameters.
     pub(super) pending_publish: Option<PendingPublish>,
     /// Whether the worker has reported that it cannot take part.
     has_withdrawn: bool,
@@ -65,6 +68,7 @@ pub(crate) struct Worker {
     /// The traffic that the worker has measured on its connections. `last_transfer_at` is when they last
     /// carried a transfer.
     pub(super) traffic: Option<Traffic>,
+    /// The time of the last heartbeat that reported at least `TRANSFER_BYTES_MIN` of new traffic.
     pub(super) last_transfer_at: Time,
     /// The metrics reported by the worker's script, by name.
     pub(super) metrics: BTreeMap<String, f64>,
@@ -72,6 +76,7 @@ pub(crate) struct Worker {
     /// The last time at which the worker's next process was known to be loading.
     pub(super) last_loading_at: Time,
     pub(super) lost_reason: String,
+    /// The measurements that the worker sent when it left or last reached a barrier.
     pub(super) report: WorkerReport,
 }
 
@@ -82,8 +87,11 @@ pub(super) struct PendingAdmission {
     next_push_by_shard: BTreeMap<ShardId, ResumePoint>,
     /// The clock of the slowest other worker, taking the maximum over the shards' replies.
     slowest_clock: Option<Step>,
+    /// The push and step at which the worker resumes, chosen once all shards have replied.
     resume_point: Option<ResumePoint>,
+    /// The shards that have settled the worker's pushes up to `resume_point`.
     settled_shards: BTreeSet<ShardId>,
+    /// The number of the worker's pushes that were settled as void, summed over the shards.
     void_count: u64,
 }
 

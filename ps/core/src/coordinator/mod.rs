@@ -90,34 +90,50 @@ pub const STARTUP_NOTICE_INTERVAL_S: u64 = 2;
 #[derive(Debug)]
 pub struct Coordinator {
     plan: Plan,
+    /// The number of times that the run has been restored.
     lineage: Lineage,
     /// The state to resume from, or `None` for a new run.
     restore: Option<RestorePoint>,
     phase: Phase,
+    /// The version of the set of workers, which increases with every change.
     membership: MembershipVersion,
     /// The time of the last event.
     now: Time,
+    /// The timers for processes to join and load their data.
     startup: Startup,
     servers: BTreeMap<ServerId, Server>,
+    /// The primary and standby server of each shard.
     placement: ReplicaPlacement,
     workers: BTreeMap<WorkerId, Worker>,
+    /// The handling of a worker's unfinished pushes when it leaves or rejoins.
     rejoin_rule: RejoinRule,
+    /// The worker that trains each client.
     client_assignment: ClientAssignment,
+    /// The connected processes that watch the run without training.
     observers: Observers,
     step_tracker: StepTracker,
+    /// The state of the federated rounds. `None` unless the mode is fedavg.
     rounds: Option<Rounds>,
+    /// The state that is specific to federations, studies and combiners.
     federated: FederationState,
+    /// The run's counts of examples, steps and pushes, and its average loss.
     progress: ProgressTracker,
     shard_reports: ShardReports,
+    /// Schedules checkpoints, and tracks the one in progress.
     checkpoints: CheckpointScheduler,
+    /// The progress from the end of training to the saved final model.
     completion: Completion,
+    /// The reason why this lineage failed, if it has.
     failure: Option<String>,
     /// Whether the run failed because of an error in a worker, which would recur after a restart.
     is_failure_permanent: bool,
     /// The reason why one of the run's logs cannot be written. Empty if there is no error.
     log_write_error: String,
+    /// Tracks the current stage, which alternates between training and idle.
     stages: StageTracker,
+    /// Tracks which of the coordinator's commands every shard has executed.
     flushes: FlushTracker,
+    /// The key-value pairs that each worker has posted.
     posts: PostStore,
     /// The number of publications in this lineage.
     publication_count: u64,
@@ -130,8 +146,10 @@ pub struct Coordinator {
     is_rank_exiting: bool,
 }
 
+/// The coordinator's record of a connected server.
 #[derive(Debug)]
 struct Server {
+    /// The server's control stream.
     session: SessionId,
     address: String,
     /// The shard replicas that the server holds from earlier lineages.

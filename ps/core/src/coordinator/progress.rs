@@ -18,19 +18,25 @@ const STALENESS_WINDOW_PUSHES: f32 = 20.0;
 /// The progress of the run. Counts are those of shard 0, since every push goes to every shard.
 #[derive(Debug, Default)]
 pub(crate) struct ProgressTracker {
+    /// The number of examples applied.
     examples: Examples,
     /// The highest number of examples applied on any shard. If shards apply pushes independently, their
     /// counts can differ, because a push may be void on only some shards.
     leading_shard_examples: Examples,
     steps: u64,
+    /// The number of pushes settled, whether or not they were applied.
     pushes: u64,
+    /// The moving average of the training loss.
     loss: Option<f32>,
     /// The number of pushes averaged in `loss`, capped at [`LOSS_WINDOW_PUSHES`].
     loss_sample_count: f32,
+    /// When this lineage applied its first push, in microseconds since the Unix epoch.
     first_applied_us: Option<u64>,
+    /// The step that each worker has reached, according to its last settled push.
     clocks: BTreeMap<WorkerId, Step>,
     /// The moving average of each worker's staleness, over approximately [`STALENESS_WINDOW_PUSHES`] pushes.
     staleness: BTreeMap<WorkerId, f32>,
+    /// The traffic and busy time that each server last reported.
     meters: BTreeMap<ServerId, ServerMeter>,
 }
 

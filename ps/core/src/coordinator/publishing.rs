@@ -14,8 +14,11 @@ use super::{Coordinator, Effect};
 pub(super) struct PendingPublish {
     /// The request number, which the response repeats.
     pub(super) request: u64,
+    /// The sequence number of the worker's upload to publish.
     pub(super) upload: u64,
+    /// Whether the upload includes the script's state.
     pub(super) has_state: bool,
+    /// In an averaging run, the steps, examples and records that the parameters include.
     pub(super) counts: WorkCounts,
     /// The number of the flush that follows the `Assign` command, once that command has been sent.
     pub(super) flush: Option<u64>,

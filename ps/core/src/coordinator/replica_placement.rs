@@ -75,6 +75,7 @@ pub(super) struct ReplicaPlacement {
     synced: BTreeSet<ShardId>,
     /// The latest error of each standby that cannot be synced, with the time of its first error.
     standby_errors: BTreeMap<ShardId, TimedError>,
+    /// The latest failure to save the placement.
     write_error: Option<TimedError>,
     /// The servers that have been drained, and are assigned no shards.
     drained: Vec<ServerId>,

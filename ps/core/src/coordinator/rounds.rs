@@ -30,12 +30,15 @@ use crate::Time;
 /// Tracks the federated rounds of a run.
 #[derive(Debug)]
 pub(crate) struct Rounds {
+    /// The plan's settings for federated averaging.
     fedavg: Fedavg,
     seed: u64,
     client_count: u32,
+    /// The number of training examples of each client, indexed by client.
     client_sizes: Vec<u32>,
     open_round: Option<OpenRound>,
     closed_count: u64,
+    /// Whether the coordinator has decided to open no further round.
     is_concluded: bool,
     /// Whether a round has been opened since the workers joined. Until then, they may still be loading their
     /// data.

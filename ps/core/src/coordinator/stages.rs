@@ -23,6 +23,7 @@ use crate::{SessionId, Time};
 #[derive(Debug)]
 pub(super) struct StageTracker {
     stage: Stage,
+    /// The members of the world group in this stage, in rank order.
     world: Vec<WorkerId>,
     /// The flush that follows the command to enter the stage. Workers pass the barrier once this flush is
     /// done.

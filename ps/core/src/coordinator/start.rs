@@ -16,6 +16,7 @@ use crate::{SessionId, Time};
 /// The timers of a run that is waiting for its processes to join and load their data.
 #[derive(Debug)]
 pub(super) struct Startup {
+    /// When the join timeout last started or restarted.
     started_at: Time,
     /// The time at which enough workers had joined. Set only while some of them are still loading their data.
     loading_since: Option<Time>,

@@ -18,7 +18,9 @@ use crate::{SessionId, Time};
 /// The latest report from each shard, and the time at which each blocked request started waiting.
 #[derive(Debug, Default)]
 pub(super) struct ShardReports {
+    /// Each shard's latest report, with its arrival time.
     shards: BTreeMap<ShardId, (Time, ShardReport)>,
+    /// The start time, step and reason of each wait, by shard and waiting worker.
     blocked: BTreeMap<(ShardId, WorkerId), (Time, Step, WaitReason)>,
     /// The workers that are blocking other workers, each with the start of its current uninterrupted period
     /// of blocking.

@@ -39,7 +39,9 @@ enum CloseRule {
 #[derive(Debug)]
 pub(crate) struct StepTracker {
     shard_count: usize,
+    /// The handling of held pushes that are not in the cohort when a step closes.
     leftover_policy: LeftoverPolicy,
+    /// Determines how many pushes a step needs.
     close_rule: CloseRule,
     open_step: Step,
     /// The workers that have been members since the step opened.

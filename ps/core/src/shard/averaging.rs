@@ -21,11 +21,13 @@ use crate::store::PushedGradient;
 pub(super) struct AveragingState {
     /// The work done so far. Between publications, only shard 0 updates these counts.
     pub(super) counts: WorkCounts,
+    /// The shard's state at the last publication that included the script's state.
     pub(super) restart_point: ShardImage,
     checkpoint_interval: Cadence,
     /// The step count of the last restart point that became a checkpoint.
     last_checkpoint_step: Step,
     is_checkpoint_requested: bool,
+    /// Whether the coordinator has requested an early end of training.
     pub(super) is_stopping: bool,
 }
 

@@ -21,7 +21,9 @@ use crate::store::Snapshot;
 /// The parameter snapshots most recently sent to each worker, one for each gradient in flight.
 #[derive(Debug)]
 pub(super) struct BaseSnapshots {
+    /// The maximum number of snapshots retained for one worker.
     per_worker_max: usize,
+    /// Each worker's snapshots, oldest first, with the step that each was pulled for.
     sent: BTreeMap<WorkerId, VecDeque<(Step, Snapshot)>>,
 }
 

@@ -36,13 +36,16 @@ pub const RESIDUAL_TIMEOUT_S: u64 = 60;
 /// A shard's stored residuals, and its state for collecting them from workers and restoring them.
 #[derive(Debug)]
 pub(super) struct ResidualCollector {
+    /// The stored residuals, with the push history that determines their validity.
     pub(super) table: ResidualTable,
     client_count: u32,
     /// Whether workers choose the clients that they train.
     workers_choose_clients: bool,
+    /// Which residuals each worker's current incarnation already has.
     incarnations: BTreeMap<WorkerId, IncarnationState>,
     /// The worker incarnations that have sent all their residuals for some checkpoint.
     fully_collected: BTreeMap<WorkerId, Incarnation>,
+    /// The checkpoint part that is waiting for residuals, if any.
     collection: Option<PendingCollection>,
     /// The workers that have finished the current training stage. They send no requests, so they cannot be
     /// asked for residuals.
@@ -63,10 +66,13 @@ struct IncarnationState {
 /// A shard's checkpoint part that is waiting for the workers' residuals.
 #[derive(Debug)]
 struct PendingCollection {
+    /// The checkpoint number.
     checkpoint: u64,
     /// The time at which the part was captured, or at which a piece of a residual last arrived.
     last_progress_at: Time,
+    /// The captured shard state, to which the residuals are added before it is saved.
     image: Box<ShardImage>,
+    /// The workers that have yet to send all their residuals.
     outstanding: BTreeMap<WorkerId, OutstandingRequest>,
 }
 

@@ -82,10 +82,15 @@ pub const WAITING_NOTICE_INTERVAL_S: u64 = 2;
 #[derive(Debug)]
 pub struct Shard<B> {
     run: RunId,
+    /// The number of times that the run has been restored.
     lineage: Lineage,
+    /// The slice lengths and codecs against which requests are validated.
     shape: ShardShape,
+    /// Determines whether a push is applied immediately or held until its step closes.
     apply_rule: ApplyRule,
+    /// Determines whether a pull is answered immediately or parked.
     release_rule: ReleaseRule,
+    /// The handling of a worker's unfinished pushes when it leaves or rejoins.
     rejoin_rule: RejoinRule,
     is_elastic: bool,
     /// Whether pushes are made on behalf of federated clients. Otherwise each worker pushes for itself.
@@ -94,17 +99,24 @@ pub struct Shard<B> {
     has_one_client_per_worker: bool,
     /// Whether buffered pushes are weighted by their number of examples.
     is_weighted_by_examples: bool,
+    /// The settings that protect the model from faulty clients.
     aggregation: Aggregation,
     /// Whether the mean of a round is exported instead of applied.
     is_combiner: bool,
+    /// The learning rate schedule.
     schedule: Schedule,
+    /// The number of examples or rounds after which training ends.
     goal: Goal,
+    /// The parameters and optimizer state.
     store: ParameterStore,
+    /// Each worker's membership, clock and recent push outcomes.
     ledger: Ledger,
+    /// This shard's part of the embedding tables.
     tables: Tables,
     has_started: bool,
     /// The first step that has not been applied.
     open_step: Step,
+    /// The examples and pushes processed so far, and the time of the last update.
     counters: UpdateCounters,
     /// The pushes held for the open step, in the order in which they are reduced.
     held: BTreeMap<CohortEntry, HeldPush<B>>,
@@ -121,11 +133,15 @@ pub struct Shard<B> {
     parked: BTreeMap<WorkerId, ParkedPull>,
     /// The parameters that the previous step was computed on, for a worker that must recompute that step.
     previous_snapshot: Option<Snapshot>,
+    /// The parameters at recent evaluation points, retained for observers.
     snapshots: EvaluationSnapshots,
+    /// The number of pushes that reached another shard but never this one, and are void here.
     partial_pushes: u64,
+    /// The shard's progress toward capturing its part of a checkpoint.
     cut: CutState,
     /// The requests whose pushes come after the cut of the checkpoint in progress, at most one per worker.
     deferred_requests: BTreeMap<WorkerId, Request<B>>,
+    /// The log of changes that is replicated to the standby.
     log: ReplicationLog<B>,
     /// The residual state, if the push codec is biased and therefore needs error feedback.
     residuals: Option<ResidualCollector>,
@@ -133,6 +149,7 @@ pub struct Shard<B> {
     last_report_at: Time,
     /// The number of shards in the run.
     shard_count: u32,
+    /// The run's current stage, which alternates between training and idle.
     stage: Stage,
     /// The collective calls of this stage.
     groups: BTreeMap<GroupId, GroupCalls>,
@@ -141,6 +158,7 @@ pub struct Shard<B> {
     worker_nodes: Arc<[u32]>,
     /// The last time that keep-alives were sent to workers blocked in collective calls.
     last_keep_alive_at: Time,
+    /// The record of the parameters that a worker last published, with pending uploads and fetches.
     publications: Publications,
     /// The state of an averaging run. `None` if workers push their updates to the servers instead.
     averaging: Option<AveragingState>,
@@ -151,11 +169,15 @@ pub struct Shard<B> {
 /// A placeholder session, whose replies are discarded.
 const NO_SESSION: SessionId = SessionId(u64::MAX);
 
+/// A push that has been received, but not yet settled.
 #[derive(Debug)]
 struct HeldPush<B> {
+    /// The stream on which to report the outcome, or `NO_SESSION` for a replicated push.
     session: SessionId,
+    /// The membership version in the worker's request.
     membership: MembershipVersion,
     incarnation: Incarnation,
+    /// The header of the push.
     push: Push,
     /// The gradient, or `None` on a standby that received only the mean of the step's pushes.
     gradient: Option<B>,
@@ -193,10 +215,12 @@ impl<B: PushedGradient> HeldPush<B> {
     }
 }
 
+/// A pull that waits until the release rule allows a reply.
 #[derive(Debug)]
 struct ParkedPull {
     session: SessionId,
     pull: Pull,
+    /// When the pull was parked, or its worker was last sent the reason for the wait.
     notified_at: Time,
 }
 

@@ -48,9 +48,11 @@ pub struct Upload {
 /// A shard's record of the latest publication, with its pending uploads and fetches.
 #[derive(Debug, Default)]
 pub(super) struct Publications {
+    /// The ID of the latest publication.
     pub(super) last: PublicationId,
     /// The number of versions that were created by publications instead of optimizer steps.
     pub(super) assignments: u64,
+    /// This shard's part of the script state that was last published.
     pub(super) state: ScriptState,
     /// The number of each worker's latest upload, and the upload itself until it is assigned.
     uploads: BTreeMap<WorkerId, (u64, Option<Upload>)>,

@@ -26,10 +26,12 @@ pub const SNAPSHOT_WAITERS_MAX: usize = 64;
 /// examples or rounds, is at least n times `interval`.
 #[derive(Debug)]
 pub(crate) struct EvaluationSnapshots {
+    /// The number of examples or rounds between evaluation points.
     interval: u64,
     capacity: usize,
     /// The first evaluation point for which a snapshot is taken.
     first_point: u64,
+    /// The snapshots with their evaluation points, oldest first.
     retained: VecDeque<(u64, Snapshot)>,
     /// The embedding tables at the retained points. `table_bytes_max` is this shard's memory budget for them.
     /// Only built-in models are evaluated on their tables, so other models have no budget.
@@ -37,13 +39,16 @@ pub(crate) struct EvaluationSnapshots {
     table_bytes_max: Option<u64>,
     /// The next evaluation point for which a snapshot is due.
     next_point: u64,
+    /// The observers that are waiting for a future evaluation point, by stream.
     waiters: BTreeMap<SessionId, Waiter>,
+    /// Whether training has ended, so that no further point will be reached.
     has_ended: bool,
 }
 
 /// An observer that is waiting for an evaluation point.
 #[derive(Debug)]
 struct Waiter {
+    /// The number of the requested evaluation point.
     point: u64,
     /// The last time that the observer was notified that the point has not been reached.
     notified_at: Time,

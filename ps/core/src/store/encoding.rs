@@ -80,6 +80,7 @@ pub(super) struct EncodingCache {
     /// codec.
     encoding: OnceLock<(Codec, Arc<SliceEncoding>)>,
     spare_buffer: Mutex<Option<Arc<SliceEncoding>>>,
+    /// Whether this version has been pulled, in which case the next ones are encoded eagerly.
     is_requested: AtomicBool,
 }
 
@@ -187,7 +188,9 @@ pub(super) fn take_buffer(cache: &mut Arc<EncodingCache>, codec: Codec, len: usi
 #[derive(Debug)]
 pub(super) struct SliceEncoder<'a> {
     codec: Codec,
+    /// The number of elements in the whole slice.
     len: usize,
+    /// The output buffer, which may still hold the encoding of an earlier version.
     bytes: &'a mut [u8],
     /// The age of each block of 64 elements.
     ages: &'a mut [BlockAge],

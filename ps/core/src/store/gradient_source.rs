@@ -42,6 +42,7 @@ pub trait GradientSource: fmt::Debug + Sync {
 /// The encoded slices of a push, validated but not yet decoded.
 pub struct LazyGradient<M> {
     codec: Codec,
+    /// The encoded slices, concatenated.
     bytes: M,
     /// Each slice's element range in the shard and byte range in `bytes`, sorted by position in the shard.
     slices: Vec<(Range<usize>, Range<usize>)>,

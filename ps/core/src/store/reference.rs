@@ -35,8 +35,11 @@ const COPY_CHUNK_ELEMENTS: usize = 4096;
 /// The approximation of a shard's parameters that workers hold, and the latest patches to it.
 #[derive(Debug)]
 pub(super) struct Reference {
+    /// The patch format of the pull codec.
     patch: Patch,
+    /// The ID and number of elements of each slice.
     parts: Vec<PayloadSlice>,
+    /// The parameters of each slice, as workers hold them.
     slices: Vec<SharedSlice>,
     /// Recycled buffers for each slice, which may still have readers.
     spares: Vec<Recycler<Vec<f32>>>,
@@ -142,9 +145,11 @@ impl Reference {
 /// A reference at one version, and the patches that lead to it.
 #[derive(Clone, Debug)]
 pub(super) struct ReferenceSnapshot {
+    /// The parameters of each slice, as workers hold them.
     slices: Arc<[SharedSlice]>,
     /// The byte range of each slice within a patch.
     patch_ranges: Arc<[Range<usize>]>,
+    /// The retained patches, one per version, oldest first.
     patches: Arc<[EncodedBytes]>,
 }
 

@@ -22,12 +22,15 @@ pub(super) const EAGER_ENCODE_ELEMENTS_MAX: usize = 1 << 18;
 /// One slice's parameters, with their optimizer state and cached encoding.
 #[derive(Debug)]
 pub(super) struct StoredSlice {
+    /// The slice's ID and number of elements.
     pub(super) part: PayloadSlice,
     /// An update rule that overrides the shard's optimizer and learning rate for this slice.
     pub(super) rule: Option<UpdateRule>,
     /// The element offset of this slice within the shard's gradient.
     pub(super) offset: usize,
+    /// The version at which the slice was last updated.
     pub(super) changed_at: Version,
+    /// The latest parameters.
     pub(super) current: SharedSlice,
     /// The cached encoding of the parameters, filled if they have been pulled or are expected to be.
     pub(super) encoded: Arc<EncodingCache>,
@@ -35,6 +38,7 @@ pub(super) struct StoredSlice {
     pub(super) encode_buffers: EncodingBufferPool,
     /// The age of each block of 64 elements. Empty if the latest version was not encoded eagerly.
     pub(super) block_ages: Vec<BlockAge>,
+    /// The optimizer's state vectors and update count.
     pub(super) state: OptimizerState,
     /// Spare buffers of the slice's length, used for both parameters and optimizer state vectors.
     pub(super) spares: Recycler<Vec<f32>>,
@@ -42,13 +46,18 @@ pub(super) struct StoredSlice {
 
 /// The buffers of a slice that one update reads and writes.
 pub(super) struct UpdateBuffers<'a> {
+    /// An update rule that overrides the shard's optimizer and learning rate for this slice.
     pub(super) rule: Option<UpdateRule>,
+    /// The element offset of the slice within the shard's gradient.
     pub(super) offset: usize,
     /// The current parameters. `None` if they have no readers, in which case `next` holds them and is updated
     /// in place.
     pub(super) current: Option<&'a [f32]>,
+    /// The buffer that receives the updated parameters.
     pub(super) next: &'a mut [f32],
+    /// The optimizer's state vectors and update count.
     pub(super) state: &'a mut OptimizerState,
+    /// Spare buffers for the new optimizer state, used if the current state has readers.
     pub(super) spares: &'a mut Recycler<Vec<f32>>,
     /// The encoder for the new parameters, if they are encoded eagerly because a pull is expected.
     pub(super) encode_target: Option<SliceEncoder<'a>>,

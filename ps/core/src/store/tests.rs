@@ -396,7 +396,9 @@ fn large_slices_are_encoded_on_demand() {
 /// A thread pool that spawns a thread for each fork and counts the forks.
 #[derive(Debug)]
 struct CountingThreads {
+    /// The number of threads that the pool reports.
     count: usize,
+    /// The number of calls to `both` so far.
     forks: AtomicUsize,
 }
 

@@ -15,6 +15,7 @@ use std::thread::{self, JoinHandle};
 pub(super) struct Compaction {
     /// The path of the new file that will replace the log.
     path: PathBuf,
+    /// The copying thread, which returns the new file and the number of bytes removed.
     thread: JoinHandle<io::Result<(File, u64)>>,
     /// The length of the log when the thread began to copy it.
     copy_end: u64,

@@ -17,6 +17,7 @@ pub(super) struct PendingGradient {
     /// The index of the parameter buffer that the gradient is computed on. `base_versions` holds its version
     /// on each shard.
     buffer: usize,
+    /// The version of each shard's parameters that the gradient is computed on.
     base_versions: Vec<Version>,
     /// Whether the gradient belongs to a different step or lineage than the next push.
     is_obsolete: bool,
@@ -26,7 +27,9 @@ pub(super) struct PendingGradient {
 #[derive(Debug)]
 pub(super) struct UnsentGradient {
     step: Step,
+    /// The version of each shard's parameters that the gradient was computed on.
     base_versions: Vec<Version>,
+    /// The client, example counts and loss to report with the push.
     work: Work,
     /// Whether the push also requests new parameters.
     pull: bool,

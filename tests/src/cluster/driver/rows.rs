@@ -20,8 +20,11 @@ pub struct PushedRows {
 /// A lookup that some shard has yet to answer.
 #[derive(Debug)]
 pub(super) struct PendingLookup {
+    /// The row IDs that the step uses, grouped by embedding table.
     batches: Vec<RowBatch>,
+    /// Splits the IDs into requests per shard, and reassembles the replies.
     lookup: Lookup,
+    /// The row elements received so far, indexed by shard.
     replies: Vec<Vec<f32>>,
 }
 

@@ -55,19 +55,25 @@ pub(super) struct Mailbox {
 /// State that the scripts and the simulator share in order to check each other.
 #[derive(Debug, Default)]
 pub(super) struct Observations {
+    /// How often each kind of event has occurred.
     pub(super) counts: EventCounts,
+    /// The number of session IDs allocated so far.
     pub(super) session_count: u64,
     /// The signals of each operation in the current lineage of an averaging run. The next two fields hold the
     /// step count at the last checkpoint and the example count at the last publication.
     pub(super) signals: BTreeMap<usize, Signals>,
+    /// The step count at the last checkpoint.
     pub(super) checkpointed_steps: u64,
+    /// The example count when a script last published its parameters.
     pub(super) published_examples: u64,
     /// The index of the operation after the last publication that was meant to become a checkpoint.
     pub(super) checkpointed_operation: usize,
     /// In a pushing run, each worker's number of pushes in each training stage. `results` holds the
     /// parameters after each stage.
     pub(super) pushes: BTreeMap<(usize, WorkerId), usize>,
+    /// The parameters after each training stage of a pushing run, by stage index.
     pub(super) results: BTreeMap<usize, Vec<f32>>,
+    /// Whether the simulator has killed any worker.
     pub(super) has_killed: bool,
 }
 
@@ -82,19 +88,29 @@ impl Observations {
 pub(super) struct Client<'a> {
     pub(super) config: &'a Config,
     pub(super) rank: WorkerId,
+    /// The current training or idle stage of the run, and its workers.
     pub(super) stage: StageInfo,
+    /// The counts and results that all scripts share with the simulator for cross-checking.
     pub(super) observations: Rc<RefCell<Observations>>,
+    /// The queues through which the script exchanges messages with the simulator.
     mailbox: Rc<RefCell<Mailbox>>,
+    /// The session with the coordinator.
     control: SessionId,
+    /// The run, lineage and worker identity that requests to shards carry.
     envelope: Envelope,
+    /// The ranges of the flat parameter buffer that each shard owns.
     slice_map: SliceMap,
+    /// The real worker state machine, which sequences pushes and pulls.
     core: Worker,
     /// Each shard's stream for collective calls. Pushes use `push_sessions`.
     call_sessions: Vec<SessionId>,
+    /// The stream for pushes and pulls to each shard.
     push_sessions: Vec<SessionId>,
     /// The group of the last call.
     group: GroupId,
+    /// The sequence number of the next collective call, by stage and group.
     sequences: BTreeMap<(Stage, GroupId), u64>,
+    /// The number of requests sent to the coordinator, which also identifies the latest one.
     request_count: u64,
 }
 

@@ -19,6 +19,7 @@ use crate::sim::random_tables;
 #[derive(Clone, Debug)]
 pub struct Config {
     pub(super) plan: Plan,
+    /// The chunk sizes of collective calls, and how many chunks may be in flight.
     pub(super) chunking: Chunking,
     /// For each training stage, the number of operations or pushes that each worker performs.
     pub(super) operation_counts: Vec<Vec<usize>>,
@@ -27,6 +28,7 @@ pub struct Config {
     /// The number of shard requests per 1,000 that break their stream. `duplicates_per_mille` is the number
     /// that are duplicated.
     pub(super) breaks_per_mille: u64,
+    /// The number of shard requests per 1,000 that are delivered twice.
     pub(super) duplicates_per_mille: u64,
     /// The maximum number of times that a worker is killed, possibly along with a server.
     pub(super) kills_max: u32,

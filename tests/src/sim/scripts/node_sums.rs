@@ -10,13 +10,17 @@ use super::client::Incoming;
 /// Identifies a summing task by the server that runs it, the destination shard and the group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct SumKey {
+    /// The server that computes the sum for its node.
     pub(super) server: ServerId,
+    /// The shard that the sum is sent to.
     pub(super) shard: ShardId,
     pub(super) group: GroupId,
 }
 
+/// A server task that sums the chunks of its node's workers and forwards them to one shard.
 #[derive(Debug, Default)]
 pub(super) struct SumTask {
+    /// The real summing state machine under test.
     pub(super) core: NodeSums,
     /// The task's stream to the shard.
     pub(super) stream: Option<SessionId>,

@@ -43,14 +43,19 @@ pub(super) enum Action {
 /// An operation, and the state of the run after it.
 #[derive(Clone, Debug)]
 pub(super) struct Operation {
+    /// The index of the training stage that the operation belongs to.
     pub(super) training: usize,
     pub(super) participants: Vec<WorkerId>,
+    /// The embedding table operation that accompanies a gradient reduce, if the run has tables.
     pub(super) rows: Option<RowAction>,
+    /// The collective call to make, with its inputs and any expected result.
     pub(super) action: Action,
     /// Whether the script acts on this call's evaluation and checkpoint signals. With `publishes_state`, it
     /// publishes its state even without a signal.
     pub(super) follows_signals: bool,
+    /// Whether the script publishes its state after this call even without a signal.
     pub(super) publishes_state: bool,
+    /// The expected state of the run once the operation completes.
     pub(super) after: ExpectedState,
 }
 
@@ -67,6 +72,7 @@ pub(super) struct ExpectedState {
 #[derive(Debug)]
 pub(super) struct Oracle {
     pub(super) operations: Vec<Operation>,
+    /// The expected state before the first operation.
     initial: ExpectedState,
 }
 

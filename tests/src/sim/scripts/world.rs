@@ -28,12 +28,15 @@ use crate::audit::assert_bitwise_eq;
 use crate::sim::EventCounts;
 use crate::sim::queue::EventQueue;
 
+/// The arbitrary run ID of the simulation.
 const RUN: RunId = RunId(7);
+/// The interval at which the coordinator, shards and summing tasks check their timeouts.
 const TICK_INTERVAL_US: u64 = 200_000;
 /// A run that takes this much virtual time is considered hung.
 const HANG_TIMEOUT_US: u64 = 600_000_000;
 /// The observer's control session. The servers' sessions follow it, and worker sessions are numbered from 1.
 const OBSERVER_SESSION: SessionId = SessionId(1 << 40);
+/// The control session ID of server 0. Each other server adds its own ID to it.
 const FIRST_SERVER_SESSION: u64 = OBSERVER_SESSION.0 + 1;
 
 #[derive(Debug)]
@@ -58,18 +61,26 @@ enum Channel {
     Reports(ShardId),
 }
 
+/// A simulated worker process that runs a training script.
 struct Process<'a> {
     rank: WorkerId,
+    /// The queues through which the script exchanges messages with the simulator.
     mailbox: Rc<RefCell<Mailbox>>,
+    /// The running script, as a future that is polled whenever a message arrives.
     script: Pin<Box<dyn Future<Output = ()> + 'a>>,
 }
 
+/// The whole state of a simulated run of scripts: its workers, servers and pending events.
 pub(super) struct World<'a> {
     config: &'a Config,
+    /// The operations of an averaging run, with their expected results.
     oracle: Rc<Oracle>,
+    /// The counts and results that all scripts share with the simulator for cross-checking.
     observations: Rc<RefCell<Observations>>,
+    /// Whether events are printed as they are handled.
     is_logged: bool,
     rng: Rng,
+    /// The virtual time, in microseconds.
     now: u64,
     /// The pending events of the current lineage.
     queue: EventQueue<ScriptSimEvent>,
@@ -77,21 +88,28 @@ pub(super) struct World<'a> {
     channels: BTreeMap<Channel, (u64, u64)>,
     coordinator: Coordinator,
     shards: Vec<Shard<Vec<f32>>>,
+    /// The tasks that sum workers' chunks within a node, by server, shard and group.
     sums: BTreeMap<SumKey, SumTask>,
     /// The server of a node that has been lost in this lineage.
     lost_node: Option<ServerId>,
+    /// The ranges of the flat parameter buffer that each shard owns.
     slice_map: SliceMap,
     /// The worker processes, keyed by control session. `stream_owners` maps every other stream to its
     /// process.
     processes: BTreeMap<SessionId, Process<'a>>,
+    /// Maps each stream to its worker's control session, or to itself for a summing task.
     stream_owners: BTreeMap<SessionId, SessionId>,
+    /// The saved shard states, by checkpoint number and shard.
     images: BTreeMap<u64, BTreeMap<ShardId, ShardImage>>,
     latest_checkpoint: Option<CheckpointParts>,
+    /// The number of worker kills that may still be injected.
     remaining_kills: u32,
     /// The kills in the current lineage of an averaging run. It is `Some(true)` if only workers were killed,
     /// `Some(false)` if a server was killed, and otherwise `None`.
     killed_worker: Option<bool>,
+    /// The number of examples in shard 0's push records, including those in a restored checkpoint.
     recorded_examples: u64,
+    /// Each shard's final parameter slices and embedding tables.
     results: BTreeMap<ShardId, (Vec<SharedSlice>, Tables)>,
     is_over: bool,
 }

@@ -42,10 +42,13 @@ pub struct Config {
 #[derive(Clone, Debug)]
 pub(super) struct SiteConfig {
     pub(super) kind: SiteKind,
+    /// The time at which the site enrolls in the study, in microseconds.
     pub(super) enrolls_at: u64,
     /// The number of updates after which the site's script ends.
     pub(super) epochs: u64,
+    /// The example count that the site reports with each update and validation.
     pub(super) examples: u32,
+    /// The maximum duration of a local epoch. Each epoch takes at least half as long.
     pub(super) epoch_us: u64,
     /// A defect in the site's updates, and the range of epochs that it affects.
     pub(super) flaw: Option<(UpdateFlaw, Range<u64>)>,

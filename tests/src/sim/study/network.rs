@@ -32,6 +32,7 @@ pub(super) enum StudySimEvent {
     Tick,
 }
 
+/// A message or timer event for the study's server.
 #[derive(Debug)]
 pub(super) enum ToServer {
     Coordinator(coordinator::Event),
@@ -43,6 +44,7 @@ pub(super) enum ToServer {
     Uplink(ToUplink),
 }
 
+/// An event for a combiner's connection to its upstream server.
 #[derive(Debug)]
 pub(super) enum ToUplink {
     Readiness(CombinerReadiness),
@@ -53,6 +55,7 @@ pub(super) enum ToUplink {
     Pulled,
 }
 
+/// A message to a site from the coordinator or a shard.
 #[derive(Debug)]
 pub(super) enum ToSite {
     Control(Box<Body>, Lineage, Incarnation),
@@ -69,10 +72,13 @@ pub(super) enum Stream {
     ToUplink,
 }
 
+/// The virtual clock and event queue that deliver a study's messages with random delays.
 #[derive(Debug)]
 pub(super) struct Network {
+    /// The virtual time, in microseconds.
     pub(super) now: u64,
     pub(super) rng: Rng,
+    /// The scheduled messages and timers, earliest first.
     queue: EventQueue<StudySimEvent>,
     /// When the last message on each stream arrives.
     last_arrivals: BTreeMap<Stream, u64>,

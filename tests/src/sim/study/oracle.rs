@@ -16,11 +16,16 @@ use super::config::{Config, PARAMETER_COUNT};
 use super::update::Update;
 use crate::sim::EventCounts;
 
+/// The ground truth of a study, against which the coordinator's decisions are checked.
 pub(super) struct Oracle<'a> {
     config: &'a Config,
+    /// The planned number of rounds, including those added by resuming.
     rounds: u64,
+    /// The validation accuracy at which the study ends early, if any.
     target: Option<f64>,
+    /// The indices of the sites that have enrolled, including revoked ones.
     enrolled: BTreeSet<usize>,
+    /// The indices of the sites whose access has been revoked.
     revoked: BTreeSet<usize>,
     /// The sites that have reported that they have no epochs left.
     out_of_epochs: BTreeSet<usize>,
@@ -28,6 +33,7 @@ pub(super) struct Oracle<'a> {
     sent_updates: BTreeMap<(WorkerId, Sequence), Update>,
     /// The model that each step starts from.
     models: BTreeMap<Step, Vec<f32>>,
+    /// The round or server step that is collecting updates.
     open_step: Step,
     /// For a combiner, the upstream server's models by round. The key `None` holds the final model.
     upstream_models: BTreeMap<Option<u64>, Vec<f32>>,
@@ -39,6 +45,7 @@ pub(super) struct Oracle<'a> {
     has_concluded: bool,
     /// The step of each update in the current model, and whether that update was outsized.
     accepted: Vec<(Step, bool)>,
+    /// The state that resets whenever the server starts.
     since_restart: StateSinceRestart,
 }
 
@@ -48,12 +55,17 @@ struct StateSinceRestart {
     /// The sites that the server knows to be out of epochs. A restarted site discovers that it has none left
     /// only when it receives its next model.
     finished: BTreeSet<usize>,
+    /// The pushes that the coordinator has commanded the shards to reject.
     rejected: BTreeSet<CohortEntry>,
+    /// The count of rejected updates for each site.
     rejections: BTreeMap<WorkerId, u32>,
     /// Whether an update was rejected in the open round.
     is_round_spoiled: bool,
+    /// The number of consecutive rounds that were abandoned after an update was rejected.
     spoiled_rounds: u32,
+    /// The validation results that sites have reported, by round and site.
     validations: BTreeMap<(u64, WorkerId), Validation>,
+    /// The rounds for which the coordinator has reported mean validation metrics.
     summarized: BTreeSet<u64>,
     /// The first round whose model reached the target accuracy.
     last_round: Option<u64>,

@@ -30,13 +30,16 @@ pub(super) struct Server {
     deadline: Option<Time>,
     /// How many shards have exported the mean of each round.
     exported: BTreeMap<Step, usize>,
+    /// The connection to the upstream server, which only a combiner uses.
     pub(super) uplink: Uplink,
 }
 
 /// The latest complete checkpoint.
 pub(super) struct Checkpoint {
     number: u64,
+    /// The coordinator's saved state.
     state: RunState,
+    /// The saved state of each shard.
     images: Vec<ShardImage>,
 }
 

@@ -18,33 +18,42 @@ use super::world::World;
 /// The delay before a rejected site reconnects.
 const REJOIN_DELAY_US: u64 = SECOND_US / 5;
 
+/// A simulated participant in a federated study, across restarts of its process.
 #[derive(Debug)]
 pub(super) struct Site {
+    /// The site's current session with the server, or `None` while it is disconnected.
     pub(super) session: Option<SessionId>,
     /// The lineage and incarnation under which the coordinator admitted the current connection.
     admitted: Option<(Lineage, Incarnation)>,
     /// The number of the latest connection attempt, which supersedes earlier ones. It starts no earlier than
     /// `offline_until`.
     attempt: u64,
+    /// The earliest time at which the site may reconnect, in microseconds.
     offline_until: u64,
     /// The total number of epochs in the site's script. A restarted script continues after `epochs_done`.
     epochs: u64,
     epochs_done: u64,
+    /// Increases with each restart, so that events for an earlier process are ignored.
     process_number: u32,
+    /// The in-memory state that is lost when the site crashes.
     process: Process,
 }
 
 /// A site's in-memory state, which is lost when the site crashes.
 #[derive(Debug)]
 struct Process {
+    /// The real worker state machine, which sequences pushes and pulls.
     core: Worker,
     activity: Activity,
+    /// The latest global model that the site has received, initially NaN.
     parameters: Vec<f32>,
+    /// The update from the latest epoch, retained so that it can be sent again.
     update: Option<Update>,
     /// The latest validation result, which is sent again after rejoining.
     validation: Option<ControlRequest>,
 }
 
+/// The phase that a site's script is in.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Activity {
     /// The site has not enrolled, has crashed permanently, or was revoked.

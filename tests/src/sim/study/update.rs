@@ -8,7 +8,9 @@ use super::config::{PARAMETER_COUNT, UpdateFlaw};
 #[derive(Clone, Debug)]
 pub(super) struct Update {
     pub(super) elements: Vec<f32>,
+    /// The defect that was injected into the update, if any.
     pub(super) flaw: Option<UpdateFlaw>,
+    /// The global model that the update was computed on.
     pub(super) base_parameters: Vec<f32>,
 }
 

@@ -10,6 +10,7 @@ use super::world::World;
 /// The state of a combiner's connection to the upstream server.
 #[derive(Debug, Default)]
 pub(super) struct Uplink {
+    /// The combiner's latest report of whether it is waiting, ready to train or finished.
     readiness: CombinerReadiness,
     /// The last round that the combiner has closed.
     closed: Option<u64>,

@@ -14,6 +14,7 @@ use super::server::{Checkpoint, Server};
 use super::site::Site;
 use crate::sim::EventCounts;
 
+/// The arbitrary run ID of the simulated study.
 pub(super) const RUN: RunId = RunId(0x57d);
 /// A study with no events other than ticks for this long is considered to wait forever. Every timeout, outage
 /// and epoch is shorter.
@@ -21,10 +22,12 @@ const INACTIVITY_TIMEOUT_US: u64 = 14 * SECOND_US;
 /// The maximum number of messages in a study. A study that needs more is considered livelocked.
 const MESSAGES_MAX: u64 = 200_000;
 
+/// The whole state of a simulated study: its sites, server, network and oracle.
 pub(super) struct World<'a> {
     pub(super) config: &'a Config,
     /// The current plan, which gains rounds when the study is resumed.
     pub(super) plan: Plan,
+    /// The ranges of the flat parameter buffer that each shard owns.
     pub(super) slice_map: SliceMap,
     pub(super) net: Network,
     pub(super) sites: Vec<Site>,
@@ -33,6 +36,7 @@ pub(super) struct World<'a> {
     /// `None` while the server is down.
     pub(super) server: Option<Server>,
     pub(super) lineage: Lineage,
+    /// The latest complete checkpoint, from which a restarted server resumes.
     pub(super) checkpoint: Option<Checkpoint>,
     /// Whether the server may be restarted, which requires that no checkpoint has failed or been overdue.
     /// Otherwise a restart could repeat rounds, or even the end of the study.
@@ -41,9 +45,13 @@ pub(super) struct World<'a> {
     pub(super) saved_membership: RunState,
     /// The open round of a combiner's upstream server.
     pub(super) upstream_round: u64,
+    /// The ground truth against which the server's decisions and models are checked.
     pub(super) oracle: Oracle<'a>,
+    /// Why the study ended, or `None` while it is in progress.
     pub(super) stop: Option<StopReason>,
+    /// How often each kind of event has occurred.
     pub(super) counts: EventCounts,
+    /// Whether events are printed as they are handled.
     pub(super) is_logged: bool,
 }
 

@@ -23,6 +23,7 @@ const DEFAULT_CHUNK_MEMBERS_MAX: usize = 64;
 /// `SERVER_WINDOW_MIN`. A result needs every member's chunk, so with a larger window, connections that get
 /// ahead take bandwidth from the one that all members are waiting for.
 const LAN_WINDOW_CHUNKS: u32 = 16;
+/// The smallest window of chunks in flight to one server, however many servers there are.
 const SERVER_WINDOW_MIN: u32 = 4;
 /// The maximum number of chunks in flight to one nearby server. They fill at most half of a connection's flow
 /// control window, so other streams always have capacity.
@@ -34,7 +35,9 @@ const NODE_SUM_ELEMENTS_MIN: u64 = 1 << 14;
 /// calls use smaller chunks to balance the load. With 2 million parameters on six nodes, this makes a step 5%
 /// faster.
 const CHUNKS_PER_NODE_MIN: u64 = 32;
+/// The largest factor by which a short call's chunks shrink to balance the load across nodes.
 const SHRINK_FACTOR_MAX: u64 = 4;
+/// The link bandwidth that is assumed when sizing the window (1 Gbit/s).
 const LINK_BYTES_PER_S: f64 = 1e9 / 8.0;
 
 /// The sizes of chunks, and how many are in flight.
@@ -59,6 +62,7 @@ pub struct Chunking {
 /// The part of one piece that lies in one chunk.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct PieceSpan {
+    /// The index of the input tensor that the span belongs to.
     pub(super) piece: usize,
     /// The element range within the piece.
     pub(super) range: Range<usize>,

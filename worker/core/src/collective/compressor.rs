@@ -14,20 +14,25 @@ use super::chunking::PieceSpan;
 #[derive(Clone, Debug)]
 pub struct Compressor {
     codec: Codec,
+    /// The run's seed, used for stochastic rounding.
     seed: u64,
     worker: WorkerId,
     /// The number of gradients applied so far, which keys the random numbers for stochastic rounding.
     calls: u64,
     /// The lengths of the tensors that the residual belongs to.
     lengths: Vec<usize>,
+    /// The accumulated compression error of each element, which is added to the next gradient.
     residual: Vec<f32>,
     /// The tensor lengths of the call in progress. For that call, `corrected_gradient` is the gradient plus
     /// the residual, and `next_residual` is the new residual.
     next_lengths: Vec<usize>,
+    /// The current call's gradient plus the residual, with all tensors concatenated.
     corrected_gradient: Vec<f32>,
+    /// The current call's compression error, which replaces `residual` if the gradient is applied.
     next_residual: Vec<f32>,
     /// Whether the residual matches the tensor lengths of the call in progress.
     has_residual: bool,
+    /// The codec state for each tensor that the current call has prepared so far.
     prepared_codecs: Vec<PreparedCodec>,
     scratch: CodecScratch,
 }

@@ -74,16 +74,20 @@ impl fmt::Debug for ReduceBuffers<'_> {
 #[derive(Debug)]
 pub(super) struct ReduceElements<'a> {
     buffers: ReduceBuffers<'a>,
+    /// The number of elements in each input tensor, including those not yet supplied.
     lengths: Vec<usize>,
     /// The spans of each chunk.
     chunks: Vec<Vec<PieceSpan>>,
     /// The gradient compressor, or `None` if the call is lossless.
     compressor: Option<&'a mut Compressor>,
+    /// This member's weight in the mean. With a weight of 0, it sends no elements.
     pub(super) weight: f64,
+    /// The training work that this member reports with the call, if any.
     pub(super) work: Option<CallWork>,
     /// Whether this member's pieces so far are finite, as a codec requires. `are_all_finite` tracks whether
     /// every chunk so far has returned a mean.
     pub(super) is_finite: bool,
+    /// Whether all members' contributions to the chunks received so far were finite.
     are_all_finite: bool,
     is_mean_finite: bool,
 }

@@ -6,7 +6,9 @@ use windlass_common::layout::{Initializer, Variable};
 
 use super::*;
 
+/// The shard counts that the tests cover.
 const SHARDS: [u32; 3] = [1, 2, 5];
+/// An arbitrary client ID that the tests encode pushes for.
 const CLIENT: ClientId = ClientId(3);
 
 fn layout() -> Layout {

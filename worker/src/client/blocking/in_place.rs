@@ -16,20 +16,26 @@ use crate::client::group::ReduceInput;
 /// [finished](Self::finish). If the reduce is dropped before then, the client can only be closed.
 #[derive(Debug)]
 pub struct InPlaceReduce {
+    /// Passes the tensors, and then the note, to the reduce as the caller supplies them.
     input_sender: mpsc::UnboundedSender<ReduceInput>,
     state: ReduceState,
 }
 
+/// Whether an in-place reduce has yet to start or is running in the background.
 #[derive(Debug)]
 enum ReduceState {
     Unsent(ReduceRequest),
     Running(oneshot::Receiver<Result<Gathered, ClientError>>),
 }
 
+/// The arguments of an in-place reduce, stored until it starts.
 #[derive(Debug)]
 struct ReduceRequest {
+    /// The call's settings, such as its tensor lengths and weight. The tensors arrive separately.
     input: InPlace,
+    /// What the caller is doing, as a phrase that completes "worker 1 is ..." in diagnostics.
     tag: String,
+    /// Yields the tensors, and then the note, as the caller supplies them.
     input_receiver: mpsc::UnboundedReceiver<ReduceInput>,
 }
 
@@ -70,7 +76,8 @@ impl InPlaceReduce {
         })
     }
 
-    /// Supplies the remaining tensors and the note, and waits until every tensor holds its mean.
+    /// Supplies the remaining tensors, and waits until every tensor holds its mean. The note is a few opaque
+    /// bytes that the call delivers to all members.
     ///
     /// # Errors
     /// The errors of [`BlockingClient::reduce`], or if the tensors do not have the declared lengths.

@@ -16,7 +16,9 @@ const CLASSES_SHOWN_MAX: usize = 20;
 pub struct ClassTable {
     /// The example counts, as a row-major matrix of shape `[clients, classes]`.
     counts: Vec<u32>,
+    /// The number of classes, which is the row length of `counts`.
     classes: usize,
+    /// The number of examples that belong to no client.
     unused: usize,
 }
 

@@ -21,7 +21,9 @@ const ROLES: [(&str, &str); 3] = [
     ),
     ("rating", "rating ratings bookrating userrating starrating stars overall score"),
 ];
+/// The index of the item role in `ROLES`.
 const ITEM: usize = 1;
+/// The index of the rating role in `ROLES`, which is also the rating column's default position.
 const RATING: usize = 2;
 /// An error lists at most this many characters of the header.
 const LISTED_CHARS_MAX: usize = 200;

@@ -30,7 +30,9 @@ pub struct RatingRow<'a> {
 
 /// An open ratings file.
 pub struct RatingReader<'a> {
+    /// The underlying reader, which splits the file into records of fields.
     records: RatingRecords<'a>,
+    /// The indices of the user, item and rating columns.
     positions: ColumnPositions,
     /// Whether the current record has yet to be returned.
     is_pending: bool,

@@ -23,10 +23,13 @@ pub(super) struct RatingRecords<'a> {
     pub(super) record: ByteRecord,
     /// The line on which the current record begins.
     pub(super) line: u64,
+    /// The number of fields that every record must have, once the first has been read.
     field_count: Option<usize>,
+    /// The underlying reader, and the separator with which it splits records.
     format: RecordFormat<'a>,
 }
 
+/// The reader for a ratings file, which depends on the file's field separator.
 enum RecordFormat<'a> {
     Csv {
         reader: Box<csv::Reader<Box<dyn Read + 'a>>>,

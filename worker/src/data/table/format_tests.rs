@@ -4,6 +4,7 @@ use super::tests::LABEL_ONLY;
 use super::*;
 use crate::data::{BatchBuffer, Data};
 
+/// The data rows of the sample table, with the columns length, width, price and label.
 const ROWS: [&str; 8] = [
     "5.1,3.5,1500,setosa",
     "4.9,3,1400,setosa",

@@ -21,7 +21,9 @@ use windlass_transport::{Endpoint, Identity, Limits, Role};
 
 use super::network::Network;
 
+/// The number of workers on the simulated network.
 pub(crate) const WORKERS: u32 = 2;
+/// The role in the simulated server's certificate.
 pub(crate) const SERVER: Role = Role::Server(ServerId(0));
 
 pub(crate) fn worker(number: u32) -> Role {

@@ -19,6 +19,7 @@ use super::network::{Conditions, Network, SentDatagram};
 
 /// The number of parameters in the model.
 pub(crate) const PARAMETER_COUNT: usize = 20_000;
+/// The number of gradients that each worker pushes in a run, excluding retries.
 pub(crate) const PUSHES: u64 = 12;
 /// A timeout longer than any operation takes in virtual time.
 const LONG_TIMEOUT: Duration = Duration::from_secs(3600);
@@ -27,6 +28,7 @@ const LONG_TIMEOUT: Duration = Duration::from_secs(3600);
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct TraceEvent {
     at_us: u128,
+    /// The process that observed the event.
     role: Role,
     description: String,
 }
@@ -34,8 +36,11 @@ pub(crate) struct TraceEvent {
 /// The complete record of a simulated run.
 #[derive(Debug)]
 pub(crate) struct RunTrace {
+    /// The connections, pushes and replies that the server and workers observed, in order.
     pub(crate) events: Vec<TraceEvent>,
+    /// Every datagram that was sent on the simulated network, including lost ones.
     pub(crate) sent: Vec<SentDatagram>,
+    /// The number of datagrams that were delivered out of order.
     pub(crate) reordered: u64,
     /// The final parameters.
     pub(crate) parameters: Vec<f32>,
@@ -58,18 +63,25 @@ impl RunTrace {
     }
 }
 
+/// The state that the server and worker tasks of one simulated run share.
 struct Shared {
+    /// The simulated network, whose virtual clock timestamps the events.
     network: Arc<Network>,
+    /// The trace that the server and workers have recorded so far.
     events: Mutex<Vec<TraceEvent>>,
+    /// The server's parameters, and its record of the pushes applied to them.
     model: Mutex<Model>,
 }
 
+/// The simulated server's parameters, and the state that it needs to apply each push only once.
 #[derive(Default)]
 struct Model {
     parameters: Vec<f32>,
     /// The next sequence number expected from each worker.
     next: BTreeMap<u32, u64>,
+    /// The worker and sequence number of each applied push, in order.
     settled: Vec<(u32, u64)>,
+    /// The number of duplicate pushes, which were acknowledged but not applied again.
     repeated: u64,
 }
 
@@ -241,6 +253,7 @@ impl Model {
     }
 }
 
+/// A worker's connection to the server, with both halves of its stream.
 type Link = (Connection, FrameSender, FrameReceiver);
 
 /// Sends all of a worker's pushes, reconnecting as often as necessary.

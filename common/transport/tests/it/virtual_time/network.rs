@@ -26,7 +26,9 @@ const INBOX_BYTES: usize = 4 << 20;
 /// The faults and delays of the simulated links. Probabilities range from 0 to 1.
 #[derive(Clone, Debug)]
 pub(crate) struct Conditions {
+    /// The probability that a datagram is dropped.
     pub(crate) loss: f64,
+    /// The probability that a datagram is delivered twice.
     pub(crate) duplication: f64,
     /// The probability that a datagram is delayed, so that later ones overtake it.
     pub(crate) reordering: f64,
@@ -35,6 +37,7 @@ pub(crate) struct Conditions {
     pub(crate) delay: (Duration, Duration),
     /// The intervals in which all datagrams are dropped, as start and end times since the network started.
     pub(crate) outages: Vec<(Duration, Duration)>,
+    /// A shared link that limits bandwidth, or `None` for unlimited bandwidth.
     pub(crate) bottleneck: Option<Bottleneck>,
 }
 
@@ -105,26 +108,35 @@ pub(crate) struct Network {
     conditions: Conditions,
     started_at: Instant,
     state: Mutex<State>,
+    /// Wakes the delivery task when a datagram is sent.
     posted: Notify,
 }
 
+/// The mutable state of the simulated network.
 #[derive(Default)]
 struct State {
+    /// The links, keyed by source and destination address.
     links: BTreeMap<(SocketAddr, SocketAddr), Link>,
+    /// The receive buffer of each socket, by address.
     inboxes: BTreeMap<SocketAddr, Inbox>,
     /// The undelivered datagrams, ordered by delivery time and then by the order in which they were sent.
     in_flight: BTreeMap<(Instant, u64), Datagram>,
+    /// The number of datagrams scheduled so far, which breaks ties in `in_flight`.
     posted: u64,
+    /// A record of every datagram sent, including lost ones.
     sent: Vec<SentDatagram>,
+    /// The number of times that a datagram overtook a delayed one.
     reordered: u64,
     /// When each direction of the bottleneck becomes free. The key is true for the direction toward port 1.
     free_at: BTreeMap<bool, Instant>,
 }
 
+/// One direction of the path between two addresses.
 struct Link {
     rng: Rng,
     /// The delivery time of the last datagram that was not delayed for reordering.
     last: Instant,
+    /// The delivery time of the last delayed datagram, until another one overtakes it.
     held_until: Option<Instant>,
 }
 
@@ -135,10 +147,13 @@ struct Datagram {
     bytes: Vec<u8>,
 }
 
+/// The receive buffer of a simulated socket.
 #[derive(Default)]
 struct Inbox {
     datagrams: VecDeque<Datagram>,
+    /// The total size of the queued datagrams.
     bytes: usize,
+    /// Wakes the task that is waiting for a datagram.
     reader: Option<Waker>,
 }
 

@@ -13,6 +13,7 @@ use windlass_transport::{Connection, Endpoint, FrameReceiver, FrameSender, Prior
 use super::endpoints::{SERVER, address, endpoint, worker};
 use super::network::{Conditions, Network};
 
+/// The bandwidth of the emulated link, 100 Mbit/s.
 const RATE: Option<LinkRate> = Some(LinkRate(100_000_000));
 const MB: usize = 1_000_000;
 
@@ -29,7 +30,9 @@ async fn on_network(test: impl AsyncFnOnce(Arc<Network>)) {
 struct Pair {
     client: Endpoint,
     server: Endpoint,
+    /// The client's end of the connection.
     opened: Connection,
+    /// The server's end of the connection.
     accepted: Connection,
 }
 

@@ -10,9 +10,12 @@ use super::*;
 use crate::coordinator::{Effect, Event};
 use crate::{SessionId, Time, fixtures};
 
+/// A membership in which only the planned workers take part.
 const FIXED: Membership = Membership::Fixed;
+/// A membership in which workers may join and leave during the run.
 const ELASTIC: Membership = Membership::Elastic { workers_max: 6 };
 const SERVERS: u32 = 2;
+/// The session of the observer that reports worker exits.
 const OBSERVER: SessionId = SessionId(900);
 
 fn plan(membership: Membership, mode: Mode) -> Plan {

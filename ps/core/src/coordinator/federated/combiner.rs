@@ -39,6 +39,7 @@ pub struct GlobalModel {
 /// The state of a combiner's exchange with its upstream server.
 #[derive(Debug, Default)]
 pub(super) struct UpstreamState {
+    /// The last reported ability of the combiner to contribute to upstream rounds.
     readiness: CombinerReadiness,
     /// The round whose model is installed on the shards.
     installed_round: Option<Step>,

@@ -26,10 +26,13 @@ const RECENT_NORMS_MAX: usize = 32;
 /// Tracks the norms of held and recently accepted updates, in order to reject outliers and detect divergence.
 #[derive(Debug, Default)]
 pub(crate) struct UpdateGuard {
+    /// Each shard's part of the squared norm of each held update.
     squared_norms: BTreeMap<CohortEntry, BTreeMap<ShardId, f64>>,
+    /// The norms of the latest accepted updates, oldest first.
     recent_norms: VecDeque<f64>,
     /// Whether an update has been rejected in the open round.
     has_rejected: bool,
+    /// The number of consecutive rounds that rejected an update and missed their quorum.
     failed_round_streak: u32,
     /// In modes without rounds, the number of consecutive rejections of each worker on each shard.
     rejection_streaks: BTreeMap<(WorkerId, ShardId), u32>,

@@ -36,9 +36,13 @@ pub(super) struct FederationState {
     sites: BTreeMap<WorkerId, Site>,
     /// The time at which a starting study reached a quorum and began waiting for its remaining sites.
     quorum_since: Option<Time>,
+    /// Whether a study has decided to close no further step.
     is_concluded: bool,
+    /// The latest validation result of each site.
     validations: validation::Validations,
+    /// The state of a combiner's exchange with its upstream server.
     upstream: combiner::UpstreamState,
+    /// Tracks update norms, in order to reject outliers and detect divergence.
     pub(super) guard: guard::UpdateGuard,
 }
 

@@ -26,6 +26,7 @@ fn plan() -> Plan {
 struct FailoverRun {
     coordinator: Coordinator,
     now: Time,
+    /// Every effect that the coordinator has produced so far.
     effects: Vec<Effect>,
 }
 

@@ -69,8 +69,11 @@ struct RandomWorkload {
     plan: Plan,
     rng: Rng,
     lineage: Lineage,
+    /// The current incarnation of each worker, indexed by rank.
     incarnations: Vec<u32>,
+    /// The latest membership version sent to the shard.
     membership: u64,
+    /// The simulated time, in microseconds.
     now: u64,
 }
 
@@ -218,7 +221,9 @@ struct ReplicaPair {
     plan: Plan,
     primary: Shard<Vec<f32>>,
     standby: Standby<Vec<f32>>,
+    /// Used only to number the log entries.
     gate: ReplicationGate,
+    /// The records of all pushes that the primary has settled.
     records: Vec<SettledPushRecord>,
 }
 

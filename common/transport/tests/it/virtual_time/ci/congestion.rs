@@ -14,18 +14,23 @@ use windlass_transport::{Connection, FrameReceiver, FrameSender, Limits, Priorit
 use crate::virtual_time::endpoints::{SERVER, address, endpoint_with, worker};
 use crate::virtual_time::network::{Bottleneck, Conditions, DeliveryOutcome, Network};
 
+/// The payload size of each test frame, in bytes.
 const CHUNK: usize = 1 << 19;
 static DATA: [u8; CHUNK] = [1; CHUNK];
 
 /// A simulated network path. `queue` is the maximum queuing delay as a fraction of the round-trip time.
 #[derive(Clone, Copy, Debug)]
 struct Path {
+    /// The bottleneck bandwidth, in Mbit/s.
     mbit: f64,
     round_trip_ms: u64,
+    /// The maximum queueing delay at the bottleneck, as a fraction of the round-trip time.
     queue: f64,
+    /// The probability that a packet is dropped at random.
     loss: f64,
 }
 
+/// The baseline wide-area network path, whose settings the tests vary.
 const WAN: Path = Path { mbit: 100.0, round_trip_ms: 80, queue: 1.0, loss: 0.0 };
 
 impl Path {
