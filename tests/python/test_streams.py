@@ -1,6 +1,7 @@
 """An epoch over a stream trains on every example, however the script has split or shuffled it."""
 
 import dataclasses
+import random
 from pathlib import Path
 
 import pytest
@@ -91,6 +92,55 @@ def test_without_partitioning_a_split_loses_nothing_and_samples_differ(workspace
     epochs, errors = train(workspace, datasets, flags, GENERATORS + NO_PARTITION + setup)
     assert epochs[:12] == [ALL] * 12 and "warning" not in errors
     assert all(len(epoch) == 16 and len(set(epoch)) > 8 for epoch in epochs[12:])
+
+
+NOISY = """
+def chunks():
+    for start in range(0, 48, 6):
+        yield from (start + i for i in {shuffle})
+def noisy(ids, noise):
+    for i in itertools.islice(ids, rank, None, 2):
+        numbers = [float(noise()) for _ in range(1 + i % 3)]
+        yield {{'id': i + abs(numbers[0]) % 1}}
+import itertools
+torch.set_default_dtype(torch.float64)
+"""
+SPLIT_SETTINGS = [
+    pytest.param("", "", id="sync"),
+    pytest.param("--mode async", NO_PARTITION + PROCESSES, id="async-processes", marks=pytest.mark.ci),
+]
+
+
+def assert_complete_with_independent_noise(epochs):
+    assert [[int(value) for value in epoch] for epoch in epochs] == [ALL] * len(epochs)
+    assert len({round(value % 1, 10) for epoch in epochs for value in epoch}) == 48 * len(epochs)
+
+
+@pytest.mark.parametrize(("flags", "setup"), SPLIT_SETTINGS)
+def test_noise_after_a_split_is_independent_and_leaves_later_shuffles_alone(workspace, flags, setup):
+    shuffle = "random.sample(list(np.random.permutation(torch.rand(6).argsort().numpy())), 6)"
+    noises = ["random.gauss(0, 1)", "np.random.randn()", "torch.randn_like(torch.ones(()))"]
+    streams = [f"noisy(chunks(), lambda: {noise})" for noise in noises]
+    streams += [f"noisy(range(48), {own}.normal)" for own in ("default_rng()", "at_module_level")]
+    datasets = ", ".join(f"Stream(lambda: {stream})" for stream in streams)
+    epochs, _ = train(workspace, datasets, flags, GENERATORS + NOISY.format(shuffle=shuffle) + setup)
+    assert_complete_with_independent_noise(epochs)
+
+
+@pytest.mark.parametrize(("flags", "setup"), SPLIT_SETTINGS)
+def test_seeds_by_rank_apply_to_a_split_stream_except_for_its_shuffles(workspace, flags, setup):
+    setup = GENERATORS + NOISY.format(shuffle="np.random.permutation(6)") + setup + "np.random.seed(rank)"
+    epochs, _ = train(workspace, "Stream(lambda: noisy(chunks(), lambda: np.random.rand()))", flags, setup)
+    assert_complete_with_independent_noise(epochs)
+
+
+def test_a_split_stream_keeps_its_own_seed_and_is_not_restarted_if_reading_consumes_it(workspace):
+    setup = GENERATORS + NOISY.format(shuffle="[]") + "once, files = iter(range(48)), [[], range(48)]"
+    streams = [f"noisy({ids}, np.random.randn)" for ids in ("once", "files.pop()")]
+    streams += ["({'id': i} for i in (random.seed(5) or random.sample(range(48), 24))[rank::2])"]
+    epochs, _ = train(workspace, ", ".join(f"Stream(lambda: {stream})" for stream in streams), setup=setup)
+    chosen = sorted(random.Random(5).sample(range(48), 24))
+    assert [[int(value) for value in epoch] for epoch in epochs] == [ALL, [], ALL, [], chosen, chosen]
 
 
 KILLED = """

@@ -10,19 +10,21 @@ import contextlib
 import functools
 import itertools
 import json
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
 from ..._errors import note, warn
 from ..._runtime import _agreement, _fingerprint
 from ..._runtime._fingerprint import Fingerprint
 from ..._runtime._launcher import rank, world_size
+from ..._state import _random
 from ..._state._files import write_atomically
 from ..._strategies import Average, Strategy
 from ..._strategies.board import Board
 from ..._windlass import RolledBack, RunEnded
 from .. import _compat
 from .._exchange import _group
+from ._stream_code import StreamCode
 from ._stream_random import StreamRandom
 
 _Test = Callable[[list[Fingerprint]], bool]
@@ -33,8 +35,12 @@ _HINT = (
     "if the script splits the stream, pass partition=False; otherwise sort its files, and seed its shuffles"
 )
 _SAME_NUMBERS_NOTE = (
-    "the workers' streams draw the same random numbers, so a shuffle before the split agrees unless they "
-    "have drawn different amounts; for noise after the split, seed a generator with windlass.rank()"
+    "any random numbers that Windlass cannot separate are the same in all workers' streams, as under "
+    "torchrun with one seed; draw noise after the split from a generator that you seed with windlass.rank()"
+)
+_SAME_CHOICES_NOTE = (
+    "uniform and integer random numbers may decide the order before a split, so the workers' streams draw "
+    "the same ones; if they are only augmentations, seed their generator with windlass.rank() before join()"
 )
 _OWN_NUMBERS_NOTE = (
     "the stream does not seem to be split, so each worker reads it with its own random numbers; a shuffle "
@@ -61,13 +67,18 @@ class Stream:
         self._is_identical = False
         # The fingerprints of later batches, by epoch and position.
         self._samples: dict[str, Fingerprint] = {}
+        # The libraries that the script seeds by rank, once the stream's noise has been separated.
+        self._seeded_by_rank: set[str] | None = None
+
+    @functools.cached_property
+    def _code(self) -> StreamCode:
+        return StreamCode(self._iterable)
 
     def own_batches(
         self, read: Callable[[], Iterator[Any]], strategy: Strategy | None, epoch: int
     ) -> Iterator[Any]:
         """Yields this worker's batches of an epoch."""
-        numbers = StreamRandom(self._iterable, self._number, strategy, epoch)
-        return self._select(read, numbers, strategy, epoch)
+        return self._select(read, self._start_epoch(strategy, epoch), strategy, epoch)
 
     def all_batches(self, read: Callable[[], Iterator[Any]], strategy: Strategy, epoch: int) -> Iterator[Any]:
         """Returns every batch of an epoch, for `partition=False`.
@@ -80,19 +91,15 @@ class Stream:
             self._is_common = next((is_common for is_common in known if is_common is not None), None)
         if self._is_common:
             return read()
-        numbers = StreamRandom(self._iterable, self._number, strategy, epoch)
+        numbers = self._start_epoch(strategy, epoch)
         with numbers.in_use():
             rest = read()
             first = list(itertools.islice(rest, 1))
         if self._is_common is None:
             self._is_common = self._compare(_fingerprint.of_batch(first), strategy, epoch, _share_a_column)
-        is_random = self._is_random(numbers)
         if self._is_common is False:
-            if is_random:
-                note(_SAME_NUMBERS_NOTE)
-            groups = itertools.chain([first], _read_groups(lambda: rest, numbers, 1))
-            return itertools.chain.from_iterable(groups)
-        if not is_random:
+            return self._split_batches(read, first, rest, numbers, strategy)
+        if not self._is_random(numbers):
             # A resumed run takes this path in a later epoch, so every epoch must, to draw the same numbers.
             self._is_common = None
             return itertools.chain(first, rest)
@@ -101,6 +108,56 @@ class Stream:
         _compat.stop_persistent_workers(self._iterable)
         return read()
 
+    def _start_epoch(self, strategy: Strategy | None, epoch: int) -> StreamRandom:
+        numbers = StreamRandom(self._iterable, self._number, strategy, epoch)
+        if self._seeded_by_rank is not None:
+            numbers.separate(self._seeded_by_rank, not self._code.may_reorder)
+        elif strategy is not None and not self._is_common:
+            # The comparison of the first batches then also waits for this post.
+            _compare_seeds(strategy)
+        return numbers
+
+    def _split_batches(
+        self,
+        read: Callable[[], Iterator[Any]],
+        first: list[Any],
+        rest: Iterator[Any],
+        numbers: StreamRandom,
+        strategy: Strategy,
+    ) -> Iterator[Any]:
+        """Yields all batches of a stream whose `first` batches have shown that the script splits it."""
+        try:
+            if self._seeded_by_rank is None and self._separate_noise(numbers, strategy):
+                del rest
+                _compat.stop_persistent_workers(self._iterable)
+                with numbers.in_use():
+                    rest = read()
+                    first = list(itertools.islice(rest, 1))
+            code = self._code
+            if self._is_random(numbers) and not self._seeded_by_rank and code.may_reorder == code.adds_noise:
+                note(_SAME_NUMBERS_NOTE)
+            yield from first
+            yield from itertools.chain.from_iterable(_read_groups(rest, numbers, 1))
+        finally:
+            numbers.finish()
+
+    def _separate_noise(self, numbers: StreamRandom, strategy: Strategy) -> bool:
+        """Gives each worker its own noise, if that is safe. Returns whether the epoch must begin again."""
+        code, seeded_by_rank = self._code, _compare_seeds(strategy)
+        if code.makes_choices and not seeded_by_rank:
+            note(_SAME_CHOICES_NOTE)
+        restarts = code.can_restart and (code.may_reorder or code.adds_noise) and not _random.has_secrets()
+        if restarts:
+            numbers.rewind()
+            self._seeded_by_rank = seeded_by_rank
+        elif getattr(self._iterable, "num_workers", 0) and code.adds_noise:
+            note(_SAME_NUMBERS_NOTE)
+        # The workers have read different amounts by now, so a change of generators could upset a shuffle.
+        is_only_noise = code.adds_noise and not code.may_reorder
+        if restarts or is_only_noise or seeded_by_rank:
+            numbers.separate(seeded_by_rank, is_only_noise)
+        return restarts
+
     def _is_random(self, numbers: StreamRandom) -> bool:
         """The draws in a DataLoader's processes cannot be seen."""
         return getattr(self._iterable, "num_workers", 0) > 0 or numbers.has_drawn()
@@ -108,13 +165,34 @@ class Stream:
     def _select(
         self, read: Callable[[], Iterator[Any]], numbers: StreamRandom, strategy: Strategy | None, epoch: int
     ) -> Iterator[Any]:
+        with numbers.in_use():
+            rest = read()
+            first = list(itertools.islice(rest, world_size()))
+        # The other processes of a torchrun job could not learn the result of a comparison.
+        strategy = None if _group.has_peers() else strategy
+        if strategy is not None:
+            self._compare_first(first[:1], strategy, epoch)
+        if strategy is not None and self._is_common is False:
+            batches = self._split_batches(read, first, rest, numbers, strategy)
+        else:
+            batches = self._common_batches(first, rest, numbers, strategy, epoch)
+        del first, rest
+        yield from batches
+
+    def _common_batches(
+        self,
+        first: list[Any],
+        rest: Iterator[Any],
+        numbers: StreamRandom,
+        strategy: Strategy | None,
+        epoch: int,
+    ) -> Iterator[Any]:
+        """Yields every n-th batch, for as long as the workers' streams seem to be the same."""
         checksum = 0
-        with contextlib.closing(_read_groups(read, numbers, world_size())) as groups:
-            for position, group in enumerate(groups):
-                # The other processes of a torchrun job could not learn the result.
-                if strategy is not None and not _group.has_peers():
-                    if position == 0:
-                        self._compare_first(group[:1], strategy, epoch)
+        later = _read_groups(rest, numbers, world_size()) if len(first) == world_size() else []
+        try:
+            for position, group in enumerate(itertools.chain([first], later)):
+                if strategy is not None:
                     if len(group) < world_size():
                         self._compare_later([position, len(group), *group[:1]], strategy, f"{epoch}:end")
                     elif position.bit_count() == 1:
@@ -124,9 +202,9 @@ class Stream:
                         if len(group) < world_size() or position in _CHECKSUM_POSITIONS:
                             _agreement.record("streams", f"{self._number}:{position}", checksum)
                             _agreement.compare(strategy.launcher)
-                if position == 0 and self._is_common is False and self._is_random(numbers):
-                    note(_SAME_NUMBERS_NOTE)
                 yield from group if self._is_common is False else group[rank() : rank() + 1]
+        finally:
+            numbers.finish()
 
     def _compare_first(self, batches: list[Any], strategy: Strategy, epoch: int) -> None:
         own = _fingerprint.of_batch(batches)
@@ -165,13 +243,7 @@ class Stream:
         self._samples = dict(
             [*self._samples.items(), (place, _fingerprint.of_batch(batches))][-_SAMPLES_MAX:]
         )
-        key, board = f"later batches of stream {self._number}", Board(strategy.connection)
-        try:
-            posted = [json.loads(text) for text in board.exchange(key, json.dumps(self._samples).encode(), 0)]
-        except RolledBack:
-            strategy.launcher.restart()
-        except RunEnded:
-            return  # The next call rejoins, or reports the end.
+        posted = _post(strategy, f"later batches of stream {self._number}", self._samples)
         columns = ([samples[place] for samples in posted if place in samples] for place in self._samples)
         if not all(map(_are_alike, columns)):
             self._is_common = self._save(strategy, False)
@@ -221,18 +293,28 @@ def _share_a_column(batches: list[Fingerprint]) -> bool:
     return _are_alike(batches) or any(column.count(column[0]) == len(column) for column in columns)
 
 
-def _read_groups(
-    read: Callable[[], Iterator[Any]], numbers: StreamRandom, size: int
-) -> Generator[list[Any], None, None]:
-    """Yields `size` batches at a time. The last group is shorter, and may be empty."""
-    iterator = None
+def _post(strategy: Strategy, key: str, value: Any) -> list[Any]:
+    """Returns what the workers have posted under this key so far, without waiting for them."""
     try:
-        while True:
-            with numbers.in_use():
-                iterator = read() if iterator is None else iterator
-                group = list(itertools.islice(iterator, size))
-            yield group
-            if len(group) < size:
-                return
-    finally:
-        numbers.finish()
+        texts = Board(strategy.connection).exchange(key, json.dumps(value).encode(), 0)
+    except RolledBack:
+        strategy.launcher.restart()
+    except RunEnded:
+        return []  # The next call rejoins, or reports the end.
+    return [json.loads(text) for text in texts]
+
+
+def _compare_seeds(strategy: Strategy) -> set[str]:
+    """Returns the libraries that another worker's script is known to have seeded differently."""
+    own = _random.seeds_at_join()
+    return {name for other in _post(strategy, "seeds", own) for name in own if other.get(name) != own[name]}
+
+
+def _read_groups(batches: Iterator[Any], numbers: StreamRandom, size: int) -> Iterator[list[Any]]:
+    """Yields `size` batches at a time. The last group is shorter, and may be empty."""
+    while True:
+        with numbers.in_use():
+            group = list(itertools.islice(batches, size))
+        yield group
+        if len(group) < size:
+            return

@@ -9,7 +9,7 @@ import random
 import sys
 import threading
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from typing import Any
 
 import numpy as np
@@ -20,6 +20,7 @@ from ..._runtime._launcher import rank, seed
 from ..._state import _own_generators, _random, _tree
 from ..._strategies import Average, Strategy
 from .. import _patches
+from ._split_draws import SplitDraws
 
 # While a thread reads a stream, its `entropy` replaces the operating system's. Forked loaders inherit that.
 _thread = threading.local()
@@ -84,16 +85,20 @@ class StreamRandom:
         self._is_private = _random.has_secrets()
         self._own: list[Any] = []
         self._states: list[Any] = []
-        for own in [] if self._is_private else _own_generators.reachable(stream, through_containers=True):
+        self._split_key = (self._key, number, epoch)
+        self._split_draws: SplitDraws | None = None
+        reachable = [] if self._is_private else _own_generators.reachable(stream, through_containers=True)
+        for own in reachable:
             if (state := self._first_state(own, epoch, isinstance(strategy, Average))) is not None:
                 self._own.append(own)
                 self._states.append(state)
         with self.in_use():
             self._first_own = self._own_digest()
+            self._first_states = [(own, _own_generators.state_of(own)) for own in [self._entropy, *reachable]]
 
     def _first_state(self, generator: Any, epoch: int, averages: bool) -> Any:
         """Returns the state in which a generator begins the epoch, or None to leave it alone."""
-        if generator in _unseeded_python or _own_generators.is_unseeded_numpy(generator):
+        if _is_unseeded(generator):
             return _own_generators.seeded_state(generator, self._entropy.getrandbits(128))
         if averages:
             return None
@@ -113,10 +118,37 @@ class StreamRandom:
             _random.restore_all(self._globals)
             _thread.entropy = None if self._is_private else self._entropy
             try:
-                yield
+                with self._split_draws.in_use() if self._split_draws else contextlib.nullcontext():
+                    yield
             finally:
                 _thread.entropy = outer
             self._globals = _random.capture_all()
+
+    def rewind(self) -> None:
+        """Undoes the stream's draws, so that it can begin again."""
+        with self.in_use():
+            for generator, state in self._first_states:
+                _own_generators.set_state(generator, state)
+        self._globals = self._first_globals
+
+    def separate(self, seeded_by_rank: Collection[str], is_only_noise: bool) -> None:
+        """Gives this worker its own noise from here on, because the script has split the stream."""
+        if self._is_private:
+            return
+        self._split_draws = SplitDraws(self._split_key, seeded_by_rank)
+        if not rank():
+            return
+        with _random.seeded(*self._split_key, rank()):
+            own = _random.capture_all()
+        self._globals = self._globals | {name: own[name] for name in seeded_by_rank}
+        # The methods of other generators cannot be intercepted, so each is either common or not.
+        if is_only_noise:
+            self._entropy.seed(_random.derive(*self._split_key, rank()))
+            for index, generator in enumerate(self._own):
+                if _is_unseeded(generator):
+                    self._states[index] = _own_generators.seeded_state(
+                        generator, self._entropy.getrandbits(128)
+                    )
 
     def has_drawn(self) -> bool:
         """Whether the stream has drawn more than the seed that every DataLoader draws for its processes."""
@@ -143,6 +175,10 @@ class StreamRandom:
             with _random.seeded(self._key):
                 fresh = _random.capture_all()
             _random.restore({name: fresh[name] for name in by_stream & by_model})
+
+
+def _is_unseeded(generator: Any) -> bool:
+    return generator in _unseeded_python or _own_generators.is_unseeded_numpy(generator)
 
 
 def _changed(before: dict[str, Any], after: dict[str, Any]) -> set[str]:

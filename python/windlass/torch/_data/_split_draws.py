@@ -1,0 +1,114 @@
+"""Separates the noise from the shuffles in a stream that the script splits among the workers itself.
+
+The workers must agree on any order that precedes the split, but should not add the same noise. Each line of
+code that calls a global generator therefore gets a generator of its own, whose seed includes the rank unless
+the call may decide an order. A line that runs more often on one worker then has no effect on the others.
+"""
+
+import contextlib
+import functools
+import random
+import sys
+import threading
+from collections.abc import Callable, Collection, Iterator
+from typing import Any
+
+import numpy as np
+import torch
+from torch.utils.data import get_worker_info
+
+from ..._runtime._launcher import rank
+from ..._state import _own_generators
+from .. import _patches
+
+SHUFFLES = {"shuffle", "sample", "permutation", "permuted", "randperm"}
+# These flip and crop images, but they also drive shuffle buffers and interleave files.
+CHOICES = {"random", "rand", "random_sample", "uniform", "randint", "randrange", "integers"}
+CHOICES |= {"choice", "choices", "multinomial"}
+NOISE = {"gauss", "normal", "normalvariate", "standard_normal", "multivariate_normal", "randn", "randn_like"}
+NOISE |= {"rand_like", "bernoulli", "binomial", "poisson", "laplace", "beta", "betavariate", "lognormal"}
+_SEEDING = {"seed", "manual_seed", "setstate", "set_state", "set_rng_state"}
+_AUGMENTATION_PACKAGES = {"torchvision", "torchaudio", "albumentations", "kornia"}
+
+_PATCHES = [
+    (library, _patches.Patch(module, name))
+    for library, module in [("python", random), ("numpy", np.random), ("torch", torch)]
+    for name in SHUFFLES | CHOICES | NOISE | _SEEDING
+    if callable(vars(module).get(name))
+]
+_thread, _lock = threading.local(), threading.Lock()
+_readers = 0
+
+
+class SplitDraws:
+    """The generators of one epoch. `seeded_by_rank` names the libraries that the script has so seeded."""
+
+    def __init__(self, key: object, seeded_by_rank: Collection[str]) -> None:
+        self._key, self._seeded_by_rank = (key, rank()), seeded_by_rank
+        self._generators: dict[object, Any] = {}
+        # The libraries that the stream has seeded itself, and whose numbers it may therefore rely on.
+        self._seeded_by_stream: set[str] = set()
+
+    @contextlib.contextmanager
+    def in_use(self) -> Iterator[None]:
+        """Within the block, and in the processes that it forks, this thread draws from these generators."""
+        outer, _thread.draws = getattr(_thread, "draws", None), self
+        _count_readers(1)
+        try:
+            yield
+        finally:
+            _count_readers(-1)
+            _thread.draws = outer
+
+    def generator_for(self, library: str, name: str, module: str, line: int) -> Any:
+        """Returns the generator for a call, or None for the global one."""
+        package = module.partition(".")[0]
+        if name in _SEEDING and package not in ("torch", "windlass"):
+            self._seeded_by_stream.add(library)
+        if name in _SEEDING or library in self._seeded_by_stream:
+            return None
+        place = (library, name, module, line)
+        if place not in self._generators:
+            is_own = name in NOISE or package in _AUGMENTATION_PACKAGES
+            is_own |= name in CHOICES and library in self._seeded_by_rank
+            process = getattr(get_worker_info(), "id", None)
+            seed = _own_generators.digest(repr((self._key if is_own else self._key[0], place, process)))
+            self._generators[place] = _new_generator(library, seed)
+        return self._generators[place]
+
+
+def _new_generator(library: str, seed: int) -> Any:
+    if library == "torch":
+        return torch.Generator().manual_seed(seed % (1 << 63))
+    return random.Random(seed) if library == "python" else np.random.RandomState(np.random.MT19937(seed))
+
+
+def _count_readers(change: int) -> None:
+    """Keeps the patches only while a stream is read, because torch.compile must find the real functions."""
+    global _readers
+    with _lock:
+        was_patched, _readers = _readers > 0, _readers + change
+        for library, patch in _PATCHES:
+            if not was_patched:
+                patch.install(functools.partial(_draw, library, patch.name))
+            elif not _readers:
+                patch.undo()
+
+
+def _draw(library: str, name: str, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    draws, caller = getattr(_thread, "draws", None), sys._getframe(2)
+    generator = draws and draws.generator_for(
+        library, name, caller.f_globals.get("__name__", ""), caller.f_lineno
+    )
+    if generator is None:
+        return original(*args, **kwargs)
+    if library != "torch":
+        return getattr(generator, name, original)(*args, **kwargs)
+    # Not all of PyTorch's functions accept a generator.
+    default, state = torch.default_generator, torch.default_generator.get_state()
+    default.set_state(generator.get_state())
+    try:
+        return original(*args, **kwargs)
+    finally:
+        generator.set_state(default.get_state())
+        default.set_state(state)
