@@ -128,10 +128,12 @@ def test_noise_after_a_split_is_independent_and_leaves_later_shuffles_alone(work
 
 
 @pytest.mark.parametrize(("flags", "setup"), SPLIT_SETTINGS)
-def test_seeds_by_rank_apply_to_a_split_stream_except_for_its_shuffles(workspace, flags, setup):
-    setup = GENERATORS + NOISY.format(shuffle="np.random.permutation(6)") + setup + "np.random.seed(rank)"
-    epochs, _ = train(workspace, "Stream(lambda: noisy(chunks(), lambda: np.random.rand()))", flags, setup)
-    assert_complete_with_independent_noise(epochs)
+def test_seeds_by_rank_and_a_column_of_noise_lose_no_examples(workspace, flags, setup):
+    setup = (
+        GENERATORS + NOISY.format(shuffle="np.random.choice(6, 6, False)") + setup + "np.random.seed(rank)"
+    )
+    stream = "(row | {'noise': torch.randn(2)} for row in noisy(chunks(), lambda: np.random.randn()))"
+    assert_complete_with_independent_noise(train(workspace, f"Stream(lambda: {stream})", flags, setup)[0])
 
 
 def test_a_split_stream_keeps_its_own_seed_and_is_not_restarted_if_reading_consumes_it(workspace):

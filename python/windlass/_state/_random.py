@@ -27,7 +27,6 @@ _GENERATORS = frozenset(["python", "numpy", "torch"])
 _secret: set[str] = set()
 # The seeds that PyTorch has been given in place of one from the operating system.
 _default_torch_seeds: set[int] = set()
-_seeds_at_join: dict[str, int] = {}
 
 
 def seed_unseeded_builtins() -> None:
@@ -116,18 +115,8 @@ def draw_seeds() -> tuple[int, int, int]:
 
 def diverge(rank: int) -> None:
     """Gives this worker its own random numbers. Rank 0 keeps those that a single process would draw."""
-    if not _seeds_at_join and _SEED_VARIABLE in os.environ:
-        with preserved():
-            seeds = dict(zip(["python", "numpy", "torch"], draw_seeds(), strict=True))
-        # Unseeded generators differ too, once the workers have drawn different amounts.
-        _seeds_at_join.update(seeds | dict.fromkeys(unseeded() | _secret, 0))
     if rank:
         reseed(rank, *draw_seeds())
-
-
-def seeds_at_join() -> dict[str, int]:
-    """Returns a number for each generator, which differs between workers if the script seeds it by rank."""
-    return _seeds_at_join
 
 
 def diverge_unseeded(rank: int) -> None:

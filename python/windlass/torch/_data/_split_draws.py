@@ -10,11 +10,12 @@ import functools
 import random
 import sys
 import threading
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import numpy as np
 import torch
+from torch.nn import functional
 from torch.utils.data import get_worker_info
 
 from ..._runtime._launcher import rank
@@ -27,12 +28,13 @@ CHOICES = {"random", "rand", "random_sample", "uniform", "randint", "randrange",
 CHOICES |= {"choice", "choices", "multinomial"}
 NOISE = {"gauss", "normal", "normalvariate", "standard_normal", "multivariate_normal", "randn", "randn_like"}
 NOISE |= {"rand_like", "bernoulli", "binomial", "poisson", "laplace", "beta", "betavariate", "lognormal"}
+NOISE |= {"dropout"}
 _SEEDING = {"seed", "manual_seed", "setstate", "set_state", "set_rng_state"}
 _AUGMENTATION_PACKAGES = {"torchvision", "torchaudio", "albumentations", "kornia"}
 
 _PATCHES = [
     (library, _patches.Patch(module, name))
-    for library, module in [("python", random), ("numpy", np.random), ("torch", torch)]
+    for library, module in [("python", random), ("numpy", np.random), ("torch", torch), ("torch", functional)]
     for name in SHUFFLES | CHOICES | NOISE | _SEEDING
     if callable(vars(module).get(name))
 ]
@@ -41,10 +43,10 @@ _readers = 0
 
 
 class SplitDraws:
-    """The generators of one epoch. `seeded_by_rank` names the libraries that the script has so seeded."""
+    """The generators of one epoch."""
 
-    def __init__(self, key: object, seeded_by_rank: Collection[str]) -> None:
-        self._key, self._seeded_by_rank = (key, rank()), seeded_by_rank
+    def __init__(self, key: object) -> None:
+        self._key = (key, rank())
         self._generators: dict[object, Any] = {}
         # The libraries that the stream has seeded itself, and whose numbers it may therefore rely on.
         self._seeded_by_stream: set[str] = set()
@@ -70,7 +72,6 @@ class SplitDraws:
         place = (library, name, module, line)
         if place not in self._generators:
             is_own = name in NOISE or package in _AUGMENTATION_PACKAGES
-            is_own |= name in CHOICES and library in self._seeded_by_rank
             process = getattr(get_worker_info(), "id", None)
             seed = _own_generators.digest(repr((self._key if is_own else self._key[0], place, process)))
             self._generators[place] = _new_generator(library, seed)

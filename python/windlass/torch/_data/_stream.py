@@ -35,12 +35,9 @@ _HINT = (
     "if the script splits the stream, pass partition=False; otherwise sort its files, and seed its shuffles"
 )
 _SAME_NUMBERS_NOTE = (
-    "any random numbers that Windlass cannot separate are the same in all workers' streams, as under "
-    "torchrun with one seed; draw noise after the split from a generator that you seed with windlass.rank()"
-)
-_SAME_CHOICES_NOTE = (
-    "uniform and integer random numbers may decide the order before a split, so the workers' streams draw "
-    "the same ones; if they are only augmentations, seed their generator with windlass.rank() before join()"
+    "random numbers that might decide the order before a split are the same in all workers' streams, so that "
+    "no example is lost; to be sure that an augmentation differs, give it a generator such as "
+    "np.random.default_rng([windlass.rank(), epoch])"
 )
 _OWN_NUMBERS_NOTE = (
     "the stream does not seem to be split, so each worker reads it with its own random numbers; a shuffle "
@@ -67,8 +64,8 @@ class Stream:
         self._is_identical = False
         # The fingerprints of later batches, by epoch and position.
         self._samples: dict[str, Fingerprint] = {}
-        # The libraries that the script seeds by rank, once the stream's noise has been separated.
-        self._seeded_by_rank: set[str] | None = None
+        # Whether an epoch has begun again with separate noise, which later epochs then have from the start.
+        self._is_separated = False
 
     @functools.cached_property
     def _code(self) -> StreamCode:
@@ -96,9 +93,11 @@ class Stream:
             rest = read()
             first = list(itertools.islice(rest, 1))
         if self._is_common is None:
-            self._is_common = self._compare(_fingerprint.of_batch(first), strategy, epoch, _share_a_column)
+            self._is_common = self._compare(
+                _fingerprint.of_batch(first), strategy, epoch, _hold_the_same_draws
+            )
         if self._is_common is False:
-            return self._split_batches(read, first, rest, numbers, strategy)
+            return self._split_batches(read, first, rest, numbers)
         if not self._is_random(numbers):
             # A resumed run takes this path in a later epoch, so every epoch must, to draw the same numbers.
             self._is_common = None
@@ -110,53 +109,37 @@ class Stream:
 
     def _start_epoch(self, strategy: Strategy | None, epoch: int) -> StreamRandom:
         numbers = StreamRandom(self._iterable, self._number, strategy, epoch)
-        if self._seeded_by_rank is not None:
-            numbers.separate(self._seeded_by_rank, not self._code.may_reorder)
-        elif strategy is not None and not self._is_common:
-            # The comparison of the first batches then also waits for this post.
-            _compare_seeds(strategy)
+        if self._is_separated:
+            numbers.separate(self._code.is_only_noise)
         return numbers
 
     def _split_batches(
-        self,
-        read: Callable[[], Iterator[Any]],
-        first: list[Any],
-        rest: Iterator[Any],
-        numbers: StreamRandom,
-        strategy: Strategy,
+        self, read: Callable[[], Iterator[Any]], first: list[Any], rest: Iterator[Any], numbers: StreamRandom
     ) -> Iterator[Any]:
         """Yields all batches of a stream whose `first` batches have shown that the script splits it."""
+        if self._code.is_random or self._is_random(numbers):
+            note(_SAME_NUMBERS_NOTE)
         try:
-            if self._seeded_by_rank is None and self._separate_noise(numbers, strategy):
+            if not self._is_separated and self._separate_noise(numbers):
                 del rest
                 _compat.stop_persistent_workers(self._iterable)
                 with numbers.in_use():
-                    rest = read()
-                    first = list(itertools.islice(rest, 1))
-            code = self._code
-            if self._is_random(numbers) and not self._seeded_by_rank and code.may_reorder == code.adds_noise:
-                note(_SAME_NUMBERS_NOTE)
+                    first, rest = [], read()
             yield from first
             yield from itertools.chain.from_iterable(_read_groups(rest, numbers, 1))
         finally:
             numbers.finish()
 
-    def _separate_noise(self, numbers: StreamRandom, strategy: Strategy) -> bool:
+    def _separate_noise(self, numbers: StreamRandom) -> bool:
         """Gives each worker its own noise, if that is safe. Returns whether the epoch must begin again."""
-        code, seeded_by_rank = self._code, _compare_seeds(strategy)
-        if code.makes_choices and not seeded_by_rank:
-            note(_SAME_CHOICES_NOTE)
-        restarts = code.can_restart and (code.may_reorder or code.adds_noise) and not _random.has_secrets()
-        if restarts:
+        code = self._code
+        self._is_separated = code.can_restart and code.is_random and not _random.has_secrets()
+        if self._is_separated:
             numbers.rewind()
-            self._seeded_by_rank = seeded_by_rank
-        elif getattr(self._iterable, "num_workers", 0) and code.adds_noise:
-            note(_SAME_NUMBERS_NOTE)
         # The workers have read different amounts by now, so a change of generators could upset a shuffle.
-        is_only_noise = code.adds_noise and not code.may_reorder
-        if restarts or is_only_noise or seeded_by_rank:
-            numbers.separate(seeded_by_rank, is_only_noise)
-        return restarts
+        if self._is_separated or code.is_only_noise:
+            numbers.separate(code.is_only_noise)
+        return self._is_separated
 
     def _is_random(self, numbers: StreamRandom) -> bool:
         """The draws in a DataLoader's processes cannot be seen."""
@@ -173,7 +156,7 @@ class Stream:
         if strategy is not None:
             self._compare_first(first[:1], strategy, epoch)
         if strategy is not None and self._is_common is False:
-            batches = self._split_batches(read, first, rest, numbers, strategy)
+            batches = self._split_batches(read, first, rest, numbers)
         else:
             batches = self._common_batches(first, rest, numbers, strategy, epoch)
         del first, rest
@@ -287,10 +270,10 @@ def _are_alike(batches: list[Fingerprint]) -> bool:
     return all(_fingerprint.are_equal(batches[0], other) for other in batches[1:])
 
 
-def _share_a_column(batches: list[Fingerprint]) -> bool:
-    """Whether the batches seem to hold the same draws, perhaps next to something that depends on the rank."""
-    columns = (column for column in zip(*batches, strict=False) if len(set(column[0])) > 1)
-    return _are_alike(batches) or any(column.count(column[0]) == len(column) for column in columns)
+def _hold_the_same_draws(batches: list[Fingerprint]) -> bool:
+    """Whether the batches are equal, except for constant columns, which may depend on the rank."""
+    columns = [column for column in zip(*batches, strict=False) if len(set(column[0])) > 1]
+    return _are_alike(batches) or {column.count(column[0]) for column in columns} == {len(batches)}
 
 
 def _post(strategy: Strategy, key: str, value: Any) -> list[Any]:
@@ -302,12 +285,6 @@ def _post(strategy: Strategy, key: str, value: Any) -> list[Any]:
     except RunEnded:
         return []  # The next call rejoins, or reports the end.
     return [json.loads(text) for text in texts]
-
-
-def _compare_seeds(strategy: Strategy) -> set[str]:
-    """Returns the libraries that another worker's script is known to have seeded differently."""
-    own = _random.seeds_at_join()
-    return {name for other in _post(strategy, "seeds", own) for name in own if other.get(name) != own[name]}
 
 
 def _read_groups(batches: Iterator[Any], numbers: StreamRandom, size: int) -> Iterator[list[Any]]:

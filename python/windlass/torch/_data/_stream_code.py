@@ -27,8 +27,8 @@ class StreamCode:
             for first, second in pairs
             if first.opcode in dis.hasname and second.opname not in ("LOAD_ATTR", "LOAD_METHOD")
         }
-        self.makes_choices, self.adds_noise = bool(names & CHOICES), bool(names & NOISE)
-        self.may_reorder = self.makes_choices or bool(names & SHUFFLES)
+        self.is_random = bool(names & (SHUFFLES | CHOICES | NOISE))
+        self.is_only_noise = self.is_random and not names & (SHUFFLES | CHOICES)
         # Whether beginning an epoch twice yields the same examples as beginning it once.
         self.can_restart = not (
             names & _CONSUMING_CALLS

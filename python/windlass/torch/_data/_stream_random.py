@@ -9,7 +9,7 @@ import random
 import sys
 import threading
 import weakref
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import numpy as np
@@ -131,16 +131,11 @@ class StreamRandom:
                 _own_generators.set_state(generator, state)
         self._globals = self._first_globals
 
-    def separate(self, seeded_by_rank: Collection[str], is_only_noise: bool) -> None:
+    def separate(self, is_only_noise: bool) -> None:
         """Gives this worker its own noise from here on, because the script has split the stream."""
         if self._is_private:
             return
-        self._split_draws = SplitDraws(self._split_key, seeded_by_rank)
-        if not rank():
-            return
-        with _random.seeded(*self._split_key, rank()):
-            own = _random.capture_all()
-        self._globals = self._globals | {name: own[name] for name in seeded_by_rank}
+        self._split_draws = SplitDraws(self._split_key)
         # The methods of other generators cannot be intercepted, so each is either common or not.
         if is_only_noise:
             self._entropy.seed(_random.derive(*self._split_key, rank()))
