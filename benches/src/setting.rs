@@ -31,6 +31,7 @@ pub fn plan(model: &str, workers: u32, pushes: u64) -> anyhow::Result<Plan> {
     let variables = models::by_name(model)?.variables();
     Ok(Plan {
         format: FORMAT,
+        metric: None,
         aggregation: Default::default(),
         study: None,
         topology: Default::default(),

@@ -15,6 +15,7 @@ use crate::config::{ModelSpec, RunConfig};
 pub(crate) fn plan_of_model(model: &str, servers: u32, shards_per_server: u32) -> Plan {
     let plan = Plan {
         format: FORMAT,
+        metric: None,
         aggregation: Default::default(),
         study: None,
         topology: Default::default(),

@@ -29,6 +29,7 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_millis(100);
 fn plan() -> Plan {
     Plan {
         format: FORMAT,
+        metric: None,
         aggregation: Default::default(),
         study: None,
         topology: Default::default(),

@@ -5,6 +5,7 @@ use std::ffi::OsString;
 use clap::{Args, ValueEnum};
 use windlass_common::codec::Codec;
 use windlass_common::duration;
+use windlass_common::metric::Metric;
 use windlass_common::optimizer::Optimizer;
 use windlass_common::plan::{Cadence, StalenessScaling};
 use windlass_common::schedule::ScheduleShape;
@@ -194,7 +195,7 @@ pub(crate) struct OptimizationFlags {
     pub(crate) lr: Option<LearningRate>,
     /// sgd, momentum, adam, adamw, ...
     ///
-    /// Also nesterov, adagrad, rmsprop, fedadagrad, fedadam, fedyogi and delayed. Hyperparameters follow a
+    /// Also nesterov, adagrad, ftrl, rmsprop, fedadagrad, fedadam, fedyogi and delayed. Hyperparameters follow a
     /// colon: adam:beta1=0.9,epsilon=1e-8.
     #[arg(long, value_name = "NAME", default_value = "sgd")]
     pub(crate) optimizer: Optimizer,
@@ -220,6 +221,13 @@ pub(crate) struct OptimizationFlags {
     /// If the run is shorter than this, only the final model is evaluated.
     #[arg(long, value_name = "N")]
     pub(crate) evaluate_every: Option<u64>,
+    /// Metric that ranks models: accuracy, logloss, auc, rmse, or one of a script [default: by model]
+    ///
+    /// It decides the best model, --target and --lr auto. The default is rmse for a regression and for mf, auc
+    /// for logistic and fm with two classes, and otherwise accuracy. If the name of a script's metric does not
+    /// tell whether higher is better, append :max or :min, as in bleu:max.
+    #[arg(long, value_name = "NAME")]
+    pub(crate) metric: Option<Metric>,
 }
 
 /// How gradients and parameters are sent.

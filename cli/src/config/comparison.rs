@@ -33,7 +33,7 @@ const PARAMETERS: [(&str, &str); 3] = [("staleness", "ssp:4"), ("backup", "sync:
 /// Flags that must have the same value in all modes.
 const SHARED: &str = "model data label-column drop-column scale missing decimal classes validation clients partition \
                       categories client-holdout feature-noise epochs rounds evaluate-every seed mode variable \
-                      examples";
+                      examples metric";
 /// The flags that a baseline takes besides the shared ones, and those that it takes unless all modes are federated.
 const BASELINE: &str = "batch-size compute-threads join-timeout rejoin-timeout lease stall-timeout";
 const BASELINE_OPTIMIZER: &str = "optimizer weight-decay schedule warmup";

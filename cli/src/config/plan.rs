@@ -133,6 +133,7 @@ impl RunConfig {
         let model = Model::new(model_name, ModelSpec::placeholder().variables);
         let mut plan = Plan {
             format: FORMAT,
+            metric: flags.metric.clone(),
             name: name.to_owned(),
             seed: flags.seed,
             aggregation: federated::aggregation(self),
@@ -240,7 +241,7 @@ fn default_lr(optimizer: &Optimizer, mode: &Mode, workers: u32) -> f64 {
 /// The default learning rate for steps that use a single gradient.
 pub(super) fn base_lr(optimizer: &Optimizer) -> f64 {
     match optimizer {
-        Optimizer::Sgd(_) => 0.1,
+        Optimizer::Sgd(_) | Optimizer::Ftrl(_) => 0.1,
         // With momentum 0.9, the velocity sums about ten gradients.
         Optimizer::Momentum(_) | Optimizer::Nesterov(_) => 0.01,
         Optimizer::Adagrad(_) => 0.01,

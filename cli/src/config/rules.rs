@@ -124,6 +124,7 @@ pub(super) const RULES: &[Rule] = &[
     rule("warmup",             ServerOptimizer, ANY,       Changes),
     rule("seed",               All,             ANY,       Keeps(|c, p| c.settings.optimization.seed == p.seed)),
     rule("evaluate-every",     All,             ANY,       Keeps(|c, p| c.settings.optimization.evaluate_every.is_none_or(|n| n == p.training.evaluate_every))),
+    rule("metric",             All,             ANY,       Keeps(|c, p| c.settings.optimization.metric.as_ref().is_none_or(|metric| *metric == p.ranking_metric()))),
     rule("push-codec",         All,             ANY,       Keeps(|c, p| c.settings.compression.push_codec == p.codecs.push)),
     rule("pull-codec",         All,             ANY,       Keeps(|c, p| c.settings.compression.pull_codec == p.codecs.pull)),
     rule("no-overlap",         All,             ANY,       Changes).not_for_ratings(),

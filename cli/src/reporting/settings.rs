@@ -46,6 +46,7 @@ pub(crate) fn of_run(plan: &Plan, summary: &Summary) -> Vec<Setting> {
         format: _,
         name: _,
         seed: _,
+        metric: _,
         log,
         mode,
         aggregation,

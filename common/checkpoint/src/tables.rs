@@ -82,12 +82,23 @@ impl Checkpoint {
         let write_error = |source| ExportError::Write { path: path.display().to_string(), source };
         let whole = specs.iter().zip(self.manifest().merged_table_entries(specs)?);
         let tables = whole.map(|(spec, TableEntry { seed, rows, .. })| ExportedTable { spec, seed, rows });
-        let mut writer = TablesWriter::create(path, &Vec::from_iter(tables)).map_err(write_error)?;
+        let mut tables = Vec::from_iter(tables);
+        if specs.iter().any(TableSpec::omits_zero_rows) {
+            tables.iter_mut().for_each(|table| table.rows = 0);
+            for file in self.manifest().row_files() {
+                file.scan(self.store(), specs, |index, kind, records| {
+                    if kind == RecordKind::Row {
+                        tables[index].rows += specs[index].count_exported(records);
+                    }
+                })?;
+            }
+        }
+        let mut writer = TablesWriter::create(path, &tables).map_err(write_error)?;
         for file in self.manifest().row_files() {
             let mut written = Ok(());
             file.scan(self.store(), specs, |index, kind, records| {
                 if kind == RecordKind::Row && written.is_ok() {
-                    written = writer.append(index, records);
+                    written = writer.append(index, &specs[index].exported(records));
                 }
             })?;
             written.map_err(write_error)?;

@@ -4,7 +4,8 @@
 const GOLDEN_GAMMA: u64 = 0x9e37_79b9_7f4a_7c15;
 
 /// One step of SplitMix64 (Steele, Lea and Flood 2014), which is a bijection.
-pub(super) fn mix(value: u64) -> u64 {
+#[inline]
+pub fn mix(value: u64) -> u64 {
     let z = value.wrapping_add(GOLDEN_GAMMA);
     let z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     let z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
@@ -17,7 +18,7 @@ pub(super) fn bucket(id: u64, buckets: u32) -> u32 {
 }
 
 /// Writes an id's initial row, which is uniform between `-range` and `range`.
-pub(super) fn fill_initial(seed: u64, id: u64, range: f32, row: &mut [f32]) {
+pub fn fill_initial(seed: u64, id: u64, range: f32, row: &mut [f32]) {
     let (stream, unit) = (mix(mix(seed) ^ mix(id)), range / (1 << 23) as f32);
     for (column, value) in (0_u64..).zip(row) {
         let bits = mix(stream.wrapping_add(column.wrapping_mul(GOLDEN_GAMMA))).cast_signed() >> 40;

@@ -25,6 +25,7 @@ mod tests;
 
 pub use columns::TableColumns;
 pub use gradients::{route_gradients, sum_duplicates};
+pub use hash::{fill_initial, mix};
 pub use lookup::Lookup;
 pub use optimizer::RowOptimizer;
 pub use record::{RecordKind, RecordLayout};

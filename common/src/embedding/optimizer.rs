@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::optimizer::{Adagrad, Adam, AdamFactors, Optimizer, Sgd, adagrad, adam, sgd};
+use crate::optimizer::{Adagrad, Adam, AdamFactors, Adamw, Ftrl, Optimizer, Sgd, adagrad, adam, adamw, sgd};
 
 /// The optimizer of an embedding table. It changes only the rows that a step has gradients for.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
@@ -17,16 +17,33 @@ pub enum RowOptimizer {
     /// Adam with two moments per element. Each row counts its own steps, so a row that is created late still
     /// gets bias correction.
     Adam(Adam),
+    /// Adam with decoupled weight decay, which shrinks a row only in the steps that have a gradient for it.
+    Adamw(Adamw),
+    /// FTRL-Proximal with two accumulators per element.
+    Ftrl(Ftrl),
 }
 
 impl RowOptimizer {
+    /// The version of a dense optimizer for rows, if there is one.
+    pub fn of_dense(optimizer: Optimizer) -> Option<Self> {
+        match optimizer {
+            Optimizer::Sgd(settings) => Some(Self::Sgd(settings)),
+            Optimizer::Adagrad(settings) => Some(Self::Adagrad(settings)),
+            Optimizer::Adam(settings) => Some(Self::Adam(settings)),
+            Optimizer::Adamw(settings) => Some(Self::Adamw(settings)),
+            Optimizer::Ftrl(settings) => Some(Self::Ftrl(settings)),
+            _ => None,
+        }
+    }
+
     /// The number of floats of state for a row of `dim` elements. They start at zero.
     pub fn state_len(&self, dim: usize) -> usize {
         match self {
             Self::Sgd(_) => 0,
             Self::Adagrad(_) => dim,
             Self::RowAdagrad(_) => 1,
-            Self::Adam(_) => 2 * dim + 1,
+            Self::Adam(_) | Self::Adamw(_) => 2 * dim + 1,
+            Self::Ftrl(_) => 2 * dim,
         }
     }
 
@@ -35,6 +52,8 @@ impl RowOptimizer {
             Self::Sgd(settings) => Optimizer::Sgd(settings),
             Self::Adagrad(settings) | Self::RowAdagrad(settings) => Optimizer::Adagrad(settings),
             Self::Adam(settings) => Optimizer::Adam(settings),
+            Self::Adamw(settings) => Optimizer::Adamw(settings),
+            Self::Ftrl(settings) => Optimizer::Ftrl(settings),
         };
         dense.check().map_err(|error| error.to_string())
     }
@@ -62,14 +81,32 @@ impl RowOptimizer {
                 sgd(current, next, gradient, learning_rate / (state[0].sqrt() + *epsilon as f32), decay);
             }
             Self::Adam(settings) => {
-                let (moments, steps) = state.split_at_mut(2 * current.len());
-                let (first, second) = moments.split_at_mut(current.len());
-                // The f32 step count saturates at 2^24, long after the bias has vanished. `max` guards
-                // against an invalid count in a loaded table.
-                steps[0] = (steps[0] + 1.0).max(1.0);
-                let factors = AdamFactors::new(settings, learning_rate, steps[0] as u64);
+                let (first, second, factors) = begin_adam_step(settings, state, learning_rate);
                 adam(current, next, gradient, first, second, factors, settings.weight_decay as f32);
+            }
+            &Self::Adamw(Adamw { beta1, beta2, epsilon, weight_decay }) => {
+                let plain = Adam { beta1, beta2, epsilon, weight_decay: 0.0 };
+                let (first, second, factors) = begin_adam_step(&plain, state, learning_rate);
+                let shrink = (f64::from(learning_rate) * weight_decay) as f32;
+                adamw(current, next, gradient, first, second, factors, shrink);
+            }
+            Self::Ftrl(ftrl) => {
+                ftrl.step(current, next, gradient, state.split_at_mut(current.len()).into(), learning_rate);
             }
         }
     }
+}
+
+/// Counts a step in a row's state, and returns its two moments and the factors of that step.
+fn begin_adam_step<'a>(
+    settings: &Adam,
+    state: &'a mut [f32],
+    learning_rate: f32,
+) -> (&'a mut [f32], &'a mut [f32], AdamFactors) {
+    let (steps, moments) = state.split_last_mut().expect("the state ends with a step count");
+    let (first, second) = moments.split_at_mut(moments.len() / 2);
+    // The f32 step count saturates at 2^24, long after the bias has vanished. `max` guards against an invalid
+    // count in a loaded table.
+    *steps = (*steps + 1.0).max(1.0);
+    (first, second, AdamFactors::new(settings, learning_rate, *steps as u64))
 }

@@ -1,12 +1,13 @@
 //! Describes an embedding table, and assigns its ids to shards.
 
+use std::borrow::Cow;
 use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 
 use super::hash;
 use super::optimizer::RowOptimizer;
-use super::record::RecordLayout;
+use super::record::{RecordKind, RecordLayout};
 use crate::blob::even_part;
 use crate::ids::ShardId;
 use crate::layout::NAME_BYTES_MAX;
@@ -112,6 +113,27 @@ impl TableSpec {
     /// Writes an id's initial weights, which lookups return while the id has no stored row.
     pub fn fill_initial(&self, seed: u64, id: u64, row: &mut [f32]) {
         hash::fill_initial(seed, id, self.init_range as f32, row);
+    }
+
+    /// Whether exports omit the rows that are zero. FTRL makes many, and they read the same as missing rows.
+    pub fn omits_zero_rows(&self) -> bool {
+        self.init_range == 0.0 && matches!(self.optimizer, RowOptimizer::Ftrl(_))
+    }
+
+    /// The records of those rows that belong in an export.
+    pub fn exported<'a>(&self, records: &'a [u32]) -> Cow<'a, [u32]> {
+        if !self.omits_zero_rows() {
+            return records.into();
+        }
+        let layout = self.layout();
+        let rows = records.chunks_exact(layout.words(RecordKind::Row));
+        let nonzero = rows.filter(|row| layout.weights(row).iter().any(|&weight| weight != 0.0));
+        Vec::from_iter(nonzero).concat().into()
+    }
+
+    /// The number of rows among these records that belong in an export.
+    pub fn count_exported(&self, records: &[u32]) -> u64 {
+        (self.exported(records).len() / self.layout().words(RecordKind::Row)) as u64
     }
 
     /// The number of hash buckets.

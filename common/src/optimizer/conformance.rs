@@ -29,6 +29,14 @@ fn oracle(
     };
     match *optimizer {
         Optimizer::Sgd(_) => w - learning_rate * l2(g),
+        Optimizer::Ftrl(_) if g == 0.0 => w,
+        Optimizer::Ftrl(o) => {
+            let (l1, damping) = (learning_rate * o.l1 as f32, o.beta as f32 + learning_rate * o.l2 as f32);
+            let z = if s[1] == 0.0 && w != 0.0 { -(w * damping + l1.copysign(w)) } else { s[0] };
+            let n = s[1] + g * g;
+            *s = [z + (learning_rate * g - (n.sqrt() - s[1].sqrt()) * w), n];
+            if s[0].abs() <= l1 { 0.0 } else { (l1.copysign(s[0]) - s[0]) / (damping + n.sqrt()) }
+        }
         Optimizer::Momentum(o) => {
             s[0] = o.mu as f32 * s[0] + l2(g);
             w - learning_rate * s[0]
@@ -91,6 +99,13 @@ fn paper_oracle(optimizer: &Optimizer, w: f64, g: f64, s: &mut [f64; 2], learnin
     };
     match *optimizer {
         Optimizer::Sgd(o) => w - learning_rate * (g + o.weight_decay * w),
+        Optimizer::Ftrl(o) => {
+            let curvature = |n: f64| (o.beta + n.sqrt()) / learning_rate + o.l2;
+            let z = if s[1] == 0.0 && w != 0.0 { -w * curvature(0.0) - w.signum() * o.l1 } else { s[0] };
+            let n = s[1] + g * g;
+            *s = [z + g - (n.sqrt() - s[1].sqrt()) / learning_rate * w, n];
+            if s[0].abs() <= o.l1 { 0.0 } else { -(s[0] - s[0].signum() * o.l1) / curvature(n) }
+        }
         Optimizer::Momentum(o) => {
             // At a constant learning rate, the papers' velocity is `-learning_rate` times the kernel's
             // velocity.
@@ -353,7 +368,7 @@ fn every_optimizer_minimizes_a_quadratic() {
         let mut values = vec![0.0_f32; 4];
         let mut state = OptimizerState::new(optimizer, 4);
         // Adagrad's steps shrink on their own. The other optimizers rely on the decaying learning rate.
-        let peak = if optimizer.name().ends_with("adagrad") { 1.0 } else { 0.1 };
+        let peak = if matches!(optimizer.name(), "adagrad" | "fedadagrad" | "ftrl") { 1.0 } else { 0.1 };
         for t in 0..2000 {
             let gradient: Vec<f32> = (0..4).map(|i| curvature[i] * (values[i] - bottom[i])).collect();
             let learning_rate = peak * (1.0 - t as f32 / 2000.0);

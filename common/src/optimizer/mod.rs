@@ -7,8 +7,8 @@
 //! - [`Momentum`] (heavy ball and Nesterov) stores a velocity, [`Adagrad`] a sum of squares, and [`Rmsprop`]
 //!   a mean of squares. They read 12 bytes and write 8.
 //! - [`Adam`], [`Adamw`], [`FedAdam`] and [`FedYogi`] store two moments, [`FedAdagrad`] a first moment and a
-//!   sum of squares, and [`DelayedNesterov`] a velocity and a sum of gradients. They read 16 bytes and
-//!   write 12.
+//!   sum of squares, [`DelayedNesterov`] a velocity and a sum of gradients, and [`Ftrl`] a linear term and a
+//!   sum of squares. They read 16 bytes and write 12.
 //!
 //! Every kernel makes one pass over memory. It writes the new parameters to a separate buffer if the current
 //! ones may still be in transit to a worker, and in place if they have no readers. All kernels are
@@ -36,6 +36,7 @@ mod delayed;
 mod fedadagrad;
 mod fedadam;
 mod fedyogi;
+mod ftrl;
 mod momentum;
 mod pass;
 mod rmsprop;
@@ -57,6 +58,7 @@ pub use delayed::{DelayedNesterov, delayed_nesterov};
 pub use fedadagrad::{FedAdagrad, fedadagrad};
 pub use fedadam::{FedAdam, FedFactors, fedadam};
 pub use fedyogi::{FedYogi, fedyogi};
+pub use ftrl::Ftrl;
 pub use momentum::{Momentum, momentum, nesterov};
 pub use pass::{GradientBlockSize, GradientFn, UnchangedMask, UpdateGradient, UpdatePass};
 pub use rmsprop::{Rmsprop, RmspropFactors, rmsprop};
@@ -83,6 +85,7 @@ pub enum Optimizer {
     FedAdam(FedAdam),
     FedYogi(FedYogi),
     Delayed(DelayedNesterov),
+    Ftrl(Ftrl),
 }
 
 impl Default for Optimizer {
@@ -135,7 +138,7 @@ impl OptimizerState {
 
 impl Optimizer {
     /// Every optimizer, with its defaults.
-    pub fn all() -> [Self; 11] {
+    pub fn all() -> [Self; 12] {
         [
             Self::Sgd(Sgd::default()),
             Self::Momentum(Momentum::default()),
@@ -148,6 +151,7 @@ impl Optimizer {
             Self::FedAdam(FedAdam::default()),
             Self::FedYogi(FedYogi::default()),
             Self::Delayed(DelayedNesterov::default()),
+            Self::Ftrl(Ftrl::default()),
         ]
     }
 
@@ -165,6 +169,7 @@ impl Optimizer {
             Self::FedAdam(_) => "fedadam",
             Self::FedYogi(_) => "fedyogi",
             Self::Delayed(_) => "delayed",
+            Self::Ftrl(_) => "ftrl",
         }
     }
 
@@ -177,6 +182,7 @@ impl Optimizer {
             Self::Rmsprop(_) => &["mean-of-squares"],
             Self::FedAdagrad(_) => &["first-moment", "sum-of-squares"],
             Self::Delayed(_) => &["velocity", "sum"],
+            Self::Ftrl(_) => &["linear", "sum-of-squares"],
             Self::Adam(_) | Self::Adamw(_) | Self::FedAdam(_) | Self::FedYogi(_) => {
                 &["first-moment", "second-moment"]
             }
@@ -259,6 +265,7 @@ impl Optimizer {
             Self::FedAdam(fedadam) => fedadam.hyperparameters(),
             Self::FedYogi(fedyogi) => fedyogi.hyperparameters(),
             Self::Delayed(delayed) => delayed.hyperparameters(),
+            Self::Ftrl(ftrl) => ftrl.hyperparameters(),
         }
     }
 }

@@ -261,6 +261,7 @@ impl<'a> UpdatePass<'a> {
             Optimizer::FedAdam(fedadam) => fedadam.apply(self),
             Optimizer::FedYogi(fedyogi) => fedyogi.apply(self),
             Optimizer::Delayed(delayed) => delayed.apply(self),
+            Optimizer::Ftrl(ftrl) => ftrl.apply(self),
         }
     }
 

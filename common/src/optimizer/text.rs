@@ -168,7 +168,7 @@ mod tests {
         assert_eq!(
             error("adm"),
             "unknown optimizer \"adm\"; hint: use one of sgd, momentum, nesterov, adagrad, rmsprop, adam, \
-             adamw, fedadagrad, fedadam, fedyogi, delayed"
+             adamw, fedadagrad, fedadam, fedyogi, delayed, ftrl"
         );
         assert!(error("").starts_with("unknown optimizer \"\""));
         assert!(error("Adam").starts_with("unknown optimizer \"Adam\""));

@@ -62,6 +62,7 @@ impl Plan {
         }
         self.check_tables()?;
         self.check_ratings()?;
+        self.check_hashed()?;
         self.check_clients()?;
         self.check_mode()?;
         self.check_study()?;

@@ -10,6 +10,7 @@ mod check;
 mod checkpoints;
 mod cluster;
 mod federated;
+mod hashed;
 mod heterogeneity;
 mod log;
 mod mode;
@@ -33,6 +34,7 @@ pub use cluster::{Cluster, LEASE_S, STALL_TIMEOUT_S};
 pub use federated::{
     CLIENTS_MAX, COHORT_MAX, ClientWeighting, Fedavg, Hosting, LocalWork, ROUNDS_MAX, Sampler, StragglerWork,
 };
+pub use hashed::{FilePosition, HashedSchema, IndexedFile};
 pub use heterogeneity::{
     Heterogeneity, LINK_RATE_RANGE, LinkLatency, LinkRate, SIGMA_MAX, SLOW_FACTOR_MAX, STEP_TIME_MAX_US,
     SlowPattern, StepTime,
@@ -54,6 +56,7 @@ use crate::cohort::ClientAssignment;
 use crate::embedding::TableSpec;
 use crate::ids::{Examples, Step, WorkerId};
 use crate::layout::{Layout, LayoutError, Variable};
+use crate::metric::{self, Metric};
 use crate::optimizer::Optimizer;
 use crate::placement::{Placement, PlacementError};
 use crate::schedule::Schedule;
@@ -70,7 +73,7 @@ pub use self::{
 };
 
 /// The current version of the plan's file format.
-pub const FORMAT: u32 = 8;
+pub const FORMAT: u32 = 9;
 /// The oldest plan format that can be read.
 ///
 /// A plan is never upgraded. A plan without a schema does not gain one, and its data is read in the same way
@@ -117,6 +120,9 @@ pub struct Plan {
     /// The retention policy for push records in the run's log.
     #[serde(default, skip_serializing_if = "LogRetention::is_newest")]
     pub log: LogRetention,
+    /// The metric of `--metric`. See [`Plan::ranking_metric`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub metric: Option<Metric>,
     /// The training mode, such as sync, async or fedavg.
     pub mode: Mode,
     /// The rules for accepting and aggregating federated updates.
@@ -469,6 +475,15 @@ impl Plan {
                 "a topology requires format 8, but the plan has format {format}"
             )));
         }
+        let Schema { columns, test_path, hashed, .. } = &plan.data.schema;
+        if format < 9
+            && (plan.metric.is_some() || !columns.is_empty() || test_path.is_some() || hashed.is_some())
+        {
+            return Err(PlanError::Text(format!(
+                "a metric, a test file, column positions and hashed features require format 9, but the plan has \
+                 format {format}"
+            )));
+        }
         let links = &plan.heterogeneity;
         if format < 7 && (links.link_latency.is_some() || links.server_link_rate.is_some()) {
             return Err(PlanError::Text(format!(
@@ -482,6 +497,24 @@ impl Plan {
         }
         plan.check()?;
         Ok(plan)
+    }
+
+    /// Whether the run trains a built-in model that predicts a number instead of a class.
+    pub fn is_regression(&self) -> bool {
+        self.ratings().is_some() || self.hashed().is_some_and(|hashed| hashed.target.is_some())
+    }
+
+    /// The metric that ranks the run's models. By default, that is RMSE for a regression, AUC for two classes
+    /// with hashed features, and otherwise accuracy.
+    pub fn ranking_metric(&self) -> Metric {
+        match &self.metric {
+            Some(metric) => metric.clone(),
+            None if self.is_regression() => Metric::standard(metric::RMSE),
+            None if self.hashed().is_some() && self.data.schema.classes.len() == 2 => {
+                Metric::standard(metric::AUC)
+            }
+            None => Metric::default(),
+        }
     }
 
     /// Returns the user-facing name of the mode. DiLoCo is sync with local steps and an outer optimizer with
@@ -506,6 +539,7 @@ impl Plan {
         // Ignore the test file's path, because that file may be moved, just like the training file.
         let schema = |plan: &Self| Schema {
             ratings: plan.ratings().map(|ratings| RatingSchema { test_path: None, ..ratings.clone() }),
+            test_path: None,
             ..plan.data.schema.clone()
         };
         let differences = [

@@ -5,7 +5,7 @@ use std::iter::repeat_n;
 
 use serde::{Deserialize, Serialize};
 
-use super::{CUSTOM_MODEL, Plan, PlanError, RatingSchema};
+use super::{CUSTOM_MODEL, HashedSchema, Plan, PlanError, RatingSchema};
 use crate::layout::Variable;
 
 /// The classes, feature columns and preprocessing of a run's data. Each file is matched to the schema by
@@ -45,6 +45,15 @@ pub struct Schema {
     /// Present if the data are ratings, which have no classes or features.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ratings: Option<RatingSchema>,
+    /// All columns of the training file in order, if any were chosen by position or a file may lack a header.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub columns: Vec<String>,
+    /// The path passed to `--test-data`. Ratings have their own.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub test_path: Option<String>,
+    /// Present if the features are hashed, and the rows are streamed from their files.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub hashed: Option<HashedSchema>,
 }
 
 fn is_no(is: &bool) -> bool {

@@ -7,6 +7,7 @@ use windlass_common::plan::{Clients, Cluster, Data, FORMAT, Membership, Mode, Mo
 pub(crate) fn plan(mode: Mode, servers: u32, workers: u32) -> Plan {
     Plan {
         format: FORMAT,
+        metric: None,
         aggregation: Default::default(),
         study: None,
         topology: Default::default(),

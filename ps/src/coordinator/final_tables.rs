@@ -53,18 +53,19 @@ impl FinalTables {
 
     /// Adds a block received from another server.
     pub(crate) fn add(&mut self, shard: ShardId, table: TableId, block: TableBlock) -> Result<(), String> {
-        let row_words = block.check(&self.specs, table)?.layout().words(RecordKind::Row);
+        let spec = block.check(&self.specs, table)?;
         match block {
             TableBlock::Begin { seed, .. } => {
                 self.parts.insert((table, shard), ShardTable::Received { seed, rows: 0, blocks: Vec::new() });
             }
             TableBlock::Records { kind: RecordKind::Row, words } => {
+                let exported = spec.count_exported(&words);
                 let spooled = self.spool(&words);
                 let Some(ShardTable::Received { rows, blocks, .. }) = self.parts.get_mut(&(table, shard))
                 else {
                     return Err(format!("the first block of {table} is missing"));
                 };
-                *rows += (words.len() / row_words) as u64;
+                *rows += exported;
                 blocks.push(spooled.unwrap_or(ReceivedBlock::InMemory(words)));
             }
             TableBlock::Records { .. } => {}
@@ -99,13 +100,19 @@ impl FinalTables {
         for ((id, _), part) in &self.parts {
             let whole = &mut tables[id.index()];
             (whole.seed, whole.rows) = match part {
+                ShardTable::Local(table) if whole.spec.omits_zero_rows() => {
+                    let counts =
+                        table.records(RecordKind::Row).map(|records| whole.spec.count_exported(&records));
+                    (table.seed(), whole.rows + counts.sum::<u64>())
+                }
                 ShardTable::Local(table) => (table.seed(), whole.rows + table.count(RecordKind::Row)),
                 ShardTable::Received { seed, rows, .. } => (*seed, whole.rows + rows),
             };
         }
         let mut writer = TablesWriter::create(&self.path, &tables)?;
         for ((id, _), part) in &self.parts {
-            let mut append = |records: Vec<u32>| writer.append(id.index(), &records);
+            let mut append =
+                |records: Vec<u32>| writer.append(id.index(), &self.specs[id.index()].exported(&records));
             match part {
                 ShardTable::Local(table) => table.records(RecordKind::Row).try_for_each(append)?,
                 ShardTable::Received { blocks, .. } => {

@@ -132,6 +132,7 @@ fn plan(mode: Mode, codecs: Codecs, workers: u32) -> Plan {
         study: None,
         topology: Default::default(),
         format: FORMAT,
+        metric: None,
         name: "counted".into(),
         seed: 1,
         mode,

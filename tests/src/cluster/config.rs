@@ -134,6 +134,7 @@ impl Config {
         let clients = self.clients.unwrap_or(self.workers);
         let plan = Plan {
             format: FORMAT,
+            metric: None,
             aggregation: Default::default(),
             study: None,
             topology: Default::default(),

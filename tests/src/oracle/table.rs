@@ -96,6 +96,9 @@ impl TableOracle {
                 (Optimizer::Sgd(Sgd { weight_decay: adagrad.weight_decay }), "rows with row-adagrad")
             }
             RowOptimizer::Adam(adam) => (Optimizer::Adam(adam), "rows with adam"),
+            RowOptimizer::Adamw(_) | RowOptimizer::Ftrl(_) => {
+                unreachable!("no simulated table has this optimizer")
+            }
         };
         self.counts.add(counter, 1);
         Some(OracleRow { model: OracleModel::new(self.lookup(&[id]), optimizer), squared_gradient_sum: 0.0 })
@@ -148,7 +151,8 @@ impl OracleRow {
             RowOptimizer::Sgd(_) => Vec::new(),
             RowOptimizer::Adagrad(_) => model.optimizer_state(0).to_vec(),
             RowOptimizer::RowAdagrad(_) => vec![self.squared_gradient_sum],
-            RowOptimizer::Adam(_) => {
+            RowOptimizer::Ftrl(_) => [model.optimizer_state(0), model.optimizer_state(1)].concat(),
+            RowOptimizer::Adam(_) | RowOptimizer::Adamw(_) => {
                 [model.optimizer_state(0), model.optimizer_state(1), &[model.updates() as f32]].concat()
             }
         }

@@ -68,6 +68,7 @@ pub(super) fn build_plan(command: &Command, servers: u32, shards_per_server: u32
     let variable = |(i, &len): (usize, &u64)| Variable::new(format!("v{i}"), &[len], Initializer::Zeros);
     let plan = Plan {
         format: FORMAT,
+        metric: None,
         aggregation: Aggregation {
             rule: command.get_or("aggregate", AggregationRule::Mean)?,
             norm_max: command.get("norm_max")?,

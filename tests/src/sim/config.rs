@@ -261,6 +261,7 @@ impl Config {
         let clients = self.clients.unwrap_or(self.workers_max());
         let plan = Plan {
             format: FORMAT,
+            metric: None,
             aggregation: Default::default(),
             study: None,
             topology: Default::default(),

@@ -34,6 +34,7 @@ const RUN: RunId = RunId(7);
 pub(crate) fn plan(shards: u32) -> Plan {
     Plan {
         format: FORMAT,
+        metric: None,
         aggregation: Default::default(),
         study: None,
         topology: Default::default(),

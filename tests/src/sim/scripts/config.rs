@@ -145,6 +145,7 @@ fn random_plan(seed: u64, rng: &mut Rng, workers: u32) -> Plan {
     let steps = Cadence::Steps(1 + rng.below(4));
     Plan {
         format: FORMAT,
+        metric: None,
         aggregation: Default::default(),
         study: None,
         topology: Default::default(),

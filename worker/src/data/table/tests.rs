@@ -16,6 +16,9 @@ static EMPTY_SCHEMA: Schema = Schema {
     scale: None,
     to_be_pooled: false,
     ratings: None,
+    columns: Vec::new(),
+    test_path: None,
+    hashed: None,
 };
 /// Options that read labels from the column `label`, with no group column and an empty schema.
 pub(super) const LABEL_ONLY: ColumnOptions<'static> =

@@ -39,6 +39,7 @@ fn plan(servers: u32, shards_per_server: u32, workers: u32) -> Plan {
         study: None,
         topology: Topology { shared_memory: true, nodes: Vec::new() },
         format: FORMAT,
+        metric: None,
         name: "run".into(),
         seed: 1,
         log: Default::default(),
