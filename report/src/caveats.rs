@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::data::{Comparison, LearningRateChoice, QualityMetric, RunResult, SettingKind};
+use crate::data::{Comparison, LearningRateChoice, RunResult, SettingKind};
 use crate::format::{compact_number, join_list, pluralize, with_commas};
 use crate::series::{Series, series};
 use crate::settings::{collect_settings, row_names};
@@ -30,6 +30,7 @@ pub fn caveats(comparison: &Comparison) -> Vec<String> {
     warnings.extend(rows.learning_rate_warnings());
     warnings.extend(rows.target_warning());
     warnings.extend(rows.diluted_skew());
+    warnings.extend(rows.dense_hashed_weights());
     warnings.extend(rows.traffic_warnings());
     warnings.extend(rows.oversubscribed_cpus());
     warnings.extend(rows.missing_records());
@@ -208,7 +209,7 @@ impl CaveatChecker<'_> {
 
     fn target_warning(&self) -> Option<String> {
         self.comparison.target?;
-        if QualityMetric::for_comparison(self.comparison) == QualityMetric::Loss {
+        if self.comparison.shown_metric() != self.comparison.metric {
             return Some("`--target` is an accuracy, but the runs report only a loss.".to_owned());
         }
         self.names_matching(|row| row.has_upper_bound()).map(|rows| {
@@ -233,6 +234,19 @@ impl CaveatChecker<'_> {
                  skewed than one client's. For equal skew, set `--clients` to the number of workers."
             )
         })
+    }
+
+    fn dense_hashed_weights(&self) -> Vec<String> {
+        let sizes = BTreeSet::from_iter(self.all.iter().filter_map(|row| row.mode.setting("hash-bits")));
+        let describe = |bits: &str| {
+            let rows = self.names_matching(|row| row.mode.setting("hash-bits") == Some(bits))?;
+            Some(format!(
+                "In {rows}, the weights are a dense variable of 2^{bits} rows (`--hash-bits`) that is sent whole, \
+                 which changes the traffic and lets features collide. Modes that are not federated use an embedding \
+                 table, and send only the rows of each batch."
+            ))
+        };
+        sizes.into_iter().filter_map(describe).collect()
     }
 
     fn traffic_warnings(&self) -> Vec<String> {
@@ -295,8 +309,10 @@ mod tests {
     fn fair_comparison() -> Comparison {
         let mut comparison = Comparison { sweep: None, ..sample::sweep(&[4], 2) };
         for mode in &mut comparison.modes {
-            mode.tuning =
-                Some(LearningRateSearch { trials: vec![(0.01, Some(0.8)), (0.1, Some(0.9)), (1.0, None)] });
+            mode.tuning = Some(LearningRateSearch {
+                metric: Default::default(),
+                trials: vec![(0.01, Some(0.8)), (0.1, Some(0.9)), (1.0, None)],
+            });
         }
         comparison
     }
@@ -305,7 +321,8 @@ mod tests {
     fn each_problem_has_its_warning() {
         assert_eq!(caveats(&fair_comparison()), [""; 0]);
         type Change = fn(&mut crate::ModeResult);
-        let cases: [(Change, &str); 20] = [
+        let cases: [(Change, &str); 21] = [
+            (|row| set_setting(row, "hash-bits", "18", SettingKind::Training), "dense variable of 2^18 rows"),
             (|row| set_setting(row, "data", "other", SettingKind::Data), "same data: they differ in data"),
             (
                 |row| set_setting(row, "init-from", "best", SettingKind::Model),

@@ -1,11 +1,14 @@
 //! Ranks the rows of a report, and states the result in a few sentences.
 //!
-//! Rows are ranked by their final accuracy or loss, and by their cost to reach the target under each
+//! Rows are ranked by their final metric, and by their cost to reach the target under each
 //! `RankingCriterion`. A row is ranked by cost only if all its runs reached the target. The text points out
 //! overlapping confidence intervals and single seeds.
 
-use crate::data::{Comparison, Cost, QualityMetric, Sweep};
-use crate::format::{Unit, compact_percent, format_mean, format_value, join_list, pluralize};
+use windlass_common::metric::Direction;
+
+use crate::data::{Comparison, Cost, Sweep};
+use crate::format::{Unit, format_mean, format_value, join_list, pluralize};
+use crate::metric::{describe_goal, describe_target, metric_label, unit_of};
 use crate::series::{Series, describe_outcome, series};
 use crate::statistics::Mean;
 use crate::sweep::{split_by_sweep_value, sweep_lines};
@@ -123,7 +126,7 @@ fn summarize_cost_to_target(
     target: f64,
     criteria: &[RankingCriterion],
 ) -> Vec<String> {
-    let goal = format!("{} {} accuracy", compact_percent(target), comparison.evaluated_on.label());
+    let goal = describe_goal(&comparison.metric, target, comparison.evaluated_on.label());
     let (ranked, others): (Vec<&Series>, Vec<&Series>) =
         all.iter().partition(|row| row.always_reached_target());
     if all.iter().all(|row| row.costs_at_target().is_empty()) {
@@ -131,7 +134,9 @@ fn summarize_cost_to_target(
     }
     let mut sentences: Vec<String> = criteria
         .iter()
-        .filter_map(|criterion| describe_ranking(&ranked, *criterion, &compact_percent(target)))
+        .filter_map(|criterion| {
+            describe_ranking(&ranked, *criterion, &describe_target(&comparison.metric, target))
+        })
         .collect();
     if !others.is_empty() {
         let count = |row: &&Series| {
@@ -175,14 +180,12 @@ fn describe_ranking(rows: &[&Series], criterion: RankingCriterion, target: &str)
 }
 
 fn describe_best_final_result(comparison: &Comparison, all: &[Series]) -> Option<String> {
-    let (superlative, noun, unit, field, sign): (_, _, _, CostGetter, _) =
-        match QualityMetric::for_comparison(comparison) {
-            QualityMetric::Accuracy => ("Best", "accuracy", Unit::Fraction, |cost| cost.accuracy, -1.0),
-            QualityMetric::Loss => ("Lowest", "loss", Unit::Loss, |cost| cost.loss, 1.0),
-        };
+    let metric = comparison.shown_metric();
+    let (noun, unit) = (metric_label(&metric), unit_of(&metric));
+    let superlative = if metric.direction == Direction::Max { "Best" } else { "Lowest" };
     let mut order: Vec<(&Series, Mean)> =
-        all.iter().filter_map(|row| Some((row, row.mean_at_end(field)?))).collect();
-    order.sort_by(|a, b| (sign * a.1.value).total_cmp(&(sign * b.1.value)));
+        all.iter().filter_map(|row| Some((row, row.mean_at_end(|cost| cost.value(&metric))?))).collect();
+    order.sort_by(|a, b| metric.oriented(b.1.value).total_cmp(&metric.oriented(a.1.value)));
     let describe = |(row, mean): &(&Series, Mean)| match row.runs().len() {
         runs if runs == mean.runs => format!("{} with {}", row.label, format_mean(unit, Some(*mean))),
         runs => {

@@ -4,6 +4,7 @@
 //! spreadsheets from evaluating text as a formula.
 
 use csv::{QuoteStyle, WriterBuilder};
+use windlass_common::metric::{AUC, Metric};
 
 use crate::data::{Comparison, Cost, Outcome, RunResult};
 use crate::series::{Series, series};
@@ -25,6 +26,7 @@ const COST_COLUMNS: [&str; 9] = [
 /// Returns CSV with one row per mode, learning rate and seed. Unknown values are empty, and the workers' idle
 /// fractions are joined by semicolons.
 pub fn csv(comparison: &Comparison) -> String {
+    let (metric, auc) = (&comparison.metric, &Metric::standard(AUC));
     let mut header =
         ["mode", "rate", "rate_was_chosen", "seed", "outcome", "reason"].map(String::from).to_vec();
     header.extend(COST_COLUMNS.map(|cost| format!("target_{cost}")));
@@ -50,6 +52,11 @@ pub fn csv(comparison: &Comparison) -> String {
             "rounds_abandoned",
             "absent_workers",
             "learned_nothing",
+            "metric",
+            "target_metric",
+            "end_metric",
+            "best_metric",
+            "end_auc",
         ]
         .map(String::from),
     );
@@ -91,6 +98,10 @@ pub fn csv(comparison: &Comparison) -> String {
         ]);
         cells.extend([run.rounds, run.rounds_abandoned].map(|count| count.to_string()));
         cells.extend([optional(run.absent_workers.as_ref().map(Vec::len)), run.learned_nothing.to_string()]);
+        let value = |cost: &Option<Cost>, metric| cost.as_ref().map_or(f64::NAN, |cost| cost.value(metric));
+        cells.push(metric.to_string());
+        cells.extend([&run.at_target, &run.at_end].map(|cost| number(value(cost, metric))));
+        cells.extend([run.best(metric), value(&run.at_end, auc)].map(number));
         text.push_str(&csv_row(&cells));
     }
     text
@@ -98,9 +109,11 @@ pub fn csv(comparison: &Comparison) -> String {
 
 /// Returns CSV with one row per evaluation of each run.
 pub fn curves_csv(comparison: &Comparison) -> String {
+    let (metric, auc) = (&comparison.metric, &Metric::standard(AUC));
     let mut header = ["mode", "rate", "seed"].map(String::from).to_vec();
     header.extend(COST_COLUMNS.map(String::from));
     header.extend(["loss", "label", "sweep_value", "separate_client_bytes"].map(String::from));
+    header.extend(["metric", "metric_value", "auc"].map(String::from));
     let mut text = csv_row(&header);
     for (row, run) in runs(&series(comparison)) {
         let mode = row.mode;
@@ -110,6 +123,7 @@ pub fn curves_csv(comparison: &Comparison) -> String {
             cells.push(number(point.loss));
             cells.extend(label_cells(row));
             cells.push(optional(point.separate_client_bytes));
+            cells.extend([metric.to_string(), number(point.value(metric)), number(point.value(auc))]);
             text.push_str(&csv_row(&cells));
         }
     }
@@ -149,6 +163,7 @@ pub fn clients_csv(comparison: &Comparison) -> String {
 
 /// Returns CSV with one row per mode and sweep value, averaged over seeds, or `None` if there is no sweep.
 pub fn sweep_csv(comparison: &Comparison) -> Option<String> {
+    let (metric, auc) = (&comparison.metric, &Metric::standard(AUC));
     let (sweep, all) = (comparison.sweep.as_ref()?, series(comparison));
     let mut text = csv_row(&[
         "mode",
@@ -162,6 +177,9 @@ pub fn sweep_csv(comparison: &Comparison) -> Option<String> {
         "end_accuracy",
         "end_loss",
         "staleness_mean",
+        "metric",
+        "end_metric",
+        "end_auc",
     ]);
     for line in sweep_lines(sweep, &all) {
         for row in line.rows.iter().flatten() {
@@ -181,6 +199,9 @@ pub fn sweep_csv(comparison: &Comparison) -> Option<String> {
             );
             cells.push(optional(time.map(|_| row.has_upper_bound())));
             cells.extend(ends.map(|mean| optional(mean.map(|mean| mean.value))));
+            cells.push(metric.to_string());
+            let end = |metric| row.mean_at_end(|cost| cost.value(metric)).map(|mean| mean.value);
+            cells.extend([metric, auc].map(end).map(optional));
             text.push_str(&csv_row(&cells));
         }
     }

@@ -1,10 +1,14 @@
 //! The serializable results of a comparison of training modes.
 //!
 //! A `Comparison` has one `ModeResult` per row of the report, and each row has one `RunResult` per seed. A
-//! run holds its learning curve, and its `Cost` at the target accuracy and at the end. NaN marks an unknown
+//! run holds its learning curve, and its `Cost` at the target and at the end. NaN marks an unknown
 //! number, and is stored in JSON as null.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Deserializer, Serialize};
+use windlass_common::metric::{LOSS, Metric};
+use windlass_common::records::Metrics;
 
 /// The setup and results of a finished comparison.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -34,7 +38,10 @@ pub struct Comparison {
     pub workers: u64,
     /// The number of server processes.
     pub servers: u64,
-    /// The target test accuracy, from 0 to 1.
+    /// The metric that ranks the rows.
+    #[serde(default)]
+    pub metric: Metric,
+    /// The target value of `metric`.
     pub target: Option<f64>,
     /// The training budget of each run, in epochs.
     #[serde(deserialize_with = "number_or_null")]
@@ -64,6 +71,22 @@ pub struct Comparison {
     /// Problems that may distort the results, a sentence or two each.
     #[serde(default)]
     pub warnings: Vec<String>,
+}
+
+impl Comparison {
+    /// The metric that the report shows. The loss replaces the accuracy if the runs have none, as with a language
+    /// model.
+    pub fn shown_metric(&self) -> Metric {
+        let loss = Metric::standard(LOSS);
+        let has_only_loss = self.metric == Metric::default() && !self.has(&self.metric) && self.has(&loss);
+        if has_only_loss { loss } else { self.metric.clone() }
+    }
+
+    /// Whether any evaluation has a value for this metric.
+    pub(crate) fn has(&self, metric: &Metric) -> bool {
+        let runs = self.modes.iter().flat_map(|mode| &mode.runs);
+        runs.flat_map(|run| &run.curve).any(|point| point.value(metric).is_finite())
+    }
 }
 
 /// The examples that models are evaluated on.
@@ -131,7 +154,10 @@ pub enum SettingKind {
 /// The search for one row's learning rate.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct LearningRateSearch {
-    /// The learning rates in ascending order, each with its accuracy, unless the trial failed or has only a loss.
+    /// The metric of the trials.
+    #[serde(default)]
+    pub metric: Metric,
+    /// The learning rates in ascending order, each with its value of `metric`, unless the trial failed or has none.
     pub trials: Vec<(f64, Option<f64>)>,
 }
 
@@ -149,7 +175,7 @@ pub enum LearningRateChoice {
     },
     /// The script has its own optimizer.
     Script,
-    /// Each mode's learning rate was chosen by a grid search on validation accuracy.
+    /// Each mode's learning rate was chosen by a grid search on validation data.
     Auto {
         /// The learning rates that were tried.
         grid: Vec<f64>,
@@ -213,7 +239,7 @@ pub struct RunResult {
     pub seed: u64,
     /// How the run ended.
     pub outcome: Outcome,
-    /// The cost of reaching the target accuracy, or `None` if there is no target or the run never reached it.
+    /// The cost of reaching the target, or `None` if there is no target or the run never reached it.
     pub at_target: Option<Cost>,
     /// Whether the first evaluation of a trained model was already past the target, so that `at_target` is the cost
     /// of that evaluation.
@@ -256,6 +282,15 @@ pub struct RunResult {
     pub client_contributions: Vec<ClientContribution>,
     /// The learning curve, with the evaluations in chronological order.
     pub curve: Vec<LearningCurvePoint>,
+}
+
+impl RunResult {
+    /// The best value of a metric over all evaluations, or NaN if none has it.
+    pub(crate) fn best(&self, metric: &Metric) -> f64 {
+        metric.oriented(
+            self.curve.iter().map(|point| metric.oriented(point.value(metric))).fold(f64::NAN, f64::max),
+        )
+    }
 }
 
 /// How a run ended.
@@ -332,9 +367,19 @@ pub struct LearningCurvePoint {
     /// Mean test loss.
     #[serde(deserialize_with = "number_or_null")]
     pub loss: f64,
+    /// The other test metrics that are finite, by name.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub metrics: BTreeMap<String, f64>,
 }
 
-/// The cumulative cost of training up to some point, with the accuracy and loss at that point.
+impl LearningCurvePoint {
+    /// The value of a metric in this evaluation, or NaN if it has none.
+    pub fn value(&self, metric: &Metric) -> f64 {
+        Cost::from(self).value(metric)
+    }
+}
+
+/// The cumulative cost of training up to some point, with the metrics at that point.
 ///
 /// Counts can be fractional, because the target is crossed between two evaluations. Unknown values are NaN.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -372,9 +417,19 @@ pub struct Cost {
     /// Mean test loss.
     #[serde(default, deserialize_with = "number_or_null")]
     pub loss: f64,
+    /// The other test metrics that are finite, by name.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub metrics: BTreeMap<String, f64>,
 }
 
 impl Cost {
+    /// The value of a metric at this point, or NaN if it is unknown.
+    pub fn value(&self, metric: &Metric) -> f64 {
+        let metrics =
+            Metrics { accuracy: Some(self.accuracy), loss: Some(self.loss), metrics: self.metrics.clone() };
+        metric.value_in(&metrics).unwrap_or(f64::NAN)
+    }
+
     /// Returns the total payload bytes in both directions.
     pub fn payload_bytes(&self) -> f64 {
         self.payload_bytes_up + self.payload_bytes_down
@@ -401,6 +456,7 @@ impl From<&LearningCurvePoint> for Cost {
             separate_client_bytes: known(point.separate_client_bytes),
             accuracy: point.accuracy,
             loss: point.loss,
+            metrics: point.metrics.clone(),
         }
     }
 }
@@ -415,28 +471,13 @@ pub struct Baseline {
     pub accuracy: f64,
     /// The learning curve, as pairs of examples processed and test accuracy. It may be empty.
     pub curve: Vec<(u64, f64)>,
+    /// The final value of [`Comparison::metric`].
+    #[serde(deserialize_with = "number_or_null")]
+    pub metric_value: f64,
+    /// As `curve`, for [`Comparison::metric`].
+    pub metric_curve: Vec<(u64, f64)>,
     /// The context that a reader needs to interpret the result.
     pub note: String,
-}
-
-/// The metric by which models are compared.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum QualityMetric {
-    Accuracy,
-    /// For models without classes, such as language models.
-    Loss,
-}
-
-impl QualityMetric {
-    pub(crate) fn for_comparison(comparison: &Comparison) -> Self {
-        let runs = comparison.modes.iter().flat_map(|mode| &mode.runs);
-        let points: Vec<&LearningCurvePoint> = runs.flat_map(|run| &run.curve).collect();
-        let has = |part: fn(&LearningCurvePoint) -> f64| points.iter().any(|point| part(point).is_finite());
-        match !has(|point| point.accuracy) && has(|point| point.loss) {
-            true => Self::Loss,
-            false => Self::Accuracy,
-        }
-    }
 }
 
 fn nan() -> f64 {

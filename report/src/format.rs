@@ -14,6 +14,8 @@ pub(crate) enum Unit {
     Fraction,
     Plain,
     Loss,
+    /// A metric of any scale, which gets more decimals if it is small.
+    Metric,
 }
 
 /// Formats a mean with its confidence interval, such as `12.3 ± 0.4 s`.
@@ -21,7 +23,7 @@ pub(crate) fn format_mean(unit: Unit, mean: Option<Mean>) -> String {
     let Some(Mean { value, half_width, .. }) = mean else { return "–".to_owned() };
     let (divisor, suffix) = match unit {
         Unit::Seconds => (1.0, " s"),
-        Unit::Count | Unit::Plain | Unit::Loss => (1.0, ""),
+        Unit::Count | Unit::Plain | Unit::Loss | Unit::Metric => (1.0, ""),
         Unit::Duration => time_unit(value),
         Unit::Bytes => byte_unit(value),
         Unit::Fraction => (0.01, "%"),
@@ -30,7 +32,10 @@ pub(crate) fn format_mean(unit: Unit, mean: Option<Mean>) -> String {
     let decimals = match unit {
         Unit::Count if value.abs() >= 100.0 || value.fract() == 0.0 => 0,
         Unit::Fraction | Unit::Plain => 2,
-        Unit::Loss => 4,
+        Unit::Metric if value != 0.0 && value.abs() < 0.01 => {
+            (3.0 - value.abs().log10().floor()).min(12.0) as usize
+        }
+        Unit::Loss | Unit::Metric => 4,
         // With an interval, a size gets three significant digits, so that a small spread is not rounded to 0.
         Unit::Bytes if half_width.is_none() => usize::from(divisor > 1.0),
         _ if value.abs() >= 99.95 => 0,

@@ -1,7 +1,7 @@
 //! Renders the results of training runs as reports and dashboard pages.
 //!
 //! A [`Comparison`] holds the results of several training modes. `terminal`, `csv`, `json` and `html` render
-//! it, and `caveats` finds problems that could distort it. The cost to reach a target accuracy follows
+//! it, and `caveats` finds problems that could distort it. The cost to reach a target follows
 //! McMahan et al. (2017). The `live` module renders the dashboard from a `LiveRun`.
 //!
 //! This crate performs no I/O: its renderers take data and return strings.
@@ -13,6 +13,7 @@ mod data;
 pub mod format;
 mod html;
 pub mod live;
+mod metric;
 mod narrative;
 mod series;
 mod settings;
@@ -30,6 +31,7 @@ pub use data::{
 };
 pub use format::with_commas;
 pub use html::html;
+pub use metric::{describe_metric, format_metric, is_accuracy_or_loss, metric_label};
 pub use statistics::{Mean, TargetCrossing, confidence_interval, find_crossing, mean, t_quantile};
 pub use terminal::terminal;
 

@@ -4,9 +4,8 @@
 //! configuration. Both return plain text, which the terminal and HTML reports share.
 
 use crate::data::{Comparison, EvaluationSet, LearningRateChoice, Outcome};
-use crate::format::{
-    Unit, compact_number, compact_percent, format_mean, format_value, pluralize, with_commas,
-};
+use crate::format::{Unit, compact_number, format_mean, format_value, pluralize, with_commas};
+use crate::metric::{describe_goal, format_metric, metric_label};
 use crate::series::{ClientTotals, Series, mean_client_accuracy, series};
 use crate::settings::collect_settings;
 use crate::statistics::mean;
@@ -38,7 +37,7 @@ pub(crate) fn setup_facts(comparison: &Comparison) -> Vec<(&'static str, String)
     };
     let target = comparison
         .target
-        .map(|target| format!("{} {} accuracy", compact_percent(target), comparison.evaluated_on.label()));
+        .map(|target| describe_goal(&comparison.metric, target, comparison.evaluated_on.label()));
     let shared = shared.iter().map(|setting| format!("{} {}", setting.name, setting.values[0].0));
     let mut facts = vec![
         ("Model", unless_differing(&["model", "command"], comparison.model.clone())),
@@ -124,7 +123,8 @@ fn describe_learning_rate_choice(choice: &LearningRateChoice) -> String {
 }
 
 fn compare_with_baselines(comparison: &Comparison, all: &[Series]) -> Option<String> {
-    let ends = all.iter().filter_map(|row| row.mean_at_end(|cost| cost.accuracy)).map(|mean| mean.value);
+    let metric = &comparison.metric;
+    let ends = all.iter().filter_map(|row| row.mean_at_end(|cost| cost.value(metric))).map(|mean| mean.value);
     let (low, high) =
         ends.fold((f64::INFINITY, f64::NEG_INFINITY), |(low, high), end| (low.min(end), high.max(end)));
     if comparison.baselines.is_empty() || !low.is_finite() {
@@ -133,13 +133,13 @@ fn compare_with_baselines(comparison: &Comparison, all: &[Series]) -> Option<Str
     let described = comparison
         .baselines
         .iter()
-        .map(|baseline| format!("{} {}", baseline.name, format_value(Unit::Fraction, baseline.accuracy)));
+        .map(|baseline| format!("{} {}", baseline.name, format_metric(metric, baseline.metric_value)));
     let described = described.collect::<Vec<_>>().join(", ");
-    let (low, high) = (format_value(Unit::Fraction, low), format_value(Unit::Fraction, high));
-    let set = comparison.evaluated_on.label();
+    let (low, high) = (format_metric(metric, low), format_metric(metric, high));
+    let (set, name) = (comparison.evaluated_on.label(), metric_label(metric));
     Some(match low == high {
-        true => format!("Final {set} accuracy was {low}. Baselines: {described}."),
-        false => format!("Final {set} accuracy ranged from {low} to {high}. Baselines: {described}."),
+        true => format!("Final {set} {name} was {low}. Baselines: {described}."),
+        false => format!("Final {set} {name} ranged from {low} to {high}. Baselines: {described}."),
     })
 }
 

@@ -184,13 +184,13 @@ impl<'a> Series<'a> {
     }
 
     /// Returns the mean of a final cost or metric over the completed runs.
-    pub(crate) fn mean_at_end(&self, field: fn(&Cost) -> f64) -> Option<Mean> {
+    pub(crate) fn mean_at_end(&self, field: impl Fn(&Cost) -> f64) -> Option<Mean> {
         let ends = self.completed_runs().into_iter().filter_map(|run| run.at_end.as_ref());
         mean(&ends.map(field).collect::<Vec<_>>())
     }
 
     /// A mean over the runs that completed.
-    pub(crate) fn mean_over_completed(&self, field: fn(&RunResult) -> f64) -> Option<Mean> {
+    pub(crate) fn mean_over_completed(&self, field: impl Fn(&RunResult) -> f64) -> Option<Mean> {
         mean(&self.completed_runs().into_iter().map(field).collect::<Vec<_>>())
     }
 

@@ -1,8 +1,10 @@
 //! Computes statistics over the runs with different seeds.
 //!
 //! A `Mean` always carries its number of runs, and has a 95% Student's t confidence interval if there are at
-//! least two. `find_crossing` locates the `TargetCrossing` at which a learning curve reaches a target
-//! accuracy, following McMahan et al. (2017).
+//! least two. `find_crossing` locates the `TargetCrossing` at which a learning curve reaches a target,
+//! following McMahan et al. (2017).
+
+use windlass_common::metric::{ACCURACY, LOG_LOSS, LOSS, Metric};
 
 use crate::data::{Cost, LearningCurvePoint};
 
@@ -64,7 +66,7 @@ pub fn t_quantile(degrees_of_freedom: usize) -> f64 {
     }
 }
 
-/// The point at which a learning curve reaches the target accuracy.
+/// The point at which a learning curve reaches the target.
 #[derive(Clone, Debug, PartialEq)]
 pub struct TargetCrossing {
     /// The cost of training up to the crossing.
@@ -73,27 +75,34 @@ pub struct TargetCrossing {
     pub is_upper_bound: bool,
 }
 
-/// Returns the cost to reach the target accuracy, or `None` if the curve never reaches it.
+/// Returns the cost to reach the target, or `None` if the curve never reaches it.
 ///
-/// Following McMahan et al. (2017), the curve is made monotone by taking the best accuracy so far, and the
+/// Following McMahan et al. (2017), the curve is made monotone by taking the best value so far, and the
 /// crossing is interpolated between the two evaluations around it.
 ///
-/// Accuracy rises too steeply at first to interpolate from the untrained model. If the first evaluation of a
+/// A metric improves too steeply at first to interpolate from the untrained model. If the first evaluation of a
 /// trained model is past the target, its cost is returned as an upper bound. Evaluations without a finite
-/// accuracy are skipped.
-pub fn find_crossing(curve: &[LearningCurvePoint], target: f64) -> Option<TargetCrossing> {
+/// value are skipped.
+pub fn find_crossing(curve: &[LearningCurvePoint], metric: &Metric, target: f64) -> Option<TargetCrossing> {
+    let goal = metric.oriented(target);
+    let values = curve.iter().map(|point| (point, metric.oriented(point.value(metric))));
     let mut before: Option<(&LearningCurvePoint, f64)> = None;
-    for point in curve.iter().filter(|point| point.accuracy.is_finite()) {
-        if point.accuracy < target {
-            before = Some((point, before.map_or(point.accuracy, |(_, best)| best.max(point.accuracy))));
+    for (point, value) in values.filter(|(_, value)| value.is_finite()) {
+        if value < goal {
+            before = Some((point, before.map_or(value, |(_, best)| best.max(value))));
             continue;
         }
         return Some(match before.filter(|(previous, _)| previous.steps > 0) {
             None => TargetCrossing { cost: Cost::from(point), is_upper_bound: point.steps > 0 },
             Some((previous, best)) => {
                 // `best` is below the target and this point is not, so the divisor is positive.
-                let fraction = (target - best) / (point.accuracy - best);
-                let cost = interpolate_cost(&Cost::from(previous), &Cost::from(point), fraction, target);
+                let fraction = (goal - best) / (value - best);
+                let mut cost = interpolate_cost(&Cost::from(previous), &Cost::from(point), fraction);
+                match metric.name.as_str() {
+                    ACCURACY => cost.accuracy = target,
+                    LOSS | LOG_LOSS if !cost.metrics.contains_key(&metric.name) => cost.loss = target,
+                    name => _ = cost.metrics.insert(name.to_owned(), target),
+                }
                 TargetCrossing { cost, is_upper_bound: false }
             }
         });
@@ -101,7 +110,10 @@ pub fn find_crossing(curve: &[LearningCurvePoint], target: f64) -> Option<Target
     None
 }
 
-fn interpolate_cost(from: &Cost, to: &Cost, fraction: f64, accuracy: f64) -> Cost {
+fn interpolate_cost(from: &Cost, to: &Cost, fraction: f64) -> Cost {
+    let mix_named = |(name, value): (&String, &f64)| {
+        Some((name.clone(), value + fraction * (to.metrics.get(name)? - value)))
+    };
     let mix = |field: fn(&Cost) -> f64| field(from) + fraction * (field(to) - field(from));
     Cost {
         seconds: mix(|cost| cost.seconds),
@@ -113,8 +125,9 @@ fn interpolate_cost(from: &Cost, to: &Cost, fraction: f64, accuracy: f64) -> Cos
         wire_bytes_up: mix(|cost| cost.wire_bytes_up),
         wire_bytes_down: mix(|cost| cost.wire_bytes_down),
         separate_client_bytes: mix(|cost| cost.separate_client_bytes),
-        accuracy,
+        accuracy: mix(|cost| cost.accuracy),
         loss: mix(|cost| cost.loss),
+        metrics: from.metrics.iter().filter_map(mix_named).collect(),
     }
 }
 
@@ -184,7 +197,7 @@ mod tests {
 
     #[test]
     fn a_crossing_lies_between_evaluations() {
-        let cost = find_crossing(&curve(&[0.90, 0.96, 0.98]), 0.97).unwrap().cost;
+        let cost = find_crossing(&curve(&[0.90, 0.96, 0.98]), &Metric::default(), 0.97).unwrap().cost;
         for (found, expected) in [(cost.steps, 1.5), (cost.seconds, 15.0), (cost.wire_bytes_up, 1500.0)] {
             assert!((found - expected).abs() < 1e-9, "{found} is not {expected}");
         }
@@ -194,16 +207,27 @@ mod tests {
     #[test]
     fn crossing_interpolates_from_best_accuracy_so_far() {
         // The dip to 0.5 counts as 0.96, the best so far, so the crossing is halfway between steps 2 and 3.
-        let cost = find_crossing(&curve(&[0.90, 0.96, 0.5, 0.98]), 0.97).unwrap().cost;
+        let cost = find_crossing(&curve(&[0.90, 0.96, 0.5, 0.98]), &Metric::default(), 0.97).unwrap().cost;
         assert!((cost.steps - 2.5).abs() < 1e-9);
     }
 
     #[test]
+    fn a_falling_metric_crosses_from_above() {
+        let (mut curve, metric) = (curve(&[0.0; 4]), Metric::standard("rmse"));
+        for (point, value) in curve.iter_mut().zip([9.0, 5.0, 7.0, 1.0]) {
+            point.metrics.insert(metric.name.clone(), value);
+        }
+        let cost = find_crossing(&curve, &metric, 4.0).unwrap().cost;
+        assert_eq!((cost.steps, cost.value(&metric), cost.accuracy), (2.25, 4.0, 0.0));
+        assert_eq!(find_crossing(&curve, &metric, 0.5), None);
+    }
+
+    #[test]
     fn crossing_edge_cases() {
-        assert_eq!(find_crossing(&[], 0.5), None);
-        assert_eq!(find_crossing(&curve(&[0.4]), 0.5), None);
+        assert_eq!(find_crossing(&[], &Metric::default(), 0.5), None);
+        assert_eq!(find_crossing(&curve(&[0.4]), &Metric::default(), 0.5), None);
         let found = |curve: &[LearningCurvePoint]| {
-            find_crossing(curve, 0.5).map(|at| (at.cost.steps, at.is_upper_bound))
+            find_crossing(curve, &Metric::default(), 0.5).map(|at| (at.cost.steps, at.is_upper_bound))
         };
         assert_eq!(found(&curve(&[0.5])), Some((0.0, false)), "the initial model costs nothing");
         assert_eq!(
@@ -214,7 +238,7 @@ mod tests {
         assert_eq!(found(&curve(&[0.2, 0.9])[1..]), Some((1.0, true)));
         // The crossing is halfway between steps 1 and 3.
         assert_eq!(found(&curve(&[0.1, 0.25, f64::NAN, 0.75])), Some((2.0, false)));
-        assert_eq!(find_crossing(&curve(&[f64::NAN]), 0.4), None);
+        assert_eq!(find_crossing(&curve(&[f64::NAN]), &Metric::default(), 0.4), None);
     }
 
     #[test]

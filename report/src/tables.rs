@@ -3,8 +3,11 @@
 //! `tables` returns the detailed tables for the terminal and HTML reports, and `overview` returns the
 //! terminal's summary. Tables without rows and columns without values are omitted.
 
-use crate::data::{Comparison, Cost, Outcome, QualityMetric, RunResult};
-use crate::format::{Unit, compact_percent, format_mean, format_value, with_commas};
+use windlass_common::metric::{ACCURACY, AUC, LOG_LOSS, LOSS, Metric};
+
+use crate::data::{Comparison, Cost, Outcome, RunResult};
+use crate::format::{Unit, format_mean, format_value, with_commas};
+use crate::metric::{describe_goal, format_metric, metric_label, unit_of};
 use crate::series::{ClientTotals, MISSING, Series, describe_outcome, mean_client_accuracy, series};
 use crate::settings::collect_settings;
 use crate::statistics::mean;
@@ -33,21 +36,11 @@ pub(crate) fn tables(comparison: &Comparison) -> Vec<Table> {
 
 /// The main results of every row, without notes.
 pub(crate) fn overview(comparison: &Comparison) -> Option<Table> {
-    let (all, is_loss) =
-        (series(comparison), QualityMetric::for_comparison(comparison) == QualityMetric::Loss);
-    let headings = [
-        (if is_loss { "loss" } else { "accuracy" }, 0),
-        ("time to target", 0),
-        ("time", 0),
-        ("examples/s", 2),
-        ("traffic", 1),
-    ];
+    let (all, metrics) = (series(comparison), shown_metrics(comparison, &[AUC]));
+    let headings = [("time to target", 0), ("time", 0), ("examples/s", 2), ("traffic", 1)];
     let cells = |one: &Series| {
-        vec![
-            match is_loss {
-                true => format_mean(Unit::Loss, one.mean_at_end(|cost| cost.loss)),
-                false => format_mean(Unit::Fraction, one.mean_at_end(|cost| cost.accuracy)),
-            },
+        let end = |metric: &Metric| format_mean(unit_of(metric), one.mean_at_end(|cost| cost.value(metric)));
+        let costs = [
             comparison
                 .target
                 .map(|_| one.format_cost_to_target(Unit::Seconds, |cost| cost.seconds))
@@ -55,12 +48,23 @@ pub(crate) fn overview(comparison: &Comparison) -> Option<Table> {
             format_mean(Unit::Seconds, one.mean_at_end(|cost| cost.seconds)),
             format_mean(Unit::Count, throughput(one)),
             format_mean(Unit::Bytes, one.mean_at_end(Cost::wire_bytes)),
-        ]
+        ];
+        metrics.iter().map(end).chain(costs).collect()
     };
+    let headings = metrics.iter().map(|metric| (metric_label(metric), 0)).chain(headings);
     let columns = columns(comparison, headings.map(|(heading, rank)| Column::right(heading, rank)));
     let rows = all.iter().map(|one| row(one, cells(one))).collect();
     (!all.is_empty())
         .then(|| Table { title: "Summary", columns, rows, notes: Vec::new() }.without_empty_columns())
+}
+
+/// The metric that ranks the rows, followed by those of `others` that some final model has.
+fn shown_metrics(comparison: &Comparison, others: &[&str]) -> Vec<Metric> {
+    let (first, all) = (comparison.shown_metric(), series(comparison));
+    let is_new = |other: &Metric| other.name != first.name && !(other.name == LOSS && first.name == LOG_LOSS);
+    let is_known = |other: &Metric| all.iter().any(|one| one.mean_at_end(|cost| cost.value(other)).is_some());
+    let others = others.iter().copied().map(Metric::standard).filter(is_new).filter(is_known);
+    std::iter::once(first.clone()).chain(others).collect()
 }
 
 const CONFIDENCE_INTERVAL_NOTE: &str = "Results are means over seeds. ± gives the 95% confidence interval (Student's t) and is \
@@ -161,10 +165,10 @@ fn cost_to_target_table(comparison: &Comparison, all: &[Series]) -> Option<Table
     };
     let mut notes = vec![
         format!(
-            "The target is {} {} accuracy. The point at which a run reaches it is interpolated between \
-             evaluations, using the best accuracy so far (McMahan et al., 2017).",
-            compact_percent(target),
-            comparison.evaluated_on.label()
+            "The target is {}. The point at which a run reaches it is interpolated between \
+             evaluations, using the best {} so far (McMahan et al., 2017).",
+            describe_goal(&comparison.metric, target, comparison.evaluated_on.label()),
+            metric_label(&comparison.metric)
         ),
         CONFIDENCE_INTERVAL_NOTE.to_owned(),
     ];
@@ -182,13 +186,12 @@ fn cost_to_target_table(comparison: &Comparison, all: &[Series]) -> Option<Table
 }
 
 fn final_results_table(comparison: &Comparison, all: &[Series]) -> Option<Table> {
-    let measure = QualityMetric::for_comparison(comparison);
-    let is_loss = measure == QualityMetric::Loss;
-    let others = [
-        Column::left("completed", 0),
-        Column::right("accuracy", 0),
-        Column::right("loss", 0),
-        Column::right(if is_loss { "best loss" } else { "best accuracy" }, 5),
+    let metrics = shown_metrics(comparison, &[ACCURACY, AUC, LOSS]);
+    let ranking = &metrics[0];
+    let mut others = vec![Column::left("completed", 0)];
+    others.extend(metrics.iter().map(|metric| Column::right(metric_label(metric), 0)));
+    others.extend([
+        Column::right(&format!("best {}", metric_label(ranking)), 5),
         Column::right("time", 0),
         Column::right("examples", 2),
         Column::right("examples/s", 4),
@@ -197,34 +200,28 @@ fn final_results_table(comparison: &Comparison, all: &[Series]) -> Option<Table>
         Column::right("staleness", 3),
         Column::right("staleness p95", 6),
         Column::right("idle", 3),
-    ];
+    ]);
     let idle = |run: &RunResult| mean(&run.idle_share).map_or(f64::NAN, |mean| mean.value);
     let cells = |one: &Series| {
-        let at_end = |unit, field: fn(&Cost) -> f64| match one.mean_at_end(field) {
+        let at_end = |unit, field: &dyn Fn(&Cost) -> f64| match one.mean_at_end(field) {
             None if !one.completed_runs().is_empty() => MISSING.to_owned(),
             mean => format_mean(unit, mean),
         };
-        let has_loss = all.iter().any(|one| one.mean_at_end(|cost| cost.loss).is_some());
         let only_if = |applies: bool, cell: String| if applies { cell } else { String::new() };
-        vec![
-            format!("{} of {}", one.completed_runs().len(), one.runs().len()),
-            only_if(!is_loss, at_end(Unit::Fraction, |cost| cost.accuracy)),
-            only_if(has_loss, at_end(Unit::Loss, |cost| cost.loss)),
-            match measure {
-                QualityMetric::Accuracy => {
-                    format_mean(Unit::Fraction, one.mean_over_completed(|run| run.best_accuracy))
-                }
-                QualityMetric::Loss => format_mean(Unit::Loss, one.mean_over_completed(best_loss)),
-            },
-            at_end(Unit::Seconds, |cost| cost.seconds),
-            at_end(Unit::Count, |cost| cost.gradient_evaluations),
+        let mut cells = vec![format!("{} of {}", one.completed_runs().len(), one.runs().len())];
+        cells.extend(metrics.iter().map(|metric| at_end(unit_of(metric), &|cost| cost.value(metric))));
+        cells.extend([
+            format_mean(unit_of(ranking), one.mean_over_completed(|run| run.best(ranking))),
+            at_end(Unit::Seconds, &|cost| cost.seconds),
+            at_end(Unit::Count, &|cost| cost.gradient_evaluations),
             format_mean(Unit::Count, throughput(one)),
-            at_end(Unit::Bytes, Cost::wire_bytes),
-            only_if(one.simulates_clients(), at_end(Unit::Bytes, |cost| cost.separate_client_bytes)),
+            at_end(Unit::Bytes, &Cost::wire_bytes),
+            only_if(one.simulates_clients(), at_end(Unit::Bytes, &|cost| cost.separate_client_bytes)),
             format_mean(Unit::Plain, one.mean_over_completed(|run| run.staleness_mean)),
             format_mean(Unit::Plain, one.mean_over_completed(|run| run.staleness_p95)),
             format_mean(Unit::Fraction, one.mean_over_completed(idle)),
-        ]
+        ]);
+        cells
     };
     let mut notes = vec![CONFIDENCE_INTERVAL_NOTE.to_owned()];
     if all.iter().any(|one| one.completed_runs().len() < one.runs().len()) {
@@ -242,16 +239,12 @@ fn final_results_table(comparison: &Comparison, all: &[Series]) -> Option<Table>
     })
 }
 
-fn best_loss(run: &RunResult) -> f64 {
-    run.curve.iter().map(|point| point.loss).fold(f64::NAN, f64::min)
-}
-
 fn incomplete_runs_table(comparison: &Comparison, all: &[Series]) -> Option<Table> {
-    let is_loss = QualityMetric::for_comparison(comparison) == QualityMetric::Loss;
+    let metric = comparison.shown_metric();
     let others = [
         Column::right("seed", 0),
         Column::left("outcome", 0),
-        Column::right(if is_loss { "best loss" } else { "best accuracy" }, 2),
+        Column::right(&format!("best {}", metric_label(&metric)), 2),
         Column::left("target", 3),
     ];
     let mut rows = Vec::new();
@@ -262,14 +255,13 @@ fn incomplete_runs_table(comparison: &Comparison, all: &[Series]) -> Option<Tabl
                 (_, Some(_)) => "reached",
                 (_, None) => "not reached",
             };
-            let (unit, best) =
-                if is_loss { (Unit::Loss, best_loss(run)) } else { (Unit::Fraction, run.best_accuracy) };
+            let best = run.best(&metric);
             rows.push(row(
                 one,
                 vec![
                     run.seed.to_string(),
                     describe_outcome(&run.outcome),
-                    if best.is_finite() { format_value(unit, best) } else { String::new() },
+                    if best.is_finite() { format_metric(&metric, best) } else { String::new() },
                     reached.to_owned(),
                 ],
             ));
@@ -284,12 +276,14 @@ fn incomplete_runs_table(comparison: &Comparison, all: &[Series]) -> Option<Tabl
 }
 
 fn baselines_table(comparison: &Comparison) -> Option<Table> {
-    let columns = vec![Column::left("baseline", 0), Column::right("accuracy", 0), Column::left("note", 0)];
+    let metric = &comparison.metric;
+    let columns =
+        vec![Column::left("baseline", 0), Column::right(metric_label(metric), 0), Column::left("note", 0)];
     let rows = comparison.baselines.iter().map(|baseline| Row {
         series: None,
         cells: vec![
             baseline.name.clone(),
-            format_value(Unit::Fraction, baseline.accuracy),
+            format_metric(metric, baseline.metric_value),
             baseline.note.clone(),
         ],
     });

@@ -80,7 +80,6 @@ def test_a_malformed_file_is_rejected_with_a_hint(workspace, text, problem):
         ("train --user-column user", "requires `--model mf"),
         ("train", "pass `--model mf:20`"),
         ("train --model mf:4 --optimizer momentum", "use adagrad, adam or sgd"),
-        ("train --model mf:4 --target 0.9", "is an accuracy"),
         ("train --model mf:4 --partition shards:2", "`--partition` cannot be used"),
         ("train --model mf:4 --compute-threads 2", "`--compute-threads` cannot be used"),
         ("train --model mf:4 --label-column rating", "use `--rating-column`"),

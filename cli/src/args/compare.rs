@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 use windlass_common::duration;
+use windlass_common::metric::Metric;
 
 use super::hosts::HostFlags;
 use super::mode::ModeSpec;
@@ -28,8 +29,8 @@ pub(crate) struct CompareFlags {
         hide_default_value = true
     )]
     pub(crate) modes: Vec<ModeSpec>,
-    /// Report the cost of reaching this test accuracy
-    #[arg(long, value_name = "ACCURACY", value_parser = values::accuracy)]
+    /// Report the cost of reaching this test accuracy, or this value of --metric
+    #[arg(long, value_name = "VALUE", value_parser = values::target, allow_negative_numbers = true)]
     pub(crate) target: Option<f64>,
     /// Sweep one training flag, such as workers=1,2,4,8
     ///
@@ -147,9 +148,14 @@ pub(crate) struct ReportFlags {
     /// Output directory
     #[arg(long, value_name = "DIR")]
     pub(crate) out: PathBuf,
-    /// Report the cost of reaching this test accuracy
-    #[arg(long, value_name = "ACCURACY", value_parser = values::accuracy)]
+    /// Report the cost of reaching this test accuracy, or this value of --metric
+    #[arg(long, value_name = "VALUE", value_parser = values::target, allow_negative_numbers = true)]
     pub(crate) target: Option<f64>,
+    /// Metric that ranks the runs: accuracy, logloss, auc, rmse, or one of a script [default: that of the runs]
+    ///
+    /// If the name of a script's metric does not tell whether higher is better, append :max or :min.
+    #[arg(long, value_name = "NAME")]
+    pub(crate) metric: Option<Metric>,
     /// Plot the results over a setting in which the runs differ, such as workers
     #[arg(long, value_name = "SETTING")]
     pub(crate) vary: Option<String>,

@@ -73,8 +73,9 @@ pub(crate) struct TrainFlags {
     /// Output directory [default: runs/NAME]
     #[arg(long, value_name = "DIR", help_heading = "Run")]
     pub(crate) run_dir: Option<PathBuf>,
-    /// Stop at this test accuracy, such as 0.95
-    #[arg(long, value_name = "ACCURACY", value_parser = values::accuracy, help_heading = "Run")]
+    /// Stop at this test accuracy, such as 0.95, or at this value of --metric
+    #[arg(long, value_name = "VALUE", value_parser = values::target, allow_negative_numbers = true,
+          help_heading = "Run")]
     pub(crate) target: Option<f64>,
     /// How many times to restart each worker that dies, and each server if the run can recover
     #[arg(long, value_name = "N", default_value_t = 2, help_heading = "Run")]

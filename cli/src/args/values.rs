@@ -123,7 +123,12 @@ pub(super) fn variable(text: &str) -> Result<Variable, String> {
     Ok(Variable { name: name.to_owned(), shape, initial })
 }
 
-/// Parses `--target`.
+/// Parses `--target`, whose range depends on the metric.
+pub(super) fn target(text: &str) -> Result<f64, &'static str> {
+    text.parse().ok().filter(|value: &f64| value.is_finite()).ok_or("expected a number, such as `0.95`")
+}
+
+/// Parses the `--target` of a study.
 pub(super) fn accuracy(text: &str) -> Result<f64, &'static str> {
     let valid = text.parse().ok().filter(|&accuracy| accuracy > 0.0 && accuracy <= 1.0);
     valid.ok_or("expected an accuracy above 0 and at most 1, such as `0.95`")

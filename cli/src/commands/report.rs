@@ -4,12 +4,14 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use windlass_common::exit::Exit;
-use windlass_common::plan::LinkRate;
+use windlass_common::metric::Metric;
+use windlass_common::plan::{LinkRate, Plan};
 use windlass_report::{Setting, SettingKind, Sweep};
 
 use crate::args::{ModeName, ReportFlags};
 use crate::error::{Failure, OrExit, Outcome};
 use crate::evaluation::dataset::is_built_in;
+use crate::launcher::check_target_range;
 use crate::reporting::{self, Row, Run, RunRecord, Study};
 use crate::run_dir::{PLAN_FILE, RUNS};
 use crate::ui::shell;
@@ -18,6 +20,8 @@ use crate::ui::shell;
 const UNSET: &str = "default";
 const UNCHECKED_SCRIPT: &str = "Windlass cannot tell whether the data or the modules that your program loads have \
                                 changed between these runs.";
+const MIXED_METRICS: &str = "The runs were ranked by different metrics, so this report uses the accuracy, or else the \
+                             loss. Choose a metric with `--metric`.";
 
 /// Writes the report of these runs. They are only read.
 pub(super) fn run(flags: ReportFlags) -> Outcome<()> {
@@ -28,18 +32,38 @@ pub(super) fn run(flags: ReportFlags) -> Outcome<()> {
     }
     let sweep =
         flags.vary.as_deref().map(|flag| sweep(flag.trim_start_matches("--"), &records)).transpose()?;
-    let has_ratings = records.iter().any(|(_, record)| record.plan.ratings().is_some());
-    if has_ratings && (flags.target.is_some() || flags.data.is_some()) {
-        return Err(Failure::usage("`--target` and `--data` cannot be used with runs of `--model mf`")
-            .with_hint(
-                "remove them; the report compares the recorded test loss, which is the squared RMSE",
-            ));
+    let is_sparse = |plan: &Plan| plan.ratings().is_some() || plan.hashed().is_some();
+    if flags.data.is_some()
+        && let Some((_, record)) = records.iter().find(|(_, record)| is_sparse(&record.plan))
+    {
+        let message = format!("`--data` cannot be used with runs of `--model {}`", record.plan.model.name);
+        return Err(Failure::usage(message).with_hint("remove it; the report compares the recorded metrics"));
     }
+    let requires_metric = flags.metric.is_some();
+    let metric = flags.metric.or_else(|| shared_metric(&records));
+    let mut warnings = Vec::from_iter(metric.is_none().then(|| MIXED_METRICS.to_owned()));
+    let metric = metric.unwrap_or_default();
+    check_target_range(flags.target, &metric)?;
+    records.iter_mut().for_each(|(_, record)| record.rank_by(&metric));
     let has_script = records.iter().any(|(_, record)| !is_built_in(&record.plan.model.name));
     let rows = rows(records, sweep.as_ref());
-    let warnings = Vec::from_iter((has_script && rows.len() > 1).then(|| UNCHECKED_SCRIPT.to_owned()));
-    let study = Study { rows, sweep, warnings, target: flags.target, data: flags.data, ..Study::default() };
+    warnings.extend((has_script && rows.len() > 1).then(|| UNCHECKED_SCRIPT.to_owned()));
+    let study = Study {
+        rows,
+        sweep,
+        warnings,
+        requires_metric,
+        target: flags.target,
+        data: flags.data,
+        ..Study::default()
+    };
     reporting::write(&reporting::assemble(study)?, &flags.out)
+}
+
+/// The ranking metric of the runs, if they all have the same.
+fn shared_metric(records: &[(Vec<Setting>, RunRecord)]) -> Option<Metric> {
+    let mut metrics = records.iter().map(|(_, record)| record.plan.ranking_metric());
+    metrics.next().filter(|first| metrics.all(|other| other == *first))
 }
 
 /// Replaces each directory of runs by those runs. A run that is named twice counts once.

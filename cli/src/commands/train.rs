@@ -5,21 +5,26 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::SystemTime;
 
+use windlass_common::metric::Metric;
 use windlass_common::optimizer::{Momentum, Optimizer};
 use windlass_common::plan::{Goal, Mode, Plan, ShareStrategy};
 use windlass_common::records::Summary;
+use windlass_report::{format_metric, metric_label};
 
 use crate::args::TrainFlags;
 use crate::config::{RunConfig, warn_if_never_evaluated};
 use crate::dashboard;
 use crate::error::Outcome;
 use crate::evaluation::dataset::is_built_in;
+use crate::evaluation::scorer::{Scorer, all_cores};
 use crate::hosts::Cluster;
 use crate::launcher::signals::Interrupts;
 use crate::launcher::{self, LaunchOptions, Start, limit};
-use crate::run_dir::{BEST_FILE, PLAN_FILE, RunLocation};
-use crate::ui::format::{percent, pluralize, time};
+use crate::reporting::RunRecord;
+use crate::run_dir::{BEST_FILE, MODEL_FILE, PLAN_FILE, RunLocation, model_file};
+use crate::ui::format::{pluralize, time};
 use crate::ui::summary::{format_summary, overrun_warning};
+use crate::ui::warnings::{majority_warning, unreported_metric};
 use crate::ui::{print, remark, shell};
 
 /// With fewer outer steps than this, Nesterov momentum of 0.9 oscillates more than it helps.
@@ -74,6 +79,7 @@ pub(super) async fn launch(
             dashboard::begin(&directory, (Ipv4Addr::LOCALHOST, 0).into(), None).await?
         ));
     }
+    let scorer = run.planned.scorer.clone();
     let summary = run.execute(interrupts).await?;
     if plan.is_open() {
         let length = match plan.goal() {
@@ -82,12 +88,13 @@ pub(super) async fn launch(
         };
         warn_if_never_evaluated(config.settings.optimization.evaluate_every, length);
     }
-    let lacks_accuracy = summary.launcher.evaluations.iter().all(|found| found.metrics.accuracy.is_none());
-    let unused_target = (has_target && lacks_accuracy)
-        .then(|| "--target had no effect, because the script's `evaluate` reported no accuracy".to_owned());
-    for warning in
-        [overrun_warning(&summary), momentum_warning(&plan, &summary), unused_target].into_iter().flatten()
-    {
+    let warnings = [
+        overrun_warning(&summary),
+        momentum_warning(&plan, &summary),
+        metric_warning(&plan, &directory, &summary, has_target),
+        scorer.and_then(|scorer| classifier_warning(&scorer, &plan, &directory, &summary)),
+    ];
+    for warning in warnings.into_iter().flatten() {
         remark(&format!("warning: {warning}"));
     }
     if is_json {
@@ -159,7 +166,7 @@ fn next_steps(plan: &Plan, directory: &Path, summary: &Summary, repeat: Option<S
         summary.launcher.limit.is_none() && summary.launcher.hosts.is_empty() && limit::is_measurable(plan);
     let lines = [
         ("Run directory:", Some(run.clone())),
-        ("Best model:", best_model(directory, summary)),
+        ("Best model:", best_model(&plan.ranking_metric(), directory, summary)),
         ("Evaluate:", is_built_in(&plan.model.name).then(|| format!("windlass eval {run}"))),
         ("Recommend:", plan.ratings().map(|_| format!("windlass recommend {run} --user ID"))),
         ("Repeat:", repeat),
@@ -169,16 +176,41 @@ fn next_steps(plan: &Plan, directory: &Path, summary: &Summary, repeat: Option<S
 }
 
 /// The best model with the metric that it was chosen by, if it is not the final model.
-fn best_model(directory: &Path, summary: &Summary) -> Option<String> {
+fn best_model(metric: &Metric, directory: &Path, summary: &Summary) -> Option<String> {
     let file = Some(directory.join(BEST_FILE)).filter(|file| file.exists())?;
     let trained = summary.launcher.evaluations.iter().filter(|evaluation| evaluation.examples > 0);
-    let best = &trained.reduce(|best, next| if next.is_better_than(best) { next } else { best })?.metrics;
-    let accuracy = best.accuracy.map(|accuracy| format!("accuracy {}", percent(accuracy)));
-    Some(format!(
-        "{} ({})",
-        shell::path(&file),
-        accuracy.or(best.loss.map(|loss| format!("loss {loss:.4}")))?
-    ))
+    let best = &trained
+        .reduce(|best, next| if metric.prefers(&next.metrics, &best.metrics) { next } else { best })?
+        .metrics;
+    let ranked = metric
+        .value_in(best)
+        .map(|value| format!("{} {}", metric_label(metric), format_metric(metric, value)));
+    Some(format!("{} ({})", shell::path(&file), ranked.or(best.loss.map(|loss| format!("loss {loss:.4}")))?))
+}
+
+/// A warning if `--metric` or `--target` refers to a metric that the run has never reported.
+fn metric_warning(plan: &Plan, directory: &Path, summary: &Summary, has_target: bool) -> Option<String> {
+    let flags = match (plan.metric.is_some(), has_target) {
+        (true, true) => "--metric and --target",
+        (true, false) => "--metric",
+        (false, true) => "--target",
+        (false, false) => return None,
+    };
+    let evaluations = summary.launcher.evaluations.iter().map(|evaluation| &evaluation.metrics);
+    let problem = match plan.is_process_group() {
+        true => RunRecord::read(directory).ok()?.unreported_metric()?,
+        false => unreported_metric(&plan.ranking_metric(), evaluations)?,
+    };
+    Some(format!("{flags} had no effect, because {problem}"))
+}
+
+/// A warning if the final model of a dense classifier predicts only the majority class.
+fn classifier_warning(scorer: &Scorer, plan: &Plan, directory: &Path, summary: &Summary) -> Option<String> {
+    // Any other accuracy rules that out, which saves classifying the test set again.
+    summary.launcher.test_accuracy.filter(|&accuracy| accuracy == scorer.majority_accuracy())?;
+    let parameters = model_file::load(&directory.join(MODEL_FILE), plan).ok()?;
+    let predictions = scorer.prediction_counts(&parameters, all_cores()).ok()?;
+    majority_warning(&plan.data.schema.classes, &scorer.label_counts(), &predictions)
 }
 
 fn momentum_warning(plan: &Plan, summary: &Summary) -> Option<String> {

@@ -140,6 +140,7 @@ impl RunSnapshot {
     fn add_log(&mut self, plan: &Plan, history: &History, evaluations: &[Evaluation]) {
         let run = &mut self.run;
         (run.model, run.mode) = (plan.model.name.clone(), plan.mode_label());
+        run.metric = plan.ranking_metric();
         run.is_custom_model = plan.model.name == CUSTOM_MODEL;
         (run.is_federated, run.shards) = (plan.mode.local().is_some(), processes::planned_shards(plan));
         (run.curve, run.marks, run.rounds) =
@@ -154,6 +155,7 @@ impl RunSnapshot {
             position: RunPosition { examples: evaluation.examples, ..history.position(evaluation.at_us) },
             accuracy: evaluation.metrics.accuracy,
             loss: evaluation.metrics.loss,
+            metrics: evaluation.metrics.metrics.clone(),
         }));
     }
 
@@ -249,16 +251,23 @@ fn placeholder_lr(plan: &Plan) -> Option<f64> {
 
 fn saved_models(directory: &Path, plan: &Plan, evaluations: &[Evaluation]) -> Vec<SavedModel> {
     let position = |e: &Evaluation| plan.goal().position(Step(e.step.unwrap_or(0)), Examples(e.examples));
+    let metric = plan.ranking_metric();
     let describe = |model: model_history::ModelFile| {
         let evaluation = match model.position {
             Some(at) => evaluations.binary_search_by_key(&at, position).ok().map(|index| &evaluations[index]),
             None if model.name != BEST_FILE => evaluations.last(),
-            None => {
-                evaluations.iter().reduce(|best, other| if other.is_better_than(best) { other } else { best })
-            }
+            None => evaluations.iter().reduce(|best, other| {
+                if metric.prefers(&other.metrics, &best.metrics) { other } else { best }
+            }),
         };
         let accuracy = evaluation.and_then(|evaluation| evaluation.metrics.accuracy);
-        Some(SavedModel { bytes: model.path.metadata().ok()?.len(), file: model.name, accuracy })
+        let metric_value = evaluation.and_then(|evaluation| metric.value_in(&evaluation.metrics));
+        Some(SavedModel {
+            bytes: model.path.metadata().ok()?.len(),
+            file: model.name,
+            accuracy,
+            metric_value,
+        })
     };
     model_history::list(directory).into_iter().take(MODELS_MAX).filter_map(describe).collect()
 }

@@ -3,9 +3,11 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::{fmt, thread};
 
+use windlass_common::metric::{AUC, auc};
+use windlass_common::records::Metrics;
 use windlass_worker::data::partition::ClassTable;
 use windlass_worker::data::{BatchBuffer, Data, Dataset};
-use windlass_worker::models::{EvalMetrics, ModelError, by_name};
+use windlass_worker::models::{Batch, EvalMetrics, Model, ModelError, by_name};
 
 /// Examples per forward pass. Their scores are summed in order, whichever thread computed them.
 const CHUNK: usize = 250;
@@ -115,21 +117,92 @@ impl Scorer {
     /// # Errors
     /// If the model cannot be built.
     pub(crate) fn score(&self, parameters: &[f32], threads: usize) -> Result<EvalMetrics, ModelError> {
+        let mut sum = EvalMetrics::default();
+        for part in self.map_chunks(threads, |model, batch| model.score(parameters, batch))? {
+            sum += part;
+        }
+        Ok(sum)
+    }
+
+    /// The accuracy and the loss of these parameters on the whole test set, and their AUC if it has two classes.
+    ///
+    /// # Errors
+    /// If the model cannot be built.
+    pub(crate) fn metrics(&self, parameters: &[f32], threads: usize) -> Result<Metrics, ModelError> {
+        let score = self.score(parameters, threads)?;
+        let mut metrics =
+            Metrics { accuracy: Some(score.accuracy()), loss: Some(score.loss()), ..Metrics::default() };
+        if self.test.classes() == 2 {
+            // Unlike probabilities close to 1, the log odds of confident predictions do not round to a tie.
+            let log_odds = self.map_probabilities(parameters, threads, |row| row[1].ln() - row[0].ln())?;
+            let scores = log_odds.into_iter().zip(self.test.labels().iter().map(|&label| label == 1));
+            metrics.metrics.extend(auc(scores.collect()).map(|area| (AUC.to_owned(), area)));
+        }
+        Ok(metrics)
+    }
+
+    /// The number of test examples of each class.
+    pub(crate) fn label_counts(&self) -> Vec<u64> {
+        self.count_classes(self.test.labels().iter().map(|&label| label as usize))
+    }
+
+    /// The number of test examples for which these parameters predict each class.
+    ///
+    /// # Errors
+    /// If the model cannot be built.
+    pub(crate) fn prediction_counts(
+        &self,
+        parameters: &[f32],
+        threads: usize,
+    ) -> Result<Vec<u64>, ModelError> {
+        let likeliest = |row: &[f32]| {
+            (1..row.len()).fold(0, |best, class| if row[class] > row[best] { class } else { best })
+        };
+        Ok(self.count_classes(self.map_probabilities(parameters, threads, likeliest)?.into_iter()))
+    }
+
+    /// The accuracy of always predicting the most common class of the test set.
+    pub(crate) fn majority_accuracy(&self) -> f64 {
+        self.label_counts().into_iter().max().unwrap_or(0) as f64 / self.test.len() as f64
+    }
+
+    fn count_classes(&self, classes: impl Iterator<Item = usize>) -> Vec<u64> {
+        let mut counts = vec![0; self.test.classes()];
+        classes.for_each(|class| counts[class] += 1);
+        counts
+    }
+
+    /// Applies `convert` to the class probabilities of each test example.
+    fn map_probabilities<T: Send>(
+        &self,
+        parameters: &[f32],
+        threads: usize,
+        convert: fn(&[f32]) -> T,
+    ) -> Result<Vec<T>, ModelError> {
+        let chunks = self.map_chunks(threads, |model, batch| {
+            let mut probabilities = Vec::new();
+            model.probabilities(parameters, batch, &mut probabilities);
+            Vec::from_iter(probabilities.chunks_exact(self.test.classes()).map(convert))
+        })?;
+        Ok(chunks.into_iter().flatten().collect())
+    }
+
+    /// Calls `work` for each chunk of the test set, and returns the results in order.
+    fn map_chunks<T: Send>(
+        &self,
+        threads: usize,
+        work: impl Fn(&mut dyn Model, Batch<'_>) -> T + Sync,
+    ) -> Result<Vec<T>, ModelError> {
         let chunks = self.test.len().div_ceil(CHUNK);
         let state = || by_name(&self.model).map(|model| (model, Vec::new(), BatchBuffer::default()));
-        let parts = in_parallel(threads, chunks, state, |(model, indices, gathered), chunk| {
+        in_parallel(threads, chunks, state, |(model, indices, gathered), chunk| {
             let start = chunk * CHUNK;
             indices.clear();
             // Data sets with more examples than 32 bits can number are rejected when they are loaded.
             indices.extend(start as u32..self.test.len().min(start + CHUNK) as u32);
             self.test.gather(indices, gathered);
-            Ok(model.score(parameters, gathered.batch()))
-        })?;
-        let mut sum = EvalMetrics::default();
-        for part in parts {
-            sum += part;
-        }
-        Ok(sum)
+            Ok(work(&mut **model, gathered.batch()))
+        })
     }
 }
 

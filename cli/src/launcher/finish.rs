@@ -5,8 +5,10 @@ use std::path::Path;
 use std::time::{Duration, UNIX_EPOCH};
 
 use windlass_common::exit::Exit;
+use windlass_common::metric::{AUC, Metric, RMSE};
 use windlass_common::plan::Plan;
 use windlass_common::records::{AccuracySpread, Evaluation, LauncherSummary, Metrics, Summary};
+use windlass_report::metric_label;
 use windlass_worker::models::EvalMetrics;
 
 use super::options::LaunchOptions;
@@ -14,7 +16,7 @@ use super::supervisor::RunOutcome;
 use super::{json_lines, limit};
 use crate::config::Planned;
 use crate::error::{Failure, OrExit, Outcome};
-use crate::evaluation::evaluator::{LastEvaluation, metrics_of};
+use crate::evaluation::evaluator::LastEvaluation;
 use crate::evaluation::scorer::all_cores;
 use crate::run_dir::clients_file::{self, ClientsFile, LISTED_MAX};
 use crate::run_dir::metrics::MetricsWriter;
@@ -47,7 +49,7 @@ pub(super) fn record_success(
     options: &LaunchOptions,
     is_script: bool,
 ) -> Outcome<Summary> {
-    let plan = &planned.plan;
+    let (plan, metric) = (&planned.plan, planned.plan.ranking_metric());
     if outcome.stopped_at_checkpoint {
         export_latest_checkpoint(directory, plan)?;
     }
@@ -75,8 +77,7 @@ pub(super) fn record_success(
             ..Evaluation::new(plan, summary.examples, summary.steps, metrics)
         };
         let launcher = &mut summary.launcher;
-        (launcher.test_accuracy, launcher.test_loss) = (result.metrics.accuracy, result.metrics.loss);
-        launcher.test_rmse = plan.ratings().and(result.metrics.loss).map(f64::sqrt);
+        set_test_metrics(launcher, plan, &result.metrics);
         if let Some(scorer) = &planned.scorer {
             let scores = scorer.score_clients(&parameters).or_exit(Exit::System)?;
             launcher.client_accuracy =
@@ -85,7 +86,8 @@ pub(super) fn record_success(
                 AccuracySpread::from_accuracies(launcher.client_accuracy.iter().flatten().copied().collect());
         }
         let best_file = directory.join(BEST_FILE);
-        match (launcher.evaluations.iter().any(|earlier| earlier.is_better_than(&result)), outcome.best) {
+        let is_better = |earlier: &Evaluation| metric.prefers(&earlier.metrics, &result.metrics);
+        match (launcher.evaluations.iter().any(is_better), outcome.best) {
             (false, _) if best_file.exists() => std::fs::remove_file(&best_file)
                 .or_fail(Exit::System, format!("could not remove {}", best_file.display()))?,
             (true, Some(best)) => model_file::write(&best_file, plan, &best)?,
@@ -108,7 +110,8 @@ pub(super) fn record_success(
         summary.batch = None;
     }
     if outcome.reached_target {
-        (summary.completed, summary.reason) = (true, "the target accuracy is reached".into());
+        (summary.completed, summary.reason) =
+            (true, format!("the target {} is reached", metric_label(&metric)));
     }
     write_summary_when_there_is_space(directory, &summary)?;
     Ok(summary)
@@ -149,6 +152,16 @@ pub(super) fn record_failure(
     failure
 }
 
+/// Copies the metrics of the final model to the summary.
+pub(super) fn set_test_metrics(launcher: &mut LauncherSummary, plan: &Plan, metrics: &Metrics) {
+    let metric = plan.ranking_metric();
+    (launcher.test_accuracy, launcher.test_loss) = (metrics.accuracy, metrics.loss);
+    launcher.test_rmse = metrics.metrics.get(RMSE).copied().filter(|_| plan.is_regression());
+    launcher.test_auc = Metric::standard(AUC).value_in(metrics);
+    launcher.test_metric = metric.value_in(metrics);
+    launcher.metric = launcher.test_metric.map(|_| metric);
+}
+
 fn add_launcher_fields(summary: &mut Summary, measured: LauncherSummary, options: &LaunchOptions) {
     let first_step = summary.first_step_us.map(|us| UNIX_EPOCH + Duration::from_micros(us));
     // The first step of a resumed run precedes this launch.
@@ -166,9 +179,7 @@ fn final_metrics(
     let bits = bytemuck::cast_slice::<f32, u32>;
     match (last, &planned.scorer) {
         (Some(last), _) if bits(&last.parameters) == bits(parameters) => Ok(Some(last.metrics)),
-        (_, Some(scorer)) => {
-            Ok(Some(metrics_of(&scorer.score(parameters, all_cores()).or_exit(Exit::System)?)))
-        }
+        (_, Some(scorer)) => Ok(Some(scorer.metrics(parameters, all_cores()).or_exit(Exit::System)?)),
         (_, None) => Ok(None),
     }
 }
@@ -183,8 +194,14 @@ fn export_latest_checkpoint(directory: &Path, plan: &Plan) -> Outcome<()> {
         latest.ok_or_else(|| Failure::new(Exit::Input, format!("{location} has no valid checkpoint")))?;
     let shapes =
         plan.model.variables.iter().map(|variable| (variable.name.as_str(), variable.shape.as_slice()));
-    windlass_checkpoint::export(&latest, shapes, &plan.result_schema(), &directory.join(MODEL_FILE))
-        .or_exit(Exit::System)
+    let file = directory.join(MODEL_FILE);
+    // The model file marks the run as complete, so it comes last.
+    if plan.has_tables() {
+        latest
+            .export_tables(&plan.model.tables, &windlass_checkpoint::tables_path(&file))
+            .or_exit(Exit::System)?;
+    }
+    windlass_checkpoint::export(&latest, shapes, &plan.result_schema(), &file).or_exit(Exit::System)
 }
 
 /// The model is already saved, so a full disk is no reason to lose metrics that took long to compute.

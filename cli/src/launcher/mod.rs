@@ -30,4 +30,4 @@ mod supervisor;
 pub(crate) use follower::follow;
 pub(crate) use json_lines::print_summary_line;
 pub(crate) use options::{LaunchOptions, Start};
-pub(crate) use prepare::prepare;
+pub(crate) use prepare::{check_target_range, prepare};

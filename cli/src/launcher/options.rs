@@ -30,7 +30,7 @@ pub(crate) struct LaunchOptions {
     pub(crate) restarts: u32,
     /// How long each process tries to reach the coordinator.
     pub(crate) connect_timeout_s: u64,
-    /// The test accuracy at which the run stops.
+    /// The value of the plan's ranking metric at which the run stops.
     pub(crate) target: Option<f64>,
     pub(crate) time_limit: Option<Duration>,
     pub(crate) evaluation: EvalTiming,

@@ -3,8 +3,10 @@
 use std::path::{Path, PathBuf};
 
 use windlass_common::exit::Exit;
+use windlass_common::metric::{ACCURACY, AUC, Metric};
 use windlass_common::plan::Plan;
 use windlass_common::records::Evaluation;
+use windlass_report::metric_label;
 use windlass_transport::CongestionControl;
 
 use super::initial_state::{self, InitialState};
@@ -97,6 +99,7 @@ async fn start_new(
     // Only a script knows its model, so it starts first. It needs the directory for its logs.
     let (mut claimed, mut declared) = (None, None);
     if let Some(command) = config.workload.script() {
+        check_target_range(options.target, &draft.ranking_metric())?;
         let (_, directory) = claimed.insert(claim()?);
         script_result::clear(directory)?;
         let script_options = ScriptOptions::new(&options).starting(initial_model.clone());
@@ -248,12 +251,25 @@ fn check_memory(options: &LaunchOptions, plan: &Plan, script: Option<&ModelSpec>
     }
 }
 
+/// Checks `--target`, once the metric is known.
+///
+/// # Errors
+/// If the metric is a fraction, and the target is not.
+pub(crate) fn check_target_range(target: Option<f64>, metric: &Metric) -> Outcome<()> {
+    let is_fraction = [ACCURACY, AUC].contains(&metric.name.as_str());
+    let Some(target) = target.filter(|&target| is_fraction && (target <= 0.0 || target > 1.0)) else {
+        return Ok(());
+    };
+    let name = metric_label(metric);
+    Err(Failure::usage(format!("invalid `--target {target}`: expected an {name} above 0 and at most 1"))
+        .with_hint("pass a fraction such as `0.95`, or choose another `--metric`"))
+}
+
 fn check_target(options: &LaunchOptions, planned: &Planned, script: Option<&ModelSpec>) -> Outcome<()> {
-    if options.target.is_some() && planned.ratings.is_some() {
-        return Err(Failure::usage("`--target` is an accuracy, which `--model mf` does not have")
-            .with_hint("set the length of the run with `--epochs`"));
-    }
-    let is_evaluated = planned.scorer.is_some() || script.is_some_and(|script| script.evaluates);
+    let plan = &planned.plan;
+    check_target_range(options.target, &plan.ranking_metric())?;
+    let is_built_in = planned.scorer.is_some() || plan.ratings().is_some() || plan.hashed().is_some();
+    let is_evaluated = is_built_in || script.is_some_and(|script| script.evaluates);
     if options.target.is_some() && !is_evaluated {
         return Err(Failure::usage("`--target` requires a model that is evaluated")
             .with_hint("use a built-in model, or pass `evaluate=` to `join()` in the script"));

@@ -40,6 +40,9 @@ impl Datasets {
         if plan.ratings().is_some() {
             return Err("ratings have no classes".into());
         }
+        if plan.hashed().is_some() {
+            return Err("`report` does not read streamed data (use `windlass eval`)".into());
+        }
         if let Some((path, has_matched)) = &mut self.copy
             && let Ok(scorer) = dataset::of_plan(plan, Some(path))
         {
@@ -60,12 +63,4 @@ impl Datasets {
             _ => Ok(()),
         }
     }
-}
-
-/// The accuracy of always predicting the most common class of the examples that models are evaluated on.
-pub(super) fn majority_accuracy(scorer: &Scorer) -> f64 {
-    let test = scorer.test();
-    let mut counts = vec![0_u64; test.classes()];
-    test.labels().iter().for_each(|&label| counts[label as usize] += 1);
-    counts.into_iter().max().unwrap_or(0) as f64 / test.len() as f64
 }

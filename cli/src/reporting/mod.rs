@@ -2,6 +2,7 @@
 
 mod datasets;
 mod files;
+mod learning;
 mod logged;
 mod record;
 pub(crate) mod settings;
@@ -20,13 +21,15 @@ use windlass_report::{
 };
 
 use crate::config::script_name;
-use crate::error::Outcome;
+use crate::error::{Failure, Outcome};
 use crate::evaluation::dataset::is_built_in;
+use crate::evaluation::scorer::Scorer;
 use crate::run_dir::is_script_plan;
 use crate::ui::format::percent;
 use crate::ui::shell;
 use crate::ui::summary::overrun_warning;
-use datasets::{Datasets, majority_accuracy};
+use crate::ui::warnings::unreported_metric;
+use datasets::Datasets;
 pub(crate) use files::write;
 pub(crate) use record::RunRecord;
 
@@ -49,8 +52,10 @@ const STOLEN_MAX: f64 = 0.05;
 /// The runs of a report, and what their directories cannot tell.
 #[derive(Debug, Default)]
 pub(crate) struct Study {
-    /// At least one of their runs is recorded.
+    /// At least one of their runs is recorded, and all have the same ranking metric.
     pub(crate) rows: Vec<Row>,
+    /// Whether it is an error if no run has reported that metric.
+    pub(crate) requires_metric: bool,
     pub(crate) target: Option<f64>,
     pub(crate) sweep: Option<Sweep>,
     /// The search for learning rates, if there was one.
@@ -104,7 +109,7 @@ impl RunRecord {
 /// Evaluates what is left to evaluate, and assembles the report.
 ///
 /// # Errors
-/// If `study.data` is not the data of any run.
+/// If `study.data` is not the data of any run, or a required metric is missing.
 pub(crate) fn assemble(mut study: Study) -> Outcome<Comparison> {
     let mut datasets = Datasets::new(study.data.take());
     let mut comparison = describe(&study, &mut datasets);
@@ -113,6 +118,16 @@ pub(crate) fn assemble(mut study: Study) -> Outcome<Comparison> {
         comparison.modes.push(ModeResult { runs, ..mode_result(row) });
     }
     datasets.finish()?;
+    let evaluations = study.rows.iter().flat_map(Row::records).flat_map(RunRecord::metrics);
+    if study.requires_metric
+        && let Some(problem) = unreported_metric(&comparison.metric, evaluations)
+    {
+        return Err(Failure::usage(format!("the runs cannot be compared by `--metric`: {problem}"))
+            .with_hint("choose a metric that they have recorded"));
+    }
+    if comparison.target.is_none() {
+        comparison.metric = comparison.shown_metric();
+    }
     let modes = &comparison.modes;
     comparison.seeds =
         Vec::from_iter(BTreeSet::from_iter(modes.iter().flat_map(|mode| &mode.runs).map(|run| run.seed)));
@@ -167,6 +182,8 @@ fn describe(study: &Study, datasets: &mut Datasets) -> Comparison {
         _ => EvaluationSet::Mixed,
     };
     let scorer = datasets.of(plan).ok();
+    let test_examples =
+        scorer.map(|scorer| scorer.test().len() as u64).or(plan.hashed().map(|hashed| hashed.test_rows));
     let has_one_partition = records().all(|record| record.plan.clients.partition == plan.clients.partition);
     let table =
         scorer.and_then(|scorer| scorer.split()).map(|split| &split.table).filter(|_| has_one_partition);
@@ -177,12 +194,13 @@ fn describe(study: &Study, datasets: &mut Datasets) -> Comparison {
         model: if is_custom && !command.is_empty() { script_name(&command) } else { plan.model.name.clone() },
         data: if is_custom { String::new() } else { data_name(plan) },
         train_examples: plan.data.train_examples,
-        test_examples: scorer.filter(|_| validated == 0).map_or(0, |scorer| scorer.test().len() as u64),
+        test_examples: test_examples.filter(|_| validated == 0).unwrap_or(0),
         evaluated_on,
         partition: if has_partition { plan.clients.partition.to_string() } else { String::new() },
         clients: plan.clients.count.into(),
         workers: plan.cluster.workers.into(),
         servers: plan.cluster.servers.into(),
+        metric: plan.ranking_metric(),
         target: study.target,
         budget_passes: budget_examples
             .map_or(f64::NAN, |examples| examples as f64 / plan.data.train_examples as f64),
@@ -203,7 +221,7 @@ fn run_result(run: &mut Run, target: Option<f64>, datasets: &mut Datasets) -> Ru
         Run::Recorded(record) => {
             let scorer = datasets.of(&record.plan);
             record.evaluate_final_model(scorer);
-            record.result(target, scorer.ok().map(majority_accuracy))
+            record.result(target, scorer.ok().map(Scorer::majority_accuracy))
         }
         Run::NotStarted { seed, reason } => RunResult {
             seed: *seed,

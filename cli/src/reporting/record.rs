@@ -4,25 +4,24 @@ use std::path::{Path, PathBuf};
 
 use windlass_common::codec::{Codec, Patch};
 use windlass_common::exit::{Exit, FailureKind};
+use windlass_common::metric::Metric;
 use windlass_common::plan::{Mode, Plan, Sampler};
 use windlass_common::records::{Evaluation, EvaluationPoint, Metrics, Summary};
 use windlass_report::{
     ClientContribution, Cost, LearningCurvePoint, LearningRateSearch, Outcome as RunStatus, RunResult,
-    find_crossing,
+    find_crossing, metric_label,
 };
 
-use super::logged;
 use super::timeline::Timeline;
+use super::{learning, logged};
 use crate::error::{Failure, OrExit, Outcome};
-use crate::evaluation::evaluator::metrics_of;
 use crate::evaluation::ratings::RatingScorer;
 use crate::evaluation::scorer::{Scorer, all_cores};
 use crate::run_dir::tail::Tail;
 use crate::run_dir::{EVALUATIONS_FILE, MODEL_FILE, PLAN_FILE, model_file, read_plan, summary, write_whole};
+use crate::ui::warnings::unreported_metric;
 
 const TUNING_FILE: &str = "tuning.json";
-/// A model has learned nothing if it removes at most this fraction of the errors, or of the loss, that it began with.
-const LEARNED_MIN: f64 = 0.02;
 
 /// What a run directory holds.
 #[derive(Debug)]
@@ -61,6 +60,24 @@ impl RunRecord {
             timeline,
             not_evaluated: None,
         })
+    }
+
+    /// Replaces the metric that the run was started with.
+    pub(crate) fn rank_by(&mut self, metric: &Metric) {
+        self.plan.metric = Some(metric.clone());
+        if let Some(summary) = self.summary.as_ref().filter(|_| self.plan.is_process_group()) {
+            self.evaluations = logged::evaluations(&self.timeline.logged, &self.plan, summary);
+        }
+    }
+
+    /// The results of all evaluations.
+    pub(super) fn metrics(&self) -> impl Iterator<Item = &Metrics> {
+        self.evaluations.iter().map(|evaluation| &evaluation.metrics)
+    }
+
+    /// Describes the problem, if the run has never reported its ranking metric.
+    pub(crate) fn unreported_metric(&self) -> Option<String> {
+        unreported_metric(&self.plan.ranking_metric(), self.metrics())
     }
 
     /// The search that chose the run's learning rate, if there was one.
@@ -102,7 +119,7 @@ impl RunRecord {
         let (Some(summary), None) = (self.completed(), self.final_evaluation()) else { return };
         let evaluate = |scorer: &Scorer| -> Outcome<Metrics> {
             let parameters = model_file::load(&self.directory.join(MODEL_FILE), &self.plan)?;
-            Ok(metrics_of(&scorer.score(&parameters, all_cores()).or_exit(Exit::System)?))
+            scorer.metrics(&parameters, all_cores()).or_exit(Exit::System)
         };
         let metrics = match self.plan.ratings() {
             Some(schema) => RatingScorer::of_plan(&self.plan, schema, None)
@@ -130,7 +147,7 @@ impl RunRecord {
         let empty = Summary::default();
         let summary = self.summary.as_ref().unwrap_or(&empty);
         let (curve, end) = (self.curve(), self.end());
-        let crossing = target.and_then(|target| find_crossing(&curve, target));
+        let crossing = target.and_then(|target| find_crossing(&curve, &self.plan.ranking_metric(), target));
         let absent = (0..self.plan.cluster.workers)
             .filter(|&worker| summary.worker_pushes.get(worker as usize) == Some(&0));
         RunResult {
@@ -227,6 +244,7 @@ impl RunRecord {
             separate_client_bytes: bytes.and_then(separate),
             accuracy: metrics.accuracy.unwrap_or(f64::NAN),
             loss: metrics.loss.unwrap_or(f64::NAN),
+            metrics: metrics.metrics.clone().into_iter().filter(|(_, value)| value.is_finite()).collect(),
         }
     }
 
@@ -237,17 +255,7 @@ impl RunRecord {
         let Some(last) = self.final_evaluation().filter(|_| summary.examples > 0) else {
             return summary.examples == 0;
         };
-        match (last.metrics.accuracy, last.metrics.loss) {
-            (Some(accuracy), _) => {
-                let trivial =
-                    initial.and_then(|initial| initial.accuracy).into_iter().chain(majority).reduce(f64::max);
-                trivial.is_some_and(|trivial| accuracy - trivial <= LEARNED_MIN * (1.0 - trivial))
-            }
-            (None, Some(loss)) => initial
-                .and_then(|initial| initial.loss)
-                .is_some_and(|first| first - loss <= LEARNED_MIN * first.abs()),
-            (None, None) => false,
-        }
+        learning::learned_nothing(&self.plan.ranking_metric(), initial, &last.metrics, majority)
     }
 
     fn is_of_earlier_version(&self) -> bool {
@@ -285,8 +293,14 @@ impl RunRecord {
             ),
         ];
         let notes = notes.into_iter().filter(|(applies, _)| *applies).map(|(_, note)| note.to_owned());
+        let metric = self.plan.ranking_metric();
+        // Without an accuracy, the report shows the loss.
+        let lacks_value = metric != Metric::default()
+            && self.final_metrics().is_some_and(|last| metric.value_in(last).is_none());
+        let reason =
+            self.not_evaluated.as_deref().or(lacks_value.then_some("the evaluation has no value for it"));
         notes
-            .chain(self.not_evaluated.iter().map(|reason| format!("the final accuracy, because {reason}")))
+            .chain(reason.map(|reason| format!("the final {}, because {reason}", metric_label(&metric))))
             .collect()
     }
 

@@ -7,8 +7,9 @@ use std::fmt::Display;
 use windlass_common::optimizer::Optimizer;
 use windlass_common::plan::{
     AggregationRule, CUSTOM_MODEL, Cadence, Checkpoints, Clients, Cluster, Codecs, Data, EVALUATE_AT_ENDS,
-    Fedavg, Heterogeneity, KEEP_ALL, LEASE_S, LocalWork, LogRetention, Membership, Mode, Model, Partition,
-    Plan, RatingSchema, STALL_TIMEOUT_S, Sampler, StalenessScaling, StragglerWork, SyncInterval, Training,
+    Fedavg, HashedSchema, Heterogeneity, KEEP_ALL, LEASE_S, LocalWork, LogRetention, Membership, Mode, Model,
+    Partition, Plan, RatingSchema, STALL_TIMEOUT_S, Sampler, StalenessScaling, StragglerWork, SyncInterval,
+    Training,
 };
 use windlass_common::records::{Machine, Summary};
 use windlass_common::schedule::{Schedule, ScheduleShape};
@@ -326,6 +327,8 @@ impl List {
             self.of(SettingKind::Training).add("row-penalty", row_penalty);
             self.of(SettingKind::Data);
         }
+        self.add_some("test-data", schema.test_path.as_ref());
+        schema.hashed.iter().for_each(|hashed| self.hashed(hashed));
         self.add_unless("validation", *validation, 0);
         self.add("partition", partition);
         self.add_unless("client-holdout", *held_out, 0.0);
@@ -333,6 +336,26 @@ impl List {
         // Evenly shuffled data is the same data for any number of clients.
         let is_even = *partition == Partition::Iid && *feature_noise == 0.0;
         self.of(if is_even { SettingKind::Training } else { SettingKind::Data }).add("clients", count);
+    }
+
+    fn hashed(&mut self, hashed: &HashedSchema) {
+        // The other fields follow from the files, which the fingerprint covers.
+        let HashedSchema {
+            numeric,
+            shuffle_rows,
+            hash_bits,
+            libsvm: _,
+            target: _,
+            intercepts: _,
+            test_rows: _,
+            files: _,
+        } = hashed;
+        // Only federated modes have hash bits, so they are a property of the mode, not of the model.
+        self.of(SettingKind::Training).add_some("hash-bits", *hash_bits);
+        self.of(SettingKind::Derived).add("shuffle buffer", pluralize(*shuffle_rows, "row"));
+        let columns = Vec::from_iter(numeric.keys());
+        let columns = (!columns.is_empty()).then(|| format!("{} ({})", columns.len(), digest(&columns)));
+        self.of(SettingKind::Data).add_some("numeric columns", columns);
     }
 
     fn cluster(&mut self, plan: &Plan, summary: &Summary) {

@@ -5,6 +5,7 @@ pub(crate) mod pace;
 pub(crate) mod progress;
 pub(crate) mod shell;
 pub(crate) mod summary;
+pub(crate) mod warnings;
 
 use std::collections::BTreeSet;
 use std::io::Write;

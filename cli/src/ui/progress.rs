@@ -4,6 +4,7 @@ use std::io::IsTerminal;
 use std::time::{Duration, Instant};
 
 use indicatif::{ProgressBar, ProgressStyle};
+use windlass_common::metric::{ACCURACY, AUC, LOSS, Metric};
 use windlass_common::plan::Plan;
 use windlass_common::records::{Evaluation, Metrics};
 use windlass_common::wire::{CheckpointStatus, Phase, Status};
@@ -14,7 +15,6 @@ use super::pace::Pace;
 use super::remark;
 use super::summary::format_metrics;
 use crate::evaluation::evaluator::EvalEvent;
-use crate::evaluation::ratings::RMSE;
 
 /// The time between two plain lines.
 const LINE_INTERVAL: Duration = Duration::from_secs(2);
@@ -25,8 +25,9 @@ pub(crate) struct ProgressReporter {
     started: Instant,
     examples_per_epoch: u64,
     pace: Pace,
-    accuracy: Option<f64>,
-    rmse: Option<f64>,
+    metric: Metric,
+    /// The result of the latest evaluation.
+    latest: Metrics,
     last_line: Option<Instant>,
     /// What the run was last reported to be waiting for.
     waiting: String,
@@ -60,8 +61,8 @@ impl ProgressReporter {
             started: Instant::now(),
             examples_per_epoch: 1,
             pace: Pace::default(),
-            accuracy: None,
-            rmse: None,
+            metric: Metric::default(),
+            latest: Metrics::default(),
             last_line: None,
             waiting: String::new(),
             checkpoints_are_failing: false,
@@ -76,8 +77,9 @@ impl ProgressReporter {
         }
     }
 
-    /// Takes the length of the run and of an epoch from the plan.
+    /// Takes the metric, and the length of the run and of an epoch, from the plan.
     pub(crate) fn set_plan(&mut self, plan: &Plan) {
+        self.metric = plan.ranking_metric();
         self.examples_per_epoch = plan.data.train_examples.max(1);
         if let Output::Bar(bar) = &self.output {
             bar.set_length(plan.goal().total());
@@ -121,8 +123,7 @@ impl ProgressReporter {
     pub(crate) fn show_evaluation(&mut self, event: &EvalEvent) {
         match event {
             EvalEvent::Evaluated(evaluation, _) => {
-                self.accuracy = evaluation.metrics.accuracy;
-                self.rmse = evaluation.metrics.metrics.get(RMSE).copied();
+                self.latest.clone_from(&evaluation.metrics);
                 if evaluation.metrics != Metrics::default() {
                     self.notice(&format_evaluation(evaluation));
                 }
@@ -215,8 +216,13 @@ impl ProgressReporter {
     fn details(&self, status: &Status) -> String {
         let mut parts = Vec::new();
         parts.extend(status.loss.map(|loss| format!("loss {loss:.4}")));
-        parts.extend(self.accuracy.map(|accuracy| format!("accuracy {}", percent(accuracy))));
-        parts.extend(self.rmse.map(|rmse| format!("{RMSE} {}", rating(rmse))));
+        parts.extend(self.metric.value_in(&self.latest).map(|value| match self.metric.name.as_str() {
+            ACCURACY => format!("accuracy {}", percent(value)),
+            LOSS => format!("test loss {value:.4}"),
+            name => format!("{name} {}", rating(value)),
+        }));
+        let auc = self.latest.metrics.get(AUC).filter(|_| self.metric.name != AUC);
+        parts.extend(auc.map(|auc| format!("{AUC} {auc:.4}")));
         if let Some(rates) = self.pace.rates() {
             parts.extend([format!("{:.1} steps/s", rates.steps), format!("{}/s", bytes(rates.bytes))]);
         }
@@ -252,7 +258,7 @@ mod tests {
         assert_eq!(reporter.describe(&status(250, 2000)), ("epoch 0.25 of 2".into(), "loss 0.2500".into()));
         reporter.pace.add(0.0, &status(0, 2500));
         reporter.pace.add(1.0, &status(500, 2500));
-        reporter.accuracy = Some(0.9);
+        reporter.latest.accuracy = Some(0.9);
         let mut now = status(500, 2500);
         let details = "loss 0.2500 | accuracy 90.00% | 5.0 steps/s | 2.0 kB/s";
         assert_eq!(reporter.describe(&now), ("epoch 0.50 of 2.5 | 4 s left".into(), details.into()));

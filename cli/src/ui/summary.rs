@@ -1,7 +1,9 @@
 //! Formats the metrics of evaluations and of finished runs.
 
+use windlass_common::metric::{AUC, Metric};
 use windlass_common::records::{Metrics, Summary, ThroughputLimit};
 use windlass_common::wire::TableStatus;
+use windlass_report::{format_metric, is_accuracy_or_loss, metric_label};
 
 use super::format::{bytes, percent, pluralize, rating, table_name, with_commas};
 
@@ -35,7 +37,9 @@ pub(crate) fn overrun_warning(summary: &Summary) -> Option<String> {
 
 /// The main results of a run, as a table. `is_validated` says that it was evaluated on a validation set.
 pub(crate) fn format_summary(summary: &Summary, is_validated: bool) -> String {
-    let rows = [quality(summary, is_validated), work(summary), traffic(summary), efficiency(summary)];
+    let quality = quality(summary, if is_validated { "validation" } else { "test" });
+    let quality = quality.iter().map(|(label, value)| (label.as_str(), value.clone())).collect();
+    let rows = [quality, work(summary), traffic(summary), efficiency(summary)];
     let row = |(label, value): (&str, Option<String>)| Some(format!("  {label:<22} {}\n", value?));
     rows.into_iter().flatten().filter_map(row).chain(table_lines(&summary.tables)).collect()
 }
@@ -64,32 +68,33 @@ fn table_lines(tables: &[TableStatus]) -> Vec<String> {
 /// Labels with their values. A row without a value is omitted.
 type Rows = Vec<(&'static str, Option<String>)>;
 
-fn quality(summary: &Summary, is_validated: bool) -> Rows {
+/// The metrics of the final model on the examples of `set`.
+fn quality(summary: &Summary, set: &str) -> Vec<(String, Option<String>)> {
     let launcher = &summary.launcher;
     if let Some(rmse) = launcher.test_rmse {
-        return vec![(if is_validated { "validation RMSE" } else { "test RMSE" }, Some(rating(rmse)))];
+        return vec![(format!("{set} RMSE"), Some(rating(rmse)))];
     }
     let clients = launcher.client_accuracy_spread.map(|spread| {
         let [mean, worst, best] = [spread.mean, spread.worst_tenth, spread.best_tenth].map(percent);
         format!("mean {mean}, worst tenth {worst}, best tenth {best}, variance {:.5}", spread.variance)
     });
-    let custom = launcher.evaluations.last().map(|last| Metrics {
-        accuracy: None,
-        loss: None,
-        ..last.metrics.clone()
-    });
-    vec![
-        (
-            if is_validated { "validation accuracy" } else { "test accuracy" },
-            launcher.test_accuracy.map(percent),
-        ),
-        (
-            if is_validated { "validation loss" } else { "test loss" },
-            launcher.test_loss.map(|loss| format!("{loss:.4}")),
-        ),
-        ("other test metrics", custom.map(|custom| format_metrics(&custom)).filter(|text| !text.is_empty())),
-        ("client accuracy", clients),
-    ]
+    let mut others = launcher.evaluations.last().map(|last| last.metrics.metrics.clone()).unwrap_or_default();
+    let mut own_row = |metric: &Metric| {
+        let value = others.remove(&metric.name).map(|value| format_metric(metric, value));
+        (format!("{set} {}", metric_label(metric)), value)
+    };
+    let mut rows = Vec::from_iter(
+        launcher.metric.iter().filter(|metric| !is_accuracy_or_loss(metric)).map(&mut own_row),
+    );
+    rows.push((format!("{set} accuracy"), launcher.test_accuracy.map(percent)));
+    rows.extend(launcher.test_auc.map(|_| own_row(&Metric::standard(AUC))));
+    let others = format_metrics(&Metrics { metrics: others, ..Metrics::default() });
+    rows.extend([
+        (format!("{set} loss"), launcher.test_loss.map(|loss| format!("{loss:.4}"))),
+        ("other test metrics".into(), Some(others).filter(|text| !text.is_empty())),
+        ("client accuracy".into(), clients),
+    ]);
+    rows
 }
 
 fn work(summary: &Summary) -> Rows {

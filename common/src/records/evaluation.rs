@@ -15,7 +15,7 @@ pub struct Metrics {
     /// Mean loss over the test examples; cross-entropy in nats for built-in classifiers, and squared error for `mf`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub loss: Option<f64>,
-    /// Other metrics by name: those that a script reported, or `rmse` for `mf`.
+    /// Other metrics by name: those that a script reported, or `auc` or `rmse` for a built-in model.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty", deserialize_with = "null_as_nan")]
     pub metrics: BTreeMap<String, f64>,
 }
@@ -61,12 +61,6 @@ impl Evaluation {
             false => (None, Consistency::NewestOfEachShard),
         };
         Self { examples, pushes: 0, at_us: 0, step, point: None, metrics, consistent }
-    }
-
-    /// Whether the accuracy is higher, or equal with a lower loss.
-    pub fn is_better_than(&self, other: &Self) -> bool {
-        let rank = |Metrics { accuracy, loss, .. }: &Metrics| (*accuracy, loss.map(|loss| -loss));
-        rank(&self.metrics) > rank(&other.metrics)
     }
 }
 

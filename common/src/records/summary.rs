@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 use super::evaluation::Evaluation;
 use super::overruns::StepTimeOverruns;
 use crate::exit::FailureKind;
+use crate::metric::Metric;
 
 /// The `reason` of a run that reached its goal, in the summary and in the event `ended`.
 pub const COMPLETED: &str = "completed";
@@ -135,9 +136,18 @@ pub struct LauncherSummary {
     pub test_accuracy: Option<f64>,
     /// Mean loss of the final model on the test data.
     pub test_loss: Option<f64>,
-    /// Root mean squared error of the built-in recommender on the test ratings.
+    /// Root mean squared error of a built-in regression or recommender on the test data.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub test_rmse: Option<f64>,
+    /// Area under the ROC curve of the final model on the test data.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub test_auc: Option<f64>,
+    /// The metric that ranks the run's models, if the final model has a value for it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub metric: Option<Metric>,
+    /// The final model's value of `metric`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub test_metric: Option<f64>,
     /// Seconds from the start of the launcher to the first step.
     pub launch_to_first_step_s: Option<f64>,
     /// The fraction of CPU time that the hypervisor gave to other virtual machines.

@@ -1,5 +1,7 @@
 //! Generates a realistic synthetic comparison, for the example and for tests.
 
+use windlass_common::metric::Metric;
+
 use super::{
     Baseline, ClientContribution, Comparison, Cost, LearningCurvePoint, LearningRateChoice, ModeResult,
     Outcome, RunResult, Setting, SettingKind, Sweep, find_crossing,
@@ -150,6 +152,7 @@ fn run(profile: &ModeProfile, seed: u64) -> RunResult {
             separate_client_bytes: profile.is_federated.then_some(2 * payload),
             accuracy,
             loss: 2.0 * (1.0 - accuracy),
+            metrics: Default::default(),
         }
     };
     let curve: Vec<LearningCurvePoint> = (0..=48).map(|i| point(i, noise.sample())).collect();
@@ -159,7 +162,7 @@ fn run(profile: &ModeProfile, seed: u64) -> RunResult {
     RunResult {
         seed,
         outcome: Outcome::Completed,
-        at_target: find_crossing(&curve, TARGET_ACCURACY).map(|crossing| crossing.cost),
+        at_target: find_crossing(&curve, &Metric::default(), TARGET_ACCURACY).map(|crossing| crossing.cost),
         examples_per_s: speed,
         at_end: curve.last().map(Cost::from),
         best_accuracy: curve.iter().map(|point| point.accuracy).fold(0.0, f64::max),
@@ -201,9 +204,11 @@ fn baselines() -> Vec<Baseline> {
     let curve = |pace: f64, ceiling: f64| {
         (0..=24).map(|i| (i * 20_000, ceiling - 0.85 * (-(i as f64) * 20e3 / pace).exp())).collect()
     };
-    let baseline = |name: &str, accuracy, curve, note: &str| Baseline {
+    let baseline = |name: &str, accuracy, curve: Vec<(u64, f64)>, note: &str| Baseline {
         name: name.to_owned(),
         accuracy,
+        metric_value: accuracy,
+        metric_curve: curve.clone(),
         curve,
         note: note.to_owned(),
     };

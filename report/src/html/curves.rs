@@ -1,11 +1,14 @@
-//! Draws learning curves: accuracy or loss against time, traffic or examples processed.
+//! Draws learning curves: a metric against time, traffic or examples processed.
+
+use windlass_common::metric::{ACCURACY, Direction, LOG_LOSS, LOSS, Metric};
 
 use super::axis::{Axis, Scale};
 use super::canvas::{Canvas, Drawing, Figure, TextAnchor, axis_below, axis_left, line, text};
 use super::escape::px;
 use super::legend::{dash, line_entry, marker, series_color, swatch_entry};
-use crate::data::{Comparison, Cost, LearningCurvePoint, Outcome, QualityMetric};
-use crate::format::{byte_tick, compact_number, compact_percent, count_tick, percent};
+use crate::data::{Comparison, Cost, LearningCurvePoint, Outcome};
+use crate::format::{byte_tick, compact_number, count_tick};
+use crate::metric::{axis_name, describe_target, format_metric, metric_label, plotted};
 use crate::series::{Series, missing_rows_note};
 use crate::statistics::mean_curve;
 use crate::table::wrap_text;
@@ -60,7 +63,7 @@ impl CostAxis {
     }
 }
 
-/// A run's `(cost, metric)` points, sorted by cost. The metric is the accuracy in percent, or the loss.
+/// A run's `(cost, metric)` points, sorted by cost. An accuracy is in percent.
 type Curve = Vec<(f64, f64)>;
 
 /// The learning curves of one row of the comparison.
@@ -78,31 +81,34 @@ pub(crate) fn learning_curve_figure(
     all: &[Series],
     cost_axis: CostAxis,
 ) -> Option<Figure> {
-    let metric = QualityMetric::for_comparison(comparison);
+    let metric = &comparison.shown_metric();
     let lines: Vec<SeriesCurves> = all.iter().map(|one| series_curves(one, cost_axis, metric)).collect();
     if lines.iter().all(|lines| lines.runs.iter().all(|(curve, _)| curve.is_empty())) {
         return None;
     }
     let (against, name, reading) = cost_axis.labels();
-    let title = format!("{} vs. {against}", if metric == QualityMetric::Loss { "Loss" } else { "Accuracy" });
+    let subject = match metric.name.as_str() {
+        ACCURACY => "Accuracy",
+        LOSS => "Loss",
+        LOG_LOSS => "Log loss",
+        _ => metric_label(metric),
+    };
+    let title = format!("{subject} vs. {against}");
     let mut legend: String = all.iter().map(line_entry).collect();
-    if let Some(target) = comparison.target {
+    if let Some(target) = shown_target(comparison) {
         let swatch = "<path class=\"target\" d=\"M1 7H39\"/>";
         legend.push_str(&swatch_entry(
             swatch,
             40,
-            &format!("T: target {}", compact_percent(target)),
+            &format!("T: target {}", describe_target(metric, target)),
             "small-only",
         ));
     }
     for (letter, baseline) in letters().zip(&comparison.baselines) {
-        let words = format!("{letter}: {}, {}", baseline.name, percent(baseline.accuracy));
+        let words = format!("{letter}: {}, {}", baseline.name, format_metric(metric, baseline.metric_value));
         legend.push_str(&swatch_entry("<path class=\"baseline\" d=\"M1 7H39\"/>", 40, &words, "small-only"));
     }
-    let ends = match metric {
-        QualityMetric::Accuracy => (accuracy_axis_min(comparison, &lines), None),
-        QualityMetric::Loss => loss_axis_range(&lines),
-    };
+    let ends = metric_axis_range(comparison, metric, &lines);
     let mut caption = String::from(
         "Thin lines are individual runs. Thick lines are the mean of the completed runs, in which a run that has \
          ended keeps its final result. ",
@@ -111,9 +117,9 @@ pub(crate) fn learning_curve_figure(
         caption.push_str("A cross marks the end of a run that did not complete. ");
     }
     caption.push_str(reading);
-    caption.push_str(if metric == QualityMetric::Loss {
+    caption.push_str(if metric.direction == Direction::Min {
         " The vertical axis does not start at zero, and early evaluations may lie above its range."
-    } else if ends.0 > 1.0 {
+    } else if metric.name != ACCURACY || ends.0 > 1.0 {
         " The vertical axis does not start at zero, and early evaluations may lie below its range."
     } else {
         ""
@@ -129,11 +135,8 @@ pub(crate) fn learning_curve_figure(
     Some(Figure::new(&title, legend, caption, draw))
 }
 
-fn series_curves<'a>(series: &'a Series<'a>, cost_axis: CostAxis, metric: QualityMetric) -> SeriesCurves<'a> {
-    let metric_value = |point: &LearningCurvePoint| match metric {
-        QualityMetric::Accuracy => point.accuracy * 100.0,
-        QualityMetric::Loss => point.loss,
-    };
+fn series_curves<'a>(series: &'a Series<'a>, cost_axis: CostAxis, metric: &Metric) -> SeriesCurves<'a> {
+    let metric_value = |point: &LearningCurvePoint| plotted(metric, point.value(metric));
     let curve = |points: &[LearningCurvePoint]| {
         let coordinates = points.iter().map(|point| (cost_axis.value_at(point), metric_value(point)));
         let mut coordinates: Curve = coordinates.filter(|(x, y)| x.is_finite() && y.is_finite()).collect();
@@ -156,35 +159,34 @@ fn series_curves<'a>(series: &'a Series<'a>, cost_axis: CostAxis, metric: Qualit
     SeriesCurves { series, runs, mean }
 }
 
-/// Returns the lower bound of the accuracy axis. Modes differ mostly near the top, so the lowest fifth of the
-/// evaluations may be cut off. Every run's best accuracy and every nearby baseline stay visible.
-fn accuracy_axis_min(comparison: &Comparison, lines: &[SeriesCurves]) -> f64 {
-    let mut values: Vec<f64> = lines
-        .iter()
-        .flat_map(|lines| &lines.runs)
-        .flat_map(|(curve, _)| curve.iter().map(|at| at.1))
-        .collect();
-    values.sort_by(f64::total_cmp);
-    let top = values.last().copied().unwrap_or(100.0);
-    let bests = lines
-        .iter()
-        .flat_map(|lines| &lines.runs)
-        .map(|(curve, _)| curve.iter().map(|at| at.1).fold(f64::NEG_INFINITY, f64::max));
-    let target = comparison.target.map(|target| target * 100.0);
-    let needed = bests.chain(target).chain([values.get(values.len() / 5).copied().unwrap_or(0.0)]);
-    let low = needed.filter(|value| value.is_finite()).fold(top - 2.0, f64::min);
-    let near = low - (top - low) * 0.3;
-    let baselines = comparison.baselines.iter().map(|baseline| baseline.accuracy * 100.0);
-    baselines.filter(|value| *value >= near).fold(low, f64::min).max(0.0)
+/// The target, unless the curves show another metric.
+fn shown_target(comparison: &Comparison) -> Option<f64> {
+    comparison.target.filter(|_| comparison.shown_metric() == comparison.metric)
 }
 
-/// Returns the bounds of the loss axis, which exclude the highest fifth of the evaluations.
-fn loss_axis_range(lines: &[SeriesCurves]) -> (f64, Option<f64>) {
-    let runs = lines.iter().flat_map(|lines| &lines.runs);
-    let mut values: Vec<f64> = runs.flat_map(|(curve, _)| curve.iter().map(|at| at.1)).collect();
+/// Returns the bounds of the vertical axis. Modes differ mostly near their best results, so the worst fifth of the
+/// evaluations may be cut off. The target, every run's best result and every nearby baseline stay visible.
+fn metric_axis_range(comparison: &Comparison, metric: &Metric, lines: &[SeriesCurves]) -> (f64, f64) {
+    // In all of these values, higher is better.
+    let oriented = |(curve, _): &(Curve, bool)| Vec::from_iter(curve.iter().map(|at| metric.oriented(at.1)));
+    let runs = Vec::from_iter(lines.iter().flat_map(|lines| &lines.runs).map(oriented));
+    let reference = |value| metric.oriented(plotted(metric, value));
+    let target = shown_target(comparison).map(reference);
+    let baselines = comparison.baselines.iter().map(|baseline| reference(baseline.metric_value));
+    let mut values = runs.concat();
     values.sort_by(f64::total_cmp);
-    let low = values.first().copied().unwrap_or(0.0);
-    (low, values.get(values.len() * 4 / 5).copied().filter(|high| *high > low))
+    let top = values.last().copied().unwrap_or(0.0);
+    let (span_min, floor) =
+        if *metric == Metric::default() { (2.0, 0.0) } else { (0.01 * top.abs(), f64::MIN) };
+    let bests = runs.iter().filter_map(|run| run.iter().copied().reduce(f64::max));
+    let low = bests.chain(target).chain(values.get(values.len() / 5).copied()).fold(top - span_min, f64::min);
+    let near = low - (top - low) * 0.3;
+    let worst = baselines.clone().filter(|value| *value >= near).fold(low, f64::min).max(floor);
+    let best = baselines.chain(target).fold(top, f64::max);
+    match metric.direction {
+        Direction::Max => (worst, best),
+        Direction::Min => (-best, -worst),
+    }
 }
 
 fn draw_curves(
@@ -193,10 +195,13 @@ fn draw_curves(
     lines: &[SeriesCurves],
     cost_axis: CostAxis,
     name: &str,
-    (low, high): (f64, Option<f64>),
+    (low, high): (f64, f64),
 ) -> Drawing {
-    let has_labels = comparison.target.is_some() || !comparison.baselines.is_empty();
-    let (left, top) = (canvas.wide_or_narrow(46.0, 38.0), 32.0);
+    let has_labels = shown_target(comparison).is_some() || !comparison.baselines.is_empty();
+    // Percentages have the shortest tick labels.
+    let metric = comparison.shown_metric();
+    let (left, top) =
+        (canvas.wide_or_narrow(46.0, 38.0) + if metric.name == ACCURACY { 0.0 } else { 16.0 }, 32.0);
     let right = canvas.width
         - if has_labels { canvas.wide_or_narrow(150.0, 24.0) } else { canvas.wide_or_narrow(26.0, 24.0) };
     let bottom = top + canvas.wide_or_narrow(310.0, 240.0);
@@ -211,23 +216,13 @@ fn draw_curves(
         Scale::Linear => x_low.min(0.0),
         // A log scale has no natural origin, so start near the first visible point and waste no space on
         // points outside the vertical range.
-        Scale::Log => ends(
-            &mut all
-                .iter()
-                .filter(|at| at.1 >= low && high.is_none_or(|high| at.1 <= high))
-                .map(|at| at.0 * 0.8),
-        )
-        .0
-        .max(x_low),
+        Scale::Log => {
+            ends(&mut all.iter().filter(|at| (low..=high).contains(&at.1)).map(|at| at.0 * 0.8)).0.max(x_low)
+        }
     };
-    let extra = comparison.baselines.iter().map(|baseline| baseline.accuracy).chain(comparison.target);
-    let (_, y_high) = ends(&mut all.iter().map(|at| at.1).chain(extra.map(|fraction| fraction * 100.0)));
     let x = Axis::new(cost_axis.scale(), x_low, x_high, left, right);
-    let y_name = match QualityMetric::for_comparison(comparison) {
-        QualityMetric::Accuracy => format!("{} accuracy (%)", comparison.evaluated_on.label()),
-        QualityMetric::Loss => format!("{} loss", comparison.evaluated_on.label()),
-    };
-    let y = Axis::with_round_bounds(low, high.unwrap_or(y_high), canvas.wide_or_narrow(8, 6), bottom, top);
+    let y_name = axis_name(&metric, comparison.evaluated_on.label());
+    let y = Axis::with_round_bounds(low, high, canvas.wide_or_narrow(8, 6), bottom, top);
     let mut body = axis_left(&y, canvas.wide_or_narrow(8, 6), compact_number, left, right, &y_name);
     body.push_str(&axis_below(
         &x,
@@ -326,8 +321,10 @@ fn markers(one: &SeriesCurves, row: usize, x: &Axis, y: &Axis, (left, width): (f
 fn baseline_curves(comparison: &Comparison, x: &Axis, y: &Axis) -> String {
     let mut text = String::new();
     for baseline in &comparison.baselines {
-        let coordinates =
-            baseline.curve.iter().map(|(examples, fraction)| (*examples as f64, fraction * 100.0));
+        let coordinates = baseline
+            .metric_curve
+            .iter()
+            .map(|&(examples, value)| (examples as f64, plotted(&comparison.metric, value)));
         let curve: Curve = coordinates.filter(|at| at.1.is_finite()).collect();
         if curve.len() > 1 {
             text.push_str(&path("baseline", "", &curve, x, y));
@@ -346,29 +343,35 @@ fn draw_reference_lines(
     body: &mut String,
 ) -> String {
     let mut labels: Vec<(f64, f64, &str, Vec<String>)> = Vec::new();
-    let mut add = |fraction: f64, letter: String, name: String, class: &'static str| {
-        let value = fraction * 100.0;
+    let metric = &comparison.metric;
+    let mut add = |value: f64, letter: String, name: String, class: &'static str| {
+        let value = plotted(metric, value);
         if !value.is_finite() {
             return;
         }
-        let is_below = value < y.low();
+        // Rounding can put the best value just outside the axis.
+        let slack = 1e-6 * (y.high() - y.low());
+        let arrow = match value {
+            _ if value < y.low() - slack => "▾ ",
+            _ if value > y.high() + slack => "▴ ",
+            _ => "",
+        };
         let at = y.position_px(value.clamp(y.low(), y.high()));
-        if !is_below {
+        if arrow.is_empty() {
             body.push_str(&line(class, (left, at), (right, at)));
         }
-        let arrow = if is_below { "▾ " } else { "" };
         let words = match canvas.is_narrow {
             true => vec![format!("{}{letter}", arrow.trim_end())],
             false => wrap_text(&format!("{arrow}{name}"), 19),
         };
         labels.push((at, at, class, words));
     };
-    if let Some(target) = comparison.target {
-        add(target, "T".to_owned(), format!("target {}", compact_percent(target)), "target");
+    if let Some(target) = shown_target(comparison) {
+        add(target, "T".to_owned(), format!("target {}", describe_target(metric, target)), "target");
     }
     for (letter, baseline) in letters().zip(&comparison.baselines) {
-        let name = format!("{} {}", baseline.name, percent(baseline.accuracy));
-        add(baseline.accuracy, letter.to_string(), name, "baseline");
+        let name = format!("{} {}", baseline.name, format_metric(metric, baseline.metric_value));
+        add(baseline.metric_value, letter.to_string(), name, "baseline");
     }
     labels.sort_by(|a, b| a.0.total_cmp(&b.0));
     separate_labels(&mut labels, y);

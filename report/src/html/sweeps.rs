@@ -4,8 +4,9 @@ use super::axis::{Axis, Scale};
 use super::canvas::{Canvas, Drawing, Figure, TextAnchor, axis_left, line, text};
 use super::escape::{ellipsize, px};
 use super::legend::{dash, marker, named_line_entry, series_color, swatch_entry};
-use crate::data::{Comparison, Cost, QualityMetric, RunResult, Sweep};
-use crate::format::{byte_tick, compact_number, compact_percent, count_tick};
+use crate::data::{Comparison, Cost, RunResult, Sweep};
+use crate::format::{byte_tick, compact_number, count_tick};
+use crate::metric::{axis_name, describe_target, metric_label, plotted};
 use crate::series::{Series, missing_rows_note};
 use crate::statistics::mean;
 use crate::sweep::{SweepLine, sweep_lines};
@@ -65,7 +66,7 @@ impl<'a> PlottedMetric<'a> {
 /// The figures of a sweep, with the most important one first.
 pub(crate) fn figures(comparison: &Comparison, sweep: &Sweep, all: &[Series]) -> Vec<Figure> {
     let lines = sweep_lines(sweep, all);
-    let target = comparison.target.map(compact_percent);
+    let target = comparison.target.map(|target| describe_target(&comparison.metric, target));
     let mut quantities = Vec::new();
     quantities.extend(
         target.as_ref().map(|target| {
@@ -95,19 +96,12 @@ pub(crate) fn figures(comparison: &Comparison, sweep: &Sweep, all: &[Series]) ->
 }
 
 fn final_result(comparison: &Comparison) -> PlottedMetric<'static> {
-    let set = comparison.evaluated_on.label();
-    let quantity = match QualityMetric::for_comparison(comparison) {
-        QualityMetric::Accuracy => {
-            PlottedMetric::from_completed_runs("Final accuracy", &format!("{set} accuracy (%)"), |run| {
-                Some(run.at_end.as_ref()?.accuracy * 100.0)
-            })
-        }
-        QualityMetric::Loss => {
-            PlottedMetric::from_completed_runs("Final loss", &format!("{set} loss"), |run| {
-                Some(run.at_end.as_ref()?.loss)
-            })
-        }
-    };
+    let metric = comparison.shown_metric();
+    let title = format!("Final {}", metric_label(&metric));
+    let axis = axis_name(&metric, comparison.evaluated_on.label());
+    let quantity = PlottedMetric::from_completed_runs(&title, &axis, move |run| {
+        Some(plotted(&metric, run.at_end.as_ref()?.value(&metric)))
+    });
     PlottedMetric { starts_at_zero: false, ..quantity }
 }
 

@@ -1,7 +1,12 @@
 //! The dashboard's data model. The pages, the metrics and the JSON of `/api/v1` are all generated from a
 //! `LiveRun`.
 
+use std::collections::BTreeMap;
+
 use serde::Serialize;
+use windlass_common::metric::{AUC, Metric};
+
+use crate::metric::is_accuracy_or_loss;
 
 /// The current state and history of a run, as shown on the dashboard.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
@@ -48,6 +53,8 @@ pub struct LiveRun {
     pub metrics: Vec<(String, f64)>,
     /// The samples of training progress, in chronological order.
     pub curve: Vec<LivePoint>,
+    /// The metric that ranks the run's models.
+    pub metric: Metric,
     /// The evaluation results, in chronological order.
     pub evaluations: Vec<LiveEvaluation>,
     /// The run's recent events.
@@ -72,6 +79,13 @@ pub struct LiveRun {
     pub study: Option<super::LiveStudy>,
     /// The most recent models that can be downloaded, newest first.
     pub models: Vec<SavedModel>,
+}
+
+impl LiveRun {
+    /// The metric that is shown alongside the accuracy and the loss: the one that ranks the models, or else the AUC.
+    pub(super) fn other_metric(&self) -> Metric {
+        if is_accuracy_or_loss(&self.metric) { Metric::standard(AUC) } else { self.metric.clone() }
+    }
 }
 
 /// A run's progress at one moment, measured in time, examples and traffic.
@@ -104,7 +118,7 @@ pub struct LivePoint {
 }
 
 /// The result of one evaluation of the model.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize)]
 pub struct LiveEvaluation {
     /// The run's progress when the evaluated parameters were produced.
     #[serde(flatten)]
@@ -113,6 +127,9 @@ pub struct LiveEvaluation {
     pub accuracy: Option<f64>,
     /// Test loss.
     pub loss: Option<f64>,
+    /// The other test metrics, by name.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub metrics: BTreeMap<String, f64>,
 }
 
 /// An event in a run, which is marked on its charts.
@@ -331,4 +348,6 @@ pub struct SavedModel {
     pub bytes: u64,
     /// The model's test accuracy, if it was evaluated.
     pub accuracy: Option<f64>,
+    /// The model's value of [`LiveRun::metric`], if it was evaluated.
+    pub metric_value: Option<f64>,
 }

@@ -42,6 +42,11 @@ impl Cell {
         Self { has_value: value.is_some(), ..Self::number(unit, value) }
     }
 
+    /// As [`Self::optional`], for text.
+    pub(super) fn optional_text(text: Option<String>) -> Self {
+        Self { has_value: text.is_some(), ..Self::text(text.as_deref().unwrap_or("–")) }
+    }
+
     pub(super) fn text(text: &str) -> Self {
         Self::new(format!("<td>{}</td>", escape(text)))
     }
@@ -87,7 +92,7 @@ pub(super) fn table<const N: usize>(
     }
     let shown = Vec::from_iter((0..N).filter(|&column| rows.iter().any(|cells| cells[column].has_value)));
     let headings: String =
-        shown.iter().map(|&column| format!("<th scope=\"col\">{}</th>", headings[column])).collect();
+        shown.iter().map(|&column| format!("<th scope=\"col\">{}</th>", escape(headings[column]))).collect();
     let row = |cells: &[Cell; N]| String::from_iter(shown.iter().map(|&column| cells[column].html.as_str()));
     let rows: String = rows.iter().map(|cells| format!("<tr>{}</tr>", row(cells))).collect();
     format!(

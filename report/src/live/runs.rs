@@ -1,11 +1,14 @@
 //! Renders run summaries: the table of all runs, and the header of each run's pages.
 
+use windlass_common::metric::ACCURACY;
+
 use super::curves::charts;
 use super::data::LiveRun;
 use super::markup::{Cell, Section, mode_color, number, run_url, table};
 use super::view::{Tab, View};
 use crate::format::{Unit, duration, with_commas};
 use crate::html::escape;
+use crate::metric::{describe_metric, format_metric, is_accuracy_or_loss, metric_label};
 
 /// Renders the page that lists all runs. `omitted_count` is the number of older runs that are not shown.
 pub fn overview(runs: &[&LiveRun], omitted_count: usize, view: &View) -> Vec<Section> {
@@ -15,6 +18,7 @@ pub fn overview(runs: &[&LiveRun], omitted_count: usize, view: &View) -> Vec<Sec
         "mode",
         "phase",
         "progress",
+        "test metric",
         "test accuracy",
         "test loss",
         "steps",
@@ -22,13 +26,15 @@ pub fn overview(runs: &[&LiveRun], omitted_count: usize, view: &View) -> Vec<Sec
         "traffic",
     ];
     let rows = runs.iter().map(|run| {
-        let last = run.evaluations.last().copied().unwrap_or_default();
+        let last = run.evaluations.last().cloned().unwrap_or_default();
+        let other = run.other_metric();
         [
             Cell::link(&run_url(run), &run.name),
             Cell::text(model_name(run)),
             Cell::with_dot(&mode_color(run), &run.mode),
             Cell::text(&run.phase),
             Cell::number(Unit::Fraction, run.progress),
+            Cell::optional_text(last.metrics.get(&other.name).map(|&value| describe_metric(&other, value))),
             Cell::optional(Unit::Fraction, last.accuracy),
             Cell::number(Unit::Loss, last.loss),
             Cell::count(Some(run.steps)),
@@ -54,16 +60,22 @@ fn model_name(run: &LiveRun) -> &str {
 
 /// Renders a run's key metrics, errors and warnings.
 pub(super) fn status_header(run: &LiveRun) -> String {
-    let last = run.evaluations.last().copied().unwrap_or_default();
+    let last = run.evaluations.last().cloned().unwrap_or_default();
     let wasted = run.examples_wasted as f64 / (run.examples + run.examples_wasted) as f64;
+    let other = run.other_metric();
+    let other_name = format!("test {}", metric_label(&other));
     let mut tiles = vec![
         ("phase", run.phase.clone()),
         ("time left", run.left_s.map_or_else(|| "–".to_owned(), duration)),
     ];
-    tiles.extend(match last.accuracy {
-        Some(_) => Some(("test accuracy", number(Unit::Fraction, last.accuracy))),
-        None => last.loss.map(|_| ("test loss", number(Unit::Loss, last.loss))),
-    });
+    tiles.extend(
+        last.metrics.get(&other.name).map(|&value| (other_name.as_str(), format_metric(&other, value))),
+    );
+    tiles.extend(last.accuracy.map(|_| ("test accuracy", number(Unit::Fraction, last.accuracy))));
+    let is_ranked_by_loss = is_accuracy_or_loss(&run.metric) && run.metric.name != ACCURACY;
+    if is_ranked_by_loss || last.accuracy.is_none() {
+        tiles.extend(last.loss.map(|_| ("test loss", number(Unit::Loss, last.loss))));
+    }
     tiles.extend([
         ("steps", with_commas(run.steps)),
         ("steps/s", number(Unit::Count, run.steps_per_s)),

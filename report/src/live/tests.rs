@@ -37,6 +37,12 @@ fn user_supplied_names_are_escaped() {
         model: text(),
         error: text(),
         metrics: vec![(text(), 1.0)],
+        metric: windlass_common::metric::Metric { name: text(), ..Default::default() },
+        evaluations: vec![LiveEvaluation {
+            position: curve()[1].position,
+            metrics: [(text(), 1.0)].into(),
+            ..LiveEvaluation::default()
+        }],
         curve: curve(),
         marks: vec![EventMarker { what: text(), ..EventMarker::default() }],
         workers: vec![LiveWorker { waits: text(), ..worker(0, 0.0) }],
@@ -44,7 +50,7 @@ fn user_supplied_names_are_escaped() {
         rounds: vec![LiveRound { cohort: vec![CohortMember::default()], ..LiveRound::default() }],
         clients: vec![LiveClient { name: text(), class_counts: vec![1], ..LiveClient::default() }],
         classes: vec![text()],
-        models: vec![SavedModel { file: text(), ..SavedModel::default() }],
+        models: vec![SavedModel { file: text(), metric_value: Some(1.0), ..SavedModel::default() }],
         ..LiveRun::default()
     };
     let view = View::default();
@@ -109,7 +115,12 @@ fn a_run_that_reports_only_a_loss_shows_no_accuracy() {
     let position = RunPosition { at_s: 1.0, examples: 64, wire_bytes: None };
     let pages = |accuracy| {
         let run = LiveRun {
-            evaluations: vec![LiveEvaluation { position, accuracy, loss: Some(0.5) }],
+            evaluations: vec![LiveEvaluation {
+                position,
+                accuracy,
+                loss: Some(0.5),
+                ..LiveEvaluation::default()
+            }],
             models: vec![SavedModel { accuracy, ..SavedModel::default() }],
             clients: vec![LiveClient { accuracy, ..LiveClient::default() }],
             ..LiveRun::default()

@@ -3,7 +3,9 @@
 use serde::{Deserialize, Serialize};
 use windlass_common::exit::Exit;
 use windlass_common::ids::ClientId;
+use windlass_common::metric::Metric;
 use windlass_common::plan::{LocalWork, Plan};
+use windlass_common::records::Metrics;
 use windlass_report::format::compact_number;
 use windlass_report::{Baseline, Outcome as RunStatus};
 use windlass_worker::data::PartitionedDataset;
@@ -67,7 +69,8 @@ pub(super) async fn train(setup: &Setup, interrupts: &mut Interrupts) -> Outcome
         return Ok(baselines);
     }
     let mut baselines = vec![of_pooled(&record)];
-    if record.plan.clients.count > 1 {
+    let is_dense = record.plan.ratings().is_none() && record.plan.hashed().is_none();
+    if is_dense && record.plan.clients.count > 1 {
         remark(&format!("baseline: {} clients alone", record.plan.clients.count));
         baselines.extend(interrupts.run_blocking(move || clients_alone(&record.plan)).await?);
     }
@@ -82,10 +85,18 @@ pub(super) async fn train(setup: &Setup, interrupts: &mut Interrupts) -> Outcome
 
 fn of_pooled(record: &RunRecord) -> Baseline {
     let (plan, result) = (&record.plan, record.result(None, None));
+    let (accuracy, metric) = (Metric::default(), plan.ranking_metric());
+    let end = |metric| result.at_end.as_ref().map_or(f64::NAN, |end| end.value(metric));
+    let curve = |metric| {
+        let points = result.curve.iter().map(|point| (point.gradient_evaluations, point.value(metric)));
+        points.filter(|(_, value)| value.is_finite()).collect()
+    };
     Baseline {
         name: "pooled sequential SGD".into(),
-        accuracy: result.at_end.map_or(f64::NAN, |end| end.accuracy),
-        curve: result.curve.iter().map(|point| (point.gradient_evaluations, point.accuracy)).collect(),
+        accuracy: end(&accuracy),
+        curve: curve(&accuracy),
+        metric_value: end(&metric),
+        metric_curve: curve(&metric),
         note: note("all data on one worker", plan, plan.optimizer.name(), plan.schedule.rate),
     }
 }
@@ -109,32 +120,34 @@ fn clients_alone(plan: &Plan) -> Outcome<[Baseline; 2]> {
     let lr = if plan.optimizer.name() == "sgd" { plan.schedule.rate } else { LocalWork::default().rate };
     let train_client =
         |(): &mut (), client: usize| train_alone(plan, &scorer, &data, ClientId(client as u32), lr);
-    let accuracies = in_parallel(all_cores(), scorer.clients().len(), || Ok(()), train_client)?;
-    let baseline = |name: &str, accuracy, data: &str| Baseline {
+    let results = in_parallel(all_cores(), scorer.clients().len(), || Ok(()), train_client)?;
+    let mean = |metric: Metric, results: &[Metrics]| {
+        results.iter().map(|result| metric.value_in(result).unwrap_or(f64::NAN)).sum::<f64>()
+            / results.len() as f64
+    };
+    let baseline = |name: &str, results: &[Metrics], data: &str| Baseline {
         name: name.into(),
-        accuracy,
+        accuracy: mean(Metric::default(), results),
         curve: Vec::new(),
+        metric_value: mean(plan.ranking_metric(), results),
+        metric_curve: Vec::new(),
         note: note(data, plan, "sgd", lr),
     };
-    let (count, sum) = (accuracies.len(), accuracies.iter().sum::<f64>());
+    let count = results.len();
     Ok([
-        baseline("one client alone", accuracies[0], "client 0 on its own data"),
-        baseline(
-            "mean of clients alone",
-            sum / count as f64,
-            &format!("{count} clients, each on its own data"),
-        ),
+        baseline("one client alone", &results[..1], "client 0 on its own data"),
+        baseline("mean of clients alone", &results, &format!("{count} clients, each on its own data")),
     ])
 }
 
-/// The accuracy of one client's model.
+/// The metrics of one client's model.
 fn train_alone(
     plan: &Plan,
     scorer: &Scorer,
     data: &PartitionedDataset,
     client: ClientId,
     lr: f64,
-) -> Outcome<f64> {
+) -> Outcome<Metrics> {
     let steps_per_epoch = data.of(client).len().div_ceil(plan.training.batch as usize);
     let steps = ((steps_per_epoch as f64 * plan.training.passes).round() as u64).max(1);
     let work =
@@ -155,5 +168,5 @@ fn train_alone(
     parameters.iter_mut().zip(&delta).for_each(|(parameter, delta)| *parameter -= delta);
     // The test set is unscaled, so the scale is folded into the first layer.
     plan.result_schema().finish(&plan.model.variables, &mut parameters);
-    Ok(scorer.score(&parameters, 1).or_exit(Exit::System)?.accuracy())
+    scorer.metrics(&parameters, 1).or_exit(Exit::System)
 }

@@ -1,8 +1,9 @@
 //! Lists the rows of a comparison, and runs each of them with every seed.
 
 use windlass_common::exit::Exit;
+use windlass_common::metric::Metric;
 use windlass_common::plan::Mode;
-use windlass_report::{LearningRateSearch, Outcome as RunStatus, RunResult};
+use windlass_report::{LearningRateSearch, Outcome as RunStatus, RunResult, describe_metric};
 
 use super::setup::{Group, RunName, Setup};
 use crate::args::{ModeName, ModeSpec};
@@ -11,7 +12,7 @@ use crate::error::{Failure, Outcome};
 use crate::launcher::signals::Interrupts;
 use crate::reporting::{Row, Run, RunRecord};
 use crate::run_dir::RUNS;
-use crate::ui::format::{percent, time};
+use crate::ui::format::time;
 use crate::ui::remark;
 
 /// The result of a mode's search.
@@ -109,7 +110,8 @@ pub(super) async fn run(
                     others.for_each(|other| match_rounds(&mut other.config, &record));
                 }
                 has_started = true;
-                let outcome = describe(&record.result(setup.flags.target, None), setup.flags.target);
+                let outcome =
+                    describe(&record.result(setup.flags.target, None), &setup.metric, setup.flags.target);
                 (Run::Recorded(Box::new(record)), outcome + if ended.is_cached { " (cached)" } else { "" })
             }
             // If the very first run cannot start, the cause is usually common to all: a flag, or the data. A
@@ -150,18 +152,24 @@ fn match_rounds(config: &mut RunConfig, fedavg: &RunRecord) {
     }
 }
 
+/// The value of the metric, or the loss if that value is NaN.
+pub(super) fn describe_result(metric: &Metric, value: f64, loss: f64) -> String {
+    if value.is_nan() { format!("loss {loss:.4}") } else { describe_metric(metric, value) }
+}
+
 /// The outcome of a run in a few words.
-fn describe(run: &RunResult, target: Option<f64>) -> String {
+fn describe(run: &RunResult, metric: &Metric, target: Option<f64>) -> String {
     match (&run.outcome, run.curve.last()) {
         (RunStatus::Completed, Some(end)) => {
-            let metric =
-                if end.accuracy.is_nan() { format!("loss {:.4}", end.loss) } else { percent(end.accuracy) };
+            let result = describe_result(metric, end.value(metric), end.loss);
             let when = if run.target_is_upper_bound { "within" } else { "after" };
             let to_target = target.map(|target| match &run.at_target {
-                Some(cost) => format!(", reached {} {when} {:.1} s", percent(target), cost.seconds),
-                None => format!(", never reached {}", percent(target)),
+                Some(cost) => {
+                    format!(", reached {} {when} {:.1} s", describe_metric(metric, target), cost.seconds)
+                }
+                None => format!(", never reached {}", describe_metric(metric, target)),
             });
-            format!("{metric} after {:.1} s{}", end.seconds, to_target.unwrap_or_default())
+            format!("{result} after {:.1} s{}", end.seconds, to_target.unwrap_or_default())
         }
         (RunStatus::Completed, None) => "no evaluation".into(),
         (RunStatus::Diverged { reason }, _) => format!("diverged: {reason}"),

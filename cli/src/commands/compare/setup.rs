@@ -3,12 +3,14 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use windlass_common::metric::Metric;
 use windlass_report::Sweep;
 
 use crate::args::{CompareFlags, Given, ModeSpec};
 use crate::config::{Conditions, RunConfig, built_in_name, script_name};
 use crate::error::{Failure, Outcome};
 use crate::hosts::Cluster;
+use crate::launcher::check_target_range;
 use crate::launcher::experiment::Experiment;
 use crate::run_dir::RUNS;
 
@@ -16,6 +18,8 @@ use crate::run_dir::RUNS;
 pub(super) struct Setup {
     pub(super) flags: CompareFlags,
     pub(super) out: PathBuf,
+    /// The ranking metric of all runs.
+    pub(super) metric: Metric,
     /// One for each value of `--vary`, or else a single one.
     pub(super) groups: Vec<Group>,
     cluster: Option<Arc<Cluster>>,
@@ -28,12 +32,18 @@ pub(super) struct Group {
     /// The size of a built-in model's training set, and the number of its clients.
     pub(super) examples: u64,
     pub(super) clients: u32,
+    /// Whether the model has hashed features.
+    pub(super) is_hashed: bool,
 }
 
 impl Setup {
     /// Checks the flags and the data for every run, so that no mistake shows only after the first ones. This loads
     /// the data of a built-in model.
     pub(super) fn new(flags: CompareFlags, given: &Given) -> Outcome<Self> {
+        if flags.vary.as_ref().is_some_and(|vary| vary.flag == "metric") {
+            return Err(Failure::usage("`--vary` cannot sweep `--metric`")
+                .with_hint("rank finished runs by another metric with `windlass report --metric`"));
+        }
         let varied: Vec<Option<(&str, &str)>> = match &flags.vary {
             Some(vary) => {
                 vary.values.iter().map(|value| Some((vary.flag.as_str(), value.as_str()))).collect()
@@ -44,14 +54,24 @@ impl Setup {
         for varied in varied {
             let conditions = Conditions::new(&flags, given, varied)?;
             let sweep_value = varied.map(|(_, value)| value.to_owned());
-            groups.push(Group { sweep_value, conditions, examples: 0, clients: 0 });
+            groups.push(Group { sweep_value, conditions, examples: 0, clients: 0, is_hashed: false });
         }
         check_tuning(&flags, given, &groups)?;
+        let mut metric = flags.training.optimization.metric.clone();
         for group in groups.iter_mut().filter(|group| group.conditions.workload.script().is_none()) {
             let planned = group.conditions.resolve_budget()?;
-            group.examples = planned.scorer.map_or(0, |scorer| scorer.train().len() as u64);
+            group.examples =
+                planned.scorer.map_or(planned.plan.data.train_examples, |scorer| scorer.train().len() as u64);
             group.clients = planned.plan.clients.count;
+            group.is_hashed = planned.plan.hashed().is_some();
+            let own = planned.plan.ranking_metric();
+            if let Some(other) = metric.replace(own.clone()).filter(|other| *other != own) {
+                let message = format!("the values of `--vary` have different metrics: {other} and {own}");
+                return Err(Failure::usage(message).with_hint("choose one with `--metric`"));
+            }
         }
+        let metric = metric.unwrap_or_default();
+        check_target_range(flags.target, &metric)?;
         let training = &flags.training;
         let mut name = match groups[0].conditions.workload.script() {
             Some(command) => format!("compare-{}", script_name(command)),
@@ -59,7 +79,7 @@ impl Setup {
         };
         name.extend(flags.vary.iter().map(|vary| format!("-by-{}", vary.flag)));
         let out = flags.out.clone().unwrap_or_else(|| PathBuf::from(RUNS).join(file_name(&name)));
-        Ok(Self { flags, out, groups, cluster: None })
+        Ok(Self { flags, out, metric, groups, cluster: None })
     }
 
     /// Moves all runs to these hosts, after checking that each fits.

@@ -199,9 +199,10 @@ const EMULATION_FLAGS: [(&str, &str, &str); 7] = [
     ("link-latency", "40ms", ""),
 ];
 /// The flags of the comparison itself, in the same form.
-const COMPARISON_FLAGS: [(&str, &str, &str); 13] = [
+const COMPARISON_FLAGS: [(&str, &str, &str); 14] = [
     ("modes", "sync", ""),
     ("target", "0.9", ""),
+    ("metric", "logloss", ""),
     ("vary", "workers=1,2", "--no-baselines"),
     ("set", "fedavg:batch-size=3", ""),
     ("server-lr", "0.5", ""),
@@ -310,6 +311,7 @@ fn flags_that_would_have_no_effect_or_an_unfair_one_are_rejected() {
         ("--modes fedavg --set fedavg:lr=1 --set fedavg:local-lr=2", "both"),
         ("--vary seeds=1,2", "not a training flag"),
         ("--vary seed=1,2", "use `--seeds`"),
+        ("--vary metric=accuracy,logloss", "`windlass report --metric`"),
         ("--vary workers=1,1", "listed twice"),
         ("--vary workers=1,0", "--workers"),
         ("--vary workers=1,2 --workers 3", "set the same flag"),

@@ -1,31 +1,33 @@
-//! Tunes each mode's learning rate on a grid, by its accuracy on held-out training examples or by a script's metric.
+//! Tunes each mode's learning rate on a grid, by the ranking metric on held-out examples.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use windlass_common::exit::Exit;
+use windlass_common::metric::{LOSS, Metric};
 use windlass_common::records::Metrics;
 use windlass_report::{LearningRateChoice, LearningRateSearch, Outcome as RunStatus};
 
-use super::rows::TunedLr;
+use super::rows::{TunedLr, describe_result};
 use super::setup::{Group, Setup};
 use crate::args::ModeSpec;
 use crate::error::Outcome;
 use crate::launcher::experiment::Experiment;
 use crate::launcher::signals::Interrupts;
 use crate::reporting::RunRecord;
-use crate::ui::format::percent;
 use crate::ui::remark;
 
 /// By default, one in this many training examples is held out, up to a limit.
 const VALIDATION_PARTS: u64 = 5;
 const VALIDATION_MAX: u64 = 5_000;
+/// The limit for models with hashed features, whose data often has few positives.
+const HASHED_VALIDATION_MAX: u64 = 50_000;
 /// The ratio between neighbors on the default grid: a third of a decade (McMahan et al. 2017, section 3).
 const RATIO: f64 = 2.154_434_690_031_884;
 /// The same for a script, whose optimizer is unknown, in such steps.
 const DECADE: i32 = 3;
-/// The metrics with which a script reports on its validation set.
-const VALIDATION_METRICS: [&str; 2] = ["val_accuracy", "val_loss"];
+/// The prefix of the metrics with which a script reports on its validation set.
+const VALIDATION_PREFIX: &str = "val_";
 /// How many times a grid may be extended.
 const EXTENSIONS_MAX: usize = 3;
 
@@ -40,10 +42,10 @@ pub(super) struct Search {
     seconds: f64,
     warnings: Vec<String>,
     /// The metric of a script that has chosen, and whether the report shows another one.
-    script_metric: Option<(&'static str, bool)>,
+    script_metric: Option<(String, bool)>,
 }
 
-/// A learning rate, with the validation accuracy and loss that it gave unless its run failed. One of the two is NaN
+/// A learning rate, with the validation metric and loss that it gave unless its run failed. One of the two is NaN
 /// if a script does not report it.
 type Trial = (f64, Option<(f64, f64)>);
 
@@ -59,15 +61,17 @@ impl Search {
         for &mode in group.conditions.modes().iter().filter(|&&mode| group.conditions.is_tuned(mode)) {
             let trials = self.search(setup, group, mode, interrupts).await?;
             self.lrs.extend(trials.iter().map(|(lr, _)| lr));
-            match trials[best_index(&trials)] {
+            match trials[best_index(&setup.metric, &trials)] {
                 (lr, Some(_)) => {
                     let trials = trials
                         .iter()
-                        .map(|(lr, result)| {
-                            (*lr, result.map(|(accuracy, _)| accuracy).filter(|it| !it.is_nan()))
-                        })
+                        .map(|(lr, result)| (*lr, result.map(|(value, _)| value).filter(|it| !it.is_nan())))
                         .collect();
-                    tuned.push(TunedLr { mode, lr, tuning: LearningRateSearch { trials } });
+                    tuned.push(TunedLr {
+                        mode,
+                        lr,
+                        tuning: LearningRateSearch { metric: setup.metric.clone(), trials },
+                    });
                 }
                 (_, None) => self
                     .warnings
@@ -84,7 +88,7 @@ impl Search {
         (!grid.is_empty()).then_some(LearningRateChoice::Auto {
             grid,
             validation_examples,
-            script_metric: self.script_metric.map(|(name, _)| format!("the script's {name}")),
+            script_metric: self.script_metric.as_ref().map(|(name, _)| format!("the script's {name}")),
             gradient_evaluations: self.examples as u64,
             seconds,
         })
@@ -92,9 +96,10 @@ impl Search {
 
     pub(super) fn into_warnings(mut self) -> Vec<String> {
         if let Some((name, false)) = self.script_metric {
+            let plain = name.trim_start_matches(VALIDATION_PREFIX);
             self.warnings.push(format!(
                 "The learning rates were chosen by the same {name} that is reported, which flatters every mode. To tune \
-                 on separate data, have the script report both val_accuracy and accuracy."
+                 on separate data, have the script report both {VALIDATION_PREFIX}{plain} and {plain}."
             ));
         }
         self.warnings
@@ -114,8 +119,7 @@ impl Search {
             for lr in lrs {
                 let result = self.run(&trial(setup, group, mode, lr)?, interrupts).await?;
                 let outcome = match result {
-                    Some((accuracy, loss)) if accuracy.is_nan() => format!("loss {loss:.4}"),
-                    Some((accuracy, _)) => percent(accuracy),
+                    Some((value, loss)) => describe_result(&setup.metric, value, loss),
                     None => "no result".into(),
                 };
                 let value = group.sweep_value.iter().fold(String::new(), |_, value| format!(" at {value}"));
@@ -128,11 +132,11 @@ impl Search {
         try_all(grid(setup, group, mode)?, &mut trials).await?;
         let step = if is_by_decades(setup, group) { DECADE } else { 1 };
         for _ in 0..EXTENSIONS_MAX {
-            let (best, last) = (best_index(&trials), trials.len() - 1);
+            let (best, last) = (best_index(&setup.metric, &trials), trials.len() - 1);
             let ends = [(0, -step), (last, step)].into_iter().filter(|(end, _)| *end == best);
             try_all(ends.map(|(end, step)| neighbor(trials[end].0, step)).collect(), &mut trials).await?;
         }
-        if let (DECADE, (best, Some(_))) = (step, trials[best_index(&trials)]) {
+        if let (DECADE, (best, Some(_))) = (step, trials[best_index(&setup.metric, &trials)]) {
             try_all([-0.5, 0.5].map(|decades| rounded(best * 10_f64.powf(decades))).into(), &mut trials)
                 .await?;
         }
@@ -157,32 +161,45 @@ impl Search {
             return Ok(None);
         };
         let is_script = trial.config.script_lr.is_some();
-        let pair = if is_script {
-            self.of_script(metrics, record.has_logged_metrics())
-        } else {
-            [metrics.accuracy, metrics.loss]
+        let metric = record.plan.ranking_metric();
+        // Without `--metric`, a script need not report an accuracy.
+        let may_use_loss = is_script && record.plan.metric.is_none();
+        let pair = match is_script {
+            true => self.of_script(&metric, metrics, may_use_loss, record.has_logged_metrics()),
+            false => [metric.value_in(metrics), metrics.loss],
         };
         let is_valid = pair.iter().flatten().all(|it| it.is_finite())
-            && if is_script { pair != [None; 2] } else { !pair.contains(&None) };
+            && can_choose(pair, may_use_loss)
+            && (is_script || metrics.loss.is_some());
         Ok(is_valid.then(|| pair.map(|it| it.unwrap_or(f64::NAN)).into()))
     }
 
-    /// The accuracy and the loss on a script's validation set, or else those that the report shows.
-    fn of_script(&mut self, metrics: &Metrics, is_logged: bool) -> [Option<f64>; 2] {
-        let (validation, reported) = (
-            VALIDATION_METRICS.map(|name| metrics.metrics.get(name).copied()),
-            [metrics.accuracy, metrics.loss],
-        );
-        let has_validation = validation != [None; 2];
-        let (pair, names) =
-            if has_validation { (validation, VALIDATION_METRICS) } else { (reported, ["accuracy", "loss"]) };
+    /// The metric and the loss on a script's validation set, or else those that the report shows.
+    fn of_script(
+        &mut self,
+        metric: &Metric,
+        metrics: &Metrics,
+        may_use_loss: bool,
+        is_logged: bool,
+    ) -> [Option<f64>; 2] {
+        let names = [metric.name.as_str(), LOSS];
+        let on_validation = |name: &str| metrics.metrics.get(&format!("{VALIDATION_PREFIX}{name}")).copied();
+        let (validation, reported) = (names.map(on_validation), [metric.value_in(metrics), metrics.loss]);
+        let has_validation = can_choose(validation, may_use_loss);
+        let (pair, prefix) = if has_validation { (validation, VALIDATION_PREFIX) } else { (reported, "") };
         // A script that logs only validation metrics is also reported by them.
         let shown = usize::from(reported[0].is_none());
         let is_separate = has_validation && (!is_logged || reported[shown] != validation[shown]);
-        let was_separate = self.script_metric.is_some_and(|(_, is_separate)| is_separate);
-        self.script_metric = Some((names[usize::from(pair[0].is_none())], is_separate || was_separate));
+        let was_separate = self.script_metric.as_ref().is_some_and(|(_, is_separate)| *is_separate);
+        let name = names[usize::from(may_use_loss && pair[0].is_none())];
+        self.script_metric = Some((format!("{prefix}{name}"), is_separate || was_separate));
         pair
     }
+}
+
+/// Whether a value of the metric and a loss are enough to choose a learning rate.
+fn can_choose([value, loss]: [Option<f64>; 2], may_use_loss: bool) -> bool {
+    value.is_some() || may_use_loss && loss.is_some()
 }
 
 fn is_by_decades(setup: &Setup, group: &Group) -> bool {
@@ -211,7 +228,8 @@ pub(super) fn trial(setup: &Setup, group: &Group, mode: ModeSpec, lr: f64) -> Ou
     }
     let epochs = config.budget.take().map_or(1.0, |budget| budget.examples as f64 / group.examples as f64);
     let settings = &mut config.settings;
-    let held_out = (group.examples / VALIDATION_PARTS).clamp(1, VALIDATION_MAX);
+    let held_out_max = if group.is_hashed { HASHED_VALIDATION_MAX } else { VALIDATION_MAX };
+    let held_out = (group.examples / VALIDATION_PARTS).clamp(1, held_out_max);
     settings.data.validation = group.conditions.validation.unwrap_or(held_out);
     settings.federated.rounds = None;
     settings.optimization.epochs =
@@ -226,10 +244,11 @@ fn sorted(mut lrs: Vec<f64>) -> Vec<f64> {
     lrs
 }
 
-/// The highest accuracy wins. Small validation sets often tie, and then the lowest loss wins.
-fn best_index(trials: &[Trial]) -> usize {
-    let rank =
-        |index: usize| trials[index].1.map(|(accuracy, loss)| [accuracy, -loss].map(|it| it.max(f64::MIN)));
+/// The best value wins. Small validation sets often tie, and then the lowest loss wins.
+fn best_index(metric: &Metric, trials: &[Trial]) -> usize {
+    let rank = |index: usize| {
+        trials[index].1.map(|(value, loss)| [metric.oriented(value), -loss].map(|it| it.max(f64::MIN)))
+    };
     (1..trials.len()).fold(0, |best, index| if rank(index) > rank(best) { index } else { best })
 }
 
@@ -251,8 +270,14 @@ mod tests {
 
     #[test]
     fn accuracy_decides_and_loss_breaks_ties() {
-        assert_eq!(best_index(&[(0.1, Some((0.9, 0.1))), (0.2, Some((0.95, 0.2))), (0.4, None)]), 1);
-        assert_eq!(best_index(&[(0.1, None), (0.2, Some((0.9, 0.3))), (0.4, Some((0.9, 0.2)))]), 2);
+        assert_eq!(
+            best_index(&Metric::default(), &[(0.1, Some((0.9, 0.1))), (0.2, Some((0.95, 0.2))), (0.4, None)]),
+            1
+        );
+        assert_eq!(
+            best_index(&Metric::default(), &[(0.1, None), (0.2, Some((0.9, 0.3))), (0.4, Some((0.9, 0.2)))]),
+            2
+        );
     }
 
     #[test]

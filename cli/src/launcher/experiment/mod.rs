@@ -32,7 +32,7 @@ pub(crate) struct Experiment {
     /// The run directory. If it holds a finished run with other settings, a number is appended.
     pub(crate) directory: PathBuf,
     pub(crate) config: RunConfig,
-    /// The test accuracy at which the run stops early.
+    /// The value of the ranking metric at which the run stops early.
     pub(crate) stop_at: Option<f64>,
     pub(crate) time_limit: Duration,
     pub(crate) cluster: Option<Arc<Cluster>>,
@@ -76,6 +76,7 @@ impl Experiment {
         let modules = ImportedModules::new()?;
         let run = prepare(&self.config, start, self.options(modules.file()), interrupts).await?;
         let logs_metrics = run.planned.plan.is_process_group();
+        let has_script_metric = run.model_spec.is_some() && run.planned.plan.metric.is_some();
         if run.model_spec.as_ref().is_some_and(|script| !script.evaluates && !logs_metrics) {
             return Err(Failure::usage("`compare` requires an evaluation function")
                 .with_hint("pass `evaluate=` to `join()`"));
@@ -94,6 +95,9 @@ impl Experiment {
         if let Some(cluster) = &self.cluster {
             // Some modes complete without a lost host, and such a run must not be reused.
             interrupts.race(cluster.end_run()).await?;
+        }
+        if has_script_metric && status == RunStatus::Completed {
+            check_script_metric(&directory)?;
         }
         if logs_metrics && status == RunStatus::Completed {
             check_logged_metrics(&directory)?;
@@ -121,6 +125,12 @@ impl Experiment {
             modules_file: Some(modules_file.to_owned()),
         }
     }
+}
+
+fn check_script_metric(directory: &Path) -> Outcome<()> {
+    let Some(problem) = RunRecord::read(directory)?.unreported_metric() else { return Ok(()) };
+    Err(Failure::usage(format!("the script cannot be compared by `--metric`: {problem}"))
+        .with_hint("return the metric from `evaluate`, or under torchrun, pass it to `windlass.log`"))
 }
 
 fn check_logged_metrics(directory: &Path) -> Outcome<()> {

@@ -19,7 +19,7 @@ use crate::run_dir::{self, DECISIONS_FILE, MODEL_FILE, SUMMARY_FILE, discovery, 
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Holds a [`FailureRecord`].
 const FAILURE_FILE: &str = "first-failure.json";
-/// Exists if rank 0 stopped the run at its target accuracy.
+/// Exists if rank 0 stopped the run at its target.
 const TARGET_FILE: &str = "target-reached";
 
 /// Why rank 0 failed. Without it, the other ranks would wait for their full timeout.
@@ -77,7 +77,7 @@ pub(super) fn record_target(run: &Path) -> Outcome<()> {
     run_dir::write_whole(run, TARGET_FILE, "")
 }
 
-/// Whether rank 0 has stopped the run at its target accuracy.
+/// Whether rank 0 has stopped the run at its target.
 pub(crate) fn has_reached_target(run: &Path) -> bool {
     refresh(run);
     run.join(TARGET_FILE).exists()

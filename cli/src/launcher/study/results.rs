@@ -12,6 +12,7 @@ use windlass_ps::study::{ExportKind, StudyReport};
 
 use super::description::Description;
 use crate::error::Outcome;
+use crate::launcher::finish::set_test_metrics;
 use crate::run_dir::metrics::MetricsWriter;
 use crate::run_dir::{BEST_FILE, EVALUATIONS_FILE, model_file, summary};
 use crate::ui::remark;
@@ -69,8 +70,7 @@ impl Results {
         }
         self.explain_early_end(&summary);
         let launcher = &mut summary.launcher;
-        (launcher.test_accuracy, launcher.test_loss) =
-            last.map_or((None, None), |last| (last.metrics.accuracy, last.metrics.loss));
+        set_test_metrics(launcher, &self.plan, &last.map(|last| last.metrics.clone()).unwrap_or_default());
         launcher.evaluations = self.by_round.values().cloned().collect();
         summary::write(&self.directory, &summary)
     }
@@ -110,10 +110,10 @@ impl Results {
 
     /// The round of the best model, and the latest of equal ones.
     fn best(&self) -> Option<u64> {
-        let best = self
-            .by_round
-            .iter()
-            .reduce(|best, later| if best.1.is_better_than(later.1) { best } else { later });
+        let metric = self.plan.ranking_metric();
+        let best = self.by_round.iter().reduce(|best, later| {
+            if metric.prefers(&best.1.metrics, &later.1.metrics) { best } else { later }
+        });
         best.map(|(&round, _)| round)
     }
 

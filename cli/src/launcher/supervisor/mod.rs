@@ -121,7 +121,7 @@ impl Supervisor {
             processes,
             observer,
             progress,
-            target: options.target.map_or(Target::None, Target::Accuracy),
+            target: options.target.map_or(Target::None, Target::Pending),
             final_checkpoint: FinalCheckpoint::NotRequested,
             all_joined: false,
             is_over: false,
@@ -247,7 +247,7 @@ impl Supervisor {
             MonitorEvent::Status(Ok(StatusEvent::Stopped(StopReason::Completed))) => {
                 self.is_over = true;
                 self.monitor.detach();
-                self.exit_deadline = Some(Instant::now() + COORDINATOR_EXIT_TIMEOUT);
+                self.start_exit_timeout();
             }
             MonitorEvent::Status(Ok(StatusEvent::Stopped(StopReason::Failed { reason, kind }))) => {
                 if self.final_checkpoint.is_pending() {
@@ -272,11 +272,21 @@ impl Supervisor {
                     message.iter().for_each(|message| self.progress.notice(message));
                 }
                 self.on_evaluator(event)?;
+                self.start_exit_timeout();
             }
             MonitorEvent::SnapshotsUnavailable if self.is_over => {}
             MonitorEvent::SnapshotsUnavailable => self.reconnect(),
         }
         Ok(())
+    }
+
+    /// Starts to wait for server 0 to exit, once the run is complete and no evaluation needs its embedding rows.
+    fn start_exit_timeout(&mut self) {
+        let needs_rows =
+            windlass_ps::evaluates_rows_on_demand(&self.plan) && self.monitor.evaluator().is_some();
+        if self.is_over && !needs_rows {
+            self.exit_deadline.get_or_insert_with(|| Instant::now() + COORDINATOR_EXIT_TIMEOUT);
+        }
     }
 
     /// Starts up to `count` of the workers that have not been started yet.

@@ -80,10 +80,11 @@ impl RunMonitor {
     }
 
     pub(super) fn add_evaluation(&mut self, evaluation: Evaluation, parameters: Arc<Vec<f32>>) {
+        let metric = self.plan.ranking_metric();
         // The initial parameters are not worth saving, and neither is a model without its embedding tables.
         if evaluation.examples > 0
             && !self.plan.has_tables()
-            && self.evaluations.iter().all(|earlier| evaluation.is_better_than(earlier))
+            && self.evaluations.iter().all(|earlier| metric.prefers(&evaluation.metrics, &earlier.metrics))
         {
             self.best = Some(parameters);
         }

@@ -1,8 +1,9 @@
-//! Stops a run when an evaluation reaches the target accuracy.
+//! Stops a run when an evaluation reaches the target.
 
 use windlass_common::plan::{Goal, Plan};
 use windlass_common::records::Evaluation;
 use windlass_common::wire::Status;
+use windlass_report::metric_label;
 
 use super::monitor::RunMonitor;
 use crate::launcher::checkpoint_request::CheckpointRequest;
@@ -12,11 +13,12 @@ use crate::launcher::checkpoint_request::CheckpointRequest;
 pub(super) enum Target {
     /// The run ends on its own.
     None,
-    Accuracy(f64),
-    /// The accuracy is reached, and the requested checkpoint will be the final model.
+    /// The plan's ranking metric has yet to reach this value.
+    Pending(f64),
+    /// The target is reached, and the requested checkpoint will be the final model.
     Saving(f64, CheckpointRequest),
     Saved,
-    /// The accuracy is reached, and the scripts have been told to stop training and run to their end.
+    /// The target is reached, and the scripts have been told to stop training and run to their end.
     Concluded(f64),
 }
 
@@ -32,8 +34,9 @@ impl Target {
         has_other_launchers: bool,
     ) -> Option<String> {
         // A rollback may undo the conclusion, so every evaluation that reaches the target repeats it.
-        let (Self::Accuracy(target) | Self::Concluded(target)) = *self else { return None };
-        evaluation.metrics.accuracy.filter(|&accuracy| accuracy >= target)?;
+        let (Self::Pending(target) | Self::Concluded(target)) = *self else { return None };
+        let metric = plan.ranking_metric();
+        metric.value_in(&evaluation.metrics).filter(|&value| metric.reaches(value, target))?;
         let next = match plan.goal() {
             _ if plan.training.share.is_some() => {
                 monitor.statuses()?.conclude().await.map(|()| Self::Concluded(target))
@@ -52,7 +55,7 @@ impl Target {
             (Ok(next), _) => {
                 *self = next;
                 matches!(next, Self::Concluded(_))
-                    .then(|| "the target accuracy is reached; stopping".to_owned())
+                    .then(|| format!("the target {} is reached; stopping", metric_label(&metric)))
             }
             (Err(error), _) => Some(format!("the run continues past its target: {error}")),
         }
@@ -62,7 +65,7 @@ impl Target {
     pub(super) fn on_status(&mut self, status: &Status) -> Option<String> {
         let Self::Saving(target, request) = *self else { return None };
         let outcome = request.outcome(&status.checkpoints)?;
-        *self = if outcome.is_ok() { Self::Saved } else { Self::Accuracy(target) };
+        *self = if outcome.is_ok() { Self::Saved } else { Self::Pending(target) };
         outcome.err().map(|reason| format!("the run continues past its target: {reason}"))
     }
 }

@@ -1,0 +1,65 @@
+//! Words the warnings about a run's evaluations.
+
+use std::collections::BTreeSet;
+
+use windlass_common::metric::{ACCURACY, LOSS, Metric};
+use windlass_common::records::Metrics;
+use windlass_report::format::{join_list, percent};
+
+/// A warning if a model predicts the most common class for every example. `labels` and `predictions` count the
+/// evaluated examples by class. A class without a name in `classes` is shown by its number.
+pub(crate) fn majority_warning(classes: &[String], labels: &[u64], predictions: &[u64]) -> Option<String> {
+    let total: u64 = labels.iter().sum();
+    let class = predictions.iter().position(|&count| count == total)?;
+    let most = labels.iter().copied().max().filter(|&most| most == labels[class] && most < total)?;
+    let name = classes.get(class).map_or_else(|| class.to_string(), |name| format!("{name:?}"));
+    let hint = match labels.len() {
+        2 => {
+            "with a rare class, the model may still rank well, which its AUC shows; apply your own threshold to \
+              its probabilities"
+        }
+        _ => "train for longer, or try another `--lr`",
+    };
+    Some(format!(
+        "the model always predicts the majority class {name}, so its accuracy of {} is only that class's \
+         frequency\nhint: {hint}",
+        percent(most as f64 / total as f64)
+    ))
+}
+
+/// Describes the problem, if none of these evaluations has a value for the metric.
+pub(crate) fn unreported_metric<'a>(
+    metric: &Metric,
+    evaluations: impl Iterator<Item = &'a Metrics>,
+) -> Option<String> {
+    let mut names = BTreeSet::new();
+    for metrics in evaluations {
+        if metric.value_in(metrics).is_some() {
+            return None;
+        }
+        names.extend(metrics.accuracy.map(|_| ACCURACY).into_iter().chain(metrics.loss.map(|_| LOSS)));
+        names.extend(metrics.metrics.keys().map(String::as_str).filter(|name| *name != metric.name));
+    }
+    let others = if names.is_empty() {
+        String::new()
+    } else {
+        format!(", only {}", join_list(&Vec::from_iter(names)))
+    };
+    Some(format!("no evaluation reported `{}`{others}", metric.name))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_constant_prediction_of_the_majority_is_warned_about() {
+        let warning = |labels: [u64; 2], predictions: [u64; 2]| majority_warning(&[], &labels, &predictions);
+        assert!(warning([5, 95], [0, 100]).unwrap().contains("class 1, so its accuracy of 95.00%"));
+        for (labels, predictions) in
+            [([5, 95], [1, 99]), ([5, 95], [100, 0]), ([0, 9], [0, 9]), ([0, 0], [0, 0])]
+        {
+            assert_eq!(warning(labels, predictions), None);
+        }
+    }
+}
