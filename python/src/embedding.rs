@@ -147,11 +147,16 @@ impl ServerTables {
         Ok(self.0.get().plan.model.first_table_difference(&parse::<Vec<TableSpec>>(settings)?))
     }
 
-    /// Returns the rows of these ids, end to end.
-    fn lookup<'py>(&self, py: Python<'py>, table: u32, ids: Integers<'_>) -> PyResult<Array<'py, f32>> {
-        let wanted = [(TableId(table), unsigned(&ids)?)];
-        let mut rows = self.0.get().wait(py, |client| client.lookup(&wanted))?;
-        Ok(PyArray1::from_vec(py, rows.remove(0)))
+    /// Takes ids for each of several tables, and returns the rows of each, end to end.
+    fn lookup<'py>(
+        &self,
+        py: Python<'py>,
+        wanted: Vec<(u32, Integers<'_>)>,
+    ) -> PyResult<Vec<Array<'py, f32>>> {
+        let wanted = wanted.iter().map(|(table, ids)| Ok((TableId(*table), unsigned(ids)?)));
+        let wanted = wanted.collect::<PyResult<Vec<_>>>()?;
+        let rows = self.0.get().wait(py, |client| client.lookup(&wanted))?;
+        Ok(rows.into_iter().map(|rows| PyArray1::from_vec(py, rows)).collect())
     }
 
     /// Adds row gradients to the next push.

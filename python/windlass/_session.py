@@ -13,6 +13,7 @@ from ._runtime import _agreement, _exit, _partition
 from ._runtime._connection import Connection, ServerOptimizer, restarting
 from ._runtime._launcher import Launcher, launcher
 from ._state import _model_file, _random, _tree
+from ._state._evaluated_rows import EvaluatedRows, saved_rows
 from ._state._layout import Flat
 from ._state._replica import Kind, Replica
 from ._state._tables import Tables, tables_file
@@ -266,9 +267,20 @@ def _serve_evaluations(
 
     def evaluate_snapshot(flat: Flat) -> Any:
         replica.write(variables.views(flat.copy()))
+        if replica.tables:
+            replica.tables.read_from(_rows_to_evaluate(link, replica.tables))
         return evaluate()
 
     link.serve_evaluations(variables.declared, variables.empty(), evaluate_snapshot)
+
+
+def _rows_to_evaluate(link: Launcher, tables: Tables) -> EvaluatedRows:
+    """The servers have the rows of a snapshot. They have exited when the final model is evaluated."""
+    declared = tables.declared()
+    if not link.has_snapshot_rows:
+        return saved_rows(_model_file.read(tables_file(link.directory / "model.safetensors")), declared)
+    dims = [settings["dim"] for settings in declared]
+    return EvaluatedRows(lambda wanted: link.lookup_snapshot(wanted, dims))
 
 
 def _start_over_if_skipping(error: str) -> None:

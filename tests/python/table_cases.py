@@ -34,6 +34,8 @@ class Case:
     checkpoint: bool = False
     # Restores the model of the first epoch after the second.
     restores: bool = False
+    # Whether some tables are also in an `EmbeddingCollection`.
+    collects: bool = False
 
 
 ADAGRAD = partial(torch.optim.Adagrad, lr=0.1, eps=1e-4)
@@ -48,11 +50,17 @@ CASES = {
     "fused": Case(partial(torch.optim.SGD, lr=0.3, fused=True), scale=2.0**127),
     "combined": Case(ADAGRAD, clip=0.05, scale=1024, accumulate=3, checkpoint=True),
     "restoring": Case(examples=48, restores=True),
+    "collection": Case(ADAGRAD, clip=0.05, scale=1024, accumulate=3, checkpoint=True, collects=True),
 }
 
 
+class OneByOne(nn.ModuleDict):
+    def forward(self, inputs):
+        return {name: self[name](*x if isinstance(x, tuple) else [x]) for name, x in inputs.items()}
+
+
 class Model(nn.Module):
-    def __init__(self, layers, checkpoints=False):
+    def __init__(self, layers, checkpoints=False, collects=False):
         super().__init__()
         torch.manual_seed(0)
         self.head, self.checkpoints = nn.Linear(DIM, 1), checkpoints
@@ -66,6 +74,11 @@ class Model(nn.Module):
             layers.EmbeddingBag.from_pretrained(weight, freeze=False, mode=mode, padding_idx=0)
             for weight, mode in zip(weights[3:], ["sum", "mean", "max"], strict=True)
         )
+        self.collection = None
+        if collects:
+            kind = getattr(layers, "EmbeddingCollection", OneByOne)
+            tables = {"item": self.item, "frozen": self.frozen, "unused": self.item, "rare": self.rare}
+            self.collection = kind(tables | {"bag": self.bags[0]})
 
     def forward(self, ids):
         def add_shared(x):
@@ -75,6 +88,10 @@ class Model(nn.Module):
         x = checkpoint(add_shared, x, use_reentrant=True) if self.checkpoints else add_shared(x)
         x = x + self.bags[0](ids.flatten(), torch.arange(0, ids.numel(), 4), ids.flatten() / ROWS)
         x = x + self.bags[1](ids) + self.bags[2](ids)
+        if self.collection is not None:
+            bag = ids.flatten(), torch.arange(0, ids.numel(), 4), ids.flatten() / ROWS
+            found = self.collection({"bag": bag, "unused": ids, "frozen": ids[:, 2], "item": ids[:, 3]})
+            x = x + found["bag"] * found["frozen"] + found["item"]
         # In some steps only one worker uses this table, and in others none.
         if (is_rare := ids[:, 0] > 22).any():
             x = x + self.rare(ids[:, 2]) * is_rare[:, None]
@@ -83,7 +100,7 @@ class Model(nn.Module):
 
 def train(case, layers, share="auto"):
     """Returns the trained model."""
-    model = Model(layers, case.checkpoint)
+    model = Model(layers, case.checkpoint, case.collects)
     generator = torch.Generator().manual_seed(1)
     # Small ids are frequent, so they repeat within a bag, within a batch and between workers.
     ids = (ROWS * torch.rand(case.examples, 4, generator=generator) ** 2).long()
@@ -124,9 +141,10 @@ def train(case, layers, share="auto"):
 
 
 def assert_matches_pytorch(model, case):
-    expected, initial, found = train(case, nn).state_dict(), Model(nn).state_dict(), model.state_dict()
+    expected, found = train(case, nn).state_dict(), model.state_dict()
+    initial = Model(nn, collects=case.collects).state_dict()
     for name, tensor in expected.items():
-        assert (tensor - initial[name]).abs().max() > 1e-4 or name == "frozen.weight", name
+        assert (tensor - initial[name]).abs().max() > 1e-4 or name.endswith("frozen.weight"), name
         torch.testing.assert_close(found[name], tensor, rtol=0, atol=1e-5)
 
 

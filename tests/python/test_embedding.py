@@ -1,6 +1,7 @@
 """`windlass.torch.Embedding` and `EmbeddingBag` in a single process, compared with `torch.nn`."""
 
 import copy
+import inspect
 import io
 import pickle
 
@@ -11,7 +12,7 @@ torch = pytest.importorskip("torch")
 import table_cases  # noqa: E402
 
 import windlass.torch  # noqa: E402
-from windlass.torch import Embedding, EmbeddingBag  # noqa: E402
+from windlass.torch import Embedding, EmbeddingBag, EmbeddingCollection, dense_state_dict  # noqa: E402
 
 
 def step(table, optimizer, *ids):
@@ -24,6 +25,12 @@ def with_sgd(table):
     return table, torch.optim.SGD(table.parameters(), lr=0.1)
 
 
+def two_tables():
+    return EmbeddingCollection(
+        {"a": Embedding(dim=1, init_range=0), "b": Embedding(dim=2, init_range=0, lr=2)}
+    )
+
+
 def ids_of(table):
     return table.state_dict()["ids"].tolist()
 
@@ -34,11 +41,12 @@ def test_training_matches_pytorch(name):
     table_cases.assert_matches_pytorch(table_cases.train(case, windlass.torch), case)
 
 
-def test_adam_counts_the_steps_of_each_row():
+@pytest.mark.parametrize("kind", [torch.optim.Adam, torch.optim.AdamW])
+def test_adam_counts_the_steps_of_each_row(kind):
     weight = torch.randn(2, 11, generator=torch.Generator().manual_seed(0))
     table = Embedding.from_pretrained(weight, freeze=False)
     rows = [torch.nn.Parameter(row.clone()) for row in weight]
-    optimizer = torch.optim.Adam([*table.parameters(), *rows], lr=0.1, betas=(0.8, 0.95), weight_decay=0.1)
+    optimizer = kind([*table.parameters(), *rows], lr=0.1, betas=(0.8, 0.95), weight_decay=0.1)
     for used in [[0]] * 5 + [[0, 1], [1]]:
         optimizer.zero_grad()
         torch.cat([table(torch.tensor(used)), torch.stack([rows[i] for i in used])]).sin().sum().backward()
@@ -51,6 +59,33 @@ def test_a_table_may_have_its_own_optimizer_and_learning_rate():
     (table(torch.tensor(5)) @ torch.tensor([1.0, 7.0])).backward()
     torch.optim.AdamW(table.parameters()).step()
     assert table(torch.tensor(5)).tolist() == pytest.approx([-0.5 * 1 / 5, -0.5 * 7 / 5])
+
+
+@pytest.mark.parametrize("name", ["Embedding", "EmbeddingBag"])
+def test_a_table_takes_the_arguments_of_pytorch_and_exports_to_it(name):
+    theirs, ours, ids = getattr(torch.nn, name), getattr(windlass.torch, name), torch.arange(6).view(3, 2)
+    arguments = {key: parameter.default for key, parameter in inspect.signature(theirs).parameters.items()}
+    arguments |= {"num_embeddings": 6, "embedding_dim": 3, "padding_idx": -1, "sparse": True, "device": "cpu"}
+    (table, optimizer), plain = with_sgd(ours(**arguments)), theirs(**arguments)
+    step(table, optimizer, [1, 4])
+    plain.load_state_dict(dense_state_dict(table))
+    assert plain(ids).equal(table(ids))
+    assert ours(**arguments | {"_weight": plain.weight})(ids).equal(plain(ids))
+    assert ours(6, 3, dtype=torch.bfloat16)(ids).dtype == torch.bfloat16
+    assert not ours(6, 3, _freeze=True)(ids).requires_grad
+
+
+def test_a_copy_of_a_collection_trains_the_rows_that_the_loss_uses():
+    original = two_tables()
+    tables, optimizer = with_sgd(copy.deepcopy(original))
+    for id, used in (1, "ab"), (2, "b"):
+        optimizer.zero_grad()
+        found = tables(dict.fromkeys("ab", torch.tensor(id)))
+        sum(found[name].sum() for name in used).backward()
+        optimizer.step()
+    assert [ids_of(table) for table in (*tables.values(), *original.values())] == [[1], [1, 2], [], []]
+    found = tables(dict.fromkeys("ab", torch.tensor(1)))
+    assert torch.cat(list(found.values())).tolist() == pytest.approx([-0.1, -2, -2])
 
 
 def test_any_64_bit_id_has_its_own_row_and_a_lookup_stores_nothing():
@@ -144,6 +179,16 @@ def test_rows_follow_the_dtype_of_the_model_and_work_under_compile():
         (lambda: EmbeddingBag(dim=2, mode="min"), ValueError, "one of sum"),
         (lambda: Embedding(5, 2)(torch.tensor([-1])), IndexError, "the id -1 is out of range"),
         (lambda: Embedding(5, 2)(torch.ones(1)), TypeError, "but got torch.float32"),
+        (lambda: Embedding(5, 2, embedding_dim=2), TypeError, "two names for the same argument"),
+        (lambda: Embedding(5, 2, None, 1.0), ValueError, "does not support max_norm"),
+        (lambda: EmbeddingBag(5, 2, scale_grad_by_freq=True), ValueError, "not support scale_grad_by_freq"),
+        (lambda: Embedding(5, 2, dtype=torch.float64), ValueError, "stored as float32"),
+        (lambda: Embedding(5, 2, device="meta"), ValueError, "does not support device"),
+        (lambda: Embedding(5, 2, _weight=torch.zeros(4, 2)), ValueError, "_weight has 4 rows"),
+        (lambda: dense_state_dict(Embedding(dim=2)), windlass.Refused, "pass num_embeddings="),
+        (lambda: EmbeddingCollection({"a": torch.nn.Embedding(5, 2)}), TypeError, "'a' must be a windlass"),
+        (lambda: two_tables()(torch.tensor([1, 2])), TypeError, "must be a dict"),
+        (lambda: two_tables()["a"].requires_grad_(False), windlass.Refused, "frozen together"),
         (lambda: Embedding(5, 2).weight, AttributeError, "from_pretrained"),
         (
             lambda: torch.export.export(Embedding(5, 2), (torch.tensor(1),), strict=False),

@@ -99,10 +99,10 @@ def assert_exported(file, state_dict):
 @pytest.mark.parametrize(
     ("name", "share"),
     [
-        *((name, "average") for name in ["sgd", "combined", "restoring"]),
+        *((name, "average") for name in ["sgd", "collection", "restoring"]),
         *(
             slow(name, "average")
-            for name in ["adagrad", "filler", "clipping", "max-norm", "overflow", "fused"]
+            for name in ["adagrad", "combined", "filler", "clipping", "max-norm", "overflow", "fused"]
         ),
         ("even", "gradients"),
         slow("restoring", "updates"),
@@ -113,7 +113,7 @@ def test_two_workers_match_pytorch_in_one_process(workspace, name, share):
     command = ["--", torch_python(), table_cases.__file__, name, share]
     result = workspace.run("windlass", "train", "--run-dir", "run", "--workers", 2, "--servers", 2, *command)
     assert "warning:" not in result.stderr
-    model = table_cases.Model(windlass.torch)
+    model = table_cases.Model(windlass.torch, collects=table_cases.CASES[name].collects)
     windlass.torch.load(model, workspace.path / "run")
     table_cases.assert_matches_pytorch(model, table_cases.CASES[name])
 
@@ -303,14 +303,44 @@ def test_workers_wait_for_a_standby_that_takes_long_to_fill(workspace):
     assert load_file(workspace.path / "run/model.tables.safetensors")["weight"].sum() == 200 * 64
 
 
+@pytest.mark.parametrize(
+    ("mode", "expected"),
+    [("sync", ["lookup", "finish_reduce", "update"]), slow("async", ["lookup", "push_pull"])],
+)
+def test_a_step_with_26_tables_takes_at_most_three_round_trips(workspace, mode, expected):
+    source = """
+        import sys, torch, windlass, windlass.torch
+        tables = {str(n): windlass.torch.Embedding(dim=n + 1) for n in range(26)}
+        model = windlass.torch.EmbeddingCollection(tables)
+        optimizer = torch.optim.AdamW(model.parameters())
+        windlass.torch.join(model, optimizer)
+        # The methods of the Rust client that do not wait for a server.
+        LOCAL = {"begin_reduce", "attach", "is_stopping"}
+
+        def record(frame, event, function):
+            if event == "c_call" and function.__qualname__.startswith(("Client.", "ServerTables.")):
+                calls.append(function.__name__)
+
+        for step in windlass.steps(7):
+            calls = []
+            sys.setprofile(record)
+            optimizer.zero_grad()
+            ids = dict.fromkeys(tables, torch.arange(9) + windlass.rank())
+            torch.cat(list(model(ids).values()), 1).square().mean().backward()
+            optimizer.step()
+            sys.setprofile(None)
+        print([name for name in calls if name not in LOCAL])
+    """
+    assert str(expected) in workspace.train(source, f"--workers 2 --servers 2 --mode {mode}").stdout
+
+
 def test_unsupported_settings_are_rejected(workspace):
     source = """
         import pytest, torch, windlass, windlass.torch
         table = windlass.torch.Embedding(dim=1)
         optimizer = torch.optim.SGD(table.parameters())
-        for options in {"evaluate": len}, {"overlap": True}:
-            with pytest.raises(windlass.Refused, match="embedding tables cannot be used with"):
-                windlass.torch.join(table, optimizer, **options)
+        with pytest.raises(windlass.Refused, match="embedding tables cannot be used with"):
+            windlass.torch.join(table, optimizer, overlap=True)
         table(torch.tensor(1)).backward()
         with pytest.raises(windlass.Refused, match="not part of the run"):
             optimizer.step()

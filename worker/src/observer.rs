@@ -304,8 +304,8 @@ impl SnapshotReader {
     }
 
     /// Looks up embedding rows as they were at an evaluation point that has been [pulled](Self::pull).
-    /// Returns `None` if a shard has since dropped that point. Only the tables of built-in models are
-    /// retained. This method is not cancel safe.
+    /// Returns `None` if a shard has since dropped that point, which cannot happen before the next pull.
+    /// This method is not cancel safe.
     ///
     /// # Errors
     /// If the connection to a server is lost, or a server sends nothing for [`Timeouts::silence`].

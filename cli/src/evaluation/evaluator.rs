@@ -1,7 +1,7 @@
 //! Evaluates the snapshots of a run in the background, as they become available.
 
 use std::sync::Arc;
-use std::sync::mpsc::{SyncSender, sync_channel};
+use std::sync::mpsc::sync_channel;
 use std::thread::{self, JoinHandle};
 
 use tokio::runtime::Handle;
@@ -11,8 +11,8 @@ use windlass_common::exit::Exit;
 use windlass_common::ids::TableId;
 use windlass_common::plan::Plan;
 use windlass_common::records::{Evaluation, Metrics};
+use windlass_ps::evaluates_rows_on_demand;
 use windlass_worker::client::ClientError;
-use windlass_worker::models::EvalMetrics;
 use windlass_worker::observer::{SnapshotReader, SnapshotResult};
 
 use super::scorer::{Scorer, all_cores};
@@ -33,6 +33,9 @@ pub(crate) enum EvalTiming {
     Deferred,
 }
 
+/// Returns a snapshot's rows for each list of ids, or `None` if the snapshot is lost, which ends the evaluation.
+pub(crate) type RowLookup<'a> = dyn FnMut(&[(TableId, &[u64])]) -> Option<Vec<Vec<f32>>> + 'a;
+
 /// Computes the metrics of a model.
 pub(crate) trait EvalBackend: Send + Sync {
     /// Evaluates these parameters. This blocks, so it must not be called on the runtime.
@@ -40,6 +43,18 @@ pub(crate) trait EvalBackend: Send + Sync {
     /// # Errors
     /// Says why there are no metrics.
     fn evaluate(&self, parameters: &Arc<Vec<f32>>) -> Result<Metrics, String>;
+
+    /// Like [`evaluate`](Self::evaluate), in a run whose evaluations look up rows as they need them.
+    ///
+    /// # Errors
+    /// Says why there are no metrics.
+    fn evaluate_with_lookup(
+        &self,
+        parameters: &Arc<Vec<f32>>,
+        _lookup: &mut RowLookup<'_>,
+    ) -> Result<Metrics, String> {
+        self.evaluate(parameters)
+    }
 
     /// The rows of embedding tables that an evaluation needs. They follow the dense parameters, in this order.
     fn rows(&self) -> Vec<(TableId, &[u64])> {
@@ -55,7 +70,7 @@ pub(crate) trait EvalBackend: Send + Sync {
 impl EvalBackend for Scorer {
     /// Uses one thread, and leaves the other cores to training.
     fn evaluate(&self, parameters: &Arc<Vec<f32>>) -> Result<Metrics, String> {
-        self.score(parameters, 1).map(|score| metrics_of(&score)).map_err(|error| error.to_string())
+        self.metrics(parameters, 1).map_err(|error| error.to_string())
     }
 }
 
@@ -64,16 +79,8 @@ pub(crate) struct OnAllCores(pub(crate) Arc<Scorer>);
 
 impl EvalBackend for OnAllCores {
     fn evaluate(&self, parameters: &Arc<Vec<f32>>) -> Result<Metrics, String> {
-        self.0
-            .score(parameters, all_cores())
-            .map(|score| metrics_of(&score))
-            .map_err(|error| error.to_string())
+        self.0.metrics(parameters, all_cores()).map_err(|error| error.to_string())
     }
-}
-
-/// The metrics of a built-in model.
-pub(crate) fn metrics_of(score: &EvalMetrics) -> Metrics {
-    Metrics { accuracy: Some(score.accuracy()), loss: Some(score.loss()), ..Metrics::default() }
 }
 
 /// A result of the evaluator.
@@ -128,21 +135,28 @@ impl Evaluator {
             EvalTiming::Complete => (backlog, 0),
             EvalTiming::Deferred => (backlog, backlog),
         };
-        let (fetched, snapshots) = sync_channel(ahead);
         // Each evaluation takes a while to reach and to compute, so this channel needs no bound.
         let (sender, events) = mpsc::unbounded_channel();
         let ((cancel, canceled), runtime) = (oneshot::channel(), Handle::current());
         let failed = "could not start the evaluator's threads";
-        let fetching = move || fetch(&runtime, &plan, reader, &lookup, first, &fetched, canceled);
-        thread::Builder::new().name("snapshots".into()).spawn(fetching).or_fail(Exit::System, failed)?;
-        let evaluating = move || {
-            let held: Vec<EvalEvent> = snapshots.iter().take(deferred).collect();
-            evaluate(&*backend, held.into_iter().chain(snapshots), &sender)
+        let mut source = Snapshots { runtime, plan, reader, lookup, first, next: Some(first), canceled };
+        let builder = thread::Builder::new().name("evaluator".into());
+        let thread = if evaluates_rows_on_demand(&source.plan) {
+            builder.spawn(move || {
+                evaluate_on_demand(&*backend, source, &sender);
+                // The final model may have the last snapshot's dense parameters, but other rows.
+                None
+            })
+        } else {
+            let (fetched, snapshots) = sync_channel(ahead);
+            let fetching = move || source.all(|event| fetched.send(event).is_ok());
+            thread::Builder::new().name("snapshots".into()).spawn(fetching).or_fail(Exit::System, failed)?;
+            builder.spawn(move || {
+                let held: Vec<EvalEvent> = snapshots.iter().take(deferred).collect();
+                evaluate(&*backend, held.into_iter().chain(snapshots), &sender)
+            })
         };
-        let thread = thread::Builder::new()
-            .name("evaluator".into())
-            .spawn(evaluating)
-            .or_fail(Exit::System, failed)?;
+        let thread = thread.or_fail(Exit::System, failed)?;
         Ok(Self { events, thread, cancel: Some(cancel) })
     }
 
@@ -162,54 +176,77 @@ impl Evaluator {
     }
 }
 
-/// Fetches one snapshot after another, and passes each on as an evaluation without metrics.
-fn fetch(
-    runtime: &Handle,
-    plan: &Plan,
-    mut reader: SnapshotReader,
-    lookup: &Lookup,
+/// Fetches one snapshot after another, and yields each as an evaluation without metrics.
+struct Snapshots {
+    runtime: Handle,
+    plan: Plan,
+    reader: SnapshotReader,
+    /// The rows that are fetched with every snapshot.
+    lookup: Lookup,
     first: u64,
-    fetched: &SyncSender<EvalEvent>,
-    mut canceled: oneshot::Receiver<()>,
-) {
-    let mut point = first;
-    loop {
-        let mut parameters = Vec::new();
-        let pulled = runtime.block_on(async {
-            tokio::select! {
-                biased;
-                _ = &mut canceled => None,
-                pulled = pull_with_rows(&mut reader, lookup, point, &mut parameters) => Some(pulled),
-            }
-        });
-        let (event, next) = match pulled {
-            None | Some(Ok(SnapshotResult::Skipped { next: None })) => return,
-            Some(Ok(SnapshotResult::Values { step, examples_min, pushes_min, at_us, .. })) => {
+    /// The point to fetch next, if there may be one.
+    next: Option<u64>,
+    canceled: oneshot::Receiver<()>,
+}
+
+impl Iterator for Snapshots {
+    type Item = EvalEvent;
+
+    fn next(&mut self) -> Option<EvalEvent> {
+        let (plan, point, mut parameters) = (&self.plan, self.next.take()?, Vec::new());
+        let pulling = pull_with_rows(&mut self.reader, &self.lookup, point, &mut parameters);
+        match self.runtime.block_on(unless_canceled(&mut self.canceled, pulling))? {
+            Ok(SnapshotResult::Values { step, examples_min, pushes_min, at_us, .. }) => {
+                self.next = Some(point + 1);
                 // Converted like the final model, so that equal parameters get equal metrics.
                 plan.result_schema().finish(&plan.model.variables, &mut parameters);
                 let evaluation = Evaluation::new(plan, examples_min.0, step.0, Metrics::default());
-                (
-                    EvalEvent::Evaluated(
-                        Evaluation { pushes: pushes_min, at_us, point: Some(point), ..evaluation },
-                        Arc::new(parameters),
-                    ),
-                    Some(point + 1),
-                )
+                let evaluation = Evaluation { pushes: pushes_min, at_us, point: Some(point), ..evaluation };
+                Some(EvalEvent::Evaluated(evaluation, Arc::new(parameters)))
             }
-            // A resumed run may not have the first point, which is not worth reporting.
-            Some(Ok(SnapshotResult::Skipped { next: Some(next) })) if point == first && first > 0 => {
-                point = next.max(point + 1);
-                continue;
+            Ok(SnapshotResult::Skipped { next }) => {
+                self.next = Some(next?.max(point + 1));
+                // A resumed run may not have the first point, which is not worth reporting.
+                if point == self.first && point > 0 {
+                    return self.next();
+                }
+                Some(EvalEvent::Skipped { examples: point.saturating_mul(plan.training.evaluate_every) })
             }
-            Some(Ok(SnapshotResult::Skipped { next: Some(next) })) => {
-                let examples = point.saturating_mul(plan.training.evaluate_every);
-                (EvalEvent::Skipped { examples }, Some(next.max(point + 1)))
+            Err(error) => Some(event_of(&error)),
+        }
+    }
+}
+
+impl Snapshots {
+    /// Looks up rows at the point that was fetched last. Nothing can be fetched after an error.
+    fn rows(&mut self, point: u64, wanted: &[(TableId, &[u64])]) -> Result<Vec<Vec<f32>>, Box<EvalEvent>> {
+        let lookup = Lookup::new(&self.plan.model.tables, self.plan.cluster.shards(), wanted);
+        let lookup = lookup.map_err(EvalEvent::Failed)?;
+        match self.runtime.block_on(unless_canceled(&mut self.canceled, self.reader.lookup(point, &lookup))) {
+            Some(Ok(Some(rows))) => Ok(rows),
+            Some(Err(error)) => Err(event_of(&error).into()),
+            None | Some(Ok(None)) => {
+                Err(EvalEvent::Lost("the snapshot's rows are no longer available".into()).into())
             }
-            Some(Err(error @ ClientError::Protocol { .. })) => (EvalEvent::Failed(error.to_string()), None),
-            Some(Err(error)) => (EvalEvent::Lost(error.to_string()), None),
-        };
-        let (Ok(()), Some(next)) = (fetched.send(event), next) else { return };
-        point = next;
+        }
+    }
+}
+
+async fn unless_canceled<T>(
+    canceled: &mut oneshot::Receiver<()>,
+    work: impl Future<Output = T>,
+) -> Option<T> {
+    tokio::select! {
+        biased;
+        _ = canceled => None,
+        result = work => Some(result),
+    }
+}
+
+fn event_of(error: &ClientError) -> EvalEvent {
+    match error {
+        ClientError::Protocol { .. } => EvalEvent::Failed(error.to_string()),
+        _ => EvalEvent::Lost(error.to_string()),
     }
 }
 
@@ -253,4 +290,28 @@ fn evaluate(
         }
     }
     last
+}
+
+/// Evaluates each snapshot before it fetches the next, because the shards are sure to have its rows only until then.
+fn evaluate_on_demand(
+    backend: &dyn EvalBackend,
+    mut snapshots: Snapshots,
+    events: &mpsc::UnboundedSender<EvalEvent>,
+) {
+    while let Some(mut event) = snapshots.next() {
+        if let EvalEvent::Evaluated(Evaluation { point: Some(point), metrics, .. }, parameters) = &mut event {
+            let mut failure = None;
+            let result = backend.evaluate_with_lookup(parameters, &mut |wanted| {
+                snapshots.rows(*point, wanted).map_err(|event| failure = Some(*event)).ok()
+            });
+            match result {
+                Ok(found) => *metrics = found,
+                Err(reason) => event = failure.unwrap_or(EvalEvent::Failed(reason)),
+            }
+        }
+        let is_last = matches!(event, EvalEvent::Failed(_) | EvalEvent::Lost(_));
+        if events.send(event).is_err() || is_last {
+            break;
+        }
+    }
 }

@@ -21,7 +21,6 @@ use crate::connections::{call_stream, shard_stream};
 use crate::coordinator::control::{self, ControlContext};
 use crate::replication::standby::{self, StandbyHandle};
 use crate::run::local_shards::ServedShards;
-use crate::runtime::SHUTDOWN_TIMEOUT;
 use crate::shard::ShardHandle;
 
 /// How long to wait for the first frame of a stream.
@@ -51,6 +50,8 @@ pub(crate) struct ConnectionContext {
     pub(crate) control: Option<Arc<ControlContext>>,
     /// A lock that each observer stream holds for reading while it fetches parameters.
     pub(crate) observer_lock: RwLock<()>,
+    /// How long a complete run waits for its observers to close their streams.
+    pub(crate) observer_timeout: Duration,
 }
 
 impl ConnectionContext {
@@ -62,7 +63,7 @@ impl ConnectionContext {
     /// Waits, up to a timeout, for observers to fetch the snapshots retained for them. This is needed because
     /// a run may complete within milliseconds.
     pub(crate) async fn wait_for_observers(&self) {
-        let _ = timeout(SHUTDOWN_TIMEOUT, self.observer_lock.write()).await;
+        let _ = timeout(self.observer_timeout, self.observer_lock.write()).await;
     }
 
     /// Returns this server's standby for `shard`, provided that `peer` is the shard's primary.

@@ -14,7 +14,7 @@ use crate::connections::flow_control::ConnectionTable;
 use crate::connections::node_sums::SumTasks;
 use crate::coordinator::control::ControlContext;
 use crate::run::local_shards::LocalShards;
-use crate::runtime::{InterruptSignal, new_gradient_pool, run_blocking};
+use crate::runtime::{InterruptSignal, SHUTDOWN_TIMEOUT, new_gradient_pool, run_blocking};
 
 /// The state of a server process that outlasts a lineage.
 pub(crate) struct ProcessState<'a> {
@@ -62,6 +62,9 @@ impl<'a> ProcessState<'a> {
             next_session_id: Arc::clone(&self.next_session_id),
             control,
             observer_lock: RwLock::default(),
+            // A script's evaluations may take any time. The streams of an observer that has died close with
+            // its connection.
+            observer_timeout: if evaluates_rows_on_demand(plan) { Duration::MAX } else { SHUTDOWN_TIMEOUT },
         })
     }
 
@@ -75,4 +78,10 @@ impl<'a> ProcessState<'a> {
             run_blocking(|| self.local_shards.stop(served));
         }
     }
+}
+
+/// Whether evaluations look up embedding rows while they run, because only a script knows which it needs. The
+/// servers of such a run stay until its observers are done.
+pub fn evaluates_rows_on_demand(plan: &Plan) -> bool {
+    plan.has_tables() && plan.has_snapshots() && plan.training.share.is_some()
 }

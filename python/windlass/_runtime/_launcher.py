@@ -18,6 +18,7 @@ from numpy.typing import NDArray
 from .. import _errors
 from .._errors import refused, with_hint
 from .._state import _random
+from .._state._table import Wanted
 from .._windlass import Client, Refused, StudyComplete, WindlassError
 from . import _exit, _watchdog
 from ._federation import exit_after_study
@@ -28,6 +29,10 @@ from ._sources import record_user_modules
 _SOCKET_VARIABLE = "WINDLASS"
 # How long a script may handle SIGTERM after its launcher has died, before it is killed.
 _GRACE_SECONDS = 3
+
+
+class _SnapshotLost(BaseException):
+    """Abandons an evaluation. A script's `except Exception` must not catch it."""
 
 
 class Launcher(Hello):
@@ -54,6 +59,8 @@ class Launcher(Hello):
         self._start_watchdog()
         # Whether this process only runs for `windlass describe`.
         self.is_described = self.is_site and self.sends_parameters
+        # Whether the model that is being evaluated has embedding rows for `lookup_snapshot`.
+        self.has_snapshot_rows = False
         self.has_joined = False
         self.client: Client | None = None
         # Whether this worker trains on data that the other members of its run must not learn about.
@@ -110,12 +117,27 @@ class Launcher(Hello):
     ) -> NoReturn:
         """Evaluates each set of parameters that the launcher sends, then exits the process."""
         self._write({"variables": variables})
-        while self._stream.readline():
+        while line := self._stream.readline():
+            self.has_snapshot_rows = json.loads(line) == "evaluate_with_lookup"
             received = np.frombuffer(self._stream.read(values.nbytes), "<f4")
-            message = _metrics_message(evaluate(received))
+            try:
+                message = _metrics_message(evaluate(received))
+            except _SnapshotLost:
+                message = _metrics_message({})
             record_user_modules()
             self._write(message)
         sys.exit()
+
+    def lookup_snapshot(self, wanted: Wanted, dims: Sequence[int]) -> list[NDArray[np.float32]]:
+        """Returns embedding rows of the snapshot that is being evaluated, given the `dim` of every table."""
+        rows = [np.empty(len(ids) * dims[table], np.float32) for table, ids in wanted]
+        with self._writing:
+            counts = [(table, len(ids)) for table, ids in wanted]
+            self._write({"lookup": counts}, *(ids for _, ids in wanted))
+            has_rows = self._stream.readline() == b'"rows"\n'
+            if not has_rows or any(self._stream.readinto(part.data) < part.nbytes for part in rows):
+                raise _SnapshotLost
+        return rows
 
     def join(
         self,

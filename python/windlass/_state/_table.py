@@ -1,17 +1,20 @@
 """Holds one embedding table, whose rows are either in this process or on the servers."""
 
 import json
-from typing import Any, NamedTuple
+from collections.abc import Sequence
+from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 from numpy.typing import NDArray
 
-from .._windlass import LocalTable, ServerTables
+from .._windlass import LocalTable
 from . import _tree
 from ._layout import Flat
 
 Ids = NDArray[np.int64]
 Tensors = dict[str, NDArray[Any]]
+# The ids to look up in each of some tables, which are given by their index in the plan.
+Wanted = Sequence[tuple[int, Ids]]
 
 # The tensors of a saved table. Only `weight` is required.
 TENSORS = ("ids", "weight", "seed", "step", "optimizer_state", "last_step", "candidates")
@@ -21,6 +24,7 @@ OPTIMIZERS: dict[str, dict[str, float]] = {
     "adagrad": {"epsilon": 1e-10},
     "row-adagrad": {"epsilon": 1e-10},
     "adam": {"beta1": 0.9, "beta2": 0.999, "epsilon": 1e-8},
+    "adamw": {"beta1": 0.9, "beta2": 0.999, "epsilon": 1e-8, "weight_decay": 0.01},
 }
 
 
@@ -29,6 +33,16 @@ class Rows(NamedTuple):
 
     ids: Ids
     values: Flat
+
+
+class RowSource(Protocol):
+    """The tables of a run, whose rows are outside this process."""
+
+    def lookup(self, wanted: Wanted) -> list[Flat]:
+        """Returns the rows for each list of ids, end to end."""
+
+    def tensors(self, table: int) -> Tensors:
+        """Returns the flat tensors of a whole table."""
 
 
 def default_optimizer(name: str) -> dict[str, Any]:
@@ -45,7 +59,7 @@ class Table:
         self.dim: int = settings["dim"]
         self.is_configured = False
         # The run's tables, and the index of this one.
-        self.remote: tuple[ServerTables, int] | None = None
+        self.remote: tuple[RowSource, int] | None = None
         self.local: LocalTable | None = None
         self._seed = 0
         self.load(tensors)
@@ -62,11 +76,7 @@ class Table:
 
     def lookup(self, ids: Ids) -> Flat:
         """Returns the rows of these ids, end to end."""
-        if self.local is not None:
-            return self.local.lookup(ids)
-        assert self.remote is not None
-        servers, index = self.remote
-        return servers.lookup(index, ids)
+        return lookup_all([self], [ids])[0]
 
     def tensors(self) -> Tensors:
         """Returns a copy of the whole table, in ascending order of id."""
@@ -138,6 +148,15 @@ class Table:
             tensors.get("candidates", nothing).reshape(-1),
         )
         self.settings, self.local, self._seed = settings, local, int(tensors["seed"])
+
+
+def lookup_all(tables: Sequence[Table], ids: Sequence[Ids]) -> list[Flat]:
+    """Returns the rows of each table's ids, end to end. All tables on the servers share one round trip."""
+    pairs = list(zip(tables, ids, strict=True))
+    remote = [(*table.remote, own) for table, own in pairs if table.local is None and table.remote]
+    # A process takes part in only one run, so these tables have the same source.
+    fetched = iter(remote[0][0].lookup([(index, own) for _, index, own in remote]) if remote else ())
+    return [next(fetched) if table.local is None else table.local.lookup(own) for table, own in pairs]
 
 
 class Step(NamedTuple):

@@ -3,11 +3,12 @@
 import json
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
+from typing import Any
 
 from .._errors import refused
 from .._windlass import LocalTable, ServerTables
 from ._layout import Flat
-from ._table import TENSORS, Ids, Step, Table, Tensors
+from ._table import TENSORS, Ids, RowSource, Step, Table, Tensors
 
 
 def tables_file(model_file: Path) -> Path:
@@ -35,7 +36,7 @@ class Tables:
     def __bool__(self) -> bool:
         return bool(self._tables)
 
-    def declared(self) -> list[dict[str, object]]:
+    def declared(self) -> list[dict[str, Any]]:
         """Returns the settings of each table."""
         return [table.settings for table in self._tables.values()]
 
@@ -65,8 +66,12 @@ class Tables:
             )
         self.servers = servers
         self._initial = [table.local for table in self._tables.values()] if keep_initial else []
+        self.read_from(servers)
+
+    def read_from(self, source: RowSource) -> None:
+        """Makes the tables use these rows, and frees their own."""
         for index, table in enumerate(self._tables.values()):
-            table.remote, table.local = (servers, index), None
+            table.remote, table.local = (source, index), None
 
     def reload_initial(self) -> None:
         """Loads the rows from before `connect` into the tables that have loaded no others since."""

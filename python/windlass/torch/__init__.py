@@ -12,11 +12,20 @@ from .._state import _random
 from . import _observer
 from ._data import _huggingface, _stream_random
 from ._drivers._joined import Joined, Request
-from ._embedding import Embedding, EmbeddingBag
+from ._embedding import Embedding, EmbeddingBag, EmbeddingCollection, dense_state_dict
 from ._exchange import _group
 from ._load import load
 
-__all__ = ["Embedding", "EmbeddingBag", "finish", "join", "load", "no_sync"]
+__all__ = [
+    "Embedding",
+    "EmbeddingBag",
+    "EmbeddingCollection",
+    "dense_state_dict",
+    "finish",
+    "join",
+    "load",
+    "no_sync",
+]
 
 
 def join(

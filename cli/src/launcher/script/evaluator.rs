@@ -5,9 +5,11 @@ use std::path::Path;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
 use tokio::net::UnixListener;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::AbortHandle;
+use windlass_common::ids::TableId;
 use windlass_common::records::Metrics;
 use windlass_ps::{SNAPSHOT_BUDGET_BYTES, SNAPSHOTS_MAX, SNAPSHOTS_MIN};
 use windlass_transport::Role;
@@ -16,11 +18,43 @@ use super::hello::Hello;
 use super::requests::Requests;
 use super::socket::{Connection, bind};
 use crate::error::Outcome;
-use crate::evaluation::evaluator::EvalBackend;
+use crate::evaluation::evaluator::{EvalBackend, RowLookup};
 
 struct Request {
+    command: Command,
     parameters: Arc<Vec<f32>>,
-    reply: oneshot::Sender<Metrics>,
+    replies: mpsc::Sender<Reply>,
+}
+
+enum Reply {
+    /// The process needs these rows to continue.
+    Lookup(Vec<(TableId, Vec<u64>)>, oneshot::Sender<Vec<Vec<f32>>>),
+    Metrics(Metrics),
+}
+
+/// A line to the process.
+#[derive(Serialize)]
+#[serde(rename_all = "snake_case")]
+enum Command {
+    /// Parameters follow. If the model has embedding tables, it is the final one, whose rows are in the run directory.
+    Evaluate,
+    /// Parameters follow, and the process asks for the rows that it needs.
+    EvaluateWithLookup,
+    /// The requested rows follow.
+    Rows,
+    /// The rows are lost. The process abandons the evaluation, and replies with metrics that are ignored.
+    Abandon,
+}
+
+/// A line from the process.
+#[derive(Deserialize)]
+#[serde(untagged)]
+enum Message {
+    /// The index of each table with its number of ids, which follow.
+    Lookup {
+        lookup: Vec<(u32, u32)>,
+    },
+    Metrics(Metrics),
 }
 
 /// A handle to the process that calls the script's evaluation function.
@@ -48,15 +82,42 @@ impl ScriptEvaluator {
         self.requests.lock().take();
         self.task.abort();
     }
+
+    fn run(
+        &self,
+        command: Command,
+        parameters: &Arc<Vec<f32>>,
+        lookup: &mut RowLookup<'_>,
+    ) -> Result<Metrics, String> {
+        let gone = || "the script's evaluator has exited".to_owned();
+        let requests = self.requests.lock().clone().ok_or_else(gone)?;
+        let (replies, mut received) = mpsc::channel(1);
+        requests
+            .blocking_send(Request { command, parameters: Arc::clone(parameters), replies })
+            .map_err(|_| gone())?;
+        loop {
+            let (wanted, answer) = match received.blocking_recv().ok_or_else(gone)? {
+                Reply::Metrics(metrics) => return Ok(metrics),
+                Reply::Lookup(wanted, answer) => (wanted, answer),
+            };
+            let wanted = Vec::from_iter(wanted.iter().map(|(table, ids)| (*table, ids.as_slice())));
+            let rows = lookup(&wanted).ok_or("the rows of the embedding tables are unavailable")?;
+            answer.send(rows).map_err(|_| gone())?;
+        }
+    }
 }
 
 impl EvalBackend for ScriptEvaluator {
     fn evaluate(&self, parameters: &Arc<Vec<f32>>) -> Result<Metrics, String> {
-        let gone = || "the script's evaluator has exited".to_owned();
-        let requests = self.requests.lock().clone().ok_or_else(gone)?;
-        let (reply, metrics) = oneshot::channel();
-        requests.blocking_send(Request { parameters: Arc::clone(parameters), reply }).map_err(|_| gone())?;
-        metrics.blocking_recv().map_err(|_| gone())
+        self.run(Command::Evaluate, parameters, &mut |_| None)
+    }
+
+    fn evaluate_with_lookup(
+        &self,
+        parameters: &Arc<Vec<f32>>,
+        lookup: &mut RowLookup<'_>,
+    ) -> Result<Metrics, String> {
+        self.run(Command::EvaluateWithLookup, parameters, lookup)
     }
 
     /// The first evaluation waits for the script's imports, while the servers exit with the run. So every snapshot
@@ -74,11 +135,37 @@ async fn serve(
 ) -> io::Result<()> {
     let mut connection = Connection::new(listener.accept().await?.0, Role::Observer, from_script);
     connection.handshake(hello, None).await?;
-    while let Some(Request { parameters, reply }) = requests.recv().await {
-        connection.write(&"evaluate").await?;
+    while let Some(Request { command, parameters, replies }) = requests.recv().await {
+        connection.write(&command).await?;
         connection.write_parameters(&parameters).await?;
+        let metrics = loop {
+            match connection.read().await? {
+                Message::Lookup { lookup } => relay_lookup(&mut connection, &lookup, &replies).await?,
+                Message::Metrics(metrics) => break metrics,
+            }
+        };
         // The caller may have stopped waiting.
-        let _ = reply.send(connection.read().await?);
+        let _ = replies.send(Reply::Metrics(metrics)).await;
+    }
+    Ok(())
+}
+
+async fn relay_lookup(
+    connection: &mut Connection<'_>,
+    counts: &[(u32, u32)],
+    replies: &mpsc::Sender<Reply>,
+) -> io::Result<()> {
+    let mut wanted = Vec::new();
+    for &(table, count) in counts {
+        wanted.push((TableId(table), connection.read_ids(count).await?));
+    }
+    let (answer, rows) = oneshot::channel();
+    // If the caller has stopped waiting, this drops `answer`.
+    let _ = replies.send(Reply::Lookup(wanted, answer)).await;
+    let Ok(rows) = rows.await else { return connection.write(&Command::Abandon).await };
+    connection.write(&Command::Rows).await?;
+    for of_table in &rows {
+        connection.write_parameters(of_table).await?;
     }
     Ok(())
 }

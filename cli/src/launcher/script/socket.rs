@@ -209,6 +209,12 @@ impl<'a> Connection<'a> {
         self.stream.write_all(bytemuck::cast_slice(parameters)).await
     }
 
+    pub(super) async fn read_ids(&mut self, count: u32) -> io::Result<Vec<u64>> {
+        let mut ids = vec![0; count as usize];
+        self.stream.read_exact(bytemuck::cast_slice_mut(&mut ids)).await?;
+        Ok(ids)
+    }
+
     /// Waits until the process sends something, or closes the socket. Cancel safe.
     async fn has_more(&mut self) -> io::Result<bool> {
         Ok(!self.stream.fill_buf().await?.is_empty())

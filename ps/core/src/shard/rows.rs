@@ -38,7 +38,7 @@ impl<B: PushedGradient> Shard<B> {
         request: &RowRequest,
         out: &mut Vec<Effect>,
     ) {
-        let reply = match self.snapshots.tables(point).map(|tables| tables.check_request(request)) {
+        let reply = match self.snapshots.tables(session, point).map(|tables| tables.check_request(request)) {
             Some(Ok(table)) => Reply::Rows(table.lookup(&request.ids)),
             Some(Err(reason)) => Reply::Rejected { sequence: None, reason: invalid_rows(reason) },
             None => Reply::NoSnapshot { next: None },

@@ -5,9 +5,10 @@
 //! or training ends.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 
 use windlass_common::embedding::Tables;
-use windlass_common::plan::{CUSTOM_MODEL, Plan};
+use windlass_common::plan::Plan;
 
 use super::{SNAPSHOT_BUDGET_BYTES, WAITING_NOTICE_INTERVAL_S};
 use crate::shard::event::{Effect, Reply};
@@ -34,9 +35,11 @@ pub(crate) struct EvaluationSnapshots {
     /// The snapshots with their evaluation points, oldest first.
     retained: VecDeque<(u64, Snapshot)>,
     /// The embedding tables at the retained points. `table_bytes_max` is this shard's memory budget for them.
-    /// Only built-in models are evaluated on their tables, so other models have no budget.
-    tables: BTreeMap<u64, Tables>,
+    tables: BTreeMap<u64, Arc<Tables>>,
     table_bytes_max: Option<u64>,
+    /// The point that each observer has pulled last, with its tables. These outlive eviction, or else an
+    /// evaluation that is slower than training could never look up all of its rows.
+    pinned: BTreeMap<SessionId, (u64, Arc<Tables>)>,
     /// The next evaluation point for which a snapshot is due.
     next_point: u64,
     /// The observers that are waiting for a future evaluation point, by stream.
@@ -66,8 +69,10 @@ impl EvaluationSnapshots {
             first_point,
             retained: VecDeque::new(),
             tables: BTreeMap::new(),
-            table_bytes_max: (plan.has_tables() && plan.model.name != CUSTOM_MODEL)
+            table_bytes_max: plan
+                .has_tables()
                 .then(|| SNAPSHOT_BUDGET_BYTES / u64::from(plan.cluster.shards())),
+            pinned: BTreeMap::new(),
             next_point: first_point,
             waiters: BTreeMap::new(),
             has_ended: false,
@@ -79,6 +84,7 @@ impl EvaluationSnapshots {
     pub(crate) fn resume_at(&mut self, position: u64) {
         self.retained.clear();
         self.tables.clear();
+        self.pinned.clear();
         self.next_point = (position / self.interval).max(self.first_point);
     }
 
@@ -96,9 +102,12 @@ impl EvaluationSnapshots {
             .take_while(move |(p, _)| *p > point)
     }
 
-    /// The embedding tables at a point that is still retained.
-    pub(crate) fn tables(&self, point: u64) -> Option<&Tables> {
-        self.tables.get(&point)
+    /// The embedding tables at a point that is still retained, or that this observer has pulled last.
+    pub(crate) fn tables(&self, session: SessionId, point: u64) -> Option<&Tables> {
+        match self.pinned.get(&session) {
+            Some((pinned, tables)) if *pinned == point => Some(tables),
+            _ => self.tables.get(&point).map(Arc::as_ref),
+        }
     }
 
     /// Whether the next evaluation point has been reached.
@@ -118,7 +127,7 @@ impl EvaluationSnapshots {
         if let Some(bytes_max) = self.table_bytes_max {
             self.capacity =
                 self.capacity.min((bytes_max / tables.bytes().max(1)).max(SNAPSHOTS_MIN) as usize);
-            self.tables.insert(point, tables.snapshot());
+            self.tables.insert(point, Arc::new(tables.snapshot()));
         }
         while self.retained.len() >= self.capacity {
             self.retained.pop_front();
@@ -142,6 +151,7 @@ impl EvaluationSnapshots {
         point: u64,
         out: &mut Vec<Effect>,
     ) {
+        self.pinned.remove(&session);
         if self.waiters.len() >= SNAPSHOT_WAITERS_MAX && !self.waiters.contains_key(&session) {
             out.push(Effect::Reply { session, reply: Reply::NoSnapshot { next: None } });
             return;
@@ -166,10 +176,12 @@ impl EvaluationSnapshots {
     /// Removes all waiting observers, because their streams have closed.
     pub(crate) fn clear_waiters(&mut self) {
         self.waiters.clear();
+        self.pinned.clear();
     }
 
     pub(crate) fn remove_waiter(&mut self, session: SessionId) {
         self.waiters.remove(&session);
+        self.pinned.remove(&session);
     }
 
     fn answer_waiters(&mut self, out: &mut Vec<Effect>) {
@@ -187,6 +199,9 @@ impl EvaluationSnapshots {
                 None if point >= next && !ended => return true,
                 None => Reply::NoSnapshot { next: retained.iter().map(|(p, _)| *p).find(|&p| p > point) },
             };
+            if let Some(tables) = self.tables.get(&point) {
+                self.pinned.insert(session, (point, Arc::clone(tables)));
+            }
             out.push(Effect::Reply { session, reply });
             false
         });

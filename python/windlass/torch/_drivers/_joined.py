@@ -176,7 +176,6 @@ def _check_tables(request: Request) -> None:
             hint="continue in the same training, or start a new run with `--init-from RUN`",
         )
     obstacles = [
-        (request.evaluate is not None, "evaluate=", "evaluate in the training loop, and call windlass.log()"),
         (request.overlap, "overlap=True", "remove it from join()"),
         (_group.has_peers(), "a worker that consists of several processes", "run one worker per process"),
     ]

@@ -110,7 +110,7 @@ class AverageTraining(Training):
         self._loss_check.run(loss, max(self._weight(), 1), shapes, key)
 
     def _check_hooks(self) -> None:
-        proxies = {id(module.proxy) for module in self.replica.table_modules.values()}
+        proxies = {id(module.proxy) for module in self.replica.proxy_owners}
         if any(_compat.has_hooks(p) for p in self._trained().values() if id(p) not in proxies):
             note(
                 "hooks on parameters run before the gradients are averaged, as under DDP, so any clipping in "
@@ -190,7 +190,7 @@ class AverageTraining(Training):
         lrs = [
             float(group["lr"]) for o in optimizers for group in o.param_groups if group.get("lr") is not None
         ]
-        tables = {module for module in self.replica.table_modules.values() if module.proxy.requires_grad}
+        tables = {module for module in self.replica.proxy_owners if module.proxy.requires_grad}
         for module in tables:
             module.gradients.follow(module.proxy)
         fraction = exchange.finish(repr(lrs).encode())

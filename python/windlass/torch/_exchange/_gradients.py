@@ -73,7 +73,7 @@ class GradientsTraining(Training):
         self.strategy.before_step()
         self.strategy.check_unedited()
         _row_steps.step(self._optimizer)
-        proxies = {id(module.proxy) for module in self.replica.table_modules.values()}
+        proxies = {id(module.proxy) for module in self.replica.proxy_owners}
         if unused := next(
             (n for n, p in parameters.items() if p.grad is None and id(p) not in proxies), None
         ):

@@ -14,7 +14,7 @@ from ..._state._replica import HostBytes, Kind, Named, Replica
 from ..._state._tables import Tables
 from .. import _registry
 from .._compat import COMPILED_PREFIX
-from .._tables._table_module import TableModule, without_rows
+from .._tables._table_module import TableModule, by_proxy, saving_rows
 from ._state import TrainingState
 
 # A sample has up to this many elements from each of up to this many parameters.
@@ -59,6 +59,8 @@ class TorchReplica(Replica):
             for name, module in self._named("named_modules", remove_duplicate=False)
             if isinstance(module, TableModule)
         }
+        # One module for each proxy.
+        self.proxy_owners = [sharing[0] for sharing in by_proxy(self.table_modules.values())]
         self.tables = Tables({name: module.table for name, module in self.table_modules.items()})
         self.state = TrainingState(self, optimizers, schedulers)
         # How often `write` has been called.
@@ -149,13 +151,13 @@ class TorchReplica(Replica):
         return 2 * sum(int(changed.sum()) for changed in changes) > sum(map(len, changes))
 
     def state_dict(self) -> Named:
-        with without_rows():
+        with saving_rows("none"):
             tensors = [*self._named("state_dict"), *self._extra.items()]
         return {name: to_numpy(t) for name, t in tensors if isinstance(t, torch.Tensor) and not t.is_sparse}
 
     def saved_names(self) -> dict[str, str]:
         names = {id(tensor): name for name, tensor in self._tensors().items()}
-        with without_rows():
+        with saving_rows("none"):
             saved = [*self._named("state_dict", keep_vars=True), *self._extra.items()]
         return {key: names[id(tensor)] for key, tensor in saved if id(tensor) in names}
 

@@ -3,7 +3,7 @@
 A script reaches gradients only through parameters, so each table has a *proxy*: a parameter of two elements
 whose gradient has the norm of the row gradients. `zero_grad`, `clip_grad_norm_` and `GradScaler` multiply
 that gradient by some factor, which is then applied to the rows. The two elements differ in size, so that any
-other edit shows in their ratio.
+other edit shows in their ratio. The tables of a collection share one proxy, and each has a *slot* in it.
 """
 
 import math
@@ -22,27 +22,31 @@ from .._compat import NO_BACKWARD_PASS, backward_pass_id
 _RATIO = 2.0**-10
 _NO_ROWS = Rows(np.empty(0, np.int64), np.empty(0, np.float32))
 
+# The rows of the tables that have any, by slot.
+_BySlot = dict[int, Rows]
+
 
 class RowGradients:
-    """The gradient of one table."""
+    """The gradient of the tables of one proxy."""
 
-    def __init__(self, dim: int) -> None:
-        self._dim = dim
+    def __init__(self, *dims: int) -> None:
+        self.dims = dims
         # What each backward pass in progress has computed. `autograd.grad` never accumulates its entry.
-        self._incoming: dict[int, list[Rows]] = {}
+        self._incoming: dict[int, list[_BySlot]] = {}
         # This worker's weighted part of the mean over all workers, and what it has computed since.
-        self._averaged = self._own = _NO_ROWS
+        self._averaged: _BySlot = {}
+        self._own: _BySlot = {}
         # The first element of the proxy's gradient when it was last seen, and right after averaging.
         self._norm = self._averaged_norm = 0.0
         self._hooked: int | None = None
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return RowGradients, (self._dim,)
+        return RowGradients, self.dims
 
     @property
     def is_averaged(self) -> bool:
         """Whether the gradient is the sum of what `current` returns on all workers."""
-        return self._averaged_norm != 0 and self._own is _NO_ROWS
+        return self._averaged_norm != 0 and not self._own
 
     def before_forward(self, proxy: torch.Tensor) -> None:
         """Prepares for a backward pass."""
@@ -53,17 +57,17 @@ class RowGradients:
         if backward_pass_id() == NO_BACKWARD_PASS:
             self._incoming.clear()
 
-    def add(self, ids: Ids, gradients: np.ndarray) -> None:
+    def add(self, slot: int, ids: Ids, gradients: np.ndarray) -> None:
         """Called during a backward pass, with the gradient of one lookup."""
-        rows = Rows(*sum_duplicates(ids, gradients.reshape(-1), self._dim))
-        self._incoming.setdefault(backward_pass_id(), []).append(rows)
+        rows = Rows(*sum_duplicates(ids, gradients.reshape(-1), self.dims[slot]))
+        self._incoming.setdefault(backward_pass_id(), []).append({slot: rows})
 
     def _accumulate(self, proxy: torch.Tensor) -> None:
         # Lookups pass zeros to the proxy, so its gradient is still as the script has left it.
         self.follow(proxy)
         self._own = self._sum([self._own, *self._incoming.pop(backward_pass_id(), [])])
-        values = self._own.values
-        norm = abs(self._averaged_norm) + math.sqrt(np.einsum("i,i", values, values, dtype=np.float64))
+        squares = sum(np.einsum("i,i", values, values, dtype=np.float64) for _, values in self._own.values())
+        norm = abs(self._averaged_norm) + math.sqrt(squares)
         # A gradient of zero could not be told from one that has been cleared.
         norm = max(norm, math.sqrt(torch.finfo(proxy.dtype).tiny))
         proxy.grad = proxy.new_tensor([norm, norm * _RATIO])
@@ -73,7 +77,7 @@ class RowGradients:
         """Does to the rows what the script has done to the proxy's gradient."""
         first, second = (0.0, 0.0) if proxy.grad is None else proxy.grad.tolist()
         if first == 0 or self._norm == 0:
-            self._averaged = self._own = _NO_ROWS
+            self._averaged, self._own = {}, {}
             self._norm = self._averaged_norm = 0.0
         elif first != self._norm:
             limits = torch.finfo(proxy.dtype)
@@ -83,7 +87,7 @@ class RowGradients:
                     hint="use clip_grad_norm_(), or make the change only to the other parameters",
                 )
             factor = first / self._norm
-            self._averaged, self._own = scaled(self._averaged, factor), scaled(self._own, factor)
+            self._averaged, self._own = _scaled(self._averaged, factor), _scaled(self._own, factor)
             self._norm, self._averaged_norm = first, self._averaged_norm and self._averaged_norm * factor
 
     def check_accumulated(self, proxy: torch.Tensor) -> None:
@@ -97,21 +101,24 @@ class RowGradients:
     def after_averaging(self, proxy: torch.Tensor, fraction: float) -> None:
         """Called when the proxy's gradient has been averaged, with this worker's fraction of the weight."""
         if fraction:
-            self._averaged = self._sum([self._averaged, scaled(self._own, fraction)])
-        self._own = _NO_ROWS
+            self._averaged = self._sum([self._averaged, _scaled(self._own, fraction)])
+        self._own = {}
         self._norm = self._averaged_norm = 0.0 if proxy.grad is None else proxy.grad.tolist()[0]
 
-    def current(self, proxy: torch.Tensor) -> Rows:
-        """Returns this worker's row gradients."""
+    def current(self, proxy: torch.Tensor, factor: float = 1) -> list[Rows]:
+        """Returns this worker's row gradients for each slot, times a factor."""
         self.follow(proxy)
-        return self._sum([self._averaged, self._own])
+        rows = _scaled(self._sum([self._averaged, self._own]), factor)
+        return [rows.get(slot, _NO_ROWS) for slot in range(len(self.dims))]
 
-    def _sum(self, parts: Sequence[Rows]) -> Rows:
-        parts = [part for part in parts if part is not _NO_ROWS]
-        if len(parts) < 2:
-            return parts[0] if parts else _NO_ROWS
-        ids, values = map(np.concatenate, zip(*parts, strict=True))
-        return Rows(*sum_duplicates(ids, values, self._dim))
+    def _sum(self, parts: Sequence[_BySlot]) -> _BySlot:
+        sums = {slot: rows for part in parts for slot, rows in part.items()}
+        if len(sums) < sum(map(len, parts)):
+            for slot in sums:
+                terms = [part[slot] for part in parts if slot in part]
+                ids, values = map(np.concatenate, zip(*terms, strict=True))
+                sums[slot] = Rows(*sum_duplicates(ids, values, self.dims[slot]))
+        return sums
 
 
 def _check_only_looked_up(gradient: torch.Tensor) -> None:
@@ -124,10 +131,9 @@ def _check_only_looked_up(gradient: torch.Tensor) -> None:
         )
 
 
-def scaled(rows: Rows, factor: float) -> Rows:
-    """Returns the rows times a factor."""
-    if factor == 1 or rows is _NO_ROWS:
+def _scaled(rows: _BySlot, factor: float) -> _BySlot:
+    if factor == 1 or not rows:
         return rows
     # Loss scaling overflows on purpose.
     with np.errstate(all="ignore"):
-        return Rows(rows.ids, rows.values * np.float32(factor))
+        return {slot: Rows(ids, values * np.float32(factor)) for slot, (ids, values) in rows.items()}

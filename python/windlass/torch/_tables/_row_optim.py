@@ -8,15 +8,15 @@ from torch import optim
 from ..._errors import refused
 from ..._state._table import default_optimizer
 from ..._windlass import Refused
-from ._table_module import TableModule, live
+from ._table_module import TableModule, by_proxy, live
 
 _ADAM = {"amsgrad": False, "max_momentum": None}
 # For each class: the row optimizer, and the options that rows support only at these values.
 _EQUIVALENTS: dict[type, tuple[str, dict[str, Any]]] = {
     optim.SGD: ("sgd", {"momentum": 0}),
     optim.Adagrad: ("adagrad", {"lr_decay": 0, "initial_accumulator_value": 0}),
-    optim.Adam: ("adam", _ADAM | {"decoupled_weight_decay": False}),
-    optim.AdamW: ("adam", _ADAM | {"weight_decay": 0}),
+    optim.Adam: ("adam", _ADAM),
+    optim.AdamW: ("adam", _ADAM),
     optim.SparseAdam: ("adam", _ADAM),
 }
 
@@ -28,9 +28,9 @@ def choose_hint(name: str) -> str:
     return f'give the table its own optimizer, as in Embedding(dim=16, optimizer="{name}")'
 
 
-def modules_of(optimizer: optim.Optimizer) -> Iterator[tuple[TableModule, Group]]:
-    """Yields the tables that an optimizer updates, each with its parameter group."""
-    modules = {id(module.proxy): module for module in live}
+def modules_of(optimizer: optim.Optimizer) -> Iterator[tuple[list[TableModule], Group]]:
+    """Yields the tables of each proxy that an optimizer updates, with its parameter group."""
+    modules = {id(sharing[0].proxy): sharing for sharing in by_proxy(live)}
     for group in optimizer.param_groups if modules else ():
         yield from ((modules.pop(id(p)), group) for p in group["params"] if id(p) in modules)
 
@@ -56,12 +56,15 @@ def row_optimizer(module: TableModule, optimizer: optim.Optimizer | None, group:
         settings["epsilon"] = group["eps"]
     if name == "adam":
         settings["beta1"], settings["beta2"] = group["betas"]
+        # Without weight decay, AdamW is Adam, and stored plans have it under that name.
+        if settings["weight_decay"] and group.get("decoupled_weight_decay", type(optimizer) is optim.AdamW):
+            name = "adamw"
     return {"name": name, **{key: float(value) for key, value in settings.items()}, **decay}
 
 
 def configure(modules: Mapping[str, TableModule], optimizers: Sequence[optim.Optimizer]) -> None:
     """Gives the tables of a model that joins a run their names and optimizers."""
-    owners = {module: (o, group) for o in optimizers for module, group in modules_of(o)}
+    owners = {m: (o, group) for o in optimizers for sharing, group in modules_of(o) for m in sharing}
     for module, name in {module: name for name, module in reversed(list(modules.items()))}.items():
         optimizer, group = owners.get(module, (None, {}))
         try:
@@ -69,5 +72,8 @@ def configure(modules: Mapping[str, TableModule], optimizers: Sequence[optim.Opt
         except Refused:
             if module.proxy.requires_grad:
                 raise
+            settings = row_optimizer(module, None, {})
+        if settings["name"] == "adamw" and module.optimizer is None and not module.proxy.requires_grad:
+            # Stored plans give such a frozen table no optimizer state, and their runs must resume.
             settings = row_optimizer(module, None, {})
         module.table.configure(name, settings)

@@ -5,6 +5,7 @@ import weakref
 from collections.abc import Callable
 from typing import Any
 
+import numpy as np
 import torch
 from torch.optim import Optimizer
 
@@ -15,9 +16,9 @@ from ..._state._table import Step
 from ..._strategies import Average
 from .. import _patches, _registry
 from .._steps import Closure, observe_optimizers
-from ._row_gradients import scaled
+from ._row_gradients import RowGradients
 from ._row_optim import Group, choose_hint, modules_of, row_optimizer
-from ._table_module import TableModule, live
+from ._table_module import TableModule, by_proxy, live
 
 # Marks a parameter group. Unlike an attribute, this survives in the optimizer's `state_dict`.
 _HAS_STEPPED_TABLES = "has_stepped_tables"
@@ -25,8 +26,8 @@ _HAS_STEPPED_TABLES = "has_stepped_tables"
 _hidden = weakref.WeakKeyDictionary[TableModule, torch.Tensor]()
 # The optimizer that has last stepped each table.
 _stepped_by = weakref.WeakKeyDictionary[TableModule, weakref.ref[Optimizer]]()
-# The tables for which an optimizer has been looked for.
-_checked = weakref.WeakSet[TableModule]()
+# The gradients for which an optimizer has been looked for.
+_checked = weakref.WeakSet[RowGradients]()
 
 
 @functools.cache
@@ -65,26 +66,23 @@ def _before_step(optimizer: Optimizer, closure: Closure | None) -> Closure | Non
 
 def step(optimizer: Optimizer) -> bool:
     """Updates the optimizer's tables, and returns whether any has a gradient. `after_step` must follow."""
-    owned = {module: group for module, group in modules_of(optimizer) if module.proxy.grad is not None}
-    _checked.update(owned)
+    owned = [
+        (sharing, group) for sharing, group in modules_of(optimizer) if sharing[0].proxy.grad is not None
+    ]
+    _checked.update(sharing[0].gradients for sharing, _ in owned)
     _check_for_untrained_tables()
     # GradScaler leaves it to a fused optimizer to unscale the gradients, and to skip the step.
     if not owned or getattr(optimizer, "found_inf", False):
         return False
     scale = float(getattr(optimizer, "grad_scale", None) or 1)
-    steps = []
-    for module, group in owned.items():
-        _check_step(module, optimizer, group)
-        _check_optimizer_state(module, group)
-        lr = float(group["lr"] if module.lr is None else module.lr)
-        steps.append(Step(module.table, scaled(module.gradients.current(module.proxy), 1 / scale), lr))
+    steps = [step for sharing, group in owned for step in _steps_of(sharing, optimizer, group, scale)]
     if (strategy := session.current) is not None:
         strategy.step_tables(steps)
     else:
         for table, rows, lr in steps:
             assert table.local is not None
             table.local.update(*rows, lr)
-    for module, group in owned.items():
+    for (module, *_), group in owned:
         group[_HAS_STEPPED_TABLES] = True
         assert module.proxy.grad is not None
         _hidden[module], module.proxy.grad = module.proxy.grad, None
@@ -98,20 +96,34 @@ def after_step(*_: Any) -> None:
         module.proxy.grad = gradient
 
 
-def _check_step(module: TableModule, optimizer: Optimizer, group: Group) -> None:
-    table, distributed = module.table, torch.distributed
+def _steps_of(sharing: list[TableModule], optimizer: Optimizer, group: Group, scale: float) -> list[Step]:
+    """Returns the steps of the tables that share a proxy."""
+    gradients, proxy = sharing[0].gradients, sharing[0].proxy
+    _check_run(sharing)
+    gradients.check_accumulated(proxy)
+    for module in sharing:
+        _check_optimizer(module, optimizer, group)
+        _check_optimizer_state(module, group)
+    rows = gradients.current(proxy, 1 / scale)
+    return [Step(m.table, rows[m.slot], float(group["lr"] if m.lr is None else m.lr)) for m in sharing]
+
+
+def _check_run(modules: list[TableModule]) -> None:
+    distributed = torch.distributed
     if distributed.is_available() and distributed.is_initialized() and distributed.get_world_size() > 1:
         raise refused(
             "an embedding table cannot be trained in a script that has opened a process group",
             hint="remove torch.distributed from the script, and call windlass.torch.join()",
         )
-    if not is_alone() and (table.remote is None or session.current is None):
+    if not is_alone() and (any(m.table.remote is None for m in modules) or session.current is None):
         raise refused(
             "the script trains an embedding table that is not part of the run",
             hint="create the table before join(), and train it between join() and finish()",
         )
-    module.gradients.check_accumulated(module.proxy)
-    settings = row_optimizer(module, optimizer, group)
+
+
+def _check_optimizer(module: TableModule, optimizer: Optimizer, group: Group) -> None:
+    table, settings = module.table, row_optimizer(module, optimizer, group)
     if table.remote is None and _stepped_by.get(module) != weakref.ref(optimizer):
         _stepped_by[module] = weakref.ref(optimizer)
         table.configure("", settings)
@@ -143,12 +155,13 @@ def _check_optimizer_state(module: TableModule, group: Group) -> None:
 
 
 def _check_for_untrained_tables() -> None:
-    if unchecked := {module for module in live if module not in _checked and module.proxy.grad is not None}:
+    owners = [sharing[0] for sharing in by_proxy(live)]
+    if unchecked := {m.gradients for m in owners if m.gradients not in _checked and m.proxy.grad is not None}:
         _checked.update(unchecked)
         optimizers = [
             optimizer for optimizer in _registry.scan(Optimizer) if "param_groups" in vars(optimizer)
         ]
-        if unchecked - {module for optimizer in optimizers for module, _ in modules_of(optimizer)}:
+        if unchecked - {sharing[0].gradients for o in optimizers for sharing, _ in modules_of(o)}:
             warn(
                 "an embedding table is not trained, because no optimizer has its parameter",
                 hint="pass all of model.parameters() to the optimizer, or freeze the table",
@@ -158,13 +171,19 @@ def _check_for_untrained_tables() -> None:
 def _norm_with_rows(total_norm: Callable[..., Any], tensors: Any, *args: Any, **kwargs: Any) -> Any:
     """Makes a norm use the row gradients. Their proxies have only the 2-norm, and only within one worker."""
     tensors = [tensors] if isinstance(tensors, torch.Tensor) else list(tensors)
-    by_gradient = {id(module.proxy.grad): module for module in live}
+    by_gradient = {id(module.proxy.grad): module for module, *_ in by_proxy(live)}
     modules = {index: by_gradient[id(t)] for index, t in enumerate(tensors) if id(t) in by_gradient}
     rows = {index: module.gradients.current(module.proxy) for index, module in modules.items()}
-    averaged = {i: (rows[i], m.embedding_dim) for i, m in modules.items() if m.gradients.is_averaged}
+    averaged = {
+        (index, slot): (rows[index][slot], dim)
+        for index, module in modules.items()
+        if module.gradients.is_averaged
+        for slot, dim in enumerate(module.gradients.dims)
+    }
     if averaged and isinstance(strategy := session.current, Average):
-        rows.update(zip(averaged, strategy.tables.sum(list(averaged.values())), strict=True))
-    for index, (_, values) in rows.items():
-        if len(values):
+        for (index, slot), total in zip(averaged, strategy.tables.sum(list(averaged.values())), strict=True):
+            rows[index][slot] = total
+    for index, parts in rows.items():
+        if len(values := np.concatenate([part.values for part in parts])):
             tensors[index] = torch.from_numpy(values).to(tensors[index])
     return total_norm(tensors, *args, **kwargs)

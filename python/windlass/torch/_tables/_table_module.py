@@ -1,11 +1,10 @@
-"""What `Embedding` and `EmbeddingBag` have in common: lookups, saving and loading."""
+"""What `Embedding` and `EmbeddingBag` have in common: arguments, saving and loading."""
 
 import contextlib
 import contextvars
 import math
-import operator
 import weakref
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, Literal, Self
 
 import numpy as np
@@ -13,35 +12,51 @@ import torch
 from torch import nn
 
 from ..._errors import refused, warn, with_hint
-from ..._state._table import OPTIMIZERS, TENSORS, Ids, Table
+from ..._state._table import OPTIMIZERS, TENSORS, Table, Tensors
 from .._compat import version_of
+from . import _arguments
 from ._row_gradients import RowGradients
 
 # All modules of this process.
 live: "weakref.WeakSet[TableModule]" = weakref.WeakSet()
-_saves_rows = contextvars.ContextVar("saves_rows", default=True)
+_row_format = contextvars.ContextVar("row_format", default="sparse")
+# A dense matrix is filled this many elements at a time, so that its lookups take little extra memory.
+_DENSE_BLOCK_ELEMENTS = 1 << 22
 
 
 @contextlib.contextmanager
-def without_rows() -> Iterator[None]:
-    """Makes `state_dict()` leave out the tables, which it would have to download."""
-    token = _saves_rows.set(False)
+def saving_rows(row_format: Literal["none", "dense"]) -> Iterator[None]:
+    """Makes `state_dict()` omit the tables, or save them as `nn.Embedding` does."""
+    token = _row_format.set(row_format)
     try:
         yield
     finally:
-        _saves_rows.reset(token)
+        _row_format.reset(token)
 
 
 class TableModule(nn.Module):
     """A module with an embedding table. `Embedding` documents the arguments."""
+
+    # The table's index in `gradients`, which the modules that share a proxy also share.
+    slot = 0
 
     def __init__(
         self,
         num: int | None = None,
         dim: int | None = None,
         padding_idx: int | None = None,
+        max_norm: float | None = None,
+        norm_type: float = 2.0,
+        scale_grad_by_freq: bool = False,
+        sparse: bool = False,
+        _weight: torch.Tensor | None = None,
+        _freeze: bool = False,
+        device: torch.types.Device = None,
+        dtype: torch.dtype | None = None,
         *,
-        optimizer: Literal["sgd", "adagrad", "row-adagrad", "adam"] | None = None,
+        num_embeddings: int | None = None,
+        embedding_dim: int | None = None,
+        optimizer: Literal["sgd", "adagrad", "row-adagrad", "adam", "adamw"] | None = None,
         lr: float | None = None,
         weight_decay: float | None = None,
         init_range: float = 0.05,
@@ -50,6 +65,9 @@ class TableModule(nn.Module):
         max_rows: int | None = None,
     ) -> None:
         super().__init__()
+        num = _arguments.either(num=num, num_embeddings=num_embeddings)
+        dim = _arguments.either(dim=dim, embedding_dim=embedding_dim)
+        _arguments.reject_unsupported(max_norm, scale_grad_by_freq, device, dtype)
         if dim is None:
             raise TypeError(
                 with_hint("dim is missing", hint=f"write {type(self).__name__}(dim=16), for example")
@@ -60,16 +78,23 @@ class TableModule(nn.Module):
             if value is not None and not 0 <= value < math.inf:
                 raise ValueError(f"{name} is {value}, but it must be finite and at least 0")
         counts = {"dim": dim, "admit_after": admit_after, "expire_after": expire_after, "max_rows": max_rows}
-        settings = {name: _count(name, value) for name, value in counts.items()}
-        self.num_embeddings, self.embedding_dim = _count("num", num), int(dim)
-        self.padding_idx = _padding_id(padding_idx, self.num_embeddings)
+        settings = {name: _arguments.count(name, value) for name, value in counts.items()}
+        self.num_embeddings, self.embedding_dim = _arguments.count("num", num), int(dim)
+        self.padding_idx = _arguments.padding_id(padding_idx, self.num_embeddings)
         self.optimizer, self.lr, self.weight_decay = optimizer, lr, weight_decay
+        self.max_norm, self.norm_type = max_norm, norm_type
+        self.scale_grad_by_freq, self.sparse = scale_grad_by_freq, sparse
         seed = torch.randint(1 << 62, (), device="cpu").numpy()
         self.table = Table(
             settings | {"init_range": float(init_range)}, {"weight": np.empty((0, dim)), "seed": seed}
         )
         self.gradients = RowGradients(self.embedding_dim)
-        self.proxy = nn.Parameter(torch.zeros(2))
+        self.proxy = nn.Parameter(torch.zeros(2, device=device, dtype=dtype), requires_grad=not _freeze)
+        if _weight is not None:
+            if num not in (None, len(_weight)):
+                raise ValueError(f"_weight has {len(_weight)} rows, but the table has {num}")
+            self._load({"weight": _weight})
+            self.to(_weight.device, _weight.dtype)
         self._register()
 
     @classmethod
@@ -99,6 +124,15 @@ class TableModule(nn.Module):
         module._load({"weight": embeddings} | ({} if ids is None else {"ids": torch.as_tensor(ids)}))
         return module.requires_grad_(not freeze)
 
+    def requires_grad_(self, requires_grad: bool = True) -> Self:
+        if len(self.gradients.dims) > 1 and requires_grad != self.proxy.requires_grad:
+            raise refused(
+                "the tables of an EmbeddingCollection share one parameter, so they can only be frozen "
+                "together",
+                hint="freeze the table before you create the collection, or freeze the whole collection",
+            )
+        return super().requires_grad_(requires_grad)
+
     def __setstate__(self, state: dict[str, Any]) -> None:
         super().__setstate__(state)  # type: ignore[no-untyped-call]
         self._register()
@@ -122,21 +156,14 @@ class TableModule(nn.Module):
     def extra_repr(self) -> str:
         return f"{self.num_embeddings}, {self.embedding_dim}"
 
-    def _lookup(self, input: torch.Tensor) -> torch.Tensor:
-        """Returns the row of each id, in a further dimension."""
-        if not isinstance(input, torch.Tensor) or input.dtype not in (torch.int32, torch.int64, torch.uint64):
-            found = input.dtype if isinstance(input, torch.Tensor) else type(input).__name__
-            raise TypeError(f"the ids must be a tensor of int32, int64 or uint64, but got {found}")
-        # PyTorch 2.6 lacks is_exporting().
-        if torch.jit.is_tracing() or getattr(torch.compiler, "is_exporting", bool)():  # type: ignore[attr-defined, no-untyped-call]
-            raise refused(
-                "an embedding table cannot be traced or exported",
-                hint="copy the rows from its state_dict() into a torch.nn.Embedding",
-            )
-        ids, proxy = input.cpu().numpy().astype(np.int64, order="C"), self.proxy
-        if self.num_embeddings is not None and (outside := ids.view(np.uint64) >= self.num_embeddings).any():
-            problem = f"the id {ids[outside][0]} is out of range for a table of {self.num_embeddings} rows"
-            raise IndexError(with_hint(problem, hint="pass num=None to allow any id"))
+    def use_proxy(self, proxy: nn.Parameter, gradients: RowGradients, slot: int) -> None:
+        """Replaces the proxy with one that other tables share."""
+        self.proxy, self.gradients, self.slot = proxy, gradients, slot
+        self._register()
+
+    def before_lookup(self) -> None:
+        """Checks the proxy, and prepares it for a backward pass."""
+        proxy = self.proxy
         if version_of(proxy) != self._proxy_version or any(proxy.tolist()):
             warn(
                 "the script changes its parameters in place, which has no effect on embedding tables",
@@ -144,8 +171,6 @@ class TableModule(nn.Module):
             )
         if proxy.requires_grad and torch.is_grad_enabled():
             self.gradients.before_forward(proxy)
-        rows: torch.Tensor = _Lookup.apply(proxy, self, ids)  # type: ignore[no-untyped-call]
-        return rows
 
     def _load(self, tensors: dict[str, torch.Tensor]) -> None:
         arrays = {
@@ -161,8 +186,24 @@ class TableModule(nn.Module):
                 )
 
     def _save_to_state_dict(self, destination: dict[str, Any], prefix: str, keep_vars: bool) -> None:
-        if _saves_rows.get():
-            destination.update({prefix + key: torch.from_numpy(a) for key, a in self.table.tensors().items()})
+        if (row_format := _row_format.get()) != "none":
+            tensors = self._dense_tensors(prefix) if row_format == "dense" else self.table.tensors()
+            destination.update({prefix + key: torch.from_numpy(array) for key, array in tensors.items()})
+
+    def _dense_tensors(self, prefix: str) -> Tensors:
+        if self.num_embeddings is None:
+            raise refused(
+                f"{prefix}weight cannot be a dense matrix, because its table accepts any 64-bit id",
+                hint="pass num_embeddings= to the table, or use the ids and weight in its state_dict()",
+            )
+        weight = np.empty((self.num_embeddings, self.embedding_dim), np.float32)
+        block_rows = _DENSE_BLOCK_ELEMENTS // self.embedding_dim
+        for start in range(0, len(weight), block_rows):
+            block = weight[start : start + block_rows]
+            block[:] = self.table.lookup(np.arange(start, start + len(block))).reshape(block.shape)
+        if self.padding_idx is not None:
+            weight[self.padding_idx] = 0
+        return {"weight": weight}
 
     def _load_from_state_dict(
         self,
@@ -185,40 +226,17 @@ class TableModule(nn.Module):
             error_msgs.append(f"cannot load the embedding table {prefix.removesuffix('.')!r}: {error}")
 
 
-class _Lookup(torch.autograd.Function):
-    """Makes the rows depend on the proxy, so that a backward pass reaches them."""
-
-    @staticmethod
-    def forward(ctx: Any, proxy: torch.Tensor, module: TableModule, ids: Ids) -> torch.Tensor:
-        ctx.module, ctx.ids = module, ids.reshape(-1)
-        rows = module.table.lookup(ctx.ids).reshape(*ids.shape, module.embedding_dim)
-        if module.padding_idx is not None:
-            rows[ids == module.padding_idx] = 0
-        return torch.from_numpy(rows).to(proxy)
-
-    @staticmethod
-    def backward(ctx: Any, gradient: torch.Tensor) -> tuple[torch.Tensor, None, None]:
-        module, ids = ctx.module, ctx.ids
-        rows = gradient.float().contiguous().numpy(force=True).reshape(-1, module.embedding_dim)
-        if module.padding_idx is not None:
-            ids, rows = ids[ids != module.padding_idx], rows[ids != module.padding_idx]
-        module.gradients.add(ids, rows)
-        # The sign tells `RowGradients` that only lookups have used the proxy.
-        return gradient.new_full((2,), -0.0), None, None
+def share_proxy(modules: Sequence[TableModule]) -> None:
+    """Ties the proxies of distinct modules, since most of a table's cost per step is that of its proxy."""
+    gradients = RowGradients(*(module.embedding_dim for module in modules))
+    proxy = nn.Parameter(torch.zeros_like(modules[0].proxy))
+    for slot, module in enumerate(modules):
+        module.use_proxy(proxy, gradients, slot)
 
 
-def _count(name: str, value: Any) -> int | None:
-    if value is not None and (not hasattr(value, "__index__") or value < 1):
-        raise ValueError(f"{name} is {value!r}, but it must be a positive integer")
-    return None if value is None else operator.index(value)
-
-
-def _padding_id(index: int | None, num: int | None) -> int | None:
-    """Returns the id as an int64. With `num`, a negative index counts from the end, as in PyTorch."""
-    if index is None:
-        return None
-    if num is None:
-        return (operator.index(index) + (1 << 63)) % (1 << 64) - (1 << 63)
-    if not -num <= index < num:
-        raise ValueError(f"padding_idx is {index}, but the table has {num} rows")
-    return index % num
+def by_proxy(modules: Iterable[TableModule]) -> list[list[TableModule]]:
+    """Groups the modules that share a proxy."""
+    groups: dict[RowGradients, list[TableModule]] = {}
+    for module in modules:
+        groups.setdefault(module.gradients, []).append(module)
+    return list(groups.values())
