@@ -118,7 +118,7 @@ def assert_complete_with_independent_noise(epochs):
 
 @pytest.mark.parametrize(("flags", "setup"), SPLIT_SETTINGS)
 def test_noise_after_a_split_is_independent_and_leaves_later_shuffles_alone(workspace, flags, setup):
-    shuffle = "random.sample(list(np.random.permutation(torch.rand(6).argsort().numpy())), 6)"
+    shuffle = "random.sample(list(np.random.permutation(torch.rand(6).multinomial(6).numpy())), 6)"
     noises = ["random.gauss(0, 1)", "np.random.randn()", "torch.randn_like(torch.ones(()))"]
     streams = [f"noisy(chunks(), lambda: {noise})" for noise in noises]
     streams += [f"noisy(range(48), {own}.normal)" for own in ("default_rng()", "at_module_level")]
@@ -143,6 +143,13 @@ def test_a_split_stream_keeps_its_own_seed_and_is_not_restarted_if_reading_consu
     epochs, _ = train(workspace, ", ".join(f"Stream(lambda: {stream})" for stream in streams), setup=setup)
     chosen = sorted(random.Random(5).sample(range(48), 24))
     assert [[int(value) for value in epoch] for epoch in epochs] == [ALL, [], ALL, [], chosen, chosen]
+
+
+def test_sorting_by_noise_and_a_shared_helper_lose_no_examples(workspace):
+    setup = GENERATORS + NOISY.format(shuffle="mixed(6)") + "mixed = lambda n: random.sample(range(n), n)"
+    streams = ["noisy(np.random.normal(size=48).argsort(), int)", "noisy(chunks(), lambda: mixed(5)[0])"]
+    epochs, _ = train(workspace, ", ".join(f"Stream(lambda: {stream})" for stream in streams), setup=setup)
+    assert epochs == [ALL] * 4
 
 
 KILLED = """

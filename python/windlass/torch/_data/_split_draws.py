@@ -7,10 +7,12 @@ the call may decide an order. A line that runs more often on one worker then has
 
 import contextlib
 import functools
+import inspect
 import random
 import sys
 import threading
 from collections.abc import Callable, Iterator
+from types import FrameType
 from typing import Any
 
 import numpy as np
@@ -43,10 +45,10 @@ _readers = 0
 
 
 class SplitDraws:
-    """The generators of one epoch."""
+    """The generators of one epoch. In a stream that `sorts`, even noise may decide an order."""
 
-    def __init__(self, key: object) -> None:
-        self._key = (key, rank())
+    def __init__(self, key: object, sorts: bool) -> None:
+        self._key, self._sorts = (key, rank()), sorts
         self._generators: dict[object, Any] = {}
         # The libraries that the stream has seeded itself, and whose numbers it may therefore rely on.
         self._seeded_by_stream: set[str] = set()
@@ -62,20 +64,27 @@ class SplitDraws:
             _count_readers(-1)
             _thread.draws = outer
 
-    def generator_for(self, library: str, name: str, module: str, line: int) -> Any:
+    def generator_for(self, library: str, name: str, caller: FrameType) -> Any:
         """Returns the generator for a call, or None for the global one."""
+        module = caller.f_globals.get("__name__", "")
         package = module.partition(".")[0]
         if name in _SEEDING and package not in ("torch", "windlass"):
             self._seeded_by_stream.add(library)
         if name in _SEEDING or library in self._seeded_by_stream:
             return None
-        place = (library, name, module, line)
+        place = (library, name, module, caller.f_lineno, name in SHUFFLES and _calling_line(caller))
         if place not in self._generators:
-            is_own = name in NOISE or package in _AUGMENTATION_PACKAGES
+            is_own = (name in NOISE and not self._sorts) or package in _AUGMENTATION_PACKAGES
             process = getattr(get_worker_info(), "id", None)
             seed = _own_generators.digest(repr((self._key if is_own else self._key[0], place, process)))
             self._generators[place] = _new_generator(library, seed)
         return self._generators[place]
+
+
+def _calling_line(frame: FrameType) -> int | None:
+    """Tells the uses of a helper apart, which may shuffle files before the split and tokens after it."""
+    is_iterator = frame.f_code.co_flags & inspect.CO_GENERATOR or frame.f_code.co_name.startswith("__")
+    return None if is_iterator or frame.f_back is None else frame.f_back.f_lineno
 
 
 def _new_generator(library: str, seed: int) -> Any:
@@ -97,10 +106,8 @@ def _count_readers(change: int) -> None:
 
 
 def _draw(library: str, name: str, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-    draws, caller = getattr(_thread, "draws", None), sys._getframe(2)
-    generator = draws and draws.generator_for(
-        library, name, caller.f_globals.get("__name__", ""), caller.f_lineno
-    )
+    draws = getattr(_thread, "draws", None)
+    generator = draws and draws.generator_for(library, name, sys._getframe(2))
     if generator is None:
         return original(*args, **kwargs)
     if library != "torch":

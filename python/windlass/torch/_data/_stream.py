@@ -32,12 +32,13 @@ _Test = Callable[[list[Fingerprint]], bool]
 # How long a worker waits for the first batches of the others, in the modes where it otherwise would not.
 _WAIT_SECONDS = 30
 _HINT = (
-    "if the script splits the stream, pass partition=False; otherwise sort its files, and seed its shuffles"
+    "if the script splits the stream, pass partition=False; otherwise sort its files, and shuffle with "
+    "random.Random(epoch)"
 )
 _SAME_NUMBERS_NOTE = (
-    "random numbers that might decide the order before a split are the same in all workers' streams, so that "
-    "no example is lost; to be sure that an augmentation differs, give it a generator such as "
-    "np.random.default_rng([windlass.rank(), epoch])"
+    "a split stream loses examples unless all workers agree on the order before the split, so they share the "
+    "random numbers that might decide it; for full control, shuffle with random.Random(epoch), and augment "
+    "with np.random.default_rng([windlass.rank(), epoch])"
 )
 _OWN_NUMBERS_NOTE = (
     "the stream does not seem to be split, so each worker reads it with its own random numbers; a shuffle "
@@ -110,7 +111,7 @@ class Stream:
     def _start_epoch(self, strategy: Strategy | None, epoch: int) -> StreamRandom:
         numbers = StreamRandom(self._iterable, self._number, strategy, epoch)
         if self._is_separated:
-            numbers.separate(self._code.is_only_noise)
+            numbers.separate(self._code)
         return numbers
 
     def _split_batches(
@@ -138,7 +139,7 @@ class Stream:
             numbers.rewind()
         # The workers have read different amounts by now, so a change of generators could upset a shuffle.
         if self._is_separated or code.is_only_noise:
-            numbers.separate(code.is_only_noise)
+            numbers.separate(code)
         return self._is_separated
 
     def _is_random(self, numbers: StreamRandom) -> bool:

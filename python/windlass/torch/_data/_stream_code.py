@@ -11,6 +11,7 @@ from torch.utils.data import DataLoader
 from ..._state import _own_generators
 from ._split_draws import CHOICES, NOISE, SHUFFLES
 
+_SORTING_CALLS = {"sort", "sorted", "argsort", "lexsort", "argpartition", "topk", "sort_values", "heappush"}
 _CONSUMING_CALLS = {"popleft", "popitem", "recv", "poll", "remove", "unlink", "rename"}
 
 
@@ -28,7 +29,9 @@ class StreamCode:
             if first.opcode in dis.hasname and second.opname not in ("LOAD_ATTR", "LOAD_METHOD")
         }
         self.is_random = bool(names & (SHUFFLES | CHOICES | NOISE))
-        self.is_only_noise = self.is_random and not names & (SHUFFLES | CHOICES)
+        # Noise decides an order too, if the examples are sorted by a noisy length.
+        self.sorts = bool(names & _SORTING_CALLS)
+        self.is_only_noise = self.is_random and not self.sorts and not names & (SHUFFLES | CHOICES)
         # Whether beginning an epoch twice yields the same examples as beginning it once.
         self.can_restart = not (
             names & _CONSUMING_CALLS

@@ -21,6 +21,7 @@ from ..._state import _own_generators, _random, _tree
 from ..._strategies import Average, Strategy
 from .. import _patches
 from ._split_draws import SplitDraws
+from ._stream_code import StreamCode
 
 # While a thread reads a stream, its `entropy` replaces the operating system's. Forked loaders inherit that.
 _thread = threading.local()
@@ -131,13 +132,13 @@ class StreamRandom:
                 _own_generators.set_state(generator, state)
         self._globals = self._first_globals
 
-    def separate(self, is_only_noise: bool) -> None:
+    def separate(self, code: StreamCode) -> None:
         """Gives this worker its own noise from here on, because the script has split the stream."""
         if self._is_private:
             return
-        self._split_draws = SplitDraws(self._split_key)
+        self._split_draws = SplitDraws(self._split_key, code.sorts)
         # The methods of other generators cannot be intercepted, so each is either common or not.
-        if is_only_noise:
+        if code.is_only_noise:
             self._entropy.seed(_random.derive(*self._split_key, rank()))
             for index, generator in enumerate(self._own):
                 if _is_unseeded(generator):
