@@ -133,8 +133,9 @@ def test_labels_that_are_not_classes_are_explained(save, windlass):
         ("same", "only one class"),
     ]:
         save(table.assign(label=labels))
-        for flags in "", "--model softmax":
-            assert message in windlass(f"plan --data data.csv {flags}", code=3).stderr
+        assert message in windlass("plan --data data.csv --model softmax", code=3).stderr
+        message, code = ("`--model linear`", 0) if message == "continuous target" else (message, 3)
+        assert message in windlass("plan --data data.csv", code=code).stderr
     for labels, flags in (rows % 100, ""), (rows % 10 / 2, ""), (rows % 30 * 7, "--model mlp:7-30"):
         save(table.assign(label=labels))
         windlass(f"plan --data data.csv {flags}")

@@ -7,8 +7,7 @@ torch = pytest.importorskip("torch")
 
 import windlass.torch  # noqa: E402
 
-# The launcher ends the evaluator with SIGTERM, which the fork server's client ignores.
-pytestmark = [pytest.mark.ci, pytest.mark.fresh_interpreter]
+pytestmark = pytest.mark.ci
 
 # Each update adds exactly 1 to 20 rows of `a`, and 2 to those of `b`. No dense parameter ever changes.
 SCRIPT = """

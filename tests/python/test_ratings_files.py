@@ -89,7 +89,6 @@ def test_a_malformed_file_is_rejected_with_a_hint(workspace, text, problem):
         ("train --model mf:4 --workers 51", "cannot share 50 training ratings"),
         ("train --model mf:4 --item-column film", 'no item column "film"'),
         ("train --model mf:4 --item-column 1", "different columns"),
-        ("compare --model mf:4", "`compare` does not support"),
         ("bench machine --model mf:4", "built-in classifier"),
         ("serve study --model mf:4 --address 127.0.0.1:7171 --sites 2 --rounds 1", "a study cannot train"),
     ],

@@ -15,6 +15,7 @@ pub mod client;
 pub mod data;
 pub mod emulation;
 pub mod federated;
+pub mod hashed;
 pub mod loading;
 pub mod observer;
 mod overlap;

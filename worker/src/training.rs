@@ -24,10 +24,10 @@ use windlass_process::{Failure, OrExit};
 use crate::client::{BlockingClient, ClientError, JoinOptions, MomentsFn, Next, PushInput};
 use crate::data::{self, BatchBuffer, ExampleStream, PartitionedDataset, Preload};
 use crate::emulation::Emulation;
-use crate::federated::{self, Validator};
+use crate::federated::{self, DenseClients, LocalTraining, Validator};
 use crate::models::{self, Batch, Model};
 use crate::overlap::{OverlapState, OverlappedStep, StepGradient};
-use crate::{pipelined, recommender};
+use crate::{hashed, pipelined, recommender};
 
 /// The startup options of a training worker. All other settings come from the plan.
 #[derive(Debug)]
@@ -80,11 +80,15 @@ pub fn train_and_fetch(
 enum TrainingTask {
     Classifier(Box<dyn Model>),
     Recommender(RatingSchema),
+    Hashed,
 }
 
 fn built_in_task(plan: &Plan) -> anyhow::Result<TrainingTask> {
     if let Some(schema) = plan.ratings() {
         return Ok(TrainingTask::Recommender(schema.clone()));
+    }
+    if plan.hashed().is_some() {
+        return Ok(TrainingTask::Hashed);
     }
     let threads = usize::try_from(plan.training.compute_threads).ok().and_then(NonZeroUsize::new);
     Ok(TrainingTask::Classifier(models::with_threads(
@@ -126,6 +130,7 @@ fn run_worker(
     let trained = task(client.plan()).or_exit(Exit::Input).and_then(|task| {
         let model = match task {
             TrainingTask::Classifier(model) => model,
+            TrainingTask::Hashed => return hashed::train(&mut client, options.data),
             TrainingTask::Recommender(schema) => {
                 return recommender::train(&mut client, &schema, options.data);
             }
@@ -186,7 +191,13 @@ fn is_elastic(plan: &Plan) -> bool {
 fn run_training_loop(client: &mut BlockingClient, prepared: TrainingInputs) -> Result<WorkerReport, Failure> {
     let TrainingInputs { model, data, validator } = prepared;
     match client.plan().mode.local().copied() {
-        Some(work) => federated::train(client, model, data, work, validator),
+        Some(work) => {
+            let clients = DenseClients { model, data, training: LocalTraining::default() };
+            match validator {
+                Some(validator) => federated::train_site(client, clients, work, &validator),
+                None => federated::train(client, clients, work),
+            }
+        }
         None if client.plan().mode.in_flight() > 1 => {
             let batches = BatchLoader::new(&client.plan().clone(), client, &data)?;
             pipelined::train(client, model, batches)

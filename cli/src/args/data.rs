@@ -11,31 +11,48 @@ use super::values;
 #[derive(Args, Clone, Debug)]
 #[command(next_help_heading = "Model and data")]
 pub(crate) struct DataFlags {
-    /// softmax, 2nn, cnn, mlp:SIZES or mf:FACTORS [default: chosen to fit the data]
+    /// softmax, 2nn, cnn, mlp:SIZES, logistic, linear, fm:K or mf:K [default: by data]
     ///
     /// softmax is 784-10, 2nn is 784-200-200-10, and cnn has two convolutions. For other data, list the layer
     /// sizes from input features to classes, such as mlp:13-32-3. The default is 2nn for data with the
     /// shape of MNIST, and otherwise an mlp with one hidden layer.
+    ///
+    /// logistic, linear (regression) and fm:8 (a factorization machine with 8 factors) hash their features and
+    /// stream their files. They are the default for id columns, part files, LIBSVM and continuous labels. Their
+    /// defaults are --optimizer ftrl with a constant --lr 0.2, and a batch size and epochs that fit the data.
     ///
     /// mf:20 is a recommender: matrix factorization with 20 factors, for a file of ratings. Its defaults are
     /// --optimizer adagrad with --lr 0.15, --batch-size 256, at least 20 epochs, and a
     /// --weight-decay that depends on the number of ratings per user and item.
     #[arg(long, value_name = "NAME")]
     pub(crate) model: Option<String>,
-    /// CSV file or data directory [default: MNIST]
+    /// CSV, TSV or LIBSVM file, or data directory [default: MNIST]
     ///
-    /// A directory holds train.csv and test.csv, or four IDX files that may be gzipped. Without this flag, the
+    /// A directory holds train.csv and test.csv, four IDX files, or part files.
+    /// Any file may be gzipped. Without this flag, the
     /// path comes from --plan, then from WINDLASS_DATA. Otherwise the built-in copy of MNIST is used.
     #[arg(long = "data", id = "data", value_name = "PATH")]
     pub(crate) path: Option<PathBuf>,
-    /// CSV column that holds the labels
+    /// File to evaluate the model on [default: test.csv, or a sixth of --data]
+    #[arg(long, value_name = "FILE")]
+    pub(crate) test_data: Option<PathBuf>,
+    /// CSV column that holds the labels: a name, or a position from 1
     ///
     /// Without this flag, a file that has no column `label` may have one named `target` or `class`.
     #[arg(long, value_name = "NAME", default_value = windlass_worker::data::LABEL_COLUMN)]
     pub(crate) label_column: String,
-    /// CSV column to ignore, such as an ID; can be repeated
+    /// CSV column to ignore: a name, a position or a range; can be repeated
     #[arg(long, value_name = "NAME")]
     pub(crate) drop_column: Vec<String>,
+    /// Columns whose numbers are ids: names, positions, or ranges such as 15-40
+    ///
+    /// This is for logistic, linear and fm, and selects one of them if --model is omitted. Text columns do not
+    /// need it.
+    #[arg(long, value_name = "COLUMN,...", value_delimiter = ',')]
+    pub(crate) categorical: Vec<String>,
+    /// In federated modes, hash the features of logistic, linear and fm into 2^N rows [default: 18]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=28))]
+    pub(crate) hash_bits: Option<u32>,
     /// One-hot encode a CSV column with these categories; can be repeated
     ///
     /// Text columns with up to 100 distinct values are encoded without this flag, except in a study and with
@@ -46,6 +63,8 @@ pub(crate) struct DataFlags {
     #[arg(long, value_enum, value_name = "METHOD")]
     pub(crate) scale: Option<ScaleFlag>,
     /// How to handle missing values in numeric and boolean CSV columns
+    ///
+    /// Without this flag, logistic, linear and fm learn a weight for the missing values of each column.
     #[arg(long, value_enum, value_name = "POLICY", default_value_t = MissingFlag::Error)]
     pub(crate) missing: MissingFlag,
     /// Decimal separator, for CSV files with ambiguous numbers such as 1,500
@@ -63,9 +82,6 @@ pub(crate) struct DataFlags {
 #[derive(Args, Clone, Debug)]
 #[command(next_help_heading = "Ratings")]
 pub(crate) struct RatingFlags {
-    /// Ratings file to evaluate mf on [default: a sixth of --data]
-    #[arg(long, value_name = "FILE")]
-    pub(crate) test_data: Option<PathBuf>,
     /// Column with the user ids: a name, or a position from 1 [default: detected]
     #[arg(long, value_name = "COLUMN")]
     pub(crate) user_column: Option<String>,

@@ -34,6 +34,12 @@ pub(crate) struct PredictFlags {
     /// CSV file with the columns that the model was trained on; labels and ratings are optional
     #[arg(long, value_name = "FILE")]
     pub(crate) data: PathBuf,
+    /// Also print the probability of each class
+    #[arg(long)]
+    pub(crate) probabilities: bool,
+    /// Column to copy to the output: a name, or a position from 1
+    #[arg(long, value_name = "COLUMN")]
+    pub(crate) id_column: Option<String>,
 }
 
 /// `windlass recommend`

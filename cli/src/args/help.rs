@@ -11,12 +11,12 @@ use super::study::{SERVE_CHANGEABLE, SERVE_FIXED, is_listed};
 const SHORT_HELP: [(&str, &str); 7] = [
     (
         "train",
-        "model data label-column mode workers servers epochs batch-size lr optimizer clients partition rounds resume run-dir target dashboard hosts",
+        "model data label-column mode workers servers epochs batch-size lr optimizer clients partition rounds resume run-dir metric target dashboard hosts",
     ),
     ("join", "host coordinator identity model data mode workers servers epochs batch-size lr"),
     (
         "compare",
-        "modes target vary seeds out model data workers epochs batch-size lr clients partition hosts",
+        "modes metric target vary seeds out model data workers epochs batch-size lr clients partition hosts",
     ),
     (
         "serve",
@@ -223,12 +223,12 @@ fn adapt(command: &str, flag: Arg) -> Arg {
         }
         ("compare", "validation") => described(
             flag,
-            "Training examples that --lr auto holds out [default: a fifth, at most 5000]. Without --lr auto, \
+            "Training examples that --lr auto holds out [default: a fifth, at most 5000, or 50000 with hashed features]. Without --lr auto, \
              evaluate on this many instead of the test set",
         ),
         ("compare", "clients") => described(flag, "Number of clients [default: 100 with a federated mode]"),
         ("compare", "mode" | "staleness" | "backup" | "buffer" | "variables" | "examples") => flag.hide(true),
-        ("compare" | "flower" | "machine", "test_data" | "user_column" | "item_column" | "rating_column") => flag.hide(true),
+        ("flower" | "machine", "test_data" | "user_column" | "item_column" | "rating_column") => flag.hide(true),
         _ => flag,
     }
 }

@@ -34,7 +34,7 @@ pub(super) async fn run(flags: &PlanFlags, given: Given) -> Outcome<()> {
         }
         None => None,
     };
-    let Planned { mut plan, scorer, ratings } = config.plan(&name, model_spec.as_ref())?;
+    let Planned { mut plan, scorer, sparse } = config.plan(&name, model_spec.as_ref())?;
     // With private data, means and deviations must be pooled over the workers. A fixed divisor need not be.
     let is_convolution = plan.model.variables.first().is_some_and(|first| first.shape.len() > 2);
     plan.data.schema.to_be_pooled =
@@ -55,7 +55,7 @@ pub(super) async fn run(flags: &PlanFlags, given: Given) -> Outcome<()> {
         );
     }
     let data = scorer.as_ref().map(|scorer| (scorer.train().bytes(), scorer.test().bytes()));
-    let data = data.or(ratings.map(|ratings| ratings.bytes()));
+    let data = data.or(sparse.map(|scorer| scorer.bytes()));
     let _ = writeln!(table, "\n{}", Memory::of(&plan, model_spec.as_ref(), data.unwrap_or_default())?);
     if plan.has_tables() {
         table += "the rows of embedding tables are spread over all shards, and are not included in these numbers\n";

@@ -79,7 +79,7 @@ pub(super) async fn launch(
             dashboard::begin(&directory, (Ipv4Addr::LOCALHOST, 0).into(), None).await?
         ));
     }
-    let scorer = run.planned.scorer.clone();
+    let (scorer, sparse) = (run.planned.scorer.clone(), run.planned.sparse.clone());
     let summary = run.execute(interrupts).await?;
     if plan.is_open() {
         let length = match plan.goal() {
@@ -93,6 +93,9 @@ pub(super) async fn launch(
         momentum_warning(&plan, &summary),
         metric_warning(&plan, &directory, &summary, has_target),
         scorer.and_then(|scorer| classifier_warning(&scorer, &plan, &directory, &summary)),
+        sparse.and_then(|scorer| scorer.final_class_counts()).and_then(|[labels, predictions]| {
+            majority_warning(&plan.data.schema.classes, &labels, &predictions)
+        }),
     ];
     for warning in warnings.into_iter().flatten() {
         remark(&format!("warning: {warning}"));

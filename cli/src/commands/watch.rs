@@ -13,7 +13,7 @@ use crate::args::WatchFlags;
 use crate::error::{Failure, OrExit, Outcome, interrupted};
 use crate::evaluation::dataset;
 use crate::evaluation::evaluator::{EvalBackend, EvalEvent, EvalTiming, Evaluator};
-use crate::evaluation::ratings::RatingScorer;
+use crate::evaluation::sparse;
 use crate::launcher::signals::Interrupts;
 use crate::run_dir::discovery::RunAddress;
 use crate::run_dir::metrics::MetricsWriter;
@@ -98,8 +98,8 @@ async fn watch(flags: &WatchFlags, address: &RunAddress) -> Outcome<()> {
 }
 
 fn load_backend(plan: &Plan, data: Option<&Path>) -> Outcome<Arc<dyn EvalBackend>> {
-    Ok(match plan.ratings() {
-        Some(schema) => Arc::new(RatingScorer::of_plan(plan, schema, data)?),
+    Ok(match sparse::of_plan(plan, data)? {
+        Some(scorer) => scorer,
         None => Arc::new(dataset::of_plan(plan, data)?),
     })
 }

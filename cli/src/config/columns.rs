@@ -4,32 +4,30 @@ use std::path::Path;
 
 use windlass_common::exit::Exit;
 use windlass_common::plan::{Partition, Plan, Schema};
-use windlass_worker::data::{self, ColumnKind, Data, DataError, InferredColumn};
+use windlass_worker::data::{self, ColumnKind, Data, DataError, Extent, InferredColumn};
 
+use super::table::{Table, list, warn_if_similar};
 use crate::error::{Failure, OrExit, Outcome};
 use crate::ui::{remark_once, shell, warn_about};
-
-/// The most columns that a message lists.
-const LISTED_MAX: usize = 20;
 
 /// Loads the data of a new run, and adds its boolean and categorical columns to the plan's schema.
 ///
 /// # Errors
 /// If the data cannot be read, or a column cannot be a feature.
 pub(super) fn load(plan: &mut Plan, path: &Path, may_choose_label: bool) -> Outcome<Data> {
-    if may_choose_label && let Some(name) = data::other_label_column(path) {
-        plan.data.label_column = name.into();
-        remark_once(&format!("note: using `--label-column {name}`"));
-    }
+    let mut table = Table::open(plan, path, may_choose_label)?;
     // With `--init-from`, the model has already fixed the columns.
     let may_infer = plan.data.schema.features.is_empty();
+    if let Some(table) = table.as_mut().filter(|table| table.has_problems()) {
+        infer(plan, table, path)?;
+    }
     // Trying first saves numeric files a second read. A file with a text column fails on its first row.
-    let loaded = match data::load_for_plan(plan, path) {
-        Err(DataError::Cell { .. } | DataError::NoValue { .. }) if may_infer => {
-            infer(plan, path)?;
+    let loaded = match (data::load_for_plan(plan, path), &mut table) {
+        (Err(DataError::Cell { .. } | DataError::NoValue { .. }), Some(table)) if may_infer => {
+            infer(plan, table, path)?;
             data::load_for_plan(plan, path)
         }
-        loaded => loaded,
+        (loaded, _) => loaded,
     };
     let loaded = loaded.or_exit(Exit::Input)?;
     if loaded.names.features.is_empty() && !plan.data.schema.categories.is_empty() {
@@ -40,14 +38,15 @@ pub(super) fn load(plan: &mut Plan, path: &Path, may_choose_label: bool) -> Outc
     Ok(loaded)
 }
 
-fn infer(plan: &mut Plan, path: &Path) -> Outcome<()> {
-    let columns = data::infer_columns(plan, path).or_exit(Exit::Input)?;
-    check_usable(&columns, plan, path)?;
+fn infer(plan: &mut Plan, table: &mut Table, path: &Path) -> Outcome<()> {
+    let columns = table.infer(plan, Extent::Whole)?.columns;
+    check_usable(&columns, plan, table)?;
     if plan.clients.partition == Partition::Own {
         check_declared(&columns, path)?;
     }
     for InferredColumn { name, kind, .. } in columns {
         if let ColumnKind::Categorical(categories) = kind {
+            warn_if_similar(&name, &categories);
             plan.data.schema.categories.insert(name, categories);
         } else if kind == ColumnKind::Boolean {
             plan.data.schema.booleans.insert(name);
@@ -57,35 +56,23 @@ fn infer(plan: &mut Plan, path: &Path) -> Outcome<()> {
 }
 
 /// Reports all unusable columns at once, with the flags that make the next attempt succeed.
-fn check_usable(columns: &[InferredColumn], plan: &Plan, path: &Path) -> Outcome<()> {
-    let (mut problems, mut flags, mut incomplete) = (Vec::new(), Vec::new(), Vec::new());
-    for InferredColumn { name, kind, has_missing } in columns {
-        let name = shell::word(name).into_owned();
+fn check_usable(columns: &[InferredColumn], plan: &Plan, table: &mut Table) -> Outcome<()> {
+    let mut incomplete = Vec::new();
+    for InferredColumn { name, kind, has_missing, .. } in columns {
         match kind {
-            ColumnKind::Unusable(why) if problems.len() < LISTED_MAX => {
-                problems.push(format!("column {name}: {why}"));
-                flags.push(format!("--drop-column {name}"));
+            ColumnKind::Unusable(why) => table.add_unusable(name, why),
+            ColumnKind::Numeric | ColumnKind::Boolean if *has_missing => {
+                incomplete.push(shell::word(name).into_owned())
             }
-            ColumnKind::Numeric | ColumnKind::Boolean if *has_missing => incomplete.push(name),
             _ => {}
         }
     }
-    if problems.is_empty() {
-        return Ok(());
+    // A study does not accept `--missing mean`. If this is the only problem, loading reports it with its line.
+    let can_fill = plan.data.schema.missing.is_none() && plan.clients.partition != Partition::Own;
+    if can_fill && !incomplete.is_empty() && table.has_problems() {
+        table.add_problem(format!("missing values in {}", list(&incomplete)), "--missing mean".into());
     }
-    // A study does not accept `--missing mean`.
-    if !incomplete.is_empty()
-        && plan.data.schema.missing.is_none()
-        && plan.clients.partition != Partition::Own
-    {
-        problems.push(format!("missing values in {}", list(&incomplete)));
-        flags.push("--missing mean".into());
-    }
-    let message = format!("not every column of {} can be a feature", path.display());
-    Err(Failure::new(Exit::Input, message).with_details(problems).with_hint(format!(
-        "correct the data, or add `{}`; if a column is categorical, list its values with `--categories COLUMN=VALUE,...`",
-        flags.join(" ")
-    )))
+    table.check()
 }
 
 /// Every participant receives the plan, so it must not contain text from a private file. Neither must this error,
@@ -117,12 +104,5 @@ fn announce(schema: &Schema) {
     let categorical = Vec::from_iter(schema.categories.keys().map(describe));
     if !categorical.is_empty() {
         remark_once(&format!("note: one-hot encoded columns (number of categories): {}", list(&categorical)));
-    }
-}
-
-fn list(items: &[String]) -> String {
-    match items.len().saturating_sub(LISTED_MAX) {
-        0 => items.join(", "),
-        more => format!("{} and {more} more", items[..LISTED_MAX].join(", ")),
     }
 }

@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 use windlass_common::plan::{LocalWork, Partition, Plan};
 use windlass_report::format::compact_number;
-use windlass_worker::models::MatrixFactorization;
+use windlass_worker::models::{HashedModel, MatrixFactorization};
 
 use super::budget::{Budget, EvaluateEvery, examples_in_epochs, examples_per_update};
 use super::data::Planned;
@@ -11,6 +11,7 @@ use super::plan::base_lr;
 use super::rules::{RULES, Rule, Scope};
 use super::run_config::{RunConfig, Workload, workload};
 use super::settings::BATCH_SIZE;
+use super::{hashed, recommender};
 use crate::args::{self, CompareFlags, Given, LearningRate, ModeName, ModeSetting, ModeSpec, TrainingFlags};
 use crate::error::{Failure, Outcome};
 use crate::ui::format::with_commas;
@@ -33,10 +34,10 @@ const PARAMETERS: [(&str, &str); 3] = [("staleness", "ssp:4"), ("backup", "sync:
 /// Flags that must have the same value in all modes.
 const SHARED: &str = "model data label-column drop-column scale missing decimal classes validation clients partition \
                       categories client-holdout feature-noise epochs rounds evaluate-every seed mode variable \
-                      examples metric";
+                      examples metric test-data categorical user-column item-column rating-column";
 /// The flags that a baseline takes besides the shared ones, and those that it takes unless all modes are federated.
 const BASELINE: &str = "batch-size compute-threads join-timeout rejoin-timeout lease stall-timeout";
-const BASELINE_OPTIMIZER: &str = "optimizer weight-decay schedule warmup";
+const BASELINE_OPTIMIZER: &str = "optimizer weight-decay schedule warmup row-penalty";
 
 fn is_in(list: &str, flag: &str) -> bool {
     list.split_whitespace().any(|listed| listed == flag)
@@ -68,6 +69,10 @@ impl Conditions {
             // Each worker is one client, so the default buffer would wait for all of them, much as fedavg does.
             modes.retain(|mode| mode.name != ModeName::Fedbuff);
         }
+        if given.value("model").is_some_and(MatrixFactorization::is_named) && !given.has("modes") {
+            // Its embedding tables cannot take local steps.
+            modes.retain(|mode| !mode.name.is_federated());
+        }
         if workload.script().is_none() && modes.iter().any(|mode| mode.name == ModeName::Diloco) {
             return Err(Failure::usage("diloco requires a script")
                 .with_hint("add `-- python train.py`, or compare fedavg, which also takes local steps"));
@@ -80,19 +85,16 @@ impl Conditions {
                 shared.set(flag, value);
             }
         }
-        if shared.value("model").is_some_and(MatrixFactorization::is_named) {
-            return Err(Failure::usage(
-                "`compare` does not support `--model mf`, because its tuning and baselines need an accuracy",
-            )
-            .with_hint(
-                "run `windlass train` in each mode, and pass the run directories to `windlass report`",
-            ));
-        }
         let mut this =
             Self { workload, modes, shared, own: flags.set.clone(), validation: None, budget: None };
         this.check_effects()?;
         varied.into_iter().try_for_each(|(flag, value)| this.check_all_follow(flag, value, flags))?;
         this.add_defaults()?;
+        let first = this.config(this.modes[0], this.untuned_lr(this.modes[0])?)?;
+        if let Some(model) = first.hashed_model_for_data(&first.draft("any")?) {
+            this.shared.set("model", model);
+            this.check_effects()?;
+        }
         for &mode in &this.modes {
             this.config(mode, this.untuned_lr(mode)?)?.draft("any")?;
         }
@@ -141,6 +143,10 @@ impl Conditions {
             Some(LearningRate::Value(lr)) => lr,
             _ if self.has_lr_placeholder() => SCRIPT_LR,
             _ if mode.name.is_federated() => LocalWork::default().rate,
+            _ if self.is_recommender() && !flags.has("optimizer") => recommender::ADAGRAD_LR,
+            _ if self.is_hashed() == Some(true) && !flags.has("optimizer") => hashed::FTRL_LR,
+            _ if self.is_hashed() == Some(true) => hashed::default_lr(optimization.optimizer),
+            _ if self.is_recommender() => recommender::base_lr(optimization.optimizer),
             _ => base_lr(&optimization.optimizer),
         }))
     }
@@ -286,13 +292,22 @@ impl Conditions {
         mode.name.is_federated() && self.workload.script().is_none()
     }
 
+    fn is_recommender(&self) -> bool {
+        self.shared.value("model").is_some_and(MatrixFactorization::is_named)
+    }
+
+    fn is_hashed(&self) -> Option<bool> {
+        self.shared.value("model").map(HashedModel::is_named)
+    }
+
     fn scope(&self, mode: ModeSpec) -> Scope {
         let is_diloco = mode.name == ModeName::Diloco;
         Scope {
             mode: if is_diloco { ModeName::Sync } else { mode.name },
             is_script: self.workload.script().is_some(),
             has_custom_model: self.workload.has_custom_model(),
-            is_recommender: false,
+            is_recommender: self.is_recommender(),
+            is_hashed: self.is_hashed(),
             has_interval: is_diloco,
         }
     }
@@ -437,7 +452,10 @@ impl Conditions {
             self.shared.set_default("clients", CLIENTS.max(flags.cluster.workers));
         }
         if self.modes.iter().any(|mode| !mode.name.is_federated()) {
-            self.shared.set_default("batch-size", BATCH_SIZE);
+            self.shared.set_default(
+                "batch-size",
+                if self.is_recommender() { recommender::BATCH_SIZE } else { BATCH_SIZE },
+            );
         }
         // The learning rate is constant, like that of the clients.
         self.shared.set_default("schedule", "constant");

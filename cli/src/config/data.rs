@@ -16,12 +16,12 @@ use super::budget::warn_if_never_evaluated;
 use super::model_spec::ModelSpec;
 use super::run_config::{RunConfig, Workload, data_source, utf8};
 use super::settings::default_shards_per_server;
-use super::{columns, federated, model_choice, recommender};
+use super::{columns, federated, hashed, model_choice, recommender, rules};
 use crate::args::ScaleFlag;
 use crate::error::{Failure, OrExit, Outcome};
 use crate::evaluation::dataset::{self, is_built_in};
-use crate::evaluation::ratings::RatingScorer;
 use crate::evaluation::scorer::Scorer;
+use crate::evaluation::sparse::{self, SparseScorer};
 use crate::run_dir::{MODEL_FILE, PLAN_FILE, model_file, read_plan};
 use crate::ui::{remark_once, shell};
 
@@ -29,10 +29,10 @@ use crate::ui::{remark_once, shell};
 #[derive(Clone, Debug)]
 pub(crate) struct Planned {
     pub(crate) plan: Plan,
-    /// The loaded data, if the model is a built-in classifier.
+    /// The loaded data, if the model is a dense built-in classifier.
     pub(crate) scorer: Option<Arc<Scorer>>,
-    /// The loaded ratings, if the model is the built-in recommender.
-    pub(crate) ratings: Option<Arc<RatingScorer>>,
+    /// The examples to evaluate on, if the model is the recommender or has hashed features.
+    pub(crate) sparse: Option<Arc<dyn SparseScorer>>,
 }
 
 impl RunConfig {
@@ -46,28 +46,43 @@ impl RunConfig {
         if self.stored_plan.is_some() {
             return self.with_data_of(draft);
         }
+        if let Some(model) = self.hashed_model_for_data(&draft) {
+            let mut config = self.clone();
+            config.settings.data.model = Some(model.to_owned());
+            return config
+                .plan(name, script)
+                .inspect_err(|_| recommender::note_if_ratings(&data_source(&self.settings)));
+        }
         let mut plan = self.skeleton(name, script)?;
         if let Some(script) = script {
             self.adapt_to_process_group(script, &mut plan)?;
             self.check_declaration(script, &plan)?;
         }
         // A script with a strategy reads the file itself, and it may have tensors of any type.
-        if plan.training.share.is_none() && plan.ratings().is_none() {
+        if plan.training.share.is_none() && plan.ratings().is_none() && plan.hashed().is_none() {
             self.adopt_initial_model(&mut plan)?;
         }
         let custom =
             if let Workload::Executable { model, .. } = &self.workload { model.as_deref() } else { script };
-        let ratings = plan
-            .ratings()
-            .cloned()
-            .map(|schema| self.add_ratings(&mut plan, schema))
-            .transpose()?
-            .map(Arc::new);
+        let sparse: Option<Arc<dyn SparseScorer>> = match plan.ratings().cloned() {
+            Some(schema) => Some(Arc::new(self.add_ratings(&mut plan, schema)?)),
+            None if plan.hashed().is_some() => Some(Arc::new(self.add_hashed(&mut plan)?)),
+            None => None,
+        };
         let scorer = match custom {
             Some(model) => self.add_custom_model(&mut plan, model).map(|()| None)?,
-            None if ratings.is_some() => None,
+            None if sparse.is_some() => None,
             None => Some(Arc::new(self.add_built_in_model(&mut plan)?)),
         };
+        rules::check_with_model(self, &plan)?;
+        match custom {
+            None => model_choice::check_metric(&plan)?,
+            Some(_) if script.is_none() && plan.metric.is_some() => {
+                return Err(Failure::usage("`--metric` requires a model that is evaluated")
+                    .with_hint("remove the flag"));
+            }
+            Some(_) => {}
+        }
         plan.cluster.servers = self.servers_for(&plan.model.variables);
         plan.cluster.shards_per_server =
             self.settings.cluster.shards_per_server.unwrap_or_else(|| default_shards_per_server(&plan));
@@ -92,21 +107,20 @@ impl RunConfig {
         if !plan.is_open() && !self.is_compared {
             warn_if_never_evaluated(self.settings.optimization.evaluate_every, plan.goal());
         }
-        Ok(Planned { plan, scorer, ratings })
+        Ok(Planned { plan, scorer, sparse })
     }
 
     /// Loads the data of an existing plan, from `--data` if that is given.
     pub(super) fn with_data_of(&self, mut plan: Plan) -> Outcome<Planned> {
         let path = self.settings.data.path.as_deref();
-        let ratings = match plan.ratings() {
-            Some(schema) => {
-                recommender::check_partitions(&plan)?;
-                Some(Arc::new(RatingScorer::of_plan(&plan, schema, path)?))
-            }
-            None => None,
-        };
+        if plan.ratings().is_some() {
+            recommender::check_partitions(&plan)?;
+        } else if plan.hashed().is_some() {
+            hashed::divide_among_clients(&mut plan)?;
+        }
+        let sparse = sparse::of_plan(&plan, path)?;
         let scorer = match &self.workload {
-            _ if ratings.is_some() => None,
+            _ if sparse.is_some() => None,
             _ if is_built_in(&plan.model.name) => Some(Arc::new(dataset::of_plan(&plan, path)?)),
             Workload::BuiltIn => {
                 return Err(needs_its_workload(&plan).with_hint(
@@ -118,7 +132,7 @@ impl RunConfig {
         if let Some(path) = self.data_path()? {
             plan.data.path = path;
         }
-        Ok(Planned { plan, scorer, ratings })
+        Ok(Planned { plan, scorer, sparse })
     }
 
     /// The path of `--data` as a plan stores it.
@@ -149,8 +163,14 @@ impl RunConfig {
     }
 
     /// Whether each column of `--categories` has the same categories here.
-    pub(super) fn agrees_with_categories(&self, categories: &BTreeMap<String, Vec<String>>) -> bool {
-        self.settings.data.categories.iter().all(|(column, values)| categories.get(column) == Some(values))
+    pub(super) fn agrees_with_categories(
+        &self,
+        categories: &BTreeMap<String, Vec<String>>,
+        columns: &[String],
+    ) -> bool {
+        self.settings.data.categories.iter().all(|(flag, values)| {
+            data::select_columns(flag, columns).iter().all(|column| categories.get(column) == Some(values))
+        })
     }
 
     /// The built-in model of `--model`, or else of the run that `--init-from` names.
@@ -190,7 +210,7 @@ impl RunConfig {
         if names.features.is_empty() {
             return Ok(());
         }
-        if !self.agrees_with_categories(&names.categories) {
+        if !self.agrees_with_categories(&names.categories, &[]) {
             return Err(Failure::usage(
                 "`--categories` differs from the categories of the `--init-from` model",
             )
@@ -249,7 +269,7 @@ impl RunConfig {
         Self::note_omitted_examples(plan, examples);
         plan.data.path = utf8(&path)?;
         plan.data.fingerprint = if is_private { String::new() } else { dataset::fingerprint(&loaded) };
-        if path.is_file() {
+        if path.is_file() && plan.data.schema.test_path.is_none() {
             self.warn_if_split_differs(
                 plan,
                 "pass a `--data` directory with train.csv and a separate test.csv",
@@ -289,6 +309,7 @@ impl RunConfig {
         self.settings.optimization.evaluate_every.unwrap_or(match plan.goal() {
             _ if !needs_snapshots => EVALUATE_NEVER,
             Goal::Rounds(_) => 1,
+            Goal::Examples(_) if plan.hashed().is_some() => hashed::evaluation_interval(plan),
             Goal::Examples(_) if plan.ratings().is_some() => recommender::evaluation_interval(plan),
             Goal::Examples(_) if script.is_some_and(|script| script.examples == 0) => EVALUATE_AT_ENDS,
             Goal::Examples(_) => (plan.data.train_examples / self.evaluations_per_epoch).max(1),

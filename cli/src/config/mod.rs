@@ -6,6 +6,8 @@ mod comparison;
 mod data;
 mod declaration;
 mod federated;
+mod hashed;
+mod hashed_data;
 mod memory;
 mod model_choice;
 mod model_spec;
@@ -18,6 +20,7 @@ mod rules;
 mod run_config;
 mod settings;
 pub(crate) mod study;
+mod table;
 
 pub(crate) use budget::warn_if_never_evaluated;
 pub(crate) use comparison::Conditions;

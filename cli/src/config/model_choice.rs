@@ -1,10 +1,14 @@
 //! Chooses a built-in model that fits the data.
 
 use windlass_common::exit::Exit;
-use windlass_common::plan::{Model, Plan};
-use windlass_worker::data::{Data, check_input_shape};
-use windlass_worker::models::by_name;
+use windlass_common::metric::{ACCURACY, AUC, LOG_LOSS, LOSS, RMSE};
+use windlass_common::plan::{Model, Partition, Plan};
+use windlass_worker::data::hashed::is_continuous;
+use windlass_worker::data::{ColumnKind, Data, Extent, FileKind, Hashing, Inference, check_input_shape};
+use windlass_worker::models::{HashedModel, by_name};
 
+use super::run_config::{RunConfig, Workload, data_source};
+use super::table::Table;
 use crate::error::{Failure, OrExit, Outcome};
 use crate::ui::format::pluralize;
 use crate::ui::{remark_once, shell};
@@ -13,6 +17,67 @@ use crate::ui::{remark_once, shell};
 pub(super) const DEFAULT_MODEL: &str = "2nn";
 /// Up to this many distinct numbers are plausible classes, such as ratings.
 const FEW_CLASSES: usize = 20;
+
+impl RunConfig {
+    /// The model with hashed features for a run without `--model`, if no dense model can take its data.
+    pub(super) fn hashed_model_for_data(&self, draft: &Plan) -> Option<&'static str> {
+        let flags = &self.settings.data;
+        let is_open = flags.model.is_none() && self.init_from.is_none() && self.workload == Workload::BuiltIn;
+        if !is_open || !flags.categories.is_empty() || draft.clients.partition == Partition::Own {
+            return None;
+        }
+        // Loading the data reports any error again.
+        let mut plan = draft.clone();
+        let table =
+            Table::open(&mut plan, &data_source(&self.settings), !self.given.has("label-column")).ok()??;
+        let (name, reason) = match table.overview.kind {
+            FileKind::Libsvm => (HashedModel::LOGISTIC, "a LIBSVM file".to_owned()),
+            _ if table.files.are_parts => (HashedModel::LOGISTIC, "a directory of part files".to_owned()),
+            _ if !flags.categorical.is_empty() => (HashedModel::LOGISTIC, "`--categorical`".to_owned()),
+            _ => hashed_model_for_columns(&plan, &table, table.infer(&plan, Extent::Sample).ok()?)?,
+        };
+        if !table.has_problems() {
+            remark_once(&format!("note: using `--model {name}` for {reason}"));
+        }
+        Some(name)
+    }
+}
+
+/// The model that a table's columns call for, and why.
+fn hashed_model_for_columns(plan: &Plan, table: &Table, found: Inference) -> Option<(&'static str, String)> {
+    let is_continuous = found.is_continuous && plan.data.schema.classes.is_empty();
+    if is_continuous && found.extent == Extent::Whole {
+        return Some((HashedModel::LINEAR, "a continuous label".to_owned()));
+    }
+    if let Some(column) = found.columns.iter().find(|column| column.hashing == Hashing::Needed) {
+        return Some((HashedModel::LOGISTIC, format!("the ids in column {}", shell::word(&column.name))));
+    }
+    // Later rows may have more categories, or fill the gaps between numbered classes.
+    let is_in_doubt = is_continuous || found.columns.iter().any(|column| column.kind != ColumnKind::Numeric);
+    let whole = (is_in_doubt && found.extent == Extent::Sample).then(|| table.infer(plan, Extent::Whole))?;
+    hashed_model_for_columns(plan, table, whole.ok()?)
+}
+
+/// Checks that a built-in model has the metric of `--metric`.
+pub(super) fn check_metric(plan: &Plan) -> Outcome<()> {
+    let offered: &[&str] = match plan.data.schema.classes.len() {
+        _ if plan.is_regression() => &[RMSE, LOSS],
+        2 => &[ACCURACY, AUC, LOG_LOSS, LOSS],
+        _ => &[ACCURACY, LOG_LOSS, LOSS],
+    };
+    match &plan.metric {
+        Some(metric) if !offered.contains(&metric.to_string().as_str()) => {
+            let task = if plan.is_regression() {
+                "a regression".to_owned()
+            } else {
+                format!("{} classes", plan.data.schema.classes.len())
+            };
+            Err(Failure::usage(format!("the model {} has no metric {metric} for {task}", plan.model.name))
+                .with_hint(format!("pass `--metric` with one of {}", offered.join(", "))))
+        }
+        _ => Ok(()),
+    }
+}
 
 /// Returns the `requested` model, or chooses one if there is none.
 ///
@@ -45,7 +110,8 @@ pub(super) fn choose(requested: Option<&str>, plan: &Plan, data: &Data) -> Outco
 
 /// Whether this is the model that its data gets without `--model`.
 pub(super) fn is_default(name: &str) -> bool {
-    by_name(name).is_ok_and(|model| default_for(model.input().features, model.input().classes) == name)
+    [HashedModel::LOGISTIC, HashedModel::LINEAR].contains(&name)
+        || by_name(name).is_ok_and(|model| default_for(model.input().features, model.input().classes) == name)
 }
 
 fn default_for(features: usize, classes: usize) -> String {
@@ -67,10 +133,10 @@ fn check_labels(column: &str, data: &Data, fitting: &str) -> Outcome<()> {
     } else if is_continuous(labels, rows) {
         (
             format!(
-                "looks like a continuous target ({count} distinct numbers in {rows} rows), but built-in models only classify"
+                "looks like a continuous target ({count} distinct numbers in {rows} rows), but this model only classifies"
             ),
             format!(
-                "for regression, train a script with `windlass train -- python train.py`; otherwise bin the target, or choose another `--label-column`; {confirm}"
+                "for regression, pass `--model linear` or train a script; otherwise bin the target, or choose another `--label-column`; {confirm}"
             ),
         )
     } else if count > FEW_CLASSES.max(rows / 2) {
@@ -83,16 +149,4 @@ fn check_labels(column: &str, data: &Data, fitting: &str) -> Outcome<()> {
     };
     let message = format!("the column {} of {} {problem}", shell::word(column), data.source.display());
     Err(Failure::new(Exit::Input, message).with_hint(hint))
-}
-
-/// Whether these distinct labels, in sorted order, look like measurements rather than classes.
-fn is_continuous(labels: &[String], rows: usize) -> bool {
-    let numbers: Result<Vec<f64>, _> = labels.iter().map(|label| label.replace(',', ".").parse()).collect();
-    let Ok(numbers) = numbers else { return false };
-    if numbers.len() <= FEW_CLASSES {
-        return numbers.len() > rows / 2 && numbers.iter().any(|number| number.fract() != 0.0);
-    }
-    let counts_from =
-        |first: u32| numbers.iter().zip(first..).all(|(&number, index)| number == f64::from(index));
-    !counts_from(0) && !counts_from(1)
 }

@@ -4,7 +4,7 @@ use windlass_common::exit::Exit;
 use windlass_common::optimizer::Optimizer;
 use windlass_common::plan::{
     Aggregation, CUSTOM_MODEL, Cluster, Codecs, Data, FORMAT, LocalWork, Membership, Mode, Model, Partition,
-    Plan, Sampler, StaleGradientPolicy, SyncInterval, Training,
+    Plan, Sampler, Schema, StaleGradientPolicy, SyncInterval, Training,
 };
 use windlass_common::schedule::{Schedule, ScheduleShape};
 
@@ -62,6 +62,12 @@ impl RunConfig {
         if self.schema().categories.len() < settings.data.categories.len() {
             return Err(Failure::usage("`--categories` names the same column twice")
                 .with_hint("list all of its values in one flag"));
+        }
+        if settings.data.test_data.is_some()
+            && (settings.federated.partition == Partition::Own || self.workload.has_custom_model())
+        {
+            return Err(Failure::usage("`--test-data` cannot be used if the workers load their own data")
+                .with_hint("give each a directory with train.csv and test.csv"));
         }
         if self.batch_size().is_none() && !settings.mode.name.is_federated() {
             return Err(Failure::usage("`--batch-size inf` requires `--mode fedavg|fedbuff|fedasync`"));
@@ -155,12 +161,14 @@ impl RunConfig {
                 validation: settings.data.validation,
                 train_examples: 1,
                 fingerprint: String::new(),
-                schema: self.schema(),
+                schema: Schema { test_path: self.test_path()?, ..self.schema() },
             },
             model,
         };
         if let Some(name) = self.recommender() {
             self.draft_recommender(&name, &mut plan)?;
+        } else if let Some(name) = self.hashed_model() {
+            self.draft_hashed(&name, &mut plan)?;
         }
         Ok(plan)
     }

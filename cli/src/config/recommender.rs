@@ -19,6 +19,8 @@ use crate::ui::remark_once;
 
 /// The default batch size. A rating is so cheap that smaller batches would spend their time on round trips.
 pub(super) const BATCH_SIZE: u32 = 256;
+/// The learning rate of the default optimizer.
+pub(super) const ADAGRAD_LR: f64 = 0.15;
 const EPOCHS: f64 = 20.0;
 /// A small file gets more epochs, so that each worker takes this many steps.
 const STEPS_MIN: f64 = 400.0;
@@ -74,7 +76,7 @@ impl RunConfig {
 
     /// The path of `--test-data` as a plan stores it.
     pub(super) fn test_path(&self) -> Outcome<Option<String>> {
-        self.settings.ratings.test_data.as_deref().map(utf8).transpose()
+        self.settings.data.test_data.as_deref().map(utf8).transpose()
     }
 
     /// Makes a draft that of the recommender, without reading the ratings.
@@ -82,7 +84,8 @@ impl RunConfig {
         let flags = self.settings.ratings.clone();
         let columns =
             RatingColumns { user: flags.user_column, item: flags.item_column, rating: flags.rating_column };
-        let (test_path, row_penalty) = (self.test_path()?, flags.row_penalty.unwrap_or(ROW_PENALTY));
+        let (test_path, row_penalty) =
+            (plan.data.schema.test_path.take(), flags.row_penalty.unwrap_or(ROW_PENALTY));
         plan.data.schema.ratings =
             Some(RatingSchema { test_path, columns, row_penalty, ..RatingSchema::default() });
         plan.optimizer = self.recommender_optimizer(0.0)?;
@@ -174,12 +177,16 @@ impl RunConfig {
 /// The default peak learning rate. That of SGD makes up for the average over the workers.
 pub(super) fn default_lr(plan: &Plan) -> f64 {
     match (plan.optimizer, &plan.mode) {
-        (Optimizer::Adagrad(_), _) => 0.15,
         (Optimizer::Sgd(_), Mode::Sync { backup }) => {
             f64::from(plan.cluster.workers.saturating_sub(*backup).clamp(1, LR_FACTOR_MAX)) / 100.0
         }
-        _ => 0.01,
+        (optimizer, _) => base_lr(optimizer),
     }
+}
+
+/// The default learning rate for steps that use a single gradient.
+pub(super) fn base_lr(optimizer: Optimizer) -> f64 {
+    if matches!(optimizer, Optimizer::Adagrad(_)) { ADAGRAD_LR } else { 0.01 }
 }
 
 /// The default examples between evaluations: one epoch, or more if a small file is trained for many.

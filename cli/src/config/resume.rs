@@ -122,10 +122,12 @@ impl RunConfig {
         self.check_length()
     }
 
-    /// Applies the new location of a test file. Adding one would change which ratings are trained on.
+    /// Applies the new location of a test file. Adding one would change which examples are trained on.
     fn change_test_data(&self, plan: &mut Plan) -> Outcome<()> {
         let Some(path) = self.test_path()? else { return Ok(()) };
-        let Some(stored) = plan.data.schema.ratings.as_mut().and_then(|ratings| ratings.test_path.as_mut())
+        let schema = &mut plan.data.schema;
+        let Some(stored) =
+            schema.ratings.as_mut().map_or(&mut schema.test_path, |ratings| &mut ratings.test_path)
         else {
             return Err(fixed_setting(plan, "it started without `--test-data`"));
         };

@@ -1,17 +1,20 @@
 //! Defines, in one table, which workloads and modes each flag applies to, and what it means when a run resumes.
 
 use windlass_common::plan::{CUSTOM_MODEL, Fedavg, LocalWork, Membership, Mode, Plan};
-use windlass_worker::data::OTHER_LABEL_COLUMNS;
+use windlass_worker::data::{OTHER_LABEL_COLUMNS, select_columns};
+use windlass_worker::models::HashedModel;
 
 use super::federated::{cohort_of, hosting, local_work, weights};
+use super::hashed::HASH_BITS;
 use super::model_choice;
 use super::run_config::RunConfig;
-use crate::args::{MembershipFlag, ModeName, OrInf};
+use super::table::select_all;
+use crate::args::{MembershipFlag, ModeName, OrInf, ScaleFlag};
 use crate::error::{Failure, Outcome};
 
 use ModeName::{Async, Batchsync, Fedasync, Fedavg as FedavgMode, Fedbuff, Softsync, Ssp, Sync};
 use OnResume::{Changes, Keeps, Rejected};
-use Workloads::{All, Custom, NoScript, Recommender, ServerOptimizer};
+use Workloads::{All, Custom, Hashed, NoScript, Recommender, ServerOptimizer};
 
 /// One row of the table.
 pub(super) struct Rule {
@@ -25,6 +28,8 @@ pub(super) struct Rule {
     neutral: Option<&'static str>,
     /// Whether the built-in recommender supports the flag.
     supports_ratings: bool,
+    /// Whether the built-in models with hashed features support it.
+    supports_hashed: bool,
 }
 
 /// The workloads that a flag applies to.
@@ -40,6 +45,8 @@ enum Workloads {
     Custom,
     /// The built-in recommender.
     Recommender,
+    /// The built-in models with hashed features.
+    Hashed,
 }
 
 /// What a flag means for a run that resumes.
@@ -69,7 +76,7 @@ pub(super) const RULES: &[Rule] = &[
     rule("name",               All,             ANY,       Rejected),
     rule("run-dir",            All,             ANY,       Rejected),
     rule("init-from",          All,             ANY,       Rejected),
-    rule("worker-program",     NoScript,        ANY,       Changes).not_for_ratings(),
+    rule("worker-program",     NoScript,        ANY,       Changes).dense_only(),
     rule("checkpoint-every",   All,             ANY,       Changes),
     rule("keep",               All,             ANY,       Changes),
     rule("log",                All,             ANY,       Changes),
@@ -84,19 +91,21 @@ pub(super) const RULES: &[Rule] = &[
     rule("in-flight",          All,             IMMEDIATE, Keeps(|c, p| c.settings.mode.in_flight.unwrap_or(1) == p.training.interval.map_or(p.mode.in_flight(), |i| i.in_flight))),
 
     rule("model",              NoScript,        ANY,       Keeps(same_model)),
-    rule("variable",           NoScript,        ANY,       Keeps(|c, p| c.settings.custom.variables.is_empty() || c.settings.custom.variables == p.model.variables)).not_for_ratings(),
-    rule("examples",           NoScript,        ANY,       Keeps(|c, p| c.settings.custom.examples.is_none_or(|n| n == p.data.train_examples))).not_for_ratings(),
+    rule("variable",           NoScript,        ANY,       Keeps(|c, p| c.settings.custom.variables.is_empty() || c.settings.custom.variables == p.model.variables)).dense_only(),
+    rule("examples",           NoScript,        ANY,       Keeps(|c, p| c.settings.custom.examples.is_none_or(|n| n == p.data.train_examples))).dense_only(),
     rule("data",               NoScript,        ANY,       Changes),
     rule("label-column",       NoScript,        ANY,       Keeps(same_label_column)).not_for_ratings(),
-    rule("drop-column",        NoScript,        ANY,       Keeps(|c, p| c.settings.data.drop_column == p.data.schema.dropped)).not_for_ratings(),
-    // The scale depends on the data, so it is compared once they are loaded.
-    rule("scale",              NoScript,        ANY,       Keeps(|_, _| true)).not_for_ratings(),
+    rule("drop-column",        NoScript,        ANY,       Keeps(|c, p| select_all(&c.settings.data.drop_column, &p.data.schema.columns) == p.data.schema.dropped)).not_for_ratings(),
+    // The scale of a dense model depends on the data, so it is compared once they are loaded.
+    rule("scale",              NoScript,        ANY,       Keeps(same_hashed_scale)).not_for_ratings(),
     rule("missing",            NoScript,        ANY,       Keeps(|c, p| c.schema().missing.is_some() == p.data.schema.missing.is_some())).not_for_ratings(),
-    rule("decimal",            NoScript,        ANY,       Keeps(|c, p| c.schema().decimal == p.data.schema.decimal)).not_for_ratings(),
-    rule("categories",         NoScript,        ANY,       Keeps(|c, p| c.agrees_with_categories(&p.data.schema.categories))).not_for_ratings(),
+    rule("decimal",            NoScript,        ANY,       Keeps(|c, p| is_left_to_data(c, p, "decimal") || c.schema().decimal == p.data.schema.decimal)).not_for_ratings(),
+    rule("categories",         NoScript,        ANY,       Keeps(|c, p| c.agrees_with_categories(&p.data.schema.categories, &p.data.schema.columns))).dense_only(),
     rule("classes",            All,             ANY,       Keeps(|c, p| c.settings.data.classes.is_empty() || c.settings.data.classes == p.data.schema.classes)).not_for_ratings(),
     rule("validation",         NoScript,        ANY,       Keeps(|c, p| p.model.name == CUSTOM_MODEL || c.settings.data.validation == p.data.validation)),
-    rule("test-data",          Recommender,     ANY,       Changes),
+    rule("categorical",        Hashed,          ANY,       Keeps(same_categorical)),
+    rule("hash-bits",          Hashed,          FEDERATED, Keeps(|c, p| p.hashed().is_some_and(|h| h.hash_bits == c.settings.data.hash_bits.or(Some(HASH_BITS))))),
+    rule("test-data",          NoScript,        ANY,       Changes),
     rule("user-column",        Recommender,     ANY,       Keeps(|c, p| p.ratings().is_some_and(|r| is_inherited(c, "user-column") || c.settings.ratings.user_column == r.columns.user))),
     rule("item-column",        Recommender,     ANY,       Keeps(|c, p| p.ratings().is_some_and(|r| is_inherited(c, "item-column") || c.settings.ratings.item_column == r.columns.item))),
     rule("rating-column",      Recommender,     ANY,       Keeps(|c, p| p.ratings().is_some_and(|r| is_inherited(c, "rating-column") || c.settings.ratings.rating_column == r.columns.rating))),
@@ -107,7 +116,7 @@ pub(super) const RULES: &[Rule] = &[
     rule("shards-per-server",  All,             ANY,       Changes),
     rule("replicas",           All,             ANY,       Changes),
     rule("no-shared-memory",   All,             ANY,       Changes),
-    rule("compute-threads",    NoScript,        ANY,       Keeps(|c, p| c.settings.cluster.compute_threads == p.training.compute_threads)).not_for_ratings(),
+    rule("compute-threads",    NoScript,        ANY,       Keeps(|c, p| c.settings.cluster.compute_threads == p.training.compute_threads)).dense_only(),
     rule("membership",         All,             ANY,       Keeps(|c, p| p.is_process_group() && is_left_to_script(c, "membership") || (c.settings.cluster.membership == MembershipFlag::Fixed) == (p.cluster.membership == Membership::Fixed))),
     rule("workers-max",        All,             ANY,       Keeps(|c, p| c.settings.cluster.workers_max.is_none_or(|workers_max| p.cluster.membership == Membership::Elastic { workers_max }))),
     rule("join-timeout",       All,             ANY,       Changes),
@@ -116,7 +125,7 @@ pub(super) const RULES: &[Rule] = &[
     rule("stall-timeout",      All,             ANY,       Changes),
 
     rule("epochs",             NoScript,        ANY,       Changes),
-    rule("batch-size",         NoScript,        ANY,       Keeps(|c, p| p.mode.local().map_or(c.batch_size_for(p.ratings().is_some()) == Some(p.training.batch), |local| local.batch == local_work(c).batch))),
+    rule("batch-size",         NoScript,        ANY,       Keeps(|c, p| p.mode.local().map_or(is_left_to_data(c, p, "batch-size") || c.batch_size_for(p.ratings().is_some()) == Some(p.training.batch), |local| local.batch == local_work(c).batch))),
     rule("lr",                 ServerOptimizer, ANY,       Changes),
     rule("optimizer",          ServerOptimizer, ANY,       Keeps(same_optimizer)),
     rule("weight-decay",       ServerOptimizer, ANY,       Keeps(|c, p| c.settings.optimization.weight_decay.is_none_or(|decay| { p.optimizer }.weight_decay_mut().copied() == Some(decay)))),
@@ -127,12 +136,12 @@ pub(super) const RULES: &[Rule] = &[
     rule("metric",             All,             ANY,       Keeps(|c, p| c.settings.optimization.metric.as_ref().is_none_or(|metric| *metric == p.ranking_metric()))),
     rule("push-codec",         All,             ANY,       Keeps(|c, p| c.settings.compression.push_codec == p.codecs.push)),
     rule("pull-codec",         All,             ANY,       Keeps(|c, p| c.settings.compression.pull_codec == p.codecs.pull)),
-    rule("no-overlap",         All,             ANY,       Changes).not_for_ratings(),
+    rule("no-overlap",         All,             ANY,       Changes).dense_only(),
 
     rule("clients",            NoScript,        ANY,       Keeps(|c, p| c.settings.federated.clients.is_none_or(|n| n == p.clients.count))).not_for_ratings(),
     rule("partition",          All,             ANY,       Keeps(|c, p| c.settings.federated.partition == p.clients.partition)).not_for_ratings(),
-    rule("client-holdout",     NoScript,        ANY,       Keeps(|c, p| c.settings.federated.client_holdout == p.clients.held_out)).not_for_ratings(),
-    rule("feature-noise",      NoScript,        ANY,       Keeps(|c, p| c.settings.federated.feature_noise == p.clients.feature_noise)).not_for_ratings(),
+    rule("client-holdout",     NoScript,        ANY,       Keeps(|c, p| c.settings.federated.client_holdout == p.clients.held_out)).dense_only(),
+    rule("feature-noise",      NoScript,        ANY,       Keeps(|c, p| c.settings.federated.feature_noise == p.clients.feature_noise)).dense_only(),
     rule("rounds",             NoScript,        ROUNDS,    Changes),
     rule("fraction",           All,             ROUNDS,    Keeps(|c, p| c.settings.federated.fraction.is_none_or(|f| rounds(p, |r| r.cohort == cohort_of(f, initial_clients(c, p)))))),
     rule("cohort",             All,             ROUNDS,    Keeps(|c, p| c.settings.federated.cohort.is_none_or(|n| rounds(p, |r| r.cohort == n)))),
@@ -171,7 +180,7 @@ const fn rule(
     modes: &'static [ModeName],
     on_resume: OnResume,
 ) -> Rule {
-    Rule { flag, workloads, modes, on_resume, neutral: None, supports_ratings: true }
+    Rule { flag, workloads, modes, on_resume, neutral: None, supports_ratings: true, supports_hashed: true }
 }
 
 /// The properties of a run that decide which flags apply to it.
@@ -181,6 +190,8 @@ pub(super) struct Scope {
     pub(super) is_script: bool,
     pub(super) has_custom_model: bool,
     pub(super) is_recommender: bool,
+    /// Whether the model has hashed features, or `None` if the data has yet to decide that.
+    pub(super) is_hashed: Option<bool>,
     /// Whether workers take local steps between synchronizations.
     pub(super) has_interval: bool,
 }
@@ -196,6 +207,12 @@ impl Scope {
                 .stored_plan
                 .as_ref()
                 .map_or_else(|| config.recommender().is_some(), |plan| plan.ratings().is_some()),
+            is_hashed: match &config.stored_plan {
+                Some(plan) => Some(plan.hashed().is_some()),
+                None if config.hashed_model().is_some() => Some(true),
+                None => (config.settings.data.model.is_some() || config.workload.has_custom_model())
+                    .then_some(false),
+            },
             has_interval: config.settings.mode.sync_every.is_some(),
         }
     }
@@ -206,6 +223,7 @@ impl Scope {
             mode: ModeName::of(&plan.mode),
             has_custom_model: plan.model.name == CUSTOM_MODEL,
             is_recommender: plan.ratings().is_some(),
+            is_hashed: Some(plan.hashed().is_some()),
             has_interval: plan.training.interval.is_some(),
             ..Self::of(config)
         }
@@ -219,6 +237,10 @@ impl Rule {
 
     const fn not_for_ratings(self) -> Self {
         Self { supports_ratings: false, ..self }
+    }
+
+    const fn dense_only(self) -> Self {
+        Self { supports_hashed: false, ..self.not_for_ratings() }
     }
 
     /// Checks that the flag applies to a run of this scope. `value` is what the user typed for it.
@@ -250,6 +272,10 @@ impl Rule {
             Recommender if !scope.is_recommender => Err(Failure::usage(format!("`--{}` requires `--model mf:FACTORS`", self.flag))
                 .with_hint("it applies only to ratings, so remove it or pass `--model mf:20`")),
             _ if scope.is_recommender && !self.supports_ratings => Err(not_for_ratings(self.flag)),
+            Hashed if scope.is_hashed == Some(false) => Err(Failure::usage(format!("`--{}` requires `--model logistic`, `linear` or `fm:FACTORS`", self.flag))
+                .with_hint("choose one of them, or remove the flag; dense models take `--categories COLUMN=VALUE,...`")),
+            _ if scope.is_hashed == Some(true) && !self.supports_hashed => Err(Failure::usage(format!("`--{}` cannot be used with logistic, linear or fm", self.flag))
+                .with_hint(if self.flag == "categories" { "use `--categorical COLUMN`" } else { "remove the flag, which only dense models support" })),
             Custom if !scope.has_custom_model => Err(local_steps_need_a_script()),
             _ => Ok(()),
         }
@@ -301,6 +327,31 @@ pub(super) fn check(config: &RunConfig) -> Outcome<()> {
     Ok(())
 }
 
+/// Checks the typed flags again, once the data has decided the model.
+pub(super) fn check_with_model(config: &RunConfig, plan: &Plan) -> Outcome<()> {
+    let scope = Scope { is_hashed: Some(plan.hashed().is_some()), ..Scope::of(config) };
+    typed(config).try_for_each(|rule| rule.check_workload(scope))
+}
+
+/// Whether a flag is omitted, so that its setting follows from the data of a model with hashed features.
+fn is_left_to_data(config: &RunConfig, plan: &Plan, flag: &str) -> bool {
+    plan.hashed().is_some() && !config.given.has(flag)
+}
+
+fn same_categorical(config: &RunConfig, plan: &Plan) -> bool {
+    let schema = &plan.data.schema;
+    select_all(&config.settings.data.categorical, &schema.columns).iter().all(|column| {
+        schema.features.contains(column)
+            && plan.hashed().is_some_and(|hashed| !hashed.numeric.contains_key(column))
+    })
+}
+
+fn same_hashed_scale(config: &RunConfig, plan: &Plan) -> bool {
+    let Some((hashed, flag)) = plan.hashed().zip(config.settings.data.scale) else { return true };
+    let is_unscaled = hashed.numeric.values().all(|&moments| moments == [0.0, 1.0]);
+    hashed.numeric.is_empty() || is_unscaled == (flag == ScaleFlag::None)
+}
+
 fn same_mode(config: &RunConfig, plan: &Plan) -> bool {
     config.settings.mode.name == ModeName::of(&plan.mode)
         && (!config.is_diloco || plan.training.interval.is_some())
@@ -318,11 +369,16 @@ fn is_inherited(config: &RunConfig, flag: &str) -> bool {
 
 fn same_label_column(config: &RunConfig, plan: &Plan) -> bool {
     let planned = plan.data.label_column.as_str();
-    config.settings.data.label_column == planned
+    select_columns(&config.settings.data.label_column, &plan.data.schema.columns) == [planned]
         || !config.given.has("label-column") && OTHER_LABEL_COLUMNS.contains(&planned)
 }
 
 fn same_optimizer(config: &RunConfig, plan: &Plan) -> bool {
+    if plan.hashed().is_some() {
+        return config
+            .hashed_optimizer(plan.mode.local().is_some())
+            .is_ok_and(|optimizer| optimizer == plan.optimizer);
+    }
     if plan.ratings().is_some() {
         // The default depends on the data, so the run's own weight decay stands for it.
         let decay = { plan.optimizer }.weight_decay_mut().copied().unwrap_or_default();
@@ -344,7 +400,10 @@ fn same_model(config: &RunConfig, plan: &Plan) -> bool {
         true => plan.model.name == CUSTOM_MODEL,
         false if is_inherited(config, "model") => true,
         false => match &config.settings.data.model {
-            Some(name) => *name == plan.model.name,
+            Some(name) => {
+                *name == plan.model.name
+                    || name == HashedModel::LOGISTIC && plan.model.name == HashedModel::LINEAR
+            }
             None => model_choice::is_default(&plan.model.name),
         },
     }

@@ -95,6 +95,7 @@ impl RunConfig {
         let can_split = |servers: &u32| {
             let shards = servers.saturating_mul(cluster.shards_per_server.unwrap_or(1));
             self.recommender().is_some()
+                || self.hashed_model().is_some() && !self.settings.mode.name.is_federated()
                 || layout.as_ref().is_ok_and(|layout| Placement::new(layout, shards).is_ok())
         };
         let least = default.min(1 + cluster.replicas);

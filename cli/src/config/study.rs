@@ -82,6 +82,14 @@ pub(crate) fn new_plan(
         )
         .with_hint("use `windlass train` or `windlass join`"));
     }
+    if config.hashed_model().is_some()
+        || config.stored_plan.as_ref().is_some_and(|plan| plan.hashed().is_some())
+    {
+        return Err(Failure::usage(
+            "a study cannot train logistic, linear or fm, because they need an index of all data",
+        )
+        .with_hint("use `windlass train --mode fedavg`, or a script"));
+    }
     let mut plan = match &config.stored_plan {
         Some(_) => adopt(config.draft(name)?, given)?,
         None => config.plan(name, script)?.plan,

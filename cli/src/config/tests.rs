@@ -383,6 +383,7 @@ fn every_fixed_flag_may_be_repeated_but_not_changed() {
         ("", "optimizer", "adam", "adam:beta1=0.5"),
         ("", "weight-decay", "0.1", "0.2"),
         ("", "seed", "2", "3"),
+        ("", "metric", "auc", "accuracy"),
         ("", "evaluate-every", "2", "3"),
         ("", "push-codec", "int8", "bf16"),
         ("", "pull-codec", "int8", "bf16"),
@@ -435,7 +436,11 @@ fn every_fixed_flag_may_be_repeated_but_not_changed() {
     let fixed =
         RULES.iter().filter(|rule| matches!(rule.on_resume, OnResume::Keeps(_))).map(|rule| rule.flag);
     let untested: Vec<_> = fixed.filter(|flag| cases.iter().all(|case| case.1 != *flag)).collect();
-    assert_eq!(untested, ["sync-every", "variable", "examples", "scale"], "these need a script or data");
+    assert_eq!(
+        untested,
+        ["sync-every", "variable", "examples", "scale", "categorical", "hash-bits"],
+        "these need a script or data"
+    );
 }
 
 #[test]

@@ -6,14 +6,14 @@ use windlass_common::exit::Exit;
 use windlass_common::plan::{Partition, Plan};
 use windlass_worker::data::partition::ClassTable;
 use windlass_worker::data::{self, Data, built_in, check_input_shape};
-use windlass_worker::models::{MatrixFactorization, by_name};
+use windlass_worker::models::{HashedModel, MatrixFactorization, by_name};
 
 use super::scorer::{ClientSplit, Scorer};
 use crate::error::{Failure, OrExit, Outcome};
 
 /// Whether this program can compute the model.
 pub(crate) fn is_built_in(model: &str) -> bool {
-    MatrixFactorization::is_named(model) || by_name(model).is_ok()
+    MatrixFactorization::is_named(model) || HashedModel::is_named(model) || by_name(model).is_ok()
 }
 
 /// The hash with which a plan identifies its data.

@@ -2,7 +2,10 @@
 
 pub(crate) mod dataset;
 pub(crate) mod evaluator;
+pub(crate) mod hashed;
+pub(crate) mod memo;
 pub(crate) mod mnist;
 pub(crate) mod ratings;
 pub(crate) mod recommender;
 pub(crate) mod scorer;
+pub(crate) mod sparse;

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use windlass_checkpoint::TrainedRows;
 use windlass_common::exit::Exit;
 use windlass_common::ids::TableId;
+use windlass_common::metric::RMSE;
 use windlass_common::plan::{Plan, RatingScale, RatingSchema};
 use windlass_common::records::Metrics;
 use windlass_worker::data::ratings::{RatingData, Ratings};
@@ -14,10 +15,8 @@ use windlass_worker::models::MatrixFactorization as Mf;
 use super::dataset;
 use super::evaluator::EvalBackend;
 use super::recommender::Recommender;
+use super::sparse::SparseScorer;
 use crate::error::{OrExit, Outcome};
-
-/// The name of the root mean squared error among the metrics.
-pub(crate) const RMSE: &str = "rmse";
 
 /// The ratings that a run is evaluated on.
 #[derive(Debug)]
@@ -54,22 +53,19 @@ impl RatingScorer {
         Self::new(plan, schema, data)
     }
 
-    /// The memory of the training ratings and of these ratings.
-    pub(crate) fn bytes(&self) -> (u64, u64) {
-        (self.train_bytes, self.ratings.bytes())
-    }
-
-    /// Evaluates a saved model.
-    ///
-    /// # Errors
-    /// As [`Recommender::load`].
-    pub(crate) fn evaluate_file(&self, file: &Path, plan: &Plan) -> Outcome<Metrics> {
-        Ok(self.metrics(&Recommender::load(file, plan, self.scale)?))
-    }
-
     fn metrics(&self, model: &Recommender) -> Metrics {
         let loss = model.squared_error(&self.ratings);
         Metrics { accuracy: None, loss: Some(loss), metrics: [(RMSE.to_owned(), loss.sqrt())].into() }
+    }
+}
+
+impl SparseScorer for RatingScorer {
+    fn evaluate_file(&self, file: &Path, plan: &Plan) -> Outcome<Metrics> {
+        Ok(self.metrics(&Recommender::load(file, plan, self.scale)?))
+    }
+
+    fn bytes(&self) -> (u64, u64) {
+        (self.train_bytes, self.ratings.bytes())
     }
 }
 

@@ -48,13 +48,14 @@ impl PreparedRun {
         };
         let backend: Option<Arc<dyn EvalBackend>> = match &script {
             Some(script) => script.evaluator().map(|evaluator| Arc::new(evaluator) as _),
-            None if planned.ratings.is_some() => planned.ratings.clone().map(|scorer| scorer as _),
+            None if planned.sparse.is_some() => planned.sparse.clone().map(|scorer| scorer as _),
             None if options.evaluation == EvalTiming::Deferred => {
                 planned.scorer.clone().map(|scorer| Arc::new(OnAllCores(scorer)) as _)
             }
             None => planned.scorer.clone().map(|scorer| scorer as _),
         };
-        let processes = Processes::new(node_spec, &directory, programs, script, checkpoints, &options)?;
+        let processes =
+            Processes::new(&planned.plan, node_spec, &directory, programs, script, checkpoints, &options)?;
         let mut supervisor = Supervisor::new(plan.clone(), processes, observer, backend, &options, resumed);
 
         let result = tokio::select! {

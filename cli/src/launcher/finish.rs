@@ -65,7 +65,7 @@ pub(super) fn record_success(
     add_launcher_fields(&mut summary, measured, options);
     let last = outcome.last.filter(|_| !script_result::is_other_model(directory));
     script_result::adopt(directory)?;
-    let metrics = match &planned.ratings {
+    let metrics = match &planned.sparse {
         Some(scorer) => Some(scorer.evaluate_file(&directory.join(MODEL_FILE), plan)?),
         None => final_metrics(planned, &parameters, last)?,
     };

@@ -268,7 +268,7 @@ pub(crate) fn check_target_range(target: Option<f64>, metric: &Metric) -> Outcom
 fn check_target(options: &LaunchOptions, planned: &Planned, script: Option<&ModelSpec>) -> Outcome<()> {
     let plan = &planned.plan;
     check_target_range(options.target, &plan.ranking_metric())?;
-    let is_built_in = planned.scorer.is_some() || plan.ratings().is_some() || plan.hashed().is_some();
+    let is_built_in = planned.scorer.is_some() || planned.sparse.is_some();
     let is_evaluated = is_built_in || script.is_some_and(|script| script.evaluates);
     if options.target.is_some() && !is_evaluated {
         return Err(Failure::usage("`--target` requires a model that is evaluated")

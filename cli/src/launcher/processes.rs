@@ -11,6 +11,7 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 use windlass_common::exit::Exit;
 use windlass_common::ids::{ServerId, WorkerId};
+use windlass_common::plan::Plan;
 use windlass_process::allocator_env_vars;
 use windlass_transport::{Identity, Role};
 use windlass_worker::client::{JoinOptions, Timeouts};
@@ -42,6 +43,8 @@ pub(super) struct Processes {
     node: NodeSpec,
     cluster: Option<Arc<Cluster>>,
     programs: Programs,
+    /// Whether each step allocates large buffers, for the chunks of collectives or the rows of a batch.
+    has_large_messages: bool,
     directory: PathBuf,
     connect_timeout_s: u64,
     /// The variables that every process gets.
@@ -60,6 +63,7 @@ pub(super) struct Processes {
 impl Processes {
     /// Starts nothing yet, but takes over the workers of a script that are already running.
     pub(super) fn new(
+        plan: &Plan,
         node: NodeSpec,
         directory: &Path,
         programs: Programs,
@@ -77,6 +81,7 @@ impl Processes {
             script,
             node,
             cluster: options.cluster.clone(),
+            has_large_messages: programs.is_script || plan.hashed().is_some(),
             programs,
             directory: directory.to_owned(),
             connect_timeout_s: options.connect_timeout_s,
@@ -294,7 +299,7 @@ impl Processes {
         }
         let file = if is_server { &self.programs.server } else { &self.programs.worker };
         // Without these variables, the process would set them and re-execute itself.
-        let environment = allocator_env_vars(self.programs.is_script)
+        let environment = allocator_env_vars(self.has_large_messages)
             .iter()
             .map(|(name, value)| (name.into(), value.into()));
         Ok(Program {

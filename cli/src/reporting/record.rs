@@ -15,8 +15,8 @@ use windlass_report::{
 use super::timeline::Timeline;
 use super::{learning, logged};
 use crate::error::{Failure, OrExit, Outcome};
-use crate::evaluation::ratings::RatingScorer;
 use crate::evaluation::scorer::{Scorer, all_cores};
+use crate::evaluation::sparse;
 use crate::run_dir::tail::Tail;
 use crate::run_dir::{EVALUATIONS_FILE, MODEL_FILE, PLAN_FILE, model_file, read_plan, summary, write_whole};
 use crate::ui::warnings::unreported_metric;
@@ -121,8 +121,8 @@ impl RunRecord {
             let parameters = model_file::load(&self.directory.join(MODEL_FILE), &self.plan)?;
             scorer.metrics(&parameters, all_cores()).or_exit(Exit::System)
         };
-        let metrics = match self.plan.ratings() {
-            Some(schema) => RatingScorer::of_plan(&self.plan, schema, None)
+        let metrics = match sparse::of_plan(&self.plan, None).transpose() {
+            Some(scorer) => scorer
                 .and_then(|scorer| scorer.evaluate_file(&self.directory.join(MODEL_FILE), &self.plan))
                 .map_err(|failure| failure.message()),
             None => scorer

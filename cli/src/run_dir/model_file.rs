@@ -92,7 +92,7 @@ pub(crate) fn find_built_in(path: &Path) -> Outcome<(Plan, PathBuf)> {
             "finish the run with `windlass train --resume`, or save a model with `windlass checkpoint export`",
         );
     }
-    if plan.ratings().is_none() && by_name(&plan.model.name).is_err() {
+    if plan.ratings().is_none() && plan.hashed().is_none() && by_name(&plan.model.name).is_err() {
         return failure(
             format!(
                 "the run in {} trained a custom model, and this command requires a built-in one",

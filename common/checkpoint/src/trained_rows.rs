@@ -29,6 +29,12 @@ impl TrainedRows {
         self.positions.get(&key).map(|position| &self.weights[position * self.dim..][..self.dim])
     }
 
+    /// The concatenated rows of these keys, with zeros for those that have none.
+    pub fn gather(&self, keys: &[u64]) -> Vec<f32> {
+        let zeros = vec![0.0; self.dim];
+        keys.iter().flat_map(|&key| self.get(key).unwrap_or(&zeros)).copied().collect()
+    }
+
     /// Reads one table from a file of tables.
     ///
     /// # Errors

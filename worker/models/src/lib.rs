@@ -2,8 +2,8 @@
 //!
 //! `Model` is the interface that the training loop uses. `Mlp` and `Cnn` implement it, covering the 2NN and
 //! CNN of McMahan et al. 2017, and `Threaded` splits a `Batch` across several threads. `LayerHooks` supplies
-//! parameters and consumes gradients layer by layer. `MatrixFactorization` operates on embedding rows and has
-//! its own interface.
+//! parameters and consumes gradients layer by layer. `MatrixFactorization` and `HashedModel` operate on
+//! embedding rows, and have their own interfaces.
 //!
 //! A model holds no parameters. They belong to the parameter servers and are passed to every call. A `Model`
 //! reuses its scratch buffers, so it allocates nothing per step after warm-up. The exception is the packing
@@ -13,6 +13,7 @@ mod cnn;
 mod convolution;
 mod dense;
 mod features;
+mod hashed;
 mod layer_hooks;
 mod loss;
 mod mf;
@@ -22,6 +23,7 @@ mod oracle;
 mod pool;
 mod registry;
 mod sparse;
+mod sparse_batch;
 mod threads;
 mod tiles;
 mod unchecked;
@@ -37,10 +39,12 @@ use dense::Accumulate;
 
 pub use cnn::Cnn;
 pub use features::{Features, normalize_pixels};
+pub use hashed::{BatchParameters, HashedError, HashedGradients, HashedModel};
 pub use layer_hooks::{FlatBuffers, LayerHooks};
 pub use mf::{MatrixFactorization, MfError, MfGradients};
 pub use mlp::Mlp;
 pub use registry::{ModelError, by_name};
+pub use sparse_batch::SparseBatch;
 pub use threads::{Threaded, with_threads};
 
 // Earlier names, which released programs may use.

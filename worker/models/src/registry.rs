@@ -11,7 +11,9 @@ const LAYERS_MAX: usize = 64;
 #[derive(Debug, thiserror::Error)]
 #[allow(missing_docs)]
 pub enum ModelError {
-    #[error("unknown model {name}; hint: use softmax, 2nn, cnn, mlp:IN-HIDDEN-...-OUT or mf:FACTORS")]
+    #[error(
+        "unknown model {name}; hint: use softmax, 2nn, cnn, mlp:IN-HIDDEN-...-OUT, logistic, linear, fm:FACTORS or mf:FACTORS"
+    )]
     Unknown { name: String },
     #[error(
         "model {name}: invalid layer size {found:?}; hint: use positive integers, as in mlp:784-300-100-10"
@@ -103,7 +105,7 @@ mod tests {
         let error = |name: &str| by_name(name).unwrap_err().to_string();
         assert_eq!(
             error("resnet"),
-            "unknown model resnet; hint: use softmax, 2nn, cnn, mlp:IN-HIDDEN-...-OUT or mf:FACTORS"
+            "unknown model resnet; hint: use softmax, 2nn, cnn, mlp:IN-HIDDEN-...-OUT, logistic, linear, fm:FACTORS or mf:FACTORS"
         );
         assert!(error("").contains("hint: use softmax"));
         assert!(error("mlp:").contains("invalid layer size \"\""));

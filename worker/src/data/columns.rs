@@ -5,8 +5,11 @@ use std::path::Path;
 
 use windlass_common::plan::{DecimalSeparator, Schema};
 
-use super::header::NameIndex;
+use super::layout::{FileKind, FileLayout};
+use super::names::NameIndex;
+use super::overview::select_columns;
 use super::table::quote;
+use super::text::NormalizedText;
 use super::{ColumnOptions, DataError, DataNames};
 
 /// The requirements on a CSV file, which depend on whether it is used for training, testing or prediction.
@@ -65,6 +68,56 @@ pub(super) enum ColumnRole {
     Dropped,
     /// An empty column, such as the one after a trailing comma.
     Unused,
+}
+
+/// Recognizes a table. If it has no header, its columns get the names of those in the training file.
+pub(super) fn detect_table(
+    file: &Path,
+    text: &mut NormalizedText<'_>,
+    columns: ColumnOptions<'_>,
+    role: FileRole<'_>,
+) -> Result<FileLayout, DataError> {
+    let first = role.expected.and_then(|expected| expected.features.first()).filter(|_| !role.has_labels);
+    let (sought, known) = (first.map_or(columns.label, String::as_str), &columns.schema.columns);
+    let mut layout = FileLayout::detect(text, Some(sought))?;
+    if layout.kind == FileKind::Libsvm {
+        let hint =
+            "train on LIBSVM files with `--model logistic` or `fm:FACTORS`, and do not mix the formats";
+        return Err(DataError::invalid(
+            file,
+            None,
+            "this is a LIBSVM file, but the model reads a table",
+            hint,
+        ));
+    }
+    if layout.kind == FileKind::Header || known.is_empty() || layout.names.is_empty() {
+        return Ok(layout);
+    }
+    let found = std::mem::replace(&mut layout.names, known.clone()).len();
+    if let Some(label) =
+        NameIndex::new(known).find(columns.label).filter(|_| !role.has_labels && found < known.len())
+    {
+        layout.names.remove(label);
+    }
+    if layout.names.len() != found {
+        let problem =
+            format!("there is no header, and the first row has {found} cells instead of {}", known.len());
+        return Err(DataError::invalid(
+            file,
+            None,
+            problem,
+            "use the columns of the training file, in their order",
+        ));
+    }
+    Ok(layout)
+}
+
+/// The position of the column that `--id-column` selects.
+pub(super) fn find_carried(file: &Path, names: &[String], flag: &str) -> Result<usize, DataError> {
+    match &select_columns(flag, names)[..] {
+        [name] => find_column(file, names, name),
+        _ => Err(missing_column_error(file, names, flag)),
+    }
 }
 
 /// Returns the role of each column and the ordered feature names.
@@ -204,8 +257,9 @@ fn missing_column_error(file: &Path, names: &[String], sought: &str) -> DataErro
     }
 }
 
-/// Formats the first eight names for an error message.
-pub(super) fn preview_names(names: &[impl AsRef<str>]) -> String {
-    let first: Vec<String> = names.iter().take(8).map(|name| quote(name.as_ref())).collect();
+/// Formats the first names for an error message.
+pub fn preview_names(names: &[impl AsRef<str>]) -> String {
+    const NAMES_MAX: usize = 50;
+    let first: Vec<String> = names.iter().take(NAMES_MAX).map(|name| quote(name.as_ref())).collect();
     format!("{}{}", first.join(", "), if names.len() > first.len() { " and more" } else { "" })
 }

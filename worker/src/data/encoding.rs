@@ -15,8 +15,6 @@ use super::text::decode;
 pub(super) struct ColumnEncoder<'a> {
     /// The column's name, for messages.
     column: &'a str,
-    /// The index of the column's first input.
-    offset: usize,
     /// Whether cells are read as numbers, booleans or one-hot categories.
     encoding: ColumnEncoding<'a>,
     /// Whether a missing value becomes NaN, to be filled in later, instead of an error.
@@ -48,7 +46,6 @@ struct UnknownCategories {
 impl<'a> ColumnEncoder<'a> {
     /// One encoder for each of these columns, in the order of the model's inputs.
     pub(super) fn for_columns(columns: &'a [String], schema: &'a Schema) -> Vec<Self> {
-        let mut next = 0;
         let encoder = |column: &'a String| {
             let encoding = match schema.categories.get(column) {
                 Some(categories) => {
@@ -57,22 +54,20 @@ impl<'a> ColumnEncoder<'a> {
                 None if schema.booleans.contains(column) => ColumnEncoding::Boolean,
                 None => ColumnEncoding::Number,
             };
-            let offset = next;
-            next += schema.width(column);
-            Self { column, offset, encoding, allows_missing: schema.missing.is_some(), unknown: None }
+            Self { column, encoding, allows_missing: schema.missing.is_some(), unknown: None }
         };
         columns.iter().map(encoder).collect()
     }
 
-    /// Writes a cell to the zero-initialized `inputs` of its row. A missing value becomes NaN, if it is allowed.
+    /// Returns the number that is stored for a cell. A missing value becomes NaN, if it is allowed. Categories
+    /// count from 1, and an unknown one becomes 0.
     #[inline]
     pub(super) fn encode(
         &mut self,
         cell: &[u8],
         line: u64,
         numbers: &mut NumberParser,
-        inputs: &mut [f32],
-    ) -> Result<(), CellError> {
+    ) -> Result<f32, CellError> {
         let value = match &self.encoding {
             ColumnEncoding::Number => numbers.parse(cell, line),
             ColumnEncoding::Boolean => match decode(cell) {
@@ -81,22 +76,19 @@ impl<'a> ColumnEncoder<'a> {
             },
             ColumnEncoding::OneHot(categories) => {
                 let text = decode(cell);
-                match categories.get(&*text) {
-                    Some(index) => inputs[self.offset + index] = 1.0,
-                    None => {
-                        self.unknown
-                            .get_or_insert_with(|| UnknownCategories { rows: 0, line, text: quote(&text) })
-                            .rows += 1
-                    }
+                if let Some(index) = categories.get(&*text) {
+                    return Ok((index + 1) as f32);
                 }
-                return Ok(());
+                self.unknown
+                    .get_or_insert_with(|| UnknownCategories { rows: 0, line, text: quote(&text) })
+                    .rows += 1;
+                Ok(0.0)
             }
         };
-        inputs[self.offset] = match value {
-            Err(CellError::Missing) if self.allows_missing => f32::NAN,
-            value => value?,
-        };
-        Ok(())
+        match value {
+            Err(CellError::Missing) if self.allows_missing => Ok(f32::NAN),
+            value => value,
+        }
     }
 
     /// Rejects training data in which none of the `rows` has a known category, which suggests that the file

@@ -64,8 +64,8 @@ pub enum DataError {
     #[error("{} line {line}: the label is empty", file.display())]
     NoLabel { file: PathBuf, line: u64 },
     #[error(
-        "{} line {line}: label {found} exceeds the limit of {CLASSES_MAX} classes; hint: built-in models \
-         only classify, so use a script for regression", file.display()
+        "{} line {line}: label {found} exceeds the limit of {CLASSES_MAX} classes; hint: for \
+         regression, pass `--model linear`", file.display()
     )]
     TooManyClasses { file: PathBuf, line: u64, found: String },
     #[error("{}: column {column} holds the labels, so it cannot also identify clients", file.display())]
@@ -160,11 +160,17 @@ pub enum DataError {
     },
     #[error("{}{}: {problem}; hint: {hint}", file.display(), line.map_or_else(String::new, |line| format!(" line {line}")))]
     Ratings { file: PathBuf, line: Option<u64>, problem: String, hint: String },
+    #[error("{}{}: {problem}; hint: {hint}", file.display(), line.map_or_else(String::new, |line| format!(" line {line}")))]
+    Invalid { file: PathBuf, line: Option<u64>, problem: String, hint: String },
     #[error("{worker} was assigned no examples, but needs at least one")]
     NoExamples { worker: windlass_common::ids::WorkerId },
 }
 
 impl DataError {
+    pub(super) fn invalid(file: &Path, line: Option<u64>, problem: impl Into<String>, hint: &str) -> Self {
+        Self::Invalid { file: file.to_owned(), line, problem: problem.into(), hint: hint.to_owned() }
+    }
+
     pub(super) fn missing(sought: &str, folder: &Path) -> Self {
         Self::Missing { sought: sought.to_owned(), folder: folder.to_owned() }
     }

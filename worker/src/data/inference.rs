@@ -3,29 +3,70 @@
 //! This happens only when a run is planned. Every later reader takes the types from the plan.
 
 use std::cmp::Reverse;
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashSet};
 use std::path::Path;
 
 use windlass_common::plan::DecimalSeparator;
+use xxhash_rust::xxh3::xxh3_64;
 
-use super::columns::{ColumnRole, FileRole, assign_roles};
+use super::columns::{ColumnRole, FileRole, assign_roles, detect_table};
 use super::encoding::parse_boolean;
-use super::header::CsvHeader;
+use super::hashed::is_continuous;
+use super::layout::FileLayout;
+use super::names::NameIndex;
 use super::numbers::{CellError, NumberParser};
 use super::rows::for_each_row;
 use super::source::FileSource;
 use super::table::quote;
 use super::text::{NormalizedText, decode};
-use super::{ColumnOptions, DataError, LABEL_COLUMN, table};
+use super::{CLASSES_MAX, ColumnOptions, DataError, LABEL_COLUMN, table};
 
 /// The usual names of the label column besides the default, in order of preference. Letter case is ignored.
 pub const OTHER_LABEL_COLUMNS: [&str; 2] = ["target", "class"];
-/// The maximum number of categories inferred for a column. Each category takes 4 bytes per row in memory.
+/// The maximum number of categories inferred for a column. Each is an input of the model.
 const CATEGORIES_MAX: usize = 100;
 /// A column with more categories than this needs two rows per category, or it is probably an identifier.
 const FEW_CATEGORIES: usize = 10;
 /// The maximum length of a category in bytes. A longer cell is treated as free text.
 const CATEGORY_BYTES_MAX: usize = 200;
+
+/// The number of cells in a sample of a file.
+const SAMPLE_CELLS: usize = 1 << 19;
+/// The number of a column's cells that are remembered in order to find repetitions.
+const REMEMBERED_MAX: usize = 1 << 15;
+
+/// How much of a file is read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Extent {
+    /// Its first rows.
+    Sample,
+    /// All rows.
+    Whole,
+}
+
+/// The types of a table's columns.
+#[derive(Debug)]
+pub struct Inference {
+    /// The feature columns for which the plan lists no categories.
+    pub columns: Vec<InferredColumn>,
+    /// Whether the labels look like measurements rather than classes.
+    pub is_continuous: bool,
+    /// How much of the file was read. A sample of a short file is the whole.
+    pub extent: Extent,
+}
+
+/// How a column's cells suit a model that hashes them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Hashing {
+    /// They are numbers, or mostly so.
+    Unsuitable,
+    /// They are text with few values, or long text.
+    Possible,
+    /// They are ids that repeat, and that cannot be one-hot encoded.
+    Needed,
+    /// Almost every row has a value of its own.
+    Unique,
+}
 
 /// A feature column of a CSV file.
 #[derive(Debug, PartialEq)]
@@ -36,6 +77,8 @@ pub struct InferredColumn {
     pub kind: ColumnKind,
     /// Whether a cell is empty or has a marker such as `NA`.
     pub has_missing: bool,
+    /// How the column suits a model with hashed features.
+    pub hashing: Hashing,
 }
 
 /// The type of a column's cells, ignoring missing values.
@@ -58,42 +101,55 @@ pub fn other_label_column(path: &Path) -> Option<&'static str> {
     let file =
         if path.is_file() { path.to_owned() } else { table::find_split_file(path, "train").ok()?? };
     let mut text = NormalizedText::open(&file, FileSource::open(&file).ok()?).ok()?;
-    if CsvHeader::width_if_contains(&mut text, LABEL_COLUMN).is_some() {
+    let mut header_width = |column: &str| {
+        let layout = FileLayout::detect(&mut text, Some(column)).ok()?;
+        NameIndex::new(&layout.names).find(column).map(|_| layout.width())
+    };
+    if header_width(LABEL_COLUMN).is_some() {
         return None;
     }
     // A title above the header may also contain such a name, but it is narrower.
-    let found = OTHER_LABEL_COLUMNS
-        .into_iter()
-        .filter_map(|name| Some((name, CsvHeader::width_if_contains(&mut text, name)?)));
+    let found = OTHER_LABEL_COLUMNS.into_iter().filter_map(|name| Some((name, header_width(name)?)));
     found.min_by_key(|&(_, width)| Reverse(width)).map(|(name, _)| name)
 }
 
-/// Reads the whole file, and infers the feature columns for which the schema lists no categories.
-pub(super) fn infer(file: &Path, columns: ColumnOptions<'_>) -> Result<Vec<InferredColumn>, DataError> {
+/// Infers the feature columns for which the schema lists no categories.
+pub(super) fn infer(file: &Path, columns: ColumnOptions<'_>, extent: Extent) -> Result<Inference, DataError> {
     let mut text = NormalizedText::open(file, FileSource::open(file)?)?;
-    let header = CsvHeader::find(&mut text, columns.label)?;
     let role = FileRole { has_owners: true, has_labels: true, expected: None };
+    let header = detect_table(file, &mut text, columns, role)?;
     let (roles, features) = assign_roles(file, &header.names, columns, role)?;
     let mut statistics = Vec::from_iter(features.iter().map(|_| ColumnStatistics::default()));
     let mut numbers = NumberParser::new(DecimalSeparator::Point);
-    for_each_row::<DataError>(file, text, &header, &roles, |row, line| {
+    let limit = if extent == Extent::Whole { usize::MAX } else { SAMPLE_CELLS.div_ceil(roles.len()) };
+    let mut labels = HashSet::new();
+    let is_whole = for_each_row::<DataError>(file, text, (&header, &roles), limit, |row, line| {
         if header.is_repeated_by(row) {
             return Err(DataError::RepeatedHeader { file: file.to_owned(), line });
         }
         for (cell, column_role) in row.iter().zip(&roles) {
             if let ColumnRole::Feature(feature) = *column_role {
                 statistics[feature].add(cell, line, &mut numbers);
+            } else if *column_role == ColumnRole::Label && labels.len() <= CLASSES_MAX {
+                labels.insert(decode(cell).into_owned());
             }
         }
         Ok(())
     })?;
+    let is_continuous = is_continuous(&Vec::from_iter(labels), statistics[0].rows);
     let undeclared = features
         .into_iter()
         .zip(statistics)
         .filter(|(name, _)| !columns.schema.categories.contains_key(name));
-    Ok(undeclared
-        .map(|(name, found)| InferredColumn { name, has_missing: found.has_missing, kind: found.kind() })
-        .collect())
+    let columns = undeclared
+        .map(|(name, found)| InferredColumn {
+            name,
+            has_missing: found.has_missing,
+            hashing: found.hashing(),
+            kind: found.kind(),
+        })
+        .collect();
+    Ok(Inference { columns, is_continuous, extent: if is_whole { Extent::Whole } else { Extent::Sample } })
 }
 
 /// A summary of a column's cells, whose size does not grow with the file.
@@ -113,6 +169,12 @@ struct ColumnStatistics {
     has_long_text: bool,
     /// Whether any cell holds text other than a formatted number such as `$5` or `15%`.
     has_word: bool,
+    /// The numbers of cells with a number and with text.
+    numbers: usize,
+    texts: usize,
+    /// The hashes of the first distinct texts, and how often one of them has occurred again.
+    remembered: HashSet<u64>,
+    repetitions: usize,
 }
 
 impl ColumnStatistics {
@@ -120,6 +182,7 @@ impl ColumnStatistics {
         self.rows += 1;
         // A number with the other decimal separator is still a number.
         let Err(error @ (CellError::Missing | CellError::NotNumeric)) = numbers.parse(cell, line) else {
+            self.numbers += 1;
             self.first_number.get_or_insert_with(|| (line, quote(&decode(cell))));
             self.has_non_boolean = self.has_non_boolean || parse_boolean(&decode(cell)).is_none();
             return;
@@ -128,6 +191,10 @@ impl ColumnStatistics {
         if error == CellError::Missing {
             self.has_missing = true;
         } else {
+            self.texts += 1;
+            if self.remembered.len() < REMEMBERED_MAX {
+                self.repetitions += usize::from(!self.remembered.insert(xxh3_64(text.as_bytes())));
+            }
             self.first_text.get_or_insert_with(|| (line, quote(&text)));
             self.has_non_boolean = self.has_non_boolean || parse_boolean(&text).is_none();
             self.has_word = self.has_word || !is_formatted_number(&text);
@@ -136,6 +203,25 @@ impl ColumnStatistics {
             self.has_long_text = true;
         } else if self.distinct.len() <= CATEGORIES_MAX && !self.distinct.contains(&*text) {
             self.distinct.insert(text.into_owned());
+        }
+    }
+
+    fn hashing(&self) -> Hashing {
+        let distinct = self.remembered.len();
+        // Some hexadecimal ids look like numbers, whereas stray words among numbers have few spellings.
+        let is_mixed = self.numbers > 0 && self.has_non_boolean;
+        if !self.has_word
+            || is_mixed
+                && self.texts <= self.numbers
+                && (distinct <= CATEGORIES_MAX || 10 * self.texts < self.numbers)
+        {
+            Hashing::Unsuitable
+        } else if distinct > FEW_CATEGORIES && 100 * self.repetitions < distinct {
+            Hashing::Unique
+        } else if !self.has_long_text && distinct > if is_mixed { FEW_CATEGORIES } else { CATEGORIES_MAX } {
+            Hashing::Needed
+        } else {
+            Hashing::Possible
         }
     }
 

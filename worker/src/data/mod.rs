@@ -3,7 +3,7 @@
 //!
 //! `Data` holds a training and a test `Dataset`, read from IDX or CSV files. The `partition` module assigns
 //! training examples to clients, `ExampleStream` selects the examples for each step, and `BatchBuffer`
-//! gathers them for the model.
+//! gathers them for the model. The `hashed` module streams examples instead of loading them.
 //!
 //! A `Dataset` is never empty, all of its examples have the same number of features, and every label is below
 //! its number of classes. Example indices fit in `u32`.
@@ -15,15 +15,22 @@ mod dictionary;
 mod encoding;
 mod error;
 mod evaluate;
-mod header;
+mod files;
+pub mod hashed;
 mod idx;
 mod inference;
+mod layout;
+mod names;
 mod numbers;
+mod one_hot;
+mod overview;
 pub mod partition;
 mod partitioned;
 mod planned;
 mod preload;
 pub mod ratings;
+mod record;
+mod record_reader;
 mod rows;
 mod scaling;
 mod source;
@@ -32,6 +39,7 @@ mod stream;
 mod table;
 mod text;
 
+use std::borrow::Cow;
 use std::path::{Path, PathBuf};
 
 use bytemuck::cast_slice;
@@ -39,15 +47,23 @@ use windlass_common::plan::Schema;
 use xxhash_rust::xxh3::Xxh3;
 
 pub use batch_buffer::BatchBuffer;
+pub use columns::preview_names;
 pub use error::DataError;
 pub use evaluate::{check_input_shape, evaluate_model};
-pub use inference::{ColumnKind, InferredColumn, OTHER_LABEL_COLUMNS, other_label_column};
+pub use files::TextFiles;
+pub use inference::{
+    ColumnKind, Extent, Hashing, Inference, InferredColumn, OTHER_LABEL_COLUMNS, other_label_column,
+};
+pub use layout::FileKind;
+pub use names::find_similar_names;
+use one_hot::OneHot;
+pub use overview::{Overview, select_columns};
 pub use partition::{FeatureNoise, partition_iid};
 pub use partitioned::PartitionedDataset;
 pub(crate) use planned::moments;
 pub use planned::{
-    infer_columns, load_for_plan, load_test_examples, load_unlabeled, partition_for_plan,
-    partition_for_worker,
+    infer_columns, infer_table, load_for_plan, load_test_examples, load_unlabeled, load_unlabeled_with_ids,
+    partition_for_plan, partition_for_worker,
 };
 pub(crate) use preload::{Preload, load_with_preload};
 pub use scaling::Scaling;
@@ -110,6 +126,8 @@ pub struct Dataset {
     features: Features,
     labels: Vec<u32>,
     feature_count: usize,
+    /// Present if `features` has one number for each categorical column, instead of its inputs.
+    one_hot: Option<OneHot>,
     /// The number of classes. Every label is below it.
     classes: usize,
     /// The client that owns each example, if a group column was loaded.
@@ -138,7 +156,7 @@ impl Dataset {
             "labels are below the number of classes"
         );
         let feature_count = features.len() / labels.len();
-        Self { features, labels, feature_count, classes, groups: None, warnings: Vec::new() }
+        Self { features, labels, feature_count, one_hot: None, classes, groups: None, warnings: Vec::new() }
     }
 
     /// Attaches a grouping to the examples.
@@ -201,16 +219,30 @@ impl Dataset {
     /// If an index is out of range.
     pub fn gather(&self, indices: &[u32], buffer: &mut BatchBuffer) {
         let BatchBuffer { bytes, floats, labels } = buffer.clear();
-        let width = self.feature_count;
+        let width = self.stored_width();
         let ranges = indices.iter().map(|&index| index as usize * width..(index as usize + 1) * width);
         match &self.features {
             Features::Bytes(values) => {
                 prefetch(ranges.clone().map(|range| &values[range]));
                 ranges.for_each(|range| bytes.extend_from_slice(&values[range]));
             }
-            Features::Floats(values) => ranges.for_each(|range| floats.extend_from_slice(&values[range])),
+            Features::Floats(values) => match &self.one_hot {
+                Some(one_hot) => one_hot.expand(ranges.map(|range| &values[range]), floats),
+                None => ranges.for_each(|range| floats.extend_from_slice(&values[range])),
+            },
         }
         labels.extend(indices.iter().map(|&index| self.labels[index as usize]));
+    }
+
+    /// The number of elements of `features` per example.
+    fn stored_width(&self) -> usize {
+        self.features.len() / self.len()
+    }
+
+    /// The inputs of each example, unless they are bytes.
+    fn input_rows(&self) -> Option<impl Iterator<Item = Cow<'_, [f32]>> + Clone> {
+        let Features::Floats(values) = &self.features else { return None };
+        Some(one_hot::input_rows(values, self.stored_width(), self.one_hot.as_ref()))
     }
 
     fn hash(&self, hash: &mut Xxh3) {
@@ -222,9 +254,9 @@ impl Dataset {
                 hash.update(b"bytes");
                 hash.update(values);
             }
-            Features::Floats(values) => {
+            Features::Floats(_) => {
                 hash.update(b"float");
-                hash.update(cast_slice(values));
+                self.input_rows().into_iter().flatten().for_each(|row| hash.update(cast_slice(&row)));
             }
         }
         hash.update(cast_slice(&self.labels));
@@ -320,15 +352,18 @@ pub fn load_with_columns(
         ColumnOptions {
             label: label_column,
             group: group_column,
+            carried: None,
             schema: &Schema::default(),
             merges_numeric_labels: true,
         },
     )
 }
 
-/// Whether the path is a single file or a directory with `train.csv`, as opposed to IDX data.
+/// Whether the path is a text file or a directory of them, as opposed to IDX data.
 pub fn is_table(path: &Path) -> bool {
-    path.is_file() || matches!(table::find_split_file(path, "train"), Ok(Some(_)))
+    path.is_file()
+        || matches!(table::find_split_file(path, "train"), Ok(Some(_)))
+        || matches!(TextFiles::find(path, None), Ok(Some(_)))
 }
 
 /// Options that specify how the columns of CSV files are interpreted.
@@ -338,6 +373,8 @@ struct ColumnOptions<'a> {
     label: &'a str,
     /// The column that names the owner of a training example.
     group: Option<&'a str>,
+    /// The name or position of a column whose cells accompany the predictions.
+    carried: Option<&'a str>,
     /// The schema that the files must match, if it names any classes or features.
     schema: &'a Schema,
     /// Whether numbers that are written in different ways, such as 0 and 0.0, are the same label.
@@ -350,7 +387,15 @@ fn load_with_options(path: &Path, columns: ColumnOptions<'_>) -> Result<Data, Da
         Err(_) if built_in::exists(path) => false,
         Err(source) => return Err(DataError::NoSuchPath { path: path.to_owned(), source }),
     };
-    let (train, test, names) = if is_file {
+    let (train, test, names) = if let Some(test) = &columns.schema.test_path {
+        let files = TextFiles::find(path, Some(test.as_ref()))?.unwrap_or_default();
+        let ([train], [test]) = (&files.train[..], &files.test[..]) else {
+            let problem =
+                "with this model, `--test-data` requires one CSV file for training and one for testing";
+            return Err(DataError::invalid(path, None, problem, "remove the flag, or pass two files"));
+        };
+        table::load_train_and_test(train, test, columns)?
+    } else if is_file {
         table::load_with_holdout(path, columns)?
     } else if let Some(files) = idx::find(path)? {
         if let Some(column) = columns.group {
@@ -369,6 +414,15 @@ fn load_with_options(path: &Path, columns: ColumnOptions<'_>) -> Result<Data, Da
 }
 
 fn no_data_error(directory: &Path) -> DataError {
+    if let Ok(Some(_)) = TextFiles::find(directory, None) {
+        let hint = "pass one file, or train `--model logistic` or `fm:FACTORS` on all parts";
+        return DataError::invalid(
+            directory,
+            None,
+            "this model needs a directory with train.csv and test.csv",
+            hint,
+        );
+    }
     let path = directory.to_owned();
     match idx::file_names(directory).is_ok_and(|names| names.iter().any(|name| name.ends_with(".parquet"))) {
         true => DataError::Parquet { path },

@@ -55,6 +55,11 @@ impl NumberParser {
         Self { decimal, first_unambiguous: None, first_ambiguous: [None, None], buffer: String::new() }
     }
 
+    /// A parser that rejects numbers with the other decimal separator.
+    pub(super) fn with_known_separator(decimal: DecimalSeparator) -> Self {
+        Self { first_unambiguous: Some(SeenCell { line: 0, text: String::new() }), ..Self::new(decimal) }
+    }
+
     /// The file's decimal separator, if an unambiguous number has determined it.
     pub(super) fn detected_decimal(&self) -> Option<DecimalSeparator> {
         self.first_unambiguous.as_ref().map(|_| self.decimal)
@@ -63,16 +68,21 @@ impl NumberParser {
     /// Returns a cell that could mean either 1500 or 1.5, if no other number in the file resolves the
     /// ambiguity. A point is assumed to be a decimal point, unless numbers with commas also occur or the
     /// column separator is a semicolon or tab, as is common with decimal commas.
-    pub(super) fn ambiguous_cell(self, separator: u8) -> Option<SeenCell> {
-        let [point, comma] = self.first_ambiguous;
+    pub(super) fn ambiguous_cell(&self, separator: u8) -> Option<SeenCell> {
+        let [point, comma] = self.first_ambiguous.clone();
         let point = point.filter(|_| matches!(separator, b';' | b'\t'));
         if self.first_unambiguous.is_some() { None } else { comma.or(point) }
     }
 
     /// Parses a cell as a finite number, and records what it reveals about the decimal separator.
+    #[inline]
     pub(super) fn parse(&mut self, cell: &[u8], line: u64) -> Result<f32, CellError> {
-        if let Some(value) = parse_small_integer(cell) {
-            return Ok(value);
+        parse_small_integer(cell).map_or_else(|| self.parse_other(cell, line), Ok)
+    }
+
+    fn parse_other(&mut self, cell: &[u8], line: u64) -> Result<f32, CellError> {
+        if cell.is_empty() {
+            return Err(CellError::Missing);
         }
         if self.first_unambiguous.is_some()
             && self.decimal == DecimalSeparator::Point

@@ -6,15 +6,16 @@ use windlass_common::ids::WorkerId;
 use windlass_common::plan::{Partition, Plan};
 use windlass_common::wire::Moments;
 
-use super::inference::{InferredColumn, infer};
+use super::inference::{Extent, Inference, InferredColumn, infer};
 use super::partition::{ClientPartitions, DataPartitionError, hold_out, partition_dataset};
 use super::{ColumnOptions, Data, DataError, Dataset, PartitionedDataset, idx, load_with_options, table};
 
 impl<'a> ColumnOptions<'a> {
-    fn from_plan(plan: &'a Plan) -> Self {
+    pub(super) fn from_plan(plan: &'a Plan) -> Self {
         Self {
             label: &plan.data.label_column,
             group: plan.clients.partition.group_column(),
+            carried: None,
             schema: &plan.data.schema,
             // In plan formats up to 2, the labels `0` and `0.0` are different classes.
             merges_numeric_labels: plan.format > 2,
@@ -40,7 +41,15 @@ pub fn load_for_plan(plan: &Plan, path: &Path) -> Result<Data, DataError> {
 /// If the file is malformed, or lacks a column that the plan names.
 pub fn infer_columns(plan: &Plan, path: &Path) -> Result<Vec<InferredColumn>, DataError> {
     let train = if path.is_dir() { table::find_split_file(path, "train")? } else { None };
-    infer(train.as_deref().unwrap_or(path), ColumnOptions::from_plan(plan))
+    Ok(infer_table(plan, train.as_deref().unwrap_or(path), Extent::Whole)?.columns)
+}
+
+/// Like [`infer_columns`], for the start or the whole of one file, and including its label.
+///
+/// # Errors
+/// In the same cases as [`infer_columns`].
+pub fn infer_table(plan: &Plan, file: &Path, extent: Extent) -> Result<Inference, DataError> {
+    infer(file, ColumnOptions::from_plan(plan), extent)
 }
 
 /// Computes the feature means and variances of a site's training examples. The moments of all sites are
@@ -83,7 +92,19 @@ pub fn load_test_examples(plan: &Plan, path: &Path) -> Result<Dataset, DataError
 /// # Errors
 /// In the same cases as [`load_for_plan`].
 pub fn load_unlabeled(plan: &Plan, file: &Path) -> Result<Dataset, DataError> {
-    table::load_features(file, ColumnOptions::from_plan(plan))
+    Ok(load_unlabeled_with_ids(plan, file, None)?.0)
+}
+
+/// Like [`load_unlabeled`], but also returns the cells of the column with this name or position.
+///
+/// # Errors
+/// In the same cases as [`load_for_plan`].
+pub fn load_unlabeled_with_ids(
+    plan: &Plan,
+    file: &Path,
+    id_column: Option<&str>,
+) -> Result<(Dataset, Vec<String>), DataError> {
+    table::load_features(file, ColumnOptions { carried: id_column, ..ColumnOptions::from_plan(plan) })
 }
 
 /// Replaces the test set with `validation` held-out training examples, unless `validation` is 0.

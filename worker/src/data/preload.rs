@@ -34,7 +34,8 @@ pub(crate) fn load_with_preload(
     path: &Path,
     preload: Option<Preload>,
 ) -> Result<Data, DataError> {
-    let preload = preload.filter(|_| plan.clients.partition.group_column().is_none());
+    let preload = preload
+        .filter(|_| plan.clients.partition.group_column().is_none() && plan.data.schema.test_path.is_none());
     // If the thread panicked, it has already printed the cause, and loading again reproduces the failure.
     match preload.and_then(|Preload(thread)| thread.join().ok()) {
         Some(data) => {

@@ -25,13 +25,18 @@ impl Dataset {
     /// scaling. With `is_uniform`, all features share one divisor and are not centered, as convolutions
     /// require.
     pub fn scale(&self, scaling: Scaling, is_uniform: bool) -> Option<FeatureScale> {
-        let Features::Floats(values) = &self.features else { return None };
-        let width = self.feature_count;
+        let (rows, width) = (self.input_rows()?, self.feature_count);
         let uniform_scale =
             |deviation| Some(FeatureScale { means: vec![0.0; width], deviations: vec![deviation; width] });
-        let largest = values.iter().fold(0.0_f32, |largest, value| largest.max(value.abs()));
-        let is_image = || width >= IMAGE_FEATURES_MIN && values.iter().all(|&value| value >= 0.0);
-        let is_integral = || values.iter().all(|value| value.fract() == 0.0);
+        if scaling == Scaling::Standard && !is_uniform {
+            return Some(self.moments().scale());
+        }
+        let largest = rows
+            .clone()
+            .fold(0.0, |largest, row| row.iter().map(|value| value.abs()).fold(largest, f32::max));
+        let is_image =
+            || width >= IMAGE_FEATURES_MIN && rows.clone().all(|row| row.iter().all(|&value| value >= 0.0));
+        let is_integral = || rows.clone().all(|row| row.iter().all(|value| value.fract() == 0.0));
         match scaling {
             Scaling::Pixels => uniform_scale(255.0),
             Scaling::Auto if largest <= 1.0 && is_image() => None,
@@ -47,12 +52,13 @@ impl Dataset {
 
     /// The mean and the variance of each feature.
     pub(super) fn moments(&self) -> Moments {
-        let Features::Floats(values) = &self.features else { return Moments::default() };
+        let Some(rows) = self.input_rows() else { return Moments::default() };
+        let first = rows.clone().next().unwrap_or_default();
         // Accumulate differences from the first example. Squaring the raw features would lose precision for
         // large values with a small spread, such as years.
         let mut sums = vec![(0.0, 0.0); self.feature_count];
-        for example in values.chunks_exact(self.feature_count) {
-            for (((sum, squares), value), first) in sums.iter_mut().zip(example).zip(values) {
+        for example in rows {
+            for (((sum, squares), value), first) in sums.iter_mut().zip(&*example).zip(&*first) {
                 let distance = f64::from(*value) - f64::from(*first);
                 *sum += distance;
                 *squares += distance * distance;
@@ -63,13 +69,15 @@ impl Dataset {
             let shift = sum / examples;
             (f64::from(*first) + shift, (squares / examples - shift * shift).max(0.0))
         };
-        let (means, variances) = sums.into_iter().zip(values).map(feature_moments).unzip();
+        let (means, variances) = sums.into_iter().zip(&*first).map(feature_moments).unzip();
         Moments { examples: self.len() as u64, means, variances }
     }
 
     /// Scales the features in place. Byte features are left unchanged.
     pub fn apply(&mut self, scale: &FeatureScale) {
-        if let Features::Floats(values) = &mut self.features {
+        if let Some(one_hot) = &mut self.one_hot {
+            one_hot.scales.push(scale.clone());
+        } else if let Features::Floats(values) = &mut self.features {
             scale.apply(values);
         }
     }
@@ -82,7 +90,7 @@ impl Dataset {
         const STEP_MAX: f32 = 20.0;
         const EXAMPLES_MIN: usize = 10;
         let Features::Floats(values) = &self.features else { return None };
-        let (width, last) = (self.feature_count, self.len() - 1);
+        let (width, last) = (self.stored_width(), self.len() - 1);
         let range = |feature: usize| values[last * width + feature] - values[feature];
         let rises = |feature: usize| {
             let column = values[feature..].iter().step_by(width);
@@ -90,9 +98,10 @@ impl Dataset {
                 value.fract() == 0.0 && next.fract() == 0.0 && (1.0..=STEP_MAX).contains(&(next - value))
             })
         };
-        (0..width).find(|&feature| {
+        let column = (0..width).find(|&feature| {
             self.len() >= EXAMPLES_MIN && range(feature) < 1.5 * last as f32 && rises(feature)
-        })
+        })?;
+        self.one_hot.as_ref().map_or(Some(column), |one_hot| one_hot.offsets().nth(column))
     }
 }
 

@@ -8,6 +8,8 @@ use flate2::bufread::MultiGzDecoder;
 
 use super::{BYTES_MAX, DataError, built_in};
 
+/// The first bytes of a gzip file.
+pub(super) const GZIP_MAGIC: [u8; 2] = [0x1f, 0x8b];
 /// The maximum compression ratio of Deflate, in which a match of 258 bytes can take as little as two bits.
 const COMPRESSION_RATIO_MAX: u64 = 1032;
 
@@ -44,7 +46,7 @@ impl<'a> FileSource<'a> {
     pub(super) fn new(file: &'a Path, reader: impl BufRead + 'a, length: u64) -> Result<Self, DataError> {
         let mut reader: Box<dyn BufRead + 'a> = Box::new(reader);
         let start = reader.fill_buf().map_err(|source| DataError::Read { file: file.to_owned(), source })?;
-        Ok(if start.starts_with(&[0x1f, 0x8b]) {
+        Ok(if start.starts_with(&GZIP_MAGIC) {
             let output_bytes_max = length.saturating_mul(COMPRESSION_RATIO_MAX);
             Self {
                 file,

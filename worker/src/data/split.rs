@@ -31,11 +31,16 @@ impl Dataset {
     pub fn subset(&self, indices: &[u32]) -> Self {
         let features = match &self.features {
             Features::Bytes(values) => Features::Bytes(gather_rows(values, self.feature_count, indices)),
-            Features::Floats(values) => Features::Floats(gather_rows(values, self.feature_count, indices)),
+            Features::Floats(values) => Features::Floats(gather_rows(values, self.stored_width(), indices)),
         };
         let labels = indices.iter().map(|&index| self.labels[index as usize]).collect();
         let groups = self.groups.as_ref().map(|groups| groups.subset(indices));
-        Self { groups, ..Self::new(features, labels, self.classes) }
+        Self {
+            groups,
+            feature_count: self.feature_count,
+            one_hot: self.one_hot.clone(),
+            ..Self::new(features, labels, self.classes)
+        }
     }
 }
 

@@ -1,15 +1,19 @@
-//! Reads examples from CSV files with a header row.
+//! Reads examples from CSV files into memory.
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 
 use windlass_common::plan::{DecimalSeparator, Schema};
 
-use super::columns::{ColumnRole, ExpectedSchema, FileRole, assign_roles, preview_names};
+use super::columns::{
+    ColumnRole, ExpectedSchema, FileRole, assign_roles, detect_table, find_carried, preview_names,
+};
 use super::dictionary::{DictionaryColumn, DictionaryEntry, DictionaryError};
 use super::encoding::ColumnEncoder;
-use super::header::{CsvHeader, NameIndex, is_blank};
+use super::names::{NameIndex, simplified};
 use super::numbers::{CellError, NumberParser};
+use super::one_hot::{OneHot, input_rows};
+use super::record_reader::is_blank;
 use super::rows::for_each_row;
 use super::source::FileSource;
 use super::split::hold_out;
@@ -80,14 +84,21 @@ pub(super) fn load_all(file: &Path, columns: ColumnOptions<'_>) -> Result<Datase
         .into_dataset(wanted)
 }
 
-/// Loads only the features of a file, which needs no label column. Every example gets class 0.
-pub(super) fn load_features(file: &Path, columns: ColumnOptions<'_>) -> Result<Dataset, DataError> {
+/// Loads only the features of a file, which needs no label column. Every example gets class 0. Also returns
+/// the cells of the column that is carried along.
+pub(super) fn load_features(
+    file: &Path,
+    columns: ColumnOptions<'_>,
+) -> Result<(Dataset, Vec<String>), DataError> {
     let wanted = ExpectedSchema::from_schema(columns.schema);
     let role = FileRole { has_owners: false, has_labels: false, expected: Some(wanted) };
     let mut table = CsvTable::open(file, columns, role)?;
     table.fill_missing(wanted.fill_values);
     let dataset = Dataset::new(Features::Floats(table.values), table.labels.row_codes, wanted.classes.len());
-    Ok(Dataset { warnings: table.warnings, ..dataset })
+    Ok((
+        Dataset { warnings: table.warnings, feature_count: table.width, one_hot: table.one_hot, ..dataset },
+        table.carried,
+    ))
 }
 
 /// The parsed contents of a CSV file.
@@ -100,8 +111,11 @@ struct CsvTable {
     width: usize,
     /// Messages about suspicious contents, such as unknown categories or skipped rows.
     warnings: Vec<String>,
-    /// The features, row by row.
+    /// One number for each feature column, row by row.
     values: Vec<f32>,
+    one_hot: Option<OneHot>,
+    /// The cells of the column that is carried along, if any.
+    carried: Vec<String>,
     /// The dictionary-encoded label column, whose codes are not yet class indices.
     labels: DictionaryColumn,
     /// The name and the dictionary-encoded cells of the group column.
@@ -111,7 +125,7 @@ struct CsvTable {
 }
 
 /// The reason why parsing a file stopped early.
-enum ReadFailure {
+pub(super) enum ReadFailure {
     /// The file uses a different decimal separator than was assumed.
     WrongDecimalSeparator,
     Error(DataError),
@@ -157,9 +171,8 @@ impl CsvTable {
         decimal: DecimalSeparator,
     ) -> Result<Self, ReadFailure> {
         let mut text = NormalizedText::open(file, source)?;
-        let first = role.expected.and_then(|wanted| wanted.features.first()).filter(|_| !role.has_labels);
-        let sought = first.map_or(columns.label, String::as_str);
-        let header = CsvHeader::find(&mut text, sought)?;
+        let header = detect_table(file, &mut text, columns, role)?;
+        let carried = columns.carried.map(|flag| find_carried(file, &header.names, flag)).transpose()?;
         let (places, features) = assign_roles(file, &header.names, columns, role)?;
         let width = features.iter().map(|column| columns.schema.width(column)).sum();
         let mut table = Self {
@@ -168,6 +181,8 @@ impl CsvTable {
             width,
             warnings: vec![],
             values: vec![],
+            one_hot: OneHot::new(&features, columns.schema),
+            carried: vec![],
             labels: DictionaryColumn::default(),
             groups: columns
                 .group
@@ -185,7 +200,7 @@ impl CsvTable {
         let accepts_blank = columns.schema.missing.is_some()
             || features.iter().all(|column| columns.schema.categories.contains_key(column));
         let (mut first_blank, mut first_header) = (None, None);
-        for_each_row::<ReadFailure>(file, text, &header, &places, |row, line| {
+        for_each_row::<ReadFailure>(file, text, (&header, &places), usize::MAX, |row, line| {
             if !accepts_blank && is_blank(row) {
                 first_blank.get_or_insert(line);
                 return Ok(());
@@ -198,19 +213,24 @@ impl CsvTable {
             if examples > EXAMPLES_MAX {
                 return Err(too_many("examples", examples, EXAMPLES_MAX).into());
             }
-            if examples * width as u64 * 4 > BYTES_MAX {
+            if examples * features.len() as u64 * 4 > BYTES_MAX {
                 return Err(DataError::TooLarge { file: file.to_owned() }.into());
             }
             let start = table.values.len();
-            table.values.resize(start + width, 0.0);
+            table.values.resize(start + features.len(), 0.0);
+            table
+                .carried
+                .extend(carried.map(|column| decode(row.get(column).unwrap_or_default()).into_owned()));
             for ((cell, place), name) in row.iter().zip(&places).zip(&header.names) {
                 match *place {
-                    ColumnRole::Feature(feature) => encoders[feature]
-                        .encode(cell, line, &mut numbers, &mut table.values[start..])
-                        .map_err(|cell_error| match header.is_repeated_by(row) {
-                            true => DataError::RepeatedHeader { file: file.to_owned(), line }.into(),
-                            false => cell_failure(file, cell_error, line, name, cell),
-                        })?,
+                    ColumnRole::Feature(feature) => {
+                        table.values[start + feature] = encoders[feature]
+                            .encode(cell, line, &mut numbers)
+                            .map_err(|cell_error| match header.is_repeated_by(row) {
+                                true => DataError::RepeatedHeader { file: file.to_owned(), line }.into(),
+                                false => cell_failure(file, cell_error, line, name, cell),
+                            })?
+                    }
                     ColumnRole::Label => table.add_label(cell, line)?,
                     ColumnRole::Group => table.add_group(cell, line)?,
                     ColumnRole::Dropped | ColumnRole::Unused => {}
@@ -232,7 +252,7 @@ impl CsvTable {
         table.decimal = numbers.detected_decimal();
         let is_known =
             columns.schema.decimal.is_some() || role.expected.is_some_and(|wanted| wanted.decimal.is_some());
-        if let Some(seen) = numbers.ambiguous_cell(header.separator).filter(|_| !is_known) {
+        if let Some(seen) = numbers.ambiguous_cell(header.separator.byte()).filter(|_| !is_known) {
             let (line, found) = (seen.line, quote(&seen.text));
             return Err(DataError::Undecided { file: file.to_owned(), line, found }.into());
         }
@@ -288,8 +308,8 @@ impl CsvTable {
     /// Returns the mean of each feature, ignoring missing values.
     fn means(&self) -> Vec<f32> {
         let mut sums = vec![(0.0_f64, 0_u32); self.width];
-        for example in self.values.chunks_exact(sums.len()) {
-            for ((sum, count), value) in sums.iter_mut().zip(example).filter(|(_, value)| !value.is_nan()) {
+        for example in input_rows(&self.values, self.feature_names.len(), self.one_hot.as_ref()) {
+            for ((sum, count), value) in sums.iter_mut().zip(&*example).filter(|(_, value)| !value.is_nan()) {
                 *sum += f64::from(*value);
                 *count += 1;
             }
@@ -299,8 +319,10 @@ impl CsvTable {
 
     /// Replaces each missing value with its feature's entry in `means`.
     fn fill_missing(&mut self, means: &[f32]) {
+        let inputs: Vec<usize> =
+            self.one_hot.as_ref().map_or((0..self.width).collect(), |one_hot| one_hot.offsets().collect());
         for (index, value) in self.values.iter_mut().enumerate().filter(|(_, value)| value.is_nan()) {
-            *value = means[index % self.width];
+            *value = means[inputs[index % inputs.len()]];
         }
     }
 
@@ -324,7 +346,8 @@ impl CsvTable {
         let labels = self.labels.row_codes.iter().map(|&label| class_of[label as usize]).collect();
         self.fill_missing(wanted.fill_values);
         let dataset = Dataset::new(Features::Floats(self.values), labels, wanted.classes.len());
-        let dataset = Dataset { warnings: self.warnings, ..dataset };
+        let dataset =
+            Dataset { warnings: self.warnings, feature_count: self.width, one_hot: self.one_hot, ..dataset };
         let Some((column, words)) = self.groups else { return Ok(dataset) };
         let ranks = words.ranks();
         let group_of: Vec<u32> = words.entries.iter().map(|word| ranks[word.text.as_str()]).collect();
@@ -341,7 +364,7 @@ fn find_suspicious_class(labels: &DictionaryColumn) -> Option<(u64, String)> {
     let (mut counts, mut spellings) = (vec![0; labels.entries.len()], HashMap::new());
     labels.row_codes.iter().for_each(|&label| counts[label as usize] += 1);
     labels.entries.iter().zip(counts).find_map(|(DictionaryEntry { text, first_line }, count)| {
-        let problem = match spellings.insert(text.to_lowercase(), text) {
+        let problem = match spellings.insert(simplified(text), text) {
             Some(other) => format!("{:?} and {:?} are different classes", quote(text), quote(other)),
             None if count == 1 => {
                 format!("the class {:?} occurs only once, so it may be a typo or a header", quote(text))

@@ -1,20 +1,25 @@
 //! Normalizes the encoding and the line endings of a CSV file.
 
 use std::borrow::Cow;
-use std::io::{self, Cursor, Read};
+use std::fs::File;
+use std::io::{self, Cursor, Read, Seek, SeekFrom};
 use std::path::Path;
 
 use encoding_rs::{Encoding, UTF_16BE, UTF_16LE, WINDOWS_1252};
 use encoding_rs_io::DecodeReaderBytesBuilder;
+use flate2::read::MultiGzDecoder;
 use unicode_normalization::{UnicodeNormalization, is_nfc};
 
 use super::DataError;
-use super::source::FileSource;
+use super::source::{FileSource, GZIP_MAGIC};
 
 /// The number of bytes at the start of a file that are buffered for inspection before the rest is read.
 const LOOKAHEAD_BYTES: u64 = 1 << 20;
 /// The size at which the lookahead buffer stops growing for long headers.
 const LOOKAHEAD_BYTES_MAX: u64 = 1 << 26;
+
+/// The number of bytes from which the encoding is detected.
+const ENCODING_BYTES: usize = 1 << 12;
 
 /// The text of a file, in which every line, including the last, ends with `\n`.
 ///
@@ -50,7 +55,7 @@ impl<'a> NormalizedText<'a> {
             None => Box::new(whole),
             encoding => Box::new(DecodeReaderBytesBuilder::new().encoding(encoding).build(whole)),
         };
-        let rest = NewlineNormalizer { reader, is_after_cr: false, is_mid_line: false };
+        let rest = NewlineNormalizer { reader, keeps_length: false, is_after_cr: false, is_mid_line: false };
         let mut text = Self { file, prefix: Vec::new(), rest };
         text.look_ahead(LOOKAHEAD_BYTES)?;
         if text.prefix.starts_with(b"\xef\xbb\xbf") {
@@ -81,6 +86,32 @@ impl<'a> NormalizedText<'a> {
     }
 }
 
+/// Opens a file of any size at an offset in its text. Also returns whether that takes decoding all earlier text.
+pub(super) fn open_at(path: &Path, offset: u64) -> io::Result<(Box<dyn Read>, bool)> {
+    let mut file = File::open(path)?;
+    let read_start = |reader: &mut dyn Read| {
+        let mut start = Vec::new();
+        reader.take(ENCODING_BYTES as u64).read_to_end(&mut start).map(|_| start)
+    };
+    let mut start = read_start(&mut file)?;
+    let is_gzip = start.starts_with(&GZIP_MAGIC);
+    let is_sequential = is_gzip || detect_utf_16(&start).is_some();
+    // The byte before the offset may begin a line ending of two bytes.
+    let sought = file.seek(SeekFrom::Start(if is_sequential { 0 } else { offset.saturating_sub(1) }))?;
+    let mut reader: Box<dyn Read> = Box::new(file);
+    if is_gzip {
+        let mut decoder = MultiGzDecoder::new(reader);
+        start = read_start(&mut decoder)?;
+        reader = Box::new(Cursor::new(start.clone()).chain(decoder));
+    }
+    if let Some(encoding) = detect_utf_16(&start) {
+        reader = Box::new(DecodeReaderBytesBuilder::new().encoding(Some(encoding)).build(reader));
+    }
+    let mut text = NewlineNormalizer { reader, keeps_length: true, is_after_cr: false, is_mid_line: false };
+    io::copy(&mut (&mut text).take(offset - sought), &mut io::sink())?;
+    Ok((Box::new(text), is_sequential))
+}
+
 pub(super) fn read_error(file: &Path, source: io::Error) -> DataError {
     let file = file.to_owned();
     match source.kind() {
@@ -97,7 +128,7 @@ fn detect_utf_16(start: &[u8]) -> Option<&'static Encoding> {
     if let Some((encoding, _)) = Encoding::for_bom(start) {
         return Some(encoding).filter(|&encoding| encoding == UTF_16LE || encoding == UTF_16BE);
     }
-    let (pairs, _) = start[..start.len().min(1 << 12)].as_chunks::<2>();
+    let (pairs, _) = start[..start.len().min(ENCODING_BYTES)].as_chunks::<2>();
     let zeros = |index: usize| pairs.iter().filter(|pair| pair[index] == 0).count();
     match (zeros(0), zeros(1)) {
         (0, zeros) if zeros > pairs.len() / 2 => Some(UTF_16LE),
@@ -127,6 +158,8 @@ fn to_nfc(text: &str) -> Cow<'_, str> {
 /// A reader that converts all line endings to `\n`, and adds a final one if it is missing.
 struct NewlineNormalizer<R> {
     reader: R,
+    /// Whether `\r\n` becomes `\n\r`, so that offsets stay those of the file. Readers skip that `\r`.
+    keeps_length: bool,
     /// Whether the previous byte was `\r`. A `\n` that follows it is part of the same line ending.
     is_after_cr: bool,
     /// Whether the output so far ends in an unterminated line.
@@ -147,7 +180,7 @@ impl<R: Read> Read for NewlineNormalizer<R> {
             }
             let output_len = self.normalize(&mut buffer[..read]);
             if output_len > 0 {
-                self.is_mid_line = buffer[output_len - 1] != b'\n';
+                self.is_mid_line = !matches!(buffer[output_len - 1], b'\n' | b'\r');
             }
             if output_len > 0 || read == 0 {
                 return Ok(output_len);
@@ -166,6 +199,8 @@ impl<R> NewlineNormalizer<R> {
         for at in 0..bytes.len() {
             let byte = bytes[at];
             if std::mem::replace(&mut self.is_after_cr, byte == b'\r') && byte == b'\n' {
+                bytes[output_len] = b'\r';
+                output_len += usize::from(self.keeps_length);
                 continue;
             }
             bytes[output_len] = if byte == b'\r' { b'\n' } else { byte };
@@ -197,8 +232,12 @@ mod tests {
         }
         assert_eq!(read(b""), "");
         // A `\r\n` counts as one line ending even if it is split across reads.
-        let mut lines =
-            NewlineNormalizer { reader: &b"a\r\n\rb\r\n"[..], is_after_cr: false, is_mid_line: false };
+        let mut lines = NewlineNormalizer {
+            reader: &b"a\r\n\rb\r\n"[..],
+            keeps_length: false,
+            is_after_cr: false,
+            is_mid_line: false,
+        };
         let mut found = Vec::new();
         let mut one = [0];
         while lines.read(&mut one).unwrap() > 0 {

@@ -143,7 +143,7 @@ pub fn straggler_epochs(work: &LocalWork, seed: u64, client: ClientId, round: u6
 
 /// Clips a gradient to an L2 norm of at most `norm_max` (Pascanu et al. 2013, "On the difficulty of training
 /// recurrent neural networks", algorithm 1).
-fn clip_gradient_norm(gradient: &mut [f32], norm_max: Option<f64>) {
+pub(crate) fn clip_gradient_norm(gradient: &mut [f32], norm_max: Option<f64>) {
     let Some(norm_max) = norm_max else { return };
     let norm = gradient.iter().map(|&g| f64::from(g) * f64::from(g)).sum::<f64>().sqrt();
     if norm > norm_max {
@@ -153,13 +153,13 @@ fn clip_gradient_norm(gradient: &mut [f32], norm_max: Option<f64>) {
 }
 
 /// Whether local steps use no momentum, weight decay, proximal term or clipping.
-fn is_plain_sgd(work: &LocalWork) -> bool {
+pub(crate) fn is_plain_sgd(work: &LocalWork) -> bool {
     let others = [work.momentum, work.weight_decay, work.proximal];
     work.clip_norm.is_none() && others == [0.0; 3]
 }
 
 /// Takes one local SGD step. Disabled terms are skipped instead of being added as zero.
-fn sgd_step(
+pub(crate) fn sgd_step(
     parameters: &mut [f32],
     gradient: &[f32],
     start: &[f32],

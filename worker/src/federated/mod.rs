@@ -8,28 +8,28 @@
 //! Shuffling, dropouts and stragglers are determined by the seed, the client and the round. An update that is
 //! not finite is never pushed.
 
-mod local;
+mod clients;
+pub(crate) mod local;
 mod validation;
 
 use std::sync::Arc;
 use std::time::Instant;
 
 use windlass_common::cohort;
-use windlass_common::exit::{Exit, FailureKind};
+use windlass_common::exit::FailureKind;
 use windlass_common::ids::{ClientId, Step};
 use windlass_common::kernels::floats::AlignedFloats;
 use windlass_common::plan::{LocalWork, Mode, StragglerWork};
 use windlass_common::rng::{Rng, RngPurpose};
 use windlass_common::wire::WorkerReport;
-use windlass_process::{Failure, OrExit};
+use windlass_process::Failure;
 
+pub(crate) use clients::{ClientTrainer, DenseClients};
 pub use local::{LocalTraining, LocalTrainingStats, planned_work, straggler_epochs};
 pub(crate) use validation::Validator;
 
 use crate::client::{BlockingClient, Gradient, Next, PushResult, Work};
-use crate::data::PartitionedDataset;
 use crate::emulation::Emulation;
-use crate::models::Model;
 use crate::training::{client_failure, divergence_failure};
 
 // Aliases for backward compatibility.
@@ -37,19 +37,16 @@ use crate::training::{client_failure, divergence_failure};
 pub use self::{LocalTrainingStats as Done, straggler_epochs as straggles};
 
 /// The state of a worker that trains clients.
-struct FederatedTrainer<'a> {
+struct FederatedTrainer<'a, T> {
     /// This worker's connection to the run, as opposed to a federated client that it trains.
     client: &'a mut BlockingClient,
-    model: Box<dyn Model>,
-    /// The training examples, partitioned by client.
-    data: PartitionedDataset,
+    /// The model and the clients' data.
+    clients: T,
     seed: u64,
     /// The settings for local training, such as the epochs, batch size and learning rate.
     work: LocalWork,
     /// The probability that a selected client drops out of a round.
     dropout: f64,
-    /// Runs each client's local SGD, reusing its buffers.
-    training: LocalTraining,
     /// Times local steps, and pads them to emulate the worker speed that the plan specifies.
     emulation: Emulation,
     /// The most recently pulled global parameters, from which each client starts.
@@ -65,10 +62,30 @@ struct FederatedTrainer<'a> {
 /// diverged update instead of failing.
 pub(crate) fn train(
     client: &mut BlockingClient,
-    model: Box<dyn Model>,
-    data: PartitionedDataset,
+    clients: impl ClientTrainer,
     work: LocalWork,
-    validator: Option<Validator>,
+) -> Result<WorkerReport, Failure> {
+    run(client, clients, work, |trainer, first| match trainer.client.plan().mode {
+        Mode::Fedavg(_) => trainer.run_rounds(first),
+        _ => trainer.run_async(first),
+    })
+}
+
+/// Like [`train`], for a site in a study.
+pub(crate) fn train_site(
+    client: &mut BlockingClient,
+    clients: DenseClients,
+    work: LocalWork,
+    validator: &Validator,
+) -> Result<WorkerReport, Failure> {
+    run(client, clients, work, |trainer, first| trainer.run_study(first, validator))
+}
+
+fn run<T>(
+    client: &mut BlockingClient,
+    clients: T,
+    work: LocalWork,
+    training_loop: impl FnOnce(&mut FederatedTrainer<'_, T>, Next) -> Result<(), Failure>,
 ) -> Result<WorkerReport, Failure> {
     let plan = client.plan().clone();
     let parameters = client.values();
@@ -77,21 +94,15 @@ pub(crate) fn train(
         seed: plan.seed,
         dropout: plan.heterogeneity.dropout,
         client,
-        model,
-        data,
+        clients,
         work,
-        training: LocalTraining::default(),
         emulation,
         parameters,
         report: WorkerReport::default(),
     };
     let first = trainer.client.pull(&mut trainer.parameters).map_err(client_failure)?;
     let started = Instant::now();
-    match (validator, &plan.mode) {
-        (Some(validator), _) => trainer.run_study(first, &validator)?,
-        (None, Mode::Fedavg(_)) => trainer.run_rounds(first)?,
-        (None, _) => trainer.run_async(first)?,
-    }
+    training_loop(&mut trainer, first)?;
     let microseconds = |time: std::time::Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
     Ok(WorkerReport {
         finished: true,
@@ -110,7 +121,7 @@ pub fn drops_out(work: &LocalWork, dropout: f64, (seed, client, round): (u64, Cl
     is_random_dropout || is_dropped_straggler
 }
 
-impl FederatedTrainer<'_> {
+impl<T: ClientTrainer> FederatedTrainer<'_, T> {
     /// In each round, trains the clients in the cohort that are assigned to this worker.
     fn run_rounds(&mut self, first: Next) -> Result<(), Failure> {
         let mut next = first;
@@ -142,41 +153,6 @@ impl FederatedTrainer<'_> {
         Ok(())
     }
 
-    /// Evaluates and trains each global model of a study, as one of its sites.
-    fn run_study(&mut self, first: Next, validator: &Validator) -> Result<(), Failure> {
-        let (own_client, mut next) = (ClientId(self.client.worker().0), first);
-        loop {
-            if next == Next::Finished {
-                next = validator
-                    .evaluate_final_model(self.client, &mut *self.model, &mut self.parameters)
-                    .map_err(client_failure)?;
-            }
-            let Next::Step(round) = next else { return Ok(()) };
-            validator
-                .evaluate_and_report(self.client, &mut *self.model, &self.parameters, false)
-                .map_err(client_failure)?;
-            let exchanged = match self.train_client(own_client, round) {
-                Ok((update, work)) => {
-                    self.client.push_pull_surely(&[&update], (work, None), &mut self.parameters)
-                }
-                Err(error) if error.kind == Some(FailureKind::Diverged) => {
-                    tracing::warn!(%error, "discarding an update");
-                    self.client
-                        .drop_non_finite(own_client)
-                        .and_then(|()| self.client.pull(&mut self.parameters))
-                }
-                Err(error) => return Err(error),
-            };
-            next = exchanged.map_err(client_failure)?;
-            if self.client.watch().take_rejection() {
-                tracing::warn!(%round, "the server rejected an update that was far larger than the others");
-            }
-            if self.client.watch().take_lateness() {
-                tracing::warn!(%round, "an update arrived after its round had closed, so it does not count");
-            }
-        }
-    }
-
     /// Trains the worker's clients one after the other, without rounds.
     fn run_async(&mut self, first: Next) -> Result<(), Failure> {
         let worker = self.client.worker();
@@ -206,18 +182,8 @@ impl FederatedTrainer<'_> {
 
     fn train_client(&mut self, client: ClientId, round: Step) -> Result<(Gradient, Work), Failure> {
         let mut push = self.client.gradient();
-        let stats = self
-            .training
-            .train(
-                &mut *self.model,
-                &self.data,
-                (self.seed, client, round.0),
-                &self.work,
-                &self.parameters,
-                &mut push,
-                &mut self.emulation,
-            )
-            .or_exit(Exit::Run)?;
+        let key = (self.seed, client, round.0);
+        let stats = self.clients.train(key, &self.work, &self.parameters, &mut push, &mut self.emulation)?;
         let loss = stats.loss;
         if !loss.is_finite() {
             return Err(divergence_failure(
@@ -232,7 +198,44 @@ impl FederatedTrainer<'_> {
         self.report.steps += 1;
         self.report.work += stats.work;
         let examples =
-            u32::try_from(self.data.of(client).len()).expect("the number of examples fits in 32 bits");
+            u32::try_from(self.clients.examples(client)).expect("the number of examples fits in 32 bits");
         Ok((push, Work { client, examples, work: stats.work, loss }))
+    }
+}
+
+impl FederatedTrainer<'_, DenseClients> {
+    /// Evaluates and trains each global model of a study, as one of its sites.
+    fn run_study(&mut self, first: Next, validator: &Validator) -> Result<(), Failure> {
+        let (own_client, mut next) = (ClientId(self.client.worker().0), first);
+        loop {
+            if next == Next::Finished {
+                next = validator
+                    .evaluate_final_model(self.client, &mut *self.clients.model, &mut self.parameters)
+                    .map_err(client_failure)?;
+            }
+            let Next::Step(round) = next else { return Ok(()) };
+            validator
+                .evaluate_and_report(self.client, &mut *self.clients.model, &self.parameters, false)
+                .map_err(client_failure)?;
+            let exchanged = match self.train_client(own_client, round) {
+                Ok((update, work)) => {
+                    self.client.push_pull_surely(&[&update], (work, None), &mut self.parameters)
+                }
+                Err(error) if error.kind == Some(FailureKind::Diverged) => {
+                    tracing::warn!(%error, "discarding an update");
+                    self.client
+                        .drop_non_finite(own_client)
+                        .and_then(|()| self.client.pull(&mut self.parameters))
+                }
+                Err(error) => return Err(error),
+            };
+            next = exchanged.map_err(client_failure)?;
+            if self.client.watch().take_rejection() {
+                tracing::warn!(%round, "the server rejected an update that was far larger than the others");
+            }
+            if self.client.watch().take_lateness() {
+                tracing::warn!(%round, "an update arrived after its round had closed, so it does not count");
+            }
+        }
     }
 }

@@ -215,15 +215,16 @@ const COMPARISON_FLAGS: [(&str, &str, &str); 14] = [
     ("out", "elsewhere", ""),
     ("sync-every", "5", "--modes diloco -- script"),
 ];
-/// The flags that `compare` never takes, with a part of the error.
-const REJECTED_FLAGS: [(&str, &str, &str); 11] = [
+/// The flags that `compare` never takes for a dense model, with a part of the error.
+const REJECTED_FLAGS: [(&str, &str, &str); 12] = [
     ("mode", "sync", "`--modes`"),
     ("staleness", "2", "ssp:4"),
     ("backup", "1", "sync:1"),
     ("buffer", "2", "fedbuff:4"),
     ("variable", "w:8 --examples 9", "cannot be used with"),
     ("examples", "9", "--variable"),
-    ("test-data", "a", "requires `--model mf"),
+    ("categorical", "a", "requires `--model logistic"),
+    ("hash-bits", "9", "requires `--model logistic"),
     ("user-column", "a", "requires `--model mf"),
     ("item-column", "a", "requires `--model mf"),
     ("rating-column", "a", "requires `--model mf"),
@@ -243,7 +244,11 @@ fn the_cases_cover_every_flag() {
     let cases = TRAINING_FLAGS.iter().chain(&EMULATION_FLAGS).chain(&COMPARISON_FLAGS).chain(&REJECTED_FLAGS);
     // tests/python/test_hosts.py covers the flags that name hosts, or make a difference only there.
     let of_hosts = args::HostFlags::NAMES.into_iter().chain(["no-shared-memory"]);
-    assert_eq!(BTreeSet::from_iter(flags), cases.map(|case| case.0).chain(of_hosts).collect());
+    // tests/python/test_file_layouts.py covers `--test-data`.
+    assert_eq!(
+        BTreeSet::from_iter(flags),
+        cases.map(|case| case.0).chain(of_hosts).chain(["test-data"]).collect()
+    );
 }
 
 /// `windlass train` decides which modes a flag applies to. What changes a plan must also show in the report.

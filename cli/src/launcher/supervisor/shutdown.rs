@@ -44,6 +44,9 @@ pub(in crate::launcher) struct RunOutcome {
 impl Supervisor {
     /// Terminates the processes that are still running.
     pub(in crate::launcher) async fn shut_down(&mut self, interrupts: &mut Interrupts) {
+        if let Some(script) = &self.processes.script {
+            script.close_evaluator();
+        }
         let stops_at_checkpoint = self.stops_at_checkpoint();
         let with_checkpoint =
             Duration::from_secs(self.plan.final_checkpoint_timeout_s()) + GRACE_PERIOD_AFTER_CHECKPOINT;

@@ -6,7 +6,7 @@ use windlass_common::plan::{RatingColumns, RatingSchema};
 
 use super::records::RatingRecords;
 use crate::data::DataError;
-use crate::data::header::NameIndex;
+use crate::data::names::NameIndex;
 use crate::data::table::quote;
 use crate::data::text::decode;
 
@@ -95,7 +95,7 @@ pub(super) struct ColumnPositions {
     pub(super) rating: Option<usize>,
     pub(super) has_header: bool,
     /// The fields of the file's first record.
-    fields: Vec<String>,
+    pub(super) fields: Vec<String>,
 }
 
 impl ColumnPositions {

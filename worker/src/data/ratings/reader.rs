@@ -9,6 +9,7 @@ use super::columns::ColumnPositions;
 use super::no_ratings_error;
 use super::records::RatingRecords;
 use crate::data::DataError;
+use crate::data::columns::find_carried;
 use crate::data::error::REPEATED_HEADER_HINT;
 use crate::data::text::decode;
 
@@ -36,6 +37,8 @@ pub struct RatingReader<'a> {
     positions: ColumnPositions,
     /// Whether the current record has yet to be returned.
     is_pending: bool,
+    /// The position of the column that is carried along.
+    carried: Option<usize>,
 }
 
 impl std::fmt::Debug for RatingReader<'_> {
@@ -78,6 +81,24 @@ impl<'a> RatingReader<'a> {
         self.positions.describe()
     }
 
+    /// Makes each row carry its cell of the column with this name or position.
+    ///
+    /// # Errors
+    /// If there is no such column.
+    pub fn carry(&mut self, flag: &str) -> Result<(), DataError> {
+        let name = |(position, field): (usize, &String)| {
+            if self.has_header() { field.clone() } else { format!("column {}", position + 1) }
+        };
+        let names = Vec::from_iter(self.positions.fields.iter().enumerate().map(name));
+        self.carried = Some(find_carried(self.records.file, &names, flag)?);
+        Ok(())
+    }
+
+    /// The current row's cell of the column that is carried along.
+    pub fn carried_cell(&self) -> Option<String> {
+        self.carried.map(|position| decode(&self.records.record[position]).into_owned())
+    }
+
     /// The next row; `None` at the end of the file.
     ///
     /// # Errors
@@ -100,7 +121,7 @@ impl<'a> RatingReader<'a> {
             return Err(no_ratings_error(file));
         }
         let positions = ColumnPositions::find(&records, columns, needs_rating)?;
-        Ok(Self { is_pending: !positions.has_header, records, positions })
+        Ok(Self { is_pending: !positions.has_header, records, positions, carried: None })
     }
 
     fn field(&self, position: usize, role: &str) -> Result<Cow<'_, str>, DataError> {

@@ -1,59 +1,39 @@
-//! Splits a ratings file into records, with the separator that its first line uses.
+//! Reads the records of a ratings file, below any title.
 
-use std::io::{BufRead, BufReader, Read};
+use std::io::Read;
 use std::path::Path;
-
-use csv::ByteRecord;
 
 use super::ratings_error;
 use crate::data::DataError;
-use crate::data::header::{is_blank, reader};
-use crate::data::rows::{csv_error, first_line, has_open_quote};
+use crate::data::layout::FileLayout;
+use crate::data::record::Record;
+use crate::data::record_reader::{RecordReader, Separator, has_open_quote, is_blank};
 use crate::data::source::FileSource;
-use crate::data::text::{NormalizedText, decode, read_error};
-
-/// Field separators in order of priority. The later ones rank lower because they also occur within fields,
-/// such as titles and lists of genres.
-const SEPARATORS: [&str; 5] = ["\t", "::", ";", ",", "|"];
+use crate::data::text::{NormalizedText, read_error};
 
 /// A reader for the non-blank records of a ratings file. Every record must have as many fields as the first.
 pub(super) struct RatingRecords<'a> {
     pub(super) file: &'a Path,
     /// The current record.
-    pub(super) record: ByteRecord,
+    pub(super) record: Record,
     /// The line on which the current record begins.
     pub(super) line: u64,
     /// The number of fields that every record must have, once the first has been read.
     field_count: Option<usize>,
-    /// The underlying reader, and the separator with which it splits records.
-    format: RecordFormat<'a>,
-}
-
-/// The reader for a ratings file, which depends on the file's field separator.
-enum RecordFormat<'a> {
-    Csv {
-        reader: Box<csv::Reader<Box<dyn Read + 'a>>>,
-        separator: u8,
-    },
-    /// Line-by-line splitting, for separators that the CSV reader does not support: `::`, or any whitespace
-    /// if `separator` is `None`.
-    Lines {
-        reader: BufReader<Box<dyn Read + 'a>>,
-        separator: Option<&'static str>,
-        buffer: Vec<u8>,
-    },
+    reader: RecordReader<Box<dyn Read + 'a>>,
+    separator: Separator,
 }
 
 impl<'a> RatingRecords<'a> {
     pub(super) fn open(file: &'a Path) -> Result<Self, DataError> {
-        let text = NormalizedText::open(file, FileSource::open(file)?)?;
-        let separator = detect_separator(text.prefix());
+        let mut text = NormalizedText::open(file, FileSource::open(file)?)?;
+        let FileLayout { separator, preamble_rows, .. } = FileLayout::detect(&mut text, None)?;
         let text: Box<dyn Read + 'a> = Box::new(text.into_reader());
-        let format = match separator.map(str::as_bytes) {
-            Some(&[separator]) => RecordFormat::Csv { reader: Box::new(reader(text, separator)), separator },
-            _ => RecordFormat::Lines { reader: BufReader::new(text), separator, buffer: Vec::new() },
-        };
-        Ok(Self { file, record: ByteRecord::new(), line: 0, field_count: None, format })
+        let (mut reader, mut record) = (RecordReader::new(text, separator), Record::default());
+        for _ in 0..preamble_rows {
+            reader.read(&mut record).map_err(|error| read_error(file, error))?;
+        }
+        Ok(Self { file, record, line: 0, field_count: None, reader, separator })
     }
 
     /// Moves to the next record. Returns false at the end of the file.
@@ -80,45 +60,15 @@ impl<'a> RatingRecords<'a> {
     }
 
     fn read(&mut self) -> Result<bool, DataError> {
-        match &mut self.format {
-            RecordFormat::Csv { reader, separator } => {
-                let has_record =
-                    reader.read_byte_record(&mut self.record).map_err(|error| csv_error(self.file, error))?;
-                self.line = first_line(&self.record, reader.position().line());
-                // A review may span lines and contain commas, so skip the check for unclosed quotes if the
-                // record is complete and has more than three columns.
-                let width = self.field_count.unwrap_or(usize::MAX);
-                let is_trusted =
-                    width > 3 && self.record.len() == width && !self.record.as_slice().ends_with(b"\n");
-                if !is_trusted && has_open_quote(&self.record, *separator, width) {
-                    return Err(self.error("a quote is not closed", "close or remove it"));
-                }
-                Ok(has_record)
-            }
-            RecordFormat::Lines { reader, separator, buffer } => {
-                buffer.clear();
-                reader.read_until(b'\n', buffer).map_err(|error| read_error(self.file, error))?;
-                self.line += 1;
-                self.record.clear();
-                let line = decode(buffer);
-                match separator {
-                    Some(separator) => self.record.extend(line.split(*separator).map(unquoted)),
-                    None => self.record.extend(line.split_whitespace().map(unquoted)),
-                }
-                Ok(!buffer.is_empty())
-            }
+        let has_record = self.reader.read(&mut self.record).map_err(|error| read_error(self.file, error))?;
+        self.line = self.reader.first_line;
+        // A review may span lines and contain commas, so skip the check for unclosed quotes if the record is
+        // complete and has more than three columns.
+        let width = self.field_count.unwrap_or(usize::MAX);
+        let is_trusted = width > 3 && self.record.len() == width && !self.record.as_slice().ends_with(b"\n");
+        if !is_trusted && has_open_quote(&self.record, self.separator, width) {
+            return Err(self.error("a quote is not closed", "close or remove it"));
         }
+        Ok(has_record)
     }
-}
-
-fn detect_separator(start: &[u8]) -> Option<&'static str> {
-    let first = start.split(|&byte| byte == b'\n').find(|line| !line.trim_ascii().is_empty())?;
-    let outside_quotes: String = String::from_utf8_lossy(first).split('"').step_by(2).collect();
-    let occurring =
-        |times| SEPARATORS.into_iter().find(|&separator| outside_quotes.matches(separator).count() >= times);
-    occurring(2).or_else(|| occurring(1))
-}
-
-fn unquoted(field: &str) -> &str {
-    field.strip_prefix('"').and_then(|rest| rest.strip_suffix('"')).unwrap_or(field)
 }

@@ -21,8 +21,13 @@ static EMPTY_SCHEMA: Schema = Schema {
     hashed: None,
 };
 /// Options that read labels from the column `label`, with no group column and an empty schema.
-pub(super) const LABEL_ONLY: ColumnOptions<'static> =
-    ColumnOptions { label: "label", group: None, schema: &EMPTY_SCHEMA, merges_numeric_labels: true };
+pub(super) const LABEL_ONLY: ColumnOptions<'static> = ColumnOptions {
+    label: "label",
+    group: None,
+    carried: None,
+    schema: &EMPTY_SCHEMA,
+    merges_numeric_labels: true,
+};
 /// Like `LABEL_ONLY`, but the column `writer` identifies each example's client.
 const GROUPED_BY_WRITER: ColumnOptions<'static> = ColumnOptions { group: Some("writer"), ..LABEL_ONLY };
 

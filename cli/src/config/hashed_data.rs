@@ -1,0 +1,238 @@
+//! Describes the data of a new run with hashed features in its plan.
+
+use std::path::Path;
+
+use windlass_common::exit::Exit;
+use windlass_common::plan::{HashedSchema, Plan};
+use windlass_worker::data::hashed::{LabelKind, Scan, scan};
+use windlass_worker::data::{
+    ColumnKind, DataError, Extent, FileKind, Hashing, InferredColumn, preview_names,
+};
+use windlass_worker::models::HashedModel;
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::run_config::RunConfig;
+use super::table::{Table, list, select_all, warn_if_similar};
+use crate::args::ScaleFlag;
+use crate::error::{Failure, OrExit, Outcome};
+use crate::evaluation::hashed::SAMPLE_ROWS_MAX;
+use crate::evaluation::memo::Memo;
+use crate::ui::format::{pluralize, with_commas};
+use crate::ui::{remark_once, shell};
+
+/// Without a test file, one row in this many is held out, up to a limit.
+const TEST_ONE_IN: u64 = 6;
+/// The number of features in a worker's shuffle buffer. Each takes 12 bytes.
+const SHUFFLE_FEATURES: u64 = 1 << 20;
+/// LIBSVM values are not scaled, and the default learning rate suits those up to about this size.
+const VALUE_MAX: f32 = 20.0;
+/// The flags that need a table with columns.
+const COLUMN_FLAGS: [&str; 6] = ["label-column", "drop-column", "categorical", "missing", "decimal", "scale"];
+
+impl RunConfig {
+    /// Sets the schema, the number of examples and the fingerprint.
+    pub(super) fn scan_hashed_data(&self, plan: &mut Plan, path: &Path) -> Outcome<()> {
+        static SCANS: Memo<Scan> = Memo::new();
+        let Some(mut table) = Table::open(plan, path, !self.given.has("label-column"))? else {
+            let message =
+                format!("the model {} needs text files, and {} has none", plan.model.name, path.display());
+            return Err(Failure::new(Exit::Input, message)
+                .with_hint("pass `--data` with a CSV, TSV or LIBSVM file, or a directory of such files"));
+        };
+        let initial = self.initial_hashed_plan(plan)?;
+        self.choose_features(plan, &mut table, initial.as_ref())?;
+        let is_regression = match &initial {
+            Some(initial) => Some(initial.is_regression()),
+            None if plan.model.name == HashedModel::LINEAR => Some(true),
+            None => (!plan.data.schema.classes.is_empty()).then_some(false),
+        };
+        let files = &table.files.train;
+        let key = format!("{:?}", (files, &plan.data.label_column, &plan.data.schema, is_regression));
+        let scan = SCANS.get(key, || scan(plan, path, files, is_regression).or_exit(Exit::Input))?;
+        add_labels(plan, path, &scan.labels)?;
+        add_rows(plan, path, &scan, table.files.test.is_empty())?;
+        let hashed = hashed_mut(plan);
+        if let Some(initial) = initial.as_ref().and_then(Plan::hashed) {
+            // The trained weights are in these units.
+            (hashed.target, hashed.intercepts) = (initial.target, initial.intercepts.clone());
+        } else if self.settings.data.scale != Some(ScaleFlag::None) {
+            hashed.numeric.clone_from(&scan.numeric);
+        }
+        if table.files.test.is_empty() {
+            self.warn_if_split_differs(plan, "pass `--test-data` with rows that neither run trains on");
+        }
+        announce(plan, path, &table, &scan);
+        Ok(())
+    }
+
+    /// The plan of `--init-from`, which defines what the model's weights mean.
+    fn initial_hashed_plan(&self, plan: &mut Plan) -> Outcome<Option<Plan>> {
+        let Some(file) = self.initial_model_file()? else { return Ok(None) };
+        let bits = |plan: &Plan| plan.hashed().map(|hashed| hashed.hash_bits);
+        let initial = self.initial_plan()?.filter(|initial| bits(initial) == bits(plan)).ok_or_else(|| {
+            Failure::new(Exit::Input, format!("{} does not have the weights of this model and mode", file.display())).with_hint(
+                "pass the directory of a run of this model; a federated run needs a federated one, with the same `--hash-bits`",
+            )
+        })?;
+        if let Some(flag) = ["categorical", "classes", "scale", "missing"]
+            .into_iter()
+            .find(|flag| self.flags_overridden_by(&initial).contains(flag))
+        {
+            return Err(Failure::usage(format!("`--{flag}` differs from that of the `--init-from` run"))
+                .with_hint("omit the flag, because the model's inputs and outputs are fixed"));
+        }
+        let (schema, fixed) = (&mut plan.data.schema, initial.data.schema.clone());
+        (schema.features, schema.classes, schema.missing) = (fixed.features, fixed.classes, fixed.missing);
+        let HashedSchema { libsvm, numeric, .. } = fixed.hashed.unwrap_or_default();
+        (hashed_mut(plan).libsvm, hashed_mut(plan).numeric) = (libsvm, numeric);
+        Ok(Some(initial))
+    }
+
+    /// Lists the features in the plan, and marks the numeric ones.
+    fn choose_features(&self, plan: &mut Plan, table: &mut Table, initial: Option<&Plan>) -> Outcome<()> {
+        if table.overview.kind == FileKind::Libsvm {
+            hashed_mut(plan).libsvm |= initial.is_none();
+            return COLUMN_FLAGS.into_iter().find(|flag| self.given.has(flag)).map_or(Ok(()), |flag| {
+                Err(Failure::usage(format!("`--{flag}` cannot be used with a LIBSVM file"))
+                    .with_hint("remove the flag"))
+            });
+        }
+        plan.data.schema.columns.clone_from(&table.overview.columns);
+        if initial.is_some() {
+            return table.check();
+        }
+        let marked = select_all(&self.settings.data.categorical, &table.overview.columns);
+        for InferredColumn { name, kind, hashing, .. } in table.infer(plan, Extent::Sample)?.columns {
+            let word = shell::word(&name);
+            match (kind, hashing) {
+                (ColumnKind::Categorical(values), _) => warn_if_similar(&name, &values),
+                _ if marked.contains(&name) => {}
+                (ColumnKind::Numeric, _) => {
+                    if ["_id", "Id", "ID"].iter().any(|ending| name.ends_with(ending)) {
+                        remark_once(&format!(
+                            "note: column {word} is read as a number; if it has ids, pass `--categorical {word}`"
+                        ));
+                    }
+                    hashed_mut(plan).numeric.insert(name.clone(), [0.0, 1.0]);
+                }
+                (ColumnKind::Unusable(why), Hashing::Unsuitable) => table.add_unusable(&name, &why),
+                (_, Hashing::Unique) => remark_once(&format!(
+                    "note: the first rows hardly repeat a value of column {word}; if it numbers the rows, save memory with \
+                     `--drop-column {word}`"
+                )),
+                _ => {}
+            }
+            plan.data.schema.features.push(name);
+        }
+        table.check()?;
+        let features = &plan.data.schema.features;
+        marked.iter().find(|name| !features.contains(name)).map_or(Ok(()), |name| {
+            Err(Failure::usage(format!(
+                "`--categorical` names {name:?}, but the features are {}",
+                preview_names(features)
+            )))
+        })
+    }
+}
+
+fn hashed_mut(plan: &mut Plan) -> &mut HashedSchema {
+    plan.data.schema.hashed.get_or_insert_default()
+}
+
+fn add_labels(plan: &mut Plan, path: &Path, labels: &LabelKind) -> Outcome<()> {
+    let constant = || {
+        Failure::new(Exit::Input, format!("all rows of {} have the same label", path.display()))
+            .with_hint("choose another `--label-column`, or list all classes with `--classes`")
+    };
+    let counts = match labels {
+        LabelKind::Classes(counts) => counts,
+        LabelKind::Continuous([_, 0.0]) => return Err(constant()),
+        LabelKind::Continuous(moments) => {
+            hashed_mut(plan).target = Some(*moments);
+            return Ok(());
+        }
+    };
+    let classes = &mut plan.data.schema.classes;
+    if classes.is_empty() {
+        classes.extend(counts.iter().map(|(name, _)| name.clone()));
+    }
+    if let Some((name, _)) = counts.iter().find(|(name, _)| !classes.contains(name)) {
+        let message = format!(
+            "{} has the label {name:?}, but the classes are {}",
+            path.display(),
+            preview_names(classes)
+        );
+        return Err(Failure::new(Exit::Input, message));
+    }
+    if let Some((name, _)) = counts.iter().find(|(_, count)| *count == 1) {
+        remark_once(&format!(
+            "warning: the class {name:?} occurs only once, so it may be a typo or a header"
+        ));
+    }
+    warn_if_similar(&plan.data.label_column, classes);
+    let count_of = |class: &String| {
+        counts.iter().find(|(name, _)| name == class).map_or(0.5, |(_, count)| *count as f64)
+    };
+    let log_odds =
+        Vec::from_iter(classes.iter().map(|class| (count_of(class) / count_of(&classes[0])).ln() as f32));
+    hashed_mut(plan).intercepts = match log_odds[..] {
+        [_] => return Err(constant()),
+        [_, second] => vec![second],
+        _ => log_odds,
+    };
+    Ok(())
+}
+
+fn add_rows(plan: &mut Plan, path: &Path, scan: &Scan, holds_out: bool) -> Outcome<()> {
+    let hashed = hashed_mut(plan);
+    hashed.files.clone_from(&scan.files);
+    hashed.shuffle_rows = SHUFFLE_FEATURES.div_ceil(scan.features_per_row + 1);
+    hashed.test_rows =
+        if holds_out { (hashed.rows() / TEST_ONE_IN).clamp(1, SAMPLE_ROWS_MAX as u64) } else { 0 };
+    let (found, sought) = (hashed.rows() - hashed.test_rows, plan.data.validation);
+    if sought >= found {
+        return Err(DataError::Validation { sought, found: found as usize, source_path: path.to_owned() })
+            .or_exit(Exit::Input);
+    }
+    let checksums = Vec::from_iter(scan.files.iter().flat_map(|file| file.end().checksum.to_le_bytes()));
+    plan.data.fingerprint = format!("{:016x}", xxh3_64(&checksums));
+    (plan.data.train_examples, plan.data.schema.decimal) = (found - sought, scan.decimal);
+    Ok(())
+}
+
+fn announce(plan: &Plan, path: &Path, table: &Table, scan: &Scan) {
+    let (Some(hashed), schema, shown) = (plan.hashed(), &plan.data.schema, path.display()) else { return };
+    let (numeric, hashed_columns): (Vec<_>, Vec<_>) =
+        schema.features.iter().partition(|name| hashed.numeric.contains_key(*name));
+    let task = match hashed.target {
+        Some(_) => "a continuous label, so this is a regression".to_owned(),
+        None => format!("{} classes", schema.classes.len()),
+    };
+    let (rows, files) = (pluralize(hashed.rows(), "row"), pluralize(scan.files.len() as u64, "file"));
+    let held_out = (hashed.test_rows > 0)
+        .then(|| format!("; {} are held out for testing", with_commas(hashed.test_rows)));
+    remark_once(&format!("note: {shown} has {rows} in {files}, and {task}{}", held_out.unwrap_or_default()));
+    let ignored = Vec::from_iter(table.files.ignored.iter().map(|file| file.display().to_string()));
+    for (title, names) in [
+        ("numeric columns", numeric),
+        ("hashed columns", hashed_columns),
+        ("ignoring", ignored.iter().collect()),
+    ] {
+        if !names.is_empty() {
+            let words = Vec::from_iter(names.iter().map(|name| shell::word(name).into_owned()));
+            remark_once(&format!("note: {title}: {}", list(&words)));
+        }
+    }
+    if scan.is_sorted {
+        remark_once(&format!(
+            "warning: {shown} is sorted by its label, and each worker or client reads only some stretches of it, so the \
+             model may be worse\nhint: shuffle the rows"
+        ));
+    }
+    if scan.value_max > VALUE_MAX {
+        remark_once(&format!(
+            "warning: {shown} has values as large as {}, and LIBSVM values are not scaled\nhint: scale them to about 1",
+            scan.value_max
+        ));
+    }
+}

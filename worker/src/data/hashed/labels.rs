@@ -1,0 +1,175 @@
+//! Decides whether labels are classes or a continuous target, and encodes them.
+
+use std::collections::BTreeMap;
+
+use windlass_common::plan::{DecimalSeparator, Schema};
+
+use super::reader::RowReader;
+use super::scan::RunningMoments;
+use crate::data::DataError;
+use crate::data::columns::preview_names;
+use crate::data::numbers::{canonical_number, is_missing};
+use crate::data::table::quote;
+use crate::data::text::decode;
+
+/// The maximum number of classes. Every feature has a weight for each.
+const CLASSES_MAX: usize = 1000;
+/// Up to this many distinct numbers are plausible classes, such as ratings.
+const FEW_CLASSES: usize = 20;
+
+/// Whether these distinct labels of so many rows look like measurements rather than classes.
+pub fn is_continuous(labels: &[String], rows: usize) -> bool {
+    let numbers: Result<Vec<f64>, _> = labels.iter().map(|label| label.replace(',', ".").parse()).collect();
+    let Ok(mut numbers) = numbers else { return false };
+    numbers.sort_by(f64::total_cmp);
+    numbers.dedup();
+    if numbers.len() <= FEW_CLASSES {
+        return numbers.len() > rows / 2 && numbers.iter().any(|number| number.fract() != 0.0);
+    }
+    let counts_from =
+        |first: u32| numbers.iter().zip(first..).all(|(&number, index)| number == f64::from(index));
+    !counts_from(0) && !counts_from(1)
+}
+
+/// What the labels of the training files are.
+#[derive(Clone, Debug)]
+pub enum LabelKind {
+    /// The classes in sorted order, each with its number of rows.
+    Classes(Vec<(String, u64)>),
+    /// Numbers with this mean and standard deviation.
+    Continuous([f64; 2]),
+}
+
+/// Converts a label to the index of its class, or standardizes it.
+#[derive(Debug)]
+pub(super) struct LabelEncoder {
+    classes: Vec<String>,
+    target: Option<[f64; 2]>,
+    decimal: DecimalSeparator,
+}
+
+impl LabelEncoder {
+    pub(super) fn new(schema: &Schema, decimal: DecimalSeparator) -> Self {
+        Self {
+            classes: schema.classes.clone(),
+            target: schema.hashed.as_ref().and_then(|hashed| hashed.target),
+            decimal,
+        }
+    }
+
+    pub(super) fn encode(&self, cell: &[u8]) -> Result<f32, String> {
+        if let Some([mean, deviation]) = self.target {
+            return Ok(
+                ((number(cell, self.decimal).ok_or_else(|| not_a_number(cell))? - mean) / deviation) as f32
+            );
+        }
+        let find = |name: &[u8]| self.classes.iter().position(|class| class.as_bytes() == name);
+        let class =
+            find(cell).or_else(|| find(class_name(cell, self.decimal).as_bytes())).ok_or_else(|| {
+                format!("the label {:?} is not one of {}", quote(&decode(cell)), preview_names(&self.classes))
+            })?;
+        Ok(class as f32)
+    }
+}
+
+/// A summary of the labels so far, whose size does not grow with the files.
+#[derive(Debug, Default)]
+pub(super) struct LabelStatistics {
+    /// The number of rows of each spelling, for up to [`CLASSES_MAX`] of them.
+    counts: BTreeMap<Vec<u8>, u64>,
+    numbers: RunningMoments,
+    /// The number of labels that are not numbers, and the error for the first.
+    texts: u64,
+    first_text: Option<DataError>,
+    /// The error for the first class that is one too many.
+    overflow: Option<DataError>,
+    previous: (Option<f64>, Vec<u8>),
+    /// How often a label is above the one before it, and how often below.
+    rises: u64,
+    falls: u64,
+}
+
+impl LabelStatistics {
+    pub(super) fn add(&mut self, reader: &RowReader) -> Result<(), DataError> {
+        let cell = reader.label().unwrap_or_default();
+        let value = number(cell, reader.format.decimal);
+        if let Some(count) = self.counts.get_mut(cell) {
+            *count += 1;
+        } else if cell.is_empty() || value.is_none() && reader.format.layout.is_repeated_by(&reader.record) {
+            return Err(reader.error("the label is empty".into(), "fill it in, or remove the line"));
+        } else if self.counts.len() < CLASSES_MAX {
+            self.counts.insert(cell.to_owned(), 1);
+        } else {
+            let problem = || format!("there are more than {CLASSES_MAX} classes");
+            self.overflow.get_or_insert_with(|| reader.error(problem(), "choose another `--label-column`"));
+        }
+        if let Some(value) = value {
+            self.numbers.add(value);
+        } else {
+            self.texts += 1;
+            let hint = "correct it, or list all classes with `--classes`";
+            self.first_text.get_or_insert_with(|| reader.error(not_a_number(cell), hint));
+        }
+        self.rises += u64::from((value, cell) > (self.previous.0, &self.previous.1));
+        self.falls += u64::from((value, cell) < (self.previous.0, &self.previous.1));
+        self.previous.0 = value;
+        cell.clone_into(&mut self.previous.1);
+        Ok(())
+    }
+
+    /// Whether the labels change direction far less often than they would in a random order.
+    pub(super) fn are_sorted(&self) -> bool {
+        let most_common = self.counts.values().max().copied().unwrap_or(0);
+        20 * self.rises.min(self.falls) < self.numbers.count + self.texts - most_common
+    }
+
+    /// `is_regression` overrides what the labels look like.
+    pub(super) fn finish(
+        self,
+        is_regression: Option<bool>,
+        decimal: DecimalSeparator,
+    ) -> Result<LabelKind, DataError> {
+        let mut counts = BTreeMap::<String, u64>::new();
+        self.counts
+            .iter()
+            .for_each(|(cell, count)| *counts.entry(class_name(cell, decimal)).or_default() += count);
+        let (names, numbers) = (Vec::from_iter(counts.keys().cloned()), self.numbers.count);
+        // Among numbers, a rare word or `NA` is a mistake and not one more class.
+        let expects_numbers =
+            numbers > 20 * self.texts || numbers > 0 && names.iter().any(|name| is_missing(name));
+        if let Some(error) = self.first_text.filter(|_| is_regression.unwrap_or(expects_numbers)) {
+            return Err(error);
+        }
+        let looks_continuous =
+            self.texts == 0 && (self.overflow.is_some() || is_continuous(&names, numbers as usize));
+        if is_regression.unwrap_or(looks_continuous) {
+            return Ok(LabelKind::Continuous(self.numbers.finish()));
+        }
+        let mut classes = Vec::from_iter(counts);
+        classes.sort_by_key(|(name, _)| name.parse::<i64>().ok());
+        self.overflow.map_or(Ok(LabelKind::Classes(classes)), Err)
+    }
+}
+
+/// The same name for `1`, `+1` and `1.0`.
+fn class_name(cell: &[u8], decimal: DecimalSeparator) -> String {
+    let text = decode(cell);
+    canonical_number(&text, decimal).unwrap_or_else(|| text.into_owned())
+}
+
+fn number(cell: &[u8], decimal: DecimalSeparator) -> Option<f64> {
+    let text = std::str::from_utf8(cell).ok()?;
+    let value: f64 = match text.split_once(',') {
+        _ if decimal == DecimalSeparator::Comma => text.replace('.', "").replace(',', ".").parse().ok()?,
+        // Before three digits, a comma may also separate thousands.
+        Some((whole, decimals)) if decimals.len() != 3 || whole == "0" => {
+            format!("{whole}.{decimals}").parse().ok()?
+        }
+        _ => text.parse().ok()?,
+    };
+    (value as f32).is_finite().then_some(value)
+}
+
+fn not_a_number(cell: &[u8]) -> String {
+    format!("the label {:?} is not a number", quote(&decode(cell)))
+}

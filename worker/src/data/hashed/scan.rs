@@ -1,0 +1,191 @@
+//! Reads all training files once, to validate and index them and to measure their columns.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use windlass_common::plan::{DecimalSeparator, IndexedFile, Plan};
+
+use super::labels::{LabelKind, LabelStatistics};
+use super::reader::{FileFormat, RowReader};
+use crate::data::numbers::{CellError, NumberParser};
+use crate::data::table::{ReadFailure, quote};
+use crate::data::{DataError, EXAMPLES_MAX};
+
+/// The least number of rows between two positions of the index. It doubles as the data grows.
+const SPACING_MIN: u64 = 256;
+/// The maximum number of positions in the index, besides the ends of the files.
+const POSITIONS_MAX: u64 = 2048;
+
+/// What the training files contain.
+#[derive(Clone, Debug)]
+pub struct Scan {
+    /// The files that have rows.
+    pub files: Vec<IndexedFile>,
+    /// The mean and the standard deviation of each numeric column.
+    pub numeric: BTreeMap<String, [f32; 2]>,
+    /// The classes, or the moments of a continuous label.
+    pub labels: LabelKind,
+    /// Whether the rows are sorted or grouped by their label.
+    pub is_sorted: bool,
+    /// The mean number of features in a row, rounded up.
+    pub features_per_row: u64,
+    /// The largest magnitude of a value in a LIBSVM file.
+    pub value_max: f32,
+    /// The decimal separator, unless it is the default.
+    pub decimal: Option<DecimalSeparator>,
+}
+
+/// Scans the `files` of the data at `path`. The plan names the features, and which of them are numeric.
+/// `is_regression` overrides what the labels look like.
+///
+/// # Errors
+/// Names the file and the line of the first malformed row.
+pub fn scan(
+    plan: &Plan,
+    path: &Path,
+    files: &[PathBuf],
+    is_regression: Option<bool>,
+) -> Result<Scan, DataError> {
+    let decimal = plan.data.schema.decimal.unwrap_or(DecimalSeparator::Point);
+    let mut scanner = Scanner {
+        plan,
+        files: Vec::new(),
+        rows: 0,
+        spacing: SPACING_MIN,
+        columns: vec![RunningMoments::default(); plan.data.schema.features.len()],
+        numbers: NumberParser::new(decimal),
+        labels: LabelStatistics::default(),
+        pairs: 0,
+        value_max: 0.0,
+        ambiguity: None,
+    };
+    match files.iter().try_for_each(|file| scanner.add_file(path, file)) {
+        Ok(()) => scanner.finish(path, is_regression),
+        Err(ReadFailure::Error(error)) => Err(error),
+        Err(ReadFailure::WrongDecimalSeparator) => {
+            let mut plan = plan.clone();
+            plan.data.schema.decimal = Some(decimal.other());
+            scan(&plan, path, files, is_regression)
+        }
+    }
+}
+
+struct Scanner<'a> {
+    plan: &'a Plan,
+    files: Vec<IndexedFile>,
+    rows: u64,
+    /// The current number of rows between two positions of the index.
+    spacing: u64,
+    /// The moments of each feature. Those of categorical ones stay empty.
+    columns: Vec<RunningMoments>,
+    numbers: NumberParser,
+    labels: LabelStatistics,
+    /// The number of LIBSVM features, and their largest magnitude.
+    pairs: u64,
+    value_max: f32,
+    /// The error for a number such as `1,500`, until another one reveals the decimal separator.
+    ambiguity: Option<DataError>,
+}
+
+impl Scanner<'_> {
+    fn add_file(&mut self, path: &Path, file: &Path) -> Result<(), ReadFailure> {
+        let mut reader = RowReader::at_start(FileFormat::detect(file, self.plan, true)?)?;
+        let mut index = vec![reader.position];
+        while reader.advance()? {
+            self.add_row(&reader)?;
+            if reader.position.rows.is_multiple_of(self.spacing) {
+                index.push(reader.position);
+            }
+            if self.rows > self.spacing * POSITIONS_MAX {
+                self.spacing *= 2;
+            }
+        }
+        index.push(reader.position);
+        index.dedup();
+        if index.len() > 1 {
+            let name = file.strip_prefix(path).unwrap_or(file).to_string_lossy().into_owned();
+            self.files.push(IndexedFile { name, sequential: reader.is_sequential, index });
+        }
+        self.ambiguity = self.numbers.ambiguous_cell(reader.format.layout.separator.byte()).map(|seen| {
+            let undecided =
+                DataError::Undecided { file: file.to_owned(), line: seen.line, found: quote(&seen.text) };
+            self.ambiguity.take().unwrap_or(undecided)
+        });
+        Ok(())
+    }
+
+    fn add_row(&mut self, reader: &RowReader) -> Result<(), ReadFailure> {
+        self.rows += 1;
+        reader.read_pairs(|_, value| {
+            (self.pairs, self.value_max) = (self.pairs + 1, self.value_max.max(value.abs()))
+        })?;
+        let features = reader.format.features.iter().zip(&mut self.columns);
+        for ((column, _), moments) in features.filter(|((_, encoder), _)| encoder.is_numeric()) {
+            match self.numbers.parse(&reader.record[*column], reader.line) {
+                Ok(number) => moments.add(number.into()),
+                Err(CellError::Missing) => {}
+                Err(CellError::WrongDecimalSeparator) if self.plan.data.schema.decimal.is_none() => {
+                    return Err(ReadFailure::WrongDecimalSeparator);
+                }
+                Err(_) => return Err(reader.not_a_number(*column).into()),
+            }
+        }
+        Ok(self.labels.add(reader)?)
+    }
+
+    fn finish(mut self, path: &Path, is_regression: Option<bool>) -> Result<Scan, DataError> {
+        let (schema, file) = (&self.plan.data.schema, path.to_owned());
+        if self.rows == 0 {
+            return Err(DataError::Empty { file, what: "examples" });
+        }
+        if self.rows > EXAMPLES_MAX {
+            return Err(DataError::TooMany { file, what: "examples", found: self.rows, limit: EXAMPLES_MAX });
+        }
+        if let Some(error) = self.ambiguity.filter(|_| schema.decimal.is_none()) {
+            return Err(error);
+        }
+        for file in &mut self.files {
+            let end = file.end();
+            file.index.retain(|position| position.rows.is_multiple_of(self.spacing) || *position == end);
+        }
+        let is_numeric =
+            |name: &String| self.plan.hashed().is_some_and(|hashed| hashed.numeric.contains_key(name));
+        let numeric = schema.features.iter().zip(&self.columns).filter(|(name, _)| is_numeric(name));
+        Ok(Scan {
+            files: self.files,
+            numeric: numeric
+                .map(|(name, moments)| (name.clone(), moments.finish().map(|x| x as f32)))
+                .collect(),
+            is_sorted: self.labels.are_sorted(),
+            labels: self.labels.finish(is_regression, schema.decimal.unwrap_or(DecimalSeparator::Point))?,
+            features_per_row: self.pairs.div_ceil(self.rows) + schema.features.len() as u64,
+            value_max: self.value_max,
+            decimal: schema.decimal,
+        })
+    }
+}
+
+/// The sums for a mean and a standard deviation. They are of the differences from the first number, which keeps
+/// the precision of large numbers with a small spread.
+#[derive(Clone, Debug, Default)]
+pub(super) struct RunningMoments {
+    pub(super) count: u64,
+    first: Option<f64>,
+    sum: f64,
+    squares: f64,
+}
+
+impl RunningMoments {
+    pub(super) fn add(&mut self, number: f64) {
+        let distance = number - *self.first.get_or_insert(number);
+        self.count += 1;
+        self.sum += distance;
+        self.squares += distance * distance;
+    }
+
+    /// The mean and the standard deviation.
+    pub(super) fn finish(&self) -> [f64; 2] {
+        let [shift, square] = [self.sum, self.squares].map(|sum| sum / self.count.max(1) as f64);
+        [self.first.unwrap_or(0.0) + shift, (square - shift * shift).max(0.0).sqrt()]
+    }
+}

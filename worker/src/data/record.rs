@@ -1,0 +1,79 @@
+//! Holds the cells of one record of a text file.
+
+use std::ops::Index;
+
+/// The cells of a record. A line without quotes becomes one without a copy of each cell, unlike with the
+/// `csv` crate's records.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Record {
+    /// The cells, each followed by one byte that is not part of it.
+    bytes: Vec<u8>,
+    /// The end of each cell.
+    ends: Vec<usize>,
+    /// The number of line breaks within cells.
+    line_breaks: usize,
+}
+
+impl Record {
+    pub(super) fn len(&self) -> usize {
+        self.ends.len()
+    }
+
+    pub(super) fn get(&self, index: usize) -> Option<&[u8]> {
+        (index < self.len()).then(|| &self[index])
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = &[u8]> {
+        (0..self.len()).map(|index| &self[index])
+    }
+
+    /// All cells, with one byte between any two.
+    pub(super) fn as_slice(&self) -> &[u8] {
+        &self.bytes[..self.bytes.len().saturating_sub(1)]
+    }
+
+    pub(super) fn line_breaks(&self) -> usize {
+        self.line_breaks
+    }
+
+    pub(super) fn clear(&mut self) {
+        self.bytes.clear();
+        self.ends.clear();
+        self.line_breaks = 0;
+    }
+
+    pub(super) fn push(&mut self, cell: &[u8]) {
+        self.line_breaks += cell.iter().filter(|&&byte| byte == b'\n').count();
+        self.bytes.extend_from_slice(cell);
+        self.ends.push(self.bytes.len());
+        self.bytes.push(b' ');
+    }
+
+    /// Fills an empty record with the cells of a line that has neither quotes nor a line break.
+    pub(super) fn split(&mut self, line: &[u8], separator: u8) {
+        const LOW_BITS: u64 = u64::from_le_bytes([0x7f; 8]);
+        self.bytes.extend_from_slice(line);
+        self.bytes.push(separator);
+        let (words, rest) = self.bytes.as_chunks::<8>();
+        for (index, word) in words.iter().enumerate() {
+            // This leaves the top bit of each byte that equals the separator.
+            let difference = u64::from_le_bytes(*word) ^ u64::from_le_bytes([separator; 8]);
+            let mut matches = !(((difference & LOW_BITS) + LOW_BITS) | difference | LOW_BITS);
+            while matches != 0 {
+                self.ends.push(8 * index + matches.trailing_zeros() as usize / 8);
+                matches &= matches - 1;
+            }
+        }
+        let rest = (8 * words.len()..).zip(rest);
+        self.ends.extend(rest.filter(|&(_, &byte)| byte == separator).map(|(end, _)| end));
+    }
+}
+
+impl Index<usize> for Record {
+    type Output = [u8];
+
+    #[inline]
+    fn index(&self, index: usize) -> &[u8] {
+        &self.bytes[index.checked_sub(1).map_or(0, |before| self.ends[before] + 1)..self.ends[index]]
+    }
+}
