@@ -80,9 +80,7 @@ def test_sync_with_sgd_matches_numpy(workspace, libsvm):
 
 
 def test_ftrl_matches_its_paper_and_exports_no_zero_rows(workspace, libsvm):
-    windlass(
-        workspace, f"{WHOLE_PARTS} --optimizer ftrl:l1=20,l2=2 --lr 0.3 --epochs 10"
-    )
+    windlass(workspace, f"{WHOLE_PARTS} --optimizer ftrl:l1=20,l2=2 --lr 0.3 --epochs 10")
     w, z, n = np.zeros((3, 30))
     for _ in range(10):
         g = 192 * libsvm(w)
@@ -121,7 +119,11 @@ def test_the_metrics_of_a_run_are_those_of_its_predictions(workspace, mode):
     assert [int(row["label"]) for row in rows] == labels.tolist()
     scores = [float(row["probability_1"]) for row in rows]
     for found in workspace.summary(), json.loads(windlass(workspace, "eval run --json").stdout):
-        assert (0.6 if "fed" in mode else 0.74) < found["test_auc"] == pytest.approx(roc_auc_score(labels, scores), abs=1e-5)
+        assert (
+            (0.6 if "fed" in mode else 0.74)
+            < found["test_auc"]
+            == pytest.approx(roc_auc_score(labels, scores), abs=1e-5)
+        )
         assert found["test_loss"] == pytest.approx(log_loss(labels, scores), abs=1e-5)
         assert found["test_accuracy"] == np.mean([row["class"] == row["label"] for row in rows])
 
@@ -150,6 +152,32 @@ def test_a_continuous_label_trains_a_regression_and_words_are_classes(workspace)
     assert 4500 < workspace.summary()["test_rmse"] < 5500 > np.sqrt(np.mean((predicted - price) ** 2))
     windlass(workspace, "train --run-dir towns --data homes.csv --label-column town --model logistic --lr 1")
     assert workspace.summary("towns")["test_accuracy"] > 0.95
+
+
+def test_each_file_has_its_own_decimal_separator_and_unknown_values_get_a_warning(workspace):
+    shop, weight = np.arange(600) % 7, np.linspace(1.001, 2, 600).round(2)
+    write(workspace.path / "a.csv", "shop,weight,label", shop * 1.0, weight, (shop + 9 * weight).round(2))
+    (workspace.path / "b.csv").write_text(
+        (workspace.path / "a.csv").read_text().replace(",", ";").replace(".", ",")
+    )
+    write(workspace.path / "c.csv", "shop,weight", shop, [f"{number:.3f}" for number in weight])
+    windlass(workspace, "train --run-dir run --data b.csv --categorical shop --epochs 5")
+    assert len({windlass(workspace, f"predict run --data {name}.csv").stdout for name in "abc"}) == 1
+    write(workspace.path / "d.csv", "shop,weight", shop + 7, weight)
+    assert 'column "shop" that the model has not' in windlass(workspace, "predict run --data d.csv").stderr
+    with (workspace.path / "b.csv").open("a") as file:
+        file.write("1;1;1\n")
+    assert "has grown" in windlass(workspace, "train --resume run --epochs 9", code=3).stderr
+
+
+def test_rare_ids_get_one_epoch_and_more_get_a_warning(workspace):
+    rng = np.random.default_rng(0)
+    user, slot = rng.integers(3000, size=12_000), rng.integers(9, size=12_000)
+    write(workspace.path / "a.csv", "user,slot,label", user, slot, 1 * (rng.random(12_000) < 0.3 + slot / 25))
+    for run, flags in [("short", ""), ("long", "--epochs 8")]:
+        errors = windlass(workspace, f"train --run-dir {run} --data a.csv --categorical 1-2 {flags}").stderr
+        assert ("for the saved model" in errors) == bool(flags)
+    assert workspace.summary("short")["test_auc"] > workspace.summary("long")["test_auc"]
 
 
 def test_a_sorted_file_trains_as_well_and_gets_a_warning(workspace):

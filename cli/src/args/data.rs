@@ -11,7 +11,7 @@ use super::values;
 #[derive(Args, Clone, Debug)]
 #[command(next_help_heading = "Model and data")]
 pub(crate) struct DataFlags {
-    /// softmax, 2nn, cnn, mlp:SIZES, logistic, linear, fm:K or mf:K [default: by data]
+    /// 2nn, cnn, mlp:SIZES, logistic, fm:K, mf:K, ... [default: by data]
     ///
     /// softmax is 784-10, 2nn is 784-200-200-10, and cnn has two convolutions. For other data, list the layer
     /// sizes from input features to classes, such as mlp:13-32-3. The default is 2nn for data with the
@@ -26,9 +26,9 @@ pub(crate) struct DataFlags {
     /// --weight-decay that depends on the number of ratings per user and item.
     #[arg(long, value_name = "NAME")]
     pub(crate) model: Option<String>,
-    /// CSV, TSV or LIBSVM file, or data directory [default: MNIST]
+    /// Data file or directory [default: MNIST]
     ///
-    /// A directory holds train.csv and test.csv, four IDX files, or part files.
+    /// A file is CSV, TSV or LIBSVM. A directory holds train.csv and test.csv, four IDX files, or part files.
     /// Any file may be gzipped. Without this flag, the
     /// path comes from --plan, then from WINDLASS_DATA. Otherwise the built-in copy of MNIST is used.
     #[arg(long = "data", id = "data", value_name = "PATH")]
@@ -36,9 +36,9 @@ pub(crate) struct DataFlags {
     /// File to evaluate the model on [default: test.csv, or a sixth of --data]
     #[arg(long, value_name = "FILE")]
     pub(crate) test_data: Option<PathBuf>,
-    /// CSV column that holds the labels: a name, or a position from 1
+    /// Name or position of the label
     ///
-    /// Without this flag, a file that has no column `label` may have one named `target` or `class`.
+    /// Positions count from 1. Without this flag, a file that has no column `label` may have one named `target` or `class`.
     #[arg(long, value_name = "NAME", default_value = windlass_worker::data::LABEL_COLUMN)]
     pub(crate) label_column: String,
     /// CSV column to ignore: a name, a position or a range; can be repeated

@@ -11,7 +11,7 @@ use super::study::{SERVE_CHANGEABLE, SERVE_FIXED, is_listed};
 const SHORT_HELP: [(&str, &str); 7] = [
     (
         "train",
-        "model data label-column mode workers servers epochs batch-size lr optimizer clients partition rounds resume run-dir metric target dashboard hosts",
+        "model data label-column mode workers servers epochs batch-size lr optimizer clients partition rounds resume run-dir target dashboard hosts",
     ),
     ("join", "host coordinator identity model data mode workers servers epochs batch-size lr"),
     (

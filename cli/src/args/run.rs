@@ -73,7 +73,7 @@ pub(crate) struct TrainFlags {
     /// Output directory [default: runs/NAME]
     #[arg(long, value_name = "DIR", help_heading = "Run")]
     pub(crate) run_dir: Option<PathBuf>,
-    /// Stop at this test accuracy, such as 0.95, or at this value of --metric
+    /// Stop at this test accuracy, or value of --metric
     #[arg(long, value_name = "VALUE", value_parser = values::target, allow_negative_numbers = true,
           help_heading = "Run")]
     pub(crate) target: Option<f64>,

@@ -221,9 +221,9 @@ pub(crate) struct OptimizationFlags {
     /// If the run is shorter than this, only the final model is evaluated.
     #[arg(long, value_name = "N")]
     pub(crate) evaluate_every: Option<u64>,
-    /// Metric that ranks models: accuracy, logloss, auc, rmse, or one of a script [default: by model]
+    /// accuracy, logloss, auc, rmse, or a script's own
     ///
-    /// It decides the best model, --target and --lr auto. The default is rmse for a regression and for mf, auc
+    /// This metric decides the best model, --target and --lr auto. The default is rmse for a regression and for mf, auc
     /// for logistic and fm with two classes, and otherwise accuracy. If the name of a script's metric does not
     /// tell whether higher is better, append :max or :min, as in bleu:max.
     #[arg(long, value_name = "NAME")]

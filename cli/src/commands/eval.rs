@@ -118,6 +118,7 @@ fn evaluate_hashed(flags: &EvalFlags, plan: &Plan, model: &TrainedHashed) -> Out
         ExampleSource::Labeled(TextFiles::of_test(path).or_exit(Exit::Input)?)
     };
     let totals = model.evaluate(plan, &source)?;
+    model.warnings().iter().for_each(|warning| crate::ui::remark(warning));
     let (score, classes, metrics) = (totals.overall(), totals.by_class.clone(), totals.into_metrics());
     let Some(&rmse) = metrics.metrics.get(RMSE) else {
         return print_classifier(flags, plan, (score, metrics.metrics.get(AUC).copied()), classes, same_data);

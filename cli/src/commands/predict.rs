@@ -115,6 +115,7 @@ fn predict_hashed(flags: &PredictFlags, plan: &Plan, trained: &TrainedHashed) ->
             printed = crate::ui::print(&text);
         }
     });
+    trained.warnings().iter().for_each(|warning| crate::ui::remark(warning));
     read.or_exit(Exit::Input).and(printed)
 }
 

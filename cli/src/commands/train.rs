@@ -25,7 +25,7 @@ use crate::run_dir::{BEST_FILE, MODEL_FILE, PLAN_FILE, RunLocation, model_file};
 use crate::ui::format::{pluralize, time};
 use crate::ui::summary::{format_summary, overrun_warning};
 use crate::ui::warnings::{majority_warning, unreported_metric};
-use crate::ui::{print, remark, shell};
+use crate::ui::{print, remark, remark_once, shell};
 
 /// With fewer outer steps than this, Nesterov momentum of 0.9 oscillates more than it helps.
 const OUTER_STEPS_MIN: u64 = 100;
@@ -81,6 +81,7 @@ pub(super) async fn launch(
     }
     let (scorer, sparse) = (run.planned.scorer.clone(), run.planned.sparse.clone());
     let summary = run.execute(interrupts).await?;
+    sparse.iter().flat_map(|scorer| scorer.remarks()).for_each(|text| remark_once(&text));
     if plan.is_open() {
         let length = match plan.goal() {
             Goal::Rounds(_) => Goal::Rounds(summary.rounds),
@@ -91,6 +92,7 @@ pub(super) async fn launch(
     let warnings = [
         overrun_warning(&summary),
         momentum_warning(&plan, &summary),
+        overfitting_warning(&plan, &summary),
         metric_warning(&plan, &directory, &summary, has_target),
         scorer.and_then(|scorer| classifier_warning(&scorer, &plan, &directory, &summary)),
         sparse.and_then(|scorer| scorer.final_class_counts()).and_then(|[labels, predictions]| {
@@ -214,6 +216,21 @@ fn classifier_warning(scorer: &Scorer, plan: &Plan, directory: &Path, summary: &
     let parameters = model_file::load(&directory.join(MODEL_FILE), plan).ok()?;
     let predictions = scorer.prediction_counts(&parameters, all_cores()).ok()?;
     majority_warning(&plan.data.schema.classes, &scorer.label_counts(), &predictions)
+}
+
+/// Of a model with hashed features in a table, only the final one is saved, even if an earlier one was clearly better.
+fn overfitting_warning(plan: &Plan, summary: &Summary) -> Option<String> {
+    const NOISE: f64 = 0.01;
+    let (metric, last) = (plan.ranking_metric(), summary.launcher.test_metric?);
+    let earlier =
+        summary.launcher.evaluations.iter().filter(|found| (1..summary.examples).contains(&found.examples));
+    let best = earlier
+        .reduce(|best, next| if metric.prefers(&next.metrics, &best.metrics) { next } else { best })?;
+    let (value, epochs) =
+        (metric.value_in(&best.metrics)?, best.examples as f64 / plan.data.train_examples as f64);
+    (plan.hashed().is_some() && plan.has_tables() && metric.oriented(value - last) > NOISE * last.abs()).then(|| {
+        format!("the {metric} was {value:.4} after {epochs:.1} epochs, but is {last:.4} for the saved model\nhint: lower `--epochs` or `--lr`")
+    })
 }
 
 fn momentum_warning(plan: &Plan, summary: &Summary) -> Option<String> {

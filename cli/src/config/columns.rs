@@ -6,7 +6,7 @@ use windlass_common::exit::Exit;
 use windlass_common::plan::{Partition, Plan, Schema};
 use windlass_worker::data::{self, ColumnKind, Data, DataError, Extent, InferredColumn};
 
-use super::table::{Table, list, warn_if_similar};
+use super::table::{Table, list, note_if_named_like_ids, warn_if_similar};
 use crate::error::{Failure, OrExit, Outcome};
 use crate::ui::{remark_once, shell, warn_about};
 
@@ -32,6 +32,11 @@ pub(super) fn load(plan: &mut Plan, path: &Path, may_choose_label: bool) -> Outc
     let loaded = loaded.or_exit(Exit::Input)?;
     if loaded.names.features.is_empty() && !plan.data.schema.categories.is_empty() {
         return Err(Failure::usage("`--categories` requires CSV data"));
+    }
+    if plan.clients.partition != Partition::Own {
+        let numeric =
+            loaded.names.features.iter().filter(|name| !plan.data.schema.categories.contains_key(*name));
+        numeric.for_each(|name| note_if_named_like_ids(name));
     }
     announce(&plan.data.schema);
     warn_about([&loaded.train, &loaded.test]);

@@ -107,6 +107,7 @@ impl RunConfig {
         if !plan.is_open() && !self.is_compared {
             warn_if_never_evaluated(self.settings.optimization.evaluate_every, plan.goal());
         }
+        sparse.iter().flat_map(|scorer| scorer.remarks()).for_each(|text| remark_once(&text));
         Ok(Planned { plan, scorer, sparse })
     }
 
@@ -132,6 +133,7 @@ impl RunConfig {
         if let Some(path) = self.data_path()? {
             plan.data.path = path;
         }
+        sparse.iter().flat_map(|scorer| scorer.remarks()).for_each(|text| remark_once(&text));
         Ok(Planned { plan, scorer, sparse })
     }
 

@@ -27,9 +27,10 @@ pub(super) const FTRL_LR: f64 = 0.2;
 const LOGISTIC_STEPS_MIN: u64 = 60;
 const STEPS_MIN: u64 = 200;
 const BATCH_SIZE_MIN: u64 = 32;
-const BATCH_SIZE_MAX: u64 = 8192;
+const BATCH_SIZE_MAX: u64 = 16_384;
 /// The default is one epoch, because rare ids overfit in the second. A small file gets more, up to so many examples.
 const EXAMPLES_MIN: u64 = 64_000;
+const EXAMPLES_MIN_WITH_RARE_IDS: u64 = 8_000;
 const EPOCHS_MAX: u64 = 400;
 
 impl RunConfig {
@@ -97,13 +98,15 @@ impl RunConfig {
         if flags.batch_size.is_none() {
             plan.training.batch = default_batch_size(plan);
         }
+        let scorer = HashedScorer::new(plan, &path)?;
         if flags.epochs.is_none() {
-            let epochs = EXAMPLES_MIN.div_ceil(examples).min(EPOCHS_MAX) as f64;
+            let has_rare_ids = scorer.used_rows() as u64 > (examples / 20).max(200);
+            let wanted = if has_rare_ids { EXAMPLES_MIN_WITH_RARE_IDS } else { EXAMPLES_MIN };
+            let epochs = wanted.div_ceil(examples).min(EPOCHS_MAX) as f64;
             // One epoch may be a single round, and local SGD learns rare features slowly.
             let needs_rounds = plan.mode.local().is_some() && !self.is_compared;
             plan.training.passes = if needs_rounds { epochs.max(plan.training.passes) } else { epochs };
         }
-        let scorer = HashedScorer::new(plan, &path)?;
         warn_about_costs(plan, &path, &scorer);
         Ok(scorer)
     }

@@ -12,7 +12,7 @@ use windlass_worker::models::HashedModel;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::run_config::RunConfig;
-use super::table::{Table, list, select_all, warn_if_similar};
+use super::table::{Table, list, note_if_named_like_ids, select_all, warn_if_similar};
 use crate::args::ScaleFlag;
 use crate::error::{Failure, OrExit, Outcome};
 use crate::evaluation::hashed::SAMPLE_ROWS_MAX;
@@ -108,11 +108,7 @@ impl RunConfig {
                 (ColumnKind::Categorical(values), _) => warn_if_similar(&name, &values),
                 _ if marked.contains(&name) => {}
                 (ColumnKind::Numeric, _) => {
-                    if ["_id", "Id", "ID"].iter().any(|ending| name.ends_with(ending)) {
-                        remark_once(&format!(
-                            "note: column {word} is read as a number; if it has ids, pass `--categorical {word}`"
-                        ));
-                    }
+                    note_if_named_like_ids(&name);
                     hashed_mut(plan).numeric.insert(name.clone(), [0.0, 1.0]);
                 }
                 (ColumnKind::Unusable(why), Hashing::Unsuitable) => table.add_unusable(&name, &why),
@@ -196,7 +192,7 @@ fn add_rows(plan: &mut Plan, path: &Path, scan: &Scan, holds_out: bool) -> Outco
     }
     let checksums = Vec::from_iter(scan.files.iter().flat_map(|file| file.end().checksum.to_le_bytes()));
     plan.data.fingerprint = format!("{:016x}", xxh3_64(&checksums));
-    (plan.data.train_examples, plan.data.schema.decimal) = (found - sought, scan.decimal);
+    plan.data.train_examples = found - sought;
     Ok(())
 }
 

@@ -7,14 +7,12 @@ use windlass_worker::data::hashed::is_continuous;
 use windlass_worker::data::{ColumnKind, Data, Extent, FileKind, Hashing, Inference, check_input_shape};
 use windlass_worker::models::{HashedModel, by_name};
 
-use super::run_config::{RunConfig, Workload, data_source};
+use super::run_config::{DEFAULT_MODEL, RunConfig, Workload, data_source};
 use super::table::Table;
 use crate::error::{Failure, OrExit, Outcome};
 use crate::ui::format::pluralize;
 use crate::ui::{remark_once, shell};
 
-/// The model for data with the shape of MNIST, and the placeholder until the data is loaded.
-pub(super) const DEFAULT_MODEL: &str = "2nn";
 /// Up to this many distinct numbers are plausible classes, such as ratings.
 const FEW_CLASSES: usize = 20;
 

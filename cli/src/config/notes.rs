@@ -2,8 +2,7 @@
 
 use windlass_common::plan::{FeatureScale, Mode, Partition, Plan};
 
-use super::model_choice::DEFAULT_MODEL;
-use super::run_config::RunConfig;
+use super::run_config::{DEFAULT_MODEL, RunConfig};
 use crate::ui::remark_once;
 
 /// A model needs roughly this many steps to converge on a small table.

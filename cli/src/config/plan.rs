@@ -8,9 +8,8 @@ use windlass_common::plan::{
 };
 use windlass_common::schedule::{Schedule, ScheduleShape};
 
-use super::model_choice::DEFAULT_MODEL;
 use super::model_spec::ModelSpec;
-use super::run_config::{LR_FACTOR_MAX, RunConfig};
+use super::run_config::{DEFAULT_MODEL, LR_FACTOR_MAX, RunConfig};
 use super::settings::BATCH_SIZE;
 use super::{federated, recommender, rules};
 use crate::args::{MembershipFlag, ModeName, OrInf};

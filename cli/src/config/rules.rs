@@ -99,7 +99,7 @@ pub(super) const RULES: &[Rule] = &[
     // The scale of a dense model depends on the data, so it is compared once they are loaded.
     rule("scale",              NoScript,        ANY,       Keeps(same_hashed_scale)).not_for_ratings(),
     rule("missing",            NoScript,        ANY,       Keeps(|c, p| c.schema().missing.is_some() == p.data.schema.missing.is_some())).not_for_ratings(),
-    rule("decimal",            NoScript,        ANY,       Keeps(|c, p| is_left_to_data(c, p, "decimal") || c.schema().decimal == p.data.schema.decimal)).not_for_ratings(),
+    rule("decimal",            NoScript,        ANY,       Keeps(|c, p| c.schema().decimal == p.data.schema.decimal)).not_for_ratings(),
     rule("categories",         NoScript,        ANY,       Keeps(|c, p| c.agrees_with_categories(&p.data.schema.categories, &p.data.schema.columns))).dense_only(),
     rule("classes",            All,             ANY,       Keeps(|c, p| c.settings.data.classes.is_empty() || c.settings.data.classes == p.data.schema.classes)).not_for_ratings(),
     rule("validation",         NoScript,        ANY,       Keeps(|c, p| p.model.name == CUSTOM_MODEL || c.settings.data.validation == p.data.validation)),

@@ -9,7 +9,6 @@ use windlass_worker::data::built_in::MNIST;
 use windlass_worker::data::is_table;
 
 use super::budget::Budget;
-use super::model_choice::DEFAULT_MODEL;
 use super::model_spec::ModelSpec;
 use crate::args::{
     FlowerFlags, Given, LearningRate, LogFlag, MembershipFlag, ModeName, SourceFlags, TrainingFlags,
@@ -20,6 +19,8 @@ use crate::ui::{remark, shell};
 
 /// The default learning rate grows with the number of gradients per step, up to this factor.
 pub(super) const LR_FACTOR_MAX: u32 = 4;
+/// The model for data with the shape of MNIST, and the placeholder until the data is loaded.
+pub(super) const DEFAULT_MODEL: &str = "2nn";
 /// The number of clients of a Flower app, unless `--clients` is given.
 const FLOWER_CLIENTS: u32 = 10;
 

@@ -167,6 +167,16 @@ pub(super) fn warn_if_similar(column: &str, values: &[String]) {
     }
 }
 
+/// Points out a numeric column with a name such as `user_id`.
+pub(super) fn note_if_named_like_ids(column: &str) {
+    if ["_id", "Id", "_ID"].iter().any(|ending| column.ends_with(ending)) {
+        let word = shell::word(column);
+        remark_once(&format!(
+            "note: column {word} is read as a number; if it has ids, pass `--categorical {word}`"
+        ));
+    }
+}
+
 pub(super) fn list(items: &[String]) -> String {
     match items.len().saturating_sub(LISTED_MAX) {
         0 => items.join(", "),

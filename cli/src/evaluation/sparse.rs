@@ -23,6 +23,11 @@ pub(crate) trait SparseScorer: EvalBackend + Debug {
     /// The memory of a worker's training data, and of these examples.
     fn bytes(&self) -> (u64, u64);
 
+    /// The notes and warnings for the user so far.
+    fn remarks(&self) -> Vec<String> {
+        Vec::new()
+    }
+
     /// The number of examples in each class, and of the predictions of each, once a classifier's file has been
     /// evaluated.
     fn final_class_counts(&self) -> Option<[Vec<u64>; 2]> {

@@ -98,8 +98,8 @@ impl SparseBatch {
         ids
     }
 
-    /// The position and the value of each feature of an example, after [`Self::index`].
-    pub(crate) fn features(&self, row: usize) -> impl Iterator<Item = (usize, f32)> {
+    /// The position and the value of each feature of an example, once a model has indexed the batch.
+    pub fn features(&self, row: usize) -> impl Iterator<Item = (usize, f32)> {
         self.ids[self.range(row)]
             .iter()
             .zip(&self.values[self.range(row)])

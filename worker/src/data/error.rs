@@ -16,7 +16,7 @@ pub enum DataError {
     #[error("cannot open {}: {source}; hint: `--data` takes a directory or a CSV file", path.display())]
     NoSuchPath { path: PathBuf, source: io::Error },
     #[error(
-        "no data found in {}; hint: provide train.csv and test.csv, or the IDX files \
+        "no data found in {}; hint: provide train.csv and test.csv, part files, or the IDX files \
          train-images-idx3-ubyte, train-labels-idx1-ubyte, t10k-images-idx3-ubyte and \
          t10k-labels-idx1-ubyte, with or without .gz", folder.display()
     )]

@@ -125,7 +125,7 @@ struct CsvTable {
 }
 
 /// The reason why parsing a file stopped early.
-pub(super) enum ReadFailure {
+enum ReadFailure {
     /// The file uses a different decimal separator than was assumed.
     WrongDecimalSeparator,
     Error(DataError),

@@ -52,7 +52,7 @@ impl FeatureEncoder {
         match numbers.parse(cell, 0) {
             Ok(number) => batch.push_feature(self.seed >> 1, (number - mean) * factor),
             Err(CellError::Missing) if self.marks_missing => batch.push_feature(self.id_of(b""), 1.0),
-            Err(CellError::Missing) => {}
+            Err(CellError::Missing) => batch.push_feature(self.seed >> 1, 0.0),
             Err(error) => return Err(error),
         }
         Ok(())
@@ -61,9 +61,11 @@ impl FeatureEncoder {
     /// Ids have 63 bits, so that they are positive in a saved table.
     #[inline(always)]
     fn id_of(&self, value: &[u8]) -> u64 {
-        // Pandas writes the integers of a column with missing values as `7.0`.
-        let integer =
-            value.strip_suffix(b".0").filter(|rest| rest.iter().all(|&c| c.is_ascii_digit() || c == b'-'));
+        // Pandas writes the integers of a column with missing values as `7.0` or `7,0`.
+        let integer = value
+            .strip_suffix(b"0")
+            .and_then(|rest| rest.strip_suffix(b".").or(rest.strip_suffix(b",")))
+            .filter(|rest| rest.iter().all(|&c| c.is_ascii_digit() || c == b'-'));
         xxh3_64_with_seed(integer.unwrap_or(value), self.seed) >> 1
     }
 }

@@ -45,29 +45,24 @@ pub enum LabelKind {
 pub(super) struct LabelEncoder {
     classes: Vec<String>,
     target: Option<[f64; 2]>,
-    decimal: DecimalSeparator,
 }
 
 impl LabelEncoder {
-    pub(super) fn new(schema: &Schema, decimal: DecimalSeparator) -> Self {
+    pub(super) fn new(schema: &Schema) -> Self {
         Self {
             classes: schema.classes.clone(),
             target: schema.hashed.as_ref().and_then(|hashed| hashed.target),
-            decimal,
         }
     }
 
-    pub(super) fn encode(&self, cell: &[u8]) -> Result<f32, String> {
+    pub(super) fn encode(&self, cell: &[u8], decimal: DecimalSeparator) -> Result<f32, String> {
         if let Some([mean, deviation]) = self.target {
-            return Ok(
-                ((number(cell, self.decimal).ok_or_else(|| not_a_number(cell))? - mean) / deviation) as f32
-            );
+            return Ok(((number(cell, decimal).ok_or_else(|| not_a_number(cell))? - mean) / deviation) as f32);
         }
         let find = |name: &[u8]| self.classes.iter().position(|class| class.as_bytes() == name);
-        let class =
-            find(cell).or_else(|| find(class_name(cell, self.decimal).as_bytes())).ok_or_else(|| {
-                format!("the label {:?} is not one of {}", quote(&decode(cell)), preview_names(&self.classes))
-            })?;
+        let class = find(cell).or_else(|| find(class_name(cell, decimal).as_bytes())).ok_or_else(|| {
+            format!("the label {:?} is not one of {}", quote(&decode(cell)), preview_names(&self.classes))
+        })?;
         Ok(class as f32)
     }
 }
@@ -75,8 +70,8 @@ impl LabelEncoder {
 /// A summary of the labels so far, whose size does not grow with the files.
 #[derive(Debug, Default)]
 pub(super) struct LabelStatistics {
-    /// The number of rows of each spelling, for up to [`CLASSES_MAX`] of them.
-    counts: BTreeMap<Vec<u8>, u64>,
+    /// The class and the number of rows of each spelling, for up to [`CLASSES_MAX`] of them.
+    counts: BTreeMap<Vec<u8>, (String, u64)>,
     numbers: RunningMoments,
     /// The number of labels that are not numbers, and the error for the first.
     texts: u64,
@@ -93,12 +88,12 @@ impl LabelStatistics {
     pub(super) fn add(&mut self, reader: &RowReader) -> Result<(), DataError> {
         let cell = reader.label().unwrap_or_default();
         let value = number(cell, reader.format.decimal);
-        if let Some(count) = self.counts.get_mut(cell) {
+        if let Some((_, count)) = self.counts.get_mut(cell) {
             *count += 1;
         } else if cell.is_empty() || value.is_none() && reader.format.layout.is_repeated_by(&reader.record) {
             return Err(reader.error("the label is empty".into(), "fill it in, or remove the line"));
         } else if self.counts.len() < CLASSES_MAX {
-            self.counts.insert(cell.to_owned(), 1);
+            self.counts.insert(cell.to_owned(), (class_name(cell, reader.format.decimal), 1));
         } else {
             let problem = || format!("there are more than {CLASSES_MAX} classes");
             self.overflow.get_or_insert_with(|| reader.error(problem(), "choose another `--label-column`"));
@@ -119,20 +114,14 @@ impl LabelStatistics {
 
     /// Whether the labels change direction far less often than they would in a random order.
     pub(super) fn are_sorted(&self) -> bool {
-        let most_common = self.counts.values().max().copied().unwrap_or(0);
+        let most_common = self.counts.values().map(|(_, count)| *count).max().unwrap_or(0);
         20 * self.rises.min(self.falls) < self.numbers.count + self.texts - most_common
     }
 
     /// `is_regression` overrides what the labels look like.
-    pub(super) fn finish(
-        self,
-        is_regression: Option<bool>,
-        decimal: DecimalSeparator,
-    ) -> Result<LabelKind, DataError> {
+    pub(super) fn finish(self, is_regression: Option<bool>) -> Result<LabelKind, DataError> {
         let mut counts = BTreeMap::<String, u64>::new();
-        self.counts
-            .iter()
-            .for_each(|(cell, count)| *counts.entry(class_name(cell, decimal)).or_default() += count);
+        self.counts.into_values().for_each(|(name, count)| *counts.entry(name).or_default() += count);
         let (names, numbers) = (Vec::from_iter(counts.keys().cloned()), self.numbers.count);
         // Among numbers, a rare word or `NA` is a mistake and not one more class.
         let expects_numbers =
@@ -159,14 +148,14 @@ fn class_name(cell: &[u8], decimal: DecimalSeparator) -> String {
 
 fn number(cell: &[u8], decimal: DecimalSeparator) -> Option<f64> {
     let text = std::str::from_utf8(cell).ok()?;
-    let value: f64 = match text.split_once(',') {
-        _ if decimal == DecimalSeparator::Comma => text.replace('.', "").replace(',', ".").parse().ok()?,
-        // Before three digits, a comma may also separate thousands.
-        Some((whole, decimals)) if decimals.len() != 3 || whole == "0" => {
-            format!("{whole}.{decimals}").parse().ok()?
-        }
-        _ => text.parse().ok()?,
-    };
+    let value: f64 =
+        match text.bytes().any(|byte| byte == b',' || byte == b'.' && decimal == DecimalSeparator::Comma) {
+            true => canonical_number(text, decimal)
+                .unwrap_or_else(|| text.replace(decimal.character(), "."))
+                .parse()
+                .ok()?,
+            false => text.parse().ok()?,
+        };
     (value as f32).is_finite().then_some(value)
 }
 

@@ -11,9 +11,9 @@ use super::encoder::{FeatureEncoder, read_pairs};
 use super::labels::LabelEncoder;
 use crate::data::columns::{ColumnRole, ExpectedSchema, FileRole, assign_roles, detect_table, find_carried};
 use crate::data::layout::{FileKind, FileLayout};
-use crate::data::numbers::NumberParser;
+use crate::data::numbers::{CellError, NumberParser};
 use crate::data::record::Record;
-use crate::data::record_reader::RecordReader;
+use crate::data::record_reader::{RecordReader, records_in};
 use crate::data::rows::RowCheck;
 use crate::data::source::FileSource;
 use crate::data::table::quote;
@@ -43,15 +43,14 @@ impl FileFormat {
             return Err(DataError::invalid(path, None, "this is not a regular file", "save the data to one"));
         }
         let (mut text, schema) = (NormalizedText::open(path, FileSource::open(path)?)?, &plan.data.schema);
-        let decimal = schema.decimal.unwrap_or(DecimalSeparator::Point);
         let mut format = Self {
             path: path.to_owned(),
             layout: FileLayout::libsvm(),
             check: None,
             label_column: has_labels.then_some(0),
-            labels: LabelEncoder::new(schema, decimal),
+            labels: LabelEncoder::new(schema),
             features: Vec::new(),
-            decimal,
+            decimal: DecimalSeparator::Point,
         };
         if plan.hashed().is_some_and(|hashed| hashed.libsvm) || text.prefix().trim_ascii().is_empty() {
             return Ok(Rc::new(format));
@@ -73,7 +72,45 @@ impl FileFormat {
                 _ => {}
             }
         }
+        format.decimal = format.detect_decimal(text.prefix(), schema.decimal)?;
         Ok(Rc::new(format))
+    }
+
+    /// Finds the decimal separator from the file's first numbers. `flag` decides if they fit either one.
+    fn detect_decimal(
+        &self,
+        start: &[u8],
+        flag: Option<DecimalSeparator>,
+    ) -> Result<DecimalSeparator, DataError> {
+        let numeric =
+            self.features.iter().filter(|(_, encoder)| encoder.is_numeric()).map(|(column, _)| *column);
+        let columns = Vec::from_iter(numeric.chain(self.label_column));
+        let whole_lines = &start[..start.iter().rposition(|&byte| byte == b'\n').unwrap_or(0)];
+        let mut numbers = NumberParser::new(DecimalSeparator::Point);
+        for row in records_in(whole_lines, self.layout.separator).skip(self.layout.leading_rows()) {
+            let mut cells = columns.iter().filter_map(|&column| row.get(column));
+            if cells.any(|cell| numbers.parse(cell, 0) == Err(CellError::WrongDecimalSeparator)) {
+                return Ok(DecimalSeparator::Comma);
+            }
+            if let Some(decimal) = numbers.detected_decimal() {
+                return Ok(decimal);
+            }
+        }
+        match (flag, numbers.ambiguous_cell(self.layout.separator.byte())) {
+            (None, Some(cell)) => {
+                let problem = format!(
+                    "{} is ambiguous, because its separator could mark thousands or decimals",
+                    quote(&cell.text)
+                );
+                Err(DataError::invalid(
+                    &self.path,
+                    None,
+                    problem,
+                    "train with `--decimal point` or `--decimal comma`",
+                ))
+            }
+            _ => Ok(flag.unwrap_or(DecimalSeparator::Point)),
+        }
     }
 
     /// The position of a column that a flag names.
@@ -95,7 +132,7 @@ pub(super) struct RowReader {
     /// The position at which `records` has begun.
     origin: FilePosition,
     records: RecordReader<Box<dyn Read>>,
-    numbers: NumberParser,
+    pub(super) numbers: NumberParser,
 }
 
 impl RowReader {
@@ -172,7 +209,7 @@ impl RowReader {
                 return Err(self.not_a_number(*column));
             }
         }
-        let label = self.label().map_or(Ok(0.0), |cell| self.format.labels.encode(cell));
+        let label = self.label().map_or(Ok(0.0), |cell| self.format.labels.encode(cell, self.format.decimal));
         batch.finish_row(label.map_err(|problem| self.error(problem, "correct it, or remove the line"))?);
         Ok(())
     }
@@ -194,7 +231,7 @@ impl RowReader {
     pub(super) fn not_a_number(&self, column: usize) -> DataError {
         let (name, found) = (quote(&self.format.layout.names[column]), quote(&self.cell(column)));
         self.error(
-            format!("{found:?} in {name:?} is not a number like those in the first training rows"),
+            format!("{found:?} in {name:?} is not a number like those in the first rows"),
             &format!("correct it, or train with `--categorical {name:?}`"),
         )
     }

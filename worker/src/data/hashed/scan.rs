@@ -3,12 +3,11 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use windlass_common::plan::{DecimalSeparator, IndexedFile, Plan};
+use windlass_common::plan::{IndexedFile, Plan};
 
 use super::labels::{LabelKind, LabelStatistics};
 use super::reader::{FileFormat, RowReader};
-use crate::data::numbers::{CellError, NumberParser};
-use crate::data::table::{ReadFailure, quote};
+use crate::data::numbers::CellError;
 use crate::data::{DataError, EXAMPLES_MAX};
 
 /// The least number of rows between two positions of the index. It doubles as the data grows.
@@ -31,8 +30,6 @@ pub struct Scan {
     pub features_per_row: u64,
     /// The largest magnitude of a value in a LIBSVM file.
     pub value_max: f32,
-    /// The decimal separator, unless it is the default.
-    pub decimal: Option<DecimalSeparator>,
 }
 
 /// Scans the `files` of the data at `path`. The plan names the features, and which of them are numeric.
@@ -46,28 +43,18 @@ pub fn scan(
     files: &[PathBuf],
     is_regression: Option<bool>,
 ) -> Result<Scan, DataError> {
-    let decimal = plan.data.schema.decimal.unwrap_or(DecimalSeparator::Point);
     let mut scanner = Scanner {
         plan,
         files: Vec::new(),
         rows: 0,
         spacing: SPACING_MIN,
         columns: vec![RunningMoments::default(); plan.data.schema.features.len()],
-        numbers: NumberParser::new(decimal),
         labels: LabelStatistics::default(),
         pairs: 0,
         value_max: 0.0,
-        ambiguity: None,
     };
-    match files.iter().try_for_each(|file| scanner.add_file(path, file)) {
-        Ok(()) => scanner.finish(path, is_regression),
-        Err(ReadFailure::Error(error)) => Err(error),
-        Err(ReadFailure::WrongDecimalSeparator) => {
-            let mut plan = plan.clone();
-            plan.data.schema.decimal = Some(decimal.other());
-            scan(&plan, path, files, is_regression)
-        }
-    }
+    files.iter().try_for_each(|file| scanner.add_file(path, file))?;
+    scanner.finish(path, is_regression)
 }
 
 struct Scanner<'a> {
@@ -78,21 +65,18 @@ struct Scanner<'a> {
     spacing: u64,
     /// The moments of each feature. Those of categorical ones stay empty.
     columns: Vec<RunningMoments>,
-    numbers: NumberParser,
     labels: LabelStatistics,
     /// The number of LIBSVM features, and their largest magnitude.
     pairs: u64,
     value_max: f32,
-    /// The error for a number such as `1,500`, until another one reveals the decimal separator.
-    ambiguity: Option<DataError>,
 }
 
 impl Scanner<'_> {
-    fn add_file(&mut self, path: &Path, file: &Path) -> Result<(), ReadFailure> {
+    fn add_file(&mut self, path: &Path, file: &Path) -> Result<(), DataError> {
         let mut reader = RowReader::at_start(FileFormat::detect(file, self.plan, true)?)?;
         let mut index = vec![reader.position];
         while reader.advance()? {
-            self.add_row(&reader)?;
+            self.add_row(&mut reader)?;
             if reader.position.rows.is_multiple_of(self.spacing) {
                 index.push(reader.position);
             }
@@ -106,31 +90,23 @@ impl Scanner<'_> {
             let name = file.strip_prefix(path).unwrap_or(file).to_string_lossy().into_owned();
             self.files.push(IndexedFile { name, sequential: reader.is_sequential, index });
         }
-        self.ambiguity = self.numbers.ambiguous_cell(reader.format.layout.separator.byte()).map(|seen| {
-            let undecided =
-                DataError::Undecided { file: file.to_owned(), line: seen.line, found: quote(&seen.text) };
-            self.ambiguity.take().unwrap_or(undecided)
-        });
         Ok(())
     }
 
-    fn add_row(&mut self, reader: &RowReader) -> Result<(), ReadFailure> {
+    fn add_row(&mut self, reader: &mut RowReader) -> Result<(), DataError> {
         self.rows += 1;
         reader.read_pairs(|_, value| {
             (self.pairs, self.value_max) = (self.pairs + 1, self.value_max.max(value.abs()))
         })?;
         let features = reader.format.features.iter().zip(&mut self.columns);
         for ((column, _), moments) in features.filter(|((_, encoder), _)| encoder.is_numeric()) {
-            match self.numbers.parse(&reader.record[*column], reader.line) {
+            match reader.numbers.parse(&reader.record[*column], reader.line) {
                 Ok(number) => moments.add(number.into()),
                 Err(CellError::Missing) => {}
-                Err(CellError::WrongDecimalSeparator) if self.plan.data.schema.decimal.is_none() => {
-                    return Err(ReadFailure::WrongDecimalSeparator);
-                }
-                Err(_) => return Err(reader.not_a_number(*column).into()),
+                Err(_) => return Err(reader.not_a_number(*column)),
             }
         }
-        Ok(self.labels.add(reader)?)
+        self.labels.add(reader)
     }
 
     fn finish(mut self, path: &Path, is_regression: Option<bool>) -> Result<Scan, DataError> {
@@ -140,9 +116,6 @@ impl Scanner<'_> {
         }
         if self.rows > EXAMPLES_MAX {
             return Err(DataError::TooMany { file, what: "examples", found: self.rows, limit: EXAMPLES_MAX });
-        }
-        if let Some(error) = self.ambiguity.filter(|_| schema.decimal.is_none()) {
-            return Err(error);
         }
         for file in &mut self.files {
             let end = file.end();
@@ -157,10 +130,9 @@ impl Scanner<'_> {
                 .map(|(name, moments)| (name.clone(), moments.finish().map(|x| x as f32)))
                 .collect(),
             is_sorted: self.labels.are_sorted(),
-            labels: self.labels.finish(is_regression, schema.decimal.unwrap_or(DecimalSeparator::Point))?,
+            labels: self.labels.finish(is_regression)?,
             features_per_row: self.pairs.div_ceil(self.rows) + schema.features.len() as u64,
             value_max: self.value_max,
-            decimal: schema.decimal,
         })
     }
 }

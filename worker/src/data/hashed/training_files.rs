@@ -35,9 +35,16 @@ impl<'a> TrainingFiles<'a> {
     ///
     /// # Errors
     /// If they are not the rows that the plan has indexed.
-    pub fn verify(self: &Rc<Self>) -> Result<(), DataError> {
-        let (mut cursor, rows) = (self.cursor(), self.files.iter().map(|file| file.end().rows).sum());
-        (0..rows).try_for_each(|row| cursor.read(row).map(|_| ()))
+    pub fn verify(&self) -> Result<(), DataError> {
+        for (file, &start) in self.files.iter().zip(&self.starts) {
+            let mut open = self.open(start)?;
+            (0..file.end().rows).try_for_each(|_| open.advance())?;
+            if open.reader.advance()? {
+                let hint = "pass the original data with `--data`, or start a new run with `--init-from`";
+                return Err(open.reader.error("the file has grown since the run was planned".into(), hint));
+            }
+        }
+        Ok(())
     }
 
     pub(super) fn cursor(self: &Rc<Self>) -> RowCursor<'a> {

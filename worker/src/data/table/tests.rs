@@ -90,7 +90,7 @@ fn errors_report_line_and_column() {
         error("a,b\n1,2\n"),
         "some.csv has no column label; its columns are a, b; hint: use --label-column to name the label column"
     );
-    assert!(error("a,b,c,d,e,f,g,h,i\n").contains("g, h and more;"));
+    assert!(error("a,b,c,d,e,f,g,h,i\n").contains("g, h, i;"));
     assert_eq!(error("label,a,label\n1,2,3\n"), "some.csv has two columns named label");
     assert_eq!(
         error("a,label\n1,x\n1\n"),
