@@ -97,3 +97,10 @@ def test_parts_that_include_test_data_are_rejected(workspace):
         write(workspace.path / "parts" / name, "u,i,label\n")
     assert "looks like test data" in windlass(workspace, "plan --data parts", code=3).stderr
     assert "240 rows in 1 file" in windlass(workspace, "plan --data parts --test-data parts/test.txt").stderr
+
+
+def test_an_empty_first_part_does_not_decide_the_types(workspace):
+    (workspace.path / "parts").mkdir()
+    for name, rows in [("0.csv", []), ("1.csv", [(f"u{u}", i, y) for u, i, y in ROWS])]:
+        write(workspace.path / "parts" / name, "u,i,label\n", rows=rows)
+    assert "hashed columns: u" in windlass(workspace, "plan --data parts").stderr

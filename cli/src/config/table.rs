@@ -94,18 +94,22 @@ impl Table {
         }
     }
 
-    /// Infers the types of the columns from the first file.
+    /// Infers the types of the columns from the largest file, because parts may be almost empty.
     ///
     /// # Errors
     /// If a row is malformed, or a flag names a column that is missing.
     pub(super) fn infer(&self, plan: &Plan, extent: Extent) -> Outcome<Inference> {
-        data::infer_table(plan, &self.files.train[0], extent).or_else(|error| match self.check() {
-            Ok(()) => Err(error).or_exit(Exit::Input),
-            Err(mut failure) => {
-                failure.details.insert(0, error.to_string());
-                Err(failure)
-            }
-        })
+        let largest =
+            self.files.train.iter().rev().max_by_key(|file| file.metadata().map_or(0, |found| found.len()));
+        data::infer_table(plan, largest.expect("there is a training file"), extent).or_else(
+            |error| match self.check() {
+                Ok(()) => Err(error).or_exit(Exit::Input),
+                Err(mut failure) => {
+                    failure.details.insert(0, error.to_string());
+                    Err(failure)
+                }
+            },
+        )
     }
 
     /// Records a problem, with the flag that avoids it.

@@ -159,7 +159,7 @@ struct Shape {
     rows: Vec<Record>,
     /// The most common number of cells.
     cells: usize,
-    /// The first row that has that many, and is not a padded title.
+    /// The first row that has that many, and is neither a padded title nor a comment.
     first: usize,
 }
 
@@ -169,7 +169,8 @@ impl Shape {
         let lengths = || rows.iter().filter(|row| !is_blank(row)).map(Record::len);
         let rank = |&cells: &usize| (lengths().filter(|&other| other == cells).count(), cells);
         let cells = lengths().max_by_key(rank).unwrap_or(0);
-        let is_full = |row: &Record| row.len() == cells && sorted_cells(row).len() >= cells.min(2);
+        let is_full =
+            |row: &Record| row.len() == cells && sorted_cells(row).len() >= cells.min(2) && !is_comment(row);
         Self { separator, cells, first: rows.iter().position(is_full).unwrap_or(0), rows }
     }
 }
@@ -178,11 +179,17 @@ fn rows_from(start: &[u8], separator: Separator, first: usize) -> impl Iterator<
     records_in(start, separator).skip(first).filter(|row| !is_blank(row))
 }
 
+/// Whether a row is a comment such as `% 100000 943 1682`. One without numbers may be a header.
+fn is_comment(row: &Record) -> bool {
+    matches!(row.as_slice(), [b'%', ..] | [b'#', b' ' | b'\t', ..])
+        && row.iter().any(|cell| is_number(cell) == Some(true))
+}
+
 fn is_title(row: &Record) -> bool {
     let text = decode(row.as_slice());
     is_blank(row)
         || text.starts_with("sep=")
-        || text.starts_with('#')
+        || text.starts_with(['#', '%'])
         || row.len() == 1 && text.contains(char::is_alphabetic)
 }
 
@@ -265,6 +272,7 @@ mod tests {
             ("user,item,tags\n1,2,a;b;c\n1,3,a;b;c\n", (Header, Byte(b','), 0)),
             ("My ratings\n1::2::3\n1::3::4\n", (Headerless, Colons, 1)),
             ("1,2\n1,2,3\n4,5,6\n", (Headerless, Byte(b','), 0)),
+            ("% bip\n% 9 9\n1 2 3\n1 3 4\n", (Headerless, Whitespace, 2)),
             ("1  2 3\n4 5 6\n", (Headerless, Whitespace, 0)),
             ("# made, by, hand\n0\n+1 qid:1 3:0.5 7:1\n", (Libsvm, Whitespace, 0)),
         ] {

@@ -55,8 +55,7 @@ impl FileFormat {
         if plan.hashed().is_some_and(|hashed| hashed.libsvm) || text.prefix().trim_ascii().is_empty() {
             return Ok(Rc::new(format));
         }
-        let expected =
-            ExpectedSchema { origin: "the first training file", ..ExpectedSchema::from_schema(schema) };
+        let expected = ExpectedSchema { origin: "the training data", ..ExpectedSchema::from_schema(schema) };
         let (columns, role) = (
             ColumnOptions::from_plan(plan),
             FileRole { has_owners: false, has_labels, expected: Some(expected) },
