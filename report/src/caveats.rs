@@ -143,7 +143,7 @@ impl CaveatChecker<'_> {
         let mut warnings = Vec::from_iter(self.names_with_run(|run| run.learned_nothing).map(|rows| {
             format!(
                 "Some runs learned nothing, in {rows}: the final model is no better than the initial one, or than \
-                 always predicting the most common class."
+                 always predicting the same label."
             )
         }));
         for row in self.all {

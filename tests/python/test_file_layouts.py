@@ -104,3 +104,11 @@ def test_an_empty_first_part_does_not_decide_the_types(workspace):
     for name, rows in [("0.csv", []), ("1.csv", [(f"u{u}", i, y) for u, i, y in ROWS])]:
         write(workspace.path / "parts" / name, "u,i,label\n", rows=rows)
     assert "hashed columns: u" in windlass(workspace, "plan --data parts").stderr
+
+
+def test_row_numbers_and_unscaled_values_are_pointed_out(workspace):
+    write(workspace.path / "a.csv", "n,u,i,label\n", rows=[(n, *row) for n, row in enumerate(ROWS)])
+    errors = windlass(workspace, "plan --data a.csv --model logistic").stderr
+    assert re.findall("column (.*) looks like a row number", errors) == ["n"]
+    write(workspace.path / "a.svm", "", " ", [(y, f"{i}:{u}") for u, i, y in ROWS])
+    assert "not scaled" in windlass(workspace, "plan --data a.svm --model fm:2").stderr

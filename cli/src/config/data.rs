@@ -16,6 +16,7 @@ use super::budget::warn_if_never_evaluated;
 use super::model_spec::ModelSpec;
 use super::run_config::{RunConfig, Workload, data_source, utf8};
 use super::settings::default_shards_per_server;
+use super::table::note_row_number;
 use super::{columns, federated, hashed, model_choice, recommender, rules};
 use crate::args::ScaleFlag;
 use crate::error::{Failure, OrExit, Outcome};
@@ -344,10 +345,7 @@ fn schema(plan: &Plan, loaded: &data::Data) -> Schema {
     if let Some(column) =
         loaded.train.numbering().and_then(|input| schema.input_columns().into_iter().nth(input))
     {
-        remark_once(&format!(
-            "note: the column {column} looks like a row number, which does not generalize; ignore it with \
-             --drop-column {column:?}"
-        ));
+        note_row_number(&column);
     }
     schema
 }

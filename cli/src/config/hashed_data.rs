@@ -12,7 +12,7 @@ use windlass_worker::models::HashedModel;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::run_config::RunConfig;
-use super::table::{Table, list, note_if_named_like_ids, select_all, warn_if_similar};
+use super::table::{Table, list, note_if_named_like_ids, note_row_number, select_all, warn_if_similar};
 use crate::args::ScaleFlag;
 use crate::error::{Failure, OrExit, Outcome};
 use crate::evaluation::hashed::SAMPLE_ROWS_MAX;
@@ -25,6 +25,7 @@ const TEST_ONE_IN: u64 = 6;
 /// The number of features in a worker's shuffle buffer. Each takes 12 bytes.
 const SHUFFLE_FEATURES: u64 = 1 << 20;
 /// LIBSVM values are not scaled, and the default learning rate suits those up to about this size.
+/// A factorization machine multiplies two of them.
 const VALUE_MAX: f32 = 20.0;
 /// The flags that need a table with columns.
 const COLUMN_FLAGS: [&str; 6] = ["label-column", "drop-column", "categorical", "missing", "decimal", "scale"];
@@ -219,13 +220,21 @@ fn announce(plan: &Plan, path: &Path, table: &Table, scan: &Scan) {
             remark_once(&format!("note: {title}: {}", list(&words)));
         }
     }
+    // The numbers of n rows have these moments in any order. Pandas and R write them without a name.
+    let (middle, spread) = (hashed.rows() as f32 / 2.0, hashed.rows() as f32 / 12_f32.sqrt());
+    for (name, [mean, deviation]) in &scan.numeric {
+        let is_unnamed = name == "column 1" && table.overview.kind == FileKind::Header;
+        if is_unnamed || (mean / middle - 1.0).abs().max((deviation / spread - 1.0).abs()) < 0.01 {
+            note_row_number(name);
+        }
+    }
     if scan.is_sorted {
         remark_once(&format!(
             "warning: {shown} is sorted by its label, and each worker or client reads only some stretches of it, so the \
              model may be worse\nhint: shuffle the rows"
         ));
     }
-    if scan.value_max > VALUE_MAX {
+    if scan.value_max.powi(if plan.model.name.starts_with("fm") { 2 } else { 1 }) > VALUE_MAX {
         remark_once(&format!(
             "warning: {shown} has values as large as {}, and LIBSVM values are not scaled\nhint: scale them to about 1",
             scan.value_max

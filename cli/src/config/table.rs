@@ -181,6 +181,13 @@ pub(super) fn note_if_named_like_ids(column: &str) {
     }
 }
 
+pub(super) fn note_row_number(column: &str) {
+    remark_once(&format!(
+        "note: the column {column} looks like a row number, which does not generalize; ignore it with \
+         --drop-column {column:?}"
+    ));
+}
+
 pub(super) fn list(items: &[String]) -> String {
     match items.len().saturating_sub(LISTED_MAX) {
         0 => items.join(", "),
