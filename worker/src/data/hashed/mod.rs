@@ -1,7 +1,7 @@
 //! Streams examples with hashed features from text files, in bounded memory.
 //!
 //! The launcher [`scan`]s the training files once, and puts their index in the plan. A row's number then decides
-//! whether it is held out and which worker reads it, and a [`ShuffledStream`] can begin at any position.
+//! whether it is held out and which worker reads it, and a `ShuffledStream` can begin at any position.
 
 mod encoder;
 mod holdout;
