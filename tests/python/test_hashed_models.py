@@ -113,17 +113,15 @@ def test_the_metrics_of_a_run_are_those_of_its_predictions(workspace, mode):
     for seed, name in enumerate(["part-0.csv", "part-1.csv.gz", "_SUCCESS"]):
         write_clicks(workspace.path / "parts" / name, seed=seed)
     labels = write_clicks(workspace.path / "held.csv", seed=9)
-    flags = f"--data parts --test-data held.csv --categorical hour --epochs 4 --mode {mode}"
+    # Local SGD learns rare features much more slowly than FTRL.
+    length = "--epochs 40" if "fed" in mode else "--epochs 4"
+    flags = f"--data parts --test-data held.csv --categorical hour {length} --mode {mode}"
     assert "6,000 rows in 2 files" in windlass(workspace, f"train --run-dir run {flags}").stderr
     rows = predictions(workspace, "run --data held.csv --probabilities --id-column label")
     assert [int(row["label"]) for row in rows] == labels.tolist()
     scores = [float(row["probability_1"]) for row in rows]
     for found in workspace.summary(), json.loads(windlass(workspace, "eval run --json").stdout):
-        assert (
-            (0.6 if "fed" in mode else 0.74)
-            < found["test_auc"]
-            == pytest.approx(roc_auc_score(labels, scores), abs=1e-5)
-        )
+        assert 0.74 < found["test_auc"] == pytest.approx(roc_auc_score(labels, scores), abs=1e-5)
         assert found["test_loss"] == pytest.approx(log_loss(labels, scores), abs=1e-5)
         assert found["test_accuracy"] == np.mean([row["class"] == row["label"] for row in rows])
 
