@@ -112,3 +112,11 @@ def test_row_numbers_and_unscaled_values_are_pointed_out(workspace):
     assert re.findall("column (.*) looks like a row number", errors) == ["n"]
     write(workspace.path / "a.svm", "", " ", [(y, f"{i}:{u}") for u, i, y in ROWS])
     assert "not scaled" in windlass(workspace, "plan --data a.svm --model fm:2").stderr
+
+
+def test_recommenders_are_compared_by_rmse_in_the_modes_that_have_tables(workspace):
+    write(workspace.path / "a.csv", "user,item,rating\n")
+    assert "RMSE" in windlass(workspace, "compare --model mf:2 --data a.csv --epochs 30 --out out").stdout
+    errors = [workspace.summary(run)["test_rmse"] for run in workspace.path.glob("out/runs/*")]
+    # Predicting the mean has an RMSE of 0.5.
+    assert len(errors) == 3 and max(errors) < 0.3
