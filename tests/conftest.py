@@ -9,6 +9,9 @@ import shutil
 
 import pytest
 
+# A test that `requires` any other library belongs to the tier `ci`, because the quick tier would skip it.
+QUICK_LIBRARIES = {"pandas", "safetensors", "torch"}
+
 
 def pytest_addoption(parser):
     parser.addoption("--ci", action="store_true", help="also run the tests marked `ci`")
@@ -20,7 +23,13 @@ def pytest_configure():
         raise pytest.UsageError("`windlass` is not on PATH\nhint: install the package with `pip install .`")
 
 
+# The markers must be complete before pytest applies `-m`.
+@pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(config, items):
+    for item in items:
+        required = {name for mark in item.iter_markers("skipif") for name in mark.kwargs.get("modules", ())}
+        if required - QUICK_LIBRARIES:
+            item.add_marker(pytest.mark.ci)
     omitted = [] if config.getoption("--all") else ["slow"] if config.getoption("--ci") else ["ci", "slow"]
 
     def is_omitted(item):

@@ -25,7 +25,7 @@ Environment = Mapping[str, str | None]
 def requires(*modules: str) -> pytest.MarkDecorator:
     """Skips a test unless these modules are installed. Unlike `importorskip`, this does not import them."""
     missing = [module for module in modules if importlib.util.find_spec(module) is None]
-    return pytest.mark.skipif(bool(missing), reason=f"not installed: {', '.join(missing)}")
+    return pytest.mark.skipif(bool(missing), reason=f"not installed: {', '.join(missing)}", modules=modules)
 
 
 def until(condition: Callable[[], Any], seconds: float = TIMEOUT) -> Any:
