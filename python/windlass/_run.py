@@ -187,7 +187,7 @@ class Run:
         elif self._accepts_step(strategy):
             strategy.before_step()
             self._replica.arrays = self._replica.by_name(arrays)
-            strategy.after_step(examples, loss)
+            strategy.after_step(examples, None if loss is None else float(loss))
         return self.arrays()
 
     def push(

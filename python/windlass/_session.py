@@ -136,19 +136,19 @@ def begin(
         warn(f"validate= has no effect with `--mode {link.mode}`", hint="pass evaluate= for this mode")
     if (previous := session.current) is not None:
         previous.finish()
-    starting_digest = _tree.digest(replica.read_all().values()) + replica.tables.digest()
+    kind = Site if link.is_site else _STRATEGIES[share]
     if (connection := session.connection) is None:
-        connection = _connect(link, replica, starting_digest, share, examples, evaluate, optimizer)
+        with replica.caching_reads():
+            starting_digest = replica.digest() + replica.tables.digest()
+            connection = _connect(link, replica, starting_digest, share, examples, evaluate, optimizer)
         session.connection = connection
+        kind.load_restart_point(connection, starting_digest, resume)
     elif (share, optimizer) != (connection.share, connection.optimizer):
         raise refused(
             "a later training needs another strategy, or another optimizer on the servers, than the first",
             hint='pass share="updates" to every join()',
         )
     training = 0 if session.latest is None else session.latest.progress.training + 1
-    kind = Site if link.is_site else _STRATEGIES[share]
-    if training == 0:
-        kind.load_restart_point(connection, starting_digest, resume)
     is_skipped = connection.is_stopped or training < connection.resumed_training
     strategy = session.latest = (Skipped if is_skipped else kind)(connection, replica, training)
     strategy.epoch_examples, strategy.validate = own_examples, validate
@@ -230,8 +230,7 @@ def _initial_tables_file(link: Launcher, tables: Tables) -> Iterator[str | None]
 def _save_other_tensors(link: Launcher, replica: Replica, variables: Variables) -> dict[str, str]:
     """Writes the part of the model file that a server does not train. Returns the variables of the rest."""
     saved = {key: name for key, name in replica.saved_names().items() if name in variables.places}
-    others = {key: array for key, array in replica.state_dict().items() if key not in saved}
-    _model_file.write(link.directory / STATE_DICT_FILE, others)
+    _model_file.save(link.directory / STATE_DICT_FILE, replica, without=saved)
     return saved
 
 

@@ -6,6 +6,7 @@ The `safetensors` package is not used, because its NumPy interface supports neit
 import errno
 import json
 import time
+from collections.abc import Callable, Collection, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -14,8 +15,8 @@ from numpy.typing import NDArray
 
 from .._errors import refused, warn
 from . import _tree
-from ._files import write_atomically
-from ._replica import Named, Replica
+from ._files import stream_atomically
+from ._replica import Named, Replica, in_parts
 
 _DTYPES = {
     **{f"{kind.upper()}{8 * size}": np.dtype(f"{kind}{size}") for kind in "iu" for size in (1, 2, 4, 8)},
@@ -29,19 +30,34 @@ READ_ERRORS = (OSError, ValueError, KeyError, TypeError)
 
 def write(path: Path, arrays: Named) -> None:
     """Saves the arrays, and waits for space if the disk is full. complex128 is saved as complex64."""
-    arrays = {name: a.astype(np.complex64) if a.dtype == np.complex128 else a for name, a in arrays.items()}
-    # Wider types come first, so that every tensor is aligned.
-    arrays = dict(sorted(arrays.items(), key=lambda item: -item[1].itemsize))
+    _write(path, arrays, lambda keys: {key: arrays[key] for key in keys})
+
+
+def save(path: Path, replica: Replica, without: Collection[str] = ()) -> None:
+    """Like `write`, for a replica's model file. It reads one part of the model at a time."""
+    outline = {key: like for key, like in replica.saved_outline().items() if key not in without}
+    _write(path, outline, replica.read_saved)
+
+
+def _write(path: Path, outline: Named, read_part: Callable[[list[str]], Named]) -> None:
+    dtypes = {key: _DTYPES["C64"] if like.dtype.kind == "c" else like.dtype for key, like in outline.items()}
     header, end = {}, 0
-    for name, array in arrays.items():
-        offsets = [end, end := end + array.nbytes]
-        header[name] = {"dtype": _NAMES[array.dtype], "shape": array.shape, "data_offsets": offsets}
+    # Wider types come first, so that every tensor is aligned.
+    for key, dtype in sorted(dtypes.items(), key=lambda item: -item[1].itemsize):
+        offsets = [end, end := end + outline[key].size * dtype.itemsize]
+        header[key] = {"dtype": _NAMES[dtype], "shape": outline[key].shape, "data_offsets": offsets}
     text = json.dumps(header).encode()
     text += b" " * (-len(text) % 8)
-    parts = [len(text).to_bytes(8, "little"), text, *map(_tree.bytes_of, arrays.values())]
+
+    def contents() -> Iterator[Any]:
+        yield len(text).to_bytes(8, "little") + text
+        for part in in_parts(outline, header):
+            for key, array in read_part(part).items():
+                yield _tree.bytes_of(array.astype(dtypes[key], copy=False))
+
     while True:
         try:
-            return write_atomically(path, *parts)
+            return stream_atomically(path, contents())
         except OSError as error:
             if error.errno not in (errno.ENOSPC, errno.EDQUOT):
                 raise
@@ -59,10 +75,10 @@ def load_into(replica: Replica, path: Path, required: list[str]) -> None:
         stored = read(path)
     except READ_ERRORS as error:
         raise refused(f"cannot read the model in {path}: {error}", hint=hint) from error
-    own = replica.read_all()
+    own = replica.outline()
     # torch.compile adds this to every name.
     stored = {name if name in own else name.replace("_orig_mod.", ""): a for name, a in stored.items()}
-    saved = replica.state_dict().keys()
+    saved = replica.saved_outline().keys()
     known = own.keys() | saved | replica.tables.saved_names
     problems = [f"has the tensor {name}, which the model lacks" for name in stored if name not in known]
     # No model file has the buffers that are not persistent.
@@ -75,7 +91,8 @@ def load_into(replica: Replica, path: Path, required: list[str]) -> None:
     ]
     if problems:
         raise refused(f"{path} {problems[0]}", hint=hint)
-    replica.write(loaded)
+    for part in in_parts(own, loaded):
+        replica.write({name: loaded[name] for name in part})
 
 
 def _as_complex(array: NDArray[Any], like: NDArray[Any]) -> NDArray[Any]:

@@ -1,16 +1,25 @@
 """Defines what the strategies need to know about a worker's copy of the model."""
 
 import abc
+import contextlib
 import enum
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
+import numpy as np
 from numpy.typing import NDArray
 
+from . import _tree
+from ._measures import is_finite, summarize
 from ._tables import Tables
 
 Named = dict[str, NDArray[Any]]
+# A float, or a scalar on a GPU. It supports arithmetic, and `float` waits for the device.
+Loss = Any
+
+# A large model is read in parts of about this size, which bounds the extra memory.
+_PART_BYTES = 64 << 20
 
 
 class Kind(enum.Enum):
@@ -37,8 +46,13 @@ class HostBytes(NamedTuple):
 
 
 class Replica(abc.ABC):
-    """A framework's model, as named NumPy arrays. Tensors are looked up on every call."""
+    """A framework's model, as named NumPy arrays. Tensors are looked up on every call.
 
+    On a GPU, `read` waits for the device and copies. The methods that only describe tensors avoid that.
+    """
+
+    # Whether `read` is cheaper than `checksums`.
+    is_on_host = True
     # Whether some tensors have less precision than float32, so that `write` rounds.
     rounds_parameters = False
     # Whether the script keeps its own arrays, and sees what `write` has written only at the end of a step.
@@ -78,12 +92,53 @@ class Replica(abc.ABC):
         """Returns every tensor."""
         return self.read(self.kinds())
 
-    def state_dict(self) -> Named:
-        """Returns the contents of the model file."""
+    def read_each(self, names: Collection[str]) -> Iterator[NDArray[Any]]:
+        """Yields these tensors, without holding all of them in host memory at once."""
+        for part in in_parts(self.outline(), names):
+            yield from self.read(part).values()
+
+    def caching_reads(self) -> contextlib.AbstractContextManager[None]:
+        """Promises that only `write` changes tensors within a block, so that one download is enough."""
+        return contextlib.nullcontext()
+
+    def names_of(self, *kinds: Kind) -> list[str]:
+        """Returns the tensors of these kinds."""
+        return [name for name, kind in self.kinds().items() if kind in kinds]
+
+    def outline(self) -> Named:
+        """Returns arrays with the shapes and dtypes of `read_all`, and with any contents."""
         return self.read_all()
 
+    def digest(self) -> str:
+        """Returns the hash of all tensors that checkpoints store. This reads them."""
+        return _tree.digest(self.read_each(self.kinds()))
+
+    def checksums(self, names: Collection[str]) -> dict[str, str]:
+        """Returns a hash of each tensor, which is the same on any device, but not in every version."""
+        return {name: _tree.digest([array]) for name, array in self.read(names).items()}
+
+    def summaries(self, names: Collection[str]) -> dict[str, NDArray[np.float64]]:
+        """Returns the sum, the norm and the number of elements of each tensor."""
+        return {name: summarize(array) for name, array in self.read(names).items()}
+
+    def non_finite(self, names: Collection[str]) -> list[str]:
+        """Returns those of these tensors that contain NaN or infinity."""
+        return [name for name, array in self.read(names).items() if not is_finite(array)]
+
+    def as_stored(self, written: Mapping[str, NDArray[Any]]) -> Named:
+        """Returns what `read` would for arrays that have just been written, which may have rounded them."""
+        return self.read(written)
+
+    def saved_outline(self) -> Named:
+        """Like `outline`, for the contents of the model file."""
+        return self.outline()
+
+    def read_saved(self, keys: Collection[str]) -> Named:
+        """Like `read`, for the contents of the model file."""
+        return self.read(keys)
+
     def saved_names(self) -> dict[str, str]:
-        """Returns the name of the tensor behind each key of `state_dict`, where `kinds` has it."""
+        """Returns the name of the tensor behind each key of the model file, where `kinds` has it."""
         return {name: name for name in self.kinds()}
 
     def shared_state(self) -> Any:
@@ -116,3 +171,17 @@ class Replica(abc.ABC):
 
     def load_released_state(self, file: Path, steps: int) -> None:  # noqa: B027, optional
         """Resumes after this many steps of a run of plan format 3, whose optimizer state is in `file`."""
+
+
+def in_parts(outline: Named, names: Collection[str]) -> Iterator[list[str]]:
+    """Splits the names, in their order, into parts that are small enough to hold in host memory."""
+    part: list[str] = []
+    size = 0
+    for name in names:
+        part.append(name)
+        size += outline[name].nbytes
+        if size >= _PART_BYTES:
+            yield part
+            part, size = [], 0
+    if part:
+        yield part

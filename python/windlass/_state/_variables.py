@@ -18,11 +18,10 @@ class Variables:
     """The part of a model that the servers store as float32."""
 
     def __init__(self, replica: Replica, share: str, is_released_format: bool) -> None:
-        kinds, arrays = replica.kinds(), replica.read_all()
+        kinds, arrays = replica.kinds(), replica.outline()
         frozen = [name for name, kind in kinds.items() if kind is Kind.FROZEN]
-        is_large = sum(arrays[name].size for name in frozen) > FROZEN_MAX
         # These are neither variables nor part of the saved state. Every worker loads them by itself.
-        self.omitted = set(frozen) if is_large or is_released_format else set()
+        self.omitted = set(frozen) if is_released_format else large_frozen(replica)
         skipped = set(frozen) if share == "gradients" else self.omitted
         self.names = [
             name
@@ -56,18 +55,26 @@ class Variables:
 
     def remainder(self, replica: Replica) -> Named:
         """Returns the tensors that the servers' variables do not hold exactly."""
-        return {
-            name: array
-            for name, array in replica.read_all().items()
-            if name not in self.omitted and (name not in self.places or not _fits_float32(array))
-        }
+        names = [
+            name
+            for name, like in replica.outline().items()
+            if name not in self.omitted and (name not in self.places or not _fits_float32(like))
+        ]
+        return replica.read(names)
 
     def omitted_digest(self, replica: Replica) -> str:
         """Returns a hash with which workers compare the omitted tensors, or "" if there are none."""
         digest = hashlib.blake2b(digest_size=8)
-        for array in replica.read([name for name in replica.kinds() if name in self.omitted]).values():
+        for array in replica.read_each([name for name in replica.kinds() if name in self.omitted]):
             digest.update(_tree.bytes_of(array))
         return digest.hexdigest() if self.omitted else ""
+
+
+def large_frozen(replica: Replica) -> set[str]:
+    """Returns the frozen parameters if they are too many for the servers, and otherwise none."""
+    frozen = set(replica.names_of(Kind.FROZEN))
+    outline = replica.outline() if frozen else {}
+    return frozen if sum(outline[name].size for name in frozen) > FROZEN_MAX else set()
 
 
 def _fits_float32(array: np.ndarray) -> bool:

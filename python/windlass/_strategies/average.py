@@ -14,11 +14,12 @@ from .._runtime import _exit
 from .._runtime._connection import Connection
 from .._state import _random, _tree
 from .._state._layout import Flat
+from .._state._measures import is_finite
 from .._state._progress import Loop, Place
 from .._state._replica import Replica
 from .._state._table import Step
 from . import checkpoint, drift
-from .base import Strategy, is_finite
+from .base import Strategy
 from .peers import CHECKPOINT, EVALUATE, STOP, Peers
 from .statistics import Statistics
 from .table_sharing import TableSharing

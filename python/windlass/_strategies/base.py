@@ -12,8 +12,9 @@ from .._runtime import _agreement
 from .._runtime._connection import Connection
 from .._state import _model_file, _random, _tree
 from .._state._layout import Flat, FlatLayout
+from .._state._measures import is_finite
 from .._state._progress import Loop, Place, Progress
-from .._state._replica import Kind, Named, Replica
+from .._state._replica import Kind, Loss, Named, Replica
 from .._state._table import Step
 
 # The complete final model, which the launcher puts in place of the servers' variables.
@@ -107,7 +108,7 @@ class Strategy(abc.ABC):
         tables = self.replica.tables
         tables.servers.attach(tables.encode(steps))
 
-    def after_step(self, examples: int, loss: float | None = None) -> None:
+    def after_step(self, examples: int, loss: Loss | None = None) -> None:
         """Call this after an optimizer has changed the replica, with the examples since the last call."""
         self.is_in_step = False
         if self._stopped_at is not None:
@@ -120,7 +121,7 @@ class Strategy(abc.ABC):
             _agreement.compare(self.launcher)
 
     @abc.abstractmethod
-    def _after_step(self, examples: int, loss: float | None) -> None: ...
+    def _after_step(self, examples: int, loss: Loss | None) -> None: ...
 
     def end_epoch(self) -> None:  # noqa: B027, optional
         """Call this after an epoch's last step. In federated modes, it ends the round."""
@@ -180,16 +181,16 @@ class Strategy(abc.ABC):
     def finish_after_script(self) -> None:
         """Like `finish`, for a script that has ended without calling that."""
         may_differ = self.launcher.rank == 0 and self.launcher.size > 1 and not self.averages
-        before = self._model_digest() if may_differ else None
+        before = self._model_checksums() if may_differ else None
         self.finish()
-        if before is not None and before != self._model_digest():
+        if before is not None and before != self._model_checksums():
             note(
                 "the final model is model.safetensors in the run directory; the parameters that the script "
                 "ended with, and may have saved, lack the last updates"
             )
 
-    def _model_digest(self) -> str:
-        return _tree.digest(self.replica.read(self.variables.names).values())
+    def _model_checksums(self) -> dict[str, str]:
+        return self.replica.checksums(self.variables.names)
 
     @abc.abstractmethod
     def _finish(self) -> None: ...
@@ -204,17 +205,11 @@ class Strategy(abc.ABC):
 
     def fits_servers(self) -> bool:
         """Whether the servers have a variable of the right shape for each parameter and statistic."""
-        kinds = self.replica.kinds()
-        needed = self.replica.read(
-            [n for n, kind in kinds.items() if kind in (Kind.PARAMETER, Kind.STATISTIC)]
-        )
-        stored = set(self.variables.names)
-        if not {name for name, array in needed.items() if array.size} <= stored <= kinds.keys():
+        outline, names = self.replica.outline(), self.variables.names
+        needed = {n for n in self.replica.names_of(Kind.PARAMETER, Kind.STATISTIC) if outline[n].size}
+        if not needed <= set(names) <= outline.keys():
             return False
-        return (
-            FlatLayout(self.replica.read(self.variables.names).values()).shapes
-            == self.variables.layout.shapes
-        )
+        return FlatLayout(outline[name] for name in names).shapes == self.variables.layout.shapes
 
     def values_to_publish(self) -> list[Flat]:
         """Returns the replica's variables, or the servers' own if those belong to an earlier model."""
@@ -226,16 +221,12 @@ class Strategy(abc.ABC):
 
     def check_finite(self) -> None:
         """Fails the run if a parameter or a statistic is NaN or infinite."""
-        names = [
-            name for name, kind in self.replica.kinds().items() if kind in (Kind.PARAMETER, Kind.STATISTIC)
-        ]
-        for name, array in self.replica.read(names).items():
-            if not is_finite(array):
-                self.connection.diverge(f"{name} is not finite after step {self.progress.steps}")
+        if names := self.replica.non_finite(self.replica.names_of(Kind.PARAMETER, Kind.STATISTIC)):
+            self.connection.diverge(f"{names[0]} is not finite after step {self.progress.steps}")
 
     def _record_result(self, with_tensors: bool = True) -> None:
         """Remembers the training for restarts, and saves its model if the servers lack part of it."""
-        tensors = {n: a for n, a in self.replica.read_all().items() if n not in self.variables.omitted}
+        tensors = {n: a for n, a in self.replica.outline().items() if n not in self.variables.omitted}
         size = sum(array.nbytes for array in tensors.values())
         has_room = (
             size + sum(len(entry["tensors"]) for entry in self.connection.history) <= _HISTORY_BYTES_MAX
@@ -245,7 +236,7 @@ class Strategy(abc.ABC):
                 "position": tuple(self.progress.position(Place.FINISH)),
                 "progress": self.dump_progress(),
                 "random": _random.capture(),
-                "tensors": _tree.serialize(tensors) if with_tensors and has_room else b"",
+                "tensors": _tree.serialize(self.replica.read(tensors)) if with_tensors and has_room else b"",
             }
         )
         if self.launcher.rank == 0:
@@ -262,22 +253,16 @@ class Strategy(abc.ABC):
             ) from error
 
     def _save_model(self) -> None:
-        directory, state_dict, fits = self.launcher.directory, self.replica.state_dict(), self.fits_servers()
-        is_stored = state_dict.keys() == self.variables.places.keys()
-        if fits and is_stored and all(array.dtype == np.float32 for array in state_dict.values()):
+        directory, saved, fits = self.launcher.directory, self.replica.saved_outline(), self.fits_servers()
+        is_stored = saved.keys() == self.variables.places.keys()
+        if fits and is_stored and all(array.dtype == np.float32 for array in saved.values()):
             (directory / STATE_DICT_FILE).unlink(missing_ok=True)
         else:
-            _model_file.write(directory / STATE_DICT_FILE, state_dict)
+            _model_file.save(directory / STATE_DICT_FILE, self.replica)
         if fits:
             (directory / _OTHER_MODEL_FILE).unlink(missing_ok=True)
         else:
             (directory / _OTHER_MODEL_FILE).touch()
-
-
-def is_finite(array: Flat | NDArray[Any]) -> bool:
-    """Whether no element is NaN or infinite. The sum is faster than a test of each, but can overflow."""
-    with np.errstate(all="ignore"):
-        return bool(np.isfinite(array.sum()) or np.isfinite(array).all())
 
 
 def weighted_mean(messages: list[bytes], like: NDArray[np.float64]) -> NDArray[np.float64]:

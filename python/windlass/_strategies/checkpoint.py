@@ -68,7 +68,7 @@ class Checkpoints:
         )
         self._point = strategy.connection.restart_point
         self._saved: dict[str, Any] | None = self._point.pop("saved", None)
-        self._joined_digest = ""
+        self._joined_checksums: dict[str, str] = {}
 
     @property
     def is_repeating(self) -> bool:
@@ -83,14 +83,14 @@ class Checkpoints:
 
     def after_join(self) -> None:
         """Remembers the weights that all workers begin with."""
-        self._joined_digest = _tree.digest(self._replica.read_all().values())
+        self._joined_checksums = self._replica.checksums(self._replica.kinds())
 
     def before_training(self) -> bool:
         """Starts skipping toward any checkpoint. Returns False if the script has since loaded its own."""
         saved, digests = self._saved, self._point["digests"]
         if self._progress.training == 0:
-            digest = _tree.digest(self._replica.read_all().values())
-            digest = "" if digest == self._joined_digest else digest
+            is_edited = self._replica.checksums(self._replica.kinds()) != self._joined_checksums
+            digest = self._replica.digest() if is_edited else ""
             if self._replica.tables:
                 digest += self._peers.broadcast(self._replica.tables.digest, "comparing embedding tables")
             if saved is not None and digests[1:] != [digest]:
@@ -108,7 +108,7 @@ class Checkpoints:
         self._progress.is_resized = not is_same_size
         own = saved["workers"][launcher.rank if is_same_size else 0]
         progress = _tree.loads(saved["progress"]) | own["progress"]
-        shapes = {name: array.shape for name, array in self._replica.read_all().items()}
+        shapes = {name: array.shape for name, array in self._replica.outline().items()}
         if any(shapes.get(name) != array.shape for name, array in tensors.items()):
             self._connection.start_over(
                 "the script trains another model than before the restart",

@@ -1,7 +1,5 @@
 """Detects replicas that no longer train the same model."""
 
-from typing import Any
-
 import numpy as np
 from numpy.typing import NDArray
 
@@ -18,8 +16,6 @@ HINT = (
 _TOLERANCE = 1e-5
 # A fingerprint reads the whole model, so it is taken once in this many steps, and more often at the start.
 _INTERVAL = 64
-# Rows of this length are added in float32, which is faster, and rounds far less than the tolerance.
-_ROW = 256
 
 
 def is_due(steps: int) -> bool:
@@ -29,19 +25,7 @@ def is_due(steps: int) -> bool:
 
 def fingerprint(replica: Replica) -> Fingerprint:
     """Returns the sum and the norm of each parameter."""
-    names = [name for name, kind in replica.kinds().items() if kind is Kind.PARAMETER]
-    return {name: _summarize(array) for name, array in replica.read(names).items()}
-
-
-def _summarize(array: NDArray[Any]) -> NDArray[np.float64]:
-    flat = np.ascontiguousarray(array).reshape(-1)
-    flat = flat.view(flat.real.dtype)
-    split = flat.size - flat.size % _ROW if flat.dtype == np.float32 else 0
-    rows, rest = flat[:split].reshape(-1, _ROW), flat[split:]
-    total = np.einsum("ij->i", rows).sum(dtype=np.float64) + rest.sum(dtype=np.float64)
-    squares = np.einsum("ij,ij->i", rows, rows).sum(dtype=np.float64)
-    squares += np.einsum("i,i", rest, rest, dtype=np.float64, casting="same_kind")
-    return np.array([total, np.sqrt(squares), flat.size])
+    return replica.summaries(replica.names_of(Kind.PARAMETER))
 
 
 def check(fingerprints: dict[int, Fingerprint]) -> None:

@@ -6,6 +6,7 @@ import numpy as np
 
 from .._errors import refused
 from .._state._layout import Flat, flatten
+from .._state._replica import Loss
 from .choice import USE_UPDATES
 from .pushing import Pushing
 
@@ -13,16 +14,32 @@ from .pushing import Pushing
 class Gradients(Pushing):
     """The adapter calls `push` in place of the script's optimizer."""
 
+    def load_pulled(self) -> None:
+        super().load_pulled()
+        self._base_checksums = self._device_checksums()
+
+    def _on_assignment(self) -> None:
+        super()._on_assignment()
+        self._base_checksums = self._device_checksums()
+
+    def _device_checksums(self) -> dict[str, str]:
+        if self.replica.is_on_host:
+            return {}
+        return self.replica.checksums(self.variables.views(self.base, without=self.variables.statistics))
+
     def check_unedited(self) -> None:
         """Raises `Refused` if the script has changed a parameter, which the next pull would undo."""
         self._check_frozen(USE_UPDATES)
-        expected = self.variables.views(self.base, without=self.variables.statistics)
-        for name, array in self.replica.read(expected).items():
-            if not np.array_equal(array, expected[name]):
-                raise refused(
-                    f"the script changed {name} between two steps, but the servers run the optimizer",
-                    hint=USE_UPDATES,
-                )
+        if self.replica.is_on_host:
+            expected = self.variables.views(self.base, without=self.variables.statistics)
+            edited = [n for n, a in self.replica.read(expected).items() if not np.array_equal(a, expected[n])]
+        else:
+            edited = [n for n, now in self._device_checksums().items() if now != self._base_checksums[n]]
+        if edited:
+            raise refused(
+                f"the script changed {edited[0]} between two steps, but the servers run the optimizer",
+                hint=USE_UPDATES,
+            )
 
     def statistics_deltas(self) -> dict[str, Flat]:
         """Returns how far each running statistic has fallen since the last pull."""
@@ -38,9 +55,7 @@ class Gradients(Pushing):
             self._deferred_metrics = self._deferred_metrics or {}
             self.client.push_from(variable, gradient, self._counted(examples), lr)
 
-    def push(
-        self, gradients: Mapping[str, Flat] | Flat, examples: int, lr: float, loss: float | None
-    ) -> None:
+    def push(self, gradients: Mapping[str, Flat] | Flat, examples: int, lr: float, loss: Loss | None) -> None:
         """Takes a step with a flat gradient for each parameter, or with one array for all variables."""
         if not self.is_over:
             if isinstance(gradients, Mapping):
@@ -50,7 +65,7 @@ class Gradients(Pushing):
                 self._pending = [gradients], lr
         self.after_step(examples, loss)
 
-    def _after_step(self, examples: int, loss: float | None) -> None:
+    def _after_step(self, examples: int, loss: Loss | None) -> None:
         (pieces, lr), deferred = self._pending, self._deferred_metrics
         self._pending, self._deferred_metrics = ([], lr), None
         self._before_push()

@@ -1,5 +1,6 @@
 """Exchanges values among the workers of a run that averages gradients."""
 
+import functools
 from collections.abc import Callable
 from typing import Any
 
@@ -9,13 +10,11 @@ from numpy.typing import NDArray
 from .._errors import refused
 from .._runtime._connection import Connection
 from .._state import _tree
-from .._state._replica import Replica
+from .._state._replica import Replica, in_parts
 from .base import weighted, weighted_mean
 
 # The requests that come with the result of a collective.
 EVALUATE, CHECKPOINT, STOP = 1, 2, 4
-# A model is broadcast in parts of about this size, which bounds the extra memory.
-_PART_BYTES = 64 << 20
 
 
 class Peers:
@@ -61,20 +60,15 @@ class Peers:
 
     def copy_model(self, replica: Replica, source: int | None = None) -> bool:
         """Gives every worker the tensors of the source. Returns whether any worker's were different."""
-        tensors = replica.read_all()
-        own = {name: (array.shape, _tree.digest([array])) for name, array in tensors.items()}
+        outline = replica.outline()
+        own = {name: (outline[name].shape, checksum) for name, checksum in replica.checksums(outline).items()}
         found = self.gather(own, "comparing models")
         source = self.ranks[0] if source is None else source
         for rank, other in found.items():
             _check_shapes((source, found[source]), (rank, other))
         names = [name for name in own if any(other[name] != found[source][name] for other in found.values())]
-        part: list[str] = []
-        for name in names:
-            part.append(name)
-            if name == names[-1] or sum(tensors[name].nbytes for name in part) >= _PART_BYTES:
-                received = self.broadcast(lambda: replica.read(part), "copying the model", source)
-                replica.write(received)
-                part.clear()
+        for part in in_parts(outline, names):
+            replica.write(self.broadcast(functools.partial(replica.read, part), "copying the model", source))
         return bool(names)
 
 

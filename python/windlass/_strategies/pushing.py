@@ -14,9 +14,10 @@ from .._runtime._connection import Connection
 from .._runtime._federation import discard_update
 from .._state import _model_file, _random, _tree
 from .._state._layout import Flat
+from .._state._measures import is_finite
 from .._state._progress import Place, Position, Target
-from .._state._replica import Kind, Named, Replica
-from .base import Strategy, is_finite
+from .._state._replica import Kind, Loss, Named, Replica
+from .base import Strategy
 from .board import Board
 from .local_state import LocalState
 
@@ -99,7 +100,7 @@ class Pushing(Strategy):
         if training == self.connection.resumed_training:
             self._resume()
         _random.diverge(self.launcher.rank)
-        self._joined_digest = self._model_digest()
+        self._joined_checksums = self._model_checksums()
 
     def _load_exact(self, with_values: bool, with_state: bool) -> None:
         """Loads what the servers store. No push may follow before the next pull."""
@@ -163,11 +164,14 @@ class Pushing(Strategy):
                 self._load_exact_tensors(snapshot.get("exact", {}))
                 _random.restore(snapshot["random"])
             self._catch_up()
-            self.is_snapshot_current = snapshot.get("model") == self._model_digest()
+            self.is_snapshot_current = self.replica.is_copy and snapshot.get("model") == self._model_digest()
 
         saved = _tree.loads(snapshot["progress"]) | {"cursors": {}} if snapshot else None
         self.connection.is_skipping = True
         self.progress.head_for(Target(position, saved, on_arrival, self.connection.start_over))
+
+    def _model_digest(self) -> str:
+        return _tree.digest(self.replica.read_each(self.variables.names))
 
     def _match_snapshot(self, position: Position, snapshot: dict[str, Any]) -> tuple[Position, bool]:
         """Returns the position to continue at, and whether the snapshot must be taken back to it."""
@@ -196,7 +200,7 @@ class Pushing(Strategy):
 
     def _prepare(self) -> None:
         # Any edit before the first step counts as loading, because every worker makes the same one.
-        if self._model_digest() != self._joined_digest:
+        if self._model_checksums() != self._joined_checksums:
             self.weights_loaded()
         if self._is_catching_up:
             self.has_loaded_weights = False
@@ -207,7 +211,7 @@ class Pushing(Strategy):
             self._frozen if self.launcher.is_compressed else self._frozen - self.variables.places.keys()
         )
         if unshared and self.launcher.size > 1:
-            digest = _tree.digest(self.replica.read(sorted(unshared)).values())
+            digest = _tree.digest(self.replica.checksums(sorted(unshared)).values())
             _agreement.record("frozen", f"training {self.progress.training}", digest)
 
     def before_step(self) -> None:
@@ -263,7 +267,11 @@ class Pushing(Strategy):
         self.base = self.values
         if self.replica.rounds_parameters:
             # The rounding error must not count as a change.
-            self.base = self.variables.pack(self.replica, self.variables.empty())
+            others = {*self._constant_names(), *self.variables.statistics}
+            stored = self.replica.as_stored(self.variables.views(self.values, without=others))
+            stored |= self.replica.read(others)
+            self.base = self.variables.empty()
+            self.variables.layout.pack((stored[name] for name in self.variables.names), self.base)
 
     def _constant_names(self) -> Collection[str]:
         """Returns the variables that a pull must leave alone."""
@@ -299,7 +307,7 @@ class Pushing(Strategy):
         self,
         pieces: Sequence[Flat],
         examples: int,
-        loss: float | None,
+        loss: Loss | None,
         lr: float | None = None,
         in_background: bool = False,
     ) -> None:
@@ -349,7 +357,7 @@ class Pushing(Strategy):
 
     def _exact_tensors(self) -> Named:
         """Returns the tensors that pushes do not carry, such as BatchNorm's count of batches."""
-        return self.replica.read([name for name, kind in self.replica.kinds().items() if kind is Kind.EXACT])
+        return self.replica.read(self.replica.names_of(Kind.EXACT))
 
     def _load_exact_tensors(self, saved: Named) -> None:
         shapes = {name: array.shape for name, array in self._exact_tensors().items()}
@@ -442,7 +450,7 @@ class Pushing(Strategy):
         _random.reseed(self.launcher.seed, training)
         self._record_result()
         if self.launcher.model_copy is not None and self.client.is_federation():
-            _model_file.write(Path(self.launcher.model_copy), self.replica.state_dict())
+            _model_file.save(Path(self.launcher.model_copy), self.replica)
         elif stands_in:
             self._save_model()
             warn(

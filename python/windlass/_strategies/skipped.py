@@ -38,7 +38,7 @@ class Skipped(Strategy):
                 hint="use the results that it saved before the restart",
             )
             return
-        tensors, own = _tree.loads(self._record["tensors"]), self.replica.read_all()
+        tensors, own = _tree.loads(self._record["tensors"]), self.replica.outline()
         if any(name not in own or own[name].shape != array.shape for name, array in tensors.items()):
             self.connection.start_over("the script trains other models than before the restart")
         self.replica.write(tensors)

@@ -1,5 +1,7 @@
 """Keeps buffers, such as BatchNorm's running statistics, identical on all workers."""
 
+from collections.abc import Collection, Mapping
+
 import numpy as np
 
 from .._state import _tree
@@ -17,15 +19,15 @@ class Statistics:
         kinds = replica.kinds()
         self._names = [name for name, kind in kinds.items() if kind in (Kind.STATISTIC, Kind.EXACT)]
         self._floats = {name for name in self._names if kinds[name] is Kind.STATISTIC}
-        # Copies of the buffers that no worker has changed so far.
-        self._constant = {name: array.copy() for name, array in replica.read(self._names).items()}
+        # The buffers that no worker has changed so far.
+        self._constant = self._contents(self._names)
 
     def average(self, weight: float) -> None:
         """Averages floats by weight. Integers become those of the first worker that had a real batch."""
         while self._names:
-            buffers = self._replica.read(self._names)
-            changed = [i for i, name in enumerate(self._names) if self._has_changed(name, buffers[name])]
-            moving = {name: array for name, array in buffers.items() if name not in self._constant}
+            now = self._contents(self._constant)
+            changed = [i for i, name in enumerate(self._names) if now.get(name) != self._constant.get(name)]
+            moving = self._replica.read([name for name in self._names if name not in self._constant])
             floats = {name: array for name, array in moving.items() if name in self._floats}
             exact = {name: array for name, array in moving.items() if name not in floats}
             layout = FlatLayout(floats.values())
@@ -43,7 +45,8 @@ class Statistics:
                 self._replica.write(self._peers.broadcast(exact.copy, "copying buffers", source))
             return
 
-    def _has_changed(self, name: str, array: np.ndarray) -> bool:
-        return name in self._constant and not np.array_equal(
-            np.asarray(_tree.bytes_of(array)), np.asarray(_tree.bytes_of(self._constant[name]))
-        )
+    def _contents(self, names: Collection[str]) -> Mapping[str, bytes | str]:
+        """Returns whichever is cheaper to compare: the bytes of these buffers, or their checksums."""
+        if self._replica.is_on_host:
+            return {name: array.tobytes() for name, array in self._replica.read(names).items()}
+        return self._replica.checksums(names)

@@ -11,11 +11,9 @@ import numpy as np
 from .._errors import note, refused, warn
 from .._runtime._connection import Connection
 from .._runtime._federation import report_validation
-from .._state import _tree
 from .._state._layout import Flat
-from .._state._replica import Replica
+from .._state._replica import Loss, Replica
 from .._windlass import WindlassError
-from .base import is_finite
 from .pushing import Pushing
 from .spikes import SpikeCheck
 
@@ -41,7 +39,7 @@ class Updates(Pushing):
         self._local_steps, self._local_examples, self._last_sync = 0, 0, time.monotonic()
         self._loss_sum, self._loss_examples, self._batch_size = 0.0, 0, 1
         self._background_push: threading.Thread | None = None
-        # The digests of unchanged buffers and frozen parameters, or None before the first pull.
+        # The checksums of unchanged buffers and frozen parameters, or None before the first pull.
         self._constants: dict[str, str] | None = None
         # In lockstep, the step of this process's first pull.
         self._first_step: int | None = None
@@ -60,7 +58,7 @@ class Updates(Pushing):
 
     def load_pulled(self) -> None:
         if self._constants is None:
-            self._constants = self._digests(self._protected_names())
+            self._constants = self.replica.checksums(self._protected_names())
         super().load_pulled()
 
     def _protected_names(self) -> list[str]:
@@ -69,9 +67,7 @@ class Updates(Pushing):
             # A lossy codec must not round constants, such as the frequencies of a rotary embedding.
             return [*self.variables.statistics, *self._stored_frozen()]
         # The update of a mask with infinite elements would be NaN.
-        return [
-            name for name, array in self.replica.read(self._stored_frozen()).items() if not is_finite(array)
-        ]
+        return self.replica.non_finite(self._stored_frozen())
 
     def _stored_frozen(self) -> set[str]:
         return self._frozen & self.variables.places.keys()
@@ -79,13 +75,10 @@ class Updates(Pushing):
     def _constant_names(self) -> Collection[str]:
         return self._constants or ()
 
-    def _digests(self, names: Collection[str]) -> dict[str, str]:
-        return {name: _tree.digest([array]) for name, array in self.replica.read(names).items()}
-
     def _check_constants(self) -> None:
         """Notices constants that have changed."""
         constants = self._constants or {}
-        for name, _ in self._digests(constants).items() - constants.items():
+        for name, _ in self.replica.checksums(constants).items() - constants.items():
             del constants[name]
 
     def _adopt_loaded_weights(self) -> None:
@@ -119,17 +112,17 @@ class Updates(Pushing):
         for name in names:
             self.base[places[name]] = local[places[name]]
         if self._constants:
-            self._constants |= self._digests(self._frozen.intersection(names, self._constants))
+            self._constants |= self.replica.checksums(self._frozen.intersection(names, self._constants))
         return local
 
-    def _after_step(self, examples: int, loss: float | None) -> None:
+    def _after_step(self, examples: int, loss: Loss | None) -> None:
         self._local_steps += 1
         self._local_examples += self._counted(examples)
         self._batch_size = self._counted(examples) or self._batch_size
         if loss is not None and self.replica.has_running_loss:
             self._loss_sum, self._loss_examples = loss, 1
         elif loss is not None:
-            self._loss_sum += float(loss) * self._batch_size
+            self._loss_sum = self._loss_sum + loss * self._batch_size
             self._loss_examples += self._batch_size
         if self._takes_local_steps:
             self.client.step_alone()
@@ -185,7 +178,7 @@ class Updates(Pushing):
             self._spikes.on_update(self._update_norm())
         self._before_push()
         examples, self._local_steps, self._local_examples = self._local_examples, 0, 0
-        loss = self._loss_sum / self._loss_examples if self._loss_examples else None
+        loss = float(self._loss_sum) / self._loss_examples if self._loss_examples else None
         self._loss_sum, self._loss_examples = 0.0, 0
         if self._syncs_in_background and not is_last:
             self._background_push = threading.Thread(target=self._push_in_background, args=(examples, loss))
@@ -245,7 +238,7 @@ class Updates(Pushing):
             for place in (places[name] for name in replaced if name not in constants):
                 self._delta[place] += current[place] - self.base[place]
 
-    def _push_in_background(self, examples: int, loss: float | None) -> None:
+    def _push_in_background(self, examples: int, loss: Loss | None) -> None:
         try:
             self._push([self._delta], examples, loss, in_background=True)
         except WindlassError as error:

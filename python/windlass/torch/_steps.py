@@ -11,6 +11,7 @@ from torch.optim.optimizer import register_optimizer_step_post_hook, register_op
 
 from .._errors import warn
 from .._runtime._fingerprint import fields_of
+from .._state._replica import Loss
 from . import _compat, _registry
 
 Closure = Callable[[], Any]
@@ -27,9 +28,11 @@ class StepTracker:
         # The examples that have not been reported, or None if the script has not used a loader.
         self.examples: int | None = None
         # The loss of the latest step, summed over its backward passes, and that of the step in progress.
-        self.loss: float | None = None
-        self._partial_loss: float | None = None
+        self.loss: Loss | None = None
+        self._partial_loss: Loss | None = None
         self._has_accumulated = False
+        # The GPU of the first loss. Losses must be on one device to be added.
+        self._loss_device: torch.device | None = None
         # One parameter and the version of its gradient, which reveal a `zero_grad()` without a step.
         self._probe: tuple[torch.Tensor, int] | None = None
         # The optimizers that have stepped since the last backward pass, and those that another has followed.
@@ -56,17 +59,20 @@ class StepTracker:
         if self._probe is not None and _is_cleared(*self._probe):
             self.loss, self._partial_loss, self._probe = self._partial_loss, None, None
 
-    def on_backward(self, loss: float | None) -> None:
+    def on_backward(self, loss: Loss | None) -> None:
         """Called after a backward pass."""
         self.stepped.clear()
         self.is_counted = False
+        if isinstance(loss, torch.Tensor):
+            self._loss_device = self._loss_device or loss.device
+            loss = loss.to(self._loss_device)
         if loss is not None:
             self._has_accumulated |= self._partial_loss is not None
-            self._partial_loss = loss + (self._partial_loss or 0)
+            self._partial_loss = loss if self._partial_loss is None else self._partial_loss + loss
         parameters = (p for o in reversed(_registry.optimizers()) for p in _registry.parameters_of(o))
         self._probe = next(((p, _compat.version_of(p.grad)) for p in parameters if p.grad is not None), None)
 
-    def loss_before_step(self, loss: float | None = None) -> float | None:
+    def loss_before_step(self, loss: Loss | None = None) -> Loss | None:
         """Returns what to report during a backward pass with this loss, when more passes may follow.
 
         That is the previous step's loss, unless the script is known to make one backward pass per step.
@@ -111,14 +117,20 @@ def observe_optimizers(
     register_optimizer_step_post_hook(lambda optimizer, *_: after(optimizer))
 
 
-def loss_of(tensors: Any) -> float | None:
-    """Returns the value that `backward()` was called on, if that is a single number, without loss scaling."""
+def loss_of(tensors: Any) -> Loss | None:
+    """Returns the value that `backward()` was called on, if that is a single number, without loss scaling.
+
+    A loss on a GPU stays there, because reading it would make the host wait.
+    """
     # Reading a distributed tensor would be a collective call.
     is_local = isinstance(tensors, torch.Tensor) and type(tensors).__name__ != "DTensor"
     if not is_local or tensors.numel() != 1 or tensors.is_complex():
         return None
     scalers = [scaler for scaler in _registry.live(torch.amp.GradScaler) if scaler.is_enabled()]
-    return float(tensors.detach()) / (scalers[-1].get_scale() if scalers else 1)
+    if tensors.is_cpu:
+        return float(tensors.detach()) / (scalers[-1].get_scale() if scalers else 1)
+    loss = tensors.detach().reshape(()).float()
+    return loss / (scalers[-1].scale(torch.ones_like(loss)) if scalers else 1)
 
 
 def examples_in(batch: Any, batch_size: int | None = None) -> int:

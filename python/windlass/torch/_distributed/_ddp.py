@@ -9,9 +9,9 @@ from torch import nn
 from torch.distributed import GradBucket
 from torch.nn.parallel import DistributedDataParallel
 
-from ..._state._replica import Kind, Named
+from ..._state._replica import Kind
 from ..._state._variables import FROZEN_MAX
-from .._model._replica import TorchReplica, to_numpy
+from .._model._replica import TorchReplica
 
 # A communication hook of DDP. Its first argument is the model whose gradients are in the bucket.
 Hook = Callable[["Wrapped", GradBucket], torch.futures.Future[torch.Tensor]]
@@ -59,6 +59,7 @@ class DdpReplica(TorchReplica):
         super().__init__(modules, [], "mean" if any(model.shares_buffers for model in models) else "own")
         ids = set[int]().union(*(model.trained for model in models))
         self._trained = {name: p for name, p in super().parameters().items() if id(p) in ids}
+        self.is_on_host &= all(parameter.is_cpu for parameter in self._trained.values())
         self.rounds_parameters |= any(p.element_size() < 4 for p in self._trained.values())
         if sum(parameter.numel() for parameter in self._trained.values()) < parameters_min:
             # The number of shards was fixed before the model was known, and each needs a part.
@@ -76,11 +77,9 @@ class DdpReplica(TorchReplica):
         current = {id(parameter) for parameter in super().parameters().values()}
         return all(id(p) in current for name, p in self._trained.items() if name != _PADDING)
 
-    def state_dict(self) -> Named:
+    def _saved(self) -> dict[str, torch.Tensor]:
         """Omits the frozen parameters if there are many, as in the base model of LoRA."""
         trained = {id(parameter) for parameter in self._trained.values()}
         frozen = {id(p): p.numel() for p in super().parameters().values() if id(p) not in trained}
         omitted = frozen if sum(frozen.values()) > FROZEN_MAX and self.has_its_parameters() else {}
-        named = self._named("state_dict", keep_vars=True)
-        tensors = {name: t for name, t in named if isinstance(t, torch.Tensor) and id(t) not in omitted}
-        return {name: to_numpy(t) for name, t in tensors.items() if not t.is_sparse}
+        return {key: tensor for key, tensor in super()._saved().items() if id(tensor) not in omitted}

@@ -14,7 +14,7 @@ from ..._errors import note, refused, warn
 from ..._runtime._connection import Connection
 from ..._runtime._launcher import Launcher
 from ..._state import _tree
-from ..._state._replica import Named
+from ..._state._replica import Replica
 from ..._state._variables import Variables
 from ..._strategies import RankUpdates
 from .. import _registry
@@ -156,13 +156,13 @@ class LocalTrainer(Trainer):
         if self._has_epoch_rounds:
             warn(f"{self._flag} synchronizes after each epoch, but {problem}", hint=_SET_ROUND)
 
-    def _finish_model(self) -> Named:
+    def _finish_model(self) -> Replica | None:
         if (strategy := self._strategy) is None:
             raise self._no_ddp()
         self._forget_undone_load()
         strategy.finish_after_script()
         if self.link.rank > 0:
-            return {}
+            return None
         if (calls := self.link.calls - self._calls_before) > _SETUP_CALLS:
             note(
                 f"besides its {strategy.progress.steps:,} local steps, the script made {calls:,} collective "
@@ -174,4 +174,4 @@ class LocalTrainer(Trainer):
                 "last steps in those",
                 hint="merge or convert the model in a separate script",
             )
-        return strategy.replica.state_dict()
+        return strategy.replica

@@ -16,7 +16,7 @@ from ..._runtime import _agreement, _exit
 from ..._runtime._connection import restarting
 from ..._runtime._launcher import Launcher
 from ..._state import _model_file, _random
-from ..._state._replica import Named
+from ..._state._replica import Replica
 from ..._strategies.base import STATE_DICT_FILE
 from ..._windlass import WindlassError
 from .. import _compat
@@ -93,10 +93,12 @@ class Rank(TorchDriver, abc.ABC):
         client.leave_groups()
         model = self._finish_model()
         _agreement.compare(link.launcher)
-        if link.rank == 0:
-            _model_file.write(link.launcher.directory / STATE_DICT_FILE, model)
+        if link.rank == 0 and model is None:
+            _model_file.write(link.launcher.directory / STATE_DICT_FILE, {})
+        elif model is not None:
+            _model_file.save(link.launcher.directory / STATE_DICT_FILE, model)
         client.leave()
 
     @abc.abstractmethod
-    def _finish_model(self) -> Named:
-        """Waits until all ranks have reached their end. On rank 0, returns the contents of the model file."""
+    def _finish_model(self) -> Replica | None:
+        """Waits until all ranks have reached their end. On rank 0, returns any model to save."""

@@ -11,7 +11,7 @@ from torch.optim import Optimizer
 from ..._errors import refused
 from ..._runtime._connection import restarting
 from ..._runtime._launcher import Launcher
-from ..._state._replica import Named
+from ..._state._replica import Replica
 from ..._windlass import Residuals
 from .. import _registry
 from ._backend import ProcessGroup
@@ -60,12 +60,12 @@ class SynchronousTrainer(Trainer):
     def _step(self, examples: int, loss: float | None) -> None:
         self._client.report_step(examples, math.nan if loss is None else loss, self.link.rank == 0)
 
-    def _finish_model(self) -> Named:
+    def _finish_model(self) -> Replica | None:
         if self._is_compressed and not self._has_compressed:
             raise _codecs_unused()
         self._client.finish_training(0)
         has_model = self._trained and all(model.is_replicated for model in self._trained)
-        return DdpReplica(self._trained).state_dict() if has_model and self.link.rank == 0 else {}
+        return DdpReplica(self._trained) if has_model and self.link.rank == 0 else None
 
 
 def _codecs_unused() -> Exception:

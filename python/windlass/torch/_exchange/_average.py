@@ -10,6 +10,7 @@ from torch.optim import Optimizer
 
 from ..._batches import Batch
 from ..._errors import note, warn
+from ..._state._replica import Loss
 from ..._strategies import Average
 from .. import _compat, _registry
 from .._model._replica import TorchReplica
@@ -73,7 +74,7 @@ class AverageTraining(Training):
         self._has_uneven_batch |= not batch.is_even
         super().on_batch(loader, batch)
 
-    def backward(self, run_backward: Callable[[], None], roots: Any, loss: float | None) -> None:
+    def backward(self, run_backward: Callable[[], None], roots: Any, loss: Loss | None) -> None:
         if is_check_due(self.strategy.progress.steps) and self.strategy.launcher.size > 1:
             self._check_loss(roots)
             self._check_hooks()
@@ -177,7 +178,7 @@ class AverageTraining(Training):
         """Returns the parameters from the last to the first, as a backward pass usually reaches them."""
         return {name: p for name, p in reversed(self.replica.parameters().items()) if p.requires_grad}
 
-    def _begin(self, weight: int, loss: float | None) -> Exchange:
+    def _begin(self, weight: int, loss: Loss | None) -> Exchange:
         self.check_structure()
         parameters = list(self._trained().values())
         return Exchange(self.strategy, parameters, weight, self.steps.take_examples(), loss)

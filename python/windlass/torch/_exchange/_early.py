@@ -11,6 +11,7 @@ from torch.autograd.function import BackwardCFunction
 from ..._errors import refused, warn
 from .._compat import may_have_gradient_hooks, owns_memory, version_of
 from .._patches import watching_gradients
+from .._transfer import mark_ready
 from ._in_place import Exchange
 
 # A smaller model is exchanged in one or two chunks, so there is nothing to overlap.
@@ -118,6 +119,7 @@ class _Backward:
 
     def _send_ready(self, index: int, parameter: torch.Tensor) -> None:
         if parameter.grad is not None:
+            mark_ready(parameter.grad)
             self.computed.setdefault(index, gradient_state(parameter))
             sent = ready = 0 if self.exchange is None else self.exchange.sent
             while ready in self.computed and self._may_send[ready]:

@@ -12,8 +12,10 @@ from .. import _patches
 from .._model._replica import TorchReplica
 from .._steps import Closure
 from .._tables import _row_steps
+from .._transfer import download
+from ._flat import flatten, gradient_of
 from ._optim import Hyperparameters
-from ._overlap import Overlap, gradient_of
+from ._overlap import Overlap
 from ._training import Training
 
 
@@ -83,7 +85,8 @@ class GradientsTraining(Training):
             )
         self.steps.on_optimizer_step(self._optimizer)
         if self._overlap is None:
-            gradients = {name: gradient_of(p).numpy() for name, p in parameters.items()}
+            copies = download([gradient_of(p) for p in parameters.values()], torch.Tensor.to_dense)
+            gradients = {name: flatten(copy).numpy() for name, copy in zip(parameters, copies, strict=True)}
             self.strategy.push(gradients, self.steps.take_examples(), lr, self.steps.loss)
         else:
             self._begin_overlapped_push(lr)

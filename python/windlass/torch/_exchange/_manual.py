@@ -1,7 +1,6 @@
 """Notices a script that updates its parameters without `optimizer.step()`."""
 
 from ..._errors import refused, warn
-from ..._state import _tree
 from ..._state._replica import Kind
 from .._model._replica import TorchReplica
 
@@ -20,7 +19,7 @@ class ManualUpdateCheck:
         self._replica, self._averages = replica, averages
         # The backward passes since the last step, and the most that any step has had.
         self._passes = self._most_passes = 0
-        self._digest: tuple[int, str] | None = None
+        self._digest: tuple[int, dict[str, str]] | None = None
         self._has_changed = False
 
     def on_backward(self) -> None:
@@ -29,8 +28,7 @@ class ManualUpdateCheck:
         excess = self._passes - self._most_passes
         if excess <= 0 or excess.bit_count() > 1 or self._has_changed:
             return
-        names = [name for name, kind in self._replica.kinds().items() if kind is Kind.PARAMETER]
-        digest = _tree.digest(self._replica.read(names).values())
+        digest = self._replica.checksums(self._replica.names_of(Kind.PARAMETER))
         # A pull also changes the parameters. Averaging only writes buffers.
         writes = 0 if self._averages else self._replica.writes
         if self._digest is not None and self._digest[0] == writes:

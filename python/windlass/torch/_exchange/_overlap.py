@@ -1,6 +1,9 @@
 """Overlaps communication with computation by sending gradients during the backward pass."""
 
 import functools
+import itertools
+import threading
+from collections import deque
 from collections.abc import Callable
 from typing import Any
 
@@ -8,6 +11,9 @@ import numpy as np
 import torch
 
 from ..._errors import refused
+from .._model._measures import checksum
+from .._transfer import DownloadQueue, download
+from ._flat import flatten, gradient_of
 
 _HINT = "remove overlap=True, which sends each gradient as soon as backward() computes it"
 
@@ -26,45 +32,66 @@ class Overlap:
         self._ready_from = len(named)
         # The first step sends nothing early. It only checks that the script does not modify its gradients.
         self._is_first_step = True
+        # The gradients that are on their way from a GPU, and the checksums of all that were computed on one.
+        self._queue, self._queued = DownloadQueue(), deque[int]()
+        self._checksums: dict[int, torch.Tensor] = {}
+        # Autograd calls hooks from one thread per device.
+        self._lock = threading.Lock()
         self._hooks = [
             parameter.register_post_accumulate_grad_hook(functools.partial(self._on_gradient, index))
             for index, parameter in enumerate(named.values())
         ]
 
     def _on_gradient(self, index: int, parameter: Any) -> None:
-        if index in self._ready:
-            name, _ = self._named[index]
-            raise refused(f"{name} received a second gradient before optimizer.step()", hint=_HINT)
-        self._views[index].copy_(gradient_of(parameter))
+        with self._lock:
+            if index in self._ready or index in self._checksums:
+                name, _ = self._named[index]
+                raise refused(f"{name} received a second gradient before optimizer.step()", hint=_HINT)
+            before = self._ready_from
+            self._copy(index, gradient_of(parameter))
+            if not self._is_first_step and self._ready_from < before:
+                self._send_from(self._ready_from)
+
+    def _copy(self, index: int, gradient: torch.Tensor) -> None:
+        if gradient.is_cpu:
+            return self._store(index, gradient)
+        self._checksums[index] = checksum(gradient.to_dense())
+        self._queue.put(gradient)
+        self._queued.append(index)
+        for arrived in self._queue.take_arrived():
+            self._store(self._queued.popleft(), arrived)
+
+    def _store(self, index: int, gradient: torch.Tensor) -> None:
+        self._views[index].copy_(flatten(gradient))
         self._ready.add(index)
         while self._ready_from - 1 in self._ready:
             self._ready_from -= 1
-        if not self._is_first_step and self._ready_from <= index:
-            self._send_from(self._ready_from)
 
     def complete(self) -> None:
         """Fills in the gradients that backward() skipped, and checks that the others are unmodified."""
-        for index, (name, parameter) in enumerate(self._named):
-            view, gradient = self._views[index], gradient_of(parameter)
-            if index not in self._ready:
-                view.copy_(gradient)
-            elif not np.array_equal(view.numpy().view(np.int32), gradient.numpy().view(np.int32)):
+        computed = sorted({*self._ready, *self._checksums})
+        for index in set(range(len(self._named))).difference(computed):
+            self._copy(index, gradient_of(self._named[index][1]))
+        for arrived in itertools.chain.from_iterable(self._queue.take_rest()):
+            self._store(self._queued.popleft(), arrived)
+        for index, is_same in zip(computed, download([self._is_same(i) for i in computed]), strict=True):
+            if not is_same:
+                name, _ = self._named[index]
                 raise refused(
                     f"the gradient of {name} was modified after backward(), for example by clipping",
                     hint=_HINT,
                 )
         self._ready, self._ready_from, self._is_first_step = set(), len(self._named), False
+        self._checksums = {}
+
+    def _is_same(self, index: int) -> torch.Tensor:
+        gradient = gradient_of(self._named[index][1])
+        if not gradient.is_cpu:
+            return (checksum(gradient.to_dense()) == self._checksums[index]).all()
+        copied, now = (flat.numpy().view(np.int32) for flat in (self._views[index], flatten(gradient)))
+        return torch.tensor(np.array_equal(copied, now), device="cpu")
 
     def remove(self) -> None:
         """Removes the gradient hooks."""
         for hook in self._hooks:
             hook.remove()
-
-
-def gradient_of(parameter: Any) -> Any:
-    """Returns a parameter's gradient as a flat float32 CPU tensor, copying it only if necessary."""
-    gradient = torch.zeros_like(parameter, device="cpu") if parameter.grad is None else parameter.grad
-    gradient = gradient.detach().to_dense()
-    if gradient.is_complex():
-        gradient = torch.view_as_real(gradient.resolve_conj())
-    return gradient.to("cpu", torch.float32).reshape(-1).contiguous()

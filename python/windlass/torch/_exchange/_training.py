@@ -8,6 +8,7 @@ from torch.optim import Optimizer
 
 from ..._batches import Batch
 from ..._errors import refused, warn
+from ..._state._replica import Loss
 from ..._strategies import Strategy
 from .. import _registry
 from .._model._replica import TorchReplica
@@ -58,7 +59,7 @@ class Training:
         self.manual_update_check.on_load()
         self.strategy.weights_loaded(names)
 
-    def backward(self, run_backward: Callable[[], None], roots: Any, loss: float | None) -> None:
+    def backward(self, run_backward: Callable[[], None], roots: Any, loss: Loss | None) -> None:
         """Runs a backward pass, which starts at the tensor or tensors `roots`."""
         self.strategy.prepare()
         self.steps.before_backward()

@@ -1,6 +1,7 @@
 """Presents PyTorch modules, and the parameters that optimizers update besides, as one replica."""
 
-from collections.abc import Collection, Iterator, Mapping, Sequence
+import contextlib
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -10,11 +11,15 @@ from numpy.typing import NDArray
 from torch import nn
 
 from ..._errors import refused, warn
+from ..._state import _tree
 from ..._state._replica import HostBytes, Kind, Named, Replica
 from ..._state._tables import Tables
+from ..._state._variables import large_frozen
 from .. import _registry
 from .._compat import COMPILED_PREFIX
 from .._tables._table_module import TableModule, by_proxy, saving_rows
+from .._transfer import download, upload
+from . import _measures
 from ._state import TrainingState
 
 # A sample has up to this many elements from each of up to this many parameters.
@@ -44,10 +49,14 @@ class TorchReplica(Replica):
             if nn.parameter.is_lazy(tensor):
                 raise refused(f"{name} is not initialized yet", hint="call the model once before it joins")
         floats = {name: t for name, t in tensors.items() if t.is_floating_point() or t.is_complex()}
+        are_finite = {name: _measures.is_finite(b) for name, b in self._buffers().items() if name in floats}
+        results = zip(are_finite, download(list(are_finite.values())), strict=True)
         # Masks with infinite elements cannot be averaged.
-        self._masks = {
-            name for name, b in self._buffers().items() if name in floats and not b.isfinite().all()
-        }
+        self._masks = {name for name, is_finite in results if not is_finite}
+        self.is_on_host = all(tensor.is_cpu for tensor in tensors.values())
+        # Within `caching_reads`, the tensors that may stay on the host, and those that have been read.
+        self._cacheable: set[str] = set()
+        self._cache: dict[str, torch.Tensor] = {}
         self.rounds_parameters = any(tensor.element_size() < 4 for tensor in floats.values())
         if any(p.dtype in (torch.float64, torch.complex128) for p in self.parameters().values()):
             warn(
@@ -107,21 +116,72 @@ class TorchReplica(Replica):
             kinds[name] = Kind.STATISTIC if is_float(buffer) and name not in self._masks else Kind.EXACT
         return kinds
 
-    def read(self, names: Collection[str]) -> Named:
+    def _select(self, names: Collection[str]) -> list[torch.Tensor]:
+        """Returns these tensors. The caller must pass each to `_contents` once, in this order."""
         tensors = self._tensors() if names else {}
         if missing := [name for name in names if name not in tensors]:
             raise refused(
                 f"the model no longer has the tensor {missing[0]}",
                 hint="change the structure of the model before join(), or join again afterward",
             )
-        return {name: to_numpy(tensors[name]) for name in names}
+        return [tensors[name] for name in names]
+
+    def _contents(self, tensor: torch.Tensor) -> torch.Tensor:
+        return tensor.detach()
+
+    def read(self, names: Collection[str]) -> Named:
+        wanted = [name for name in names if name not in self._cache]
+        copies = dict(zip(wanted, download(self._select(wanted), self._contents), strict=True))
+        self._cache |= {name: copies[name] for name in self._cacheable.intersection(copies)}
+        return {name: to_numpy(copies[name] if name in copies else self._cache[name]) for name in names}
+
+    @contextlib.contextmanager
+    def caching_reads(self) -> Iterator[None]:
+        self._cacheable = self.kinds().keys() - large_frozen(self)
+        try:
+            yield
+        finally:
+            self._cacheable, self._cache = set(), {}
 
     def write(self, arrays: Mapping[str, NDArray[Any]]) -> None:
-        tensors = self._tensors() if arrays else {}
         self.writes += 1
-        for name, array in arrays.items():
-            # Writing through `data` does not invalidate a graph that the script has retained.
-            tensors[name].data.copy_(torch.from_numpy(np.require(array, requirements="W")))
+        self._cache.clear()
+        self._store(list(arrays), [_from_numpy(array) for array in arrays.values()])
+
+    def _store(self, names: list[str], sources: list[torch.Tensor]) -> None:
+        tensors = self._tensors() if names else {}
+        # Writing through `data` does not invalidate a graph that the script has retained.
+        upload([tensors[name].data for name in names], sources)
+
+    def as_stored(self, written: Mapping[str, NDArray[Any]]) -> Named:
+        if self.is_on_host:
+            return self.read(written)
+        tensors = self._tensors()
+        return {name: to_numpy(_from_numpy(array).to(tensors[name].dtype)) for name, array in written.items()}
+
+    def outline(self) -> Named:
+        return {name: _outline(tensor) for name, tensor in self._tensors().items()}
+
+    def _measure(self, names: Collection[str], measure: Callable[[torch.Tensor], torch.Tensor]) -> Named:
+        results = download([measure(self._contents(tensor)) for tensor in self._select(names)])
+        return {name: result.numpy() for name, result in zip(names, results, strict=True)}
+
+    def checksums(self, names: Collection[str]) -> dict[str, str]:
+        return {name: _tree.digest([sums]) for name, sums in self._measure(names, _measures.checksum).items()}
+
+    def summaries(self, names: Collection[str]) -> dict[str, NDArray[np.float64]]:
+        if self.is_on_host:
+            return super().summaries(names)
+        sizes = {name: tensor.numel() * (1 + tensor.is_complex()) for name, tensor in self._tensors().items()}
+        measured = self._measure(names, _measures.sum_and_norm)
+        return {name: np.array([*pair, sizes[name]], np.float64) for name, pair in measured.items()}
+
+    def non_finite(self, names: Collection[str]) -> list[str]:
+        if self.is_on_host and not self.rounds_parameters:
+            return super().non_finite(names)
+        return [
+            name for name, is_finite in self._measure(names, _measures.is_finite).items() if not is_finite
+        ]
 
     def host_bytes(self, runs_optimizer: bool) -> HostBytes:
         trained = [p for p in self.parameters().values() if p.requires_grad]
@@ -150,16 +210,26 @@ class TorchReplica(Replica):
         changes = [_first_elements(parameter) != before.to(parameter) for parameter, before in self._sample]
         return 2 * sum(int(changed.sum()) for changed in changes) > sum(map(len, changes))
 
-    def state_dict(self) -> Named:
+    def _saved(self) -> dict[str, torch.Tensor]:
+        """Returns the tensors of the model file."""
         with saving_rows("none"):
-            tensors = [*self._named("state_dict"), *self._extra.items()]
-        return {name: to_numpy(t) for name, t in tensors if isinstance(t, torch.Tensor) and not t.is_sparse}
+            saved = [*self._named("state_dict", keep_vars=True), *self._extra.items()]
+        return {key: t for key, t in saved if isinstance(t, torch.Tensor) and not t.is_sparse}
+
+    def _select_saved(self, keys: Collection[str]) -> list[torch.Tensor]:
+        """Like `_select`, for the model file."""
+        saved = self._saved()
+        return [saved[key] for key in keys]
+
+    def saved_outline(self) -> Named:
+        return {key: _outline(tensor) for key, tensor in self._saved().items()}
+
+    def read_saved(self, keys: Collection[str]) -> Named:
+        return dict(zip(keys, map(to_numpy, download(self._select_saved(keys), self._contents)), strict=True))
 
     def saved_names(self) -> dict[str, str]:
         names = {id(tensor): name for name, tensor in self._tensors().items()}
-        with saving_rows("none"):
-            saved = [*self._named("state_dict", keep_vars=True), *self._extra.items()]
-        return {key: names[id(tensor)] for key, tensor in saved if id(tensor) in names}
+        return {key: names[id(tensor)] for key, tensor in self._saved().items() if id(tensor) in names}
 
     def shared_state(self) -> Any:
         return self.state.capture()
@@ -200,6 +270,15 @@ def to_numpy(tensor: torch.Tensor) -> NDArray[Any]:
     tensor = tensor.detach().cpu().resolve_conj()
     needs_widening = tensor.is_floating_point() and tensor.dtype not in _NUMPY_FLOATS
     return (tensor.float() if needs_widening else tensor).numpy()
+
+
+def _from_numpy(array: NDArray[Any]) -> torch.Tensor:
+    return torch.from_numpy(np.require(array, requirements="W"))
+
+
+def _outline(tensor: torch.Tensor) -> NDArray[Any]:
+    """Returns an array like `to_numpy(tensor)` that takes no memory."""
+    return np.broadcast_to(to_numpy(torch.zeros((), dtype=tensor.dtype, device="cpu")), tensor.shape)
 
 
 def _state_tensors(optimizer: torch.optim.Optimizer, group: dict[str, Any]) -> int:

@@ -1,0 +1,40 @@
+"""Reduces a tensor to a few numbers on its own device, so that only those need to be downloaded."""
+
+import functools
+
+import torch
+from torch import Tensor
+
+# A checksum has one number for this many words, which bounds its temporary memory.
+_CHUNK_WORDS = 1 << 18
+_WORD_TYPES = {1: torch.uint8, 2: torch.int16}
+# The multipliers of SplitMix64, as signed integers.
+_MULTIPLIERS = [n - (1 << 64) for n in (0x9E3779B97F4A7C15, 0xBF58476D1CE4E5B9, 0x94D049BB133111EB)]
+
+
+def checksum(tensor: Tensor) -> Tensor:
+    """Returns a hash of the bits. It is a weighted sum modulo 2**64, so all devices compute the same one."""
+    flat = tensor.resolve_conj().contiguous().as_strided((tensor.numel(),), (1,))
+    words, weights = flat.view(_WORD_TYPES.get(flat.element_size(), torch.int32)), _weights(tensor.device)
+    return torch.stack([(chunk * weights[: len(chunk)]).sum() for chunk in words.split(_CHUNK_WORDS)])
+
+
+def sum_and_norm(tensor: Tensor) -> Tensor:
+    """Returns the sum and the Euclidean norm. A complex number counts as two elements."""
+    real = (torch.view_as_real(tensor.resolve_conj()) if tensor.is_complex() else tensor).float()
+    return torch.stack([real.sum(), real.square().sum().sqrt()])
+
+
+def is_finite(tensor: Tensor) -> Tensor:
+    """Returns whether no element is NaN or infinite."""
+    # PyTorch lacks this test for some 8-bit floats.
+    return (tensor.float() if tensor.element_size() == 1 else tensor).isfinite().all()
+
+
+@functools.cache
+def _weights(device: torch.device) -> Tensor:
+    weights = torch.arange(1, _CHUNK_WORDS + 1, device=device)
+    for multiplier in _MULTIPLIERS:
+        weights *= multiplier
+        weights ^= weights >> 31
+    return weights | 1
