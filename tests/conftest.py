@@ -18,7 +18,8 @@ def pytest_addoption(parser):
     parser.addoption("--all", action="store_true", help="run all tests, without the fork server")
 
 
-def pytest_configure():
+def pytest_configure(config):
+    config.addinivalue_line("markers", "gpu: runs on real GPUs if there are any, otherwise on emulated ones")
     if shutil.which("windlass") is None:
         raise pytest.UsageError("`windlass` is not on PATH\nhint: install the package with `pip install .`")
 

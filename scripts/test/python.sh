@@ -33,13 +33,13 @@ python_tests() {
 }
 
 # with_pytorch VERSION PYTEST_ARGUMENT...: runs the contract tests and these others. The environment takes several
-# gigabytes, so it is removed if they pass.
+# gigabytes, so it is removed if they pass. The GPU emulator does not work with these builds.
 with_pytorch() {
     local environment="pytorch-$1"
     create_venv "$environment"
     pip_install "$environment" "torch==$1" --requirement tests/requirements.txt
     install_wheel "$environment"
-    run_pytest "$environment" --ci tests/python/test_{torch_contract,steps,differential,overlap}.py "${@:2}"
+    run_pytest "$environment" --ci -m "not gpu" tests/python/test_{torch_contract,steps,differential,overlap}.py "${@:2}"
     rm -rf "${target:?}/$environment"
 }
 

@@ -19,20 +19,20 @@ def python_for(source):
     return torch_python() if "torch" in source and "keras" not in source else sys.executable
 
 
-def torch_python():
-    """Returns an interpreter that has already imported PyTorch, if the current test allows that."""
-    return _start_fork_server() if may_fork and sys.platform == "linux" else sys.executable
+def torch_python(**variables):
+    """Returns an interpreter that has imported PyTorch with these variables set, if the test allows that."""
+    return _start_fork_server(**variables) if may_fork and sys.platform == "linux" else sys.executable
 
 
 @functools.cache
-def _start_fork_server():
+def _start_fork_server(**variables):
     directory = Path(tempfile.mkdtemp(prefix="windlass-fork-"))
     client = directory / "python"
     client.write_text(f"#!{sys.executable} -IS\n{(_FORK_SERVER / 'client.py').read_text()}")
     client.chmod(0o755)
-    command = [sys.executable, _FORK_SERVER / "server.py", f"{client}.socket"]
     # The launcher sets this for its default seed.
-    environment = os.environ | {"PYTHONHASHSEED": "1"}
+    environment = os.environ | {"PYTHONHASHSEED": "1", "FAKEGPU": ""} | variables
+    command = [sys.executable, _FORK_SERVER / "server.py", f"{client}.socket{environment['FAKEGPU']}"]
     server = subprocess.Popen(command, env=environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
     atexit.register(shutil.rmtree, directory)
     atexit.register(server.stdin.close)

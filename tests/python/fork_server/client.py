@@ -6,11 +6,15 @@ import signal
 import socket
 import sys
 
+# A server has imported PyTorch with one kind of emulated GPU, or with none.
+address = f"{__file__}.socket{os.environ.get('FAKEGPU', '')}"
+if not os.path.exists(address):
+    os.execv(sys.executable, [sys.executable, *sys.argv[1:]])
 # The launcher signals the whole process group, so the script decides what these do.
 for number in signal.SIGINT, signal.SIGTERM:
     signal.signal(number, signal.SIG_IGN)
 server = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-server.connect(f"{__file__}.socket")
+server.connect(address)
 request = sys.argv[1:], dict(os.environ), os.getcwd(), os.getpgrp()
 socket.send_fds(server, [marshal.dumps(request)], [0, 1, 2])
 code = int(server.recv(16))

@@ -66,6 +66,8 @@ def adopt(streams, environment, directory, group):
         os.close(stream)
     os.environ.clear()
     os.environ.update(environment)
+    if emulator := sys.modules.get("fakegpu"):
+        emulator.forget_devices()
     sys.stdout.reconfigure(line_buffering=True, write_through=True)
     sys.path[1:1] = filter(None, environment.get("PYTHONPATH", "").split(os.pathsep))
     # Otherwise all workers would draw the same numbers, which would hide bugs. `random` reseeds itself.
