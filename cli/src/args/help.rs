@@ -139,7 +139,7 @@ const EXAMPLES: [(&str, &str); 22] = [
 const TIPS: [(&[&str], &str); 5] = [
     (&["--epoch", "--num-epochs", "--max-epochs"], "use '--epochs'"),
     (&["--bs"], "use '--batch-size'"),
-    (&["--nproc-per-node"], "use '--workers'"),
+    (&["--nproc-per-node"], "use '--workers', or '--nproc-per-worker' for DDP or FSDP2 within a worker"),
     (&["--momentum"], "set the momentum on the optimizer: '--optimizer momentum:mu=0.9'"),
     (&["--output", "--output-dir", "--out-dir"], "use '--run-dir'"),
 ];
@@ -195,6 +195,7 @@ fn adapt(command: &str, flag: Arg) -> Arg {
         }
         ("flower", "mode") => flag.default_value("fedavg"),
         ("flower", "clients") => described(flag, "Number of clients (supernodes) [default: 10]"),
+        ("flower" | "machine", "nproc_per_worker") => flag.hide(true),
         ("flower", "command") => flag.hide(true),
         ("compare", "lr") => described(flag, "Learning rate, or auto to tune it for each mode [default: 0.1 for sgd]")
             .long_help(

@@ -9,6 +9,7 @@ mod help;
 mod hosts;
 mod mode;
 mod monitor;
+mod processes;
 mod run;
 mod study;
 mod training;
@@ -29,6 +30,7 @@ pub(crate) use given::Given;
 pub(crate) use hosts::{HostFlags, HostSpec};
 pub(crate) use mode::{ModeName, ModeSpec};
 pub(crate) use monitor::{DashboardFlags, DrainFlags, RunFlags, TopFlags, WatchFlags};
+pub(crate) use processes::WorkerProcessesFlags;
 pub(crate) use run::{BenchCommand, FlowerFlags, JoinFlags, LogFlag, PlanFlags, SourceFlags, TrainFlags};
 pub(crate) use study::{
     DescribeFlags, InviteFlags, RevokeFlags, SERVE_CHANGEABLE, SERVE_FIXED, SERVE_ROOT_ONLY, ServeFlags,
@@ -116,6 +118,9 @@ pub(crate) enum Command {
     /// Serve a command with --hosts, which starts this through SSH
     #[command(hide = true)]
     Node,
+    /// Run the processes of one worker, for a command with --nproc-per-worker
+    #[command(hide = true)]
+    WorkerProcesses(WorkerProcessesFlags),
     /// Print a completion script for a shell
     Completions {
         /// The shell to generate the script for

@@ -9,6 +9,7 @@ use clap::{Args, ValueEnum};
 use windlass_common::duration;
 use windlass_study::{Via, check_address};
 
+use super::processes::ProcessFlags;
 use super::run::SourceFlags;
 use super::values;
 
@@ -37,6 +38,8 @@ pub(crate) struct DescribeFlags {
     /// Random seed of the initial parameters, unless the script sets its own
     #[arg(long, value_name = "N", default_value_t = 1)]
     pub(crate) seed: u64,
+    #[command(flatten)]
+    pub(crate) processes: ProcessFlags,
     /// Training script, with its arguments
     #[arg(last = true, required = true, value_name = "COMMAND")]
     pub(crate) command: Vec<OsString>,
@@ -148,6 +151,8 @@ pub(crate) struct SiteFlags {
     /// How many times to restart a training process that is killed
     #[arg(long, value_name = "N", default_value_t = 2)]
     pub(crate) restarts: u32,
+    #[command(flatten)]
+    pub(crate) processes: ProcessFlags,
     /// Training script, with its arguments
     #[arg(last = true, value_name = "COMMAND")]
     pub(crate) command: Vec<OsString>,

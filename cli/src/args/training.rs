@@ -13,6 +13,7 @@ use windlass_common::schedule::ScheduleShape;
 use super::data::{CustomModelFlags, DataFlags, RatingFlags};
 use super::federated::{EmulationFlags, FederatedFlags};
 use super::mode::ModeName;
+use super::processes::ProcessFlags;
 use super::values::{self, LearningRate, OrInf};
 
 /// The flags that `train`, `join`, `plan` and `compare` have in common.
@@ -106,6 +107,8 @@ pub(crate) struct ClusterFlags {
     /// Number of worker processes
     #[arg(long, value_name = "N", default_value_t = 3)]
     pub(crate) workers: u32,
+    #[command(flatten)]
+    pub(crate) processes: ProcessFlags,
     /// Number of parameter servers [default: 2]
     ///
     /// With --hosts or under a scheduler, the default is one server per node. A model that is too small to split gets

@@ -26,8 +26,10 @@ pub(super) async fn run(flags: DescribeFlags) -> Outcome<()> {
     let draft = RunConfig::without_checkpoints(workload, settings, Given::default()).draft("study")?;
     let directory =
         tempfile::tempdir().or_fail(Exit::System, "could not create a directory for the script's files")?;
+    let processes = flags.processes.nproc_per_worker;
     let declared =
-        script::describe(&flags.command, &draft, directory.path(), &mut Interrupts::listen()?).await?;
+        script::describe(&flags.command, processes, &draft, directory.path(), &mut Interrupts::listen()?)
+            .await?;
     description::write(&flags.out, &declared, &directory.path().join(STATE_DICT_FILE))?;
     let parameters = pluralize(declared.spec.parameter_count().unwrap_or_default(), "parameter");
     print(&format!("wrote a model of {parameters} to {out}\n"))

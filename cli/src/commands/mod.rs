@@ -30,6 +30,7 @@ use windlass_common::exit::Exit;
 use crate::args::{BenchCommand, Command, Given};
 use crate::config::RunConfig;
 use crate::error::{OrExit, Outcome};
+use crate::launcher::script::worker_processes;
 
 /// Runs a subcommand. `started` is when the program started.
 pub(crate) fn run(command: Command, given: Given, started: SystemTime) -> Outcome<()> {
@@ -56,6 +57,7 @@ pub(crate) fn run(command: Command, given: Given, started: SystemTime) -> Outcom
             ))
         }
         Command::Node => on_runtime(crate::hosts::agent::serve()),
+        Command::WorkerProcesses(flags) => on_runtime(worker_processes::run(flags)),
         Command::Describe(flags) => on_runtime(describe::run(flags)),
         Command::Serve(flags) => on_runtime(serve::run(*flags, given)),
         Command::Invite(flags) => members::invite(&flags),

@@ -30,7 +30,11 @@ pub(super) async fn run(flags: &PlanFlags, given: Given) -> Outcome<()> {
             .with_hint("run a script on several nodes with `windlass join RUN -- COMMAND`"));
         }
         Some(command) => {
-            Some(script::inspect(command, &config.draft(&name)?, &mut Interrupts::listen()?).await?)
+            let processes = config.settings.cluster.processes.nproc_per_worker;
+            Some(
+                script::inspect(command, processes, &config.draft(&name)?, &mut Interrupts::listen()?)
+                    .await?,
+            )
         }
         None => None,
     };

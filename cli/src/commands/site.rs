@@ -6,6 +6,7 @@ use windlass_common::exit::Exit;
 use windlass_study::{Invitation, Kind, Member, Stage, check_route};
 
 use crate::args::SiteFlags;
+use crate::config::requires_script;
 use crate::error::{Failure, Outcome};
 use crate::launcher::signals::Interrupts;
 use crate::launcher::study::{failure, load_invitation, site};
@@ -13,6 +14,9 @@ use crate::ui::print;
 
 /// Runs `windlass site`.
 pub(super) async fn run(flags: SiteFlags) -> Outcome<()> {
+    if flags.processes.nproc_per_worker.is_some() && flags.command.is_empty() {
+        return Err(requires_script("nproc-per-worker"));
+    }
     let invitation = match flags.check {
         true => Invitation::load(&flags.invitation).map_err(failure)?,
         false => load_invitation(&flags.invitation, Kind::Site)?,

@@ -29,6 +29,7 @@ pub(crate) use memory::{Memory, MemoryFloor};
 pub(crate) use model_spec::ModelSpec;
 pub(crate) use plan::lower_lr_flag;
 pub(crate) use recommender::{columns_in, note_columns};
+pub(crate) use rules::requires_script;
 pub(crate) use run_config::{RunConfig, Workload, built_in_name, script_name};
 pub(crate) use settings::default_shards_per_server;
 

@@ -14,7 +14,7 @@ use crate::error::{Failure, Outcome};
 
 use ModeName::{Async, Batchsync, Fedasync, Fedavg as FedavgMode, Fedbuff, Softsync, Ssp, Sync};
 use OnResume::{Changes, Keeps, Rejected};
-use Workloads::{All, Custom, Hashed, NoScript, Recommender, ServerOptimizer};
+use Workloads::{All, Custom, Hashed, NoScript, Recommender, Script, ServerOptimizer};
 
 /// One row of the table.
 pub(super) struct Rule {
@@ -36,6 +36,7 @@ pub(super) struct Rule {
 #[derive(Clone, Copy)]
 enum Workloads {
     All,
+    Script,
     /// A script decides this itself.
     NoScript,
     /// A script brings its own optimizer. The servers run another only if it takes local steps, as federated
@@ -67,7 +68,8 @@ const BUFFERED: &[ModeName] = &[Fedbuff, Softsync, Batchsync];
 const STALE: &[ModeName] = &[Async, Ssp, Softsync, Batchsync, Fedbuff, Fedasync];
 
 /// The flags that may accompany `--plan`, because they are not about the plan's content.
-const WITH_STORED_PLAN: [&str; 6] = ["plan", "name", "run-dir", "init-from", "data", "worker-program"];
+const WITH_STORED_PLAN: [&str; 7] =
+    ["plan", "name", "run-dir", "init-from", "data", "worker-program", "nproc-per-worker"];
 
 /// The rules. A flag that is not listed, such as `--quiet`, is valid everywhere.
 #[rustfmt::skip]
@@ -112,6 +114,7 @@ pub(super) const RULES: &[Rule] = &[
     rule("row-penalty",        Recommender,     ANY,       Keeps(|c, p| c.settings.ratings.row_penalty.is_none_or(|penalty| p.ratings().is_some_and(|r| r.row_penalty == penalty)))),
 
     rule("workers",            All,             ANY,       Changes),
+    rule("nproc-per-worker",   Script,          ANY,       Changes),
     rule("servers",            All,             ANY,       Changes),
     rule("shards-per-server",  All,             ANY,       Changes),
     rule("replicas",           All,             ANY,       Changes),
@@ -261,6 +264,7 @@ impl Rule {
     pub(super) fn check_workload(&self, scope: Scope) -> Outcome<()> {
         let not_with_script = || Failure::usage(format!("`--{}` cannot be used with a script", self.flag));
         match self.workloads {
+            Script if !scope.is_script => Err(requires_script(self.flag)),
             NoScript if scope.is_script && self.flag == "plan" => Err(not_with_script()
                 .with_hint("omit it, and pass flags such as `--mode` and `--workers` directly")),
             NoScript if scope.is_script => Err(not_with_script()
@@ -285,6 +289,12 @@ impl Rule {
         let (Some(neutral), Some(value)) = (self.neutral, value) else { return false };
         value == neutral || value.parse::<f64>().is_ok_and(|number| neutral.parse() == Ok(number))
     }
+}
+
+/// The error for a flag that only applies to scripts.
+pub(crate) fn requires_script(flag: &str) -> Failure {
+    Failure::usage(format!("`--{flag}` requires a script"))
+        .with_hint("add `-- python train.py`, or remove the flag")
 }
 
 fn not_for_ratings(flag: &str) -> Failure {

@@ -128,6 +128,10 @@ impl RunConfig {
             return Err(Failure::usage("`windlass flower` takes no command after `--`")
                 .with_hint("run a script with `windlass train -- COMMAND`"));
         }
+        if given.has("nproc-per-worker") {
+            return Err(Failure::usage("`--nproc-per-worker` cannot be used with `windlass flower`")
+                .with_hint("a Flower client is one process, so raise `--workers` instead"));
+        }
         let clients = source.training.federated.clients.unwrap_or(FLOWER_CLIENTS).to_string();
         let mut command = vec![python(), "-m".into(), "windlass.flower".into(), flags.app.clone().into()];
         command.extend(["--clients", &clients, "--run-config", &flags.run_config].map(OsString::from));

@@ -8,6 +8,7 @@ use std::time::SystemTime;
 use serde::{Deserialize, Serialize};
 
 use super::hardware::Hardware;
+use super::local_process::SignalScope;
 
 /// Servers take the first free UDP port from this one on, so that a firewall can allow them.
 pub(crate) const FIRST_PORT: u16 = 7171;
@@ -121,6 +122,7 @@ pub(crate) struct Command {
     pub(crate) environment: Vec<(OsString, OsString)>,
     /// Where the agent listens for a script, whose connections it forwards to the leader.
     pub(crate) socket: Option<PathBuf>,
+    pub(crate) signal_scope: SignalScope,
 }
 
 /// What the owner of a process does to it.

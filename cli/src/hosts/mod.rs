@@ -14,10 +14,12 @@ pub(crate) mod controller;
 mod files;
 mod hardware;
 mod keys;
+mod local_process;
 mod message;
 mod selection;
 
 pub(crate) use cluster::{Cluster, RemoteEvent, RemoteHost};
 pub(crate) use hardware::{Hardware, host_and_port, hostname, note_small_buffers};
 pub(crate) use keys::UnnamedKeys;
+pub(crate) use local_process::{LocalProcess, SignalScope};
 pub(crate) use message::{Command, FIRST_PORT, PORTS};

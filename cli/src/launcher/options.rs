@@ -28,6 +28,8 @@ pub(crate) struct LaunchOptions {
     pub(crate) checkpoints: Option<String>,
     /// How many times each process may be restarted.
     pub(crate) restarts: u32,
+    /// The number of processes of a script in each worker, if they form a process group.
+    pub(crate) nproc_per_worker: Option<u32>,
     /// How long each process tries to reach the coordinator.
     pub(crate) connect_timeout_s: u64,
     /// The value of the plan's ranking metric at which the run stops.
@@ -55,6 +57,7 @@ impl LaunchOptions {
         Self {
             checkpoints: flags.checkpoints.clone(),
             restarts: flags.restarts,
+            nproc_per_worker: flags.source.training.cluster.processes.nproc_per_worker,
             connect_timeout_s: flags.connect_timeout,
             target: flags.target,
             time_limit: None,
@@ -72,6 +75,7 @@ impl LaunchOptions {
     /// The flags that the plan does not store, each with a leading space.
     pub(crate) fn unstored_arguments(&self) -> String {
         self.target.map(|target| format!(" --target {target}")).unwrap_or_default()
+            + &self.nproc_per_worker.map(|count| format!(" --nproc-per-worker {count}")).unwrap_or_default()
             + self.cluster.as_ref().map_or("", |cluster| &cluster.arguments)
     }
 }

@@ -229,7 +229,7 @@ impl Processes {
 
     fn spawn(&mut self, role: Role) -> Outcome<oneshot::Receiver<String>> {
         let program = match (role, &self.script) {
-            (Role::Worker(worker), Some(script)) => script.program(worker),
+            (Role::Worker(worker), Some(script)) => script.program(worker)?,
             _ => self.program(role)?,
         };
         self.children.start(role, &program)

@@ -43,7 +43,7 @@ impl Programs {
     }
 }
 
-fn find_installed(name: &str) -> Outcome<PathBuf> {
+pub(super) fn find_installed(name: &str) -> Outcome<PathBuf> {
     let own_directory = std::env::current_exe().ok().and_then(|exe| exe.parent().map(Path::to_owned));
     let path = std::env::var_os("PATH").unwrap_or_default();
     let directories = own_directory.into_iter().chain(std::env::split_paths(&path));

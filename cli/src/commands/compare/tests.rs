@@ -216,7 +216,8 @@ const COMPARISON_FLAGS: [(&str, &str, &str); 14] = [
     ("sync-every", "5", "--modes diloco -- script"),
 ];
 /// The flags that `compare` never takes for a dense model, with a part of the error.
-const REJECTED_FLAGS: [(&str, &str, &str); 12] = [
+const REJECTED_FLAGS: [(&str, &str, &str); 13] = [
+    ("nproc-per-worker", "2", "requires a script"),
     ("mode", "sync", "`--modes`"),
     ("staleness", "2", "ssp:4"),
     ("backup", "1", "sync:1"),

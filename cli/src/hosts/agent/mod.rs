@@ -21,6 +21,7 @@ use windlass_process::ShutdownSignals;
 use super::channel::{self, Frame, Sender};
 use super::hardware::Hardware;
 use super::keys::UnnamedKeys;
+use super::local_process::SignalScope;
 use super::message::{AGENT_VARIABLE, Command, GREETING, HostInfo, LEADER, Message, VERSION};
 use crate::error::{Failure, OrExit, Outcome};
 use crate::ui::print;
@@ -158,8 +159,13 @@ impl Agent {
         let (reader, writer) = own.into_split();
         let ((leader, mut messages), controller) = (channel::open(reader, writer), self.controller.clone());
         let environment = vec![(AGENT_VARIABLE.into(), std::process::id().to_string().into())];
-        let command =
-            Command { program: std::env::current_exe()?.into(), arguments, environment, socket: None };
+        let command = Command {
+            program: std::env::current_exe()?.into(),
+            arguments,
+            environment,
+            socket: None,
+            signal_scope: SignalScope::Process,
+        };
         self.processes.start(LEADER, &command, &self.environment, OwnedFd::from(other.into_std()?).into());
         self.leader = Some(leader);
         tokio::spawn(async move {

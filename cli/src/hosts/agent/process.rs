@@ -7,15 +7,15 @@ use std::os::unix::process::ExitStatusExt;
 use std::process::Stdio;
 use std::time::Duration;
 
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 use tokio::io::AsyncRead;
 use tokio::net::{UnixListener, UnixStream};
-use tokio::process::Child;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use crate::hosts::channel::{Sender, read_some, write_some};
+use crate::hosts::local_process::LocalProcess;
 use crate::hosts::message::{Command, Control, Event, Message, ProcessId};
 
 /// How long processes get for a final checkpoint, once the controller is gone.
@@ -49,9 +49,9 @@ impl Processes {
         self.running.retain(|_, controls| !controls.is_closed());
         let (events, (sender, controls)) = (Events(id, self.controller.clone()), mpsc::unbounded_channel());
         match spawn(command, shared, stdin) {
-            Ok((child, listener)) => {
+            Ok((process, listener)) => {
                 self.running.insert(id, sender);
-                self.tasks.spawn(attend(child, listener, controls, events));
+                self.tasks.spawn(attend(process, listener, controls, events));
             }
             Err(error) => {
                 let text = format!("could not start {}: {error}\n", command.program.display());
@@ -96,32 +96,31 @@ fn spawn(
     command: &Command,
     shared: &BTreeMap<String, OsString>,
     stdin: Stdio,
-) -> io::Result<(Child, Option<UnixListener>)> {
+) -> io::Result<(LocalProcess, Option<UnixListener>)> {
     let listener = command.socket.as_ref().map(|path| {
         // An earlier process of the same worker may have left it.
         let _ = std::fs::remove_file(path);
         UnixListener::bind(path)
     });
     let listener = listener.transpose()?;
-    let child = tokio::process::Command::new(&command.program)
+    let mut builder = tokio::process::Command::new(&command.program);
+    builder
         .args(&command.arguments)
         .envs(shared)
         .envs(command.environment.iter().cloned())
         .stdin(stdin)
         .stdout(Stdio::piped())
-        .stderr(Stdio::piped())
-        .process_group(0)
-        .kill_on_drop(true)
-        .spawn()?;
-    Ok((child, listener))
+        .stderr(Stdio::piped());
+    Ok((LocalProcess::spawn(&mut builder, command.signal_scope)?, listener))
 }
 
 async fn attend(
-    mut child: Child,
+    mut process: LocalProcess,
     mut listener: Option<UnixListener>,
     mut controls: Controls,
     events: Events,
 ) {
+    let child = &mut process.child;
     let (pid, mut stdin, mut socket) = (child.id().unwrap_or(0), child.stdin.take(), None);
     let stdout = tokio::spawn(events.clone().forward(Event::Stdout, child.stdout.take()));
     let stderr = tokio::spawn(events.clone().forward(Event::Stderr, child.stderr.take()));
@@ -131,16 +130,14 @@ async fn attend(
             // A script's last warning precedes its exit.
             biased;
             bytes = read_some(&mut socket) => events.send(Event::Socket, bytes),
-            status = child.wait() => break status,
+            status = process.wait() => break status,
             Some(stream) = accept(listener.as_ref()), if is_free => {
                 socket = Some(stream);
                 events.send(Event::Connected, Vec::new());
             }
             Some((control, payload)) = controls.recv() => match control {
                 Control::Signal(number) => {
-                    // The process has not been waited for, so its id cannot have been reused.
-                    let target = Pid::from_raw(pid as i32).zip(Signal::from_named_raw(number));
-                    let _ = target.map(|(pid, signal)| kill_process(pid, signal));
+                    Signal::from_named_raw(number).into_iter().for_each(|signal| process.signal(signal));
                 }
                 Control::Socket => write_some(&mut socket, &payload).await,
                 Control::Release => drop((stdin.take(), socket.take(), listener.take())),

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::process::{ChildStdin, Command};
 use tokio::sync::{mpsc, oneshot};
@@ -18,7 +18,7 @@ use windlass_transport::Role;
 use super::program::{Exited, Program, name_of};
 use super::tail::{Lines, Tail};
 use crate::error::{OrExit, Outcome};
-use crate::hosts::{self, RemoteEvent, RemoteHost};
+use crate::hosts::{self, LocalProcess, RemoteEvent, RemoteHost};
 
 /// How long output is still read after the process exits. It takes longer only if another process has inherited
 /// the pipes.
@@ -85,16 +85,16 @@ pub(super) fn start(
     if let Some(host) = &program.host {
         return Ok((start_remote(role, program, host, [out, errors], exits), first_line));
     }
-    let mut child = Command::new(&program.file)
+    let mut command = Command::new(&program.file);
+    command
         .args(&program.arguments)
         .envs(program.environment.iter().map(|(name, value)| (name, value)))
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
-        .stderr(Stdio::piped())
-        .process_group(0)
-        .kill_on_drop(true)
-        .spawn()
+        .stderr(Stdio::piped());
+    let mut process = LocalProcess::spawn(&mut command, program.signal_scope)
         .or_fail(Exit::System, format!("could not start {} ({})", name_of(role), program.file.display()))?;
+    let child = &mut process.child;
     let (pid, stdin) = (child.id().expect("it has not been waited for"), child.stdin.take());
     let echoes = program.echoes_output;
     let stdout = child
@@ -107,8 +107,8 @@ pub(super) fn start(
     tokio::spawn(async move {
         let status = loop {
             tokio::select! {
-                status = child.wait() => break status,
-                Some(signal) = queue.recv() => send(&child, signal),
+                status = process.wait() => break status,
+                Some(signal) = queue.recv() => process.signal(signal),
             }
         };
         let drained = async {
@@ -133,12 +133,13 @@ fn start_remote(
     [mut out, mut errors]: [Output; 2],
     exits: mpsc::UnboundedSender<Exited>,
 ) -> Child {
-    let Program { file, arguments, environment, socket, .. } = program.clone();
+    let Program { file, arguments, environment, socket, signal_scope, .. } = program.clone();
     let command = hosts::Command {
         program: file.into(),
         arguments,
         environment,
         socket: socket.as_ref().map(|_| host.socket(role)),
+        signal_scope,
     };
     let (mut process, host) = (host.start(command, socket), Some(host.name().to_owned()));
     let (signals, mut queue) = mpsc::unbounded_channel();
@@ -156,13 +157,6 @@ fn start_remote(
         let _ = exits.send(Exited { role, host, pid, status, last_lines: log.lock().tail.lines() });
     });
     Child { signals, _stdin: None }
-}
-
-fn send(child: &tokio::process::Child, signal: Signal) {
-    // The id is available only until the process has been waited for, so it cannot have been reused.
-    if let Some(pid) = child.id().and_then(|id| i32::try_from(id).ok()).and_then(Pid::from_raw) {
-        let _ = kill_process(pid, signal);
-    }
 }
 
 /// Copies a stream to the log, and to `echo`, as it arrives.

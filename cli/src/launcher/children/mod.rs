@@ -15,7 +15,7 @@ use windlass_transport::Role;
 use crate::error::Outcome;
 use crate::run_dir::{self, LOGS};
 use child::Child;
-pub(super) use program::{Exited, Program, name_of};
+pub(super) use program::{Exited, Program, describe_exit, name_of};
 
 /// How long a killed process may take to disappear. It takes longer only if the system is in trouble.
 const KILL_TIMEOUT: Duration = Duration::from_secs(3);

@@ -8,7 +8,7 @@ use std::process::ExitStatus;
 use rustix::process::Signal;
 use windlass_transport::Role;
 
-use crate::hosts::RemoteHost;
+use crate::hosts::{RemoteHost, SignalScope};
 
 /// A program with its arguments.
 #[derive(Clone, Debug, Default)]
@@ -23,6 +23,7 @@ pub(crate) struct Program {
     pub(crate) host: Option<RemoteHost>,
     /// The socket on which the launcher waits for a script.
     pub(crate) socket: Option<PathBuf>,
+    pub(crate) signal_scope: SignalScope,
 }
 
 /// The exit of a process.
@@ -40,31 +41,36 @@ pub(crate) struct Exited {
 impl Exited {
     /// How the process ended, such as "exited with code 3".
     pub(crate) fn how(&self) -> String {
-        let names = [
-            (Signal::HUP, "SIGHUP"),
-            (Signal::INT, "SIGINT"),
-            (Signal::ILL, "SIGILL"),
-            (Signal::ABORT, "SIGABRT"),
-            (Signal::BUS, "SIGBUS"),
-            (Signal::FPE, "SIGFPE"),
-            (Signal::KILL, "SIGKILL"),
-            (Signal::SEGV, "SIGSEGV"),
-            (Signal::TERM, "SIGTERM"),
-        ];
-        match (self.status.code(), self.status.signal()) {
-            (Some(code), _) => format!("exited with code {code}"),
-            (None, Some(number)) => match names.iter().find(|(signal, _)| signal.as_raw() == number) {
-                Some((_, name)) => format!("was killed by signal {number} ({name})"),
-                None => format!("was killed by signal {number}"),
-            },
-            (None, None) => "exited".to_owned(),
-        }
+        describe_exit(self.status)
     }
 
     /// Which process ended, and how.
     pub(crate) fn message(&self) -> String {
         let host = self.host.as_ref().map(|host| format!(" on {host}")).unwrap_or_default();
         format!("{}{host} {}", name_of(self.role), self.how())
+    }
+}
+
+/// Completes a sentence about a process that has ended with this status.
+pub(crate) fn describe_exit(status: ExitStatus) -> String {
+    let names = [
+        (Signal::HUP, "SIGHUP"),
+        (Signal::INT, "SIGINT"),
+        (Signal::ILL, "SIGILL"),
+        (Signal::ABORT, "SIGABRT"),
+        (Signal::BUS, "SIGBUS"),
+        (Signal::FPE, "SIGFPE"),
+        (Signal::KILL, "SIGKILL"),
+        (Signal::SEGV, "SIGSEGV"),
+        (Signal::TERM, "SIGTERM"),
+    ];
+    match (status.code(), status.signal()) {
+        (Some(code), _) => format!("exited with code {code}"),
+        (None, Some(number)) => match names.iter().find(|(signal, _)| signal.as_raw() == number) {
+            Some((_, name)) => format!("was killed by signal {number} ({name})"),
+            None => format!("was killed by signal {number}"),
+        },
+        (None, None) => "exited".to_owned(),
     }
 }
 

@@ -112,6 +112,7 @@ impl Experiment {
         LaunchOptions {
             checkpoints: None,
             restarts: RESTARTS,
+            nproc_per_worker: self.config.settings.cluster.processes.nproc_per_worker,
             connect_timeout_s: CONNECT_TIMEOUT_S,
             target: self.stop_at,
             time_limit: Some(self.time_limit),

@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use serde::Serialize;
+use serde_json::json;
 use windlass_common::codec::Codec;
 use windlass_common::ids::WorkerId;
 use windlass_common::plan::{Cadence, Membership, Mode, Partition, Plan, ShareStrategy};
@@ -67,8 +68,8 @@ pub(super) struct Hello {
     local_size: u32,
     pub(super) restarts: u32,
     restarts_max: u32,
-    name: String,
-    /// The node's GPUs, if each worker sees only some of them.
+    pub(super) name: String,
+    /// The node's GPUs, if each worker sees only some of them, and the script's process group may span workers.
     all_gpus: Option<String>,
 }
 
@@ -114,7 +115,8 @@ impl Hello {
             restarts: 0,
             restarts_max: options.restarts,
             name: plan.name.clone(),
-            all_gpus: resources::divided_gpus(local, &Hardware::here()),
+            all_gpus: resources::divided_gpus(local, &Hardware::here())
+                .filter(|_| options.nproc_per_worker.is_none()),
         };
         if options.is_site { hello.for_site() } else { hello }
     }
@@ -130,7 +132,8 @@ impl Hello {
             // The result of a run is only on the first host. The others get it from the servers.
             init_from: options.init_from.clone().filter(|_| !options.extends).map(|file| host.resolve(&file)),
             extends: false,
-            all_gpus: resources::divided_gpus(local, host.hardware()),
+            all_gpus: resources::divided_gpus(local, host.hardware())
+                .filter(|_| options.nproc_per_worker.is_none()),
             ..hello
         }
     }
@@ -149,6 +152,13 @@ impl Hello {
             all_gpus: None,
             ..self
         }
+    }
+
+    /// A worker's position in the run as JSON, for those of its processes that do not connect.
+    pub(super) fn position_of(&self, worker: WorkerId) -> String {
+        let Self { size, seed, partition, clients, .. } = self;
+        json!({ "rank": worker.0, "size": size, "seed": seed, "partition": partition, "clients": clients })
+            .to_string()
     }
 
     pub(super) fn wanting_parameters(&self, sends_parameters: bool) -> Self {

@@ -10,6 +10,7 @@ mod requests;
 mod resources;
 mod socket;
 mod spool;
+pub(crate) mod worker_processes;
 
 use std::ffi::OsString;
 use std::fs;
@@ -26,12 +27,14 @@ use windlass_worker::client::JoinOptions;
 use windlass_worker::loading::report_loading;
 
 use super::children::{Children, Program, name_of};
+use super::programs::find_installed;
 use super::rendezvous::Node;
 use super::signals::Interrupts;
 use crate::config::ModelSpec;
 use crate::error::{Failure, OrExit, Outcome, interrupted};
-use crate::hosts::{Hardware, RemoteHost};
+use crate::hosts::{Hardware, RemoteHost, SignalScope};
 use crate::run_dir::MODEL_FILE;
+use crate::ui::remark_once;
 use evaluator::ScriptEvaluator;
 use hello::Hello;
 pub(super) use options::ScriptOptions;
@@ -47,6 +50,10 @@ const SOCKET_VARIABLE: &str = "WINDLASS";
 const MODULES_VARIABLE: &str = "WINDLASS_MODULES_FILE";
 /// The environment variable that holds the run's seed.
 const SEED_VARIABLE: &str = "WINDLASS_SEED";
+/// The environment variable that holds the worker's position in the run.
+const WORKER_VARIABLE: &str = "WINDLASS_WORKER";
+/// The program that runs the processes of a worker with `--nproc-per-worker`.
+const OWN_PROGRAM: &str = "windlass";
 
 /// A script, and the sockets through which its processes reach the launcher.
 #[derive(Debug)]
@@ -131,8 +138,7 @@ impl ScriptWorkers {
             let socket = script.directory.path().join("evaluator");
             script.evaluator =
                 Some(ScriptEvaluator::listen(&socket, &script.hello, Arc::clone(&script.requests))?);
-            // It runs alongside worker 0, on the same share of the machine.
-            children.start(Role::Observer, &script.process(&socket, WorkerId(0), false))?;
+            children.start(Role::Observer, &script.process(&socket, Role::Observer)?)?;
         }
         Ok((workers, declared))
     }
@@ -140,7 +146,7 @@ impl ScriptWorkers {
     /// Starts this node's workers, and waits until the first one has declared its model.
     pub(super) async fn declare(&mut self, interrupts: &mut Interrupts) -> Outcome<Declared> {
         for &worker in &self.script.workers {
-            self.children.start(Role::Worker(worker), &self.script.program(worker))?;
+            self.children.start(Role::Worker(worker), &self.script.program(worker)?)?;
         }
         let exited = loop {
             let exited = tokio::select! {
@@ -151,7 +157,7 @@ impl ScriptWorkers {
             match exited.role {
                 role @ Role::Worker(worker) if self.script.wants_restart(role) => {
                     self.script.count_restart(role)?;
-                    self.children.start(role, &self.script.program(worker))?;
+                    self.children.start(role, &self.script.program(worker)?)?;
                 }
                 _ => break exited,
             }
@@ -190,9 +196,9 @@ impl Script {
     }
 
     /// The next process of one worker. The output of worker 0 is shown in the terminal.
-    pub(super) fn program(&self, worker: WorkerId) -> Program {
+    pub(super) fn program(&self, worker: WorkerId) -> Outcome<Program> {
         self.requests.on_start(Role::Worker(worker));
-        self.process(&self.sockets.path(worker), worker, worker.0 == 0)
+        self.process(&self.sockets.path(worker), Role::Worker(worker))
     }
 
     /// Tells a worker where the servers are. Until its process declares its model or `exited` resolves, the
@@ -261,29 +267,59 @@ impl Script {
         self.evaluator.iter().for_each(ScriptEvaluator::close);
     }
 
-    fn process(&self, socket: &Path, worker: WorkerId, echoes_output: bool) -> Program {
+    fn process(&self, socket: &Path, role: Role) -> Outcome<Program> {
+        // The evaluator runs alongside worker 0.
+        let worker = if let Role::Worker(worker) = role { worker } else { WorkerId(0) };
         let (options, host) = (&self.options, self.options.remote(worker));
         let hardware = host.as_ref().map_or(&self.hardware, RemoteHost::hardware);
-        let mut environment = resources::environment(options.local_rank(worker, self.hello.size), hardware);
+        let (local, processes) =
+            (options.local_rank(worker, self.hello.size), options.nproc_per_worker.unwrap_or(1));
+        if let Some(warning) = resources::gpu_shortage(local, processes, hardware) {
+            remark_once(&warning);
+        }
+        let mut environment = resources::environment(role, local, processes, hardware);
         let its_socket = host.as_ref().map_or(socket.to_owned(), |host| host.socket(Role::Worker(worker)));
         environment.push((SOCKET_VARIABLE.into(), its_socket.into()));
         environment.extend(options.node.iter().flat_map(Node::environment));
         let modules = options.modules_file.iter().filter(|_| host.is_none());
         environment.extend(modules.map(|file| (MODULES_VARIABLE.into(), file.into())));
         environment.push((SEED_VARIABLE.into(), self.hello.seed.to_string().into()));
+        environment.push((WORKER_VARIABLE.into(), self.hello.position_of(worker).into()));
         // Otherwise Python buffers what it prints to a pipe, and each worker iterates over a set in another order.
         let defaults = [("PYTHONUNBUFFERED", 1), ("PYTHONHASHSEED", self.hello.seed % (1 << 32))];
         let unset = defaults.into_iter().filter(|(name, _)| std::env::var_os(name).is_none());
         environment.extend(unset.map(|(name, value)| (name.into(), value.to_string().into())));
         let (file, arguments) = self.command.split_first().expect("a command is not empty");
-        Program {
+        let program = Program {
             file: file.into(),
             arguments: arguments.to_vec(),
             environment,
-            echoes_output,
+            echoes_output: role == Role::Worker(WorkerId(0)),
             host,
             socket: Some(socket.to_owned()),
+            signal_scope: SignalScope::Process,
+        };
+        match options.nproc_per_worker {
+            Some(count) => self.replicate(program, role, count),
+            None => Ok(program),
         }
+    }
+
+    /// Has [`worker_processes`] run this many processes of the script.
+    fn replicate(&self, mut program: Program, role: Role, count: u32) -> Outcome<Program> {
+        let file = match &program.host {
+            Some(host) => host.installed(OWN_PROGRAM),
+            None => find_installed(OWN_PROGRAM)?,
+        };
+        let mut arguments = vec!["worker-processes".into(), count.to_string().into(), "--".into()];
+        arguments.extend_from_slice(&self.command);
+        let variables = [
+            ("TORCHELASTIC_RUN_ID", self.hello.name.clone()),
+            ("TORCHELASTIC_RESTART_COUNT", self.requests.restarts_so_far(role).to_string()),
+            ("TORCHELASTIC_MAX_RESTARTS", self.options.restarts.to_string()),
+        ];
+        program.environment.extend(variables.map(|(name, value)| (name.into(), value.into())));
+        Ok(Program { file, arguments, signal_scope: SignalScope::Group, ..program })
     }
 }
 
@@ -295,8 +331,10 @@ fn with_torchrun_hint(failure: Failure, log: &Path) -> Failure {
     };
     let output = fs::read(log).unwrap_or_default();
     match String::from_utf8_lossy(&output).lines().rev().take(5).any(is_missing) {
-        true => failure
-            .with_hint("start a script that is written for torchrun with `python -m windlass train.py`"),
+        true => failure.with_hint(
+            "start a script that is written for torchrun with `python -m windlass train.py`, or add \
+             `--nproc-per-worker N` if it calls `windlass.torch.join`",
+        ),
         false => failure,
     }
 }
@@ -313,18 +351,20 @@ fn preserve(result: &Path, directory: &Path) -> Outcome<PathBuf> {
     Ok(preserved)
 }
 
-/// Runs one process of a script just long enough to learn its model.
+/// Runs one worker of a script just long enough to learn its model.
 ///
 /// # Errors
 /// If the script exits before it joins, or on an interruption.
 pub(crate) async fn inspect(
     command: &[OsString],
+    nproc_per_worker: Option<u32>,
     draft: &Plan,
     interrupts: &mut Interrupts,
 ) -> Outcome<ModelSpec> {
     let logs =
         tempfile::tempdir().or_fail(Exit::System, "could not create a directory for the script's logs")?;
-    let mut workers = ScriptWorkers::new(command, draft, logs.path(), ScriptOptions::default())?;
+    let options = ScriptOptions { nproc_per_worker, ..ScriptOptions::default() };
+    let mut workers = ScriptWorkers::new(command, draft, logs.path(), options)?;
     workers.script.workers.truncate(1);
     let declared = workers.declare(interrupts).await?;
     workers.children.kill().await;
@@ -338,6 +378,7 @@ pub(crate) async fn inspect(
 /// As [`inspect`].
 pub(crate) async fn describe(
     command: &[OsString],
+    nproc_per_worker: Option<u32>,
     draft: &Plan,
     directory: &Path,
     interrupts: &mut Interrupts,
@@ -346,7 +387,7 @@ pub(crate) async fn describe(
         command,
         draft,
         directory,
-        ScriptOptions::for_site(0).starting(None),
+        ScriptOptions::for_site(0, nproc_per_worker).starting(None),
         interrupts,
     )
     .await?;

@@ -23,6 +23,7 @@ pub(crate) struct ScriptOptions {
     pub(super) node: Option<Node>,
     pub(super) cluster: Option<Arc<Cluster>>,
     pub(super) restarts: u32,
+    pub(super) nproc_per_worker: Option<u32>,
     pub(super) modules_file: Option<PathBuf>,
     pub(super) client_updates: Option<u64>,
     /// Whether the script is a site of a study, or is described for one. It then sees no other worker.
@@ -36,6 +37,7 @@ impl ScriptOptions {
             node: launch.node.clone(),
             cluster: launch.cluster.clone(),
             restarts: launch.restarts,
+            nproc_per_worker: launch.nproc_per_worker,
             modules_file: launch.modules_file.clone(),
             client_updates: launch.client_updates,
             ..Self::default()
@@ -55,8 +57,8 @@ impl ScriptOptions {
     }
 
     /// The options of the script of a site.
-    pub(crate) fn for_site(restarts: u32) -> Self {
-        Self { restarts, is_site: true, ..Self::default() }
+    pub(crate) fn for_site(restarts: u32, nproc_per_worker: Option<u32>) -> Self {
+        Self { restarts, nproc_per_worker, is_site: true, ..Self::default() }
     }
 
     /// Starts from this model file, if there is one.

@@ -177,7 +177,7 @@ impl Trainer {
         let (children, source) = match &flags.data {
             Some(data) => (Children::new(directory)?, Source::BuiltIn(built_in(admission, data.clone())?)),
             None => {
-                let options = ScriptOptions::for_site(flags.restarts);
+                let options = ScriptOptions::for_site(flags.restarts, flags.processes.nproc_per_worker);
                 let ScriptWorkers { children, script } =
                     ScriptWorkers::new(&flags.command, plan, directory, options)?;
                 script.admit_site(WORKER, admission);
@@ -191,7 +191,7 @@ impl Trainer {
     async fn run(&mut self) -> Outcome<()> {
         loop {
             let program = match &self.source {
-                Source::Script(script) => script.program(WORKER),
+                Source::Script(script) => script.program(WORKER)?,
                 Source::BuiltIn(program) => program.clone(),
             };
             self.children.start(ROLE, &program)?;
