@@ -13,8 +13,8 @@ use tokio::process::{Child, Command};
 pub(crate) enum SignalScope {
     #[default]
     Process,
-    /// Its whole Unix process group, which is also killed if the child fails.
-    Group,
+    /// The processes that it has started, instead of itself. If it fails, its whole Unix process group is killed.
+    Children,
 }
 
 /// A child that leads a Unix process group, so that Ctrl-C does not reach it. Dropping this kills it.
@@ -31,14 +31,21 @@ impl LocalProcess {
     /// Sends a signal, unless the child has exited.
     pub(crate) fn signal(&self, signal: Signal) {
         let Some(pid) = self.pid() else { return };
-        // A wrapper cannot forward SIGKILL, and torchrun starts its processes outside its own group.
-        let orphans = if signal == Signal::KILL { descendants(pid) } else { Vec::new() };
-        let _ = match self.scope {
-            SignalScope::Process => kill_process(pid, signal),
-            SignalScope::Group => kill_process_group(pid, signal),
+        let targets = match self.scope {
+            // A wrapper cannot forward SIGKILL, and torchrun starts its processes outside its own group.
+            _ if signal == Signal::KILL => with_descendants(pid),
+            SignalScope::Process => vec![pid],
+            // This spares their DataLoader workers, which they need for the step before a final checkpoint.
+            SignalScope::Children => {
+                processes().filter(|(_, parent)| *parent == pid).map(|(child, _)| child).collect()
+            }
         };
-        for orphan in orphans {
-            let _ = kill_process(orphan, signal);
+        if targets.is_empty() {
+            // No child has started yet, or the system does not list them.
+            let _ = kill_process_group(pid, signal);
+        }
+        for target in targets {
+            let _ = kill_process(target, signal);
         }
     }
 
@@ -59,7 +66,7 @@ impl LocalProcess {
     }
 
     fn group(&self) -> Option<Pid> {
-        self.pid().filter(|_| self.scope == SignalScope::Group)
+        self.pid().filter(|_| self.scope == SignalScope::Children)
     }
 }
 
@@ -71,8 +78,8 @@ impl Drop for LocalProcess {
     }
 }
 
-/// The children of a process, their children, and so on. Only Linux lists them.
-fn descendants(root: Pid) -> Vec<Pid> {
+/// Every process with its parent. Only Linux lists them.
+fn processes() -> impl Iterator<Item = (Pid, Pid)> {
     let with_parent = |entry: fs::DirEntry| {
         let pid = Pid::from_raw(entry.file_name().to_str()?.parse().ok()?)?;
         // The line begins with "pid (name) state parent", and the name may contain anything.
@@ -80,9 +87,12 @@ fn descendants(root: Pid) -> Vec<Pid> {
         let parent = line.rsplit_once(')')?.1.split_whitespace().nth(1)?;
         Some((pid, Pid::from_raw(parent.parse().ok()?)?))
     };
-    let mut others =
-        Vec::from_iter(fs::read_dir("/proc").into_iter().flatten().flatten().filter_map(with_parent));
-    let (mut found, mut pending) = (Vec::new(), vec![root]);
+    fs::read_dir("/proc").into_iter().flatten().flatten().filter_map(with_parent)
+}
+
+/// A process, its children, their children, and so on.
+fn with_descendants(root: Pid) -> Vec<Pid> {
+    let (mut others, mut found, mut pending) = (Vec::from_iter(processes()), vec![root], vec![root]);
     while let Some(next) = pending.pop() {
         for (child, _) in others.extract_if(.., |(_, parent)| *parent == next) {
             found.push(child);

@@ -319,7 +319,7 @@ impl Script {
             ("TORCHELASTIC_MAX_RESTARTS", self.options.restarts.to_string()),
         ];
         program.environment.extend(variables.map(|(name, value)| (name.into(), value.into())));
-        Ok(Program { file, arguments, signal_scope: SignalScope::Group, ..program })
+        Ok(Program { file, arguments, signal_scope: SignalScope::Children, ..program })
     }
 }
 

@@ -1,7 +1,7 @@
 //! Runs the processes of a worker with `--nproc-per-worker`, which the launcher then treats as one.
 //!
 //! They stay in the Unix process group of this process. The launcher, the script's watchdog and schedulers all send
-//! SIGTERM to every member, so this process does not forward it: a second one would end a script at once.
+//! SIGTERM to each of them, so this process does not forward it: a second one would end a script at once.
 
 use std::io;
 use std::net::Ipv4Addr;
