@@ -11,6 +11,7 @@ from numpy.typing import NDArray
 from ._errors import refused, warn
 from ._runtime import _agreement, _partition
 from ._runtime._launcher import rank, seed, worker_info, world_size
+from ._state._devices import as_array
 from ._state._objects import is_instance
 
 Rows = NDArray[np.int64]
@@ -207,13 +208,13 @@ def _labels(arrays: Sequence[Any], labels: Any) -> Any:
         labels = _targets(arrays[0])
     if labels is None and len(arrays) > 1 and not isinstance(arrays[1], Mapping):
         labels = arrays[1]
-    return labels.cpu() if is_instance(labels, "torch", "Tensor") else labels
+    return labels
 
 
 def _targets(dataset: Any) -> Any:
     if is_instance(dataset, "torch.utils.data", "Subset"):
         targets = _targets(dataset.dataset)
-        return None if targets is None else np.asarray(targets)[np.asarray(dataset.indices)]
+        return None if targets is None else as_array(targets)[as_array(dataset.indices)]
     if is_instance(dataset, "torch.utils.data", "TensorDataset") and len(dataset.tensors) > 1:
-        return dataset.tensors[1].cpu()
+        return dataset.tensors[1]
     return getattr(dataset, "targets", None)

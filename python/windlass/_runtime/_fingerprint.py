@@ -14,6 +14,7 @@ from typing import Any
 
 import numpy as np
 
+from .._state._devices import to_host
 from .._state._objects import is_instance
 
 # For each column, one number per sampled row, and for a dataset some that cover all rows.
@@ -126,6 +127,8 @@ def _sampled_rows(length: int) -> list[int]:
 def _summarize(columns: Iterator[Any], is_exact: bool) -> Fingerprint:
     def sample(column: Any) -> list[float]:
         rows = _sampled_rows(len(column))
+        if is_instance(column, "torch", "Tensor") and not column.is_cpu:
+            column = dict(zip(rows, to_host([column[row].detach() for row in rows]), strict=True))
         values = (column.iloc[[row]].to_numpy() if _is_table(column) else column[row] for row in rows)
         return [_number(value, is_exact) for value in values]
 

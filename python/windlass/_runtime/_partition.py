@@ -7,6 +7,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from .._errors import note, refused
+from .._state._devices import as_array
 from .._windlass import partition as split_examples
 from ._launcher import worker_info
 
@@ -41,7 +42,7 @@ def _classes(length: int, labels: Labels | None, partition: str) -> NDArray[np.u
     hint = "pass the class of each example as labels= to shard() or join()"
     if found is None:
         raise refused(f"`--partition {partition}` needs the labels of the examples", hint=hint)
-    array = np.asarray(found)
+    array = as_array(found)
     if array.ndim == 2 and array.shape[1] > 1 and np.all(array.sum(axis=1) == 1):
         array = array.argmax(axis=1)
     is_continuous = array.dtype.kind == "f" and not np.all(array == np.rint(array))

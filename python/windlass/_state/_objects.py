@@ -11,6 +11,8 @@ from typing import Any
 
 import numpy as np
 
+from . import _devices, _own_generators
+
 _PLAIN = (type(None), bool, int, float, str, bytes, np.ndarray, np.generic)
 # Settings and helpers that the script creates again in the same way.
 _CONSTANT = (PurePath, logging.Logger, ModuleType, enum.Enum, range)
@@ -74,7 +76,7 @@ def restore(value: Any, captured: tuple[str, Any]) -> Any:
     if kind == "plain":
         return _restore_plain(value, contents)
     if kind in ("jax", "key"):
-        return _restore_jax_array(kind, contents)
+        return _restore_jax_array(value, kind, contents)
     if kind == "dict":
         value = value if isinstance(value, dict) else {}
         items = {key: restore(value.get(key), item) for key, item in contents.items()}
@@ -87,13 +89,13 @@ def restore(value: Any, captured: tuple[str, Any]) -> Any:
         raise TypeError("the saved state has an object that the script has not created yet")
     match kind:
         case "state_dict":
-            value.load_state_dict(contents)
+            _devices.load_state_dict(value, contents)
         case "bit_generator":
             value.bit_generator.state = contents
         case "random":
             value.setstate(contents)
         case "generator":
-            value.set_state(contents)
+            _own_generators.set_state(value, contents)
         case "object":
             attributes = vars(value)
             attributes.update({key: restore(attributes.get(key), item) for key, item in contents[1].items()})
@@ -110,7 +112,7 @@ def _restore_plain(value: Any, contents: Any) -> Any:
     elif is_instance(value, "torch", "Tensor") and layouts[0] == layouts[1]:
         value.data.copy_(contents)
     else:
-        return contents
+        return _devices.place(contents, value)
     return value
 
 
@@ -136,11 +138,20 @@ def _capture_jax_array(array: Any) -> tuple[str, Any]:
     return "jax", (host.astype(np.float32) if host.dtype.kind == "V" else host, str(array.dtype))
 
 
-def _restore_jax_array(kind: str, contents: Any) -> Any:
+def _restore_jax_array(value: Any, kind: str, contents: Any) -> Any:
     import jax
 
     data, name = contents
-    return jax.random.wrap_key_data(data, impl=name) if kind == "key" else jax.numpy.array(data, name)
+    array = jax.random.wrap_key_data(data, impl=name) if kind == "key" else data.astype(jax.numpy.dtype(name))
+    return put_like(array, value)
+
+
+def put_like(array: Any, like: Any) -> Any:
+    """Returns a JAX array with the sharding of `like`, if that has one and is of the same shape."""
+    import jax
+
+    is_placed = isinstance(like, jax.Array) and like.committed and like.shape == array.shape
+    return jax.device_put(array, like.sharding if is_placed else None)
 
 
 def is_instance(value: Any, module: str, *names: str) -> bool:

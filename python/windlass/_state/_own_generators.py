@@ -14,6 +14,8 @@ from typing import Any
 
 import numpy as np
 
+from .._errors import note
+
 # These limits keep a search from walking through a whole dataset.
 _OBJECTS_MAX, _ITEMS_MAX = 20_000, 64
 # The search does not follow the code of these packages.
@@ -27,7 +29,8 @@ def among(values: Iterable[Any]) -> list[Any]:
     global_ids = {id(method.__self__) for method in methods}
     if (torch := sys.modules.get("torch")) is not None:
         kinds.append(torch.Generator)
-        global_ids.update(map(id, [torch.default_generator, *torch.cuda.default_generators]))
+        on_gpus = [*torch.cuda.default_generators, *torch.xpu.default_generators]
+        global_ids.update(map(id, [torch.default_generator, *on_gpus]))
     kind_ids = set(map(id, kinds))
     found = {id(value): value for value in values if id(type(value)) in kind_ids}
     return [generator for key, generator in found.items() if key not in global_ids]
@@ -129,7 +132,15 @@ def set_state(generator: Any, state: Any) -> None:
     elif isinstance(generator, np.random.SeedSequence):
         type(generator).__init__(generator, **state)
     else:
+        _set_torch_state(generator, np.asarray(state))
+
+
+def _set_torch_state(generator: Any, state: Any) -> None:
+    if len(state) == len(generator.get_state()):
         generator.set_state(sys.modules["torch"].from_numpy(state))
+    else:
+        note("a torch.Generator was saved on another type of device, so it continues with other numbers")
+        generator.manual_seed(digest(state.tobytes()) % (1 << 63))
 
 
 def seeded_state(generator: Any, seed: int) -> Any:

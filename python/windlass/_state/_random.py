@@ -3,6 +3,7 @@
 Outside a training, all workers draw the same numbers, so that they split their data in the same way. During
 one, each worker draws its own, so that dropout and sampling differ. A *secret* generator draws numbers that
 privacy depends on. They do not follow from the run's seed, and its state is never saved, sent or restored.
+The generators of GPUs are seeded and made secret together with PyTorch's generator for the CPU.
 """
 
 import contextlib
@@ -15,6 +16,7 @@ from typing import Any, cast
 import numpy as np
 
 from .._errors import note
+from ._devices import initialized_gpus
 
 # The launcher passes the run's seed in this variable.
 _SEED_VARIABLE = "WINDLASS_SEED"
@@ -169,7 +171,14 @@ def restore(state: dict[str, Any]) -> None:
 
 
 def _without_secrets(state: dict[str, Any]) -> dict[str, Any]:
-    return {name: own for name, own in state.items() if name.replace("cuda", "torch") not in _secret}
+    return {
+        name: own for name, own in state.items() if (name if name in _GENERATORS else "torch") not in _secret
+    }
+
+
+def without_gpus(state: dict[str, Any]) -> dict[str, Any]:
+    """Returns the part of a captured state that workers have whatever their hardware."""
+    return {name: own for name, own in state.items() if name in _GENERATORS}
 
 
 def capture_all() -> dict[str, Any]:
@@ -178,9 +187,7 @@ def capture_all() -> dict[str, Any]:
     state = {"python": (version, np.array(words, np.uint32), gaussian), "numpy": np.random.get_state()}
     if (torch := sys.modules.get("torch")) is not None:
         state["torch"] = torch.get_rng_state()
-        if torch.cuda.is_initialized():
-            state["cuda"] = torch.cuda.get_rng_state()
-    return state
+    return state | capture_gpus()
 
 
 def restore_all(state: dict[str, Any]) -> None:
@@ -192,8 +199,37 @@ def restore_all(state: dict[str, Any]) -> None:
         np.random.set_state(cast(Any, state["numpy"]))
     if "torch" in state:
         sys.modules["torch"].set_rng_state(state["torch"])
-    if "cuda" in state:
-        sys.modules["torch"].cuda.set_rng_state(state["cuda"])
+    if state.keys() - _GENERATORS:
+        restore_gpus(state)
+
+
+def _gpus() -> Iterator[tuple[str, Any, Any]]:
+    """Yields the name of each GPU's generator, such as "cuda" or "cuda+1", with its module and its device."""
+    for kind, gpus in initialized_gpus().items():
+        for position, gpu in enumerate(gpus):
+            yield (
+                f"{kind}+{position}" if position else kind,
+                sys.modules["torch"].get_device_module(kind),
+                gpu,
+            )
+
+
+def capture_gpus() -> dict[str, Any]:
+    """Returns the GPUs' part of `capture_all`. It is kept on the host, so reading it creates no context."""
+    return {name: module.get_rng_state(gpu) for name, module, gpu in _gpus()}
+
+
+def restore_gpus(state: dict[str, Any]) -> None:
+    """Restores the generators of those GPUs that both the state and this process have."""
+    for name, module, gpu in _gpus():
+        if name in state:
+            module.set_rng_state(state[name], gpu)
+
+
+def seed_gpus(seed: int) -> None:
+    """Seeds the generators of `capture_gpus`. `torch.manual_seed` also seeds GPUs that start up later."""
+    for _, module, gpu in _gpus():
+        module.set_rng_state(sys.modules["torch"].Generator(gpu).manual_seed(seed).get_state(), gpu)
 
 
 @contextlib.contextmanager
@@ -210,5 +246,10 @@ def preserved() -> Iterator[None]:
 def seeded(*numbers: int) -> Iterator[None]:
     """Within the block, all generators draw numbers that depend only on these."""
     with preserved():
-        _seed(derive(*numbers), _GENERATORS)
+        _seed(seed := derive(*numbers), ["python", "numpy"])
+        if (torch := sys.modules.get("torch")) is not None:
+            if not is_torch_seeded():
+                _default_torch_seeds.add(seed)
+            torch.default_generator.manual_seed(seed)
+            seed_gpus(seed)
         yield

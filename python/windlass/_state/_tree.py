@@ -17,6 +17,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from . import _devices
+
 FORMAT = 1
 _IN_MEMORY_BYTES_MAX = 16 << 20
 _SEQUENCES: dict[str, type] = {"list": list, "tuple": tuple, "set": set}
@@ -66,11 +68,17 @@ def dumps(tree: Any) -> bytes:
 def _pieces(tree: Any) -> list[Any]:
     buffers: list[Any] = []
     header = json.dumps({"format": FORMAT, "tree": _encode(tree, buffers)}).encode()
+    tensors = {index: buffer for index, buffer in enumerate(buffers) if _devices.is_tensor(buffer)}
+    for index, tensor in zip(tensors, _devices.to_host(list(tensors.values())), strict=True):
+        flat = tensor.resolve_conj().reshape(-1).contiguous()
+        buffers[index] = flat.view(sys.modules["torch"].uint8).numpy().data if len(flat) else b""
     return [len(header).to_bytes(8, "little"), header, *buffers]
 
 
 def loads(source: bytes | NDArray[np.uint8] | Serialized) -> Any:
     """Returns the tree that was serialized. Any `Serialized` in it shares its memory with the source.
+
+    All tensors are on the CPU, and `_devices.place` moves them to their owner.
 
     Raises:
         ValueError: If the data is damaged or has another format.
@@ -116,13 +124,11 @@ def _encode(node: Any, buffers: list[Any]) -> Any:
     for name, kind in _SEQUENCES.items():
         if isinstance(node, kind):
             return [name, [_encode(item, buffers) for item in node]]  # type: ignore[attr-defined]
-    torch = sys.modules.get("torch")
-    if torch is not None and isinstance(node, torch.Tensor):
-        if node.is_sparse:
-            return ["sparse", node.sparse_dim(), _encode(node.to_dense(), buffers)]
-        flat = node.detach().cpu().resolve_conj().reshape(-1).contiguous()
-        buffers.append(flat.view(torch.uint8).numpy().data if len(flat) else b"")
-        return ["tensor", str(node.dtype).removeprefix("torch."), list(node.shape), str(node.device)]
+    if _devices.is_tensor(node):
+        buffers.append(node.detach().to_dense() if node.is_sparse else node.detach())
+        device = getattr(node, _devices.SAVED_FROM, str(node.device))
+        dense = ["tensor", str(node.dtype).removeprefix("torch."), list(node.shape), device]
+        return ["sparse", node.sparse_dim(), dense] if node.is_sparse else dense
     raise TypeError(f"an object of type {type(node).__name__} cannot be saved")
 
 
@@ -150,15 +156,15 @@ class _Decoder:
             case ["dict" | "counter" as kind, items]:
                 decoded = {self.decode(key): self.decode(value) for key, value in items}
                 return decoded if kind == "dict" else Counter(decoded)
-            case ["sparse", dimensions, dense]:
-                return self.decode(dense).to_sparse(dimensions)
+            case ["sparse", dimensions, ["tensor", name, shape, device]]:
+                return _saved_from(device, self._tensor(name, shape).to_sparse(dimensions))
             case ["tensor", name, shape, device]:
-                return self._tensor(name, shape, device)
+                return _saved_from(device, self._tensor(name, shape))
             case [kind, items]:
                 return _SEQUENCES[kind](self.decode(item) for item in items)
         return node
 
-    def _tensor(self, dtype: str, shape: list[int], device: str) -> Any:
+    def _tensor(self, dtype: str, shape: list[int]) -> Any:
         import torch
 
         tensor = torch.empty(shape, dtype=getattr(torch, dtype), device="cpu")
@@ -166,4 +172,10 @@ class _Decoder:
             tensor.reshape(-1).view(torch.uint8).numpy()[:] = np.frombuffer(
                 self._take(tensor.nbytes), np.uint8
             )
-        return tensor.to(device)
+        return tensor
+
+
+def _saved_from(device: str, tensor: Any) -> Any:
+    if device != "cpu":
+        setattr(tensor, _devices.SAVED_FROM, device)
+    return tensor

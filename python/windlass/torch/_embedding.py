@@ -218,7 +218,7 @@ def _reduce_bags(
     return torch.nn.functional.embedding_bag(
         positions,
         rows,
-        offsets,
+        None if offsets is None else offsets.to(rows.device),
         mode=bag.mode,
         per_sample_weights=per_sample_weights,
         include_last_offset=bag.include_last_offset,

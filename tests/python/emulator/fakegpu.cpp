@@ -188,8 +188,18 @@ struct DeviceGenerator final : c10::GeneratorImpl {
   uint64_t seed() override { return ~host.seed(); }
   void set_offset(uint64_t) override {}
   uint64_t get_offset() const override { return 0; }
-  void set_state(const c10::TensorImpl& state) override { host.unsafeGetGeneratorImpl()->set_state(state); }
-  c10::intrusive_ptr<c10::TensorImpl> get_state() const override { return host.unsafeGetGeneratorImpl()->get_state(); }
+  // The state has another size than the CPU's, so that neither generator accepts the other's.
+  void set_state(const c10::TensorImpl& state) override {
+    Tensor own = host.get_state();
+    TORCH_CHECK_TYPE(state.is_cpu(), "RNG state must be a torch.ByteTensor");
+    TORCH_CHECK(state.numel() == 2 * own.numel(), "RNG state is wrong size");
+    memcpy(own.data_ptr(), state.data(), own.numel());
+    host.set_state(own);
+  }
+  c10::intrusive_ptr<c10::TensorImpl> get_state() const override {
+    c10::impl::ExcludeDispatchKeyGuard no_modes(c10::python_ks);
+    return host.get_state().repeat({2}).getIntrusivePtr();
+  }
   GeneratorImpl* clone_impl() const override {
     auto* clone = new DeviceGenerator(device_.index());
     clone->host = host.clone();
@@ -269,9 +279,9 @@ void run_on_host(const c10::OperatorHandle& op, torch::jit::Stack* stack) {
   // Dropout takes no generator, so the CPU's stands in for the device's during the call.
   auto swap_generators = [&] {
     if (generator || !op.hasTag(at::Tag::nondeterministic_seeded)) return;
-    at::Generator cpu = at::detail::getDefaultCPUGenerator();
+    at::Generator cpu = at::detail::getDefaultCPUGenerator(), host = own.get<DeviceGenerator>()->host;
     Tensor state = cpu.get_state();
-    cpu.set_state(own.get_state()), own.set_state(state);
+    cpu.set_state(host.get_state()), host.set_state(state);
   };
   swap_generators();
   op.redispatchBoxed(c10::DispatchKeySet(DispatchKey::CPU), stack);

@@ -138,7 +138,7 @@ def _default_generators():
 
 
 def _install_cuda(torch):
-    """Supplies the bindings below `torch.cuda`, whose lazy initialization and seeding then run as they are."""
+    """Supplies the bindings below `torch.cuda`, whose lazy initialization and seeding run unchanged."""
     cuda, native, accelerator = torch.cuda, torch._C, torch.accelerator
 
     def initialize():

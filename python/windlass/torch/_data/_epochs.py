@@ -11,6 +11,7 @@ from torch.utils.data import DataLoader, Subset
 from ..._batches import Batch, Epoch
 from ..._errors import refused, warn
 from ..._runtime._launcher import rank, world_size
+from ..._state._devices import as_array
 from ..._state._progress import Cursor
 from ..._strategies import Average, Strategy
 from .._model._replica import PrivateGenerator
@@ -42,11 +43,11 @@ class Fetcher:
     """A copy of a DataLoader that loads whichever batches it is given."""
 
     def __init__(self, original: DataLoader[Any]) -> None:
-        self._original, self._generator = original, PrivateGenerator()
+        self._original = original
         self._batches: list[Indices] = []
         self._has_workers = False
         options = {name: getattr(original, name) for name in _COPIED_OPTIONS}
-        self._copy = DataLoader(original.dataset, batch_sampler=self, generator=self._generator, **options)
+        self._copy = DataLoader(original.dataset, batch_sampler=self, **options)
         vars(self._copy)["is_windlass_copy"] = True
 
     def __iter__(self) -> Iterator[list[int]]:
@@ -59,8 +60,10 @@ class Fetcher:
         """
         if not self._has_workers:
             generator = None if is_repeated else self._original.generator
-            seed = torch.empty((), dtype=torch.int64, device="cpu").random_(generator=generator)
-            self._generator.manual_seed(int(seed) ^ rank())
+            seed = torch.empty((), dtype=torch.int64).random_(generator=generator)
+            # A DataLoader draws on the default device.
+            self._copy.generator = PrivateGenerator(seed.device)
+            self._copy.generator.manual_seed(int(seed) ^ rank())
         self._has_workers = self._original.persistent_workers
 
     def load(self, batches: list[Indices]) -> Iterator[Any]:
@@ -180,6 +183,6 @@ def _identity(dataset: Any) -> int:
     """Returns a hash of a dataset's length and, for a split, of the examples that it has."""
     if isinstance(dataset, Subset):
         return zlib.crc32(
-            np.asarray(dataset.indices, np.int64).tobytes(), _identity(dataset.dataset) & 0xFFFFFFFF
+            as_array(dataset.indices).astype(np.int64).tobytes(), _identity(dataset.dataset) & 0xFFFFFFFF
         )
     return length_of(dataset) or 0

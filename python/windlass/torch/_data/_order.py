@@ -20,6 +20,7 @@ from ..._errors import note, refused
 from ..._runtime import _partition
 from ..._runtime._launcher import worker_info
 from ..._state import _random
+from ..._state._devices import as_array
 from .._exchange import _group
 from ._huggingface import node_split_of
 
@@ -92,7 +93,7 @@ def labels_of(dataset: Any) -> Any:
     """Returns one label per example, or None if the dataset does not expose them."""
     if isinstance(dataset, Subset):
         labels = labels_of(dataset.dataset)
-        return None if labels is None else np.asarray(labels)[np.asarray(dataset.indices)]
+        return None if labels is None else as_array(labels)[as_array(dataset.indices)]
     tensors: Any = getattr(dataset, "tensors", ())
     return getattr(dataset, "targets", tensors[1] if len(tensors) == 2 else None)
 
@@ -115,7 +116,7 @@ class Order:
         """Returns the order of these batches, without the empty ones."""
         try:
             arrays = [
-                np.asarray(batch).astype(np.int64, casting="same_kind") for batch in batches if len(batch)
+                as_array(batch).astype(np.int64, casting="same_kind") for batch in batches if len(batch)
             ]
             indices = np.concatenate([np.empty(0, np.int64), *arrays])
         except (TypeError, ValueError) as error:

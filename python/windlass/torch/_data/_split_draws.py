@@ -21,7 +21,7 @@ from torch.nn import functional
 from torch.utils.data import get_worker_info
 
 from ..._runtime._launcher import rank
-from ..._state import _own_generators
+from ..._state import _own_generators, _random
 from .. import _patches
 
 SHUFFLES = {"shuffle", "sample", "permutation", "permuted", "randperm"}
@@ -81,6 +81,30 @@ class SplitDraws:
         return self._generators[place]
 
 
+class _TorchGenerators:
+    """Stands in for the global generator of each device. Not all of PyTorch's functions accept another."""
+
+    def __init__(self, seed: int) -> None:
+        self._seed, self._cpu = seed, torch.Generator().manual_seed(seed).get_state()
+        self._gpus: dict[str, Any] = {}
+
+    def call(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        cpu, gpus = torch.default_generator.get_state(), _random.capture_gpus()
+        torch.default_generator.set_state(self._cpu)
+        if self._gpus:
+            _random.restore_gpus(self._gpus)
+        elif gpus:
+            _random.seed_gpus(self._seed)
+        try:
+            return function(*args, **kwargs)
+        finally:
+            self._cpu = torch.default_generator.get_state()
+            torch.default_generator.set_state(cpu)
+            if gpus:
+                self._gpus = _random.capture_gpus()
+                _random.restore_gpus(gpus)
+
+
 def _calling_line(frame: FrameType) -> int | None:
     """Tells the uses of a helper apart, which may shuffle files before the split and tokens after it."""
     is_iterator = frame.f_code.co_flags & inspect.CO_GENERATOR or frame.f_code.co_name.startswith("__")
@@ -89,7 +113,7 @@ def _calling_line(frame: FrameType) -> int | None:
 
 def _new_generator(library: str, seed: int) -> Any:
     if library == "torch":
-        return torch.Generator().manual_seed(seed % (1 << 63))
+        return _TorchGenerators(seed % (1 << 63))
     return random.Random(seed) if library == "python" else np.random.RandomState(np.random.MT19937(seed))
 
 
@@ -112,11 +136,4 @@ def _draw(library: str, name: str, original: Callable[..., Any], /, *args: Any, 
         return original(*args, **kwargs)
     if library != "torch":
         return getattr(generator, name, original)(*args, **kwargs)
-    # Not all of PyTorch's functions accept a generator.
-    default, state = torch.default_generator, torch.default_generator.get_state()
-    default.set_state(generator.get_state())
-    try:
-        return original(*args, **kwargs)
-    finally:
-        generator.set_state(default.get_state())
-        default.set_state(state)
+    return generator.call(original, *args, **kwargs)

@@ -75,7 +75,7 @@ class StreamRandom:
         else:
             with _random.seeded(seed(), epoch):
                 self._globals = _random.capture_all()
-        self._key = _own_generators.digest(_tree.dumps(self._globals))
+        self._key = _own_generators.digest(_tree.dumps(_random.without_gpus(self._globals)))
         # Streams that are zipped must not draw the same numbers.
         if _open.setdefault(self._key, self) is not self:
             with _random.seeded(self._key, number):
@@ -153,7 +153,7 @@ class StreamRandom:
                 return True
         with _random.preserved():
             _random.restore_all(self._first_globals)
-            torch.empty((), dtype=torch.int64, device="cpu").random_()
+            torch.empty((), dtype=torch.int64).random_()
             after_seed = _random.capture_all()
         return bool(_changed(self._first_globals, self._globals) & _changed(after_seed, self._globals))
 
@@ -178,4 +178,4 @@ def _is_unseeded(generator: Any) -> bool:
 
 
 def _changed(before: dict[str, Any], after: dict[str, Any]) -> set[str]:
-    return {name for name, state in before.items() if _tree.dumps(state) != _tree.dumps(after[name])}
+    return {name for name in before.keys() & after if _tree.dumps(before[name]) != _tree.dumps(after[name])}

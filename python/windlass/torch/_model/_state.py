@@ -11,9 +11,11 @@ import torch
 from torch.optim import Optimizer
 
 from ..._errors import warn
+from ..._state import _devices
 from .. import _registry
 from .._noise_schedule import NoiseSchedule, scheduler_types
 from .._privacy import wrappers_of
+from .._transfer import download
 
 if TYPE_CHECKING:
     from ._replica import TorchReplica
@@ -26,6 +28,7 @@ class TrainingState:
         self, replica: "TorchReplica", joined: Sequence[Optimizer], schedulers: Sequence[Any]
     ) -> None:
         self._replica = weakref.proxy(replica)
+        _devices.register((parameter.device for parameter in replica.parameters().values()), download)
         self._joined = [weakref.ref(optimizer) for optimizer in joined]
         # The schedulers that the script has declared to step after every optimizer step.
         self._schedulers = list(schedulers)
@@ -113,7 +116,7 @@ class TrainingState:
         self.is_busy = True
         try:
             for value, state_dict, is_in_use, _ in restored:
-                value.load_state_dict(state_dict)
+                _devices.load_state_dict(value, state_dict)
                 if is_in_use and isinstance(value, Optimizer):
                     self._stepped.add(value)
         finally:
@@ -136,7 +139,7 @@ class TrainingState:
             if steps_with_optimizer:
                 _advance([value], steps)
             elif isinstance(value, Optimizer) and state_dict["state"]:
-                value.load_state_dict(value.state_dict() | {"state": state_dict["state"]})
+                _devices.load_state_dict(value, value.state_dict() | {"state": state_dict["state"]})
         self._steps, self.restores = steps, self.restores + 1
 
     def restore_released(self, file: Path, steps: int) -> None:

@@ -118,6 +118,7 @@ class TableModule(nn.Module):
         Example:
             words = windlass.torch.Embedding.from_pretrained(vectors, freeze=False)
         """
+        options.setdefault("device", embeddings.device)
         module = cls(
             options.pop("num", len(embeddings) if ids is None else None), embeddings.shape[-1], **options
         )
