@@ -11,6 +11,7 @@ import runpy
 import shutil
 import subprocess
 import sys
+import textwrap
 from pathlib import Path
 
 import interpreters
@@ -43,6 +44,17 @@ def environment(gpus: int = 2, kind: str = "cuda") -> dict[str, str]:
 def python(kind: str = "cuda") -> str:
     """Returns the interpreter to use with `environment`."""
     return interpreters.torch_python(**_emulator(kind)) if _can_emulate() else sys.executable
+
+
+def write(workspace, source: str, kind: str = "cuda") -> list[str]:
+    """Like `Workspace.write`, for a script that runs with `environment`."""
+    (workspace.path / "script.py").write_text(textwrap.dedent(source))
+    return [python(kind), "script.py"]
+
+
+def up_to(gpus: int) -> int:
+    """Returns this number, or that of the real GPUs if there are fewer."""
+    return min(gpus, len(real()) or gpus)
 
 
 @functools.cache

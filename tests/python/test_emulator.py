@@ -16,7 +16,9 @@ def test_the_emulator_follows_the_rules_of_cuda(workspace, kind):
 
 @pytest.mark.parametrize("visible", [[], ["3"], ["2", "0", "5"]])
 def test_each_process_reads_its_visible_devices_once(workspace, visible):
-    _, script = workspace.write("""
+    script = gpus.write(
+        workspace,
+        """
         import os, fakegpu, torch
 
         assert not torch.cuda.is_initialized()
@@ -24,6 +26,7 @@ def test_each_process_reads_its_visible_devices_once(workspace, visible):
             torch.ones(1, device=torch.cuda.device_count() - 1)
         os.environ["CUDA_VISIBLE_DEVICES"] = "0,1"
         print(torch._C._cuda_getDeviceCount(), fakegpu.contexts())
-    """)
+    """,
+    )
     environment = gpus.environment() | {"CUDA_VISIBLE_DEVICES": ",".join(visible)}
-    assert workspace.run(gpus.python(), script, env=environment).stdout == f"{len(visible)} {visible[-1:]}\n"
+    assert workspace.run(*script, env=environment).stdout == f"{len(visible)} {visible[-1:]}\n"

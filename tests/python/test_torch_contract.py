@@ -1,4 +1,7 @@
-"""PyTorch behaves as `_compat` and `_patches` assume, in each version of `scripts/test.sh --all pytorch`."""
+"""PyTorch behaves as `_compat` and `_patches` assume, in each version of `scripts/test.sh --all pytorch`.
+
+test_gpu_contract.py runs this file again with a GPU as the default device.
+"""
 
 import ast
 import copy
@@ -18,6 +21,9 @@ from torch.utils.data import DataLoader  # noqa: E402
 import windlass.torch  # noqa: E402
 from windlass.torch import _compat, _patches  # noqa: E402
 
+DEVICE = torch.get_default_device()
+BACKEND = "nccl" if DEVICE.type == "cuda" else "gloo"
+
 
 @pytest.fixture
 def optimizer():
@@ -28,7 +34,7 @@ def optimizer():
 def ddp(monkeypatch):
     """Creates wrappers in a process group of one rank."""
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
-    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+    dist.init_process_group(BACKEND, store=dist.HashStore(), rank=0, world_size=1)
     yield lambda: nn.parallel.DistributedDataParallel(nn.Linear(2, 2))
     dist.destroy_process_group()
 
@@ -152,7 +158,7 @@ def test_combined_schedulers_reveal_their_parts(optimizer):
 
 def test_a_replaced_step_satisfies_schedulers_and_gets_unscaled_gradients():
     parameter, seen = nn.Parameter(torch.ones(1)), []
-    optimizer, scaler = torch.optim.Adam([parameter], fused=True), torch.amp.GradScaler("cpu")
+    optimizer, scaler = torch.optim.Adam([parameter], fused=True), torch.amp.GradScaler(DEVICE.type)
     undo = _patches.replace_step(optimizer, lambda _: seen.append(parameter.grad.item()))
     with warnings.catch_warnings(action="error"):
         scheduler = lr_scheduler.StepLR(optimizer, 1)
@@ -199,7 +205,7 @@ def test_a_cross_entropy_reveals_class_weights_and_ignored_targets():
 
 def test_a_training_step_goes_through_the_patches(spy, optimizer):
     backward, step, load = spy(_patches.BACKWARD), spy(_patches.SCALER_STEP), spy(_patches.LOAD_STATE_DICT)
-    scaler, module = torch.amp.GradScaler("cpu"), nn.Sequential(nn.ReLU())
+    scaler, module = torch.amp.GradScaler(DEVICE.type), nn.Sequential(nn.ReLU())
     loss = scaler.scale(optimizer.param_groups[0]["params"][0].sum())
     loss.backward()
     scaler.step(optimizer)
@@ -213,7 +219,7 @@ def test_subclasses_and_copies_go_through_the_creation_patches(spy, optimizer):
     created = (
         copy.copy(optimizer),
         lr_scheduler.StepLR(optimizer, 1),
-        torch.amp.GradScaler("cpu"),
+        torch.amp.GradScaler(DEVICE.type),
         DataLoader([]),
     )
     assert [[args[0] for args in found] for found in calls] == [[type(value)] for value in created]
@@ -237,7 +243,7 @@ def test_process_groups_go_through_their_patches(spy, request):
     wrapper = request.getfixturevalue("ddp")()
     wrapper.register_comm_hook(None, lambda state, bucket: None)
     dist.new_group([0])
-    assert initialized == [("gloo",)] and groups[-1][:4] == (1, 0, [0], "gloo")
+    assert initialized == [(BACKEND,)] and groups[-1][:4] == (1, 0, [0], BACKEND)
     assert wrapped == [(wrapper, wrapper.module)] and hooked[0][0] is wrapper
 
 

@@ -81,7 +81,7 @@ def place(loaded: Any, like: Any) -> Any:
     if not is_tensor(loaded) or type(loaded) is not sys.modules["torch"].Tensor:
         return loaded
     # A CPU tensor of another shape may be only a placeholder.
-    if is_tensor(like) and (like.shape == loaded.shape or not like.is_cpu):
+    if is_tensor(like) and not like.is_meta and (like.shape == loaded.shape or not like.is_cpu):
         return loaded.detach().to(like.device)
     if not hasattr(loaded, SAVED_FROM):
         return loaded

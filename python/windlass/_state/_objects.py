@@ -59,7 +59,11 @@ def capture(value: Any, depth: int = 0) -> tuple[str, Any]:
         return ("tuple" if isinstance(value, tuple) else "list"), capture_all(value)
     if _is_pytree(value):
         return "pytree", capture_all(sys.modules["jax"].tree_util.tree_leaves(value))
-    if isinstance(value, _CONSTANT) or hasattr(value, "__qualname__"):
+    if (
+        isinstance(value, _CONSTANT)
+        or hasattr(value, "__qualname__")
+        or is_instance(value, "torch", "device", "dtype")
+    ):
         return "constant", None
     if hasattr(value, "__dict__"):
         return "object", capture(vars(value), depth + 1)

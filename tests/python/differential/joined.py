@@ -332,7 +332,7 @@ def case_gradient_norm_is_clipped():
 
 
 def case_a_scaler_skips_an_overflow_on_one_worker():
-    scaler = torch.amp.GradScaler("cpu", init_scale=1024, growth_interval=3)
+    scaler = torch.amp.GradScaler(torch.get_default_device().type, init_scale=1024, growth_interval=3)
     overflowing = dataset(53)
     overflowing.tensors[1][20] = 1e38
 
@@ -580,7 +580,8 @@ def case_shuffle():
 
 
 def case_shuffle_with_a_generator():
-    return fit_network(batches(dataset(53), shuffle=True, generator=torch.Generator().manual_seed(5)))
+    generator = torch.Generator(torch.get_default_device()).manual_seed(5)
+    return fit_network(batches(dataset(53), shuffle=True, generator=generator))
 
 
 def case_drop_last():

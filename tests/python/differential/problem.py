@@ -15,7 +15,7 @@ def batch_size():
 
 
 def dataset(examples=48, seed=0):
-    generator = torch.Generator().manual_seed(seed)
+    generator = torch.Generator(torch.get_default_device()).manual_seed(seed)
     x = torch.randn(examples, 5, generator=generator)
     noise = torch.randn(examples, 1, generator=generator)
     return TensorDataset(x, x[:, :1] - x[:, 1:2].tanh() + 0.3 * noise)

@@ -142,10 +142,9 @@ auto& in_flight = *new std::vector<Transfer>;
 
 void complete_transfers() {
   std::vector<Transfer> transfers;
-  {
-    std::lock_guard guard(lock);
-    transfers.swap(in_flight);
-  }
+  // Another thread's synchronization must not return before these copies are complete.
+  std::lock_guard guard(lock);
+  transfers.swap(in_flight);
   for (auto& t : transfers) {
     if (t.is_download) memcpy(t.data, t.bytes.data(), t.bytes.size());
     TORCH_CHECK(!memcmp(t.data, t.bytes.data(), t.bytes.size()), "fakegpu: pinned memory changed during a non-blocking copy");
