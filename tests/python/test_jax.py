@@ -220,3 +220,26 @@ def test_in_other_modes_a_killed_worker_continues_after_its_last_push(workspace,
     epochs = [record["epoch"] for record in trial.starts(rank=1)[-1]]
     assert epochs[0] == 5 and epochs[-1] == 9
     assert_identical(trial.result(0), trial.result(1))
+
+
+def on_four_devices(workspace, *cases):
+    command = [sys.executable, Path(__file__).with_name("jax_device_cases.py"), *cases]
+    devices = {"JAX_PLATFORMS": "cpu", "XLA_FLAGS": "--xla_force_host_platform_device_count=4"}
+    return Trial(workspace, command, env=devices)
+
+
+def test_gradients_on_several_devices_are_averaged_once(workspace):
+    on_four_devices(workspace, "sharded_gradients", "mapped_gradients").run("--workers 2")
+
+
+def test_local_steps_on_several_devices_copy_nothing_to_the_host(workspace):
+    on_four_devices(workspace, "local_steps").run("--workers 2 --mode fedavg --sync-every 4")
+
+
+@pytest.mark.parametrize("mode", ["sync", pytest.param("async", marks=slow)])
+def test_state_on_several_devices_is_restored_with_its_sharding(workspace, mode):
+    trial = on_four_devices(workspace, "restart")
+    trial.kill_worker(f"--workers 2 --mode {mode} --checkpoint-every 3steps", step=8)
+    assert trial.restart_step(rank=1) > 0
+    if mode == "sync":
+        assert all((array == 12).all() for array in trial.result().values())

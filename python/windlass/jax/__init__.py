@@ -6,10 +6,10 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 import numpy as np
-from jax.experimental import io_callback
 
 from .._errors import refused
 from .._runtime._launcher import launcher, launcher_if_training
+from ._callback import through_host
 from ._training import Training, choose_strategy
 
 __all__ = ["average", "join"]
@@ -69,7 +69,7 @@ class join:  # noqa: N801, because it is used like a function
         """
         return self._params if self._training is None else self._training.params()
 
-    def __call__(self, params: Any, examples: int, loss: float | None = None) -> Any:
+    def __call__(self, params: Any, examples: int, loss: float | jax.Array | None = None) -> Any:
         """Ends a step, and returns parameters that include the other workers' progress.
 
         Call this after every step, outside `jax.jit`. It exchanges parameter updates, unless the step has
@@ -156,11 +156,12 @@ def average(grads: Any, examples: Any) -> Any:
         examples: The number of examples in this worker's batch, which is its weight. It may be traced.
 
     Returns:
-        A pytree like `grads`, which is identical on every worker.
+        A pytree like `grads`, with the same sharding, which is identical on every worker.
 
     Raises:
-        Refused: If it is called under `jax.vmap` or `jax.grad`, or this worker's initial parameters differ
-            from the run's and the script has not read `share.params`.
+        Refused: If it is called under `jax.vmap` or `jax.grad`, or under `jax.pmap` or `shard_map` on several
+            devices, or if this worker's initial parameters differ from the run's and the script has not read
+            `share.params`.
 
     Example:
         grads = windlass.jax.average(jax.grad(loss_fn)(params, x, y), examples=len(x))
@@ -173,9 +174,8 @@ def average(grads: Any, examples: Any) -> Any:
         _latest.check_parameters()
     leaves, structure = jax.tree_util.tree_flatten(grads)
     floats = {i: jnp.asarray(leaf) for i, leaf in enumerate(leaves) if _is_float(leaf)}
-    shapes = [jax.ShapeDtypeStruct(x.shape, x.dtype) for x in floats.values()]  # type: ignore[no-untyped-call]
     try:
-        means = io_callback(_average_on_host, shapes, examples, *floats.values(), ordered=True)
+        means = through_host(_average_on_host, examples, list(floats.values()))
     except ValueError as error:
         if "io callback" not in str(error).lower():
             raise
@@ -191,7 +191,7 @@ def _is_float(leaf: Any) -> bool:
     return isinstance(leaf, float) or (hasattr(leaf, "dtype") and jnp.issubdtype(leaf.dtype, jnp.inexact))
 
 
-def _average_on_host(examples: Any, *leaves: Any) -> Any:
+def _average_on_host(examples: Any, leaves: list[Any]) -> list[Any]:
     arrays = [np.asarray(leaf) for leaf in leaves]
     # A compiled step may also run outside a training, for example to warm up.
     if _latest is None or _latest.exchange is None or _latest.strategy.is_finished:

@@ -13,6 +13,7 @@ from .._errors import refused, warn
 from .._state import _tree
 from .._state._progress import Progress
 from .._state._replica import Kind, Named, Replica
+from ._checksums import Checksums
 
 # The last part of the name of a running mean or variance, such as `['mean']`, `.var` or `['var'].value`.
 _MOMENT = re.compile(r"(?:\['|\.)(mean|var)(?:'\])?(?:\.value)?$")
@@ -34,6 +35,9 @@ class TreeReplica(Replica):
         }
         self._writers = {name: _writer(self._leaves[place]) for name, place in self._places.items()}
         self._shapes = {name: np.shape(self._leaves[place]) for name, place in self._places.items()}
+        # The latest sharding of each leaf that the script has placed itself.
+        self._shardings: dict[str, Any] = {}
+        self._record_shardings()
         self._kinds = {name: self._kind(name) for name in self._places}
         self.floats = [name for name, kind in self._kinds.items() if kind is not Kind.EXACT]
         self.rounds_parameters = any(self._dtype(name).itemsize < 4 for name in self.floats)
@@ -41,6 +45,11 @@ class TreeReplica(Replica):
         self.is_finishing = False
         # A hash of the first batch of the epoch in progress.
         self.first_batch: str | None = None
+
+    def _record_shardings(self) -> None:
+        for name, place in self._places.items():
+            if getattr(leaf := self._leaves[place], "committed", False):
+                self._shardings[name] = leaf.sharding
 
     def _dtype(self, name: str) -> Any:
         leaf = self._leaves[self._places[name]]
@@ -63,8 +72,9 @@ class TreeReplica(Replica):
         return {name: _to_numpy(self._leaves[self._places[name]]) for name in names}
 
     def write(self, arrays: Mapping[str, NDArray[Any]]) -> None:
+        self._record_shardings()
         for name, array in arrays.items():
-            self._leaves[self._places[name]] = self._writers[name](array)
+            self._leaves[self._places[name]] = self._writers[name](array, self._shardings.get(name))
 
     def wait_for_steps(self) -> None:
         self._wait()
@@ -72,6 +82,10 @@ class TreeReplica(Replica):
     def copy_floats(self) -> Named:
         """Returns the floating-point leaves in memory that survives if the script donates its arrays."""
         return {name: array.copy() for name, array in self.read(self.floats).items()}
+
+    def hash_floats(self) -> Checksums:
+        """Starts to hash the floating-point leaves on their devices."""
+        return Checksums({name: self._leaves[self._places[name]] for name in self.floats})
 
     def digest_of_keys(self) -> str:
         """Returns a hash of the random keys. Those of `jax.random.PRNGKey` are plain uint32 arrays."""
@@ -139,17 +153,18 @@ def _to_numpy(leaf: Any) -> NDArray[Any]:
     return array.astype(np.float32) if array.dtype.kind == "V" else array
 
 
-def _writer(leaf: Any) -> Callable[[NDArray[Any]], Any]:
-    """Returns a function that makes a leaf like this one, in new memory."""
+def _writer(leaf: Any) -> Callable[[NDArray[Any], Any], Any]:
+    """Returns a function that makes a leaf like this one, in new memory and with a given sharding."""
     if _is_key(leaf):
         implementation = jax.random.key_impl(leaf)
-        return lambda data: jax.random.wrap_key_data(jnp.array(data), impl=implementation)
+        return lambda data, sharding: jax.device_put(
+            jax.random.wrap_key_data(jnp.array(data), impl=implementation), sharding
+        )
     dtype = leaf.dtype if hasattr(leaf, "dtype") else np.asarray(leaf).dtype
     if isinstance(leaf, int):
         kind = type(leaf)
-        return lambda array: kind(array)
+        return lambda array, _: kind(array)
     if not isinstance(leaf, jax.Array) and not jnp.issubdtype(dtype, jnp.inexact):
         # By default, JAX would truncate these to 32 bits.
-        return lambda array: np.array(array, dtype)
-    sharding = leaf.sharding if isinstance(leaf, jax.Array) and leaf.committed else None
-    return lambda array: jax.device_put(np.array(array, dtype), sharding)
+        return lambda array, _: np.array(array, dtype)
+    return lambda array, sharding: jax.device_put(np.array(array, dtype), sharding)

@@ -13,8 +13,9 @@ from .._errors import note, refused, warn
 from .._runtime import _partition
 from .._runtime._launcher import Launcher
 from .._session import session
-from .._state._replica import Kind, Named
+from .._state._replica import Kind, Loss, Named
 from .._strategies import Average, Updates, choose
+from ._checksums import Checksums
 from ._exchange import Exchange
 from ._replica import TreeReplica, digest
 
@@ -54,8 +55,10 @@ class Training:
         strategy.prepare()
         replica.progress = strategy.progress
         self.exchange = Exchange(strategy) if isinstance(strategy, Average) else None
-        # The parameters that the script's next step starts from.
+        # The parameters that the script's next step starts from. With local steps, hashes replace them.
         self._base = replica.copy_floats()
+        self._base_hashes: Checksums | None = None
+        self._takes_local_steps = self.exchange is None and (link.takes_local_steps or link.is_federated)
         self._is_restarted = strategy.progress.target is not None
         # Whether the script holds other parameters than the run, so that a step from them is worthless.
         self._is_behind = not _are_equal(self._initial, self._base)
@@ -90,18 +93,44 @@ class Training:
                 hint="continue with the run's: add `params = share.params` after join()",
             )
 
-    def step(self, params: Any, examples: int, loss: float | None) -> Any:
+    def step(self, params: Any, examples: int, loss: Loss | None) -> Any:
         """Takes note of a local step, and returns the parameters to continue from."""
         strategy, replica = self.strategy, self._replica
         self._wait()
         strategy.before_step()
         if isinstance(strategy, Updates) and strategy.is_snapshot_current:
             self._is_behind = False
-        examples, loss = 0 if self._is_filler else int(examples), None if loss is None else float(loss)
-        if not self._is_behind:
+        examples = 0 if self._is_filler else int(examples)
+        if self._takes_local_steps and isinstance(loss, jax.Array):
+            loss = loss if loss.dtype == np.float32 else loss.astype(np.float32)
+        elif loss is not None:
+            loss = float(loss)
+        if self._is_behind:
+            self._discard_step(params)
+        else:
             replica.adopt(params)
             self._check_restored()
-        elif self._is_restarted:
+        if isinstance(strategy, Average):
+            self._average(strategy, examples, loss)
+        # A discarded step still counts toward the length of a federated round.
+        if not self._is_behind or strategy.averages or strategy.launcher.is_federated:
+            strategy.after_step(examples, loss)
+        if self._ends_epoch and isinstance(strategy, Updates) and not strategy.is_over:
+            strategy.end_round()
+        self._is_behind = self._ends_epoch = False
+        # After a restart, `_check_restored` needs the parameters once.
+        if self._takes_local_steps and not (self._is_restarted and self._initial):
+            self._base, self._base_hashes = {}, replica.hash_floats()
+        else:
+            self._base = replica.copy_floats()
+        return replica.tree(exact_from=params)
+
+    def _discard_step(self, params: Any) -> None:
+        """Retains the run's parameters, but with the sharding of the script's."""
+        current = self._replica.read(self._replica.floats)
+        self._replica.adopt(params)
+        self._replica.write(current)
+        if self._is_restarted:
             warn(
                 "the run's parameters have changed since a restarted worker saved its own, so its first "
                 "step is discarded",
@@ -113,16 +142,6 @@ class Training:
                 "discarded",
                 hint="add `params = share.params` after join()",
             )
-        if isinstance(strategy, Average):
-            self._average(strategy, examples, loss)
-        # A discarded step still counts toward the length of a federated round.
-        if not self._is_behind or strategy.averages or strategy.launcher.is_federated:
-            strategy.after_step(examples, loss)
-        if self._ends_epoch and isinstance(strategy, Updates) and not strategy.is_over:
-            strategy.end_round()
-        self._is_behind = self._ends_epoch = False
-        self._base = replica.copy_floats()
-        return replica.tree(exact_from=params)
 
     def _check_restored(self) -> None:
         """Notices a restarted script that saves its parameters, but trains on from its initial ones."""
@@ -200,12 +219,17 @@ class Training:
             params = self.step(params, 1, None)
         if not self._is_behind and strategy.progress.target is None:
             replica.adopt(params)
-            if not _are_equal(replica.read(replica.floats), self._base):
+            if self._differs_from_base():
                 self._check_shared()
                 strategy.weights_loaded()
         replica.is_finishing = True
         strategy.finish()
         return replica.tree()
+
+    def _differs_from_base(self) -> bool:
+        if self._base_hashes is not None:
+            return self._replica.hash_floats().read() != self._base_hashes.read()
+        return not _are_equal(self._replica.read(self._replica.floats), self._base)
 
     def _check_shared(self) -> None:
         if not self.strategy.progress.steps and not self.strategy.is_over:
