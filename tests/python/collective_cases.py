@@ -1,6 +1,6 @@
 """Makes seeded calls to every collective, and saves what this rank got. It runs under any launcher.
 
-    collective_cases.py OUTPUT SEED REPETITIONS
+    collective_cases.py OUTPUT SEED REPETITIONS [DEVICE]
 
 The results map a description of each call to its output tensors, or to None if the backend rejects it.
 """
@@ -22,7 +22,8 @@ LAYOUTS = ["contiguous", "transposed", "strided", "offset"]
 class Case:
     """Creates the tensors of one call."""
 
-    def __init__(self, seed, dtype, op, groups):
+    def __init__(self, seed, dtype, op, groups, device):
+        self.seed, self.device = seed, device
         choose = random.Random(seed).choice
         self.dtype, self.op, self.shape, self.layout = dtype, op, choose(SHAPES), choose(LAYOUTS)
         self.ranks, group = choose(groups)
@@ -43,6 +44,7 @@ class Case:
         else:
             values = torch.randint(-100, 100, shape, generator=self._generator)
             values = values > 0 if dtype == torch.bool else values.to(dtype)
+        values = values.to(self.device)
         # Gloo rejects or misreads many tensors that are not contiguous, so it gets the same values in order.
         if dist.get_backend() == "gloo" or self.layout == "contiguous":
             return values
@@ -114,6 +116,33 @@ def all_gather_into_tensor(case):
     return [tensor, whole]
 
 
+def all_to_all(case):
+    received, sent = case.parts(), case.parts()
+    if dist.get_backend() == "gloo":
+        # Older versions of gloo lack this call.
+        for rank, part in zip(case.ranks, received, strict=True):
+            case.run(dist.scatter, part, sent if rank == dist.get_rank() else None, rank)
+    else:
+        case.run(dist.all_to_all, received, sent)
+    return received + sent
+
+
+def all_to_all_single(case):
+    case.run(dist.all_to_all_single, out := case.tensor(is_whole=True), sent := case.tensor(is_whole=True))
+    return [out, sent]
+
+
+def uneven_all_to_all(case):
+    generator, own, row = random.Random(case.seed), case.ranks.index(dist.get_rank()), case.shape
+    rows = [[generator.randrange(3) for _ in case.ranks] for _ in case.ranks]
+    splits, tensors = ([sent[own] for sent in rows], rows[own]), []
+    for split in splits:
+        case.shape = sum(split), *row
+        tensors.append(case.tensor())
+    case.run(dist.all_to_all_single, *tensors, *splits)
+    return tensors
+
+
 def send_and_recv(case):
     """Passes two messages around a ring, receives them in the other order, and forwards one."""
     if len(case.ranks) == 1:
@@ -146,6 +175,7 @@ def objects(case):
 
 REDUCTIONS = [all_reduce, reduce, reduce_scatter, reduce_scatter_tensor]
 COPIES = [broadcast, gather, scatter, all_gather, all_gather_into_tensor, send_and_recv, objects]
+COPIES += [all_to_all, all_to_all_single, uneven_all_to_all]
 
 
 def calls():
@@ -158,7 +188,7 @@ def calls():
     yield from itertools.product(COPIES, DTYPES, [None])
 
 
-def main(output, seed, repetitions):
+def main(output, seed, repetitions, device="cpu"):
     dist.init_process_group("gloo")
     world = list(range(dist.get_world_size()))
     groups = [(world, None)] * 3 + [
@@ -166,11 +196,11 @@ def main(output, seed, repetitions):
     ]
     results = {}
     for index, (function, dtype, op) in enumerate(list(calls()) * repetitions):
-        case = Case(seed * 100_000 + index, dtype, op, groups)
+        case = Case(seed * 100_000 + index, dtype, op, groups, device)
         if dist.get_rank() in case.ranks:
             name = f"{function.__name__} {case} #{index}"
             try:
-                results[name] = [tensor.contiguous().clone() for tensor in function(case)]
+                results[name] = [tensor.cpu().contiguous().clone() for tensor in function(case)]
             except (RuntimeError, ValueError):
                 if dist.get_backend() != "gloo":
                     raise
@@ -180,4 +210,4 @@ def main(output, seed, repetitions):
 
 
 if __name__ == "__main__":
-    main(sys.argv[1], int(sys.argv[2]), int(sys.argv[3]))
+    main(sys.argv[1], int(sys.argv[2]), int(sys.argv[3]), *sys.argv[4:])

@@ -3,6 +3,7 @@
 import sys
 import textwrap
 
+import gpus
 from interpreters import torch_python
 
 ENVIRONMENT = {
@@ -46,7 +47,7 @@ def write(workspace, source):
     return workspace.write(PRELUDE + textwrap.dedent(source))[1]
 
 
-def start(workspace, flags, *script, env=None):
+def start(workspace, flags, *script, env=None, gpu_count=0):
     """Starts a script under `python -m windlass`, with `run` as the run directory."""
     command = [
         "windlass",
@@ -55,12 +56,12 @@ def start(workspace, flags, *script, env=None):
         "run",
         *flags.split(),
         "--",
-        torch_python(),
+        gpus.python() if gpu_count else torch_python(),
         "-m",
         "windlass",
         *script,
     ]
-    return workspace.start(*command, env=ENVIRONMENT | (env or {}))
+    return workspace.start(*command, env=_environment(gpu_count) | (env or {}))
 
 
 def train(workspace, source, flags="--workers 2", code=0):
@@ -68,16 +69,22 @@ def train(workspace, source, flags="--workers 2", code=0):
     return start(workspace, flags, write(workspace, source)).finish(code)
 
 
-def torchrun(workspace, ranks, *script):
+def torchrun(workspace, ranks, *script, gpu_count=0):
     """Runs a script under torchrun, whose store listens on a free port."""
     options = (
         f"--nproc-per-node {ranks} --rdzv-backend c10d --rdzv-endpoint 127.0.0.1:0 --local-addr 127.0.0.1"
     )
     runner = workspace.write(PRELUDE + _RUN_WITHOUT_SHUTDOWN, "runner.py")[1]
-    command = [torch_python(), "-m", "torch.distributed.run", *options.split(), runner, *script]
-    return workspace.run(*command, env=ENVIRONMENT)
+    python = gpus.python() if gpu_count else torch_python()
+    command = [python, "-m", "torch.distributed.run", *options.split(), runner, *script]
+    return workspace.run(*command, env=_environment(gpu_count))
 
 
 def records(workspace, ranks=2):
     """What each rank has passed to `record`."""
     return [workspace.json(f"record-{rank}.json") for rank in range(ranks)]
+
+
+def _environment(gpu_count):
+    # Without the last variable, a script runs a second time to get all GPUs.
+    return ENVIRONMENT | (gpus.environment(gpu_count) | {"WINDLASS_PROCESS_GROUP": "1"} if gpu_count else {})

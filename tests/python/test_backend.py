@@ -16,23 +16,24 @@ CASES = Path(__file__).with_name("collective_cases.py")
 
 
 @pytest.mark.parametrize(
-    ("size", "flags", "repetitions"),
+    ("size", "flags", "repetitions", "device"),
     [
-        pytest.param(2, "--servers 1", 1, marks=pytest.mark.slow),
-        (3, "--servers 2", 1),
-        pytest.param(2, "--servers 2 --shards-per-server 3", 10, marks=pytest.mark.slow),
-        pytest.param(3, "--servers 1", 10, marks=pytest.mark.slow),
+        pytest.param(2, "--servers 1", 1, "cuda", marks=pytest.mark.gpu),
+        (3, "--servers 2", 1, "cpu"),
+        pytest.param(2, "--servers 2 --shards-per-server 3", 10, "cpu", marks=pytest.mark.slow),
+        pytest.param(3, "--servers 1", 10, "cpu", marks=pytest.mark.slow),
     ],
 )
-def test_collectives_agree_with_gloo(workspace, size, flags, repetitions):
+def test_collectives_agree_with_gloo(workspace, size, flags, repetitions, device):
+    script = CASES, "windlass", SEED, repetitions, device
+    ranks.start(workspace, f"--workers {size} {flags}", *script, gpu_count=int(device == "cuda")).finish()
     ranks.torchrun(workspace, size, CASES, "gloo", SEED, repetitions)
-    ranks.start(workspace, f"--workers {size} {flags}", CASES, "windlass", SEED, repetitions).finish()
     for rank in range(size):
         expected, found = (torch.load(workspace.path / f"{name}-{rank}.pt") for name in ("gloo", "windlass"))
         assert found.keys() == expected.keys()
         supported = [name for name in expected if expected[name] is not None]
         # In PyTorch 2.7, gloo lacks one of the collectives.
-        kinds, fraction = (10, 0.7) if torch.__version__ < "2.8" else (11, 0.8)
+        kinds, fraction = (13, 0.7) if torch.__version__ < "2.8" else (14, 0.8)
         assert len({name.split()[0] for name in supported}) == kinds
         assert len(supported) > fraction * len(expected)
         for name in supported:
@@ -105,15 +106,29 @@ def test_calls_overlap_with_the_script_and_with_other_groups(workspace):
     assert ranks.records(workspace) == [{"first": [2], "second": [2]}] * 2
 
 
+def test_parts_may_differ_in_size(workspace):
+    source = """
+    dist.init_process_group()
+    for unit in 1, 100_000:
+        parts = [torch.arange(unit * length) + rank for length in (1, 2)]
+        dist.reduce_scatter(out := torch.empty_like(parts[rank]), parts)
+        assert out.equal(2 * torch.arange(len(out)) + 1)
+        dist.all_to_all(outputs := [out, out.clone()], parts)
+        assert all(part.equal(torch.arange(len(out)) + sender) for sender, part in enumerate(outputs))
+    """
+    ranks.train(workspace, source)
+
+
 def test_what_is_not_supported_raises_by_name_and_leaves_the_group_usable(workspace):
     source = """
     dist.init_process_group()
     x, errors = torch.ones(2), []
     for call in [
-        lambda: dist.all_to_all_single(torch.ones(2), x),
-        lambda: dist.all_to_all([x, x], [x, x]),
+        lambda: dist.all_to_all_single(torch.ones(3), x),
+        lambda: dist.all_to_all_single(torch.ones(4), x),
+        lambda: dist.all_to_all([x], [x, x]),
         lambda: dist.recv(x),
-        lambda: dist.all_reduce(x.to_sparse()),
+        lambda: dist.broadcast(x.to_sparse(), 0),
         lambda: dist.all_reduce(x, dist.ReduceOp.BAND),
         lambda: dist.monitored_barrier(),
         lambda: dist.distributed_c10d._get_default_store().get("key"),
@@ -127,8 +142,9 @@ def test_what_is_not_supported_raises_by_name_and_leaves_the_group_usable(worksp
     """
     ranks.train(workspace, source)
     names = [
-        "all_to_all_single",
-        "all_to_all",
+        "cannot split 3 rows",
+        "has sent 4 bytes",
+        "needs 2 inputs and outputs",
         "recv without a source",
         "sparse",
         "BAND",

@@ -11,6 +11,9 @@ The code relies on these rules of PyTorch, from "CUDA semantics" and the note on
 4. Freed pinned memory is cached, and is reused only after the copies that involve it have completed. Each
    transfer can therefore allocate its own buckets, and an upload can drop them without waiting.
 5. A backward operation, and a hook after it, runs on the stream of the forward operation.
+6. A future orders streams only on the devices that it was created with. Its callbacks run on other streams,
+   with the current device of the thread that completed it.
+7. A new thread's current device is GPU 0. Pinning memory or restoring a stream can create a context there.
 """
 
 import contextlib
@@ -18,12 +21,14 @@ import functools
 import os
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Any
+from typing import Any, TypeVar
 
 import torch
 from torch import Tensor
 
 from .._errors import refused
+
+T = TypeVar("T")
 
 _BLOCKING_VARIABLE = "WINDLASS_BLOCKING_COPIES"
 # PyTorch rounds pinned allocations up to a power of two.
@@ -41,7 +46,11 @@ class Download:
         self._copies: list[Tensor] = []
         for tensor, pinned in zip(tensors, _staging_for(tensors), strict=True):
             source = prepare(tensor)
-            self._copies.append(source.cpu() if pinned is None else pinned.copy_(source, non_blocking=True))
+            if pinned is None:
+                self._copies.append(source.cpu())
+            else:
+                # PyTorch would conjugate or negate on the host, before the copy has arrived.
+                self._copies.append(pinned.copy_(source.resolve_conj().resolve_neg(), non_blocking=True))
         self._events = list(_record_events(tensors).values())
 
     def is_done(self) -> bool:
@@ -80,6 +89,54 @@ def upload(targets: Sequence[Tensor], sources: Sequence[Tensor], is_final: bool 
     for (target, source), pinned in zip(staged, _staging_for([pair[0] for pair in staged]), strict=True):
         assert pinned is not None
         target.copy_(pinned.copy_(source), non_blocking=True)
+
+
+def empty_on_host(targets: Sequence[Tensor]) -> list[Tensor]:
+    """Returns uninitialized contiguous tensors, to be filled and then uploaded with `is_final`."""
+    return [
+        torch.empty(target.shape, dtype=target.dtype, device="cpu") if pinned is None else pinned
+        for target, pinned in zip(targets, _staging_for(targets), strict=True)
+    ]
+
+
+def wait_for_streams(tensors: Iterable[Tensor]) -> None:
+    """Waits for this thread's work on the tensors, after which any stream may use or free them."""
+    for device in _devices_with_streams(tensors):
+        _current_stream(device).record_event().synchronize()
+
+
+class Handover:
+    """Passes tensors to another thread, without waiting for the work that this one has queued on them.
+
+    Outputs need this too, because earlier work may still use their memory (rule 3).
+    """
+
+    def __init__(self, tensors: Iterable[Tensor]) -> None:
+        self._events = {d: _current_stream(d).record_event() for d in _devices_with_streams(tensors)}
+        for device, event in self._events.items():
+            if not _is_asynchronous(device):
+                event.synchronize()
+
+    def run(self, use: Callable[..., T], *args: Any) -> T:
+        """Calls `use` on side streams that follow that work. It must wait for what it queues on them."""
+        if not self._events:
+            return use(*args)
+        with _on_streams(map(_side_stream, self._events)):
+            for device, event in self._events.items():
+                _current_stream(device).wait_event(event)
+            return use(*args)
+
+
+def future_for(tensors: Iterable[Tensor]) -> tuple[torch.futures.Future[Any], Callable[[Any], None]]:
+    """Returns a future for results on the tensors' devices, and a function that sets its result (rule 6)."""
+    devices = _devices_with_streams(tensors)
+    future: torch.futures.Future[Any] = torch.futures.Future(devices=[*devices])
+
+    def set_result(value: Any) -> None:
+        with _on_device(devices[0]):
+            future.set_result(value)
+
+    return future, set_result if devices else future.set_result
 
 
 def mark_ready(tensor: Tensor) -> None:
@@ -151,8 +208,7 @@ def _staging_for(tensors: Sequence[Tensor]) -> Iterator[Tensor | None]:
             continue
         if free is None or len(free) < size:
             length = max(size, min(remaining, _BUCKET_BYTES))
-            # A new thread's current device is GPU 0, on which pinning could create a context.
-            with torch.get_device_module(tensor.device).device(tensor.device):
+            with _on_device(tensor.device):
                 free = torch.empty(length, dtype=torch.uint8, device="cpu", pin_memory=True)
         yield free[: _dense_bytes(tensor)].view(tensor.dtype).view(tensor.shape)
         free, remaining = free[size:], remaining - size
@@ -164,6 +220,10 @@ def _dense_bytes(tensor: Tensor) -> int:
 
 def _record_events(tensors: Iterable[Tensor]) -> dict[torch.device, Any]:
     return {device: _current_stream(device).record_event() for device in _asynchronous_devices(tensors)}
+
+
+def _devices_with_streams(tensors: Iterable[Tensor]) -> list[torch.device]:
+    return list({tensor.device for tensor in tensors if not tensor.is_cpu and _has_streams(tensor.device)})
 
 
 def _asynchronous_devices(tensors: Iterable[Tensor]) -> list[torch.device]:
@@ -193,9 +253,15 @@ def _side_stream(device: torch.device) -> Any:
     return torch.get_device_module(device).Stream(device)
 
 
+def _on_device(device: torch.device) -> Any:
+    """Makes a device the current one within a block (rule 7)."""
+    return torch.get_device_module(device).device(device)
+
+
 @contextlib.contextmanager
 def _on_streams(streams: Iterable[Any]) -> Iterator[None]:
     with contextlib.ExitStack() as stack:
         for stream in streams:
+            stack.enter_context(_on_device(stream.device))
             stack.enter_context(torch.get_device_module(stream.device).stream(stream))
         yield

@@ -15,7 +15,7 @@ from ..._runtime._launcher import is_alone, launcher, world_size
 from ..._session import session
 from .. import _patches
 from .._patches import Function
-from ._backend import NAME, ProcessGroup
+from ._backend import DEVICE_TYPES, NAME, ProcessGroup
 from ._local import LocalTrainer
 from ._rank import Rank
 from ._synchronous import SynchronousTrainer
@@ -28,7 +28,7 @@ _TIMEOUT = timedelta(minutes=30)
 
 def install() -> None:
     """Registers the backend."""
-    dist.Backend.register_backend(NAME, _create, extended_api=True, devices=["cpu", "cuda"])
+    dist.Backend.register_backend(NAME, _create, extended_api=True, devices=list(DEVICE_TYPES))
     _patches.INIT_PROCESS_GROUP.install(functools.partial(_init_process_group, None))
     _patches.NEW_GROUP.install(_new_group)
 

@@ -1,6 +1,5 @@
 """Implements PyTorch's process group interface."""
 
-import contextlib
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from typing import Any, NoReturn
@@ -11,13 +10,18 @@ import torch.distributed as dist
 from torch import Tensor
 
 from ..._windlass import Group, Residuals
+from .._transfer import Handover, download, empty_on_host
+from ._checkpoints import is_saving_thread
 from ._collectives import Call, Reduction, op_name
 from ._link import WORLD, Link
-from ._memory import Bytes, describe, prepared, read, writing
+from ._memory import Bytes, describe, dtype_name, prepared, read, read_each, store, updating, writing
 from ._messages import Route
-from ._work import Work
+from ._sparse import can_sum_sparse, sum_sparse
+from ._uncompiled import uncompiled_methods
+from ._work import Waits, Work
 
 NAME = "windlass"
+DEVICE_TYPES = ("cpu", "cuda")
 
 Tensors = Tensor | Sequence[Tensor]
 # One collective on one set of tensors: its description, and what runs in the background.
@@ -43,6 +47,7 @@ class _Features:
         return False
 
 
+@uncompiled_methods
 class ProcessGroup(dist.ProcessGroup):
     """Every call returns at once, and runs on the group's thread. Options are read before it returns."""
 
@@ -61,24 +66,40 @@ class ProcessGroup(dist.ProcessGroup):
         return _Features()
 
     @property
+    def _device_types(self) -> list[torch.device]:
+        return [torch.device(kind) for kind in DEVICE_TYPES]
+
+    @property
     def group_name(self) -> Any:
         return self._name
 
     def set_timeout(self, timeout: Any) -> None:
         self._timeout = timeout.total_seconds()
 
-    def _start(self, jobs: Sequence[Job], outputs: list[Tensor], opts: Any) -> Work:
+    def _start(self, jobs: Sequence[Job], outputs: list[Tensor], inputs: list[Tensor], opts: Any) -> Work:
+        # The inputs are downloaded only in their turn, because an earlier call may still write to them.
+        link, handover = self._link, Handover(outputs + inputs)
+
         def run(group: Group) -> None:
             for name, job in jobs:
-                job(Call(group, self._link.rank, self._ranks, f"calling {name}"))
+                handover.run(job, Call(group, link.rank, self._ranks, f"calling {name}"))
 
+        if is_saving_thread():
+            channel, waits = link.channel(f"saves of {self._route_name}", self._ranks), Waits(lambda _: None)
+        else:
+            channel, waits = self._channel, link.waits
+            link.calls += 1
         # An unset timeout is negative.
         timeout = opts.timeout.total_seconds() if hasattr(opts, "timeout") else 0
-        self._link.calls += 1
-        task = self._channel.submit(run, timeout if timeout > 0 else self._timeout)
-        return Work(task, outputs, jobs[0][0] if jobs else "an empty call", self._link.waits)
+        task = channel.submit(run, timeout if timeout > 0 else self._timeout)
+        return Work(task, outputs, jobs[0][0] if jobs else "an empty call", waits)
 
     def allreduce(self, tensors: Tensors, opts: Any = None) -> Work:  # type: ignore[override]
+        tensors = [tensors] if isinstance(tensors, Tensor) else tensors
+        if can_sum_sparse(tensors) and op_name(_op(opts)) == "SUM":
+            (tensor,) = tensors
+            name = f"all_reduce(SUM) on a sparse tensor of {describe(tensor)}"
+            return self._start([(name, lambda call: sum_sparse(call, tensor))], [tensor], [], opts)
         return self._reduce("all_reduce", tensors, opts, None)
 
     def reduce(self, tensors: Tensors, opts: Any) -> Work:  # type: ignore[override]
@@ -91,29 +112,32 @@ class ProcessGroup(dist.ProcessGroup):
             reduction = Reduction.of(call, op, tensor.dtype)
 
             def run(call: Call) -> None:
-                with writing(tensor) as data:
+                if root not in (None, call.rank):
+                    return call.reduce(read(tensor), reduction, root)
+                with updating(tensor) as data:
                     call.reduce(data, reduction, root)
 
             to = "" if root is None else f" to rank {root}"
             return f"{call}({op_name(op)}) on {describe(tensor)}{to}", run
 
-        return self._start([job(tensor) for tensor in outputs], outputs, opts)
+        return self._start([job(tensor) for tensor in outputs], outputs, [], opts)
 
     def broadcast(self, tensors: Tensors, opts: Any) -> Work:  # type: ignore[override]
         (tensor,), root = prepared("broadcast", tensors), self._ranks[getattr(opts, "rootRank", opts)]
 
         def run(call: Call) -> None:
-            with contextlib.nullcontext(read(tensor)) if call.rank == root else writing(tensor) as data:
+            if call.rank == root:
+                return call.broadcast(read(tensor), root)
+            with writing(tensor) as (data,):
                 call.broadcast(data, root)
 
-        return self._start([(f"broadcast of {describe(tensor)} from rank {root}", run)], [tensor], opts)
+        return self._start([(f"broadcast of {describe(tensor)} from rank {root}", run)], [tensor], [], opts)
 
     def allgather(self, outputs: Sequence[Any], inputs: Tensors, opts: Any = None) -> Work:
         (tensor,), parts = prepared("all_gather", inputs), prepared("all_gather", _only_list(outputs))
         self._check_parts("all_gather", parts, tensor, may_differ=True)
-        is_even = all(part.numel() == tensor.numel() for part in parts)
-        name = f"all_gather of {describe(tensor) if is_even else 'parts of different sizes'}"
-        return self._start([(name, lambda call: _gather(call, parts, tensor, None))], parts, opts)
+        name = f"all_gather of {_describe_parts(parts)}"
+        return self._start([(name, lambda call: _gather(call, parts, tensor, None))], parts, [tensor], opts)
 
     def gather(self, outputs: Sequence[Any], inputs: Tensors, opts: Any) -> Work:  # type: ignore[override]
         (tensor,), root = prepared("gather", inputs), self._ranks[opts.rootRank]
@@ -121,7 +145,7 @@ class ProcessGroup(dist.ProcessGroup):
         if root == self._link.rank:
             self._check_parts("gather", parts, tensor)
         name = f"gather of {describe(tensor)} to rank {root}"
-        return self._start([(name, lambda call: _gather(call, parts, tensor, root))], parts, opts)
+        return self._start([(name, lambda call: _gather(call, parts, tensor, root))], parts, [tensor], opts)
 
     def gather_single(self, output: Tensor, tensor: Tensor, opts: Any) -> Work:
         is_root = opts.rootRank == self.rank()
@@ -138,42 +162,63 @@ class ProcessGroup(dist.ProcessGroup):
             self._check_parts("scatter", parts, tensor)
 
         def run(call: Call) -> None:
-            with writing(tensor) as out:
-                call.scatter(out, [read(part) for part in parts], root)
+            with writing(tensor) as (out,):
+                call.scatter(out, read_each(parts), root)
 
-        return self._start([(f"scatter of {describe(tensor)} from rank {root}", run)], [tensor], opts)
+        return self._start([(f"scatter of {describe(tensor)} from rank {root}", run)], [tensor], parts, opts)
 
     def all_gather_single_coalesced(self, outputs: Tensors, inputs: Tensors, opts: Any = None) -> Work:
         def job(whole: Tensor, tensor: Tensor) -> Job:
             self._check_whole("all_gather", whole, tensor)
 
             def run(call: Call) -> None:
-                with writing(whole) as out:
+                with writing(whole) as (out,):
                     call.gather(self._split(out), read(tensor))
 
             return f"all_gather of {describe(tensor)}", run
 
-        wholes = prepared("all_gather", outputs)
-        pairs = zip(wholes, prepared("all_gather", inputs), strict=True)
-        return self._start([job(*pair) for pair in pairs], wholes, opts)
+        wholes, tensors = prepared("all_gather", outputs), prepared("all_gather", inputs)
+        return self._start([job(*pair) for pair in zip(wholes, tensors, strict=True)], wholes, tensors, opts)
 
     def reduce_scatter(self, outputs: Tensors, inputs: Sequence[Any], opts: Any = None) -> Work:  # type: ignore[override]
         (tensor,), parts = prepared("reduce_scatter", outputs), prepared("reduce_scatter", _only_list(inputs))
-        self._check_parts("reduce_scatter", parts, tensor)
-        job = _reduce_scatter(tensor, lambda: [read(part) for part in parts], _op(opts))
-        return self._start([job], [tensor], opts)
+        self._check_parts("reduce_scatter", parts, tensor, may_differ=True)
+        job = _reduce_scatter(tensor, _describe_parts(parts), lambda: read_each(parts), _op(opts))
+        return self._start([job], [tensor], parts, opts)
 
     def reduce_scatter_single_coalesced(self, outputs: Tensors, inputs: Tensors, opts: Any = None) -> Work:
         def job(tensor: Tensor, whole: Tensor) -> Job:
             self._check_whole("reduce_scatter", whole, tensor)
-            return _reduce_scatter(tensor, lambda: self._split(read(whole)), _op(opts))
+            return _reduce_scatter(tensor, describe(tensor), lambda: self._split(read(whole)), _op(opts))
 
-        tensors = prepared("reduce_scatter", outputs)
-        pairs = zip(tensors, prepared("reduce_scatter", inputs), strict=True)
-        return self._start([job(*pair) for pair in pairs], tensors, opts)
+        tensors, wholes = prepared("reduce_scatter", outputs), prepared("reduce_scatter", inputs)
+        return self._start([job(*pair) for pair in zip(tensors, wholes, strict=True)], tensors, wholes, opts)
+
+    def alltoall(self, outputs: Tensors, inputs: Tensors, opts: Any = None) -> Work:  # type: ignore[override]
+        received, sent = prepared("all_to_all", outputs), prepared("all_to_all", inputs)
+        return self._start([self._all_to_all(received, sent)], received, sent, opts)
+
+    def all_to_all_single(  # type: ignore[override]
+        self, output: Tensor, tensor: Tensor, output_rows: list[int], input_rows: list[int], opts: Any = None
+    ) -> Work:
+        output, tensor = prepared("all_to_all", [output, tensor])
+        job = self._all_to_all(self._split_rows(output, output_rows), self._split_rows(tensor, input_rows))
+        return self._start([job], [output], [tensor], opts)
+
+    def _all_to_all(self, received: Sequence[Tensor], sent: Sequence[Tensor]) -> Job:
+        if not len(received) == len(sent) == self.size():
+            raise RuntimeError(
+                f"all_to_all needs {self.size()} inputs and outputs, but got {len(sent)} and {len(received)}"
+            )
+
+        def run(call: Call) -> None:
+            with writing(*received) as outputs:
+                call.all_to_all(outputs, read_each(sent))
+
+        return f"all_to_all of {dtype_name(sent[0].dtype)} elements", run
 
     def barrier(self, opts: Any = None) -> Work:
-        return self._start([("barrier", Call.barrier)], [], opts)
+        return self._start([("barrier", Call.barrier)], [], [], opts)
 
     def send(self, tensors: Tensors, peer: int, tag: int = 0) -> Work:
         (tensor,), route = prepared("send", tensors), self._route(self._link.rank, self._ranks[peer])
@@ -188,16 +233,16 @@ class ProcessGroup(dist.ProcessGroup):
     def average_gradients(self, bucket: Tensor, sizes: list[int], residuals: Residuals) -> Future[None]:
         """Averages concatenated gradients of these sizes in place, through the run's codecs."""
         (tensor,) = prepared("compressed gradients", bucket)
-        activity = f"averaging a DDP bucket of {describe(tensor)}"
+        activity, handover = f"averaging a DDP bucket of {describe(tensor)}", Handover([tensor])
 
         def run(group: Group) -> None:
-            own = tensor.to("cpu", torch.float32)
-            mean = torch.empty_like(own)
+            own = download([tensor])[0].float()
+            (mean,) = empty_on_host([tensor if tensor.dtype == own.dtype else own])
             gradients = np.split(read(own).view(np.float32), np.cumsum(sizes[:-1], dtype=int))
             group.average(gradients, read(mean).view(np.float32), residuals, activity)
-            tensor.copy_(mean)
+            store([tensor], [mean])
 
-        return self._channel.submit(run, self._timeout)
+        return self._channel.submit(lambda group: handover.run(run, group), self._timeout)
 
     def _route(self, source: int, destination: int) -> Route:
         if source == destination:
@@ -208,6 +253,11 @@ class ProcessGroup(dist.ProcessGroup):
 
     def _split(self, whole: Bytes) -> list[Bytes]:
         return np.split(whole, self.size())
+
+    def _split_rows(self, whole: Tensor, rows: Sequence[int]) -> Sequence[Tensor]:
+        if not len(rows) and len(whole) % self.size():
+            raise RuntimeError(f"all_to_all cannot split {len(whole)} rows evenly among {self.size()} ranks")
+        return whole.split_with_sizes(list(map(int, rows)) or [len(whole) // self.size()] * self.size())
 
     def _check_whole(self, call: str, whole: Tensor, part: Tensor) -> None:
         if (whole.dtype, whole.numel()) != (part.dtype, part.numel() * self.size()):
@@ -229,9 +279,8 @@ class ProcessGroup(dist.ProcessGroup):
     allgather_into_tensor_coalesced = all_gather_single_coalesced  # type: ignore[assignment]
     reduce_scatter_single = _reduce_scatter_base = reduce_scatter_single_coalesced  # type: ignore[assignment]
     reduce_scatter_tensor_coalesced = reduce_scatter_single_coalesced  # type: ignore[assignment]
+    alltoall_base = all_to_all_single  # type: ignore[assignment]
 
-    all_to_all_single = alltoall_base = _unsupported("all_to_all_single")
-    alltoall = _unsupported("all_to_all")
     allgather_coalesced = _unsupported("all_gather_coalesced")
     monitored_barrier = _unsupported("monitored_barrier")
     recv_anysource = _unsupported("recv without a source rank")
@@ -248,15 +297,20 @@ def _only_list(lists: Sequence[Any]) -> Sequence[Tensor]:
 
 
 def _gather(call: Call, parts: list[Tensor], tensor: Tensor, root: int | None) -> None:
-    with contextlib.ExitStack() as stack:
-        call.gather([stack.enter_context(writing(part)) for part in parts], read(tensor), root)
+    with writing(*parts) as outputs:
+        call.gather(outputs, read(tensor), root)
 
 
-def _reduce_scatter(tensor: Tensor, read_parts: Callable[[], list[Bytes]], op: Any) -> Job:
+def _describe_parts(parts: list[Tensor]) -> str:
+    is_even = all(part.numel() == parts[0].numel() for part in parts)
+    return describe(parts[0]) if is_even else "parts of different sizes"
+
+
+def _reduce_scatter(tensor: Tensor, sizes: str, read_parts: Callable[[], list[Bytes]], op: Any) -> Job:
     reduction = Reduction.of("reduce_scatter", op, tensor.dtype)
 
     def run(call: Call) -> None:
-        with writing(tensor) as out:
+        with writing(tensor) as (out,):
             call.reduce_scatter(out, read_parts(), reduction)
 
-    return f"reduce_scatter({op_name(op)}) of {describe(tensor)} per rank", run
+    return f"reduce_scatter({op_name(op)}) of {sizes} per rank", run

@@ -5,6 +5,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 import torch
+import torch.distributed as dist
 
 from ..._windlass import Group
 from ._memory import Bytes, dtype_name
@@ -105,6 +106,24 @@ class Call(NamedTuple):
                 self._copy(len(out), 1, inputs.get(rank), {root: out} if rank == self.rank else {}, rank)
         if inputs:
             out[:] = inputs[root]
+
+    def all_to_all(self, outputs: Sequence[Bytes], parts: Sequence[Bytes]) -> None:
+        """Sends a part to each rank, and fills an output from each. Only those two ranks know its size."""
+        received: dict[int, bytes] = {}
+        for rank, part in zip(self.ranks, parts, strict=True):
+            if rank != self.rank:
+                self.group.gather(part.tobytes(), [rank], self.activity)
+                continue
+            messages = self.group.gather(b"", [rank], self.activity)
+            received = dict(zip(sorted(self.ranks), messages, strict=True)) | {rank: part.tobytes()}
+        # The outputs may overlap the parts, so they are written last.
+        for rank, out in zip(self.ranks, outputs, strict=True):
+            if len(received[rank]) != len(out):
+                raise dist.DistBackendError(
+                    f"rank {rank} has sent {len(received[rank])} bytes in all_to_all, but rank {self.rank} "
+                    f"expects {len(out)}"
+                )
+            out[:] = np.frombuffer(received[rank], np.uint8)
 
     def barrier(self) -> None:
         """Waits for all ranks."""

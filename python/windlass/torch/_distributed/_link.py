@@ -14,7 +14,8 @@ import torch.distributed as dist
 from ..._errors import with_hint
 from ..._runtime._launcher import Launcher
 from ..._windlass import Client, Group, Refused, RolledBack, RunEnded
-from ._work import Lane, Waits
+from ._checkpoints import wait_for_saves
+from ._work import Lane, Waits, resolve
 
 T = TypeVar("T")
 
@@ -89,6 +90,7 @@ class Link:
 
     def define_model(self, variables: list[tuple[str, tuple[int, ...], bool]], activity: str) -> None:
         """Has the servers start again with rank 0's variables. All ranks must call this together."""
+        wait_for_saves()
         self.wait_for_collectives()
         self.is_reconnecting, revision = True, self.client.model_revision()
         # Rank 0 may pass the barrier, and cut the connections, before another rank has heard of it.
@@ -130,6 +132,12 @@ class Channel:
 
     def submit(self, call: Callable[[Group], T], timeout: float) -> Future[T]:
         """Queues a collective call."""
+        if self.lane.is_current():
+            # A callback may wait for its own call, as in PowerSGD. Running that call ahead of the queue also
+            # gives the same order as on a rank whose future was complete before it got the callback.
+            future: Future[T] = Future()
+            resolve(future, lambda: self.run(call, timeout))
+            return future
         self._last_collective = self.lane.submit(lambda: self.run(call, timeout))
         return self._last_collective
 

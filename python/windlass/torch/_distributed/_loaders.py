@@ -13,6 +13,7 @@ from .. import _patches
 from .._compat import LoaderIterator, index_source_of, position_of, sampler_of
 from .._data._order import length_of
 from .._steps import examples_in
+from ._uncompiled import uncompiled
 
 # The attributes of a loader's iterator that hold its `_Epoch`, and the sizes of its next batches.
 _EPOCH, _SIZES = "_windlass_epoch", "_windlass_sizes"
@@ -79,6 +80,7 @@ class Loaders:
         _patches.LOADER_NEXT.install(self._next_batch)
         _patches.LOADER_NEXT_INDICES.install(_next_indices)
 
+    @uncompiled
     def _next_batch(self, fetch: Callable[..., Any], iterator: LoaderIterator) -> Any:
         if not torch.is_grad_enabled():
             return _with_size(fetch(iterator), iterator)[0]

@@ -13,12 +13,12 @@ from torch.optim import Optimizer
 from ..._errors import note, refused, warn
 from ..._runtime._connection import Connection
 from ..._runtime._launcher import Launcher
-from ..._state import _tree
-from ..._state._replica import Replica
+from ..._state._replica import Loss, Replica
 from ..._state._variables import Variables
 from ..._strategies import RankUpdates
 from .. import _registry
 from .._compat import is_in_join, uses_python_reducer
+from .._transfer import future_for
 from ._ddp import DdpReplica, Wrapped, is_sharded
 from ._trainer import Trainer
 
@@ -41,8 +41,8 @@ class LocalTrainer(Trainer):
         # The models whose gradients DDP has handed over in this backward pass.
         self._active: list[Wrapped] = []
         self._calls_before = 0
-        # The digest of the weights before the script loaded others. It may load the old ones again.
-        self._before_load: str | None = None
+        # The checksums of the weights before the script loaded others. It may load the old ones again.
+        self._before_load: dict[str, str] | None = None
         self._observe_ddp(self._keep_local, self._flag)
 
     def _unsupported(self, what: str) -> Exception:
@@ -70,8 +70,8 @@ class LocalTrainer(Trainer):
     def _keep_local(self, model: Wrapped, bucket: GradBucket) -> torch.futures.Future[torch.Tensor]:
         if model not in self._active:
             self._active.append(model)
-        future: torch.futures.Future[torch.Tensor] = torch.futures.Future()
-        future.set_result(bucket.buffer())
+        future, set_result = future_for([gradients := bucket.buffer()])
+        set_result(gradients)
         return future
 
     def _after_backward(self) -> None:
@@ -109,18 +109,18 @@ class LocalTrainer(Trainer):
 
     def load_state_dict(self, load: Callable[[], Any], module: nn.Module) -> Any:
         if self._strategy is not None and self._owns(module):
-            self._before_load = self._before_load or self._digest()
+            self._before_load = self._before_load or self._checksums()
             self._strategy.weights_loaded()
         return load()
 
-    def _digest(self) -> str:
+    def _checksums(self) -> dict[str, str]:
         assert self._strategy is not None
-        return _tree.digest(self._strategy.replica.read_all().values())
+        return self._strategy.replica.checksums(self._strategy.replica.kinds())
 
     def _forget_undone_load(self) -> None:
         """A script may swap in other weights to evaluate them, such as a moving average."""
         before, self._before_load = self._before_load, None
-        if self._strategy is not None and before is not None and before == self._digest():
+        if self._strategy is not None and before is not None and before == self._checksums():
             self._strategy.has_loaded_weights = False
 
     def _check(self, optimizer: Optimizer) -> None:
@@ -138,7 +138,7 @@ class LocalTrainer(Trainer):
             hint=f"wrap the model and call the wrapper, or {_USE_SYNC}",
         )
 
-    def _step(self, examples: int, loss: float | None) -> None:
+    def _step(self, examples: int, loss: Loss | None) -> None:
         assert self._strategy is not None
         if self._has_epoch_rounds and self.loaders.trained is None:
             raise refused(

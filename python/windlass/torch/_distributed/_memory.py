@@ -1,18 +1,20 @@
 """Exposes tensors as contiguous bytes in host memory."""
 
 import contextlib
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
 
+from .._transfer import download, empty_on_host, upload, wait_for_streams
+
 Bytes = NDArray[np.uint8]
 
 
 def prepared(call: str, tensors: torch.Tensor | Iterable[torch.Tensor]) -> list[torch.Tensor]:
-    """Returns the arguments of a call in a form that another thread can read and write."""
+    """Returns the arguments of a call in a form that another thread can use, after a `Handover`."""
     result = []
     for tensor in [tensors] if isinstance(tensors, torch.Tensor) else tensors:
         if type(tensor).__name__ == "AsyncCollectiveTensor":
@@ -21,8 +23,6 @@ def prepared(call: str, tensors: torch.Tensor | Iterable[torch.Tensor]) -> list[
             raise NotImplementedError(f'the backend "windlass" does not support {call} on {kind}')
         # Like other backends, this one writes without autograd noticing.
         result.append(tensor.data)
-    for device in {tensor.device for tensor in result if not tensor.is_cpu}:
-        getattr(torch, device.type).synchronize(device)
     return result
 
 
@@ -50,17 +50,43 @@ def read(tensor: torch.Tensor) -> Bytes:
     return _view(_on_host(tensor))
 
 
+def read_each(tensors: Sequence[torch.Tensor]) -> list[Bytes]:
+    """Like `read`, with one wait for a GPU."""
+    return [read(host) for host in download(tensors, lambda tensor: tensor)]
+
+
 @contextlib.contextmanager
-def writing(tensor: torch.Tensor) -> Iterator[Bytes]:
+def updating(tensor: torch.Tensor) -> Iterator[Bytes]:
     """Like `read`, but what the block writes to the bytes ends up in the tensor."""
     host = _on_host(tensor)
     yield _view(host)
     if host is not tensor:
-        tensor.copy_(host)
+        store([tensor], [host])
+
+
+@contextlib.contextmanager
+def writing(*tensors: torch.Tensor) -> Iterator[list[Bytes]]:
+    """Yields undefined bytes for each tensor. The block must fill them, and they end up in the tensor."""
+    if all(map(_is_plain, tensors)):
+        yield list(map(_view, tensors))
+    else:
+        hosts = empty_on_host(tensors)
+        yield list(map(_view, hosts))
+        store(tensors, hosts)
+
+
+def store(tensors: Sequence[torch.Tensor], hosts: Sequence[torch.Tensor]) -> None:
+    """Copies results into the script's tensors, and waits until they have arrived."""
+    upload(tensors, hosts, is_final=True)
+    wait_for_streams(tensors)
+
+
+def _is_plain(tensor: torch.Tensor) -> bool:
+    return tensor.is_cpu and tensor.is_contiguous() and not (tensor.is_conj() or tensor.is_neg())
 
 
 def _on_host(tensor: torch.Tensor) -> torch.Tensor:
-    return tensor.cpu().resolve_conj().resolve_neg().contiguous()
+    return tensor if _is_plain(tensor) else download([tensor])[0].resolve_conj().resolve_neg().contiguous()
 
 
 class _Memory:

@@ -9,6 +9,7 @@ import numpy as np
 import torch
 import torch.distributed as dist
 
+from .._transfer import Handover
 from . import _memory
 from ._link import Link
 from ._work import resolve
@@ -29,19 +30,23 @@ class Route:
         self._activity = f"passing a message from rank {source} to rank {destination}"
         self._lock = threading.Lock()
         self._arrived = collections.defaultdict[int, list[bytes]](list)
-        self._awaited = collections.defaultdict[int, list[tuple[Future[None], torch.Tensor]]](list)
+        self._awaited = collections.defaultdict[int, list[tuple[Future[None], torch.Tensor, Handover]]](list)
 
     def send(self, tensor: torch.Tensor, tag: int, timeout: float) -> Future[bytes]:
         """Queues a message."""
-        return self._channel.lane.submit(
-            lambda: self._pass(b"".join([_TAG.pack(tag), _memory.read(tensor).data]), timeout)
-        )
+        handover = Handover([tensor])
+
+        def run() -> bytes:
+            data = handover.run(_memory.read, tensor)
+            return self._pass(b"".join([_TAG.pack(tag), data.data]), timeout)
+
+        return self._channel.lane.submit(run)
 
     def receive(self, tensor: torch.Tensor, tag: int, timeout: float) -> Future[None]:
         """Fills a tensor with the next message that has this tag."""
         future: Future[None] = Future()
         with self._lock:
-            self._awaited[tag].append((future, tensor))
+            self._awaited[tag].append((future, tensor, Handover([tensor])))
         self._deliver(tag)
         self._channel.lane.submit(lambda: self._take_until(future, tag, timeout))
         return future
@@ -67,18 +72,18 @@ class Route:
 
     def _is_awaited(self, future: Future[None], tag: int) -> bool:
         with self._lock:
-            return any(awaited is future for awaited, _ in self._awaited.get(tag, ()))
+            return any(awaited is future for awaited, *_ in self._awaited.get(tag, ()))
 
     def _deliver(self, tag: int) -> None:
         with self._lock:
             if not (self._arrived.get(tag) and self._awaited.get(tag)):
                 return
-            message, (future, tensor) = self._arrived[tag].pop(0), self._awaited[tag].pop(0)
+            message, (future, tensor, handover) = self._arrived[tag].pop(0), self._awaited[tag].pop(0)
             # A script may use each tag only once.
             for queues in self._arrived, self._awaited:
                 if not queues[tag]:
                     del queues[tag]
-        resolve(future, lambda: self._fill(tensor, message))
+        resolve(future, lambda: handover.run(self._fill, tensor, message))
 
     def _fill(self, tensor: torch.Tensor, message: bytes) -> None:
         data = np.frombuffer(message, np.uint8, offset=_TAG.size)
@@ -87,5 +92,5 @@ class Route:
                 f"rank {self._source} has sent {len(data)} bytes, but rank {self._destination} expects "
                 f"{_memory.describe(tensor)}, which have {tensor.nbytes}"
             )
-        with _memory.writing(tensor) as out:
+        with _memory.writing(tensor) as (out,):
             out[:] = data

@@ -2,6 +2,7 @@
 
 import math
 import time
+from collections import deque
 from datetime import timedelta
 
 import torch
@@ -11,9 +12,10 @@ from torch.optim import Optimizer
 from ..._errors import refused
 from ..._runtime._connection import restarting
 from ..._runtime._launcher import Launcher
-from ..._state._replica import Replica
+from ..._state._replica import Loss, Replica
 from ..._windlass import Residuals
 from .. import _registry
+from .._transfer import Download
 from ._backend import ProcessGroup
 from ._ddp import DdpReplica, Wrapped
 from ._trainer import Trainer
@@ -32,6 +34,7 @@ class SynchronousTrainer(Trainer):
         # For each bucket, by the id of its first parameter: all its parameters, and its codec state.
         self._residuals: dict[int, tuple[list[int], Residuals]] = {}
         self._has_compressed = False
+        self._losses = deque[Download]()
         self._observe_ddp(self._average if self._is_compressed else None, _CODECS)
 
     def _on_wrap(self, model: Wrapped, wrapper: torch.nn.parallel.DistributedDataParallel) -> None:
@@ -57,7 +60,11 @@ class SynchronousTrainer(Trainer):
         if self._is_compressed and not self.latest:
             raise _codecs_unused()
 
-    def _step(self, examples: int, loss: float | None) -> None:
+    def _step(self, examples: int, loss: Loss | None) -> None:
+        if isinstance(loss, torch.Tensor):
+            # A step reports an earlier step's loss, or none, instead of waiting for the GPU.
+            self._losses.append(Download([loss]))
+            loss = float(self._losses.popleft().wait()[0]) if self._losses[0].is_done() else None
         self._client.report_step(examples, math.nan if loss is None else loss, self.link.rank == 0)
 
     def _finish_model(self) -> Replica | None:

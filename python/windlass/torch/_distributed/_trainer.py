@@ -11,12 +11,14 @@ from torch.optim import Optimizer
 from ..._errors import refused
 from ..._runtime import _agreement
 from ..._runtime._launcher import Launcher
+from ..._state._replica import Loss
 from .. import _patches, _privacy, _registry
 from .._patches import Function
 from .._steps import StepTracker, loss_of
 from ._ddp import Hook, Wrapped
 from ._loaders import Loaders
 from ._rank import Rank
+from ._uncompiled import uncompiled
 
 
 class Trainer(Rank):
@@ -45,7 +47,7 @@ class Trainer(Rank):
             self._has_run_backward = False
             if hook is not None:
                 # DDP checks the names and annotations of a hook's parameters.
-                register(wrapper, model, lambda state, bucket: hook(state, bucket))
+                register(wrapper, model, uncompiled(lambda state, bucket: hook(state, bucket)))
 
         def reject_hook(*_: Any, **__: Any) -> None:
             raise refused(
@@ -76,6 +78,7 @@ class Trainer(Rank):
         if self._privacy is None and (private := _privacy.wrappers_of(_registry.optimizers())):
             self._privacy = _privacy.Privacy(self.link.launcher, private)
 
+    @uncompiled
     def after_step(self, optimizer: Optimizer) -> None:
         parameters = _registry.parameters_of(optimizer)
         # An optimizer of plain tensors, such as adversarial inputs, is the rank's own business.
@@ -120,5 +123,5 @@ class Trainer(Rank):
         """Raises `Refused` if the run's flags do not apply to what an optimizer trains."""
 
     @abc.abstractmethod
-    def _step(self, examples: int, loss: float | None) -> None:
+    def _step(self, examples: int, loss: Loss | None) -> None:
         """Called once per step."""

@@ -12,6 +12,8 @@ import torch
 import torch.distributed as dist
 
 from ..._errors import with_hint
+from .._transfer import future_for
+from ._uncompiled import uncompiled_methods
 
 # How long the exit of a script waits for a call that has been cut off.
 _STOP_SECONDS = 5
@@ -30,6 +32,10 @@ class Lane:
         future: Future[Any] = Future()
         self._jobs.put((job, future))
         return future
+
+    def is_current(self) -> bool:
+        """Whether the caller is on this thread, as the callbacks of a job's future are."""
+        return threading.get_ident() == self._thread.ident
 
     def stop(self) -> None:
         """Ends the thread, which would abort the process if it were inside PyTorch during shutdown."""
@@ -69,6 +75,7 @@ class Waits:
             self._record(time.monotonic() - began)
 
 
+@uncompiled_methods
 class Work(dist.Work):
     """A call in progress. `name` describes it, as in "all_reduce on 3 float32 elements"."""
 
@@ -110,7 +117,7 @@ class Work(dist.Work):
         return torch_future(self._task, self._outputs)
 
 
-def torch_future(task: Future[Any], value: Any) -> torch.futures.Future[Any]:
+def torch_future(task: Future[Any], value: torch.Tensor | list[torch.Tensor]) -> torch.futures.Future[Any]:
     """Returns a future that has this value once the task has succeeded."""
 
     def finish(_: Any) -> Any:
@@ -118,7 +125,7 @@ def torch_future(task: Future[Any], value: Any) -> torch.futures.Future[Any]:
         task.result()
         return value
 
-    done: torch.futures.Future[None] = torch.futures.Future()
+    done, set_result = future_for(value if isinstance(value, list) else [value])
     future = done.then(finish)
-    task.add_done_callback(lambda _: done.set_result(None))
+    task.add_done_callback(lambda _: set_result(None))
     return future
