@@ -76,12 +76,22 @@ def hook_that_waits_in_its_callback():
     return train(model)
 
 
+def uneven_inputs():
+    model = DistributedDataParallel(build())
+    with model.join(divide_by_initial_world_size=False):
+        for _ in range(1 + RANK):
+            train(model)
+    return list(model.parameters())
+
+
 def fsdp_from_rank_0_and_a_checkpoint():
     model, restored = sharded(), sharded().state_dict()
     options = StateDictOptions(full_state_dict=True, broadcast_from_rank0=True)
     set_model_state_dict(model, {} if RANK else build().cpu().state_dict(), options=options)
     train(model)
-    dcp.async_save(model.state_dict(), checkpoint_id=OUTPUT).result()
+    dcp.async_save(
+        model.state_dict(), checkpoint_id=OUTPUT, process_group=dist.new_group(backend="gloo")
+    ).result()
     dcp.load(restored, checkpoint_id=OUTPUT)
     return [restored[name].full_tensor() for name, _ in model.named_parameters()]
 
@@ -105,6 +115,7 @@ CASES = [
     compiled_collective,
     hook_with_a_callback,
     hook_that_waits_in_its_callback,
+    uneven_inputs,
     fsdp_from_rank_0_and_a_checkpoint,
     collectives_with_gradients,
     *([sparse_gradients] if DEVICE == "cpu" else []),
@@ -112,7 +123,7 @@ CASES = [
 
 if DEVICE == "cuda":
     torch.cuda.set_device(RANK)
-dist.init_process_group("gloo" if DEVICE == "cpu" else "cpu:gloo,cuda:nccl")
+dist.init_process_group("gloo" if DEVICE == "cpu" else "nccl")
 results = {}
 for case in CASES:
     torch.manual_seed(RANK)

@@ -99,7 +99,8 @@ def measuring(name, unit):
     fakegpu._lib.fakegpu_on_sync(None)
     counts = fakegpu.counters() - before
     assert not counts["device_syncs"] and fakegpu.contexts() == [str(rank)], name
-    used[name] = [*(round(counts[key] / unit, 2) for key in ("d2h_bytes", "h2d_bytes")), len(waits), sum(waits)]
+    down, up = (round(counts[key] / unit, 2) for key in ("d2h_bytes", "h2d_bytes"))
+    used[name] = [down, up, len(waits), sum(waits)]
     record(used=used)
 
 def measure_steps(name, wrap):

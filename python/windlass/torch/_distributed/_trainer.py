@@ -1,11 +1,13 @@
 """Turns what a script does with PyTorch into steps, for the part of the run that depends on its mode."""
 
 import abc
+import weakref
 from collections.abc import Callable
 from datetime import timedelta
 from typing import Any
 
 from torch import nn
+from torch.distributed.algorithms.join import Join
 from torch.optim import Optimizer
 
 from ..._errors import refused
@@ -20,6 +22,8 @@ from ._loaders import Loaders
 from ._rank import Rank
 from ._uncompiled import uncompiled
 
+_JOIN_NOTICE = _patches.Patch(Join, "notify_join_context", staticmethod)
+
 
 class Trainer(Rank):
     """A rank that counts steps. A step ends when all optimizers of an iteration have stepped."""
@@ -33,6 +37,15 @@ class Trainer(Rank):
         self._has_run_backward, self._step_count = False, 0
         self._privacy: _privacy.Privacy | None = None
         _patches.SCALER_STEP.install(self._step_with_scaler)
+        self._join_calls = weakref.WeakKeyDictionary[nn.Module, Any]()
+        _JOIN_NOTICE.install(self._notify_join)
+
+    def _notify_join(self, notify: Function, joinable: Any) -> Any:
+        """Retains the call that counts the ranks in `join()`. DDP keeps only its C++ part, and would hang."""
+        work = notify(joinable)
+        if work is not None and isinstance(joinable, nn.Module):
+            self._join_calls[joinable] = work
+        return work
 
     def _observe_ddp(self, hook: Hook | None, hook_reason: str) -> None:
         """Gives every new wrapper this hook. `hook_reason` names the flag that requires one."""
