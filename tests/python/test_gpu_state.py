@@ -45,7 +45,7 @@ scaler, shadow = torch.amp.GradScaler("cuda", 4.0, growth_interval=5, enabled=is
 generator = torch.Generator(device).manual_seed(1)
 kept = {"losses": torch.empty(0, device=device), "on_host": torch.empty(0), "device": device}
 windlass.torch.join(model, optimizer)
-for step in windlass.steps(12, state=[kept, shadow, generator, scaler]):
+for step in windlass.epochs(12, state=[kept, shadow, generator, scaler]):
     batch = x[step].to(kept["device"]) + noise * torch.rand(4, generator=generator, device=device)
     if noise:
         batch += torch.rand(4, device=device.type).to(device)
@@ -58,7 +58,7 @@ for step in windlass.steps(12, state=[kept, shadow, generator, scaler]):
     if step == 0 and device.type != "cpu":
         kept["first"] = batch
     assert kept.get("first", batch).device == optimizer.param_groups[0]["lr"].device == device
-    faults.after_step(step)
+    faults.after_step(step, loss=loss.item())
 windlass.torch.finish(model)
 results = model.state_dict() | {"shadow": shadow.weights[0], "losses": kept["losses"]}
 faults.save({name: tensor.cpu() for name, tensor in results.items()})
@@ -71,16 +71,24 @@ def on(device):
     return gpus.environment(count, kind if count else "cuda") | {"DEVICE": device}
 
 
+def start_on(device, workspace, name, *arguments):
+    script = gpus.write(workspace, PRELUDE + RESUMING, on(device).get("FAKEGPU", "cuda"))
+    return Trial(workspace, [*script, *arguments], name, on(device))
+
+
+def without_launcher(workspace, device, *arguments):
+    trial = start_on(device, workspace, "alone", *arguments)
+    workspace.run(*trial.command, env=trial.env)
+    return trial.result()
+
+
 def resume_elsewhere(workspace, first, second, mode, *arguments):
-    """Returns the result, and that of the script without the launcher on the first device."""
-    script = [*gpus.write(workspace, PRELUDE + RESUMING, on(first).get("FAKEGPU", "cuda")), *arguments]
-    alone, trial = (Trial(workspace, script, name, on(first)) for name in ("alone", "run"))
-    workspace.run(*script, env=alone.env)
+    trial = start_on(first, workspace, "run", *arguments)
     trial.terminate(f"--workers 1 --mode {mode}", step=4, rank=0)
     trial.env |= on(second)
     trial.resume()
     assert trial.restart_step() > 3
-    return trial.result(), alone.result()
+    return trial
 
 
 @pytest.mark.parametrize(
@@ -93,7 +101,8 @@ def resume_elsewhere(workspace, first, second, mode, *arguments):
     ],
 )
 def test_a_run_resumes_on_another_device(workspace, first, second):
-    found, expected = resume_elsewhere(workspace, first, second, "sync")
+    found = resume_elsewhere(workspace, first, second, "sync").result()
+    expected = without_launcher(workspace, first)
     for name in expected:
         np.testing.assert_allclose(found[name], expected[name], atol=1e-5, err_msg=name)
 
@@ -107,14 +116,17 @@ def test_a_run_resumes_on_another_device(workspace, first, second):
     ],
 )
 def test_other_modes_resume_on_another_device(workspace, first, second, mode):
-    # The state may be older than the last push, so only its beginning is certain.
-    found, expected = resume_elsewhere(workspace, first, second, mode)
-    np.testing.assert_allclose(found["losses"][:1], expected["losses"][:1], atol=1e-5)
+    trial = resume_elsewhere(workspace, first, second, mode)
+    before, after = ([record["loss"] for record in start] for start in trial.starts())
+    # The state was saved when epoch 4 began, and possibly later.
+    losses = trial.result()["losses"].tolist()
+    assert losses[:4] == before[:4] and losses[-len(after) :] == after
 
 
 @pytest.mark.parametrize("device", ["cuda:1", pytest.param("emu:1", marks=slow)])
 def test_the_generators_of_all_devices_resume(workspace, device):
-    assert_identical(*resume_elsewhere(workspace, device, device, "sync", "noisy"))
+    trial = resume_elsewhere(workspace, device, device, "sync", "noisy")
+    assert_identical(trial.result(), without_launcher(workspace, device, "noisy"))
 
 
 @gpus.emulated_only

@@ -44,11 +44,11 @@ def _call_sharded(function: OnHost, examples: Any, leaves: list[Any]) -> list[An
 def _shard_like(result: Any, leaf: Any) -> Any:
     """A callback's result is on one device, which JAX can neither return nor shard directly."""
     if not _IS_OLD_JAX and (sharding := jax.typeof(leaf).sharding).mesh.size > 1:
-        whole = jax.NamedSharding(sharding.mesh, jax.P())
+        whole = jax.NamedSharding(sharding.mesh, jax.P())  # type: ignore[no-untyped-call]
         if sharding.mesh.explicit_axes:
             result = jax.sharding.reshard(jax.sharding.reshard(result, whole), sharding)
         else:
-            result = jax.lax.with_sharding_constraint(result, whole)
+            result = jax.lax.with_sharding_constraint(result, whole)  # type: ignore[no-untyped-call]
     # This computes nothing, but passes on a sharding that the compiler has chosen.
     return jnp.where(True, result, leaf)
 

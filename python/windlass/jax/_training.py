@@ -155,7 +155,7 @@ class Training:
                     hint="in the loop, read the parameters and the optimizer's state from the dict in state=",
                 )
 
-    def _average(self, strategy: Average, examples: int, loss: float | None) -> None:
+    def _average(self, strategy: Average, examples: int, loss: Loss | None) -> None:
         exchange, replica = self.exchange, self._replica
         assert exchange is not None
         exchange.loss, weight = loss, 0 if self._is_behind or self._is_filler else max(examples, 1)
