@@ -69,10 +69,9 @@ def test_workers_and_the_evaluator_get_the_variables_of_torchrun(workspace):
     )
     common |= {"GROUP_RANK": "0", "GROUP_WORLD_SIZE": "1", "ROLE_NAME": "default", "MASTER_ADDR": "127.0.0.1"}
     common |= {"TORCHELASTIC_RUN_ID": "trial", "TORCHELASTIC_MAX_RESTARTS": "4"}
-    everyone, position = (
-        environments(workspace.path),
-        {"size": 3, "seed": 7, "partition": "iid", "clients": 3},
-    )
+    everyone = environments(workspace.path)
+    settings = {"size": 3, "seed": 7, "partition": "iid", "clients": 3}
+    settings |= {"mode": "sync", "share": None, "averaging_obstacle": None}
     for gpus, rank in ("0,1", 0), ("2,3", 1), ("4,5", 2), ("6,7", 0):
         pair = [found for found in everyone if found["CUDA_VISIBLE_DEVICES"] == gpus]
         assert sorted(found["RANK"] + found["LOCAL_RANK"] + found["ROLE_RANK"] for found in pair) == [
@@ -82,7 +81,7 @@ def test_workers_and_the_evaluator_get_the_variables_of_torchrun(workspace):
         assert len({(found["WINDLASS"], found["MASTER_PORT"]) for found in pair}) == 1
         for found in pair:
             assert {name: found[name] for name in common} == common
-            assert json.loads(found["WINDLASS_WORKER"]) == position | {"rank": rank}
+            assert json.loads(found["WINDLASS_WORKER"]) == settings | {"rank": rank}
     assert len({found["MASTER_PORT"] for found in everyone}) == 4
 
 

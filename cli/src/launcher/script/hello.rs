@@ -154,11 +154,19 @@ impl Hello {
         }
     }
 
-    /// A worker's position in the run as JSON, for those of its processes that do not connect.
-    pub(super) fn position_of(&self, worker: WorkerId) -> String {
-        let Self { size, seed, partition, clients, .. } = self;
-        json!({ "rank": worker.0, "size": size, "seed": seed, "partition": partition, "clients": clients })
-            .to_string()
+    /// What the processes of a worker that do not connect must know, as JSON.
+    pub(super) fn excerpt_for(&self, worker: WorkerId) -> String {
+        let excerpt = json!({
+            "rank": worker.0,
+            "size": self.size,
+            "seed": self.seed,
+            "partition": self.partition,
+            "clients": self.clients,
+            "mode": self.mode,
+            "share": self.share,
+            "averaging_obstacle": self.averaging_obstacle,
+        });
+        excerpt.to_string()
     }
 
     pub(super) fn wanting_parameters(&self, sends_parameters: bool) -> Self {

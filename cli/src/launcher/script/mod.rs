@@ -50,7 +50,7 @@ const SOCKET_VARIABLE: &str = "WINDLASS";
 const MODULES_VARIABLE: &str = "WINDLASS_MODULES_FILE";
 /// The environment variable that holds the run's seed.
 const SEED_VARIABLE: &str = "WINDLASS_SEED";
-/// The environment variable that holds the worker's position in the run.
+/// The environment variable that holds a part of the worker's [`Hello`].
 const WORKER_VARIABLE: &str = "WINDLASS_WORKER";
 /// The program that runs the processes of a worker with `--nproc-per-worker`.
 const OWN_PROGRAM: &str = "windlass";
@@ -284,7 +284,7 @@ impl Script {
         let modules = options.modules_file.iter().filter(|_| host.is_none());
         environment.extend(modules.map(|file| (MODULES_VARIABLE.into(), file.into())));
         environment.push((SEED_VARIABLE.into(), self.hello.seed.to_string().into()));
-        environment.push((WORKER_VARIABLE.into(), self.hello.position_of(worker).into()));
+        environment.push((WORKER_VARIABLE.into(), self.hello.excerpt_for(worker).into()));
         // Otherwise Python buffers what it prints to a pipe, and each worker iterates over a set in another order.
         let defaults = [("PYTHONUNBUFFERED", 1), ("PYTHONHASHSEED", self.hello.seed % (1 << 32))];
         let unset = defaults.into_iter().filter(|(name, _)| std::env::var_os(name).is_none());
