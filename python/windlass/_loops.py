@@ -1,10 +1,13 @@
 """Training loops that continue at the right iteration after a restart."""
 
+import contextlib
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Generator, Iterable, Iterator
+from types import FrameType
 from typing import Any
 
 from ._errors import refused
+from ._runtime import _island
 from ._runtime._unsaved import UnsavedCheck
 from ._session import session
 from ._state import _objects, _tree
@@ -24,14 +27,22 @@ class _Range:
 
     def __iter__(self) -> Iterator[int]:
         session.driver.check_call("steps" if self._counts_steps else "epochs")
-        strategy = session.join_if_possible()
+        session.driver.join_if_ready()
+        if (island := _island.current) is None:
+            yield from self._iterate(self._state, sys._getframe(1))
+            return
+        with contextlib.closing(self._iterate(island.joint_state(self._state), sys._getframe(1))) as numbers:
+            yield from iter(lambda: island.together("continuing its loop", lambda: next(numbers, None)), None)
+
+    def _iterate(self, state: list[Any], caller: FrameType) -> Generator[int, None, None]:
+        strategy = session.current
         if strategy is None:
             yield from range(self._count)
             return
         strategy.prepare()
-        loop = strategy.progress.begin_loop(self._state, self._counts_steps)
+        loop = strategy.progress.begin_loop(state, self._counts_steps)
         is_resumed = strategy.progress.target is not None and loop.iteration < self._count
-        unsaved = UnsavedCheck(sys._getframe(1), self._state, strategy.replica) if is_resumed else None
+        unsaved = UnsavedCheck(caller, self._state, strategy.replica) if is_resumed else None
         try:
             while loop.iteration < self._count and not loop.is_broken and not strategy.is_over:
                 if not strategy.is_finished:

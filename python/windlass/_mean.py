@@ -4,10 +4,13 @@ import sys
 from typing import Any
 
 import numpy as np
+from numpy.typing import NDArray
 
 from ._errors import refused, warn
+from ._runtime import _island
 from ._runtime._launcher import launcher_if_training
 from ._session import session
+from ._strategies.base import weighted, weighted_mean
 
 
 def mean(value: Any, weight: float = 1) -> Any:
@@ -39,28 +42,43 @@ def mean(value: Any, weight: float = 1) -> Any:
     if not weight >= 0:
         raise refused(f"mean() got weight={weight}", hint="pass a weight of at least 0")
     session.driver.check_call("mean")
-    if launcher_if_training() is not None:
-        strategy = session.latest or session.join_if_possible()
-        if strategy is None:
-            raise refused(
-                "windlass.mean() was called before the script joined the run", hint="call it after join()"
-            )
-        if strategy.launcher.is_site:
-            warn(
-                "windlass.mean() returns this site's own value, because the sites of a study do not see "
-                "each other",
-                hint="pass validate= to join() to pool metrics, and agree on statistics of the data in "
-                "advance",
-            )
-        examples = strategy.uneven_examples if strategy.averages else None
-        if examples is not None and weight != examples and (examples == 0 or weight == 1):
-            warn(
-                f"windlass.mean() counts {'a short batch' if examples else 'a filler'} like a full batch, so "
-                "a value that comes from the batch is inexact in the last step of an epoch",
-                hint="if training depends on it, pass drop_last=True, and in a stream, also give every "
-                "worker the same number of batches",
-            )
-        strategy.replica.wait_for_steps()
-        caller = sys._getframe(1)
-        array = strategy.mean(array, float(weight), key=f"{caller.f_code.co_name}:{caller.f_lineno}")
-    return float(array) if array.ndim == 0 else array
+    if session.latest is None and _island.current is None:
+        session.driver.join_if_ready()
+    caller = sys._getframe(1)
+    key = f"{caller.f_code.co_name}:{caller.f_lineno}"
+
+    def over_island(parts: list[tuple[NDArray[np.float64], float]]) -> NDArray[np.float64]:
+        own = weighted_mean([weighted(*part) for part in parts], array)
+        return _over_workers(own, sum(weight for _, weight in parts), key)
+
+    if _island.current is None:
+        result = _over_workers(array, weight, key)
+    else:
+        result = _island.current.combine("calling windlass.mean()", (array, float(weight)), over_island)
+    return float(result) if result.ndim == 0 else result
+
+
+def _over_workers(array: NDArray[np.float64], weight: float, key: str) -> NDArray[np.float64]:
+    if launcher_if_training() is None:
+        return array
+    strategy = session.latest
+    if strategy is None:
+        raise refused(
+            "windlass.mean() was called before the script joined the run", hint="call it after join()"
+        )
+    if strategy.launcher.is_site:
+        warn(
+            "windlass.mean() returns this site's own value, because the sites of a study do not see "
+            "each other",
+            hint="pass validate= to join() to pool metrics, and agree on statistics of the data in advance",
+        )
+    examples = strategy.uneven_examples if strategy.averages else None
+    if examples is not None and weight != examples and (examples == 0 or weight == 1):
+        warn(
+            f"windlass.mean() counts {'a short batch' if examples else 'a filler'} like a full batch, so "
+            "a value that comes from the batch is inexact in the last step of an epoch",
+            hint="if training depends on it, pass drop_last=True, and in a stream, also give every "
+            "worker the same number of batches",
+        )
+    strategy.replica.wait_for_steps()
+    return strategy.mean(array, float(weight), key)

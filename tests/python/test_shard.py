@@ -18,7 +18,9 @@ def become(monkeypatch):
     """Makes this process worker 1 of 3, and returns a function that changes that."""
 
     def become(rank=1, size=3, partition="iid"):
-        monkeypatch.setattr(_launcher, "_leader_info", _launcher.WorkerInfo(rank, size, 5, partition, size))
+        monkeypatch.setattr(
+            _launcher, "launcher", lambda: _launcher.WorkerInfo(rank, size, 5, partition, size)
+        )
 
     monkeypatch.setattr(_partition, "shards", [])
     become()

@@ -20,13 +20,16 @@ from .._errors import refused, with_hint
 from .._state import _random
 from .._state._table import Wanted
 from .._windlass import Client, Refused, StudyComplete, WindlassError
-from . import _exit, _watchdog
+from . import _exit, _island, _watchdog
 from ._federation import exit_after_study
 from ._hello import Hello
 from ._sources import record_user_modules
 
 # The environment variable that holds the path of the launcher's socket.
 _SOCKET_VARIABLE = "WINDLASS"
+_WORKER_VARIABLE, _PROCESSES_VARIABLE = "WINDLASS_WORKER", "WINDLASS_NPROC_PER_WORKER"
+# Both torchrun and `--nproc-per-worker` set this one.
+TORCHRUN_VARIABLE = "TORCHELASTIC_RUN_ID"
 # How long a script may handle SIGTERM after its launcher has died, before it is killed.
 _GRACE_SECONDS = 3
 
@@ -200,7 +203,6 @@ class WorkerInfo(NamedTuple):
 
 
 _connection: Launcher | None = None
-_leader_info: WorkerInfo | None = None
 
 
 def launcher() -> Launcher | None:
@@ -210,6 +212,12 @@ def launcher() -> Launcher | None:
     if path is None:
         return None
     if _connection is None:
+        if processes_per_worker() is not None and os.environ.get("RANK") != "0":
+            raise refused(
+                "`--nproc-per-worker` requires a PyTorch script that has opened a process group",
+                hint='call init_process_group("nccl") first, and wrap the model in DDP or FSDP2; JAX uses '
+                "all of a worker's GPUs without this flag",
+            )
         _connection = Launcher(path)
         if not _connection.is_evaluator:
             _errors.forward_warning = _connection.warn
@@ -217,21 +225,32 @@ def launcher() -> Launcher | None:
 
 
 def launcher_if_training() -> Launcher | None:
-    """Like `launcher`, but also None in the evaluator process and in a worker's other processes."""
-    connection = None if _leader_info is not None else launcher()
+    """Like `launcher`, but also None in the evaluator process."""
+    connection = launcher()
     return None if connection is None or connection.is_evaluator else connection
 
 
-def follow(leader: WorkerInfo) -> None:
-    """Adopts the position of this worker's leader process, the only one that connects to the launcher."""
-    global _leader_info
-    _leader_info = leader
+def socket_directory() -> Path:
+    """Returns `Launcher.scratch`, without connecting."""
+    return Path(os.environ[_SOCKET_VARIABLE]).parent
+
+
+def processes_per_worker() -> int | None:
+    """Returns the value of `--nproc-per-worker`."""
+    return int(os.environ[_PROCESSES_VARIABLE]) if _PROCESSES_VARIABLE in os.environ else None
+
+
+def worker_settings() -> dict[str, Any]:
+    """Returns the fields of `Hello` that every process of a worker knows, without connecting."""
+    settings: dict[str, Any] = json.loads(os.environ[_WORKER_VARIABLE])
+    return settings
 
 
 def worker_info() -> WorkerInfo:
     """Returns this worker's position in the run."""
-    if _leader_info is not None:
-        return _leader_info
+    is_one_of_several = _island.current is not None or TORCHRUN_VARIABLE in os.environ
+    if _connection is None and is_one_of_several and not is_alone():
+        return WorkerInfo(*map(worker_settings().__getitem__, WorkerInfo._fields))
     connection = launcher()
     if connection is None:
         return WorkerInfo(rank=0, size=1, seed=1, partition="iid", clients=1)

@@ -4,18 +4,17 @@ import os
 import sys
 from typing import NoReturn
 
-from ._launcher import Launcher
+from ._launcher import TORCHRUN_VARIABLE, Launcher
 
 # Set to 1 if the script is known to open a process group.
 PROCESS_GROUP_VARIABLE = "WINDLASS_PROCESS_GROUP"
-_RUN_VARIABLE = "TORCHELASTIC_RUN_ID"
 
 _ORIGINAL_ENVIRONMENT, _ORIGINAL_DIRECTORY = dict(os.environ), os.getcwd()
 
 
 def is_inside_torchrun() -> bool:
-    """Whether torchrun has started this process, whose whole job then acts as one worker."""
-    return _RUN_VARIABLE in _ORIGINAL_ENVIRONMENT
+    """Whether torchrun or `--nproc-per-worker` has started this process, as a part of one worker."""
+    return TORCHRUN_VARIABLE in _ORIGINAL_ENVIRONMENT
 
 
 def expects_process_group() -> bool:
@@ -41,7 +40,7 @@ def set_variables(launcher: Launcher) -> None:
         "MASTER_PORT": 29500,
         "TORCHELASTIC_RESTART_COUNT": launcher.restarts,
         "TORCHELASTIC_MAX_RESTARTS": launcher.restarts_max,
-        _RUN_VARIABLE: launcher.name,
+        TORCHRUN_VARIABLE: launcher.name,
     }
     os.environ.update({name: str(value) for name, value in variables.items()})
     if expects_process_group() and launcher.all_gpus is not None:

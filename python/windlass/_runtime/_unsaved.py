@@ -36,7 +36,8 @@ class UnsavedCheck:
         self._iterations += 1
         if self._iterations.bit_count() > 1:
             return
-        saved = [*self._replica.read_all().values(), self._replica.own_state(), *self._state]
+        replica = self._replica
+        saved = itertools.chain(replica.read_each(replica.kinds()), [replica.own_state()], self._state)
         restored = {leaf for value in saved for _, leaf in self._leaves(value) if isinstance(leaf, bytes)}
         changed = {
             str(path[0])
@@ -99,6 +100,9 @@ def _summary(value: Any) -> str | bytes | None:
 
 
 def _first_elements(value: Any) -> bytes | None:
+    if type(value).__name__ == "DTensor":
+        # Reading it would be a collective call.
+        return None
     if is_instance(value, "torch", "Generator"):
         value = value.get_state()
     if is_instance(value, "torch", "Tensor"):

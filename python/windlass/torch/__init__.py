@@ -6,14 +6,15 @@ from typing import Any, Literal
 
 import torch
 
+from .._runtime import _island
 from .._runtime._launcher import is_alone, rank
 from .._session import session
 from .._state import _random
 from . import _observer
 from ._data import _huggingface, _stream_random
-from ._drivers._joined import Joined, Request
+from ._drivers._joined import Joined
+from ._drivers._request import Request
 from ._embedding import Embedding, EmbeddingBag, EmbeddingCollection, dense_state_dict
-from ._exchange import _group
 from ._load import load
 
 __all__ = [
@@ -151,7 +152,7 @@ def finish(model: torch.nn.Module | Sequence[torch.nn.Module]) -> bool:
             torch.save(model.state_dict(), "model.pt")
     """
     _observer.driver().finish_training()
-    return is_alone() or not _group.is_follower() and rank() == 0
+    return (_island.current is None or _island.current.is_leader) and rank() == 0
 
 
 @contextlib.contextmanager

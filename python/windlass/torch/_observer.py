@@ -10,20 +10,17 @@ from torch.utils.data import DataLoader
 from .._session import Driver, session
 from . import _patches, _privacy, _registry
 from ._exchange import _schedules
-from ._exchange._group import Follower
-from ._exchange._training import Training
+from ._exchange._events import TrainingEvents
 from ._steps import Closure, observe_optimizers
 
 
 class TorchDriver(Driver):
     """A driver that receives PyTorch's events. By default, it changes nothing."""
 
-    # This process's part in a worker that consists of several, if it is not their leader.
-    follower: Follower | None = None
     is_in_backward = False
 
     @property
-    def training(self) -> Training | None:
+    def training(self) -> TrainingEvents | None:
         """The training in progress."""
         return None
 

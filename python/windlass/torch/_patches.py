@@ -83,6 +83,7 @@ SCALER_STEP = Patch(torch.amp.GradScaler, "step")
 # Scripts often import clip_grad_norm_ by name, so the function that it calls is replaced.
 TOTAL_NORM = [Patch(*_compat.TOTAL_NORM), Patch(nn.utils, "get_total_norm")]
 INIT_PROCESS_GROUP = _ImportedPatch(torch.distributed, "init_process_group")
+DESTROY_PROCESS_GROUP = _ImportedPatch(torch.distributed, "destroy_process_group")
 # Every way to create a subgroup, including device meshes, ends in this function.
 NEW_GROUP = Patch(*_compat.NEW_GROUP)
 DDP_INIT = Patch(DistributedDataParallel, "__init__")

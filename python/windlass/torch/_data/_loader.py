@@ -18,9 +18,8 @@ from ..._runtime import _agreement
 from ..._runtime._launcher import rank, worker_info, world_size
 from ..._state._progress import Cursor
 from .. import _privacy
-from .._exchange import _group
 from .._exchange._average import AverageTraining
-from .._exchange._group import Follower
+from .._exchange._events import TrainingEvents
 from .._exchange._training import Training
 from .._observer import driver
 from .._steps import examples_in
@@ -29,13 +28,18 @@ from ._epochs import Fetcher, IndexEpoch
 from ._order import Batching, Division, division_of, has_indices, length_of, total_if_sharded
 from ._stream import Stream
 
+OWN_NUMBERS_NOTE = (
+    "each process reads this stream with its own random numbers, so a shuffle before a split needs a "
+    "generator such as random.Random(epoch)"
+)
+
 
 class PartitionedLoader:
     """Yields this worker's batches while the script trains, and all batches otherwise."""
 
     def __init__(self, loader: Any, partition: bool, labels: Any, is_federated: bool) -> None:
         self.original = loader
-        self.division = division_of(loader, partition, is_federated)
+        self.division = self._choose_division(partition, is_federated)
         self._is_partitioning_off = not partition
         # The dataset that all workers must have, because they partition it by position.
         self._common = None if self.division is Division.OWN else getattr(loader, "dataset", loader)
@@ -53,10 +57,15 @@ class PartitionedLoader:
             )
         # Whether the script may also use this loader for loops that do not train, and whether it has trained.
         self.is_guessed = self.has_trained = False
+        # Whether iterating over the original loader leads to this one, under `python -m windlass`.
+        self.is_automatic = False
         self._latest: weakref.ref[_Iterator] | None = None
         self._averages = False
         # Maps this worker's number of batches at `join` to that of its steps, which includes fillers.
         self._padded_lengths: dict[int, int] = {}
+
+    def _choose_division(self, partition: bool, is_federated: bool) -> Division:
+        return division_of(self.original, partition, is_federated)
 
     def __getattr__(self, name: str) -> Any:
         if name == "original":
@@ -78,13 +87,14 @@ class PartitionedLoader:
         if not torch.is_grad_enabled():
             return len(self.original)
         if (training := driver().training) is not None:
-            self._averages = training.strategy.averages
+            self._averages = training.averages
         length = self.own_length(self._averages)
         return self._padded_lengths.get(length, length)
 
-    def count_fillers(self, training: Training) -> None:
+    def count_fillers(self, training: TrainingEvents) -> None:
         """Makes `len` the same on all workers that take the same steps, because schedules depend on it."""
-        if training.strategy.averages and self.division is not Division.SHARED:
+        assert isinstance(training, Training)
+        if training.averages and self.division is not Division.SHARED:
             own = 0 if length_of(self.original) is None else self.own_length(averages=True)
             self._padded_lengths = {own: max(training.strategy.gather_numbers(own, "joining the run"))}
 
@@ -97,11 +107,8 @@ class PartitionedLoader:
         return len(range(0 if averages else rank(), len(self.original), world_size()))
 
     def __iter__(self) -> Iterator[Any]:
-        training, follower = driver().training, driver().follower
-        if not torch.is_grad_enabled():
+        if not torch.is_grad_enabled() or (training := driver().training) is None:
             return self.read_all()
-        if training is None:
-            return self.read_all() if follower is None else self._follow(follower)
         # The script may still hold the iterator of an epoch that it has abandoned.
         if self._latest is not None and (previous := self._latest()) is not None:
             previous.abandon()
@@ -109,32 +116,34 @@ class PartitionedLoader:
         self._latest = weakref.ref(iterator)
         return iterator
 
+    def batches(self, training: TrainingEvents, completed: list[int]) -> Generator[Any, None, None]:
+        """Yields one epoch, and first sets `completed[0]` to the batches that a restart has skipped."""
+        assert isinstance(training, Training)
+        return _train(self, training, completed)
+
     def read_all(self) -> Iterator[Any]:
         """Returns the original loader's iterator."""
-        iterate = getattr(type(self.original).__iter__, "__wrapped__", iter) if self.is_guessed else iter
+        iterate = getattr(type(self.original).__iter__, "__wrapped__", iter) if self.is_automatic else iter
         batches: Iterator[Any] = iterate(self.original)
         return batches
 
-    def _own_stream(self, training: Training | None, epoch: int) -> Iterator[Any]:
+    def _own_stream(self, training: Training, epoch: int) -> Iterator[Any]:
         if self.division is Division.OWN:
-            if training is not None and self._may_be_split(training):
+            if self._may_be_split(training):
                 return self._stream.all_batches(self.read_all, training.strategy, epoch)
             return self.read_all()
         if isinstance(self.original, (list, tuple)) or world_size() == 1:
             return itertools.islice(self.read_all(), rank(), None, world_size())
-        return self._stream.own_batches(self.read_all, None if training is None else training.strategy, epoch)
+        return self._stream.own_batches(self.read_all, training.strategy, epoch)
 
     def _may_be_split(self, training: Training) -> bool:
         """Whether the script may shuffle a stream that all workers have, and then split it itself."""
         is_private = training.strategy.launcher.is_private or training.privacy is not None
         if not self._is_partitioning_off or is_private or world_size() == 1:
             return False
-        # An iterator cannot begin again, and the other processes of a torchrun job could not follow.
-        if isinstance(self.original, Iterator) or _group.has_peers():
-            note(
-                "each worker reads this stream with its own random numbers, so a shuffle before a split "
-                "needs a generator such as random.Random(epoch)"
-            )
+        # An iterator cannot begin again.
+        if isinstance(self.original, Iterator):
+            note(OWN_NUMBERS_NOTE)
             return False
         return not isinstance(self.original, (list, tuple)) and worker_info().partition != "own"
 
@@ -202,34 +211,16 @@ class PartitionedLoader:
         rest = self._batching.select(order, ~np.isin(order.indices, epoch.steps[0].indices))
         return self._fetcher.load([rest[batch] for batch in range(len(rest))])
 
-    def _follow(self, follower: Follower) -> Iterator[Any]:
-        """Yields the same batch numbers as the leader of this worker's process group."""
-        if (start := follower.receive()) is None:
-            return
-        epoch, completed = start
-        batches: Iterator[Any]
-        if self._batching is None or self._fetcher is None:
-            batches = itertools.islice(self._own_stream(None, epoch), completed, None)
-        else:
-            self._fetcher.draw_seed()
-            order = self._batching.own(self.division, epoch)
-            batches = self._fetcher.load([order[batch] for batch in range(completed, len(order))])
-        for batch in batches:
-            yield batch
-            if follower.is_over:
-                break
-        follower.receive()
-
 
 class _Iterator:
     """One epoch of a `PartitionedLoader`."""
 
-    def __init__(self, loader: PartitionedLoader, training: Training) -> None:
+    def __init__(self, loader: PartitionedLoader, training: TrainingEvents) -> None:
         self._loader, self._training = loader, training
-        self._has_started, self._steps_at_start = False, training.strategy.progress.steps
+        self._has_started, self._steps_at_start = False, training.step_count
         # The number of batches that the script had finished before a restart, once that is known.
         self._completed = [0]
-        self._batches = _train(loader, training, self._completed)
+        self._batches = loader.batches(training, self._completed)
         self._is_counting = False
 
     def __iter__(self) -> "_Iterator":
@@ -240,7 +231,7 @@ class _Iterator:
 
     def abandon(self) -> None:
         """Ends the epoch, unless the script is using it together with the next one."""
-        if self._has_started and self._steps_at_start != self._training.strategy.progress.steps:
+        if self._has_started and self._steps_at_start != self._training.step_count:
             self._batches.close()
 
     def __next__(self) -> Any:
@@ -254,7 +245,7 @@ class _Iterator:
 
     def _advance_enumerate(self, count: int) -> None:
         """Makes `enumerate(loader)` continue its count, on which gradient accumulation usually depends."""
-        if self._training.strategy.averages and sys._getframe(2).f_globals.get("__name__") == "tqdm.std":
+        if self._training.averages and sys._getframe(2).f_globals.get("__name__") == "tqdm.std":
             warn(
                 "tqdm hides the loader from enumerate(), whose count starts at 0 in the resumed epoch",
                 hint="if training depends on that count, write tqdm(enumerate(loader), total=len(loader))",
@@ -280,9 +271,7 @@ def _train(loader: PartitionedLoader, training: Training, completed: list[int]) 
     try:
         with contextlib.closing(deliver(training.strategy, open_epoch)) as batches:
             for batch in batches:
-                epoch, cursor = opened[0]
-                if training.leader is not None and not delivered:
-                    training.leader.synchronize((cursor.epoch, epoch.completed))
+                _, cursor = opened[0]
                 training.on_batch(key, batch)
                 delivered += 1
                 yield batch.data
@@ -291,8 +280,6 @@ def _train(loader: PartitionedLoader, training: Training, completed: list[int]) 
                 if loader.is_guessed and not cursor.has_trained:
                     break
             else:
-                if training.leader is not None:
-                    training.leader.synchronize()
                 if training.strategy.progress.steps == steps_before:
                     training.manual_update_check.run()
                 if delivered and not opened[0][1].has_trained:

@@ -21,7 +21,6 @@ from ..._runtime import _partition
 from ..._runtime._launcher import worker_info
 from ..._state import _random
 from ..._state._devices import as_array
-from .._exchange import _group
 from ._huggingface import node_split_of
 
 Indices = NDArray[np.int64]
@@ -43,11 +42,10 @@ class Division(enum.Enum):
 def division_of(loader: Any, partition: bool, is_federated: bool) -> Division:
     """Returns how a loader is divided."""
     info, dataset = worker_info(), getattr(loader, "dataset", loader)
-    sampler = getattr(getattr(loader, "batch_sampler", None), "sampler", getattr(loader, "sampler", None))
+    sampler = sampler_of(loader)
     if not partition or info.partition == "own":
         return Division.OWN
-    # Within a torchrun job, such a sampler spans only the processes of this worker.
-    if isinstance(sampler, DistributedSampler) and sampler.num_replicas > 1 and not _group.has_peers():
+    if isinstance(sampler, DistributedSampler) and sampler.num_replicas > 1:
         if (sampler.num_replicas, sampler.rank) != (info.size, info.rank):
             raise refused(
                 f"the DistributedSampler is for rank {sampler.rank} of {sampler.num_replicas}, but this is "
@@ -56,8 +54,19 @@ def division_of(loader: Any, partition: bool, is_federated: bool) -> Division:
                 "sampler",
             )
         return Division.OWN
-    if node_split_of(dataset) == (info.rank, info.size) and not _group.has_peers():
+    if node_split_of(dataset) == (info.rank, info.size):
         return Division.OWN
+    return division_of_whole(dataset, is_federated)
+
+
+def sampler_of(loader: Any) -> Any:
+    """Returns what draws the indices of a loader's examples, or None."""
+    return getattr(getattr(loader, "batch_sampler", None), "sampler", getattr(loader, "sampler", None))
+
+
+def division_of_whole(dataset: Any, is_federated: bool) -> Division:
+    """Like `division_of`, for a loader that does not split its dataset among the workers itself."""
+    info = worker_info()
     if info.clients > 1 and total_if_sharded(dataset):
         note("the dataset is as long as a result of windlass.shard(), so it is not partitioned again")
         return Division.OWN

@@ -23,7 +23,6 @@ from ..._strategies import Average, Strategy
 from ..._strategies.board import Board
 from ..._windlass import RolledBack, RunEnded
 from .. import _compat
-from .._exchange import _group
 from ._stream_code import StreamCode
 from ._stream_random import StreamRandom
 
@@ -152,8 +151,6 @@ class Stream:
         with numbers.in_use():
             rest = read()
             first = list(itertools.islice(rest, world_size()))
-        # The other processes of a torchrun job could not learn the result of a comparison.
-        strategy = None if _group.has_peers() else strategy
         if strategy is not None:
             self._compare_first(first[:1], strategy, epoch)
         if strategy is not None and self._is_common is False:

@@ -1,6 +1,7 @@
 """Joins the run on behalf of a script that does not mention Windlass, for `python -m windlass`."""
 
 import gc
+import os
 import traceback
 import weakref
 from collections.abc import Callable, Iterator
@@ -10,15 +11,19 @@ import torch
 from torch import nn
 from torch.nn.modules.module import register_module_forward_pre_hook
 from torch.optim import Optimizer
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, RandomSampler
 
 from ..._errors import refused, warn
-from ..._runtime._launcher import launcher, world_size
+from ..._runtime import _torchrun
+from ..._runtime._launcher import launcher, worker_settings, world_size
 from .. import _compat, _patches, _registry
 from .._data._loader import PartitionedLoader
 from .._data._order import Division
-from .._exchange import _group
-from ._joined import Joined, Request
+from .._islands import _sampling
+from .._islands._group import is_island
+from .._islands._loader import IslandLoader
+from ._joined import Joined
+from ._request import Request
 
 # The attribute of a DataLoader that holds its partitioned counterpart.
 _ATTRIBUTE = "_windlass"
@@ -75,16 +80,18 @@ class Automatic(Joined):
         Before the first step, that is known of no loader, although schedules are computed from their lengths.
         A loader that shuffles is then taken to be for training.
         """
-        if not _may_train(loader) or _group.has_peers() or (link := launcher()) is None:
+        if not _may_train(loader) or _awaits_process_group():
             return None
         partitioned, training = vars(loader).get(_ATTRIBUTE), self.training
-        is_before_steps = training is None or not training.strategy.progress.steps or self._new_optimizers()
-        shuffles = isinstance(loader.sampler, torch.utils.data.RandomSampler)
+        is_before_steps = training is None or not training.step_count or self._new_optimizers()
+        shuffles = _sampling.shuffles(loader) if is_island() else isinstance(loader.sampler, RandomSampler)
         if not (partitioned is not None and partitioned.has_trained or shuffles and is_before_steps):
             return None
-        averages = link.averaging_obstacle is None if training is None else training.strategy.averages
+        settings = worker_settings()
+        will_average = settings["averaging_obstacle"] is None and settings["share"] in (None, "average")
+        averages = will_average if training is None else training.averages
         partitioned = _counterpart(loader)
-        if partitioned.division is Division.OWN or not partitioned.has_indices:
+        if partitioned.division is Division.OWN and not is_island() or not partitioned.has_indices:
             return None
         self.has_guessed_length = True
         return partitioned.own_length(averages)
@@ -112,7 +119,11 @@ class Automatic(Joined):
         parameters = [p for optimizer in new for p in _registry.parameters_of(optimizer)]
         if not parameters or any(nn.parameter.is_lazy(p) for p in parameters):
             return
-        _check_no_trainer()
+        trainer = _calling_trainer()
+        if trainer is not None and not is_island() and world_size() > 1:
+            # A trainer relies on the lengths of its loaders, so it has to partition them itself.
+            name, hint = trainer
+            raise refused(f"{name} has not opened a process group, so it runs as a single process", hint=hint)
         self._seen.update(new)
         if self.training is not None:
             known = {id(p) for p in self.training.replica.parameters().values()}
@@ -130,7 +141,9 @@ class Automatic(Joined):
                 "and the names in model.safetensors start with `0.`, `1.` and so on",
                 hint="if that model is finished, delete its optimizer and scheduler before the next training",
             )
-        self.begin(Request(modules, optimizers, None if loader is None else _counterpart(loader)))
+        partitioned = None if loader is None else _counterpart(loader)
+        # A trainer continues from its own checkpoints.
+        self.begin(Request(modules, optimizers, partitioned, resume=trainer is None or not is_island()))
 
 
 def _may_train(loader: DataLoader[Any]) -> bool:
@@ -139,24 +152,29 @@ def _may_train(loader: DataLoader[Any]) -> bool:
 
 def _counterpart(loader: DataLoader[Any]) -> PartitionedLoader:
     if _ATTRIBUTE not in vars(loader):
-        link = None if _group.is_follower() else launcher()
-        partitioned = PartitionedLoader(loader, True, None, link is not None and link.is_federated)
-        partitioned.is_guessed = not _group.has_peers()
+        partitioned: PartitionedLoader
+        if is_island():
+            partitioned = IslandLoader(loader, True, None)
+        else:
+            link = launcher()
+            partitioned = PartitionedLoader(loader, True, None, link is not None and link.is_federated)
+        partitioned.is_automatic, partitioned.is_guessed = True, not is_island()
         setattr(loader, _ATTRIBUTE, partitioned)
     counterpart: PartitionedLoader = getattr(loader, _ATTRIBUTE)
     return counterpart
 
 
-def _check_no_trainer() -> None:
-    """A trainer relies on the lengths of its loaders, so it has to partition them itself."""
-    if _group.has_peers() or world_size() == 1:
-        return
-    for frame, _ in traceback.walk_stack(None):
-        for package, (name, hint) in _TRAINERS.items():
-            if str(frame.f_globals.get("__name__")).startswith(package):
-                raise refused(
-                    f"{name} has not opened a process group, so it runs as a single process", hint=hint
-                )
+def _awaits_process_group() -> bool:
+    return _torchrun.is_inside_torchrun() and os.environ.get("WORLD_SIZE") != "1" and not is_island()
+
+
+def _calling_trainer() -> tuple[str, str] | None:
+    """Returns the entry of `_TRAINERS` that is running, if any is."""
+    callers = (str(frame.f_globals.get("__name__")) for frame, _ in traceback.walk_stack(None))
+    found = (
+        trainer for name in callers for package, trainer in _TRAINERS.items() if name.startswith(package)
+    )
+    return next(found, None)
 
 
 def _modules_of(optimizers: list[Optimizer]) -> list[nn.Module]:

@@ -15,6 +15,7 @@ from ..._strategies import Average
 from .. import _compat, _registry
 from .._model._replica import TorchReplica
 from .._steps import Closure
+from .._transfer import mark_ready
 from ._early import EarlySending, gradient_state, has_changed
 from ._in_place import Exchange
 from ._loss import LossCheck, is_check_due
@@ -82,6 +83,8 @@ class AverageTraining(Training):
         self.strategy.prepare()
         self.steps.before_backward()
         reported = self.steps.loss_before_step(loss)
+        if isinstance(reported, torch.Tensor):
+            mark_ready(reported)
         parameters = self.replica.parameters().values()
         before = [gradient_state(parameter) for parameter in parameters]
         is_local = self.is_accumulating and all(batch.is_even for batch in self._current_batches())
@@ -188,13 +191,10 @@ class AverageTraining(Training):
 
     def _finish(self, exchange: Exchange) -> None:
         optimizers = [o for o in self.replica.state.optimizers() if o in self._stepped]
-        lrs = [
-            float(group["lr"]) for o in optimizers for group in o.param_groups if group.get("lr") is not None
-        ]
         tables = {module for module in self.replica.proxy_owners if module.proxy.requires_grad}
         for module in tables:
             module.gradients.follow(module.proxy)
-        fraction = exchange.finish(repr(lrs).encode())
+        fraction = exchange.finish(optimizers)
         for module in tables:
             module.gradients.after_averaging(module.proxy, fraction)
         self.strategy.average_statistics(exchange.weight)

@@ -54,6 +54,9 @@ class EarlySending:
             return None
         names, tensors = list(parameters), list(parameters.values())
         unused = _unreachable(roots, tensors) if self._has_unused else set()
+        for index in unused:
+            # It may have a gradient from an earlier backward pass.
+            mark_ready(tensors[index])
         # Adding to a gradient also changes any other that shares its memory.
         may_send = [
             (name in self._observed or index in unused) and (p.grad is None or owns_memory(p.grad))

@@ -49,8 +49,13 @@ class Exchange:
             self._strategy.send_in_place(pieces)
 
     @torch.no_grad()
-    def finish(self, settings: bytes) -> float:
-        """Exchanges the other gradients and waits for all means. Returns this worker's part of the weight."""
+    def finish(self, optimizers: Sequence[torch.optim.Optimizer]) -> float:
+        """Exchanges the other gradients and waits for all means. Returns this worker's part of the weight.
+
+        The optimizers must have the same learning rates on all workers.
+        """
+        groups = [group for optimizer in optimizers for group in optimizer.param_groups]
+        settings = repr([float(group["lr"]) for group in groups if group.get("lr") is not None]).encode()
         own = bytes(
             _NONE if p.grad is None else _SPARSE if p.grad.is_sparse else _DENSE for p in self.parameters
         )

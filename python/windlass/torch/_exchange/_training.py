@@ -14,32 +14,36 @@ from .. import _registry
 from .._model._replica import TorchReplica
 from .._privacy import Privacy
 from .._steps import Closure, StepTracker
-from ._group import Leader
+from ._events import TrainingEvents
 from ._manual import ManualUpdateCheck
 from ._schedules import ScheduleCheck
 
 
-class Training:
+class Training(TrainingEvents):
     """A training in which the script's optimizers step by themselves, as they do with "updates"."""
 
     def __init__(self, strategy: Strategy, replica: TorchReplica) -> None:
         self.strategy, self.replica = strategy, replica
-        self.leader: Leader | None = None
-        # Whether the script is inside `no_sync`.
-        self.is_accumulating = False
+        self.averages = strategy.averages
         # The current batch of each loader that the script is iterating over.
         self.batches: dict[object, Batch] = {}
         # The loops that get all of their data because they did not train on their first batch.
         self.unpartitioned_loops = 0
         self.schedule_check: ScheduleCheck | None = None
         self.manual_update_check = ManualUpdateCheck(replica, strategy.averages)
-        # The depth of the step in progress. An optimizer may call another, as Lookahead does.
-        self.nested_steps = 0
         self.steps = StepTracker(counts_each_optimizer=True)
         self.privacy: Privacy | None = None
         # The loaders whose latest batch has no gradient yet, and whether the script has loaded past one.
         self._unused: set[object] = set()
         self._has_read_ahead = False
+
+    @property
+    def step_count(self) -> int:
+        return self.strategy.progress.steps
+
+    @property
+    def is_finished(self) -> bool:
+        return self.strategy.is_finished
 
     def on_batch(self, loader: object, batch: Batch) -> None:
         """Called before a loader yields a batch."""
@@ -55,12 +59,10 @@ class Training:
         self._unused.discard(loader)
 
     def on_load(self, names: list[str]) -> None:
-        """Called when the script has loaded these tensors of the model."""
         self.manual_update_check.on_load()
         self.strategy.weights_loaded(names)
 
     def backward(self, run_backward: Callable[[], None], roots: Any, loss: Loss | None) -> None:
-        """Runs a backward pass, which starts at the tensor or tensors `roots`."""
         self.strategy.prepare()
         self.steps.before_backward()
         self._unused.clear()
@@ -78,7 +80,6 @@ class Training:
             self.strategy.progress.mark_trained()
 
     def trains(self, optimizer: Optimizer) -> bool:
-        """Whether an optimizer updates the model. Raises `Refused` if it updates another model."""
         own = {id(parameter) for parameter in self.replica.parameters().values()}
         parameters = _registry.parameters_of(optimizer)
         others = [p for p in parameters if id(p) not in own and p.requires_grad]
@@ -102,12 +103,10 @@ class Training:
         return is_own
 
     def before_step(self, optimizer: Optimizer, closure: Closure | None) -> Closure | None:
-        """Called before an optimizer of the model steps. Returns the closure to step with."""
         self.strategy.before_step()
         return closure
 
     def after_step(self, optimizer: Optimizer) -> None:
-        """Called after an optimizer of the model has stepped."""
         if self.steps.on_optimizer_step(optimizer):
             examples, loss = self.steps.take_examples(), self.steps.loss
             if self.privacy is not None:
@@ -122,11 +121,8 @@ class Training:
             check, self.schedule_check = self.schedule_check, None
             check.run(self.replica.state, self.strategy.averages)
         self.replica.state.count_step(optimizer)
-        if self.leader is not None:
-            self.leader.synchronize()
 
     def finish(self) -> None:
-        """Waits for all workers, and loads the final tensors."""
         if not self.strategy.is_finished:
             self.manual_update_check.run()
             self.strategy.finish()
@@ -137,5 +133,3 @@ class Training:
                     "a worker's training ended without a step, so it has contributed nothing to the model",
                     hint="update the parameters with optimizer.step(), and give every worker some data",
                 )
-            if self.leader is not None:
-                self.leader.synchronize()

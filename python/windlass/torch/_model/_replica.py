@@ -11,7 +11,7 @@ from numpy.typing import NDArray
 from torch import nn
 
 from ..._errors import refused, warn
-from ..._state import _tree
+from ..._state import _own_generators, _tree
 from ..._state._replica import HostBytes, Kind, Named, Replica
 from ..._state._tables import Tables
 from ..._state._variables import large_frozen
@@ -249,12 +249,12 @@ class TorchReplica(Replica):
         return buffers, {key: generator.get_state() for key, generator in _loader_generators().items()}
 
     def load_own_state(self, state: Any) -> None:
-        buffers, generators = state
+        buffers, generators, *_ = state
         for name, saved in buffers.items():
             self._buffers()[name].data.copy_(saved)
         for key, generator in _loader_generators().items():
             if key in generators:
-                generator.set_state(generators[key])
+                _own_generators.set_state(generator, generators[key])
 
     def load_released_state(self, file: Path, steps: int) -> None:
         self.state.restore_released(file, steps)
@@ -270,6 +270,12 @@ def to_numpy(tensor: torch.Tensor) -> NDArray[Any]:
     tensor = tensor.detach().cpu().resolve_conj()
     needs_widening = tensor.is_floating_point() and tensor.dtype not in _NUMPY_FLOATS
     return (tensor.float() if needs_widening else tensor).numpy()
+
+
+def local_part(tensor: Any) -> torch.Tensor:
+    """Returns this process's shard of a DTensor, and any other tensor as it is."""
+    part: torch.Tensor = tensor.to_local() if type(tensor).__name__ == "DTensor" else tensor
+    return part
 
 
 def _from_numpy(array: NDArray[Any]) -> torch.Tensor:
@@ -291,7 +297,7 @@ def _state_tensors(optimizer: torch.optim.Optimizer, group: dict[str, Any]) -> i
 
 
 def _first_elements(parameter: torch.Tensor) -> torch.Tensor:
-    return parameter.detach().reshape(-1)[:_SAMPLE_SIZE]
+    return local_part(parameter.detach()).reshape(-1)[:_SAMPLE_SIZE]
 
 
 def _unique(named: list[tuple[str, torch.Tensor]]) -> dict[str, torch.Tensor]:

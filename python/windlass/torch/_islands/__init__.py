@@ -1,0 +1,1 @@
+"""Makes several processes, which train one model with DDP or FSDP2, act as one worker."""

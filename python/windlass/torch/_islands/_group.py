@@ -1,0 +1,96 @@
+"""Moves tensors between the processes of an island, through the script's default process group."""
+
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from ..._runtime._launcher import processes_per_worker
+from .._model._replica import local_part
+from .._transfer import upload
+
+_SHARD = "windlass.shard"
+
+
+def is_island() -> bool:
+    """Whether the script has opened a process group that consists of this worker's processes."""
+    is_open = dist.is_available() and dist.is_initialized()
+    return is_open and (dist.get_world_size() > 1 or processes_per_worker() is not None)
+
+
+def is_sharded(tensor: Any) -> bool:
+    """Whether this is a DTensor. Importing that class takes a second."""
+    return type(tensor).__name__ == "DTensor"
+
+
+def whole(tensor: Any) -> Tensor:
+    """Returns all of a tensor, on its device. For a DTensor, this is a collective call."""
+    result: Tensor = tensor.detach()
+    if is_sharded(tensor):
+        result = tensor.detach().to(tensor.device_mesh.device_type).full_tensor().to(tensor.device)
+    return result
+
+
+def assign(target: Any, source: Tensor | None) -> None:
+    """Gives a tensor in all processes the contents that the leader passes on the host."""
+    device = _device_for(target)
+    is_in_place = not is_sharded(target) and target.is_contiguous() and target.device == device
+    buffer = target.data if is_in_place else torch.empty(target.shape, dtype=target.dtype, device=device)
+    if source is not None:
+        upload([buffer], [source])
+    if is_sharded(target):
+        buffer = _dtensors().distribute_tensor(buffer, target.device_mesh, target.placements).to_local()
+    else:
+        dist.broadcast(buffer, 0)
+    if not is_in_place:
+        local_part(target.detach()).data.copy_(buffer)
+
+
+def leaders(tensor: Tensor) -> Tensor:
+    """Returns the leader's version of a tensor that is not sharded, and may overwrite this one with it."""
+    buffer = tensor.data.to(_device_for(tensor)).contiguous()
+    dist.broadcast(buffer, 0)
+    return buffer
+
+
+def _device_for(tensor: Tensor) -> torch.device:
+    """NCCL can send only tensors that are on a GPU."""
+    needs_gpu = tensor.is_cpu and "cpu" not in dist.get_backend_config()
+    return torch.device(dist.get_backend_config().partition(":")[0]) if needs_gpu else tensor.device
+
+
+def to_shards(tree: Any, meshes: list[Any]) -> Any:
+    """Replaces each DTensor in a `state_dict` with this process's shard, and with how to rebuild it."""
+    if is_sharded(tree):
+        dimensions = [getattr(placement, "dim", None) for placement in tree.placements]
+        layout = meshes.index(tree.device_mesh), dimensions, tuple(tree.shape), tree.stride()
+        # This adds up any partial sums.
+        return {_SHARD: (tree.redistribute(placements=_placements(dimensions)).to_local(), *layout)}
+    return _map(to_shards, tree, meshes)
+
+
+def from_shards(tree: Any, meshes: list[Any]) -> Any:
+    """Undoes `to_shards`."""
+    if isinstance(tree, dict) and _SHARD in tree:
+        shard, mesh, dimensions, shape, stride = tree[_SHARD]
+        return _dtensors().DTensor.from_local(
+            shard, meshes[mesh], _placements(dimensions), shape=torch.Size(shape), stride=stride
+        )
+    return _map(from_shards, tree, meshes)
+
+
+def _map(function: Any, tree: Any, meshes: list[Any]) -> Any:
+    if type(tree) is dict:
+        return {key: function(value, meshes) for key, value in tree.items()}
+    return type(tree)(function(item, meshes) for item in tree) if type(tree) in (list, tuple) else tree
+
+
+def _placements(dimensions: list[int | None]) -> list[Any]:
+    return [_dtensors().Replicate() if dim is None else _dtensors().Shard(dim) for dim in dimensions]
+
+
+def _dtensors() -> Any:
+    import torch.distributed.tensor
+
+    return torch.distributed.tensor

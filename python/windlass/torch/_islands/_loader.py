@@ -1,0 +1,177 @@
+"""Partitions data by worker first and by process second, and gives all processes equally many batches."""
+
+from collections.abc import Generator, Iterator
+from typing import Any
+
+import torch.distributed as dist
+from torch.utils.data import DistributedSampler
+
+from ..._batches import Epoch, StreamEpoch
+from ..._errors import note, refused
+from ..._runtime import _agreement, _fingerprint
+from ..._runtime._island import Island
+from ..._runtime._launcher import rank, worker_info, worker_settings, world_size
+from ..._state._progress import Cursor
+from .. import _privacy, _registry
+from .._data._epochs import IndexEpoch
+from .._data._huggingface import node_split_of
+from .._data._loader import OWN_NUMBERS_NOTE, PartitionedLoader
+from .._data._order import Batching, Division, division_of_whole, length_of, sampler_of
+from .._exchange._events import TrainingEvents
+from .._exchange._training import Training
+from ._parts import Parts
+from ._sampling import JoinedBatching
+from ._training import IslandTraining
+
+
+class IslandLoader(PartitionedLoader):
+    """The leader runs each epoch as any worker does. Its batches are the sizes of the processes' batches.
+
+    With a `JoinedBatching`, it plans the indices of each step and splits them. Otherwise every process reads
+    its own loader.
+    """
+
+    def __init__(self, loader: Any, partition: bool, labels: Any) -> None:
+        super().__init__(loader, partition, labels, worker_settings()["mode"].startswith("fed"))
+        self._labels, self._processes, self._is_compared = labels, dist.get_world_size(), False
+        self._is_private = bool(_privacy.wrappers_of(_registry.optimizers()))
+        if self._is_private:
+            # The accountant relies on the loader's own sampling.
+            self._batching = self._fetcher = None
+        elif self.has_indices and (joined := JoinedBatching.of(loader, labels, self._processes)):
+            self._batching = joined if partition or joined.is_split else self._batching
+
+    def _choose_division(self, partition: bool, is_federated: bool) -> Division:
+        dataset, sampler = getattr(self.original, "dataset", self.original), sampler_of(self.original)
+        is_distributed = isinstance(sampler, DistributedSampler)
+        _, parts = (
+            (sampler.rank, sampler.num_replicas) if is_distributed else node_split_of(dataset) or (0, 1)
+        )
+        spans_workers = world_size() > 1 and parts == world_size() * dist.get_world_size()
+        if not partition or worker_info().partition == "own" or spans_workers:
+            return Division.OWN
+        return division_of_whole(dataset, is_federated)
+
+    def compare_datasets(self, island: Island) -> None:
+        """Finds out whether each process has loaded other examples. All processes call this."""
+        batching, was_compared, self._is_compared = self._batching, self._is_compared, True
+        if was_compared or not isinstance(batching, JoinedBatching):
+            return
+        dataset = self.original.dataset
+        own = len(dataset), [] if batching.is_split else _fingerprint.of_dataset(dataset)
+
+        def are_equal(found: list[Any]) -> bool:
+            return all(n == own[0] and _fingerprint.are_equal(own[1], columns) for n, columns in found)
+
+        if not island.combine("comparing datasets", own, are_equal):
+            self._batching = Batching(self.original, self._labels)
+
+    def total_examples(self) -> int:
+        total = super().total_examples()
+        is_whole = isinstance(self._batching, JoinedBatching) and not self._batching.is_split
+        own = length_of(sampler_of(self.original)) or 0
+        counts_one_process = self.division is Division.OWN and total == own * world_size() and not is_whole
+        return total * self._processes if counts_one_process else total
+
+    def count_fillers(self, training: TrainingEvents) -> None:
+        assert isinstance(training, IslandTraining)
+        own = 0 if length_of(self.original) is None else self.own_length(training.averages)
+
+        def most(lengths: list[int]) -> int:
+            return max(training.leading.strategy.gather_numbers(max(lengths), "joining the run"))
+
+        self._padded_lengths = {own: training.island.combine("joining the run", own, most)}
+
+    def batches(self, training: TrainingEvents, completed: list[int]) -> Generator[Any, None, None]:
+        assert isinstance(training, IslandTraining)
+        island = training.island
+        self.compare_datasets(island)
+        size = self._batching.size // island.size if isinstance(self._batching, JoinedBatching) else 0
+        parts, key = Parts(island, self._fetcher, self._own_batches, self._examples_in, size), object()
+        steps: Any = super().batches(training.leading, completed) if island.is_leader else None
+
+        def lead() -> tuple[list[float], list[int]] | None:
+            training.end_postponed()
+            if (
+                parts.epoch is not None
+                and not parts.epoch.may_have_next()
+                and training.postpone_end(key, steps)
+            ):
+                return None
+            sizes = next(steps, None)
+            return None if sizes is None else (self._scales(training.leading, sizes), completed)
+
+        first_step = training.step_count
+        try:
+            while True:
+                self._parts = parts
+                island.expose(parts)
+                if (step := island.together("loading a batch", lead)) is None:
+                    return
+                scales, completed[:] = step
+                training.on_batch(key, scales[island.index])
+                yield parts.batch
+                self.has_trained |= not island.is_leader and training.step_count > first_step
+        except GeneratorExit:
+            if steps is not None:
+                steps.close()
+            raise
+        finally:
+            training.on_epoch_end()
+
+    def _scales(self, training: Training, sizes: list[int]) -> list[float]:
+        """Returns each process's batch size relative to the mean of all whose gradients are averaged."""
+        if self._is_private and not all(sizes):
+            raise refused(
+                "with Opacus, the processes of a worker need equally many batches",
+                hint="pass the loader that make_private() returns",
+            )
+        if (examples := training.strategy.uneven_examples) is None:
+            return [size * len(sizes) / sum(sizes) for size in sizes]
+        totals = training.strategy.gather_numbers(examples, "loading a batch")
+        return [size * len(sizes) * len(totals) / sum(totals) if examples else 0 for size in sizes]
+
+    def _examples_in(self, batch: Any) -> int:
+        return 1 if self._is_private else super()._examples_in(batch)
+
+    def open_epoch(self, training: Training, cursor: Cursor) -> Epoch:
+        strategy, parts = training.strategy, self._parts
+        if _privacy.splits_batches(self.original):
+            cursor.offset = 0
+        # `windlass.steps` restores the generators before it reopens an epoch, which must not draw again.
+        is_restored = cursor.is_resumed and strategy.progress.target is None
+        generators = parts.capture_generators()
+        if isinstance(self._batching, JoinedBatching):
+            dataset = self.original.dataset
+            parts.epoch = IndexEpoch(strategy, cursor, self._batching, self.division, parts, dataset)
+        else:
+            at_start = (cursor.details or {}).get("followers", generators)
+            parts.restore_generators(at_start)
+            parts.epoch = StreamEpoch(strategy, cursor, lambda: parts.read_own(cursor.epoch), sum)
+            if cursor.details is not None:
+                cursor.details["followers"] = at_start
+        if is_restored:
+            parts.restore_generators(generators)
+        return parts.epoch
+
+    def _own_batches(self, epoch: int) -> Iterator[Any]:
+        """Returns this worker's part of this process's loader."""
+        if self._batching is not None and self._fetcher is not None:
+            self._fetcher.draw_seed()
+            order = self._batching.own(self.division, epoch)
+            return self._fetcher.load([order[batch] for batch in range(len(order))])
+        is_own = self.division is Division.OWN or world_size() == 1
+        if isinstance(self.original, list | tuple):
+            return iter(self.original if is_own else self.original[rank() :: world_size()])
+        if is_own:
+            note(OWN_NUMBERS_NOTE)
+            return self.read_all()
+        return self._stream.own_batches(lambda: _recording(self.read_all(), epoch), None, epoch)
+
+
+def _recording(batches: Iterator[Any], epoch: int) -> Iterator[Any]:
+    """Lets the leaders find out whether they read the same stream."""
+    for position, batch in enumerate(batches, 1):
+        if epoch == 0 and position.bit_count() == 1:
+            _agreement.record("streams", f"batch {position}", _fingerprint.checksum(0, batch))
+        yield batch

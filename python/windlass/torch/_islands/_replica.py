@@ -1,0 +1,190 @@
+"""Presents the model of an island as one replica, whether its processes replicate it or shard it."""
+
+import contextlib
+from collections.abc import Collection, Sequence
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from ..._errors import refused
+from ..._runtime._island import Island
+from ..._state import _random, _tree
+from .._model._replica import TorchReplica
+from .._transfer import download
+from . import _group
+from ._group import is_sharded
+
+
+class IslandReplica(TorchReplica):
+    """Every process has one. The leader's is used within `Island.together`, and directs the others.
+
+    As under DDP, the leader's buffers are the ones that count.
+    """
+
+    def __init__(self, island: Island, modules: Sequence[nn.Module], *arguments: Any) -> None:
+        self._island = island
+        self._fsdp_modules = _find(modules, "FSDPModule")
+        self._has_fsdp1 = bool(_find(modules, "FullyShardedDataParallel"))
+        # FSDP swaps a module's parameters in a forward pass, and `state_dict` swaps them back, which all
+        # processes would have to do together. A sharded model is therefore inspected only once.
+        self._fixed_parameters: dict[str, Tensor] = {}
+        self._fixed_saved: dict[str, tuple[str, Tensor]] = {}
+        self._reshard()
+        super().__init__(modules, *arguments)
+        parameters: dict[str, Any] = self.parameters()
+        for name, parameter in parameters.items():
+            self._check_layout(name, parameter)
+        self._meshes = list(dict.fromkeys(p.device_mesh for p in parameters.values() if is_sharded(p)))
+        self.is_sharded = bool(self._meshes)
+        if self.is_sharded:
+            names = self.saved_names()
+            self._fixed_saved = {key: (names.get(key, ""), tensor) for key, tensor in self._saved().items()}
+            self._fixed_parameters, self.is_on_host = parameters, False
+        island.expose(self)
+
+    def _check_layout(self, name: str, parameter: Any) -> None:
+        is_supported = not self._has_fsdp1
+        if is_sharded(parameter):
+            is_data_parallel = all(placement.is_replicate() for placement in parameter.placements[:-1])
+            spans_island = parameter.device_mesh.size() == self._island.size
+            is_supported = is_data_parallel and spans_island and bool(self._fsdp_modules)
+        if not is_supported:
+            raise refused(
+                f"the processes of a worker can use DDP or FSDP2, but {name} is sharded in another way",
+                hint="use fully_shard() over all, or run one worker per GPU with `python -m windlass`",
+            )
+
+    def _reshard(self) -> None:
+        for module in self._fsdp_modules:
+            module.reshard()
+
+    def parameters(self) -> dict[str, Tensor]:
+        return self._fixed_parameters or super().parameters()
+
+    def _saved(self) -> dict[str, Tensor]:
+        if not self._fixed_saved:
+            return super()._saved()
+        current = self._tensors()
+        return {key: current.get(name, tensor) for key, (name, tensor) in self._fixed_saved.items()}
+
+    def copy_from_leader(self) -> None:
+        """Makes the tensors that are not sharded equal. All processes call this."""
+        for tensor in self._tensors().values():
+            if not is_sharded(tensor):
+                tensor.data.copy_(_group.leaders(tensor))
+
+    def _select(self, names: Collection[str]) -> list[Tensor]:
+        return self._announce("tensors", names, super()._select(names))
+
+    def _select_saved(self, keys: Collection[str]) -> list[Tensor]:
+        return self._announce("saved", keys, super()._select_saved(keys))
+
+    def _contents(self, tensor: Tensor) -> Tensor:
+        return _group.whole(tensor)
+
+    def _announce(self, source: str, names: Collection[str], tensors: list[Tensor]) -> list[Tensor]:
+        if sharded := [name for name, tensor in zip(names, tensors, strict=True) if is_sharded(tensor)]:
+            self._island.tell(self._send_shards, source, sharded)
+        return tensors
+
+    def _send_shards(self, source: str, names: list[str]) -> None:
+        tensors = self._saved() if source == "saved" else self._tensors()
+        for name in names:
+            _group.whole(tensors[name].grad if source == "gradients" else tensors[name])
+
+    def _store(self, names: list[str], sources: list[Tensor]) -> None:
+        if names:
+            self._island.tell(self._assign, names, [None] * len(names))
+            self._assign(names, sources)
+
+    def _assign(self, names: list[str], sources: Sequence[Tensor | None]) -> None:
+        tensors = self._tensors()
+        if any(is_sharded(tensors[name]) for name in names):
+            # Otherwise the next forward pass could use parameters that an earlier one has gathered.
+            self._reshard()
+        for name, source in zip(names, sources, strict=True):
+            _group.assign(tensors[name], source)
+
+    def read_gradients(self, names: list[str]) -> dict[str, Tensor]:
+        """Returns the gradients of these parameters on the host, as far as they have one."""
+        parameters = self.parameters()
+        found = {name: gradient for name in names if (gradient := parameters[name].grad) is not None}
+        copies = download(self._announce("gradients", found, list(found.values())), _group.whole)
+        return dict(zip(found, copies, strict=True))
+
+    def write_gradients(self, gradients: dict[str, Tensor]) -> None:
+        """Replaces gradients in all processes."""
+        self._island.tell(self._assign_gradients, list(gradients), [None] * len(gradients))
+        self._assign_gradients(list(gradients), list(gradients.values()))
+
+    def _assign_gradients(self, names: list[str], sources: Sequence[Tensor | None]) -> None:
+        parameters = self.parameters()
+        for name, source in zip(names, sources, strict=True):
+            if parameters[name].grad is None:
+                parameters[name].grad = torch.empty_like(parameters[name])
+            _group.assign(parameters[name].grad, source)
+
+    def shared_state(self) -> Any:
+        if not self.is_sharded:
+            return super().shared_state()
+        own, *others = self._island.call(self._capture_shards)
+        return own | {"followers": others}
+
+    def _capture_shards(self) -> Any:
+        state = _group.to_shards(self.state.capture(), self._meshes)
+        # If the state cannot be saved, the leader notices that in its own.
+        with contextlib.suppress(TypeError):
+            return state if self._island.is_leader else _tree.serialize(state)
+
+    def load_shared_state(self, state: Any, missed_steps: int) -> None:
+        self._restore_all(state, missed_steps, rewinds=False)
+
+    def rewind_shared_state(self, state: Any, steps: int) -> None:
+        self._restore_all(state, steps, rewinds=True)
+
+    def _restore_all(self, state: Any, steps: int, rewinds: bool) -> None:
+        others, size = state.get("followers"), self._island.size
+        if (others is not None) != self.is_sharded or self.is_sharded and len(others) + 1 != size:
+            before = "not sharded" if others is None else f"sharded over {len(others) + 1} processes"
+            raise refused(
+                f"the saved optimizer state is {before}, unlike the script's",
+                hint="resume with the same script and `--nproc-per-worker`, or start a new run with "
+                "`--init-from`",
+            )
+        others = [_tree.serialize(state)] * (size - 1) if others is None else others
+        self._restore(state, steps, rewinds)
+        self._island.tell_each(self._restore, [(other, steps, rewinds) for other in others])
+
+    def _restore(self, state: Any, steps: int, rewinds: bool) -> None:
+        state = _group.from_shards(state if self._island.is_leader else _tree.loads(state), self._meshes)
+        (self.state.rewind if rewinds else self.state.restore)(state, steps)
+
+    def load_released_state(self, file: Path, steps: int) -> None:
+        self._island.call(self._restore_released, str(file), steps)
+
+    def _restore_released(self, file: str, steps: int) -> None:
+        super().load_released_state(Path(file), steps)
+
+    def own_state(self) -> Any:
+        (own, _), *others = self._island.call(self._capture_own)
+        return *own, others
+
+    def _capture_own(self) -> tuple[Any, Any]:
+        return super().own_state(), _random.capture()
+
+    def load_own_state(self, state: Any) -> None:
+        super().load_own_state(state)
+        if len(state) > 2 and len(others := state[2]) + 1 == self._island.size:
+            self._island.tell_each(self._restore_own, others)
+
+    def _restore_own(self, own: Any, generators: Any) -> None:
+        super().load_own_state(own)
+        _random.restore(generators)
+
+
+def _find(roots: Sequence[nn.Module], class_name: str) -> list[Any]:
+    """Returns the modules of a class whose import path depends on the version of PyTorch."""
+    modules = (module for root in roots for module in root.modules())
+    return [module for module in modules if any(base.__name__ == class_name for base in type(module).__mro__)]

@@ -1,0 +1,235 @@
+"""Passes the events of an island's processes to its leader's training."""
+
+import contextlib
+import weakref
+from collections import Counter
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import numpy as np
+import torch
+from torch.nn.parallel import DistributedDataParallel
+from torch.optim import Optimizer
+
+from ..._errors import note, warn
+from ..._runtime._island import Island
+from ..._state import _random, _tree
+from ..._state._replica import Kind, Loss
+from ..._strategies import Average
+from .. import _registry
+from .._exchange._early import gradient_state, has_changed
+from .._exchange._events import TrainingEvents
+from .._exchange._in_place import Exchange
+from .._exchange._training import Training
+from .._model._measures import checksum
+from .._steps import Closure
+from .._transfer import download
+from ._group import is_sharded
+from ._replica import IslandReplica
+
+
+class IslandTraining(TrainingEvents):
+    """DDP or FSDP2 averages gradients within the island. In sync, the leaders then average theirs.
+
+    Both means are unweighted. If the batches of a step differ in size, each process scales its gradient.
+    """
+
+    replica: IslandReplica
+    # Only the leader has this.
+    leading: Training
+
+    def __init__(self, island: Island, replica: IslandReplica) -> None:
+        self.island, self.replica = island, replica
+        self._steps, self._is_prepared, self._is_finished = 0, False, False
+        self._wrappers: weakref.WeakSet[DistributedDataParallel] = weakref.WeakSet()
+        # This process's current batch relative to the mean size of the step's batches.
+        self._scale = 1.0
+        # For each epoch, the batches that have been loaded but have no gradient yet.
+        self._unused: Counter[object] = Counter()
+        self._reads_ahead = False
+        # The epochs of the leader that end once their prefetched batches have been trained on.
+        self._ending: list[Iterator[Any]] = []
+        self._are_gradients_averaged = False
+        # The parameters whose gradients have been compared between the processes.
+        self._compared: set[str] = set()
+        island.expose(self)
+
+    @property
+    def step_count(self) -> int:
+        return self._steps
+
+    @property
+    def is_finished(self) -> bool:
+        return self._is_finished
+
+    def on_batch(self, epoch: object, scale: float) -> None:
+        """Called before a loader yields a batch."""
+        self._reads_ahead |= self._unused[epoch] > 0 and self._steps == 0
+        self._unused[epoch] = self._unused[epoch] + 1 if self._reads_ahead else 1
+        self._scale, self.nested_steps = 1 if self._reads_ahead else scale, 0
+        if self._reads_ahead and scale != 1 and self.island.is_leader:
+            warn(
+                "the script prefetches batches, so the last batches of an epoch count alike although they "
+                "differ in size, and a process without one repeats a batch",
+                hint="pass drop_last=True to the DataLoader",
+            )
+
+    def on_epoch_end(self) -> None:
+        """Called when the script has left a loader, or has reached its end."""
+        self._scale = 1
+
+    def postpone_end(self, epoch: object, batches: Iterator[Any]) -> bool:
+        """Keeps the leader's exhausted epoch open if its round must wait for prefetched batches."""
+        if is_postponed := self._reads_ahead and self._unused[epoch] > 0:
+            self._ending.append(batches)
+        return is_postponed
+
+    def end_postponed(self) -> None:
+        """Ends those epochs."""
+        while self._ending:
+            next(self._ending.pop(), None)
+
+    def on_load(self, names: list[str]) -> None:
+        if self.island.is_leader:
+            self.leading.on_load(names)
+
+    def trains(self, optimizer: Optimizer) -> bool:
+        if self.island.is_leader:
+            return self.leading.trains(optimizer)
+        own = {id(parameter) for parameter in self.replica.parameters().values()}
+        return any(id(parameter) in own for parameter in _registry.parameters_of(optimizer))
+
+    def backward(self, run_backward: Callable[[], None], roots: Any, loss: Loss | None) -> None:
+        if not self._is_prepared:
+            self._is_prepared = True
+            self._wrappers.update(w for w in _registry.scan(DistributedDataParallel) if hasattr(w, "reducer"))
+            self.island.together("calling backward()", lambda: self.leading.strategy.prepare())
+        parameters = self.replica.parameters() if self.averages else {}
+        before = {name: gradient_state(parameter) for name, parameter in parameters.items()}
+        with _scaled(roots, self._scale):
+            if self.island.is_leader:
+                reported = self.leading.steps.loss_before_step(loss)
+                self.leading.backward(run_backward, roots, loss)
+            else:
+                run_backward()
+        self._unused -= Counter(self._unused.keys())
+        changed = {name for name, parameter in parameters.items() if has_changed(parameter, before[name])}
+        reduced = self._reduced_names() if changed and not self.is_accumulating else []
+        if changed.intersection(reduced):
+            self.island.together("averaging gradients", lambda: self._average(reduced, reported))
+        if changed:
+            self._are_gradients_averaged = set(reduced) >= set(self.replica.names_of(Kind.PARAMETER))
+
+    def _reduced_names(self) -> list[str]:
+        """Returns the parameters whose gradients the last backward pass has averaged within the island."""
+        # Both attributes are False within `no_sync`.
+        synchronized = {
+            id(parameter)
+            for wrapper in self._wrappers
+            if wrapper.require_backward_grad_sync and wrapper.require_forward_param_sync
+            for parameter in wrapper.parameters()
+        }
+        trained = ((name, p) for name, p in self.replica.parameters().items() if p.requires_grad)
+        return [name for name, p in trained if is_sharded(p) or id(p) in synchronized]
+
+    def _average(self, names: list[str], loss: Loss | None) -> None:
+        strategy, parameters = self.leading.strategy, self.replica.parameters()
+        assert isinstance(strategy, Average)
+        self._compare_gradients(names)
+        # These stand in for the parameters, and take no memory.
+        holders = {
+            name: torch.empty((), dtype=parameters[name].dtype, device="cpu").expand(parameters[name].shape)
+            for name in reversed(names)
+        }
+        for name, gradient in self.replica.read_gradients(names).items():
+            holders[name].grad = gradient
+        exchange = Exchange(strategy, list(holders.values()), 1, self.leading.steps.take_examples(), loss)
+        exchange.finish(self.replica.state.optimizers())
+        self.replica.write_gradients({name: h.grad for name, h in holders.items() if h.grad is not None})
+        strategy.average_statistics(self._scale)
+
+    def _compare_gradients(self, names: list[str]) -> None:
+        if not (new := [name for name in names if name not in self._compared]):
+            return
+        self._compared.update(new)
+        own, *others = self.island.call(self._gradient_checksums, new)
+        if differing := [name for name in own if any(other.get(name) != own[name] for other in others)]:
+            warn(
+                f"the gradient of {differing[0]} differs between the processes of a worker, and only that of "
+                "process 0 counts",
+                hint="wrap the model in DistributedDataParallel and call the wrapper, or use fully_shard()",
+            )
+
+    def _gradient_checksums(self, names: list[str]) -> dict[str, str]:
+        parameters = self.replica.parameters()
+        found = {n: g for n in names if (g := parameters[n].grad) is not None and not is_sharded(g)}
+        sums = download([checksum(gradient.detach().to_dense()) for gradient in found.values()])
+        return {name: _tree.digest([own.numpy()]) for name, own in zip(found, sums, strict=True)}
+
+    def before_step(self, optimizer: Optimizer, closure: Closure | None) -> Closure | None:
+        def lead() -> None:
+            self.leading.before_step(optimizer, None)
+            if closure is None:
+                self._complete_gradients()
+
+        self.island.together("calling optimizer.step()", lead)
+        return None if closure is None else lambda: self._run_closure(closure, optimizer)
+
+    def _complete_gradients(self) -> None:
+        names = self.replica.names_of(Kind.PARAMETER)
+        self._compare_gradients(names)
+        if self.averages and not self._are_gradients_averaged:
+            if self._reduced_names() != names:
+                note(
+                    "gradients that neither DDP nor FSDP2 reduces are averaged in optimizer.step(), so any "
+                    "clipping before that applies to each worker's own gradient"
+                )
+            self._average(names, self.leading.steps.loss_before_step())
+
+    def _run_closure(self, closure: Closure, optimizer: Optimizer) -> Any:
+        loss = closure()
+        self.island.together("ending a closure", self._complete_gradients)
+        if not isinstance(optimizer, torch.optim.LBFGS):
+            return loss
+
+        def mean(losses: list[float]) -> float:
+            own = np.asarray(np.mean(losses))
+            return float(self.leading.strategy.mean(own, 1, "closure") if self.averages else own)
+
+        # A line search must take the same decisions everywhere.
+        own = torch.as_tensor(loss).detach()
+        return torch.full_like(own, self.island.combine("comparing losses", float(own) * self._scale, mean))
+
+    def after_step(self, optimizer: Optimizer) -> None:
+        def lead() -> None:
+            self.leading.after_step(optimizer)
+            if not self._unused:
+                self.end_postponed()
+
+        self._steps, self._are_gradients_averaged = self._steps + 1, False
+        if not self.island.is_leader:
+            self.replica.state.count_step(optimizer)
+        self.island.together("completing a step", lead)
+
+    def finish(self, has_script_ended: bool = False) -> None:
+        def lead() -> tuple[bool, tuple[int, ...]]:
+            self.end_postponed()
+            (self.leading.strategy.finish_after_script if has_script_ended else self.leading.finish)()
+            return _random.has_secrets(), _random.draw_seeds()
+
+        has_secrets, seeds = self.island.together("finishing its training", lead)
+        self._is_finished = True
+        self.replica.copy_from_leader()
+        if not has_secrets:
+            _random.end_secrecy()
+        _random.reseed(*seeds)
+
+
+@contextlib.contextmanager
+def _scaled(roots: Any, factor: float) -> Iterator[None]:
+    """Multiplies the gradients of the losses among the roots of a backward pass."""
+    with contextlib.ExitStack() as hooks:
+        for root in () if factor == 1 else roots if isinstance(roots, list | tuple) else [roots]:
+            if isinstance(root, torch.Tensor) and root.requires_grad and root.numel() == 1:
+                hooks.enter_context(root.register_hook(lambda gradient: gradient * factor))
+        yield

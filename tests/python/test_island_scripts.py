@@ -1,0 +1,145 @@
+"""Workers with several processes handle the loaders, loops and mistakes of ordinary scripts."""
+
+import json
+
+import pytest
+from workspace import requires
+
+pytestmark = [pytest.mark.ci, requires("torch")]
+
+# Each example has a weight of its own, so the final weights show how much every example has counted.
+PRELUDE = """
+import contextlib, json, os, torch, torch.distributed as dist
+from torch.nn.parallel import DistributedDataParallel as DDP
+from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
+process, data = int(os.environ["RANK"]), torch.eye(21)
+
+def build():
+    model = torch.nn.Linear(21, 1, bias=False)
+    torch.nn.init.zeros_(model.weight)
+    return model, torch.optim.SGD(model.parameters(), lr=1)
+"""
+LOADERS = """
+import windlass.torch
+dist.init_process_group("gloo")
+rank, results = 2 * windlass.rank() + process, {}
+
+class Stream(IterableDataset):
+    def __iter__(self):
+        return iter(data[process::2])
+
+def train(name, loader, passes=1, **options):
+    plain, optimizer = build()
+    model = DDP(plain)
+    for number, x in enumerate(windlass.torch.join(model, optimizer, loader, **options), 1):
+        with model.no_sync() if number % passes else contextlib.nullcontext():
+            model(-x).mean().backward()
+        if number % passes == 0:
+            optimizer.step()
+            optimizer.zero_grad()
+    windlass.torch.finish(model)
+    results[name] = sorted((1 / plain.weight[0]).tolist())
+
+train("plain", DataLoader(data, 4, shuffle=True))
+train("accumulating", DataLoader(data, 4, sampler=DistributedSampler(data)), passes=2)
+train("split by process", DataLoader(data[process::2], 4, shuffle=True))
+train("split by the script", DataLoader(data[rank::4], 4), partition=False)
+train("stream", DataLoader(Stream(), 4))
+json.dump(results, open(f"result-{rank}.json", "w"))
+"""
+UNCHANGED = {
+    "ddp": """
+dist.init_process_group("gloo")
+plain, optimizer = build()
+model, loader = DDP(plain), DataLoader(data[:16], 2, sampler=DistributedSampler(data[:16]))
+assert len(loader) == 2
+for x in (x for epoch in range(2) for x in loader):
+    optimizer.zero_grad()
+    model(-x).mean().backward()
+    optimizer.step()
+dist.destroy_process_group()
+""",
+    "transformers": """
+from transformers import Trainer, TrainingArguments
+plain, optimizer = build()
+
+class Model(torch.nn.Sequential):
+    def forward(self, x):
+        return {"loss": plain(-x).mean()}
+
+arguments = TrainingArguments(
+    "out", use_cpu=True, per_device_train_batch_size=2, num_train_epochs=2, lr_scheduler_type="constant",
+    save_strategy="no", report_to=[],
+)
+rows = [{"x": x} for x in data[:16]]
+trainer = Trainer(Model(plain), arguments, train_dataset=rows, optimizers=(optimizer, None))
+assert trainer.train().global_step == trainer.state.max_steps == 4
+""",
+    "lightning": """
+import lightning
+plain, optimizer = build()
+
+class Model(lightning.LightningModule):
+    def training_step(self, x):
+        return self.plain(-x).mean()
+    def configure_optimizers(self):
+        assert self.trainer.estimated_stepping_batches == 4
+        return optimizer
+
+model = Model()
+model.plain = plain
+trainer = lightning.Trainer(accelerator="cpu", devices=2, strategy="ddp", max_epochs=2, barebones=True)
+trainer.fit(model, DataLoader(data[:16], 2, shuffle=True))
+""",
+}
+MISTAKES = """
+import windlass.torch
+if "no group" != MISTAKE:
+    dist.init_process_group("gloo")
+model, optimizer = build()
+windlass.torch.join(model, optimizer)
+for step in range(2 + process if MISTAKE == "more steps" else 2):
+    model(data[process]).mean().backward()
+    assert (MISTAKE, process) != ("exception", 1), "out of luck"
+    optimizer.step()
+"""
+
+
+def test_every_kind_of_loader_gives_the_gradient_of_the_joined_batch(workspace):
+    done = workspace.train(PRELUDE + LOADERS, "--workers 2 --nproc-per-worker 2")
+    assert "warning" not in done.stderr
+    for rank in range(4):
+        results = json.loads((workspace.path / f"result-{rank}.json").read_text())
+        assert len(results) == 5
+        for name, joined_sizes in results.items():
+            assert joined_sizes == pytest.approx([5] * 5 + [16] * 16), name
+
+
+@pytest.mark.parametrize("mode", ["fedavg", pytest.param("sync", marks=pytest.mark.slow)])
+@pytest.mark.parametrize(
+    "library", ["ddp", *(pytest.param(name, marks=requires(name)) for name in ("transformers", "lightning"))]
+)
+def test_an_unchanged_script_has_its_data_partitioned_among_the_workers(workspace, library, mode):
+    python, name = workspace.write(PRELUDE + UNCHANGED[library])
+    command = f"windlass train --run-dir run --workers 2 --nproc-per-worker 2 --mode {mode} --".split()
+    done = workspace.run(*command, python, "-m", "windlass", name)
+    (weight,) = workspace.model().values()
+    assert weight[0].tolist() == pytest.approx([2 / 8] * 16 + [0] * 5)
+    summary = workspace.summary()
+    assert (summary["examples"], summary["steps"]) == (32, 2 if mode == "fedavg" else 4)
+    assert "warning:" not in done.stderr
+
+
+@pytest.mark.parametrize(
+    ("mistake", "message"),
+    [
+        ("no group", "requires a PyTorch script that has opened a process group"),
+        ("no DDP", "the gradient of weight differs between the processes of a worker"),
+        ("more steps", "is finishing its training, but process 1 is calling optimizer.step()"),
+        ("exception", "process 1 of the worker failed: AssertionError: out of luck"),
+    ],
+)
+def test_a_mistake_is_named(workspace, mistake, message):
+    source = f"MISTAKE = {mistake!r}{PRELUDE}{MISTAKES}"
+    done = workspace.train(source, "--workers 1 --nproc-per-worker 2", code=None)
+    assert message in done.stderr and (done.returncode == 0) == (mistake == "no DDP")

@@ -1,0 +1,145 @@
+"""Workers with several GPUs train the model that plain PyTorch does."""
+
+import copy
+import itertools
+import json
+
+import gpus
+import pytest
+
+torch = pytest.importorskip("torch")
+import island_script as script  # noqa: E402
+
+pytestmark = gpus.marks
+MODES = {
+    "sync": "--checkpoint-every 6steps",
+    "diloco": "--sync-every 4 --push-codec f32 --pull-codec f32 --membership fixed --checkpoint-every 1steps",
+    "fedavg": "--checkpoint-every 1steps",
+}
+
+
+def train(workspace, flags, *arguments, workers=2, code=0):
+    command = f"windlass train --run-dir run --workers {workers} --nproc-per-worker 2 {flags} --".split()
+    return workspace.run(*command, gpus.python(), *arguments, env=gpus.environment(2 * workers), code=code)
+
+
+def records_of(workspace, worker, process):
+    """Returns the ids and the random numbers of each step. A repeated step must have had the same ones."""
+    records = {}
+    for line in (workspace.path / f"batches-{worker}-{process}.jsonl").read_text().splitlines():
+        epoch, batch, *record = json.loads(line)
+        assert records.setdefault((epoch, batch), record) == record
+    return records
+
+
+def steps_of(workspace, workers, epoch):
+    """Returns the ids of each step, worker and process, without fillers. Each example occurs once."""
+    records = [[records_of(workspace, worker, process) for process in range(2)] for worker in range(workers)]
+    seen, steps = [], []
+    for step in sorted(key for key in records[0][0] if key[0] == epoch):
+        steps.append([[] for _ in records])
+        for worker, process in itertools.product(range(workers), range(2)):
+            if not set(ids := records[worker][process][step][0]) <= set(seen):
+                steps[-1][worker].append(ids)
+                seen += ids
+    assert sorted(seen) == list(range(script.EXAMPLES))
+    return steps
+
+
+def weighted_mean(states, weights):
+    return {
+        key: sum(state[key].double() * weight for state, weight in zip(states, weights, strict=True))
+        / sum(weights)
+        for key in states[0]
+    }
+
+
+def take_step(model, optimizer, scheduler, workers):
+    """Steps on the joined batch. Each process normalizes by itself, and process 0's buffers count."""
+    _, x, y = script.build()
+    workers, buffers = [parts for parts in workers if parts], []
+    optimizer.zero_grad()
+    for parts in workers:
+        copies = [copy.deepcopy(dict(model.named_buffers())) for _ in parts]
+        for ids, own in zip(parts, copies, strict=True):
+            loss = torch.nn.functional.mse_loss(torch.func.functional_call(model, own, x[ids]), y[ids])
+            (loss * len(ids) / sum(map(len, itertools.chain(*workers)))).backward()
+        buffers.append(copies[0])
+    assert torch.nn.utils.clip_grad_norm_(model.parameters(), script.NORM_MAX) > script.NORM_MAX / 2
+    optimizer.step()
+    scheduler.step()
+    model.load_state_dict(weighted_mean(buffers, [len(parts[0]) for parts in workers]), strict=False)
+
+
+def plain_pytorch(workspace, mode, workers=2):
+    shared = script.build()[0]
+    models = [copy.deepcopy(shared) for _ in range(1 if mode == "sync" else workers)]
+    trainers = [(model, *script.optimizer_for(model)) for model in models]
+    settings = {"lr": 0.7, "momentum": 0.9, "nesterov": True} if mode == "diloco" else {"lr": 1}
+    outer = torch.optim.SGD(shared.parameters(), **settings)
+    for epoch in range(script.EPOCHS):
+        steps = steps_of(workspace, workers, epoch)
+        for step, (index, trainer) in itertools.product(steps, enumerate(trainers)):
+            take_step(*trainer, step if mode == "sync" else [step[index]])
+        examples = [sum(len(ids) for step in steps for ids in step[index]) for index in range(len(models))]
+        mean = weighted_mean([model.state_dict() for model in models], examples)
+        for name, parameter in shared.named_parameters():
+            parameter.grad = (parameter.detach() - mean.pop(name)).float()
+        outer.step()
+        shared.load_state_dict(mean, strict=False)
+        for model in models:
+            model.load_state_dict(shared.state_dict())
+    return shared
+
+
+def assert_close(found, model):
+    tensors = {key: torch.as_tensor(value) for key, value in found.items()}
+    torch.testing.assert_close(tensors, dict(model.state_dict()), atol=1e-5, rtol=0)
+
+
+def loss_of(model):
+    _, x, y = script.build()
+    return pytest.approx(torch.nn.functional.mse_loss(model.eval()(x), y).item(), abs=1e-4)
+
+
+@pytest.mark.parametrize("mode", MODES)
+@pytest.mark.parametrize("kind", ["ddp", "fsdp"])
+def test_two_workers_match_plain_pytorch_although_a_process_is_killed(workspace, kind, mode):
+    done = train(workspace, f"--mode {mode} {MODES[mode]}", script.__file__, kind, "kill")
+    assert (workspace.path / "killed-follower").exists() and "first step" not in done.stderr
+    expected, draws = plain_pytorch(workspace, mode), set()
+    assert_close(workspace.model(), expected)
+    for worker, process in itertools.product(range(2), range(2)):
+        result = torch.load(workspace.path / f"result-{worker}-{process}.pt")
+        assert_close(result.pop("model"), expected)
+        records = records_of(workspace, worker, process)
+        own_sum, mean = sum(sum(ids) for ids, _ in records.values()), pytest.approx(10 / 6)
+        assert result == {"saves": worker == process == 0, "length": 4, "sum": own_sum, "mean": mean}
+        draws.update(records[0, 0][1])
+    assert len(draws) == 8
+    assert mode == "sync" or workspace.summary()["examples"] == script.EPOCHS * script.EXAMPLES
+
+
+def test_a_sharded_model_is_evaluated_and_its_examples_are_counted(workspace):
+    train(workspace, "", script.__file__, "fsdp", "evaluate", workers=1)
+    summary = workspace.summary()
+    assert summary["examples"] == script.EPOCHS * script.EXAMPLES
+    assert summary["test_loss"] == loss_of(plain_pytorch(workspace, "sync", workers=1))
+
+
+def test_a_site_trains_and_validates_with_several_gpus(workspace, study):
+    from safetensors.torch import load_file
+
+    command = ["--nproc-per-worker", 2, "--", gpus.python(), script.__file__]
+    workspace.run(
+        "windlass", "describe", "--out", "first.safetensors", *command, "ddp", env=gpus.environment()
+    )
+    server = study.serve(f"--init-from first.safetensors --sites 1 --rounds {script.EPOCHS}")
+    study.invite("s0")
+    study.join("s0", *command, "fsdp", "validate", env=gpus.environment()).finish()
+    server.finish()
+    expected = plain_pytorch(workspace, "fedavg", workers=1)
+    # The server does not count batches.
+    expected[1].num_batches_tracked.zero_()
+    assert_close(load_file(study.path / "model.safetensors"), expected)
+    assert workspace.summary("study")["test_loss"] == loss_of(expected)
