@@ -102,8 +102,13 @@ def loss_of(model):
     return pytest.approx(torch.nn.functional.mse_loss(model.eval()(x), y).item(), abs=1e-4)
 
 
-@pytest.mark.parametrize("mode", MODES)
-@pytest.mark.parametrize("kind", ["ddp", "fsdp"])
+@pytest.mark.parametrize(
+    ("kind", "mode"),
+    [
+        *[("ddp", "sync"), ("fsdp", "sync"), ("fsdp", "diloco"), ("ddp", "fedavg")],
+        *(pytest.param(*pair, marks=pytest.mark.slow) for pair in [("ddp", "diloco"), ("fsdp", "fedavg")]),
+    ],
+)
 def test_two_workers_match_plain_pytorch_although_a_process_is_killed(workspace, kind, mode):
     done = train(workspace, f"--mode {mode} {MODES[mode]}", script.__file__, kind, "kill")
     assert (workspace.path / "killed-follower").exists() and "first step" not in done.stderr

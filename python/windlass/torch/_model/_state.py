@@ -34,8 +34,6 @@ class TrainingState:
         self._schedulers = list(schedulers)
         self._stepped: weakref.WeakSet[Optimizer] = weakref.WeakSet()
         self._steps = 0
-        # How often the state has been restored.
-        self.restores = 0
         # True while this class calls an optimizer, whose hooks can then tell that it is not the script.
         self.is_busy = False
 
@@ -124,7 +122,7 @@ class TrainingState:
         _advance(
             [value for value, _, _, steps_with_optimizer in restored if steps_with_optimizer], missed_steps
         )
-        self._steps, self.restores = state["steps"] + missed_steps, self.restores + 1
+        self._steps = state["steps"] + missed_steps
         for name in parameters.keys() & state["requires_grad"].keys():
             parameters[name].requires_grad_(state["requires_grad"][name])
         modules = [module for root in self._replica.modules for module in root.modules()]
@@ -140,7 +138,7 @@ class TrainingState:
                 _advance([value], steps)
             elif isinstance(value, Optimizer) and state_dict["state"]:
                 _devices.load_state_dict(value, value.state_dict() | {"state": state_dict["state"]})
-        self._steps, self.restores = steps, self.restores + 1
+        self._steps = steps
 
     def restore_released(self, file: Path, steps: int) -> None:
         """Resumes after this many steps, with the optimizer file of plan format 3 if there is one."""
@@ -157,7 +155,7 @@ class TrainingState:
                 {"state": state, "param_groups": optimizer.state_dict()["param_groups"]}
             )
         _advance(self._schedulers, steps)
-        self._steps, self.restores = steps, self.restores + 1
+        self._steps = steps
         if not self._schedulers and "initial_lr" in optimizer.param_groups[0]:
             warn(
                 f"resuming after {steps} steps without advancing the learning rate scheduler",
