@@ -194,11 +194,11 @@ class ProcessGroup(dist.ProcessGroup):
         tensors, wholes = prepared("reduce_scatter", outputs), prepared("reduce_scatter", inputs)
         return self._start([job(*pair) for pair in zip(tensors, wholes, strict=True)], tensors, wholes, opts)
 
-    def alltoall(self, outputs: Tensors, inputs: Tensors, opts: Any = None) -> Work:  # type: ignore[override]
+    def alltoall(self, outputs: Tensors, inputs: Tensors, opts: Any = None) -> Work:
         received, sent = prepared("all_to_all", outputs), prepared("all_to_all", inputs)
         return self._start([self._all_to_all(received, sent)], received, sent, opts)
 
-    def all_to_all_single(  # type: ignore[override]
+    def all_to_all_single(
         self, output: Tensor, tensor: Tensor, output_rows: list[int], input_rows: list[int], opts: Any = None
     ) -> Work:
         output, tensor = prepared("all_to_all", [output, tensor])
