@@ -97,13 +97,13 @@ class Island:
         self._states.append(objects)
         return [_JointState(self, len(self._states) - 1)] if objects else []
 
-    def capture_state(self, loop: int) -> list[Any]:
+    def capture_state(self, loop: int) -> _tree.Serialized:
         """Returns the contents of this process's `state=`."""
-        return [_objects.capture(value) for value in self._states[loop]]
+        return _tree.serialize([_objects.capture(value) for value in self._states[loop]])
 
-    def restore_state(self, loop: int, contents: list[Any]) -> None:
+    def restore_state(self, loop: int, contents: _tree.Serialized) -> None:
         """Restores the result of `capture_state`."""
-        for value, captured in zip(self._states[loop], contents, strict=True):
+        for value, captured in zip(self._states[loop], _tree.loads(contents), strict=True):
             _objects.restore(value, captured)
 
     def before_failing(self, error: str) -> None:

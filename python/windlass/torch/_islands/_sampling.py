@@ -76,4 +76,4 @@ class _Unsplit:
     def __iter__(self) -> Iterator[int]:
         sampler = copy.copy(self.source)
         vars(sampler).update(num_replicas=1, rank=0, num_samples=len(self), total_size=len(self))
-        return iter(sampler)
+        yield from sampler

@@ -230,6 +230,6 @@ def _scaled(roots: Any, factor: float) -> Iterator[None]:
     """Multiplies the gradients of the losses among the roots of a backward pass."""
     with contextlib.ExitStack() as hooks:
         for root in () if factor == 1 else roots if isinstance(roots, list | tuple) else [roots]:
-            if isinstance(root, torch.Tensor) and root.requires_grad and root.numel() == 1:
+            if getattr(root, "requires_grad", False) and root.numel() == 1:
                 hooks.enter_context(root.register_hook(lambda gradient: gradient * factor))
         yield
