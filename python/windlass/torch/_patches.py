@@ -10,6 +10,7 @@ from typing import Any
 
 import torch
 from torch import nn
+from torch.distributed.algorithms.join import Join
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
@@ -88,6 +89,7 @@ DESTROY_PROCESS_GROUP = _ImportedPatch(torch.distributed, "destroy_process_group
 NEW_GROUP = Patch(*_compat.NEW_GROUP)
 DDP_INIT = Patch(DistributedDataParallel, "__init__")
 DDP_COMM_HOOK = Patch(DistributedDataParallel, "register_comm_hook")
+JOIN_NOTICE = Patch(Join, "notify_join_context", staticmethod)
 
 
 def after_import(name: str, callback: Callable[[ModuleType], None]) -> None:

@@ -113,8 +113,9 @@ def observe_optimizers(
             return None
         return ((args[0], new, *args[2:]), kwargs) if is_positional else (args, kwargs | {"closure": new})
 
-    register_optimizer_step_pre_hook(pre_hook)
-    register_optimizer_step_post_hook(lambda optimizer, *_: after(optimizer))
+    hidden: Callable[..., Any] = torch.compiler.disable
+    register_optimizer_step_pre_hook(hidden(pre_hook))
+    register_optimizer_step_post_hook(hidden(lambda optimizer, *_: after(optimizer)))
 
 
 def loss_of(tensors: Any) -> Loss | None:

@@ -7,7 +7,6 @@ from datetime import timedelta
 from typing import Any
 
 from torch import nn
-from torch.distributed.algorithms.join import Join
 from torch.optim import Optimizer
 
 from ..._errors import refused
@@ -21,8 +20,6 @@ from ._ddp import Hook, Wrapped
 from ._loaders import Loaders
 from ._rank import Rank
 from ._uncompiled import uncompiled
-
-_JOIN_NOTICE = _patches.Patch(Join, "notify_join_context", staticmethod)
 
 
 class Trainer(Rank):
@@ -38,7 +35,7 @@ class Trainer(Rank):
         self._privacy: _privacy.Privacy | None = None
         _patches.SCALER_STEP.install(self._step_with_scaler)
         self._join_calls = weakref.WeakKeyDictionary[nn.Module, Any]()
-        _JOIN_NOTICE.install(self._notify_join)
+        _patches.JOIN_NOTICE.install(self._notify_join)
 
     def _notify_join(self, notify: Function, joinable: Any) -> Any:
         """Retains the call that counts the ranks in `join()`. DDP keeps only its C++ part, and would hang."""
