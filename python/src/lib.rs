@@ -529,6 +529,29 @@ impl Client {
         Ok(PyArray1::from_vec(py, self.wait(py, |client| client.fetch(values, with_state))?))
     }
 
+    /// As `fetch`, into an array that holds the `constants`. Also returns which of them the servers still have.
+    fn fetch_changes<'py>(
+        &self,
+        py: Python<'py>,
+        mut values: PyReadwriteArray1<'_, f32>,
+        with_state: bool,
+    ) -> PyResult<(Bound<'py, PyArray1<u8>>, Vec<bool>)> {
+        let values = values.as_slice_mut()?;
+        let (state, constants) = self.wait(py, |client| client.fetch_changes(values, with_state))?;
+        Ok((PyArray1::from_vec(py, state), constants))
+    }
+
+    /// Declares what the array of the next pull holds for each constant variable. The other pieces are empty.
+    fn declare_constants(&self, py: Python<'_>, pieces: Vec<PyReadonlyArray1<'_, f32>>) -> PyResult<()> {
+        let pieces = pieces.iter().map(|piece| piece.as_slice()).collect::<Result<Vec<_>, _>>()?;
+        self.call(py, |joined| joined.client.declare_constants(&pieces))
+    }
+
+    /// For each variable, whether it is a constant that no pull has written to.
+    fn constants(&self, py: Python<'_>) -> PyResult<Vec<bool>> {
+        self.call(py, |joined| joined.client.constants())
+    }
+
     /// Releases the array of the last pull for other uses. No push may precede the next pull.
     fn forget_pull(&self, py: Python<'_>) -> PyResult<()> {
         self.call(py, |joined| joined.client.forget_pull())
@@ -694,6 +717,12 @@ fn partition_examples<'py>(
     Ok(parts.into_iter().map(|indices| PyArray1::from_vec(py, indices)).collect())
 }
 
+/// A fast hash of bytes, which is not cryptographic.
+#[pyfunction]
+fn checksum(bytes: PyReadonlyArray1<'_, u8>) -> PyResult<u64> {
+    Ok(wire::digest(bytes.as_slice()?))
+}
+
 #[pymodule(gil_used = false)]
 fn _windlass(module: &Bound<'_, PyModule>) -> PyResult<()> {
     let py = module.py();
@@ -704,6 +733,7 @@ fn _windlass(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add("StudyComplete", py.get_type::<StudyComplete>())?;
     module.add_function(wrap_pyfunction!(partition_examples, module)?)?;
     module.add_function(wrap_pyfunction!(embedding::sum_duplicates, module)?)?;
+    module.add_function(wrap_pyfunction!(checksum, module)?)?;
     module.add_class::<LocalTable>()?;
     module.add_class::<ServerTables>()?;
     module.add_class::<Group>()?;

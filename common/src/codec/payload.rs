@@ -4,7 +4,7 @@
 
 use std::ops::Range;
 
-use super::{Codec, CodecError, PreparedCodec, Rounding, bf16, f16, int8, plain, words};
+use super::{Codec, CodecError, PreparedCodec, Rounding, bf16, f16, int8, plain, top_k, words};
 use crate::placement::BLOCK;
 
 /// The size of the length prefix of a variable-length slice.
@@ -85,6 +85,30 @@ impl Codec {
             out.extend((slice.len() as u64).to_le_bytes());
         }
         out.extend(slice);
+    }
+
+    /// Returns the bytes that [`write_zeros`](Self::write_zeros) needs for a slice of this many elements.
+    pub fn zeros_bytes(self, elements: u64) -> u64 {
+        match self {
+            Self::TopK { .. } => LENGTH_BYTES as u64 + top_k::zeros(elements).1,
+            _ => self.payload_bytes([elements]).1,
+        }
+    }
+
+    /// Fills `out` with a payload that decodes to zeros, given the number of elements in each slice.
+    ///
+    /// # Panics
+    /// Panics if `out` is too short.
+    pub fn write_zeros(self, slices: impl IntoIterator<Item = u64>, mut out: &mut [u8]) {
+        out.fill(0);
+        for elements in slices.into_iter().filter(|&elements| self.fixed_bytes(elements).is_none()) {
+            let bytes = self.zeros_bytes(elements);
+            out[..LENGTH_BYTES].copy_from_slice(&(bytes - LENGTH_BYTES as u64).to_le_bytes());
+            if let Self::TopK { .. } = self {
+                out[LENGTH_BYTES] = top_k::zeros(elements).0;
+            }
+            out = &mut out[bytes as usize..];
+        }
     }
 
     /// Returns the minimum and maximum size of a payload in bytes, given the number of elements in each
@@ -270,6 +294,23 @@ mod tests {
 
     fn values() -> Vec<f32> {
         (0..400_u32).map(|i| (i.wrapping_mul(2_654_435_761) >> 8) as f32 / 1e6 - 8.0).collect()
+    }
+
+    #[test]
+    fn written_zeros_decode_to_zeros() {
+        for codec in Codec::all() {
+            for slices in [vec![1], vec![2, 3, 64, 1, 1000]] {
+                let bytes: u64 = slices.iter().map(|&elements| codec.zeros_bytes(elements)).sum();
+                let (min, max) = codec.payload_bytes(slices.clone());
+                assert!((min..=max).contains(&bytes), "{codec}");
+                let mut payload = vec![0xff; bytes as usize];
+                codec.write_zeros(slices.clone(), &mut payload);
+                let lengths = slices.iter().map(|&elements| elements as usize);
+                let mut decoded = vec![f32::NAN; lengths.clone().sum()];
+                codec.decode_payload(lengths, &payload, &mut decoded).unwrap();
+                assert!(decoded.iter().all(|element| element.to_bits() == 0), "{codec}");
+            }
+        }
     }
 
     #[test]

@@ -31,6 +31,14 @@ pub fn bytes_max(values: u64) -> u64 {
     values.saturating_mul(4).saturating_add(1)
 }
 
+/// Returns the format tag and the size of the shortest encoding of zeros. Its other bytes are 0.
+pub(super) fn zeros(values: u64) -> (u8, u64) {
+    match bytes_max(values) {
+        dense if dense <= HEADER_BYTES as u64 => (DENSE, dense),
+        _ => (SPARSE, HEADER_BYTES as u64),
+    }
+}
+
 /// Appends the encoding of the slice that begins at element `start` of its variable.
 pub fn encode(
     values: &[f32],

@@ -1,4 +1,4 @@
-//! Provides cache-line-aligned float buffers and elementwise addition.
+//! Provides cache-line-aligned float buffers and elementwise operations on them.
 
 use std::fmt;
 use std::ops::{Deref, DerefMut};
@@ -8,6 +8,26 @@ use multiversion::multiversion;
 /// The number of floats in a cache line, and also in the widest SIMD vector. A vector that straddles two
 /// lines takes two reads.
 const CACHE_LINE_FLOATS: usize = 16;
+
+/// Whether all bytes are zero. Unlike writing, reading does not make the system commit untouched memory.
+pub fn is_zeroed<T: bytemuck::NoUninit>(elements: &[T]) -> bool {
+    static ZEROS: [u8; 4096] = [0; 4096];
+    bytemuck::cast_slice::<T, u8>(elements).chunks(ZEROS.len()).all(|chunk| chunk == &ZEROS[..chunk.len()])
+}
+
+/// Copies `source`, but leaves long runs alone that are zero on both sides, so that they need no memory.
+///
+/// # Panics
+/// If the lengths differ.
+pub fn copy_sparse(target: &mut [f32], source: &[f32]) {
+    const RUN_FLOATS: usize = 1 << 14;
+    assert_eq!(target.len(), source.len(), "a copy is as long as its source");
+    for (target, source) in target.chunks_mut(RUN_FLOATS).zip(source.chunks(RUN_FLOATS)) {
+        if !(is_zeroed(source) && is_zeroed(target)) {
+            target.copy_from_slice(source);
+        }
+    }
+}
 
 /// A buffer of floats that starts on a cache line boundary.
 #[derive(Default)]

@@ -176,6 +176,9 @@ pub enum Body {
     /// All residuals for this checkpoint have been sent. If `has_advanced` is set, the worker no longer has
     /// the requested residuals, because a later push has already counted.
     ResidualsSent { checkpoint: u64, has_advanced: bool },
+    /// Replaces the slices that pulls on this stream omit for as long as they are unchanged. From now on, pushes
+    /// on this stream may omit slices that are zero.
+    Constants(super::Constants),
 
     // Between a worker and a shard, on a stream for collectives, publications and fetches.
     /// The first frame of the stream. It names the shard that the stream is for.
@@ -196,14 +199,14 @@ pub enum Body {
     CallFailed { call: CallId, reason: Reject },
     /// The shard's part of a publication, which takes effect with [`ShardCommand::Assign`]. The payload holds
     /// every slice of the shard as f32. If `state_bytes` is set, the shard's part of a script state of that
-    /// size follows.
-    Upload { number: u64, state_bytes: Option<u64>, payload_bytes: u64 },
+    /// size follows. The slices at the ascending positions `omitted` are not sent, and keep their parameters.
+    Upload { number: u64, omitted: Vec<u32>, state_bytes: Option<u64>, payload_bytes: u64 },
     /// The shard has received the upload. Only the counts of shard 0 are current.
     Uploaded { counts: WorkCounts },
     /// Asks for the shard's parameters, state or both, as soon as the run has started.
     Fetch(super::Fetch),
     /// The reply to `Fetch`, with the same payload layout as [`Body::Upload`].
-    Fetched { publication: PublicationId, state_bytes: u64, payload_bytes: u64 },
+    Fetched { publication: PublicationId, omitted: Vec<u32>, state_bytes: u64, payload_bytes: u64 },
     /// Requests the embedding rows that the worker needs for this step.
     Lookup { step: Step, request: RowRequest },
     /// The answer to a lookup. The payload holds the rows as f32.
@@ -310,7 +313,7 @@ pub struct Push {
     /// A learning rate that overrides the plan's. A step uses the learning rate of its first push.
     pub learning_rate: Option<f32>,
     pub codec: Codec,
-    /// The slices in payload order. Each slice of the shard appears exactly once.
+    /// The slices in payload order. Each slice of the shard appears exactly once, but see [`Body::Constants`].
     pub parts: Vec<PayloadSlice>,
     /// The gradients for the shard's rows, in the order of their tables.
     pub rows: Vec<RowGradients>,

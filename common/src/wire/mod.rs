@@ -5,6 +5,7 @@
 //! untrusted, so decoding validates the whole header and rejects other protocol versions.
 
 mod collective;
+mod constants;
 mod message;
 mod moments;
 mod profile;
@@ -26,6 +27,7 @@ pub use collective::{
     NOTE_BYTES_MAX, NodeSum, OnFinished, OpaqueSize, SEGMENTS_MAX, Segment, Signals, TAG_BYTES_MAX,
     WEIGHT_RANGE, WINDOW_BYTES_MAX, WINDOW_MAX,
 };
+pub use constants::{Constants, digest};
 pub use message::{
     Body, ClientTask, CohortEntry, Header, InitialState, METRICS_MAX, Member, Outcome, PayloadSlice, Pull,
     PullReply, Push, Report, ResumePoint, ServerMeter, SettledPushRecord, ShardCommand, ShardReport,
@@ -53,7 +55,7 @@ pub use study::{
 };
 
 /// The version of the wire protocol. Peers with a different version are rejected.
-pub const PROTOCOL: u16 = 34;
+pub const PROTOCOL: u16 = 35;
 /// The maximum size of a header in bytes, excluding [its rows](Body::row_bytes). This is enough for a plan
 /// with the maximum number of variables.
 pub const HEADER_BYTES_MAX: usize = 32 << 20;

@@ -41,13 +41,15 @@ pub enum ControlRequest {
 }
 
 /// Selects the data that a worker fetches from a shard.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct Fetch {
     /// Whether to fetch the shard's parameters.
     pub parameters: bool,
     /// Whether to fetch the script's state. An averaging run retains the state only until training continues
     /// past its restart point.
     pub state: bool,
+    /// The slices that are omitted if they are unchanged.
+    pub constants: super::Constants,
 }
 
 /// A tensor of [`ControlRequest::DefineModel`].

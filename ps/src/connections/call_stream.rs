@@ -18,6 +18,7 @@ use crate::connections::meter::Meters;
 use crate::connections::permissions::{check_site, forbidden};
 use crate::connections::read_while_writing;
 use crate::connections::reply_payload::encode_rows;
+use crate::connections::shard_stream::HEADER_BYTES_PER_SLICE;
 use crate::connections::table_blocks::send_tables;
 use crate::shard::ShardHandle;
 use crate::shard::message::PendingReply;
@@ -70,8 +71,12 @@ impl CallReader {
         let mut buffer = AlignedVec::new();
         // A server sends only the sums of its node, with a chunk for each worker.
         let is_server = matches!(self.peer, Role::Server(_));
-        let limit =
-            if is_server { wire::HEADER_BYTES_MAX } else { HEADER_BYTES_MAX + self.shard.row_bytes_max };
+        let slice_bytes = HEADER_BYTES_PER_SLICE * self.shard.push_reader.shape.parts.len();
+        let limit = if is_server {
+            wire::HEADER_BYTES_MAX
+        } else {
+            HEADER_BYTES_MAX + slice_bytes + self.shard.row_bytes_max
+        };
         while let Some(bytes) = self.receiver.header(limit, &mut buffer).await? {
             let header = Header::decode_with_rows(bytes)
                 .map_err(|error| SessionError::Rejected(Reject::Malformed { reason: error.to_string() }))?;
@@ -99,9 +104,9 @@ impl CallReader {
                     let payload = read_blob(&mut self.receiver, sum.payload_bytes()).await?;
                     ScriptRequestKind::NodeSum(sum, payload)
                 }
-                Body::Upload { number, state_bytes, payload_bytes } => {
-                    ScriptRequestKind::Upload(self.read_upload(number, state_bytes, payload_bytes).await?)
-                }
+                Body::Upload { number, omitted, state_bytes, payload_bytes } => ScriptRequestKind::Upload(
+                    self.read_upload(number, &omitted, state_bytes, payload_bytes).await?,
+                ),
                 Body::Fetch(wanted) => ScriptRequestKind::Fetch(wanted),
                 Body::Lookup { step, request } => ScriptRequestKind::Lookup(step, request),
                 Body::FetchTable { table } => ScriptRequestKind::FetchTable(table),
@@ -119,6 +124,7 @@ impl CallReader {
     async fn read_upload(
         &mut self,
         number: u64,
+        omitted: &[u32],
         state_bytes: Option<u64>,
         found: u64,
     ) -> Result<Upload, SessionError> {
@@ -129,13 +135,18 @@ impl CallReader {
             )));
         }
         let part_bytes = even_part(total, self.shards, shape.shard.0).len();
-        let expected = 4 * shape.parameter_count() + part_bytes as u64;
+        let mut lengths = Vec::from_iter(shape.parts.iter().map(|part| part.elements));
+        for &position in omitted {
+            let unknown = || invalid_call(format!("{} has no slice at position {position}", shape.shard));
+            *lengths.get_mut(position as usize).ok_or_else(unknown)? = 0;
+        }
+        let expected = 4 * lengths.iter().sum::<u64>() + part_bytes as u64;
         if expected != found {
             return Err(SessionError::Rejected(Reject::WrongPayload { expected, found }));
         }
         let mut slices = Vec::with_capacity(shape.parts.len());
-        for part in &shape.parts {
-            let mut values = vec![0.0_f32; part.elements as usize];
+        for elements in lengths {
+            let mut values = vec![0.0_f32; elements as usize];
             self.receiver.payload(cast_slice_mut(&mut values)).await?;
             slices.push(Arc::new(values));
         }
@@ -199,10 +210,12 @@ fn encode_reply(reply: Reply) -> Option<(Body, Vec<Bytes>)> {
             (Body::ChunkResult(result), payload.into_iter().map(Bytes::from_owner).collect())
         }
         Reply::Fetched { publication, slices, state } => {
+            let omitted =
+                (0..).zip(&slices).filter(|(_, slice)| slice.is_empty()).map(|(at, _)| at).collect();
             let payload =
                 Vec::from_iter(slices.into_iter().map(bytes_of).chain([Bytes::from_owner(state.part)]));
             let payload_bytes = payload.iter().map(|bytes| bytes.len() as u64).sum();
-            (Body::Fetched { publication, state_bytes: state.total, payload_bytes }, payload)
+            (Body::Fetched { publication, omitted, state_bytes: state.total, payload_bytes }, payload)
         }
         Reply::CallFailed { call, reason } => (Body::CallFailed { call, reason }, Vec::new()),
         Reply::Uploaded { counts } => (Body::Uploaded { counts }, Vec::new()),

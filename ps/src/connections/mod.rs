@@ -7,6 +7,7 @@
 
 pub(crate) mod accept;
 pub(crate) mod call_stream;
+mod constants;
 pub(crate) mod error;
 pub(crate) mod flow_control;
 pub(crate) mod meter;

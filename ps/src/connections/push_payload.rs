@@ -1,5 +1,6 @@
 //! Reads the payloads of pushes into pooled buffers.
 
+use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock};
 
 use bytemuck::{cast_slice, cast_slice_mut};
@@ -107,6 +108,35 @@ impl Gradient {
     }
 }
 
+/// The leading part of a push that is on the stream. Its remaining slices are zero.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct SentPart {
+    slices: usize,
+    pub(crate) bytes: u64,
+}
+
+impl SentPart {
+    /// All that the push lists so far.
+    pub(crate) fn of(push: &Push) -> Self {
+        Self { slices: push.parts.len(), bytes: push.payload_bytes }
+    }
+
+    /// Reads the encoded payload, and completes it with zeros.
+    async fn read_encoded(
+        self,
+        receiver: &mut FrameReceiver,
+        pool: &Pool,
+        push: &Push,
+    ) -> Result<PooledBytes, FrameError> {
+        let bytes = usize::try_from(push.payload_bytes).expect("an encoded shard is in memory");
+        let mut encoded = PooledBytes::new(pool, bytes);
+        let (sent, omitted) = encoded.bytes_mut().split_at_mut(self.bytes as usize);
+        receiver.payload(sent).await?;
+        push.codec.write_zeros(push.parts[self.slices..].iter().map(|part| part.elements), omitted);
+        Ok(encoded)
+    }
+}
+
 /// Reads and decodes the payloads of pushes to one shard.
 #[derive(Clone, Debug)]
 pub(crate) struct PushReader {
@@ -119,6 +149,19 @@ pub(crate) struct PushReader {
 }
 
 impl PushReader {
+    /// Appends the slices that a push has omitted to its header, so that shards and standbys see a whole push.
+    pub(crate) fn append_omitted(&self, push: &mut Push) {
+        if push.parts.len() >= self.shape.parts.len() {
+            return;
+        }
+        let listed = BTreeSet::from_iter(push.parts.iter().map(|part| part.slice));
+        for part in self.shape.parts.iter().filter(|part| !listed.contains(&part.slice)) {
+            push.parts.push(*part);
+            push.payload_bytes =
+                push.payload_bytes.saturating_add(self.shape.codecs.push.zeros_bytes(part.elements));
+        }
+    }
+
     /// Reads the payload of a push that has passed `ShardShape::check_push`. An f32 payload is read directly
     /// into the gradient buffer. The inner error means that the payload could not be decoded, although it was
     /// fully consumed.
@@ -132,14 +175,24 @@ impl PushReader {
         pool: &Pool,
         push: &mut Push,
     ) -> Result<Result<Gradient, CodecError>, FrameError> {
+        let sent = SentPart::of(push);
+        self.read_part(receiver, pool, push, sent).await
+    }
+
+    /// Like [`read`](Self::read), for a push whose omitted slices have been appended to `sent`.
+    pub(crate) async fn read_part(
+        &self,
+        receiver: &mut FrameReceiver,
+        pool: &Pool,
+        push: &mut Push,
+        sent: SentPart,
+    ) -> Result<Result<Gradient, CodecError>, FrameError> {
         let values =
             usize::try_from(self.shape.parameter_count()).expect("a shard's parameters fit in memory");
-        let in_order = push.parts == self.shape.parts;
+        let in_order = push.parts[..sent.slices] == self.shape.parts;
         let ranges = || self.shape.ranges_of(&push.parts).expect("the push has been checked");
         if self.decodes_lazily {
-            let bytes = usize::try_from(push.payload_bytes).expect("an encoded shard is in memory");
-            let mut memory = PooledBytes::new(pool, bytes);
-            receiver.payload(memory.bytes_mut()).await?;
+            let memory = sent.read_encoded(receiver, pool, push).await?;
             let (floats, pool) = (OnceLock::new(), pool.clone());
             let wrap = |encoded| Gradient::Undecoded(Arc::new(EncodedGradient { encoded, floats, pool }));
             return Ok(LazyGradient::new(push.codec, ranges(), memory).map(wrap));
@@ -149,16 +202,17 @@ impl PushReader {
             if in_order {
                 receiver.payload(cast_slice_mut(&mut floats)).await?;
             } else {
-                for range in ranges() {
-                    receiver.payload(cast_slice_mut(&mut floats[range])).await?;
+                for (index, range) in ranges().into_iter().enumerate() {
+                    match index < sent.slices {
+                        true => receiver.payload(cast_slice_mut(&mut floats[range])).await?,
+                        false => floats[range].fill(0.0),
+                    }
                 }
                 push.parts.clone_from(&self.shape.parts);
             }
             return Ok(Ok(floats.into()));
         }
-        let bytes = usize::try_from(push.payload_bytes).expect("an encoded shard is in memory");
-        let mut encoded = PooledBytes::new(pool, bytes);
-        receiver.payload(encoded.bytes_mut()).await?;
+        let encoded = sent.read_encoded(receiver, pool, push).await?;
         let decoded = push.codec.decode_places(ranges(), encoded.as_ref(), &mut floats);
         let encoded = self.retains_payload.then(|| Bytes::from_owner(encoded));
         Ok(decoded.map(|()| Gradient::Floats { floats: Arc::new(floats), encoded }))
@@ -291,6 +345,33 @@ mod tests {
                     }
                 }
             }
+        }
+    }
+
+    #[tokio::test]
+    async fn omitted_slices_are_zero_on_primary_and_standby() {
+        let (mut sender, mut receiver, _endpoints) = stream().await;
+        let pool = Pool::new(1 << 20);
+        for codec in Codec::all() {
+            for order in [&[0, 1, 2][..], &[1], &[0, 1], &[2, 0], &[]] {
+                let (mut header, payload, expected) = push(codec, order);
+                let (reader, mut payload) =
+                    (push_reader(codec, true, codec.is_narrow()), Bytes::from(payload));
+                for _ in ["primary", "standby"] {
+                    sender.send(b"push", [payload]).await.unwrap();
+                    receiver.header(16, &mut AlignedVec::new()).await.unwrap();
+                    let sent = SentPart::of(&header);
+                    reader.append_omitted(&mut header);
+                    reader.shape.check_push(&header).unwrap();
+                    let read =
+                        reader.read_part(&mut receiver, &pool, &mut header, sent).await.unwrap().unwrap();
+                    assert_eq!(read.floats(), expected, "{codec} with {order:?}");
+                    payload = read.into_payload();
+                }
+            }
+            let (reader, (mut repeated, ..)) = (push_reader(codec, false, false), push(codec, &[1, 1]));
+            reader.append_omitted(&mut repeated);
+            assert!(reader.shape.check_push(&repeated).is_err(), "{codec}");
         }
     }
 

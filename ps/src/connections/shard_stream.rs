@@ -14,9 +14,10 @@ use windlass_ps_core::SessionId;
 use windlass_ps_core::shard::{Event, Reply, Request, ResidualsMessage, ResidualsPart};
 use windlass_transport::{Connection, FrameError, FrameReceiver, FrameSender, Pool, Role};
 
+use crate::connections::constants::StreamConstants;
 use crate::connections::error::SessionError;
 use crate::connections::permissions::forbidden;
-use crate::connections::push_payload::Gradient;
+use crate::connections::push_payload::{Gradient, SentPart};
 use crate::connections::read_while_writing;
 use crate::connections::reply_payload::{self, ReplyPayload};
 use crate::shard::ShardHandle;
@@ -39,7 +40,7 @@ const QUEUED_REPLIES_MAX: usize = 64;
 /// The maximum header size on a shard stream, excluding the per-slice entries.
 const HEADER_BASE_BYTES: usize = 1024;
 /// The header bytes allowed per slice. A push and its pull may both list the slice.
-const HEADER_BYTES_PER_SLICE: usize = 32;
+pub(super) const HEADER_BYTES_PER_SLICE: usize = 32;
 
 /// Serves a stream until it ends. Its first frame, which names the shard, has been read.
 pub(crate) async fn serve(
@@ -53,10 +54,11 @@ pub(crate) async fn serve(
     let (replies, outgoing) = mpsc::channel(QUEUED_REPLIES_MAX + shard.settled_max);
     let peer = connection.peer();
     shard.attach(session, replies.clone(), connection);
-    let latest_pull = LatestPull::default();
-    let writing = write_replies(envelope, sender, outgoing, latest_pull.clone());
+    let (latest_pull, constants) = (LatestPull::default(), SharedConstants::default());
+    let writing = write_replies(envelope, sender, outgoing, latest_pull.clone(), Arc::clone(&constants));
     let header = AlignedVec::new();
-    let mut reader = RequestReader { session, peer, receiver, shard, pool, replies, latest_pull, header };
+    let mut reader =
+        RequestReader { session, peer, receiver, shard, pool, replies, latest_pull, constants, header };
     let result = read_while_writing(reader.run(), writing).await;
     reader.shard.detach(session);
     result
@@ -65,6 +67,9 @@ pub(crate) async fn serve(
 /// The arrival time and codec of the worker's latest pull.
 #[derive(Clone, Default)]
 struct LatestPull(Arc<Mutex<Option<(Instant, Codec)>>>);
+
+/// The constants of a stream, once its worker has declared any.
+type SharedConstants = Arc<Mutex<Option<StreamConstants>>>;
 
 /// Reads and validates the requests on a shard stream, and forwards them to the shard.
 struct RequestReader {
@@ -79,6 +84,7 @@ struct RequestReader {
     replies: mpsc::Sender<PendingReply>,
     /// The arrival time and codec of the latest pull, shared with the reply writer.
     latest_pull: LatestPull,
+    constants: SharedConstants,
     /// A reusable buffer for frame headers.
     header: AlignedVec<16>,
 }
@@ -119,6 +125,10 @@ impl RequestReader {
             }
             (Body::LookupSnapshot { point, request }, Role::Observer) => {
                 self.shard.request(Event::LookupSnapshot { session: self.session, point, request }).await;
+                return Ok(());
+            }
+            (Body::Constants(constants), Role::Worker(_)) => {
+                *self.constants.lock() = Some(StreamConstants::new(constants));
                 return Ok(());
             }
             (Body::Push { push, pull }, Role::Worker(_)) => (Some(push), pull),
@@ -206,19 +216,22 @@ impl RequestReader {
     /// Reads the payload of a push. A push that is not valid is skipped and rejected. If its payload is too
     /// long to skip, the stream ends.
     async fn read_gradient(&mut self, mut push: Push) -> Result<Option<(Push, Gradient)>, SessionError> {
+        let sent = SentPart::of(&push);
+        if self.constants.lock().is_some() {
+            self.shard.push_reader.append_omitted(&mut push);
+        }
         if let Err(reason) = self.shard.push_reader.shape.check_push(&push) {
             let limit =
                 Codec::F32.bytes_max(self.shard.push_reader.shape.parameter_count()).saturating_mul(2);
-            if push.payload_bytes > limit {
+            if sent.bytes > limit {
                 return self.reject_and_close(reason).await.map(|()| None);
             }
-            let bytes =
-                usize::try_from(push.payload_bytes).expect("the payload is at most twice the shard's size");
+            let bytes = usize::try_from(sent.bytes).expect("the payload is at most twice the shard's size");
             self.receiver.skip_payload(bytes).await?;
             let _ = self.replies.send(Reply::Rejected { sequence: Some(push.sequence), reason }.into()).await;
             return Ok(None);
         }
-        match self.shard.push_reader.read(&mut self.receiver, &self.pool, &mut push).await? {
+        match self.shard.push_reader.read_part(&mut self.receiver, &self.pool, &mut push, sent).await? {
             Ok(gradient) => Ok(Some((push, gradient))),
             Err(error) => {
                 let reason = Reject::Undecodable { reason: error.to_string() };
@@ -241,6 +254,7 @@ async fn write_replies(
     mut sender: FrameSender,
     mut outgoing: mpsc::Receiver<PendingReply>,
     latest_pull: LatestPull,
+    constants: SharedConstants,
 ) {
     let mut header = AlignedVec::new();
     while let Some(PendingReply { reply, mut tail_released }) = outgoing.recv().await {
@@ -248,12 +262,15 @@ async fn write_replies(
             Reply::RestoreResidual { residuals } => {
                 residuals.into_iter().map(reply_payload::encode_residual).collect()
             }
-            reply => {
+            mut reply => {
                 // Observers never set `latest_pull`, so they receive lossless f32 parameters.
                 let (held, codec) = latest_pull
                     .0
                     .lock()
                     .map_or((Duration::ZERO, Codec::F32), |(at, codec)| (at.elapsed(), codec));
+                if let Some(constants) = &mut *constants.lock() {
+                    constants.narrow(&mut reply, codec);
+                }
                 vec![reply_payload::encode(reply, codec, tail_released.is_none(), held)]
             }
         };

@@ -36,7 +36,7 @@ use std::sync::Arc;
 use windlass_common::codec::factors::FactoredGradient;
 use windlass_common::codec::{Codec, CodecScratch, PreparedCodec, TopKSelection};
 use windlass_common::ids::{ClientId, Step};
-use windlass_common::kernels::floats::{AlignedFloats, add};
+use windlass_common::kernels::floats::{AlignedFloats, add, copy_sparse, is_zeroed};
 use windlass_common::layout::Layout;
 use windlass_common::placement::Placement;
 use windlass_common::plan::{Plan, UpdateRule};
@@ -64,6 +64,8 @@ pub struct Encoder {
     /// Which variables are running statistics; empty if none is. Each push corrects those toward the latest batches, so
     /// corrections that are delayed in a residual would add up and overshoot.
     is_statistic: Vec<bool>,
+    /// Which variables the latest push omits; empty if it has all.
+    is_omitted: Vec<bool>,
     /// Where each shard's slices lie in the flat gradient.
     slice_map: SliceMap,
     /// The byte range of each slice within its shard's payload, if the codec has a fixed length per slice.
@@ -131,6 +133,7 @@ impl Encoder {
             seed,
             variables,
             is_statistic: Vec::new(),
+            is_omitted: Vec::new(),
             slice_map,
             byte_ranges,
             prepared_codecs: Vec::new(),
@@ -188,6 +191,40 @@ impl Encoder {
         self.prepare(Some(gradient), client, step);
         let all = (0..self.slice_map.shards()).map(|shard| self.encode_shard(shard, gradient)).collect();
         Some(self.track_in_flight(all))
+    }
+
+    /// Like [`encode`](Self::encode), but omits each variable whose gradient and residual are zero, without
+    /// writing to their memory. Also returns which variables those are.
+    ///
+    /// # Panics
+    /// If the gradient is shorter than the model.
+    pub fn encode_nonzero(
+        &mut self,
+        gradient: &mut [f32],
+        client: ClientId,
+        step: Step,
+    ) -> (Vec<Payload>, Vec<bool>) {
+        self.begin_push(client, step);
+        for range in &self.variables {
+            let is_omitted = is_zeroed(&gradient[range.clone()])
+                && self
+                    .residuals
+                    .get(&client)
+                    .is_none_or(|residual| is_zeroed(&residual.values[range.clone()]));
+            self.is_omitted.push(is_omitted);
+            if !is_omitted {
+                self.add_residual(range.start, &mut gradient[range.clone()]);
+            } else if self.codec.is_biased() && !is_zeroed(&self.pending_residual[range.clone()]) {
+                self.pending_residual[range.clone()].fill(0.0);
+            }
+        }
+        self.prepare(Some(gradient), client, step);
+        let all = (0..self.slice_map.shards()).map(|shard| self.encode_shard(shard, gradient)).collect();
+        (self.track_in_flight(all), self.is_omitted.clone())
+    }
+
+    fn omits(&self, variable: usize) -> bool {
+        self.is_omitted.get(variable) == Some(&true)
     }
 
     /// Returns whether [`encode_part`](Self::encode_part) can encode a gradient incrementally with this
@@ -310,6 +347,7 @@ impl Encoder {
     }
 
     fn begin_push(&mut self, client: ClientId, step: Step) {
+        self.is_omitted.clear();
         if !self.codec.is_biased() {
             return;
         }
@@ -343,6 +381,7 @@ impl Encoder {
             let purpose = RngPurpose::PushRounding { source: client.0, variable, step: step.0 };
             let values = gradient.map_or(&[][..], |gradient| &gradient[range.clone()]);
             self.prepared_codecs.push(match self.codec {
+                _ if self.omits(variable as usize) => PreparedCodec::F32,
                 Codec::TopK { share: fraction }
                     if self.is_statistic.get(variable as usize) == Some(&true) =>
                 {
@@ -369,6 +408,9 @@ impl Encoder {
         let bytes = Arc::get_mut(&mut buffer).expect("the buffer has no readers");
         bytes.clear();
         for SliceRange { variable, start, flat, .. } in self.slice_map.shard_slices(shard) {
+            if self.omits(variable.index()) {
+                continue;
+            }
             let residual = self.codec.is_biased().then(|| &mut self.pending_residual[flat.clone()]);
             let slice = (*start, &gradient[flat.clone()]);
             self.prepared_codecs[variable.index()].append(self.codec, slice, residual, bytes);
@@ -416,7 +458,8 @@ impl Encoder {
     /// Decodes the payload that was sent for these slices of a shard, and adds it back to the pending
     /// residual.
     fn return_to_residual(&mut self, shard: usize, slices: Range<usize>, payload: &[u8]) {
-        let slices = &self.slice_map.shard_slices(shard)[slices];
+        let slices = self.slice_map.shard_slices(shard)[slices].iter();
+        let slices = Vec::from_iter(slices.filter(|slice| !self.omits(slice.variable.index())));
         let lengths = || slices.iter().map(|piece| piece.flat.len());
         let mut values = vec![0.0; lengths().sum()];
         self.codec
@@ -472,7 +515,7 @@ impl Encoder {
         let mut rest = values;
         for SliceRange { flat, .. } in self.slice_map.shard_slices(shard) {
             let (head, tail) = rest.split_at(flat.len());
-            residual.values[flat.clone()].copy_from_slice(head);
+            copy_sparse(&mut residual.values[flat.clone()], head);
             rest = tail;
         }
         self.restored_from_shards.entry(client).or_default().insert(shard);
@@ -507,8 +550,13 @@ impl Encoder {
             if self.exported_residual_ids[shard].insert(client, *id) == Some(*id) {
                 continue;
             }
-            let slices = self.slice_map.shard_slices(shard).iter().map(|piece| &values[piece.flat.clone()]);
-            exported.push((client, slices.collect::<Vec<_>>().concat()));
+            let slices = self.slice_map.shard_slices(shard);
+            let (mut part, mut start) = (vec![0.0; slices.iter().map(|slice| slice.flat.len()).sum()], 0);
+            for SliceRange { flat, .. } in slices {
+                copy_sparse(&mut part[start..start + flat.len()], &values[flat.clone()]);
+                start += flat.len();
+            }
+            exported.push((client, part));
         }
         exported
     }

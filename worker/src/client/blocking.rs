@@ -30,7 +30,7 @@ use windlass_common::codec::Codec;
 use windlass_common::codec::factors::FactoredGradient;
 use windlass_common::exit::FailureKind;
 use windlass_common::ids::{ClientId, WorkerId};
-use windlass_common::kernels::floats::AlignedFloats;
+use windlass_common::kernels::floats::{AlignedFloats, copy_sparse};
 use windlass_common::plan::{Cadence, Membership, Plan};
 use windlass_common::wire::WorkerReport;
 
@@ -653,7 +653,7 @@ impl BlockingClient {
         }
         let (mut gradient, mut start) = (self.gradient(), 0);
         for piece in pieces {
-            gradient[start..start + piece.len()].copy_from_slice(piece);
+            copy_sparse(&mut gradient[start..start + piece.len()], piece);
             start += piece.len();
         }
         Ok(gradient)

@@ -3,13 +3,17 @@
 use std::ops::Range;
 use std::time::Instant;
 
+use bytes::Bytes;
+use windlass_common::codec::Codec;
 use windlass_common::codec::factors::FactoredGradient;
 use windlass_common::ids::ClientId;
-
+use windlass_common::kernels::floats::is_zeroed;
+use windlass_transport::bytes_of;
 use windlass_worker_core::Work;
 
 use super::Client;
 use super::gradient_buffers::Gradient;
+use super::pieces::PieceMap;
 use super::push_payload::PushPayload;
 use super::streamed_push::OutgoingPush;
 
@@ -46,13 +50,33 @@ impl Client {
     /// Encodes a complete gradient for a push.
     pub(super) fn encode_gradient(&mut self, mut gradient: Gradient, work: Work) -> OutgoingPush {
         let started = Instant::now();
-        let encoded = self.encoder.encode(&mut gradient, work.client, self.core.step());
+        let (step, omits_zeros) = (self.core.step(), self.omits_zero_variables());
+        let encoded = if omits_zeros && self.plan().codecs.push != Codec::F32 {
+            let (payloads, is_omitted) = self.encoder.encode_nonzero(&mut gradient, work.client, step);
+            Some(PushPayload::encoded(payloads).omitting(is_omitted))
+        } else {
+            self.encoder.encode(&mut gradient, work.client, step).map(PushPayload::encoded)
+        };
         self.record_encode_time(started);
         let gradient = self.gradient_pool.lend(gradient);
-        OutgoingPush::Complete(match encoded {
-            Some(encoded) => PushPayload::encoded(encoded),
-            None => PushPayload::zero_copy(gradient, &self.slice_map),
-        })
+        match encoded {
+            Some(encoded) => OutgoingPush::Complete(encoded),
+            None if omits_zeros => self.share_gradient(&[bytes_of(gradient)]),
+            None => OutgoingPush::Complete(PushPayload::zero_copy(gradient, &self.slice_map)),
+        }
+    }
+
+    /// Prepares a push of an `f32` gradient that is stored in several byte buffers, without copying it.
+    pub(super) fn share_gradient(&self, pieces: &[Bytes]) -> OutgoingPush {
+        let mut is_omitted = Vec::new();
+        if self.omits_zero_variables() {
+            let map = PieceMap::new(pieces.iter().map(Bytes::len));
+            is_omitted.extend(self.layout.ranges().map(|variable| {
+                map.locate(variable.start * 4..variable.end * 4)
+                    .all(|(piece, at)| is_zeroed(&pieces[piece][at]))
+            }));
+        }
+        OutgoingPush::Complete(PushPayload::from_pieces(pieces, &self.slice_map, is_omitted))
     }
 
     fn record_encode_time(&mut self, started: Instant) {

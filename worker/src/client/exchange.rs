@@ -195,6 +195,7 @@ impl Client {
                     let pull =
                         pull.map(|pull| (pull, matches!(shard_destination, ShardDestination::Buffers(_))));
                     async move {
+                        stream.announce_constants(envelope).await?;
                         if push.is_some()
                             && let Some(priority) = turn.wait().await
                         {
@@ -206,8 +207,7 @@ impl Client {
                                 stream.request_streamed(envelope, parts, push, pull, &mut slices).await?;
                             }
                             (push, _) => {
-                                let payload = outgoing.map(|outgoing| outgoing.payload(shard));
-                                stream.request(envelope, parts, push.zip(payload), pull).await?;
+                                stream.request(envelope, parts, push.zip(outgoing), pull).await?;
                             }
                         }
                         drop(turn);
@@ -419,8 +419,14 @@ impl Client {
             return Err(ClientError::RolledBack);
         }
         let silence = self.options.patience.silence;
-        (self.connections, self.shard_streams) =
+        let (connections, mut streams) =
             connect(&self.endpoint, &self.session, &self.placement, connect_timeout, silence).await?;
+        for (stream, previous) in streams.iter_mut().zip(&self.shard_streams) {
+            if let Some(constants) = previous.constants() {
+                stream.declare(constants.clone());
+            }
+        }
+        (self.connections, self.shard_streams) = (connections, streams);
         let connect_within = self.options.connect_deadline;
         self.route = ShardRouter::new(
             &self.endpoint,

@@ -9,6 +9,7 @@
 //! a shard never counts it twice.
 
 mod blocking;
+mod constants;
 pub(crate) mod control_stream;
 mod destination;
 mod encoding;
@@ -619,9 +620,7 @@ impl Client {
             (Some(PushInput::Gradient(gradient)), Event::Push { work, .. }) => {
                 self.encode_gradient(gradient, *work)
             }
-            (Some(PushInput::Shared(pieces)), Event::Push { .. }) => {
-                OutgoingPush::Complete(PushPayload::from_pieces(&pieces, &self.slice_map))
-            }
+            (Some(PushInput::Shared(pieces)), Event::Push { .. }) => self.share_gradient(&pieces),
             (Some(PushInput::Encoded), Event::Push { .. }) => {
                 OutgoingPush::Complete(PushPayload::encoded(self.encoder.end_parts()))
             }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use windlass_common::kernels::floats::AlignedFloats;
 use windlass_common::slice_map::{SliceMap, SliceRange};
+use windlass_common::wire::PayloadSlice;
 use windlass_transport::bytes_of;
 use windlass_worker_core::Payload;
 
@@ -15,6 +16,8 @@ use super::pieces::PieceMap;
 pub(crate) struct PushPayload {
     /// The byte buffers to send, in order, indexed by shard.
     payloads: Vec<Vec<Bytes>>,
+    /// Which variables the payloads lack; empty if they have all.
+    is_omitted: Vec<bool>,
 }
 
 impl PushPayload {
@@ -22,43 +25,57 @@ impl PushPayload {
     pub(crate) fn zero_copy(gradient: Arc<AlignedFloats>, slice_map: &SliceMap) -> Self {
         let bytes = bytes_of(gradient);
         let slice = |slice: &SliceRange| bytes.slice(slice.flat.start * 4..slice.flat.end * 4);
-        Self {
-            payloads: (0..slice_map.shards())
-                .map(|shard| slice_map.shard_slices(shard).iter().map(slice).collect())
-                .collect(),
-        }
+        let shard_payload = |shard| slice_map.shard_slices(shard).iter().map(slice).collect();
+        Self::from_slices((0..slice_map.shards()).map(shard_payload).collect())
     }
 
-    /// Like `zero_copy`, but for a gradient that is stored in several byte buffers.
-    pub(crate) fn from_pieces(pieces: &[Bytes], slice_map: &SliceMap) -> Self {
+    /// Like `zero_copy`, but for a gradient that is stored in several byte buffers, without some variables.
+    pub(crate) fn from_pieces(pieces: &[Bytes], slice_map: &SliceMap, is_omitted: Vec<bool>) -> Self {
         let map = PieceMap::new(pieces.iter().map(Bytes::len));
         let locate = |slice: &SliceRange| map.locate(slice.flat.start * 4..slice.flat.end * 4);
         let shard_payload = |shard| {
             slice_map
                 .shard_slices(shard)
                 .iter()
+                .filter(|slice| is_sent(&is_omitted, slice))
                 .flat_map(locate)
                 .map(|(piece, range)| pieces[piece].slice(range))
                 .collect()
         };
-        Self { payloads: (0..slice_map.shards()).map(shard_payload).collect() }
+        Self { payloads: (0..slice_map.shards()).map(shard_payload).collect(), is_omitted }
     }
 
     /// Wraps one encoded payload per shard.
     pub(crate) fn encoded(payloads: Vec<Payload>) -> Self {
         let bytes = |payload| vec![Bytes::from_owner(SharedPayload(payload))];
-        Self { payloads: payloads.into_iter().map(bytes).collect() }
+        Self::from_slices(payloads.into_iter().map(bytes).collect())
     }
 
     /// Wraps separately encoded slices, listed in order for each shard.
     pub(crate) fn from_slices(payloads: Vec<Vec<Bytes>>) -> Self {
-        Self { payloads }
+        Self { payloads, is_omitted: Vec::new() }
+    }
+
+    /// Records which variables the payloads lack.
+    pub(crate) fn omitting(self, is_omitted: Vec<bool>) -> Self {
+        Self { is_omitted, ..self }
+    }
+
+    /// Lists those of a shard's slices that its payload has.
+    pub(crate) fn parts(&self, slices: &[SliceRange]) -> Vec<PayloadSlice> {
+        let mut parts = Vec::with_capacity(slices.len());
+        parts.extend(slices.iter().filter(|slice| is_sent(&self.is_omitted, slice)).map(|slice| slice.part));
+        parts
     }
 
     /// The byte buffers to send to one shard.
     pub(crate) fn payload(&self, shard: usize) -> &[Bytes] {
         &self.payloads[shard]
     }
+}
+
+fn is_sent(is_omitted: &[bool], slice: &SliceRange) -> bool {
+    is_omitted.get(slice.variable.index()) != Some(&true)
 }
 
 /// An encoded payload that is shared with the transport. Its buffer can be reused after the transport has

@@ -7,8 +7,8 @@ use tokio::sync::mpsc::UnboundedReceiver;
 use windlass_common::embedding::Tables;
 use windlass_common::ids::{ClientId, GroupId, ShardId, Stage, WorkerId};
 use windlass_common::wire::{
-    self, ControlRequest, ControlResponse, POST_KEY_BYTES_MAX, POST_VALUE_BYTES_MAX, STATE_BYTES_MAX,
-    WorkerReport,
+    self, Constants, ControlRequest, ControlResponse, POST_KEY_BYTES_MAX, POST_VALUE_BYTES_MAX,
+    STATE_BYTES_MAX, WorkerReport,
 };
 use windlass_worker_core::ResidualFeedback;
 use windlass_worker_core::collective::{Collective, Compressor, Gathered, InPlace, Reduce};
@@ -16,6 +16,7 @@ use windlass_worker_core::collective::{Collective, Compressor, Gathered, InPlace
 use super::control_stream::COORDINATOR;
 use super::error::ClientError;
 use super::group::{Group, InputFeed, ReduceInput};
+use super::pieces::PieceMap;
 use super::run_watch::RunWatch;
 use super::timeline::CompletedExchange;
 use super::{Client, transfer};
@@ -150,6 +151,7 @@ impl Client {
     /// for checkpoints.
     ///
     /// The parameters and the state are each given as consecutive pieces, and neither is copied as a whole.
+    /// If there is one piece for each variable, an empty piece keeps the servers' parameters for its variable.
     ///
     /// # Errors
     /// If `parameters` has the wrong total length, or the run has ended or rolled back.
@@ -178,7 +180,14 @@ impl Client {
                 return Err(ClientError::invalid(format!("{id} does not match the plan")));
             }
         }
-        self.check_length(parameters.iter().map(|piece| piece.len()).sum())?;
+        let is_by_variable = self.is_by_variable(parameters);
+        let parameters =
+            &Vec::from_iter(parameters.iter().copied().filter(|piece| is_by_variable || !piece.is_empty()));
+        let places = &match is_by_variable {
+            true => PieceMap::new(self.layout.ranges().map(|variable| variable.len())),
+            false => PieceMap::new(parameters.iter().map(|piece| piece.len())),
+        };
+        self.check_length(places.total())?;
         let state_bytes = state.unwrap_or_default().iter().map(|piece| piece.len()).sum();
         ClientError::check_length("the state", state_bytes, STATE_BYTES_MAX as usize)?;
         let mut rejoins = 0;
@@ -186,8 +195,15 @@ impl Client {
             self.last_upload_number += 1;
             let published = async {
                 let (upload, started) = (self.last_upload_number, Instant::now());
-                let counts =
-                    transfer::upload(&self.route, &self.slice_map, upload, parameters, state, tables).await?;
+                let counts = transfer::upload(
+                    &self.route,
+                    &self.slice_map,
+                    upload,
+                    (parameters, places),
+                    state,
+                    tables,
+                )
+                .await?;
                 let upload_us = started.elapsed().as_micros().try_into().unwrap_or(u64::MAX);
                 self.session
                     .request(ControlRequest::Publish {
@@ -215,13 +231,32 @@ impl Client {
     /// See [`publish`](Self::publish).
     pub async fn fetch(
         &mut self,
+        parameters: Option<&mut [f32]>,
+        with_state: bool,
+    ) -> Result<Vec<u8>, ClientError> {
+        let mut none = vec![Constants::default(); self.slice_map.shards()];
+        self.fetch_except(&mut none, parameters, with_state).await
+    }
+
+    /// Fetches all but each shard's unchanged constants, and removes the others from `constants`.
+    pub(super) async fn fetch_except(
+        &mut self,
+        constants: &mut [Constants],
         mut parameters: Option<&mut [f32]>,
         with_state: bool,
     ) -> Result<Vec<u8>, ClientError> {
         parameters.iter().try_for_each(|parameters| self.check_length(parameters.len()))?;
         let mut rejoins = 0;
         loop {
-            match transfer::fetch(&self.route, &self.slice_map, parameters.as_deref_mut(), with_state).await {
+            match transfer::fetch(
+                &self.route,
+                &self.slice_map,
+                constants,
+                parameters.as_deref_mut(),
+                with_state,
+            )
+            .await
+            {
                 Err(error) => self.recover(error, &mut rejoins).await?,
                 state => return state,
             }

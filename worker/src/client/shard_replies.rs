@@ -11,7 +11,7 @@ use windlass_common::codec::Patch;
 use windlass_common::ids::{ClientId, ShardId, Version};
 use windlass_common::plan::Codecs;
 use windlass_common::slice_map::{SliceBuffer, SliceRange};
-use windlass_common::wire::{self, Body, Codec, PayloadSlice, PullReply, WaitReason};
+use windlass_common::wire::{self, Body, Codec, Constants, PayloadSlice, PullReply, WaitReason};
 use windlass_transport::{Connection, FrameReceiver, Pool};
 use windlass_worker_core::{Pull, Reply};
 
@@ -55,6 +55,8 @@ pub(crate) struct ShardReplies {
     encoded: Vec<Vec<u8>>,
     /// The version of the bytes in `encoded`, if they all belong to one version.
     encoded_version: Option<Version>,
+    /// The slices that the shard omits while they are unchanged, if the worker has declared any.
+    pub(super) constants: Option<Constants>,
 }
 
 impl ShardReplies {
@@ -85,6 +87,7 @@ impl ShardReplies {
             requested_codec: codecs.pull,
             encoded: Vec::new(),
             encoded_version: None,
+            constants: None,
         }
     }
 
@@ -238,10 +241,17 @@ impl ShardReplies {
     fn begin_receive(
         &mut self,
         values: &PullReply,
-        requested: usize,
+        slices: usize,
         expects_all: bool,
     ) -> Result<(PullEncoding, Option<Version>), ClientError> {
-        let found = values.parts.len();
+        let (found, mut requested) = (values.parts.len(), slices);
+        if let Some(constants) = &mut self.constants {
+            // This precedes the payload, of which only a part may arrive.
+            for part in &values.parts {
+                constants.remove(part.slice);
+            }
+            requested = slices.saturating_sub(constants.count());
+        }
         if expects_all && found != requested {
             let what = format!("{found} slices, but {requested} were requested");
             return Err(ClientError::protocol(self.shard, what));
@@ -253,7 +263,7 @@ impl ShardReplies {
         }
         let encoding = PullEncoding::detect(values, requested, self.cached_version);
         let encoding = encoding.map_err(|what| ClientError::protocol(self.shard, what))?;
-        self.encoded.resize_with(requested, Vec::new);
+        self.encoded.resize_with(slices, Vec::new);
         self.encoded_version = None;
         let is_complete = self.is_in_place || found == requested;
         let version =

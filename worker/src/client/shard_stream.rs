@@ -12,12 +12,13 @@ use windlass_common::ids::{ClientId, ShardId};
 use windlass_common::placement::Placement;
 use windlass_common::plan::Codecs;
 use windlass_common::slice_map::{SliceBuffer, SliceRange};
-use windlass_common::wire::{self, Body, Envelope, PayloadSlice, PullReply, RowGradients};
+use windlass_common::wire::{self, Body, Constants, Envelope, PayloadSlice, PullReply, RowGradients};
 use windlass_transport::{Connection, Endpoint, FrameSender, Priority, bytes_of};
 use windlass_worker_core::{Pull, Push, Work};
 
 use super::control_stream::{ControlStream, open_stream, send};
 use super::error::ClientError;
+use super::push_payload::PushPayload;
 use super::shard_replies::ShardReplies;
 use super::timeouts::DISCONNECT_REASON_TIMEOUT;
 
@@ -44,6 +45,8 @@ pub(crate) struct ShardStream {
     pub(crate) rows: Vec<RowGradients>,
     /// Whether pulls request parameters. If false, a pull only waits for its step.
     pub(crate) wants_parameters: bool,
+    /// Constants that the shard does not know of yet.
+    unannounced: Option<Constants>,
 }
 
 /// The sending half of a `ShardStream`.
@@ -69,7 +72,33 @@ impl ShardStream {
         send(&mut sender, &mut buffer, envelope.header(Body::Open { shard }), shard).await?;
         let outbound = ShardRequests { shard, sender, buffer };
         let inbound = ShardReplies::new(shard, connection.clone(), receiver, codecs, idle_timeout);
-        Ok(Self { outbound, inbound, codecs, learning_rate: None, rows: Vec::new(), wants_parameters: true })
+        Ok(Self {
+            outbound,
+            inbound,
+            codecs,
+            learning_rate: None,
+            rows: Vec::new(),
+            wants_parameters: true,
+            unannounced: None,
+        })
+    }
+
+    /// Replaces the constants, from the next request on.
+    pub(super) fn declare(&mut self, constants: Constants) {
+        self.unannounced = Some(constants.clone());
+        self.inbound.constants = Some(constants);
+    }
+
+    /// The declared constants that no pull has written to, or `None` without a declaration.
+    pub(super) fn constants(&self) -> Option<&Constants> {
+        self.inbound.constants.as_ref()
+    }
+
+    /// Sends any new declaration of constants.
+    pub(super) async fn announce_constants(&mut self, envelope: Envelope) -> Result<(), ClientError> {
+        let Some(constants) = self.unannounced.take() else { return Ok(()) };
+        // This is rare, and without the box it would enlarge the future of every exchange.
+        Box::pin(self.outbound.send(envelope, Body::Constants(constants), Vec::new())).await
     }
 
     /// Borrows the sending and receiving halves, so that they can be used concurrently.
@@ -88,15 +117,15 @@ impl ShardStream {
         &mut self,
         envelope: Envelope,
         parts: &[SliceRange],
-        push: Option<(Push, &[Bytes])>,
+        push: Option<(Push, &PushPayload)>,
         pull: Option<(Pull, bool)>,
     ) -> Result<(), ClientError> {
         let (body, payload) = match (push, self.build_pull(pull)) {
             (None, None) => return Ok(()),
             (None, Some(pull)) => (Body::Pull(pull), Vec::new()),
-            (Some((push, payload)), pull) => {
+            (Some((push, outgoing)), pull) => {
+                let (parts, payload) = (outgoing.parts(parts), outgoing.payload(self.outbound.shard.index()));
                 let payload_bytes = payload.iter().map(|b| b.len() as u64).sum();
-                let parts = parts.iter().map(|slice| slice.part).collect();
                 (Body::Push { push: self.build_push(push, parts, payload_bytes), pull }, payload.to_vec())
             }
         };

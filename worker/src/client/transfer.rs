@@ -10,7 +10,7 @@ use windlass_common::blob::even_part;
 use windlass_common::embedding::Tables;
 use windlass_common::ids::ShardId;
 use windlass_common::slice_map::SliceMap;
-use windlass_common::wire::{Body, Fetch, PublicationId, STATE_BYTES_MAX, WorkCounts};
+use windlass_common::wire::{Body, Constants, Fetch, PublicationId, STATE_BYTES_MAX, WorkCounts};
 
 use super::control_stream::summarize;
 use super::error::ClientError;
@@ -25,27 +25,29 @@ const REFETCHES_MAX: u32 = 50;
 /// The delay before fetching again when the shards returned different publications.
 const REFETCH_DELAY: Duration = Duration::from_millis(20);
 
-/// Uploads each shard's part of a publication. Returns the work counters of shard 0.
+/// Uploads each shard's part of a publication, without the slices in empty pieces. Returns the work counters
+/// of shard 0.
 pub(super) async fn upload(
     route: &ShardRouter,
     slice_map: &SliceMap,
     number: u64,
-    parameters: &[&[f32]],
+    (parameters, parameter_map): (&[&[f32]], &PieceMap),
     state: Option<&[&[u8]]>,
     tables: &Tables,
 ) -> Result<WorkCounts, ClientError> {
     let (has_state, state) = (state.is_some(), state.unwrap_or_default());
-    let parameter_map = &PieceMap::new(parameters.iter().map(|piece| piece.len()));
     let state_map = &PieceMap::new(state.iter().map(|piece| piece.len()));
     let state_bytes = has_state.then_some(state_map.total() as u64);
     let to_shard = |shard: ShardId| async move {
         let mut parts: Vec<&[u8]> = Vec::new();
+        let mut omitted = Vec::new();
         for slice in slice_map.shard_slices(shard.index()) {
-            parts.extend(
-                parameter_map
-                    .locate(slice.flat.clone())
-                    .map(|(piece, at)| cast_slice(&parameters[piece][at])),
-            );
+            for (piece, at) in parameter_map.locate(slice.flat.clone()) {
+                match parameters[piece].get(at) {
+                    Some(elements) => parts.push(cast_slice(elements)),
+                    None => omitted.push(slice.index as u32),
+                }
+            }
         }
         let own_state = state_map.locate(even_part(state_bytes.unwrap_or(0), route.shards(), shard.0));
         parts.extend(own_state.map(|(piece, at)| &state[piece][at]));
@@ -55,7 +57,7 @@ pub(super) async fn upload(
             match upload_once(
                 route,
                 shard,
-                Body::Upload { number, state_bytes, payload_bytes },
+                Body::Upload { number, omitted: omitted.clone(), state_bytes, payload_bytes },
                 &parts,
                 tables,
             )
@@ -97,13 +99,15 @@ async fn upload_once(
 pub(super) async fn fetch(
     route: &ShardRouter,
     slice_map: &SliceMap,
+    constants: &mut [Constants],
     parameters: Option<&mut [f32]>,
     state: bool,
 ) -> Result<Vec<u8>, ClientError> {
-    let wanted = Fetch { parameters: parameters.is_some(), state };
+    let wanted = &Fetch { parameters: parameters.is_some(), state, constants: Constants::default() };
     let target = &Mutex::new(FetchTarget {
         parameters: cast_slice_mut(parameters.unwrap_or_default()),
         state: Vec::new(),
+        constants,
     });
     let from_shard = |shard: ShardId| async move {
         let mut retries = 0;
@@ -133,6 +137,8 @@ struct FetchTarget<'a> {
     parameters: &'a mut [u8],
     /// The training script's serialized state, assembled from the shards' parts.
     state: Vec<u8>,
+    /// Each shard's constants that `parameters` still holds.
+    constants: &'a mut [Constants],
 }
 
 /// Fetches one shard's part. Returns the ID of the shard's publication and the total length of the state.
@@ -140,21 +146,27 @@ async fn fetch_once(
     route: &ShardRouter,
     slice_map: &SliceMap,
     shard: ShardId,
-    wanted: Fetch,
+    wanted: &Fetch,
     target: &Mutex<FetchTarget<'_>>,
 ) -> Result<(PublicationId, usize), ClientError> {
     let CallStream { mut requests, mut replies } = route.open(shard, false).await?;
-    requests.send(Body::Fetch(wanted), None).await?;
-    let (publication, total, found) = match replies.next().await? {
-        Body::Fetched { publication, state_bytes: total @ ..=STATE_BYTES_MAX, payload_bytes } => {
-            (publication, total, payload_bytes)
+    let constants = target.lock().constants[shard.index()].clone();
+    requests.send(Body::Fetch(Fetch { constants, ..*wanted }), None).await?;
+    let (publication, omitted, total, found) = match replies.next().await? {
+        Body::Fetched { publication, omitted, state_bytes: total @ ..=STATE_BYTES_MAX, payload_bytes } => {
+            (publication, omitted, total, payload_bytes)
         }
         other => return Err(ClientError::protocol(shard, summarize(&other))),
     };
-    let slices = slice_map.shard_slices(shard.index()).iter().filter(|_| wanted.parameters);
-    let slices = slices.map(|slice| (false, 4 * slice.flat.start..4 * slice.flat.end));
-    let parts: Vec<(bool, Range<usize>)> =
-        slices.chain([(true, even_part(total, route.shards(), shard.0))]).collect();
+    let mut parts: Vec<(bool, Range<usize>)> = Vec::new();
+    for slice in slice_map.shard_slices(shard.index()).iter().filter(|_| wanted.parameters) {
+        let constants = &mut target.lock().constants[shard.index()];
+        if !(constants.contains(slice.part.slice) && omitted.binary_search(&(slice.index as u32)).is_ok()) {
+            constants.remove(slice.part.slice);
+            parts.push((false, 4 * slice.flat.start..4 * slice.flat.end));
+        }
+    }
+    parts.push((true, even_part(total, route.shards(), shard.0)));
     if parts.iter().map(|(_, range)| range.len() as u64).sum::<u64>() != found {
         return Err(ClientError::protocol(shard, "the fetched parameters have the wrong length"));
     }
@@ -170,7 +182,7 @@ async fn fetch_once(
         for start in range.clone().step_by(PIECE_BYTES) {
             let piece = &mut buffer[..PIECE_BYTES.min(range.end - start)];
             replies.payload(piece).await?;
-            let FetchTarget { parameters, state } = &mut *target.lock();
+            let FetchTarget { parameters, state, .. } = &mut *target.lock();
             let into: &mut [u8] = if is_state { state } else { parameters };
             into[start..start + piece.len()].copy_from_slice(piece);
             route.record_progress();

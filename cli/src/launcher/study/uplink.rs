@@ -79,6 +79,12 @@ impl Uplink {
     async fn take_part(&mut self) -> Result<(), ClientError> {
         let mut client = Client::join(self.options.clone()).await?;
         let (mut parameters, state) = (client.values(), client.fetch(None, true).await?);
+        if client.plan().training.share.is_some() {
+            // A script's frozen parameters then stay exact, and are received only once.
+            client.fetch(Some(&mut parameters), false).await?;
+            let variables = Vec::from_iter(client.layout().ranges().map(|range| &parameters[range]));
+            client.declare_constants(&variables)?;
+        }
         let mut next = client.pull(&mut parameters).await?;
         while let Next::Step(round) = next {
             let is_closed =
@@ -110,7 +116,7 @@ impl Uplink {
             return Ok(());
         }
         // A pull may be compressed.
-        client.fetch(Some(&mut parameters), false).await?;
+        client.fetch_changes(&mut parameters, false).await?;
         self.validation = None;
         self.install(None, &parameters, &state).await;
         self.wait_until(|_| false).await;

@@ -272,7 +272,7 @@ pub enum Reply {
     Fetched {
         /// The last publication.
         publication: PublicationId,
-        /// The shard's parameters.
+        /// The shard's parameters. A slice is empty if it matches a constant of the request.
         slices: Vec<SharedSlice>,
         /// The shard's part of the script's state.
         state: ScriptState,

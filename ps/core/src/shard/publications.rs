@@ -37,7 +37,7 @@ impl ScriptState {
 pub struct Upload {
     /// The sequence number of this upload among the worker's uploads.
     pub number: u64,
-    /// The shard's slices, in order.
+    /// The shard's slices, in order. An empty one stands for the parameters that it has when the upload arrives.
     pub slices: Vec<SharedSlice>,
     /// The new script state, or `None` to keep the stored state.
     pub state: Option<ScriptState>,
@@ -86,9 +86,14 @@ impl<B: PushedGradient> Shard<B> {
         &mut self,
         session: SessionId,
         worker: WorkerId,
-        upload: Upload,
+        mut upload: Upload,
         out: &mut Vec<Effect>,
     ) -> Result<(), Reject> {
+        for (slice, current) in upload.slices.iter_mut().zip(self.store.parameters()) {
+            if slice.is_empty() {
+                *slice = current;
+            }
+        }
         let lengths = upload.slices.iter().map(|slice| slice.len() as u64);
         let is_even = |state: &ScriptState| {
             state.part.len() == even_part(state.total, self.shard_count, self.shape.shard.0).len()
@@ -178,9 +183,53 @@ impl<B: PushedGradient> Shard<B> {
         }
         for (session, (_, wanted)) in std::mem::take(&mut self.publications.fetches) {
             let Publications { last: publication, ref state, .. } = self.publications;
-            let slices = if wanted.parameters { self.store.parameters() } else { Vec::new() };
+            let mut slices = if wanted.parameters { self.store.parameters() } else { Vec::new() };
+            for (values, part) in slices.iter_mut().zip(&self.shape.parts) {
+                if wanted.constants.matches(part.slice, values) {
+                    *values = SharedSlice::default();
+                }
+            }
             let state = if wanted.state { state.clone() } else { ScriptState::default() };
             out.push(Effect::Reply { session, reply: Reply::Fetched { publication, slices, state } });
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use windlass_common::ids::{Lineage, RunId, ShardId};
+    use windlass_common::layout::{Initializer, Variable};
+    use windlass_common::plan::Mode;
+    use windlass_common::wire::Constants;
+
+    use super::*;
+    use crate::fixtures;
+
+    #[test]
+    fn uploads_keep_omitted_slices_and_fetches_omit_unchanged_constants() {
+        let mut plan = fixtures::plan(Mode::Sync { backup: 0 }, 1, 1);
+        plan.model.variables =
+            ["a", "b", "c"].map(|name| Variable::new(name, &[1], Initializer::Zeros)).into();
+        let mut shard = Shard::<Vec<f32>>::new(&plan, RunId(1), Lineage(0), ShardId(0)).unwrap();
+        shard.has_started = true;
+        let (session, worker, out) = (SessionId(0), WorkerId(0), &mut Vec::new());
+        for (number, slices) in [(1, [vec![1.0], vec![2.0], vec![3.0]]), (2, [vec![], vec![5.0], vec![]])] {
+            let slices = slices.map(SharedSlice::new).into();
+            let upload = Upload { number, slices, state: None, tables: Tables::default() };
+            shard.handle_upload(session, worker, upload, out).unwrap();
+            shard.assign_upload(
+                Time(0),
+                (worker, number),
+                PublicationId::default(),
+                WorkCounts::default(),
+                out,
+            );
+        }
+        let constants = Constants::of([(0, &[1.0][..]), (1, &[2.0][..])].into_iter());
+        shard.handle_fetch(session, worker, Fetch { parameters: true, state: false, constants }, out);
+        let Some(Effect::Reply { reply: Reply::Fetched { slices, .. }, .. }) = out.pop() else {
+            panic!("the fetch was not answered")
+        };
+        assert_eq!(slices, [vec![], vec![5.0], vec![3.0]].map(SharedSlice::new));
     }
 }

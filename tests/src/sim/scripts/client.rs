@@ -414,7 +414,13 @@ impl<'a> Client<'a> {
     pub(super) async fn fetch(&mut self) -> (Vec<f32>, Vec<u8>) {
         let (mut values, mut bytes) = (vec![0.0; self.config.tensor_lengths().iter().sum()], Vec::new());
         for (shard, reply) in self
-            .ask_shards(|_, _| ScriptRequestKind::Fetch(Fetch { parameters: true, state: true }))
+            .ask_shards(|_, _| {
+                ScriptRequestKind::Fetch(Fetch {
+                    parameters: true,
+                    state: true,
+                    constants: Default::default(),
+                })
+            })
             .await
             .into_iter()
             .enumerate()

@@ -64,6 +64,36 @@ fn decoded_gradient_is_independent_of_shard_count() {
     }
 }
 
+#[test]
+fn omitting_zero_variables_changes_neither_pushes_nor_residuals() {
+    for codec in Codec::all().into_iter().filter(|&codec| codec != Codec::F32) {
+        let (mut whole, placement, _) = encoder(&codec.to_string(), 2);
+        let (mut sparse, slice_map) = (whole.clone(), SliceMap::new(&layout(), &placement));
+        for step in 0..12 {
+            // The clients share buffers. Only client 1 ever has a gradient for the first variable.
+            let (client, mut pushed) = (ClientId(step as u32 % 2), gradient(step));
+            if step != 3 {
+                pushed[..5000].fill(0.0);
+            }
+            let expected = whole.encode(&mut pushed.clone(), client, Step(step)).unwrap();
+            let (payloads, is_omitted) = sparse.encode_nonzero(&mut pushed, client, Step(step));
+            assert!(client.0 == 1 || is_omitted == [true, false, false], "{codec}, step {step}");
+            let mut found = vec![0.0; pushed.len()];
+            for (shard, payload) in payloads.iter().enumerate() {
+                let sent = slice_map.shard_slices(shard).iter().filter(|s| !is_omitted[s.variable.index()]);
+                codec.decode_places(sent.map(|slice| slice.flat.clone()), payload, &mut found).unwrap();
+            }
+            assert_eq!(found, decoded(&expected, &placement, codec), "{codec}, step {step}");
+            for encoder in [&mut whole, &mut sparse] {
+                if step % 3 == 2 {
+                    encoder.apply_feedback(ResidualFeedback::Unused { shard: 1 });
+                }
+                encoder.apply_feedback(ResidualFeedback::Committed);
+            }
+        }
+    }
+}
+
 /// Checks for a bitwise match with Karimireddy et al. 2019, algorithm 1.
 #[test]
 fn compression_error_is_added_to_next_gradient() {

@@ -91,6 +91,35 @@ impl BlockingClient {
         self.driver.drive(inner.interrupt.race(inner.client.fetch(parameters, with_state)))
     }
 
+    /// The blocking version of [`Client::fetch_changes`](crate::client::Client::fetch_changes).
+    ///
+    /// # Errors
+    /// The same as for the async version.
+    pub fn fetch_changes(
+        &mut self,
+        parameters: &mut [f32],
+        with_state: bool,
+    ) -> Result<(Vec<u8>, Vec<bool>), ClientError> {
+        let inner = reclaim_client(&mut self.slot, &self.driver)?;
+        self.driver.drive(inner.interrupt.race(inner.client.fetch_changes(parameters, with_state)))
+    }
+
+    /// Calls [`Client::declare_constants`](crate::client::Client::declare_constants) on the underlying client.
+    ///
+    /// # Errors
+    /// The same as for that method.
+    pub fn declare_constants(&mut self, pieces: &[&[f32]]) -> Result<(), ClientError> {
+        self.client()?.declare_constants(pieces)
+    }
+
+    /// Calls [`Client::constants`](crate::client::Client::constants) on the underlying client.
+    ///
+    /// # Errors
+    /// If the client can no longer be used.
+    pub fn constants(&mut self) -> Result<Vec<bool>, ClientError> {
+        self.client().map(|client| client.constants())
+    }
+
     /// Calls [`Client::forget_pull`](crate::client::Client::forget_pull) on the underlying client.
     ///
     /// # Errors

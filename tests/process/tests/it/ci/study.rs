@@ -38,7 +38,7 @@ fn allowed(role: Role, stream: Stream) -> &'static str {
         (Role::Worker(_), Stream::Control) => {
             "JoinWorker Loaded Heartbeat Metrics Validated Done Leave Dropped NonFinite Abort Open OpenCalls"
         }
-        (Role::Worker(_), Stream::Shard) => "Push Pull",
+        (Role::Worker(_), Stream::Shard) => "Push Pull Constants",
         (Role::Worker(_), Stream::Calls) => "Fetch",
         (Role::Viewer(_), Stream::Pooling | Stream::Control) => "Watch WatchProfiles",
         (Role::Observer, Stream::Control) => {
