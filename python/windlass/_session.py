@@ -81,11 +81,6 @@ class Session:
         self.driver = driver = kind(*args)
         return driver
 
-    def join_if_possible(self) -> Strategy | None:
-        """Like `current`, but first lets an unmodified script join."""
-        self.driver.join_if_ready()
-        return self.current
-
 
 session = Session()
 
@@ -136,11 +131,28 @@ def begin(
         warn(f"validate= has no effect with `--mode {link.mode}`", hint="pass evaluate= for this mode")
     if (previous := session.current) is not None:
         previous.finish()
+    with replica.caching_reads():
+        strategy = session.latest = _next_strategy(
+            link, replica, share, examples, evaluate, optimizer, resume
+        )
+        strategy.epoch_examples, strategy.validate = own_examples, validate
+        strategy.start()
+    _agreement.compare(link)
+    return strategy
+
+
+def _next_strategy(
+    link: Launcher,
+    replica: Replica,
+    share: str,
+    examples: int,
+    evaluate: Callable[[], Any] | None,
+    optimizer: ServerOptimizer | None,
+    resume: bool,
+) -> Strategy:
     kind = Site if link.is_site else _STRATEGIES[share]
     if (connection := session.connection) is None:
-        with replica.caching_reads():
-            starting_digest = replica.digest() + replica.tables.digest()
-            connection = _connect(link, replica, starting_digest, share, examples, evaluate, optimizer)
+        connection, starting_digest = _connect(link, replica, share, examples, evaluate, optimizer)
         session.connection = connection
         kind.load_restart_point(connection, starting_digest, resume)
     elif (share, optimizer) != (connection.share, connection.optimizer):
@@ -150,25 +162,24 @@ def begin(
         )
     training = 0 if session.latest is None else session.latest.progress.training + 1
     is_skipped = connection.is_stopped or training < connection.resumed_training
-    strategy = session.latest = (Skipped if is_skipped else kind)(connection, replica, training)
-    strategy.epoch_examples, strategy.validate = own_examples, validate
-    strategy.start()
-    _agreement.compare(link)
-    return strategy
+    return (Skipped if is_skipped else kind)(connection, replica, training)
 
 
 def _connect(
     link: Launcher,
     replica: Replica,
-    starting_digest: str,
     share: str,
     examples: int,
     evaluate: Callable[[], Any] | None,
     optimizer: ServerOptimizer | None,
-) -> Connection:
+) -> tuple[Connection, str]:
+    """Also returns the digest of the weights that the script has started with."""
     variables = Variables(replica, share, link.is_released_format)
+    starting_digest, untrained = (replica.digest(), "") if share == "average" else variables.digests(replica)
+    starting_digest += replica.tables.digest()
     if link.init_from is not None:
         _load_initial_model(link, replica, variables, Path(link.init_from))
+        untrained = untrained and variables.digests(replica)[1]
     if link.is_evaluator:
         _serve_evaluations(link, replica, variables, evaluate)
     state = {"tensors": variables.remainder(replica), "init_from": link.init_from, "digest": starting_digest}
@@ -186,7 +197,6 @@ def _connect(
         options["updates"] = _update_rules(variables, optimizer)
     if link.is_described:
         options["saved"] = _save_other_tensors(link, replica, variables)
-    untrained = "" if share == "average" else variables.omitted_digest(replica)
     with _initial_tables_file(link, replica.tables) as file:
         options |= {"tables": replica.tables.declared(), "tables_file": file}
         client = link.join(
@@ -209,7 +219,7 @@ def _connect(
             "`--weight-decay` also shrinks the frozen parameters",
             hint="remove the flag, and set the weight decay on the script's optimizer",
         )
-    return connection
+    return connection, starting_digest
 
 
 @contextlib.contextmanager

@@ -73,6 +73,8 @@ class Connection:
         self.client = restarting(client, launcher)
         # The parameters most recently pulled. Averaging never touches this, so it then takes no memory.
         self.values = variables.empty()
+        # Whether the client has been told of constants in that buffer.
+        self.has_constants = False
         # What a restart needs to skip each finished training.
         self.history: list[dict[str, Any]] = []
         # The training in which a restarted script continues, and the state that its strategy has loaded.

@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from .._windlass import checksum
 from . import _tree
 from ._measures import is_finite, summarize
 from ._tables import Tables
@@ -115,7 +116,7 @@ class Replica(abc.ABC):
 
     def checksums(self, names: Collection[str]) -> dict[str, str]:
         """Returns a hash of each tensor, which is the same on any device, but not in every version."""
-        return {name: _tree.digest([array]) for name, array in self.read(names).items()}
+        return host_checksums(self.read(names))
 
     def summaries(self, names: Collection[str]) -> dict[str, NDArray[np.float64]]:
         """Returns the sum, the norm and the number of elements of each tensor."""
@@ -171,6 +172,11 @@ class Replica(abc.ABC):
 
     def load_released_state(self, file: Path, steps: int) -> None:  # noqa: B027, optional
         """Resumes after this many steps of a run of plan format 3, whose optimizer state is in `file`."""
+
+
+def host_checksums(arrays: Named) -> dict[str, str]:
+    """Returns a hash of each array, faster than they could be copied."""
+    return {name: hex(checksum(np.asarray(_tree.bytes_of(array)))) for name, array in arrays.items()}
 
 
 def in_parts(outline: Named, names: Collection[str]) -> Iterator[list[str]]:

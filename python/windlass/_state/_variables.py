@@ -1,7 +1,7 @@
 """Chooses the tensors that the servers store, and converts between those and a replica."""
 
 import hashlib
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
 
 import numpy as np
 
@@ -46,7 +46,17 @@ class Variables:
 
     def pieces(self, replica: Replica) -> list[Flat]:
         """Returns what `pack` would, as one array per variable and without a copy if possible."""
-        return [flatten(array) for array in replica.read(self.names).values()]
+        return self.some_pieces(replica.read(self.names))
+
+    def some_pieces(self, arrays: Named) -> list[Flat]:
+        """Like `pieces`, with these arrays. The client omits the other variables, whose pieces are empty."""
+        return [flatten(arrays[name]) if name in arrays else np.empty(0, np.float32) for name in self.names]
+
+    def exact_names(self, replica: Replica, *kinds: Kind) -> list[str]:
+        """Returns the variables of these kinds that the servers hold exactly."""
+        names = [name for name in replica.names_of(*kinds) if name in self.places]
+        outline = replica.outline() if names else {}
+        return [name for name in names if _fits_float32(outline[name])]
 
     def views(self, flat: Flat, without: Collection[str] = ()) -> Named:
         """Returns the variables in a buffer by name."""
@@ -62,12 +72,17 @@ class Variables:
         ]
         return replica.read(names)
 
-    def omitted_digest(self, replica: Replica) -> str:
-        """Returns a hash with which workers compare the omitted tensors, or "" if there are none."""
-        digest = hashlib.blake2b(digest_size=8)
-        for array in replica.read_each([name for name in replica.kinds() if name in self.omitted]):
-            digest.update(_tree.bytes_of(array))
-        return digest.hexdigest() if self.omitted else ""
+    def digests(self, replica: Replica) -> tuple[str, str]:
+        """Returns `Replica.digest`, and a hash of the omitted tensors or "". This reads each tensor once."""
+        names, omitted = replica.kinds(), hashlib.blake2b(digest_size=8)
+
+        def arrays() -> Iterator[np.ndarray]:
+            for name, array in zip(names, replica.read_each(names), strict=True):
+                if name in self.omitted:
+                    omitted.update(_tree.bytes_of(array))
+                yield array
+
+        return _tree.digest(arrays()), omitted.hexdigest() if self.omitted else ""
 
 
 def large_frozen(replica: Replica) -> set[str]:

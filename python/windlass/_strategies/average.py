@@ -183,7 +183,7 @@ class Average(Strategy):
         if signals & CHECKPOINT and not self.progress.is_tracked:
             self._save_checkpoint(None)
         elif signals & EVALUATE and self.peers.is_leader and self.fits_servers():
-            self.client.publish(self.variables.pieces(self.replica))
+            self.client.publish(self.values_to_publish())
         self.peers.signals &= ~EVALUATE
         if signals & STOP:
             self._stop()
@@ -224,6 +224,8 @@ class Average(Strategy):
 
     def _finish(self) -> None:
         self.client.finish_training(self.progress.training)
+        # A worker with more steps may have published since this one.
+        self._published = {}
         own = (self._exchanges, self.has_loaded_weights, drift.fingerprint(self.replica))
         self.check_finite()
         found = self.peers.gather(own, "finishing its training")

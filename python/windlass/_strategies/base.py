@@ -14,8 +14,10 @@ from .._state import _model_file, _random, _tree
 from .._state._layout import Flat, FlatLayout
 from .._state._measures import is_finite
 from .._state._progress import Loop, Place, Progress
-from .._state._replica import Kind, Loss, Named, Replica
+from .._state._replica import Kind, Loss, Replica
+from .._state._stopped import StoppedModel
 from .._state._table import Step
+from .._state._variables import large_frozen
 
 # The complete final model, which the launcher puts in place of the servers' variables.
 STATE_DICT_FILE = "state_dict.safetensors"
@@ -58,7 +60,10 @@ class Strategy(abc.ABC):
         # Metrics that are held back while gradients are sent during a backward pass. None at all other times.
         self._deferred_metrics: dict[str, float] | None = None
         # The result of a training that has ended before the script. The script's further steps are undone.
-        self._stopped_at: Named | None = None
+        self._stopped_at: StoppedModel | None = None
+        self._large_base = replica.checksums(sorted(large_frozen(replica)))
+        # The checksums of the untrained variables in this worker's last publication.
+        self._published: dict[str, str] = {}
 
     @classmethod  # noqa: B027, optional
     def load_restart_point(cls, connection: Connection, starting_digest: str, resume: bool) -> None:
@@ -94,6 +99,8 @@ class Strategy(abc.ABC):
         self.prepare()
         self.progress.mark_trained()
         self.is_in_step = True
+        if self._stopped_at is not None:
+            self._stopped_at.before_step()
 
     def step_tables(self, steps: Sequence[Step]) -> None:
         """Call this between `before_step` and `after_step` to update embedding tables."""
@@ -112,7 +119,7 @@ class Strategy(abc.ABC):
         """Call this after an optimizer has changed the replica, with the examples since the last call."""
         self.is_in_step = False
         if self._stopped_at is not None:
-            self.replica.write(self._stopped_at)
+            self._stopped_at.restore()
             return
         self.progress.steps += 1
         self._own_steps += 1
@@ -161,7 +168,7 @@ class Strategy(abc.ABC):
             self.prepare()
             self.progress.reach_finish()
             if self._stopped_at is not None and not self.has_loaded_weights:
-                self.replica.write(self._stopped_at)
+                self._stopped_at.restore()
             if not self.launcher.is_private:
                 _random.end_secrecy()
             self._record_loads()
@@ -201,7 +208,7 @@ class Strategy(abc.ABC):
         self._undo_further_steps()
 
     def _undo_further_steps(self) -> None:
-        self._stopped_at = {name: array.copy() for name, array in self.replica.read_all().items()}
+        self._stopped_at = StoppedModel(self.replica, self._large_base, self.launcher.directory)
 
     def fits_servers(self) -> bool:
         """Whether the servers have a variable of the right shape for each parameter and statistic."""
@@ -212,12 +219,14 @@ class Strategy(abc.ABC):
         return FlatLayout(outline[name] for name in names).shapes == self.variables.layout.shapes
 
     def values_to_publish(self) -> list[Flat]:
-        """Returns the replica's variables, or the servers' own if those belong to an earlier model."""
-        if self.fits_servers():
-            return self.variables.pieces(self.replica)
-        values = self.variables.empty()
-        self.client.fetch(values)
-        return [values]
+        """Returns the pieces that an averaging run's servers lack, or none if theirs are of another model."""
+        if not self.fits_servers():
+            return self.variables.some_pieces({})
+        untrained = self.variables.exact_names(self.replica, Kind.FROZEN, Kind.STATISTIC)
+        before, self._published = self._published, self.replica.checksums(untrained)
+        unchanged = dict(before.items() & self._published.items())
+        names = [name for name in self.variables.names if name not in unchanged]
+        return self.variables.some_pieces(self.replica.read(names))
 
     def check_finite(self) -> None:
         """Fails the run if a parameter or a statistic is NaN or infinite."""

@@ -43,11 +43,11 @@ class Gradients(Pushing):
 
     def statistics_deltas(self) -> dict[str, Flat]:
         """Returns how far each running statistic has fallen since the last pull."""
-        places = self.variables.places
-        return {
-            name: self.base[places[name]] - flatten(array)
-            for name, array in self.replica.read(self.variables.statistics).items()
-        }
+        self._constants.release_edited()
+        places, statistics = self.variables.places, self.variables.statistics
+        moving = self.replica.read([name for name in statistics if name in self._constants.moving])
+        zeros = {name: self._constants.update[places[name]] for name in self._constants.checksums}
+        return zeros | {name: self.base[places[name]] - flatten(array) for name, array in moving.items()}
 
     def push_from(self, variable: int, gradient: Flat, examples: int, lr: float) -> None:
         """Sends a flat gradient early, from `variable` onward. `push` with the same buffer completes it."""

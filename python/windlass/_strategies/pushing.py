@@ -13,7 +13,8 @@ from .._runtime import _agreement, _exit
 from .._runtime._connection import Connection
 from .._runtime._federation import discard_update
 from .._state import _model_file, _random, _tree
-from .._state._layout import Flat
+from .._state._constants import Constants
+from .._state._layout import Flat, flatten
 from .._state._measures import is_finite
 from .._state._progress import Place, Position, Target
 from .._state._replica import Kind, Loss, Named, Replica
@@ -22,6 +23,8 @@ from .board import Board
 from .local_state import LocalState
 
 _EXAMPLES_PER_PUSH_MAX = 1 << 24
+# For a tensor up to this size, a copy is cheaper than a checksum.
+_SMALL_BYTES = 4096
 # How PyTorch, Keras and Flax name a running variance.
 _VARIANCES = ("running_var", "moving_variance", "['var']")
 
@@ -38,6 +41,11 @@ class Pushing(Strategy):
         self._point, self._board = connection.restart_point, Board(connection)
         # The parameters that have not been trained so far.
         self._frozen = {name for name, kind in replica.kinds().items() if kind is Kind.FROZEN}
+        self._constants = Constants(self.variables, replica, {}, self.launcher.directory)
+        # The pulls at which variables could have become constants again.
+        self._unsettled_pulls = 0
+        # The checksums that large integer tensors and masks have on any worker that has just started.
+        self._initial_exact: dict[str, str] = {}
         # Whether the script has been restarted, and has not taken a step since.
         self._is_catching_up = False
         # Whether the snapshot that the script has resumed from has the run's current parameters.
@@ -93,7 +101,21 @@ class Pushing(Strategy):
         # A pull is exact unless it is compressed, but it may leave frozen parameters alone. After the
         # training, it returns nothing.
         needs_values = self.launcher.is_compressed or bool(self._frozen) or self.client.is_idle()
+        candidates = self._candidates()
+        self._declare_constants(self.replica.read(candidates))
         self._load_exact(with_values=needs_values, with_state=True)
+        if differing := self._constants.moving.keys() & candidates:
+            written = {
+                n: a
+                for n, a in self._constants.views(self.values).items()
+                if n in differing and self._may_settle(n)
+            }
+            self._declare_constants(self.replica.as_stored(written))
+        if exact := self.replica.names_of(Kind.EXACT):
+            outline = self.replica.outline()
+            self._initial_exact = self.replica.checksums(
+                [n for n in exact if outline[n].nbytes > _SMALL_BYTES]
+            )
         self._record_step(self.client.pull(self.values))
         self.load_pulled()
         self.connection.is_skipping = False
@@ -102,17 +124,60 @@ class Pushing(Strategy):
         _random.diverge(self.launcher.rank)
         self._joined_checksums = self._model_checksums()
 
+    def _candidates(self) -> list[str]:
+        """Returns the variables that may be constants."""
+        frozen = [Kind.FROZEN] if self.connection.share == "updates" else []
+        return self.variables.exact_names(self.replica, Kind.STATISTIC, *frozen)
+
+    def _declare_constants(self, arrays: Named) -> None:
+        """Adds constants with the replica's contents. The servers send those for which theirs differ."""
+        contents = {name: self.values[self.variables.places[name]] for name in self._constants.checksums}
+        contents |= {name: flatten(array) for name, array in arrays.items()}
+        if not (contents or self.connection.has_constants):
+            return
+        self.client.declare_constants(self.variables.some_pieces(contents))
+        self._constants = Constants(self.variables, self.replica, contents, self.launcher.directory)
+        self.values = self.base = self._constants.buffer(moving=self.values)
+        self.connection.values, self.connection.has_constants = self.values, True
+
+    def _may_settle(self, name: str) -> bool:
+        """A restarted worker must get its running statistics as the others do, which may be rounded."""
+        return name in self._frozen or not self.launcher.is_compressed or name in self._protected_names()
+
+    def _settle(self) -> None:
+        """Makes variables constants again after a change, such as loading a pretrained base.
+
+        The attempts become ever rarer, because a target network keeps changing.
+        """
+        if self._unsettled_pulls and self._frozen.isdisjoint(self._constants.moving):
+            return
+        self._unsettled_pulls += 1
+        if self._unsettled_pulls.bit_count() == 1:
+            pulled, protected = self._constants.views(self.values), self._protected_names()
+            own = self.replica.read(
+                [name for name in self._candidates() if name in pulled and self._may_settle(name)]
+            )
+            if settled := {n: a for n, a in own.items() if n in protected or np.array_equal(a, pulled[n])}:
+                self._declare_constants(settled)
+
+    def _fetch(self, into: Flat, with_state: bool = False) -> NDArray[np.uint8]:
+        """Fetches parameters to load. Afterward, all variables that differ from the replica's are moving."""
+        state, are_constant = self.client.fetch_changes(into, with_state)
+        self._constants.release_received(are_constant)
+        self._constants.release_edited()
+        return state
+
     def _load_exact(self, with_values: bool, with_state: bool) -> None:
         """Loads what the servers store. No push may follow before the next pull."""
         self.client.forget_pull()
-        state = self.client.fetch(self.values if with_values else None, with_state)
-        if with_values:
-            self.replica.write(self.variables.views(self.values))
+        state = self._fetch(self.values, with_state) if with_values else self.client.fetch(None, with_state)
         if len(state):
             tensors, kinds = _tree.loads(state)["tensors"], self.replica.kinds()
-            self.replica.write(
-                {n: a for n, a in tensors.items() if n in kinds and n not in self.variables.places}
-            )
+            # Joining has read these already.
+            own = self.replica.read([n for n in tensors if n in kinds and n not in self.variables.places])
+            self.replica.write({n: tensors[n] for n, a in own.items() if not np.array_equal(a, tensors[n])})
+        if with_values:
+            self.replica.write(self._constants.views(self.values))
 
     def _resume(self) -> None:
         snapshot, launcher = self._point.pop("snapshot"), self.launcher
@@ -196,7 +261,7 @@ class Pushing(Strategy):
         """Undoes what a restarted script has loaded again, such as its pretrained weights."""
         self._is_catching_up, self.has_loaded_weights = False, False
         self.replica.tables.discard_loaded()
-        self.load_pulled()
+        self._return_to_pulled()
 
     def _prepare(self) -> None:
         # Any edit before the first step counts as loading, because every worker makes the same one.
@@ -205,7 +270,7 @@ class Pushing(Strategy):
         if self._is_catching_up:
             self.has_loaded_weights = False
             self.replica.tables.discard_loaded()
-            self.load_pulled()
+            self._return_to_pulled()
         # A pull carries these only if the servers store them, and does so exactly.
         unshared = (
             self._frozen if self.launcher.is_compressed else self._frozen - self.variables.places.keys()
@@ -224,7 +289,7 @@ class Pushing(Strategy):
                 "this training had already finished before the restart, so the script's steps are undone",
                 hint="to skip them, loop over windlass.epochs() or windlass.steps()",
             )
-            self.load_pulled()
+            self._return_to_pulled()
             self._undo_further_steps()
         self._assign_loaded_weights()
 
@@ -248,7 +313,8 @@ class Pushing(Strategy):
 
     def _on_assignment(self) -> None:
         """Makes the replica's current tensors those that the next push starts from."""
-        self.base = self.variables.pack(self.replica, self.variables.empty())
+        self._constants.release_edited()
+        self.base = self._constants.pack(self._constants.buffer())
 
     def _assign(self, state: _tree.Serialized | None = None) -> None:
         self.check_finite()
@@ -262,23 +328,32 @@ class Pushing(Strategy):
         (self.replica.tables or self.client).publish(values)
 
     def load_pulled(self) -> None:
-        """Gives the replica the parameters of the last pull."""
+        """Gives the replica the moving variables of the last pull."""
+        self._notice_pulled_constants()
         self._load(self.values)
-        self.base = self.values
+        self._settle()
+        self.base, constants = self.values, self._constants
         if self.replica.rounds_parameters:
             # The rounding error must not count as a change.
-            others = {*self._constant_names(), *self.variables.statistics}
-            stored = self.replica.as_stored(self.variables.views(self.values, without=others))
-            stored |= self.replica.read(others)
-            self.base = self.variables.empty()
-            self.variables.layout.pack((stored[name] for name in self.variables.names), self.base)
+            others = constants.moving.keys() & {*self._protected_names(), *self.variables.statistics}
+            stored = self.replica.as_stored(constants.views(self.values, without=others))
+            self.base = constants.pack(constants.buffer(), stored | self.replica.read(others))
 
-    def _constant_names(self) -> Collection[str]:
+    def _return_to_pulled(self) -> None:
+        """Like `load_pulled`, if the script may have edited constants since they were last checked."""
+        self._constants.release_edited()
+        self.load_pulled()
+
+    def _notice_pulled_constants(self) -> None:
+        if self._constants.checksums:
+            self._constants.release_received(self.client.constants())
+
+    def _protected_names(self) -> Collection[str]:
         """Returns the variables that a pull must leave alone."""
         return ()
 
     def _load(self, flat: Flat) -> None:
-        pulled = self.variables.views(flat, without=self._constant_names())
+        pulled = self._constants.views(flat, without=self._protected_names())
         for name in pulled.keys() & self.variables.statistics:
             # The sum of several workers' stale changes can overshoot.
             if name.endswith(_VARIANCES) and (pulled[name] < 0).any():
@@ -356,11 +431,15 @@ class Pushing(Strategy):
             self._save_snapshot(now)
 
     def _exact_tensors(self) -> Named:
-        """Returns the tensors that pushes do not carry, such as BatchNorm's count of batches."""
-        return self.replica.read(self.replica.names_of(Kind.EXACT))
+        """Returns the changes that pushes do not carry, such as BatchNorm's count of batches."""
+        names = self.replica.names_of(Kind.EXACT)
+        now = self.replica.checksums([name for name in names if name in self._initial_exact])
+        unchanged = dict(now.items() & self._initial_exact.items())
+        return self.replica.read([name for name in names if name not in unchanged])
 
     def _load_exact_tensors(self, saved: Named) -> None:
-        shapes = {name: array.shape for name, array in self._exact_tensors().items()}
+        outline = self.replica.outline()
+        shapes = {name: outline[name].shape for name in self.replica.names_of(Kind.EXACT)}
         self.replica.write({name: array for name, array in saved.items() if shapes.get(name) == array.shape})
 
     def _counts_steps(self) -> bool:
@@ -400,9 +479,17 @@ class Pushing(Strategy):
             value, weight, key, (self.progress.training, (1 << 62) if self.is_finished else self.step)
         )
 
-    def _final_edits(self) -> Flat | None:
-        """Returns what the script has changed since its last push, with NaN for every other element."""
-        return None
+    def _final_edits(self) -> dict[str, Flat]:
+        """Returns the variables that the script has edited since its last push, with NaN where it has not."""
+        return {}
+
+    def _load_result(self, edits: dict[str, Flat]) -> None:
+        """Gives the replica the servers' variables, except for the elements of `_final_edits`."""
+        result = self._constants.buffer()
+        self._fetch(result)
+        for name, edited in edits.items():
+            np.copyto(result[self.variables.places[name]], edited, where=~np.isnan(edited))
+        self.replica.write(self._constants.views(result))
 
     def _push_remainder(self) -> None:
         """Pushes the steps that the servers do not have yet."""
@@ -424,8 +511,8 @@ class Pushing(Strategy):
 
     def _finish(self) -> None:
         training, key = self.progress.training, f"result of training {self.progress.training}"
-        edits = None if self.has_loaded_weights or self.is_over else self._final_edits()
-        has_result = self.launcher.rank == 0 and (self.has_loaded_weights or edits is not None)
+        edits = {} if self.has_loaded_weights or self.is_over else self._final_edits()
+        has_result = self.launcher.rank == 0 and (self.has_loaded_weights or bool(edits))
         self._push_remainder()
         if has_result:
             self._board.announce(key, b"loading")
@@ -435,10 +522,8 @@ class Pushing(Strategy):
         stands_in = stands_in and self._is_first_survivor(key)
         # Weights that rank 0 has loaded after its last step are the result, whatever the others have pushed.
         if has_result:
-            if edits is not None:
-                result = self.variables.empty()
-                self.client.fetch(result)
-                self.replica.write(self.variables.views(np.where(np.isnan(edits), result, edits)))
+            if edits:
+                self._load_result(edits)
             self._assign()
             self._board.announce(key, b"loaded")
         else:

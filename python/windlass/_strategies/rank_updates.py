@@ -2,10 +2,7 @@
 
 from collections.abc import Callable
 
-import numpy as np
-
 from .._runtime._connection import Connection
-from .._state._layout import Flat
 from .._state._replica import Replica
 from .updates import Updates
 
@@ -22,6 +19,7 @@ class RankUpdates(Updates):
         if self.launcher.rank == 0:
             self._assign()
         self._barrier("waiting for the initial parameters")
+        self._declare_constants(self.replica.read(self._candidates()))
         self._record_step(self.client.pull(self.values))
         # The first forward pass has run, so each rank's statistics are already part of its first update.
         statistics = {
@@ -52,14 +50,8 @@ class RankUpdates(Updates):
         edits = self._final_edits()
         self._push_remainder()
         self._barrier("waiting for the last updates")
-        self._load_result(edits)
-
-    def _load_result(self, edits: Flat | None) -> None:
         if self.launcher.rank == 0:
-            result = self.variables.empty()
-            self.client.fetch(result)
-            result = result if edits is None else np.where(np.isnan(edits), result, edits)
-            self.replica.write(self.variables.views(result))
+            self._load_result(edits)
 
     def abandon(self) -> None:
         """Ends the training without pushing its last steps, because the script has wrapped another model."""
@@ -67,10 +59,10 @@ class RankUpdates(Updates):
 
     def _finish(self) -> None:
         self._is_finishing = True
-        edits = None if self.has_loaded_weights else self._final_edits()
+        edits = {} if self.has_loaded_weights else self._final_edits()
         self._push_remainder()
         self.client.finish_training(0)
         # Only the model file can have the result, since the script has ended.
-        if not self.has_loaded_weights:
+        if self.launcher.rank == 0 and not self.has_loaded_weights:
             self._load_result(edits)
         self.check_finite()

@@ -25,7 +25,9 @@ class SiteScaling:
 
     def after_pull(self, step: int) -> None:
         """Makes this site's statistics a part of its next update, during the first two rounds."""
-        pulled = self._replica.read(self._own) if step < 2 else {}
+        if step >= 2:
+            self._own = {}
+        pulled = self._replica.read(self._own)
         if step == 0:
             self._keep_own(
                 {name: own for name, own in self._own.items() if not np.array_equal(own, pulled[name])}

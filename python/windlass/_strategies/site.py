@@ -55,7 +55,7 @@ class Site(Updates):
                 if not self._has_no_more_steps:
                     self.client.drop_out(self.client.worker())
                     self._record_step(self.client.pull(self.values))
-                    self.load_pulled()
+                    self._return_to_pulled()
                 self._after_pull()
             if self._has_no_more_steps and not self.is_over:
                 self._after_pull()
@@ -105,7 +105,7 @@ class Site(Updates):
                 "the script loaded weights after it joined, but it continues from the study's current model",
                 hint="load pretrained weights before join(), so that `windlass describe` saves them",
             )
-            self.load_pulled()
+            self._return_to_pulled()
 
     def _synchronize(self, is_last: bool = False) -> None:
         with self._unless_complete():
@@ -133,7 +133,7 @@ class Site(Updates):
         self._check_not_complete()
         self._record_step(self.client.result(self.values))
         if not self._has_no_more_steps:
-            return self.load_pulled()
+            return self._return_to_pulled()
         self._load_exact(with_values=True, with_state=False)
         self._validate(is_final=True)
         self._leave()
@@ -178,4 +178,4 @@ class Site(Updates):
             while not self.is_over:
                 self._receive_result()
         assert self._stopped_at is not None
-        self.replica.write(self._stopped_at)
+        self._stopped_at.restore()

@@ -1,12 +1,12 @@
 """Keeps buffers, such as BatchNorm's running statistics, identical on all workers."""
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection
 
 import numpy as np
 
 from .._state import _tree
 from .._state._layout import FlatLayout
-from .._state._replica import Kind, Replica
+from .._state._replica import Kind, Replica, host_checksums
 from .._windlass import Client
 from .peers import Peers
 
@@ -45,8 +45,8 @@ class Statistics:
                 self._replica.write(self._peers.broadcast(exact.copy, "copying buffers", source))
             return
 
-    def _contents(self, names: Collection[str]) -> Mapping[str, bytes | str]:
-        """Returns whichever is cheaper to compare: the bytes of these buffers, or their checksums."""
+    def _contents(self, names: Collection[str]) -> dict[str, str]:
+        """Returns the cheapest checksums of these buffers."""
         if self._replica.is_on_host:
-            return {name: array.tobytes() for name, array in self._replica.read(names).items()}
+            return host_checksums(self._replica.read(names))
         return self._replica.checksums(names)

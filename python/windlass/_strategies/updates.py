@@ -34,13 +34,12 @@ class Updates(Pushing):
         self._takes_local_steps = launcher.takes_local_steps or launcher.is_federated
         self._has_epoch_rounds = launcher.is_federated and not launcher.takes_local_steps
         self._syncs_in_background = launcher.takes_local_steps and launcher.syncs_in_background
-        self._delta = self.variables.empty()
         # Local progress since the last push.
         self._local_steps, self._local_examples, self._last_sync = 0, 0, time.monotonic()
         self._loss_sum, self._loss_examples, self._batch_size = 0.0, 0, 1
         self._background_push: threading.Thread | None = None
-        # The checksums of unchanged buffers and frozen parameters, or None before the first pull.
-        self._constants: dict[str, str] | None = None
+        # The checksums of the variables that pulls leave alone, or None before the first pull.
+        self._protected: dict[str, str] | None = None
         # In lockstep, the step of this process's first pull.
         self._first_step: int | None = None
         # A plain average of the workers' models takes replaced parameters as they are.
@@ -50,6 +49,10 @@ class Updates(Pushing):
         checks_first = replica.is_copy and not self._takes_local_steps
         self._spikes = None if is_plain_average or launcher.size == 1 else SpikeCheck(checks_first)
 
+    @property
+    def _delta(self) -> Flat:
+        return self._constants.update
+
     def start(self) -> None:
         super().start()
         if self.launcher.is_lockstep:
@@ -57,12 +60,12 @@ class Updates(Pushing):
             self._board.announce(f"pulled for training {self.progress.training}", b"yes")
 
     def load_pulled(self) -> None:
-        if self._constants is None:
-            self._constants = self.replica.checksums(self._protected_names())
+        if self._protected is None:
+            self._protected = self.replica.checksums(self._names_to_protect())
         super().load_pulled()
 
-    def _protected_names(self) -> list[str]:
-        """Returns the variables that must stay out of the exchange for as long as they do not change."""
+    def _names_to_protect(self) -> list[str]:
+        """Returns the variables that must stay out of the exchange until this worker changes them."""
         if self.launcher.is_compressed:
             # A lossy codec must not round constants, such as the frequencies of a rotary embedding.
             return [*self.variables.statistics, *self._stored_frozen()]
@@ -72,14 +75,16 @@ class Updates(Pushing):
     def _stored_frozen(self) -> set[str]:
         return self._frozen & self.variables.places.keys()
 
-    def _constant_names(self) -> Collection[str]:
-        return self._constants or ()
+    def _protected_names(self) -> Collection[str]:
+        return self._protected or ()
 
-    def _check_constants(self) -> None:
-        """Notices constants that have changed."""
-        constants = self._constants or {}
-        for name, _ in self.replica.checksums(constants).items() - constants.items():
-            del constants[name]
+    def _notice_edits(self) -> None:
+        """Notices the constants and the protected variables that the script has changed."""
+        constants, protected = self._constants.checksums, self._protected or {}
+        now = self.replica.checksums(constants | protected).items()
+        self._constants.release(name for name, _ in constants.items() - now)
+        for name, _ in protected.items() - now:
+            del protected[name]
 
     def _adopt_loaded_weights(self) -> None:
         names, places = self._loaded_names, self.variables.places
@@ -87,33 +92,29 @@ class Updates(Pushing):
             return super()._adopt_loaded_weights()
         # The rest of the model keeps the local steps of every worker.
         loaded = {name: array.copy() for name, array in self.replica.read(names & places.keys()).items()}
-        self._merge_background_reply(self.variables.pack(self.replica, self.variables.empty()))
+        self._constants.release_edited()
+        self._merge_background_reply(self._constants.pack(self._constants.buffer()))
         self.replica.write(loaded)
-        local = self._rebase(loaded)
+        self._rebase(loaded)
         if self.launcher.rank == 0:
             self.check_finite()
             if self.step == self._first_step:
                 # A worker that is slow to start would otherwise begin this step with the loaded weights.
                 self._board.wait_for_all(f"pulled for training {self.progress.training}", _START_SECONDS)
-            current = self.variables.empty()
-            self.client.fetch(current)
-            for name in loaded:
-                current[places[name]] = local[places[name]]
-            self._publish([current])
+            self._publish(self.variables.some_pieces(loaded))
 
     def _on_assignment(self) -> None:
         self._wait_for_background_push()
         self._rebase(self.variables.names)
 
-    def _rebase(self, names: Collection[str]) -> Flat:
-        """Measures the next update of these variables from their current values. Returns the flat model."""
-        local, places = self.variables.pack(self.replica, self._delta), self.variables.places
-        self.base = self.base.copy()
-        for name in names:
-            self.base[places[name]] = local[places[name]]
-        if self._constants:
-            self._constants |= self.replica.checksums(self._frozen.intersection(names, self._constants))
-        return local
+    def _rebase(self, names: Collection[str]) -> None:
+        """Measures the next update of these variables from their current values."""
+        constants = self._constants
+        constants.release_edited()
+        local = self.replica.read([name for name in names if name in constants.moving])
+        self.base = constants.pack(constants.buffer(moving=self.base), local)
+        if self._protected:
+            self._protected |= self.replica.checksums(self._frozen.intersection(names, self._protected))
 
     def _after_step(self, examples: int, loss: Loss | None) -> None:
         self._local_steps += 1
@@ -167,10 +168,8 @@ class Updates(Pushing):
 
     def _synchronize(self, is_last: bool = False) -> None:
         self._check_frozen(_UNFREEZE_HINT)
-        self._check_constants()
-        local = self.variables.pack(
-            self.replica, self.variables.empty() if self._syncs_in_background else self._delta
-        )
+        self._notice_edits()
+        local = self._constants.pack(self._constants.buffer() if self._syncs_in_background else self._delta)
         if self._merge_background_reply(local) and not (is_last or self._is_due()):
             return
         self._compute_delta(local)
@@ -214,28 +213,32 @@ class Updates(Pushing):
             return False
         note("with `--in-flight 2`, a worker averages each reply with the steps that it has taken meanwhile")
         self.base = self.values
-        local *= _LOCAL_WEIGHT
-        local += (1 - _LOCAL_WEIGHT) * self.values
+        self._notice_pulled_constants()
+        for span in self._constants.spans:
+            local[span] *= _LOCAL_WEIGHT
+            local[span] += (1 - _LOCAL_WEIGHT) * self.values[span]
         self._load(local)
+        self._settle()
         return True
 
     def _compute_delta(self, local: Flat) -> None:
-        places, launcher = self.variables.places, self.launcher
-        np.subtract(self.base, local, out=self._delta)
-        constants = self._constant_names()
-        for name in constants:
+        places, launcher = self._constants.moving, self.launcher
+        for span in self._constants.spans:
+            np.subtract(self.base[span], local[span], out=self._delta[span])
+        protected = places.keys() & self._protected_names()
+        for name in protected:
             self._delta[places[name]] = 0
         if launcher.mode in ("sync", "fedavg", "fedasync"):
             return
         # A refreshed target network, and statistics after many local steps, have made the whole way to the
         # same values on each worker. Adding up these stale changes would overshoot, so they are measured from
         # the servers' current values.
-        replaced = [name for name in self._stored_frozen() if self._delta[places[name]].any()]
+        replaced = [name for name in self._frozen & places.keys() if self._delta[places[name]].any()]
         replaced += self.variables.statistics if self._takes_local_steps else []
-        if replaced:
-            current = self.variables.empty()
-            self.client.fetch(current)
-            for place in (places[name] for name in replaced if name not in constants):
+        if replaced := [name for name in replaced if name in places and name not in protected]:
+            current = self._constants.buffer()
+            self.client.fetch_changes(current, False)
+            for place in (places[name] for name in replaced):
                 self._delta[place] += current[place] - self.base[place]
 
     def _push_in_background(self, examples: int, loss: Loss | None) -> None:
@@ -274,17 +277,18 @@ class Updates(Pushing):
                 hint="make the number of steps a multiple of `--sync-every`",
             )
 
-    def _final_edits(self) -> Flat | None:
+    def _final_edits(self) -> dict[str, Flat]:
         if self._local_steps or self._syncs_in_background:
-            return None
-        self._check_constants()
+            return {}
+        self._notice_edits()
         # No push follows, so its buffer is free. One variable at a time needs no mask of the whole model.
-        edits, has_edits = self.variables.pack(self.replica, self._delta), False
-        ignored = {*self._constant_names(), *self.variables.statistics}
-        for name, place in self.variables.places.items():
-            np.copyto(edits[place], np.nan, where=name in ignored or edits[place] == self.base[place])
-            has_edits = has_edits or not np.isnan(edits[place]).all()
-        return edits if has_edits else None
+        local, edits = self._constants.pack(self._delta), {}
+        ignored = {*self._protected_names(), *self.variables.statistics}
+        for name, place in self._constants.moving.items():
+            np.copyto(local[place], np.nan, where=name in ignored or local[place] == self.base[place])
+            if not np.isnan(local[place]).all():
+                edits[name] = local[place]
+        return edits
 
     def _push_remainder(self) -> None:
         # Weights that the script has loaded since then supersede its last local steps.
