@@ -97,3 +97,29 @@ def test_documented_command(workspace, command):
 def test_other_modes(workspace, name, mode):
     done = run(workspace, f"windlass train --workers 2 --mode {mode} -- python examples/{name}/train.py")
     assert final_accuracy(done) > MIN_ACCURACY
+
+
+@pytest.mark.ci
+@requires("transformers", "peft")
+def test_federated_lora_saves_an_adapter_that_knows_the_facts_of_both_workers(workspace):
+    import peft
+    import tokenizers
+    import torch
+    import transformers
+
+    facts = re.findall(r'\("(.+)", " (\w+)"\)', (ROOT / "examples/lora/train.py").read_text())
+    words = ["END", *sorted({word for fact in facts for word in " ".join(fact).split()})]
+    tokenizer = tokenizers.Tokenizer(tokenizers.models.WordLevel({w: i for i, w in enumerate(words)}, "END"))
+    tokenizer.pre_tokenizer = tokenizers.pre_tokenizers.Whitespace()
+    base = workspace.path / "base"
+    transformers.PreTrainedTokenizerFast(tokenizer_object=tokenizer, eos_token="END").save_pretrained(base)
+    torch.manual_seed(0)
+    sizes = {"vocab_size": len(words), "n_embd": 64, "n_layer": 2, "n_head": 2}
+    config = transformers.GPT2Config(**sizes, initializer_range=0.1, bos_token_id=0, eos_token_id=0)
+    transformers.GPT2LMHeadModel(config).save_pretrained(base)
+
+    done = run(workspace, f"{readme_command('lora')} --model {base} --rounds 40 --lr 0.005")
+    assert "warning:" not in done.stderr
+    model = peft.AutoPeftModelForCausalLM.from_pretrained(workspace.path / "out/lora")
+    logits = model(torch.tensor([tokenizer.encode(prompt).ids for prompt, _ in facts])).logits
+    assert [words[token] for token in logits[:, -1].argmax(dim=1)] == [answer for _, answer in facts]
