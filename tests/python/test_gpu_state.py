@@ -39,6 +39,8 @@ class Shadow:
 torch.manual_seed(0)
 x, noise = torch.randn(12, 8, 4), float("noisy" in sys.argv)
 model = nn.Sequential(nn.Linear(4, 6), nn.Dropout(noise / 2), nn.Linear(6, 1)).to(device)
+# These weights depend on the device.
+model[2].reset_parameters()
 optimizer = torch.optim.Adam(model.parameters(), torch.tensor(0.01, device=device), capturable=is_cuda)
 scheduler = torch.optim.lr_scheduler.MultiStepLR(optimizer, [2, 10], 0.5)
 scaler, shadow = torch.amp.GradScaler("cuda", 4.0, growth_interval=5, enabled=is_cuda), Shadow()

@@ -44,6 +44,14 @@ def initialized_gpus() -> dict[str, list[Any]]:
     return found
 
 
+def hardware() -> str:
+    """Names the kind of GPU in use, on which the random numbers of a seed depend. It is "" for the CPU."""
+    if not (gpus := _used_gpus()):
+        return ""
+    module = sys.modules["torch"].get_device_module(gpus[0])
+    return str(module.get_device_name(gpus[0]) if hasattr(module, "get_device_name") else gpus[0].type)
+
+
 def is_tensor(value: Any) -> bool:
     """Whether this is a tensor of PyTorch."""
     return "torch" in sys.modules and isinstance(value, sys.modules["torch"].Tensor)

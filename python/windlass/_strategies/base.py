@@ -7,7 +7,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from .._errors import note, refused
+from .._errors import note, refused, warn
 from .._runtime import _agreement
 from .._runtime._connection import Connection
 from .._state import _model_file, _random, _tree
@@ -272,6 +272,17 @@ class Strategy(abc.ABC):
             (directory / _OTHER_MODEL_FILE).unlink(missing_ok=True)
         else:
             (directory / _OTHER_MODEL_FILE).touch()
+
+
+def shows_own_checkpoint(has_other_weights: bool, has_other_hardware: bool) -> bool:
+    """Whether the initial weights of a restarted script show that it has loaded its own checkpoint."""
+    if has_other_weights and has_other_hardware:
+        warn(
+            "the script starts with other weights than before, presumably because it initializes them on "
+            "another kind of device, and continues from the run's checkpoint",
+            hint="if it has loaded its own checkpoint, pass resume=False to join()",
+        )
+    return has_other_weights and not has_other_hardware
 
 
 def weighted_mean(messages: list[bytes], like: NDArray[np.float64]) -> NDArray[np.float64]:

@@ -8,11 +8,11 @@ from typing import Any
 from .._errors import note, warn
 from .._runtime import _heap
 from .._runtime._connection import Connection
-from .._state import _model_file, _random, _tree
+from .._state import _devices, _model_file, _random, _tree
 from .._state._files import write_atomically
 from .._state._progress import Place, Position, Target
 from . import drift
-from .base import Strategy
+from .base import Strategy, shows_own_checkpoint
 from .peers import Peers
 
 # The position at the end of the last training, from which a finished run can be extended.
@@ -24,20 +24,23 @@ def load(connection: Connection, starting_digest: str, resume: bool) -> None:
     """Reads the servers' state, and agrees with the other workers on whether the script skips to it."""
     launcher = connection.launcher
     saved = _tree.loads(connection.client.fetch(None, with_state=True))
-    found = Peers(connection).gather((launcher.starts_over, starting_digest), "joining the run")
-    digest = found[0][1]
+    own_start = launcher.starts_over, starting_digest, _devices.hardware()
+    found = Peers(connection).gather(own_start, "joining the run")
+    _, digest, hardware = found[0]
+    has_moved = saved.get("hardware", hardware) != hardware
     # The digests are those of the script's weights at its first start, at join and before the first step.
     connection.restart_point = {"init_from": saved.get("init_from"), "digests": [digest]}
+    connection.restart_point |= {"hardware": hardware, "has_moved": has_moved}
     # Only the first checkpoint of a launch says where its embedding tables have come from.
     connection.restart_point["tables"] = saved.get("tables")
     if "position" not in saved:
         # Unless the script has loaded its own checkpoint, it starts over, with no steps to catch up on.
-        if any(saved.get("digest") == own for _, own in found.values()):
+        if any(saved.get("digest") == own for _, own, _ in found.values()):
             connection.restart_point["repeats"] = (0, 0)
         return
-    if not resume or saved["digests"][0] != digest:
+    if not resume or shows_own_checkpoint(saved["digests"][0] != digest, has_moved):
         note(_OWN_CHECKPOINT)
-    elif saved["position"] is None or any(starts_over for starts_over, _ in found.values()):
+    elif saved["position"] is None or any(starts_over for starts_over, *_ in found.values()):
         if saved["position"] is None:
             warn(
                 "the checkpoint does not say where in the script it was taken, so training starts again from "
@@ -46,7 +49,7 @@ def load(connection: Connection, starting_digest: str, resume: bool) -> None:
             )
         connection.restart_point["repeats"] = saved["reached"]
     else:
-        connection.restart_point |= {"saved": saved, "digests": saved["digests"]}
+        connection.restart_point |= {"saved": saved, "digests": [digest, *saved["digests"][1:]]}
         connection.history, connection.resumed_training = saved["history"], saved["position"][0]
         connection.detach_history()
         connection.is_skipping = True
@@ -93,7 +96,7 @@ class Checkpoints:
             digest = self._replica.digest() if is_edited else ""
             if self._replica.tables:
                 digest += self._peers.broadcast(self._replica.tables.digest, "comparing embedding tables")
-            if saved is not None and digests[1:] != [digest]:
+            if saved is not None and shows_own_checkpoint(digests[1:] != [digest], self._point["has_moved"]):
                 note(_OWN_CHECKPOINT)
                 saved, self._connection.is_skipping = None, False
             digests[1:] = [digest]
@@ -168,6 +171,7 @@ class Checkpoints:
         state = {
             "init_from": self._point["init_from"],
             "digests": self._point["digests"],
+            "hardware": self._point["hardware"],
             "reached": (self._progress.training, self._progress.steps),
             "position": None if place is None else tuple(self._progress.position(place)),
             "progress": progress,

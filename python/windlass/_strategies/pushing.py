@@ -12,13 +12,13 @@ from .._errors import note, refused, warn
 from .._runtime import _agreement, _exit
 from .._runtime._connection import Connection
 from .._runtime._federation import discard_update
-from .._state import _model_file, _random, _tree
+from .._state import _devices, _model_file, _random, _tree
 from .._state._constants import Constants
 from .._state._layout import Flat, flatten
 from .._state._measures import is_finite
 from .._state._progress import Place, Position, Target
 from .._state._replica import Kind, Loss, Named, Replica
-from .base import Strategy
+from .base import Strategy, shows_own_checkpoint
 from .board import Board
 from .local_state import LocalState
 
@@ -62,7 +62,9 @@ class Pushing(Strategy):
     def load_restart_point(cls, connection: Connection, starting_digest: str, resume: bool) -> None:
         files, training = LocalState(connection.launcher), connection.client.training()
         own = files.load_snapshot(may_borrow=False)
-        has_own_checkpoint = not resume or own.get("digest", starting_digest) != starting_digest
+        digest, hardware = own.get("digest", starting_digest), _devices.hardware()
+        has_moved = own.get("hardware", hardware) != hardware
+        has_own_checkpoint = not resume or shows_own_checkpoint(digest != starting_digest, has_moved)
         if own and has_own_checkpoint:
             note(
                 "the script has loaded its own checkpoint, so no work is skipped; it gets the run's "
@@ -75,8 +77,8 @@ class Pushing(Strategy):
                 hint="loop over windlass.epochs() or windlass.steps() in each training",
             )
         snapshot = own or files.load_snapshot(may_borrow=True)
-        digest = own.get("digest", starting_digest)
-        connection.restart_point = {"files": files, "digest": digest, "skips": skips, "snapshot": snapshot}
+        origin = {"digest": starting_digest if has_moved else digest, "hardware": hardware}
+        connection.restart_point = {"files": files, "origin": origin, "skips": skips, "snapshot": snapshot}
         connection.history, connection.resumed_training = snapshot.get("history", [])[:training], training
         connection.detach_history()
         connection.is_skipping = training > 0
@@ -449,7 +451,7 @@ class Pushing(Strategy):
         self._snapshot_position = position
         state = {
             "rank": self.launcher.rank,
-            "digest": self._point["digest"],
+            **self._point["origin"],
             "history": self.connection.history,
             "position": tuple(position),
             "progress": self.dump_progress(),
