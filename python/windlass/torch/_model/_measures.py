@@ -16,7 +16,10 @@ def checksum(tensor: Tensor) -> Tensor:
     """Returns a hash of the bits. It is a weighted sum modulo 2**64, so all devices compute the same one."""
     flat = tensor.resolve_conj().contiguous().as_strided((tensor.numel(),), (1,))
     words, weights = flat.view(_WORD_TYPES.get(flat.element_size(), torch.int32)), _weights(tensor.device)
-    return torch.stack([(chunk * weights[: len(chunk)]).sum() for chunk in torch.split(words, _CHUNK_WORDS)])
+    # Temporaries for each chunk would fragment the host's heap, by more than the size of the tensor.
+    scratch = torch.empty_like(weights[: len(words)])
+    chunks = torch.split(words, _CHUNK_WORDS)
+    return torch.stack([scratch[: len(c)].copy_(c).mul_(weights[: len(c)]).sum() for c in chunks])
 
 
 def sum_and_norm(tensor: Tensor) -> Tensor:
