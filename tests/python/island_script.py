@@ -66,7 +66,7 @@ def main(kind, *options):
     for epoch in windlass.epochs(EPOCHS, state=[own]):
         sampler.set_epoch(epoch)
         for batch, (ids,) in enumerate(loader):
-            optimizer.zero_grad()
+            optimizer.zero_grad(set_to_none=batch % 2 == 0)
             nn.functional.mse_loss(model(x[ids]), y[ids]).backward()
             nn.utils.clip_grad_norm_(model.parameters(), NORM_MAX)
             optimizer.step()

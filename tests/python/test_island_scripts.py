@@ -21,6 +21,7 @@ def build():
 """
 LOADERS = """
 import windlass.torch
+from torch.distributed.fsdp import fully_shard
 dist.init_process_group("gloo")
 rank, results = 2 * windlass.rank() + process, {}
 
@@ -28,20 +29,23 @@ class Stream(IterableDataset):
     def __iter__(self):
         return iter(data[process::2])
 
-def train(name, loader, passes=1, **options):
-    plain, optimizer = build()
-    model = DDP(plain)
+def train(name, loader, passes=1, is_sharded=False, **options):
+    plain, _ = build()
+    model = fully_shard(plain) if is_sharded else DDP(plain)
+    optimizer = torch.optim.SGD(model.parameters(), lr=1)
     for number, x in enumerate(windlass.torch.join(model, optimizer, loader, **options), 1):
-        with model.no_sync() if number % passes else contextlib.nullcontext():
+        with model.no_sync() if number % passes and not is_sharded else contextlib.nullcontext():
             model(-x).mean().backward()
         if number % passes == 0:
             optimizer.step()
             optimizer.zero_grad()
     windlass.torch.finish(model)
-    results[name] = sorted((1 / plain.weight[0]).tolist())
+    weight = plain.weight.full_tensor() if is_sharded else plain.weight
+    results[name] = sorted((1 / weight[0]).tolist())
 
 train("plain", DataLoader(data, 4, shuffle=True))
 train("accumulating", DataLoader(data, 4, sampler=DistributedSampler(data)), passes=2)
+train("accumulating shards", DataLoader(data, 4), passes=2, is_sharded=True)
 train("split by process", DataLoader(data[process::2], 4, shuffle=True))
 train("split by the script", DataLoader(data[rank::4], 4), partition=False)
 train("stream", DataLoader(Stream(), 4))
@@ -110,7 +114,7 @@ def test_every_kind_of_loader_gives_the_gradient_of_the_joined_batch(workspace):
     assert "warning" not in done.stderr
     for rank in range(4):
         results = json.loads((workspace.path / f"result-{rank}.json").read_text())
-        assert len(results) == 5
+        assert len(results) == 6
         for name, joined_sizes in results.items():
             assert joined_sizes == pytest.approx([5] * 5 + [16] * 16), name
 

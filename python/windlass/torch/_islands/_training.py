@@ -17,11 +17,13 @@ from ..._state import _random, _tree
 from ..._state._replica import Kind, Loss
 from ..._strategies import Average
 from .. import _registry
-from .._exchange._early import gradient_state, has_changed
+from .._compat import version_of
+from .._exchange._early import GradientState
 from .._exchange._events import TrainingEvents
 from .._exchange._in_place import Exchange
 from .._exchange._training import Training
 from .._model._measures import checksum
+from .._model._replica import local_part
 from .._steps import Closure
 from .._transfer import download
 from ._group import is_sharded
@@ -105,7 +107,7 @@ class IslandTraining(TrainingEvents):
             self._wrappers.update(w for w in _registry.scan(DistributedDataParallel) if hasattr(w, "reducer"))
             self.island.together("calling backward()", lambda: self.leading.strategy.prepare())
         parameters = self.replica.parameters() if self.averages else {}
-        before = {name: gradient_state(parameter) for name, parameter in parameters.items()}
+        before = {name: _gradient_state(parameter) for name, parameter in parameters.items()}
         with _scaled(roots, self._scale):
             if self.island.is_leader:
                 reported = self.leading.steps.loss_before_step(loss)
@@ -113,12 +115,14 @@ class IslandTraining(TrainingEvents):
             else:
                 run_backward()
         self._unused -= Counter(self._unused.keys())
-        changed = {name for name, parameter in parameters.items() if has_changed(parameter, before[name])}
+        after = {name: _gradient_state(parameter) for name, parameter in parameters.items()}
+        changed = {
+            n for n, (old, version) in before.items() if after[n][0] is not old or after[n][1] != version
+        }
         reduced = self._reduced_names() if changed and not self.is_accumulating else []
         if changed.intersection(reduced):
             self.island.together("averaging gradients", lambda: self._average(reduced, reported))
-        if changed:
-            self._are_gradients_averaged = set(reduced) >= set(self.replica.names_of(Kind.PARAMETER))
+        self._are_gradients_averaged = bool(reduced) and reduced == self.replica.names_of(Kind.PARAMETER)
 
     def _reduced_names(self) -> list[str]:
         """Returns the parameters whose gradients the last backward pass has averaged within the island."""
@@ -223,6 +227,12 @@ class IslandTraining(TrainingEvents):
         if not has_secrets:
             _random.end_secrecy()
         _random.reseed(*seeds)
+
+
+@torch.no_grad()
+def _gradient_state(parameter: torch.Tensor) -> GradientState:
+    """FSDP accumulates into a gradient's shard, which leaves the version of the DTensor as it is."""
+    return parameter.grad, 0 if parameter.grad is None else version_of(local_part(parameter.grad))
 
 
 @contextlib.contextmanager
