@@ -35,6 +35,9 @@ def _collective(name, is_coalesced=False):
             list(args), allows_cpu="gloo" in distributed_c10d._world.pg_backend_config.get(group, "")
         )
         for each in [(o, i, *host[2:]) for o, i in zip(*host[:2], strict=True)] if is_coalesced else [host]:
+            if name in ("_allgather_base", "_reduce_scatter_base"):
+                # Unlike gloo, NCCL ignores the shapes.
+                each = (each[0].view(-1), each[1].view(-1), *each[2:])
             getattr(group.gloo, name)(*each).wait()
         future = torch.futures.Future()
         future.set_result(args[0] if args and isinstance(args[0], list | torch.Tensor) else [])
