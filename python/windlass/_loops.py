@@ -67,7 +67,8 @@ def _check_state(value: Any) -> None:
             hint='keep it in a dict, such as state=[{"best": best}], and update that dict in the loop',
         )
     try:
-        _tree.dumps(_objects.capture(value))
+        captured = _objects.capture(value)
+        _tree.dumps(captured if _island.current is None else _island.current.to_shards(captured))
     except TypeError as error:
         raise refused(
             f"a {type(value).__name__} in state= cannot be saved: {error}",

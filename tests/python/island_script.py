@@ -62,7 +62,7 @@ def main(kind, *options):
     loader = windlass.torch.join(
         model, optimizer, loader, **{k: functions[k] for k in functions.keys() & options}
     )
-    own = {"sum": 0}
+    own = {"sum": 0, "steps": torch.zeros_like(plain[0].weight)}
     for epoch in windlass.epochs(EPOCHS, state=[own]):
         sampler.set_epoch(epoch)
         for batch, (ids,) in enumerate(loader):
@@ -72,6 +72,7 @@ def main(kind, *options):
             optimizer.step()
             scheduler.step()
             own["sum"] += int(ids.sum())
+            own["steps"] += 1
             draws = [torch.rand(()).item(), torch.rand((), device="cuda").item()]
             with Path(f"batches-{name}.jsonl").open("a") as file:
                 print(json.dumps([epoch, batch, ids.tolist(), draws]), file=file)
@@ -80,6 +81,7 @@ def main(kind, *options):
                     time.sleep(0.05)
                 faults.kill_once("follower")
     result = {"saves": windlass.torch.finish(model), "length": len(loader), "sum": own["sum"]}
+    assert (own["steps"] == EPOCHS * len(loader)).all()
     result["mean"] = windlass.mean(2 * windlass.rank() + process, weight=1 + process)
     tensors = {k: t.full_tensor() if hasattr(t, "placements") else t for k, t in plain.state_dict().items()}
     torch.save(result | {"model": {key: t.cpu() for key, t in tensors.items()}}, f"result-{name}.pt")

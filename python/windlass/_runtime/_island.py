@@ -42,6 +42,9 @@ class Island:
         self._depth = 0
         # The `state=` of each loop.
         self._states: list[list[Any]] = []
+        # The adapter sets these to convert between sharded tensors and what `_tree` can serialize.
+        self.to_shards: Callable[[Any], Any] = lambda tree: tree
+        self.from_shards = self.to_shards
         self.expose(self)
         if self.is_leader:
             with Listener(str(directory / f"island-{os.getpid()}"), backlog=size) as listener:
@@ -99,11 +102,11 @@ class Island:
 
     def capture_state(self, loop: int) -> _tree.Serialized:
         """Returns the contents of this process's `state=`."""
-        return _tree.serialize([_objects.capture(value) for value in self._states[loop]])
+        return _tree.serialize(self.to_shards([_objects.capture(value) for value in self._states[loop]]))
 
     def restore_state(self, loop: int, contents: _tree.Serialized) -> None:
         """Restores the result of `capture_state`."""
-        for value, captured in zip(self._states[loop], _tree.loads(contents), strict=True):
+        for value, captured in zip(self._states[loop], self.from_shards(_tree.loads(contents)), strict=True):
             _objects.restore(value, captured)
 
     def before_failing(self, error: str) -> None:

@@ -1,11 +1,13 @@
 """Moves tensors between the processes of an island, through the script's default process group."""
 
+from collections import OrderedDict
 from typing import Any
 
 import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from ..._errors import refused
 from ..._runtime._launcher import processes_per_worker
 from .._model._replica import local_part
 from .._transfer import upload
@@ -63,25 +65,43 @@ def _device_for(tensor: Tensor) -> torch.device:
 def to_shards(tree: Any, meshes: list[Any]) -> Any:
     """Replaces each DTensor in a `state_dict` with this process's shard, and with how to rebuild it."""
     if is_sharded(tree):
+        if tree.device_mesh not in meshes:
+            raise TypeError("a DTensor has another device mesh than the model")
         dimensions = [getattr(placement, "dim", None) for placement in tree.placements]
-        layout = meshes.index(tree.device_mesh), dimensions, tuple(tree.shape), tree.stride()
+        layout = (
+            dist.get_world_size(),
+            meshes.index(tree.device_mesh),
+            dimensions,
+            tuple(tree.shape),
+            tree.stride(),
+        )
         # This adds up any partial sums.
-        return {_SHARD: (tree.redistribute(placements=_placements(dimensions)).to_local(), *layout)}
+        return {_SHARD: (tree.detach().redistribute(placements=_placements(dimensions)).to_local(), *layout)}
     return _map(to_shards, tree, meshes)
 
 
 def from_shards(tree: Any, meshes: list[Any]) -> Any:
     """Undoes `to_shards`."""
     if isinstance(tree, dict) and _SHARD in tree:
-        shard, mesh, dimensions, shape, stride = tree[_SHARD]
+        shard, processes, mesh, dimensions, shape, stride = tree[_SHARD]
+        if processes != dist.get_world_size() or mesh >= len(meshes):
+            raise sharded_differently(processes)
         return _dtensors().DTensor.from_local(
             shard, meshes[mesh], _placements(dimensions), shape=torch.Size(shape), stride=stride
         )
     return _map(from_shards, tree, meshes)
 
 
+def sharded_differently(shards: int) -> Exception:
+    """Returns the error for saved state that this island cannot load."""
+    return refused(
+        f"the saved state has {shards} shards per worker, but the script now shards its model differently",
+        hint="resume with the same script and `--nproc-per-worker`, or start a new run with `--init-from`",
+    )
+
+
 def _map(function: Any, tree: Any, meshes: list[Any]) -> Any:
-    if type(tree) is dict:
+    if type(tree) in (dict, OrderedDict):
         return {key: function(value, meshes) for key, value in tree.items()}
     return type(tree)(function(item, meshes) for item in tree) if type(tree) in (list, tuple) else tree
 

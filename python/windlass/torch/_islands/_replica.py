@@ -1,6 +1,7 @@
 """Presents the model of an island as one replica, whether its processes replicate it or shard it."""
 
 import contextlib
+import functools
 from collections.abc import Collection, Sequence
 from pathlib import Path
 from typing import Any
@@ -36,12 +37,14 @@ class IslandReplica(TorchReplica):
         parameters: dict[str, Any] = self.parameters()
         for name, parameter in parameters.items():
             self._check_layout(name, parameter)
-        self._meshes = list(dict.fromkeys(p.device_mesh for p in parameters.values() if is_sharded(p)))
-        self.is_sharded = bool(self._meshes)
+        meshes = list(dict.fromkeys(p.device_mesh for p in parameters.values() if is_sharded(p)))
+        self.is_sharded = bool(meshes)
         if self.is_sharded:
             names = self.saved_names()
             self._fixed_saved = {key: (names.get(key, ""), tensor) for key, tensor in self._saved().items()}
             self._fixed_parameters, self.is_on_host = parameters, False
+        island.to_shards = functools.partial(_group.to_shards, meshes=meshes)
+        island.from_shards = functools.partial(_group.from_shards, meshes=meshes)
         island.expose(self)
 
     def _check_layout(self, name: str, parameter: Any) -> None:
@@ -133,7 +136,7 @@ class IslandReplica(TorchReplica):
         return own | {"followers": others}
 
     def _capture_shards(self) -> Any:
-        state = _group.to_shards(self.state.capture(), self._meshes)
+        state = self._island.to_shards(self.state.capture())
         # If the state cannot be saved, the leader notices that in its own.
         with contextlib.suppress(TypeError):
             return state if self._island.is_leader else _tree.serialize(state)
@@ -147,18 +150,13 @@ class IslandReplica(TorchReplica):
     def _restore_all(self, state: Any, steps: int, rewinds: bool) -> None:
         others, size = state.get("followers"), self._island.size
         if (others is not None) != self.is_sharded or self.is_sharded and len(others) + 1 != size:
-            before = "not sharded" if others is None else f"sharded over {len(others) + 1} processes"
-            raise refused(
-                f"the saved optimizer state is {before}, unlike the script's",
-                hint="resume with the same script and `--nproc-per-worker`, or start a new run with "
-                "`--init-from`",
-            )
+            raise _group.sharded_differently(1 if others is None else len(others) + 1)
         others = [_tree.serialize(state)] * (size - 1) if others is None else others
         self._restore(state, steps, rewinds)
         self._island.tell_each(self._restore, [(other, steps, rewinds) for other in others])
 
     def _restore(self, state: Any, steps: int, rewinds: bool) -> None:
-        state = _group.from_shards(state if self._island.is_leader else _tree.loads(state), self._meshes)
+        state = self._island.from_shards(state if self._island.is_leader else _tree.loads(state))
         (self.state.rewind if rewinds else self.state.restore)(state, steps)
 
     def load_released_state(self, file: Path, steps: int) -> None:
