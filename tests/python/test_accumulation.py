@@ -82,3 +82,22 @@ def test_a_step_may_span_two_epochs(workspace, arguments):
 @requires("jax")
 def test_a_checkpoint_waits_for_a_jax_script_that_accumulates_by_hand(workspace):
     train(workspace, JAX, "--checkpoint-every 1s", "22")
+
+
+@pytest.mark.ci
+@requires("torch")
+def test_a_round_counts_the_examples_of_a_last_step_that_the_scaler_skips(workspace):
+    source = """
+    import torch, windlass.torch
+    model, scaler, rank = torch.nn.Linear(1, 1, bias=False), torch.amp.GradScaler("cpu"), windlass.rank()
+    torch.nn.init.zeros_(model.weight)
+    optimizer = torch.optim.SGD(model.parameters(), 1)
+    batches = list(torch.tensor([1, float("inf") if rank else 2]).view(2, 1, 1).float())
+    for x in windlass.torch.join(model, optimizer, batches, partition=False):
+        optimizer.zero_grad()
+        scaler.scale(model(-x).mean()).backward()
+        scaler.step(optimizer)
+        scaler.update()
+    """
+    workspace.train(source, "--workers 2 --mode fedavg")
+    assert workspace.model()["weight"].item() == pytest.approx((3 + 1) / 2)

@@ -42,6 +42,8 @@ class Strategy(abc.ABC):
         )
         # In federated modes, the examples after which a round ends; 0 if the adapter calls `end_epoch`.
         self.epoch_examples = 0
+        # Takes the examples that no step has reported, such as those of a step that a scaler skipped.
+        self.take_unreported: Callable[[], int] = lambda: 0
         # Evaluates the replica on held-out data, in fedavg and fedbuff.
         self.validate: Callable[[], Any] | None = None
         self.is_finished = False

@@ -163,6 +163,7 @@ class Updates(Pushing):
     def end_round(self) -> None:
         """Pushes the local steps, if an epoch is a round."""
         if self._has_epoch_rounds and self._local_steps:
+            self._local_examples += self.take_unreported()
             self._assign_loaded_weights()
             self._synchronize()
 

@@ -54,6 +54,10 @@ class StepTracker:
         examples, self.examples = self.peek_examples(), None if self.examples is None else 0
         return examples
 
+    def take_loaded(self) -> int:
+        """Like `take_examples`, but returns 0 without a loader."""
+        return self.take_examples() if self.examples else 0
+
     def before_backward(self) -> None:
         """Starts a new sum of losses if the gradients were discarded, for example by a line search."""
         if self._probe is not None and _is_cleared(*self._probe):

@@ -63,6 +63,8 @@ def start(
         training.privacy = _privacy.Privacy(link, private)
         if loader is not None and not loader.is_guessed:
             loader.prepare_privacy(training.privacy)
+    else:
+        training.strategy.take_unreported = training.steps.take_loaded
     if loader is not None and loader.division is not Division.OWN and link.size > 1:
         training.schedule_check = ScheduleCheck.for_loader(loader.original, request.optimizers)
     return training
