@@ -49,6 +49,35 @@ train("accumulating shards", DataLoader(data, 4), passes=2, is_sharded=True)
 train("split by process", DataLoader(data[process::2], 4, shuffle=True))
 train("split by the script", DataLoader(data[rank::4], 4), partition=False)
 train("stream", DataLoader(Stream(), 4))
+train("subset", DataLoader(data, 4, sampler=torch.utils.data.SubsetRandomSampler(range(21))))
+json.dump(results, open(f"result-{rank}.json", "w"))
+"""
+SHUFFLING = """
+import random, windlass.torch
+dist.init_process_group("gloo")
+rank, results = 2 * windlass.rank() + process, {}
+
+class Sampler:
+    def __len__(self): return 20
+    def __iter__(self): return iter(torch.randperm(40)[process::2].tolist())
+
+class Stream(IterableDataset):
+    def __init__(self, part): self.part = part
+    def __iter__(self): return iter(random.sample(range(40), 40)[self.part])
+
+for name, loader, partition in [
+    ("sampler", DataLoader(range(40), 5, sampler=Sampler()), True),
+    ("stream", DataLoader(Stream(slice(rank, None, 4)), 5), False),
+    ("sampled by worker", DataLoader(Stream(slice(process, 20, 2)), 5), False),
+    ("sampled by process", DataLoader(Stream(slice(10)), 5), False),
+]:
+    plain, optimizer = build()
+    model, results[name] = DDP(plain), []
+    for ids in windlass.torch.join(model, optimizer, loader, partition=partition):
+        model(data).mean().backward()
+        optimizer.step()
+        results[name] += ids.tolist()
+    windlass.torch.finish(model)
 json.dump(results, open(f"result-{rank}.json", "w"))
 """
 UNCHANGED = {
@@ -114,9 +143,20 @@ def test_every_kind_of_loader_gives_the_gradient_of_the_joined_batch(workspace):
     assert "warning" not in done.stderr
     for rank in range(4):
         results = json.loads((workspace.path / f"result-{rank}.json").read_text())
-        assert len(results) == 6
+        assert len(results) == 7
         for name, joined_sizes in results.items():
             assert joined_sizes == pytest.approx([5] * 5 + [16] * 16), name
+
+
+@pytest.mark.parametrize("mode", ["fedavg", pytest.param("sync", marks=pytest.mark.slow)])
+def test_processes_shuffle_alike_before_a_split_and_otherwise_sample_independently(workspace, mode):
+    workspace.train(PRELUDE + SHUFFLING, f"--workers 2 --nproc-per-worker 2 --mode {mode}")
+    results = [workspace.json(f"result-{rank}.json") for rank in range(4)]
+    for name in "sampler", "stream":
+        assert sorted(id for result in results for id in set(result[name])) == list(range(40)), name
+    for name in "sampled by worker", "sampled by process":
+        assert len({tuple(result[name]) for result in results}) == 4, name
+    assert set(results[0]["sampled by worker"]).isdisjoint(results[1]["sampled by worker"])
 
 
 @pytest.mark.parametrize("mode", ["fedavg", pytest.param("sync", marks=pytest.mark.slow)])

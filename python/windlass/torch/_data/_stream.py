@@ -107,6 +107,22 @@ class Stream:
         _compat.stop_persistent_workers(self._iterable)
         return read()
 
+    def seeded_batches(self, read: Callable[[], Iterator[Any]], seed: int) -> Iterator[Any]:
+        """Yields every batch, with the same random numbers in all processes that pass this seed."""
+        numbers = self._start_epoch(None, seed)
+        with numbers.in_use():
+            rest = read()
+        if self._code.is_random:
+            note(_SAME_NUMBERS_NOTE)
+        try:
+            yield from itertools.chain.from_iterable(_read_groups(rest, numbers, 1))
+        finally:
+            numbers.finish()
+
+    def is_first_batch_common(self, batch: Any, strategy: Strategy, epoch: int) -> bool:
+        """Whether the other workers are known to have drawn this first batch too."""
+        return bool(self._compare(_fingerprint.of_batch([batch]), strategy, epoch, _hold_the_same_draws))
+
     def _start_epoch(self, strategy: Strategy | None, epoch: int) -> StreamRandom:
         numbers = StreamRandom(self._iterable, self._number, strategy, epoch)
         if self._is_separated:

@@ -1,5 +1,7 @@
 """Partitions data by worker first and by process second, and gives all processes equally many batches."""
 
+import contextlib
+import enum
 from collections.abc import Generator, Iterator
 from typing import Any
 
@@ -7,12 +9,15 @@ import torch.distributed as dist
 from torch.utils.data import DistributedSampler
 
 from ..._batches import Epoch, StreamEpoch
-from ..._errors import note, refused
+from ..._errors import note, refused, warn
 from ..._runtime import _agreement, _fingerprint
 from ..._runtime._island import Island
 from ..._runtime._launcher import rank, worker_info, worker_settings, world_size
+from ..._state import _random, _tree
+from ..._state._devices import as_array
 from ..._state._progress import Cursor
-from .. import _privacy, _registry
+from ..._strategies import Strategy
+from .. import _compat, _privacy, _registry
 from .._data._epochs import IndexEpoch
 from .._data._huggingface import node_split_of
 from .._data._loader import OWN_NUMBERS_NOTE, PartitionedLoader
@@ -22,6 +27,14 @@ from .._exchange._training import Training
 from ._parts import Parts
 from ._sampling import JoinedBatching
 from ._training import IslandTraining
+
+
+class _Scope(enum.Enum):
+    """Who reads a loader with the same random numbers."""
+
+    RUN = enum.auto()
+    WORKER = enum.auto()
+    PROCESS = enum.auto()
 
 
 class IslandLoader(PartitionedLoader):
@@ -34,6 +47,8 @@ class IslandLoader(PartitionedLoader):
     def __init__(self, loader: Any, partition: bool, labels: Any) -> None:
         super().__init__(loader, partition, labels, worker_settings()["mode"].startswith("fed"))
         self._labels, self._processes, self._is_compared = labels, dist.get_world_size(), False
+        self._scope: _Scope | None = None
+        self._started_epoch = -1
         self._is_private = bool(_privacy.wrappers_of(_registry.optimizers()))
         if self._is_private:
             # The accountant relies on the loader's own sampling.
@@ -58,7 +73,11 @@ class IslandLoader(PartitionedLoader):
         if was_compared or not isinstance(batching, JoinedBatching):
             return
         dataset = self.original.dataset
-        own = len(dataset), [] if batching.is_split else _fingerprint.of_dataset(dataset)
+        subset = as_array(getattr(sampler_of(self.original), "indices", ()))
+        own = (
+            (len(dataset), _tree.digest([subset])),
+            [] if batching.is_split else _fingerprint.of_dataset(dataset),
+        )
 
         def are_equal(found: list[Any]) -> bool:
             return all(n == own[0] and _fingerprint.are_equal(own[1], columns) for n, columns in found)
@@ -147,26 +166,73 @@ class IslandLoader(PartitionedLoader):
         else:
             at_start = (cursor.details or {}).get("followers", generators)
             parts.restore_generators(at_start)
-            parts.epoch = StreamEpoch(strategy, cursor, lambda: parts.read_own(cursor.epoch), sum)
+            parts.epoch = StreamEpoch(
+                strategy, cursor, lambda: self._read_own(parts, strategy, cursor.epoch), sum
+            )
             if cursor.details is not None:
                 cursor.details["followers"] = at_start
         if is_restored:
             parts.restore_generators(generators)
         return parts.epoch
 
-    def _own_batches(self, epoch: int) -> Iterator[Any]:
+    def _read_own(self, parts: Parts, strategy: Strategy, epoch: int) -> Iterator[list[int]]:
+        """Yields the sizes of the processes' batches.
+
+        A loader that shuffles and then splits needs the same random numbers in all processes, whereas one
+        that samples needs different ones. It is of the second kind if the same numbers give the same batch.
+        """
+        is_private, is_first = strategy.launcher.is_private, self._scope is None
+        is_stream = self._fetcher is None
+        if not is_stream:
+            parts.draw_seed()
+        if self._is_private or isinstance(self.original, Iterator) or is_stream and is_private:
+            self._scope = _Scope.PROCESS
+        elif self._scope is None:
+            self._scope = _Scope.WORKER if is_private else _Scope.RUN
+        seeds = {
+            _Scope.RUN: _random.derive(strategy.launcher.seed, strategy.progress.training, epoch),
+            _Scope.WORKER: _random.derive(*_random.draw_seeds()),
+        }
+        sizes = parts.start_own(epoch, seeds.get(self._scope))
+        if is_first and self._scope is not _Scope.PROCESS:
+            compares = self._scope is _Scope.RUN and self.division is Division.OWN and world_size() > 1
+            is_common = compares and self._stream.is_first_batch_common(parts.batch, strategy, epoch)
+            if (is_repeated := parts.have_same_batch()) or is_common:
+                self._scope = _Scope.PROCESS if is_repeated else _Scope.WORKER
+                sizes = parts.start_own(epoch, seeds.get(self._scope))
+                if is_repeated and not self._is_partitioning_off:
+                    _warn_about_same_data()
+        if any(sizes) and parts.have_same_batch():
+            _warn_about_same_data()
+        while any(sizes):
+            yield sizes
+            sizes = parts.load_own()
+
+    def _own_batches(self, epoch: int, seed: int | None) -> Iterator[Any]:
         """Returns this worker's part of this process's loader."""
         if self._batching is not None and self._fetcher is not None:
-            self._fetcher.draw_seed()
-            order = self._batching.own(self.division, epoch)
+            with contextlib.nullcontext() if seed is None else _random.seeded(seed):
+                order = self._batching.own(self.division, epoch)
             return self._fetcher.load([order[batch] for batch in range(len(order))])
         is_own = self.division is Division.OWN or world_size() == 1
         if isinstance(self.original, list | tuple):
             return iter(self.original if is_own else self.original[rank() :: world_size()])
+        if epoch == self._started_epoch:
+            _compat.stop_persistent_workers(self.original)
+        self._started_epoch = epoch
+        if is_own and seed is not None:
+            return self._stream.seeded_batches(self.read_all, seed)
         if is_own:
             note(OWN_NUMBERS_NOTE)
             return self.read_all()
         return self._stream.own_batches(lambda: _recording(self.read_all(), epoch), None, epoch)
+
+
+def _warn_about_same_data() -> None:
+    warn(
+        "the loader does not split its data among the processes of a worker, so each trains on all of it",
+        hint="split it by torch.distributed.get_rank(), as a DistributedSampler does",
+    )
 
 
 def _recording(batches: Iterator[Any], epoch: int) -> Iterator[Any]:

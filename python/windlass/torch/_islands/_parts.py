@@ -1,12 +1,11 @@
 """Loads the batches of an island's processes in lockstep."""
 
 import contextlib
-import itertools
 from collections.abc import Callable, Iterator
 from typing import Any
 
 from ..._batches import Epoch
-from ..._errors import refused, warn
+from ..._errors import refused
 from ..._runtime import _fingerprint
 from ..._runtime._island import Island
 from ..._state import _random
@@ -21,7 +20,7 @@ class Parts(Fetcher):
         self,
         island: Island,
         fetcher: Any,
-        own_batches: Callable[[int], Iterator[Any]],
+        own_batches: Callable[[int, int | None], Iterator[Any]],
         examples_in: Callable[[Any], int],
         part_size: int,
     ) -> None:
@@ -46,26 +45,23 @@ class Parts(Fetcher):
         self._island.call(self._start_parts, batches)
         return map(self._load_parts, batches)
 
-    def read_own(self, epoch: int) -> Iterator[list[int]]:
-        self._island.call(self._start_own, epoch)
-        for position in itertools.count():
-            if not any(sizes := self._island.call(self._load_own)):
-                return
-            if position == 0:
-                self._check_first(sizes)
-            yield sizes
-
-    def _check_first(self, sizes: list[int]) -> None:
-        if not all(sizes):
+    def start_own(self, epoch: int, seed: int | None) -> list[int]:
+        """Has every process begin its own loader, and load a batch. Without a seed, their draws differ."""
+        self._island.call(self._start_own, epoch, seed)
+        if any(sizes := self.load_own()) and not all(sizes):
             raise refused(
                 f"process {sizes.index(0)} of the worker has no batch for the epoch, but others do",
                 hint="give every process at least one batch",
             )
-        if len(sizes) > 1 and len(set(self._island.call(self._checksum))) == 1:
-            warn(
-                "the processes of a worker got the same first batch, so they seem to train on the same data",
-                hint="split the data by torch.distributed.get_rank(), as a DistributedSampler does",
-            )
+        return sizes
+
+    def load_own(self) -> list[int]:
+        """Has every process load its next batch."""
+        return self._island.call(self._load_own)
+
+    def have_same_batch(self) -> bool:
+        """Whether several processes have loaded the same batch."""
+        return self._island.size > 1 and len(set(self._island.call(self._checksum))) == 1
 
     def _load_parts(self, indices: Indices) -> list[int]:
         self._island.call(self._load_part)
@@ -97,8 +93,8 @@ class Parts(Fetcher):
     def _load_part(self) -> None:
         self.batch = next(self._data)
 
-    def _start_own(self, epoch: int) -> None:
-        self._data = self._own_batches(epoch)
+    def _start_own(self, epoch: int, seed: int | None) -> None:
+        self._data = self._own_batches(epoch, seed)
 
     def _load_own(self) -> int:
         with contextlib.suppress(StopIteration):

@@ -10,13 +10,14 @@ from torch.utils.data import (
     DistributedSampler,
     RandomSampler,
     SequentialSampler,
+    SubsetRandomSampler,
     WeightedRandomSampler,
 )
 
 from ..._state._objects import is_instance
 from .._data._order import Batching
 
-_UNAWARE_OF_RANKS = (RandomSampler, SequentialSampler, WeightedRandomSampler)
+_UNAWARE_OF_RANKS = (RandomSampler, SequentialSampler, SubsetRandomSampler, WeightedRandomSampler)
 
 
 class JoinedBatching(Batching):
