@@ -65,6 +65,7 @@ class Stream(IterableDataset):
     def __init__(self, part): self.part = part
     def __iter__(self): return iter(random.sample(range(40), 40)[self.part])
 
+forgotten = iter(DataLoader(torch.utils.data.TensorDataset(data), sampler=DistributedSampler(data)))
 for name, loader, partition in [
     ("sampler", DataLoader(range(40), 5, sampler=Sampler()), True),
     ("stream", DataLoader(Stream(slice(rank, None, 4)), 5), False),
@@ -73,7 +74,9 @@ for name, loader, partition in [
 ]:
     plain, optimizer = build()
     model, results[name] = DDP(plain), []
-    for ids in windlass.torch.join(model, optimizer, loader, partition=partition):
+    loader = windlass.torch.join(model, optimizer, loader, partition=partition)
+    assert name != "sampler" or len(loader) == 2
+    for ids in loader:
         model(data).mean().backward()
         optimizer.step()
         results[name] += ids.tolist()
@@ -150,7 +153,9 @@ def test_every_kind_of_loader_gives_the_gradient_of_the_joined_batch(workspace):
 
 @pytest.mark.parametrize("mode", ["fedavg", pytest.param("sync", marks=pytest.mark.slow)])
 def test_processes_shuffle_alike_before_a_split_and_otherwise_sample_independently(workspace, mode):
-    workspace.train(PRELUDE + SHUFFLING, f"--workers 2 --nproc-per-worker 2 --mode {mode}")
+    done = workspace.train(PRELUDE + SHUFFLING, f"--workers 2 --nproc-per-worker 2 --mode {mode}")
+    assert "a loader gives worker 1 the same batches as worker 0" in done.stderr
+    assert ("len(loader) is only an estimate" in done.stderr) == (mode == "fedavg")
     results = [workspace.json(f"result-{rank}.json") for rank in range(4)]
     for name in "sampler", "stream":
         assert sorted(id for result in results for id in set(result[name])) == list(range(40)), name

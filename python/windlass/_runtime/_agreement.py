@@ -32,12 +32,12 @@ NORMALIZE_HINT = (
     "windlass.mean() of the total weight"
 )
 
-Kind = Literal["datasets", "draws", "frozen", "loss factors", "loads", "streams"]
+Kind = Literal["datasets", "draws", "frozen", "loss factors", "loads", "streams", "whole loaders"]
 _records: dict[str, dict[str, Any]] = {}
 
 
 def record(kind: Kind, key: str, value: Any) -> None:
-    """Records something that should be the same on all workers that use this key."""
+    """Records something to compare between the workers that use this key."""
     if len(records := _records.setdefault(kind, {})) < _RECORDS_MAX:
         records[key] = value
 
@@ -127,6 +127,12 @@ def _differences(link: Launcher, own: dict[str, Any], first: dict[str, Any]) -> 
             "batch repeats and misses examples, unless random augmentations are the only difference"
         )
         found.append((problem, "sort lists of files, and seed the stream's shuffles"))
+    if any(_fingerprint.are_equal(*pair) for pair in pairs("whole loaders")):
+        problem = (
+            f"a loader gives {worker} the same batches as worker 0, because its DistributedSampler spans "
+            "only the processes of one worker"
+        )
+        found.append((problem, "pass the loader to join(), or partition its data with windlass.shard()"))
     for library in sorted({ours for ours, _ in pairs("draws")}):
         problem = (
             f"clients use a `{library}` generator that has the same state on several workers, so they draw "

@@ -88,7 +88,13 @@ class PartitionedLoader:
             return len(self.original)
         if (training := driver().training) is not None:
             self._averages = training.averages
-        length = self.own_length(self._averages)
+        return self.length_for_script(self._averages)
+
+    def length_for_script(self, averages: bool) -> int:
+        """Returns the number of steps in one epoch of this worker."""
+        if self._batching is not None:
+            self._batching.warn_if_count_varies(self.division)
+        length = self.own_length(averages)
         return self._padded_lengths.get(length, length)
 
     def count_fillers(self, training: TrainingEvents) -> None:

@@ -16,7 +16,7 @@ from torch.utils.data import (
     Subset,
 )
 
-from ..._errors import note, refused
+from ..._errors import note, refused, warn
 from ..._runtime import _partition
 from ..._runtime._launcher import worker_info
 from ..._state import _random
@@ -198,6 +198,15 @@ class Batching:
                 len(dataset), lambda: labels_of(dataset) if self._labels is None else self._labels
             )
         return self._rows
+
+    def warn_if_count_varies(self, division: Division) -> None:
+        """Called when the script asks for the result of `count`."""
+        if division is Division.FIXED and not self._covers_dataset and worker_info().clients > 1:
+            warn(
+                "len(loader) is only an estimate, because each worker keeps just its own examples of those "
+                "that the sampler draws; a custom batch sampler also gives smaller batches",
+                hint="partition the dataset with windlass.shard(), and build the sampler from the result",
+            )
 
     def count(self, division: Division, averages: bool) -> int:
         """Returns the number of this worker's real batches per epoch, or of all steps if `averages`."""

@@ -94,7 +94,7 @@ class Automatic(Joined):
         if partitioned.division is Division.OWN and not is_island() or not partitioned.has_indices:
             return None
         self.has_guessed_length = True
-        return partitioned.own_length(averages)
+        return partitioned.length_for_script(averages)
 
     def _before_forward(self, module: nn.Module, _: Any) -> None:
         if torch.is_grad_enabled() and module.training and not torch.compiler.is_compiling():

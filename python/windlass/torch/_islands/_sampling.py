@@ -14,7 +14,9 @@ from torch.utils.data import (
     WeightedRandomSampler,
 )
 
+from ..._runtime import _agreement, _fingerprint
 from ..._state._objects import is_instance
+from .. import _compat, _registry
 from .._data._order import Batching
 
 _UNAWARE_OF_RANKS = (RandomSampler, SequentialSampler, SubsetRandomSampler, WeightedRandomSampler)
@@ -58,6 +60,17 @@ def shuffles(loader: DataLoader[Any]) -> bool:
     """Whether a loader's order is random."""
     sampler = getattr(_without_accelerate(loader), "sampler", None)
     return sampler.shuffle if isinstance(sampler, DistributedSampler) else isinstance(sampler, RandomSampler)
+
+
+def record_whole_loaders() -> None:
+    """Has the workers compare the loaders in use that are split only among their processes."""
+    for iterator in _registry.scan(_compat.LoaderIterator):
+        sampler = getattr(_compat.sampler_of(iterator), "sampler", None)
+        if isinstance(sampler, DistributedSampler) and sampler.shuffle:
+            dataset, _ = _compat.position_of(iterator)
+            if columns := _fingerprint.of_dataset(dataset):
+                key = f"{len(dataset)} {sampler.rank} {sampler.seed} {sampler.epoch}"
+                _agreement.record("whole loaders", key, columns)
 
 
 def _without_accelerate(loader: Any) -> Any:

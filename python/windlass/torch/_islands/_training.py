@@ -28,6 +28,7 @@ from .._steps import Closure
 from .._transfer import download
 from ._group import is_sharded
 from ._replica import IslandReplica
+from ._sampling import record_whole_loaders
 
 
 class IslandTraining(TrainingEvents):
@@ -105,6 +106,8 @@ class IslandTraining(TrainingEvents):
         if not self._is_prepared:
             self._is_prepared = True
             self._wrappers.update(w for w in _registry.scan(DistributedDataParallel) if hasattr(w, "reducer"))
+            if self.island.is_leader:
+                record_whole_loaders()
             self.island.together("calling backward()", lambda: self.leading.strategy.prepare())
         parameters = self.replica.parameters() if self.averages else {}
         before = {name: _gradient_state(parameter) for name, parameter in parameters.items()}
@@ -185,8 +188,8 @@ class IslandTraining(TrainingEvents):
         if self.averages and not self._are_gradients_averaged:
             if self._reduced_names() != names:
                 note(
-                    "gradients that neither DDP nor FSDP2 reduces are averaged in optimizer.step(), so any "
-                    "clipping before that applies to each worker's own gradient"
+                    "gradients that neither DDP nor FSDP2 reduces are averaged over the workers only in "
+                    "optimizer.step(), so any clipping before that applies to each worker's own gradient"
                 )
             self._average(names, self.leading.steps.loss_before_step())
 
