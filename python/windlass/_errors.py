@@ -7,6 +7,8 @@ from ._windlass import Refused
 
 # Sends a warning to the launcher, which shows it once for all workers. None until the script has connected.
 forward_warning: Callable[[str], None] | None = None
+# False in a process whose notes would repeat those of its worker's process 0.
+shows_notes = True
 _shown: set[str] = set()
 
 
@@ -33,7 +35,7 @@ def warn(problem: str, *, hint: str) -> None:
 
 def note(text: str) -> None:
     """Prints a note to standard error, unless the same one has already been printed."""
-    if _is_new(text):
+    if shows_notes and _is_new(text):
         print(f"note: {text}", file=sys.stderr)
 
 

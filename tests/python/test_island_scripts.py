@@ -50,6 +50,8 @@ train("split by process", DataLoader(data[process::2], 4, shuffle=True))
 train("split by the script", DataLoader(data[rank::4], 4), partition=False)
 train("stream", DataLoader(Stream(), 4))
 train("subset", DataLoader(data, 4, sampler=torch.utils.data.SubsetRandomSampler(range(21))))
+windlass.shard(data)
+train("as long as a shard in one process", DataLoader(data[process::2], 4))
 json.dump(results, open(f"result-{rank}.json", "w"))
 """
 SHUFFLING = """
@@ -68,6 +70,7 @@ class Stream(IterableDataset):
 forgotten = iter(DataLoader(torch.utils.data.TensorDataset(data), sampler=DistributedSampler(data)))
 for name, loader, partition in [
     ("sampler", DataLoader(range(40), 5, sampler=Sampler()), True),
+    ("overlapping", DataLoader(range(40), 5, sampler=range(5 * process, 5 * process + 10)), False),
     ("stream", DataLoader(Stream(slice(rank, None, 4)), 5), False),
     ("sampled by worker", DataLoader(Stream(slice(process, 20, 2)), 5), False),
     ("sampled by process", DataLoader(Stream(slice(10)), 5), False),
@@ -146,7 +149,7 @@ def test_every_kind_of_loader_gives_the_gradient_of_the_joined_batch(workspace):
     assert "warning" not in done.stderr
     for rank in range(4):
         results = json.loads((workspace.path / f"result-{rank}.json").read_text())
-        assert len(results) == 7
+        assert len(results) == 8
         for name, joined_sizes in results.items():
             assert joined_sizes == pytest.approx([5] * 5 + [16] * 16), name
 
@@ -154,6 +157,7 @@ def test_every_kind_of_loader_gives_the_gradient_of_the_joined_batch(workspace):
 @pytest.mark.parametrize("mode", ["fedavg", pytest.param("sync", marks=pytest.mark.slow)])
 def test_processes_shuffle_alike_before_a_split_and_otherwise_sample_independently(workspace, mode):
     done = workspace.train(PRELUDE + SHUFFLING, f"--workers 2 --nproc-per-worker 2 --mode {mode}")
+    assert "the samplers of a worker's processes overlap" in done.stderr
     assert "a loader gives worker 1 the same batches as worker 0" in done.stderr
     assert ("len(loader) is only an estimate" in done.stderr) == (mode == "fedavg")
     results = [workspace.json(f"result-{rank}.json") for rank in range(4)]

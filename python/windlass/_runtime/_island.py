@@ -16,6 +16,7 @@ from multiprocessing.connection import Client, Connection, Listener
 from pathlib import Path
 from typing import Any, TypeVar
 
+from .. import _errors
 from .._errors import refused
 from .._state import _objects, _tree
 from .._windlass import Refused, RunEnded
@@ -54,6 +55,7 @@ class Island:
             self._peers = [Client(str(directory / f"island-{broadcast(0)}"))]
             _send(self._peers[0], index)
             _leave_sigterm_to_leader()
+            _errors.shows_notes = False
 
     def expose(self, owner: Any) -> None:
         """Makes this object the one of its class whose methods the leader calls."""

@@ -5,6 +5,7 @@ import enum
 from collections.abc import Generator, Iterator
 from typing import Any
 
+import numpy as np
 import torch.distributed as dist
 from torch.utils.data import DistributedSampler
 
@@ -21,12 +22,17 @@ from .. import _compat, _privacy, _registry
 from .._data._epochs import IndexEpoch
 from .._data._huggingface import node_split_of
 from .._data._loader import OWN_NUMBERS_NOTE, PartitionedLoader
-from .._data._order import Batching, Division, division_of_whole, length_of, sampler_of
+from .._data._order import Batching, Division, Indices, division_of_whole, length_of, sampler_of
 from .._exchange._events import TrainingEvents
 from .._exchange._training import Training
 from ._parts import Parts
 from ._sampling import JoinedBatching
 from ._training import IslandTraining
+
+_DRAWS_DIFFER = (
+    "after join(), each process draws other random numbers outside its loader, so a shuffle there that "
+    "precedes a split needs a generator that is seeded with the epoch"
+)
 
 
 class _Scope(enum.Enum):
@@ -70,7 +76,14 @@ class IslandLoader(PartitionedLoader):
     def compare_datasets(self, island: Island) -> None:
         """Finds out whether each process has loaded other examples. All processes call this."""
         batching, was_compared, self._is_compared = self._batching, self._is_compared, True
-        if was_compared or not isinstance(batching, JoinedBatching):
+        if was_compared:
+            return
+        # A dataset of one process may have the length of a result of `windlass.shard` by chance.
+        divisions = [
+            Division(value) for value in island.combine("joining the run", self.division.value, list)
+        ]
+        self.division = next((found for found in divisions if found is not Division.OWN), Division.OWN)
+        if not isinstance(batching, JoinedBatching):
             return
         dataset = self.original.dataset
         subset = as_array(getattr(sampler_of(self.original), "indices", ()))
@@ -125,6 +138,7 @@ class IslandLoader(PartitionedLoader):
             while True:
                 self._parts = parts
                 island.expose(parts)
+                island.expose(self)
                 if (step := island.together("loading a batch", lead)) is None:
                     return
                 scales, completed[:] = step
@@ -200,19 +214,40 @@ class IslandLoader(PartitionedLoader):
             if (is_repeated := parts.have_same_batch()) or is_common:
                 self._scope = _Scope.PROCESS if is_repeated else _Scope.WORKER
                 sizes = parts.start_own(epoch, seeds.get(self._scope))
-                if is_repeated and not self._is_partitioning_off:
+                if is_repeated and (not self._is_partitioning_off or compares and not is_common):
                     _warn_about_same_data()
         if any(sizes) and parts.have_same_batch():
             _warn_about_same_data()
+        if not is_stream:
+            self._check_overlap(parts.island.call(self._split_indices))
+        if is_first:
+            note(_DRAWS_DIFFER)
         while any(sizes):
             yield sizes
             sizes = parts.load_own()
+
+    def _split_indices(self) -> Indices:
+        """Returns this epoch's indices, or none if the sampler covers its dataset or repeats examples."""
+        indices, sizes = self._order.indices, self._order.sizes
+        drawn = len(self.original.batch_sampler) * sizes.max(initial=0)
+        is_split = drawn + sizes.max(initial=0) <= len(self.original.dataset)
+        return indices if is_split and len(np.unique(indices)) == len(indices) else indices[:0]
+
+    def _check_overlap(self, parts: list[Indices]) -> None:
+        joined = np.concatenate(parts)
+        # A sampler may pad its parts to equal lengths.
+        if len(joined) - len(np.unique(joined)) >= len(parts):
+            warn(
+                "the samplers of a worker's processes overlap, so examples may be repeated or missed",
+                hint=_DRAWS_DIFFER,
+            )
 
     def _own_batches(self, epoch: int, seed: int | None) -> Iterator[Any]:
         """Returns this worker's part of this process's loader."""
         if self._batching is not None and self._fetcher is not None:
             with contextlib.nullcontext() if seed is None else _random.seeded(seed):
                 order = self._batching.own(self.division, epoch)
+            self._order = order
             return self._fetcher.load([order[batch] for batch in range(len(order))])
         is_own = self.division is Division.OWN or world_size() == 1
         if isinstance(self.original, list | tuple):
@@ -230,7 +265,7 @@ class IslandLoader(PartitionedLoader):
 
 def _warn_about_same_data() -> None:
     warn(
-        "the loader does not split its data among the processes of a worker, so each trains on all of it",
+        "the loader does not split its data among the processes of a worker, so their examples overlap",
         hint="split it by torch.distributed.get_rank(), as a DistributedSampler does",
     )
 

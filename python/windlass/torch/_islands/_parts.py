@@ -24,7 +24,7 @@ class Parts(Fetcher):
         examples_in: Callable[[Any], int],
         part_size: int,
     ) -> None:
-        self._island, self._fetcher, self._part_size = island, fetcher, part_size
+        self.island, self._fetcher, self._part_size = island, fetcher, part_size
         self._own_batches, self._examples_in = own_batches, examples_in
         self.epoch: Epoch | None = None
         # This process's latest batch. It is repeated as a filler while other processes have more.
@@ -32,22 +32,22 @@ class Parts(Fetcher):
         self._data: Iterator[Any] = iter(())
 
     def capture_generators(self) -> list[Any]:
-        return self._island.call(self._capture)[1:]
+        return self.island.call(self._capture)[1:]
 
     def restore_generators(self, states: list[Any]) -> None:
-        if len(states) + 1 == self._island.size:
-            self._island.tell_each(self._restore, [[state] for state in states])
+        if len(states) + 1 == self.island.size:
+            self.island.tell_each(self._restore, [[state] for state in states])
 
     def draw_seed(self, is_repeated: bool = False) -> None:
-        self._island.call(self._draw_seed, is_repeated)
+        self.island.call(self._draw_seed, is_repeated)
 
     def load(self, batches: list[Indices]) -> Iterator[list[int]]:
-        self._island.call(self._start_parts, batches)
+        self.island.call(self._start_parts, batches)
         return map(self._load_parts, batches)
 
     def start_own(self, epoch: int, seed: int | None) -> list[int]:
         """Has every process begin its own loader, and load a batch. Without a seed, their draws differ."""
-        self._island.call(self._start_own, epoch, seed)
+        self.island.call(self._start_own, epoch, seed)
         if any(sizes := self.load_own()) and not all(sizes):
             raise refused(
                 f"process {sizes.index(0)} of the worker has no batch for the epoch, but others do",
@@ -57,19 +57,19 @@ class Parts(Fetcher):
 
     def load_own(self) -> list[int]:
         """Has every process load its next batch."""
-        return self._island.call(self._load_own)
+        return self.island.call(self._load_own)
 
     def have_same_batch(self) -> bool:
         """Whether several processes have loaded the same batch."""
-        return self._island.size > 1 and len(set(self._island.call(self._checksum))) == 1
+        return self.island.size > 1 and len(set(self.island.call(self._checksum))) == 1
 
     def _load_parts(self, indices: Indices) -> list[int]:
-        self._island.call(self._load_part)
-        return [len(self._part(indices, index)) for index in range(self._island.size)]
+        self.island.call(self._load_part)
+        return [len(self._part(indices, index)) for index in range(self.island.size)]
 
     def _part(self, indices: Indices, index: int) -> Indices:
         """Splits as a `DistributedSampler` does, but avoids the single examples that BatchNorm rejects."""
-        size = self._island.size
+        size = self.island.size
         count = max(min(size, len(indices) // 2), 1) if self._part_size > 2 else size
         return indices[index::count] if index < count else indices[:0]
 
@@ -85,7 +85,7 @@ class Parts(Fetcher):
         self._fetcher.draw_seed(is_repeated)
 
     def _start_parts(self, batches: list[Indices]) -> None:
-        parts = (self._part(indices, self._island.index) for indices in batches)
+        parts = (self._part(indices, self.island.index) for indices in batches)
         self._data = self._fetcher.load(
             [part if len(part) else self._part(batch, 0) for part, batch in zip(parts, batches, strict=True)]
         )
