@@ -26,7 +26,9 @@ def train(workspace, source, device, flags="", env=None):
 
 
 @pytest.mark.skipif(torch.__version__ < "2.9", reason="older versions of gloo cannot run FSDP2")
-@pytest.mark.parametrize("device", ["cpu", pytest.param("cuda", marks=gpu)])
+@pytest.mark.parametrize(
+    "device", [pytest.param("cpu", marks=pytest.mark.slow), pytest.param("cuda", marks=gpu)]
+)
 def test_features_agree_with_torchrun(workspace, device):
     count = 2 * (device == "cuda")
     ranks.torchrun(workspace, 2, CASES, "theirs", device, gpu_count=count)
