@@ -156,7 +156,7 @@ class PartitionedLoader:
     def open_epoch(self, training: Training, cursor: Cursor) -> Epoch:
         """Returns the source of this worker's batches."""
         if isinstance(training, AverageTraining):
-            training.check_structure()
+            training.check_structure(training.replica.parameters())
         if training.privacy is not None and self.is_poisson:
             self.prepare_privacy(training.privacy)
         if _privacy.splits_batches(self.original):

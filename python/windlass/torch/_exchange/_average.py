@@ -21,6 +21,8 @@ from ._in_place import Exchange
 from ._loss import LossCheck, is_check_due
 from ._training import Training
 
+Parameters = dict[str, torch.Tensor]
+
 
 class AverageTraining(Training):
     """A gradient that has been averaged is equal on all workers, so averaging it again changes nothing.
@@ -32,7 +34,7 @@ class AverageTraining(Training):
 
     def __init__(self, strategy: Average, replica: TorchReplica) -> None:
         super().__init__(strategy, replica)
-        self._structure = self._current_structure()
+        self._structure = list(map(id, replica.parameters().values()))
         self._loss_check = LossCheck()
         # Whether a backward pass has averaged gradients since the last step.
         self._has_averaged_backward = False
@@ -49,12 +51,9 @@ class AverageTraining(Training):
         self._averaged: weakref.WeakValueDictionary[int, torch.Tensor] = weakref.WeakValueDictionary()
         self._stepped: weakref.WeakSet[Optimizer] = weakref.WeakSet(replica.state.optimizers())
 
-    def _current_structure(self) -> list[int]:
-        return [id(parameter) for parameter in self.replica.parameters().values()]
-
-    def check_structure(self) -> None:
+    def check_structure(self, parameters: Parameters) -> None:
         """Treats new layers like loaded weights, because each worker has initialized its own."""
-        if (structure := self._current_structure()) != self._structure:
+        if (structure := list(map(id, parameters.values()))) != self._structure:
             self._structure = structure
             self.strategy.weights_loaded()
 
@@ -85,7 +84,9 @@ class AverageTraining(Training):
         reported = self.steps.loss_before_step(loss)
         if isinstance(reported, torch.Tensor):
             mark_ready(reported)
-        parameters = self.replica.parameters().values()
+        # Listing the parameters is a large part of a small model's step, so it is done only once here.
+        named = self.replica.parameters()
+        parameters = named.values()
         before = [gradient_state(parameter) for parameter in parameters]
         is_local = self.is_accumulating and all(batch.is_even for batch in self._current_batches())
         if is_local:
@@ -93,7 +94,7 @@ class AverageTraining(Training):
             run_backward()
         else:
             exchange = self._early.run(
-                run_backward, roots, self._trained(), lambda: self._begin(self._weight(), reported)
+                run_backward, roots, _trained(named), lambda: self._begin(named, self._weight(), reported)
             )
         if exchange is None and not any(map(has_changed, parameters, before)):
             return
@@ -102,7 +103,7 @@ class AverageTraining(Training):
             self.strategy.before_step()
             self._has_local_gradients = True
         else:
-            self._finish(exchange or self._begin(self._weight(), reported))
+            self._finish(exchange or self._begin(named, self._weight(), reported))
             self._has_averaged_backward = True
         self.steps.on_backward(loss)
 
@@ -115,7 +116,8 @@ class AverageTraining(Training):
 
     def _check_hooks(self) -> None:
         proxies = {id(module.proxy) for module in self.replica.proxy_owners}
-        if any(_compat.has_hooks(p) for p in self._trained().values() if id(p) not in proxies):
+        trained = _trained(self.replica.parameters()).values()
+        if any(_compat.has_hooks(p) for p in trained if id(p) not in proxies):
             note(
                 "hooks on parameters run before the gradients are averaged, as under DDP, so any clipping in "
                 "them applies to each worker's own gradient"
@@ -177,20 +179,16 @@ class AverageTraining(Training):
         self._count_step(optimizer)
         self.strategy.after_step(0)
 
-    def _trained(self) -> dict[str, torch.Tensor]:
-        """Returns the parameters from the last to the first, as a backward pass usually reaches them."""
-        return {name: p for name, p in reversed(self.replica.parameters().items()) if p.requires_grad}
-
-    def _begin(self, weight: int, loss: Loss | None) -> Exchange:
-        self.check_structure()
-        parameters = list(self._trained().values())
-        return Exchange(self.strategy, parameters, weight, self.steps.take_examples(), loss)
+    def _begin(self, parameters: Parameters, weight: int, loss: Loss | None) -> Exchange:
+        self.check_structure(parameters)
+        trained = list(_trained(parameters).values())
+        return Exchange(self.strategy, trained, weight, self.steps.take_examples(), loss)
 
     def _exchange(self, weight: int) -> None:
-        self._finish(self._begin(weight, self.steps.loss_before_step()))
+        self._finish(self._begin(self.replica.parameters(), weight, self.steps.loss_before_step()))
 
     def _finish(self, exchange: Exchange) -> None:
-        optimizers = [o for o in self.replica.state.optimizers() if o in self._stepped]
+        optimizers = [o for o in _registry.optimizers() if o in self._stepped]
         tables = {module for module in self.replica.proxy_owners if module.proxy.requires_grad}
         for module in tables:
             module.gradients.follow(module.proxy)
@@ -203,3 +201,8 @@ class AverageTraining(Training):
         )
         self._has_local_gradients = False
         self._stepped.clear()
+
+
+def _trained(parameters: Parameters) -> Parameters:
+    """Returns the trained parameters from the last to the first, as a backward pass usually reaches them."""
+    return {name: p for name, p in reversed(parameters.items()) if p.requires_grad}
