@@ -228,9 +228,8 @@ class IslandLoader(PartitionedLoader):
 
     def _split_indices(self) -> Indices:
         """Returns this epoch's indices, or none if the sampler covers its dataset or repeats examples."""
-        indices, sizes = self._order.indices, self._order.sizes
-        drawn = len(self.original.batch_sampler) * sizes.max(initial=0)
-        is_split = drawn + sizes.max(initial=0) <= len(self.original.dataset)
+        indices, batch_size = self._order.indices, max(self._order.sizes, default=0)
+        is_split = (len(self.original.batch_sampler) + 1) * batch_size <= len(self.original.dataset)
         return indices if is_split and len(np.unique(indices)) == len(indices) else indices[:0]
 
     def _check_overlap(self, parts: list[Indices]) -> None:
