@@ -12,6 +12,7 @@ from typing import Any
 import numpy as np
 
 from .._errors import warn
+from .._state._devices import is_dtensor
 from .._state._objects import is_instance
 from .._state._replica import Replica
 from ._sources import user_modules
@@ -100,7 +101,7 @@ def _summary(value: Any) -> str | bytes | None:
 
 
 def _first_elements(value: Any) -> bytes | None:
-    if type(value).__name__ == "DTensor":
+    if is_dtensor(value):
         # Reading it would be a collective call.
         return None
     if is_instance(value, "torch", "Generator"):

@@ -57,6 +57,11 @@ def is_tensor(value: Any) -> bool:
     return "torch" in sys.modules and isinstance(value, sys.modules["torch"].Tensor)
 
 
+def is_dtensor(value: Any) -> bool:
+    """Whether this is a distributed tensor. Importing that class takes a second."""
+    return type(value).__name__ == "DTensor"
+
+
 def to_host(tensors: list[Any]) -> list[Any]:
     """Returns dense tensors on the CPU. Those that are there already are not copied."""
     if _download is None or any(type(tensor) is not sys.modules["torch"].Tensor for tensor in tensors):

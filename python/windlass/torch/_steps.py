@@ -11,6 +11,7 @@ from torch.optim.optimizer import register_optimizer_step_post_hook, register_op
 
 from .._errors import warn
 from .._runtime._fingerprint import fields_of
+from .._state._devices import is_dtensor
 from .._state._replica import Loss
 from . import _compat, _registry
 
@@ -128,7 +129,7 @@ def loss_of(tensors: Any) -> Loss | None:
     A loss on a GPU stays there, because reading it would make the host wait.
     """
     # Reading a distributed tensor would be a collective call.
-    is_local = isinstance(tensors, torch.Tensor) and type(tensors).__name__ != "DTensor"
+    is_local = isinstance(tensors, torch.Tensor) and not is_dtensor(tensors)
     if not is_local or tensors.numel() != 1 or tensors.is_complex():
         return None
     scalers = [scaler for scaler in _registry.live(torch.amp.GradScaler) if scaler.is_enabled()]

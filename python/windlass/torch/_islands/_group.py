@@ -9,6 +9,7 @@ from torch import Tensor
 
 from ..._errors import refused
 from ..._runtime._launcher import processes_per_worker
+from ..._state._devices import is_dtensor
 from .._model._replica import local_part
 from .._transfer import upload
 
@@ -21,15 +22,10 @@ def is_island() -> bool:
     return is_open and (dist.get_world_size() > 1 or processes_per_worker() is not None)
 
 
-def is_sharded(tensor: Any) -> bool:
-    """Whether this is a DTensor. Importing that class takes a second."""
-    return type(tensor).__name__ == "DTensor"
-
-
 def whole(tensor: Any) -> Tensor:
     """Returns all of a tensor, on its device. For a DTensor, this is a collective call."""
     result: Tensor = tensor.detach()
-    if is_sharded(tensor):
+    if is_dtensor(tensor):
         result = tensor.detach().to(tensor.device_mesh.device_type).full_tensor().to(tensor.device)
     return result
 
@@ -37,11 +33,11 @@ def whole(tensor: Any) -> Tensor:
 def assign(target: Any, source: Tensor | None) -> None:
     """Gives a tensor in all processes the contents that the leader passes on the host."""
     device = _device_for(target)
-    is_in_place = not is_sharded(target) and target.is_contiguous() and target.device == device
+    is_in_place = not is_dtensor(target) and target.is_contiguous() and target.device == device
     buffer = target.data if is_in_place else torch.empty(target.shape, dtype=target.dtype, device=device)
     if source is not None:
         upload([buffer], [source])
-    if is_sharded(target):
+    if is_dtensor(target):
         buffer = _dtensors().distribute_tensor(buffer, target.device_mesh, target.placements).to_local()
     else:
         dist.broadcast(buffer, 0)
@@ -64,7 +60,7 @@ def _device_for(tensor: Tensor) -> torch.device:
 
 def to_shards(tree: Any, meshes: list[Any]) -> Any:
     """Replaces each DTensor in a `state_dict` with this process's shard, and with how to rebuild it."""
-    if is_sharded(tree):
+    if is_dtensor(tree):
         if tree.device_mesh not in meshes:
             raise TypeError("a DTensor has another device mesh than the model")
         dimensions = [getattr(placement, "dim", None) for placement in tree.placements]

@@ -12,10 +12,10 @@ from torch import Tensor, nn
 from ..._errors import refused
 from ..._runtime._island import Island
 from ..._state import _random, _tree
+from ..._state._devices import is_dtensor
 from .._model._replica import TorchReplica
 from .._transfer import download
 from . import _group
-from ._group import is_sharded
 
 
 class IslandReplica(TorchReplica):
@@ -37,7 +37,7 @@ class IslandReplica(TorchReplica):
         parameters: dict[str, Any] = self.parameters()
         for name, parameter in parameters.items():
             self._check_layout(name, parameter)
-        meshes = list(dict.fromkeys(p.device_mesh for p in parameters.values() if is_sharded(p)))
+        meshes = list(dict.fromkeys(p.device_mesh for p in parameters.values() if is_dtensor(p)))
         self.is_sharded = bool(meshes)
         if self.is_sharded:
             names = self.saved_names()
@@ -49,7 +49,7 @@ class IslandReplica(TorchReplica):
 
     def _check_layout(self, name: str, parameter: Any) -> None:
         is_supported = not self._has_fsdp1
-        if is_sharded(parameter):
+        if is_dtensor(parameter):
             is_data_parallel = all(placement.is_replicate() for placement in parameter.placements[:-1])
             spans_island = parameter.device_mesh.size() == self._island.size
             is_supported = is_data_parallel and spans_island and bool(self._fsdp_modules)
@@ -75,7 +75,7 @@ class IslandReplica(TorchReplica):
     def copy_from_leader(self) -> None:
         """Makes the tensors that are not sharded equal. All processes call this."""
         for tensor in self._tensors().values():
-            if not is_sharded(tensor):
+            if not is_dtensor(tensor):
                 tensor.data.copy_(_group.leaders(tensor))
 
     def _select(self, names: Collection[str]) -> list[Tensor]:
@@ -88,7 +88,7 @@ class IslandReplica(TorchReplica):
         return _group.whole(tensor)
 
     def _announce(self, source: str, names: Collection[str], tensors: list[Tensor]) -> list[Tensor]:
-        if sharded := [name for name, tensor in zip(names, tensors, strict=True) if is_sharded(tensor)]:
+        if sharded := [name for name, tensor in zip(names, tensors, strict=True) if is_dtensor(tensor)]:
             self._island.tell(self._send_shards, source, sharded)
         return tensors
 
@@ -104,7 +104,7 @@ class IslandReplica(TorchReplica):
 
     def _assign(self, names: list[str], sources: Sequence[Tensor | None]) -> None:
         tensors = self._tensors()
-        if any(is_sharded(tensors[name]) for name in names):
+        if any(is_dtensor(tensors[name]) for name in names):
             # Otherwise the next forward pass could use parameters that an earlier one has gathered.
             self._reshard()
         for name, source in zip(names, sources, strict=True):

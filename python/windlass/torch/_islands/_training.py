@@ -14,6 +14,7 @@ from torch.optim import Optimizer
 from ..._errors import note, warn
 from ..._runtime._island import Island
 from ..._state import _random, _tree
+from ..._state._devices import is_dtensor
 from ..._state._replica import Kind, Loss
 from ..._strategies import Average
 from .. import _registry
@@ -26,7 +27,6 @@ from .._model._measures import checksum
 from .._model._replica import local_part
 from .._steps import Closure
 from .._transfer import download
-from ._group import is_sharded
 from ._replica import IslandReplica
 from ._sampling import record_whole_loaders
 
@@ -137,7 +137,7 @@ class IslandTraining(TrainingEvents):
             for parameter in wrapper.parameters()
         }
         trained = ((name, p) for name, p in self.replica.parameters().items() if p.requires_grad)
-        return [name for name, p in trained if is_sharded(p) or id(p) in synchronized]
+        return [name for name, p in trained if is_dtensor(p) or id(p) in synchronized]
 
     def _average(self, names: list[str], loss: Loss | None) -> None:
         strategy, parameters = self.leading.strategy, self.replica.parameters()
@@ -169,7 +169,7 @@ class IslandTraining(TrainingEvents):
 
     def _gradient_checksums(self, names: list[str]) -> dict[str, str]:
         parameters = self.replica.parameters()
-        found = {n: g for n in names if (g := parameters[n].grad) is not None and not is_sharded(g)}
+        found = {n: g for n in names if (g := parameters[n].grad) is not None and not is_dtensor(g)}
         sums = download([checksum(gradient.detach().to_dense()) for gradient in found.values()])
         return {name: _tree.digest([own.numpy()]) for name, own in zip(found, sums, strict=True)}
 

@@ -12,6 +12,7 @@ from torch import nn
 
 from ..._errors import refused, warn
 from ..._state import _own_generators, _tree
+from ..._state._devices import is_dtensor
 from ..._state._replica import HostBytes, Kind, Named, Replica
 from ..._state._tables import Tables
 from ..._state._variables import large_frozen
@@ -274,7 +275,7 @@ def to_numpy(tensor: torch.Tensor) -> NDArray[Any]:
 
 def local_part(tensor: Any) -> torch.Tensor:
     """Returns this process's shard of a DTensor, and any other tensor as it is."""
-    part: torch.Tensor = tensor.to_local() if type(tensor).__name__ == "DTensor" else tensor
+    part: torch.Tensor = tensor.to_local() if is_dtensor(tensor) else tensor
     return part
 
 
