@@ -196,3 +196,24 @@ def test_a_mistake_is_named(workspace, mistake, message):
     source = f"MISTAKE = {mistake!r}{PRELUDE}{MISTAKES}"
     done = workspace.train(source, "--workers 1 --nproc-per-worker 2", code=None)
     assert message in done.stderr and (done.returncode == 0) == (mistake == "no DDP")
+
+
+@requires("opacus")
+def test_opacus_accounts_for_every_step_and_reports_the_expected_examples_of_all_processes(workspace):
+    source = """
+import opacus.distributed, windlass.torch
+dist.init_process_group("gloo")
+plain, optimizer = build()
+model, optimizer, loader = opacus.PrivacyEngine().make_private(
+    module=opacus.distributed.DifferentiallyPrivateDistributedDataParallel(plain), optimizer=optimizer,
+    data_loader=DataLoader(torch.utils.data.TensorDataset(torch.ones(256, 21)), 64),
+    noise_multiplier=1, max_grad_norm=1,
+)
+for (x,) in windlass.torch.join(model, optimizer, loader):
+    optimizer.zero_grad()
+    model(x).mean().backward()
+    optimizer.step()
+"""
+    workspace.train(PRELUDE + source, "--workers 1 --mode fedavg --nproc-per-worker 2")
+    assert workspace.json("run/worker-0.privacy.json")["histories"] == [[[1, 0.25, 4]]]
+    assert workspace.summary()["examples"] == 256

@@ -12,6 +12,7 @@ from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 
 from .._errors import refused, warn
+from .._runtime import _island
 from .._runtime._launcher import Launcher
 from .._state import _random
 from .._state._files import write_atomically
@@ -57,6 +58,8 @@ class Privacy:
         self._file = link.directory / f"worker-{link.rank}.privacy.json"
         # The examples that each step is reported to have, and the fraction of one that is left over.
         self._batch_size, self._remainder = float(wrappers[0].expected_batch_size or 1), 0.5
+        # Opacus expects this many in each process.
+        self._batch_size *= 1 if _island.current is None else _island.current.size
         for wrapper in wrappers:
             if not any(_accountant_of(wrapper) is known for known in _accountants):
                 _accountants.append(_accountant_of(wrapper))
