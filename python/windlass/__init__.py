@@ -5,7 +5,7 @@ from any other library, `windlass.join`. Without the launcher, the same script r
 """
 
 import importlib.metadata
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from numpy.typing import ArrayLike
@@ -54,6 +54,7 @@ def join(
     optimizer: str | None = None,
     evaluate: Callable[[list[Any]], Any] | None = None,
     validate: Callable[[list[Any]], Any] | None = None,
+    local: str | Sequence[str] = (),
 ) -> Run:
     """Joins the run with a set of named arrays, which all workers then train together.
 
@@ -73,6 +74,8 @@ def join(
         validate: In fedavg and fedbuff, a function that takes the list of arrays and returns its metrics on
             this worker's held-out data, together with the number of examples: `{"accuracy": 0.9}, 500`. It is
             called on every global model before local training, and on the final one.
+        local: In federated modes, the names of the arrays that stay with this worker, such as
+            `["head*"]`, where `*` matches any text. They are never sent, but its final model has them.
 
     Returns:
         This worker's handle to the run.
@@ -89,4 +92,6 @@ def join(
             (w,) = run.share([w - 0.1 * gradient(w, x, y)], examples=len(x))
         (w,) = run.finish()
     """
-    return Run(named, examples=examples, optimizer=optimizer, evaluate=evaluate, validate=validate)
+    return Run(
+        named, examples=examples, optimizer=optimizer, evaluate=evaluate, validate=validate, local=local
+    )

@@ -28,7 +28,7 @@ class _ArrayReplica(Replica):
         self._trains_integers = trains_integers
         self.rounds_parameters = any(dtype == np.float16 for _, dtype in self._types.values())
 
-    def kinds(self) -> dict[str, Kind]:
+    def _all_kinds(self) -> dict[str, Kind]:
         return {
             name: Kind.PARAMETER if dtype.kind in "fcV" or self._trains_integers else Kind.EXACT
             for name, (_, dtype) in self._types.items()
@@ -81,6 +81,7 @@ class Run:
         optimizer: str | None = None,
         evaluate: Callable[[Arrays], Any] | None = None,
         validate: Callable[[Arrays], Any] | None = None,
+        local: str | Sequence[str] = (),
     ) -> None:
         if not named:
             raise refused("there are no parameters to train", hint="pass at least one array to join()")
@@ -121,11 +122,12 @@ class Run:
             if validate is None
             else lambda: validate([a.copy() for a in replica.arrays.values()]),
             optimizer=None if optimizer is None else ServerOptimizer(optimizer, {}),
+            local=local,
         )
         self._strategy.prepare()
         self.needs_initial_sync = any(
             not np.array_equal(flatten(initial[name]), flatten(replica.arrays[name]))
-            for name in self._strategy.variables.names
+            for name in (*self._strategy.variables.names, *replica.local)
         )
 
     @property

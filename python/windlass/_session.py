@@ -12,7 +12,7 @@ from ._errors import refused, warn
 from ._runtime import _agreement, _exit, _partition
 from ._runtime._connection import Connection, ServerOptimizer, restarting
 from ._runtime._launcher import Launcher, launcher
-from ._state import _model_file, _random, _tree
+from ._state import _local_tensors, _model_file, _random, _tree
 from ._state._evaluated_rows import EvaluatedRows, saved_rows
 from ._state._layout import Flat
 from ._state._replica import Kind, Replica
@@ -95,6 +95,7 @@ def begin(
     validate: Callable[[], Any] | None = None,
     optimizer: ServerOptimizer | None = None,
     resume: bool = True,
+    local: _local_tensors.Patterns = (),
 ) -> Strategy:
     """Begins a training, and gives the replica the run's tensors. The previous training is finished first.
 
@@ -110,6 +111,7 @@ def begin(
         validate: Evaluates the replica on held-out data, whenever it holds a new global model.
         optimizer: What the servers run, if `share` is "gradients".
         resume: Whether completed work is skipped after a restart.
+        local: Patterns for the names of the tensors that stay with this worker.
     """
     if session.driver.is_rank:
         session.driver.check_call("join")
@@ -129,6 +131,7 @@ def begin(
     if validate is not None and link.mode not in ("fedavg", "fedbuff"):
         validate = None
         warn(f"validate= has no effect with `--mode {link.mode}`", hint="pass evaluate= for this mode")
+    _select_local(link, replica, local, evaluates=evaluate is not None)
     if (previous := session.current) is not None:
         previous.finish()
     with replica.caching_reads():
@@ -139,6 +142,28 @@ def begin(
         strategy.start()
     _agreement.compare(link)
     return strategy
+
+
+def _select_local(
+    link: Launcher, replica: Replica, patterns: _local_tensors.Patterns, evaluates: bool
+) -> None:
+    if session.latest is not None and (patterns or session.latest.replica.local):
+        raise refused("a script that uses local= can train only once", hint="use a single join() or fit()")
+    if patterns:
+        if not link.is_federated:
+            raise refused(
+                f"local= requires a federated mode, but the run uses `--mode {link.mode}`",
+                hint="use `--mode fedavg`, or remove local=",
+            )
+        if evaluates:
+            raise refused(
+                "evaluate= needs the whole model, but local= keeps a part of it on the workers",
+                hint="pass validate= instead, which each worker calls on its own model",
+            )
+        replica.local = _local_tensors.matching(replica, patterns)
+    # A description retains the initial values of `buffers="own"`, so that the organizer's model loads.
+    if link.is_site and not link.is_described:
+        replica.local = _local_tensors.unshared(replica)
 
 
 def _next_strategy(
@@ -240,7 +265,7 @@ def _initial_tables_file(link: Launcher, tables: Tables) -> Iterator[str | None]
 def _save_other_tensors(link: Launcher, replica: Replica, variables: Variables) -> dict[str, str]:
     """Writes the part of the model file that a server does not train. Returns the variables of the rest."""
     saved = {key: name for key, name in replica.saved_names().items() if name in variables.places}
-    _model_file.save(link.directory / STATE_DICT_FILE, replica, without=saved)
+    _model_file.save(link.directory / STATE_DICT_FILE, replica, without=saved | replica.local_keys())
     return saved
 
 

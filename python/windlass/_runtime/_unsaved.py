@@ -38,7 +38,8 @@ class UnsavedCheck:
         if self._iterations.bit_count() > 1:
             return
         replica = self._replica
-        saved = itertools.chain(replica.read_each(replica.kinds()), [replica.own_state()], self._state)
+        own = *replica.read(replica.local).values(), replica.own_state()
+        saved = itertools.chain(replica.read_each(replica.kinds()), own, self._state)
         restored = {leaf for value in saved for _, leaf in self._leaves(value) if isinstance(leaf, bytes)}
         changed = {
             str(path[0])

@@ -75,7 +75,7 @@ def load_into(replica: Replica, path: Path, required: list[str]) -> None:
         stored = read(path)
     except READ_ERRORS as error:
         raise refused(f"cannot read the model in {path}: {error}", hint=hint) from error
-    own = replica.outline()
+    own = replica.outline() | replica.read(replica.local)
     # torch.compile adds this to every name.
     stored = {name if name in own else name.replace("_orig_mod.", ""): a for name, a in stored.items()}
     saved = replica.saved_outline().keys()

@@ -3,7 +3,7 @@
 import abc
 import contextlib
 import enum
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -62,10 +62,18 @@ class Replica(abc.ABC):
     has_running_loss = False
     # The embedding tables, whose rows are not among the tensors.
     tables = Tables({})
+    # The tensors that stay with this worker. They can be read and written, and the model file has them, but
+    # `kinds` and `outline` omit them, so no exchange can include them.
+    local: Sequence[str] = ()
 
     @abc.abstractmethod
+    def _all_kinds(self) -> dict[str, Kind]:
+        """Like `kinds`, but may include local tensors."""
+
     def kinds(self) -> dict[str, Kind]:
-        """Returns the name and the current kind of every tensor, in the same order on all workers."""
+        """Returns the name and the current kind of every shared tensor, in the same order on all workers."""
+        kinds, local = self._all_kinds(), set(self.local)
+        return {name: kind for name, kind in kinds.items() if name not in local} if local else kinds
 
     @abc.abstractmethod
     def read(self, names: Collection[str]) -> Named:
@@ -90,7 +98,7 @@ class Replica(abc.ABC):
         return False
 
     def read_all(self) -> Named:
-        """Returns every tensor."""
+        """Returns every shared tensor."""
         return self.read(self.kinds())
 
     def read_each(self, names: Collection[str]) -> Iterator[NDArray[Any]]:
@@ -132,15 +140,20 @@ class Replica(abc.ABC):
 
     def saved_outline(self) -> Named:
         """Like `outline`, for the contents of the model file."""
-        return self.outline()
+        return self.outline() | self.read(self.local)
 
     def read_saved(self, keys: Collection[str]) -> Named:
         """Like `read`, for the contents of the model file."""
         return self.read(keys)
 
     def saved_names(self) -> dict[str, str]:
-        """Returns the name of the tensor behind each key of the model file, where `kinds` has it."""
-        return {name: name for name in self.kinds()}
+        """Returns the name of the tensor behind each key of the model file, where `read` knows it."""
+        return {name: name for name in self._all_kinds()}
+
+    def local_keys(self) -> dict[str, str]:
+        """Like `saved_names`, for the local tensors."""
+        local = set(self.local)
+        return {key: name for key, name in self.saved_names().items() if name in local} if local else {}
 
     def shared_state(self) -> Any:
         """Returns what a restart needs besides the tensors, such as optimizer state, for `_tree.dumps`.

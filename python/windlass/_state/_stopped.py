@@ -13,7 +13,7 @@ class StoppedModel:
     def __init__(self, replica: Replica, large_base: Mapping[str, str], directory: Path) -> None:
         """Omits the tensors that still have the checksums in `large_base`, unless they are unfrozen."""
         self._replica = replica
-        self._trained = self._copy(replica.names_of(Kind.PARAMETER))
+        self._trained = self._copy([*replica.names_of(Kind.PARAMETER), *replica.local])
         others = replica.checksums(replica.names_of(Kind.FROZEN, Kind.STATISTIC, Kind.EXACT))
         self._omitted = {name for name, _ in others.items() & large_base.items()}
         self._checksums = {name: checksum for name, checksum in others.items() if name not in self._omitted}

@@ -11,6 +11,7 @@ from numpy.typing import NDArray
 from .._errors import refused, warn
 from .._runtime._federation import exit_after_study
 from .._state import _model_file
+from .._state._local_tensors import warn_if_untrained
 from .._state._progress import Loop, Place, Position
 from .._windlass import StudyComplete, WindlassError
 from .scaling import SiteScaling
@@ -37,6 +38,8 @@ class Site(Updates):
                 "`--validate-only` requires a script that validates",
                 hint="pass validate= to join(), or validation_data to a Keras fit()",
             )
+        if self._validates_only:
+            warn_if_untrained(self.replica)
 
     def load_pulled(self) -> None:
         super().load_pulled()
@@ -159,6 +162,8 @@ class Site(Updates):
             while not path.exists():
                 time.sleep(_POLL_SECONDS)
             _model_file.load_into(self.replica, path, self.variables.names)
+            # The file has the local tensors too, and a later download must get the same ones.
+            self._local_tensors.save()
             self._leave()
 
     def mean(self, value: NDArray[np.float64], weight: float, key: str) -> NDArray[np.float64]:

@@ -11,8 +11,11 @@ import numpy as np
 from .._errors import note, refused, warn
 from .._runtime._connection import Connection
 from .._runtime._federation import report_validation
+from .._state import _model_file
 from .._state._layout import Flat
-from .._state._replica import Loss, Replica
+from .._state._local_tensors import SITE_DIRECTORY, LocalTensors
+from .._state._measures import is_finite
+from .._state._replica import Loss, Named, Replica
 from .._windlass import WindlassError
 from .pushing import Pushing
 from .spikes import SpikeCheck
@@ -48,6 +51,10 @@ class Updates(Pushing):
         )
         checks_first = replica.is_copy and not self._takes_local_steps
         self._spikes = None if is_plain_average or launcher.size == 1 else SpikeCheck(checks_first)
+        directory = SITE_DIRECTORY if launcher.is_site else f"worker-{launcher.rank}.local"
+        self._local_tensors = LocalTensors(replica, launcher.directory / directory)
+        # The local tensors that an earlier process of this worker has left.
+        self._inherited: Named = {}
 
     @property
     def _delta(self) -> Flat:
@@ -55,9 +62,20 @@ class Updates(Pushing):
 
     def start(self) -> None:
         super().start()
+        if self.replica.local and not self.client.validates_only():
+            self._inherited = self._local_tensors.read(None if self._has_no_more_steps else self.step)
+            self._load_inherited()
         if self.launcher.is_lockstep:
             self._first_step = self.step
             self._board.announce(f"pulled for training {self.progress.training}", b"yes")
+
+    def _load_inherited(self) -> None:
+        if self._inherited:
+            self.replica.write(self._inherited)
+
+    def _catch_up(self) -> None:
+        super()._catch_up()
+        self._load_inherited()
 
     def load_pulled(self) -> None:
         if self._protected is None:
@@ -189,6 +207,16 @@ class Updates(Pushing):
         self._after_pull()
         self._last_sync = time.monotonic()
 
+    def _before_push(self) -> None:
+        super()._before_push()
+        if not self.replica.local:
+            return
+        if is_finite(self._delta):
+            self._local_tensors.save()
+        else:
+            # The update is discarded, but no pull would repair these.
+            self.replica.write(self._local_tensors.read())
+
     def _update_norm(self) -> float:
         ignored = {*self._frozen, *self.variables.statistics}
         parts = (self._delta[place] for name, place in self.variables.places.items() if name not in ignored)
@@ -196,6 +224,10 @@ class Updates(Pushing):
 
     def _prepare(self) -> None:
         super()._prepare()
+        if self._inherited:
+            self._load_inherited()
+        else:
+            self._local_tensors.save()
         if not (self.has_loaded_weights or self._has_no_more_steps):
             self._validate()
 
@@ -205,6 +237,12 @@ class Updates(Pushing):
             self._validate()
 
     def _validate(self, is_final: bool = False) -> None:
+        if is_final:
+            self._local_tensors.save()
+        elif self.replica.local:
+            # Any round of a study may turn out to be the best. The site's launcher removes the others.
+            may_be_best = self.launcher.is_site and self.launcher.mode == "fedavg"
+            self._local_tensors.save_round(self.step, retains_earlier=may_be_best)
         if self.validate is not None:
             report_validation(self.client, self.validate, is_final)
 
@@ -266,6 +304,11 @@ class Updates(Pushing):
     def _finish(self) -> None:
         super()._finish()
         self._validate(is_final=True)
+        if self.replica.local:
+            self._local_tensors.remove_rounds()
+            _model_file.save(
+                self.launcher.directory / f"worker-{self.launcher.rank}.safetensors", self.replica
+            )
 
     def _notice_replaced_weights(self) -> None:
         """Weights that are copied in, such as a moving average, must not reach the outer optimizer."""

@@ -1,6 +1,6 @@
 """Distributed training of a pytree of JAX arrays."""
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
 
 import jax
@@ -31,6 +31,8 @@ class join:  # noqa: N801, because it is used like a function
         validate: In fedavg and fedbuff, a function that takes the pytree and returns its metrics on this
             worker's held-out data, together with the number of examples: `{"accuracy": 0.9}, 500`. It is
             called on every global model before local training, and on the final one.
+        local: In federated modes, the names of the leaves that stay with this worker, such as
+            `["*head*"]`, where `*` matches any text. They are never sent, but its final model has them.
 
     Raises:
         Refused: If the structure or the shapes of the pytree differ between workers.
@@ -50,12 +52,14 @@ class join:  # noqa: N801, because it is used like a function
         params: Any,
         evaluate: Callable[[Any], Any] | None = None,
         validate: Callable[[Any], Any] | None = None,
+        *,
+        local: str | Sequence[str] = (),
     ) -> None:
         global _latest
         link = launcher()
         # These are the parameters while there is no training: without the launcher, and after `finish`.
         self._params = params if link is None else None
-        self._training = _latest = None if link is None else Training(link, params, evaluate, validate)
+        self._training = _latest = None if link is None else Training(link, params, evaluate, validate, local)
 
     @property
     def params(self) -> Any:

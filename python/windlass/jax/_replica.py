@@ -65,7 +65,7 @@ class TreeReplica(Replica):
         )
         return Kind.STATISTIC if is_moment or "batch_stats" in name else Kind.PARAMETER
 
-    def kinds(self) -> dict[str, Kind]:
+    def _all_kinds(self) -> dict[str, Kind]:
         return self._kinds
 
     def read(self, names: Collection[str]) -> Named:

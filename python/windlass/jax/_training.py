@@ -13,6 +13,7 @@ from .._errors import note, refused, warn
 from .._runtime import _partition
 from .._runtime._launcher import Launcher
 from .._session import session
+from .._state._local_tensors import Patterns
 from .._state._replica import Kind, Loss, Named
 from .._strategies import Average, Updates, choose
 from ._checksums import Checksums
@@ -36,6 +37,7 @@ class Training:
         params: Any,
         evaluate: Callable[[Any], Any] | None,
         validate: Callable[[Any], Any] | None,
+        local: Patterns,
     ) -> None:
         self.exchange: Exchange | None = None
         if (previous := session.current) is not None:
@@ -51,6 +53,7 @@ class Training:
             own_examples=own,
             evaluate=None if evaluate is None else lambda: evaluate(replica.tree()),
             validate=None if validate is None else lambda: validate(replica.tree()),
+            local=local,
         )
         strategy.prepare()
         replica.progress = strategy.progress

@@ -1,6 +1,6 @@
 """Distributed training of a Keras model, through a callback for `model.fit`."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import keras
@@ -30,6 +30,8 @@ class Share(keras.callbacks.Callback):  # type: ignore[misc]
             determines how often the model is evaluated. Examples are counted from the batches themselves.
         evaluate: A function that takes the model and returns an accuracy or a dict of metrics, as
             `model.evaluate(x, y, return_dict=True)` does. A separate process calls it during training.
+        local: In federated modes, the names of the weights that stay with this worker, such as
+            `["*head/*"]`, where `*` matches any text. They are never sent, but its final model has them.
 
     Raises:
         Refused: From `fit`, if the model differs between workers, the version of Keras is not supported, or
@@ -41,12 +43,18 @@ class Share(keras.callbacks.Callback):  # type: ignore[misc]
         model.fit(x, y, batch_size=64, epochs=10, callbacks=[windlass.keras.Share()])
     """
 
-    def __init__(self, batch_size: int = 32, evaluate: Callable[[Any], Any] | None = None) -> None:
+    def __init__(
+        self,
+        batch_size: int = 32,
+        evaluate: Callable[[Any], Any] | None = None,
+        *,
+        local: str | Sequence[str] = (),
+    ) -> None:
         super().__init__()
-        self._batch_size, self._evaluate = batch_size, evaluate
+        self._options = _fit.Options(batch_size, evaluate, local)
 
     def set_model(self, model: Any) -> None:
         """Internal: adds the callbacks that do the work to the list that this one is in."""
         super().set_model(model)
         if not is_alone():
-            _fit.attach(model, self._batch_size, self._evaluate)
+            _fit.attach(model, self._options)

@@ -2,7 +2,7 @@
 
 import contextlib
 from collections.abc import Callable, Iterator, Mapping
-from typing import Any
+from typing import Any, NamedTuple
 
 import keras
 
@@ -13,6 +13,7 @@ from .._runtime import _partition
 from .._runtime._launcher import launcher, world_size
 from .._session import session
 from .._state import _tree
+from .._state._local_tensors import Patterns
 from .._state._progress import Cursor
 from .._state._replica import Kind
 from .._strategies import Average, choose
@@ -21,13 +22,20 @@ from ._internals import replaced
 from ._loss import check_loss
 from ._replica import KerasReplica
 
-Evaluate = Callable[[Any], Any] | None
+
+class Options(NamedTuple):
+    """The arguments of `Share`."""
+
+    batch_size: int
+    evaluate: Callable[[Any], Any] | None
+    local: Patterns
+
 
 # Undoes the changes of the latest `fit` to its model. Callbacks do not learn that `fit` has raised an error.
 _unfinished = contextlib.ExitStack()
 
 
-def attach(model: Any, batch_size: int, evaluate: Evaluate) -> None:
+def attach(model: Any, options: Options) -> None:
     """Surrounds the callbacks of the calling list, so that their order does not matter."""
     _internals.check_support()
     link, callbacks = launcher(), _internals.calling_list()
@@ -36,7 +44,7 @@ def attach(model: Any, batch_size: int, evaluate: Evaluate) -> None:
     if link.rank or link.is_evaluator:
         # Keras is iterating over this list, and the replaced callbacks must not get the model.
         callbacks.callbacks[:] = map(_callbacks.without_files, callbacks.callbacks)
-    last = _Last(callbacks, batch_size, evaluate)
+    last = _Last(callbacks, options)
     callbacks.callbacks = [_First(last), *_callbacks.with_csv_rows(callbacks.callbacks), last]
     callbacks._async_train = False
 
@@ -60,9 +68,9 @@ def warn_about_unshared_fits() -> None:
 class _Last(keras.callbacks.Callback):  # type: ignore[misc]
     """Runs after the script's callbacks, and sees what they have done."""
 
-    def __init__(self, callbacks: Any, batch_size: int, evaluate: Evaluate) -> None:
+    def __init__(self, callbacks: Any, options: Options) -> None:
         super().__init__()
-        self._arguments = callbacks, batch_size, evaluate
+        self._arguments = callbacks, options
 
     def on_train_begin(self, logs: Any = None) -> None:
         self.fit = _Fit(*self._arguments)
@@ -102,13 +110,13 @@ class _First(keras.callbacks.Callback):  # type: ignore[misc]
 class _Fit:
     """Joins the run when it is created, and then supplies the steps of `fit`."""
 
-    def __init__(self, callbacks: Any, batch_size: int, evaluate: Evaluate) -> None:
+    def __init__(self, callbacks: Any, options: Options) -> None:
         _unfinished.close()
         self._changes = _unfinished.enter_context(contextlib.ExitStack())
         fit = _internals.fit_locals()
         self._model, self._callbacks = fit["self"], callbacks
         self._source = _data.Source(fit["epoch_iterator"])
-        self._join(batch_size, evaluate, fit)
+        self._join(options, fit)
         # The examples and the logs of the epoch so far, and whether a callback has asked to stop.
         self._state = self._replica.epoch_state
         self._state.update(examples=0, logs={}, stops=False)
@@ -120,7 +128,8 @@ class _Fit:
         self._resume(self._model._initial_epoch or fit["initial_epoch"], fit["epochs"])
         self._changes.enter_context(replaced(self._source.iterator, _enumerate_iterator=self._steps))
 
-    def _join(self, batch_size: int, evaluate: Evaluate, fit: Mapping[str, Any]) -> None:
+    def _join(self, options: Options, fit: Mapping[str, Any]) -> None:
+        batch_size, evaluate, local = options
         link, model, earlier = launcher(), self._model, session.latest
         assert link is not None
         _backends.build(model, self._source.iterator._get_iterator)
@@ -135,6 +144,7 @@ class _Fit:
             examples=self._source.total_examples(batch_size),
             evaluate=None if evaluate is None else lambda: evaluate(model),
             validate=(lambda: _validation.evaluate(replica, fit)) if validates else None,
+            local=local,
         )
         strategy.prepare()
         replica.diverge_seeds(link.rank)

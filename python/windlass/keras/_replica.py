@@ -40,7 +40,7 @@ class KerasReplica(Replica):
         self._shapes = [tuple(weight.shape) for weight in weights]
         # Keras numbers the layers of a second model on from the first, but the servers know the first names.
         is_alike = isinstance(earlier, KerasReplica) and earlier._shapes == self._shapes
-        names = list(earlier.kinds()) if earlier is not None and is_alike else _unique_names(weights)
+        names = list(earlier.saved_names()) if earlier is not None and is_alike else _unique_names(weights)
         self._weights = dict(zip(names, weights, strict=True))
         self._trainable = {id(v) for layer in model._flatten_layers() for v in layer._trainable_variables}
         self._kinds = {name: self._kind(weight) for name, weight in self._weights.items()}
@@ -55,7 +55,7 @@ class KerasReplica(Replica):
             return Kind.PARAMETER
         return Kind.FROZEN if id(weight) in self._trainable else Kind.STATISTIC
 
-    def kinds(self) -> dict[str, Kind]:
+    def _all_kinds(self) -> dict[str, Kind]:
         return {
             name: self._kind(self._weights[name]) if kind is Kind.FROZEN else kind
             for name, kind in self._kinds.items()

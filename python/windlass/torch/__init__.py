@@ -36,6 +36,7 @@ def join(
     *,
     share: Literal["auto", "average", "gradients", "updates"] = "auto",
     buffers: Literal["mean", "own"] = "mean",
+    local: str | Sequence[str] = (),
     evaluate: Callable[[Any], Any] | None = None,
     validate: Callable[[Any], Any] | None = None,
     scheduler: Any = None,
@@ -60,6 +61,8 @@ def join(
             `"average"`, `"gradients"` and `"updates"` that the mode and the optimizer allow.
         buffers: `"mean"` averages floating-point buffers, such as BatchNorm statistics, across workers.
             `"own"` keeps all buffers local.
+        local: In federated modes, the names of the parameters and buffers that stay with this worker, such as
+            `["head.*"]`, where `*` matches any text. They are never sent, but its final model has them.
         evaluate: A function that takes `model` and returns an accuracy or a dict of metrics. A separate
             process calls it during training, in eval mode and with gradients disabled.
         validate: In fedavg and fedbuff, a function that takes `model` and returns its metrics on this
@@ -104,6 +107,7 @@ def join(
             loader,
             share=share,
             buffers=buffers,
+            local=local,
             evaluate=None if evaluate is None else lambda: _in_eval_mode(evaluate, model),
             validate=None if validate is None else lambda: _in_eval_mode(validate, model),
             schedulers=[] if scheduler is None else _as_list(scheduler),

@@ -68,9 +68,9 @@ class DdpReplica(TorchReplica):
     def parameters(self) -> dict[str, torch.Tensor]:
         return self._trained
 
-    def kinds(self) -> dict[str, Kind]:
+    def _all_kinds(self) -> dict[str, Kind]:
         # A script may freeze parameters for a part of each step, as a GAN does.
-        return super().kinds() | dict.fromkeys(self._trained, Kind.PARAMETER)
+        return super()._all_kinds() | dict.fromkeys(self._trained, Kind.PARAMETER)
 
     def has_its_parameters(self) -> bool:
         """Whether the trained parameters are still part of the modules."""

@@ -1,7 +1,7 @@
 """Checks the arguments of `join`, and starts the training that they ask for."""
 
 import dataclasses
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from torch import nn
@@ -46,6 +46,7 @@ class Request:
     partition: bool = True
     resume: bool = True
     labels: Any = None
+    local: str | Sequence[str] = ()
 
 
 def start(
@@ -59,6 +60,12 @@ def start(
         _warn_about_extra_state(request.models)
     private = _privacy.wrappers_of([*request.optimizers, *replica.state.optimizers()])
     training = _start(request, link, replica, loader, bool(private))
+    if link.is_federated and replica.shares_extra_parameters():
+        warn(
+            "the optimizer has parameters outside the model that was passed to join(), and they are shared "
+            "too, unless local= selects them",
+            hint='pass the whole model, and add local=["head.*"] to keep a part named head at each site',
+        )
     if private:
         training.privacy = _privacy.Privacy(link, private)
         if loader is not None and not loader.is_guessed:
@@ -158,6 +165,7 @@ def _start(
         validate=request.validate,
         optimizer=optimizer if share == "gradients" else None,
         resume=request.resume,
+        local=request.local,
     )
     if isinstance(strategy, Average) and not is_island():
         return AverageTraining(strategy, replica)

@@ -74,7 +74,7 @@ class IslandReplica(TorchReplica):
 
     def copy_from_leader(self) -> None:
         """Makes the tensors that are not sharded equal. All processes call this."""
-        for tensor in self._tensors().values():
+        for tensor in (self._tensors() if self._averages_buffers else self.parameters()).values():
             if not is_dtensor(tensor):
                 tensor.data.copy_(_group.leaders(tensor))
 

@@ -45,7 +45,7 @@ class TorchReplica(Replica):
         known = {id(parameter) for parameter in self.parameters().values()}
         others = {id(p): p for o in optimizers for p in _registry.parameters_of(o) if id(p) not in known}
         self._extra = {f"parameter{index}": parameter for index, parameter in enumerate(others.values())}
-        tensors = self.parameters() | self._buffers()
+        tensors = self._tensors()
         for name, tensor in tensors.items():
             if nn.parameter.is_lazy(tensor):
                 raise refused(f"{name} is not initialized yet", hint="call the model once before it joins")
@@ -93,7 +93,15 @@ class TorchReplica(Replica):
         return {name: b for name, b in _unique(list(self._named("named_buffers"))).items() if not b.is_sparse}
 
     def _tensors(self) -> dict[str, torch.Tensor]:
-        return self.parameters() | (self._buffers() if self._averages_buffers else {})
+        return self.parameters() | self._buffers()
+
+    def _shared_tensors(self) -> dict[str, torch.Tensor]:
+        tensors, local = self._tensors() if self._averages_buffers else self.parameters(), set(self.local)
+        return {name: tensor for name, tensor in tensors.items() if name not in local}
+
+    def shares_extra_parameters(self) -> bool:
+        """Whether any shared parameter belongs to an optimizer, but to none of the modules."""
+        return any(name not in self.local for name in self._extra)
 
     def names_in(self, module: nn.Module, without: Collection[str] = ()) -> list[str]:
         """Returns the replica's names for a module's tensors, except for those with the given keys."""
@@ -103,9 +111,9 @@ class TorchReplica(Replica):
         )
         skipped = set(without)
         found = {id(tensor) for key, tensor in named if key not in skipped}
-        return [name for name, tensor in self._tensors().items() if id(tensor) in found]
+        return [name for name, tensor in self._shared_tensors().items() if id(tensor) in found]
 
-    def kinds(self) -> dict[str, Kind]:
+    def _all_kinds(self) -> dict[str, Kind]:
         def is_float(tensor: torch.Tensor) -> bool:
             return tensor.is_floating_point() or tensor.is_complex()
 
@@ -161,7 +169,7 @@ class TorchReplica(Replica):
         return {name: to_numpy(_from_numpy(array).to(tensors[name].dtype)) for name, array in written.items()}
 
     def outline(self) -> Named:
-        return {name: _outline(tensor) for name, tensor in self._tensors().items()}
+        return {name: _outline(tensor) for name, tensor in self._shared_tensors().items()}
 
     def _measure(self, names: Collection[str], measure: Callable[[torch.Tensor], torch.Tensor]) -> Named:
         results = download([measure(self._contents(tensor)) for tensor in self._select(names)])
@@ -194,7 +202,7 @@ class TorchReplica(Replica):
             if parameter.requires_grad
         ]
         return HostBytes(
-            now=sum(t.nbytes for t in (self.parameters() | self._buffers()).values() if t.is_cpu),
+            now=sum(t.nbytes for t in self._tensors().values() if t.is_cpu),
             added=sum(p.nbytes for p in trained if p.is_cpu) + sum(size for p, size in states if p.is_cpu),
             saved=sum(size for _, size in states),
         )
@@ -246,7 +254,8 @@ class TorchReplica(Replica):
         self.state.rewind(state, steps)
 
     def own_state(self) -> Any:
-        buffers = {} if self._averages_buffers else self._buffers()
+        shared = self._shared_tensors()
+        buffers = {name: buffer for name, buffer in self._buffers().items() if name not in shared}
         return buffers, {key: generator.get_state() for key, generator in _loader_generators().items()}
 
     def load_own_state(self, state: Any) -> None:
