@@ -148,7 +148,9 @@ impl Joined {
 
     /// Describes a push. One without new examples, such as a second optimizer's, has the weight of the previous push.
     pub(crate) fn batch(&mut self, examples: u32, loss: f32) -> Work {
-        self.weight = if examples == 0 { self.weight } else { examples };
+        // Each example counts once toward the weight, however many local epochs have repeated it.
+        let epochs = self.client.plan().mode.local().map_or(1, |local| local.passes);
+        self.weight = if examples == 0 { self.weight } else { examples.div_ceil(epochs) };
         Work { examples: self.weight, ..self.client.batch(examples, loss) }
     }
 

@@ -7,10 +7,14 @@ Windlass trains the modules whose parameters the script's optimizers update, and
 import os
 import runpy
 import sys
+from typing import TYPE_CHECKING
 
 from ._runtime import _torchrun
 from ._runtime._launcher import Launcher, is_alone, launcher
 from ._session import session
+
+if TYPE_CHECKING:
+    from .torch._drivers._automatic import Automatic
 
 _USAGE = "usage: python -m windlass (SCRIPT | -m MODULE) [ARGUMENT]..."
 
@@ -23,14 +27,17 @@ def main() -> None:
     link = None if _torchrun.is_inside_torchrun() else launcher()
     if link is not None:
         _torchrun.set_variables(link)
-    if not is_alone():
-        _install(link)
+    automatic = None if is_alone() else _install(link)
     try:
         _run_script()
     except Exception as error:
         if link is not None and _lacks_gpus(link):
             _torchrun.run_again(f"it may need all GPUs of the node ({type(error).__name__}: {error})")
+        if link is not None and link.is_site and "world size" in str(error):
+            error.add_note("hint: a site has one process, unless you pass `--nproc-per-worker N`")
         raise
+    if automatic is not None:
+        automatic.after_script()
 
 
 def _run_script() -> None:
@@ -42,7 +49,7 @@ def _run_script() -> None:
         runpy.run_path(sys.argv[0], run_name="__main__")
 
 
-def _install(link: Launcher | None) -> None:
+def _install(link: Launcher | None) -> "Automatic | None":
     import torch
 
     from .torch._drivers._automatic import Automatic
@@ -64,6 +71,7 @@ def _install(link: Launcher | None) -> None:
         from .torch import _distributed
 
         _distributed.substitute_backends(before_process_group)
+    return automatic
 
 
 def _lacks_gpus(link: Launcher) -> bool:

@@ -38,6 +38,10 @@ class Epoch(abc.ABC):
         """Whether `next` may return a batch. This must be the same on all workers, and load nothing."""
         return True
 
+    def is_exhausted(self) -> bool:
+        """Whether `next` is known to return no batch. Finding that out may load one."""
+        return not self.may_have_next()
+
     @abc.abstractmethod
     def next(self) -> Batch | None:
         """Loads the next batch, or returns None at the end."""
@@ -71,11 +75,19 @@ class StreamEpoch(Epoch):
         if is_repeatable:
             self._batches = _checking_first(self._batches, saved.get("first"), cursor.details)
         self._filler: Any = _END
+        # What `is_exhausted` has loaded.
+        self._ahead: list[Any] = []
         for self._filler in itertools.islice(self._batches, self._delivered):  # noqa: B020
             pass
 
+    def is_exhausted(self) -> bool:
+        if self._strategy.averages:
+            return False  # Fillers may follow.
+        self._ahead = self._ahead or [next(self._batches, _END)]
+        return self._ahead[0] is _END
+
     def next(self) -> Batch | None:
-        data = next(self._batches, _END)
+        data = self._ahead.pop() if self._ahead else next(self._batches, _END)
         examples = 0 if data is _END else self._count_examples(data)
         sizes = self._gather_sizes(examples)
         if not any(sizes):

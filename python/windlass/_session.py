@@ -12,7 +12,7 @@ from ._errors import refused, warn
 from ._runtime import _agreement, _exit, _partition
 from ._runtime._connection import Connection, ServerOptimizer, restarting
 from ._runtime._launcher import Launcher, launcher
-from ._state import _local_tensors, _model_file, _random, _tree
+from ._state import _local_tensors, _model_file, _random, _study_names, _tree
 from ._state._evaluated_rows import EvaluatedRows, saved_rows
 from ._state._layout import Flat
 from ._state._replica import Kind, Replica
@@ -132,6 +132,8 @@ def begin(
         validate = None
         warn(f"validate= has no effect with `--mode {link.mode}`", hint="pass evaluate= for this mode")
     _select_local(link, replica, local, evaluates=evaluate is not None)
+    if link.study_variables:
+        replica.study_names = _study_names.match(replica, link.study_variables)
     if (previous := session.current) is not None:
         previous.finish()
     with replica.caching_reads():

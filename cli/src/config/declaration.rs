@@ -21,6 +21,18 @@ impl RunConfig {
             return Err(Failure::usage("`--partition` cannot be used with train_clients() or a Flower app")
                 .with_hint("each client loads its own data, so partition it in the script"));
         }
+        if plan.mode.local().is_some_and(|local| local.passes > 1) {
+            if script.share.is_none() {
+                return Err(Failure::usage(
+                    "`--local-epochs` cannot be used with train_clients() or a Flower app",
+                )
+                .with_hint("set the epochs in the function that trains a client"));
+            }
+            if plan.training.interval.is_some() {
+                return Err(Failure::usage("`--local-epochs` cannot be used with `--sync-every`")
+                    .with_hint("both set the length of a round, so remove one"));
+            }
+        }
         let optimizer_flag = OPTIMIZER_FLAGS.into_iter().find(|flag| self.given.has(flag));
         if let (Some(flag), Some(optimizer)) = (optimizer_flag, &script.optimizer) {
             let message = format!("`--{flag}` conflicts with the script's own server optimizer, {optimizer}");

@@ -156,7 +156,7 @@ pub(super) const RULES: &[Rule] = &[
     rule("aggregate",          All,             ROUNDS,    Keeps(|c, p| c.settings.federated.aggregate == p.aggregation.rule)).neutral("mean"),
     rule("weight-max",         All,             ROUNDS,    Keeps(|c, p| c.settings.federated.weight_max == p.aggregation.weight_max)),
     rule("hosting",            All,             ROUNDS,    Keeps(|c, p| is_left_to_script(c, "hosting") || rounds(p, |r| r.hosting == hosting(c, None)))),
-    rule("local-epochs",       NoScript,        FEDERATED, Keeps(|c, p| same_local(c, p, |l| l.passes))).neutral("1"),
+    rule("local-epochs",       All,             FEDERATED, Keeps(|c, p| same_local(c, p, |l| l.passes))).neutral("1"),
     rule("local-steps",        NoScript,        FEDERATED, Keeps(|c, p| same_local(c, p, |l| l.steps))),
     rule("local-lr",           NoScript,        FEDERATED, Changes).neutral("0.1"),
     rule("local-lr-decay",     NoScript,        FEDERATED, Keeps(|c, p| same_local(c, p, |l| l.rate_decay))).neutral("1"),

@@ -184,8 +184,10 @@ impl List {
             }
         };
         self.add_unless("staleness-scaling", scaling, StalenessScaling::None);
-        if let (Some(local), false) = (mode.local(), self.is_script) {
-            self.local_work(local);
+        match mode.local() {
+            Some(local) if self.is_script => self.add_unless("local-epochs", local.passes, 1),
+            Some(local) => self.local_work(local),
+            None => {}
         }
     }
 

@@ -17,6 +17,10 @@ class Hello:
     every_steps: int | None
     every_seconds: int | None
     syncs_in_background: bool
+    # The epochs of a federated round, unless the run uses --sync-every.
+    local_epochs: int
+    # For a site, the names of its study's variables, in order.
+    study_variables: list[str]
     # The run directory, where a worker saves the state that it needs after a restart.
     directory: Path
     # The name of the run directory in the user's command.

@@ -84,7 +84,7 @@ class LocalTensors:
             return {}
         hint = f"to train the local tensors again from their initial values, remove {self._directory}"
         try:
-            stored = _model_file.read(file)
+            stored = self._replica.with_own_names(_model_file.read(file))
         except _model_file.READ_ERRORS as error:
             raise refused(f"cannot read {file}: {error}", hint=hint) from error
         outline = self._replica.saved_outline()
@@ -98,4 +98,5 @@ class LocalTensors:
     def _write(self, stem: str) -> None:
         if self._names:
             self._directory.mkdir(exist_ok=True)
-            _model_file.write(self._file(stem), self._replica.read_saved(self._names))
+            saved = self._replica.read_saved(self._names).items()
+            _model_file.write(self._file(stem), {self._replica.study_name(key): a for key, a in saved})

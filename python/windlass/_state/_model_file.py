@@ -72,7 +72,7 @@ def load_into(replica: Replica, path: Path, required: list[str]) -> None:
     """Loads a file that has the required tensors, and none that the model lacks."""
     hint = "pass a model with the same architecture to `--init-from`"
     try:
-        stored = read(path)
+        stored = replica.with_own_names(read(path))
     except READ_ERRORS as error:
         raise refused(f"cannot read the model in {path}: {error}", hint=hint) from error
     own = replica.outline() | replica.read(replica.local)

@@ -65,6 +65,10 @@ class Replica(abc.ABC):
     # The tensors that stay with this worker. They can be read and written, and the model file has them, but
     # `kinds` and `outline` omit them, so no exchange can include them.
     local: Sequence[str] = ()
+    # Whether a restarted script can be given empty epochs until it reaches its position. A trainer cannot.
+    skips_batches = True
+    # At a site, the study's name for each tensor and each key of the model file, in the study's order.
+    study_names: Mapping[str, str] = {}
 
     @abc.abstractmethod
     def _all_kinds(self) -> dict[str, Kind]:
@@ -96,6 +100,15 @@ class Replica(abc.ABC):
     def differs_from_sample(self) -> bool:
         """Whether most of those elements have changed since."""
         return False
+
+    def study_name(self, name: str) -> str:
+        """Returns the name under which the servers and their model files know a tensor."""
+        return self.study_names.get(name, name)
+
+    def with_own_names(self, arrays: Named) -> Named:
+        """Undoes `study_name`."""
+        own = {theirs: name for name, theirs in self.study_names.items()}
+        return {own.get(name, name): array for name, array in arrays.items()}
 
     def read_all(self) -> Named:
         """Returns every shared tensor."""

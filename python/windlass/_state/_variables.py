@@ -19,6 +19,7 @@ class Variables:
 
     def __init__(self, replica: Replica, share: str, is_released_format: bool) -> None:
         kinds, arrays = replica.kinds(), replica.outline()
+        kinds = {name: kinds[name] for name in (*replica.study_names, *kinds) if name in kinds}
         frozen = [name for name, kind in kinds.items() if kind is Kind.FROZEN]
         # These are neither variables nor part of the saved state. Every worker loads them by itself.
         self.omitted = set(frozen) if is_released_format else large_frozen(replica)
@@ -33,7 +34,7 @@ class Variables:
         self.statistics = [name for name in self.names if kinds[name] is Kind.STATISTIC]
         self.layout = FlatLayout(arrays[name] for name in self.names)
         self.places = dict(zip(self.names, self.layout.slices, strict=True))
-        self.declared = list(zip(self.names, self.layout.shapes, strict=True))
+        self.declared = list(zip(map(replica.study_name, self.names), self.layout.shapes, strict=True))
 
     def empty(self) -> Flat:
         """Returns an uninitialized buffer."""

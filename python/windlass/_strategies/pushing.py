@@ -22,7 +22,7 @@ from .base import Strategy, shows_own_checkpoint
 from .board import Board
 from .local_state import LocalState
 
-_EXAMPLES_PER_PUSH_MAX = 1 << 24
+_WEIGHT_MAX, _EXAMPLES_PER_PUSH_MAX = 1 << 24, (1 << 32) - 1
 # For a tensor up to this size, a copy is cheaper than a checksum.
 _SMALL_BYTES = 4096
 # How PyTorch, Keras and Flax name a running variance.
@@ -174,7 +174,7 @@ class Pushing(Strategy):
         self.client.forget_pull()
         state = self._fetch(self.values, with_state) if with_values else self.client.fetch(None, with_state)
         if len(state):
-            tensors, kinds = _tree.loads(state)["tensors"], self.replica.kinds()
+            tensors, kinds = self.replica.with_own_names(_tree.loads(state)["tensors"]), self.replica.kinds()
             # Joining has read these already.
             own = self.replica.read([n for n in tensors if n in kinds and n not in self.variables.places])
             self.replica.write({n: tensors[n] for n, a in own.items() if not np.array_equal(a, tensors[n])})
@@ -211,6 +211,9 @@ class Pushing(Strategy):
 
     def _head_for(self, position: Position, snapshot: dict[str, Any]) -> None:
         position, rewinds = self._match_snapshot(position, snapshot)
+        if not self.replica.skips_batches:
+            # The script begins with its first epoch again, but with the saved optimizer and schedule.
+            position = self.progress.position(Place.BATCH)._replace(steps=position.steps)
 
         def on_arrival() -> None:
             self.connection.is_skipping = False
@@ -236,6 +239,8 @@ class Pushing(Strategy):
         saved = _tree.loads(snapshot["progress"]) | {"cursors": {}} if snapshot else None
         self.connection.is_skipping = True
         self.progress.head_for(Target(position, saved, on_arrival, self.connection.start_over))
+        if not self.replica.skips_batches:
+            self.progress.arrive()
 
     def _model_digest(self) -> str:
         return _tree.digest(self.replica.read_each(self.variables.names))
@@ -394,7 +399,7 @@ class Pushing(Strategy):
                 self.connection.diverge(f"the update of worker {self.launcher.rank} is not finite")
             discard_update(self.client, self.client.worker(), self.launcher.is_site)
             return self._record_step(self.client.pull(self.values))
-        examples = min(examples, _EXAMPLES_PER_PUSH_MAX)
+        examples = min(examples, _WEIGHT_MAX * self.launcher.local_epochs, _EXAMPLES_PER_PUSH_MAX)
         loss = math.nan if loss is None else float(loss)
         self._record_step(self.client.push_pull(pieces, examples, loss, self.values, None, lr, in_background))
 

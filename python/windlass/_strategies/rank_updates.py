@@ -58,7 +58,8 @@ class RankUpdates(Updates):
         self._wait_for_background_push()
 
     def _finish(self) -> None:
-        self._is_finishing = True
+        # Validation may use the script's process group, which is closed by now.
+        self._is_finishing, self.validate = True, None
         edits = {} if self.has_loaded_weights else self._final_edits()
         self._push_remainder()
         self.client.finish_training(0)

@@ -39,6 +39,8 @@ class Updates(Pushing):
         self._syncs_in_background = launcher.takes_local_steps and launcher.syncs_in_background
         # Local progress since the last push.
         self._local_steps, self._local_examples, self._last_sync = 0, 0, time.monotonic()
+        # The value of `_local_steps` at the end of each of this round's epochs.
+        self._epoch_ends: set[int] = set()
         self._loss_sum, self._loss_examples, self._batch_size = 0.0, 0, 1
         self._background_push: threading.Thread | None = None
         # The checksums of the variables that pulls leave alone, or None before the first pull.
@@ -167,7 +169,8 @@ class Updates(Pushing):
             loop = self.progress.loop
             is_ended_by_script = self.progress.is_in_epoch or loop is not None and not loop.counts_steps
             is_ended_by_script = is_ended_by_script and not self.replica.is_copy
-            return not is_ended_by_script and 0 < self.epoch_examples <= self._local_examples
+            round_examples = self.epoch_examples * self.launcher.local_epochs
+            return not is_ended_by_script and 0 < round_examples <= self._local_examples
         steps, seconds = self.launcher.every_steps, self.launcher.every_seconds
         if seconds is not None:
             return time.monotonic() - self._last_sync >= seconds
@@ -176,14 +179,16 @@ class Updates(Pushing):
     def end_epoch(self) -> None:
         # Outside a step, the script would not see the pulled parameters, and would continue from its own.
         if not self.replica.is_copy:
-            self.end_round()
+            self.count_epoch()
 
-    def end_round(self) -> None:
-        """Pushes the local steps, if an epoch is a round."""
+    def count_epoch(self) -> None:
+        """Pushes the local steps, if this epoch completes a round. An epoch without steps does not count."""
         if self._has_epoch_rounds and self._local_steps:
             self._local_examples += self.take_unreported()
-            self._assign_loaded_weights()
-            self._synchronize()
+            self._epoch_ends.add(self._local_steps)
+            if len(self._epoch_ends) >= self.launcher.local_epochs:
+                self._assign_loaded_weights()
+                self._synchronize()
 
     def _synchronize(self, is_last: bool = False) -> None:
         self._check_frozen(_UNFREEZE_HINT)
@@ -196,6 +201,7 @@ class Updates(Pushing):
             self._spikes.on_update(self._update_norm())
         self._before_push()
         examples, self._local_steps, self._local_examples = self._local_examples, 0, 0
+        self._epoch_ends.clear()
         loss = float(self._loss_sum) / self._loss_examples if self._loss_examples else None
         self._loss_sum, self._loss_examples = 0.0, 0
         if self._syncs_in_background and not is_last:

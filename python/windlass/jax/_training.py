@@ -119,7 +119,7 @@ class Training:
         if not self._is_behind or strategy.averages or strategy.launcher.is_federated:
             strategy.after_step(examples, loss)
         if self._ends_epoch and isinstance(strategy, Updates) and not strategy.is_over:
-            strategy.end_round()
+            strategy.count_epoch()
         self._is_behind = self._ends_epoch = False
         # After a restart, `_check_restored` needs the parameters once.
         if self._takes_local_steps and not (self._is_restarted and self._initial):

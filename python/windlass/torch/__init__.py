@@ -1,6 +1,7 @@
 """Distributed training of PyTorch models, without changes to the training loop."""
 
 import contextlib
+import functools
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Literal
 
@@ -10,7 +11,7 @@ from .._runtime import _island
 from .._runtime._launcher import is_alone, rank
 from .._session import session
 from .._state import _random
-from . import _observer
+from . import _observer, _validation
 from ._data import _huggingface, _stream_random
 from ._drivers._joined import Joined
 from ._drivers._request import Request
@@ -26,6 +27,7 @@ __all__ = [
     "join",
     "load",
     "no_sync",
+    "validate_with",
 ]
 
 
@@ -100,6 +102,9 @@ def join(
     """
     if is_alone():
         return loader
+    evaluating, validating = (
+        None if f is None else functools.partial(f, model) for f in (evaluate, validate)
+    )
     return session.activate(Joined).begin(
         Request(
             _as_list(model),
@@ -108,8 +113,8 @@ def join(
             share=share,
             buffers=buffers,
             local=local,
-            evaluate=None if evaluate is None else lambda: _in_eval_mode(evaluate, model),
-            validate=None if validate is None else lambda: _in_eval_mode(validate, model),
+            evaluate=_validation.in_eval_mode(evaluating, _as_list(model)),
+            validate=_validation.in_eval_mode(validating or _validation.registered(), _as_list(model)),
             schedulers=[] if scheduler is None else _as_list(scheduler),
             overlap=overlap,
             partition=partition,
@@ -119,16 +124,24 @@ def join(
     )
 
 
-@torch.no_grad()
-def _in_eval_mode(function: Callable[[Any], Any], model: Any) -> Any:
-    modes = [(module, module.training) for root in _as_list(model) for module in root.modules()]
-    for root in _as_list(model):
-        root.eval()
-    try:
-        return function(model)
-    finally:
-        for module, is_training in modes:
-            module.training = is_training
+def validate_with(function: Callable[[], Any]) -> None:
+    """Sets the `validate=` of a script that does not call `join`, such as a DDP or Accelerate script.
+
+    Call this before training begins. At a site, it replaces the validation of a Hugging Face or Lightning
+    trainer. Without the launcher, it has no effect.
+
+    Args:
+        function: Takes no arguments, and returns the model's metrics on held-out data, together with the
+            number of examples. It is called on each global model, in eval mode and with gradients disabled.
+            All processes of a site call it, and the result of process 0 counts.
+
+    Raises:
+        Refused: If `function` is not callable, or training has begun.
+
+    Example:
+        windlass.torch.validate_with(lambda: ({"auc": auc_on(model, held_out)}, len(held_out)))
+    """
+    _validation.register(function)
 
 
 def _as_list(value: Any) -> list[Any]:

@@ -45,6 +45,10 @@ pub(super) struct Hello {
     /// The interval between synchronizations. Without either, the worker pushes in every step.
     every_steps: Option<u64>,
     every_seconds: Option<u64>,
+    /// The epochs of a federated round, unless there is an interval.
+    local_epochs: u32,
+    /// For a site, the names of its study's variables, in order.
+    study_variables: Vec<String>,
     /// Whether the worker keeps training while its last push is answered.
     syncs_in_background: bool,
     /// The run directory, where the worker saves what it needs after a restart.
@@ -100,6 +104,11 @@ impl Hello {
             is_lockstep: is_lockstep(plan),
             every_steps: if let Some(Cadence::Steps(steps)) = every { Some(steps) } else { None },
             every_seconds: if let Some(Cadence::Seconds(seconds)) = every { Some(seconds) } else { None },
+            local_epochs: plan.mode.local().map_or(1, |local| local.passes),
+            study_variables: match plan.study {
+                Some(_) => plan.model.variables.iter().map(|variable| variable.name.clone()).collect(),
+                None => Vec::new(),
+            },
             syncs_in_background: interval.map_or(plan.mode.in_flight(), |interval| interval.in_flight) > 1,
             directory: absolute(run),
             directory_name: absolute(run).file_name().unwrap_or_default().to_string_lossy().into_owned(),
@@ -163,6 +172,7 @@ impl Hello {
             "partition": self.partition,
             "clients": self.clients,
             "mode": self.mode,
+            "is_site": self.is_site,
             "share": self.share,
             "averaging_obstacle": self.averaging_obstacle,
         });

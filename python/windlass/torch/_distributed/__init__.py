@@ -11,9 +11,13 @@ import torch.distributed as dist
 from torch.distributed import Store
 
 from ..._errors import refused
-from ..._runtime._launcher import is_alone, launcher, world_size
+from ..._runtime._launcher import is_alone, launcher, worker_settings, world_size
+from ..._runtime._torchrun import is_inside_torchrun
 from ..._session import session
 from .. import _patches
+from .._drivers._automatic import Automatic
+from .._drivers._joined import Joined
+from .._islands import _group
 from .._patches import Function
 from ._backend import DEVICE_TYPES, NAME, ProcessGroup
 from ._local import LocalTrainer
@@ -45,6 +49,8 @@ def _init_process_group(prepare: Callable[[], None] | None, init: Function, *arg
     substitutes = prepare is not None and not (given.get("world_size") == 1 and world_size() > 1)
     if dist.is_initialized() or not (substitutes or str(given.get("backend")).lower() == NAME):
         return init(*args, **kwargs)
+    if not is_alone() and worker_settings()["is_site"]:
+        return _open_at_site(init, given)
     if torch.__version__ < _OLDEST_TORCH:
         raise refused(
             f'the backend "{NAME}" requires PyTorch {_OLDEST_TORCH} or later, not {torch.__version__}',
@@ -55,6 +61,23 @@ def _init_process_group(prepare: Callable[[], None] | None, init: Function, *arg
     timeout = given.get("timeout") or _TIMEOUT
     link = _become_rank(given.get("rank", -1), given.get("world_size", -1), timeout).link
     return init(NAME, timeout=timeout, world_size=link.size, rank=link.rank, store=_STORE)
+
+
+def _open_at_site(init: Function, given: dict[str, Any]) -> Any:
+    """A site never sees the others, so its group has only its own processes, which train as an island."""
+    if not isinstance(session.driver, Joined):
+        session.activate(Automatic)
+    _group.is_implied |= session.latest is None
+    # As in other runs, a script that asks for NCCL also works on the CPU.
+    backend = "cpu:gloo,cuda:nccl" if torch.cuda.is_available() and dist.is_nccl_available() else "gloo"
+    if is_inside_torchrun():
+        return init(**given | {"backend": backend})
+    if (size := given.get("world_size", -1)) not in (-1, 1):
+        raise refused(
+            f"init_process_group() got world_size={size}, but this site has one process",
+            hint=f"read it from WORLD_SIZE as under torchrun, or pass `--nproc-per-worker {size}`",
+        )
+    return init(backend, timeout=given.get("timeout"), world_size=1, rank=0, store=dist.HashStore())
 
 
 def _become_rank(rank: int, size: int, timeout: timedelta) -> Rank:
@@ -80,6 +103,8 @@ def _new_group(
         backend = dist.Backend(NAME)
         # A group that is bound to a GPU would be asked for its NCCL communicator.
         kwargs.pop("device_id", None)
+    elif _group.is_implied and dist.is_initialized() and (backend == NAME or _group.size() == 1):
+        backend = dist.get_backend()
     return create(size, rank, ranks, backend, *args, **kwargs)
 
 

@@ -16,7 +16,7 @@ from ..._runtime._launcher import Launcher
 from ..._state._replica import Loss, Replica
 from ..._state._variables import Variables
 from ..._strategies import RankUpdates
-from .. import _registry
+from .. import _registry, _validation
 from .._compat import is_in_join, uses_python_reducer
 from .._transfer import future_for
 from ._ddp import DdpReplica, Wrapped, is_sharded
@@ -102,6 +102,8 @@ class LocalTrainer(Trainer):
         connection = Connection(link.launcher, link.client, variables, "updates", None)
         self._models, self._before_load = models, None
         self._strategy = RankUpdates(connection, replica, link.barrier)
+        if link.launcher.mode == "fedavg":
+            self._strategy.validate = _validation.in_eval_mode(_validation.registered(), replica.modules)
         self._strategy.start()
         # With a stream, Accelerate has rank 0 load the batches of all ranks.
         self.loaders.are_shared = link.barrier("comparing loaders", self.loaders.current is None)
@@ -150,7 +152,7 @@ class LocalTrainer(Trainer):
     def _end_epoch(self) -> None:
         if self._strategy is not None:
             self._forget_undone_load()
-            self._strategy.end_round()
+            self._strategy.count_epoch()
 
     def _on_unclear_epoch(self, problem: str) -> None:
         if self._has_epoch_rounds:

@@ -9,11 +9,11 @@ from typing import Any
 from torch import nn
 from torch.optim import Optimizer
 
-from ..._errors import refused
+from ..._errors import refused, warn
 from ..._runtime import _agreement
 from ..._runtime._launcher import Launcher
 from ..._state._replica import Loss
-from .. import _patches, _privacy, _registry
+from .. import _patches, _privacy, _registry, _validation
 from .._patches import Function
 from .._steps import StepTracker, loss_of
 from ._ddp import Hook, Wrapped
@@ -104,6 +104,11 @@ class Trainer(Rank):
         else:
             self._step(self._privacy.after_step(self._steps.stepped), None)
         self._step_count += 1
+        if self._step_count == 1 and _validation.registered() and self.link.launcher.mode != "fedavg":
+            warn(
+                f"validate_with() has no effect on a process group with `--mode {self.link.launcher.mode}`",
+                hint="use `--mode fedavg`, or report metrics with windlass.log()",
+            )
         if self._step_count == 1 and (epoch := self.loaders.trained) and epoch.common_dataset is not None:
             _agreement.record_dataset("first loader", epoch.common_dataset)
         if self._step_count in _agreement.STEPS:

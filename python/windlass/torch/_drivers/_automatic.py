@@ -2,7 +2,6 @@
 
 import gc
 import os
-import traceback
 import weakref
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -16,27 +15,19 @@ from torch.utils.data import DataLoader, RandomSampler
 from ..._errors import refused, warn
 from ..._runtime import _torchrun
 from ..._runtime._launcher import launcher, worker_settings, world_size
-from .. import _compat, _patches, _registry
+from .. import _compat, _patches, _registry, _validation
 from .._data._loader import PartitionedLoader
 from .._data._order import Division
-from .._islands import _sampling
+from .._islands import _group, _sampling
 from .._islands._group import is_island
 from .._islands._loader import IslandLoader
+from .._islands._training import IslandTraining
+from .._trainers import TrainerAdapter, calling_trainer, is_called_by_accelerate
 from ._joined import Joined
 from ._request import Request
 
 # The attribute of a DataLoader that holds its partitioned counterpart.
 _ATTRIBUTE = "_windlass"
-_LIGHTNING = "Lightning's Trainer", 'pass strategy="ddp", and the number of workers per node as devices='
-# The packages of trainers, each with its name and with how to make it open a process group.
-_TRAINERS = {
-    "lightning.pytorch.": _LIGHTNING,
-    "pytorch_lightning.": _LIGHTNING,
-    "transformers.trainer": (
-        "The Trainer of Transformers",
-        "without GPUs, pass use_cpu=True to TrainingArguments",
-    ),
-}
 
 
 class Automatic(Joined):
@@ -49,6 +40,9 @@ class Automatic(Joined):
         self.has_guessed_length = False
         # The loaders that are yielding all of their data because the model is in evaluation mode.
         self._evaluating: list[PartitionedLoader] = []
+        self._is_site: bool = worker_settings()["is_site"]
+        # The trainers that stop when this site's run ends.
+        self._attached: weakref.WeakSet[Any] = weakref.WeakSet()
         self._forward_hook = register_module_forward_pre_hook(self._before_forward)
         _patches.LOADER_ITER.install(self._iterate)
 
@@ -58,6 +52,8 @@ class Automatic(Joined):
         super().deactivate()
 
     def _iterate(self, iterate: Callable[..., Iterator[Any]], loader: DataLoader[Any]) -> Iterator[Any]:
+        if self._is_site and _may_train(loader) and (trainer := calling_trainer()) is not None:
+            return iterate(loader) if trainer.is_evaluating() else self._feed_trainer(loader)
         if not (_may_train(loader) and _registry.optimizers()):
             return iterate(loader)
         self.join_if_ready(loader)
@@ -66,6 +62,11 @@ class Automatic(Joined):
         if modules and not partitioned.has_trained and not any(module.training for module in modules):
             return self._evaluate(partitioned)
         return iter(partitioned)
+
+    def _feed_trainer(self, loader: DataLoader[Any]) -> Iterator[Any]:
+        """Joins only at the first batch, since Lightning may open its loader before it has an optimizer."""
+        self.join_if_ready(loader)
+        yield from _counterpart(loader)
 
     def _evaluate(self, loader: PartitionedLoader) -> Iterator[Any]:
         self._evaluating.append(loader)
@@ -80,7 +81,8 @@ class Automatic(Joined):
         Before the first step, that is known of no loader, although schedules are computed from their lengths.
         A loader that shuffles is then taken to be for training.
         """
-        if not _may_train(loader) or _awaits_process_group():
+        # A site has all of its data, and may yet turn out to be an island.
+        if not _may_train(loader) or _awaits_process_group() or self._is_site and _group.size() == 1:
             return None
         partitioned, training = vars(loader).get(_ATTRIBUTE), self.training
         is_before_steps = training is None or not training.step_count or self._new_optimizers()
@@ -119,17 +121,19 @@ class Automatic(Joined):
         parameters = [p for optimizer in new for p in _registry.parameters_of(optimizer)]
         if not parameters or any(nn.parameter.is_lazy(p) for p in parameters):
             return
-        trainer = _calling_trainer()
+        trainer = calling_trainer()
         if trainer is not None and not is_island() and world_size() > 1:
             # A trainer relies on the lengths of its loaders, so it has to partition them itself.
-            name, hint = trainer
-            raise refused(f"{name} has not opened a process group, so it runs as a single process", hint=hint)
+            raise refused(
+                f"{trainer.name} has not opened a process group, so it runs as a single process",
+                hint=trainer.process_group_hint,
+            )
         self._seen.update(new)
         if self.training is not None:
             known = {id(p) for p in self.training.replica.parameters().values()}
             # An optimizer of plain tensors, such as adversarial inputs, is the worker's own business.
             if all(id(p) in known or not isinstance(p, nn.Parameter) for p in parameters):
-                return
+                return self._attach(trainer)
         self.finish_training()
         # The optimizers of earlier trainings may be garbage that would be collected at different times.
         gc.collect()
@@ -141,9 +145,43 @@ class Automatic(Joined):
                 "and the names in model.safetensors start with `0.`, `1.` and so on",
                 hint="if that model is finished, delete its optimizer and scheduler before the next training",
             )
-        partitioned = None if loader is None else _counterpart(loader)
-        # A trainer continues from its own checkpoints.
-        self.begin(Request(modules, optimizers, partitioned, resume=trainer is None or not is_island()))
+        self.begin(self._request(modules, optimizers, loader, trainer))
+        self._attach(trainer)
+
+    def _request(
+        self,
+        modules: list[nn.Module],
+        optimizers: list[Optimizer],
+        loader: DataLoader[Any] | None,
+        trainer: TrainerAdapter | None,
+    ) -> Request:
+        validate = _validation.registered()
+        if self._is_site and (trainer is not None or is_called_by_accelerate()):
+            # Only an island's rounds wait for prefetched batches.
+            _group.is_implied = True
+        if self._is_site and validate is None and trainer is not None and trainer.has_validation_data():
+            validate = trainer.validate
+        return Request(
+            modules,
+            optimizers,
+            None if loader is None else _counterpart(loader),
+            validate=_validation.in_eval_mode(validate, modules),
+            # Outside a study, a trainer continues only from its own checkpoints.
+            resume=trainer is None or not is_island() or self._is_site,
+            skips_batches=not (self._is_site and trainer is not None),
+            is_automatic=True,
+        )
+
+    def _attach(self, trainer: TrainerAdapter | None) -> None:
+        if self._is_site and trainer is not None and isinstance(self.training, IslandTraining):
+            if trainer.trainer not in self._attached:
+                self._attached.add(trainer.trainer)
+                trainer.attach(self.training)
+
+    def after_script(self) -> None:
+        """Finishes a site's training before Python shuts down, when validation could start no processes."""
+        if self._is_site:
+            self.finish_training()
 
 
 def _may_train(loader: DataLoader[Any]) -> bool:
@@ -166,15 +204,6 @@ def _counterpart(loader: DataLoader[Any]) -> PartitionedLoader:
 
 def _awaits_process_group() -> bool:
     return _torchrun.is_inside_torchrun() and os.environ.get("WORLD_SIZE") != "1" and not is_island()
-
-
-def _calling_trainer() -> tuple[str, str] | None:
-    """Returns the entry of `_TRAINERS` that is running, if any is."""
-    callers = (str(frame.f_globals.get("__name__")) for frame, _ in traceback.walk_stack(None))
-    found = (
-        trainer for name in callers for package, trainer in _TRAINERS.items() if name.startswith(package)
-    )
-    return next(found, None)
 
 
 def _modules_of(optimizers: list[Optimizer]) -> list[nn.Module]:

@@ -15,6 +15,7 @@ from ..._errors import refused
 from ..._runtime import _exit, _island
 from ..._runtime._island import Island
 from ..._runtime._launcher import launcher, processes_per_worker, rank, socket_directory
+from ..._runtime._torchrun import is_inside_torchrun
 from ..._state import _random
 from .. import _patches, _privacy, _registry
 from .._compat import COMPILED_PREFIX
@@ -38,7 +39,7 @@ def begin(request: Request) -> tuple[IslandTraining, IslandLoader | None]:
     link: Any = launcher() if island.is_leader else None
     is_released_format = island.together("joining the run", lambda: link.is_released_format)
     # Under `-- torchrun`, names keep DDP's prefix, and the leader evaluates alone, as in earlier releases.
-    is_launched = processes_per_worker() is not None
+    is_launched = processes_per_worker() is not None or _group.is_implied and not is_inside_torchrun()
     models = list(map(_without_ddp, request.models)) if is_launched else request.models
     replica = IslandReplica(
         island, models, request.optimizers, request.buffers, request.schedulers, is_released_format
@@ -46,7 +47,7 @@ def begin(request: Request) -> tuple[IslandTraining, IslandLoader | None]:
     shapes = [(name, like.shape) for name, like in replica.outline().items()]
     island.combine("comparing models", shapes, _check_equal)
     replica.copy_from_leader()
-    if is_launched or replica.is_sharded:
+    if is_launched or replica.is_sharded or request.is_automatic:
         request = _Evaluation(island, request).for_leader()
     loader = request.loader
     if loader is not None and not isinstance(loader, IslandLoader):
@@ -75,7 +76,7 @@ def _connect(request: Request) -> Island:
     def broadcast(number: int) -> int:
         return int(_group.leaders(torch.tensor([number], device=device)))
 
-    return Island(dist.get_rank(), dist.get_world_size(), socket_directory(), broadcast)
+    return Island(_group.index(), _group.size(), socket_directory(), broadcast)
 
 
 def _without_ddp(model: nn.Module) -> nn.Module:

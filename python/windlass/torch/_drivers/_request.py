@@ -47,6 +47,10 @@ class Request:
     resume: bool = True
     labels: Any = None
     local: str | Sequence[str] = ()
+    # As `Replica.skips_batches`.
+    skips_batches: bool = True
+    # Whether Windlass has guessed these arguments.
+    is_automatic: bool = False
 
 
 def start(
@@ -54,6 +58,7 @@ def start(
 ) -> Training:
     """Joins the run, and returns the training."""
     _compat.warn_if_untested()
+    replica.skips_batches = request.skips_batches
     _row_optim.configure(replica.table_modules, replica.state.optimizers())
     if link.rank == 0 and not link.is_evaluator:
         _note_sparse_embeddings(request.models)

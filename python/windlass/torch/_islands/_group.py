@@ -1,7 +1,7 @@
 """Moves tensors between the processes of an island, through the script's default process group."""
 
 from collections import OrderedDict
-from typing import Any
+from typing import Any, TypeVar
 
 import torch
 import torch.distributed as dist
@@ -13,13 +13,39 @@ from ..._state._devices import is_dtensor
 from .._model._replica import local_part
 from .._transfer import upload
 
+T = TypeVar("T")
+
 _SHARD = "windlass.shard"
+
+# Whether a site runs a script for torchrun or a trainer as an island, even if it has only one process.
+is_implied = False
 
 
 def is_island() -> bool:
-    """Whether the script has opened a process group that consists of this worker's processes."""
-    is_open = dist.is_available() and dist.is_initialized()
-    return is_open and (dist.get_world_size() > 1 or processes_per_worker() is not None)
+    """Whether the script has opened a process group of this worker's processes, or is treated like that."""
+    return is_implied or size() > 1 or _is_open() and processes_per_worker() is not None
+
+
+def _is_open() -> bool:
+    return dist.is_available() and dist.is_initialized()
+
+
+def size() -> int:
+    """Returns the number of processes. A single one needs no process group."""
+    return dist.get_world_size() if _is_open() else 1
+
+
+def index() -> int:
+    """Returns this process's number."""
+    return dist.get_rank() if _is_open() else 0
+
+
+def all_objects(own: T) -> list[T]:
+    """Returns this object of every process."""
+    objects = [own] * size()
+    if size() > 1:
+        dist.all_gather_object(objects, own)
+    return objects
 
 
 def whole(tensor: Any) -> Tensor:
@@ -39,7 +65,7 @@ def assign(target: Any, source: Tensor | None) -> None:
         upload([buffer], [source])
     if is_dtensor(target):
         buffer = _dtensors().distribute_tensor(buffer, target.device_mesh, target.placements).to_local()
-    else:
+    elif size() > 1:
         dist.broadcast(buffer, 0)
     if not is_in_place:
         local_part(target.detach()).data.copy_(buffer)
@@ -48,13 +74,14 @@ def assign(target: Any, source: Tensor | None) -> None:
 def leaders(tensor: Tensor) -> Tensor:
     """Returns the leader's version of a tensor that is not sharded, and may overwrite this one with it."""
     buffer = tensor.data.to(_device_for(tensor)).contiguous()
-    dist.broadcast(buffer, 0)
+    if size() > 1:
+        dist.broadcast(buffer, 0)
     return buffer
 
 
 def _device_for(tensor: Tensor) -> torch.device:
     """NCCL can send only tensors that are on a GPU."""
-    needs_gpu = tensor.is_cpu and "cpu" not in dist.get_backend_config()
+    needs_gpu = tensor.is_cpu and _is_open() and "cpu" not in dist.get_backend_config()
     return torch.device(dist.get_backend_config().partition(":")[0]) if needs_gpu else tensor.device
 
 

@@ -6,7 +6,6 @@ from collections.abc import Generator, Iterator
 from typing import Any
 
 import numpy as np
-import torch.distributed as dist
 from torch.utils.data import DistributedSampler
 
 from ..._batches import Epoch, StreamEpoch
@@ -25,6 +24,7 @@ from .._data._loader import OWN_NUMBERS_NOTE, PartitionedLoader
 from .._data._order import Batching, Division, Indices, division_of_whole, length_of, sampler_of
 from .._exchange._events import TrainingEvents
 from .._exchange._training import Training
+from . import _group
 from ._parts import Parts
 from ._sampling import JoinedBatching
 from ._training import IslandTraining
@@ -52,7 +52,7 @@ class IslandLoader(PartitionedLoader):
 
     def __init__(self, loader: Any, partition: bool, labels: Any) -> None:
         super().__init__(loader, partition, labels, worker_settings()["mode"].startswith("fed"))
-        self._labels, self._processes, self._is_compared = labels, dist.get_world_size(), False
+        self._labels, self._processes, self._is_compared = labels, _group.size(), False
         self._scope: _Scope | None = None
         self._started_epoch = -1
         self._is_private = bool(_privacy.wrappers_of(_registry.optimizers()))
@@ -68,7 +68,7 @@ class IslandLoader(PartitionedLoader):
         _, parts = (
             (sampler.rank, sampler.num_replicas) if is_distributed else node_split_of(dataset) or (0, 1)
         )
-        spans_workers = world_size() > 1 and parts == world_size() * dist.get_world_size()
+        spans_workers = world_size() > 1 and parts == world_size() * _group.size()
         if not partition or worker_info().partition == "own" or spans_workers:
             return Division.OWN
         return division_of_whole(dataset, is_federated)
@@ -124,11 +124,7 @@ class IslandLoader(PartitionedLoader):
 
         def lead() -> tuple[list[float], list[int]] | None:
             training.end_postponed()
-            if (
-                parts.epoch is not None
-                and not parts.epoch.may_have_next()
-                and training.postpone_end(key, steps)
-            ):
+            if parts.epoch is not None and training.postpone_end(key, parts.epoch, steps):
                 return None
             sizes = next(steps, None)
             return None if sizes is None else (self._scales(training.leading, sizes), completed)
@@ -220,7 +216,7 @@ class IslandLoader(PartitionedLoader):
             _warn_about_same_data()
         if not is_stream:
             self._check_overlap(parts.island.call(self._split_indices))
-        if is_first:
+        if is_first and self._processes > 1:
             note(_DRAWS_DIFFER)
         while any(sizes):
             yield sizes

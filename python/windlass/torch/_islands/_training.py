@@ -11,6 +11,7 @@ import torch
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
+from ..._batches import Epoch
 from ..._errors import note, warn
 from ..._runtime._island import Island
 from ..._state import _random, _tree
@@ -44,6 +45,8 @@ class IslandTraining(TrainingEvents):
     def __init__(self, island: Island, replica: IslandReplica) -> None:
         self.island, self.replica = island, replica
         self._steps, self._is_prepared, self._is_finished = 0, False, False
+        # Whether the run had ended by the latest step, or by the latest call of `end_epoch`.
+        self.is_over = False
         self._wrappers: weakref.WeakSet[DistributedDataParallel] = weakref.WeakSet()
         # This process's current batch relative to the mean size of the step's batches.
         self._scale = 1.0
@@ -81,9 +84,13 @@ class IslandTraining(TrainingEvents):
         """Called when the script has left a loader, or has reached its end."""
         self._scale = 1
 
-    def postpone_end(self, epoch: object, batches: Iterator[Any]) -> bool:
+    def postpone_end(self, key: object, epoch: Epoch, batches: Iterator[Any]) -> bool:
         """Keeps the leader's exhausted epoch open if its round must wait for prefetched batches."""
-        if is_postponed := self._reads_ahead and self._unused[epoch] > 0:
+        if not self._unused[key]:
+            return False
+        # If an epoch has a single batch, `on_batch` cannot notice that the script prefetches.
+        self._reads_ahead |= self._steps == 0 and not self.averages
+        if is_postponed := self._reads_ahead and (self.leading.strategy.is_over or epoch.is_exhausted()):
             self._ending.append(batches)
         return is_postponed
 
@@ -91,6 +98,18 @@ class IslandTraining(TrainingEvents):
         """Ends those epochs."""
         while self._ending:
             next(self._ending.pop(), None)
+
+    def end_epoch(self) -> None:
+        """Ends an epoch whose loader the script may not read to its end. All processes call this."""
+
+        def lead() -> bool:
+            self.end_postponed()
+            if not self.leading.strategy.is_over:
+                self.leading.strategy.end_epoch()
+            return self.leading.strategy.is_over
+
+        if not self._is_finished:
+            self.is_over = self.island.together("ending an epoch", lead)
 
     def on_load(self, names: list[str]) -> None:
         if self.island.is_leader:
@@ -208,15 +227,28 @@ class IslandTraining(TrainingEvents):
         return torch.full_like(own, self.island.combine("comparing losses", float(own) * self._scale, mean))
 
     def after_step(self, optimizer: Optimizer) -> None:
-        def lead() -> None:
-            self.leading.after_step(optimizer)
+        def lead() -> bool:
+            with self._without_prefetched():
+                self.leading.after_step(optimizer)
             if not self._unused:
                 self.end_postponed()
+            return self.leading.strategy.is_over
 
         self._steps, self._are_gradients_averaged = self._steps + 1, False
         if not self.island.is_leader:
             self.replica.state.count_step(optimizer)
-        self.island.together("completing a step", lead)
+        self.is_over = self.island.together("completing a step", lead)
+
+    @contextlib.contextmanager
+    def _without_prefetched(self) -> Iterator[None]:
+        """Leaves the examples of a prefetched batch to the next step, which may be part of another update."""
+        steps, is_ahead = self.leading.steps, self._reads_ahead and self._unused and not self.averages
+        latest = sum(batch.examples for batch in self.leading.batches.values()) if is_ahead else 0
+        if prefetched := min(latest, steps.peek_examples()):
+            steps.on_batch(-prefetched)
+        yield
+        if prefetched:
+            steps.on_batch(prefetched)
 
     def finish(self, has_script_ended: bool = False) -> None:
         def lead() -> tuple[bool, tuple[int, ...]]:

@@ -1,0 +1,77 @@
+"""Defines what a site needs from a trainer."""
+
+import abc
+import contextlib
+import re
+from collections.abc import Iterator, Mapping
+from numbers import Real
+from typing import Any
+
+from ..._errors import warn
+from .._islands._training import IslandTraining
+
+# The limits of `check_metrics` in common/src/wire/message.rs.
+_METRICS_MAX, _NAME_BYTES_MAX = 32, 64
+
+
+class TrainerAdapter(abc.ABC):
+    """One trainer object, in one process."""
+
+    # The modules that define the trainer's class.
+    modules: tuple[str, ...]
+    name: str
+    # How to make the trainer open a process group.
+    process_group_hint: str
+
+    def __init__(self, trainer: Any, module: str) -> None:
+        self.trainer, self._module = trainer, module
+
+    @abc.abstractmethod
+    def is_evaluating(self) -> bool:
+        """Whether the trainer is in a loop that does not train."""
+
+    @abc.abstractmethod
+    def attach(self, training: IslandTraining) -> None:
+        """Has the trainer report the ends of its epochs, and stop when the run has ended."""
+
+    @abc.abstractmethod
+    def has_validation_data(self) -> bool:
+        """Whether `validate` can be called."""
+
+    @abc.abstractmethod
+    def validate(self) -> tuple[dict[str, float], int]:
+        """Returns the metrics and the number of examples. All processes call this, possibly within a step.
+
+        The trainer's callbacks and logs do not notice, so its early stopping and checkpoints are unaffected.
+        """
+
+
+def study_metrics(logged: Mapping[str, Any]) -> dict[str, float]:
+    """Returns the numbers among a trainer's metrics, under names that all kinds of scripts share."""
+    metrics = {}
+    for name, value in logged.items():
+        short = re.sub(r"^(eval|val|valid|validation)[_/]", "", name)
+        short = "accuracy" if short == "acc" else short
+        if isinstance(value, Real):
+            metrics[name if short in logged or short in metrics else short] = float(value)
+    sent = [name for name in metrics if len(name.encode()) <= _NAME_BYTES_MAX][:_METRICS_MAX]
+    if omitted := [name for name in metrics if name not in sent]:
+        warn(
+            f"the study does not get {len(omitted)} of the trainer's metrics, such as {omitted[0]}",
+            hint=f"compute at most {_METRICS_MAX}, with names of up to {_NAME_BYTES_MAX} bytes",
+        )
+    return {name: metrics[name] for name in sent}
+
+
+@contextlib.contextmanager
+def replaced(owner: Any, **attributes: Any) -> Iterator[None]:
+    """Replaces attributes of an object within the block, and undoes any assignment to them there."""
+    own = vars(owner)
+    originals = {name: own[name] for name in attributes if name in own}
+    own.update(attributes)
+    try:
+        yield
+    finally:
+        for name in attributes:
+            del own[name]
+        own.update(originals)

@@ -1,0 +1,80 @@
+"""Adapts Lightning's `Trainer`.
+
+`Trainer.validate` cannot run within `fit`, so validation uses the private loop behind the sanity check.
+"""
+
+# ruff: noqa: SLF001
+
+import copy
+import sys
+from collections import defaultdict
+from typing import Any
+
+from .._islands import _group
+from .._islands._training import IslandTraining
+from .._steps import examples_in
+from ._base import TrainerAdapter, replaced, study_metrics
+
+
+class LightningAdapter(TrainerAdapter):
+    """Validates with `validation_step`, and reports what the module logs."""
+
+    modules = ("lightning.pytorch.trainer.trainer", "pytorch_lightning.trainer.trainer")
+    name = "Lightning's Trainer"
+    process_group_hint = 'pass strategy="ddp", and the number of workers per node as devices='
+
+    def is_evaluating(self) -> bool:
+        return not self.trainer.training
+
+    def attach(self, training: IslandTraining) -> None:
+        def on_batch_end(trainer: Any, *_: Any) -> None:
+            # Lightning counts its batches, and never reads a loader to its end.
+            if trainer.is_last_batch:
+                training.end_epoch()
+            if training.is_over:
+                trainer.should_stop = True
+                trainer.fit_loop.min_epochs = trainer.fit_loop.epoch_loop.min_steps = None
+
+        # A checkpoint callback must come later, to save the global model.
+        self.trainer.callbacks.insert(0, self._callback(on_train_batch_end=on_batch_end))
+
+    def _callback(self, **hooks: Any) -> Any:
+        callback = sys.modules[self._module].Callback()
+        vars(callback).update(hooks)
+        return callback
+
+    def has_validation_data(self) -> bool:
+        return bool(self.trainer.enable_validation)
+
+    def validate(self) -> tuple[dict[str, float], int]:
+        # Without `sync_dist=True`, each process has logged the metrics of its own examples.
+        parts = [part for part in _group.all_objects(self._validate_own_part()) if part[1]]
+        means = {}
+        for name in dict.fromkeys(name for metrics, _ in parts for name in metrics):
+            found = [(metrics[name], count) for metrics, count in parts if name in metrics]
+            means[name] = sum(value * count for value, count in found) / sum(count for _, count in found)
+        return study_metrics(means), sum(count for _, count in parts)
+
+    def _validate_own_part(self) -> tuple[dict[str, float], int]:
+        trainer, counts = self.trainer, list[int]()
+        loop, connector = trainer.fit_loop.epoch_loop.val_loop, type(trainer._logger_connector)(trainer)
+        connector.log_metrics = lambda *_, **__: None
+
+        def count(_trainer: Any, _module: Any, batch: Any, *_: Any) -> None:
+            counts.append(examples_in(batch))
+
+        if trainer.state.finished:
+            # `fit` has moved the model to the CPU.
+            trainer.strategy.model_to_device()
+        callbacks = [self._callback(on_validation_batch_start=count)]
+        with (
+            replaced(trainer, callbacks=callbacks, _logger_connector=connector),
+            replaced(trainer.state, fn=loop._trainer_fn, stage=loop._stage),
+        ):
+            loop.setup_data()
+            # The original's progress is part of the script's checkpoints.
+            loop = copy.copy(loop)
+            loop.batch_progress = type(loop.batch_progress)()
+            loop._seen_batches_per_dataloader = defaultdict(int)
+            loop.run()
+            return {name: float(value) for name, value in trainer.callback_metrics.items()}, sum(counts)
