@@ -84,6 +84,8 @@ pub(crate) fn script_plan(flags: &str, share: &str) -> Plan {
 pub(crate) fn status(examples: u64, target: u64) -> Status {
     Status {
         sites: Vec::new(),
+        study: None,
+        rejected_updates: 0,
         phase: Phase::Training,
         membership: MembershipVersion(1),
         examples: Examples(examples),

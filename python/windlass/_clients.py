@@ -189,8 +189,12 @@ def train_clients(
             for round_ in range(rounds):
                 for client in run.assigned():
                     if step is not None and round_ * clients + client < updates:
-                        delta, examples, loss = train(client, round_)
-                        step = run.push_pull([delta], examples, loss, values, client)
+                        try:
+                            delta, examples, loss = train(client, round_)
+                            step = run.push_pull([delta], examples, loss, values, client)
+                        except Diverged:
+                            discard_update(run, client)
+                            step = run.pull(values)
             step = None
         # If a server fails, the run can roll back to an earlier round even after the last one.
         while step is not None or (step := run.result(values)) is not None:
@@ -198,8 +202,6 @@ def train_clients(
                 try:
                     run.push(*train(client, step), client)
                 except Diverged:
-                    if not run.is_federation():
-                        raise
                     discard_update(run, client)
             step = run.pull(values)
         _check_finite(values, "the final model")

@@ -504,7 +504,7 @@ def test_train_clients_fails_the_run_if_it_diverges(workspace, mode):
     script = """
     import numpy as np, windlass
     def fit(parameters, config):
-        return [parameters[0] + (np.inf if config["round"] == 1 else 1)], 1, {}
+        return [parameters[0] + (np.inf if config["round"] >= 1 else 1)], 1, {}
     windlass.train_clients(fit, [np.zeros(2)], clients=2, rounds=3)
     """
     assert "contains NaN or infinity" in workspace.train(script, f"--mode {mode} --workers 2", code=5).stderr

@@ -32,6 +32,7 @@ pub(crate) struct ProgressReporter {
     /// What the run was last reported to be waiting for.
     waiting: String,
     checkpoints_are_failing: bool,
+    has_reported_rejections: bool,
     /// The last reported error in writing the run directory.
     write_error: String,
 }
@@ -66,6 +67,7 @@ impl ProgressReporter {
             last_line: None,
             waiting: String::new(),
             checkpoints_are_failing: false,
+            has_reported_rejections: false,
             write_error: String::new(),
         }
     }
@@ -163,7 +165,7 @@ impl ProgressReporter {
         }
     }
 
-    /// The write errors that have appeared since the last status. Each is reported once, while there is time to act.
+    /// The problems that have appeared since the last status. Each is reported once, while there is time to act.
     fn new_warnings(&mut self, status: &Status) -> Vec<String> {
         let mut warnings = Vec::new();
         let failure = &status.checkpoints.failure;
@@ -173,6 +175,13 @@ impl ProgressReporter {
         }
         if self.write_error != status.unwritten && !status.unwritten.is_empty() {
             warnings.push(status.unwritten.clone());
+        }
+        if status.rejected_updates > 0 && !std::mem::replace(&mut self.has_reported_rejections, true) {
+            warnings.push(
+                "a client's update was rejected, and is not part of the model\nhint: each `rejection` in \
+                 events.jsonl names the client and the reason, such as NaN"
+                    .into(),
+            );
         }
         self.checkpoints_are_failing = !failure.is_empty();
         self.write_error.clone_from(&status.unwritten);

@@ -11,6 +11,9 @@ use crate::ids::{
 };
 use crate::wire::{ActivityTimes, Outcome, ProfileSource, SettledPushRecord, Site, Validation};
 
+/// The description in the [`Event::Membership`] of a site that stops training before its study ends.
+pub const OUT_OF_EPOCHS: &str = "ran out of epochs";
+
 /// A line of the event log.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct EventLine {

@@ -18,7 +18,7 @@ mod summary;
 
 pub use decision::{Decision, LineagePlacement};
 pub use evaluation::{Consistency, Evaluation, Metrics};
-pub use event::{CurvePoint, EvaluationPoint, Event, EventLine, PushRecord, RoundRecord};
+pub use event::{CurvePoint, EvaluationPoint, Event, EventLine, OUT_OF_EPOCHS, PushRecord, RoundRecord};
 pub use overruns::StepTimeOverruns;
 pub use summary::{
     AccuracySpread, COMPLETED, ClientTally, LauncherSummary, Machine, PushCpuCosts, Summary, ThroughputLimit,

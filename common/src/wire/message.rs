@@ -466,6 +466,8 @@ pub enum ShardCommand {
     /// Like [`ShardCommand::Done`], for a worker that is waiting at a barrier. Checkpoints no longer need its
     /// residuals.
     Finished { worker: WorkerId },
+    /// Undoes [`ShardCommand::Finished`] for a site that returns to its study.
+    Returned { worker: WorkerId },
     /// A worker makes no further call in a group that needs all its members.
     LeftGroups { worker: WorkerId },
     /// To shard 0 of an averaging run: a rank of a process group has taken a step.

@@ -46,8 +46,8 @@ pub use script::{
     POST_VALUE_BYTES_MAX, POSTS_BYTES_MAX, PublicationId, RankNotice, STATE_BYTES_MAX, StageInfo, WorkCounts,
 };
 pub use status::{
-    BlockedPull, CheckpointStatus, CompletedCheckpoint, Phase, ReplicaStatus, ShardStatus, Status, Traffic,
-    WorkerState, WorkerStatus,
+    BlockedPull, CheckpointStatus, CompletedCheckpoint, Phase, ReplicaStatus, ShardStatus, Status,
+    StudyProgress, Traffic, WorkerState, WorkerStatus,
 };
 pub use study::{
     Presence, RegistryMessage, STUDY_COMPLETE, Site, SiteActivity, SiteCounts, SiteKind, SiteStatus,

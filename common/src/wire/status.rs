@@ -10,7 +10,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 
 use super::message::{ServerMeter, WaitReason};
 use super::rows::TableStatus;
-use super::study::SiteStatus;
+use super::study::{SiteStatus, Validation};
 use crate::ids::{
     Examples, Incarnation, Lineage, MembershipVersion, ServerId, ShardId, Step, Version, WorkerId,
 };
@@ -35,6 +35,9 @@ pub struct Status {
     pub steps: u64,
     /// Pushes settled on shard 0.
     pub pushes: u64,
+    /// Federated updates that have been rejected since the coordinator started.
+    #[serde(default)]
+    pub rejected_updates: u64,
     /// Mean loss of the last pushes, if there were any.
     pub loss: Option<f32>,
     /// The metrics from the workers' scripts, by name. Each is the mean of the workers' latest values.
@@ -49,6 +52,9 @@ pub struct Status {
     /// The sites that have enrolled in a study, ordered by worker.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub sites: Vec<SiteStatus>,
+    /// The progress of a study; `None` for any other run.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub study: Option<StudyProgress>,
     /// The shards that have reported, ordered by number.
     pub shards: Vec<ShardStatus>,
     /// The sizes of the embedding tables, summed over the shards that have reported.
@@ -71,6 +77,21 @@ pub struct Status {
     pub waiting: String,
     /// Sentences describing current problems and their remedies; empty if there are no problems.
     pub advice: Vec<String>,
+}
+
+/// The part of the status that only a study has.
+#[derive(Clone, Debug, Default, PartialEq)]
+#[derive(Archive, Serialize, Deserialize, serde::Serialize, serde::Deserialize)]
+pub struct StudyProgress {
+    /// The round in progress, counted from 1. Outside training, the number of closed rounds.
+    pub round: u64,
+    /// The estimated seconds until the last round closes. It is `None` until this server has closed a round,
+    /// and while the study waits for sites.
+    pub left_s: Option<f64>,
+    /// The weighted mean for the latest model that a quorum has validated.
+    pub validation: Option<Validation>,
+    /// The sites that have stopped training before the study's end.
+    pub out_of_epochs: Vec<WorkerId>,
 }
 
 pub(super) fn by_name<S: serde::Serializer>(

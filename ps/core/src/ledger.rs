@@ -220,6 +220,12 @@ impl Ledger {
         }
     }
 
+    /// Undoes [`Self::mark_done`] for a site. That is safe in a study, whose steps only the coordinator closes.
+    pub fn mark_returned(&mut self, worker: WorkerId) {
+        self.entries.entry(worker).and_modify(|entry| entry.is_done = false);
+        self.recount_training();
+    }
+
     /// Marks every worker as not done, at the start of a stage.
     pub fn clear_done(&mut self) {
         self.entries.values_mut().for_each(|entry| entry.is_done = false);

@@ -10,10 +10,10 @@ from .._windlass import Client
 
 
 def discard_update(run: Client, client: int, is_site: bool = False) -> None:
-    """Drops a client whose update is not finite from the current round, which continues without it."""
+    """Reports an update that is not finite, instead of pushing it."""
     owner = "this site" if is_site else f"client {client}"
     warn(
-        f"an update of {owner} contains NaN or infinity, so its round continues without it",
+        f"an update of {owner} contains NaN or infinity, so it is discarded",
         hint="lower the learning rate, or check the data for NaN",
     )
     run.drop_non_finite(client)

@@ -7,8 +7,9 @@ from typing import Any
 from flwr.app import ArrayRecord, ConfigRecord, MetricRecord
 from flwr.serverapp.strategy import FedAvg, Result
 
-from .._clients import aborting_on_error
+from .._clients import Diverged, aborting_on_error
 from .._errors import refused, warn
+from .._runtime._federation import discard_update
 from .._runtime._launcher import Launcher
 from .._state._layout import Flat
 from .._windlass import Client
@@ -121,7 +122,11 @@ class _Training:
             reply = self._grid.deliver(
                 _records.decode_instruction(instruction, client, self.model.unpack(values))
             )
-            update = self.model.update_of(reply, values, self._strategy.weighted_by_key, round_)
+            try:
+                update = self.model.update_of(reply, values, self._strategy.weighted_by_key, round_)
+            except Diverged:
+                discard_update(run, client)
+                continue
             if update and run.push_pull([update.delta], update.weight, update.loss, values, client) is None:
                 return False
         return True

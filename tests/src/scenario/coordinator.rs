@@ -358,6 +358,7 @@ impl CoordinatorHarness {
             ShardCommand::Cut { checkpoint, .. } => vec![Report::CheckpointTaken { checkpoint: *checkpoint }],
             ShardCommand::Flush { number } => vec![Report::Flushed { number: *number }],
             ShardCommand::Finished { .. }
+            | ShardCommand::Returned { .. }
             | ShardCommand::LeftGroups { .. }
             | ShardCommand::CountWork { .. }
             | ShardCommand::EnterStage { .. }

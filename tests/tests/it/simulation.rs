@@ -94,6 +94,7 @@ fn random_studies_match_their_oracle() {
         "sites crashed",
         "sites cut off",
         "sites revoked",
+        "sites returned with more epochs",
         "updates sent again",
         "NaN updates rejected",
         "outsized updates rejected",
@@ -102,13 +103,6 @@ fn random_studies_match_their_oracle() {
     ] {
         assert!(counts.get(what) > 5 || !runs_all_seeds(), "{what} has happened {} times", counts.get(what));
     }
-}
-
-#[test]
-fn a_restarted_site_without_epochs_does_not_complete_a_quorum() {
-    // One of the combiner's four sites is permanently lost, and another restarts after its last epoch.
-    let counts = study::simulate_and_verify(&study::Config::random(12_117_667), false);
-    assert_eq!(counts.get("studies left waiting"), 1);
 }
 
 #[test]

@@ -58,8 +58,7 @@ struct FederatedTrainer<'a, T> {
 /// Trains clients until the run is complete.
 ///
 /// # Errors
-/// If the run ends prematurely, or a client's training diverges. Sites that train in rounds discard a
-/// diverged update instead of failing.
+/// If the run ends prematurely.
 pub(crate) fn train(
     client: &mut BlockingClient,
     clients: impl ClientTrainer,
@@ -132,17 +131,7 @@ impl<T: ClientTrainer> FederatedTrainer<'_, T> {
                 self.client.drop_out(client).map_err(client_failure)?;
             }
             for client in participants {
-                let (push, work) = match self.train_client(client, round) {
-                    Err(error)
-                        if error.kind == Some(FailureKind::Diverged)
-                            && self.client.plan().is_federation() =>
-                    {
-                        tracing::warn!(%error, "discarding an update");
-                        self.client.drop_non_finite(client).map_err(client_failure)?;
-                        continue;
-                    }
-                    trained => trained?,
-                };
+                let Some((push, work)) = self.train_or_discard(client, round)? else { continue };
                 if self.client.push(push, work).map_err(client_failure)? == PushResult::Unused {
                     // The round has closed or must be restarted.
                     break;
@@ -169,15 +158,34 @@ impl<T: ClientTrainer> FederatedTrainer<'_, T> {
                 draw += 1;
                 client = cohort::next_client(self.seed, worker, draw, &assigned);
             }
-            let (push, work) = self.train_client(client, step)?;
             draw += 1;
-            next = self.client.push_pull(push, work, &mut self.parameters).map_err(client_failure)?;
+            let exchanged = match self.train_or_discard(client, step)? {
+                Some((push, work)) => self.client.push_pull(push, work, &mut self.parameters),
+                None => self.client.pull(&mut self.parameters),
+            };
+            next = exchanged.map_err(client_failure)?;
         }
         Ok(())
     }
 
     fn drops_out(&self, client: ClientId, round: Step) -> bool {
         drops_out(&self.work, self.dropout, (self.seed, client, round.0))
+    }
+
+    /// Trains a client. Returns `None` if its update is not finite, and reports that.
+    fn train_or_discard(
+        &mut self,
+        client: ClientId,
+        round: Step,
+    ) -> Result<Option<(Gradient, Work)>, Failure> {
+        match self.train_client(client, round) {
+            Err(error) if error.kind == Some(FailureKind::Diverged) => {
+                tracing::warn!(%error, "discarding an update");
+                self.client.drop_non_finite(client).map_err(client_failure)?;
+                Ok(None)
+            }
+            trained => trained.map(Some),
+        }
     }
 
     fn train_client(&mut self, client: ClientId, round: Step) -> Result<(Gradient, Work), Failure> {
@@ -217,17 +225,11 @@ impl FederatedTrainer<'_, DenseClients> {
             validator
                 .evaluate_and_report(self.client, &mut *self.clients.model, &self.parameters, false)
                 .map_err(client_failure)?;
-            let exchanged = match self.train_client(own_client, round) {
-                Ok((update, work)) => {
+            let exchanged = match self.train_or_discard(own_client, round)? {
+                Some((update, work)) => {
                     self.client.push_pull_surely(&[&update], (work, None), &mut self.parameters)
                 }
-                Err(error) if error.kind == Some(FailureKind::Diverged) => {
-                    tracing::warn!(%error, "discarding an update");
-                    self.client
-                        .drop_non_finite(own_client)
-                        .and_then(|()| self.client.pull(&mut self.parameters))
-                }
-                Err(error) => return Err(error),
+                None => self.client.pull(&mut self.parameters),
             };
             next = exchanged.map_err(client_failure)?;
             if self.client.watch().take_rejection() {

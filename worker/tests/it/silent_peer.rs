@@ -153,6 +153,8 @@ async fn simulate_coordinator(
 fn status() -> Status {
     Status {
         sites: Vec::new(),
+        study: None,
+        rejected_updates: 0,
         phase: Phase::Training,
         membership: Default::default(),
         examples: Default::default(),

@@ -73,7 +73,7 @@ mod tests {
         let expected = serde_json::json!({
             "format": 1, "run": "run", "mode": "sync", "phase": "training", "term": 1,
             "examples": 250, "examples_target": 2000, "rounds": 0, "rounds_target": 0, "steps": 2, "pushes": 2,
-            "loss": null, "metrics": {}, "first_applied_us": null,
+            "rejected_updates": 0, "loss": null, "metrics": {}, "first_applied_us": null,
             "meter": {"payload_up": 0, "payload_down": 0, "wire_up": 750, "wire_down": 250},
             "workers": [
                 {"worker": 0, "state": "active", "incarnation": 1, "member": true, "clock": 4, "step": 5,

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use windlass_common::ids::{Step, WorkerId};
 use windlass_common::plan::Plan;
-use windlass_common::records::Event;
+use windlass_common::records::{Event, OUT_OF_EPOCHS};
 use windlass_common::wire::{Status, Validation};
 
 use crate::ui::format::{percent, pluralize};
@@ -46,6 +46,11 @@ impl Narrator {
                 self.names.extend(sites.iter().map(|site| (site.worker, site.name.clone())));
                 return None;
             }
+            Event::Membership { worker, what } if what == OUT_OF_EPOCHS => format!(
+                "warning: {} {what} before the last round\nhint: while the study continues, a site can return \
+                 by repeating its command with more epochs",
+                self.name(*worker)
+            ),
             Event::Membership { worker, what } => format!("{}: {what}", self.name(*worker)),
             Event::Closed(round) => {
                 let names = Vec::from_iter(round.workers.iter().map(|&worker| self.name(worker)));

@@ -75,7 +75,7 @@ impl Uplink {
         Ok(())
     }
 
-    /// Joins, and returns when training has ended or the combiner has lost its quorum.
+    /// Joins, and returns when training has ended or the combiner must join again.
     async fn take_part(&mut self) -> Result<(), ClientError> {
         let mut client = Client::join(self.options.clone()).await?;
         let (mut parameters, state) = (client.values(), client.fetch(None, true).await?);
@@ -111,7 +111,13 @@ impl Uplink {
             self.send_validation(&mut client, Some(round)).await?;
             next = self.send_update(&mut client, &mut parameters).await?;
         }
-        if client.result(&mut parameters).await? != Next::Finished {
+        let is_out_of_epochs = next != Next::Finished;
+        let has_result = tokio::select! {
+            next = client.result(&mut parameters) => next? == Next::Finished,
+            // Sites have returned with more epochs, so the combiner joins again.
+            () = self.wait_until(|uplink| uplink.readiness == CombinerReadiness::Ready), if is_out_of_epochs => false,
+        };
+        if !has_result {
             client.close().await;
             return Ok(());
         }

@@ -118,10 +118,11 @@ impl Coordinator {
         if std::mem::replace(&mut worker.is_done, true) {
             return;
         }
-        out.push(Effect::WorkerEvent { worker: id, description: "finished training".into() });
+        self.record_finish(id, out);
         self.step_tracker.mark_done(id);
         self.broadcast_command(&ShardCommand::Done { worker: id }, out);
-        if self.plan.training.share.is_some() || self.plan.study.is_some() {
+        // Only a flush shows whether a worker's last update was a rejected one.
+        if self.plan.training.share.is_some() || self.plan.study.is_some() || self.has_rejection_streak(id) {
             self.finish_stage(id, out);
         }
         self.conclude_if_all_done(out);
@@ -147,6 +148,9 @@ impl Coordinator {
             && is_result_requested
             && members.all(has_ended)
         {
+            if self.fail_if_ending_diverged(out) {
+                return;
+            }
             if self.plan.training.share.is_some() {
                 self.apply_trailing_pushes(self.now, out);
             }

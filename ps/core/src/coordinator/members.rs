@@ -248,6 +248,7 @@ impl Coordinator {
             self.schedule_rollback(now, format!("{id} has restarted"));
             return;
         }
+        self.readmit_finished_site(id, out);
         let Some(worker) = self.workers.get_mut(&id) else {
             out.push(Effect::Send {
                 session,
@@ -289,9 +290,6 @@ impl Coordinator {
         }
         // The organizer of a study reads these events in the terminal.
         let description = match self.plan.study {
-            Some(_) if is_done && !self.is_study_over() => {
-                "joined, but counts as out of epochs until this server restarts".into()
-            }
             Some(_) => "joined".into(),
             None => format!("joined as incarnation {incarnation}"),
         };

@@ -332,6 +332,7 @@ impl Coordinator {
     /// Handles an event, and appends the resulting effects to `out`.
     pub fn handle(&mut self, now: Time, event: Event, out: &mut Vec<Effect>) {
         self.now = now;
+        let first_effect = out.len();
         // These events are frequent (the reports come with every push), and cannot complete a barrier or a
         // publication.
         let is_routine = matches!(
@@ -402,6 +403,7 @@ impl Coordinator {
         if !is_routine {
             self.advance(now, out);
         }
+        self.track_study_progress(&out[first_effect..]);
     }
 
     fn on_shard_report(&mut self, now: Time, shard: ShardId, report: Report, out: &mut Vec<Effect>) {

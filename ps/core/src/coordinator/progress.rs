@@ -134,6 +134,8 @@ impl ProgressTracker {
             loss: self.loss.filter(|loss| loss.is_finite()),
             metrics: Vec::new(),
             sites: Vec::new(),
+            study: None,
+            rejected_updates: 0,
             first_applied_us: self.first_applied_us,
             meter: ServerMeter {
                 payload_up: sum(|m| m.payload_up),

@@ -150,6 +150,8 @@ impl Coordinator {
             metrics: metrics.into_iter().map(|(name, values)| (name.clone(), mean(values))).collect(),
             workers: workers.collect(),
             sites: self.site_statuses(),
+            study: self.study_progress(),
+            rejected_updates: self.federated.guard.rejected_count(),
             shards: self.shard_reports.shards(now),
             tables: self.shard_reports.tables(),
             blocked: self.shard_reports.blocked(now),

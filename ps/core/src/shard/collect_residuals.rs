@@ -242,6 +242,13 @@ impl<B: PushedGradient> Shard<B> {
         self.finish_collection_if_complete(out);
     }
 
+    /// Includes the residuals of a returning site in later checkpoints.
+    pub(super) fn expect_residuals_of(&mut self, worker: WorkerId) {
+        if let Some(collector) = &mut self.residuals {
+            collector.finished_workers.remove(&worker);
+        }
+    }
+
     /// Discards the residuals of the previous training stage when a new one starts.
     pub(super) fn reset_residuals(&mut self, out: &mut Vec<Effect>) {
         self.fail_collection("the next training began before all residuals had arrived".into(), out);

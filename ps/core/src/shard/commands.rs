@@ -82,6 +82,10 @@ impl<B: PushedGradient> Shard<B> {
                 self.close_if_all_have_pushed(now, out);
                 self.release_parked(now, out);
             }
+            ShardCommand::Returned { worker } => {
+                self.expect_residuals_of(worker);
+                self.ledger.mark_returned(worker);
+            }
             ShardCommand::LeftGroups { worker } => drop(self.exiting_workers.insert(worker)),
             ShardCommand::CountWork { worker, work } => {
                 let sequence = self.averaging.as_ref().map_or(0, |run| run.counts.records);

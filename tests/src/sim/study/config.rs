@@ -46,6 +46,8 @@ pub(super) struct SiteConfig {
     pub(super) enrolls_at: u64,
     /// The number of updates after which the site's script ends.
     pub(super) epochs: u64,
+    /// How long after it has run out of epochs the site is started again with more, if it is.
+    pub(super) returns_after_us: Option<u64>,
     /// The example count that the site reports with each update and validation.
     pub(super) examples: u32,
     /// The maximum duration of a local epoch. Each epoch takes at least half as long.
@@ -118,6 +120,10 @@ impl Config {
         faults.sort_by_key(|&(at, _)| at);
         let may_resume = !is_fault_free && !plan.is_combiner();
         let extra_rounds = if may_resume { pick(rng, &[0, 0, 0, 0, 1, 2]) } else { 0 };
+        for site in &mut sites {
+            let delay_us = pick(rng, &[100, 5_000, 50_000, SECOND_US, 8 * SECOND_US]);
+            site.returns_after_us = Some(delay_us).filter(|_| rng.below(2) == 0);
+        }
         Self { seed, plan, rounds, extra_rounds, sites, faults, has_faulty_disk, is_fault_free }
     }
 }
@@ -184,6 +190,7 @@ fn random_site(rng: &mut Rng, rounds: u64, is_fault_free: bool) -> SiteConfig {
         kind: SiteKind::Trainer,
         enrolls_at: rng.below(20_000),
         epochs: u64::MAX,
+        returns_after_us: None,
         examples: 1 + rng.below(100) as u32,
         epoch_us: pick(rng, &[5_000, 30_000, 100_000, 100_000, 400_000]),
         flaw: None,

@@ -18,6 +18,8 @@ pub(super) enum StudySimEvent {
     /// A message for a site, which is dropped if the site no longer has this session.
     Site(usize, SessionId, ToSite),
     Enroll(usize),
+    /// A site that has run out of epochs is started again with more.
+    Return(usize),
     /// A site tries to connect. The event is ignored if a newer attempt has been scheduled.
     Connect {
         site: usize,
@@ -53,6 +55,8 @@ pub(super) enum ToUplink {
     },
     /// The upstream server has answered a pull.
     Pulled,
+    /// The upstream server has finished its rounds without this combiner.
+    Concluded,
 }
 
 /// A message to a site from the coordinator or a shard.

@@ -52,9 +52,6 @@ pub(super) struct Oracle<'a> {
 /// The part of the oracle's state that resets whenever the server starts.
 #[derive(Default)]
 struct StateSinceRestart {
-    /// The sites that the server knows to be out of epochs. A restarted site discovers that it has none left
-    /// only when it receives its next model.
-    finished: BTreeSet<usize>,
     /// The pushes that the coordinator has commanded the shards to reject.
     rejected: BTreeSet<CohortEntry>,
     /// The count of rejected updates for each site.
@@ -104,9 +101,6 @@ impl<'a> Oracle<'a> {
             }
             Effect::Command { shard: ShardId(0), command: ShardCommand::Conclude } => {
                 self.check_concluded(counts)
-            }
-            Effect::Command { shard: ShardId(0), command: ShardCommand::Done { worker } } => {
-                self.since_restart.finished.extend(self.out_of_epochs.get(&(worker.0 as usize)))
             }
             Effect::UpdateRejected { worker, .. } => {
                 *self.since_restart.rejections.entry(*worker).or_default() += 1;
@@ -163,6 +157,16 @@ impl<'a> Oracle<'a> {
     pub(super) fn ran_out_of_epochs(&mut self, site: usize) {
         self.out_of_epochs.insert(site);
         self.note_exhaustion();
+    }
+
+    /// Records that a site has joined, and has not found itself out of epochs since it started.
+    pub(super) fn joined_to_train(&mut self, site: usize) {
+        self.out_of_epochs.remove(&site);
+    }
+
+    /// Whether no further round may close.
+    pub(super) fn is_over(&self) -> bool {
+        self.has_concluded || self.open_step.0 >= self.rounds
     }
 
     pub(super) fn record_sent_update(&mut self, worker: WorkerId, sequence: Sequence, update: &Update) {

@@ -129,6 +129,14 @@ impl World<'_> {
         }
     }
 
+    pub(super) fn return_with_more_epochs(&mut self, site: usize) {
+        if self.sites[site].is_running() && self.sites[site].awaits_result() {
+            self.counts.add("sites returned with more epochs", 1);
+            self.disconnect(site, Disconnect::Closed);
+            self.rerun_script(site);
+        }
+    }
+
     pub(super) fn reconnect_after(&mut self, index: usize, pause: u64) {
         let site = &mut self.sites[index];
         site.attempt += 1;
@@ -152,6 +160,9 @@ impl World<'_> {
                 let (process, is_loading) =
                     (site.process_number, site.process.activity == Activity::Starting);
                 site.session = Some(session);
+                if !site.awaits_result() {
+                    self.oracle.joined_to_train(index);
+                }
                 self.sessions.push(index);
                 // The join is delivered without delay, because a real handshake prevents it from overtaking
                 // the site's previous join request.
@@ -277,7 +288,10 @@ impl World<'_> {
                     assert_eq!(parameters, self.oracle.model(), "the final model of site {index}");
                     self.validate(index, true);
                 }
-                Effect::Finished => self.ask_for_result(index),
+                Effect::Finished => {
+                    assert!(self.oracle.is_over(), "site {index} is told to stop before the study's end");
+                    self.ask_for_result(index);
+                }
                 _ => {}
             }
         }
@@ -319,6 +333,9 @@ impl World<'_> {
             );
         } else {
             self.oracle.ran_out_of_epochs(index);
+            if let Some(delay_us) = config.returns_after_us {
+                self.net.schedule_after(delay_us, StudySimEvent::Return(index));
+            }
             self.ask_for_result(index);
         }
     }

@@ -26,6 +26,8 @@ enum UplinkState {
     Pulling,
     /// The uplink is waiting for the combiner to close this round.
     Training(u64),
+    /// The combiner's sites are out of epochs, and the upstream server continues without them.
+    AwaitingResult,
 }
 
 impl World<'_> {
@@ -34,6 +36,7 @@ impl World<'_> {
             ToUplink::Readiness(readiness) => self.server().uplink.readiness = readiness,
             ToUplink::Closed { round } => self.server().uplink.closed = Some(round),
             ToUplink::Pulled => self.install_upstream_model(),
+            ToUplink::Concluded => self.upstream_round = self.config.rounds,
         }
         let Uplink { readiness, closed, state } = self.server().uplink;
         match (state, readiness) {
@@ -45,7 +48,17 @@ impl World<'_> {
                 self.pull_upstream(&[0, 0, 0, 1])
             }
             (UplinkState::Training(_), CombinerReadiness::Finished) => {
-                self.pull_upstream(&[self.config.rounds])
+                self.server().uplink.state = UplinkState::AwaitingResult;
+                let concluded = StudySimEvent::Server(self.lineage, ToServer::Uplink(ToUplink::Concluded));
+                let delay = self.net.rng.below(2 * SECOND_US);
+                self.net.schedule_after(delay, concluded);
+            }
+            (UplinkState::AwaitingResult, _) if self.upstream_round >= self.config.rounds => {
+                self.pull_upstream(&[0])
+            }
+            (UplinkState::AwaitingResult, CombinerReadiness::Ready) => {
+                self.counts.add("combiners returned", 1);
+                self.pull_upstream(&[0, 0, 1])
             }
             (UplinkState::Training(_), CombinerReadiness::Waiting) => {
                 self.server().uplink.state = UplinkState::Disconnected

@@ -127,6 +127,7 @@ impl<'a> World<'a> {
             StudySimEvent::Server(..) => {}
             StudySimEvent::Site(site, session, message) => self.receive(site, session, message),
             StudySimEvent::Enroll(site) => self.enroll(site),
+            StudySimEvent::Return(site) => self.return_with_more_epochs(site),
             StudySimEvent::Connect { site, attempt } => self.connect(site, attempt),
             StudySimEvent::Trained { site, process } => self.handle_trained(site, process),
             StudySimEvent::StartServer => self.start_server(),

@@ -1,5 +1,4 @@
-//! Decides which federated updates are rejected, and when repeated rejections mean that training has
-//! diverged.
+//! Decides which federated updates are rejected.
 //!
 //! Each shard reports its part of an update's squared norm, and `UpdateGuard` sums the parts, so the same
 //! decision applies to all shards. An update is rejected if it is not finite, comes from a site that only
@@ -7,40 +6,35 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use windlass_common::exit::FailureKind;
 use windlass_common::ids::{ClientId, ShardId, Step, WorkerId};
-use windlass_common::wire::{CohortEntry, Outcome, SettledPushRecord, ShardCommand};
+use windlass_common::wire::{CohortEntry, ShardCommand};
 
 use crate::coordinator::{Coordinator, Effect};
 use crate::{SessionId, Time};
 
-/// Training counts as diverged once this many consecutive rounds have missed their quorum because of rejected
-/// updates. In modes without rounds, it counts as diverged once every worker has had this many consecutive
-/// updates rejected.
-const REJECTION_STREAK_MAX: u32 = 3;
+const NOT_FINITE: &str = "it is not finite";
 /// The minimum number of updates needed for a meaningful median norm.
 const MEDIAN_UPDATES_MIN: usize = 3;
 /// The number of recently accepted updates whose norms are retained.
 const RECENT_NORMS_MAX: usize = 32;
 
-/// Tracks the norms of held and recently accepted updates, in order to reject outliers and detect divergence.
+/// Tracks the norms of held and recently accepted updates, in order to reject outliers.
 #[derive(Debug, Default)]
 pub(crate) struct UpdateGuard {
     /// Each shard's part of the squared norm of each held update.
     squared_norms: BTreeMap<CohortEntry, BTreeMap<ShardId, f64>>,
     /// The norms of the latest accepted updates, oldest first.
     recent_norms: VecDeque<f64>,
-    /// Whether an update has been rejected in the open round.
-    has_rejected: bool,
-    /// The number of consecutive rounds that rejected an update and missed their quorum.
-    failed_round_streak: u32,
-    /// In modes without rounds, the number of consecutive rejections of each worker on each shard.
-    rejection_streaks: BTreeMap<(WorkerId, ShardId), u32>,
+    rejected_count: u64,
 }
 
 impl UpdateGuard {
     pub(super) fn new(recent_norms: &[f64]) -> Self {
         Self { recent_norms: recent_norms.iter().copied().collect(), ..Self::default() }
+    }
+
+    pub(crate) fn rejected_count(&self) -> u64 {
+        self.rejected_count
     }
 
     pub(crate) fn recent_norms(&self) -> Vec<f64> {
@@ -87,9 +81,10 @@ impl Coordinator {
     /// Checks an update that every shard has received, and rejects it if it is invalid. Returns whether it is
     /// valid.
     pub(crate) fn validate_update(&mut self, entry: CohortEntry, out: &mut Vec<Effect>) -> bool {
+        self.federated.rejection_streaks.record_arrival(entry.worker);
         let reason = match self.federated.guard.norm(&entry).is_finite() {
             _ if self.federated.is_validator(entry.worker) => "its site has enrolled only to validate",
-            false => "it is not finite",
+            false => NOT_FINITE,
             true => return true,
         };
         self.reject_update(entry, reason, out);
@@ -124,9 +119,8 @@ impl Coordinator {
         self.step_tracker.reject(entry);
         if let Some(rounds) = &mut self.rounds {
             rounds.record_dropout(client, worker, step);
-            self.federated.guard.has_rejected = true;
         }
-        out.push(Effect::UpdateRejected { worker, client, step, reason: reason.to_owned() });
+        self.record_rejection(worker, client, reason, out);
         self.broadcast_command(&ShardCommand::Reject { entry }, out);
     }
 
@@ -139,79 +133,27 @@ impl Coordinator {
         out: &mut Vec<Effect>,
     ) {
         let Some(worker) = self.worker_for_session(session) else { return };
-        let rejection =
-            |step| Effect::UpdateRejected { worker, client, step, reason: "it is not finite".into() };
+        if client.0 >= self.plan.clients.count {
+            return;
+        }
+        self.record_worker_progress(now, worker);
         let Some(rounds) = &mut self.rounds else {
-            out.push(rejection(self.step_tracker.open_step()));
-            return self.extend_rejection_streak(worker, ShardId(0), out);
+            self.record_rejection(worker, client, NOT_FINITE, out);
+            // The worker has not pushed, so it stays at its step.
+            return self.extend_rejection_streak((worker, ShardId(0)), client, step..step, out);
         };
         if rounds.record_dropout(client, worker, step) {
             rounds.start_deadline(now);
-            self.federated.guard.has_rejected = true;
-            out.extend([rejection(step), Effect::ClientDropped { step, client }]);
+            self.record_rejection(worker, client, NOT_FINITE, out);
+            out.push(Effect::ClientDropped { step, client });
             self.close_if_due(now, out);
         }
     }
 
-    /// Records that a step has closed with this cohort, and fails the run if it has diverged.
-    pub(crate) fn check_round_divergence(&mut self, cohort: &[CohortEntry], out: &mut Vec<Effect>) {
-        let (guard, carries_over) = (&mut self.federated.guard, self.rounds.is_none());
-        guard.retain(|entry| carries_over && cohort.binary_search(entry).is_err());
-        let has_failed = std::mem::take(&mut guard.has_rejected) && cohort.is_empty();
-        guard.failed_round_streak = if has_failed { guard.failed_round_streak + 1 } else { 0 };
-        if guard.failed_round_streak == REJECTION_STREAK_MAX {
-            self.fail_as_diverged(
-                &format!("{REJECTION_STREAK_MAX} consecutive rounds had too few valid updates for a quorum"),
-                out,
-            );
-        }
-    }
-
-    /// Counts consecutive rejected updates in federated modes without rounds.
-    pub(crate) fn track_rejections(
-        &mut self,
-        shard: ShardId,
-        records: &[SettledPushRecord],
-        out: &mut Vec<Effect>,
-    ) {
-        if self.rounds.is_some() || self.plan.mode.local().is_none() {
-            return;
-        }
-        for record in records {
-            match record.outcome {
-                Outcome::Applied { .. } => {
-                    self.federated.guard.rejection_streaks.remove(&(record.worker, shard));
-                }
-                Outcome::Rejected => self.extend_rejection_streak(record.worker, shard, out),
-                Outcome::Late { .. } | Outcome::Void => {}
-            }
-        }
-    }
-
-    fn extend_rejection_streak(&mut self, worker: WorkerId, shard: ShardId, out: &mut Vec<Effect>) {
-        *self.federated.guard.rejection_streaks.entry((worker, shard)).or_default() += 1;
-        let has_failed = |id: &WorkerId| {
-            self.federated.guard.rejection_streaks.get(&(*id, shard)) >= Some(&REJECTION_STREAK_MAX)
-        };
-        let training = self.ready_workers();
-        if training.len() >= self.quorum().max(1) && training.iter().all(has_failed) {
-            self.fail_as_diverged(
-                &format!("the last {REJECTION_STREAK_MAX} updates of every worker were rejected"),
-                out,
-            );
-        }
-    }
-
-    fn fail_as_diverged(&mut self, problem: &str, out: &mut Vec<Effect>) {
-        if self.federated.is_concluded {
-            // The study already has its final model, which the rejected updates did not affect.
-            return;
-        }
-        let hint = "lower the sites' learning rate, or check their data for NaN";
-        self.fail_with_kind(
-            format!("training diverged: {problem}; hint: {hint}"),
-            Some(FailureKind::Diverged),
-            out,
-        );
+    fn record_rejection(&mut self, worker: WorkerId, client: ClientId, reason: &str, out: &mut Vec<Effect>) {
+        self.federated.guard.rejected_count += 1;
+        self.federated.rejection_streaks.round_rejections += u32::from(self.rounds.is_some());
+        let step = self.step_tracker.open_step();
+        out.push(Effect::UpdateRejected { worker, client, step, reason: reason.to_owned() });
     }
 }

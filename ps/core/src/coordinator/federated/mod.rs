@@ -5,13 +5,15 @@
 //! `FederationState`.
 
 mod combiner;
+mod divergence;
 mod federation;
 mod guard;
 mod study;
+mod study_progress;
 mod study_start;
 mod validation;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use windlass_common::ids::WorkerId;
 use windlass_common::plan::Plan;
@@ -38,11 +40,15 @@ pub(super) struct FederationState {
     quorum_since: Option<Time>,
     /// Whether a study has decided to close no further step.
     is_concluded: bool,
+    /// The sites that have finished training before the end of the study, and have not returned.
+    out_of_epochs: BTreeSet<WorkerId>,
+    recent_rounds: study_progress::RecentRounds,
+    rejection_streaks: divergence::RejectionStreaks,
     /// The latest validation result of each site.
     validations: validation::Validations,
     /// The state of a combiner's exchange with its upstream server.
     upstream: combiner::UpstreamState,
-    /// Tracks update norms, in order to reject outliers and detect divergence.
+    /// Tracks update norms, in order to reject outliers.
     pub(super) guard: guard::UpdateGuard,
 }
 

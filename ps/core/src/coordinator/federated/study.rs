@@ -5,6 +5,8 @@
 //! restarts. Likewise, the final model is released only after a checkpoint records the end of the study,
 //! because a site that has left does not return.
 
+use windlass_common::ids::WorkerId;
+use windlass_common::records::OUT_OF_EPOCHS;
 use windlass_common::wire::{Phase, Reject, ShardCommand, Site, SiteStatus};
 
 use crate::Time;
@@ -74,6 +76,27 @@ impl Coordinator {
         }
     }
 
+    /// Logs that a worker has finished training. A site that does so early is out of epochs.
+    pub(crate) fn record_finish(&mut self, id: WorkerId, out: &mut Vec<Effect>) {
+        let is_early = self.has_rounds_left() && self.federated.trains(id);
+        self.federated.out_of_epochs.extend(is_early.then_some(id));
+        let description = if is_early { OUT_OF_EPOCHS } else { "finished training" };
+        out.push(Effect::WorkerEvent { worker: id, description: description.into() });
+    }
+
+    /// Lets a joining site train again. If it still has no epochs left, it reports that again.
+    pub(crate) fn readmit_finished_site(&mut self, id: WorkerId, out: &mut Vec<Effect>) {
+        if self.has_rounds_left() && self.federated.out_of_epochs.remove(&id) {
+            self.workers.entry(id).and_modify(|site| (site.is_done, site.finish_flush) = (false, None));
+            self.broadcast_command(&ShardCommand::Returned { worker: id }, out);
+        }
+    }
+
+    /// Whether this is a study that would continue if its sites did.
+    pub(super) fn has_rounds_left(&self) -> bool {
+        self.plan.study.is_some() && !self.federated.is_concluded && !self.has_all_steps()
+    }
+
     fn has_all_steps(&self) -> bool {
         self.plan.study_rounds().is_some_and(|rounds| self.step_tracker.open_step().0 >= rounds)
     }
@@ -102,6 +125,9 @@ impl Coordinator {
         if self.plan.is_combiner() {
             self.report_readiness(out);
         } else if !self.completion.is_concluded() && self.is_study_over() {
+            if self.fail_if_ending_diverged(out) {
+                return;
+            }
             self.conclude_study();
             if self.awaits_checkpoint(now, out) {
                 return;

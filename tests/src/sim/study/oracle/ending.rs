@@ -42,22 +42,27 @@ impl Oracle<'_> {
                 self.since_restart.rejections.values().filter(|&&count| count >= 3).count() >= self.quorum()
             }
         };
-        assert!(kind == Some(FailureKind::Diverged) && has_diverged, "the study fails: {reason}");
+        let ends_untrained = (self.may_end_early || self.is_over())
+            && self.accepted.is_empty()
+            && !self.since_restart.rejections.is_empty();
+        assert!(
+            kind == Some(FailureKind::Diverged) && (has_diverged || ends_untrained),
+            "the study fails: {reason}"
+        );
         assert!(!self.has_concluded, "the study failed after distributing the final model");
     }
 
     /// Checks that a study with no further activity has a valid reason to wait.
     pub(in crate::sim::study) fn check_waiting(&self, sites: &[Site]) {
         let running = self.trainers().filter(|&site| sites[site].is_running());
-        let (finished, training): (Vec<usize>, Vec<usize>) = running
-            .partition(|&site| sites[site].awaits_result() || self.since_restart.finished.contains(&site));
+        let (finished, training): (Vec<usize>, Vec<usize>) =
+            running.partition(|&site| sites[site].awaits_result());
         assert!(training.len() < self.quorum(), "the study hangs although sites {training:?} are a quorum");
         assert!(
             !self.is_exhausted_by(finished.len()),
             "the study hangs although sites {finished:?} have finished"
         );
         // A combiner gets the final model from the upstream server's registry.
-        let is_over = self.has_concluded || self.open_step.0 >= self.rounds;
-        assert!(!is_over || self.config.plan.is_combiner(), "the study hangs after its last round");
+        assert!(!self.is_over() || self.config.plan.is_combiner(), "the study hangs after its last round");
     }
 }
