@@ -61,6 +61,11 @@ pub(crate) fn plotted(metric: &Metric, value: f64) -> f64 {
     if metric.name == ACCURACY { value * 100.0 } else { value }
 }
 
+/// The highest possible [`plotted`] value, if there is one.
+pub(crate) fn plotted_max(metric: &Metric) -> Option<f64> {
+    [ACCURACY, AUC].contains(&metric.name.as_str()).then(|| plotted(metric, 1.0))
+}
+
 /// The name of an axis with [`plotted`] values on the examples of `set`.
 pub(crate) fn axis_name(metric: &Metric, set: &str) -> String {
     format!("{set} {}{}", metric_label(metric), if metric.name == ACCURACY { " (%)" } else { "" })

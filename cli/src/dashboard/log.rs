@@ -3,9 +3,10 @@
 use std::collections::VecDeque;
 use std::path::Path;
 
-use windlass_common::ids::ShardId;
+use windlass_common::ids::{ShardId, WorkerId};
 use windlass_common::plan::{Mode, Plan};
 use windlass_common::records::{COMPLETED, CurvePoint, Evaluation, Event, EventLine, PushRecord, Summary};
+use windlass_common::wire::Site;
 use windlass_report::live::{EventMarker, LivePoint, RunPosition};
 
 use super::files::JsonFile;
@@ -74,6 +75,10 @@ pub(super) struct History {
     pub(super) has_ended: bool,
     /// The time, kind and description of each marker.
     marks: VecDeque<(u64, &'static str, String)>,
+    /// The roster, if the run is a study.
+    sites: Vec<Site>,
+    /// When each round of a study closed, and the number of closed rounds then.
+    closed_rounds: Vec<(u64, u64)>,
     last_us: u64,
     /// The intervals between each end of the run and the following resume.
     pauses: Vec<(u64, u64)>,
@@ -91,18 +96,24 @@ struct PushSums {
 impl History {
     /// The run's progress at this time, interpolated between the surrounding points.
     pub(super) fn position(&self, at_us: u64) -> RunPosition {
-        let at_s = self.elapsed_s(at_us);
+        let (at_s, round) = (self.elapsed_s(at_us), self.round_at(at_us));
         let next = self.curve.partition_point(|point| point.position.at_s <= at_s);
         let origin = RunPosition { wire_bytes: self.progress.map(|_| 0), ..RunPosition::default() };
         let before = next.checked_sub(1).map_or(origin, |last| self.curve[last].position);
         let Some(after) = self.curve.get(next).map(|point| point.position) else {
-            return RunPosition { at_s, ..before };
+            return RunPosition { at_s, round, ..before };
         };
         let fraction = (at_s - before.at_s) / (after.at_s - before.at_s);
         let interpolate =
             |(from, to): (u64, u64)| (from as f64 + fraction * (to as f64 - from as f64)) as u64;
         let wire_bytes = before.wire_bytes.zip(after.wire_bytes).map(interpolate);
-        RunPosition { at_s, examples: interpolate((before.examples, after.examples)), wire_bytes }
+        RunPosition { at_s, examples: interpolate((before.examples, after.examples)), wire_bytes, round }
+    }
+
+    /// The number of rounds that a study had closed at this time.
+    pub(super) fn round_at(&self, at_us: u64) -> Option<u64> {
+        let closed = &self.closed_rounds[..self.closed_rounds.partition_point(|&(at, _)| at <= at_us)];
+        (!self.sites.is_empty()).then(|| closed.last().map_or(0, |&(_, round)| round))
     }
 
     pub(super) fn marks(&self) -> Vec<EventMarker> {
@@ -138,12 +149,16 @@ impl History {
         match event {
             Event::Applied(push) if self.progress.is_none() => self.add_push(at_us, push),
             Event::Progress(point) => self.add_progress(at_us, *point),
+            Event::Sites { sites } => self.sites.clone_from(sites),
+            Event::Closed(round) | Event::Abandoned(round) if !self.sites.is_empty() => {
+                self.closed_rounds.push((at_us, round.step.0 + 1));
+            }
             Event::Ended { .. } => self.has_ended = true,
             _ => {}
         }
         // A script's run starts from a checkpoint with the initial parameters, which is not a recovery.
         let is_initial_restore = is_recovery && at_us <= self.start_us;
-        if let Some((kind, what)) = mark(event).filter(|_| !is_initial_restore) {
+        if let Some((kind, what)) = mark(event, &self.sites).filter(|_| !is_initial_restore) {
             if self.marks.len() == MARKS_MAX {
                 // Evict a marker of the same kind, so that frequent checkpoints do not displace rare failures.
                 self.marks.remove(self.marks.iter().position(|(_, other, _)| *other == kind).unwrap_or(0));
@@ -157,7 +172,12 @@ impl History {
         let previous_count = self.progress.replace(point).map_or(0, |previous| previous.wire_bytes);
         let total = self.curve.last().and_then(|last| last.position.wire_bytes).unwrap_or(0);
         let wire_bytes = Some(total + point.wire_bytes.saturating_sub(previous_count));
-        let position = RunPosition { at_s: self.elapsed_s(at_us), examples: point.examples, wire_bytes };
+        let position = RunPosition {
+            at_s: self.elapsed_s(at_us),
+            examples: point.examples,
+            wire_bytes,
+            round: self.round_at(at_us),
+        };
         let CurvePoint { steps, loss, staleness, rate, .. } = point;
         self.add_point(LivePoint {
             position,
@@ -182,7 +202,12 @@ impl History {
                 [loss, staleness].map(|sum| Some(sum / count).filter(|mean| mean.is_finite()));
             // Traffic before the first push is negligible.
             let wire_bytes = self.curve.is_empty().then_some(0);
-            let position = RunPosition { at_s, examples: push.examples_applied.0, wire_bytes };
+            let position = RunPosition {
+                at_s,
+                examples: push.examples_applied.0,
+                wire_bytes,
+                round: self.round_at(at_us),
+            };
             let steps = push.version.map_or(0, |version| version.0);
             self.add_point(LivePoint { position, steps, loss, staleness, ..LivePoint::default() });
         }
@@ -198,9 +223,20 @@ impl History {
 }
 
 /// The kind and description of an event's marker, if it has one.
-fn mark(event: &Event) -> Option<(&'static str, String)> {
+fn mark(event: &Event, sites: &[Site]) -> Option<(&'static str, String)> {
+    let name = |worker: &WorkerId| {
+        sites
+            .iter()
+            .find(|site| site.worker == *worker)
+            .map_or_else(|| worker.to_string(), |site| site.name.clone())
+    };
     Some(match event {
-        Event::Membership { worker, what } => ("membership", format!("{worker} {what}")),
+        Event::Membership { worker, what } => ("membership", format!("{} {what}", name(worker))),
+        Event::Rejection { worker, why, .. } => {
+            ("failure", format!("rejected an update of {}, because {why}", name(worker)))
+        }
+        // A study saves one after every round.
+        Event::Checkpoint { .. } if !sites.is_empty() => return None,
         Event::Checkpoint { number } => ("checkpoint", format!("saved checkpoint {number}")),
         Event::Replicated { shard, server } => {
             ("checkpoint", format!("the standby of {shard} on {server} is ready"))
@@ -247,7 +283,7 @@ mod tests {
         ]);
         assert_eq!(
             history.position(901_000_000),
-            RunPosition { at_s: 11.0, examples: 150, wire_bytes: Some(5500) }
+            RunPosition { at_s: 11.0, examples: 150, wire_bytes: Some(5500), round: None }
         );
         assert_eq!(history.curve[2].steps_per_s, Some(5.0));
         assert_eq!(Vec::from_iter(history.marks().iter().map(|mark| mark.kind)), ["failure", "recovery"]);

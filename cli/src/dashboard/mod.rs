@@ -24,6 +24,7 @@ use crate::error::{OrExit, Outcome};
 use access::Access;
 pub(crate) use export::export_tensorboard;
 use registry::RunRegistry;
+pub(crate) use sites::state as site_state;
 pub(crate) use trace::export_trace;
 pub(crate) use viewer::Viewer;
 

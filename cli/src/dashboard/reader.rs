@@ -10,7 +10,7 @@ use windlass_common::schedule::ScheduleShape;
 use windlass_common::wire::{Profile, Status, TableStatus, WorkerState};
 use windlass_ps::{LastStatus, STATUS_FILE};
 use windlass_report::live::{
-    LiveClient, LiveEvaluation, LiveRun, LiveTable, LiveWorker, RunPosition, SavedModel,
+    LiveClient, LiveEvaluation, LiveRun, LiveStudy, LiveTable, LiveWorker, RunPosition, SavedModel,
 };
 
 use super::feed::{LiveState, Sample, StatusFeed};
@@ -141,6 +141,11 @@ impl RunSnapshot {
         let run = &mut self.run;
         (run.model, run.mode) = (plan.model.name.clone(), plan.mode_label());
         run.metric = plan.ranking_metric();
+        run.study = plan.study.map(|_| LiveStudy {
+            round: history.round_at(u64::MAX).unwrap_or(0),
+            rounds: plan.study_rounds().filter(|_| !plan.is_combiner()),
+            ..LiveStudy::default()
+        });
         run.is_custom_model = plan.model.name == CUSTOM_MODEL;
         (run.is_federated, run.shards) = (plan.mode.local().is_some(), processes::planned_shards(plan));
         (run.curve, run.marks, run.rounds) =
@@ -152,7 +157,11 @@ impl RunSnapshot {
         (run.steps, run.examples) = (last.steps, last.position.examples);
         run.examples_wasted = history.progress.map_or(0, |point| point.examples_wasted);
         run.evaluations.extend(evaluations.iter().map(|evaluation| LiveEvaluation {
-            position: RunPosition { examples: evaluation.examples, ..history.position(evaluation.at_us) },
+            position: RunPosition {
+                examples: evaluation.examples,
+                round: plan.study.and(evaluation.step),
+                ..history.position(evaluation.at_us)
+            },
             accuracy: evaluation.metrics.accuracy,
             loss: evaluation.metrics.loss,
             metrics: evaluation.metrics.metrics.clone(),
@@ -188,8 +197,8 @@ impl RunSnapshot {
         run.tables = status.tables.iter().map(live_table).collect();
         run.workers = processes::workers(status, &self.profiles, window);
         processes::update_shards(&mut run.shards, status, &self.profiles);
-        run.study = sites::study(&run.name, status);
-        if let Some(study) = &run.study {
+        if let Some(study) = &mut run.study {
+            *study = sites::study(&run.name, status);
             // A study has a client for each slot, whether or not a site has it.
             run.client_count = study.sites.last().map_or(0, |site| site.worker + 1);
             run.clients.truncate(run.client_count as usize);

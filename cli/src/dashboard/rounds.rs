@@ -20,6 +20,8 @@ struct Round {
     /// The weights of its cohort are not normalized yet.
     data: LiveRound,
     total_weight: f64,
+    /// The total weight of the updates that have a loss.
+    loss_weight: f64,
     opened_us: u64,
 }
 
@@ -62,6 +64,7 @@ impl Rounds {
                     if fedavg.weights == ClientWeighting::Uniform { 1.0 } else { push.examples.into() };
                 self.rounds.entry(push.step.0).and_modify(|round| {
                     round.total_weight += weight;
+                    round.add_loss(push, weight);
                     round.set_outcome(push.client, "used", Some(weight));
                 });
             }
@@ -115,7 +118,7 @@ impl Rounds {
             self.rounds.pop_first();
         }
         let data = LiveRound { round, ..LiveRound::default() };
-        self.rounds.entry(round).or_insert(Round { data, total_weight: 0.0, opened_us })
+        self.rounds.entry(round).or_insert(Round { data, opened_us, ..Round::default() })
     }
 
     fn close(&mut self, at_us: u64, record: &RoundRecord) {
@@ -139,6 +142,7 @@ impl Rounds {
             None => self.open(step, previous_step_us),
         };
         round.select(push.client);
+        round.add_loss(push, 1.0);
         round.set_outcome(push.client, "used", Some(staleness_factor.into()));
         round.end(at_us);
         (round.data.used, round.total_weight) = (round.data.asked, buffer.into());
@@ -156,6 +160,14 @@ impl Round {
     fn set_outcome(&mut self, ClientId(client): ClientId, outcome: &'static str, weight: Option<f64>) {
         if let Some(member) = self.data.cohort.iter_mut().rfind(|member| member.client == client) {
             *member = CohortMember { client, outcome, weight };
+        }
+    }
+
+    fn add_loss(&mut self, push: &PushRecord, weight: f64) {
+        if let Some(loss) = push.loss.filter(|_| weight > 0.0) {
+            self.loss_weight += weight;
+            let mean = self.data.loss.get_or_insert(0.0);
+            *mean += (f64::from(loss) - *mean) * weight / self.loss_weight;
         }
     }
 

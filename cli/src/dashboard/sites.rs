@@ -3,8 +3,8 @@
 use windlass_common::wire::{Presence, SiteCounts, SiteKind, SiteStatus, Status, Validation, WorkerState};
 use windlass_report::live::{LiveCombiner, LiveSite, LiveStudy, LiveValidation};
 
-/// The study as its server sees it; `None` before any site has been invited.
-pub(super) fn study(name: &str, status: &Status) -> Option<LiveStudy> {
+/// The study as its server sees it.
+pub(super) fn study(name: &str, status: &Status) -> LiveStudy {
     let results =
         || status.sites.iter().filter(|of| !of.site.is_revoked).filter_map(|of| of.validation.as_ref());
     // The sites evaluate a model at different times, so some may still be at the previous one.
@@ -33,16 +33,20 @@ pub(super) fn study(name: &str, status: &Status) -> Option<LiveStudy> {
         state: state(of, status),
         validation: of.validation.as_ref().map(live),
     };
-    (!status.sites.is_empty()).then(|| LiveStudy {
+    LiveStudy {
+        round: status.shown_round(),
+        rounds: Some(status.rounds_target).filter(|&rounds| rounds > 0),
         sites: status.sites.iter().map(site).collect(),
         combiners: [combiner(name, "this server", status.site_counts())].into_iter().chain(below).collect(),
         mean,
-    })
+    }
 }
 
-fn state(of: &SiteStatus, status: &Status) -> &'static str {
+/// The state of a site, as in [`LiveSite::state`].
+pub(crate) fn state(of: &SiteStatus, status: &Status) -> &'static str {
     match status.workers.iter().find(|worker| worker.worker == of.site.worker).map(|worker| worker.state) {
         _ if of.site.is_revoked => "revoked",
+        _ if status.is_out_of_epochs(of.site.worker) => "out of epochs",
         Some(WorkerState::Active) => "online",
         Some(WorkerState::Left) => "left",
         _ if of.site.presence == Presence::Invited => "invited",

@@ -57,8 +57,11 @@ impl Pace {
         })
     }
 
-    /// Seconds until the run reaches its goal at the current throughput.
+    /// Seconds until the run reaches its goal at the current throughput, or by a study's own estimate.
     pub(crate) fn left_s(&self, status: &Status) -> Option<f64> {
+        if let Some(study) = &status.study {
+            return study.left_s;
+        }
         let rates = self.rates()?;
         let (rate, left) = match status.rounds_target {
             0 if status.examples_target.0 == 0 => return None,

@@ -9,6 +9,7 @@ use windlass_common::plan::Plan;
 use windlass_common::records::{Evaluation, Metrics};
 use windlass_common::wire::{CheckpointStatus, Phase, Status};
 use windlass_process::unix_us;
+use windlass_report::{format_metric, metric_label};
 
 use super::format::{bytes, percent, rating, time, with_commas};
 use super::pace::Pace;
@@ -84,7 +85,7 @@ impl ProgressReporter {
         self.metric = plan.ranking_metric();
         self.examples_per_epoch = plan.data.train_examples.max(1);
         if let Output::Bar(bar) = &self.output {
-            bar.set_length(plan.goal().total());
+            bar.set_length(plan.study_rounds().unwrap_or(plan.goal().total()));
         }
     }
 
@@ -205,7 +206,7 @@ impl ProgressReporter {
     fn position(&self, status: &Status) -> String {
         let epochs = |examples: u64| format!("{:.2}", examples as f64 / self.examples_per_epoch as f64);
         let position = match (status.rounds_target, status.examples_target.0) {
-            (0, 0) if status.rounds > 0 => format!("round {}", with_commas(status.rounds)),
+            (0, 0) if status.shown_round() > 0 => format!("round {}", with_commas(status.shown_round())),
             (0, 0) => format!("{} examples", with_commas(status.examples.0)),
             (0, total) => {
                 format!(
@@ -214,7 +215,7 @@ impl ProgressReporter {
                     epochs(total).trim_end_matches('0').trim_end_matches('.')
                 )
             }
-            (total, _) => format!("round {} of {}", with_commas(status.rounds), with_commas(total)),
+            (total, _) => format!("round {} of {}", with_commas(status.shown_round()), with_commas(total)),
         };
         match self.pace.left_s(status) {
             Some(left) => format!("{position} | {} left", time(left)),
@@ -232,13 +233,23 @@ impl ProgressReporter {
         }));
         let auc = self.latest.metrics.get(AUC).filter(|_| self.metric.name != AUC);
         parts.extend(auc.map(|auc| format!("{AUC} {auc:.4}")));
-        if let Some(rates) = self.pace.rates() {
+        parts.extend(latest_validation(status, &self.metric));
+        if let Some(rates) = self.pace.rates().filter(|_| status.study.is_none()) {
             parts.extend([format!("{:.1} steps/s", rates.steps), format!("{}/s", bytes(rates.bytes))]);
         }
         parts.extend(latest_checkpoint(&status.checkpoints, unix_us(Instant::now())));
         parts.extend(Some(status.waiting.clone()).filter(|waiting| !waiting.is_empty()));
         parts.join(" | ")
     }
+}
+
+/// The latest validation result of a study, by its metric, or else by its loss.
+pub(crate) fn latest_validation(status: &Status, metric: &Metric) -> Option<String> {
+    let validation = status.study.as_ref()?.validation.as_ref()?;
+    [metric, &Metric::standard(LOSS)].into_iter().find_map(|metric| {
+        let value = format_metric(metric, validation.metric(&metric.name)?);
+        Some(format!("validation {} {value}", metric_label(metric)))
+    })
 }
 
 /// The latest checkpoint with its age.

@@ -94,6 +94,18 @@ pub struct StudyProgress {
     pub out_of_epochs: Vec<WorkerId>,
 }
 
+impl Status {
+    /// The round to show: a study's [current one](StudyProgress::round), or else the number of closed rounds.
+    pub fn shown_round(&self) -> u64 {
+        self.study.as_ref().map_or(self.rounds, |study| study.round)
+    }
+
+    /// Whether a worker is a site that has stopped training before its study's end.
+    pub fn is_out_of_epochs(&self, worker: WorkerId) -> bool {
+        self.study.as_ref().is_some_and(|study| study.out_of_epochs.contains(&worker))
+    }
+}
+
 pub(super) fn by_name<S: serde::Serializer>(
     metrics: &[(String, f64)],
     serializer: S,

@@ -47,6 +47,14 @@ impl Axis {
         Self::new(Scale::Linear, low, high, from_px, to_px)
     }
 
+    /// Ends the axis at `limit` if it would extend beyond that, as an axis of percentages must not.
+    pub(crate) fn at_most(self, limit: Option<f64>) -> Self {
+        Self {
+            high: limit.filter(|&limit| self.low < limit).map_or(self.high, |limit| limit.min(self.high)),
+            ..self
+        }
+    }
+
     pub(crate) fn low(&self) -> f64 {
         self.low
     }

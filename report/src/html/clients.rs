@@ -127,7 +127,8 @@ fn draw_dots(canvas: &Canvas, rows: &[(&Series, Vec<f64>)]) -> Drawing {
     let values = || rows.iter().flat_map(|(_, values)| values.iter().copied());
     let (low, high) = (values().fold(f64::INFINITY, f64::min), values().fold(f64::NEG_INFINITY, f64::max));
     let count = rows.iter().map(|(_, values)| values.len()).max().unwrap_or(1);
-    let y = Axis::with_round_bounds(low, high, canvas.wide_or_narrow(7, 5), bottom - 4.0, top);
+    let y = Axis::with_round_bounds(low, high, canvas.wide_or_narrow(7, 5), bottom - 4.0, top)
+        .at_most(Some(100.0));
     let x = Axis::new(Scale::Linear, 0.0, count as f64 + 1.0, left, right);
     let mut body =
         axis_left(&y, canvas.wide_or_narrow(7, 5), compact_number, left, right, "held-out accuracy (%)");

@@ -2,7 +2,7 @@
 
 use super::data::EventMarker;
 use super::markup::{TooltipSeries, note, plot_area, with_tooltips};
-use super::view::View;
+use super::view::{View, XAxis};
 use crate::format::{compact_number, count_tick};
 use crate::html::axis::{Axis, Scale};
 use crate::html::canvas::{Canvas, Drawing, Figure, axis_below, axis_left, line};
@@ -31,6 +31,8 @@ pub(super) struct LineChart<'a> {
     pub(super) y_label: &'a str,
     /// Whether the vertical axis includes 0, so that small changes are not exaggerated.
     pub(super) includes_zero: bool,
+    /// The highest value that the quantity can have.
+    pub(super) y_max: Option<f64>,
     pub(super) caption: &'a str,
     /// The run's events, which are drawn as vertical lines.
     pub(super) marks: &'a [EventMarker],
@@ -62,6 +64,8 @@ impl LineChart<'_> {
             values.fold((f64::INFINITY, f64::NEG_INFINITY), |(low, high), v| (low.min(v), high.max(v)))
         };
         let ((_, x_high), (y_low, y_high)) = (ends(|at| at.0), ends(|at| at.1));
+        // A script may report a metric on another scale.
+        let y_max = self.y_max.filter(|&max| y_high <= max);
         // For a constant line, start the vertical axis at 0.
         let is_flat = y_low >= 0.0 && y_high - y_low <= 1e-4 * y_high;
         let (y_low, y_high) =
@@ -80,9 +84,14 @@ impl LineChart<'_> {
             left,
             right,
         );
-        let y = Axis::with_round_bounds(y_low, y_high, 5, bottom, top);
+        let y = Axis::with_round_bounds(y_low, y_high, 5, bottom, top).at_most(y_max);
         let mut body = axis_left(&y, 5, count_tick, left, right, self.y_label);
-        body += &axis_below(&x, canvas.wide_or_narrow(7, 4), self.x_axis.1, top, bottom, self.x_axis.0);
+        let mut x_ticks = canvas.wide_or_narrow(7, 4);
+        if self.view.x_axis == XAxis::Round {
+            // No tick falls between two rounds.
+            x_ticks = usize::min(x_ticks, (x.high() - x.low()) as usize);
+        }
+        body += &axis_below(&x, x_ticks, self.x_axis.1, top, bottom, self.x_axis.0);
         body += &plot_area(&x, top, bottom);
         for (i, one) in lines.iter().enumerate().filter(|(_, one)| !one.points.is_empty()) {
             let places: Vec<_> =

@@ -27,7 +27,7 @@ fn describe_shown_clients(run: &LiveRun) -> String {
 
 fn accuracy_chart(run: &LiveRun) -> String {
     let mut sorted = Vec::from_iter(run.clients.iter().filter_map(|client| client.accuracy));
-    if sorted.is_empty() {
+    if sorted.is_empty() && run.study.is_none() {
         return note(
             "Runs of a built-in model with --client-holdout show per-client results here when they finish.",
         );
@@ -40,6 +40,7 @@ fn accuracy_chart(run: &LiveRun) -> String {
         x_axis: ("% of clients, sorted by accuracy", compact_number),
         y_label: "%",
         includes_zero: false,
+        y_max: Some(100.0),
         caption: &format!(
             "The final model, evaluated on the held-out examples of {}.",
             describe_shown_clients(run)

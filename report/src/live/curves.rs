@@ -2,31 +2,22 @@
 
 use std::collections::BTreeMap;
 
-use windlass_common::metric::ACCURACY;
+use windlass_common::metric::{ACCURACY, LOSS, Metric};
 
 use super::chart::{ChartLine, LineChart};
-use super::data::{EventMarker, LiveEvaluation, LivePoint, LiveRun};
+use super::data::{EventMarker, LiveEvaluation, LivePoint, LiveRun, evaluation_set};
 use super::markup::{Cell, Section, mode_color, run_url, table};
-use super::view::View;
+use super::view::{View, XAxis};
 use crate::format::Unit;
-use crate::metric::{metric_label, unit_of};
+use crate::metric::{metric_label, plotted, plotted_max, unit_of};
 
 /// The data source of a curve: evaluations or training progress.
 #[derive(Clone, Copy)]
 enum CurveSource<'a> {
-    Test(&'a dyn Fn(&LiveEvaluation) -> Option<f64>),
-    Training(fn(&LivePoint) -> Option<f64>),
+    Evaluations(&'a Metric),
+    TrainingLoss,
+    Training(fn(&LiveRun, &LivePoint) -> Option<f64>),
 }
-
-/// The section ID, title, vertical axis label and data source of each chart.
-const CURVES: [(&str, &str, &str, CurveSource); 6] = [
-    ("accuracy", "Test accuracy", "%", CurveSource::Test(&|at| Some(at.accuracy? * 100.0))),
-    ("loss", "Training loss", "mean loss", CurveSource::Training(|at| at.loss)),
-    ("test-loss", "Test loss", "mean loss", CurveSource::Test(&|at| at.loss)),
-    ("speed", "Throughput", "steps/s", CurveSource::Training(|at| at.steps_per_s)),
-    ("rate", "Server learning rate", "learning rate", CurveSource::Training(|at| at.rate)),
-    ("staleness", "Staleness", "versions", CurveSource::Training(|at| at.staleness)),
-];
 
 /// Renders the charts, events and saved models on a run's overview page.
 pub(super) fn sections(run: &LiveRun, view: &View) -> Vec<Section> {
@@ -43,15 +34,22 @@ pub(super) fn sections(run: &LiveRun, view: &View) -> Vec<Section> {
 
 /// Renders the view controls and all charts, with one line per run.
 pub(super) fn charts(runs: &[&LiveRun], marks: &[EventMarker], view: &View) -> Vec<Section> {
+    let has_rounds = !runs.is_empty() && runs.iter().all(|run| run.study.is_some());
+    let x_axis = if view.x_axis == XAxis::Round && !has_rounds { XAxis::Time } else { view.x_axis };
+    let view = &View { x_axis, ..*view };
     let draw = |title: &str, y_label: &str, source: CurveSource| {
         let line = |run: &&LiveRun| ChartLine {
             name: run.name.clone(),
             color: mode_color(run),
             points: points(run, source, view),
         };
-        let includes_zero = matches!(source, CurveSource::Training(_)) && view.from.is_none();
+        let (includes_zero, y_max) = match source {
+            CurveSource::Evaluations(metric) => (false, plotted_max(metric)),
+            CurveSource::TrainingLoss | CurveSource::Training(_) => (view.from.is_none(), None),
+        };
         let chart = LineChart {
             includes_zero,
+            y_max,
             title,
             x_axis: view.x_axis.label_and_formatter(),
             y_label,
@@ -64,15 +62,29 @@ pub(super) fn charts(runs: &[&LiveRun], marks: &[EventMarker], view: &View) -> V
     let others = BTreeMap::from_iter(
         runs.iter().map(|run| run.other_metric()).map(|metric| (metric.name.clone(), metric)),
     );
-    let others = others.iter().map(|(name, metric)| {
-        let label = metric_label(metric);
-        draw(&format!("Test {label}"), label, CurveSource::Test(&|at| at.metrics.get(name).copied()))
-    });
-    let charts = CURVES.map(|(id, title, y_label, source)| Section::new(id, draw(title, y_label, source)));
-    [Section::new("view", view.form()), Section::new("test-metric", others.collect())]
-        .into_iter()
-        .chain(charts)
-        .collect()
+    let (initial, rest) = evaluation_set(runs).split_at(1);
+    let draw_metric = |metric: &Metric, y_label: &str| {
+        let title = format!("{}{rest} {}", initial.to_uppercase(), metric_label(metric));
+        draw(&title, y_label, CurveSource::Evaluations(metric))
+    };
+    let speed = CurveSource::Training(|run, at| at.steps_per_s.filter(|_| run.shows_steps()));
+    let staleness = CurveSource::Training(|run, at| at.staleness.filter(|_| run.shows_staleness()));
+    vec![
+        Section::new("view", view.form(has_rounds)),
+        Section::new(
+            "test-metric",
+            others.values().map(|metric| draw_metric(metric, metric_label(metric))).collect(),
+        ),
+        Section::new("accuracy", draw_metric(&Metric::standard(ACCURACY), "%")),
+        Section::new("loss", draw("Training loss", "mean loss", CurveSource::TrainingLoss)),
+        Section::new("test-loss", draw_metric(&Metric::standard(LOSS), "mean loss")),
+        Section::new("speed", draw("Throughput", "steps/s", speed)),
+        Section::new(
+            "rate",
+            draw("Server learning rate", "learning rate", CurveSource::Training(|_, at| at.rate)),
+        ),
+        Section::new("staleness", draw("Staleness", "versions", staleness)),
+    ]
 }
 
 /// Renders the table of saved global models, with download links.
@@ -83,21 +95,38 @@ pub(super) fn saved_models_section(run: &LiveRun) -> Section {
             Cell::optional(unit_of(&run.metric), model.metric_value.filter(|_| run.metric.name != ACCURACY));
         [link, Cell::bytes(Some(model.bytes)), value, Cell::optional(Unit::Fraction, model.accuracy)]
     });
-    let note =
-        "With --keep all, the model of every round or evaluation is saved in the run's models/ directory.";
-    let metric = format!("test {}", metric_label(&run.metric));
-    Section::new("models", table("Saved models", ["download", "size", &metric, "test accuracy"], rows, note))
+    let note = match run.study {
+        Some(_) => "",
+        None => {
+            "With --keep all, the model of every round or evaluation is saved in the run's models/ directory."
+        }
+    };
+    let [metric, accuracy] =
+        [metric_label(&run.metric), ACCURACY].map(|name| format!("{} {name}", evaluation_set(&[run])));
+    Section::new("models", table("Saved models", ["download", "size", &metric, &accuracy], rows, note))
 }
 
 fn points(run: &LiveRun, source: CurveSource, view: &View) -> Vec<(f64, f64)> {
     match source {
-        CurveSource::Test(getter) => {
+        CurveSource::Evaluations(metric) => {
+            let value = |at: &LiveEvaluation| match metric.name.as_str() {
+                ACCURACY => at.accuracy.map(|accuracy| plotted(metric, accuracy)),
+                LOSS => at.loss,
+                name => at.metrics.get(name).copied(),
+            };
             // Skip the evaluation of the untrained model, which would make the rest of the curve look flat.
-            let trained = run.evaluations.iter().filter(|at| at.position.examples > 0);
-            trained.filter_map(|at| view.x_axis.value_at(at.position).zip(getter(at))).collect()
+            let trained =
+                run.evaluations.iter().filter(|at| at.position.examples > 0 && at.position.round != Some(0));
+            trained.filter_map(|at| view.x_axis.value_at(at.position).zip(value(at))).collect()
         }
-        CurveSource::Training(getter) => {
-            run.curve.iter().filter_map(|at| view.x_axis.value_at(at.position).zip(getter(at))).collect()
+        CurveSource::TrainingLoss if view.x_axis == XAxis::Round => run
+            .rounds
+            .iter()
+            .filter_map(|round| Some((run.round_number(round.round) as f64, round.loss?)))
+            .collect(),
+        CurveSource::TrainingLoss => points(run, CurveSource::Training(|_, at| at.loss), view),
+        CurveSource::Training(value) => {
+            run.curve.iter().filter_map(|at| view.x_axis.value_at(at.position).zip(value(run, at))).collect()
         }
     }
 }

@@ -74,14 +74,43 @@ pub struct LiveRun {
     pub clients: Vec<LiveClient>,
     /// The names of the classes, in the order of each client's counts.
     pub classes: Vec<String>,
-    /// The sites and combiners, if the run is a study.
+    /// The progress and the members, if the run is a study.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub study: Option<super::LiveStudy>,
     /// The most recent models that can be downloaded, newest first.
     pub models: Vec<SavedModel>,
 }
 
+/// The name of the data that these runs are evaluated on. The sites of a study validate its models.
+pub(super) fn evaluation_set(runs: &[&LiveRun]) -> &'static str {
+    match runs.iter().filter(|run| run.study.is_some()).count() {
+        0 => "test",
+        studies if studies == runs.len() => "validation",
+        _ => "held-out",
+    }
+}
+
 impl LiveRun {
+    /// Whether progress is shown in steps. A study counts rounds instead.
+    pub(super) fn shows_steps(&self) -> bool {
+        self.study.is_none()
+    }
+
+    /// Whether updates can be stale, which those of a study's rounds cannot.
+    pub(super) fn shows_staleness(&self) -> bool {
+        self.study.is_none() || !self.mode.starts_with("fedavg")
+    }
+
+    /// The number to show for a round. A study counts from 1, as its server does in the terminal.
+    pub(super) fn round_number(&self, index: u64) -> u64 {
+        index + u64::from(self.study.is_some())
+    }
+
+    /// The name of the site that a worker is.
+    pub(super) fn site_name(&self, worker: u32) -> Option<String> {
+        self.study.as_ref()?.sites.iter().find(|site| site.worker == worker).map(|site| site.name.clone())
+    }
+
     /// The metric that is shown alongside the accuracy and the loss: the one that ranks the models, or else the AUC.
     pub(super) fn other_metric(&self) -> Metric {
         if is_accuracy_or_loss(&self.metric) { Metric::standard(AUC) } else { self.metric.clone() }
@@ -97,6 +126,9 @@ pub struct RunPosition {
     pub examples: u64,
     /// Bytes on the wire in both directions, if the log has them.
     pub wire_bytes: Option<u64>,
+    /// The number of closed rounds, if the run is a study.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub round: Option<u64>,
 }
 
 /// A point of the training curves.
@@ -301,6 +333,8 @@ pub struct LiveRound {
     pub late: u64,
     /// The number of clients that dropped out or sent no update.
     pub lost: u64,
+    /// The weighted mean of the training losses that the aggregated clients have reported.
+    pub loss: Option<f64>,
     /// The details of the first selected clients, which may be fewer than `asked`.
     pub cohort: Vec<CohortMember>,
     /// The time by activity, summed over the round's clients.

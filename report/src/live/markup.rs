@@ -47,6 +47,11 @@ impl Cell {
         Self { has_value: text.is_some(), ..Self::text(text.as_deref().unwrap_or("–")) }
     }
 
+    /// Empties the cell unless it applies to its row. A column of only such cells is hidden.
+    pub(super) fn only_if(self, applies: bool) -> Self {
+        if applies { self } else { Self::optional_text(None) }
+    }
+
     pub(super) fn text(text: &str) -> Self {
         Self::new(format!("<td>{}</td>", escape(text)))
     }

@@ -47,7 +47,7 @@ pub(super) fn sections(run: &LiveRun) -> Vec<Section> {
         // Without rounds, each worker runs at its own pace, so show one bar per worker.
         [] => StackedBarChart { x_label: "worker", ..clients }
             .html(run.workers.iter().map(|w| (w.worker.into(), w.times))),
-        _ => clients.html(reported.iter().map(|round| (round.round, round.client_times))),
+        _ => clients.html(reported.iter().map(|round| (run.round_number(round.round), round.client_times))),
     };
     let caption = "From the start of a round until shard 0 has the new model.";
     let servers = StackedBarChart {
@@ -61,7 +61,7 @@ pub(super) fn sections(run: &LiveRun) -> Vec<Section> {
         Section::new("client-times", clients),
         Section::new(
             "server-times",
-            servers.html(reported.iter().map(|round| (round.round, round.server_times))),
+            servers.html(reported.iter().map(|round| (run.round_number(round.round), round.server_times))),
         ),
         Section::new("round-times", duration_chart(run)),
         saved_models_section(run),
@@ -70,8 +70,9 @@ pub(super) fn sections(run: &LiveRun) -> Vec<Section> {
 }
 
 fn duration_chart(run: &LiveRun) -> String {
-    let mut points =
-        Vec::from_iter(run.rounds.iter().filter_map(|round| Some((round.round as f64, round.seconds?))));
+    let mut points = Vec::from_iter(
+        run.rounds.iter().filter_map(|round| Some((run.round_number(round.round) as f64, round.seconds?))),
+    );
     let Some(&(first, _)) = points.first() else { return String::new() };
     let mut sorted = Vec::from_iter(points.iter().map(|(_, seconds)| *seconds));
     sorted.sort_by(f64::total_cmp);
@@ -85,6 +86,7 @@ fn duration_chart(run: &LiveRun) -> String {
     let chart = LineChart {
         title: "Round duration",
         includes_zero: true,
+        y_max: None,
         x_axis: ("round", count_tick),
         y_label: unit.trim(),
         caption,
@@ -107,7 +109,7 @@ fn cohort_table(run: &LiveRun) -> String {
         let more = round.asked.saturating_sub(round.cohort.len() as u64);
         let members = round.cohort.iter().map(member).chain((more > 0).then(|| format!("and {more} more")));
         [
-            Cell::count(Some(round.round)),
+            Cell::count(Some(run.round_number(round.round))),
             Cell::number(Unit::Duration, round.seconds),
             Cell::count(Some(round.asked)),
             Cell::count(Some(round.used)),

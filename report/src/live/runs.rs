@@ -3,8 +3,9 @@
 use windlass_common::metric::ACCURACY;
 
 use super::curves::charts;
-use super::data::LiveRun;
+use super::data::{LiveRun, evaluation_set};
 use super::markup::{Cell, Section, mode_color, number, run_url, table};
+use super::sites::LiveStudy;
 use super::view::{Tab, View};
 use crate::format::{Unit, duration, with_commas};
 use crate::html::escape;
@@ -12,18 +13,10 @@ use crate::metric::{describe_metric, format_metric, is_accuracy_or_loss, metric_
 
 /// Renders the page that lists all runs. `omitted_count` is the number of older runs that are not shown.
 pub fn overview(runs: &[&LiveRun], omitted_count: usize, view: &View) -> Vec<Section> {
+    let [metric, accuracy, loss] =
+        ["metric", "accuracy", "loss"].map(|name| format!("{} {name}", evaluation_set(runs)));
     let heads = [
-        "run",
-        "model",
-        "mode",
-        "phase",
-        "progress",
-        "test metric",
-        "test accuracy",
-        "test loss",
-        "steps",
-        "steps/s",
-        "traffic",
+        "run", "model", "mode", "phase", "progress", &metric, &accuracy, &loss, "steps", "steps/s", "traffic",
     ];
     let rows = runs.iter().map(|run| {
         let last = run.evaluations.last().cloned().unwrap_or_default();
@@ -33,12 +26,15 @@ pub fn overview(runs: &[&LiveRun], omitted_count: usize, view: &View) -> Vec<Sec
             Cell::text(model_name(run)),
             Cell::with_dot(&mode_color(run), &run.mode),
             Cell::text(&run.phase),
-            Cell::number(Unit::Fraction, run.progress),
+            match &run.study {
+                Some(study) => Cell::text(&study.position()),
+                None => Cell::number(Unit::Fraction, run.progress),
+            },
             Cell::optional_text(last.metrics.get(&other.name).map(|&value| describe_metric(&other, value))),
             Cell::optional(Unit::Fraction, last.accuracy),
             Cell::number(Unit::Loss, last.loss),
-            Cell::count(Some(run.steps)),
-            Cell::number(Unit::Count, run.steps_per_s),
+            Cell::count(Some(run.steps)).only_if(run.shows_steps()),
+            Cell::number(Unit::Count, run.steps_per_s).only_if(run.shows_steps()),
             Cell::bytes(Some(run.wire_up + run.wire_down)),
         ]
     });
@@ -63,24 +59,28 @@ pub(super) fn status_header(run: &LiveRun) -> String {
     let last = run.evaluations.last().cloned().unwrap_or_default();
     let wasted = run.examples_wasted as f64 / (run.examples + run.examples_wasted) as f64;
     let other = run.other_metric();
-    let other_name = format!("test {}", metric_label(&other));
-    let mut tiles = vec![
-        ("phase", run.phase.clone()),
-        ("time left", run.left_s.map_or_else(|| "–".to_owned(), duration)),
-    ];
+    let [other_name, accuracy, loss] =
+        [metric_label(&other), "accuracy", "loss"].map(|name| format!("{} {name}", evaluation_set(&[run])));
+    let mut tiles = vec![("phase", run.phase.clone())];
+    tiles.extend(run.study.as_ref().map(LiveStudy::position).map(|position| ("progress", position)));
+    tiles.push(("time left", run.left_s.map_or_else(|| "–".to_owned(), duration)));
     tiles.extend(
         last.metrics.get(&other.name).map(|&value| (other_name.as_str(), format_metric(&other, value))),
     );
-    tiles.extend(last.accuracy.map(|_| ("test accuracy", number(Unit::Fraction, last.accuracy))));
+    tiles.extend(last.accuracy.map(|_| (accuracy.as_str(), number(Unit::Fraction, last.accuracy))));
     let is_ranked_by_loss = is_accuracy_or_loss(&run.metric) && run.metric.name != ACCURACY;
     if is_ranked_by_loss || last.accuracy.is_none() {
-        tiles.extend(last.loss.map(|_| ("test loss", number(Unit::Loss, last.loss))));
+        tiles.extend(last.loss.map(|_| (loss.as_str(), number(Unit::Loss, last.loss))));
+    }
+    if run.shows_steps() {
+        tiles.extend([
+            ("steps", with_commas(run.steps)),
+            ("steps/s", number(Unit::Count, run.steps_per_s)),
+            ("examples", with_commas(run.examples)),
+            ("wasted work", number(Unit::Fraction, Some(wasted))),
+        ]);
     }
     tiles.extend([
-        ("steps", with_commas(run.steps)),
-        ("steps/s", number(Unit::Count, run.steps_per_s)),
-        ("examples", with_commas(run.examples)),
-        ("wasted work", number(Unit::Fraction, Some(wasted))),
         ("upload", number(Unit::Bytes, Some(run.wire_up as f64))),
         ("download", number(Unit::Bytes, Some(run.wire_down as f64))),
     ]);

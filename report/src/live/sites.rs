@@ -1,14 +1,20 @@
 //! Draws the sites and the combiners of a study.
 
 use serde::Serialize;
+use windlass_common::metric::{ACCURACY, LOSS, Metric};
 
 use super::data::LiveRun;
 use super::markup::{Cell, Section, table};
-use crate::format::{Unit, compact_number, format_value};
+use crate::format::{Unit, compact_number, with_commas};
+use crate::metric::{format_metric, metric_label, unit_of};
 
-/// The members of a study.
+/// The progress and the members of a study.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 pub struct LiveStudy {
+    /// The round in progress, counted from 1. Outside training, the number of closed rounds.
+    pub round: u64,
+    /// The planned number of rounds, which a combiner does not know.
+    pub rounds: Option<u64>,
     /// The direct members, ordered by worker.
     pub sites: Vec<LiveSite>,
     /// The server, followed by its combiners.
@@ -27,7 +33,7 @@ pub struct LiveSite {
     pub worker: u32,
     /// The site's role: `trainer`, `validator` or `combiner`.
     pub role: &'static str,
-    /// The site's state: `invited`, `online`, `offline`, `left` or `revoked`.
+    /// The site's state: `invited`, `online`, `offline`, `out of epochs`, `left` or `revoked`.
     pub state: &'static str,
     /// The site's latest validation result.
     pub validation: Option<LiveValidation>,
@@ -57,6 +63,14 @@ pub struct LiveValidation {
     pub metrics: Vec<(String, f64)>,
 }
 
+impl LiveStudy {
+    /// The position in words, such as `round 2 of 8`.
+    pub(super) fn position(&self) -> String {
+        let total = self.rounds.map(|rounds| format!(" of {}", with_commas(rounds)));
+        format!("round {}{}", with_commas(self.round), total.unwrap_or_default())
+    }
+}
+
 impl LiveValidation {
     fn metric(&self, name: &str) -> Option<f64> {
         self.metrics.iter().find(|(found, _)| found == name).map(|(_, value)| *value)
@@ -65,26 +79,26 @@ impl LiveValidation {
 
 pub(super) fn sections(run: &LiveRun) -> Vec<Section> {
     let [sites, combiners] =
-        run.study.as_ref().map(|study| [site_table(study), combiner_table(study)]).unwrap_or_default();
+        run.study.as_ref().map(|study| [site_table(run, study), combiner_table(study)]).unwrap_or_default();
     vec![Section::new("sites", sites), Section::new("combiners", combiners)]
 }
 
-fn site_table(study: &LiveStudy) -> String {
+fn site_table(run: &LiveRun, study: &LiveStudy) -> String {
+    let metric = run.other_metric();
     let row = |name: &str, role: &str, state: Cell, result: Option<&LiveValidation>| {
         let others = result.into_iter().flat_map(|result| &result.metrics);
-        let others = others.filter(|(name, _)| name != "accuracy" && name != "loss");
+        let others = others.filter(|(name, _)| ![ACCURACY, LOSS, &metric.name].contains(&name.as_str()));
+        let others = Vec::from_iter(others.map(|(name, value)| format!("{name} {}", compact_number(*value))));
         [
             Cell::text(name),
             Cell::text(role),
             state,
             Cell::count(result.map(|result| result.round)),
             Cell::count(result.map(|result| result.examples)),
+            Cell::optional(unit_of(&metric), result.and_then(|result| result.metric(&metric.name))),
             Cell::optional(Unit::Fraction, result.and_then(|result| result.metric("accuracy"))),
             Cell::optional(Unit::Loss, result.and_then(|result| result.metric("loss"))),
-            Cell::wrapping_text(
-                &Vec::from_iter(others.map(|(name, value)| format!("{name} {}", compact_number(*value))))
-                    .join(", "),
-            ),
+            Cell::wrapping_text(&others.join(", ")).only_if(!others.is_empty()),
         ]
     };
     let rows = study
@@ -92,28 +106,34 @@ fn site_table(study: &LiveStudy) -> String {
         .iter()
         .map(|site| row(&site.name, site.role, state_cell(site.state), site.validation.as_ref()));
     let mean = study.mean.iter().map(|mean| row("weighted mean", "", Cell::text(""), Some(mean)));
-    let heads =
-        ["site", "role", "state", "after round", "held-out examples", "accuracy", "loss", "other metrics"];
-    let note = describe_worst_site(study)
-        .unwrap_or_else(|| "No site has reported a validation accuracy or loss yet.".into());
+    let heads = [
+        "site",
+        "role",
+        "state",
+        "after round",
+        "validation examples",
+        metric_label(&metric),
+        "accuracy",
+        "loss",
+        "other metrics",
+    ];
+    let note = describe_worst_site(study, &run.metric)
+        .unwrap_or_else(|| format!("No site has reported a validation {} yet.", metric_label(&run.metric)));
     table("Sites", heads, rows.chain(mean), &note)
 }
 
-/// Names the site with the lowest accuracy, or else with the highest loss, among those in the mean.
-fn describe_worst_site(study: &LiveStudy) -> Option<String> {
+/// Names the worst site among those in the mean, by the run's metric, or else by accuracy or loss.
+fn describe_worst_site(study: &LiveStudy, metric: &Metric) -> Option<String> {
     let round = study.mean.as_ref()?.round;
-    let lowest = |metric, sign: f64| {
-        let result =
-            |site: &LiveSite| site.validation.as_ref().filter(|result| result.round >= round)?.metric(metric);
+    [metric, &Metric::standard(ACCURACY), &Metric::standard(LOSS)].into_iter().find_map(|metric| {
+        let result = |site: &LiveSite| {
+            site.validation.as_ref().filter(|result| result.round >= round)?.metric(&metric.name)
+        };
         let results = study.sites.iter().filter_map(|site| Some((&site.name, result(site)?)));
-        results.min_by(|a, b| (sign * a.1).total_cmp(&(sign * b.1)))
-    };
-    let by_accuracy = lowest("accuracy", 1.0)
-        .map(|(name, value)| (name, "an accuracy", format_value(Unit::Fraction, value)));
-    let (name, metric, value) = by_accuracy.or_else(|| {
-        lowest("loss", -1.0).map(|(name, value)| (name, "a loss", format_value(Unit::Loss, value)))
-    })?;
-    Some(format!("The worst site is {name}, with {metric} of {value}."))
+        let (name, value) = results.min_by(|a, b| metric.oriented(a.1).total_cmp(&metric.oriented(b.1)))?;
+        let (label, value) = (metric_label(metric), format_metric(metric, value));
+        Some(format!("The worst site is {name}, with a validation {label} of {value}."))
+    })
 }
 
 fn combiner_table(study: &LiveStudy) -> String {
@@ -130,6 +150,7 @@ fn state_cell(state: &str) -> Cell {
     let class = match state {
         "online" | "this server" => "good",
         "offline" => "bad",
+        "out of epochs" => "waits",
         _ => "away",
     };
     Cell::with_dot(class, state)

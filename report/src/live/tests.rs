@@ -22,6 +22,7 @@ fn curve() -> Vec<LivePoint> {
             at_s: i.into(),
             examples: 64 * u64::from(i),
             wire_bytes: Some(u64::from(i) * 1000),
+            round: None,
         };
         LivePoint { position, loss: Some(f64::from(10 - i)), ..LivePoint::default() }
     };
@@ -112,7 +113,7 @@ fn each_worker_is_on_one_page_of_the_table() {
 
 #[test]
 fn a_run_that_reports_only_a_loss_shows_no_accuracy() {
-    let position = RunPosition { at_s: 1.0, examples: 64, wire_bytes: None };
+    let position = RunPosition { at_s: 1.0, examples: 64, ..RunPosition::default() };
     let pages = |accuracy| {
         let run = LiveRun {
             evaluations: vec![LiveEvaluation {
@@ -133,4 +134,19 @@ fn a_run_that_reports_only_a_loss_shows_no_accuracy() {
         assert!(page.contains("test loss") && !page.contains("ccuracy") && !page.contains("NaN"), "{page}");
     }
     assert!(pages(Some(0.977)).iter().all(|page| page.contains("97.70%")));
+}
+
+#[test]
+fn a_constant_accuracy_has_no_axis_beyond_100_percent() {
+    for accuracy in [0.9, 1.0] {
+        let evaluation = LiveEvaluation {
+            position: curve()[1].position,
+            accuracy: Some(accuracy),
+            ..LiveEvaluation::default()
+        };
+        let run = LiveRun { evaluations: vec![evaluation], ..LiveRun::default() };
+        let chart = html(&run, Tab::Run, &View::default(), "accuracy");
+        let ticks = chart.split(['<', '>']).filter_map(|text| text.parse::<u32>().ok());
+        assert_eq!(ticks.max(), Some(100));
+    }
 }

@@ -35,8 +35,10 @@ impl Tab {
 /// The quantity on the horizontal axis of the training curves.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum XAxis {
-    /// The elapsed time, in seconds.
+    /// The number of closed rounds. Only studies have this axis, and other runs use the time instead.
     #[default]
+    Round,
+    /// The elapsed time, in seconds.
     Time,
     /// The number of examples in applied updates.
     Examples,
@@ -45,11 +47,12 @@ pub enum XAxis {
 }
 
 impl XAxis {
-    const ALL: [(Self, &str); 3] =
-        [(Self::Time, "time"), (Self::Examples, "examples"), (Self::Bytes, "bytes")];
+    const ALL: [(Self, &str); 4] =
+        [(Self::Round, "round"), (Self::Time, "time"), (Self::Examples, "examples"), (Self::Bytes, "bytes")];
 
     pub(super) fn value_at(self, position: RunPosition) -> Option<f64> {
         match self {
+            Self::Round => position.round.map(|round| round as f64),
             Self::Time => Some(position.at_s),
             Self::Examples => Some(position.examples as f64),
             Self::Bytes => position.wire_bytes.map(|bytes| bytes as f64),
@@ -59,6 +62,7 @@ impl XAxis {
     /// Returns the axis label and the tick formatter.
     pub(super) fn label_and_formatter(self) -> (&'static str, fn(f64) -> String) {
         match self {
+            Self::Round => ("round", count_tick),
             Self::Time => ("time (s)", count_tick),
             Self::Examples => ("examples", count_tick),
             Self::Bytes => ("network traffic", byte_tick),
@@ -109,8 +113,9 @@ impl View {
 
     /// Renders the form that controls the view. It contains no live data, so updates never interrupt the
     /// user's input.
-    pub(super) fn form(&self) -> String {
-        let choices = XAxis::ALL.map(|(over, word)| match over == self.x_axis {
+    pub(super) fn form(&self, has_rounds: bool) -> String {
+        let axes = XAxis::ALL.into_iter().filter(|(axis, _)| has_rounds || *axis != XAxis::Round);
+        let choices = axes.map(|(over, word)| match over == self.x_axis {
             true => format!(
                 "<a href=\"?over={word}\" aria-current=\"true\">{word}</a>\
                  <input type=\"hidden\" name=\"over\" value=\"{word}\">"
@@ -126,7 +131,7 @@ impl View {
         format!(
             "<form><span>X axis: {}</span>{}<button>Apply</button>\
              <span class=\"note\">Drag across a chart to zoom in. Press Escape to reset.</span></form>",
-            choices.join(" "),
+            Vec::from_iter(choices).join(" "),
             fields.concat()
         )
     }

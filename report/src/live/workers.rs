@@ -27,7 +27,7 @@ pub(super) fn sections(run: &LiveRun, view: &View) -> Vec<Section> {
     let caption =
         "Wait is the time a request spent at a shard, waiting for the update and for other workers.";
     let mean = StackedBarChart {
-        title: "Mean step time",
+        title: if run.shows_steps() { "Mean step time" } else { "Mean time per update" },
         x_label: "worker",
         caption,
         segments: &ACTIVITIES,
@@ -80,6 +80,7 @@ fn worker_table(run: &LiveRun, view: &View) -> String {
     let (workers, pages) = view.paginate(&run.workers);
     let heads = [
         "worker",
+        "site",
         "state",
         "clock",
         "staleness",
@@ -95,25 +96,23 @@ fn worker_table(run: &LiveRun, view: &View) -> String {
     let rows = workers.iter().map(|worker| {
         [
             Cell::with_dot(&color_class(worker.worker), &worker.worker.to_string()),
+            Cell::optional_text(run.site_name(worker.worker)),
             Cell::with_dot(health_class(worker), &worker.state),
-            Cell::count(worker.clock),
-            Cell::number(Unit::Plain, worker.staleness),
-            Cell::number(Unit::Count, worker.steps_per_s),
+            Cell::count(worker.clock).only_if(run.shows_steps()),
+            Cell::number(Unit::Plain, worker.staleness).only_if(run.shows_staleness()),
+            Cell::number(Unit::Count, worker.steps_per_s).only_if(run.shows_steps()),
             Cell::bytes(worker.bytes_up),
             Cell::bytes(worker.bytes_down),
             Cell::optional(Unit::Duration, worker.round_trip_s),
             Cell::optional(Unit::Fraction, worker.packet_loss),
             Cell::number(Unit::Fraction, worker.idle_share),
-            Cell::count(worker.clients),
+            Cell::count(worker.clients).only_if(run.study.is_none()),
             Cell::text(&describe_blocking(worker)),
         ]
     });
-    table(
-        "Workers",
-        heads,
-        rows,
-        "Clock is the number of completed steps. Idle is the fraction of time not spent computing.",
-    ) + &pages
+    let clock = if run.shows_steps() { "Clock is the number of completed steps. " } else { "" };
+    table("Workers", heads, rows, &format!("{clock}Idle is the fraction of time not spent computing."))
+        + &pages
 }
 
 fn timeline(run: &LiveRun) -> String {
@@ -154,16 +153,16 @@ fn timeline(run: &LiveRun) -> String {
         Drawing { height: bottom + 46.0, body: body + &plot_area(&x, top, bottom) }
     };
     let tooltip_text = |span: &LiveSpan| {
-        let (activity, duration, step) =
-            (&span.activity, format_value(Unit::Duration, span.seconds), span.step);
-        ((span.at_s / unit_s) as f32, format!("{activity} {duration}, step {step}"))
+        let (activity, duration) = (&span.activity, format_value(Unit::Duration, span.seconds));
+        let step = if run.shows_steps() { format!(", step {}", span.step) } else { String::new() };
+        ((span.at_s / unit_s) as f32, format!("{activity} {duration}{step}"))
     };
     let readout = |worker: &&LiveWorker| TooltipSeries {
         name: name(worker),
         texts: worker.spans.iter().map(tooltip_text).collect(),
     };
     let caption = format!(
-        "The most recent steps of {} of {} workers, with stragglers first.",
+        "The most recent activity of {} of {} workers, with stragglers first.",
         workers.len(),
         run.workers.len()
     );

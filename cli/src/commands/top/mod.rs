@@ -2,6 +2,7 @@
 
 mod json;
 mod screen;
+mod sites;
 mod table;
 mod terminal;
 

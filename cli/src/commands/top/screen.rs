@@ -6,10 +6,11 @@ use windlass_common::ids::{Lineage, ShardId, WorkerId};
 use windlass_common::plan::{CUSTOM_MODEL, Goal, Plan};
 use windlass_common::wire::{BlockedPull, Phase, ShardStatus, Status, WaitReason, WorkerState, WorkerStatus};
 
+use super::sites::site_table;
 use super::table::{Column, Line, Severity, table, truncate, wrap};
 use crate::ui::format::{bytes, percent, pluralize, table_name, time, with_commas};
 use crate::ui::pace::Pace;
-use crate::ui::progress::latest_checkpoint;
+use crate::ui::progress::{latest_checkpoint, latest_validation};
 
 /// A shard that has been silent for this many microseconds is listed first.
 const SHARD_SILENT_US: u64 = 3_000_000;
@@ -31,10 +32,12 @@ pub(super) fn render(status: &Status, plan: &Plan, pace: &Pace, size: Size) -> V
     let Size { width, height } = size;
     let mut lines = header(status, plan, pace, width);
     let footer = footer(status, width, (height / 2).max(4));
-    let workers = Section::workers(status, width);
-    let waits = Section::blocked(status, width);
-    let shards = Section::shards(status, width);
-    let mut sections = vec![workers, waits, shards, Section::tables(status, width)];
+    let mut sections = match plan.study {
+        Some(_) => vec![Section::sites(status, plan, width)],
+        None => [Section::workers, Section::blocked, Section::shards, Section::tables]
+            .map(|section| section(status, width))
+            .into(),
+    };
     sections.retain(|s| s.total() > 0);
     let reserved = lines.len() + 1 + footer.len();
     // Each section has at least an empty line, a heading and a row.
@@ -68,16 +71,16 @@ fn row_budgets(rows: usize, wanted: &[usize]) -> Vec<usize> {
 fn header(status: &Status, plan: &Plan, pace: &Pace, width: usize) -> Vec<Line> {
     let cluster = plan.cluster;
     let model = if plan.model.name == CUSTOM_MODEL { "custom model" } else { &plan.model.name };
-    let title = format!(
-        "{}: {}, {}, {}, {}, {}",
-        plan.name,
-        model,
-        plan.mode_label(),
-        pluralize(cluster.servers, "server"),
-        pluralize(cluster.shards(), "shard"),
-        pluralize(cluster.workers, "worker")
-    );
-    let phase = format!("{}, membership v{}", status.phase, status.membership);
+    let (processes, phase) = match plan.study {
+        Some(_) => (pluralize(status.sites.len() as u64, "site"), status.phase.to_string()),
+        None => {
+            let counts =
+                [(cluster.servers, "server"), (cluster.shards(), "shard"), (cluster.workers, "worker")];
+            let processes = counts.map(|(count, what)| pluralize(count, what)).join(", ");
+            (processes, format!("{}, membership v{}", status.phase, status.membership))
+        }
+    };
+    let title = format!("{}: {model}, {}, {processes}", plan.name, plan.mode_label());
     let gap = width.saturating_sub(phase.chars().count() + 2);
     let title = truncate(&title, gap);
     let fraction = match plan.goal() {
@@ -85,6 +88,14 @@ fn header(status: &Status, plan: &Plan, pace: &Pace, width: usize) -> Vec<Line> 
         Goal::Examples(_) => status.examples.0 as f64 / status.examples_target.0.max(1) as f64,
     };
     let mut progress = match plan.goal() {
+        _ if plan.is_combiner() => vec![format!("round {}", with_commas(status.shown_round()))],
+        _ if plan.study.is_some() => {
+            vec![format!(
+                "round {} of {}",
+                with_commas(status.shown_round()),
+                with_commas(status.rounds_target)
+            )]
+        }
         Goal::Rounds(_) if plan.is_open() => vec![format!("round {}", with_commas(status.rounds))],
         Goal::Rounds(_) => {
             vec![format!("round {} of {}", with_commas(status.rounds), with_commas(status.rounds_target))]
@@ -99,7 +110,7 @@ fn header(status: &Status, plan: &Plan, pace: &Pace, width: usize) -> Vec<Line> 
             vec![format!("step {}", with_commas(status.steps)), done]
         }
     };
-    if !plan.is_open() {
+    if !plan.is_open() && plan.study.is_none() {
         progress.push(percent(fraction.min(1.0)));
     }
     if status.phase == Phase::Training {
@@ -109,7 +120,8 @@ fn header(status: &Status, plan: &Plan, pace: &Pace, width: usize) -> Vec<Line> 
     let loss = status.loss.filter(|loss| !loss.is_nan());
     let mut stats: Vec<String> = loss.map(|loss| format!("loss {loss:.4}")).into_iter().collect();
     stats.extend(status.metrics.iter().map(|(name, value)| format!("{name} {value:.4}")));
-    if let Some(rates) = pace.rates() {
+    stats.extend(latest_validation(status, &plan.ranking_metric()));
+    if let Some(rates) = pace.rates().filter(|_| plan.study.is_none()) {
         stats.push(format!("{:.1} steps/s", rates.steps));
         stats.push(format!("{}/s traffic", bytes(rates.bytes)));
     }
@@ -120,7 +132,7 @@ fn header(status: &Status, plan: &Plan, pace: &Pace, width: usize) -> Vec<Line> 
         let full = status.placement.iter().filter(|replica| replica.is_full).count();
         stats.push(format!("{full} of {} standbys ready", status.placement.len()));
     }
-    if status.checkpoints.lineage > Lineage(0) {
+    if status.checkpoints.lineage > Lineage(0) && plan.study.is_none() {
         stats.push(format!("lineage {}", status.checkpoints.lineage));
     }
     stats
@@ -172,6 +184,11 @@ struct Section {
 impl Section {
     fn total(&self) -> usize {
         self.rows.len() + usize::from(!self.hidden.is_empty())
+    }
+
+    fn sites(status: &Status, plan: &Plan, width: usize) -> Self {
+        let (mut lines, categories) = site_table(status, plan, width);
+        Self { heading: lines.remove(0), rows: lines, categories, hidden: Vec::new() }
     }
 
     fn workers(status: &Status, width: usize) -> Self {
@@ -337,7 +354,7 @@ impl Section {
 }
 
 /// For each worker that blocks others, the number of blocked workers and their longest wait in microseconds.
-fn blockers(status: &Status) -> BTreeMap<WorkerId, (usize, u64)> {
+pub(super) fn blockers(status: &Status) -> BTreeMap<WorkerId, (usize, u64)> {
     let mut waiters: BTreeMap<WorkerId, (BTreeSet<WorkerId>, u64)> = BTreeMap::new();
     for blocked in &status.blocked {
         for &worker in blocked.wait.workers() {
@@ -387,7 +404,7 @@ fn list_ids(thing: &str, numbers: impl Iterator<Item = u32>) -> String {
 }
 
 /// Formats a duration, with one decimal below 10 s.
-fn elapsed(us: u64) -> String {
+pub(super) fn elapsed(us: u64) -> String {
     let seconds = us as f64 / 1e6;
     if seconds < 9.95 { format!("{seconds:.1} s") } else { time(seconds) }
 }
