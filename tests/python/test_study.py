@@ -124,7 +124,8 @@ def test_a_site_without_epochs_is_not_counted_as_ready(study, remedy):
     server = study.start([0, 1, 2], "--rounds 3 --join-timeout 1")
     sites = [study.site(0), study.site(1, "--epochs 1")]
     waiting = "waiting for sites: 1 of 2 are ready (not ready: s2; out of epochs: s1)"
-    server.until(lambda: waiting in server.output)
+    server.until(lambda: waiting in server.output and "this site ran out of epochs" in sites[1].output)
+    assert "warning: s1 ran out of epochs" in server.output
     if remedy == "arrival":
         sites.append(study.site(2))
         later_cohorts = [[0, 2]] * 2
@@ -134,15 +135,28 @@ def test_a_site_without_epochs_is_not_counted_as_ready(study, remedy):
     else:
         sites[1].send_signal(signal.SIGINT)
         sites[1].wait()
-        too_early = study.site(1)
-        server.until(lambda: "s1: joined, but counts as out of epochs" in server.output)
-        too_early.send_signal(signal.SIGINT)
-        too_early.wait()
-        server = study.restart()
         sites[1] = study.site(1)
         later_cohorts = [[0, 1]] * 2
     finish(*sites, server)
     study.assert_matches([[0, 1], *later_cohorts], range(len(sites)))
+    assert "out of epochs" not in sites[0].output
+
+
+def test_a_combiner_returns_with_its_site(study):
+    server = study.serve(f"{study.describe()} --sites 2 --quorum 1 --rounds 4")
+    north = study.combiner("north", [1])
+    study.invite("s0")
+    other, short = study.site(0, "--epochs 4 --hold 2"), study.site(1, "--epochs 1")
+    study.wait_until_held(2, 0)
+    short.send_signal(signal.SIGINT)
+    short.wait()
+    returned = study.site(1)
+    server.until(lambda: server.output.count("north: joined") == 2)
+    study.release(2)
+    finish(other, returned, north.server, server)
+    study.assert_matches([[1, 0], [0], [1, 0], [1, 0]], [0, 1])
+    assert "warning: north ran out" in server.output and "warning: s1 ran out" in north.server.output
+    assert "s0 ran out" not in server.output and "ran out" not in other.output
 
 
 @pytest.mark.parametrize(("scale", "shards"), [("1e9", 1), ("1e9", 3), ("nan", 3)])
@@ -250,7 +264,7 @@ def test_fedbuff_rejects_bad_updates_and_delivers_its_model(study):
 def test_fedbuff_continues_while_any_site_has_epochs_left(study):
     server = study.start([0, 1], "--mode fedbuff --rounds 8")
     sites = [study.site(0, "--epochs 2"), study.site(1, "--epochs 4 --hold 0 --hold 1")]
-    server.until(lambda: "s0: finished training" in server.output)
+    server.until(lambda: "s0 ran out of epochs" in server.output)
     study.release(0)
     study.release(1)
     finish(*sites, server)

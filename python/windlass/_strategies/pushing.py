@@ -395,7 +395,7 @@ class Pushing(Strategy):
     ) -> None:
         """Pushes, and pulls the result into `values`."""
         if not all(is_finite(piece) for piece in pieces):
-            if not self.client.is_federation():
+            if not self.launcher.is_federated:
                 self.connection.diverge(f"the update of worker {self.launcher.rank} is not finite")
             discard_update(self.client, self.client.worker(), self.launcher.is_site)
             return self._record_step(self.client.pull(self.values))

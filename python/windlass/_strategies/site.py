@@ -180,6 +180,13 @@ class Site(Updates):
             )
         self._push_remainder()
         with self._unless_complete():
+            if not self.is_over:
+                self._check_not_complete()
+                warn(
+                    "this site ran out of epochs before the last round, and waits for the final model",
+                    hint="to train again while the study continues, press Ctrl-C, and repeat the command "
+                    "with more epochs",
+                )
             while not self.is_over:
                 self._receive_result()
         assert self._stopped_at is not None
