@@ -10,6 +10,8 @@ use serde::{Deserialize, Deserializer, Serialize};
 use windlass_common::metric::{LOSS, Metric};
 use windlass_common::records::Metrics;
 
+use crate::sites::SiteResult;
+
 /// The setup and results of a finished comparison.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Comparison {
@@ -68,6 +70,9 @@ pub struct Comparison {
     pub class_counts: Vec<Vec<u64>>,
     /// The number of training examples that were not assigned to any client.
     pub unused_examples: u64,
+    /// For the runs of a study, every validation by every site.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub sites: Vec<SiteResult>,
     /// Problems that may distort the results, a sentence or two each.
     #[serde(default)]
     pub warnings: Vec<String>,

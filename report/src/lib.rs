@@ -17,6 +17,7 @@ mod metric;
 mod narrative;
 mod series;
 mod settings;
+mod sites;
 mod statistics;
 mod sweep;
 mod table;
@@ -32,6 +33,7 @@ pub use data::{
 pub use format::with_commas;
 pub use html::html;
 pub use metric::{describe_metric, format_metric, is_accuracy_or_loss, metric_label};
+pub use sites::{SiteResult, sites_csv};
 pub use statistics::{Mean, TargetCrossing, confidence_interval, find_crossing, mean, t_quantile};
 pub use terminal::terminal;
 

@@ -10,6 +10,7 @@ use crate::format::{Unit, format_mean, format_value, with_commas};
 use crate::metric::{describe_goal, format_metric, metric_label, unit_of};
 use crate::series::{ClientTotals, MISSING, Series, describe_outcome, mean_client_accuracy, series};
 use crate::settings::collect_settings;
+use crate::sites::sites_table;
 use crate::statistics::mean;
 use crate::sweep::{sweep_lines, throughput};
 use crate::table::{Column, Row, Table};
@@ -21,6 +22,7 @@ pub(crate) fn tables(comparison: &Comparison) -> Vec<Table> {
         scaling_table(comparison, &all),
         cost_to_target_table(comparison, &all),
         final_results_table(comparison, &all),
+        Some(sites_table(comparison)),
         settings_table(comparison, &all),
         incomplete_runs_table(comparison, &all),
         baselines_table(comparison),
@@ -78,7 +80,11 @@ const SEPARATE_CLIENTS_NOTE: &str = "A worker that simulates several clients sha
 /// Returns the columns that identify a row, followed by `others`.
 fn columns(comparison: &Comparison, others: impl IntoIterator<Item = Column>) -> Vec<Column> {
     let swept = comparison.sweep.as_ref().map_or("", |sweep| &sweep.flag);
-    ["mode", swept, "lr"].map(|heading| Column::left(heading, 0)).into_iter().chain(others).collect()
+    [if comparison.sites.is_empty() { "mode" } else { "run" }, swept, "lr"]
+        .map(|heading| Column::left(heading, 0))
+        .into_iter()
+        .chain(others)
+        .collect()
 }
 
 fn row(one: &Series, cells: Vec<String>) -> Row {

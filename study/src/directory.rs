@@ -10,8 +10,9 @@ use windlass_common::ids::ServerId;
 use windlass_transport::{Identity, PrivateKey, Role, RunAuthority};
 
 use crate::error::StudyError;
+use crate::history::Action;
 use crate::invitation::{FORMAT, Invitation, Kind};
-use crate::roster::{Line, Roster};
+use crate::roster::{Entry, Line, Roster};
 use crate::{files, now_s};
 
 /// The roster's name in the study's directory.
@@ -125,10 +126,36 @@ impl StudyDirectory {
     /// # Errors
     /// If it cannot be read, or is damaged.
     pub fn roster(&self) -> Result<Roster, StudyError> {
+        self.replay(|_, _| {})
+    }
+
+    /// Everything that the roster records, oldest first.
+    ///
+    /// # Errors
+    /// As [`Self::roster`].
+    pub fn history(&self) -> Result<Vec<Action>, StudyError> {
+        let mut actions = Vec::new();
+        self.replay(|entry, before| actions.extend(Action::new(entry, before)))?;
+        Ok(actions)
+    }
+
+    /// Makes a run the current one.
+    ///
+    /// # Errors
+    /// If its name is invalid, or the roster cannot be written.
+    pub fn begin_run(&self, run: &str) -> Result<(), StudyError> {
+        let changed = self.change(|roster| {
+            let is_current = !roster.runs().is_empty() && roster.current_run() == run;
+            Ok(if is_current { Vec::new() } else { vec![Line::Started { run: run.to_owned() }] })
+        });
+        changed.map(drop)
+    }
+
+    fn replay(&self, visit: impl FnMut(&Entry, &Roster)) -> Result<Roster, StudyError> {
         let path = self.path.join(ROSTER_FILE);
         let file = File::open(&path).and_then(|file| file.lock_shared().map(|()| file));
         let bytes = files::read_at_most(&file.map_err(StudyError::reading(&path))?, &path, ROSTER_BYTES_MAX)?;
-        Roster::parse(&bytes).map_err(StudyError::invalid(&path))
+        Roster::replay(&bytes, visit).map_err(StudyError::invalid(&path))
     }
 
     /// Invites all of these names or none, and writes `NAME.invite` files to `out`. An expired invitation or
@@ -145,7 +172,7 @@ impl StudyDirectory {
                 let revoked = expired.map(|earlier| Line::Revoked { number: earlier.number });
                 let (invitation, invited) = self.invitation(draft.invitees().len() as u32, name, kind)?;
                 for line in revoked.into_iter().chain([invited]) {
-                    draft.apply(line.clone()).map_err(StudyError::Usage)?;
+                    draft.apply(Entry::new(line.clone())).map_err(StudyError::Usage)?;
                     lines.push(line);
                 }
                 invitations.push((out.join(format!("{name}.invite")), invitation));
@@ -225,9 +252,9 @@ impl StudyDirectory {
         let bytes = files::read_at_most(&file, &path, ROSTER_BYTES_MAX)?;
         let (mut roster, mut text) =
             (Roster::parse(&bytes).map_err(StudyError::invalid(&path))?, String::new());
-        for line in decide(&roster)? {
-            text += &(serde_json::to_string(&line).expect("a line has only strings and numbers") + "\n");
-            roster.apply(line).map_err(StudyError::Rejected)?;
+        for entry in decide(&roster)?.into_iter().map(Entry::new) {
+            text += &(serde_json::to_string(&entry).expect("an entry has only strings and numbers") + "\n");
+            roster.apply(entry).map_err(StudyError::Rejected)?;
         }
         let whole = bytes.iter().rposition(|&byte| byte == b'\n').map_or(0, |at| at as u64 + 1);
         let append = |file: &mut File| -> io::Result<()> {

@@ -33,6 +33,11 @@ pub enum StudyError {
     /// The server has rejected this member.
     #[error("{0}")]
     Rejected(String),
+    /// The server has moved on to the run with this name.
+    #[error(
+        "the organizer has started the run {0}; hint: repeat the command to join it, or pass `--all-runs`"
+    )]
+    OtherRun(String),
     /// The server cannot be reached at the moment.
     #[error("{0}")]
     Unreachable(String),
@@ -51,7 +56,7 @@ impl StudyError {
             Self::File { action: "write", .. } => Exit::System,
             Self::File { .. } | Self::Invalid { .. } | Self::Identity(_) => Exit::Input,
             Self::Usage(_) => Exit::Usage,
-            Self::Rejected(_) => Exit::Run,
+            Self::Rejected(_) | Self::OtherRun(_) => Exit::Run,
             Self::Unreachable(_) | Self::Transport(_) => Exit::Network,
         }
     }

@@ -1,9 +1,11 @@
 //! Accepts the connections of a study over UDP and through tunnels, and admits only the keys in its roster.
+//!
+//! A gate serves one run. A site's certificate names the run that it was issued for, so a process that is left over
+//! from another run cannot open a training connection.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -11,13 +13,14 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{Instant, sleep, timeout};
 use windlass_common::ids::WorkerId;
-use windlass_common::wire::{STUDY_COMPLETE, Site, SiteActivity};
+use windlass_common::wire::{RunState, STUDY_COMPLETE, Site, SiteActivity};
 use windlass_transport::tunnel::{TunnelListener, WebCertificate};
 use windlass_transport::{Connection, Endpoint, Incoming, Limits, Role};
 
 use crate::directory::StudyDirectory;
 use crate::error::StudyError;
-use crate::roster::{Line, Roster};
+use crate::offer::Offer;
+use crate::roster::{Invitee, Line, Roster};
 use crate::{Notify, now_s, registry};
 
 /// The most connections that one key may have open. A further one replaces the oldest.
@@ -46,22 +49,13 @@ pub struct GateOptions {
     pub notify: Notify,
 }
 
-/// The result of a study.
-#[derive(Clone, Debug)]
-pub struct FinalModel {
-    /// Its file.
-    pub path: PathBuf,
-    /// A digest of the file, by which the roster records who has it.
-    pub digest: String,
-}
-
 /// The front of a study's server. Dropping it stops accepting connections.
 #[derive(Debug)]
 pub struct Gate {
     shared: Arc<Shared>,
     udp: Endpoint,
     training: Endpoint,
-    _tasks: JoinSet<()>,
+    tasks: OnceLock<JoinSet<()>>,
 }
 
 /// What the tasks of a gate share.
@@ -72,12 +66,15 @@ pub(crate) struct Shared {
     pub(crate) allows_validators: bool,
     pub(crate) notify: Notify,
     pub(crate) plan: watch::Sender<String>,
-    pub(crate) model: watch::Sender<Option<FinalModel>>,
+    pub(crate) run: String,
+    pub(crate) run_number: u32,
+    pub(crate) offer: watch::Sender<Option<Offer>>,
+    best_rounds: watch::Sender<Vec<u64>>,
     roster: watch::Sender<Roster>,
     /// Held from reading the file until the result is published, so that an older roster cannot replace a newer one.
     reading: Mutex<()>,
     activities: Mutex<BTreeMap<WorkerId, (SiteActivity, Instant)>>,
-    sites: watch::Sender<Vec<Site>>,
+    pub(crate) sites: watch::Sender<Vec<Site>>,
     /// The admitted connections, oldest first.
     connections: Mutex<Vec<Connection>>,
     tunnels: TunnelListener,
@@ -85,7 +82,7 @@ pub(crate) struct Shared {
 }
 
 impl Gate {
-    /// Starts listening. Sites that enroll get `plan`.
+    /// Opens the ports for the study's current run. Sites that enroll get `plan`.
     ///
     /// # Errors
     /// If the study's files cannot be read, or the address cannot be bound.
@@ -96,14 +93,17 @@ impl Gate {
         let udp = Endpoint::bind(listen, &identity, &limits)?;
         let tunnels =
             TunnelListener::bind(udp.local_address().unwrap_or(listen), &identity, &limits, web_certificate)?;
-        let (tunneled, (training, to_training)) = (tunnels.endpoint().clone(), udp.gated());
+        let (training, to_training) = udp.gated();
         let shared = Arc::new(Shared {
             study,
             certificate_lifetime,
             allows_validators,
             notify,
             plan: watch::Sender::new(plan),
-            model: watch::Sender::default(),
+            run: roster.current_run().to_owned(),
+            run_number: roster.run_number(),
+            offer: watch::Sender::default(),
+            best_rounds: watch::Sender::default(),
             roster: watch::Sender::default(),
             reading: Mutex::default(),
             activities: Mutex::default(),
@@ -113,11 +113,19 @@ impl Gate {
             to_training,
         });
         shared.publish(roster);
-        let mut tasks = JoinSet::new();
-        tasks.spawn(accept(udp.clone(), Arc::clone(&shared)));
-        tasks.spawn(accept(tunneled, Arc::clone(&shared)));
-        tasks.spawn(follow_roster(Arc::clone(&shared)));
-        Ok(Self { shared, udp, training, _tasks: tasks })
+        Ok(Self { shared, udp, training, tasks: OnceLock::new() })
+    }
+
+    /// Starts admitting connections. For a complete run, [`Self::offer`] does that instead, so that no site takes the
+    /// run for one that has been extended.
+    pub fn start(&self) {
+        self.tasks.get_or_init(|| {
+            let mut tasks = JoinSet::new();
+            tasks.spawn(accept(self.udp.clone(), Arc::clone(&self.shared)));
+            tasks.spawn(accept(self.shared.tunnels.endpoint().clone(), Arc::clone(&self.shared)));
+            tasks.spawn(follow_roster(Arc::clone(&self.shared)));
+            tasks
+        });
     }
 
     /// The endpoint that accepts the admitted connections for training.
@@ -135,27 +143,41 @@ impl Gate {
         self.shared.plan.send_replace(plan);
     }
 
-    /// Ends training, and offers the final model.
-    pub fn offer(&self, model: FinalModel) {
-        self.shared.model.send_replace(Some(model));
-        self.shared.enforce();
+    /// Sets the [`RunState::best_rounds`] that sites get.
+    pub fn best_rounds(&self) -> watch::Sender<Vec<u64>> {
+        self.shared.best_rounds.clone()
     }
 
-    /// The names of the enrolled sites that lack the final model and can still fetch it.
-    pub fn undelivered(&self) -> Vec<String> {
-        let digest = self.shared.model.borrow().as_ref().map(|model| model.digest.clone());
-        let roster = self.shared.roster.borrow();
-        let enrolled = roster.invitees().iter().filter(|site| site.enrollment.is_some() && !site.is_revoked);
-        enrolled
-            .filter(|site| site.delivered != digest && site.expires() > now_s())
+    /// Ends training, and offers its result.
+    pub fn offer(&self, offer: Offer) {
+        self.shared.offer.send_replace(Some(offer));
+        self.shared.enforce();
+        self.start();
+    }
+
+    /// The names of the sites that lack the offered result and can still fetch it. A site that has not enrolled counts
+    /// only if it was invited at `invited_since` or later, in seconds since 1970.
+    pub fn undelivered(&self, invited_since: Option<u64>) -> Vec<String> {
+        let result = self.shared.offered_result();
+        let is_awaited = |site: &&Invitee| {
+            let is_expected = invited_since.is_some_and(|since| site.invited_at.unwrap_or(0) >= since);
+            let can_fetch = site.slot.is_some() && !site.is_revoked && site.expires() > now_s();
+            (site.enrollment.is_some() || is_expected) && can_fetch && !site.delivered.contains(&result)
+        };
+        self.shared
+            .roster
+            .borrow()
+            .invitees()
+            .iter()
+            .filter(is_awaited)
             .map(|site| site.name.clone())
             .collect()
     }
 
     /// Waits until no site is [undelivered](Self::undelivered), and the last one knows that.
-    pub async fn delivered(&self) {
+    pub async fn delivered(&self, invited_since: Option<u64>) {
         let mut changes = self.shared.roster.subscribe();
-        while !self.undelivered().is_empty() {
+        while !self.undelivered(invited_since).is_empty() {
             let _ = timeout(ROSTER_INTERVAL, changes.changed()).await;
         }
         let open = self.shared.connections.lock().clone();
@@ -179,6 +201,21 @@ impl Shared {
         self.roster.borrow().admit(connection.peer(), connection.peer_key()).map(|invitee| invitee.number)
     }
 
+    /// The state of the run, as this member sees it.
+    pub(crate) fn state(&self, member: WorkerId) -> RunState {
+        let is_trainer = self.sites.borrow().iter().any(|site| site.worker == member && site.trains());
+        let (offer, result) = (self.offer.borrow().clone(), self.offered_result());
+        let has_confirmed = |site: &Invitee| site.slot == Some(member) && site.delivered.contains(&result);
+        RunState {
+            has_confirmed: self.roster.borrow().invitees().iter().any(has_confirmed),
+            is_trainer,
+            run: self.run.clone(),
+            best_rounds: self.best_rounds.borrow().clone(),
+            result: offer.as_ref().map(|offer| offer.result.clone()),
+            has_validated: offer.as_ref().is_some_and(|offer| offer.validated_by.contains(&member)),
+        }
+    }
+
     /// Appends to the roster, off the runtime's threads.
     pub(crate) async fn change(
         self: &Arc<Self>,
@@ -189,6 +226,14 @@ impl Shared {
 
     pub(crate) fn set_activity(&self, member: WorkerId, activity: SiteActivity) {
         self.activities.lock().insert(member, (activity, Instant::now()));
+    }
+
+    /// The entry of [`Invitee::delivered`] for the result that is being offered.
+    fn offered_result(&self) -> (String, String) {
+        (
+            self.run.clone(),
+            self.offer.borrow().as_ref().map(|offer| offer.result.id.clone()).unwrap_or_default(),
+        )
     }
 
     fn activity_of(&self, member: WorkerId) -> SiteActivity {
@@ -234,7 +279,10 @@ impl Shared {
         match role {
             _ if is_for_registry => Ok(()),
             Role::Invite(_) => Err("an invitation may only enroll".into()),
-            _ if self.model.borrow().is_some() => Err(STUDY_COMPLETE.into()),
+            Role::Worker(_) if connection.peer_run() != Some(self.run_number) => {
+                Err(StudyError::OtherRun(self.run.clone()).to_string())
+            }
+            _ if self.offer.borrow().is_some() => Err(STUDY_COMPLETE.into()),
             _ => Ok(()),
         }
     }

@@ -8,19 +8,25 @@ mod directory;
 mod error;
 mod files;
 mod gate;
+mod history;
 mod invitation;
 mod member;
+mod offer;
 mod registry;
 mod roster;
 mod route;
+mod runs;
 
 pub use directory::{ROSTER_FILE, StudyDirectory};
 pub use error::StudyError;
-pub use gate::{CONNECTIONS_PER_KEY_MAX, FinalModel, Gate, GateOptions};
+pub use gate::{CONNECTIONS_PER_KEY_MAX, Gate, GateOptions};
+pub use history::Action;
 pub use invitation::{Invitation, Kind, check_address, check_name};
 pub use member::Member;
+pub use offer::{LATE_VALIDATIONS_FILE, Offer};
 pub use roster::{Enrollment, Invitee, Roster};
 pub use route::{Stage, Via, check_route};
+pub use runs::{DEFAULT_RUN, run_directory};
 
 /// Shows a line of text to the operator.
 pub type Notify = fn(&str);

@@ -7,26 +7,32 @@ use std::time::Duration;
 
 use tokio::time::{sleep, timeout};
 use windlass_common::plan::Plan;
-use windlass_common::wire::{Body, HEADER_BYTES_MAX, RegistryMessage, SiteActivity};
+use windlass_common::wire::{
+    Body, HEADER_BYTES_MAX, ModelChoice, RegistryMessage, RunResult, RunState, SiteActivity, Validation,
+};
 use windlass_transport::tunnel::SCHEME;
 use windlass_transport::{FrameReceiver, Identity, Priority, PrivateKey};
 
 use crate::error::StudyError;
-use crate::invitation::Invitation;
+use crate::invitation::{Invitation, check_name};
 use crate::registry::{PATIENCE, PIECE_BYTES, encode, receive};
 use crate::route::{self, Route, Via};
+use crate::runs::{DEFAULT_RUN, run_directory};
 use crate::{Notify, files, now_s, short_fingerprint};
 
 /// The address at which training reaches the server. It is read again for every attempt to connect.
 const ADDRESS_FILE: &str = "coordinator";
 const STUDY_ID_FILE: &str = "private/study";
+/// The name of the run that the member entered last.
+const RUN_FILE: &str = "private/run";
 const LOCK_FILE: &str = "private/site.lock";
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 const FAREWELL: Duration = Duration::from_secs(1);
 
 /// A site, a combiner or a viewer, on its own machine.
 ///
-/// Requests wait for the server for as long as it takes, and are cancel safe.
+/// Requests wait for the server for as long as it takes, and are cancel safe. The first one enters the server's current run.
+/// If the server moves on, they fail with [`StudyError::OtherRun`] until the member [leaves](Self::leave_run) that run.
 #[derive(Debug)]
 pub struct Member {
     invitation: Invitation,
@@ -36,6 +42,9 @@ pub struct Member {
     validates_only: bool,
     notify: Notify,
     route: Option<Route>,
+    /// The last known state of the run that it entered last, possibly before this process started.
+    state: RunState,
+    is_in_run: bool,
     /// When the certificate is half expired, in seconds since 1970.
     renew_at_s: u64,
     /// Whether the operator has been told that the server cannot be reached.
@@ -64,6 +73,7 @@ impl Member {
             )));
         }
         let key = files::load_or_generate_key(&directory.join(format!("private/{}.key", invitation.number)))?;
+        let run = files::read_small(&directory.join(RUN_FILE)).unwrap_or_else(|_| DEFAULT_RUN.into());
         let directory = std::path::absolute(directory).map_err(StudyError::reading(directory))?;
         Ok(Self {
             invitation,
@@ -73,6 +83,8 @@ impl Member {
             validates_only,
             notify,
             route: None,
+            state: RunState { run, ..RunState::default() },
+            is_in_run: false,
             renew_at_s: 0,
             is_waiting: false,
             _lock: lock,
@@ -107,9 +119,25 @@ impl Member {
         short_fingerprint(&self.key.public().fingerprint()).to_owned()
     }
 
-    /// The identity for training. It exists after [`Self::enroll`], and is replaced by each renewal.
+    /// The last known state of this member's run.
+    pub fn state(&self) -> &RunState {
+        &self.state
+    }
+
+    /// The directory for the files of this member's run.
+    pub fn run_directory(&self) -> PathBuf {
+        run_directory(&self.directory, &self.state.run)
+    }
+
+    /// Lets the next request enter another run.
+    pub fn leave_run(&mut self) {
+        self.is_in_run = false;
+    }
+
+    /// The identity for training in this member's run, and in no other. It exists after [`Self::enroll`], and is
+    /// replaced by each renewal.
     pub fn identity_file(&self) -> PathBuf {
-        identity_file(&self.invitation, &self.directory)
+        self.directory.join(format!("private/runs/{}.pem", self.state.run))
     }
 
     /// The file with the server's address, which follows the route that works.
@@ -117,65 +145,78 @@ impl Member {
         self.directory.join(ADDRESS_FILE)
     }
 
-    /// Enrolls or renews, and returns the study's plan.
+    /// Enrolls or renews, and returns the run's plan.
     ///
     /// # Errors
     /// If the server rejects this member, or its files cannot be written.
     pub async fn enroll(&mut self) -> Result<Plan, StudyError> {
         let (public_key, validates_only) = (self.key.public().as_bytes().to_vec(), self.validates_only);
-        let (RegistryMessage::Enrolled { certificate, lifetime_s, plan }, _) =
+        let (RegistryMessage::Enrolled { certificate, lifetime_s, plan, state }, _) =
             self.request(RegistryMessage::Enroll { public_key, validates_only }).await?
         else {
             return Err(unexpected());
         };
         let was_invited = self.route.as_ref().is_some_and(Route::is_of_invitation);
-        files::write_private(&self.identity_file(), self.key.identity(&certificate)?.to_pem())?;
-        self.renew_at_s = now_s() + lifetime_s / 2;
+        let identity = self.key.identity(&certificate)?;
+        files::write_private(&identity_file(&self.invitation, &self.directory), identity.to_pem())?;
         if was_invited {
             self.disconnect().await;
         }
+        self.set_state(state)?;
+        files::write_private(&self.identity_file(), identity.to_pem())?;
+        self.renew_at_s = now_s() + lifetime_s / 2;
         Plan::parse(&plan)
             .map_err(|error| StudyError::Rejected(format!("the study's plan cannot be used: {error}")))
     }
 
-    /// Returns whether the study is complete, within about a second, and renews the certificate if that is due.
+    /// Returns the state of the run, and renews the certificate if that is due. Unless the run is complete, this takes
+    /// about a second.
     ///
     /// # Errors
     /// As [`Self::enroll`].
-    pub async fn poll(&mut self, activity: SiteActivity) -> Result<bool, StudyError> {
-        if now_s() >= self.renew_at_s {
+    pub async fn poll(&mut self, activity: SiteActivity) -> Result<&RunState, StudyError> {
+        if !self.is_in_run || now_s() >= self.renew_at_s {
             self.enroll().await?;
         }
-        match self.request(RegistryMessage::Poll { activity }).await? {
-            (RegistryMessage::State { is_complete }, _) => Ok(is_complete),
-            _ => Err(unexpected()),
-        }
+        self.request_state(RegistryMessage::Poll { run: self.state.run.clone(), activity }).await
     }
 
-    /// Waits until the study is complete, and saves its final model.
+    /// Saves a model of this result. Returns false if the transfer breaks, or the server no longer offers the result.
     ///
     /// # Errors
     /// As [`Self::enroll`].
     pub async fn download(
         &mut self,
+        result: &RunResult,
+        model: ModelChoice,
         path: &Path,
-        activity: impl Fn() -> SiteActivity,
-    ) -> Result<(), StudyError> {
-        loop {
-            if self.poll(activity()).await?
-                && let (RegistryMessage::Model { payload_bytes }, mut receiver) =
-                    self.request(RegistryMessage::FetchModel).await?
-                && save(&mut receiver, payload_bytes, path).await.map_err(StudyError::writing(path))?
-            {
-                return Ok(());
+    ) -> Result<bool, StudyError> {
+        match self.request(RegistryMessage::FetchModel { result: result.id.clone(), model }).await? {
+            (RegistryMessage::Model { payload_bytes }, mut receiver) => {
+                save(&mut receiver, payload_bytes, path).await.map_err(StudyError::writing(path))
             }
+            _ => Ok(false),
         }
     }
 
-    /// Tells the server that this member has the final model. The server may exit before its response arrives, so this
+    /// Reports the metrics of this result's models. Returns false if the server no longer offers the result.
+    ///
+    /// # Errors
+    /// As [`Self::enroll`].
+    pub async fn report_validations(
+        &mut self,
+        result: &RunResult,
+        validations: Vec<Validation>,
+    ) -> Result<bool, StudyError> {
+        let request = RegistryMessage::Evaluated { result: result.id.clone(), validations };
+        Ok(self.request_state(request).await?.result.as_ref() == Some(result))
+    }
+
+    /// Tells the server that this member has the result. The server may exit before its response arrives, so this
     /// gives up after a while.
-    pub async fn confirm(&mut self) {
-        let _ = timeout(PATIENCE, self.request(RegistryMessage::HasModel)).await;
+    pub async fn confirm(&mut self, result: &RunResult) {
+        let _ =
+            timeout(PATIENCE, self.request(RegistryMessage::HasModel { result: result.id.clone() })).await;
         self.disconnect().await;
     }
 
@@ -196,6 +237,26 @@ impl Member {
     pub async fn disconnect(&mut self) {
         if let Some(route) = self.route.take() {
             route.endpoint.shutdown(FAREWELL).await;
+        }
+    }
+
+    fn set_state(&mut self, state: RunState) -> Result<(), StudyError> {
+        if state.run != self.state.run {
+            // The name becomes part of a path.
+            check_name(&state.run).map_err(|_| unexpected())?;
+            if self.is_in_run {
+                return Err(StudyError::OtherRun(state.run));
+            }
+            files::write_private(&self.directory.join(RUN_FILE), &state.run)?;
+        }
+        (self.state, self.is_in_run) = (state, true);
+        Ok(())
+    }
+
+    async fn request_state(&mut self, request: RegistryMessage) -> Result<&RunState, StudyError> {
+        match self.request(request).await? {
+            (RegistryMessage::State(state), _) => self.set_state(state).map(|()| &self.state),
+            _ => Err(unexpected()),
         }
     }
 

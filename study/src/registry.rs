@@ -1,5 +1,6 @@
-//! Answers the requests that are not about training: enrollment, renewal and the final model.
+//! Answers the requests that are not about training: enrollment, renewal and a run's result.
 
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -7,19 +8,20 @@ use bytes::Bytes;
 use rkyv::util::AlignedVec;
 use tokio::io::AsyncReadExt;
 use tokio::time::timeout;
-use windlass_common::wire::{Body, Envelope, Header, RegistryMessage, Reject};
+use windlass_common::ids::WorkerId;
+use windlass_common::wire::{Body, Envelope, Header, RegistryMessage, Reject, Validation};
 use windlass_transport::{Connection, FrameError, FrameReceiver, FrameSender, PublicKey, Role};
 
 use crate::error::StudyError;
-use crate::gate::{FinalModel, Shared};
+use crate::gate::Shared;
 use crate::roster::{Line, Roster};
 use crate::{now_s, short_fingerprint};
 
-/// The longest request.
-const REQUEST_BYTES_MAX: usize = 1024;
+/// The longest request, which has the metrics of two models.
+const REQUEST_BYTES_MAX: usize = 8192;
 /// How long a peer may take to send a request, or pause in the middle of a response.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
-/// How long a poll waits for the study to complete.
+/// How long a poll waits for the run to complete.
 const POLL_WAIT: Duration = Duration::from_secs(1);
 /// The bytes of a model that are in memory at once.
 pub(crate) const PIECE_BYTES: usize = 1 << 20;
@@ -59,29 +61,36 @@ async fn respond(
     shared: &Arc<Shared>,
     sender: &mut FrameSender,
 ) -> Result<(), FrameError> {
-    let (peer, model) = (connection.peer(), shared.model.borrow().clone());
-    let response = match (request, peer, model) {
+    let (peer, offer) = (connection.peer(), shared.offer.borrow().clone());
+    // A request about another result has no effect, and the state tells the site so.
+    let offer_of = |result: &str| offer.as_ref().filter(|offer| offer.result.id == result);
+    let state = |site| RegistryMessage::State(shared.state(site));
+    let response = match (request, peer) {
         (
             Body::Registry(RegistryMessage::Enroll { public_key, validates_only }),
             Role::Invite(_) | Role::Worker(_),
-            _,
         ) => enroll(connection, shared, &public_key, validates_only).await,
-        (Body::Registry(RegistryMessage::Poll { activity }), Role::Worker(worker), _) => {
-            shared.set_activity(worker, activity);
-            let mut model = shared.model.subscribe();
-            Ok(RegistryMessage::State {
-                is_complete: timeout(POLL_WAIT, model.wait_for(Option::is_some)).await.is_ok(),
-            })
+        (Body::Registry(RegistryMessage::Poll { run, activity }), Role::Worker(site)) => {
+            if run == shared.run {
+                shared.set_activity(site, activity);
+                let _ = timeout(POLL_WAIT, shared.offer.subscribe().wait_for(Option::is_some)).await;
+            }
+            Ok(state(site))
         }
-        (Body::Registry(RegistryMessage::FetchModel), Role::Worker(_), Some(model)) => {
-            return send_model(&model, sender).await;
+        (Body::Registry(RegistryMessage::FetchModel { result, model }), Role::Worker(site)) => {
+            match offer_of(&result) {
+                Some(offer) => return send_model(&offer.directory.join(model.file_name()), sender).await,
+                None => Ok(state(site)),
+            }
         }
-        (Body::Registry(RegistryMessage::HasModel), Role::Worker(_), Some(model)) => {
-            delivered(connection, shared, model).await
+        (Body::Registry(RegistryMessage::Evaluated { result, validations }), Role::Worker(site)) => {
+            offer_of(&result).map_or(Ok(()), |_| evaluated(shared, site, &validations)).map(|()| state(site))
         }
-        (Body::Registry(RegistryMessage::FetchModel | RegistryMessage::HasModel), Role::Worker(_), None) => {
-            Ok(RegistryMessage::State { is_complete: false })
-        }
+        (Body::Registry(RegistryMessage::HasModel { result }), Role::Worker(site)) => match offer_of(&result)
+        {
+            Some(_) => delivered(connection, shared, result).await.map(|()| state(site)),
+            None => Ok(state(site)),
+        },
         // The peer's version differs.
         (Body::ControlRejected(malformed @ Reject::Malformed { .. }), ..) => {
             return send(Body::ControlRejected(malformed), sender).await;
@@ -94,7 +103,7 @@ async fn respond(
     match response {
         Ok(response) => send(Body::Registry(response), sender).await,
         Err(StudyError::Rejected(reason)) => {
-            tracing::warn!(%peer, reason, "rejected an enrollment");
+            tracing::warn!(%peer, reason, "rejected a request");
             send(Body::ControlRejected(Reject::InvalidCall { reason }), sender).await
         }
         Err(error) => {
@@ -117,15 +126,17 @@ async fn enroll(
     validates_only: bool,
 ) -> Result<RegistryMessage, StudyError> {
     let number = shared.invitation_of(connection).map_err(StudyError::Rejected)?;
-    if validates_only && !shared.allows_validators {
-        return Err(StudyError::Rejected("`--validate-only` requires a study with `--mode fedavg`".into()));
-    }
+    let is_complete = shared.offer.borrow().is_some();
+    let allows_validators = shared.allows_validators || is_complete;
     let public_key =
         PublicKey::from_bytes(public_key).ok_or_else(|| StudyError::Rejected("invalid public key".into()))?;
     let (key, lifetime_s, notify) =
         (public_key.fingerprint(), shared.certificate_lifetime.as_secs(), shared.notify);
     let decide = move |roster: &Roster| {
         let (invitee, expires) = (roster.invitee_numbered(number)?, now_s() + lifetime_s);
+        // A site that trains keeps that role if it returns to validate a complete run.
+        let is_trainer = invitee.enrollment.as_ref().is_some_and(|known| !known.validates_only);
+        let validates_only = validates_only && !(is_trainer && is_complete);
         match &invitee.enrollment {
             // A site that keeps asking must not fill the roster.
             Some(known)
@@ -135,6 +146,10 @@ async fn enroll(
                 return Ok(Vec::new());
             }
             Some(_) => {}
+            None if validates_only && !allows_validators => {
+                let problem = "`--validate-only` requires a study with `--mode fedavg`, or a complete run";
+                return Err(StudyError::Rejected(problem.into()));
+            }
             None => notify(&format!("{} enrolled with the key {}", invitee.name, short_fingerprint(&key))),
         }
         Ok(vec![Line::Enrolled { number, key, validates_only, expires }])
@@ -143,33 +158,51 @@ async fn enroll(
     let invitee = roster.invitee_numbered(number)?;
     let slot = invitee.slot.ok_or_else(|| StudyError::Rejected("a viewer cannot enroll".into()))?;
     let lifetime_s = invitee.expires().saturating_sub(now_s());
-    let certificate =
-        shared.study.authority.certify(Role::Worker(slot), &public_key, Duration::from_secs(lifetime_s))?;
-    Ok(RegistryMessage::Enrolled { certificate, lifetime_s, plan: shared.plan.borrow().clone() })
+    let certificate = shared.study.authority.certify_for_run(
+        Role::Worker(slot),
+        shared.run_number,
+        &public_key,
+        Duration::from_secs(lifetime_s),
+    )?;
+    let state = shared.state(slot);
+    Ok(RegistryMessage::Enrolled { certificate, lifetime_s, plan: shared.plan.borrow().clone(), state })
 }
 
-async fn delivered(
-    connection: &Connection,
-    shared: &Arc<Shared>,
-    model: FinalModel,
-) -> Result<RegistryMessage, StudyError> {
+/// Training has ended, so writing a small file here delays nothing.
+fn evaluated(shared: &Shared, worker: WorkerId, validations: &[Validation]) -> Result<(), StudyError> {
+    let Some(site) = shared.sites.borrow().iter().find(|site| site.worker == worker).cloned() else {
+        return Ok(());
+    };
+    let mut is_new = Ok(false);
+    shared.offer.send_modify(|offer| {
+        is_new = offer.as_mut().map_or(Ok(false), |offer| offer.record(&site, validations));
+    });
+    if is_new? {
+        (shared.notify)(&format!(
+            "{} has validated the result; `windlass report` shows its metrics",
+            site.name
+        ));
+    }
+    Ok(())
+}
+
+async fn delivered(connection: &Connection, shared: &Arc<Shared>, result: String) -> Result<(), StudyError> {
     let (number, notify) = (shared.invitation_of(connection).map_err(StudyError::Rejected)?, shared.notify);
     let decide = move |roster: &Roster| {
         let invitee = roster.invitee_numbered(number)?;
-        if invitee.delivered.as_ref() == Some(&model.digest) {
+        if invitee.delivered.iter().any(|(_, id)| *id == result) {
             return Ok(Vec::new());
         }
         notify(&format!("{} has the final model", invitee.name));
-        Ok(vec![Line::Delivered { number, model: model.digest }])
+        Ok(vec![Line::Delivered { number, model: result }])
     };
-    shared.change(decide).await.map(|_| RegistryMessage::State { is_complete: true })
+    shared.change(decide).await.map(drop)
 }
 
-async fn send_model(model: &FinalModel, sender: &mut FrameSender) -> Result<(), FrameError> {
-    let unreadable =
-        |error| tracing::error!(%error, path = %model.path.display(), "could not read the final model");
+async fn send_model(path: &Path, sender: &mut FrameSender) -> Result<(), FrameError> {
+    let unreadable = |error| tracing::error!(%error, path = %path.display(), "could not read a model");
     let opened = async {
-        let file = tokio::fs::File::open(&model.path).await?;
+        let file = tokio::fs::File::open(path).await?;
         Ok::<_, std::io::Error>((file.metadata().await?.len(), file))
     };
     let Ok((payload_bytes, mut file)) = opened.await.map_err(unreadable) else { return Ok(()) };

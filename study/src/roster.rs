@@ -1,5 +1,7 @@
 //! Derives the members of a study from the lines of its roster, and decides whom they admit.
 
+use std::collections::BTreeSet;
+
 use serde::{Deserialize, Serialize};
 use windlass_common::ids::WorkerId;
 use windlass_common::plan::SITES_MAX;
@@ -8,11 +10,24 @@ use windlass_transport::Role;
 
 use crate::error::StudyError;
 use crate::invitation::{Kind, check_name};
+use crate::runs::DEFAULT_RUN;
 
 /// The most invitations of a study, including those of viewers.
 const INVITATIONS_MAX: usize = 1024;
 
-/// One line of the file. Times are in seconds since 1970, and keys are fingerprints.
+/// One line of the file.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Entry {
+    #[serde(flatten)]
+    pub(crate) line: Line,
+    /// When it was written. Earlier versions omitted this.
+    pub(crate) at: Option<u64>,
+    /// The account of the process that wrote it, if the environment names one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) by: Option<String>,
+}
+
+/// What an entry records. Times are in seconds since 1970, and keys are fingerprints.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "event", rename_all = "lowercase")]
 pub(crate) enum Line {
@@ -36,11 +51,20 @@ pub(crate) enum Line {
         number: u32,
         model: String,
     },
+    /// This run is the current one from now on.
+    Started {
+        run: String,
+    },
 }
 
-/// Everyone who has been invited to a study.
+/// Everyone who has been invited to a study, and the runs that they can take part in.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Roster(Vec<Invitee>);
+pub struct Roster {
+    invitees: Vec<Invitee>,
+    runs: Vec<String>,
+    /// An index into `runs`.
+    current_run: usize,
+}
 
 /// The recipient of one invitation.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -55,14 +79,16 @@ pub struct Invitee {
     pub slot: Option<WorkerId>,
     /// The fingerprint of the key in the invitation.
     pub invitation_key: String,
+    /// When it was invited, in seconds since 1970, if that was recorded.
+    pub invited_at: Option<u64>,
     /// When the invitation expires, in seconds since 1970.
     pub invitation_expires: u64,
     /// The latest certificate, once the invitation has been used.
     pub enrollment: Option<Enrollment>,
     /// Whether the organizer has revoked it.
     pub is_revoked: bool,
-    /// The digest of the last final model that it has stored.
-    pub delivered: Option<String>,
+    /// The results that it has stored, by their run and their id.
+    pub delivered: BTreeSet<(String, String)>,
 }
 
 /// A certificate for the key that a site has generated.
@@ -83,30 +109,60 @@ impl Invitee {
     }
 }
 
+impl Entry {
+    /// An entry that this process writes now.
+    pub(crate) fn new(line: Line) -> Self {
+        let by = ["SUDO_USER", "USER", "LOGNAME"].into_iter().find_map(|name| std::env::var(name).ok());
+        Self { line, at: Some(crate::now_s()), by }
+    }
+}
+
 impl Roster {
     /// Reads the contents of the file. A last line without a newline was never acknowledged, and is ignored.
     ///
     /// # Errors
     /// Names the first invalid line.
     pub fn parse(bytes: &[u8]) -> Result<Self, String> {
+        Self::replay(bytes, |_, _| {})
+    }
+
+    /// Like [`Self::parse`], but shows `visit` each entry with the roster before it.
+    pub(crate) fn replay(bytes: &[u8], mut visit: impl FnMut(&Entry, &Self)) -> Result<Self, String> {
         let mut roster = Self::default();
         let lines = bytes.split_inclusive(|&byte| byte == b'\n').filter(|line| line.ends_with(b"\n"));
         for (number, line) in (1..).zip(lines) {
-            let line = serde_json::from_slice(line).map_err(|_| "it is not an entry of a roster".to_owned());
-            line.and_then(|line| roster.apply(line))
+            let entry = serde_json::from_slice(line).map_err(|_| "it is not an entry of a roster".to_owned());
+            entry
+                .inspect(|entry| visit(entry, &roster))
+                .and_then(|entry| roster.apply(entry))
                 .map_err(|problem| format!("line {number}: {problem}"))?;
         }
         Ok(roster)
     }
 
+    /// The names of all runs, in the order in which they first started.
+    pub fn runs(&self) -> &[String] {
+        &self.runs
+    }
+
+    /// The run that was served last.
+    pub fn current_run(&self) -> &str {
+        self.runs.get(self.current_run).map_or(DEFAULT_RUN, String::as_str)
+    }
+
+    /// The number by which certificates name the current run.
+    pub(crate) fn run_number(&self) -> u32 {
+        self.current_run as u32
+    }
+
     /// All invitations, in order.
     pub fn invitees(&self) -> &[Invitee] {
-        &self.0
+        &self.invitees
     }
 
     /// The invitation of this name that has not been revoked.
     pub fn find(&self, name: &str) -> Option<&Invitee> {
-        self.0.iter().find(|invitee| invitee.name == name && !invitee.is_revoked)
+        self.invitees.iter().find(|invitee| invitee.name == name && !invitee.is_revoked)
     }
 
     /// The invitee that a certificate with this role and key belongs to.
@@ -125,7 +181,7 @@ impl Roster {
             }
             Role::Server(_) | Role::Observer => false,
         };
-        match self.0.iter().find(is_holder) {
+        match self.invitees.iter().find(is_holder) {
             Some(invitee) if invitee.is_revoked => Err(format!("the organizer has revoked {}", invitee.name)),
             Some(invitee) => Ok(invitee),
             None => Err("this key is not in the roster of the study".into()),
@@ -150,45 +206,68 @@ impl Roster {
             };
             Some(Site { worker, name, kind, is_revoked: invitee.is_revoked, presence, below: child_sites })
         };
-        self.0.iter().filter_map(site).collect()
+        self.invitees.iter().filter_map(site).collect()
     }
 
     /// The invitee of an admitted connection, unless the file has been replaced since.
     pub(crate) fn invitee_numbered(&self, number: u32) -> Result<&Invitee, StudyError> {
-        self.0
+        self.invitees
             .get(number as usize)
             .ok_or_else(|| StudyError::Rejected(format!("there is no invitation {number}")))
     }
 
     fn is_superseded(&self, invitee: &Invitee) -> bool {
-        self.0.iter().any(|later| later.number > invitee.number && later.name == invitee.name)
+        self.invitees.iter().any(|later| later.number > invitee.number && later.name == invitee.name)
     }
 
-    /// Adds a line, unless it contradicts the earlier ones.
-    pub(crate) fn apply(&mut self, line: Line) -> Result<(), String> {
-        match line {
-            Line::Invited { name, kind, key, expires } => return self.invite(name, kind, key, expires),
+    /// Adds an entry, unless it contradicts the earlier ones.
+    pub(crate) fn apply(&mut self, entry: Entry) -> Result<(), String> {
+        if entry.at.is_none() && self.runs.is_empty() {
+            // The versions that recorded no times had a single run.
+            self.runs.push(DEFAULT_RUN.into());
+        }
+        match entry.line {
+            Line::Invited { name, kind, key, expires } => {
+                self.invite(name, kind, key, expires)?.invited_at = entry.at
+            }
             Line::Enrolled { number, key, validates_only, expires } => {
                 return self.invitee(number)?.enroll(Enrollment { key, validates_only, expires });
             }
             Line::Revoked { number } => self.invitee(number)?.is_revoked = true,
-            Line::Delivered { number, model } => self.invitee(number)?.delivered = Some(model),
+            Line::Delivered { number, model } => {
+                let run = self.current_run().to_owned();
+                self.invitee(number)?.delivered.insert((run, model));
+            }
+            Line::Started { run } => {
+                check_name(&run)?;
+                self.current_run =
+                    self.runs.iter().position(|known| *known == run).unwrap_or(self.runs.len());
+                if self.current_run == self.runs.len() {
+                    self.runs.push(run);
+                }
+            }
         }
         Ok(())
     }
 
     fn invitee(&mut self, number: u32) -> Result<&mut Invitee, String> {
-        self.0.get_mut(number as usize).ok_or_else(|| format!("there is no invitation {number}"))
+        self.invitees.get_mut(number as usize).ok_or_else(|| format!("there is no invitation {number}"))
     }
 
-    fn invite(&mut self, name: String, kind: Kind, key: String, expires: u64) -> Result<(), String> {
+    fn invite(
+        &mut self,
+        name: String,
+        kind: Kind,
+        key: String,
+        expires: u64,
+    ) -> Result<&mut Invitee, String> {
         check_name(&name)?;
         if self.find(&name).is_some() {
             return Err(format!(
                 "{name} has already been invited; hint: to replace its invitation, revoke it first"
             ));
         }
-        let slots = self.0.iter().filter(|invitee| invitee.slot.is_some()).count() as u32;
+        let slots = self.invitees.iter().filter(|invitee| invitee.slot.is_some()).count() as u32;
         let slot = (kind != Kind::Viewer).then_some(WorkerId(slots));
         if slot.is_some() && slots == SITES_MAX {
             let hint = "put further sites behind a combiner, or start a new study";
@@ -196,21 +275,21 @@ impl Roster {
                 "a study can invite at most {SITES_MAX} sites, including revoked ones; hint: {hint}"
             ));
         }
-        if self.0.len() == INVITATIONS_MAX {
+        if self.invitees.len() == INVITATIONS_MAX {
             return Err(format!("a study can have at most {INVITATIONS_MAX} invitations"));
         }
-        self.0.push(Invitee {
-            number: self.0.len() as u32,
+        Ok(self.invitees.push_mut(Invitee {
+            number: self.invitees.len() as u32,
             name,
             kind,
             slot,
             invitation_key: key,
+            invited_at: None,
             invitation_expires: expires,
             enrollment: None,
             is_revoked: false,
-            delivered: None,
-        });
-        Ok(())
+            delivered: BTreeSet::new(),
+        }))
     }
 }
 

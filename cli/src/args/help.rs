@@ -20,7 +20,7 @@ const SHORT_HELP: [(&str, &str); 7] = [
     ),
     (
         "serve",
-        "address sites rounds init-from model data label-column classes quorum round-deadline upstream dashboard",
+        "run metric address sites rounds init-from model data label-column classes quorum round-deadline upstream dashboard",
     ),
     ("flower", "run-config clients fraction mode workers resume run-dir dashboard"),
     ("plan", "out table model data mode workers servers epochs batch-size lr"),
@@ -49,6 +49,7 @@ const EXAMPLES: [(&str, &str); 22] = [
         "serve",
         "windlass serve study --init-from first.safetensors --address fl.example.org:7171 --sites 3 --rounds 30
          windlass serve study --model mlp:4-16-3 --data sample.csv --address fl.example.org:7171 --sites 3 --rounds 30
+         windlass serve study --run fedadam --optimizer adam --lr 0.01
          windlass serve north --upstream north.invite --address north.example.org:7171 --sites 2
          windlass serve study",
     ),
@@ -180,6 +181,11 @@ fn adapt(command: &str, flag: Arg) -> Arg {
         ("serve", "quorum") => {
             described(flag, "Fewest updates that a round needs [default: a majority of the sites and combiners]")
         }
+        ("serve", "metric") => described(
+            flag,
+            "Validation metric that chooses the best model, such as auc or dice:max [default: accuracy, else auc, else \
+             another metric whose direction is known]",
+        ),
         ("serve", "buffer") => described(flag, "Updates per step in fedbuff [default: --sites]"),
         ("serve", "join_timeout") => described(
             flag.default_value("10min"),

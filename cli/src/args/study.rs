@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 use windlass_common::duration;
-use windlass_study::{Via, check_address};
+use windlass_study::{Via, check_address, check_name};
 
 use super::processes::ProcessFlags;
 use super::run::SourceFlags;
@@ -15,14 +15,15 @@ use super::values;
 
 /// The flags of `windlass serve` that may change when it resumes.
 pub(crate) const SERVE_CHANGEABLE: &str = "address listen web-cert certificate-lifetime dashboard upstream via sites \
-    quorum round-deadline norm-max weight-max join-timeout rejoin-timeout lease stall-timeout rounds target keep";
+    quorum round-deadline norm-max weight-max join-timeout rejoin-timeout lease stall-timeout rounds target keep \
+    run unset all-runs keep-serving";
 /// Those of them that a combiner leaves to the server above it.
-pub(crate) const SERVE_ROOT_ONLY: &str = "rounds target keep";
+pub(crate) const SERVE_ROOT_ONLY: &str = "rounds target keep run unset";
 /// Its other flags, which decide what the study trains.
 pub(crate) const SERVE_FIXED: &str = "init-from plan model data label-column drop-column scale decimal classes mode \
     categories buffer staleness-scaling sync-every shards-per-server batch-size lr optimizer weight-decay schedule warmup seed \
     push-codec pull-codec client-weighting aggregate local-epochs local-steps local-lr local-lr-decay local-momentum \
-    local-weight-decay clip-norm proximal";
+    local-weight-decay clip-norm proximal metric";
 
 /// Whether a flag is in one of the lists above.
 pub(crate) fn is_listed(flag: &str, list: &str) -> bool {
@@ -51,6 +52,18 @@ pub(crate) struct ServeFlags {
     /// Directory of the study, which is created if necessary
     #[arg(value_name = "STUDY")]
     pub(crate) study: PathBuf,
+    /// Start or resume the run with this name [default: the run that was served last]
+    ///
+    /// A new run has the flags of the study's first run, except those that you pass or unset. Its files are in
+    /// STUDY/runs/NAME. A first run without a name is called `default`, and its files are in STUDY.
+    #[arg(long = "run", id = "study_run", value_name = "NAME", value_parser = name, help_heading = "Study")]
+    pub(crate) run: Option<String>,
+    /// Flags of the first run that a new run should not have, such as quorum,lr
+    #[arg(long, value_name = "FLAGS", value_delimiter = ',', requires = "study_run", help_heading = "Study")]
+    pub(crate) unset: Vec<String>,
+    /// Offer the result until Ctrl-C, even after every site has it
+    #[arg(long, help_heading = "Study")]
+    pub(crate) keep_serving: bool,
     /// Address at which the sites reach this server, over both UDP and TCP
     #[arg(long, value_name = "HOST:PORT", value_parser = address, help_heading = "Study")]
     pub(crate) address: Option<String>,
@@ -66,8 +79,8 @@ pub(crate) struct ServeFlags {
     /// Reject an update whose norm exceeds this many times the median norm; inf disables this
     #[arg(long, value_name = "FACTOR", default_value_t = 100.0, help_heading = "Study")]
     pub(crate) norm_max: f64,
-    /// Stop after the round in which a quorum of sites reports this mean validation accuracy
-    #[arg(long, value_name = "ACCURACY", value_parser = values::accuracy, help_heading = "Study")]
+    /// Stop after the round in which a quorum of sites reports this mean validation accuracy, or value of --metric
+    #[arg(long, value_name = "VALUE", value_parser = values::target, allow_negative_numbers = true, help_heading = "Study")]
     pub(crate) target: Option<f64>,
     /// Serve a live dashboard on this machine
     #[arg(long, help_heading = "Study")]
@@ -81,6 +94,9 @@ pub(crate) struct ServeFlags {
     /// Act as a combiner of the study that this invitation is for
     #[arg(long, value_name = "INVITATION", help_heading = "Combiner")]
     pub(crate) upstream: Option<PathBuf>,
+    /// After each run, wait for the upstream server's next one
+    #[arg(long, help_heading = "Combiner")]
+    pub(crate) all_runs: bool,
     /// How a combiner reaches its upstream server
     #[arg(long, value_name = "TRANSPORT", value_enum, default_value_t = ViaFlag::Auto, help_heading = "Combiner")]
     pub(crate) via: ViaFlag,
@@ -114,6 +130,9 @@ pub(crate) struct SitesFlags {
     /// Directory of the study
     #[arg(value_name = "STUDY")]
     pub(crate) study: PathBuf,
+    /// List every invitation, enrollment, revocation, run and delivery with its time
+    #[arg(long)]
+    pub(crate) history: bool,
 }
 
 /// `windlass revoke`
@@ -139,6 +158,9 @@ pub(crate) struct SiteFlags {
     /// Evaluate each global model without training
     #[arg(long)]
     pub(crate) validate_only: bool,
+    /// After each run, wait for the study's next one, and run the same command again
+    #[arg(long)]
+    pub(crate) all_runs: bool,
     /// How to reach the server
     #[arg(long, value_name = "TRANSPORT", value_enum, default_value_t = ViaFlag::Auto)]
     pub(crate) via: ViaFlag,
@@ -180,6 +202,10 @@ impl From<ViaFlag> for Via {
 
 fn address(text: &str) -> Result<String, String> {
     check_address(text).map(|_| text.to_owned())
+}
+
+fn name(text: &str) -> Result<String, String> {
+    check_name(text).map(|()| text.to_owned())
 }
 
 fn lifetime(text: &str) -> Result<Duration, String> {

@@ -128,12 +128,6 @@ pub(super) fn target(text: &str) -> Result<f64, &'static str> {
     text.parse().ok().filter(|value: &f64| value.is_finite()).ok_or("expected a number, such as `0.95`")
 }
 
-/// Parses the `--target` of a study.
-pub(super) fn accuracy(text: &str) -> Result<f64, &'static str> {
-    let valid = text.parse().ok().filter(|&accuracy| accuracy > 0.0 && accuracy <= 1.0);
-    valid.ok_or("expected an accuracy above 0 and at most 1, such as `0.95`")
-}
-
 /// Parses a learning rate of `--grid` or `--mode-lrs`.
 pub(super) fn positive_lr(text: &str) -> Result<f64, &'static str> {
     text.parse().ok().filter(|lr: &f64| *lr > 0.0 && lr.is_finite()).ok_or("expected a learning rate above 0")

@@ -1,8 +1,6 @@
 //! Implements `windlass invite`, `windlass sites` and `windlass revoke`.
 
-use std::fmt::Write;
-
-use windlass_study::{Invitee, Kind, StudyDirectory, now_s, short_fingerprint};
+use windlass_study::{Action, Invitee, Kind, StudyDirectory, now_s, run_directory, short_fingerprint};
 
 use crate::args::{InviteFlags, RevokeFlags, SitesFlags};
 use crate::error::{Failure, Outcome};
@@ -19,7 +17,8 @@ pub(super) fn invite(flags: &InviteFlags) -> Outcome<()> {
         (_, true) => Kind::Combiner,
         _ => Kind::Site,
     };
-    let obstacle = read_plan(&flags.study.join(PLAN_FILE)).ok().and_then(|plan| plan.combiner_obstacle());
+    let run = run_directory(&flags.study, study.roster().map_err(failure)?.current_run());
+    let obstacle = read_plan(&run.join(PLAN_FILE)).ok().and_then(|plan| plan.combiner_obstacle());
     if let (Kind::Combiner, Some(setting)) = (kind, obstacle) {
         return Err(Failure::usage(format!("a study with `{setting}` cannot have combiners"))
             .with_hint("only a mean that is weighted by examples can be computed in two tiers"));
@@ -38,22 +37,32 @@ pub(super) fn revoke(flags: &RevokeFlags) -> Outcome<()> {
 
 /// Runs `windlass sites`.
 pub(super) fn list(flags: &SitesFlags) -> Outcome<()> {
-    let roster = StudyDirectory::open(&flags.study).and_then(|study| study.roster()).map_err(failure)?;
-    let heads = ["name", "role", "state", "key", "expires"].map(String::from);
-    let rows = Vec::from_iter([heads].into_iter().chain(roster.invitees().iter().map(row)));
-    let widths =
-        [0, 1, 2, 3].map(|column| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0));
-    let mut text = String::new();
-    for row in &rows {
-        for (cell, width) in row.iter().zip(widths) {
-            let _ = write!(text, "{cell:width$}  ");
-        }
-        let _ = writeln!(text, "{}", row[4]);
+    let study = StudyDirectory::open(&flags.study).map_err(failure)?;
+    if flags.history {
+        let time = |at: u64| timestamp(at.saturating_mul(1_000_000));
+        let row = |Action { at, who, what }| [at.map_or("-".into(), time), who, what];
+        return print(&table(
+            ["time", "who", "what"],
+            study.history().map_err(failure)?.into_iter().map(row),
+        ));
     }
-    print(&text)
+    let roster = study.roster().map_err(failure)?;
+    let rows = roster.invitees().iter().map(|invitee| row(invitee, roster.current_run()));
+    print(&table(["name", "role", "state", "key", "expires"], rows))
 }
 
-fn row(invitee: &Invitee) -> [String; 5] {
+fn table<const N: usize>(heads: [&str; N], rows: impl Iterator<Item = [String; N]>) -> String {
+    let rows = Vec::from_iter([heads.map(String::from)].into_iter().chain(rows));
+    let widths: [usize; N] =
+        std::array::from_fn(|column| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0));
+    let line = |row: &[String; N]| {
+        let cells = Vec::from_iter(row.iter().zip(widths).map(|(cell, width)| format!("{cell:width$}")));
+        cells.join("  ").trim_end().to_owned() + "\n"
+    };
+    rows.iter().map(line).collect()
+}
+
+fn row(invitee: &Invitee, current_run: &str) -> [String; 5] {
     let enrollment = invitee.enrollment.as_ref();
     let role = match enrollment {
         Some(enrollment) if enrollment.validates_only => "validator".to_owned(),
@@ -62,7 +71,7 @@ fn row(invitee: &Invitee) -> [String; 5] {
     let state = match enrollment {
         _ if invitee.is_revoked => "revoked",
         _ if invitee.expires() <= now_s() => "expired",
-        Some(_) if invitee.delivered.is_some() => "complete",
+        Some(_) if invitee.delivered.iter().any(|(run, _)| run == current_run) => "complete",
         Some(_) => "enrolled",
         None => "invited",
     };

@@ -7,6 +7,7 @@ use windlass_common::exit::Exit;
 use windlass_common::metric::Metric;
 use windlass_common::plan::{LinkRate, Plan};
 use windlass_report::{Setting, SettingKind, Sweep};
+use windlass_study::ROSTER_FILE;
 
 use crate::args::{ModeName, ReportFlags};
 use crate::error::{Failure, OrExit, Outcome};
@@ -66,7 +67,7 @@ fn shared_metric(records: &[(Vec<Setting>, RunRecord)]) -> Option<Metric> {
     metrics.next().filter(|first| metrics.all(|other| other == *first))
 }
 
-/// Replaces each directory of runs by those runs. A run that is named twice counts once.
+/// Replaces each study or directory of runs by its runs. A run that is named twice counts once.
 fn run_directories(paths: &[PathBuf]) -> Outcome<Vec<PathBuf>> {
     let is_run = |path: &Path| path.join(PLAN_FILE).is_file();
     let children = |path: &Path| {
@@ -77,7 +78,9 @@ fn run_directories(paths: &[PathBuf]) -> Outcome<Vec<PathBuf>> {
     };
     let (mut directories, mut seen) = (Vec::new(), std::collections::BTreeSet::new());
     for path in paths {
-        let found = if is_run(path) {
+        let found = if path.join(ROSTER_FILE).exists() {
+            [Vec::from_iter(is_run(path).then(|| path.clone())), children(&path.join(RUNS))].concat()
+        } else if is_run(path) {
             vec![path.clone()]
         } else {
             [children(path), children(&path.join(RUNS))].concat()
@@ -164,6 +167,7 @@ fn rows(records: Vec<(Vec<Setting>, RunRecord)>, sweep: Option<&Sweep>) -> Vec<R
         row.runs.push(Run::Recorded(Box::new(record)));
     }
     let mut rows = Vec::from_iter(rows.into_iter().map(|(.., row)| row));
+    rows.iter_mut().filter(|_| sweep.is_none()).for_each(Row::name_after_study_runs);
     rows.sort_by_key(|row| sweep?.values.iter().position(|value| Some(value) == row.sweep_value.as_ref()));
     rows
 }

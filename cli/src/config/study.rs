@@ -27,9 +27,9 @@ pub(crate) fn check_flags(flags: &ServeFlags, given: &Given) -> Outcome<()> {
             return Err(Failure::usage(format!("`--{flag}` cannot be used with `--upstream`"))
                 .with_hint("a combiner takes this setting from its upstream server"));
         }
-        if flag == "via" && flags.upstream.is_none() {
-            return Err(Failure::usage("`--via` requires `--upstream`")
-                .with_hint("each site chooses its own transport"));
+        if ["via", "all-runs"].contains(&flag) && flags.upstream.is_none() {
+            return Err(Failure::usage(format!("`--{flag}` requires `--upstream`"))
+                .with_hint("each site passes it to `windlass site`"));
         }
         if !is_of_root && !is_listed(flag, SERVE_CHANGEABLE) {
             return Err(Failure::usage(format!("`--{flag}` cannot be used with `windlass serve`"))

@@ -11,7 +11,6 @@ use crate::ui::{print, shell};
 
 /// The width of the tables when standard output is not a terminal.
 const WIDTH: usize = 100;
-const SWEEP_FILE: &str = "sweep.csv";
 
 /// Writes the report's files into `out`, and prints it.
 pub(crate) fn write(comparison: &Comparison, out: &Path) -> Outcome<()> {
@@ -22,10 +21,16 @@ pub(crate) fn write(comparison: &Comparison, out: &Path) -> Outcome<()> {
         ("curves.csv", windlass_report::curves_csv(comparison)),
         ("clients.csv", windlass_report::clients_csv(comparison)),
     ];
-    match windlass_report::sweep_csv(comparison) {
-        Some(text) => files.push((SWEEP_FILE, text)),
-        // One from an earlier report would contradict the other files.
-        None => _ = std::fs::remove_file(out.join(SWEEP_FILE)),
+    let optional = [
+        ("sweep.csv", windlass_report::sweep_csv(comparison)),
+        ("sites.csv", windlass_report::sites_csv(comparison)),
+    ];
+    for (name, text) in optional {
+        match text {
+            Some(text) => files.push((name, text)),
+            // One from an earlier report would contradict the other files.
+            None => _ = std::fs::remove_file(out.join(name)),
+        }
     }
     run_dir::create(out)?;
     for (name, text) in &files {

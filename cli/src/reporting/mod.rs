@@ -6,6 +6,7 @@ mod learning;
 mod logged;
 mod record;
 pub(crate) mod settings;
+mod sites;
 mod timeline;
 
 use std::collections::BTreeSet;
@@ -19,12 +20,13 @@ use windlass_report::{
     Baseline, Comparison, EvaluationSet, LearningRateChoice, LearningRateSearch, ModeResult,
     Outcome as RunStatus, RunResult, Setting, Sweep, caveats,
 };
+use windlass_study::DEFAULT_RUN;
 
 use crate::config::script_name;
 use crate::error::{Failure, Outcome};
 use crate::evaluation::dataset::is_built_in;
 use crate::evaluation::scorer::Scorer;
-use crate::run_dir::is_script_plan;
+use crate::run_dir::{RUNS, is_script_plan};
 use crate::ui::format::percent;
 use crate::ui::shell;
 use crate::ui::summary::overrun_warning;
@@ -92,6 +94,17 @@ impl Row {
         self.records().any(|record| matches!(record.status, Completed | TimedOut { .. }))
     }
 
+    /// Gives the row the names that the organizer of a study has chosen for its runs.
+    pub(crate) fn name_after_study_runs(&mut self) {
+        let names = Vec::from_iter(
+            self.records().filter(|record| record.plan.study.is_some()).map(RunRecord::run_name),
+        );
+        let has_named_runs = self.records().any(|record| record.directory.join(RUNS).exists());
+        if names.iter().any(|name| name != DEFAULT_RUN || has_named_runs) {
+            self.name = names.join(", ");
+        }
+    }
+
     fn records(&self) -> impl Iterator<Item = &RunRecord> {
         self.runs
             .iter()
@@ -113,14 +126,22 @@ impl RunRecord {
 pub(crate) fn assemble(mut study: Study) -> Outcome<Comparison> {
     let mut datasets = Datasets::new(study.data.take());
     let mut comparison = describe(&study, &mut datasets);
+    let runs = study.rows.iter_mut().flat_map(|row| &mut row.runs);
+    let mut with_sites = Vec::from_iter(runs.filter_map(|run| match run {
+        Run::Recorded(record) if record.plan.study.is_some() => Some(&mut **record),
+        _ => None,
+    }));
+    study.warnings.extend(sites::use_common_sites(&mut with_sites));
+    comparison.sites = sites::results(&with_sites);
     for row in &mut study.rows {
         let runs = row.runs.iter_mut().map(|run| run_result(run, study.target, &mut datasets)).collect();
         comparison.modes.push(ModeResult { runs, ..mode_result(row) });
     }
     datasets.finish()?;
     let evaluations = study.rows.iter().flat_map(Row::records).flat_map(RunRecord::metrics);
+    let of_sites = comparison.sites.iter().map(|site| &site.metrics);
     if study.requires_metric
-        && let Some(problem) = unreported_metric(&comparison.metric, evaluations)
+        && let Some(problem) = unreported_metric(&comparison.metric, evaluations.chain(of_sites))
     {
         return Err(Failure::usage(format!("the runs cannot be compared by `--metric`: {problem}"))
             .with_hint("choose a metric that they have recorded"));
@@ -175,7 +196,8 @@ fn describe(study: &Study, datasets: &mut Datasets) -> Comparison {
     let (plan, is_custom) = (&first.plan, !is_built_in(&first.plan.model.name));
     let command = first.summary.iter().flat_map(|summary| &summary.launcher.command).map(OsString::from);
     let command = Vec::from_iter(command);
-    let validated = records().filter(|record| record.plan.data.validation > 0).count();
+    let validated =
+        records().filter(|record| record.plan.data.validation > 0 || record.plan.study.is_some()).count();
     let evaluated_on = match validated {
         0 => EvaluationSet::Test,
         _ if validated == records().count() => EvaluationSet::Validation,

@@ -11,12 +11,14 @@ use windlass_report::{
     ClientContribution, Cost, LearningCurvePoint, LearningRateSearch, Outcome as RunStatus, RunResult,
     find_crossing, metric_label,
 };
+use windlass_study::{DEFAULT_RUN, ROSTER_FILE};
 
 use super::timeline::Timeline;
 use super::{learning, logged};
 use crate::error::{Failure, OrExit, Outcome};
 use crate::evaluation::scorer::{Scorer, all_cores};
 use crate::evaluation::sparse;
+use crate::run_dir::ranking::Ranking;
 use crate::run_dir::tail::Tail;
 use crate::run_dir::{EVALUATIONS_FILE, MODEL_FILE, PLAN_FILE, model_file, read_plan, summary, write_whole};
 use crate::ui::warnings::unreported_metric;
@@ -31,7 +33,7 @@ pub(crate) struct RunRecord {
     /// `None` if the run is in progress, or was killed.
     pub(crate) summary: Option<Summary>,
     pub(crate) status: RunStatus,
-    evaluations: Vec<Evaluation>,
+    pub(super) evaluations: Vec<Evaluation>,
     timeline: Timeline,
     /// Why the final model has no evaluation, if that was attempted.
     not_evaluated: Option<String>,
@@ -43,7 +45,8 @@ impl RunRecord {
     /// # Errors
     /// If its plan or its summary is missing or invalid, except that a run need not have a summary yet.
     pub(crate) fn read(directory: &Path) -> Outcome<Self> {
-        let plan = read_plan(&directory.join(PLAN_FILE))?;
+        let mut plan = read_plan(&directory.join(PLAN_FILE))?;
+        plan.metric = plan.metric.or_else(|| Some(Ranking::load(directory)?.metric));
         let summary = summary::read(directory).map_err(|failure| Failure { exit: Exit::Input, ..failure })?;
         let (status, timeline) = (status(summary.as_ref()), Timeline::read(directory));
         let evaluations = match &summary {
@@ -60,6 +63,15 @@ impl RunRecord {
             timeline,
             not_evaluated: None,
         })
+    }
+
+    /// The name of a study's run.
+    pub(crate) fn run_name(&self) -> String {
+        match self.directory.file_name() {
+            _ if self.directory.join(ROSTER_FILE).exists() => DEFAULT_RUN.to_owned(),
+            Some(name) => name.to_string_lossy().into_owned(),
+            None => self.plan.name.clone(),
+        }
     }
 
     /// Replaces the metric that the run was started with.
@@ -104,7 +116,7 @@ impl RunRecord {
     }
 
     /// The summary of a completed run.
-    fn completed(&self) -> Option<&Summary> {
+    pub(super) fn completed(&self) -> Option<&Summary> {
         self.summary.as_ref().filter(|_| self.status == RunStatus::Completed)
     }
 
@@ -148,8 +160,9 @@ impl RunRecord {
         let summary = self.summary.as_ref().unwrap_or(&empty);
         let (curve, end) = (self.curve(), self.end());
         let crossing = target.and_then(|target| find_crossing(&curve, &self.plan.ranking_metric(), target));
-        let absent = (0..self.plan.cluster.workers)
-            .filter(|&worker| summary.worker_pushes.get(worker as usize) == Some(&0));
+        let absent = (0..self.plan.cluster.workers).filter(|&worker| {
+            self.plan.study.is_none() && summary.worker_pushes.get(worker as usize) == Some(&0)
+        });
         RunResult {
             directory: self.directory.display().to_string(),
             seed: self.plan.seed,
@@ -284,11 +297,13 @@ impl RunRecord {
                 "the traffic, because the run was resumed or lost a server (its time omits the pauses)",
             ),
             (
-                !is_paused && curve.iter().any(|point| point.wire_bytes_up.is_none()),
+                !is_paused
+                    && self.plan.study.is_none()
+                    && curve.iter().any(|point| point.wire_bytes_up.is_none()),
                 "the traffic and the discarded examples at each evaluation",
             ),
             (
-                self.completed().is_some() && !has_curve,
+                self.completed().is_some() && self.plan.study.is_none() && !has_curve,
                 "evaluations during training (see `--evaluate-every`, and `windlass watch --record` for plain processes)",
             ),
         ];
@@ -325,7 +340,11 @@ impl RunRecord {
                 accuracy: accuracies.get(client as usize).copied().flatten(),
             }
         };
-        (0..clients.count).map(contribution).collect()
+        // Most slots of a study are unused.
+        (0..clients.count)
+            .map(contribution)
+            .filter(|client| self.plan.study.is_none() || client.asked > 0)
+            .collect()
     }
 }
 

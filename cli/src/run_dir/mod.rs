@@ -8,10 +8,12 @@ mod location;
 pub(crate) mod logged;
 pub(crate) mod metrics;
 pub(crate) mod model_file;
+pub(crate) mod ranking;
 pub(crate) mod script_result;
 pub(crate) mod summary;
 pub(crate) mod tail;
 pub(crate) mod tensorboard;
+pub(crate) mod validations;
 
 use std::fs;
 use std::path::Path;

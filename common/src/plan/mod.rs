@@ -73,7 +73,7 @@ pub use self::{
 };
 
 /// The current version of the plan's file format.
-pub const FORMAT: u32 = 9;
+pub const FORMAT: u32 = 10;
 /// The oldest plan format that can be read.
 ///
 /// A plan is never upgraded. A plan without a schema does not gain one, and its data is read in the same way

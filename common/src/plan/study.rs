@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use super::federated::{check_float, check_integer};
 use super::{AggregationRule, ClientWeighting, Membership, Mode, Partition, Plan, PlanError, ROUNDS_MAX};
+use crate::metric::{ACCURACY, AUC};
 
 /// The number of worker slots in a study. A slot is never used twice.
 pub const SITES_MAX: u32 = 64;
@@ -20,7 +21,7 @@ pub struct Study {
     /// In fedbuff, the number of server steps after which training ends.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub steps: Option<u64>,
-    /// The validation accuracy at which training ends early.
+    /// The value of the ranking metric at which training ends early.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub target: Option<f64>,
     /// Whether this server passes each round's mean to another server, instead of applying it.
@@ -80,7 +81,9 @@ impl Plan {
         if let Some(quorum) = study.quorum {
             check_integer("--quorum", quorum.into(), 1, cluster.workers.into())?;
         }
-        study.target.map_or(Ok(()), |target| check_float("--target", target, 0.0..=1.0))?;
+        let is_fraction = [ACCURACY, AUC].contains(&self.ranking_metric().name.as_str());
+        let range = if is_fraction { 0.0..=1.0 } else { f64::MIN..=f64::MAX };
+        study.target.map_or(Ok(()), |target| check_float("--target", target, range))?;
         match self.combiner_obstacle().filter(|_| study.is_combiner) {
             Some(setting) => PlanError::range("combiner", "", format!("it cannot be used with `{setting}`")),
             None => Ok(()),

@@ -50,12 +50,12 @@ pub use status::{
     StudyProgress, Traffic, WorkerState, WorkerStatus,
 };
 pub use study::{
-    Presence, RegistryMessage, STUDY_COMPLETE, Site, SiteActivity, SiteCounts, SiteKind, SiteStatus,
-    Validation,
+    ModelChoice, Presence, RegistryMessage, RunResult, RunState, STUDY_COMPLETE, Site, SiteActivity,
+    SiteCounts, SiteKind, SiteStatus, Validation,
 };
 
 /// The version of the wire protocol. Peers with a different version are rejected.
-pub const PROTOCOL: u16 = 35;
+pub const PROTOCOL: u16 = 36;
 /// The maximum size of a header in bytes, excluding [its rows](Body::row_bytes). This is enough for a plan
 /// with the maximum number of variables.
 pub const HEADER_BYTES_MAX: usize = 32 << 20;

@@ -36,8 +36,8 @@ pub enum ControlRequest {
     DefineModel(Vec<ModelVariable>),
     /// The metrics of a round's global model, or of the final model, on `examples` of the worker's held-out
     /// examples. The worker waits for the reply, so the coordinator receives the metrics before the worker's
-    /// update.
-    Validated { round: Option<u64>, examples: u64, metrics: Vec<(String, f64)> },
+    /// update. Only a combiner has a [`coverage`](super::Validation::coverage).
+    Validated { round: Option<u64>, examples: u64, metrics: Vec<(String, f64)>, coverage: Option<u32> },
 }
 
 /// Selects the data that a worker fetches from a shard.

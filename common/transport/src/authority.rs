@@ -5,10 +5,10 @@ use std::time::{Duration, SystemTime};
 
 use rcgen::{
     BasicConstraints, CertificateParams, CertifiedIssuer, DistinguishedName, DnType, ExtendedKeyUsagePurpose,
-    IsCa, KeyPair, KeyUsagePurpose,
+    IsCa, KeyPair, KeyUsagePurpose, SanType,
 };
 
-use crate::identity::{Identity, IdentityError};
+use crate::identity::{Identity, IdentityError, RUN_DOMAIN};
 use crate::key::{PrivateKey, PublicKey};
 use crate::role::Role;
 
@@ -78,6 +78,22 @@ impl RunAuthority {
     /// If the operating system provides no randomness.
     pub fn certify(&self, role: Role, key: &PublicKey, lifetime: Duration) -> Result<String, IdentityError> {
         Ok([self.sign(certificate_params(role, lifetime)?, key)?, self.issuer.pem()].concat())
+    }
+
+    /// Like [`Self::certify`], but also names one run of a study. See [`Connection::peer_run`](crate::Connection::peer_run).
+    ///
+    /// # Errors
+    /// If the operating system provides no randomness.
+    pub fn certify_for_run(
+        &self,
+        role: Role,
+        run: u32,
+        key: &PublicKey,
+        lifetime: Duration,
+    ) -> Result<String, IdentityError> {
+        let mut params = certificate_params(role, lifetime)?;
+        params.subject_alt_names.push(SanType::DnsName(format!("{run}{RUN_DOMAIN}").try_into()?));
+        Ok([self.sign(params, key)?, self.issuer.pem()].concat())
     }
 
     fn sign(&self, mut params: CertificateParams, key: &PublicKey) -> Result<String, IdentityError> {

@@ -16,7 +16,7 @@ use tokio::time::timeout;
 use crate::address::{canonical, is_local};
 use crate::error::{ConnectionLost, DENIED};
 use crate::frame::{FrameReceiver, FrameSender, OrderedStream};
-use crate::identity::{IdentityError, key_fingerprint, role_of};
+use crate::identity::{IdentityError, key_fingerprint, role_of, run_of};
 use crate::limits::Limits;
 use crate::meter::{ConnectionStats, FrameCounters};
 use crate::pacing::EmulatedLink;
@@ -39,6 +39,8 @@ pub struct Connection {
     peer: Role,
     /// The SHA-256 fingerprint of the peer's public key, in hexadecimal.
     peer_key: Arc<str>,
+    /// The run of a study that the peer's certificate names.
+    peer_run: Option<u32>,
     /// The frame and payload byte counts of all streams of this connection.
     counters: Arc<FrameCounters>,
     /// The emulated bandwidth limit and latency for this peer.
@@ -87,6 +89,7 @@ impl Connection {
             inner,
             peer,
             peer_key,
+            peer_run: run_of(certificate),
             counters,
             link,
             write_queue,
@@ -148,6 +151,11 @@ impl Connection {
     /// The fingerprint of the key in the peer's certificate: a SHA-256 hash, in hexadecimal.
     pub fn peer_key(&self) -> &str {
         &self.peer_key
+    }
+
+    /// The number of the study's run in which the peer's certificate allows it to train.
+    pub fn peer_run(&self) -> Option<u32> {
+        self.peer_run
     }
 
     /// Whether the peer has connected [to the registry](crate::Endpoint::for_registry) of a study.

@@ -19,6 +19,9 @@ use crate::role::Role;
 /// The maximum size of an identity file. A valid file has three PEM sections of under 2 KiB each.
 const IDENTITY_BYTES_MAX: u64 = 64 * 1024;
 
+/// The suffix that turns the number of a study's run into a DNS name in a certificate.
+pub(crate) const RUN_DOMAIN: &str = ".run.windlass";
+
 /// The environment variable that may hold a process's identity, as PEM text, in place of a file.
 pub const IDENTITY_VARIABLE: &str = "WINDLASS_IDENTITY";
 
@@ -322,7 +325,7 @@ impl Identity {
 /// The one role that a certificate names. The caller has verified the certificate.
 pub(crate) fn role_of(certificate: &CertificateDer<'_>) -> Result<Role, IdentityError> {
     let parsed = EndEntityCert::try_from(certificate).map_err(|error| malformed("own", error))?;
-    let names: Vec<&str> = parsed.valid_dns_names().collect();
+    let names: Vec<&str> = parsed.valid_dns_names().filter(|name| !name.ends_with(RUN_DOMAIN)).collect();
     match names.as_slice() {
         [name] => Role::from_dns_name(name),
         _ => None,
@@ -330,6 +333,12 @@ pub(crate) fn role_of(certificate: &CertificateDer<'_>) -> Result<Role, Identity
     .ok_or_else(|| IdentityError::NoRole {
         found: if names.is_empty() { "none".to_owned() } else { names.join(", ") },
     })
+}
+
+/// The number of the study's run that a certificate names, if any.
+pub(crate) fn run_of(certificate: &CertificateDer<'_>) -> Option<u32> {
+    let parsed = EndEntityCert::try_from(certificate).ok()?;
+    parsed.valid_dns_names().find_map(|name| name.strip_suffix(RUN_DOMAIN)?.parse().ok())
 }
 
 /// The fingerprint of the key in a certificate.

@@ -1,4 +1,4 @@
-//! Draws learning curves: a metric against time, traffic or examples processed.
+//! Draws learning curves: a metric against rounds, time, traffic or examples processed.
 
 use windlass_common::metric::{ACCURACY, Direction, LOG_LOSS, LOSS, Metric};
 
@@ -16,6 +16,7 @@ use crate::table::wrap_text;
 /// The cost on the horizontal axis of a learning curve.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum CostAxis {
+    Rounds,
     Time,
     WireBytes,
     GradientEvaluations,
@@ -24,6 +25,11 @@ pub(crate) enum CostAxis {
 impl CostAxis {
     fn labels(self) -> (&'static str, &'static str, &'static str) {
         match self {
+            Self::Rounds => (
+                "rounds",
+                "rounds",
+                "Curves further left need fewer rounds. In fedbuff, a round is a server step.",
+            ),
             Self::Time => (
                 "time",
                 "time since all workers were ready (s)",
@@ -44,6 +50,7 @@ impl CostAxis {
 
     fn value_at(self, point: &LearningCurvePoint) -> f64 {
         match self {
+            Self::Rounds => point.steps as f64,
             Self::Time => point.seconds,
             Self::WireBytes => Cost::from(point).wire_bytes(),
             Self::GradientEvaluations => point.gradient_evaluations as f64,
@@ -56,7 +63,7 @@ impl CostAxis {
 
     fn tick_formatter(self) -> fn(f64) -> String {
         match self {
-            Self::Time => compact_number,
+            Self::Rounds | Self::Time => compact_number,
             Self::WireBytes => byte_tick,
             Self::GradientEvaluations => count_tick,
         }

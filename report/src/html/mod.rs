@@ -121,6 +121,7 @@ fn figures(comparison: &Comparison, all: &[Series]) -> Vec<Figure> {
     }
     let curve = |cost_axis| curves::learning_curve_figure(comparison, all, cost_axis);
     let figures = [
+        (!comparison.sites.is_empty()).then(|| curve(CostAxis::Rounds)).flatten(),
         curve(CostAxis::Time),
         curve(CostAxis::WireBytes),
         curve(CostAxis::GradientEvaluations),

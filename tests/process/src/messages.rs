@@ -8,11 +8,11 @@ use windlass_common::records::StepTimeOverruns;
 use windlass_common::rng::Rng;
 use windlass_common::wire::{
     Activity, ActivityTimes, Body, Call, CallId, Chunk, ChunkResult, Codec, CollectiveOp, ControlRequest,
-    ControlResponse, Fetch, Group, InitialState, LogEntry, ModelVariable, Moments, NodeSum, OnFinished,
-    OpaqueSize, Outcome, PayloadSlice, Profile, ProfileSource, PublicationId, Pull, PullReply, Push,
-    RankNotice, RegistryMessage, Reject, Report, ResumePoint, RowGradients, RowRequest, Segment, ServerMeter,
-    ShardCommand, Signals, SiteActivity, Span, StageInfo, StopReason, TableBlock, Traffic, WaitReason,
-    Welcome, WorkCounts, WorkerReport,
+    ControlResponse, Fetch, Group, InitialState, LogEntry, ModelChoice, ModelVariable, Moments, NodeSum,
+    OnFinished, OpaqueSize, Outcome, PayloadSlice, Profile, ProfileSource, PublicationId, Pull, PullReply,
+    Push, RankNotice, RegistryMessage, Reject, Report, ResumePoint, RowGradients, RowRequest, RunResult,
+    RunState, Segment, ServerMeter, ShardCommand, Signals, SiteActivity, Span, StageInfo, StopReason,
+    TableBlock, Traffic, Validation, WaitReason, Welcome, WorkCounts, WorkerReport,
 };
 
 const SHARD: ShardId = ShardId(0);
@@ -115,7 +115,7 @@ fn questions() -> Vec<ControlRequest> {
             shape: vec![2, 3],
             is_statistic: false,
         }]),
-        ControlRequest::Validated { round: Some(0), examples: 10, metrics: metrics() },
+        ControlRequest::Validated { round: Some(0), examples: 10, metrics: metrics(), coverage: None },
     ]
 }
 
@@ -157,12 +157,14 @@ fn registry() -> Vec<RegistryMessage> {
             certificate: "certificate".into(),
             lifetime_s: 10,
             plan: "format = 4".into(),
+            state: RunState::default(),
         },
-        RegistryMessage::Poll { activity: SiteActivity::default() },
-        RegistryMessage::State { is_complete: true },
-        RegistryMessage::FetchModel,
+        RegistryMessage::Poll { run: "default".into(), activity: SiteActivity::default() },
+        RegistryMessage::State(RunState { result: Some(RunResult::default()), ..RunState::default() }),
+        RegistryMessage::FetchModel { result: "id".into(), model: ModelChoice::Final },
         RegistryMessage::Model { payload_bytes: 0 },
-        RegistryMessage::HasModel,
+        RegistryMessage::Evaluated { result: "id".into(), validations: vec![Validation::mean(1, [])] },
+        RegistryMessage::HasModel { result: "id".into() },
     ]
 }
 

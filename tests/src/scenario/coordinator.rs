@@ -195,7 +195,7 @@ impl CoordinatorHarness {
             "validated" => {
                 let (round, examples) = (command.get("round")?, command.require("examples")?);
                 let metrics = vec![("accuracy".into(), command.require("accuracy")?)];
-                let question = ControlRequest::Validated { round, examples, metrics };
+                let question = ControlRequest::Validated { round, examples, metrics, coverage: None };
                 Event::WorkerRequest { session: self.session(&first()?)?, number: 0, question }
             }
             "applied" => {
@@ -403,7 +403,7 @@ impl CoordinatorHarness {
                 format!("log {} validated round {}", render::worker_name(worker), validation.round)
             }
             Effect::ValidationSummary { mean, sites, has_quorum } => {
-                let Validation { round, examples, metrics } = mean;
+                let Validation { round, examples, metrics, .. } = mean;
                 format!(
                     "log round {round} has {metrics:?} examples={examples} sites={sites} quorum={has_quorum}"
                 )

@@ -2,7 +2,7 @@
 //! without a retry limit.
 
 use windlass_common::plan::Mode;
-use windlass_common::wire::{ControlRequest, Moments, Reject, check_metrics};
+use windlass_common::wire::{ControlRequest, Moments, Reject, Validation, check_metrics};
 use windlass_transport::{Endpoint, Limits};
 
 use super::error::ClientError;
@@ -37,13 +37,31 @@ impl Client {
         metrics: Vec<(String, f64)>,
         is_final: bool,
     ) -> Result<(), ClientError> {
+        self.send_validation(examples, metrics, None, is_final).await
+    }
+
+    /// Reports the mean result of a combiner's sites.
+    ///
+    /// # Errors
+    /// As [`Self::report_validation`].
+    pub async fn forward_validation(&mut self, mean: Validation, is_final: bool) -> Result<(), ClientError> {
+        self.send_validation(mean.examples, mean.metrics, mean.coverage, is_final).await
+    }
+
+    async fn send_validation(
+        &mut self,
+        examples: u64,
+        metrics: Vec<(String, f64)>,
+        coverage: Option<u32>,
+        is_final: bool,
+    ) -> Result<(), ClientError> {
         check_metrics(&metrics).map_err(|reason| ClientError::Rejected(Reject::Malformed { reason }))?;
         let round = match self.plan().mode {
             _ if is_final => None,
             Mode::Fedavg(_) => Some(self.step().0),
             _ => self.core.version().map(|version| version.0),
         };
-        let question = ControlRequest::Validated { round, examples, metrics };
+        let question = ControlRequest::Validated { round, examples, metrics, coverage };
         // Save the result for resending only in fedavg. In fedbuff, a restarted server may reuse the version
         // number for a different model.
         self.last_validation = matches!(self.plan().mode, Mode::Fedavg(_)).then(|| question.clone());

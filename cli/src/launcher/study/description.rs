@@ -135,6 +135,43 @@ impl Description {
         [Vec::from_iter(self.metadata.variables.iter().map(|name| data(name))).concat(), data(STATE).to_vec()]
     }
 
+    /// The contents of the description's file.
+    pub(super) fn into_bytes(self) -> Vec<u8> {
+        self.bytes
+    }
+
+    /// Replaces the initial parameters with those in a model file of the same script.
+    pub(super) fn with_parameters_of(self, model: &Path) -> Outcome<Self> {
+        let replaced = || -> anyhow::Result<Vec<u8>> {
+            let bytes = std::fs::read(model)?;
+            let (trained, mut tensors) =
+                (SafeTensors::deserialize(&bytes)?, BTreeMap::from_iter(self.tensors().tensors()));
+            if let Some(name) = self.metadata.saved.keys().find(|name| trained.tensor(name).is_err()) {
+                anyhow::bail!("it lacks the tensor {name}");
+            }
+            for (name, new) in trained.tensors() {
+                let variable = self.metadata.saved.get(&name);
+                // Tensors that are not variables reach the sites in the script's state, which only a script can write.
+                let fits = |old: &&mut TensorView<'_>| {
+                    (old.dtype(), old.shape()) == (new.dtype(), new.shape())
+                        && (variable.is_some() || old.data() == new.data())
+                };
+                match tensors.get_mut(variable.unwrap_or(&name)).filter(fits) {
+                    Some(old) => *old = new,
+                    None => anyhow::bail!("its tensor {name} does not match the study's model"),
+                }
+            }
+            let metadata = HashMap::from([(KEY.to_owned(), serde_json::to_string(&self.metadata)?)]);
+            Ok(safetensors::serialize(tensors, Some(metadata))?)
+        };
+        let bytes = replaced()
+            .or_fail(Exit::Input, format!("cannot start from {}", model.display()))
+            .map_err(|failure| {
+                failure.with_hint("load it in the script, and pass the file that `windlass describe` writes")
+            })?;
+        Ok(Self { bytes, ..self })
+    }
+
     /// Turns a file of the servers' variables into the script's whole model, unless it already is that.
     pub(super) fn complete(&self, model: &Path) -> Outcome<()> {
         if model_file::metadata(model, COMPLETE)?.is_some() {

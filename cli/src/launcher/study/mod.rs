@@ -1,28 +1,32 @@
 //! Runs the server, the combiners and the sites of a study.
 
+mod best;
 pub(crate) mod combiner;
+mod delivery;
 pub(crate) mod description;
+pub(crate) mod preparation;
 mod progress;
 mod results;
+pub(crate) mod run_flags;
 pub(crate) mod server;
 pub(crate) mod site;
+mod trainer;
 mod uplink;
 
 use std::path::Path;
 use std::time::Duration;
 
-use windlass_common::exit::Exit;
-use windlass_common::wire::SiteActivity;
-use windlass_study::{Invitation, Kind, Member, StudyError};
+use windlass_common::wire::RunResult;
+use windlass_study::{DEFAULT_RUN, Invitation, Kind, StudyError};
 
-use super::initial_state::PREVIOUS_MODEL_FILE;
-use crate::error::{Failure, OrExit, Outcome};
-use crate::run_dir::MODEL_FILE;
+use crate::error::{Failure, Outcome};
+use crate::run_dir::{BEST_FILE, MODEL_FILE};
+use crate::ui::{print, remark, shell};
 
 /// How long a worker tries to reach its server: a site waits for as long as it takes.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 3600);
-/// How long a member that may already have the final model waits for an answer from the server.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(15);
+/// A run's copy of `--init-from`.
+const INITIAL_FILE: &str = "initial.safetensors";
 
 /// The failure of a command.
 pub(crate) fn failure(error: StudyError) -> Failure {
@@ -44,27 +48,12 @@ pub(crate) fn load_invitation(path: &Path, kind: Kind) -> Outcome<Invitation> {
         .with_hint(format!("use it with `{command}`")))
 }
 
-/// Whether the model in a member's directory is still the final one. The organizer may have added rounds since.
-async fn has_final_model(member: &mut Member, directory: &Path) -> Outcome<bool> {
-    if !directory.join(MODEL_FILE).exists() {
-        return Ok(false);
+/// Says where the models of a complete run are.
+fn print_result(run: &str, directory: &Path, result: Option<&RunResult>) -> Outcome<()> {
+    let subject = if run == DEFAULT_RUN { "the study".to_owned() } else { format!("the run {run}") };
+    if let Some(round) = result.and_then(|result| result.best_round) {
+        let file = shell::path(&directory.join(BEST_FILE));
+        remark(&format!("the best model is the one after round {round}: {file}"));
     }
-    let Ok(polled) = tokio::time::timeout(PROBE_TIMEOUT, member.poll(SiteActivity::default())).await else {
-        // The server exits once every member has the model.
-        return Ok(true);
-    };
-    polled.map_err(failure)?;
-    // If the study is complete, its model is fetched again, since it may be the result of further rounds.
-    retire_model(directory).map(|()| false)
-}
-
-/// Preserves the result of a study that continues, if there is one, under another name.
-fn retire_model(directory: &Path) -> Outcome<()> {
-    let (model, previous) = (directory.join(MODEL_FILE), directory.join(PREVIOUS_MODEL_FILE));
-    if !model.exists() {
-        return Ok(());
-    }
-    std::fs::rename(&model, &previous)
-        .and_then(|()| windlass_checkpoint::sync_parent(&previous))
-        .or_fail(Exit::System, format!("could not write {}", previous.display()))
+    print(&format!("{subject} is complete; its model is {}\n", shell::path(&directory.join(MODEL_FILE))))
 }

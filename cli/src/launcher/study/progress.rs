@@ -4,9 +4,11 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use windlass_common::ids::{Step, WorkerId};
+use windlass_common::metric::Metric;
 use windlass_common::plan::Plan;
 use windlass_common::records::{Event, OUT_OF_EPOCHS};
 use windlass_common::wire::{Status, Validation};
+use windlass_report::{describe_metric, is_accuracy_or_loss};
 
 use crate::ui::format::{percent, pluralize};
 use crate::ui::remark;
@@ -32,11 +34,16 @@ pub(super) struct Narrator {
     names: BTreeMap<WorkerId, String>,
     /// `None` for a combiner, which does not know.
     rounds: Option<u64>,
+    metric: Option<Metric>,
 }
 
 impl Narrator {
     pub(super) fn new(plan: &Plan) -> Self {
-        Self { names: BTreeMap::new(), rounds: plan.study_rounds().filter(|_| !plan.is_combiner()) }
+        Self {
+            names: BTreeMap::new(),
+            rounds: plan.study_rounds().filter(|_| !plan.is_combiner()),
+            metric: plan.metric.clone(),
+        }
     }
 
     /// The line for an event, if it deserves one. Rounds are counted from 1.
@@ -67,7 +74,11 @@ impl Narrator {
                     0 => "initial model".to_owned(),
                     round => format!("after round {round}"),
                 };
-                format!("{model}: validation {} on {}", metrics(mean)?, pluralize(mean.examples, "example"))
+                format!(
+                    "{model}: validation {} on {}",
+                    metrics(mean, self.metric.clone())?,
+                    pluralize(mean.examples, "example")
+                )
             }
             _ => return None,
         })
@@ -82,9 +93,12 @@ impl Narrator {
     }
 }
 
-/// The accuracy and the loss. Other names come from the sites, and stay out of the terminal.
-fn metrics(mean: &Validation) -> Option<String> {
+/// The accuracy, the loss, and the metric that ranks the models.
+fn metrics(mean: &Validation, chosen: Option<Metric>) -> Option<String> {
+    let ranking = chosen.or_else(|| mean.default_metric()).filter(|metric| !is_accuracy_or_loss(metric));
+    let ranking = ranking.and_then(|metric| Some(describe_metric(&metric, mean.metric(&metric.name)?)));
     let accuracy = mean.metric("accuracy").map(|accuracy| format!("accuracy {}", percent(accuracy)));
     let loss = mean.metric("loss").map(|loss| format!("loss {loss:.4}"));
-    Some(Vec::from_iter(accuracy.into_iter().chain(loss)).join(", ")).filter(|text| !text.is_empty())
+    Some(Vec::from_iter(accuracy.into_iter().chain(loss).chain(ranking)).join(", "))
+        .filter(|text| !text.is_empty())
 }

@@ -1,20 +1,25 @@
-//! Records the validation results of a study, and saves its best model.
+//! Records the validation results of a study's run.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use windlass_checkpoint::file_digest;
+use windlass_common::exit::Exit;
 use windlass_common::ids::Step;
-use windlass_common::plan::{Mode, Plan};
-use windlass_common::records::{Evaluation, Event, EventLine, Metrics, Summary};
-use windlass_common::wire::Validation;
+use windlass_common::plan::Plan;
+use windlass_common::records::{Evaluation, Event, EventLine, Summary};
+use windlass_common::wire::RunResult;
 use windlass_ps::study::{ExportKind, StudyReport};
+use windlass_study::{DEFAULT_RUN, Offer};
 
+use super::best::{BestModel, link};
 use super::description::Description;
-use crate::error::Outcome;
+use crate::error::{OrExit, Outcome};
 use crate::launcher::finish::set_test_metrics;
 use crate::run_dir::metrics::MetricsWriter;
-use crate::run_dir::{BEST_FILE, EVALUATIONS_FILE, model_file, summary};
+use crate::run_dir::validations::{Validations, final_round};
+use crate::run_dir::{BEST_FILE, EVALUATIONS_FILE, MODEL_FILE, model_file, summary};
 use crate::ui::remark;
 
 /// The mean results of the models that a quorum has validated.
@@ -24,17 +29,31 @@ pub(super) struct Results {
     description: Option<Arc<Description>>,
     writer: MetricsWriter,
     by_round: BTreeMap<u64, Evaluation>,
+    /// The sites' results for the models that have not been ranked yet.
+    unranked: Validations,
+    best: BestModel,
 }
 
 impl Results {
     /// Continues the results in the directory.
     pub(super) fn open(directory: &Path, plan: &Plan, description: Option<Arc<Description>>) -> Self {
         let (plan, writer) = (plan.clone(), MetricsWriter::new(directory, plan));
-        let mut results =
-            Self { directory: directory.to_owned(), plan, description, writer, by_round: BTreeMap::new() };
+        let (unranked, best) = (Validations::during(directory), BestModel::open(directory, &plan));
+        let mut results = Self {
+            directory: directory.to_owned(),
+            plan,
+            description,
+            writer,
+            by_round: BTreeMap::new(),
+            unranked,
+            best,
+        };
         let text = std::fs::read_to_string(directory.join(EVALUATIONS_FILE)).unwrap_or_default();
         for evaluation in text.lines().filter_map(|line| serde_json::from_str::<Evaluation>(line).ok()) {
             results.insert(evaluation);
+        }
+        if let Err(failure) = results.adopt_unranked_best() {
+            tracing::warn!("{}", failure.message());
         }
         results
     }
@@ -42,18 +61,9 @@ impl Results {
     /// Takes note of what the server reports. Training continues if a file cannot be written.
     pub(super) fn add(&mut self, report: &StudyReport) {
         match report {
-            StudyReport::Event { line: EventLine { at_us, event }, examples } => match event {
-                Event::Validated { mean, has_quorum: true, .. } => {
-                    let evaluation = Evaluation::new(&self.plan, *examples, mean.round, metrics_of(mean));
-                    self.record(Evaluation { at_us: *at_us, step: Some(mean.round), ..evaluation });
-                }
-                Event::Closed(_) | Event::Ended { .. } => self.writer.add_logged(),
-                _ => {}
-            },
-            StudyReport::Exported { what: ExportKind::Model(Step(round)), elements }
-                if self.best() == Some(*round) =>
-            {
-                if let Err(failure) = self.save_best(elements.clone()) {
+            StudyReport::Event { line, examples } => self.add_event(line, *examples),
+            StudyReport::Exported { what: ExportKind::Model(Step(round)), elements } => {
+                if let Err(failure) = self.rank(*round, elements) {
                     tracing::warn!("{}", failure.message());
                 }
             }
@@ -61,44 +71,67 @@ impl Results {
         }
     }
 
-    /// Adds the results to the summary of a complete study.
-    pub(super) fn finish(&self) -> Outcome<()> {
-        let Some(mut summary) = summary::read(&self.directory)? else { return Ok(()) };
-        let last = self.by_round.get(&summary.rounds);
-        if last.is_some() && self.best() == Some(summary.rounds) {
-            self.remove_best();
+    /// The rounds whose models can still become the best one.
+    pub(super) fn best_rounds(&self) -> Vec<u64> {
+        self.best.ranking.iter().flat_map(|ranking| ranking.rounds()).collect()
+    }
+
+    /// Adds the results to the summary of a complete run, and returns what it offers to the sites.
+    pub(super) fn finish(&self, run: &str) -> Outcome<Offer> {
+        let summary = summary::read(&self.directory)?;
+        let final_round = summary.as_ref().map(|summary| final_round(&self.plan, summary));
+        let final_round = final_round.or(self.by_round.keys().last().copied()).unwrap_or(0);
+        if let Some(mut summary) = summary {
+            self.explain_early_end(&summary);
+            let mut plan = self.plan.clone();
+            plan.metric = self.best.ranking.as_ref().map(|ranking| ranking.metric.clone()).or(plan.metric);
+            let last = self.by_round.get(&final_round).map(|last| last.metrics.clone());
+            set_test_metrics(&mut summary.launcher, &plan, &last.unwrap_or_default());
+            summary.launcher.evaluations = self.by_round.values().cloned().collect();
+            summary::write(&self.directory, &summary)?;
         }
-        self.explain_early_end(&summary);
-        let launcher = &mut summary.launcher;
-        set_test_metrics(launcher, &self.plan, &last.map(|last| last.metrics.clone()).unwrap_or_default());
-        launcher.evaluations = self.by_round.values().cloned().collect();
-        summary::write(&self.directory, &summary)
+        let model = self.directory.join(MODEL_FILE);
+        let digest =
+            file_digest(&model).or_fail(Exit::Input, format!("could not read {}", model.display()))?;
+        // Two runs can end with the same model. The rosters of earlier versions have the digest alone.
+        let id = if run == DEFAULT_RUN { digest } else { format!("{run}/{digest}") };
+        Ok(offer_of(
+            &self.directory,
+            RunResult { id, final_round, best_round: self.best.finish(final_round)? },
+        ))
+    }
+
+    fn add_event(&mut self, EventLine { at_us, event }: &EventLine, examples: u64) {
+        self.unranked.add(event);
+        match event {
+            Event::Validated { mean, has_quorum: true, .. } => {
+                let evaluation = Evaluation::new(&self.plan, examples, mean.round, mean.to_metrics());
+                let evaluation = Evaluation { at_us: *at_us, step: Some(mean.round), ..evaluation };
+                self.writer.add_evaluation(&evaluation);
+                self.insert(evaluation);
+            }
+            Event::Closed(_) | Event::Ended { .. } => self.writer.add_logged(),
+            _ => {}
+        }
     }
 
     fn explain_early_end(&self, summary: &Summary) {
-        let done = if matches!(self.plan.mode, Mode::Fedavg(_)) { summary.rounds } else { summary.steps };
+        let done = final_round(&self.plan, summary);
         let Some(planned) = self.plan.study_rounds().filter(|&all| done < all && !self.plan.is_combiner())
         else {
             return;
         };
         let target = self.plan.study.and_then(|study| study.target);
         let ended = format!("training ended after {done} of {planned} rounds");
-        match target.is_some() && self.by_round.values().any(|result| result.metrics.accuracy >= target) {
-            true => remark(&format!("{ended}, because the sites reported the target accuracy")),
+        let metric = self.plan.ranking_metric();
+        let mut values = self.by_round.values().filter_map(|result| metric.value_in(&result.metrics));
+        match target.is_some_and(|target| values.any(|value| metric.reaches(value, target))) {
+            true => remark(&format!("{ended}, because the sites reported the target {}", metric.name)),
             false => remark(&format!(
                 "warning: {ended}\nhint: a study ends when too few scripts have epochs left; to \
                  continue, give the scripts more epochs, and resume with a larger `--rounds`"
             )),
         }
-    }
-
-    fn record(&mut self, evaluation: Evaluation) {
-        if self.best() >= evaluation.step {
-            // After a rollback, that model is no longer part of the study's history.
-            self.remove_best();
-        }
-        self.writer.add_evaluation(&evaluation);
-        self.insert(evaluation);
     }
 
     /// A round that is repeated discards the results of all later ones.
@@ -108,29 +141,41 @@ impl Results {
         self.by_round.insert(round, evaluation);
     }
 
-    /// The round of the best model, and the latest of equal ones.
-    fn best(&self) -> Option<u64> {
-        let metric = self.plan.ranking_metric();
+    fn rank(&mut self, round: u64, parameters: &[f32]) -> Outcome<()> {
+        self.unranked.by_round = self.unranked.by_round.split_off(&round);
+        let Some(sites) = self.unranked.by_round.get(&round).cloned() else { return Ok(()) };
+        self.best.consider(round, sites, |file| {
+            let mut parameters = parameters.to_vec();
+            self.plan.result_schema().finish(&self.plan.model.variables, &mut parameters);
+            model_file::write(file, &self.plan, &parameters)?;
+            self.description.iter().try_for_each(|description| description.complete(file))
+        })
+    }
+
+    /// Earlier versions saved the model with the best mean, but no ranking.
+    fn adopt_unranked_best(&mut self) -> Outcome<()> {
+        let (file, metric) = (self.directory.join(BEST_FILE), self.plan.ranking_metric());
+        if self.best.ranking.is_some() || !file.exists() || self.plan.is_combiner() {
+            return Ok(());
+        }
         let best = self.by_round.iter().reduce(|best, later| {
             if metric.prefers(&best.1.metrics, &later.1.metrics) { best } else { later }
         });
-        best.map(|(&round, _)| round)
-    }
-
-    fn save_best(&self, mut parameters: Vec<f32>) -> Outcome<()> {
-        let file = self.directory.join(BEST_FILE);
-        self.plan.result_schema().finish(&self.plan.model.variables, &mut parameters);
-        model_file::write(&file, &self.plan, &parameters)?;
-        self.description.iter().try_for_each(|description| description.complete(&file))
-    }
-
-    fn remove_best(&self) {
-        // There may be none.
-        let _ = std::fs::remove_file(self.directory.join(BEST_FILE));
+        match best.and_then(|(round, _)| self.unranked.by_round.get_key_value(round)) {
+            Some((&round, sites)) => {
+                self.best.consider(round, sites.clone(), |candidate| link(&file, candidate))
+            }
+            None => Ok(()),
+        }
     }
 }
 
-fn metrics_of(validation: &Validation) -> Metrics {
-    let mut metrics = BTreeMap::from_iter(validation.metrics.iter().cloned());
-    Metrics { accuracy: metrics.remove("accuracy"), loss: metrics.remove("loss"), metrics }
+/// The offer of a result whose models are in this directory.
+pub(super) fn offer_of(directory: &Path, result: RunResult) -> Offer {
+    let validations = Validations::all(directory);
+    let sites = validations.names.keys().copied();
+    let validated_by = sites
+        .filter(|&site| result.models().all(|(_, round)| validations.of(site, round).is_some()))
+        .collect();
+    Offer { directory: directory.to_owned(), result, validated_by }
 }

@@ -2,40 +2,37 @@
 
 use std::convert::Infallible;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use tokio::sync::mpsc;
 use tokio::task::{block_in_place, spawn_blocking};
-use windlass_checkpoint::ByteSource;
-use windlass_checkpoint::file_digest;
-use windlass_common::codec::Codec;
 use windlass_common::exit::Exit;
-use windlass_common::plan::{KEEP_ALL, Mode, Plan, UpdateRule};
+use windlass_common::plan::{KEEP_ALL, Mode, Plan};
 use windlass_common::wire::{Moments, Status};
 use windlass_ps::study::{GlobalModel, StudyLink, StudyReport, pool_site_statistics, serve_study};
-use windlass_study::{FinalModel, Gate, GateOptions, StudyDirectory, check_address};
+use windlass_study::{DEFAULT_RUN, Gate, GateOptions, Offer, StudyDirectory, check_address, run_directory};
 use windlass_transport::tunnel::WebCertificate;
 use windlass_transport::{CongestionControl, Identity, Limits};
 use windlass_worker::observer::{Observer, StatusEvent};
 
+use super::delivery::retire_model;
 use super::description::Description;
+use super::preparation::start_from;
 use super::progress::{Narrator, report_waits};
 use super::results::Results;
-use super::{failure, retire_model};
-use crate::args::{Given, ServeFlags};
-use crate::config::study;
+use super::run_flags::RunFlags;
+use super::{INITIAL_FILE, failure, print_result};
+use crate::args::ServeFlags;
 use crate::error::{Failure, OrExit, Outcome, interrupted};
+use crate::launcher::memory_check;
 use crate::launcher::model_history::ModelWriter;
 use crate::launcher::signals::Interrupts;
-use crate::launcher::{initial_state, memory_check};
 use crate::run_dir::discovery::{self, RunDiscovery};
-use crate::run_dir::{self, CHECKPOINTS_DIRECTORY, EVENTS_FILE, MODEL_FILE, PLAN_FILE, model_file};
-use crate::ui::{print, remark, shell};
+use crate::run_dir::{self, EVENTS_FILE, MODEL_FILE, PLAN_FILE};
+use crate::ui::{remark, shell};
 
-/// The study's copy of `--init-from`.
-const INITIAL_FILE: &str = "initial.safetensors";
 /// When the organizer is told which sites still lack the final model.
 const REMINDER_AFTER: Duration = Duration::from_secs(10);
 const WATCH_RETRY: Duration = Duration::from_secs(2);
@@ -44,90 +41,40 @@ const CERTIFICATE_LIFETIME: Duration = Duration::from_secs(90 * 24 * 3600);
 /// A study's server while it listens.
 pub(super) struct Server {
     pub(super) gate: Gate,
+    /// The name and the directory of the run.
+    pub(super) run: String,
     pub(super) directory: PathBuf,
+    /// The command that starts this server again.
+    command: String,
+    keeps_serving: bool,
     /// The address and the identity with which this machine observes the study.
     pub(super) observer: (String, Identity),
     announcement: String,
     _discovery: RunDiscovery,
 }
 
-/// The plan of a new study. This writes nothing.
-pub(crate) fn plan(name: &str, flags: &ServeFlags, given: &Given) -> Outcome<Plan> {
-    let initial = initial_file(flags)?;
-    let description = initial.as_deref().map(Description::load).transpose()?.flatten();
-    let plan = study::new_plan(name, flags, given, description.as_ref().map(Description::spec).as_ref())?;
-    if let (Some(file), None) = (&initial, &description) {
-        let hint = "for a script, pass the file that `windlass describe` writes";
-        model_file::load(file, &plan).map_err(|failure| failure.with_hint(hint))?;
-    }
-    warn_about_compressed_buffers(&plan);
-    Ok(plan)
-}
-
-/// Sites replace the buffers of the organizer's sample with their own only if no codec would round them.
-fn warn_about_compressed_buffers(plan: &Plan) {
-    // Training itself estimates these, as in `_strategies/scaling.py`.
-    let is_running = |name: &str| {
-        ["running_", "moving_", "batch_stats", "['mean']", "['var']"].iter().any(|part| name.contains(part))
-    };
-    let mut variables = plan.model.variables.iter().zip(&plan.model.updates);
-    let buffer =
-        variables.find(|(variable, rule)| **rule == UpdateRule::Change && !is_running(&variable.name));
-    if let Some((buffer, _)) = buffer.filter(|_| [plan.codecs.push, plan.codecs.pull] != [Codec::F32; 2]) {
-        remark(&format!(
-            "warning: with a codec, the buffer {} keeps the value that it has in the initial model\n\
-             hint: if the script computes it from its data, describe the model with realistic data, or do not compress",
-            buffer.name
-        ));
-    }
-}
-
-fn initial_file(flags: &ServeFlags) -> Outcome<Option<PathBuf>> {
-    let file =
-        flags.init_from.as_ref().map(|path| if path.is_dir() { path.join(MODEL_FILE) } else { path.clone() });
-    match file {
-        Some(file) if !file.is_file() => {
-            Err(Failure::new(Exit::Input, format!("{} does not exist", file.display())))
-        }
-        file => Ok(file),
-    }
-}
-
-/// Saves the plan and the initial model of a new study.
-pub(crate) fn create(flags: &ServeFlags, plan: &Plan) -> Outcome<()> {
-    let copy = flags.study.join(INITIAL_FILE);
-    if let Some(file) = initial_file(flags)? {
-        std::fs::read(&file)
-            .and_then(|bytes| windlass_checkpoint::write_file(&copy, &[&bytes]))
-            .or_fail(Exit::System, format!("could not copy {} to {}", file.display(), copy.display()))?;
-    }
-    run_dir::write_whole(&flags.study, PLAN_FILE, &plan.to_text())
-}
-
-/// The plan of an existing study, with the settings that have changed.
-pub(crate) fn resumed_plan(flags: &ServeFlags, given: &Given) -> Outcome<Plan> {
-    study::with_settings(run_dir::read_plan(&flags.study.join(PLAN_FILE))?, flags, given)
-}
-
 /// Serves a study that has no upstream server.
 pub(crate) async fn serve(
     study: StudyDirectory,
-    flags: &ServeFlags,
+    run: &RunFlags,
     plan: Plan,
     interrupts: &mut Interrupts,
 ) -> Outcome<()> {
-    let directory = &flags.study;
-    let server = Server::listen(study, flags, &plan)?;
+    let directory = &run.directory;
+    let server = Server::listen(study, &run.name, &run.flags, &plan)?;
+    note_unfinished_run(run);
     if plan.study_rounds() > run_dir::read_plan(&directory.join(PLAN_FILE))?.study_rounds() {
         retire_model(directory)?;
     }
     run_dir::write_whole(directory, PLAN_FILE, &plan.to_text())?;
+    let ended_s = server.end_time_s();
     server.announce();
     let initial = Some(directory.join(INITIAL_FILE)).filter(|file| file.exists());
     let description = initial.as_deref().map(Description::load).transpose()?.flatten().map(Arc::new);
     let training = async {
         let mut plan = plan;
         if !directory.join(MODEL_FILE).exists() {
+            server.gate.start();
             let pooled = server.pool(&mut plan).await?;
             // The event log begins when the server first starts training.
             if let Some(file) = initial.filter(|_| !directory.join(EVENTS_FILE).exists()) {
@@ -136,37 +83,26 @@ pub(crate) async fn serve(
             server.train(&plan, pooled, description.clone(), None).await?;
         }
         description.iter().try_for_each(|description| description.complete(&directory.join(MODEL_FILE)))?;
-        Results::open(directory, &plan, None).finish()
+        Results::open(directory, &plan, None).finish(&run.name)
     };
     let trained = tokio::select! {
         trained = training => trained,
         () = interrupts.next() => Err(interrupted()),
     };
-    server.finish(trained, interrupts).await
+    server.finish(trained, ended_s, interrupts).await
 }
 
-/// Writes the checkpoint that the first round starts from.
-fn start_from(file: &Path, description: Option<&Description>, directory: &Path, plan: &Plan) -> Outcome<()> {
-    let Some([parameters, state]) = description.map(Description::initial) else {
-        return initial_state::start_with(&initial_state::load(file, plan)?, directory, None, plan);
-    };
-    let checkpoints = directory.join(CHECKPOINTS_DIRECTORY).display().to_string();
-    let (parameters, state) = (ByteSource::Memory(&parameters), ByteSource::Memory(&state));
-    windlass_ps::write_initial_checkpoint(
-        directory,
-        &checkpoints,
-        plan,
-        parameters,
-        state,
-        Vec::new(),
-        windlass_ps::InitialProgress::default(),
-    )
-    .or_fail(Exit::System, "could not write the initial parameters")
+fn note_unfinished_run(run: &RunFlags) {
+    let previous = run.roster.current_run();
+    let directory = run_directory(&run.flags.study, previous);
+    if previous != run.name && directory.join(PLAN_FILE).exists() && !directory.join(MODEL_FILE).exists() {
+        remark(&format!("note: the run {previous} is not complete; `--run {previous}` resumes it later"));
+    }
 }
 
 impl Server {
-    /// Opens the study's ports.
-    pub(super) fn listen(study: StudyDirectory, flags: &ServeFlags, plan: &Plan) -> Outcome<Self> {
+    /// Makes a run the current one, and opens the study's ports.
+    pub(super) fn listen(study: StudyDirectory, run: &str, flags: &ServeFlags, plan: &Plan) -> Outcome<Self> {
         memory_check::check(plan, None, 1, 0)?;
         let address = flags.address.clone().unwrap_or_default();
         let listen = flags
@@ -187,22 +123,30 @@ impl Server {
             allows_validators: matches!(plan.mode, Mode::Fedavg(_)),
             notify: remark,
         };
-        let (directory, identity) = (flags.study.clone(), study.observer().map_err(failure)?);
+        let (directory, identity) = (run_directory(&flags.study, run), study.observer().map_err(failure)?);
+        let name = match run {
+            DEFAULT_RUN => plan.name.clone(),
+            _ => format!("the run {run} of {}", study.name()),
+        };
+        run_dir::create(&directory)?;
+        study.begin_run(run).map_err(failure)?;
         let has_members = !study.roster().map_err(failure)?.invitees().is_empty();
         let gate = Gate::open(study, plan.to_text(), options).map_err(failure)?;
         let local =
             if listen.ip().is_unspecified() { (Ipv4Addr::LOCALHOST, listen.port()).into() } else { listen };
         discovery::clear(&directory);
         let discovery = RunDiscovery::open(&directory, &local.to_string(), &identity)?;
-        let mut announcement =
-            format!("serving {} at {address}, on UDP and TCP port {}", plan.name, listen.port());
+        let mut announcement = format!("serving {name} at {address}, on UDP and TCP port {}", listen.port());
         if !has_members {
             announcement +=
-                &format!("\ninvite sites with: windlass invite {} NAME...", shell::path(&directory));
+                &format!("\ninvite sites with: windlass invite {} NAME...", shell::path(&flags.study));
         }
         Ok(Self {
             gate,
+            run: run.to_owned(),
             directory,
+            command: format!("windlass serve {}", shell::path(&flags.study)),
+            keeps_serving: flags.keep_serving,
             observer: (local.to_string(), identity),
             announcement,
             _discovery: discovery,
@@ -247,14 +191,16 @@ impl Server {
         let ((models, to_uplink), (reports, mut reported)) = (uplink.unzip(), mpsc::unbounded_channel());
         let (mut narrator, mut results) =
             (Narrator::new(plan), Results::open(&self.directory, plan, description));
+        let best_rounds = self.gate.best_rounds();
         let recording = spawn_blocking(move || {
             while let Some(report) = reported.blocking_recv() {
                 if let StudyReport::Event { line, .. } = &report {
                     narrator.line(&line.event).iter().for_each(|line| remark(line));
                 }
                 results.add(&report);
-                if let Some(uplink) = &to_uplink {
-                    let _ = uplink.send(report);
+                match &to_uplink {
+                    Some(uplink) => _ = uplink.send(report),
+                    None => _ = best_rounds.send_replace(results.best_rounds()),
                 }
             }
         });
@@ -284,40 +230,72 @@ impl Server {
         }
     }
 
-    /// Offers the final model until every site has it, and closes the ports.
-    pub(super) async fn finish(self, trained: Outcome<()>, interrupts: &mut Interrupts) -> Outcome<()> {
-        let again = format!("windlass serve {}", shell::path(&self.directory));
+    /// When the run ended, in seconds since 1970, if it is complete.
+    pub(super) fn end_time_s(&self) -> Option<u64> {
+        let written = self.directory.join(MODEL_FILE).metadata().ok()?.modified().ok()?;
+        Some(written.duration_since(UNIX_EPOCH).ok()?.as_secs())
+    }
+
+    /// Offers the result until every site has it, and closes the ports.
+    pub(super) async fn finish(
+        self,
+        trained: Outcome<Offer>,
+        ended_s: Option<u64>,
+        interrupts: &mut Interrupts,
+    ) -> Outcome<()> {
+        let again = &self.command;
         let result = match trained {
-            Ok(()) => self.deliver(&again, interrupts).await,
+            Ok(offer) => tokio::select! {
+                delivered = self.deliver(offer, ended_s) => delivered,
+                () = interrupts.next() => {
+                    remark(&format!("to offer the model again, run `{again}`"));
+                    Ok(())
+                }
+            },
             Err(failure) if failure.exit == Exit::Interrupted => {
                 Err(failure.with_hint(format!("the sites wait until you resume the study with `{again}`")))
             }
-            failed => failed,
+            Err(failure) => Err(failure),
         };
-        self.gate.close().await;
+        self.close().await;
         result
     }
 
-    async fn deliver(&self, again: &str, interrupts: &mut Interrupts) -> Outcome<()> {
-        let path = self.directory.join(MODEL_FILE);
-        let digest = block_in_place(|| file_digest(&path))
-            .or_fail(Exit::Input, format!("could not read {}", path.display()))?;
-        print(&format!("the study is complete; its model is {}\n", shell::path(&path)))?;
-        self.gate.offer(FinalModel { path, digest });
+    /// Closes the ports.
+    pub(super) async fn close(self) {
+        self.gate.close().await;
+    }
+
+    /// Ends training, and lets the sites fetch the result.
+    pub(super) fn offer(&self, offer: Offer) -> Outcome<()> {
+        print_result(&self.run, &self.directory, Some(&offer.result))?;
+        self.gate.offer(offer);
+        Ok(())
+    }
+
+    /// Offers the result until every site has it. `ended_s` is the end of a run that was complete before this server
+    /// started. Such a server is there for latecomers, so it also waits for the sites that were invited since then, or
+    /// for all invited sites if it has nothing else to do.
+    async fn deliver(&self, offer: Offer, ended_s: Option<u64>) -> Outcome<()> {
+        self.offer(offer)?;
+        if self.keeps_serving {
+            remark("offering the result until Ctrl-C");
+            return std::future::pending().await;
+        }
+        let invited_since =
+            ended_s.map(|since| if self.gate.undelivered(ended_s).is_empty() { 0 } else { since });
         let remind = async {
             tokio::time::sleep(REMINDER_AFTER).await;
             remark(&format!(
                 "waiting for {} to fetch the model; Ctrl-C stops waiting",
-                self.gate.undelivered().join(", ")
+                self.gate.undelivered(invited_since).join(", ")
             ));
             std::future::pending().await
         };
         tokio::select! {
-            () = self.gate.delivered() => {}
-            () = remind => {}
-            () = interrupts.next() => remark(&format!("to offer the model again, run `{again}`")),
+            () = self.gate.delivered(invited_since) => Ok(()),
+            never = remind => never,
         }
-        Ok(())
     }
 }
 

@@ -141,7 +141,7 @@ impl Uplink {
 
     async fn send_validation(&self, client: &mut Client, round: Option<Step>) -> Result<(), ClientError> {
         match self.validation.clone().filter(|mean| round.is_none_or(|round| round.0 == mean.round)) {
-            Some(mean) => client.report_validation(mean.examples, mean.metrics, round.is_none()).await,
+            Some(mean) => client.forward_validation(mean, round.is_none()).await,
             None => Ok(()),
         }
     }

@@ -77,8 +77,8 @@ impl Coordinator {
                 worker.pending_publish =
                     Some(PendingPublish { request, upload, has_state, counts, flush: None });
             }
-            ControlRequest::Validated { round, examples, metrics } => {
-                self.on_validation(id, round, (examples, metrics), out);
+            ControlRequest::Validated { round, examples, metrics, coverage } => {
+                self.on_validation(id, round, (examples, metrics, coverage), out);
                 self.send_answer(id, request, Ok(ControlResponse::Recorded), out);
             }
             ControlRequest::DefineModel(variables) => self.define_model((id, request), variables, out),

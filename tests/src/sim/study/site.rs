@@ -305,8 +305,12 @@ impl World<'_> {
         };
         let round = Some(version).filter(|_| !is_final);
         let metrics = metrics(index, round, &process.parameters);
-        let question =
-            ControlRequest::Validated { round, examples: self.config.sites[index].examples.into(), metrics };
+        let question = ControlRequest::Validated {
+            round,
+            examples: self.config.sites[index].examples.into(),
+            metrics,
+            coverage: None,
+        };
         (process.activity, process.validation) = (Activity::Validating { is_final }, Some(question.clone()));
         self.send_to_coordinator(index, |session| Event::WorkerRequest { session, number: 1, question });
     }

@@ -1,7 +1,7 @@
 //! Combines the validation metrics that sites report for each global model.
 //!
-//! Each site counts once per round. A study reaches its target accuracy only if a quorum of training sites
-//! has reported an accuracy and the weighted mean meets the target.
+//! Each site counts once per round. A study reaches its target only if a quorum of training sites
+//! has reported the ranking metric and the weighted mean meets the target.
 
 use std::collections::BTreeMap;
 
@@ -19,15 +19,12 @@ impl Coordinator {
         &mut self,
         worker: WorkerId,
         round: Option<u64>,
-        (examples, mut metrics): (u64, Vec<(String, f64)>),
+        (examples, metrics, coverage): (u64, Vec<(String, f64)>, Option<u32>),
         out: &mut Vec<Effect>,
     ) {
-        // The run's log is JSON, which supports only finite numbers. An accuracy reported as a percentage
-        // could exceed any target.
-        metrics
-            .retain(|(name, value)| value.is_finite() && (name != "accuracy" || (0.0..=1.0).contains(value)));
         let latest = self.step_tracker.open_step().0;
-        let validation = Validation { round: round.unwrap_or(latest), examples, metrics };
+        let mut validation = Validation { round: round.unwrap_or(latest), examples, metrics, coverage };
+        validation.retain_valid_metrics();
         // A restarted combiner counts rounds from 0 until it receives a model, and its final model has a
         // separate round number.
         let is_renumbered =
@@ -55,7 +52,7 @@ impl Coordinator {
     }
 
     /// Reports the weighted mean of the current model's metrics, just before the model is replaced or
-    /// delivered. Returns whether the model has reached the study's target accuracy.
+    /// delivered. Returns whether the model has reached the study's target.
     pub(crate) fn summarize_validations(&self, out: &mut Vec<Effect>) -> bool {
         let round = self.step_tracker.open_step().0;
         let current =
@@ -66,10 +63,14 @@ impl Coordinator {
         }
         let trainers = || current().filter(|(id, _)| self.federated.trains(**id));
         let has_quorum = trainers().count() >= self.quorum();
-        let accuracies = trainers().filter_map(|(_, validation)| validation.metric("accuracy")).count();
-        let mean = Validation::mean(round, current().map(|(_, validation)| validation));
-        let target = self.plan.study.and_then(|study| study.target).filter(|_| accuracies >= self.quorum());
-        let has_reached = target.zip(mean.metric("accuracy")).is_some_and(|(target, found)| found >= target);
+        let metric = self.plan.ranking_metric();
+        let value_in = |validation: &Validation| metric.value_in(&validation.to_metrics());
+        let values = trainers().filter_map(|(_, validation)| value_in(validation)).count();
+        let mut mean = Validation::mean(round, current().map(|(_, validation)| validation));
+        mean.coverage = self.plan.is_combiner().then(|| Validation::coverage_of(current()));
+        let target = self.plan.study.and_then(|study| study.target).filter(|_| values >= self.quorum());
+        let has_reached =
+            target.zip(value_in(&mean)).is_some_and(|(target, found)| metric.reaches(found, target));
         out.push(Effect::ValidationSummary { mean, sites, has_quorum });
         if has_quorum && self.plan.study.is_some() && !self.plan.is_combiner() {
             // This model may turn out to be the best one.

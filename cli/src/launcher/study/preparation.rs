@@ -1,0 +1,132 @@
+//! Prepares the plan and the initial model of a study's run.
+
+use std::path::{Path, PathBuf};
+
+use windlass_checkpoint::ByteSource;
+use windlass_common::codec::Codec;
+use windlass_common::exit::Exit;
+use windlass_common::plan::{Plan, UpdateRule};
+use windlass_study::Kind;
+
+use super::INITIAL_FILE;
+use super::description::Description;
+use super::run_flags::RunFlags;
+use crate::args::ServeFlags;
+use crate::config::study;
+use crate::error::{Failure, OrExit, Outcome};
+use crate::launcher::{check_target_range, initial_state};
+use crate::run_dir::{self, CHECKPOINTS_DIRECTORY, MODEL_FILE, PLAN_FILE, model_file};
+use crate::ui::remark;
+
+/// The plan of a new run, or that of an existing one with the settings that have changed. This writes nothing.
+pub(crate) fn plan(name: &str, run: &RunFlags) -> Outcome<Plan> {
+    let plan = match run.is_resumed {
+        true => {
+            study::with_settings(run_dir::read_plan(&run.directory.join(PLAN_FILE))?, &run.flags, &run.given)?
+        }
+        false => new_plan(name, run)?,
+    };
+    check_target_range(run.flags.target, &plan.ranking_metric())?;
+    let combiner =
+        run.roster.invitees().iter().find(|member| member.kind == Kind::Combiner && !member.is_revoked);
+    if let Some((combiner, setting)) = combiner.zip(plan.combiner_obstacle()) {
+        return Err(Failure::usage(format!(
+            "`{setting}` cannot be used with the combiner {}",
+            combiner.name
+        ))
+        .with_hint("only a mean that is weighted by examples can be computed in two tiers"));
+    }
+    Ok(plan)
+}
+
+/// Saves the plan and the initial model of a new run.
+pub(crate) fn create(run: &RunFlags, plan: &Plan) -> Outcome<()> {
+    run_dir::create(&run.directory)?;
+    if let Some(file) = initial_file(&run.flags)? {
+        let copy = run.directory.join(INITIAL_FILE);
+        description(run)?
+            .map_or_else(|| std::fs::read(&file), |description| Ok(description.into_bytes()))
+            .and_then(|bytes| windlass_checkpoint::write_file(&copy, &[&bytes]))
+            .or_fail(Exit::System, format!("could not copy {} to {}", file.display(), copy.display()))?;
+    }
+    run_dir::write_whole(&run.directory, PLAN_FILE, &plan.to_text())
+}
+
+/// Writes the checkpoint that the first round starts from.
+pub(super) fn start_from(
+    file: &Path,
+    description: Option<&Description>,
+    directory: &Path,
+    plan: &Plan,
+) -> Outcome<()> {
+    let Some([parameters, state]) = description.map(Description::initial) else {
+        return initial_state::start_with(&initial_state::load(file, plan)?, directory, None, plan);
+    };
+    let checkpoints = directory.join(CHECKPOINTS_DIRECTORY).display().to_string();
+    let (parameters, state) = (ByteSource::Memory(&parameters), ByteSource::Memory(&state));
+    windlass_ps::write_initial_checkpoint(
+        directory,
+        &checkpoints,
+        plan,
+        parameters,
+        state,
+        Vec::new(),
+        windlass_ps::InitialProgress::default(),
+    )
+    .or_fail(Exit::System, "could not write the initial parameters")
+}
+
+fn new_plan(name: &str, run: &RunFlags) -> Outcome<Plan> {
+    let description = description(run)?;
+    let spec = description.as_ref().map(Description::spec);
+    let plan = study::new_plan(name, &run.flags, &run.given, spec.as_ref())?;
+    if let (Some(file), None) = (initial_file(&run.flags)?, &description) {
+        let hint = "for a script, pass the file that `windlass describe` writes";
+        model_file::load(&file, &plan).map_err(|failure| failure.with_hint(hint))?;
+    }
+    warn_about_compressed_buffers(&plan);
+    Ok(plan)
+}
+
+/// The script's model that a new run starts from. A trained model has no description, so it takes that of the run
+/// in its directory, or else that of the study's first run.
+fn description(run: &RunFlags) -> Outcome<Option<Description>> {
+    let Some(file) = initial_file(&run.flags)? else { return Ok(None) };
+    let own = Description::load(&file)?;
+    if own.is_some() || run.given.has("model") {
+        return Ok(own);
+    }
+    let mut sources =
+        file.parent().into_iter().chain(run.first_run.as_deref()).map(|run| run.join(INITIAL_FILE));
+    let Some(source) = sources.find(|source| source.exists()) else { return Ok(None) };
+    Description::load(&source)?.map(|description| description.with_parameters_of(&file)).transpose()
+}
+
+/// Sites replace the buffers of the organizer's sample with their own only if no codec would round them.
+fn warn_about_compressed_buffers(plan: &Plan) {
+    // Training itself estimates these, as in `_strategies/scaling.py`.
+    let is_running = |name: &str| {
+        ["running_", "moving_", "batch_stats", "['mean']", "['var']"].iter().any(|part| name.contains(part))
+    };
+    let mut variables = plan.model.variables.iter().zip(&plan.model.updates);
+    let buffer =
+        variables.find(|(variable, rule)| **rule == UpdateRule::Change && !is_running(&variable.name));
+    if let Some((buffer, _)) = buffer.filter(|_| [plan.codecs.push, plan.codecs.pull] != [Codec::F32; 2]) {
+        remark(&format!(
+            "warning: with a codec, the buffer {} keeps the value that it has in the initial model\n\
+             hint: if the script computes it from its data, describe the model with realistic data, or do not compress",
+            buffer.name
+        ));
+    }
+}
+
+fn initial_file(flags: &ServeFlags) -> Outcome<Option<PathBuf>> {
+    let file =
+        flags.init_from.as_ref().map(|path| if path.is_dir() { path.join(MODEL_FILE) } else { path.clone() });
+    match file {
+        Some(file) if !file.is_file() => {
+            Err(Failure::new(Exit::Input, format!("{} does not exist", file.display())))
+        }
+        file => Ok(file),
+    }
+}

@@ -1,0 +1,125 @@
+//! Supervises the training process of a site.
+
+use std::ffi::OsString;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use tokio::time::sleep;
+use windlass_common::exit::Exit;
+use windlass_common::ids::WorkerId;
+use windlass_common::plan::Plan;
+use windlass_process::LOG_VARIABLE;
+use windlass_study::Member;
+use windlass_transport::Role;
+
+use super::CONNECT_TIMEOUT;
+use crate::args::SiteFlags;
+use crate::config::Workload;
+use crate::error::{Failure, Outcome};
+use crate::launcher::children::{Children, Exited, Program};
+use crate::launcher::programs::Programs;
+use crate::launcher::script::{Admission, Script, ScriptOptions, ScriptWorkers};
+use crate::ui::remark;
+
+/// A site's process has rank 0, whatever its slot in the study is.
+const WORKER: WorkerId = WorkerId(0);
+const ROLE: Role = Role::Worker(WORKER);
+const RESTART_DELAY: Duration = Duration::from_secs(1);
+
+/// The training process of a site.
+pub(super) struct Trainer {
+    pub(super) children: Children,
+    source: Source,
+    restarts_left: u32,
+}
+
+enum Source {
+    Script(Box<Script>),
+    BuiltIn(Program),
+}
+
+impl Trainer {
+    pub(super) fn new(member: &Member, plan: &Plan, directory: &Path, flags: &SiteFlags) -> Outcome<Self> {
+        let admission = Admission {
+            coordinator: member.address_file().display().to_string(),
+            identity: member.identity_file(),
+            connect_timeout_s: CONNECT_TIMEOUT.as_secs(),
+        };
+        let (children, source) = match &flags.data {
+            Some(data) => (Children::new(directory)?, Source::BuiltIn(built_in(admission, data.clone())?)),
+            None => {
+                let options = ScriptOptions::for_site(flags.restarts, flags.processes.nproc_per_worker);
+                let ScriptWorkers { children, script } =
+                    ScriptWorkers::new(&flags.command, plan, directory, options)?;
+                script.admit_site(WORKER, admission);
+                (children, Source::Script(Box::new(script)))
+            }
+        };
+        Ok(Self { children, source, restarts_left: flags.restarts })
+    }
+
+    /// Runs the process until it succeeds, or fails in a way that a restart would repeat.
+    pub(super) async fn run(&mut self) -> Outcome<()> {
+        loop {
+            let program = match &self.source {
+                Source::Script(script) => script.program(WORKER)?,
+                Source::BuiltIn(program) => program.clone(),
+            };
+            self.children.start(ROLE, &program)?;
+            let exited = self.children.next_exit().await;
+            if exited.status.success() {
+                return self.check_joined();
+            }
+            self.allow_restart(&exited)?;
+            sleep(RESTART_DELAY).await;
+        }
+    }
+
+    fn check_joined(&self) -> Outcome<()> {
+        match &self.source {
+            Source::Script(script) if !script.has_declared_model() => Err(Script::never_joined()),
+            _ => Ok(()),
+        }
+    }
+
+    fn allow_restart(&mut self, exited: &Exited) -> Outcome<()> {
+        let code = exited.status.code();
+        match &self.source {
+            Source::Script(script) if script.wants_restart(ROLE) => script.count_restart(ROLE),
+            Source::BuiltIn(_) if code == Some(Exit::Network.code().into()) => Ok(()),
+            _ if code.is_none() && self.restarts_left > 0 => {
+                self.restarts_left -= 1;
+                remark(&format!("the training process {}; restarting it", exited.how()));
+                Ok(())
+            }
+            source => {
+                let is_input =
+                    matches!(source, Source::BuiltIn(_)) && code == Some(Exit::Input.code().into());
+                Err(Failure::new(
+                    if is_input { Exit::Input } else { Exit::Run },
+                    format!("the training process {}", exited.how()),
+                )
+                .with_hint("once the problem is fixed, repeat the command to rejoin the study"))
+            }
+        }
+    }
+}
+
+fn built_in(admission: Admission, data: PathBuf) -> Outcome<Program> {
+    let flags: [(&str, OsString); 4] = [
+        ("--identity", admission.identity.into()),
+        ("--coordinator", admission.coordinator.into()),
+        ("--connect-timeout", "24h".into()),
+        ("--data", std::path::absolute(&data).unwrap_or(data).into()),
+    ];
+    let arguments =
+        flags.into_iter().flat_map(|(flag, value)| [flag.into(), value]).chain(["--exit-with-stdin".into()]);
+    let log = std::env::var_os(LOG_VARIABLE).unwrap_or_else(|| "warn,windlass_worker::federated=info".into());
+    Ok(Program {
+        file: Programs::find(&Workload::BuiltIn)?.worker,
+        arguments: arguments.collect(),
+        environment: vec![(LOG_VARIABLE.into(), log)],
+        echoes_output: true,
+        ..Program::default()
+    })
+}

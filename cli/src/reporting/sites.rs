@@ -1,0 +1,124 @@
+//! Puts the runs of a study on equal terms, by averaging every model's results over the same sites.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use windlass_common::wire::Validation;
+use windlass_report::SiteResult;
+use windlass_report::format::join_list;
+
+use super::RunRecord;
+use crate::run_dir::ranking::Ranking;
+use crate::run_dir::validations::{Validations, final_round};
+
+/// Whose data a result is about: a site's name, and for a combiner, the sites that it covered.
+type Source = (String, Option<u32>);
+
+/// The validations of one run that have its ranking metric, by round.
+struct Rounds(BTreeMap<u64, BTreeMap<Source, Validation>>);
+
+impl Rounds {
+    fn new(validations: Validations, record: &RunRecord) -> Self {
+        let (mut rounds, metric) = (BTreeMap::<u64, BTreeMap<_, _>>::new(), record.plan.ranking_metric());
+        // Without an accuracy, the report shows the loss.
+        let needs_metric = record.unreported_metric().is_none();
+        for (site, result) in validations.by_round.into_values().flatten() {
+            let is_usable = !needs_metric || metric.value_in(&result.to_metrics()).is_some();
+            if let Some(name) = validations.names.get(&site).filter(|_| is_usable) {
+                rounds.entry(result.round).or_default().insert((name.clone(), result.coverage), result);
+            }
+        }
+        Self(rounds)
+    }
+
+    fn sources(&self) -> impl Iterator<Item = &Source> {
+        self.0.values().flat_map(BTreeMap::keys)
+    }
+
+    /// The mean of the metrics that all of these sources have reported for a round.
+    fn mean(&self, round: u64, sources: &BTreeSet<Source>) -> Option<Validation> {
+        let results: Vec<_> =
+            sources.iter().map(|source| self.0.get(&round)?.get(source)).collect::<Option<_>>()?;
+        let mut mean = Validation::mean(round, results.iter().copied());
+        mean.metrics.retain(|(name, _)| results.iter().all(|result| result.metric(name).is_some()));
+        (!results.is_empty()).then_some(mean)
+    }
+}
+
+/// Restricts the evaluations of these runs to the sites that have validated the last model of each. Sites that only
+/// validate after the end are external, and stay out of the means. Returns warnings about what is omitted.
+pub(super) fn use_common_sites(records: &mut [&mut RunRecord]) -> Vec<String> {
+    let read = |record: &RunRecord, read: fn(&std::path::Path) -> Validations| {
+        Rounds::new(read(&record.directory), record)
+    };
+    let mut present = BTreeSet::new();
+    records.iter().for_each(|record| present.extend(read(record, Validations::during).sources().cloned()));
+    let runs = Vec::from_iter(records.iter().map(|record| read(record, Validations::all)));
+    let mut common = present.clone();
+    for (record, rounds) in records.iter().zip(&runs) {
+        if let Some(last) = record.evaluations.last().and_then(|last| rounds.0.get(&last.step?)) {
+            common.retain(|source| last.contains_key(source));
+        }
+    }
+    let mut shortened = Vec::new();
+    for (record, rounds) in records.iter_mut().zip(&runs) {
+        let before = record.evaluations.len();
+        record.evaluations.retain_mut(|evaluation| {
+            let mean = evaluation.step.and_then(|round| rounds.mean(round, &common));
+            mean.map(|mean| evaluation.metrics = mean.to_metrics()).is_some()
+        });
+        shortened.extend((record.evaluations.len() < before).then(|| record.run_name()));
+    }
+    warnings(&present, &common, &shortened)
+}
+
+fn warnings(present: &BTreeSet<Source>, common: &BTreeSet<Source>, shortened: &[String]) -> Vec<String> {
+    if common.is_empty() && !present.is_empty() {
+        return vec![
+            "No site has validated the last model of every run, so only the results per site are shown."
+                .into(),
+        ];
+    }
+    let [present, common] =
+        [present, common].map(|sources| BTreeSet::from_iter(sources.iter().map(|(name, _)| name)));
+    let (omitted, mut warnings) = (Vec::from_iter(present.difference(&common)), Vec::new());
+    if !omitted.is_empty() {
+        warnings.push(format!(
+            "The means omit {}, which did not validate the last model of every run.",
+            join_list(&omitted)
+        ));
+    }
+    if !shortened.is_empty() {
+        warnings.push(format!(
+            "The results of {} omit the rounds that only some sites validated.",
+            join_list(shortened)
+        ));
+    }
+    warnings
+}
+
+/// Every validation of these runs, by run, site and round. Runs with the same name are shown by their directories.
+pub(super) fn results(records: &[&mut RunRecord]) -> Vec<SiteResult> {
+    let are_unique =
+        BTreeSet::from_iter(records.iter().map(|record| record.run_name())).len() == records.len();
+    let name = |record: &RunRecord| {
+        if are_unique { record.run_name() } else { record.directory.display().to_string() }
+    };
+    records.iter().flat_map(|record| results_of(record, &name(record))).collect()
+}
+
+fn results_of(record: &RunRecord, run: &str) -> Vec<SiteResult> {
+    let Validations { names, by_round } = Validations::all(&record.directory);
+    let last = record.completed().map(|summary| final_round(&record.plan, summary));
+    let best = Ranking::load(&record.directory).and_then(|ranking| ranking.best());
+    let mut results = Vec::from_iter(by_round.into_values().flatten().map(|(site, validation)| SiteResult {
+        run: run.to_owned(),
+        site: names.get(&site).cloned().unwrap_or_else(|| site.to_string()),
+        round: validation.round,
+        is_final: Some(validation.round) == last,
+        is_best: Some(validation.round) == best,
+        examples: validation.examples,
+        metrics: validation.to_metrics(),
+    }));
+    results.sort_by(|a, b| a.site.cmp(&b.site));
+    results
+}

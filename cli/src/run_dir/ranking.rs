@@ -1,0 +1,147 @@
+//! Ranks the global models of a study's run.
+//!
+//! Two models are compared only on the sites that have validated both. A model remains a candidate until another one
+//! beats it, so there are several candidates only if some have no site in common.
+
+use std::cmp::Ordering;
+use std::path::Path;
+
+use serde::{Deserialize, Serialize};
+use windlass_common::exit::Exit;
+use windlass_common::metric::{LOSS, Metric};
+
+use super::validations::SiteResults;
+use crate::error::{OrExit, Outcome};
+
+const RANKING_FILE: &str = "best.json";
+/// The most candidates, each of which takes the disk space of a model.
+const CANDIDATES_MAX: usize = 8;
+
+/// The models that no other has beaten.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Ranking {
+    pub(crate) metric: Metric,
+    /// The last one is the best on the sites that have validated most recently.
+    candidates: Vec<Candidate>,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+struct Candidate {
+    round: u64,
+    sites: SiteResults,
+}
+
+impl Ranking {
+    pub(crate) fn new(metric: Metric) -> Self {
+        Self { metric, candidates: Vec::new() }
+    }
+
+    pub(crate) fn load(run: &Path) -> Option<Self> {
+        serde_json::from_slice(&std::fs::read(run.join(RANKING_FILE)).ok()?).ok()
+    }
+
+    pub(crate) fn save(&self, run: &Path) -> Outcome<()> {
+        super::write_whole(run, RANKING_FILE, &serde_json::to_string_pretty(self).or_exit(Exit::System)?)
+    }
+
+    /// The round of the best model.
+    pub(crate) fn best(&self) -> Option<u64> {
+        self.candidates.last().map(|candidate| candidate.round)
+    }
+
+    /// The rounds of all candidates, ending with the best.
+    pub(crate) fn rounds(&self) -> Vec<u64> {
+        self.candidates.iter().map(|candidate| candidate.round).collect()
+    }
+
+    /// Ranks the latest model, which wins ties. A round that is repeated discards all later ones.
+    pub(crate) fn add(&mut self, round: u64, sites: SiteResults) {
+        let metric = &self.metric;
+        self.candidates.retain(|earlier| earlier.round < round);
+        if advantage(metric, &sites, &sites).is_none() {
+            return;
+        }
+        let is_better = |earlier: &Candidate| compare(metric, &sites, &earlier.sites) == Some(Ordering::Less);
+        let winner = self.candidates.iter().rposition(is_better).map(|index| self.candidates.remove(index));
+        self.candidates.retain(|earlier| compare(metric, &sites, &earlier.sites).is_none_or(Ordering::is_lt));
+        self.candidates.push(winner.unwrap_or(Candidate { round, sites }));
+        if self.candidates.len() > CANDIDATES_MAX {
+            self.candidates.remove(0);
+        }
+    }
+}
+
+/// Compares two models by the metric, and then by their loss.
+fn compare(metric: &Metric, one: &SiteResults, other: &SiteResults) -> Option<Ordering> {
+    let sign = |metric: &Metric| advantage(metric, one, other)?.partial_cmp(&0.0);
+    Some(sign(metric)?.then_with(|| sign(&Metric::standard(LOSS)).unwrap_or(Ordering::Equal)))
+}
+
+/// How much better `one` is, summed over the examples of the sites that report the metric for both models.
+fn advantage(metric: &Metric, one: &SiteResults, other: &SiteResults) -> Option<f64> {
+    let differences = one.iter().filter_map(|(site, one)| {
+        let other = other.get(site).filter(|other| other.coverage == one.coverage)?;
+        let difference = metric.value_in(&one.to_metrics())? - metric.value_in(&other.to_metrics())?;
+        Some(metric.oriented(difference) * one.examples as f64)
+    });
+    differences.reduce(|sum, difference| sum + difference)
+}
+
+#[cfg(test)]
+mod tests {
+    use windlass_common::ids::WorkerId;
+    use windlass_common::wire::Validation;
+
+    use super::*;
+
+    fn results(name: &str, sites: &[(u32, f64)], coverage: Option<u32>) -> SiteResults {
+        let result = |&(site, value): &(u32, f64)| {
+            let (examples, metrics) = (100 * (u64::from(site) + 1), vec![(name.to_owned(), value)]);
+            (WorkerId(site), Validation { round: 0, examples, metrics, coverage })
+        };
+        sites.iter().map(result).collect()
+    }
+
+    /// The candidates after these rounds. Site n has 100 (n + 1) examples.
+    fn rank(name: &str, rounds: &[&[(u32, f64)]]) -> Vec<u64> {
+        let mut ranking = Ranking::new(Metric::standard(name));
+        (0..).zip(rounds).for_each(|(round, sites)| ranking.add(round, results(name, sites, None)));
+        ranking.rounds()
+    }
+
+    #[test]
+    fn a_site_with_hard_cases_decides_nothing_by_joining_or_leaving() {
+        assert_eq!(rank("auc", &[&[(0, 0.8)], &[(0, 0.81), (1, 0.5)]]), [1]);
+        assert_eq!(rank("auc", &[&[(0, 0.8), (1, 0.5)], &[(0, 0.79)]]), [0]);
+    }
+
+    #[test]
+    fn sites_count_by_their_examples_in_the_direction_of_the_metric() {
+        let rounds: &[&[_]] = &[&[(0, 0.8), (1, 0.5)], &[(0, 0.65), (1, 0.6)]];
+        assert_eq!([rank("auc", rounds), rank("loss", rounds)], [[1], [0]]);
+    }
+
+    #[test]
+    fn a_model_that_cannot_be_compared_waits_for_its_sites_to_return() {
+        assert_eq!(rank("auc", &[&[(0, 0.7)], &[(1, 0.9)]]), [0, 1]);
+        assert_eq!(rank("auc", &[&[(0, 0.7)], &[(1, 0.9)], &[(0, 0.6), (1, 0.95)]]), [0]);
+    }
+
+    #[test]
+    fn means_of_a_combiner_are_compared_only_if_they_cover_the_same_sites() {
+        let mut ranking = Ranking::new(Metric::standard("auc"));
+        for (round, value, coverage) in [(0, 0.7, 12), (1, 0.9, 1), (2, 0.6, 12)] {
+            ranking.add(round, results("auc", &[(0, value)], Some(coverage)));
+        }
+        assert_eq!(ranking.rounds(), [1, 0]);
+    }
+
+    #[test]
+    fn a_rollback_discards_later_models_and_a_missing_metric_wins_nothing() {
+        let mut ranking = Ranking::new(Metric::standard("auc"));
+        for (round, name, value) in [(3, "auc", 0.9), (2, "auc", 0.6), (3, "f1", 1.0)] {
+            ranking.add(round, results(name, &[(0, value)], None));
+        }
+        assert_eq!(ranking.rounds(), [2]);
+    }
+}

@@ -1,0 +1,77 @@
+//! Reads what each site of a study has reported about each global model.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use windlass_common::ids::WorkerId;
+use windlass_common::plan::{Mode, Plan};
+use windlass_common::records::{Event, EventLine, Summary};
+use windlass_common::wire::Validation;
+use windlass_ps::is_push_event;
+use windlass_study::LATE_VALIDATIONS_FILE;
+
+use super::EVENTS_FILE;
+use super::tail::Tail;
+
+/// The sites' results for one model.
+pub(crate) type SiteResults = BTreeMap<WorkerId, Validation>;
+
+/// The validations in a log.
+#[derive(Debug, Default)]
+pub(crate) struct Validations {
+    pub(crate) names: BTreeMap<WorkerId, String>,
+    pub(crate) by_round: BTreeMap<u64, SiteResults>,
+}
+
+impl Validations {
+    /// The validations that were reported while the run trained.
+    pub(crate) fn during(run: &Path) -> Self {
+        Self::read(&run.join(EVENTS_FILE))
+    }
+
+    /// Those together with the ones that were reported after its end.
+    pub(crate) fn all(run: &Path) -> Self {
+        let (mut all, late) = (Self::during(run), Self::read(&run.join(LATE_VALIDATIONS_FILE)));
+        all.names.extend(late.names);
+        for (site, validation) in late.by_round.into_values().flatten() {
+            all.by_round.entry(validation.round).or_default().entry(site).or_insert(validation);
+        }
+        all
+    }
+
+    fn read(log: &Path) -> Self {
+        let mut log = Tail::<Self>::new(log.to_owned());
+        log.follow(|validations, text| {
+            if !is_push_event(text.as_bytes())
+                && let Some(line) = EventLine::parse(text)
+            {
+                validations.add(&line.event);
+            }
+        });
+        log.state
+    }
+
+    pub(crate) fn add(&mut self, event: &Event) {
+        match event {
+            Event::Sites { sites } => {
+                self.names.extend(sites.iter().map(|site| (site.worker, site.name.clone())))
+            }
+            Event::Validation { worker, validation } => {
+                self.by_round.entry(validation.round).or_default().insert(*worker, validation.clone());
+            }
+            // Later models are from before a rollback.
+            Event::Validated { mean, .. } => _ = self.by_round.split_off(&mean.round.saturating_add(1)),
+            _ => {}
+        }
+    }
+
+    /// A site's result for the model after this round.
+    pub(crate) fn of(&self, site: WorkerId, round: u64) -> Option<&Validation> {
+        self.by_round.get(&round)?.get(&site)
+    }
+}
+
+/// The round by which validations name the final model. In fedbuff, that is a server step.
+pub(crate) fn final_round(plan: &Plan, summary: &Summary) -> u64 {
+    if matches!(plan.mode, Mode::Fedavg(_)) { summary.rounds } else { summary.steps }
+}
