@@ -62,7 +62,7 @@ def test_a_built_in_worker_continues_with_its_other_client(workspace, mode):
     assert "update was rejected" in workspace.run(*command.split(), "--run-dir", "run").stderr
     assert {event["client"] for event in workspace.events("rejection")} == {1}
     assert all(np.isfinite(tensor).all() for tensor in workspace.model().values())
-    failed = workspace.run(*command.split(), "--local-lr", "1e30", code=5)
+    failed = workspace.run(*command.split(), "--local-lr", "1e6", "--local-steps", 50, code=5)
     assert "training diverged" in failed.stderr and "`--local-lr`" in failed.stderr
 
 

@@ -6,7 +6,7 @@ use super::escape::{ellipsize, px};
 use super::legend::{dash, marker, named_line_entry, series_color, swatch_entry};
 use crate::data::{Comparison, Cost, RunResult, Sweep};
 use crate::format::{byte_tick, compact_number, count_tick};
-use crate::metric::{axis_name, describe_target, metric_label, plotted};
+use crate::metric::{axis_name, describe_target, metric_label, plotted, plotted_max};
 use crate::series::{Series, missing_rows_note};
 use crate::statistics::mean;
 use crate::sweep::{SweepLine, sweep_lines};
@@ -21,6 +21,8 @@ struct PlottedMetric<'a> {
     format_tick: fn(f64) -> String,
     /// Whether the axis starts at zero.
     starts_at_zero: bool,
+    /// The highest value that the quantity can have.
+    max: Option<f64>,
     /// Whether the quantity is a cost to the target, which may be an upper bound.
     is_cost_to_target: bool,
     /// The result that perfect scaling would give at each sweep value.
@@ -37,6 +39,7 @@ impl<'a> PlottedMetric<'a> {
             axis_name,
             format_tick: compact_number,
             starts_at_zero: true,
+            max: None,
             is_cost_to_target: false,
             ideal: Vec::new(),
             values,
@@ -98,11 +101,11 @@ pub(crate) fn figures(comparison: &Comparison, sweep: &Sweep, all: &[Series]) ->
 fn final_result(comparison: &Comparison) -> PlottedMetric<'static> {
     let metric = comparison.shown_metric();
     let title = format!("Final {}", metric_label(&metric));
-    let axis = axis_name(&metric, comparison.evaluated_on.label());
+    let (axis, max) = (axis_name(&metric, comparison.evaluated_on.label()), plotted_max(&metric));
     let quantity = PlottedMetric::from_completed_runs(&title, &axis, move |run| {
         Some(plotted(&metric, run.at_end.as_ref()?.value(&metric)))
     });
-    PlottedMetric { starts_at_zero: false, ..quantity }
+    PlottedMetric { starts_at_zero: false, max, ..quantity }
 }
 
 fn scaling(sweep: &Sweep) -> [PlottedMetric<'static>; 2] {
@@ -174,7 +177,8 @@ fn draw_sweep(
     let ends = ends.chain(quantity.ideal.iter().copied()).chain(quantity.starts_at_zero.then_some(0.0));
     let (low, high) =
         ends.fold((f64::INFINITY, f64::NEG_INFINITY), |(low, high), y| (low.min(y), high.max(y)));
-    let y = Axis::with_round_bounds(low, high, canvas.wide_or_narrow(7, 5), bottom, top);
+    let y = Axis::with_round_bounds(low, high, canvas.wide_or_narrow(7, 5), bottom, top)
+        .at_most(quantity.max.filter(|&max| high <= max));
     let x = Axis::new(Scale::Linear, -0.5, sweep.values.len() as f64 - 0.5, left, right);
     let mut body =
         axis_left(&y, canvas.wide_or_narrow(7, 5), quantity.format_tick, left, right, &quantity.axis_name);
