@@ -140,9 +140,8 @@ pub(crate) fn assemble(mut study: Study) -> Outcome<Comparison> {
     datasets.finish()?;
     let evaluations = study.rows.iter().flat_map(Row::records).flat_map(RunRecord::metrics);
     let of_sites = comparison.sites.iter().map(|site| &site.metrics);
-    if study.requires_metric
-        && let Some(problem) = unreported_metric(&comparison.metric, evaluations.chain(of_sites))
-    {
+    let problem = unreported_metric(&comparison.metric, evaluations.chain(of_sites));
+    if let Some(problem) = problem.filter(|_| study.requires_metric) {
         return Err(Failure::usage(format!("the runs cannot be compared by `--metric`: {problem}"))
             .with_hint("choose a metric that they have recorded"));
     }
