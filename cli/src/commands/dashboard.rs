@@ -51,9 +51,9 @@ pub(crate) async fn run(flags: DashboardFlags) -> Outcome<()> {
 async fn view(flags: DashboardFlags) -> Outcome<()> {
     let mut interrupts = Interrupts::listen()?;
     let viewing = async {
-        let mut viewer = dashboard::Viewer::connect(&flags.path).await?;
-        print(&format!("{}\n", dashboard::begin(viewer.directory(), flags.listen, flags.token).await?))?;
-        Err(viewer.follow().await)
+        let viewer = dashboard::Viewer::connect(&flags.path).await?;
+        print(&format!("{}\n", dashboard::begin(&viewer.directory(), flags.listen, flags.token).await?))?;
+        viewer.follow().await
     };
     tokio::select! {
         failed = viewing => failed,

@@ -86,11 +86,13 @@ impl StatusFeed {
 
     /// Connects, and receives statuses until the connection ends or the feed is no longer in use.
     async fn receive_statuses(&self) {
-        let Ok(address) = RunAddress::of(&self.directory.to_string_lossy(), None) else { return };
+        let Ok(address) = RunAddress::in_directory(&self.directory, None) else { return };
         let connecting = Observer::watch_profiles(&address.coordinator, &address.identity, CONNECT_TIMEOUT);
         let Ok(mut statuses) = connecting.await else { return };
         let connected_at = Instant::now();
+        // A study's server can answer at the same address with another run. This run's file is gone by then.
         while self.is_in_use()
+            && self.directory.join(COORDINATOR_FILE).exists()
             && let Ok(StatusEvent::Status(status)) = statuses.next().await
         {
             let (mut state, at_s) = (self.state.lock(), connected_at.elapsed().as_secs_f64());

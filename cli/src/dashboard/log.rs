@@ -52,7 +52,9 @@ impl RunLog {
         self.evaluations.follow(|evaluations, line| {
             let Ok(new) = serde_json::from_str::<Evaluation>(line) else { return };
             // A run repeats its evaluations after a rollback.
-            evaluations.truncate(evaluations.partition_point(|earlier| earlier.examples < new.examples));
+            let position =
+                |evaluation: &Evaluation| plan.study.and(evaluation.step).unwrap_or(evaluation.examples);
+            evaluations.truncate(evaluations.partition_point(|earlier| position(earlier) < position(&new)));
             evaluations.push(new);
         });
         let evaluations = match &self.evaluations.state[..] {

@@ -6,6 +6,7 @@ mod feed;
 mod files;
 mod log;
 mod metrics;
+mod mirror;
 mod processes;
 mod reader;
 mod registry;

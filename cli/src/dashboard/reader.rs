@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use windlass_common::ids::{Examples, Step};
+use windlass_common::metric::Metric;
 use windlass_common::plan::{CUSTOM_MODEL, Plan};
 use windlass_common::records::{Evaluation, Summary};
 use windlass_common::schedule::ScheduleShape;
@@ -12,6 +13,7 @@ use windlass_ps::{LastStatus, STATUS_FILE};
 use windlass_report::live::{
     LiveClient, LiveEvaluation, LiveRun, LiveStudy, LiveTable, LiveWorker, RunPosition, SavedModel,
 };
+use windlass_study::{DEFAULT_RUN, run_directory};
 
 use super::feed::{LiveState, Sample, StatusFeed};
 use super::files::{JsonFile, Stamp, stamp};
@@ -19,6 +21,7 @@ use super::log::{History, RunLog};
 use super::{processes, sites};
 use crate::launcher::model_history;
 use crate::run_dir::clients_file::{CLIENTS_FILE, ClientsFile, LISTED_MAX};
+use crate::run_dir::ranking::Ranking;
 use crate::run_dir::{BEST_FILE, EVALUATIONS_FILE, EVENTS_FILE, PLAN_FILE, SUMMARY_FILE, read_plan};
 
 /// Only this many recent models are listed. Older ones can still be downloaded.
@@ -52,8 +55,10 @@ struct RunFiles {
     clients: JsonFile<ClientsFile>,
 }
 
+/// The name of a run's directory. A study's unnamed run has that of the study, unless another run has taken it.
 pub(super) fn run_name(directory: &Path) -> String {
-    directory.file_name().unwrap_or_default().to_string_lossy().into_owned()
+    let name = directory.file_name().unwrap_or_default().to_string_lossy();
+    if run_directory(directory, &name).join(PLAN_FILE).exists() { DEFAULT_RUN.into() } else { name.into() }
 }
 
 impl RunReader {
@@ -106,7 +111,11 @@ impl RunFiles {
         };
         let (history, evaluations) = self.log.read(plan);
         snapshot.add_log(plan, history, evaluations);
-        snapshot.run.models = saved_models(&self.directory, plan, evaluations);
+        let ranking = Ranking::load(&self.directory);
+        let best_round = ranking.as_ref().and_then(Ranking::best);
+        snapshot.run.metric = ranking.map_or_else(|| plan.ranking_metric(), |ranking| ranking.metric);
+        snapshot.run.models =
+            saved_models(&self.directory, plan, evaluations, (&snapshot.run.metric, best_round));
         if snapshot.run.is_federated {
             snapshot.add_clients(plan, history, self.clients.read());
         }
@@ -126,6 +135,8 @@ impl RunFiles {
                 snapshot.add_status(&last.status, None);
             }
             snapshot.add_summary(summary);
+        } else if plan.study.is_some() {
+            snapshot.run.waiting = "The study's server is not training this run, or is not reachable.".into();
         } else {
             snapshot.run.waiting =
                 "Server 0 is not reachable. It may be starting, may have been killed, or may have \
@@ -140,7 +151,6 @@ impl RunSnapshot {
     fn add_log(&mut self, plan: &Plan, history: &History, evaluations: &[Evaluation]) {
         let run = &mut self.run;
         (run.model, run.mode) = (plan.model.name.clone(), plan.mode_label());
-        run.metric = plan.ranking_metric();
         run.study = plan.study.map(|_| LiveStudy {
             round: history.round_at(u64::MAX).unwrap_or(0),
             rounds: plan.study_rounds().filter(|_| !plan.is_combiner()),
@@ -258,13 +268,20 @@ fn placeholder_lr(plan: &Plan) -> Option<f64> {
     (plan.model.name == CUSTOM_MODEL && is_identity).then_some(schedule.rate)
 }
 
-fn saved_models(directory: &Path, plan: &Plan, evaluations: &[Evaluation]) -> Vec<SavedModel> {
+fn saved_models(
+    directory: &Path,
+    plan: &Plan,
+    evaluations: &[Evaluation],
+    (metric, best_round): (&Metric, Option<u64>),
+) -> Vec<SavedModel> {
     let position = |e: &Evaluation| plan.goal().position(Step(e.step.unwrap_or(0)), Examples(e.examples));
-    let metric = plan.ranking_metric();
     let describe = |model: model_history::ModelFile| {
         let evaluation = match model.position {
             Some(at) => evaluations.binary_search_by_key(&at, position).ok().map(|index| &evaluations[index]),
             None if model.name != BEST_FILE => evaluations.last(),
+            None if best_round.is_some() => {
+                evaluations.iter().rfind(|evaluation| evaluation.step == best_round)
+            }
             None => evaluations.iter().reduce(|best, other| {
                 if metric.prefers(&other.metrics, &best.metrics) { other } else { best }
             }),

@@ -5,9 +5,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use windlass_study::StudyDirectory;
 
 use super::reader::{RunReader, RunSnapshot, run_name};
-use crate::run_dir::PLAN_FILE;
+use crate::run_dir::{PLAN_FILE, RUNS};
 
 /// The overview lists at most this many runs.
 const RUNS_MAX: usize = 50;
@@ -47,13 +48,17 @@ impl RunRegistry {
     }
 }
 
-/// The run directories in `root`, most recent first, or `root` itself if it is a run directory.
+/// The runs of a study or in a directory of runs, most recent first, or `root` itself if it is a run directory.
 pub(super) fn run_directories(root: &Path) -> Vec<PathBuf> {
-    if root.join(PLAN_FILE).exists() {
-        // The path may be `.`, which has no file name to use as the run's name.
-        return Vec::from_iter(root.canonicalize());
-    }
-    let entries = std::fs::read_dir(root).into_iter().flatten().flatten().map(|entry| entry.path());
+    // The path may be `.`, which has no file name to use as the run's name.
+    let own = root.canonicalize().ok().filter(|root| root.join(PLAN_FILE).exists());
+    let parent = match &own {
+        _ if StudyDirectory::open(root).is_ok() => root.join(RUNS),
+        Some(run) => return vec![run.clone()],
+        None => root.to_owned(),
+    };
+    let entries =
+        std::fs::read_dir(parent).into_iter().flatten().flatten().map(|entry| entry.path()).chain(own);
     let with_start_time =
         |path: PathBuf| Some((path.join(PLAN_FILE).metadata().ok()?.modified().ok()?, path));
     let mut runs = Vec::from_iter(entries.filter_map(with_start_time));

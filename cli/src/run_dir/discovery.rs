@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use windlass_common::exit::Exit;
 use windlass_common::ids::ServerId;
+use windlass_study::{StudyDirectory, run_directory};
 use windlass_transport::{Endpoint, IDENTITY_VARIABLE, Identity, Limits, Role, resolve};
 
 use crate::error::{Failure, OrExit, Outcome};
@@ -60,6 +61,12 @@ pub(crate) async fn check_not_running(directory: &Path) -> Outcome<()> {
     Err(Failure::usage(message).with_hint("stop it first"))
 }
 
+/// The directory of the run that a study has served last. Any other directory is returned unchanged.
+pub(crate) fn current_run(directory: &Path) -> PathBuf {
+    let roster = StudyDirectory::open(directory).and_then(|study| study.roster());
+    roster.map_or_else(|_| directory.to_owned(), |roster| run_directory(directory, roster.current_run()))
+}
+
 /// Removes the files that a killed launcher has left.
 pub(crate) fn clear(directory: &Path) {
     for name in [COORDINATOR_FILE, OBSERVER_FILE] {
@@ -85,7 +92,7 @@ pub(crate) struct RunAddress {
 }
 
 impl RunAddress {
-    /// Finds them for a run directory, or for HOST:PORT with the identity file of an observer.
+    /// Finds them for a run directory, for a study's current run, or for HOST:PORT with the identity file of an observer.
     ///
     /// # Errors
     /// If it is neither, the run is not in progress, or the identity cannot be read or is not that of an
@@ -93,20 +100,25 @@ impl RunAddress {
     pub(crate) fn of(address: &str, identity: Option<&Path>) -> Outcome<Self> {
         let directory = Path::new(address);
         if directory.is_dir() {
-            let file = directory.join(COORDINATOR_FILE);
-            let text = fs::read_to_string(&file).unwrap_or_default();
-            if text.trim().is_empty() {
-                return Err(Failure::new(Exit::Input, format!("no run is in progress in {address}"))
-                    .with_hint("for a cluster that you started without `train` or `join`, pass HOST:PORT and `--identity`"));
-            }
-            let own = directory.join(OBSERVER_FILE);
-            let identity = observer(Some(identity.unwrap_or(&own)))?;
-            return Ok(Self { coordinator: text.trim().to_owned(), identity });
+            return Self::in_directory(&current_run(directory), identity);
         }
         if !address.contains(':') {
             return Err(Failure::usage(format!("{address} is neither a run directory nor HOST:PORT")));
         }
         Ok(Self { coordinator: address.to_owned(), identity: observer(identity)? })
+    }
+
+    /// Like [`Self::of`], for the run in exactly this directory.
+    pub(crate) fn in_directory(directory: &Path, identity: Option<&Path>) -> Outcome<Self> {
+        let text = fs::read_to_string(directory.join(COORDINATOR_FILE)).unwrap_or_default();
+        if text.trim().is_empty() {
+            let message = format!("no run is in progress in {}", directory.display());
+            return Err(Failure::new(Exit::Input, message).with_hint(
+                "for a cluster that you started without `train` or `join`, pass HOST:PORT and `--identity`",
+            ));
+        }
+        let identity = observer(Some(identity.unwrap_or(&directory.join(OBSERVER_FILE))))?;
+        Ok(Self { coordinator: text.trim().to_owned(), identity })
     }
 }
 

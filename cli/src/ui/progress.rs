@@ -7,7 +7,7 @@ use indicatif::{ProgressBar, ProgressStyle};
 use windlass_common::metric::{ACCURACY, AUC, LOSS, Metric};
 use windlass_common::plan::Plan;
 use windlass_common::records::{Evaluation, Metrics};
-use windlass_common::wire::{CheckpointStatus, Phase, Status};
+use windlass_common::wire::{CheckpointStatus, Phase, Status, Validation};
 use windlass_process::unix_us;
 use windlass_report::{format_metric, metric_label};
 
@@ -243,12 +243,17 @@ impl ProgressReporter {
     }
 }
 
-/// The latest validation result of a study, by its metric, or else by its loss.
+/// The latest validation result of a study.
 pub(crate) fn latest_validation(status: &Status, metric: &Metric) -> Option<String> {
-    let validation = status.study.as_ref()?.validation.as_ref()?;
-    [metric, &Metric::standard(LOSS)].into_iter().find_map(|metric| {
-        let value = format_metric(metric, validation.metric(&metric.name)?);
-        Some(format!("validation {} {value}", metric_label(metric)))
+    let result = describe_validation(status.study.as_ref()?.validation.as_ref()?, metric)?;
+    Some(format!("validation {result}"))
+}
+
+/// Describes a result by this metric, or by its default metric if it lacks that one.
+pub(crate) fn describe_validation(validation: &Validation, metric: &Metric) -> Option<String> {
+    [metric.clone()].into_iter().chain(validation.default_metric()).find_map(|metric| {
+        let value = format_metric(&metric, metric.value_in(&validation.to_metrics())?);
+        Some(format!("{} {value} after round {}", metric_label(&metric), validation.round))
     })
 }
 

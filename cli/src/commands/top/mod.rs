@@ -111,6 +111,8 @@ impl Top {
             let receive = async {
                 if let Some(cause) = disconnect.take() {
                     statuses = reconnect(flags, &self.plan, cause).await?;
+                    // A study's server may have returned with another run.
+                    self.plan = statuses.plan().clone();
                 }
                 Outcome::Ok(statuses.next().await)
             };

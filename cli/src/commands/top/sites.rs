@@ -2,12 +2,12 @@
 
 use windlass_common::plan::{Mode, Plan};
 use windlass_common::wire::{SiteStatus, Status, WorkerStatus};
-use windlass_report::{format_metric, metric_label};
 
 use super::screen::{blockers, elapsed};
 use super::table::{Column, Line, Severity, table};
 use crate::dashboard::site_state;
 use crate::ui::format::bytes;
+use crate::ui::progress::describe_validation;
 
 /// Returns the heading and the rows, with the sites that need attention first, and the state of each row.
 pub(super) fn site_table(status: &Status, plan: &Plan, width: usize) -> (Vec<Line>, Vec<String>) {
@@ -22,11 +22,7 @@ pub(super) fn site_table(status: &Status, plan: &Plan, width: usize) -> (Vec<Lin
     let worker_cells = |cell: &dyn Fn(&WorkerStatus) -> Option<String>| {
         cells(&|of| status.workers.iter().find(|worker| worker.worker == of.site.worker).and_then(cell))
     };
-    let validation = |site: &SiteStatus| {
-        let result = site.validation.as_ref()?;
-        let value = format_metric(&metric, result.metric(&metric.name)?);
-        Some(format!("{} {value} after round {}", metric_label(&metric), result.round))
-    };
+    let validation = |site: &SiteStatus| describe_validation(site.validation.as_ref()?, &metric);
     let has_staleness = !matches!(plan.mode, Mode::Fedavg(_));
     let staleness = |w: &WorkerStatus| w.staleness.filter(|_| has_staleness).map(|mean| format!("{mean:.1}"));
     let round_trip = |w: &WorkerStatus| w.round_trip_us.map(|us| format!("{:.1} ms", us as f64 / 1e3));

@@ -129,6 +129,8 @@ impl Server {
             _ => format!("the run {run} of {}", study.name()),
         };
         run_dir::create(&directory)?;
+        // The files of a server that was killed would lead the observers of its run to this one.
+        discovery::clear(&discovery::current_run(&flags.study));
         study.begin_run(run).map_err(failure)?;
         let has_members = !study.roster().map_err(failure)?.invitees().is_empty();
         let gate = Gate::open(study, plan.to_text(), options).map_err(failure)?;
