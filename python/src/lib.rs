@@ -636,6 +636,11 @@ impl Client {
         self.call(py, |joined| Ok(joined.client.validates_only()))
     }
 
+    /// The number under which a validation of the last pulled model is recorded.
+    fn model_round(&self, py: Python<'_>) -> PyResult<Option<u64>> {
+        self.call(py, |joined| Ok(joined.client.model_round()))
+    }
+
     /// Reports the metrics of the final model, or of the one that was pulled last.
     fn report_validation(
         &self,

@@ -18,7 +18,7 @@ from ._state._layout import Flat
 from ._state._replica import Kind, Replica
 from ._state._tables import Tables, tables_file
 from ._state._variables import Variables
-from ._strategies import Average, Gradients, Site, Skipped, Strategy, Updates
+from ._strategies import Average, Gradients, LateValidation, Site, Skipped, Strategy, Updates
 from ._strategies.base import STATE_DICT_FILE
 from ._strategies.checkpoint import FINAL_STATE_FILE
 from ._windlass import Refused, WindlassError
@@ -177,6 +177,8 @@ def _next_strategy(
     optimizer: ServerOptimizer | None,
     resume: bool,
 ) -> Strategy:
+    if link.models_to_validate:
+        return LateValidation(link, replica)
     kind = Site if link.is_site else _STRATEGIES[share]
     if (connection := session.connection) is None:
         connection, starting_digest = _connect(link, replica, share, examples, evaluate, optimizer)

@@ -76,6 +76,21 @@ def check_partitions(workspace, steps, expected):
 class TestOpacus:
     pytestmark = needs_opacus
 
+    @pytest.mark.slow
+    def test_a_site_s_accountant_spans_runs_of_different_models(self, study):
+        workspace, source = study.workspace, private(setup="torch.manual_seed(0)")
+        script = workspace.write(source)
+        study.serve(f"{study.describe(*script)} --sites 1 --rounds 3")
+        study.invite("s0")
+        finish(study.join("s0", "--", *script), study.server)
+        workspace.write(
+            source.replace("Linear(3, 1)", "Linear(3, 2)").replace("multiplier=1", "multiplier=2")
+        )
+        study.serve(f"--run wider {study.describe(*script)} --sites 1 --rounds 3", is_new=False)
+        finish(study.join("s0", "--", *script), study.server)
+        assert workspace.json("result-0.json")["history"] == [[1, 0.1, 30], [2, 0.1, 30]]
+        assert [file.parent.name for file in workspace.path.rglob("*.privacy.json")] == ["s0"]
+
     def test_sampling_keeps_its_rate_and_its_empty_batches_and_neither_is_sent(self, workspace):
         done = workspace.train(private(batch_size=2), "--workers 2 --servers 1 --mode fedavg")
         check_partitions(workspace, steps=60, expected=1)

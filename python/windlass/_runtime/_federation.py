@@ -19,8 +19,16 @@ def discard_update(run: Client, client: int, is_site: bool = False) -> None:
     run.drop_non_finite(client)
 
 
-def report_validation(run: Client, validate: Callable[[], Any], is_final: bool) -> None:
-    """Calls a script's `validate=` and sends its result, without changing training's random numbers."""
+def cannot_validate() -> Exception:
+    """Returns the error for a site that only validates, but whose script does not."""
+    return refused(
+        "`--validate-only` requires a script that validates",
+        hint="pass validate= to join(), or validation_data to a Keras fit()",
+    )
+
+
+def run_validation(validate: Callable[[], Any]) -> tuple[int, dict[str, float]]:
+    """Returns the examples and the metrics of `validate=`, without changing training's random numbers."""
     with _random.preserved():
         result = validate()
     try:
@@ -37,7 +45,7 @@ def report_validation(run: Client, validate: Callable[[], Any], is_final: bool) 
         )
     if not 0 <= numbers.get("accuracy", 0) <= 1:
         warn("validate= returned an accuracy outside [0, 1], which is ignored", hint="return a fraction")
-    run.report_validation(examples, numbers, is_final)
+    return examples, numbers
 
 
 def exit_after_study() -> NoReturn:

@@ -25,6 +25,10 @@ class Hello:
     directory: Path
     # The name of the run directory in the user's command.
     directory_name: str
+    # A site's top directory, which all runs of its study share.
+    site_directory: str | None
+    # The round and the file of each model of a complete run, if a site only validates those.
+    models_to_validate: list[tuple[int, str]]
     # Where a site of a federation saves the final model, if it does not share rank 0's directory.
     model_copy: str | None
     # In fedbuff and fedasync, `windlass compare` limits the updates of all clients to those of fedavg.

@@ -131,6 +131,18 @@ class Launcher(Hello):
             self._write(message)
         sys.exit()
 
+    def join_without_server(self, variables: Sequence[tuple[str, tuple[int, ...]]]) -> None:
+        """Describes the model of a site that only validates `models_to_validate`."""
+        self.has_joined = True
+        self._write({"variables": variables})
+        _random.make_unseeded_secret()
+        _exit.install_hooks()
+
+    def report_validations(self, validations: list[dict[str, Any]]) -> None:
+        """Sends the results for `models_to_validate`, and waits until the launcher has them."""
+        self._write({"validated": validations})
+        self._read()
+
     def lookup_snapshot(self, wanted: Wanted, dims: Sequence[int]) -> list[NDArray[np.float32]]:
         """Returns embedding rows of the snapshot that is being evaluated, given the `dim` of every table."""
         rows = [np.empty(len(ids) * dims[table], np.float32) for table, ids in wanted]

@@ -66,8 +66,12 @@ class LocalTensors:
         self._write(_LATEST)
 
     def save_round(self, round: int, retains_earlier: bool) -> None:
-        """Saves the values for a round. Any later round was undone by a rollback."""
-        self._write(str(round))
+        """Saves the first values for a round, as the server records only its first validation.
+
+        Any later round was undone by a rollback.
+        """
+        if not self._file(str(round)).exists():
+            self._write(str(round))
         self.remove_rounds(retained=range(0 if retains_earlier else round, round + 1))
 
     def remove_rounds(self, retained: range = range(0)) -> None:

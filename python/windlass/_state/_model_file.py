@@ -25,6 +25,7 @@ _DTYPES = {
     "C64": np.dtype(np.complex64),
 }
 _NAMES = {dtype: name for name, dtype in _DTYPES.items()}
+_INIT_HINT = "pass a model with the same architecture to `--init-from`"
 READ_ERRORS = (OSError, ValueError, KeyError, TypeError)
 
 
@@ -68,9 +69,8 @@ def _write(path: Path, outline: Named, read_part: Callable[[list[str]], Named]) 
         time.sleep(1)
 
 
-def load_into(replica: Replica, path: Path, required: list[str]) -> None:
+def load_into(replica: Replica, path: Path, required: list[str], hint: str = _INIT_HINT) -> None:
     """Loads a file that has the required tensors, and none that the model lacks."""
-    hint = "pass a model with the same architecture to `--init-from`"
     try:
         stored = replica.with_own_names(read(path))
     except READ_ERRORS as error:

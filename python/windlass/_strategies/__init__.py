@@ -4,9 +4,20 @@ from .average import Average
 from .base import Strategy
 from .choice import choose
 from .gradients import Gradients
+from .late_validation import LateValidation
 from .rank_updates import RankUpdates
 from .site import Site
 from .skipped import Skipped
 from .updates import Updates
 
-__all__ = ["Average", "Gradients", "RankUpdates", "Site", "Skipped", "Strategy", "Updates", "choose"]
+__all__ = [
+    "Average",
+    "Gradients",
+    "LateValidation",
+    "RankUpdates",
+    "Site",
+    "Skipped",
+    "Strategy",
+    "Updates",
+    "choose",
+]

@@ -8,8 +8,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from .._errors import refused, warn
-from .._runtime._federation import exit_after_study
+from .._errors import warn
+from .._runtime._federation import cannot_validate, exit_after_study
 from .._state import _model_file
 from .._state._local_tensors import warn_if_untrained
 from .._state._progress import Loop, Place, Position
@@ -34,10 +34,7 @@ class Site(Updates):
             exit_after_study()
         self._validates_only = self.client.validates_only()
         if self._validates_only and self.validate is None:
-            raise refused(
-                "`--validate-only` requires a script that validates",
-                hint="pass validate= to join(), or validation_data to a Keras fit()",
-            )
+            raise cannot_validate()
         if self._validates_only:
             warn_if_untrained(self.replica)
 

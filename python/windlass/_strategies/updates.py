@@ -10,7 +10,7 @@ import numpy as np
 
 from .._errors import note, refused, warn
 from .._runtime._connection import Connection
-from .._runtime._federation import report_validation
+from .._runtime._federation import run_validation
 from .._state import _model_file
 from .._state._layout import Flat
 from .._state._local_tensors import SITE_DIRECTORY, LocalTensors
@@ -65,7 +65,8 @@ class Updates(Pushing):
     def start(self) -> None:
         super().start()
         if self.replica.local and not self.client.validates_only():
-            self._inherited = self._local_tensors.read(None if self._has_no_more_steps else self.step)
+            repeats_round = self.launcher.mode == "fedavg" and not self._has_no_more_steps
+            self._inherited = self._local_tensors.read(self.step if repeats_round else None)
             self._load_inherited()
         if self.launcher.is_lockstep:
             self._first_step = self.step
@@ -245,12 +246,11 @@ class Updates(Pushing):
     def _validate(self, is_final: bool = False) -> None:
         if is_final:
             self._local_tensors.save()
-        elif self.replica.local:
+        elif self.replica.local and (round := self.client.model_round()) is not None:
             # Any round of a study may turn out to be the best. The site's launcher removes the others.
-            may_be_best = self.launcher.is_site and self.launcher.mode == "fedavg"
-            self._local_tensors.save_round(self.step, retains_earlier=may_be_best)
+            self._local_tensors.save_round(round, retains_earlier=self.launcher.is_site)
         if self.validate is not None:
-            report_validation(self.client, self.validate, is_final)
+            self.client.report_validation(*run_validation(self.validate), is_final)
 
     def _merge_background_reply(self, local: Flat) -> bool:
         """Mixes the reply to a background push with the local progress. Returns whether there was one."""

@@ -6,6 +6,7 @@ nothing else that depends on the data may be sent.
 
 import json
 from collections.abc import Iterable, Sequence
+from pathlib import Path
 from typing import Any
 
 from torch.optim import Optimizer
@@ -55,7 +56,8 @@ class Privacy:
 
     def __init__(self, link: Launcher, wrappers: list[Any]) -> None:
         self._link, self._wrappers = link, wrappers
-        self._file = link.directory / f"worker-{link.rank}.privacy.json"
+        # All runs of a study train on the site's examples, so they spend the same budget.
+        self._file = Path(link.site_directory or link.directory) / f"worker-{link.rank}.privacy.json"
         # The examples that each step is reported to have, and the fraction of one that is left over.
         self._batch_size, self._remainder = float(wrappers[0].expected_batch_size or 1), 0.5
         # Opacus expects this many in each process.

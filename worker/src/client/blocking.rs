@@ -449,6 +449,14 @@ impl BlockingClient {
         matches!(&self.slot, ClientSlot::Foreground(inner) if inner.client.validates_only())
     }
 
+    /// Like [`Client::model_round`], but returns `None` during a background exchange.
+    pub fn model_round(&self) -> Option<u64> {
+        match &self.slot {
+            ClientSlot::Foreground(inner) => inner.client.model_round(),
+            ClientSlot::Background(_) | ClientSlot::Empty => None,
+        }
+    }
+
     /// The blocking version of [`Client::report_validation`].
     ///
     /// # Errors

@@ -26,6 +26,15 @@ impl Client {
         self.session.welcome.validates_only
     }
 
+    /// The number under which a validation of the last pulled model is recorded: its round, or its version in a
+    /// mode without rounds.
+    pub fn model_round(&self) -> Option<u64> {
+        match self.plan().mode {
+            Mode::Fedavg(_) => Some(self.step().0),
+            _ => self.core.version().map(|version| version.0),
+        }
+    }
+
     /// Reports the metrics of a global model on `examples` held-out examples. They refer to the final model
     /// if `is_final` is true, and to the last pulled model otherwise.
     ///
@@ -56,11 +65,7 @@ impl Client {
         is_final: bool,
     ) -> Result<(), ClientError> {
         check_metrics(&metrics).map_err(|reason| ClientError::Rejected(Reject::Malformed { reason }))?;
-        let round = match self.plan().mode {
-            _ if is_final => None,
-            Mode::Fedavg(_) => Some(self.step().0),
-            _ => self.core.version().map(|version| version.0),
-        };
+        let round = self.model_round().filter(|_| !is_final);
         let question = ControlRequest::Validated { round, examples, metrics, coverage };
         // Save the result for resending only in fedavg. In fedbuff, a restarted server may reuse the version
         // number for a different model.

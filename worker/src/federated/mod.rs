@@ -10,6 +10,7 @@
 
 mod clients;
 pub(crate) mod local;
+mod metrics;
 mod validation;
 
 use std::sync::Arc;
@@ -26,6 +27,7 @@ use windlass_process::Failure;
 
 pub(crate) use clients::{ClientTrainer, DenseClients};
 pub use local::{LocalTraining, LocalTrainingStats, planned_work, straggler_epochs};
+pub use metrics::validation_metrics;
 pub(crate) use validation::Validator;
 
 use crate::client::{BlockingClient, Gradient, Next, PushResult, Work};

@@ -1,14 +1,14 @@
 //! Evaluates the global models of a study on a site's held-out examples.
 
 use windlass_common::ids::ClientId;
+use windlass_common::metric::{ACCURACY, AUC, LOSS};
 use windlass_common::plan::Plan;
 use windlass_common::wire::WorkerReport;
 
+use super::validation_metrics;
 use crate::client::{BlockingClient, ClientError, Next};
-use crate::data::{Dataset, evaluate_model};
+use crate::data::Dataset;
 use crate::models::Model;
-
-const EVALUATION_BATCH_SIZE: usize = 256;
 
 /// Evaluates models on a site's held-out examples, which are scaled like its training examples.
 #[derive(Debug)]
@@ -30,15 +30,11 @@ impl Validator {
         parameters: &[f32],
         is_final: bool,
     ) -> Result<(), ClientError> {
-        let score = evaluate_model(model, parameters, &self.0, EVALUATION_BATCH_SIZE);
-        tracing::info!(
-            accuracy = score.accuracy(),
-            loss = score.loss(),
-            is_final,
-            "validated the global model"
-        );
-        let metrics = vec![("accuracy".into(), score.accuracy()), ("loss".into(), score.loss())];
-        client.report_validation(score.examples, metrics, is_final)
+        let metrics = validation_metrics(model, parameters, &self.0);
+        let [accuracy, loss, auc] = [ACCURACY, LOSS, AUC]
+            .map(|wanted| metrics.iter().find(|(name, _)| name == wanted).map(|&(_, value)| value));
+        tracing::info!(accuracy, loss, auc, is_final, "validated the global model");
+        client.report_validation(self.0.len() as u64, metrics, is_final)
     }
 
     /// Waits for the final model and evaluates it. Returns the next step instead if a restarted server

@@ -765,6 +765,7 @@ fn each_public_call_that_waits_has_a_case() {
         "local_steps",
         "timeline",
         "validates_only",
+        "model_round",
     ];
     let sources = [
         find_waiting_functions("", include_str!("../../src/client/mod.rs"), "pub async fn ", &[]),

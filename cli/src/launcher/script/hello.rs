@@ -55,6 +55,10 @@ pub(super) struct Hello {
     directory: PathBuf,
     /// The name of the run directory in the user's command.
     directory_name: String,
+    /// A site's top directory, which all runs of its study share.
+    site_directory: Option<PathBuf>,
+    /// The round and the file of each model of a complete run, if a site only validates those.
+    models_to_validate: Vec<(u64, PathBuf)>,
     /// Where the worker saves the final model if the run is a federation.
     model_copy: Option<PathBuf>,
     init_from: Option<PathBuf>,
@@ -112,6 +116,8 @@ impl Hello {
             syncs_in_background: interval.map_or(plan.mode.in_flight(), |interval| interval.in_flight) > 1,
             directory: absolute(run),
             directory_name: absolute(run).file_name().unwrap_or_default().to_string_lossy().into_owned(),
+            site_directory: options.site_directory.as_deref().map(absolute),
+            models_to_validate: options.models_to_validate.clone(),
             model_copy: options.node.as_ref().and_then(|node| node.model_copy(&absolute(run))),
             init_from: options.init_from.as_deref().map(absolute),
             extends: options.extends,

@@ -22,6 +22,7 @@ use tempfile::TempDir;
 use windlass_common::exit::Exit;
 use windlass_common::ids::WorkerId;
 use windlass_common::plan::{Plan, final_checkpoint_timeout_s};
+use windlass_common::wire::Validation;
 use windlass_transport::Role;
 use windlass_worker::client::JoinOptions;
 use windlass_worker::loading::report_loading;
@@ -225,6 +226,11 @@ impl Script {
                 () = exited => {}
             }
         });
+    }
+
+    /// The results of a script that was started to validate model files, once it has reported them.
+    pub(super) fn take_validations(&self) -> Option<Vec<Validation>> {
+        self.requests.validations.lock().take()
     }
 
     pub(super) fn has_declared_model(&self) -> bool {

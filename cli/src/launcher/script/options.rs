@@ -28,6 +28,8 @@ pub(crate) struct ScriptOptions {
     pub(super) client_updates: Option<u64>,
     /// Whether the script is a site of a study, or is described for one. It then sees no other worker.
     pub(super) is_site: bool,
+    pub(super) site_directory: Option<PathBuf>,
+    pub(super) models_to_validate: Vec<(u64, PathBuf)>,
 }
 
 impl ScriptOptions {
@@ -59,6 +61,16 @@ impl ScriptOptions {
     /// The options of the script of a site.
     pub(crate) fn for_site(restarts: u32, nproc_per_worker: Option<u32>) -> Self {
         Self { restarts, nproc_per_worker, is_site: true, ..Self::default() }
+    }
+
+    /// Names the directory for what a site retains from one run to the next.
+    pub(crate) fn with_site_directory(self, directory: &Path) -> Self {
+        Self { site_directory: Some(directory.to_owned()), ..self }
+    }
+
+    /// Has a site's script validate these model files of these rounds, instead of training.
+    pub(crate) fn validating(self, models_to_validate: Vec<(u64, PathBuf)>) -> Self {
+        Self { models_to_validate, ..self }
     }
 
     /// Starts from this model file, if there is one.

@@ -11,6 +11,7 @@ use serde::Deserialize;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use windlass_common::plan::Cluster;
+use windlass_common::wire::Validation;
 use windlass_transport::Role;
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -30,6 +31,8 @@ const STABLE_AFTER: Duration = Duration::from_secs(600);
 #[serde(rename_all = "lowercase")]
 pub(super) enum Request {
     Warning(String),
+    /// The results for the models of a complete run.
+    Validated(Vec<Validation>),
     /// The process is about to kill itself, and wants to be started again.
     Restart {
         start_over: bool,
@@ -46,6 +49,7 @@ pub(super) struct Requests {
     processes: Mutex<BTreeMap<Role, History>>,
     /// The model that was last declared.
     model: watch::Sender<Option<ModelSpec>>,
+    pub(super) validations: Mutex<Option<Vec<Validation>>>,
 }
 
 #[derive(Debug, Default)]
@@ -67,8 +71,8 @@ impl Requests {
         let explained =
             restarts.saturating_mul(cluster.workers + cluster.servers).saturating_add(cluster.workers);
         let restarts_max = explained.saturating_add(SPARE_RESTARTS);
-        let (shown, processes, model) = Default::default();
-        Self { run: run.to_owned(), restarts_max, shown, processes, model }
+        let (shown, processes, model, validations) = Default::default();
+        Self { run: run.to_owned(), restarts_max, shown, processes, model, validations }
     }
 
     /// Records that a process is about to start.

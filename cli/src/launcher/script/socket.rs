@@ -38,6 +38,7 @@ enum Answer {
     Admitted(Admission),
     Refused(String),
     Restarting(bool),
+    Recorded(bool),
 }
 
 /// How a worker reaches its run.
@@ -226,6 +227,10 @@ impl<'a> Connection<'a> {
         (&mut self.stream).take(TEXT_BYTES_MAX as u64).read_until(b'\n', &mut line).await?;
         match serde_json::from_slice(&line) {
             Ok(Request::Warning(text)) => self.requests.on_warning(self.role, &text),
+            Ok(Request::Validated(validations)) => {
+                *self.requests.validations.lock() = Some(validations);
+                self.write(&Answer::Recorded(true)).await?;
+            }
             Ok(Request::Restart { start_over }) => {
                 // The process waits for the answer, so the request is known before its exit is.
                 self.requests.on_restart(self.role, start_over);

@@ -9,13 +9,15 @@ use windlass_common::plan::Plan;
 use windlass_common::wire::{RunResult, RunState, SiteActivity};
 use windlass_study::{Member, StudyError};
 
-use super::failure;
+use super::{failure, local_tensors};
 use crate::error::{OrExit, Outcome};
 use crate::launcher::initial_state::PREVIOUS_MODEL_FILE;
 use crate::run_dir::{self, BEST_FILE, MODEL_FILE, PLAN_FILE};
 
 /// Describes the result that the directory's models belong to.
 const RESULT_FILE: &str = "result.json";
+/// A model that has arrived, but may still lack the local tensors.
+const DOWNLOAD_FILE: &str = "download.part";
 /// How long a member that already has a final model waits for an answer from the server.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(15);
 /// The time between two polls of a complete run.
@@ -90,9 +92,13 @@ pub(super) fn retire_model(directory: &Path) -> Outcome<()> {
     if !model.exists() {
         return Ok(());
     }
-    std::fs::rename(&model, &previous)
-        .and_then(|()| windlass_checkpoint::sync_parent(&previous))
-        .or_fail(Exit::System, format!("could not write {}", previous.display()))
+    rename(&model, &previous)
+}
+
+fn rename(from: &Path, to: &Path) -> Outcome<()> {
+    std::fs::rename(from, to)
+        .and_then(|()| windlass_checkpoint::sync_parent(to))
+        .or_fail(Exit::System, format!("could not write {}", to.display()))
 }
 
 /// Returns false if the transfer breaks. The final model is written last, because it marks the run as complete.
@@ -109,10 +115,13 @@ async fn store(member: &mut Member, result: &RunResult) -> Outcome<bool> {
     let _ = std::fs::remove_file(directory.join(BEST_FILE));
     run_dir::write_whole(&directory, PLAN_FILE, &plan.to_text())?;
     run_dir::write_whole(&directory, RESULT_FILE, &serde_json::to_string(result).or_exit(Exit::System)?)?;
-    for (model, _) in result.models() {
-        if !member.download(result, model, &directory.join(model.file_name())).await.map_err(failure)? {
+    let download = directory.join(DOWNLOAD_FILE);
+    for (model, round) in result.models() {
+        if !member.download(result, model, &download).await.map_err(failure)? {
             return Ok(false);
         }
+        local_tensors::add_to(&download, &directory, model, round)?;
+        rename(&download, &directory.join(model.file_name()))?;
     }
     Ok(true)
 }

@@ -4,6 +4,8 @@ mod best;
 pub(crate) mod combiner;
 mod delivery;
 pub(crate) mod description;
+mod late_validation;
+mod local_tensors;
 pub(crate) mod preparation;
 mod progress;
 mod results;

@@ -8,13 +8,13 @@ use tokio::task::block_in_place;
 use tokio::time::timeout;
 use windlass_common::exit::Exit;
 use windlass_common::plan::{CUSTOM_MODEL, Mode, Plan};
-use windlass_common::wire::{RunState, SiteActivity};
+use windlass_common::wire::{RunResult, RunState, SiteActivity};
 use windlass_study::{DEFAULT_RUN, Invitation, Member, run_directory};
-use windlass_worker::data::{self, DataError};
+use windlass_worker::data::{self, DataError, Dataset};
 
 use super::delivery::{enter_run, enter_run_unless_done, receive, stored_result, wait_for_next_run};
 use super::trainer::Trainer;
-use super::{failure, print_result};
+use super::{failure, late_validation, local_tensors, print_result};
 use crate::args::SiteFlags;
 use crate::error::{Failure, Outcome, interrupted};
 use crate::launcher::signals::Interrupts;
@@ -63,6 +63,8 @@ async fn take_part_in_runs(
     if !flags.all_runs {
         if let Some(plan) = enter_run_unless_done(member).await? {
             take_part(member, &plan, root, flags, slot).await?;
+        } else if flags.validate_only {
+            late_validation::check_receipt(&member.run_directory())?;
         }
         return announce_result(member);
     }
@@ -104,11 +106,16 @@ async fn take_part(
     // Without rounds, there is only the result to validate.
     if result.is_some() || (flags.validate_only && !matches!(plan.mode, Mode::Fedavg(_))) {
         let result = receive(member, |_| SiteActivity::default()).await?;
-        member.confirm(&result).await;
-        return Ok(());
+        if flags.validate_only && member.state().has_validated {
+            remark("the server already has this site's validation of the run's models");
+        }
+        return conclude(member, &result, flags, slot).await;
     }
-    flags.data.iter().try_for_each(|data| block_in_place(|| check_data(plan, data, flags.validate_only)))?;
-    let trainer = slot.insert(Trainer::new(member, plan, &directory, flags)?);
+    if let Some(data) = &flags.data {
+        // The worker would report a problem only once the other sites are ready.
+        block_in_place(|| load_held_out(plan, data, !flags.validate_only))?;
+    }
+    let trainer = slot.insert(Trainer::new(member, plan, root, flags)?);
     let is_script = flags.data.is_none();
     let is_training = Cell::new(true);
     let mut training = Box::pin(async {
@@ -116,7 +123,10 @@ async fn take_part(
         is_training.set(false);
         trained
     });
-    let activity = |_: &RunState| SiteActivity { is_training: is_training.get(), ..SiteActivity::default() };
+    let activity = |state: &RunState| {
+        local_tensors::prune(&directory, &state.best_rounds);
+        SiteActivity { is_training: is_training.get(), ..SiteActivity::default() }
+    };
     let mut receiving = Box::pin(receive(member, activity));
     let (result, trained) = tokio::select! {
         received = &mut receiving => {
@@ -132,14 +142,47 @@ async fn take_part(
         },
     };
     drop(receiving);
-    member.confirm(&result).await;
-    match trained {
-        Some(Err(failure)) if failure.exit == Exit::Input => Err(failure),
-        // The built-in worker has nothing left to do, but a script may still save or evaluate its model.
-        _ if !is_script => Ok(()),
-        Some(trained) => trained,
-        None => training.await,
+    // The server need not wait for the rest of a script, unless a validation is still to come.
+    let is_confirmed = !owes_validation(member, flags);
+    if is_confirmed {
+        confirm(member, &result).await?;
     }
+    match trained {
+        Some(Err(failure)) if failure.exit == Exit::Input => return Err(failure),
+        // The built-in worker has nothing left to do, but a script may still save or evaluate its model.
+        _ if !is_script => {}
+        Some(trained) => trained?,
+        None => training.as_mut().await?,
+    }
+    drop(training);
+    match is_confirmed {
+        true => local_tensors::settle(&directory, &result, member.state()),
+        false => conclude(member, &result, flags, slot).await,
+    }
+}
+
+/// Ends a run whose models have arrived, while no script is running.
+async fn conclude(
+    member: &mut Member,
+    result: &RunResult,
+    flags: &SiteFlags,
+    slot: &mut Option<Trainer>,
+) -> Outcome<()> {
+    if owes_validation(member, flags) {
+        late_validation::validate(member, result, flags, slot).await?;
+    }
+    local_tensors::settle(&member.run_directory(), result, member.state())?;
+    confirm(member, result).await
+}
+
+fn owes_validation(member: &Member, flags: &SiteFlags) -> bool {
+    flags.validate_only && !member.state().has_validated
+}
+
+async fn confirm(member: &mut Member, result: &RunResult) -> Outcome<()> {
+    late_validation::save_receipt(member, result)?;
+    member.confirm(result).await;
+    Ok(())
 }
 
 fn check_workload(plan: &Plan, flags: &SiteFlags) -> Outcome<()> {
@@ -154,11 +197,13 @@ fn check_workload(plan: &Plan, flags: &SiteFlags) -> Outcome<()> {
     }
 }
 
-/// Loads the data of a built-in model. The worker would report a problem only once the other sites are ready.
-fn check_data(plan: &Plan, path: &Path, validates_only: bool) -> Outcome<()> {
-    let loaded = match validates_only {
-        true => data::load_test_examples(plan, path).map(|test| warn_about([&test])),
-        false => data::load_for_plan(plan, path).map(|data| warn_about([&data.train, &data.test])),
+/// Loads the data of a built-in model, and returns the examples that this site does not train on.
+pub(super) fn load_held_out(plan: &Plan, path: &Path, is_trainer: bool) -> Outcome<Dataset> {
+    let loaded = match is_trainer {
+        true => data::load_for_plan(plan, path)
+            .inspect(|data| warn_about([&data.train, &data.test]))
+            .map(|data| data.test),
+        false => data::load_test_examples(plan, path).inspect(|test| warn_about([test])),
     };
     loaded.map_err(|error| match error {
         // Their own hints name flags that a site does not have.

@@ -8,6 +8,7 @@ use tokio::time::sleep;
 use windlass_common::exit::Exit;
 use windlass_common::ids::WorkerId;
 use windlass_common::plan::Plan;
+use windlass_common::wire::Validation;
 use windlass_process::LOG_VARIABLE;
 use windlass_study::Member;
 use windlass_transport::Role;
@@ -39,7 +40,9 @@ enum Source {
 }
 
 impl Trainer {
-    pub(super) fn new(member: &Member, plan: &Plan, directory: &Path, flags: &SiteFlags) -> Outcome<Self> {
+    /// Prepares to train in the member's run. `root` is the site's top directory.
+    pub(super) fn new(member: &Member, plan: &Plan, root: &Path, flags: &SiteFlags) -> Outcome<Self> {
+        let directory = &member.run_directory();
         let admission = Admission {
             coordinator: member.address_file().display().to_string(),
             identity: member.identity_file(),
@@ -48,7 +51,8 @@ impl Trainer {
         let (children, source) = match &flags.data {
             Some(data) => (Children::new(directory)?, Source::BuiltIn(built_in(admission, data.clone())?)),
             None => {
-                let options = ScriptOptions::for_site(flags.restarts, flags.processes.nproc_per_worker);
+                let options = ScriptOptions::for_site(flags.restarts, flags.processes.nproc_per_worker)
+                    .with_site_directory(root);
                 let ScriptWorkers { children, script } =
                     ScriptWorkers::new(&flags.command, plan, directory, options)?;
                 script.admit_site(WORKER, admission);
@@ -56,6 +60,33 @@ impl Trainer {
             }
         };
         Ok(Self { children, source, restarts_left: flags.restarts })
+    }
+
+    /// Prepares a script to validate these model files of these rounds, without a server.
+    pub(super) fn for_validation(
+        plan: &Plan,
+        directory: &Path,
+        flags: &SiteFlags,
+        models: Vec<(u64, PathBuf)>,
+    ) -> Outcome<Self> {
+        let options =
+            ScriptOptions::for_site(flags.restarts, flags.processes.nproc_per_worker).validating(models);
+        let ScriptWorkers { children, script } =
+            ScriptWorkers::new(&flags.command, plan, directory, options)?;
+        Ok(Self { children, source: Source::Script(Box::new(script)), restarts_left: flags.restarts })
+    }
+
+    /// Runs such a script, and returns its results.
+    pub(super) async fn validate(&mut self) -> Outcome<Vec<Validation>> {
+        self.run().await?;
+        let validations = match &self.source {
+            Source::Script(script) => script.take_validations(),
+            Source::BuiltIn(_) => None,
+        };
+        validations.ok_or_else(|| {
+            Failure::new(Exit::Run, "the script exited without validating the models")
+                .with_hint("let it reach its training loop, or call finish()")
+        })
     }
 
     /// Runs the process until it succeeds, or fails in a way that a restart would repeat.
