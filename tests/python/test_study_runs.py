@@ -110,6 +110,7 @@ def test_a_script_of_an_earlier_run_cannot_reach_a_later_one(study):
     # Its launcher would stop the script as soon as it learns of the next run.
     stale.send_signal(signal.SIGSTOP)
     study.server.stop()
+    assert study.cohorts() == []
     server = study.serve("--run next", is_new=False)
     study.release(0)
     server.until(lambda: re.search("denied a connection.*worker-0", server.output))

@@ -218,6 +218,13 @@ impl CoordinatorThread {
         let mut next_tick = Instant::now() + TICK_INTERVAL;
         while self.end_sender.is_some() {
             match inputs.recv_deadline(next_tick.min(self.deadline(next_tick))) {
+                // The host of a study is stopping. The connections that it closes must not count as sites that have
+                // left, or the open round would close without them.
+                _ if self.study.is_some()
+                    && self.end_sender.as_ref().is_some_and(oneshot::Sender::is_closed) =>
+                {
+                    return self.log.flush();
+                }
                 Ok(input) => self.handle_input(input),
                 Err(RecvTimeoutError::Timeout) => {}
                 Err(RecvTimeoutError::Disconnected) => return,
