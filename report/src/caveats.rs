@@ -27,7 +27,8 @@ pub fn caveats(comparison: &Comparison) -> Vec<String> {
     warnings.extend(rows.unequal_work());
     warnings.extend(rows.unequal_seeds());
     warnings.extend(rows.wasted_runs());
-    warnings.extend(rows.learning_rate_warnings());
+    // These suggest flags of `compare`, which does not run studies.
+    warnings.extend(rows.learning_rate_warnings().into_iter().filter(|_| comparison.sites.is_empty()));
     warnings.extend(rows.target_warning());
     warnings.extend(rows.diluted_skew());
     warnings.extend(rows.dense_hashed_weights());

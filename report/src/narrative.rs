@@ -85,10 +85,11 @@ fn describe_budget(comparison: &Comparison) -> String {
     };
     match comparison.budget_examples {
         Some(examples) => format!("{} per run ({epochs})", pluralize(examples, "example")),
-        None if matches!(
-            comparison.rate_choice,
-            LearningRateChoice::Script | LearningRateChoice::Auto { script_metric: Some(_), .. }
-        ) =>
+        None if comparison.sites.is_empty()
+            && matches!(
+                comparison.rate_choice,
+                LearningRateChoice::Script | LearningRateChoice::Auto { script_metric: Some(_), .. }
+            ) =>
         {
             "set by the script".to_owned()
         }

@@ -157,6 +157,9 @@ pub(crate) fn assemble(mut study: Study) -> Outcome<Comparison> {
     comparison.budget_examples = comparison.budget_examples.filter(|_| shared(modes, "budget").is_some());
     let compared = without_baseline_differences(&comparison, &study.rows);
     comparison.title = title(&compared);
+    if study.rows.iter().flat_map(Row::records).all(|record| record.plan.study.is_some()) {
+        sites::describe_study(&mut comparison);
+    }
     comparison.warnings = timing_warnings(&study);
     comparison.warnings.extend(caveats(&compared));
     let is_in_lockstep =

@@ -377,7 +377,7 @@ fn recorded_evaluations(directory: &Path) -> Vec<Evaluation> {
 /// The bytes that a client on its own machine would download for each update, if workers simulate several clients.
 /// Such a client has no earlier version that a patch could refer to.
 fn separate_download(plan: &Plan) -> Option<u64> {
-    plan.mode.local().filter(|_| plan.clients.count > plan.cluster.workers)?;
+    plan.mode.local().filter(|_| plan.study.is_none() && plan.clients.count > plan.cluster.workers)?;
     let codec = if Patch::for_codec(plan.codecs.pull).is_some() { Codec::F32 } else { plan.codecs.pull };
     Some(plan.model.variables.iter().map(|variable| codec.bytes_max(variable.shape.iter().product())).sum())
 }

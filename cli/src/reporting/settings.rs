@@ -8,8 +8,8 @@ use windlass_common::optimizer::Optimizer;
 use windlass_common::plan::{
     AggregationRule, CUSTOM_MODEL, Cadence, Checkpoints, Clients, Cluster, Codecs, Data, EVALUATE_AT_ENDS,
     Fedavg, HashedSchema, Heterogeneity, KEEP_ALL, LEASE_S, LocalWork, LogRetention, Membership, Mode, Model,
-    Partition, Plan, RatingSchema, STALL_TIMEOUT_S, Sampler, StalenessScaling, StragglerWork, SyncInterval,
-    Training,
+    Partition, Plan, RatingSchema, STALL_TIMEOUT_S, Sampler, StalenessScaling, StragglerWork, Study,
+    SyncInterval, Training,
 };
 use windlass_common::records::{Machine, Summary};
 use windlass_common::schedule::{Schedule, ScheduleShape};
@@ -17,6 +17,7 @@ use windlass_report::{BUDGET_TOLERANCE, Setting, SettingKind};
 use windlass_worker::data::LABEL_COLUMN;
 use xxhash_rust::xxh3::xxh3_64;
 
+use crate::args::{ModeName, is_listed};
 use crate::config::budget::{batch_size, examples_in_epochs, planned_examples, pushes_per_update};
 use crate::config::default_shards_per_server;
 use crate::run_dir::is_script_plan;
@@ -82,9 +83,6 @@ pub(crate) fn of_run(plan: &Plan, summary: &Summary) -> Vec<Setting> {
     }
     aggregation.norm_max.into_iter().for_each(|factor| list.add("norm-max", factor));
     aggregation.weight_max.into_iter().for_each(|examples| list.add("weight-max", examples));
-    if let Some(study) = study {
-        list.add("quorum", study.quorum.map_or("majority".to_owned(), |quorum| quorum.to_string()));
-    }
     if let (Mode::Fedavg(fedavg), None) = (mode, study) {
         match plan.is_open() {
             true => list.of(SettingKind::Derived).add_unless("rounds", summary.rounds, 0),
@@ -103,6 +101,7 @@ pub(crate) fn of_run(plan: &Plan, summary: &Summary) -> Vec<Setting> {
     list.emulation(heterogeneity);
     topology.node_count().into_iter().for_each(|nodes| list.of(SettingKind::Derived).add("nodes", nodes));
     list.of(SettingKind::Training).operations(cluster, checkpoints, *log);
+    study.iter().for_each(|study| list.study(plan, study));
     list.settings
 }
 
@@ -210,6 +209,18 @@ impl List {
             word(&windlass_common::plan::ClientWeighting::default()),
         );
         self.add_unless("hosting", word(hosting), word(&windlass_common::plan::Hosting::default()));
+    }
+
+    /// Replaces the settings that are only placeholders in a study with those that its organizer chooses.
+    fn study(&mut self, plan: &Plan, &Study { quorum, steps: _, target, is_combiner: _ }: &Study) {
+        const PLACEHOLDERS: &str = "cohort quorum hosting share evaluate-every budget partition clients data workers \
+            servers membership workers-max checkpoint-every";
+        self.settings.retain(|setting| !is_listed(&setting.name, PLACEHOLDERS));
+        self.of(SettingKind::Training).add("mode", ModeName::of(&plan.mode));
+        self.add("sites", plan.cluster.workers);
+        self.add("quorum", quorum.map_or("majority".to_owned(), |quorum| quorum.to_string()));
+        self.add_some("rounds", plan.study_rounds());
+        self.add_some("target", target);
     }
 
     fn local_work(&mut self, local: &LocalWork) {

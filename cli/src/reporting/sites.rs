@@ -2,9 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use windlass_common::plan::CUSTOM_MODEL;
 use windlass_common::wire::Validation;
-use windlass_report::SiteResult;
 use windlass_report::format::join_list;
+use windlass_report::{Comparison, SiteResult};
 
 use super::RunRecord;
 use crate::run_dir::ranking::Ranking;
@@ -94,6 +95,17 @@ fn warnings(present: &BTreeSet<Source>, common: &BTreeSet<Source>, shortened: &[
         ));
     }
     warnings
+}
+
+/// Removes what a study's plan has only as placeholders, because the server never sees the sites' data.
+pub(super) fn describe_study(comparison: &mut Comparison) {
+    comparison.title = "Results of the federated study".into();
+    (comparison.train_examples, comparison.budget_examples) = (0, None);
+    comparison.data.clear();
+    comparison.partition.clear();
+    if comparison.model == CUSTOM_MODEL {
+        comparison.model = "defined by the sites' scripts".into();
+    }
 }
 
 /// Every validation of these runs, by run, site and round. Runs with the same name are shown by their directories.

@@ -13,6 +13,7 @@ use windlass_common::wire::RunResult;
 use windlass_ps::study::{ExportKind, StudyReport};
 use windlass_study::{DEFAULT_RUN, Offer};
 
+use super::INITIAL_FILE;
 use super::best::{BestModel, link};
 use super::description::Description;
 use crate::error::{OrExit, Outcome};
@@ -88,6 +89,10 @@ impl Results {
             let last = self.by_round.get(&final_round).map(|last| last.metrics.clone());
             set_test_metrics(&mut summary.launcher, &plan, &last.unwrap_or_default());
             summary.launcher.evaluations = self.by_round.values().cloned().collect();
+            // Reports tell runs with different first models apart by this.
+            summary.launcher.init_from = file_digest(&self.directory.join(INITIAL_FILE))
+                .ok()
+                .map(|digest| format!("{INITIAL_FILE} (#{digest:.8})"));
             summary::write(&self.directory, &summary)?;
         }
         let model = self.directory.join(MODEL_FILE);

@@ -60,7 +60,7 @@ impl RunFlags {
             None if given.has("unset") => return Err(Failure::usage("`--unset` requires an earlier run")),
             None => (typed, given),
             Some(kept) => {
-                let latest = saved(current)?.unwrap_or_else(|| kept.clone());
+                let latest = saved(current)?.or(saved(&name)?).or(saved(first)?).unwrap_or_default();
                 combine(&typed, &given, &kept, &latest)?
             }
         };
