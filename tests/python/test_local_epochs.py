@@ -14,6 +14,15 @@ for epoch in EPOCHS(5):
         (w,) = run.share([w + 1], examples=4)
 run.finish()
 """
+JAX = """
+import jax.numpy as jnp, windlass.jax
+share = windlass.jax.join({"w": jnp.zeros(1)})
+params = share.params
+for epoch in range(5):
+    for batch in share.batches([jnp.ones(4)] * (windlass.rank() + 1)):
+        params = share({"w": params["w"] + 1}, examples=4)
+share.finish(params)
+"""
 KERAS = """
 import keras, numpy as np, windlass.keras
 x = np.ones((4 * (windlass.rank() + 1), 1), "float32")
@@ -28,6 +37,7 @@ model.fit(x, x, batch_size=4, epochs=5, callbacks=[windlass.keras.Share()])
     [
         pytest.param(NUMPY.replace("EPOCHS", "range"), id="counted"),
         pytest.param(NUMPY.replace("EPOCHS", "windlass.epochs"), id="loop"),
+        pytest.param(JAX, id="jax", marks=[requires("jax"), pytest.mark.slow]),
         pytest.param(KERAS, id="keras", marks=[requires("keras", "torch"), pytest.mark.slow]),
     ],
 )

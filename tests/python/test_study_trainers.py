@@ -6,10 +6,8 @@ import numpy as np
 import pytest
 import trainer_site
 from interpreters import torch_python
-from safetensors.numpy import load_file
-from studies import finish
-from trainer_site import SHAPES, oracle
-from workspace import requires
+from trainer_site import assert_close, load, oracle
+from workspace import requires, until
 
 pytestmark = requires("torch", "transformers", "accelerate", "lightning")
 
@@ -25,20 +23,21 @@ def start(study, flags, scripts, described="plain 0"):
     count = sum("--validate-only" not in own for own in scripts.values())
     study.serve(f"{study.describe(*command(described))} --sites {count} {flags}")
     study.invite(*(f"s{site}" for site in range(len(scripts))))
+    return join(study, scripts)
+
+
+def join(study, scripts):
     return [
         study.join(f"s{site}", *own.split(), "--", *command(f"{words} {site}"))
         for site, (words, own) in enumerate(scripts.items())
     ]
 
 
-def load(path, prefix=""):
-    tensors = load_file(path)
-    return {name: tensors[prefix + name] for name in SHAPES}
-
-
-def assert_close(found, expected):
-    for name in SHAPES:
-        np.testing.assert_allclose(found[name], expected[name], rtol=0, atol=1e-5, err_msg=name)
+def finish(*processes):
+    """Reports the first failure at once, since the others would wait for that process."""
+    until(lambda: any(p.poll() for p in processes) or all(p.poll() == 0 for p in processes))
+    for process in sorted(processes, key=lambda process: not process.returncode):
+        process.finish()
 
 
 def assert_validated(events, models, site):
@@ -71,18 +70,22 @@ def test_all_kinds_of_scripts_share_a_study_of_two_epochs_per_round_and_stop_wit
 
 
 @pytest.mark.slow
-def test_killed_scripts_continue_with_their_optimizers_and_schedules(study):
+def test_scripts_keep_their_optimizers_and_schedules_when_killed_and_when_the_study_is_extended(study):
     kinds = (
         "ddp --backend windlass --crash 11",
         "transformers --crash 17",
         "lightning --strategy auto --crash 10",
     )
     scripts = dict.fromkeys([*kinds, "accelerate --crash 4"], "")
-    sites = start(study, "--rounds 3 --local-epochs 2 --lease 10m", scripts, described="lightning 0")
+    sites = start(study, "--rounds 3 --local-epochs 2 --quorum 4", scripts, described="lightning 0")
     finish(*sites, study.server)
 
     assert all("restarting it" in site.output for site in sites)
     assert_matches(study, sites=4, rounds=3, prefix="model.", epochs=2)
+
+    study.serve("--rounds 4", is_new=False)
+    finish(*join(study, scripts), study.server)
+    assert_matches(study, sites=4, rounds=4, prefix="model.", epochs=2)
 
 
 @pytest.mark.slow
@@ -142,3 +145,15 @@ def test_the_rehearsal_of_a_ddp_script_has_local_epochs_and_validates(workspace)
     assert (workspace.summary()["steps"], workspace.summary()["examples"]) == (2, 4 * 20)
     expected = trainer_site.validation(workspace.model(), 0)
     assert workspace.events("validation")[-1]["metrics"] == pytest.approx(expected, abs=1e-5)
+
+
+@pytest.mark.slow
+def test_trainers_can_validate_a_finished_run(study):
+    finish(*start(study, "--rounds 2", {"plain": ""}), study.server)
+    study.invite("s1", "s2")
+    study.serve(is_new=False)
+    kinds = {1: "transformers", 2: "lightning"}
+    finish(*(study.join(f"s{n}", "--validate-only", "--", *command(f"{kinds[n]} {n}")) for n in kinds))
+    final = [event | {"round": 0} for event in study.events("validation") if event["round"] == 2]
+    for site in kinds:
+        assert_validated(final, [load(study.path / "model.safetensors")], site)

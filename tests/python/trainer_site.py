@@ -4,11 +4,14 @@
 """
 
 import argparse
+import functools
 import os
 import signal
+import time
 from pathlib import Path
 
 import numpy as np
+from safetensors.numpy import load_file
 
 # Site 3 has less than one batch.
 SIZES, BATCH = [20, 36, 28, 6], 8
@@ -38,7 +41,7 @@ def validation(model, site):
     return {"auc": auc(scores, y), "loss": np.mean(np.logaddexp(0, scores) - y * scores)}
 
 
-def oracle(first, sites, rounds, epochs=1, steps=None):
+def oracle(first, sites, rounds, epochs=1, steps=None, is_median=False):
     """Returns the global model before each round, and the final one. `steps` overrides `epochs`."""
     models = [{name: first[name].astype(np.float64) for name in SHAPES}]
     velocities = {site: dict.fromkeys(SHAPES, 0) for site in sites}
@@ -61,8 +64,19 @@ def oracle(first, sites, rounds, epochs=1, steps=None):
 
     for round in range(rounds):
         trained, weights = zip(*(train(site, round) for site in sites), strict=True)
-        models.append({name: np.average([m[name] for m in trained], 0, weights) for name in SHAPES})
+        combine = np.median if is_median else functools.partial(np.average, weights=weights)
+        models.append({name: combine([model[name] for model in trained], axis=0) for name in SHAPES})
     return models
+
+
+def load(path, prefix=""):
+    tensors = load_file(path)
+    return {name: tensors[prefix + name] for name in SHAPES}
+
+
+def assert_close(found, expected):
+    for name in SHAPES:
+        np.testing.assert_allclose(found[name], expected[name], rtol=0, atol=1e-5, err_msg=name)
 
 
 class Script:
@@ -88,6 +102,9 @@ class Script:
         if self.steps == self.options.crash and not (marker := Path(f"crashed-{self.options.site}")).exists():
             marker.touch()
             os.kill(os.getpid(), signal.SIGKILL)
+        while Path(f"hold-{self.options.site}-{self.steps}").exists():
+            Path("held").touch()
+            time.sleep(0.05)
         return torch.nn.functional.binary_cross_entropy_with_logits(scores, labels)
 
     def validate(self, *_):
@@ -103,15 +120,11 @@ class Script:
                 scheduler.step()
 
     def plain(self):
-        import windlass.torch
-
         (optimizer, scheduler), loader = self.optimizers(), DataLoader(self.train, BATCH)
         loader = windlass.torch.join(self.network, optimizer, loader, validate=self.validate)
         self.loop(windlass.epochs, self.network, loader, optimizer, scheduler)
 
     def ddp(self):
-        import windlass.torch
-
         torch.distributed.init_process_group(self.options.backend)
         windlass.torch.validate_with(self.validate)
         loader = DataLoader(self.train, self.batch, sampler=DistributedSampler(self.train, shuffle=False))
@@ -120,8 +133,6 @@ class Script:
 
     def accelerate(self):
         from accelerate import Accelerator
-
-        import windlass.torch
 
         class Stream(torch.utils.data.IterableDataset):
             __iter__ = self.train.__iter__
@@ -210,6 +221,8 @@ class Script:
 if __name__ == "__main__":
     import torch
     from torch.utils.data import DataLoader, DistributedSampler
+
+    import windlass.torch
 
     parser = argparse.ArgumentParser()
     parser.add_argument("kind")

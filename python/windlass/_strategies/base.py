@@ -138,6 +138,9 @@ class Strategy(abc.ABC):
     def safe_point(self, place: Place) -> None:  # noqa: B027, optional
         """Call this where the script could resume, at the same points on all workers. It may save state."""
 
+    def refresh_saved_state(self) -> None:  # noqa: B027, optional
+        """Call this after a step within which `end_epoch` was called, once the schedulers have stepped."""
+
     def begin_iteration(self, loop: Loop) -> None:
         """Called before a `windlass.epochs` or `windlass.steps` loop yields."""
         self.progress.begin_iteration(loop)

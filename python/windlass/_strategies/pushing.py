@@ -437,6 +437,10 @@ class Pushing(Strategy):
         if is_new_epoch or follows_step and (self.launcher.is_site or self._local.is_snapshot_due):
             self._save_snapshot(now)
 
+    def refresh_saved_state(self) -> None:
+        if self._snapshot_position.steps == self.progress.steps:
+            self._save_snapshot(self._snapshot_position)
+
     def _exact_tensors(self) -> Named:
         """Returns the changes that pushes do not carry, such as BatchNorm's count of batches."""
         names = self.replica.names_of(Kind.EXACT)

@@ -55,6 +55,7 @@ class IslandTraining(TrainingEvents):
         self._reads_ahead = False
         # The epochs of the leader that end once their prefetched batches have been trained on.
         self._ending: list[Iterator[Any]] = []
+        self._has_ended_in_step = False
         self._are_gradients_averaged = False
         # The parameters whose gradients have been compared between the processes.
         self._compared: set[str] = set()
@@ -94,8 +95,11 @@ class IslandTraining(TrainingEvents):
             self._ending.append(batches)
         return is_postponed
 
-    def end_postponed(self) -> None:
+    def end_postponed(self, is_in_step: bool = False) -> None:
         """Ends those epochs."""
+        if self._has_ended_in_step and not is_in_step:
+            self.leading.strategy.refresh_saved_state()
+        self._has_ended_in_step = is_in_step and bool(self._ending) and not self.leading.strategy.is_over
         while self._ending:
             next(self._ending.pop(), None)
 
@@ -231,7 +235,7 @@ class IslandTraining(TrainingEvents):
             with self._without_prefetched():
                 self.leading.after_step(optimizer)
             if not self._unused:
-                self.end_postponed()
+                self.end_postponed(is_in_step=True)
             return self.leading.strategy.is_over
 
         self._steps, self._are_gradients_averaged = self._steps + 1, False
