@@ -14,7 +14,7 @@ use windlass_common::embedding::Lookup;
 use windlass_common::ids::{Examples, ServerId, ShardId, Step, WorkerId};
 use windlass_common::plan::{Codecs, Plan, PlanError};
 use windlass_common::slice_map::{SliceBuffer, SliceMap};
-use windlass_common::wire::{Body, Envelope, Profile, PullReply, Status, StopReason};
+use windlass_common::wire::{Body, Envelope, Phase, Profile, PullReply, Status, StopReason};
 use windlass_transport::{Connection, Endpoint, Identity, Limits, Role};
 
 use crate::client::control_stream::{COORDINATOR, ControlStream, CoordinatorMessage, summarize};
@@ -34,6 +34,8 @@ pub struct Observer;
 pub struct StatusStream {
     /// The control stream to the coordinator.
     session: ControlStream,
+    /// Whether the status of the completed run has been returned.
+    has_final_status: bool,
     /// Keeps the local QUIC endpoint alive for as long as the stream is in use.
     _endpoint: Endpoint,
 }
@@ -136,7 +138,7 @@ impl Observer {
             coordinator_messages,
             _connections: connections,
         };
-        Ok((StatusStream { session, _endpoint: endpoint }, snapshots))
+        Ok((StatusStream { session, has_final_status: false, _endpoint: endpoint }, snapshots))
     }
 
     /// Connects only to the coordinator, so that a run can be observed even if its other servers are
@@ -177,7 +179,7 @@ impl Observer {
         let joining = join(coordinator, identity, request, timeout, Timeouts::default());
         let joined = tokio::time::timeout(join_timeout, joining).await;
         let (endpoint, session) = joined.map_err(|_| ClientError::silent(COORDINATOR, timeout))??;
-        Ok(StatusStream { session, _endpoint: endpoint })
+        Ok(StatusStream { session, has_final_status: false, _endpoint: endpoint })
     }
 }
 
@@ -245,8 +247,19 @@ impl StatusStream {
             let changed = self.session.latest_message.changed().await;
             let message = self.session.latest_message.borrow_and_update().clone();
             match message {
-                CoordinatorMessage::Status(status) => return Ok(StatusEvent::Status(status)),
-                CoordinatorMessage::Stop(stop) => return Ok(StatusEvent::Stopped(stop)),
+                CoordinatorMessage::Status(status) => {
+                    self.has_final_status = status.phase == Phase::Done;
+                    return Ok(StatusEvent::Status(status));
+                }
+                // Any other status may be skipped, but this one has the run's results.
+                CoordinatorMessage::Stop(_, Some(last))
+                    if last.phase == Phase::Done && !self.has_final_status =>
+                {
+                    self.has_final_status = true;
+                    self.session.latest_message.mark_changed();
+                    return Ok(StatusEvent::Status(last));
+                }
+                CoordinatorMessage::Stop(stop, _) => return Ok(StatusEvent::Stopped(stop)),
                 CoordinatorMessage::Evicted(reason) => return Err(ClientError::GivenUp(reason)),
                 CoordinatorMessage::TimedOut(after) => return Err(ClientError::silent(COORDINATOR, after)),
                 CoordinatorMessage::Lost(why) => return Err(ClientError::Gone(why)),

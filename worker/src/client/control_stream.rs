@@ -37,7 +37,8 @@ const JOIN_RETRY_DELAY: Duration = Duration::from_millis(200);
 pub(crate) enum CoordinatorMessage {
     Nothing,
     Status(Box<Status>),
-    Stop(StopReason),
+    /// The end of the run, with the status that this message has replaced.
+    Stop(StopReason, Option<Box<Status>>),
     /// This incarnation was removed from the run. The worker may rejoin as a new incarnation.
     Evicted(Reject),
     /// The coordinator is still connected, but has sent nothing for this duration.
@@ -113,7 +114,7 @@ impl SessionEnd {
         };
         let last = message.wait_for(is_last).await.map(|message| message.clone());
         match last {
-            Ok(CoordinatorMessage::Stop(stop)) => ClientError::ended(&stop),
+            Ok(CoordinatorMessage::Stop(stop, _)) => ClientError::ended(&stop),
             Ok(CoordinatorMessage::Evicted(reason)) => ClientError::GivenUp(reason),
             Ok(CoordinatorMessage::TimedOut(after)) => ClientError::silent(COORDINATOR, after),
             Ok(CoordinatorMessage::Lost(why)) => {
@@ -427,7 +428,10 @@ async fn listen(
         let message = match receive_header(&mut receiver, &mut buffer, COORDINATOR, silence).await {
             Ok(header) => match header.body {
                 Body::Status(status) => CoordinatorMessage::Status(status),
-                Body::Stop(stop) => CoordinatorMessage::Stop(stop),
+                Body::Stop(stop) => match &*message_sender.borrow() {
+                    CoordinatorMessage::Status(last) => CoordinatorMessage::Stop(stop, Some(last.clone())),
+                    _ => CoordinatorMessage::Stop(stop, None),
+                },
                 Body::AssignClients { clients } => {
                     assignment_sender.send_replace(AssignedClients {
                         membership: header.membership,
@@ -439,7 +443,7 @@ async fn listen(
                     CoordinatorMessage::Evicted(reason)
                 }
                 Body::ControlRejected(reason) => {
-                    CoordinatorMessage::Stop(StopReason::failed(reason.to_string()))
+                    CoordinatorMessage::Stop(StopReason::failed(reason.to_string()), None)
                 }
                 Body::NotReady { .. } | Body::Alive => continue,
                 Body::Sample => {
@@ -473,7 +477,7 @@ async fn listen(
         };
         let last = !matches!(message, CoordinatorMessage::Status(_));
         match message {
-            CoordinatorMessage::Stop(_) => run.depart(Departure::Ended),
+            CoordinatorMessage::Stop(..) => run.depart(Departure::Ended),
             _ if last && run.restarts_together.load(Ordering::Relaxed) => run.depart(Departure::RolledBack),
             _ => {}
         }

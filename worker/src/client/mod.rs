@@ -493,7 +493,8 @@ impl Client {
     }
 
     /// Like [`drop_out`](Self::drop_out), but for a client whose update contains NaN or infinity. The run
-    /// fails if this makes three consecutive rounds miss their quorum.
+    /// fails if this makes three consecutive rounds miss their quorum, or without rounds, if it keeps happening
+    /// to every worker.
     ///
     /// # Errors
     /// If the run has ended.
