@@ -11,7 +11,7 @@ use windlass_common::ids::ServerId;
 use windlass_common::plan::Plan;
 use windlass_common::wire::StopReason;
 use windlass_process::Failure;
-pub use windlass_ps_core::coordinator::{CombinerReadiness, GlobalModel};
+pub use windlass_ps_core::coordinator::{CombinerReadiness, GlobalModel, StudySize};
 pub use windlass_ps_core::shard::ExportKind;
 use windlass_transport::Endpoint;
 

@@ -11,6 +11,7 @@ from typing import Any
 from numpy.typing import ArrayLike
 
 from ._clients import train_clients
+from ._declare import declare
 from ._loops import epochs, steps
 from ._mean import mean
 from ._notebook import load_ipython_extension
@@ -25,6 +26,7 @@ __all__ = [
     "Run",
     "RunEnded",
     "WindlassError",
+    "declare",
     "epochs",
     "is_alone",
     "join",

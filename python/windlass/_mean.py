@@ -7,30 +7,34 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ._errors import refused, warn
-from ._runtime import _island
-from ._runtime._launcher import launcher_if_training
+from ._runtime import _island, _names
+from ._runtime._launcher import Launcher, is_alone, launcher, processes_per_worker
 from ._session import session
 from ._strategies.base import weighted, weighted_mean
 
 
-def mean(value: Any, weight: float = 1) -> Any:
+def mean(value: Any, weight: float | None = None) -> Any:
     """Returns the weighted mean of a number or an array over all workers.
 
     Use it for every decision that depends on a worker's own data, such as early stopping, so that all workers
     decide alike. Every worker must make the same calls. In modes where workers do not wait for each other,
-    the mean uses each worker's latest value from the same line of the script. At a site of a study, it warns
-    and returns the site's own value.
+    the mean uses each worker's latest value from the same line of the script.
+
+    In a study, it pools statistics of the sites' data before training begins, and a site that restarts or
+    comes late gets the same results. Afterward, it warns and returns the site's own value.
 
     Args:
         value: A number, an array or a tensor.
-        weight: The weight of this worker's value, such as its number of examples.
+        weight: The weight of this worker's value, such as its number of examples. It defaults to 1, but is
+            required before `join`. A site contributes nothing if it is below the site's `--min-rows`.
 
     Returns:
         A float for a single number, and otherwise a NumPy array of float64. Without the launcher, this is
         `value` converted in the same way.
 
     Raises:
-        Refused: If the script has not joined the run, or the workers' calls do not match.
+        Refused: If the workers' calls do not match, or if the script has not joined yet under
+            `windlass join` or `--nproc-per-worker`.
         RunEnded: If the run has failed or the servers cannot be reached.
 
     Example:
@@ -39,7 +43,8 @@ def mean(value: Any, weight: float = 1) -> Any:
     if hasattr(value, "detach"):
         value = value.detach().cpu().double()
     array = np.asarray(value, np.float64)
-    if not weight >= 0:
+    weight = None if weight is None else float(weight)
+    if weight is not None and not weight >= 0:
         raise refused(f"mean() got weight={weight}", hint="pass a weight of at least 0")
     session.driver.check_call("mean")
     if session.latest is None and _island.current is None:
@@ -47,30 +52,52 @@ def mean(value: Any, weight: float = 1) -> Any:
     caller = sys._getframe(1)
     key = f"{caller.f_code.co_name}:{caller.f_lineno}"
 
-    def over_island(parts: list[tuple[NDArray[np.float64], float]]) -> NDArray[np.float64]:
-        own = weighted_mean([weighted(*part) for part in parts], array)
-        return _over_workers(own, sum(weight for _, weight in parts), key)
+    def over_island(parts: list[tuple[NDArray[np.float64], float | None]]) -> NDArray[np.float64]:
+        weights = [1.0 if given is None else given for _, given in parts]
+        own = weighted_mean([weighted(part[0], w) for part, w in zip(parts, weights, strict=True)], array)
+        return _over_workers(own, sum(weights), weight is not None, key)
 
     if _island.current is None:
-        result = _over_workers(array, weight, key)
+        if session.latest is None and not is_alone() and (processes_per_worker() or 1) > 1:
+            raise _too_early()
+        result = _over_workers(array, 1.0 if weight is None else weight, weight is not None, key)
     else:
-        result = _island.current.combine("calling windlass.mean()", (array, float(weight)), over_island)
+        result = _island.current.combine("calling windlass.mean()", (array, weight), over_island)
     return float(result) if result.ndim == 0 else result
 
 
-def _over_workers(array: NDArray[np.float64], weight: float, key: str) -> NDArray[np.float64]:
-    if launcher_if_training() is None:
+def _too_early() -> Exception:
+    return refused("windlass.mean() was called before the script joined the run", hint="call it after join()")
+
+
+def _before_training(
+    link: Launcher, array: NDArray[np.float64], weight: float, counts_rows: bool
+) -> NDArray[np.float64]:
+    if not (counts_rows or link.has_joined):
+        raise refused(
+            "before the script has joined the run, windlass.mean() requires a weight",
+            hint="pass the number of rows that the value covers, such as weight=len(x)",
+        )
+    _names.check(link)
+    return link.setup.mean(array, weight, counts_rows)
+
+
+def _over_workers(
+    array: NDArray[np.float64], weight: float, counts_rows: bool, key: str
+) -> NDArray[np.float64]:
+    link = launcher()
+    if link is not None and link.setup.is_open:
+        return _before_training(link, array, weight, counts_rows)
+    if link is None or link.is_evaluator:
         return array
     strategy = session.latest
     if strategy is None:
-        raise refused(
-            "windlass.mean() was called before the script joined the run", hint="call it after join()"
-        )
-    if strategy.launcher.is_site:
+        raise _too_early()
+    if link.is_site:
         warn(
-            "windlass.mean() returns this site's own value, because the sites of a study do not see "
-            "each other",
-            hint="pass validate= to join() to pool metrics, and agree on statistics of the data in advance",
+            "windlass.mean() returns this site's own value, because a study pools nothing once training "
+            "has begun",
+            hint="compute statistics of the data before the first batch, and pass validate= to pool metrics",
         )
     examples = strategy.uneven_examples if strategy.averages else None
     if examples is not None and weight != examples and (examples == 0 or weight == 1):
@@ -81,4 +108,4 @@ def _over_workers(array: NDArray[np.float64], weight: float, key: str) -> NDArra
             "worker the same number of batches",
         )
     strategy.replica.wait_for_steps()
-    return strategy.mean(array, float(weight), key)
+    return strategy.mean(array, weight, key)

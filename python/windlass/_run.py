@@ -124,7 +124,7 @@ class Run:
             optimizer=None if optimizer is None else ServerOptimizer(optimizer, {}),
             local=local,
         )
-        self._strategy.prepare()
+        self._strategy.prepare_in_join()
         self.needs_initial_sync = any(
             not np.array_equal(flatten(initial[name]), flatten(replica.arrays[name]))
             for name in (*self._strategy.variables.names, *replica.local)

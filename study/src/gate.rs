@@ -21,6 +21,7 @@ use crate::directory::StudyDirectory;
 use crate::error::StudyError;
 use crate::offer::Offer;
 use crate::roster::{Invitee, Line, Roster};
+use crate::setup::SetupPool;
 use crate::{Notify, now_s, registry};
 
 /// The most connections that one key may have open. A further one replaces the oldest.
@@ -45,6 +46,8 @@ pub struct GateOptions {
     pub certificate_lifetime: Duration,
     /// Whether sites may enroll only to validate, which requires rounds.
     pub allows_validators: bool,
+    /// The calls that the scripts of this run make before they train.
+    pub setup: SetupPool,
     /// Reports enrollments and deliveries.
     pub notify: Notify,
 }
@@ -64,6 +67,7 @@ pub(crate) struct Shared {
     pub(crate) study: StudyDirectory,
     pub(crate) certificate_lifetime: Duration,
     pub(crate) allows_validators: bool,
+    pub(crate) setup: SetupPool,
     pub(crate) notify: Notify,
     pub(crate) plan: watch::Sender<String>,
     pub(crate) run: String,
@@ -87,8 +91,15 @@ impl Gate {
     /// # Errors
     /// If the study's files cannot be read, or the address cannot be bound.
     pub fn open(study: StudyDirectory, plan: String, options: GateOptions) -> Result<Self, StudyError> {
-        let GateOptions { listen, limits, web_certificate, certificate_lifetime, allows_validators, notify } =
-            options;
+        let GateOptions {
+            listen,
+            limits,
+            web_certificate,
+            certificate_lifetime,
+            allows_validators,
+            setup,
+            notify,
+        } = options;
         let (identity, roster) = (study.server()?, study.roster()?);
         let udp = Endpoint::bind(listen, &identity, &limits)?;
         let tunnels =
@@ -98,6 +109,7 @@ impl Gate {
             study,
             certificate_lifetime,
             allows_validators,
+            setup,
             notify,
             plan: watch::Sender::new(plan),
             run: roster.current_run().to_owned(),
@@ -136,6 +148,11 @@ impl Gate {
     /// The sites that have been invited.
     pub fn sites(&self) -> watch::Receiver<Vec<Site>> {
         self.shared.sites.subscribe()
+    }
+
+    /// The calls that the scripts of this run make before they train.
+    pub fn setup(&self) -> &SetupPool {
+        &self.shared.setup
     }
 
     /// Replaces the plan that sites get.

@@ -16,6 +16,7 @@ mod registry;
 mod roster;
 mod route;
 mod runs;
+mod setup;
 
 pub use directory::{ROSTER_FILE, StudyDirectory};
 pub use error::StudyError;
@@ -27,6 +28,7 @@ pub use offer::{LATE_VALIDATIONS_FILE, Offer};
 pub use roster::{Enrollment, Invitee, Roster};
 pub use route::{Stage, Via, check_route};
 pub use runs::{DEFAULT_RUN, run_directory};
+pub use setup::{SetupPool, SetupProgress, SetupRule};
 
 /// Shows a line of text to the operator.
 pub type Notify = fn(&str);

@@ -8,7 +8,8 @@ use std::time::Duration;
 use tokio::time::{sleep, timeout};
 use windlass_common::plan::Plan;
 use windlass_common::wire::{
-    Body, HEADER_BYTES_MAX, ModelChoice, RegistryMessage, RunResult, RunState, SiteActivity, Validation,
+    Body, HEADER_BYTES_MAX, ModelChoice, RegistryMessage, RunResult, RunState, SetupAnswer, SetupCall,
+    SiteActivity, Validation,
 };
 use windlass_transport::tunnel::SCHEME;
 use windlass_transport::{FrameReceiver, Identity, Priority, PrivateKey};
@@ -175,10 +176,32 @@ impl Member {
     /// # Errors
     /// As [`Self::enroll`].
     pub async fn poll(&mut self, activity: SiteActivity) -> Result<&RunState, StudyError> {
-        if !self.is_in_run || now_s() >= self.renew_at_s {
-            self.enroll().await?;
-        }
+        self.enroll_if_due().await?;
         self.request_state(RegistryMessage::Poll { run: self.state.run.clone(), activity }).await
+    }
+
+    /// Asks for the result of the setup call at this position. With this member's own call, it waits for about a second.
+    ///
+    /// # Errors
+    /// As [`Self::enroll`].
+    pub async fn call_setup(
+        &mut self,
+        index: usize,
+        call: Option<SetupCall>,
+        activity: SiteActivity,
+    ) -> Result<SetupAnswer, StudyError> {
+        self.enroll_if_due().await?;
+        let request =
+            RegistryMessage::Setup { run: self.state.run.clone(), index: index as u32, call, activity };
+        match self.request(request).await?.0 {
+            RegistryMessage::SetupResult(answer)
+                if answer.agreed.iter().all(|call| call.check(index).is_ok()) =>
+            {
+                Ok(answer)
+            }
+            RegistryMessage::State(state) => self.set_state(state).map(|()| SetupAnswer::default()),
+            _ => Err(unexpected()),
+        }
     }
 
     /// Saves a model of this result. Returns false if the transfer breaks, or the server no longer offers the result.
@@ -238,6 +261,13 @@ impl Member {
         if let Some(route) = self.route.take() {
             route.endpoint.shutdown(FAREWELL).await;
         }
+    }
+
+    async fn enroll_if_due(&mut self) -> Result<(), StudyError> {
+        if !self.is_in_run || now_s() >= self.renew_at_s {
+            self.enroll().await?;
+        }
+        Ok(())
     }
 
     fn set_state(&mut self, state: RunState) -> Result<(), StudyError> {

@@ -9,7 +9,9 @@ use rkyv::util::AlignedVec;
 use tokio::io::AsyncReadExt;
 use tokio::time::timeout;
 use windlass_common::ids::WorkerId;
-use windlass_common::wire::{Body, Envelope, Header, RegistryMessage, Reject, Validation};
+use windlass_common::wire::{
+    Body, Envelope, Header, RegistryMessage, Reject, SETUP_ELEMENTS_MAX, SetupCall, Validation,
+};
 use windlass_transport::{Connection, FrameError, FrameReceiver, FrameSender, PublicKey, Role};
 
 use crate::error::StudyError;
@@ -17,7 +19,7 @@ use crate::gate::Shared;
 use crate::roster::{Line, Roster};
 use crate::{now_s, short_fingerprint};
 
-/// The longest request, which has the metrics of two models.
+/// The longest request other than a mean, which has the metrics of two models.
 const REQUEST_BYTES_MAX: usize = 8192;
 /// How long a peer may take to send a request, or pause in the middle of a response.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
@@ -28,9 +30,12 @@ pub(crate) const PIECE_BYTES: usize = 1 << 20;
 
 /// Serves one request after another, until the connection ends.
 pub(crate) async fn serve(connection: &Connection, shared: &Arc<Shared>) {
+    let mean_bytes = if matches!(connection.peer(), Role::Worker(_)) { 8 * SETUP_ELEMENTS_MAX } else { 0 };
     while let Ok((mut sender, mut receiver)) = connection.accept_stream().await {
         sender.set_stall_timeout(PATIENCE);
-        let Ok(Some(request)) = timeout(PATIENCE, receive(&mut receiver, REQUEST_BYTES_MAX)).await else {
+        let Ok(Some(request)) =
+            timeout(PATIENCE, receive(&mut receiver, REQUEST_BYTES_MAX + mean_bytes)).await
+        else {
             return connection.close(0, "no valid request");
         };
         if let Err(error) = respond(request, connection, shared, &mut sender).await {
@@ -76,6 +81,17 @@ async fn respond(
                 let _ = timeout(POLL_WAIT, shared.offer.subscribe().wait_for(Option::is_some)).await;
             }
             Ok(state(site))
+        }
+        (Body::Registry(RegistryMessage::Setup { run, .. }), Role::Worker(site)) if run != shared.run => {
+            Ok(state(site))
+        }
+        (Body::Registry(RegistryMessage::Setup { index, call, activity, .. }), Role::Worker(site)) => {
+            shared.set_activity(site, activity);
+            shared.setup.answer(site, index as usize, call).await.map(|mut answer| {
+                // A run can be ended before its first round, and then no further calls follow.
+                answer.agreed = answer.agreed.or(offer.is_some().then_some(SetupCall::Train));
+                RegistryMessage::SetupResult(answer)
+            })
         }
         (Body::Registry(RegistryMessage::FetchModel { result, model }), Role::Worker(site)) => {
             match offer_of(&result) {

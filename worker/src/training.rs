@@ -9,7 +9,7 @@
 
 use std::future::Future;
 use std::num::NonZeroUsize;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -22,7 +22,7 @@ use windlass_common::wire::WorkerReport;
 use windlass_process::{Failure, OrExit};
 
 use crate::client::{BlockingClient, ClientError, JoinOptions, MomentsFn, Next, PushInput};
-use crate::data::{self, BatchBuffer, ExampleStream, PartitionedDataset, Preload};
+use crate::data::{self, BatchBuffer, ExampleStream, PartitionedDataset, Preload, SiteDataOptions};
 use crate::emulation::Emulation;
 use crate::federated::{self, DenseClients, LocalTraining, Validator};
 use crate::models::{self, Batch, Model};
@@ -47,7 +47,19 @@ pub fn train(
     options: TrainingOptions,
     interrupted: impl Future<Output = ()> + Send + 'static,
 ) -> Result<(), Failure> {
-    run_worker(options, interrupted, built_in_task, |_| Ok(()))
+    train_as_site(options, &SiteDataOptions::default(), interrupted)
+}
+
+/// Trains like [`train`], with a site's own rules for its data.
+///
+/// # Errors
+/// In the same cases as [`train`].
+pub fn train_as_site(
+    options: TrainingOptions,
+    site: &SiteDataOptions,
+    interrupted: impl Future<Output = ()> + Send + 'static,
+) -> Result<(), Failure> {
+    run_worker(options, site, interrupted, built_in_task, |_| Ok(()))
 }
 
 /// Trains like [`train`] in a fedavg run, and returns the plan and the final parameters. Returns `None` if
@@ -67,7 +79,7 @@ pub fn train_and_fetch(
         built_in_task(plan)
     };
     let mut result = None;
-    run_worker(options, interrupted, model, |client| {
+    run_worker(options, &SiteDataOptions::default(), interrupted, model, |client| {
         let mut parameters = client.values();
         client.fetch(Some(&mut parameters), false)?;
         result = Some((client.plan().clone(), parameters));
@@ -108,22 +120,24 @@ pub fn train_with(
     interrupted: impl Future<Output = ()> + Send + 'static,
     model: impl FnOnce(&Plan) -> anyhow::Result<Box<dyn Model>>,
 ) -> Result<(), Failure> {
-    run_worker(options, interrupted, |plan| model(plan).map(TrainingTask::Classifier), |_| Ok(()))
+    let task = |plan: &Plan| model(plan).map(TrainingTask::Classifier);
+    run_worker(options, &SiteDataOptions::default(), interrupted, task, |_| Ok(()))
 }
 
 /// Trains like [`train_with`], and calls `finish` before the worker leaves a completed run.
 fn run_worker(
     options: TrainingOptions,
+    site: &SiteDataOptions,
     interrupted: impl Future<Output = ()> + Send + 'static,
     task: impl FnOnce(&Plan) -> anyhow::Result<TrainingTask>,
     finish: impl FnOnce(&mut BlockingClient) -> Result<(), ClientError>,
 ) -> Result<(), Failure> {
     let preload = options.data.as_deref().and_then(Preload::start);
-    let data_path = options.data.clone();
+    let (data_path, rules) = (options.data.clone(), site.clone());
     let describe: MomentsFn = Arc::new(move |plan| {
         let path = data_path.clone().unwrap_or_else(|| PathBuf::from(&plan.data.path));
         // Errors in the data are reported later, when it is loaded for training.
-        data::moments(plan, &path).unwrap_or_default()
+        rules.moments(plan, &path).unwrap_or_default()
     });
     let joined = BlockingClient::join_with_moments(options.join, Some(describe), interrupted);
     let mut client = joined.map_err(client_failure)?;
@@ -135,10 +149,12 @@ fn run_worker(
                 return recommender::train(&mut client, &schema, options.data);
             }
         };
+        let path = options.data.unwrap_or_else(|| PathBuf::from(&client.plan().data.path));
+        let plan = site.local_plan(client.plan(), &path).or_exit(Exit::Input)?;
         if client.validates_only() {
-            return validate_only(&mut client, model, options.data);
+            return validate_only(&mut client, model, &plan, &path, site.rows_min);
         }
-        let prepared = prepare(model, client.plan(), client.worker(), (options.data, preload))?;
+        let prepared = prepare(model, &plan, client.worker(), (&path, preload), site.rows_min)?;
         run_training_loop(&mut client, prepared)
     });
     match trained.and_then(|report| finish(&mut client).map(|()| report).map_err(client_failure)) {
@@ -169,17 +185,18 @@ fn run_worker(
 fn validate_only(
     client: &mut BlockingClient,
     mut model: Box<dyn Model>,
-    path: Option<PathBuf>,
+    plan: &Plan,
+    path: &Path,
+    rows_min: u64,
 ) -> Result<WorkerReport, Failure> {
-    let (plan, path) = (client.plan(), path.unwrap_or_default());
     let examples =
-        data::load_test_examples(plan, &path).context("could not load the data").or_exit(Exit::Input)?;
+        data::load_test_examples(plan, path).context("could not load the data").or_exit(Exit::Input)?;
     if examples.feature_count() != model.input().features {
         let (found, expected) = (examples.feature_count(), model.input().features);
         let reason = anyhow!("{} has {found} features, but the model takes {expected}", path.display());
         return Err(reason).or_exit(Exit::Input);
     }
-    Validator::new(plan, examples).validate_only(client, &mut *model).map_err(client_failure)
+    Validator::new(plan, examples, rows_min).validate_only(client, &mut *model).map_err(client_failure)
 }
 
 /// Whether a worker may leave without ending the run.
@@ -355,15 +372,15 @@ fn prepare(
     model: Box<dyn Model>,
     plan: &Plan,
     worker: WorkerId,
-    (path, preload): (Option<PathBuf>, Option<Preload>),
+    (path, preload): (&Path, Option<Preload>),
+    rows_min: u64,
 ) -> Result<TrainingInputs, Failure> {
     if model.variables() != plan.model.variables {
         let reason =
             anyhow!("the variables of this program's model {} do not match the plan", plan.model.name);
         return Err(reason).or_exit(Exit::Input);
     }
-    let path = path.unwrap_or_else(|| PathBuf::from(&plan.data.path));
-    let data = data::load_with_preload(plan, &path, preload)
+    let data = data::load_with_preload(plan, path, preload)
         .context("could not load the data")
         .or_exit(Exit::Input)?;
     data::check_input_shape(&plan.model.name, model.input(), &data).or_exit(Exit::Input)?;
@@ -380,7 +397,7 @@ fn prepare(
     for warning in data.train.warnings().iter().chain(data.test.warnings()) {
         tracing::warn!("{warning}");
     }
-    let validator = plan.study.map(|_| Validator::new(plan, data.test.clone()));
+    let validator = plan.study.map(|_| Validator::new(plan, data.test.clone(), rows_min));
     let data = data::partition_for_worker(plan, data, worker).or_exit(Exit::Input)?;
     Ok(TrainingInputs { model, data, validator })
 }

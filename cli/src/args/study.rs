@@ -9,6 +9,7 @@ use clap::{Args, ValueEnum};
 use windlass_common::duration;
 use windlass_study::{Via, check_address, check_name};
 
+use super::data::MissingFlag;
 use super::processes::ProcessFlags;
 use super::run::SourceFlags;
 use super::values;
@@ -155,6 +156,19 @@ pub(crate) struct SiteFlags {
     /// This site's CSV file or data directory, if the study trains a built-in model
     #[arg(long, value_name = "PATH", conflicts_with = "command")]
     pub(crate) data: Option<PathBuf>,
+    /// CSV column that the study does not have: a name, a position or a range; can be repeated
+    #[arg(long, value_name = "NAME", conflicts_with = "command")]
+    pub(crate) drop_column: Vec<String>,
+    /// How to handle missing values in numeric and boolean CSV columns
+    ///
+    /// The mean is that of all sites, or that of this site for a column that the study does not standardize.
+    #[arg(long, value_enum, value_name = "POLICY", default_value_t = MissingFlag::Error, conflicts_with = "command")]
+    pub(crate) missing: MissingFlag,
+    /// Send no feature statistics or validation metrics that cover fewer rows
+    ///
+    /// The site still trains, and its updates can reveal its data.
+    #[arg(long, value_name = "N", default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..))]
+    pub(crate) min_rows: u64,
     /// Evaluate each global model without training
     #[arg(long)]
     pub(crate) validate_only: bool,

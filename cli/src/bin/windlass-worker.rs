@@ -14,7 +14,8 @@ use windlass_common::exit::{self, Exit};
 use windlass_process::{Failure, OrExit, configure_process, interrupted, log_to_stderr, report};
 use windlass_transport::Identity;
 use windlass_worker::client::{JoinOptions, Timeouts};
-use windlass_worker::training::{TrainingOptions, train, train_and_fetch};
+use windlass_worker::data::SiteDataOptions;
+use windlass_worker::training::{TrainingOptions, train_and_fetch, train_as_site};
 
 /// Run one worker, which trains a built-in model on its partition of the data
 ///
@@ -42,6 +43,15 @@ struct Flags {
     /// Exit when standard input closes, for example because the parent process has died
     #[arg(long)]
     exit_with_stdin: bool,
+    // `windlass site` passes these on.
+    #[arg(long, hide = true, conflicts_with = "out")]
+    drop_column: Vec<String>,
+    #[arg(long, hide = true, conflicts_with = "out")]
+    fill_missing: bool,
+    #[arg(long, hide = true, conflicts_with = "out", default_value_t = 0)]
+    min_rows: u64,
+    #[arg(long, hide = true, conflicts_with = "out")]
+    validate_only: bool,
 }
 
 fn main() -> ExitCode {
@@ -64,7 +74,13 @@ fn run(flags: Flags) -> Result<(), Failure> {
     };
     let (options, interrupted) =
         (TrainingOptions { join, data: flags.data }, interrupted(flags.exit_with_stdin));
-    let Some(file) = flags.out else { return train(options, interrupted) };
+    let site = SiteDataOptions {
+        dropped: flags.drop_column,
+        fills_missing: flags.fill_missing,
+        rows_min: flags.min_rows,
+        validates_only: flags.validate_only,
+    };
+    let Some(file) = flags.out else { return train_as_site(options, &site, interrupted) };
     let unwritable = format!("could not write {}", file.display());
     file.parent().map_or(Ok(()), std::fs::create_dir_all).or_fail(Exit::System, unwritable.clone())?;
     let Some((plan, parameters)) = train_and_fetch(options, interrupted)? else { return Ok(()) };

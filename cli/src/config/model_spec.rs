@@ -52,6 +52,9 @@ pub(crate) struct ModelSpec {
     pub(crate) has_client_state: bool,
     /// For `windlass describe`, the variable behind each name in the script's model file.
     pub(crate) saved: BTreeMap<String, String>,
+    /// The names that the script has passed to `windlass.declare`.
+    pub(crate) classes: Vec<String>,
+    pub(crate) features: Vec<String>,
     /// Whether the script has an evaluation function.
     pub(crate) evaluates: bool,
     /// If the script has opened a process group, the timeout of its collectives. The variables are then a placeholder.

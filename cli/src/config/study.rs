@@ -31,6 +31,10 @@ pub(crate) fn check_flags(flags: &ServeFlags, given: &Given) -> Outcome<()> {
             return Err(Failure::usage(format!("`--{flag}` requires `--upstream`"))
                 .with_hint("each site passes it to `windlass site`"));
         }
+        if flag == "missing" {
+            return Err(Failure::usage("`--missing` cannot be used with `windlass serve`")
+                .with_hint("each site passes it to `windlass site`"));
+        }
         if !is_of_root && !is_listed(flag, SERVE_CHANGEABLE) {
             return Err(Failure::usage(format!("`--{flag}` cannot be used with `windlass serve`"))
                 .with_hint("`windlass serve --help` lists the flags that apply to a study"));
@@ -99,8 +103,22 @@ pub(crate) fn new_plan(
         plan.cluster.shards_per_server =
             source.training.cluster.shards_per_server.unwrap_or(default_shards_per_server(&plan));
     }
+    script.map_or(Ok(()), |script| adopt_names(&mut plan, script))?;
     make_study(&mut plan)?;
     with_settings(plan, flags, given)
+}
+
+/// Gives the sites the class and feature names that the described script has declared.
+fn adopt_names(plan: &mut Plan, script: &ModelSpec) -> Outcome<()> {
+    let schema = &mut plan.data.schema;
+    if schema.classes.is_empty() {
+        schema.classes.clone_from(&script.classes);
+    } else if !script.classes.is_empty() && script.classes != schema.classes {
+        return Err(Failure::usage("`--classes` differs from the classes that the script declares")
+            .with_hint("omit the flag"));
+    }
+    schema.features.clone_from(&script.features);
+    Ok(())
 }
 
 /// Takes over a plan of `windlass plan`.
@@ -127,7 +145,7 @@ fn make_study(plan: &mut Plan) -> Outcome<()> {
         return Err(Failure::usage(
             "`--missing mean` would fill the sites' data with the means of the sample",
         )
-        .with_hint("have each site fill in its missing values"));
+        .with_hint("have each site pass it to `windlass site`"));
     }
     plan.study.get_or_insert_default();
     plan.topology = Default::default();

@@ -35,6 +35,12 @@ impl Plan {
         self.study.is_some_and(|study| study.is_combiner)
     }
 
+    /// Whether the sites' scripts pool their [calls before training](crate::wire::SetupCall). In a run that began
+    /// before format 10, each site has trained with its own values.
+    pub fn pools_setup(&self) -> bool {
+        self.study.is_some() && self.training.share.is_some() && self.format >= 10
+    }
+
     /// Returns a study's number of rounds, or of server steps in fedbuff. Returns `None` if the run is not a
     /// study.
     pub fn study_rounds(&self) -> Option<u64> {

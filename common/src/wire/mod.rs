@@ -13,6 +13,7 @@ mod reject;
 mod replica;
 mod rows;
 mod script;
+mod setup;
 mod status;
 mod study;
 
@@ -45,6 +46,7 @@ pub use script::{
     ControlRequest, ControlResponse, Fetch, ModelVariable, POST_KEY_BYTES_MAX, POST_KEYS_MAX,
     POST_VALUE_BYTES_MAX, POSTS_BYTES_MAX, PublicationId, RankNotice, STATE_BYTES_MAX, StageInfo, WorkCounts,
 };
+pub use setup::{SETUP_CALLS_MAX, SETUP_ELEMENTS_MAX, SetupAnswer, SetupCall};
 pub use status::{
     BlockedPull, CheckpointStatus, CompletedCheckpoint, Phase, ReplicaStatus, ShardStatus, Status,
     StudyProgress, Traffic, WorkerState, WorkerStatus,

@@ -16,6 +16,8 @@ use crate::plan::{FeatureScale, Schema};
 pub struct Moments {
     /// The number of examples, or 0 if they cannot be read.
     pub examples: u64,
+    /// The number of examples behind each feature's moments. It is 0 if they are withheld.
+    pub counts: Vec<u64>,
     /// The mean of each input feature.
     pub means: Vec<f64>,
     /// The population variances.
@@ -30,26 +32,43 @@ impl Moments {
 
     fn merge(mut self, other: Self) -> Self {
         self.examples = self.examples.saturating_add(other.examples);
-        let fraction = other.examples as f64 / self.examples as f64;
-        let own = self.means.iter_mut().zip(&mut self.variances);
-        for ((mean, variance), (other_mean, other_variance)) in
-            own.zip(other.means.iter().zip(other.variances))
-        {
-            let distance = other_mean - *mean;
-            *mean += fraction * distance;
-            *variance =
-                (1.0 - fraction) * (*variance + fraction * distance * distance) + fraction * other_variance;
+        for input in (0..self.counts.len()).filter(|&input| other.covers(input)) {
+            self.counts[input] = self.counts[input].saturating_add(other.counts[input]);
+            let fraction = other.counts[input] as f64 / self.counts[input] as f64;
+            let distance = other.means[input] - self.means[input];
+            self.means[input] += fraction * distance;
+            self.variances[input] = (1.0 - fraction)
+                * (self.variances[input] + fraction * distance * distance)
+                + fraction * other.variances[input];
         }
         self
     }
 
-    /// Sets a schema's scale so that it standardizes these examples. If there are no examples, the scale is
-    /// unchanged.
+    /// Whether there are moments of this feature.
+    pub fn covers(&self, input: usize) -> bool {
+        self.counts.get(input).is_some_and(|&count| count > 0)
+    }
+
+    /// Erases the moments of these features.
+    pub fn withhold(&mut self, inputs: impl IntoIterator<Item = usize>) {
+        for input in inputs {
+            if self.covers(input) {
+                (self.counts[input], self.means[input], self.variances[input]) = (0, 0.0, 0.0);
+            }
+        }
+    }
+
+    /// Sets a schema's scale so that it standardizes these examples. A feature without examples retains
+    /// its scale.
     pub fn standardize(&self, schema: &mut Schema) {
         schema.to_be_pooled = false;
         let indicators = schema.indicators();
         if let Some(scale) = schema.scale.as_mut().filter(|_| self.examples > 0) {
-            *scale = self.scale();
+            let pooled = self.scale();
+            for input in (0..scale.means.len()).filter(|&input| self.covers(input)) {
+                (scale.means[input], scale.deviations[input]) =
+                    (pooled.means[input], pooled.deviations[input]);
+            }
             scale.exempt(&indicators);
         }
     }

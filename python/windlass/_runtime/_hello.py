@@ -66,6 +66,13 @@ class Hello:
     sends_parameters: bool
     # Whether this process is a site of a study.
     is_site: bool
+    # Whether the launcher can pool means before training.
+    pools_setup: bool
+    # The fewest rows whose statistics may leave a site.
+    rows_min: int
+    # The names that a site's script must declare.
+    classes: list[str]
+    features: list[str]
     # Whether this worker has a launcher of its own, under `windlass join`.
     is_node: bool
     # Whether the servers' optimizer has weight decay.

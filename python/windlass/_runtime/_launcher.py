@@ -20,9 +20,10 @@ from .._errors import refused, with_hint
 from .._state import _random
 from .._state._table import Wanted
 from .._windlass import Client, Refused, StudyComplete, WindlassError
-from . import _exit, _island, _watchdog
+from . import _exit, _island, _names, _watchdog
 from ._federation import exit_after_study
 from ._hello import Hello
+from ._setup import Setup
 from ._sources import record_user_modules
 
 # The environment variable that holds the path of the launcher's socket.
@@ -65,6 +66,7 @@ class Launcher(Hello):
         # Whether the model that is being evaluated has embedding rows for `lookup_snapshot`.
         self.has_snapshot_rows = False
         self.has_joined = False
+        self.setup = Setup(self, self._request_setup)
         self.client: Client | None = None
         # Whether this worker trains on data that the other members of its run must not learn about.
         self.is_private = self.is_site
@@ -93,6 +95,14 @@ class Launcher(Hello):
             for part in json.dumps(message).encode() + b"\n", *payload:
                 self._socket.sendall(part)
 
+    def _request_setup(self, request: Any) -> Any:
+        with self._writing:
+            self._write({"setup": request})
+            reply = self._read()
+        if "refused" in reply:
+            raise Refused(reply["refused"])
+        return reply["agreed"]
+
     def warn(self, text: str) -> None:
         """Has the launcher show a warning."""
         if os.getpid() == self._process:
@@ -119,6 +129,7 @@ class Launcher(Hello):
         evaluate: Callable[[NDArray[np.float32]], Any],
     ) -> NoReturn:
         """Evaluates each set of parameters that the launcher sends, then exits the process."""
+        self.setup.on_join(examples=0)
         self._write({"variables": variables})
         while line := self._stream.readline():
             self.has_snapshot_rows = json.loads(line) == "evaluate_with_lookup"
@@ -133,6 +144,7 @@ class Launcher(Hello):
 
     def join_without_server(self, variables: Sequence[tuple[str, tuple[int, ...]]]) -> None:
         """Describes the model of a site that only validates `models_to_validate`."""
+        _names.check(self)
         self.has_joined = True
         self._write({"variables": variables})
         _random.make_unseeded_secret()
@@ -170,14 +182,16 @@ class Launcher(Hello):
             )
         if self.is_site and options.get("share") != "updates":
             raise refused(
-                "a site cannot use train_clients(), a Flower app or a process group",
+                "a site cannot use train_clients() or a Flower app",
                 hint="train one model in the script's own loop, with a join() or windlass.keras.Share",
             )
+        _names.check(self)
+        self.setup.on_join(options.get("examples", 0))
         self.has_joined = True
         record_user_modules()
         model = {"variables": variables, "untrained": untrained, "state_bytes": len(state)}
         pieces = values if isinstance(values, list) else [values]
-        self._write(model | options, *([*pieces, state] if self.sends_parameters else []))
+        self._write(model | _names.declared | options, *([*pieces, state] if self.sends_parameters else []))
         reply = self._read()
         if "refused" in reply:
             raise Refused(reply["refused"])

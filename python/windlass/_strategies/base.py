@@ -82,9 +82,15 @@ class Strategy(abc.ABC):
 
     def prepare(self) -> None:
         """Completes the setup. Call this before the first batch is loaded; further calls do nothing."""
+        self.launcher.setup.end()
         if not self._is_prepared:
             self._is_prepared = True
             self._prepare()
+
+    def prepare_in_join(self) -> None:
+        """Like `prepare`, for an adapter whose model is complete when it joins. Means may still follow."""
+        with self.launcher.setup.paused():
+            self.prepare()
 
     def _prepare(self) -> None:  # noqa: B027, optional
         """Reacts to what the script has done to its model since `start`."""

@@ -41,6 +41,10 @@ class LateValidation(Strategy):
             )
         self.launcher.join_without_server(self.variables.declared)
 
+    def prepare_in_join(self) -> None:
+        if not self.launcher.setup.has_more_means():
+            super().prepare_in_join()
+
     def _prepare(self) -> NoReturn:
         replica, models = self.replica, self.launcher.models_to_validate
         local_tensors, untrained = LocalTensors(replica, self.launcher.directory / SITE_DIRECTORY), {}

@@ -3,6 +3,7 @@
 import numpy as np
 
 from .._errors import note, warn
+from .._runtime._launcher import Launcher
 from .._state._replica import Named, Replica
 
 # How PyTorch, Keras and Flax name the statistics that training itself estimates.
@@ -17,8 +18,8 @@ class SiteScaling:
     The site keeps them in the first round, so that the server averages them like any other update.
     """
 
-    def __init__(self, replica: Replica, statistics: list[str], is_compressed: bool) -> None:
-        self._replica, self._is_compressed = replica, is_compressed
+    def __init__(self, replica: Replica, statistics: list[str], launcher: Launcher) -> None:
+        self._replica, self._launcher, self._is_compressed = replica, launcher, launcher.is_compressed
         arrays = replica.read([name for name in statistics if not any(part in name for part in _RUNNING)])
         # Zeros and ones are what a buffer holds until it is computed.
         self._own = {name: a.copy() for name, a in arrays.items() if a.any() and not (a == 1).all()}
@@ -28,12 +29,24 @@ class SiteScaling:
         if step >= 2:
             self._own = {}
         pulled = self._replica.read(self._own)
+        if 0 < self._launcher.setup.examples < self._launcher.rows_min:
+            self._withhold(pulled)
         if step == 0:
             self._keep_own(
                 {name: own for name, own in self._own.items() if not np.array_equal(own, pulled[name])}
             )
         elif step == 1 and not self._is_compressed:
             self._replica.write(self._variances_around(pulled))
+
+    def _withhold(self, pulled: Named) -> None:
+        """Forgets the statistics of this site's own few rows."""
+        for name in [name for name, own in self._own.items() if not self._launcher.setup.is_pooled(own)]:
+            if not np.array_equal(self._own.pop(name), pulled[name]):
+                warn(
+                    f"this site has fewer rows than `--min-rows`, so it does not send its {name}, and counts "
+                    "in the average with that of the study's initial model",
+                    hint="for exact statistics, compute them with windlass.mean() before join()",
+                )
 
     def _keep_own(self, differing: Named) -> None:
         if not differing:

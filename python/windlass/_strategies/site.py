@@ -26,7 +26,7 @@ class Site(Updates):
     """A site never replaces the server's model, and waits for the others only at the end of a round."""
 
     def start(self) -> None:
-        self._scaling = SiteScaling(self.replica, self.variables.statistics, self.launcher.is_compressed)
+        self._scaling = SiteScaling(self.replica, self.variables.statistics, self.launcher)
         try:
             super().start()
         except StudyComplete:
@@ -47,6 +47,12 @@ class Site(Updates):
         # After the last round, the server names no step. Resuming at step 0 would erase the saved positions.
         if not self._has_no_more_steps:
             super()._resume()
+
+    def prepare_in_join(self) -> None:
+        # A trained model expects features that are scaled with the means that the script has yet to ask for.
+        sees_trained_model = self._validates_only or self.step > 0 or self._has_no_more_steps
+        if not (sees_trained_model and self.launcher.setup.has_more_means()):
+            super().prepare_in_join()
 
     def _prepare(self) -> None:
         with self._unless_complete():

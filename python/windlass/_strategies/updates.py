@@ -249,8 +249,17 @@ class Updates(Pushing):
         elif self.replica.local and (round := self.client.model_round()) is not None:
             # Any round of a study may turn out to be the best. The site's launcher removes the others.
             self._local_tensors.save_round(round, retains_earlier=self.launcher.is_site)
-        if self.validate is not None:
-            self.client.report_validation(*run_validation(self.validate), is_final)
+        if self.validate is None:
+            return
+        examples, metrics = run_validation(self.validate)
+        if examples >= self.launcher.rows_min:
+            self.client.report_validation(examples, metrics, is_final)
+        elif examples:
+            warn(
+                "this site sends no validation metrics, because they cover fewer examples than "
+                f"`--min-rows {self.launcher.rows_min}`",
+                hint="validate on more examples, or lower the flag",
+            )
 
     def _merge_background_reply(self, local: Flat) -> bool:
         """Mixes the reply to a background push with the local progress. Returns whether there was one."""

@@ -55,7 +55,7 @@ class Training:
             validate=None if validate is None else lambda: validate(replica.tree()),
             local=local,
         )
-        strategy.prepare()
+        strategy.prepare_in_join()
         replica.progress = strategy.progress
         self.exchange = Exchange(strategy) if isinstance(strategy, Average) else None
         # The parameters that the script's next step starts from. With local steps, hashes replace them.

@@ -28,7 +28,8 @@ def evaluate(replica: KerasReplica, fit: Mapping[str, Any]) -> tuple[dict[str, f
         return_dict=True,
     )
     # A custom `test_step` may not count its examples.
-    examples = int(model._loss_tracker and to_numpy(model._loss_tracker.count) or 1)
+    rows = (getattr(fit["val_x"], "shape", None) or [1])[0]
+    examples = int(model._loss_tracker and to_numpy(model._loss_tracker.count) or rows)
     model.reset_metrics()
     replica.assign(variables, saved)
     metrics = {name: value for name, value in logs.items() if isinstance(value, float)}

@@ -11,8 +11,8 @@ use windlass_common::wire::{
     ControlResponse, Fetch, Group, InitialState, LogEntry, ModelChoice, ModelVariable, Moments, NodeSum,
     OnFinished, OpaqueSize, Outcome, PayloadSlice, Profile, ProfileSource, PublicationId, Pull, PullReply,
     Push, RankNotice, RegistryMessage, Reject, Report, ResumePoint, RowGradients, RowRequest, RunResult,
-    RunState, Segment, ServerMeter, ShardCommand, Signals, SiteActivity, Span, StageInfo, StopReason,
-    TableBlock, Traffic, Validation, WaitReason, Welcome, WorkCounts, WorkerReport,
+    RunState, Segment, ServerMeter, SetupAnswer, SetupCall, ShardCommand, Signals, SiteActivity, Span,
+    StageInfo, StopReason, TableBlock, Traffic, Validation, WaitReason, Welcome, WorkCounts, WorkerReport,
 };
 
 const SHARD: ShardId = ShardId(0);
@@ -79,7 +79,12 @@ fn to_coordinator() -> Vec<Body> {
         Body::Observe,
         Body::Watch,
         Body::WatchProfiles,
-        Body::DataMoments(Moments { examples: 2, means: vec![1.0, 2.0], variances: vec![3.0, 4.0] }),
+        Body::DataMoments(Moments {
+            examples: 2,
+            counts: vec![2, 2],
+            means: vec![1.0, 2.0],
+            variances: vec![3.0, 4.0],
+        }),
         Body::Heartbeat {
             step: STEP,
             local_steps: 3,
@@ -162,6 +167,13 @@ fn registry() -> Vec<RegistryMessage> {
         RegistryMessage::Poll { run: "default".into(), activity: SiteActivity::default() },
         RegistryMessage::State(RunState { result: Some(RunResult::default()), ..RunState::default() }),
         RegistryMessage::FetchModel { result: "id".into(), model: ModelChoice::Final },
+        RegistryMessage::Setup {
+            run: "default".into(),
+            index: 0,
+            call: Some(SetupCall::Mean { shape: vec![1], weight: 1.0, elements: vec![2.0] }),
+            activity: SiteActivity::default(),
+        },
+        RegistryMessage::SetupResult(SetupAnswer::default()),
         RegistryMessage::Model { payload_bytes: 0 },
         RegistryMessage::Evaluated { result: "id".into(), validations: vec![Validation::mean(1, [])] },
         RegistryMessage::HasModel { result: "id".into() },

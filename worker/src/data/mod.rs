@@ -33,6 +33,7 @@ mod record;
 mod record_reader;
 mod rows;
 mod scaling;
+mod site;
 mod source;
 mod split;
 mod stream;
@@ -60,13 +61,13 @@ use one_hot::OneHot;
 pub use overview::{Overview, select_columns};
 pub use partition::{FeatureNoise, partition_iid};
 pub use partitioned::PartitionedDataset;
-pub(crate) use planned::moments;
 pub use planned::{
     infer_columns, infer_table, load_for_plan, load_test_examples, load_unlabeled, load_unlabeled_with_ids,
     partition_for_plan, partition_for_worker,
 };
 pub(crate) use preload::{Preload, load_with_preload};
 pub use scaling::Scaling;
+pub use site::SiteDataOptions;
 pub use stream::ExampleStream;
 
 // Earlier names, which released programs may use.

@@ -4,7 +4,6 @@ use std::path::Path;
 
 use windlass_common::ids::WorkerId;
 use windlass_common::plan::{Partition, Plan};
-use windlass_common::wire::Moments;
 
 use super::inference::{Extent, Inference, InferredColumn, infer};
 use super::partition::{ClientPartitions, DataPartitionError, hold_out, partition_dataset};
@@ -50,22 +49,6 @@ pub fn infer_columns(plan: &Plan, path: &Path) -> Result<Vec<InferredColumn>, Da
 /// In the same cases as [`infer_columns`].
 pub fn infer_table(plan: &Plan, file: &Path, extent: Extent) -> Result<Inference, DataError> {
     infer(file, ColumnOptions::from_plan(plan), extent)
-}
-
-/// Computes the feature means and variances of a site's training examples. The moments of all sites are
-/// pooled into a common feature scale.
-///
-/// # Errors
-/// In the same cases as [`load_for_plan`].
-pub(crate) fn moments(plan: &Plan, path: &Path) -> Result<Moments, DataError> {
-    let mut moments = load_for_plan(plan, path)?.train.moments();
-    // Indicators are not scaled, and their means would reveal how often each category occurs at this site.
-    for input in plan.data.schema.indicators() {
-        if let Some((mean, variance)) = moments.means.get_mut(input).zip(moments.variances.get_mut(input)) {
-            (*mean, *variance) = (0.0, 0.0);
-        }
-    }
-    Ok(moments)
 }
 
 /// Loads evaluation examples for a model whose plan lists its classes. `path` is either a CSV file, which is

@@ -50,27 +50,31 @@ impl Dataset {
         }
     }
 
-    /// The mean and the variance of each feature.
+    /// The mean and the variance of each feature. Missing cells, which are NaN, do not count.
     pub(super) fn moments(&self) -> Moments {
         let Some(rows) = self.input_rows() else { return Moments::default() };
-        let first = rows.clone().next().unwrap_or_default();
-        // Accumulate differences from the first example. Squaring the raw features would lose precision for
-        // large values with a small spread, such as years.
-        let mut sums = vec![(0.0, 0.0); self.feature_count];
+        // Accumulate differences from a feature's first value. Squaring the raw features would lose precision
+        // for large values with a small spread, such as years.
+        let mut sums = vec![(0_u64, 0.0, 0.0, 0.0); self.feature_count];
         for example in rows {
-            for (((sum, squares), value), first) in sums.iter_mut().zip(&*example).zip(&*first) {
-                let distance = f64::from(*value) - f64::from(*first);
+            let present = sums.iter_mut().zip(&*example).filter(|(_, value)| !value.is_nan());
+            for ((count, first, sum, squares), &value) in present {
+                if *count == 0 {
+                    *first = f64::from(value);
+                }
+                let distance = f64::from(value) - *first;
+                *count += 1;
                 *sum += distance;
                 *squares += distance * distance;
             }
         }
-        let examples = self.len() as f64;
-        let feature_moments = |((sum, squares), first): ((f64, f64), &f32)| {
+        let feature_moments = |(count, first, sum, squares): (u64, f64, f64, f64)| {
+            let examples = count.max(1) as f64;
             let shift = sum / examples;
-            (f64::from(*first) + shift, (squares / examples - shift * shift).max(0.0))
+            (count, first + shift, (squares / examples - shift * shift).max(0.0))
         };
-        let (means, variances) = sums.into_iter().zip(&*first).map(feature_moments).unzip();
-        Moments { examples: self.len() as u64, means, variances }
+        let (counts, means, variances) = sums.into_iter().map(feature_moments).collect();
+        Moments { examples: self.len() as u64, counts, means, variances }
     }
 
     /// Scales the features in place. Byte features are left unchanged.

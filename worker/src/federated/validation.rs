@@ -12,14 +12,24 @@ use crate::models::Model;
 
 /// Evaluates models on a site's held-out examples, which are scaled like its training examples.
 #[derive(Debug)]
-pub(crate) struct Validator(Dataset);
+pub(crate) struct Validator {
+    examples: Dataset,
+    /// Whether there are enough examples for their metrics to leave the site.
+    may_report: bool,
+}
 
 impl Validator {
-    pub(crate) fn new(plan: &Plan, mut examples: Dataset) -> Self {
+    pub(crate) fn new(plan: &Plan, mut examples: Dataset, rows_min: u64) -> Self {
         if let Some(scale) = &plan.data.schema.scale {
             examples.apply(scale);
         }
-        Self(examples)
+        let may_report = examples.len() as u64 >= rows_min;
+        if !may_report {
+            tracing::warn!(
+                "this site sends no validation metrics, because it has fewer test rows than `--min-rows {rows_min}`"
+            );
+        }
+        Self { examples, may_report }
     }
 
     /// Evaluates a global model, and reports its metrics.
@@ -30,11 +40,14 @@ impl Validator {
         parameters: &[f32],
         is_final: bool,
     ) -> Result<(), ClientError> {
-        let metrics = validation_metrics(model, parameters, &self.0);
+        let metrics = validation_metrics(model, parameters, &self.examples);
         let [accuracy, loss, auc] = [ACCURACY, LOSS, AUC]
             .map(|wanted| metrics.iter().find(|(name, _)| name == wanted).map(|&(_, value)| value));
         tracing::info!(accuracy, loss, auc, is_final, "validated the global model");
-        client.report_validation(self.0.len() as u64, metrics, is_final)
+        if !self.may_report {
+            return Ok(());
+        }
+        client.report_validation(self.examples.len() as u64, metrics, is_final)
     }
 
     /// Waits for the final model and evaluates it. Returns the next step instead if a restarted server

@@ -31,6 +31,13 @@ pub(super) struct Hello {
     clients: u32,
     /// Whether it is a site of a study. One that sends its parameters is being described.
     is_site: bool,
+    /// Whether this launcher can pool means before training.
+    pub(super) pools_setup: bool,
+    /// The fewest rows whose statistics may leave a site.
+    rows_min: u64,
+    /// The names that a site's script must declare.
+    classes: Vec<String>,
+    features: Vec<String>,
     /// Whether the worker is on one of several nodes, whose files may differ.
     is_node: bool,
     /// Whether the servers' optimizer has weight decay.
@@ -99,6 +106,10 @@ impl Hello {
             partition: plan.clients.partition.to_string(),
             clients: plan.cluster.workers_max(),
             is_site: false,
+            pools_setup: plan.study.map_or(options.node.is_none(), |_| plan.pools_setup()),
+            rows_min: options.rows_min,
+            classes: plan.data.schema.classes.clone(),
+            features: plan.data.schema.features.clone(),
             is_node: options.node.is_some() || options.cluster.is_some(),
             has_weight_decay: { plan.optimizer }.weight_decay_mut().is_some_and(|decay| *decay != 0.0),
             is_elastic: plan.cluster.membership != Membership::Fixed,

@@ -8,6 +8,7 @@ mod hello;
 mod options;
 mod requests;
 mod resources;
+mod setup;
 mod socket;
 mod spool;
 pub(crate) mod worker_processes;
@@ -40,6 +41,7 @@ use evaluator::ScriptEvaluator;
 use hello::Hello;
 pub(super) use options::ScriptOptions;
 use requests::Requests;
+pub(super) use setup::ScriptSetup;
 pub(super) use socket::Admission;
 pub(crate) use socket::Declared;
 use socket::Sockets;
@@ -93,7 +95,7 @@ impl ScriptWorkers {
         let node = options.node.as_ref();
         let workers = match node {
             Some(node) => Vec::from_iter(node.worker()),
-            None if options.is_site => vec![WorkerId(0)],
+            None if options.is_site || options.is_inspected => vec![WorkerId(0)],
             None => plan.cluster.worker_ids().collect(),
         };
         let directory = tempfile::Builder::new().prefix("windlass-").tempdir();
@@ -103,7 +105,9 @@ impl ScriptWorkers {
             *result = preserve(result, directory.path())?;
         }
         let hello = Hello::new(plan, run, &options);
-        let requests = Arc::new(Requests::new(run, &plan.cluster, options.restarts));
+        let setup =
+            plan.study.map_or_else(|| ScriptSetup::among(workers.len() as u32), |_| ScriptSetup::default());
+        let requests = Arc::new(Requests::new(run, &plan.cluster, options.restarts, setup));
         let greetings = workers.iter().map(|&worker| hello.for_worker(worker, &options)).collect();
         let sockets = Sockets::listen(directory.path(), run, greetings, &requests)?;
         let script = Script {
@@ -189,6 +193,11 @@ impl Script {
             "call windlass.torch.join, windlass.jax.join, windlass.join or windlass.train_clients, use the \
              windlass.keras.Share callback, or run a PyTorch script with `python -m windlass`",
         )
+    }
+
+    /// The script's calls before training, if its run pools them.
+    pub(super) fn setup(&self) -> Option<ScriptSetup> {
+        self.hello.pools_setup.then(|| self.requests.setup.clone())
     }
 
     /// Tells the script of a site where its server is.
@@ -369,9 +378,8 @@ pub(crate) async fn inspect(
 ) -> Outcome<ModelSpec> {
     let logs =
         tempfile::tempdir().or_fail(Exit::System, "could not create a directory for the script's logs")?;
-    let options = ScriptOptions { nproc_per_worker, ..ScriptOptions::default() };
+    let options = ScriptOptions { nproc_per_worker, is_inspected: true, ..ScriptOptions::default() };
     let mut workers = ScriptWorkers::new(command, draft, logs.path(), options)?;
-    workers.script.workers.truncate(1);
     let declared = workers.declare(interrupts).await?;
     workers.children.kill().await;
     Ok(declared.spec)

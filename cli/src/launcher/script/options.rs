@@ -28,6 +28,10 @@ pub(crate) struct ScriptOptions {
     pub(super) client_updates: Option<u64>,
     /// Whether the script is a site of a study, or is described for one. It then sees no other worker.
     pub(super) is_site: bool,
+    /// Whether only worker 0 runs, until it declares its model.
+    pub(super) is_inspected: bool,
+    /// The value of a site's `--min-rows`.
+    pub(super) rows_min: u64,
     pub(super) site_directory: Option<PathBuf>,
     pub(super) models_to_validate: Vec<(u64, PathBuf)>,
 }
@@ -71,6 +75,11 @@ impl ScriptOptions {
     /// Has a site's script validate these model files of these rounds, instead of training.
     pub(crate) fn validating(self, models_to_validate: Vec<(u64, PathBuf)>) -> Self {
         Self { models_to_validate, ..self }
+    }
+
+    /// Withholds statistics of fewer rows.
+    pub(crate) fn with_rows_min(self, rows_min: u64) -> Self {
+        Self { rows_min, ..self }
     }
 
     /// Starts from this model file, if there is one.

@@ -11,10 +11,12 @@ use serde::Deserialize;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use windlass_common::plan::Cluster;
+use windlass_common::wire::SetupCall;
 use windlass_common::wire::Validation;
 use windlass_transport::Role;
 use xxhash_rust::xxh3::xxh3_64;
 
+use super::setup::{ScriptSetup, SetupRequest};
 use crate::config::ModelSpec;
 use crate::launcher::children::log_file;
 use crate::ui::remark;
@@ -31,6 +33,7 @@ const STABLE_AFTER: Duration = Duration::from_secs(600);
 #[serde(rename_all = "lowercase")]
 pub(super) enum Request {
     Warning(String),
+    Setup(SetupRequest),
     /// The results for the models of a complete run.
     Validated(Vec<Validation>),
     /// The process is about to kill itself, and wants to be started again.
@@ -42,6 +45,7 @@ pub(super) enum Request {
 /// What the processes on this node have requested in this launch.
 #[derive(Debug)]
 pub(super) struct Requests {
+    pub(super) setup: ScriptSetup,
     run: PathBuf,
     restarts_max: u32,
     /// The hashes of the warnings that have been shown.
@@ -66,13 +70,13 @@ struct History {
 
 impl Requests {
     /// `restarts` is the value of `--restarts`.
-    pub(super) fn new(run: &Path, cluster: &Cluster, restarts: u32) -> Self {
+    pub(super) fn new(run: &Path, cluster: &Cluster, restarts: u32, setup: ScriptSetup) -> Self {
         // In an averaging run, every worker restarts when any process is lost, or when a worker starts over.
         let explained =
             restarts.saturating_mul(cluster.workers + cluster.servers).saturating_add(cluster.workers);
         let restarts_max = explained.saturating_add(SPARE_RESTARTS);
         let (shown, processes, model, validations) = Default::default();
-        Self { run: run.to_owned(), restarts_max, shown, processes, model, validations }
+        Self { setup, run: run.to_owned(), restarts_max, shown, processes, model, validations }
     }
 
     /// Records that a process is about to start.
@@ -83,6 +87,7 @@ impl Requests {
     }
 
     pub(super) fn on_declaration(&self, role: Role, model: &ModelSpec) {
+        self.setup.record(role, SetupCall::Join);
         self.model.send_replace(Some(model.clone()));
         self.processes.lock().entry(role).or_default().has_declared.send_replace(true);
     }
@@ -104,6 +109,7 @@ impl Requests {
 
     /// Records that a process has connected, and returns whether it starts over.
     pub(super) fn on_connect(&self, role: Role) -> bool {
+        self.setup.on_connect(role);
         let mut processes = self.processes.lock();
         let history = processes.entry(role).or_default();
         history.connected_at = Some(Instant::now());
@@ -168,7 +174,7 @@ mod tests {
     const WORKER: Role = Role::Worker(WorkerId(0));
 
     fn requests() -> Requests {
-        Requests::new(Path::new("run"), &plan_of_model("softmax", 1, 1).cluster, 2)
+        Requests::new(Path::new("run"), &plan_of_model("softmax", 1, 1).cluster, 2, ScriptSetup::default())
     }
 
     #[test]

@@ -38,6 +38,8 @@ enum Answer {
     Admitted(Admission),
     Refused(String),
     Restarting(bool),
+    /// The result of a setup call, which has elements if it is a mean.
+    Agreed(Option<Vec<u64>>),
     Recorded(bool),
 }
 
@@ -231,6 +233,15 @@ impl<'a> Connection<'a> {
                 *self.requests.validations.lock() = Some(validations);
                 self.write(&Answer::Recorded(true)).await?;
             }
+            Ok(Request::Setup(request)) => {
+                let (setup, role) = (&self.requests.setup, self.role);
+                let answer = tokio::select! {
+                    answer = setup.answer(role, request) => answer,
+                    // The next process needs this socket.
+                    Ok(false) | Err(_) = self.has_more() => return Err(io::ErrorKind::UnexpectedEof.into()),
+                };
+                self.write(&answer.map_or_else(Answer::Refused, Answer::Agreed)).await?;
+            }
             Ok(Request::Restart { start_over }) => {
                 // The process waits for the answer, so the request is known before its exit is.
                 self.requests.on_restart(self.role, start_over);
@@ -290,7 +301,7 @@ mod tests {
         let (run, plan) = (tempfile::tempdir().unwrap(), script_plan("", "average"));
         std::fs::create_dir(run.path().join(LOGS)).unwrap();
         let hello = Hello::new(&plan, run.path(), &ScriptOptions::default().starting(None));
-        let requests = Arc::new(Requests::new(run.path(), &plan.cluster, 0));
+        let requests = Arc::new(Requests::new(run.path(), &plan.cluster, 0, Default::default()));
         let sockets = Sockets::listen(
             run.path(),
             run.path(),

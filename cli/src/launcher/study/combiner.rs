@@ -18,6 +18,7 @@ use windlass_worker::client::{JoinOptions, report_moments};
 use super::delivery::{enter_run_unless_done, receive, stored_result, wait_for_next_run};
 use super::results::{Results, offer_of};
 use super::server::Server;
+use super::setup::relay_calls;
 use super::uplink::Uplink;
 use super::{CONNECT_TIMEOUT, failure, load_invitation};
 use crate::args::{Given, ServeFlags};
@@ -175,7 +176,11 @@ impl Combiner<'_> {
             server.gate.best_rounds().send_replace(state.best_rounds.clone());
             *activity.lock()
         };
-        let (mut local, mut download) = (Box::pin(local), Box::pin(receive(&mut self.member, on_poll)));
+        let download = async {
+            relay_calls(&server.gate, &plan, &mut self.member, on_poll).await?;
+            receive(&mut self.member, on_poll).await
+        };
+        let (mut local, mut download) = (Box::pin(local), Box::pin(download));
         tokio::select! {
             ended = &mut local => {
                 ended?;

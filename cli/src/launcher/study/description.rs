@@ -38,6 +38,11 @@ struct Metadata {
     knows_examples: bool,
     /// The variable for each name in the model file. Tied tensors have several names.
     saved: BTreeMap<String, String>,
+    /// The names from `windlass.declare`.
+    #[serde(default)]
+    classes: Vec<String>,
+    #[serde(default)]
+    features: Vec<String>,
 }
 
 /// A script's model, in memory.
@@ -67,6 +72,8 @@ pub(crate) fn write(out: &Path, declared: &Declared, others: &Path) -> Outcome<(
             untrained: spec.untrained.clone(),
             knows_examples: spec.examples > 0,
             saved: spec.saved.clone(),
+            classes: spec.classes.clone(),
+            features: spec.features.clone(),
         };
         save(out, tensors, (KEY, serde_json::to_string(&metadata)?))
     };
@@ -110,7 +117,7 @@ impl Description {
 
     /// What the script would declare to a launcher.
     pub(crate) fn spec(&self) -> ModelSpec {
-        let (Metadata { variables, updates, untrained, knows_examples, .. }, tensors) =
+        let (Metadata { variables, updates, untrained, knows_examples, classes, features, .. }, tensors) =
             (&self.metadata, self.tensors());
         let variable = |name: &String| {
             let shape = Vec::from_iter(tensors.tensor(name).ok()?.shape().iter().map(|&size| size as u64));
@@ -121,6 +128,8 @@ impl Description {
             updates: updates.clone(),
             untrained: untrained.clone(),
             examples: (*knows_examples).into(),
+            classes: classes.clone(),
+            features: features.clone(),
             share: Some(ShareStrategy::Updates),
             // The flags decide this later.
             rounds: Some(1),

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use tokio::task::block_in_place;
 use windlass_common::exit::Exit;
 use windlass_common::plan::Plan;
-use windlass_common::wire::{RunResult, Validation};
+use windlass_common::wire::{RunResult, SiteActivity, Validation};
 use windlass_study::Member;
 use windlass_worker::data::Dataset;
 use windlass_worker::federated::validation_metrics;
@@ -13,7 +13,8 @@ use windlass_worker::models::by_name;
 
 use super::delivery::stored_result;
 use super::failure;
-use super::site::load_held_out;
+use super::setup::send_calls;
+use super::site_data::load_held_out;
 use super::trainer::Trainer;
 use crate::args::SiteFlags;
 use crate::error::{Failure, OrExit, Outcome};
@@ -37,14 +38,26 @@ pub(super) async fn validate(
         Vec::from_iter(result.models().map(|(model, round)| (round, directory.join(model.file_name()))));
     let validations = match &flags.data {
         Some(data) => block_in_place(|| {
-            evaluate_built_in(&plan, &models, &load_held_out(&plan, data, member.state().is_trainer)?)
+            evaluate_built_in(&plan, &models, &load_held_out(&plan, data, flags, member.state().is_trainer)?)
         })?,
-        None => slot.insert(Trainer::for_validation(&plan, &directory, flags, models)?).validate().await?,
+        None => {
+            let trainer = slot.insert(Trainer::for_validation(&plan, &directory, flags, models)?);
+            send_calls(trainer.setup(), member, |_| SiteActivity::default()).await?;
+            trainer.validate().await?
+        }
     };
     for ((model, _), Validation { examples, metrics, .. }) in result.models().zip(&validations) {
         let metrics =
             Vec::from_iter(metrics.iter().map(|(name, value)| format!("{name} {value:.4}"))).join(", ");
         remark(&format!("validated {} on {}: {metrics}", model.file_name(), pluralize(*examples, "example")));
+    }
+    if validations.iter().any(|validation| validation.examples < flags.min_rows) {
+        remark(&format!(
+            "warning: this site sends no validation metrics, because they cover fewer examples than `--min-rows {}`\n\
+             hint: validate on more examples, or lower the flag",
+            flags.min_rows
+        ));
+        return Ok(());
     }
     match member.report_validations(result, validations).await.map_err(failure)? {
         true => Ok(()),

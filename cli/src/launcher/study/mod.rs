@@ -11,7 +11,9 @@ mod progress;
 mod results;
 pub(crate) mod run_flags;
 pub(crate) mod server;
+mod setup;
 pub(crate) mod site;
+mod site_data;
 mod trainer;
 mod uplink;
 

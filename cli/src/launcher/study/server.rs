@@ -12,7 +12,9 @@ use windlass_common::exit::Exit;
 use windlass_common::plan::{KEEP_ALL, Mode, Plan};
 use windlass_common::wire::{Moments, Status};
 use windlass_ps::study::{GlobalModel, StudyLink, StudyReport, pool_site_statistics, serve_study};
-use windlass_study::{DEFAULT_RUN, Gate, GateOptions, Offer, StudyDirectory, check_address, run_directory};
+use windlass_study::{
+    DEFAULT_RUN, Gate, GateOptions, Offer, SetupPool, StudyDirectory, check_address, run_directory,
+};
 use windlass_transport::tunnel::WebCertificate;
 use windlass_transport::{CongestionControl, Identity, Limits};
 use windlass_worker::observer::{Observer, StatusEvent};
@@ -23,6 +25,7 @@ use super::preparation::start_from;
 use super::progress::{Narrator, report_waits};
 use super::results::Results;
 use super::run_flags::RunFlags;
+use super::setup::pool_calls;
 use super::{INITIAL_FILE, failure, print_result};
 use crate::args::ServeFlags;
 use crate::error::{Failure, OrExit, Outcome, interrupted};
@@ -80,7 +83,10 @@ pub(crate) async fn serve(
             if let Some(file) = initial.filter(|_| !directory.join(EVENTS_FILE).exists()) {
                 block_in_place(|| start_from(&file, description.as_deref(), directory, &plan))?;
             }
-            server.train(&plan, pooled, description.clone(), None).await?;
+            tokio::select! {
+                trained = server.train(&plan, pooled, description.clone(), None) => trained?,
+                failed = pool_calls(&server.gate, &plan) => match failed? {},
+            }
         }
         description.iter().try_for_each(|description| description.complete(&directory.join(MODEL_FILE)))?;
         Results::open(directory, &plan, None).finish(&run.name)
@@ -121,6 +127,7 @@ impl Server {
                 .or_exit(Exit::Input)?,
             certificate_lifetime: flags.certificate_lifetime.unwrap_or(CERTIFICATE_LIFETIME),
             allows_validators: matches!(plan.mode, Mode::Fedavg(_)),
+            setup: SetupPool::open(&run_directory(&flags.study, run)).map_err(failure)?,
             notify: remark,
         };
         let (directory, identity) = (run_directory(&flags.study, run), study.observer().map_err(failure)?);

@@ -10,15 +10,16 @@ use windlass_common::exit::Exit;
 use windlass_common::plan::{CUSTOM_MODEL, Mode, Plan};
 use windlass_common::wire::{RunResult, RunState, SiteActivity};
 use windlass_study::{DEFAULT_RUN, Invitation, Member, run_directory};
-use windlass_worker::data::{self, DataError, Dataset};
 
 use super::delivery::{enter_run, enter_run_unless_done, receive, stored_result, wait_for_next_run};
+use super::setup::send_calls;
+use super::site_data::{load_held_out, save_local_plan};
 use super::trainer::Trainer;
 use super::{failure, late_validation, local_tensors, print_result};
 use crate::args::SiteFlags;
 use crate::error::{Failure, Outcome, interrupted};
 use crate::launcher::signals::Interrupts;
-use crate::ui::{remark, warn_about};
+use crate::ui::remark;
 
 /// How long the process gets to exit after SIGTERM.
 const GRACE_PERIOD: Duration = Duration::from_secs(5);
@@ -113,9 +114,10 @@ async fn take_part(
     }
     if let Some(data) = &flags.data {
         // The worker would report a problem only once the other sites are ready.
-        block_in_place(|| load_held_out(plan, data, !flags.validate_only))?;
+        block_in_place(|| load_held_out(plan, data, flags, !flags.validate_only))?;
     }
     let trainer = slot.insert(Trainer::new(member, plan, root, flags)?);
+    let setup = trainer.setup();
     let is_script = flags.data.is_none();
     let is_training = Cell::new(true);
     let mut training = Box::pin(async {
@@ -127,7 +129,10 @@ async fn take_part(
         local_tensors::prune(&directory, &state.best_rounds);
         SiteActivity { is_training: is_training.get(), ..SiteActivity::default() }
     };
-    let mut receiving = Box::pin(receive(member, activity));
+    let mut receiving = Box::pin(async {
+        send_calls(setup, member, activity).await?;
+        receive(member, activity).await
+    });
     let (result, trained) = tokio::select! {
         received = &mut receiving => {
             let result = received?;
@@ -145,7 +150,7 @@ async fn take_part(
     // The server need not wait for the rest of a script, unless a validation is still to come.
     let is_confirmed = !owes_validation(member, flags);
     if is_confirmed {
-        confirm(member, &result).await?;
+        confirm(member, &result, flags).await?;
     }
     match trained {
         Some(Err(failure)) if failure.exit == Exit::Input => return Err(failure),
@@ -172,17 +177,17 @@ async fn conclude(
         late_validation::validate(member, result, flags, slot).await?;
     }
     local_tensors::settle(&member.run_directory(), result, member.state())?;
-    confirm(member, result).await
+    confirm(member, result, flags).await
 }
 
 fn owes_validation(member: &Member, flags: &SiteFlags) -> bool {
     flags.validate_only && !member.state().has_validated
 }
 
-async fn confirm(member: &mut Member, result: &RunResult) -> Outcome<()> {
+async fn confirm(member: &mut Member, result: &RunResult, flags: &SiteFlags) -> Outcome<()> {
     late_validation::save_receipt(member, result)?;
     member.confirm(result).await;
-    Ok(())
+    block_in_place(|| save_local_plan(&member.run_directory(), flags, member.state().is_trainer))
 }
 
 fn check_workload(plan: &Plan, flags: &SiteFlags) -> Outcome<()> {
@@ -195,29 +200,4 @@ fn check_workload(plan: &Plan, flags: &SiteFlags) -> Outcome<()> {
         }
         _ => Ok(()),
     }
-}
-
-/// Loads the data of a built-in model, and returns the examples that this site does not train on.
-pub(super) fn load_held_out(plan: &Plan, path: &Path, is_trainer: bool) -> Outcome<Dataset> {
-    let loaded = match is_trainer {
-        true => data::load_for_plan(plan, path)
-            .inspect(|data| warn_about([&data.train, &data.test]))
-            .map(|data| data.test),
-        false => data::load_test_examples(plan, path).inspect(|test| warn_about([test])),
-    };
-    loaded.map_err(|error| match error {
-        // Their own hints name flags that a site does not have.
-        DataError::Cell { .. } | DataError::NoValue { .. } | DataError::Undecided { .. } => {
-            let message = error.to_string();
-            Failure::new(Exit::Input, message.rsplit_once("; hint: ").map_or(&*message, |(problem, _)| problem))
-                .with_hint("a study needs an unambiguous value in every numeric or boolean cell; correct the file, and repeat the command")
-        }
-        DataError::UnknownColumn { .. } | DataError::MissingColumn { .. } => Failure::of(Exit::Input, error)
-            .with_hint(format!(
-                "the study's columns are {} and {}",
-                plan.data.schema.features.join(", "),
-                plan.data.label_column
-            )),
-        _ => Failure::of(Exit::Input, error),
-    })
 }

@@ -14,12 +14,12 @@ use windlass_study::Member;
 use windlass_transport::Role;
 
 use super::CONNECT_TIMEOUT;
-use crate::args::SiteFlags;
+use crate::args::{MissingFlag, SiteFlags};
 use crate::config::Workload;
 use crate::error::{Failure, Outcome};
 use crate::launcher::children::{Children, Exited, Program};
 use crate::launcher::programs::Programs;
-use crate::launcher::script::{Admission, Script, ScriptOptions, ScriptWorkers};
+use crate::launcher::script::{Admission, Script, ScriptOptions, ScriptSetup, ScriptWorkers};
 use crate::ui::remark;
 
 /// A site's process has rank 0, whatever its slot in the study is.
@@ -49,10 +49,13 @@ impl Trainer {
             connect_timeout_s: CONNECT_TIMEOUT.as_secs(),
         };
         let (children, source) = match &flags.data {
-            Some(data) => (Children::new(directory)?, Source::BuiltIn(built_in(admission, data.clone())?)),
+            Some(data) => {
+                (Children::new(directory)?, Source::BuiltIn(built_in(admission, data.clone(), flags)?))
+            }
             None => {
                 let options = ScriptOptions::for_site(flags.restarts, flags.processes.nproc_per_worker)
-                    .with_site_directory(root);
+                    .with_site_directory(root)
+                    .with_rows_min(flags.min_rows);
                 let ScriptWorkers { children, script } =
                     ScriptWorkers::new(&flags.command, plan, directory, options)?;
                 script.admit_site(WORKER, admission);
@@ -87,6 +90,14 @@ impl Trainer {
             Failure::new(Exit::Run, "the script exited without validating the models")
                 .with_hint("let it reach its training loop, or call finish()")
         })
+    }
+
+    /// The calls of its script before training, if the run pools them.
+    pub(super) fn setup(&self) -> Option<ScriptSetup> {
+        match &self.source {
+            Source::Script(script) => script.setup(),
+            Source::BuiltIn(_) => None,
+        }
     }
 
     /// Runs the process until it succeeds, or fails in a way that a restart would repeat.
@@ -136,15 +147,21 @@ impl Trainer {
     }
 }
 
-fn built_in(admission: Admission, data: PathBuf) -> Outcome<Program> {
-    let flags: [(&str, OsString); 4] = [
+fn built_in(admission: Admission, data: PathBuf, site: &SiteFlags) -> Outcome<Program> {
+    let flags: [(&str, OsString); 5] = [
+        ("--min-rows", site.min_rows.to_string().into()),
         ("--identity", admission.identity.into()),
         ("--coordinator", admission.coordinator.into()),
         ("--connect-timeout", "24h".into()),
         ("--data", std::path::absolute(&data).unwrap_or(data).into()),
     ];
-    let arguments =
-        flags.into_iter().flat_map(|(flag, value)| [flag.into(), value]).chain(["--exit-with-stdin".into()]);
+    let arguments = flags
+        .into_iter()
+        .flat_map(|(flag, value)| [flag.into(), value])
+        .chain(site.drop_column.iter().map(|column| format!("--drop-column={column}").into()))
+        .chain((site.missing == MissingFlag::Mean).then(|| "--fill-missing".into()))
+        .chain(site.validate_only.then(|| "--validate-only".into()))
+        .chain(["--exit-with-stdin".into()]);
     let log = std::env::var_os(LOG_VARIABLE).unwrap_or_else(|| "warn,windlass_worker::federated=info".into());
     Ok(Program {
         file: Programs::find(&Workload::BuiltIn)?.worker,

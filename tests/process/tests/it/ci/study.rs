@@ -33,7 +33,7 @@ const STRANGERS: usize = 1000;
 fn allowed(role: Role, stream: Stream) -> &'static str {
     match (role, stream) {
         (Role::Invite(_), Stream::Registry) => "Enroll",
-        (Role::Worker(_), Stream::Registry) => "Enroll Poll FetchModel Evaluated HasModel",
+        (Role::Worker(_), Stream::Registry) => "Enroll Poll Setup FetchModel Evaluated HasModel",
         (Role::Worker(_), Stream::Pooling) => "JoinWorker Starting DataMoments Abort",
         (Role::Worker(_), Stream::Control) => {
             "JoinWorker Loaded Heartbeat Metrics Validated Done Leave Dropped NonFinite Abort Open OpenCalls"

@@ -1,0 +1,35 @@
+"""Declares what a script's labels and inputs stand for."""
+
+from collections.abc import Iterable, Mapping, Set
+from typing import Any
+
+from ._errors import refused
+from ._runtime import _names
+
+
+def declare(*, classes: Iterable[Any] | None = None, features: Iterable[Any] | None = None) -> None:
+    """Names the script's classes and features, so that all sites of a study encode their data alike.
+
+    `windlass describe` records the names. A site that declares other ones, or another order, fails before it
+    sends anything, with an error that lists those of the study. Outside a study, they are not compared.
+
+    Args:
+        classes: The name of each label, in the order of the model's outputs.
+        features: The name of each input, in order.
+
+    Raises:
+        Refused: If a list is empty, unordered or has duplicates, or if the script has already joined or
+            called `windlass.mean`.
+
+    Example:
+        windlass.declare(classes=encoder.classes_, features=frame.columns)
+    """
+    if _names.are_fixed:
+        raise refused("windlass.declare() was called too late", hint="call it before join() and mean()")
+    for kind, given in ("classes", classes), ("features", features):
+        if given is None:
+            continue
+        names = [str(name) for name in given]
+        if isinstance(given, str | Set | Mapping) or not 0 < len(names) == len(set(names)):
+            raise refused(f"declare() got invalid {kind}", hint="pass a list that has each name once")
+        _names.declared[kind] = names
