@@ -41,6 +41,9 @@ pub enum StudyError {
     /// The server cannot be reached at the moment.
     #[error("{0}")]
     Unreachable(String),
+    /// A certificate's validity has not begun, so some clock is wrong.
+    #[error("{0}")]
+    NotYetValid(String),
     /// A key or a certificate cannot be used.
     #[error(transparent)]
     Identity(#[from] IdentityError),
@@ -54,7 +57,9 @@ impl StudyError {
     pub fn exit(&self) -> Exit {
         match self {
             Self::File { action: "write", .. } => Exit::System,
-            Self::File { .. } | Self::Invalid { .. } | Self::Identity(_) => Exit::Input,
+            Self::File { .. } | Self::Invalid { .. } | Self::NotYetValid(_) | Self::Identity(_) => {
+                Exit::Input
+            }
             Self::Usage(_) => Exit::Usage,
             Self::Rejected(_) | Self::OtherRun(_) => Exit::Run,
             Self::Unreachable(_) | Self::Transport(_) => Exit::Network,

@@ -4,10 +4,11 @@ use std::fmt;
 use std::path::Path;
 
 use serde::{Deserialize, Serialize};
-use windlass_transport::{Identity, IdentityError};
+use windlass_transport::Identity;
 
 use crate::error::StudyError;
 use crate::files;
+use crate::validity::{self, INVITE_AGAIN};
 
 /// The version of the file.
 pub(crate) const FORMAT: u32 = 1;
@@ -85,16 +86,14 @@ impl Invitation {
     /// # Errors
     /// If it has expired or is damaged.
     pub fn identity(&self) -> Result<Identity, StudyError> {
+        let subject = format!("the invitation of {}", self.name);
         Identity::from_pem(&self.identity).map_err(|error| {
-            let problem = match error {
-                IdentityError::Expired { .. } => "has expired".to_owned(),
-                IdentityError::NotYetValid { .. } => return StudyError::Identity(error),
-                _ => "is damaged".to_owned(),
-            };
-            StudyError::Rejected(format!(
-                "the invitation of {} {problem}; hint: ask the organizer for a new one",
-                self.name
-            ))
+            match validity::explain(error, &subject, INVITE_AGAIN) {
+                StudyError::Identity(_) => {
+                    StudyError::Rejected(format!("{subject} is damaged; hint: {INVITE_AGAIN}"))
+                }
+                explained => explained,
+            }
         })
     }
 }

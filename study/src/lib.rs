@@ -17,6 +17,7 @@ mod roster;
 mod route;
 mod runs;
 mod setup;
+mod validity;
 
 pub use directory::{ROSTER_FILE, StudyDirectory};
 pub use error::StudyError;

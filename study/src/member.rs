@@ -1,17 +1,18 @@
 //! Keeps a site enrolled in its study: its key, its certificate and its route to the server.
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use windlass_common::plan::Plan;
 use windlass_common::wire::{
     Body, HEADER_BYTES_MAX, ModelChoice, RegistryMessage, RunResult, RunState, SetupAnswer, SetupCall,
     SiteActivity, Validation,
 };
-use windlass_transport::tunnel::SCHEME;
+use windlass_transport::tunnel::{SCHEME, retry_delay};
 use windlass_transport::{FrameReceiver, Identity, Priority, PrivateKey};
 
 use crate::error::StudyError;
@@ -19,6 +20,7 @@ use crate::invitation::{Invitation, check_name};
 use crate::registry::{PATIENCE, PIECE_BYTES, encode, receive};
 use crate::route::{self, Route, Via};
 use crate::runs::{DEFAULT_RUN, run_directory};
+use crate::validity::{self, CHECK_SERVER_CLOCK, INVITE_AGAIN};
 use crate::{Notify, files, now_s, short_fingerprint};
 
 /// The address at which training reaches the server. It is read again for every attempt to connect.
@@ -27,7 +29,8 @@ const STUDY_ID_FILE: &str = "private/study";
 /// The name of the run that the member entered last.
 const RUN_FILE: &str = "private/run";
 const LOCK_FILE: &str = "private/site.lock";
-const RETRY_PAUSE: Duration = Duration::from_millis(500);
+/// The most reasons that are reported for one outage, which may last for weeks.
+const REASONS_MAX: usize = 16;
 const FAREWELL: Duration = Duration::from_secs(1);
 
 /// A site, a combiner or a viewer, on its own machine.
@@ -48,9 +51,16 @@ pub struct Member {
     is_in_run: bool,
     /// When the certificate is half expired, in seconds since 1970.
     renew_at_s: u64,
-    /// Whether the operator has been told that the server cannot be reached.
-    is_waiting: bool,
+    outage: Option<Outage>,
     _lock: File,
+}
+
+/// A period in which the server cannot be reached.
+#[derive(Debug)]
+struct Outage {
+    since: Instant,
+    /// The reasons that the operator has been shown.
+    reported: BTreeSet<String>,
 }
 
 impl Member {
@@ -76,6 +86,7 @@ impl Member {
         let key = files::load_or_generate_key(&directory.join(format!("private/{}.key", invitation.number)))?;
         let run = files::read_small(&directory.join(RUN_FILE)).unwrap_or_else(|_| DEFAULT_RUN.into());
         let directory = std::path::absolute(directory).map_err(StudyError::reading(directory))?;
+        via.warn_about_proxy(&invitation.address, notify);
         Ok(Self {
             invitation,
             directory,
@@ -87,7 +98,7 @@ impl Member {
             state: RunState { run, ..RunState::default() },
             is_in_run: false,
             renew_at_s: 0,
-            is_waiting: false,
+            outage: None,
             _lock: lock,
         })
     }
@@ -104,14 +115,8 @@ impl Member {
             return invitation.identity();
         }
         Identity::load(&file).or_else(|error| {
-            let problem = match error.is_expired() {
-                true => format!(
-                    "the certificate of {} has expired; hint: ask the organizer for a new invitation",
-                    invitation.name
-                ),
-                false => error.to_string(),
-            };
-            invitation.identity().map_err(|_| StudyError::Rejected(problem))
+            let subject = format!("the certificate of {}", invitation.name);
+            invitation.identity().map_err(|_| validity::explain(error, &subject, INVITE_AGAIN))
         })
     }
 
@@ -158,7 +163,13 @@ impl Member {
             return Err(unexpected());
         };
         let was_invited = self.route.as_ref().is_some_and(Route::is_of_invitation);
-        let identity = self.key.identity(&certificate)?;
+        let identity = self.key.identity(&certificate).map_err(|error| {
+            validity::explain(
+                error,
+                &format!("the new certificate of {}", self.invitation.name),
+                CHECK_SERVER_CLOCK,
+            )
+        })?;
         files::write_private(&identity_file(&self.invitation, &self.directory), identity.to_pem())?;
         if was_invited {
             self.disconnect().await;
@@ -306,6 +317,10 @@ impl Member {
         &mut self,
         request: RegistryMessage,
     ) -> Result<(RegistryMessage, FrameReceiver), StudyError> {
+        while self.connect().await?.is_of_invitation() && !matches!(request, RegistryMessage::Enroll { .. }) {
+            (self.notify)("the certificate is no longer valid; requesting a new one with the invitation");
+            Box::pin(self.enroll()).await?;
+        }
         let connection = self.connect().await?.connection.clone();
         let exchange = async {
             let (mut sender, mut receiver) = connection.open_stream(Priority::Normal).await.ok()?;
@@ -334,7 +349,7 @@ impl Member {
         if is_new {
             files::write_private(&self.address_file(), &route.address)?;
         }
-        if std::mem::take(&mut self.is_waiting) || is_new {
+        if self.outage.take().is_some_and(|outage| !outage.reported.is_empty()) || is_new {
             let how = if route.address.starts_with(SCHEME) { "through a TCP tunnel" } else { "over UDP" };
             (self.notify)(&format!("connected to {} {how}", self.invitation.address));
         }
@@ -343,10 +358,15 @@ impl Member {
 
     async fn wait_after(&mut self, reason: &str) {
         self.route = None;
-        if !reason.is_empty() && !std::mem::replace(&mut self.is_waiting, true) {
+        let outage =
+            self.outage.get_or_insert_with(|| Outage { since: Instant::now(), reported: BTreeSet::new() });
+        if !reason.is_empty()
+            && outage.reported.len() < REASONS_MAX
+            && outage.reported.insert(reason.to_owned())
+        {
             (self.notify)(&format!("waiting for the server: {reason}"));
         }
-        sleep(RETRY_PAUSE).await;
+        sleep(retry_delay(outage.since.elapsed())).await;
     }
 }
 

@@ -4,11 +4,12 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 use windlass_common::ids::ServerId;
-use windlass_transport::tunnel::{self, SCHEME, TunnelError};
+use windlass_transport::tunnel::{self, ProxySetting, SCHEME, TunnelError};
 use windlass_transport::{
-    CongestionControl, Connection, Endpoint, Identity, Limits, Role, TransportError, resolve,
+    CongestionControl, Connection, Endpoint, Identity, Limits, Role, TransportError, resolve_all,
 };
 
+use crate::Notify;
 use crate::error::StudyError;
 
 /// How long UDP may go without a response before a site uses the tunnel.
@@ -57,12 +58,21 @@ impl Route {
 }
 
 impl Via {
+    /// Warns if the environment names a proxy for `host:port` that is skipped because it is not supported.
+    pub fn warn_about_proxy(self, address: &str, notify: Notify) {
+        if self != Self::Udp
+            && let ProxySetting::Ignored(problem) = ProxySetting::from_environment(address)
+        {
+            notify(&format!("warning: {problem}; connecting without a proxy"));
+        }
+    }
+
     /// Whether UDP and the tunnel are tried.
-    fn candidates(self, address: &str) -> (bool, bool) {
+    fn candidates(self, proxy: &ProxySetting) -> (bool, bool) {
         match self {
             Self::Udp => (true, false),
             Self::Tcp => (false, true),
-            Self::Auto => (tunnel::proxy_for(address).is_none(), true),
+            Self::Auto => (proxy.is_direct(), true),
         }
     }
 }
@@ -71,9 +81,18 @@ impl Via {
 pub(crate) async fn connect(address: &str, identity: &Identity, via: Via) -> Result<Route, StudyError> {
     let through_tunnel = || open(format!("{SCHEME}{address}"), identity, TUNNEL_WAIT);
     let over_udp = open(address.to_owned(), identity, UDP_WAIT);
-    match via.candidates(address) {
+    let proxy = ProxySetting::from_environment(address);
+    match via.candidates(&proxy) {
         (true, false) => over_udp.await,
-        (false, _) => through_tunnel().await,
+        _ if let ProxySetting::Invalid(problem) = proxy => Err(StudyError::Usage(problem)),
+        // While the server is down, a probe sends one request to the proxy, whereas connecting would repeat it.
+        (false, _) => match tunnel::probe(address, identity).await {
+            Ok(()) => through_tunnel().await,
+            Err(error) => {
+                Err(TransportError::Tunnel { host_port: address.to_owned(), reason: error.to_string() }
+                    .into())
+            }
+        },
         (true, true) => {
             // The tunnel is used only if it was open when UDP was first tried. Otherwise a server that has just
             // started would look like one whose UDP is blocked.
@@ -102,15 +121,11 @@ async fn open(address: String, identity: &Identity, within: Duration) -> Result<
 /// Tries each stage of connecting to `host:port`, without enrolling. The last stage, `identity`, is missing if the
 /// server cannot be reached at all.
 pub async fn check_route(address: &str, identity: &Identity, via: Via) -> Vec<Stage> {
-    let (proxy, (tries_udp, tries_tunnel)) = (tunnel::proxy_for(address), via.candidates(address));
+    let proxy = ProxySetting::from_environment(address);
+    let (tries_udp, tries_tunnel) = via.candidates(&proxy);
     let (mut stages, mut reached) = (Vec::new(), None);
-    if tries_udp || proxy.is_none() {
-        let result =
-            resolve(address, UDP_WAIT).await.map(|socket| socket.to_string()).map_err(|error| match error {
-                TransportError::Resolve { reason, .. } => reason,
-                other => other.to_string(),
-            });
-        stages.push(Stage { name: "name resolution", result });
+    if tries_udp || proxy.is_direct() {
+        stages.push(resolution_stage(address).await);
         if stages[0].result.is_err() {
             return stages;
         }
@@ -124,7 +139,7 @@ pub async fn check_route(address: &str, identity: &Identity, via: Via) -> Vec<St
     }
     if tries_tunnel {
         let probed = probe_tunnel(address, identity).await;
-        stages.extend(tunnel_stages(proxy, probed.clone().err()));
+        stages.extend(tunnel_stages(&proxy, probed.clone().err()));
         if reached.is_none() && probed.is_ok() {
             reached = Some(open(format!("{SCHEME}{address}"), identity, TUNNEL_WAIT).await);
         }
@@ -141,6 +156,15 @@ pub async fn check_route(address: &str, identity: &Identity, via: Via) -> Vec<St
     stages
 }
 
+async fn resolution_stage(address: &str) -> Stage {
+    let result = match resolve_all(address, UDP_WAIT).await {
+        Ok(found) => Ok(found.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")),
+        Err(TransportError::Resolve { reason, .. }) => Err(reason),
+        Err(other) => Err(other.to_string()),
+    };
+    Stage { name: "name resolution", result }
+}
+
 /// A flooded server drops handshakes. A site then tries again, so the check does too.
 async fn probe_tunnel(address: &str, identity: &Identity) -> Result<(), TunnelError> {
     let deadline = Instant::now() + PROBE_RETRY_WINDOW;
@@ -155,9 +179,9 @@ async fn probe_tunnel(address: &str, identity: &Identity) -> Result<(), TunnelEr
 }
 
 /// The stages of a tunnel up to the one that has failed.
-fn tunnel_stages(proxy: Option<String>, failure: Option<TunnelError>) -> Vec<Stage> {
-    let first =
-        Stage { name: if proxy.is_some() { "proxy" } else { "TCP" }, result: Ok(proxy.unwrap_or_default()) };
+fn tunnel_stages(proxy: &ProxySetting, failure: Option<TunnelError>) -> Vec<Stage> {
+    let found = if let ProxySetting::Through(proxy) = proxy { proxy.to_string() } else { String::new() };
+    let first = Stage { name: if proxy.is_direct() { "TCP" } else { "proxy" }, result: Ok(found) };
     let mut stages = vec![first];
     stages.extend(["TLS", "WebSocket"].map(|name| Stage { name, result: Ok(String::new()) }));
     let (failed, reason) = match failure {

@@ -2,6 +2,7 @@
 
 import base64
 import contextlib
+import re
 import select
 import socket
 import socketserver
@@ -41,18 +42,22 @@ class PortForward(socketserver.ThreadingTCPServer):
 
 
 class Proxy(PortForward):
-    """Accepts CONNECT requests with a password."""
+    """Accepts CONNECT requests with a password. `accounts` has the credentials of each request."""
 
-    def __init__(self, workspace, destination, lifetime=3600):
-        super().__init__(workspace, "127.0.0.1:0", destination, lifetime)
-        self.url = f"http://{CREDENTIALS}@127.0.0.1:{self.server_address[1]}"
+    def __init__(self, workspace, destination, lifetime=3600, address="127.0.0.1:0"):
+        self.credentials, self.response, self.accounts = CREDENTIALS, b"HTTP/1.1 200 OK\r\n\r\n", []
+        super().__init__(workspace, address, destination, lifetime)
+        host, port = self.server_address
+        self.url = f"http://{CREDENTIALS}@{host}:{port}"
 
     def finish_request(self, client, address):
         with client.makefile() as lines:
             request = " ".join(iter(lambda: lines.readline().strip(), ""))
-        if base64.b64encode(CREDENTIALS.encode()).decode() not in request:
+        found = re.search(r"Proxy-Authorization: Basic (\S+)", request)
+        self.accounts.append(account := found and base64.b64decode(found[1]).decode())
+        if account != self.credentials:
             client.sendall(b"HTTP/1.1 407 Proxy Authentication Required\r\n\r\n")
         elif not request.startswith(f"CONNECT {self.destination} "):
             client.sendall(b"HTTP/1.1 403 Forbidden\r\n\r\n")
         else:
-            super().finish_request(client, address, b"HTTP/1.1 200 OK\r\n\r\n")
+            super().finish_request(client, address, self.response)

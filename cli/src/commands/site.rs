@@ -3,14 +3,14 @@
 use std::path::Path;
 
 use windlass_common::exit::Exit;
-use windlass_study::{Invitation, Kind, Member, Stage, check_route};
+use windlass_study::{Invitation, Kind, Member, Stage, Via, check_route};
 
 use crate::args::SiteFlags;
 use crate::config::requires_script;
 use crate::error::{Failure, Outcome};
 use crate::launcher::signals::Interrupts;
 use crate::launcher::study::{failure, load_invitation, site};
-use crate::ui::print;
+use crate::ui::{print, remark};
 
 /// Runs `windlass site`.
 pub(super) async fn run(flags: SiteFlags) -> Outcome<()> {
@@ -38,15 +38,17 @@ pub(super) async fn run(flags: SiteFlags) -> Outcome<()> {
 
 /// Prints the result of each stage of connecting.
 async fn check(invitation: &Invitation, directory: &Path, flags: &SiteFlags) -> Outcome<()> {
+    let via = Via::from(flags.via);
+    via.warn_about_proxy(&invitation.address, remark);
     let stages = match Member::identity_in(invitation, directory) {
-        Ok(identity) => check_route(&invitation.address, &identity, flags.via.into()).await,
+        Ok(identity) => check_route(&invitation.address, &identity, via).await,
         Err(error) => vec![Stage { name: "identity", result: Err(error.to_string()) }],
     };
     for Stage { name, result } in &stages {
         let outcome = match result {
             Ok(found) if found.is_empty() => "ok".to_owned(),
             Ok(found) => format!("ok ({found})"),
-            Err(reason) => format!("failed: {reason}"),
+            Err(reason) => format!("failed: {}", split_hint(reason).0),
         };
         print(&format!("{name:<16} {outcome}\n"))?;
     }
@@ -57,20 +59,24 @@ async fn check(invitation: &Invitation, directory: &Path, flags: &SiteFlags) -> 
         return print(&format!("{} can reach {address} {how}\n", invitation.name));
     }
     let failed = stages.last().map_or("", |stage| stage.name);
+    let own_hint = stages.last().and_then(|stage| split_hint(stage.result.as_ref().err()?).1);
     let hint = match failed {
+        _ if let Some(hint) = own_hint => hint,
         "name resolution" => {
             "check the host name with the organizer, or set HTTPS_PROXY if a proxy resolves names"
         }
-        "proxy" => {
-            "check HTTPS_PROXY and its credentials; if it only allows port 443, the server must use that port"
-        }
-        "TLS" | "WebSocket" => {
-            "if a proxy inspects TLS, it must allow WebSockets, this machine must trust its certificate, and the \
-             server needs `--web-cert`"
+        "proxy" => "check the proxy's host and port, and that it allows connections to the server",
+        "WebSocket" => "check that the server is running, and that any proxy on the way allows WebSockets",
+        "TLS" => {
+            "if a proxy inspects TLS, this machine must trust its certificate, and the server needs `--web-cert`"
         }
         "identity" => "ask the organizer for a new invitation",
         _ => "check that the server is running and that firewalls allow its port, or set HTTPS_PROXY",
     };
     Err(Failure::new(Exit::Network, format!("cannot connect to {address}: the {failed} stage failed"))
         .with_hint(hint))
+}
+
+fn split_hint(message: &str) -> (&str, Option<&str>) {
+    message.split_once("; hint: ").map_or((message, None), |(problem, hint)| (problem, Some(hint)))
 }

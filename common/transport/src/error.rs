@@ -10,6 +10,8 @@ use crate::role::Role;
 
 /// The close code for a connection whose peer is denied access.
 pub(crate) const DENIED: quinn::VarInt = quinn::VarInt::from_u32(403);
+/// The TLS alert for a certificate that has expired, or is not valid yet.
+pub(crate) const CERTIFICATE_EXPIRED: u8 = 45;
 
 /// An error from creating an endpoint or establishing a connection.
 #[derive(Debug, thiserror::Error)]
@@ -194,7 +196,9 @@ pub(crate) fn describe_alert(alert: u8, subject: &str) -> String {
                  belong to the same run"
             )
         }
-        45 => format!("{subject} has expired or is not valid yet; check the clocks of both nodes"),
+        CERTIFICATE_EXPIRED => {
+            format!("{subject} has expired or is not valid yet; hint: check the clocks of both machines")
+        }
         42 | 43 | 46 => format!("{subject} is not valid for this peer and purpose"),
         116 => "no certificate was presented".to_owned(),
         120 => {

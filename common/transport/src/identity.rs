@@ -157,6 +157,14 @@ impl IdentityError {
         }
     }
 
+    /// Whether the certificate is not valid yet.
+    pub fn is_not_yet_valid(&self) -> bool {
+        match self {
+            Self::InFile { problem, .. } => problem.is_not_yet_valid(),
+            other => matches!(other, Self::NotYetValid { .. }),
+        }
+    }
+
     fn in_file(self, path: &Path) -> Self {
         Self::InFile { path: path.to_owned(), problem: Box::new(self) }
     }

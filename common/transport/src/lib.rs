@@ -34,6 +34,7 @@ mod connection;
 mod endpoint;
 mod error;
 mod frame;
+mod happy_eyeballs;
 mod identity;
 mod incoming;
 mod key;
@@ -52,7 +53,7 @@ mod tls;
 pub mod tunnel;
 mod write_queue;
 
-pub use address::{is_local, resolve};
+pub use address::{is_local, resolve, resolve_all};
 pub use authority::RunAuthority;
 pub use congestion::{CONGESTION_CONTROL_VARIABLE, CongestionControl, UnknownCongestionControl};
 pub use connection::Connection;

@@ -5,9 +5,12 @@
 //! peer address. When the TCP connection is replaced, QUIC therefore sees only a few lost packets.
 
 mod dial;
+mod http_connect;
 mod listener;
 mod outer_tls;
+mod proxy;
 mod socket;
+mod web_certificate;
 
 use std::net::{Ipv6Addr, SocketAddr};
 use std::time::Duration;
@@ -22,9 +25,10 @@ use tokio_tungstenite::tungstenite::protocol::WebSocketConfig;
 use tokio_tungstenite::tungstenite::{Error, Message};
 
 pub(crate) use dial::Dialer;
-pub use dial::{TunnelError, probe, proxy_for};
+pub use dial::{TunnelError, probe, retry_delay};
 pub use listener::{TunnelListener, TunnelTrust, UNAUTHENTICATED_MAX};
-pub use outer_tls::WebCertificate;
+pub use proxy::{Proxy, ProxySetting};
+pub use web_certificate::WebCertificate;
 
 /// The prefix of addresses that are reached through a tunnel, as in `wss://host:port`.
 pub const SCHEME: &str = "wss://";

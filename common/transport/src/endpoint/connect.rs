@@ -8,9 +8,13 @@ use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 use windlass_common::ids::ServerId;
 
 use super::Endpoint;
-use crate::address::{is_local, resolve, tunnel_target};
+use crate::address::{is_local, resolve_all, tunnel_target, usable_or_all};
 use crate::connection::Connection;
-use crate::error::{ConnectionLost, DENIED, TransportError, alert, describe_alert, printable};
+use crate::error::{
+    CERTIFICATE_EXPIRED, ConnectionLost, DENIED, TransportError, alert, describe_alert, printable,
+};
+use crate::happy_eyeballs::race;
+use crate::identity::Identity;
 use crate::incoming::DEFERRED;
 use crate::notices;
 use crate::quic_config::{self, PathKind};
@@ -52,14 +56,15 @@ impl Endpoint {
         self.connect_to(&address.to_string(), expected, time_limit).await
     }
 
-    /// Like [`connect`](Self::connect), for any address that [`resolve`] accepts.
+    /// Like [`connect`](Self::connect), for any address that [`resolve_all`] accepts. It tries every address
+    /// of a name.
     ///
     /// The name is resolved before each attempt, since a process may restart at a different address and its
     /// name may be updated only later. An address that starts with [`tunnel::SCHEME`](crate::tunnel::SCHEME),
     /// whether given directly or in a file, is reached through a tunnel.
     ///
     /// # Errors
-    /// The same as for [`connect`](Self::connect) and [`resolve`].
+    /// The same as for [`connect`](Self::connect) and [`resolve_all`].
     pub async fn connect_to(
         &self,
         host_port: &str,
@@ -74,18 +79,18 @@ impl Endpoint {
             let remaining = deadline.saturating_duration_since(Instant::now());
             let tunneled = tunnel_target(host_port).await;
             let dialer = tunneled.as_deref().map(|host_port| self.dialer(host_port)).transpose()?;
-            let address = match &dialer {
-                Some(dialer) => dialer.server,
-                None => resolve(host_port, remaining).await.map_err(|error| match error {
+            let addresses = match &dialer {
+                Some(dialer) => vec![dialer.server],
+                None => self.addresses_of(host_port, remaining).await.map_err(|error| match error {
                     TransportError::Resolve { text, reason, .. } => {
                         TransportError::Resolve { text, time_limit, reason }
                     }
                     other => other,
                 })?,
             };
-            match timeout_at(deadline, self.attempt((address, dialer.as_ref()), expected, attempt_timeout))
-                .await
-            {
+            let address = addresses[0];
+            let attempt = |address| self.attempt((address, dialer.as_ref()), expected, attempt_timeout);
+            match timeout_at(deadline, race(&addresses, attempt, AttemptFailure::progress)).await {
                 Ok(Ok(connection)) => return Ok(connection),
                 Ok(Err(AttemptFailure::Fatal(TransportError::Rejected { reason, .. })))
                     if let Some(host_port) = tunneled =>
@@ -131,6 +136,16 @@ impl Endpoint {
         }
     }
 
+    /// Resolves a name to the addresses that this endpoint's socket can send to.
+    async fn addresses_of(
+        &self,
+        host_port: &str,
+        time_limit: Duration,
+    ) -> Result<Vec<SocketAddr>, TransportError> {
+        let has_ipv6 = self.local_address().is_ok_and(|own| own.is_ipv6());
+        Ok(usable_or_all(resolve_all(host_port, time_limit).await?, |address| has_ipv6 || address.is_ipv4()))
+    }
+
     /// Tries the announced port on the loopback interface. The coordinator may announce a server at its
     /// node's floating IP address, which that node often cannot reach itself. The certificate shows whether
     /// the local server is the expected one.
@@ -151,7 +166,7 @@ impl Endpoint {
         expected: Role,
         attempt_timeout: Duration,
     ) -> Result<Connection, AttemptFailure> {
-        let classify = |error| AttemptFailure::classify(error, address, expected);
+        let classify = |error| AttemptFailure::classify(error, address, expected, &self.identity);
         let connecting =
             self.start_handshake((address, dialer), &expected.dns_name()).map_err(AttemptFailure::Fatal)?;
         let mut connecting = connecting.map_err(|error| match error {
@@ -222,10 +237,28 @@ impl AttemptFailure {
         Self::Fatal(TransportError::Rejected { expected, address, reason })
     }
 
-    fn classify(error: quinn::ConnectionError, address: SocketAddr, expected: Role) -> Self {
+    /// Ranks the failures at the addresses of one name. The highest one decides what happens next.
+    fn progress(&self) -> usize {
+        match self {
+            Self::NoAnswer => 0,
+            Self::Transient(_) => 1,
+            Self::Fatal(_) => 2,
+            Self::Deferred => 3,
+        }
+    }
+
+    fn classify(
+        error: quinn::ConnectionError,
+        address: SocketAddr,
+        expected: Role,
+        identity: &Identity,
+    ) -> Self {
         use quinn::ConnectionError as E;
         match error {
             E::TransportError(error) => match alert(error.code) {
+                Some(number @ CERTIFICATE_EXPIRED) => {
+                    Self::rejected(address, expected, describe_alert(number, "its certificate"))
+                }
                 Some(number) => {
                     let reason = format!("{} ({})", describe_alert(number, "its certificate"), error.reason);
                     Self::rejected(address, expected, reason)
@@ -233,6 +266,13 @@ impl AttemptFailure {
                 None => Self::Transient(error.to_string()),
             },
             E::ConnectionClosed(close) => match alert(close.error_code) {
+                // After an outage, a site's training process may connect before its launcher has renewed the
+                // certificate. Each attempt presents the one that is in the identity's file by then.
+                Some(CERTIFICATE_EXPIRED)
+                    if Identity::from_pem(identity.to_pem()).is_err_and(|error| error.is_expired()) =>
+                {
+                    Self::Transient("this process's certificate has expired".to_owned())
+                }
                 Some(number) => {
                     let reason = format!(
                         "it rejected this process: {}",

@@ -4,34 +4,31 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use http::Uri;
-use hyper_util::client::legacy::connect::HttpConnector;
-use hyper_util::client::legacy::connect::proxy::Tunnel;
-use hyper_util::client::proxy::matcher::{Intercept, Matcher};
 use parking_lot::Mutex;
 use ring::rand::{SystemRandom, generate};
-use rustls::pki_types::ServerName;
 use tokio::net::TcpStream;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until, timeout};
-use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tokio_tungstenite::{WebSocketStream, client_async_with_config};
-use tower_service::Service;
 
+use super::proxy::{Proxy, ProxySetting, split_port};
 use super::socket::TunnelSocket;
 use super::{
-    PATH, QueuedDatagram, ReceivedDatagram, SCHEME, outer_tls, relay, synthetic_address, websocket_config,
+    PATH, QueuedDatagram, ReceivedDatagram, SCHEME, http_connect, outer_tls, relay, synthetic_address,
+    websocket_config,
 };
+use crate::address::look_up;
 use crate::error::TransportError;
+use crate::happy_eyeballs::race;
 use crate::identity::Identity;
 use crate::limits::Limits;
 use crate::quic_config;
 
 /// How long each stage of opening a tunnel may take.
 const STAGE_TIMEOUT: Duration = Duration::from_secs(5);
-/// The minimum time between two attempts to open a tunnel.
-const ATTEMPT_INTERVAL: Duration = Duration::from_millis(500);
+/// The minimum and maximum of [`retry_delay`].
+const RETRY_DELAY_RANGE: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(5));
 
 /// The stage at which a tunnel could not be opened.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -48,6 +45,18 @@ pub enum TunnelError {
     /// The remote host did not accept the WebSocket upgrade.
     #[error("the WebSocket was not accepted: {0}")]
     WebSocket(String),
+}
+
+impl TunnelError {
+    /// The number of stages before the one that failed.
+    fn progress(&self) -> usize {
+        match self {
+            Self::Connect(_) => 0,
+            Self::Proxy(_) => 1,
+            Self::Tls(_) => 2,
+            Self::WebSocket(_) => 3,
+        }
+    }
 }
 
 /// A quinn endpoint whose only peer is the server at the other end of a tunnel.
@@ -77,17 +86,10 @@ impl Dialer {
     }
 }
 
-/// Returns the proxy that `HTTPS_PROXY` and related variables select for `host:port`, without its
-/// credentials.
-pub fn proxy_for(host_port: &str) -> Option<String> {
-    intercept(host_port).map(|(_, proxy)| without_credentials(proxy.uri()))
-}
-
-/// Formats a proxy's address without credentials. This is needed because, if the user name contains `@`, the
-/// library leaves the rest of the name and the password in the address.
-fn without_credentials(proxy: &Uri) -> String {
-    let port = proxy.port_u16().map(|port| format!(":{port}")).unwrap_or_default();
-    format!("{}://{}{port}/", proxy.scheme_str().unwrap_or("http"), proxy.host().unwrap_or_default())
+/// The time between attempts to reach a server that has been unreachable for `outage`. A restart is noticed quickly,
+/// and a site that waits for weeks does not flood its proxy.
+pub fn retry_delay(outage: Duration) -> Duration {
+    (outage / 10).clamp(RETRY_DELAY_RANGE.0, RETRY_DELAY_RANGE.1)
 }
 
 /// Checks that a tunnel to `host:port` can be opened, and then closes it.
@@ -106,11 +108,6 @@ fn random_token() -> u128 {
     )
 }
 
-fn intercept(host_port: &str) -> Option<(Uri, Intercept)> {
-    let destination: Uri = format!("https://{host_port}").parse().ok()?;
-    Matcher::from_env().intercept(&destination).map(|proxy| (destination, proxy))
-}
-
 /// Opens the tunnel on demand, and reopens it when it breaks. Returns once the endpoint has been dropped.
 async fn keep_open(
     host_port: String,
@@ -120,16 +117,17 @@ async fn keep_open(
     failure: Arc<Mutex<Option<TunnelError>>>,
 ) {
     // The datagram that triggers the opening of an idle tunnel is discarded, and QUIC retransmits it.
-    let mut was_busy = false;
-    while (was_busy && !outgoing.is_closed()) || outgoing.recv().await.is_some() {
-        let next_attempt = Instant::now() + ATTEMPT_INTERVAL;
+    let (mut was_busy, mut failing_since) = (false, None);
+    while (was_busy || outgoing.recv().await.is_some()) && !outgoing.is_closed() {
+        let started = Instant::now();
         let opened = open(&host_port, &identity, token).await;
         *failure.lock() = opened.as_ref().err().cloned();
+        failing_since = opened.is_err().then_some(failing_since.unwrap_or(started));
         was_busy = match opened {
             Ok(stream) => relay(stream, &mut outgoing, (synthetic_address(token), &incoming)).await.is_err(),
             Err(_) => false,
         };
-        sleep_until(next_attempt).await;
+        sleep_until(started + retry_delay(started - failing_since.unwrap_or(started))).await;
     }
 }
 
@@ -138,33 +136,42 @@ async fn open(
     identity: &Identity,
     token: u128,
 ) -> Result<WebSocketStream<TlsStream<TcpStream>>, TunnelError> {
-    let stream = match intercept(host_port) {
-        Some((destination, proxy)) => through_proxy(destination, &proxy).await?,
-        None => stage(TunnelError::Connect, TcpStream::connect(host_port)).await?,
+    let proxy = match ProxySetting::from_environment(host_port) {
+        ProxySetting::Direct | ProxySetting::Ignored(_) => None,
+        ProxySetting::Through(proxy) => Some(proxy),
+        ProxySetting::Invalid(problem) => return Err(TunnelError::Proxy(problem)),
     };
-    stream.set_nodelay(true).map_err(|error| TunnelError::Connect(error.to_string()))?;
-    let host = host_port.rsplit_once(':').map_or(host_port, |(host, _)| host).trim_matches(['[', ']']);
-    let name = ServerName::try_from(host.to_owned()).map_err(|error| TunnelError::Tls(error.to_string()))?;
-    let config = outer_tls::client(identity).map_err(|error| TunnelError::Tls(error.to_string()))?;
-    let stream = stage(TunnelError::Tls, TlsConnector::from(Arc::new(config)).connect(name, stream)).await?;
+    let stream =
+        open_tls(host_port, proxy.as_ref(), identity).await.map_err(|error| match (error, &proxy) {
+            (TunnelError::Connect(reason) | TunnelError::Proxy(reason), Some(proxy)) => {
+                TunnelError::Proxy(format!("{proxy}: {reason}"))
+            }
+            (other, _) => other,
+        })?;
     let request = format!("{SCHEME}{host_port}{PATH}{token:032x}");
     Ok(stage(TunnelError::WebSocket, client_async_with_config(request, stream, Some(websocket_config())))
         .await?
         .0)
 }
 
-async fn through_proxy(destination: Uri, proxy: &Intercept) -> Result<TcpStream, TunnelError> {
-    if proxy.uri().scheme_str() != Some("http") {
-        return Err(TunnelError::Proxy(format!(
-            "{} is not an http:// proxy",
-            without_credentials(proxy.uri())
-        )));
-    }
-    let mut connector = Tunnel::new(proxy.uri().clone(), HttpConnector::new());
-    if let Some(credentials) = proxy.basic_auth() {
-        connector = connector.with_auth(credentials.clone());
-    }
-    Ok(stage(TunnelError::Proxy, connector.call(destination)).await?.into_inner())
+/// Tries every address of the proxy, or else of the server. An attempt includes the TLS handshake, because a load
+/// balancer may accept connections for a host that is down.
+async fn open_tls(
+    host_port: &str,
+    proxy: Option<&Proxy>,
+    identity: &Identity,
+) -> Result<TlsStream<TcpStream>, TunnelError> {
+    let first_hop = proxy.map_or(host_port, |proxy| &proxy.host_port);
+    let addresses = stage(TunnelError::Connect, look_up(first_hop)).await?;
+    let attempt = |address: SocketAddr| async move {
+        let mut stream = stage(TunnelError::Connect, TcpStream::connect(address)).await?;
+        stream.set_nodelay(true).map_err(|error| TunnelError::Connect(error.to_string()))?;
+        if let Some(proxy) = proxy {
+            stage(TunnelError::Proxy, http_connect::request(&mut stream, proxy, host_port)).await?;
+        }
+        stage(TunnelError::Tls, outer_tls::connect(stream, split_port(host_port).0, identity)).await
+    };
+    race(&addresses, attempt, TunnelError::progress).await
 }
 
 /// Runs one stage of opening a tunnel within its timeout.

@@ -1,45 +1,28 @@
 //! Configures the TLS connection around a tunnel, which exists only so that proxies let it pass.
 
-use std::path::Path;
+use std::io;
 use std::sync::Arc;
 
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::CryptoProvider;
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
-use rustls::{ClientConfig, DigitallySignedStruct, Error, RootCertStore, ServerConfig, SignatureScheme};
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::{
+    CertificateError, ClientConfig, DigitallySignedStruct, Error, RootCertStore, ServerConfig,
+    SignatureScheme,
+};
+use tokio::net::TcpStream;
+use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream;
 use windlass_common::ids::ServerId;
 
+use super::WebCertificate;
 use crate::error::TransportError;
 use crate::identity::Identity;
 use crate::role::Role;
 
-/// A publicly trusted certificate chain with its key, for proxies that inspect TLS.
-#[derive(Debug)]
-pub struct WebCertificate {
-    chain: Vec<CertificateDer<'static>>,
-    key: PrivateKeyDer<'static>,
-}
-
-impl WebCertificate {
-    /// Reads a PEM file with the chain and the key.
-    ///
-    /// # Errors
-    /// If the file cannot be read, or lacks either.
-    pub fn load(path: &Path) -> Result<Self, TransportError> {
-        let invalid = |problem: &str| TransportError::Tls(format!("{} {problem}", path.display()));
-        let text = std::fs::read(path).map_err(|error| invalid(&format!("cannot be read: {error}")))?;
-        let chain: Vec<_> = CertificateDer::pem_slice_iter(&text).map_while(Result::ok).collect();
-        match PrivateKeyDer::from_pem_slice(&text) {
-            Ok(key) if !chain.is_empty() => Ok(Self { chain, key }),
-            _ => Err(invalid("must contain a certificate chain and its private key, as PEM")),
-        }
-    }
-}
-
 /// Returns a provider with the standard cipher suites, since the peer may be a proxy.
-fn provider() -> Arc<CryptoProvider> {
+pub(super) fn provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }
 
@@ -47,15 +30,45 @@ pub(super) fn server(
     identity: &Identity,
     web: Option<WebCertificate>,
 ) -> Result<ServerConfig, TransportError> {
-    let WebCertificate { chain, key } =
-        web.unwrap_or_else(|| WebCertificate { chain: vec![identity.certificate()], key: identity.key() });
-    ServerConfig::builder_with_provider(provider())
+    let builder = ServerConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()
-        .and_then(|builder| builder.with_no_client_auth().with_single_cert(chain, key))
-        .map_err(TransportError::tls)
+        .map_err(TransportError::tls)?
+        .with_no_client_auth();
+    match web {
+        Some(web) => Ok(builder.with_cert_resolver(Arc::new(web))),
+        None => builder
+            .with_single_cert(vec![identity.certificate()], identity.key())
+            .map_err(TransportError::tls),
+    }
 }
 
-pub(super) fn client(identity: &Identity) -> Result<ClientConfig, Error> {
+/// Performs the client's handshake with `host`.
+pub(super) async fn connect(
+    stream: TcpStream,
+    host: &str,
+    identity: &Identity,
+) -> io::Result<TlsStream<TcpStream>> {
+    let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
+    let config = client(identity).map_err(io::Error::other)?;
+    TlsConnector::from(Arc::new(config)).connect(name, stream).await.map_err(explain_validity)
+}
+
+/// Rewords the errors that a wrong clock can cause.
+fn explain_validity(error: io::Error) -> io::Error {
+    io::Error::other(match error.get_ref().and_then(|cause| cause.downcast_ref()) {
+        Some(Error::InvalidCertificate(CertificateError::NotValidYetContext { .. })) => {
+            "the server's certificate is not valid yet; hint: check whether this machine's clock is behind, or the \
+             server's is ahead"
+        }
+        Some(Error::InvalidCertificate(CertificateError::ExpiredContext { .. })) => {
+            "the server's certificate has expired; hint: unless this machine's clock is ahead, ask the organizer to \
+             renew the web certificate"
+        }
+        _ => return error,
+    })
+}
+
+fn client(identity: &Identity) -> Result<ClientConfig, Error> {
     let study = verifier([identity.authority()])?;
     let builder = ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions()?;
     Ok(builder
