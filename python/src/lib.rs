@@ -636,6 +636,11 @@ impl Client {
         self.call(py, |joined| Ok(joined.client.validates_only()))
     }
 
+    /// Whether a connection has broken. The next request rejoins.
+    fn is_disconnected(&self, py: Python<'_>) -> PyResult<bool> {
+        self.call(py, |joined| Ok(joined.client.is_disconnected()))
+    }
+
     /// The number under which a validation of the last pulled model is recorded.
     fn model_round(&self, py: Python<'_>) -> PyResult<Option<u64>> {
         self.call(py, |joined| Ok(joined.client.model_round()))

@@ -126,6 +126,20 @@ def test_only_the_site_with_other_classes_or_calls_fails(study, mode):
 
 
 @pytest.mark.slow
+def test_a_site_that_waits_for_a_mean_rejoins_a_restarted_server(study):
+    start = serve(study, "--sites 2")
+    study.invite("s0", "s1")
+    first, slow = start(0), start(1, "hold")
+    first.until(
+        lambda: (study.workspace.path / "held-1-0").exists() and "to call windlass.mean" in first.output
+    )
+    slow.stop()
+    study.restart()
+    finish(start(1), first, study.server)
+    assert_pooled(study.workspace, [0, 1], over=[0, 1])
+
+
+@pytest.mark.slow
 def test_sites_without_a_quorum_for_their_calls_wait_for_a_correction(study):
     start = serve(study, "--sites 2")
     study.invite("s0", "s1")

@@ -54,12 +54,12 @@ np.save(f"loss-{sys.argv[1]}.npy", history["loss"][-1])
 """
 
 
-def run_study(study, source, env=None):
+def run_study(study, source, env=None, flags=()):
     """Returns the data of the two sites, the final model, and the first site's output."""
     command = study.workspace.write(DATA + source)
     study.serve(f"{study.describe(*command, 0)} --sites 2 --rounds 3 --quorum 2")
     study.invite("s1", "s2")
-    sites = [study.join(f"s{site}", "--", *command, site, env=env) for site in (1, 2)]
+    sites = [study.join(f"s{site}", *flags, "--", *command, site, env=env) for site in (1, 2)]
     finish(*sites, study.server)
     exec(DATA, script := {"__name__": "data"})
     return (
@@ -95,3 +95,15 @@ def test_the_organizer_is_warned_that_a_codec_keeps_the_buffers_of_the_sample(st
         f"{study.describe(*study.workspace.write(DATA + TORCH), 0)} --sites 2 --rounds 3 --push-codec int8"
     )
     assert "the buffer center keeps the value" in study.server.output
+
+
+@pytest.mark.slow
+@requires("torch")
+@pytest.mark.parametrize("is_pooled", [False, True])
+def test_a_site_with_too_few_rows_sends_only_buffers_that_are_pooled(study, is_pooled):
+    pooled = TORCH.replace("x.mean(0)", "torch.tensor(windlass.mean(x.mean(0), len(x))).float()")
+    data, model, output = run_study(study, pooled if is_pooled else TORCH, flags=["--min-rows", 200])
+    sample, large = load_file(study.workspace.path / "first.safetensors")["center"], data[1].mean(0)
+    expected = large if is_pooled else np.average([sample, large], 0, weights=[150, 250])
+    np.testing.assert_allclose(model["center"], expected, rtol=1e-4)
+    assert ("does not send its center" in output) != is_pooled

@@ -4,6 +4,7 @@ import contextlib
 import json
 import math
 import os
+import select
 import signal
 import socket
 import sys
@@ -33,6 +34,8 @@ _WORKER_VARIABLE, _PROCESSES_VARIABLE = "WINDLASS_WORKER", "WINDLASS_NPROC_PER_W
 TORCHRUN_VARIABLE = "TORCHELASTIC_RUN_ID"
 # How long a script may handle SIGTERM after its launcher has died, before it is killed.
 _GRACE_SECONDS = 3
+# How often a site that waits for the others checks its connection.
+_SETUP_POLL_MS = 2000
 
 
 class _SnapshotLost(BaseException):
@@ -98,6 +101,13 @@ class Launcher(Hello):
     def _request_setup(self, request: Any) -> Any:
         with self._writing:
             self._write({"setup": request})
+            readable = select.poll()
+            readable.register(self._socket, select.POLLIN)
+            while not readable.poll(_SETUP_POLL_MS):
+                # A restarted server keeps other sites in `join` until this one has joined again.
+                if self.client is not None and self.client.is_disconnected():
+                    _errors.note("the connection broke before training began, so the script starts again")
+                    self.restart()
             reply = self._read()
         if "refused" in reply:
             raise Refused(reply["refused"])

@@ -449,6 +449,11 @@ impl BlockingClient {
         matches!(&self.slot, ClientSlot::Foreground(inner) if inner.client.validates_only())
     }
 
+    /// Like [`Client::is_disconnected`], but returns false during a background exchange.
+    pub fn is_disconnected(&self) -> bool {
+        matches!(&self.slot, ClientSlot::Foreground(inner) if inner.client.is_disconnected())
+    }
+
     /// Like [`Client::model_round`], but returns `None` during a background exchange.
     pub fn model_round(&self) -> Option<u64> {
         match &self.slot {

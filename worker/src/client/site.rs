@@ -3,7 +3,7 @@
 
 use windlass_common::plan::Mode;
 use windlass_common::wire::{ControlRequest, Moments, Reject, Validation, check_metrics};
-use windlass_transport::{Endpoint, Limits};
+use windlass_transport::{Connection, Endpoint, Limits};
 
 use super::error::ClientError;
 use super::timeouts::REJOINS_MAX;
@@ -33,6 +33,11 @@ impl Client {
             Mode::Fedavg(_) => Some(self.step().0),
             _ => self.core.version().map(|version| version.0),
         }
+    }
+
+    /// Whether a connection has broken. The next request rejoins.
+    pub fn is_disconnected(&self) -> bool {
+        self.connections.iter().any(Connection::is_closed)
     }
 
     /// Reports the metrics of a global model on `examples` held-out examples. They refer to the final model

@@ -237,8 +237,8 @@ impl<'a> Connection<'a> {
                 let (setup, role) = (&self.requests.setup, self.role);
                 let answer = tokio::select! {
                     answer = setup.answer(role, request) => answer,
-                    // The next process needs this socket.
-                    Ok(false) | Err(_) = self.has_more() => return Err(io::ErrorKind::UnexpectedEof.into()),
+                    // The process has exited, or asks to be restarted.
+                    has_more = self.has_more() => return has_more.map(|_| None),
                 };
                 self.write(&answer.map_or_else(Answer::Refused, Answer::Agreed)).await?;
             }

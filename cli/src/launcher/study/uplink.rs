@@ -1,7 +1,10 @@
 //! Takes part in the rounds of the server above, on behalf of a combiner's sites.
 
+use std::time::Duration;
+
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
+use tokio::time::timeout;
 use windlass_common::exit::Exit;
 use windlass_common::ids::{ClientId, Step};
 use windlass_common::plan::BATCH_MAX;
@@ -12,6 +15,8 @@ use windlass_worker::client::{Client, ClientError, JoinOptions, Next, Work};
 
 use crate::error::{Failure, Outcome};
 use crate::ui::remark;
+
+const CONNECTION_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A combiner's connection to its upstream server. It is a member there only while it has a quorum of its own.
 pub(super) struct Uplink {
@@ -96,8 +101,16 @@ impl Uplink {
                     return Ok(());
                 }
                 self.install(Some(round), &parameters, &state).await;
-                self.wait_until(|uplink| is_closed(uplink) || uplink.readiness != CombinerReadiness::Ready)
-                    .await;
+                let is_over =
+                    |uplink: &Self| is_closed(uplink) || uplink.readiness != CombinerReadiness::Ready;
+                while timeout(CONNECTION_CHECK_INTERVAL, self.wait_until(is_over)).await.is_err() {
+                    // The sites may be waiting for the setup calls of others, which a restarted server keeps waiting
+                    // until this combiner has joined again.
+                    if round == Step(0) && client.is_disconnected() {
+                        client.close().await;
+                        return Ok(());
+                    }
+                }
             }
             if !is_closed(self) && self.readiness == CombinerReadiness::Finished {
                 break;
