@@ -164,8 +164,13 @@ impl<'a> Oracle<'a> {
         self.out_of_epochs.remove(&site);
     }
 
+    /// Whether the server may have decided to end the study. It announces that only after a checkpoint.
+    pub(super) fn may_end(&self) -> bool {
+        self.may_end_early || self.is_over()
+    }
+
     /// Whether no further round may close.
-    pub(super) fn is_over(&self) -> bool {
+    fn is_over(&self) -> bool {
         self.has_concluded || self.open_step.0 >= self.rounds
     }
 

@@ -289,7 +289,7 @@ impl World<'_> {
                     self.validate(index, true);
                 }
                 Effect::Finished => {
-                    assert!(self.oracle.is_over(), "site {index} is told to stop before the study's end");
+                    assert!(self.oracle.may_end(), "site {index} is told to stop before the study's end");
                     self.ask_for_result(index);
                 }
                 _ => {}

@@ -42,9 +42,8 @@ impl Oracle<'_> {
                 self.since_restart.rejections.values().filter(|&&count| count >= 3).count() >= self.quorum()
             }
         };
-        let ends_untrained = (self.may_end_early || self.is_over())
-            && self.accepted.is_empty()
-            && !self.since_restart.rejections.is_empty();
+        let ends_untrained =
+            self.may_end() && self.accepted.is_empty() && !self.since_restart.rejections.is_empty();
         assert!(
             kind == Some(FailureKind::Diverged) && (has_diverged || ends_untrained),
             "the study fails: {reason}"
