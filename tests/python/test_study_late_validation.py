@@ -31,9 +31,9 @@ def test_a_script_validates_after_failed_attempts(study):
     silent = study.workspace.write("import windlass; windlass.join({'w': [0.0]})")
     assert (
         "requires a script that validates"
-        in study.join("s1", "--validate-only", "--", *silent).finish(1).stderr
+        in study.join("s1", "--validate-only", "--", *silent).finish(5).stderr
     )
-    assert "has w of shape [40, 5]" in study.site(1, "--features 3", "--validate-only").finish(1).stderr
+    assert "has w of shape [40, 5]" in study.site(1, "--features 3", "--validate-only").finish(5).stderr
     finish(study.site(1, flags="--validate-only"), study.server)
 
     results, models = late_results(study, 1), site_script.oracle([[0], [0]])
@@ -45,7 +45,7 @@ def test_a_script_validates_after_failed_attempts(study):
 @pytest.mark.slow
 def test_without_the_server_only_an_acknowledged_validation_is_skipped(study):
     complete(study)
-    study.site(1, "--features 3", "--validate-only").finish(1)
+    study.site(1, "--features 3", "--validate-only").finish(5)
     study.server.kill()
     acknowledged, pending = (study.site(site, flags="--validate-only") for site in (0, 1))
     acknowledged.finish()
@@ -72,7 +72,7 @@ def test_csv_sites_report_the_auc_of_the_rows_that_they_do_not_train_on(study):
     assert [result["examples"] for result in (live, returned, external)] == [100, 100, 600]
     assert returned["metrics"] == pytest.approx(live["metrics"], abs=1e-4)
     weight = next(tensor for tensor in study.workspace.model("study").values() if tensor.ndim == 2)
-    scores = x @ weight.T @ [-1, 1]
+    scores = x @ weight @ [-1, 1]
     assert external["metrics"]["auc"] == pytest.approx(np.mean(scores[y, None] > scores[~y]), abs=1e-4)
 
 
