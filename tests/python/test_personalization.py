@@ -180,3 +180,42 @@ def test_sites_with_opposite_labels_learn_with_local_heads(study, framework):
         final, file = np.load(root / f"final-{site}.npz"), load_file(root / f"s{site}/model.safetensors")
         np.testing.assert_equal(file, dict(final))
         assert_absent(study.path, [file[name] for name in file if re.search("head|running", name)])
+
+
+ISLAND = """
+import os, pathlib, signal, sys, torch, windlass.torch
+torch.distributed.init_process_group("gloo")
+torch.manual_seed(0)
+x, layers = torch.randn(40, 4), torch.nn.Sequential(torch.nn.Linear(4, 4), torch.nn.Linear(4, 1))
+model = torch.nn.parallel.DistributedDataParallel(layers)
+optimizer = torch.optim.SGD(layers.parameters(), 0.1)
+loss = lambda model, x: (model(x) - x[:, :1]).square().mean()
+validate = lambda _: ({"loss": loss(layers, x)}, 40)
+loader = torch.utils.data.DataLoader(x, 10)
+loader = windlass.torch.join(model, optimizer, loader, local="1.*", validate=validate)
+for epoch in windlass.epochs(3):
+    for batch in loader:
+        optimizer.zero_grad()
+        loss(model, batch).backward()
+        optimizer.step()
+        if epoch == 1 and sys.argv[1:] and os.environ["RANK"] == "0" and not os.path.exists("killed"):
+            pathlib.Path("killed").touch()
+            os.kill(os.getpid(), signal.SIGKILL)
+windlass.torch.finish(model)
+"""
+
+
+@pytest.mark.slow
+@requires("torch")
+def test_all_processes_of_a_restarted_site_get_its_head_back(study):
+    workspace = study.workspace
+    script = ["--nproc-per-worker", 2, "--", *workspace.write(ISLAND)]
+    workspace.train(ISLAND, "--workers 1 --mode fedavg --nproc-per-worker 2")
+    workspace.run("windlass", "describe", "--out", "first.safetensors", *script)
+    study.serve("--init-from first.safetensors --sites 1 --rounds 3")
+    study.invite("s0", "s1")
+    finish(site := study.join("s0", *script, "kill"), study.server)
+    assert "restarting it" in site.output
+    np.testing.assert_equal(workspace.model("s0"), workspace.model("run"))
+    study.serve(is_new=False)
+    assert "validated model.safetensors" in study.join("s1", "--validate-only", *script).finish().stderr

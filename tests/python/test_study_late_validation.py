@@ -6,6 +6,7 @@ import framework_site
 import numpy as np
 import pytest
 import site_script
+import trainer_site
 from interpreters import python_for
 from studies import finish
 from workspace import requires
@@ -91,3 +92,22 @@ def test_a_framework_gets_the_same_metrics_late_as_during_the_run(study, framewo
     assert 3 in late_results(study, 1)
     for round, result in late_results(study, 1).items():
         assert result["metrics"] == pytest.approx(live[round])
+
+
+@pytest.mark.slow
+@requires("torch", "transformers", "accelerate", "lightning")
+def test_trainers_validate_a_complete_run(study):
+    python, script = python_for("torch"), trainer_site.__file__
+    study.serve(f"{study.describe(python, script, 'plain', 0)} --sites 1 --rounds 2")
+    study.invite("s0", "s1", "s2")
+    finish(study.join("s0", "--", python, script, "plain", 0), study.server)
+    study.serve(is_new=False)
+    final = trainer_site.load(study.path / "model.safetensors", "")
+    for site, kind in enumerate(["transformers", "lightning"], 1):
+        done = study.join(
+            f"s{site}", "--validate-only", "--", python, "-m", "windlass", script, kind, site
+        ).finish()
+        assert "error" not in done.stderr
+        assert late_results(study, site)[2]["metrics"] == pytest.approx(
+            trainer_site.validation(final, site), abs=1e-5
+        )
