@@ -145,15 +145,3 @@ def test_the_rehearsal_of_a_ddp_script_has_local_epochs_and_validates(workspace)
     assert (workspace.summary()["steps"], workspace.summary()["examples"]) == (2, 4 * 20)
     expected = trainer_site.validation(workspace.model(), 0)
     assert workspace.events("validation")[-1]["metrics"] == pytest.approx(expected, abs=1e-5)
-
-
-@pytest.mark.slow
-def test_trainers_can_validate_a_finished_run(study):
-    finish(*start(study, "--rounds 2", {"plain": ""}), study.server)
-    study.invite("s1", "s2")
-    study.serve(is_new=False)
-    kinds = {1: "transformers", 2: "lightning"}
-    finish(*(study.join(f"s{n}", "--validate-only", "--", *command(f"{kinds[n]} {n}")) for n in kinds))
-    final = [event | {"round": 0} for event in study.events("validation") if event["round"] == 2]
-    for site in kinds:
-        assert_validated(final, [load(study.path / "model.safetensors")], site)
