@@ -89,7 +89,9 @@ def test_sites_get_the_models_that_they_evaluated_despite_faults(study):
 @pytest.mark.slow
 def test_a_head_survives_nan_and_a_missed_end(study):
     workspace = study.workspace
-    study.serve(f"{study.describe(*SCRIPT, 0)} --sites 2 --quorum 1 --rounds 4 --round-deadline 5s")
+    study.serve(
+        f"{study.describe(*SCRIPT, 0)} --sites 2 --quorum 1 --rounds 4 --round-deadline 5s --stall-timeout 4"
+    )
     study.invite("s0", "s1")
     sites = [study.join("s0", "--", *SCRIPT, 0, "nan", 1), study.join("s1", "--", *SCRIPT, 1, "miss", 3)]
     finish(*sites, study.server)
