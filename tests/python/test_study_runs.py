@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 import site_script
 from safetensors.numpy import load_file
-from studies import assert_identical, finish
+from studies import assert_identical, finish, serve_built_in
 
 pytestmark = pytest.mark.ci
 
@@ -194,3 +194,60 @@ def test_mistakes_in_starting_a_run_change_nothing(study):
     ]:
         assert problem in study.workspace.run("windlass", "serve", "study", *flags.split(), code=2).stderr
     assert (study.path / "roster.jsonl").read_text() == roster and not any((study.path / "runs").iterdir())
+
+
+def test_a_site_without_the_metric_is_named_at_both_ends_and_in_the_report(study):
+    server = serve_counter(study, "--sites 2 --rounds 1")
+    study.invite("whole", "lacking")
+    lacking = study.join("lacking", "--", *COUNT, -1, "nan", "nan")
+    finish(study.join("whole", "--", *COUNT, -1, 0.5, 0.9), lacking, server)
+    assert "auc is NaN" in lacking.output and "AUC 0.9000 (without lacking)" in server.output
+    assert server.output.count("warning: lacking reported no valid `auc`") == 1
+    assert "All means omit lacking" in study.workspace.run("windlass", "report", "study", "--out", "r").stdout
+
+
+def test_the_model_files_are_what_the_site_validated_despite_sparse_pulls(study):
+    script = study.workspace.write("""
+        import numpy as np, windlass
+        def validate(arrays):
+            return {"loss": abs(arrays[0].sum() - 100)}, 10
+        run = windlass.join({"w": np.zeros(640, np.float32)}, examples=10, validate=validate)
+        (w,) = run.arrays()
+        for _ in windlass.epochs(100):
+            (w,) = run.share([w + 1], examples=10)
+        run.finish()
+    """)
+    server = study.serve(f"{study.describe(*script)} --sites 1 --rounds 3 --pull-codec topk:10%")
+    study.invite("s0")
+    study.join("s0", "--all-runs", "--", *script)
+    server.finish()
+    study.serve("--run buffered --mode fedbuff", is_new=False).finish()
+    study.workspace.run("windlass", "report", "study", "--out", "report")
+    results = study.workspace.json("report/report.json")["sites"]
+    for name, directory in [("default", "s0"), ("buffered", "s0/runs/buffered")]:
+        for key, file in [("is_best", "best"), ("is_final", "model")]:
+            (result,) = [result for result in results if result["run"] == name and result[key]]
+            w = load_file(study.workspace.path / directory / f"{file}.safetensors")["w"]
+            assert result["metrics"]["loss"] == abs(w.sum() - 100) != 100
+
+
+def test_the_report_names_a_site_whose_updates_were_all_rejected(study):
+    server = study.start([0, 1], "--mode fedbuff --buffer 1 --rounds 2")
+    sites = [study.site(0, "--hold 0"), study.site(1, "--scale nan --epochs 2")]
+    server.until(lambda: len(study.events("rejection")) == 2)
+    study.release(0)
+    finish(*sites, server)
+    text = study.workspace.run("windlass", "report", "study", "--out", "report").stdout
+    assert "rejected 2 updates of s1" in text and "every client contributed" not in " ".join(text.split())
+
+
+def test_runs_of_a_built_in_model_disclose_their_batch_size_and_changed_classes(study):
+    server = serve_built_in(study, "--sites 1")
+    study.invite("s0")
+    study.join("s0", "--all-runs", "--data", "data0")
+    server.finish()
+    classes = ",".join(f"class{label}" for label in reversed(range(5)))
+    server = study.serve(f"--run full --batch-size inf --init-from study --classes {classes}", is_new=False)
+    assert "or for another order" in server.finish().stderr
+    text = study.workspace.run("windlass", "report", "study", "--out", "report").stdout
+    assert "10 in default; inf in full" in text

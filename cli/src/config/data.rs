@@ -209,6 +209,12 @@ impl RunConfig {
         let (names, schema) = (model_file::names(&file)?, &mut plan.data.schema);
         if schema.classes.is_empty() {
             schema.classes = names.classes;
+        } else if !names.classes.is_empty() && names.classes != schema.classes {
+            remark_once(&format!(
+                "warning: the outputs of the `--init-from` model stand for other classes than `--classes` lists, or \
+                 for another order\nhint: to continue from what it has learned, pass `--classes {}`",
+                shell::word(&names.classes.join(","))
+            ));
         }
         if names.features.is_empty() {
             return Ok(());

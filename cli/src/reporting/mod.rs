@@ -132,6 +132,7 @@ pub(crate) fn assemble(mut study: Study) -> Outcome<Comparison> {
         _ => None,
     }));
     study.warnings.extend(sites::use_common_sites(&mut with_sites));
+    study.warnings.extend(with_sites.iter().filter_map(|record| sites::rejection_warning(record)));
     comparison.sites = sites::results(&with_sites);
     for row in &mut study.rows {
         let runs = row.runs.iter_mut().map(|run| run_result(run, study.target, &mut datasets)).collect();

@@ -20,7 +20,9 @@ use crate::evaluation::scorer::{Scorer, all_cores};
 use crate::evaluation::sparse;
 use crate::run_dir::ranking::Ranking;
 use crate::run_dir::tail::Tail;
-use crate::run_dir::{EVALUATIONS_FILE, MODEL_FILE, PLAN_FILE, model_file, read_plan, summary, write_whole};
+use crate::run_dir::{
+    EVALUATIONS_FILE, INITIAL_FILE, MODEL_FILE, PLAN_FILE, model_file, read_plan, summary, write_whole,
+};
 use crate::ui::warnings::unreported_metric;
 
 const TUNING_FILE: &str = "tuning.json";
@@ -34,7 +36,7 @@ pub(crate) struct RunRecord {
     pub(crate) summary: Option<Summary>,
     pub(crate) status: RunStatus,
     pub(super) evaluations: Vec<Evaluation>,
-    timeline: Timeline,
+    pub(super) timeline: Timeline,
     /// Why the final model has no evaluation, if that was attempted.
     not_evaluated: Option<String>,
 }
@@ -47,7 +49,12 @@ impl RunRecord {
     pub(crate) fn read(directory: &Path) -> Outcome<Self> {
         let mut plan = read_plan(&directory.join(PLAN_FILE))?;
         plan.metric = plan.metric.or_else(|| Some(Ranking::load(directory)?.metric));
-        let summary = summary::read(directory).map_err(|failure| Failure { exit: Exit::Input, ..failure })?;
+        let mut summary =
+            summary::read(directory).map_err(|failure| Failure { exit: Exit::Input, ..failure })?;
+        if let Some(summary) = summary.as_mut().filter(|_| plan.study.is_some()) {
+            let digest = windlass_checkpoint::file_digest(&directory.join(INITIAL_FILE)).ok();
+            summary.launcher.init_from = digest.map(|digest| format!("{INITIAL_FILE} (#{digest:.8})"));
+        }
         let (status, timeline) = (status(summary.as_ref()), Timeline::read(directory));
         let evaluations = match &summary {
             Some(summary) if plan.is_process_group() => logged::evaluations(&timeline.logged, &plan, summary),
@@ -340,11 +347,10 @@ impl RunRecord {
                 accuracy: accuracies.get(client as usize).copied().flatten(),
             }
         };
-        // Most slots of a study are unused.
-        (0..clients.count)
-            .map(contribution)
-            .filter(|client| self.plan.study.is_none() || client.asked > 0)
-            .collect()
+        match self.plan.study {
+            Some(_) => self.timeline.trainers.iter().map(|site| contribution(site.0)).collect(),
+            None => (0..clients.count).map(contribution).collect(),
+        }
     }
 }
 

@@ -26,6 +26,10 @@ use crate::ui::shell;
 
 /// The batch size and the effective batch size. A script's are means that follow from its summary.
 pub(super) fn batch_sizes(plan: &Plan, summary: &Summary) -> Option<(u64, u64)> {
+    if plan.study.is_some() {
+        // The server does not know the sizes of the sites' data.
+        return None;
+    }
     let takes_local_steps = plan.mode.local().is_some() || plan.training.interval.is_some();
     if !is_script_plan(plan) {
         let batch = batch_size(plan);
@@ -217,6 +221,9 @@ impl List {
             servers membership workers-max checkpoint-every";
         self.settings.retain(|setting| !is_listed(&setting.name, PLACEHOLDERS));
         self.of(SettingKind::Training).add("mode", ModeName::of(&plan.mode));
+        if let Some(local) = plan.mode.local().filter(|_| !self.is_script) {
+            self.add("batch-size", local.batch.map_or("inf".to_owned(), |batch| batch.to_string()));
+        }
         self.add("sites", plan.cluster.workers);
         self.add("quorum", quorum.map_or("majority".to_owned(), |quorum| quorum.to_string()));
         self.add_some("rounds", plan.study_rounds());

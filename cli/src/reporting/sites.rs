@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use windlass_common::plan::CUSTOM_MODEL;
 use windlass_common::wire::Validation;
-use windlass_report::format::join_list;
+use windlass_report::format::{join_list, pluralize};
 use windlass_report::{Comparison, SiteResult};
 
 use super::RunRecord;
@@ -31,10 +31,6 @@ impl Rounds {
         Self(rounds)
     }
 
-    fn sources(&self) -> impl Iterator<Item = &Source> {
-        self.0.values().flat_map(BTreeMap::keys)
-    }
-
     /// The mean of the metrics that all of these sources have reported for a round.
     fn mean(&self, round: u64, sources: &BTreeSet<Source>) -> Option<Validation> {
         let results: Vec<_> =
@@ -48,12 +44,9 @@ impl Rounds {
 /// Restricts the evaluations of these runs to the sites that have validated the last model of each. Sites that only
 /// validate after the end are external, and stay out of the means. Returns warnings about what is omitted.
 pub(super) fn use_common_sites(records: &mut [&mut RunRecord]) -> Vec<String> {
-    let read = |record: &RunRecord, read: fn(&std::path::Path) -> Validations| {
-        Rounds::new(read(&record.directory), record)
-    };
-    let mut present = BTreeSet::new();
-    records.iter().for_each(|record| present.extend(read(record, Validations::during).sources().cloned()));
-    let runs = Vec::from_iter(records.iter().map(|record| read(record, Validations::all)));
+    let present = BTreeSet::from_iter(records.iter().flat_map(|record| sources_during(record)));
+    let runs =
+        Vec::from_iter(records.iter().map(|record| Rounds::new(Validations::all(&record.directory), record)));
     let mut common = present.clone();
     for (record, rounds) in records.iter().zip(&runs) {
         if let Some(last) = record.evaluations.last().and_then(|last| rounds.0.get(&last.step?)) {
@@ -72,6 +65,29 @@ pub(super) fn use_common_sites(records: &mut [&mut RunRecord]) -> Vec<String> {
     warnings(&present, &common, &shortened)
 }
 
+fn sources_during(record: &RunRecord) -> BTreeSet<Source> {
+    let Validations { names, by_round } = Validations::during(&record.directory);
+    by_round
+        .values()
+        .flatten()
+        .filter_map(|(site, result)| Some((names.get(site)?.clone(), result.coverage)))
+        .collect()
+}
+
+/// Names the sites whose updates a run has rejected, if any.
+pub(super) fn rejection_warning(record: &RunRecord) -> Option<String> {
+    let rejections = Some(&record.timeline.rejections).filter(|rejections| !rejections.is_empty())?;
+    let names = Validations::during(&record.directory).names;
+    let counts = rejections
+        .iter()
+        .filter_map(|(site, &count)| Some(format!("{} of {}", pluralize(count, "update"), names.get(site)?)));
+    Some(format!(
+        "The run {} rejected {} as too large or not finite.",
+        record.run_name(),
+        join_list(&Vec::from_iter(counts))
+    ))
+}
+
 fn warnings(present: &BTreeSet<Source>, common: &BTreeSet<Source>, shortened: &[String]) -> Vec<String> {
     if common.is_empty() && !present.is_empty() {
         return vec![
@@ -84,7 +100,7 @@ fn warnings(present: &BTreeSet<Source>, common: &BTreeSet<Source>, shortened: &[
     let (omitted, mut warnings) = (Vec::from_iter(present.difference(&common)), Vec::new());
     if !omitted.is_empty() {
         warnings.push(format!(
-            "The means omit {}, which did not validate the last model of every run.",
+            "All means omit {}, which did not report the ranking metric for the last model of every run.",
             join_list(&omitted)
         ));
     }

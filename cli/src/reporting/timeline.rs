@@ -1,9 +1,11 @@
 //! Reads from a run's event log when it trained, and what it had cost at each evaluation point.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
+use windlass_common::ids::WorkerId;
 use windlass_common::records::{EvaluationPoint, Event, EventLine};
+use windlass_common::wire::Presence;
 use windlass_ps::is_push_event;
 
 use super::logged::Logged;
@@ -24,6 +26,10 @@ pub(super) struct Timeline {
     /// The steps and examples at the last report of progress.
     progress: (u64, u64),
     pub(super) logged: Vec<Logged>,
+    /// The sites of a study that were enrolled to train at some time.
+    pub(super) trainers: BTreeSet<WorkerId>,
+    /// The number of each worker's updates that were rejected.
+    pub(super) rejections: BTreeMap<WorkerId, u64>,
 }
 
 impl Timeline {
@@ -62,6 +68,15 @@ impl Timeline {
                     step: step.0.max(self.progress.0),
                     metrics,
                 });
+            }
+            Event::Sites { sites } => {
+                let trainers =
+                    sites.iter().filter(|site| site.trains() && site.presence != Presence::Invited);
+                return self.trainers.extend(trainers.map(|site| site.worker));
+            }
+            Event::Rejection { worker, .. } => {
+                *self.rejections.entry(worker).or_default() += 1;
+                return;
             }
             _ => return,
         }

@@ -31,6 +31,8 @@ pub(crate) use location::RunLocation;
 pub(crate) const RUNS: &str = "runs";
 /// The model with the best evaluation, if that is not the final one.
 pub(crate) const BEST_FILE: &str = "best.safetensors";
+/// In a study, the copy of `--init-from`.
+pub(crate) const INITIAL_FILE: &str = "initial.safetensors";
 /// One line per evaluation.
 pub(crate) const EVALUATIONS_FILE: &str = "evaluations.jsonl";
 /// Scalars and hyperparameters for TensorBoard.

@@ -1,7 +1,7 @@
 //! Ranks the global models of a study's run.
 //!
 //! Two models are compared only on the sites that have validated both. A model remains a candidate until another one
-//! beats it, so there are several candidates only if some have no site in common.
+//! beats it on all of its sites, so there are several candidates only if the sites have changed.
 
 use std::cmp::Ordering;
 use std::path::Path;
@@ -9,6 +9,7 @@ use std::path::Path;
 use serde::{Deserialize, Serialize};
 use windlass_common::exit::Exit;
 use windlass_common::metric::{LOSS, Metric};
+use windlass_common::wire::Validation;
 
 use super::validations::SiteResults;
 use crate::error::{OrExit, Outcome};
@@ -17,11 +18,11 @@ const RANKING_FILE: &str = "best.json";
 /// The most candidates, each of which takes the disk space of a model.
 const CANDIDATES_MAX: usize = 8;
 
-/// The models that no other has beaten.
+/// The models that no other has beaten on all of their sites.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Ranking {
     pub(crate) metric: Metric,
-    /// The last one is the best on the sites that have validated most recently.
+    /// The last one is the best: it has won the latest comparison.
     candidates: Vec<Candidate>,
 }
 
@@ -54,20 +55,37 @@ impl Ranking {
         self.candidates.iter().map(|candidate| candidate.round).collect()
     }
 
-    /// Ranks the latest model, which wins ties. A round that is repeated discards all later ones.
+    /// Ranks the latest model. A round that is repeated discards all later ones.
     pub(crate) fn add(&mut self, round: u64, sites: SiteResults) {
         let metric = &self.metric;
         self.candidates.retain(|earlier| earlier.round < round);
         if advantage(metric, &sites, &sites).is_none() {
             return;
         }
-        let is_better = |earlier: &Candidate| compare(metric, &sites, &earlier.sites) == Some(Ordering::Less);
+        let latest = Candidate { round, sites };
+        // The latest model wins a tie, unless it lacks some of the other's sites.
+        let is_better = |earlier: &Candidate| match compare(metric, &latest.sites, &earlier.sites) {
+            Some(Ordering::Equal) => !latest.covers(earlier, metric),
+            ordering => ordering == Some(Ordering::Less),
+        };
+        self.candidates.retain(|earlier| is_better(earlier) || !latest.covers(earlier, metric));
+        let is_beaten =
+            self.candidates.iter().any(|earlier| is_better(earlier) && earlier.covers(&latest, metric));
         let winner = self.candidates.iter().rposition(is_better).map(|index| self.candidates.remove(index));
-        self.candidates.retain(|earlier| compare(metric, &sites, &earlier.sites).is_none_or(Ordering::is_lt));
-        self.candidates.push(winner.unwrap_or(Candidate { round, sites }));
+        self.candidates.extend((!is_beaten).then_some(latest).into_iter().chain(winner));
         if self.candidates.len() > CANDIDATES_MAX {
             self.candidates.remove(0);
         }
+    }
+}
+
+impl Candidate {
+    /// Whether every site that has reported the metric for `other` has also reported it for this model.
+    fn covers(&self, other: &Self, metric: &Metric) -> bool {
+        let has_metric = |result: &Validation| metric.value_in(&result.to_metrics()).is_some();
+        other.sites.iter().filter(|(_, result)| has_metric(result)).all(|(site, result)| {
+            self.sites.get(site).is_some_and(|own| own.coverage == result.coverage && has_metric(own))
+        })
     }
 }
 
@@ -90,7 +108,6 @@ fn advantage(metric: &Metric, one: &SiteResults, other: &SiteResults) -> Option<
 #[cfg(test)]
 mod tests {
     use windlass_common::ids::WorkerId;
-    use windlass_common::wire::Validation;
 
     use super::*;
 
@@ -116,6 +133,12 @@ mod tests {
     }
 
     #[test]
+    fn a_model_that_more_sites_validated_wins_ties_and_is_never_discarded() {
+        assert_eq!(rank("auc", &[&[(0, 1.0), (1, 0.5)], &[(0, 1.0)]]), [0]);
+        assert_eq!(rank("auc", &[&[(0, 0.8), (1, 0.5)], &[(0, 0.9)], &[(0, 0.7), (1, 0.5)]]), [0, 1]);
+    }
+
+    #[test]
     fn sites_count_by_their_examples_in_the_direction_of_the_metric() {
         let rounds: &[&[_]] = &[&[(0, 0.8), (1, 0.5)], &[(0, 0.65), (1, 0.6)]];
         assert_eq!([rank("auc", rounds), rank("loss", rounds)], [[1], [0]]);
@@ -124,7 +147,7 @@ mod tests {
     #[test]
     fn a_model_that_cannot_be_compared_waits_for_its_sites_to_return() {
         assert_eq!(rank("auc", &[&[(0, 0.7)], &[(1, 0.9)]]), [0, 1]);
-        assert_eq!(rank("auc", &[&[(0, 0.7)], &[(1, 0.9)], &[(0, 0.6), (1, 0.95)]]), [0]);
+        assert_eq!(rank("auc", &[&[(0, 0.7)], &[(1, 0.9)], &[(0, 0.6), (1, 0.95)]]), [2, 0]);
     }
 
     #[test]

@@ -1,5 +1,6 @@
 """What a site of a federation does besides training."""
 
+import math
 import sys
 from collections.abc import Callable, Mapping
 from typing import Any, NoReturn
@@ -45,6 +46,11 @@ def run_validation(validate: Callable[[], Any]) -> tuple[int, dict[str, float]]:
         )
     if not 0 <= numbers.get("accuracy", 0) <= 1:
         warn("validate= returned an accuracy outside [0, 1], which is ignored", hint="return a fraction")
+    for name in (name for name, number in numbers.items() if examples and not math.isfinite(number)):
+        warn(
+            f"the validation metric {name} is NaN or infinite, so the mean over the sites omits this site",
+            hint="check the held-out data; an AUC, for example, needs examples of both classes",
+        )
     return examples, numbers
 
 

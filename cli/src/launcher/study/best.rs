@@ -36,7 +36,7 @@ impl BestModel {
         }
     }
 
-    /// Ranks a model. If it is the best so far, `save` writes it to the given file.
+    /// Ranks a model. If it becomes a candidate, `save` writes it to the given file.
     pub(super) fn consider(
         &mut self,
         round: u64,
@@ -49,7 +49,7 @@ impl BestModel {
         };
         let before = ranking.rounds();
         ranking.add(round, sites);
-        if ranking.best() == Some(round) {
+        if ranking.rounds().contains(&round) {
             run_dir::create(&self.directory.join(CANDIDATES_DIRECTORY))?;
             save(&self.file_of(round))?;
         } else if ranking.rounds() == before {
@@ -67,10 +67,10 @@ impl BestModel {
     pub(super) fn finish(&self, final_round: u64) -> Outcome<Option<u64>> {
         let Some(mut rounds) = self.ranking.as_ref().map(Ranking::rounds) else { return Ok(None) };
         let best = rounds.pop().filter(|&round| round != final_round);
-        for round in rounds {
+        for round in rounds.into_iter().filter(|&round| round != final_round) {
             remark(&format!(
                 "warning: the model after round {round} was validated by other sites than the best model, so the two \
-                 could not be compared\nhint: it is saved as {}",
+                 could not be compared on all of them\nhint: it is saved as {}",
                 shell::path(&self.file_of(round))
             ));
         }

@@ -29,8 +29,6 @@ use crate::ui::{print, remark, shell};
 
 /// How long a worker tries to reach its server: a site waits for as long as it takes.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 3600);
-/// A run's copy of `--init-from`.
-const INITIAL_FILE: &str = "initial.safetensors";
 
 /// The failure of a command.
 pub(crate) fn failure(error: StudyError) -> Failure {

@@ -8,14 +8,13 @@ use windlass_common::exit::Exit;
 use windlass_common::plan::{Plan, UpdateRule};
 use windlass_study::Kind;
 
-use super::INITIAL_FILE;
 use super::description::Description;
 use super::run_flags::RunFlags;
 use crate::args::ServeFlags;
 use crate::config::study;
 use crate::error::{Failure, OrExit, Outcome};
 use crate::launcher::{check_target_range, initial_state};
-use crate::run_dir::{self, CHECKPOINTS_DIRECTORY, MODEL_FILE, PLAN_FILE, model_file};
+use crate::run_dir::{self, CHECKPOINTS_DIRECTORY, INITIAL_FILE, MODEL_FILE, PLAN_FILE, model_file};
 use crate::ui::remark;
 
 /// The plan of a new run, or that of an existing one with the settings that have changed. This writes nothing.

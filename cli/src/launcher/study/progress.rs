@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use windlass_common::ids::{Step, WorkerId};
-use windlass_common::metric::Metric;
+use windlass_common::metric::{ACCURACY, LOSS, Metric};
 use windlass_common::plan::Plan;
 use windlass_common::records::{Event, OUT_OF_EPOCHS};
 use windlass_common::wire::{Status, Validation};
-use windlass_report::{describe_metric, is_accuracy_or_loss};
+use windlass_report::{format_metric, is_accuracy_or_loss, metric_label};
 
 use crate::ui::format::{percent, pluralize};
-use crate::ui::remark;
+use crate::ui::{remark, remark_once};
 
 /// The organizer is told what the study is waiting for once that has not changed for this long.
 const WAIT_REPORTED_AFTER: Duration = Duration::from_secs(2);
@@ -35,6 +35,8 @@ pub(super) struct Narrator {
     /// `None` for a combiner, which does not know.
     rounds: Option<u64>,
     metric: Option<Metric>,
+    /// Each site's latest result.
+    validations: BTreeMap<WorkerId, Validation>,
 }
 
 impl Narrator {
@@ -43,6 +45,7 @@ impl Narrator {
             names: BTreeMap::new(),
             rounds: plan.study_rounds().filter(|_| !plan.is_combiner()),
             metric: plan.metric.clone(),
+            validations: BTreeMap::new(),
         }
     }
 
@@ -69,6 +72,10 @@ impl Narrator {
             Event::Rejection { worker, step, why, .. } => {
                 format!("{}: rejected the update of {}, because {why}", self.round(*step), self.name(*worker))
             }
+            Event::Validation { worker, validation } => {
+                self.validations.insert(*worker, validation.clone());
+                return None;
+            }
             Event::Validated { mean, .. } => {
                 let model = match mean.round {
                     0 => "initial model".to_owned(),
@@ -76,7 +83,7 @@ impl Narrator {
                 };
                 format!(
                     "{model}: validation {} on {}",
-                    metrics(mean, self.metric.clone())?,
+                    self.metrics(mean)?,
                     pluralize(mean.examples, "example")
                 )
             }
@@ -89,16 +96,49 @@ impl Narrator {
     }
 
     fn round(&self, Step(step): Step) -> String {
-        format!("round {}{}", step + 1, self.rounds.map_or_else(String::new, |rounds| format!("/{rounds}")))
+        format!(
+            "round {}{}",
+            step + 1,
+            self.rounds
+                .filter(|&rounds| step < rounds)
+                .map_or_else(String::new, |rounds| format!("/{rounds}"))
+        )
     }
-}
 
-/// The accuracy, the loss, and the metric that ranks the models.
-fn metrics(mean: &Validation, chosen: Option<Metric>) -> Option<String> {
-    let ranking = chosen.or_else(|| mean.default_metric()).filter(|metric| !is_accuracy_or_loss(metric));
-    let ranking = ranking.and_then(|metric| Some(describe_metric(&metric, mean.metric(&metric.name)?)));
-    let accuracy = mean.metric("accuracy").map(|accuracy| format!("accuracy {}", percent(accuracy)));
-    let loss = mean.metric("loss").map(|loss| format!("loss {loss:.4}"));
-    Some(Vec::from_iter(accuracy.into_iter().chain(loss).chain(ranking)).join(", "))
-        .filter(|text| !text.is_empty())
+    /// The accuracy, the loss, and the metric that ranks the models.
+    fn metrics(&self, mean: &Validation) -> Option<String> {
+        let describe = |name: &str, label: &str, format: &dyn Fn(f64) -> String| {
+            let value = format(mean.metric(name)?);
+            Some(format!("{label} {value}{}", self.omissions(name, mean.round)))
+        };
+        let ranking = self
+            .metric
+            .clone()
+            .or_else(|| mean.default_metric())
+            .filter(|metric| !is_accuracy_or_loss(metric));
+        let parts = [
+            describe(ACCURACY, ACCURACY, &percent),
+            describe(LOSS, LOSS, &|loss| format!("{loss:.4}")),
+            ranking.and_then(|metric| {
+                describe(&metric.name, metric_label(&metric), &|value| format_metric(&metric, value))
+            }),
+        ];
+        Some(Vec::from_iter(parts.into_iter().flatten()).join(", ")).filter(|text| !text.is_empty())
+    }
+
+    /// Names the sites that have validated a round without this metric, and warns about each of them once.
+    fn omissions(&self, metric: &str, round: u64) -> String {
+        let lacking = self
+            .validations
+            .iter()
+            .filter(|(_, result)| result.round == round && result.metric(metric).is_none());
+        let names = Vec::from_iter(lacking.map(|(&site, _)| self.name(site)));
+        for name in &names {
+            remark_once(&format!(
+                "warning: {name} reported no valid `{metric}`, so its data does not count where that metric decides the \
+                 best model or `--target`\nhint: all sites must use the same name for it, and report a finite value"
+            ));
+        }
+        if names.is_empty() { String::new() } else { format!(" (without {})", names.join(", ")) }
+    }
 }

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use windlass_checkpoint::file_digest;
+use windlass_common::codec::{Codec, Patch};
 use windlass_common::exit::Exit;
 use windlass_common::ids::Step;
 use windlass_common::plan::Plan;
@@ -13,7 +14,6 @@ use windlass_common::wire::RunResult;
 use windlass_ps::study::{ExportKind, StudyReport};
 use windlass_study::{DEFAULT_RUN, Offer};
 
-use super::INITIAL_FILE;
 use super::best::{BestModel, link};
 use super::description::Description;
 use crate::error::{OrExit, Outcome};
@@ -89,21 +89,20 @@ impl Results {
             let last = self.by_round.get(&final_round).map(|last| last.metrics.clone());
             set_test_metrics(&mut summary.launcher, &plan, &last.unwrap_or_default());
             summary.launcher.evaluations = self.by_round.values().cloned().collect();
-            // Reports tell runs with different first models apart by this.
-            summary.launcher.init_from = file_digest(&self.directory.join(INITIAL_FILE))
-                .ok()
-                .map(|digest| format!("{INITIAL_FILE} (#{digest:.8})"));
             summary::write(&self.directory, &summary)?;
+        }
+        let (best_round, codec) = (self.best.finish(final_round)?, self.plan.codecs.pull);
+        if best_round.is_some() && codec != Codec::F32 && Patch::for_codec(codec).is_none() {
+            remark(&format!(
+                "note: the sites validated the best model rounded to {codec}, but its file is not rounded"
+            ));
         }
         let model = self.directory.join(MODEL_FILE);
         let digest =
             file_digest(&model).or_fail(Exit::Input, format!("could not read {}", model.display()))?;
         // Two runs can end with the same model. The rosters of earlier versions have the digest alone.
         let id = if run == DEFAULT_RUN { digest } else { format!("{run}/{digest}") };
-        Ok(offer_of(
-            &self.directory,
-            RunResult { id, final_round, best_round: self.best.finish(final_round)? },
-        ))
+        Ok(offer_of(&self.directory, RunResult { id, final_round, best_round }))
     }
 
     fn add_event(&mut self, EventLine { at_us, event }: &EventLine, examples: u64) {

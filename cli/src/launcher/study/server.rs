@@ -8,7 +8,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use tokio::sync::mpsc;
 use tokio::task::{block_in_place, spawn_blocking};
-use windlass_common::exit::Exit;
+use windlass_common::exit::{Exit, FailureKind};
 use windlass_common::plan::{KEEP_ALL, Mode, Plan};
 use windlass_common::wire::{Moments, Status};
 use windlass_ps::study::{GlobalModel, StudyLink, StudyReport, pool_site_statistics, serve_study};
@@ -26,14 +26,14 @@ use super::progress::{Narrator, report_waits};
 use super::results::Results;
 use super::run_flags::RunFlags;
 use super::setup::pool_calls;
-use super::{INITIAL_FILE, failure, print_result};
+use super::{failure, print_result};
 use crate::args::ServeFlags;
 use crate::error::{Failure, OrExit, Outcome, interrupted};
 use crate::launcher::memory_check;
 use crate::launcher::model_history::ModelWriter;
 use crate::launcher::signals::Interrupts;
 use crate::run_dir::discovery::{self, RunDiscovery};
-use crate::run_dir::{self, EVENTS_FILE, MODEL_FILE, PLAN_FILE};
+use crate::run_dir::{self, EVENTS_FILE, INITIAL_FILE, MODEL_FILE, PLAN_FILE};
 use crate::ui::{remark, shell};
 
 /// When the organizer is told which sites still lack the final model.
@@ -264,6 +264,9 @@ impl Server {
             Err(failure) if failure.exit == Exit::Interrupted => {
                 Err(failure.with_hint(format!("the sites wait until you resume the study with `{again}`")))
             }
+            Err(failure) if failure.kind == Some(FailureKind::Diverged) => Err(failure.with_hint(
+                "if only some sites' updates were rejected, revoke those sites or lower `--quorum`, and start another run",
+            )),
             Err(failure) => Err(failure),
         };
         self.close().await;

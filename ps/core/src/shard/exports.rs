@@ -19,7 +19,8 @@ use crate::store::{PushedGradient, SharedSlice};
 /// The kind of data that a shard exports to the program that hosts a study.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum ExportKind {
-    /// The parameters that this round starts from.
+    /// The parameters that this round starts from. If pulls are patches, this is the reference, which the sites
+    /// have validated.
     Model(Step),
     /// The weighted mean of a combiner's updates.
     Mean {
@@ -36,7 +37,8 @@ pub enum ExportKind {
 
 impl<B: PushedGradient> Shard<B> {
     pub(super) fn export_model(&self, out: &mut Vec<Effect>) {
-        out.push(Effect::Export { kind: ExportKind::Model(self.open_step), pieces: self.store.parameters() });
+        let pieces = self.store.slices().into_iter().map(|slice| slice.reference.unwrap_or(slice.parameters));
+        out.push(Effect::Export { kind: ExportKind::Model(self.open_step), pieces: pieces.collect() });
     }
 
     /// Exports the mean of a round instead of applying it. The parameters do not change, but get a new

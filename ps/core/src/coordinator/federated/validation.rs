@@ -32,6 +32,10 @@ impl Coordinator {
         if is_renumbered && round >= Some(latest) {
             self.federated.upstream.early_validations.insert(worker, validation);
         } else if validation.round <= latest {
+            if round.is_none() && self.rounds.is_none() {
+                // In fedbuff, the site may have pulled the final version before, compressed or with other local tensors.
+                self.federated.validations.remove(&worker);
+            }
             self.record_validation(worker, validation, out);
         }
     }
