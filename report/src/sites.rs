@@ -58,7 +58,10 @@ pub(crate) fn sites_table(comparison: &Comparison) -> Table {
             latest.run.clone(),
             with_commas(latest.examples),
             value(results.iter().find(|result| result.is_final)),
-            value(best),
+            match best.filter(|best| best.examples != latest.examples) {
+                Some(other) => format!("{} on {} examples", value(best), with_commas(other.examples)),
+                None => value(best),
+            },
             best.map(|best| best.round.to_string()).unwrap_or_default(),
         ];
         Row { series: None, cells }

@@ -71,7 +71,7 @@ def test_sites_get_the_models_that_they_evaluated_despite_faults(study):
                 assert_close(seen[round], oracle([[0, 1]] * round)[-1][site])
                 assert_identical(model(workspace, f"s{site}/{name}"), seen[round])
             assert_absent(study.path, [head for round, (_, head) in seen.items() if round])
-            assert {file.stem for file in workspace.path.glob(f"s{site}/local/*")} == {"latest", "2"}
+            assert {file.stem for file in workspace.path.glob(f"s{site}/local/*")} == {"latest", "2", "7"}
 
     check_files()
     assert list(load_file(study.path / "model.safetensors")) == ["body"]

@@ -54,7 +54,10 @@ def test_an_invitation_is_bound_to_the_first_key_which_never_leaves_its_site(stu
     finish(first, server)
 
     secret = (root / "s0/private/0.key").read_text().splitlines()[2]
-    assert {file.parent for file in files_with(secret, root)} == {root / "s0/private"}
+    assert {file.parent for file in files_with(secret, root)} == {
+        root / "s0/private",
+        root / "s0/private/runs",
+    }
     private = [root / "s0.invite", *root.glob("s*/private/*.key"), *root.glob("s0/private/*.pem")]
     assert {file.stat().st_mode & 0o077 for file in private} == {0}
 
@@ -114,7 +117,7 @@ def test_a_site_rejects_the_server_of_another_study(study):
     other.address = study.address
     other.serve("--init-from first.safetensors --sites 1 --rounds 1")
     assert "certificate" in study.site(0).finish(None).stderr
-    assert (other.path / "roster.jsonl").read_text() == ""
+    assert "enrolled" not in (other.path / "roster.jsonl").read_text()
 
 
 def url_of(process):

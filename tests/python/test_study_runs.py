@@ -143,6 +143,8 @@ def test_a_combiner_follows_the_runs_and_passes_on_the_best_model(study):
     study.serve("--run cheap --metric cost:min", is_new=False).finish()
     site.until(lambda: "the run cheap is complete" in site.output)
     assert [round_of(study, f"s0/runs/{name}", "best") for name in ("first", "cheap")] == [1, 2]
+    text = study.workspace.run("windlass", "report", "north", "--metric", "auc", "--out", "report").stdout
+    assert re.search(r"s0 +first +100 +0.7000 +0.9000 +1", text)
     rejected = study.workspace.run("windlass", "serve", "study", "--run", "x", "--mode", "fedbuff", code=2)
     assert "the combiner north" in rejected.stderr
 
@@ -251,3 +253,30 @@ def test_runs_of_a_built_in_model_disclose_their_batch_size_and_changed_classes(
     assert "or for another order" in server.finish().stderr
     text = study.workspace.run("windlass", "report", "study", "--out", "report").stdout
     assert "10 in default; inf in full" in text
+
+
+def test_a_final_model_that_stays_the_best_survives_extensions_unchanged(study):
+    script = study.workspace.write("""
+        import numpy as np, windlass
+        def validate(arrays):
+            return {"loss": abs(arrays[0] - 1).sum()}, 10
+        arrays = {"w": np.zeros(640, np.float32), "head": np.zeros(1, np.float32)}
+        run = windlass.join(arrays, examples=10, validate=validate, local=["head"])
+        w, head = run.arrays()
+        for _ in windlass.epochs(100):
+            w, head = run.share([w + 1, head + 1], examples=10)
+        run.finish()
+    """)
+    server = study.serve(f"{study.describe(*script)} --sites 2 --quorum 1 --rounds 1 --pull-codec topk:10%")
+    study.invite("steady", "away")
+    study.join("steady", "--all-runs", "--", *script)
+    finish(study.join("away", "--", *script), server)
+    server = study.serve("--rounds 2 --sites 1 --rejoin-timeout 1", is_new=False)
+    server.until(lambda: "steady has the final model" in server.output)
+    server.stop()
+    server = study.serve("--rounds 3 --sites 2 --quorum 2", is_new=False)
+    finish(study.join("away", "--", *script), server)
+    for site in ("steady", "away"):
+        best = load_file(study.workspace.path / site / "best.safetensors")
+        assert (best["w"] == 1).all() and best["head"] == 1
+    assert study.workspace.summary("study")["evaluations"][1]["loss"] == 0

@@ -216,7 +216,7 @@ impl List {
     }
 
     /// Replaces the settings that are only placeholders in a study with those that its organizer chooses.
-    fn study(&mut self, plan: &Plan, &Study { quorum, steps: _, target, is_combiner: _ }: &Study) {
+    fn study(&mut self, plan: &Plan, &Study { quorum, steps: _, target, is_combiner }: &Study) {
         const PLACEHOLDERS: &str = "cohort quorum hosting share evaluate-every budget partition clients data workers \
             servers membership workers-max checkpoint-every";
         self.settings.retain(|setting| !is_listed(&setting.name, PLACEHOLDERS));
@@ -226,7 +226,7 @@ impl List {
         }
         self.add("sites", plan.cluster.workers);
         self.add("quorum", quorum.map_or("majority".to_owned(), |quorum| quorum.to_string()));
-        self.add_some("rounds", plan.study_rounds());
+        self.add_some("rounds", plan.study_rounds().filter(|_| !is_combiner));
         self.add_some("target", target);
     }
 

@@ -9,6 +9,7 @@ use windlass_report::{Comparison, SiteResult};
 
 use super::RunRecord;
 use crate::run_dir::ranking::Ranking;
+use crate::run_dir::received::stored_result;
 use crate::run_dir::validations::{Validations, final_round};
 
 /// Whose data a result is about: a site's name, and for a combiner, the sites that it covered.
@@ -66,7 +67,7 @@ pub(super) fn use_common_sites(records: &mut [&mut RunRecord]) -> Vec<String> {
 }
 
 fn sources_during(record: &RunRecord) -> BTreeSet<Source> {
-    let Validations { names, by_round } = Validations::during(&record.directory);
+    let Validations { names, by_round, .. } = Validations::during(&record.directory);
     by_round
         .values()
         .flatten()
@@ -135,9 +136,11 @@ pub(super) fn results(records: &[&mut RunRecord]) -> Vec<SiteResult> {
 }
 
 fn results_of(record: &RunRecord, run: &str) -> Vec<SiteResult> {
-    let Validations { names, by_round } = Validations::all(&record.directory);
+    let Validations { names, by_round, .. } = Validations::all(&record.directory);
     let last = record.completed().map(|summary| final_round(&record.plan, summary));
     let best = Ranking::load(&record.directory).and_then(|ranking| ranking.best());
+    // A combiner receives its best model from the server above.
+    let best = best.or_else(|| stored_result(&record.directory)?.best_round.or(last));
     let mut results = Vec::from_iter(by_round.into_values().flatten().map(|(site, validation)| SiteResult {
         run: run.to_owned(),
         site: names.get(&site).cloned().unwrap_or_else(|| site.to_string()),

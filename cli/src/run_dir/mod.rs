@@ -9,6 +9,7 @@ pub(crate) mod logged;
 pub(crate) mod metrics;
 pub(crate) mod model_file;
 pub(crate) mod ranking;
+pub(crate) mod received;
 pub(crate) mod script_result;
 pub(crate) mod summary;
 pub(crate) mod tail;

@@ -96,13 +96,16 @@ fn compare(metric: &Metric, one: &SiteResults, other: &SiteResults) -> Option<Or
 }
 
 /// How much better `one` is, summed over the examples of the sites that report the metric for both models.
+/// Gains and losses that cancel up to the rounding of float32 are a tie.
 fn advantage(metric: &Metric, one: &SiteResults, other: &SiteResults) -> Option<f64> {
     let differences = one.iter().filter_map(|(site, one)| {
         let other = other.get(site).filter(|other| other.coverage == one.coverage)?;
-        let difference = metric.value_in(&one.to_metrics())? - metric.value_in(&other.to_metrics())?;
-        Some(metric.oriented(difference) * one.examples as f64)
+        let (value, rival) = (metric.value_in(&one.to_metrics())?, metric.value_in(&other.to_metrics())?);
+        let rounding = (value.abs() + rival.abs()) * f64::from(f32::EPSILON);
+        Some([metric.oriented(value - rival), rounding].map(|term| term * one.examples as f64))
     });
-    differences.reduce(|sum, difference| sum + difference)
+    let [sum, rounding] = differences.reduce(|a, b| [a[0] + b[0], a[1] + b[1]])?;
+    Some(if sum.abs() <= rounding { 0.0 } else { sum })
 }
 
 #[cfg(test)]
@@ -136,6 +139,16 @@ mod tests {
     fn a_model_that_more_sites_validated_wins_ties_and_is_never_discarded() {
         assert_eq!(rank("auc", &[&[(0, 1.0), (1, 0.5)], &[(0, 1.0)]]), [0]);
         assert_eq!(rank("auc", &[&[(0, 0.8), (1, 0.5)], &[(0, 0.9)], &[(0, 0.7), (1, 0.5)]]), [0, 1]);
+    }
+
+    #[test]
+    fn one_more_correct_example_here_and_one_fewer_there_is_a_tie() {
+        for correct in 1..99_u8 {
+            let [a, b] = [0, 1].map(|moved| {
+                [(0, f64::from(f32::from(correct + moved) / 100.0)), (1, f64::from(150 - moved) / 200.0)]
+            });
+            assert_eq!([rank("accuracy", &[&a, &b]), rank("accuracy", &[&b, &a])], [[1], [1]]);
+        }
     }
 
     #[test]

@@ -21,6 +21,10 @@ pub(crate) type SiteResults = BTreeMap<WorkerId, Validation>;
 pub(crate) struct Validations {
     pub(crate) names: BTreeMap<WorkerId, String>,
     pub(crate) by_round: BTreeMap<u64, SiteResults>,
+    /// The round of the model that the run last ended with. If the run is extended, the sites validate that round
+    /// again, possibly compressed. The results for the model that was delivered remain the valid ones.
+    pub(crate) ended_at: Option<u64>,
+    last_summarized: Option<u64>,
 }
 
 impl Validations {
@@ -56,11 +60,16 @@ impl Validations {
             Event::Sites { sites } => {
                 self.names.extend(sites.iter().map(|site| (site.worker, site.name.clone())))
             }
-            Event::Validation { worker, validation } => {
+            Event::Validation { worker, validation } if self.ended_at != Some(validation.round) => {
                 self.by_round.entry(validation.round).or_default().insert(*worker, validation.clone());
             }
-            // Later models are from before a rollback.
-            Event::Validated { mean, .. } => _ = self.by_round.split_off(&mean.round.saturating_add(1)),
+            Event::Validated { mean, .. } => {
+                // Later models are from before a rollback.
+                self.by_round.split_off(&mean.round.saturating_add(1));
+                self.ended_at.take_if(|round| *round > mean.round);
+                self.last_summarized = Some(mean.round);
+            }
+            Event::Ended { .. } => self.ended_at = self.last_summarized,
             _ => {}
         }
     }

@@ -13,7 +13,7 @@ use windlass_common::wire::Validation;
 use crate::error::{OrExit, Outcome};
 use crate::run_dir::ranking::Ranking;
 use crate::run_dir::validations::SiteResults;
-use crate::run_dir::{self, BEST_FILE};
+use crate::run_dir::{self, BEST_FILE, MODEL_FILE};
 use crate::ui::warnings::unreported_metric;
 use crate::ui::{remark, remark_once, shell};
 
@@ -66,6 +66,12 @@ impl BestModel {
     /// Returns the round of the best model, unless that is the final one. Only then does its file remain.
     pub(super) fn finish(&self, final_round: u64) -> Outcome<Option<u64>> {
         let Some(mut rounds) = self.ranking.as_ref().map(Ranking::rounds) else { return Ok(None) };
+        if rounds.contains(&final_round) {
+            // The sites have validated the exact final model, whatever the codec is. An extension compares with it.
+            let _ = fs::remove_file(self.file_of(final_round));
+            run_dir::create(&self.directory.join(CANDIDATES_DIRECTORY))?;
+            link(&self.directory.join(MODEL_FILE), &self.file_of(final_round))?;
+        }
         let best = rounds.pop().filter(|&round| round != final_round);
         for round in rounds.into_iter().filter(|&round| round != final_round) {
             remark(&format!(

@@ -15,7 +15,7 @@ use windlass_ps::study::pool_site_statistics;
 use windlass_study::{Kind, Member, Offer, StudyDirectory, StudyError, run_directory};
 use windlass_worker::client::{JoinOptions, report_moments};
 
-use super::delivery::{enter_run_unless_done, receive, stored_result, wait_for_next_run};
+use super::delivery::{enter_run_unless_done, receive, wait_for_next_run};
 use super::results::{Results, offer_of};
 use super::server::Server;
 use super::setup::relay_calls;
@@ -25,6 +25,7 @@ use crate::args::{Given, ServeFlags};
 use crate::config::study::combiner_plan;
 use crate::error::{OrExit, Outcome, interrupted};
 use crate::launcher::signals::Interrupts;
+use crate::run_dir::received::{record_result, stored_result};
 use crate::run_dir::{self, BEST_FILE, MODEL_FILE, PLAN_FILE};
 use crate::ui::remark;
 
@@ -121,6 +122,7 @@ impl Combiner<'_> {
                 .and_then(|bytes| windlass_checkpoint::write_file(&copy, &[&bytes]))
                 .or_fail(Exit::System, format!("could not write {}", copy.display()))?;
         }
+        result.iter().try_for_each(|result| record_result(&server.directory, result))?;
         let offer = Results::open(&server.directory, &plan, None).finish(&server.run)?;
         Ok(match result {
             Some(result) => offer_of(&server.directory, result),

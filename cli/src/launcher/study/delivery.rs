@@ -12,10 +12,9 @@ use windlass_study::{Member, StudyError};
 use super::{failure, local_tensors};
 use crate::error::{OrExit, Outcome};
 use crate::launcher::initial_state::PREVIOUS_MODEL_FILE;
+use crate::run_dir::received::{record_result, stored_result};
 use crate::run_dir::{self, BEST_FILE, MODEL_FILE, PLAN_FILE};
 
-/// Describes the result that the directory's models belong to.
-const RESULT_FILE: &str = "result.json";
 /// A model that has arrived, but may still lack the local tensors.
 const DOWNLOAD_FILE: &str = "download.part";
 /// How long a member that already has a final model waits for an answer from the server.
@@ -41,12 +40,6 @@ pub(super) async fn enter_run_unless_done(member: &mut Member) -> Outcome<Option
         true => timeout(PROBE_TIMEOUT, enter_run(member)).await.ok().transpose(),
         false => enter_run(member).await.map(Some),
     }
-}
-
-/// The result whose models are in this directory. Earlier versions did not record it.
-pub(super) fn stored_result(directory: &Path) -> Option<RunResult> {
-    let result: RunResult = serde_json::from_slice(&std::fs::read(directory.join(RESULT_FILE)).ok()?).ok()?;
-    result.models().all(|(model, _)| directory.join(model.file_name()).exists()).then_some(result)
 }
 
 /// Waits until the run is complete, and saves its models and its final plan, which `windlass eval` needs. Until then,
@@ -114,7 +107,7 @@ async fn store(member: &mut Member, result: &RunResult) -> Outcome<bool> {
     retire_model(&directory)?;
     let _ = std::fs::remove_file(directory.join(BEST_FILE));
     run_dir::write_whole(&directory, PLAN_FILE, &plan.to_text())?;
-    run_dir::write_whole(&directory, RESULT_FILE, &serde_json::to_string(result).or_exit(Exit::System)?)?;
+    record_result(&directory, result)?;
     let download = directory.join(DOWNLOAD_FILE);
     for (model, round) in result.models() {
         if !member.download(result, model, &download).await.map_err(failure)? {

@@ -11,13 +11,13 @@ use windlass_worker::data::Dataset;
 use windlass_worker::federated::validation_metrics;
 use windlass_worker::models::by_name;
 
-use super::delivery::stored_result;
 use super::failure;
 use super::setup::send_calls;
 use super::site_data::load_held_out;
 use super::trainer::Trainer;
 use crate::args::SiteFlags;
 use crate::error::{Failure, OrExit, Outcome};
+use crate::run_dir::received::stored_result;
 use crate::run_dir::{self, PLAN_FILE, model_file, read_plan};
 use crate::ui::format::pluralize;
 use crate::ui::remark;

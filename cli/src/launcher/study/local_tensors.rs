@@ -27,7 +27,14 @@ pub(super) fn add_to(file: &Path, run: &Path, model: ModelChoice, round: u64) ->
         return Ok(());
     }
     let source = match model {
-        ModelChoice::Final => latest,
+        ModelChoice::Final => {
+            // If the run is extended, this model can become its best one.
+            let copy = latest.with_file_name(format!("{round}{SUFFIX}"));
+            fs::read(&latest)
+                .and_then(|bytes| windlass_checkpoint::write_file(&copy, &[&bytes]))
+                .or_fail(Exit::System, format!("could not write {}", copy.display()))?;
+            latest
+        }
         ModelChoice::Best => rounds(run).remove(&round).unwrap_or_else(|| {
             remark_once(&format!(
                 "warning: this site has no local tensors from round {round}, so {} has its latest ones\n\
@@ -45,7 +52,7 @@ pub(super) fn add_to(file: &Path, run: &Path, model: ModelChoice, round: u64) ->
 pub(super) fn settle(run: &Path, result: &RunResult, state: &RunState) -> Outcome<()> {
     result.models().try_for_each(|(model, round)| add_to(&run.join(model.file_name()), run, model, round))?;
     for (round, file) in rounds(run) {
-        if result.best_round != Some(round) && !state.best_rounds.contains(&round) {
+        if result.models().all(|(_, delivered)| delivered != round) && !state.best_rounds.contains(&round) {
             let _ = fs::remove_file(file);
         }
     }

@@ -108,7 +108,7 @@ impl Results {
     fn add_event(&mut self, EventLine { at_us, event }: &EventLine, examples: u64) {
         self.unranked.add(event);
         match event {
-            Event::Validated { mean, has_quorum: true, .. } => {
+            Event::Validated { mean, has_quorum: true, .. } if self.unranked.ended_at != Some(mean.round) => {
                 let evaluation = Evaluation::new(&self.plan, examples, mean.round, mean.to_metrics());
                 let evaluation = Evaluation { at_us: *at_us, step: Some(mean.round), ..evaluation };
                 self.writer.add_evaluation(&evaluation);
@@ -146,6 +146,9 @@ impl Results {
     }
 
     fn rank(&mut self, round: u64, parameters: &[f32]) -> Outcome<()> {
+        if self.unranked.ended_at == Some(round) && self.best_rounds().contains(&round) {
+            return Ok(());
+        }
         self.unranked.by_round = self.unranked.by_round.split_off(&round);
         let Some(sites) = self.unranked.by_round.get(&round).cloned() else { return Ok(()) };
         self.best.consider(round, sites, |file| {

@@ -11,7 +11,7 @@ use windlass_common::plan::{CUSTOM_MODEL, Mode, Plan};
 use windlass_common::wire::{RunResult, RunState, SiteActivity};
 use windlass_study::{DEFAULT_RUN, Invitation, Member, run_directory};
 
-use super::delivery::{enter_run, enter_run_unless_done, receive, stored_result, wait_for_next_run};
+use super::delivery::{enter_run, enter_run_unless_done, receive, wait_for_next_run};
 use super::setup::send_calls;
 use super::site_data::{load_held_out, save_local_plan};
 use super::trainer::Trainer;
@@ -19,6 +19,7 @@ use super::{failure, late_validation, local_tensors, print_result};
 use crate::args::SiteFlags;
 use crate::error::{Failure, Outcome, interrupted};
 use crate::launcher::signals::Interrupts;
+use crate::run_dir::received::stored_result;
 use crate::ui::remark;
 
 /// How long the process gets to exit after SIGTERM.
