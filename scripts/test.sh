@@ -4,7 +4,7 @@
 # Usage: scripts/test.sh [--ci | --all] [--skip-quick] [PART]...
 #
 # Without a flag, it runs the quick tier, which needs no root.
-#   --ci           adds all other linters, the fault and framework tests, the examples and the mutations
+#   --ci           adds all other linters, the fault and framework tests, and the examples
 #   --all          adds the wide sweeps, and tests a release build in fresh interpreters (takes hours)
 #   --skip-quick   with --ci, omits the quick tier
 #
@@ -13,7 +13,7 @@
 #   rust           unit tests, simulated clusters, and tests with real processes
 #   hunt           the simulator's search for failures: 200 seeds, 2,000 with --ci, 300,000 with --all
 #   python         pytest against the installed wheel: the API, the examples, the docs and the scripts
-#   mutations      (--ci) breaks one rule of the cores at a time, which a test must notice
+#   mutations      (--all) breaks one rule of the cores at a time, which a test must notice
 #   clusters       (--ci) the Slurm, Kubernetes and tuning examples in network namespaces; with --all also Ray
 #   sweeps         (--all) the Python tests marked `slow`
 #   s3             (--all) checkpoints on a local S3 server
@@ -51,7 +51,7 @@ for argument in "$@"; do
         *) parts="$parts $argument" ;;
     esac
 done
-quick_parts="lint rust hunt python" ci_parts="mutations clusters" all_parts="sweeps s3 pytorch upgrade"
+quick_parts="lint rust hunt python" ci_parts="clusters" all_parts="mutations sweeps s3 pytorch upgrade"
 contains() { [[ " $1 " == *" $2 "* ]]; }
 for part in $parts; do
     contains "$quick_parts $ci_parts $all_parts" "$part" || usage_error "unknown argument \`$part\`"

@@ -88,8 +88,8 @@ def parts(names):
 
 
 QUICK = {"lint", "rust", "hunt", "python"}
-CI = QUICK | {"mutations", "clusters"}
-ALL = CI | {"sweeps", "s3", "pytorch", "upgrade"}
+CI = QUICK | {"clusters"}
+ALL = CI | {"mutations", "sweeps", "s3", "pytorch", "upgrade"}
 
 
 @pytest.mark.parametrize(("flags", "expected"), [([], QUICK), (["--ci"], CI), (["--all"], ALL)])
@@ -136,7 +136,7 @@ def test_only_the_chosen_parts_run(clone, chosen):
     [
         ("cargo fmt*", ["lint: rustfmt"]),
         ("cargo nextest*--skip ci::*", ["rust: quick tier"]),
-        ("cargo test*--test mutations*", ["mutations: all patches"]),
+        ("cargo doc*", ["lint: rustdoc"]),
         ("*-m pytest*", ["python: pytest"]),
     ],
 )

@@ -201,7 +201,7 @@ fn every_mutation_applies() {
 }
 
 #[test]
-#[ignore = "builds the cores again: run `scripts/test.sh --ci mutations`"]
+#[ignore = "builds the cores again: run `scripts/test.sh --all mutations`"]
 fn every_mutation_is_caught() {
     let copy = copy_in("mutations");
     let patches = patches(&copy.source_root);
