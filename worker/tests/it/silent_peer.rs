@@ -564,7 +564,7 @@ fn blocking_client_cases() -> Vec<Case> {
             };
             with_blocking_client(start_mock(Heartbeats, MockShard::Mute), close).await
         }),
-        case(&["train"], "a coordinator that is mute", COORDINATOR_SILENT, async {
+        case(&["train", "train_as_site"], "a coordinator that is mute", COORDINATOR_SILENT, async {
             let scene = start_mock(Mute, MockShard::Mute);
             let wait = move || train(options(&scene), pending()).unwrap_err().to_string();
             tokio::task::spawn_blocking(wait).await.unwrap()
@@ -766,6 +766,7 @@ fn each_public_call_that_waits_has_a_case() {
         "timeline",
         "validates_only",
         "model_round",
+        "is_disconnected",
     ];
     let sources = [
         find_waiting_functions("", include_str!("../../src/client/mod.rs"), "pub async fn ", &[]),

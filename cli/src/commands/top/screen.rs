@@ -1,6 +1,6 @@
 //! Renders the status of a run as lines of text, with problems first.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use windlass_common::ids::{Lineage, ShardId, WorkerId};
 use windlass_common::plan::{CUSTOM_MODEL, Goal, Plan};
@@ -8,6 +8,7 @@ use windlass_common::wire::{BlockedPull, Phase, ShardStatus, Status, WaitReason,
 
 use super::sites::site_table;
 use super::table::{Column, Line, Severity, table, truncate, wrap};
+use super::waits::{blockers, elapsed};
 use crate::ui::format::{bytes, percent, pluralize, table_name, time, with_commas};
 use crate::ui::pace::Pace;
 use crate::ui::progress::{latest_checkpoint, latest_validation};
@@ -353,19 +354,6 @@ impl Section {
     }
 }
 
-/// For each worker that blocks others, the number of blocked workers and their longest wait in microseconds.
-pub(super) fn blockers(status: &Status) -> BTreeMap<WorkerId, (usize, u64)> {
-    let mut waiters: BTreeMap<WorkerId, (BTreeSet<WorkerId>, u64)> = BTreeMap::new();
-    for blocked in &status.blocked {
-        for &worker in blocked.wait.workers() {
-            let entry = waiters.entry(worker).or_default();
-            entry.0.insert(blocked.worker);
-            entry.1 = entry.1.max(blocked.since_us);
-        }
-    }
-    waiters.into_iter().map(|(worker, (waiters, us))| (worker, (waiters.len(), us))).collect()
-}
-
 /// Describes what a request waits for, to follow the words "waiting for".
 fn describe(wait: &WaitReason) -> String {
     match wait {
@@ -401,10 +389,4 @@ fn list_ids(thing: &str, numbers: impl Iterator<Item = u32>) -> String {
             format!("{thing}s {} and {} more", numbers[..named].join(", "), numbers.len() - named)
         }
     }
-}
-
-/// Formats a duration, with one decimal below 10 s.
-pub(super) fn elapsed(us: u64) -> String {
-    let seconds = us as f64 / 1e6;
-    if seconds < 9.95 { format!("{seconds:.1} s") } else { time(seconds) }
 }

@@ -3,8 +3,8 @@
 use windlass_common::plan::{Mode, Plan};
 use windlass_common::wire::{SiteStatus, Status, WorkerStatus};
 
-use super::screen::{blockers, elapsed};
 use super::table::{Column, Line, Severity, table};
+use super::waits::{blockers, elapsed};
 use crate::dashboard::site_state;
 use crate::ui::format::bytes;
 use crate::ui::progress::describe_validation;

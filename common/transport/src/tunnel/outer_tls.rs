@@ -7,6 +7,7 @@ use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::server::ResolvesServerCert;
 use rustls::{
     CertificateError, ClientConfig, DigitallySignedStruct, Error, RootCertStore, ServerConfig,
     SignatureScheme,
@@ -16,7 +17,6 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use windlass_common::ids::ServerId;
 
-use super::WebCertificate;
 use crate::error::TransportError;
 use crate::identity::Identity;
 use crate::role::Role;
@@ -28,7 +28,7 @@ pub(super) fn provider() -> Arc<CryptoProvider> {
 
 pub(super) fn server(
     identity: &Identity,
-    web: Option<WebCertificate>,
+    web: Option<impl ResolvesServerCert + 'static>,
 ) -> Result<ServerConfig, TransportError> {
     let builder = ServerConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()

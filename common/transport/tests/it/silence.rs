@@ -273,6 +273,7 @@ fn every_public_async_fn_has_known_bound() {
         "finish_if",
         "defer",
         "resolve",
+        "resolve_all",
         "received",
         "accept_shared_memory",
     ];
