@@ -278,6 +278,9 @@ def test_a_row_that_has_overflowed_is_not_checkpointed(workspace):
         workspace.path / "run/events.jsonl",
     )
     launcher.until(lambda: events.exists() and "some parameters are not finite" in events.read_text())
+    launcher.terminate()
+    assert "no final checkpoint was saved" in launcher.finish(130).stderr
+    assert "the final checkpoint failed 10 times" in workspace.events("ended")[-1]["reason"]
     assert not workspace.events("checkpoint")
 
 

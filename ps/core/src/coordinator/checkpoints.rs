@@ -29,6 +29,8 @@ use crate::{SessionId, Time};
 pub const CHECKPOINT_CUT_TIMEOUT_S: u64 = 5;
 /// A failed checkpoint is retried after this many seconds, unless one is requested earlier.
 pub const CHECKPOINT_RETRY_S: u64 = 10;
+/// A shutdown gives up after this many failed checkpoints. Its timeout allows for slow writes, and can be many minutes.
+const FINAL_CHECKPOINT_ATTEMPTS: u32 = 10;
 
 /// With an adaptive interval, the time between checkpoints is at least this multiple of the last checkpoint's
 /// duration. This keeps the overhead under 5%, including the time that the workers take to prepare their
@@ -99,6 +101,8 @@ pub(super) struct CheckpointScheduler {
     status: CheckpointStatus,
     /// The reason and deadline of the shutdown, if the run ends after a final checkpoint.
     shutdown: Option<(String, Time)>,
+    /// The number of checkpoints that have failed since the shutdown began.
+    final_failures: u32,
 }
 
 /// The state of the checkpoint in progress.
@@ -152,6 +156,7 @@ impl CheckpointScheduler {
                 ..CheckpointStatus::default()
             },
             shutdown: None,
+            final_failures: 0,
         }
     }
 
@@ -338,6 +343,9 @@ impl Coordinator {
         let (failure, timeout) = (&self.checkpoints.status.failure, self.plan.final_checkpoint_timeout_s());
         let reason = match self.checkpoint_blocker() {
             Some(blocker) => format!("{reason}; a final checkpoint cannot be saved: {blocker}"),
+            None if self.checkpoints.final_failures >= FINAL_CHECKPOINT_ATTEMPTS => {
+                format!("{reason}; the final checkpoint failed {FINAL_CHECKPOINT_ATTEMPTS} times: {failure}")
+            }
             None if now < *deadline => return,
             None if failure.is_empty() => {
                 format!("{reason}; could not save a final checkpoint within {timeout} s")
@@ -566,6 +574,7 @@ impl Coordinator {
         // worker.
         let is_shutting_down = checkpoints.is_shutting_down();
         checkpoints.is_requested |= is_shutting_down;
+        checkpoints.final_failures += u32::from(is_shutting_down);
         checkpoints.retry_at = now.plus_seconds(if is_shutting_down { 1 } else { CHECKPOINT_RETRY_S });
         // A checkpoint that was due stays due.
         let backdated = match checkpoints.interval {
