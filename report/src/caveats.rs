@@ -26,6 +26,7 @@ pub fn caveats(comparison: &Comparison) -> Vec<String> {
     let rows = CaveatChecker { comparison, all: &all };
     let mut warnings = unequal_conditions(comparison);
     warnings.extend(privacy::warning(&all));
+    warnings.extend(all.iter().filter_map(privacy::lost_rounds));
     warnings.extend(rows.unequal_work());
     warnings.extend(rows.unequal_seeds());
     warnings.extend(rows.wasted_runs());

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use windlass_common::records::PrivacySpent;
 
-use crate::format::join_list;
+use crate::format::{join_list, pluralize};
 use crate::series::Series;
 use crate::table::Column;
 
@@ -26,6 +26,22 @@ pub(crate) fn warning(all: &[Series]) -> Option<String> {
             "Runs of {} have no client-level privacy (ε = ∞). {WARNING}",
             join_list(&Vec::from_iter(others))
         ),
+    })
+}
+
+/// Warns if a row's completed runs have spent privacy on rounds that a rollback then discarded.
+pub(crate) fn lost_rounds(row: &Series) -> Option<String> {
+    let per_run = row
+        .completed_runs()
+        .into_iter()
+        .filter_map(|run| (run.privacy?.releases + run.rounds_abandoned).checked_sub(run.rounds));
+    let lost: u64 = per_run.sum();
+    (lost > 0).then(|| {
+        let rounds = pluralize(lost, "round");
+        format!(
+            "{} lost {rounds} to failures. A lost round counts toward ε, but does not improve the model.",
+            row.label
+        )
     })
 }
 

@@ -215,6 +215,7 @@ def test_lost_rounds_count_against_the_budget(workspace, windlass, restarts):
     assert "ε does not cover the initial model, logs, metrics" in run.output
     spent = workspace.summary()["privacy"]
     assert spent["releases"] == 6 and 7.999 < spent["epsilon"] <= 8
+    assert "lost 2 rounds to failures" in " ".join(windlass("report run --out final").stdout.split())
 
 
 @pytest.mark.skipif(not hasattr(resource, "prlimit"), reason="needs Linux")
@@ -275,11 +276,16 @@ def test_an_interrupted_study_does_not_refund_its_rounds(study):
     assert study.workspace.summary("study")["privacy"]["epsilon"] == pytest.approx(epsilon_of(2, 2, 2))
 
 
-def test_a_run_whose_budget_is_spent_resumes_without_another_round(workspace, windlass):
+def test_a_run_whose_budget_is_spent_gets_no_further_round(workspace, windlass):
     windlass(f"train {FEDAVG} {TABLE} --dp-clip 1 --dp-noise 4 --dp-epsilon 1.5 --rounds 9 --run-dir run")
-    before = (workspace.path / "run/model.safetensors").read_bytes()
-    assert "ended after 2 rounds" in windlass("train --resume run").stderr
-    assert (workspace.path / "run/model.safetensors").read_bytes() == before
+    before, model = workspace.summary(), workspace.path / "run/model.safetensors"
+    assert "spent its privacy budget" in windlass("train --resume run", 2).stderr
+    assert workspace.summary() == before
+
+    # This is the state after a crash in the last moment.
+    model.unlink()
+    assert "another would exceed `--dp-epsilon`" in windlass("train --resume run").stderr
+    assert workspace.summary()["privacy"] == before["privacy"]
 
 
 ORDINARY = """
@@ -393,6 +399,17 @@ def test_a_sampler_that_moves_examples_between_clients_is_rejected(workspace):
     result = workspace.train(source, f"{QUIET} --workers 2", code=None)
     assert result.returncode and "every example must stay with one client" in result.stderr
     workspace.train(source.replace("rank())", "rank(), shuffle=False)"), f"{QUIET} --workers 2", run="fixed")
+
+
+@requires("torch")
+def test_an_embedding_table_is_rejected(workspace):
+    source = """
+        import torch, windlass.torch
+        table = windlass.torch.Embedding(dim=1)
+        windlass.torch.join(table, torch.optim.SGD(table.parameters(), lr=1))
+    """
+    result = workspace.train(source, f"{QUIET} --workers 1 --sync-every 2", code=2)
+    assert "cannot be trained with local steps" in result.stderr
 
 
 @requires("torch")

@@ -61,7 +61,7 @@ pub(super) fn start_with(
 /// result, if a script has loaded it itself.
 ///
 /// # Errors
-/// If `plan` asks for no more training than the run has done.
+/// If `plan` asks for no more training than the run has done, or its privacy budget allows none.
 pub(super) fn extend_finished_run(
     directory: &Path,
     checkpoints: Option<&str>,
@@ -82,6 +82,13 @@ pub(super) fn extend_finished_run(
             "the run in {run} has already finished {done} {unit} ({examples} examples)"
         ))
         .with_hint(hint));
+    }
+    if let Some((privacy, spent)) = plan.aggregator.privacy.zip(summary.privacy)
+        && !privacy.allows(spent.releases + 1)
+    {
+        let problem = format!("the run in {} has finished and spent its privacy budget", directory.display());
+        return Err(Failure::usage(problem)
+            .with_hint("another round would exceed `--dp-epsilon`, which cannot change"));
     }
     let (result, previous) = (directory.join(MODEL_FILE), directory.join(PREVIOUS_MODEL_FILE));
     let initial = match loaded {
