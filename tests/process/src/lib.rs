@@ -4,6 +4,7 @@
 //! first: `cargo build --bins --examples`.
 
 pub mod by_hand;
+mod data;
 pub mod hosts;
 pub mod kills;
 pub mod ledger;
@@ -23,6 +24,8 @@ use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
+
+pub use crate::data::{few_digits, gzipped_mnist, mnist};
 
 /// Time between two looks at something that is waited for, if looking is quick.
 const LOOK: Duration = Duration::from_millis(5);
@@ -48,11 +51,6 @@ pub fn program(name: &str) -> PathBuf {
     let path = folder.join(name);
     assert!(path.exists(), "{} is missing: run `cargo build --bins --examples` first", path.display());
     path
-}
-
-/// The real MNIST of this repository.
-pub fn mnist() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("../../data/mnist")
 }
 
 /// Reserves a loopback address for a server that binds it later, until this test process exits.

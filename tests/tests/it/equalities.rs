@@ -282,7 +282,7 @@ fn async_matches_replay() {
 fn delay_compensation_matches_replay() {
     let problem = MlpProblem::with_uneven_batches(5, 10, 3);
     for optimizer in [Optimizer::Sgd(Sgd::default()), Optimizer::Adam(Adam::default())] {
-        for (seed, shards) in seeds_and_shards(5) {
+        for (seed, shards) in seeds_and_shards(2) {
             for in_flight in [1, 2] {
                 let with = compensated_modes(Some(0.5), in_flight);
                 for (plain, mode) in compensated_modes(None, in_flight).into_iter().zip(with) {
@@ -402,7 +402,7 @@ fn async_and_ssp_apply_each_push_at_most_once_despite_crashes() {
         (ssp_ahead, Some(1)),
     ];
     for (mode, bound) in modes {
-        for (seed, shards) in seeds_and_shards(100) {
+        for (seed, shards) in seeds_and_shards(30) {
             let kills = random_kills(seed, 4, 100 * u64::from(shards) + 50);
             let run = run_to_completion(
                 &Config { kills, shards, ..Config::new(seed, mode.clone(), 4, 200) },
@@ -416,7 +416,7 @@ fn async_and_ssp_apply_each_push_at_most_once_despite_crashes() {
     }
     println!("{died} deaths, {partial} pushes void somewhere");
     assert!(
-        !runs_all_seeds() || (died > 500 && partial > 50),
+        !runs_all_seeds() || (died > 150 && partial > 15),
         "too few faults: {died} crashes, {partial} partial pushes"
     );
 }

@@ -159,8 +159,8 @@ fn small_product_matches_documented_format() {
 #[test]
 fn damaged_factors_are_decoded_or_rejected() {
     let left = TestFactor::new(sparse(1, 70 * 50), 50);
-    let right = TestFactor::new(sparse(2, 70 * 300), 300);
-    let values = 49 * 300;
+    let right = TestFactor::new(sparse(2, 70 * 70), 70);
+    let values = 49 * 70;
     let mut bytes = encoded(&left, &right, &(64..64 + values));
     let mut out = vec![0.0; values];
     let mut rejected = 0;

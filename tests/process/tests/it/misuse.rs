@@ -6,7 +6,7 @@ use std::net::UdpSocket;
 use std::path::Path;
 use std::time::Duration;
 
-use windlass_process_tests::{Ended, mnist, start, start_with, text};
+use windlass_process_tests::{Ended, gzipped_mnist, mnist, start, start_with, text};
 
 const SOON: Duration = Duration::from_secs(120);
 
@@ -124,7 +124,7 @@ fn data_that_is_missing_truncated_or_corrupt() {
 
     let copy = path.join("copy");
     fs::create_dir(&copy).unwrap();
-    for file in fs::read_dir(mnist()).unwrap().flatten() {
+    for file in fs::read_dir(gzipped_mnist()).unwrap().flatten() {
         fs::copy(file.path(), copy.join(file.file_name())).unwrap();
     }
     let images = copy.join("train-images-idx3-ubyte.gz");

@@ -14,7 +14,7 @@ use serde_json::Value;
 use windlass_common::plan::{Codecs, Mode};
 use windlass_process_tests::kills::copy_folder;
 use windlass_process_tests::replay::{plan, result};
-use windlass_process_tests::{Ended, in_time, lines, mnist, program, start, summary, text};
+use windlass_process_tests::{Ended, gzipped_mnist, in_time, lines, program, start, summary, text};
 
 const WITHIN: Duration = Duration::from_secs(240);
 
@@ -33,7 +33,7 @@ fn folders(folder: &Path) -> Vec<PathBuf> {
 
 /// The folder in which released plans find their data.
 fn repository() -> PathBuf {
-    mnist().ancestors().nth(2).unwrap().to_owned()
+    gzipped_mnist().ancestors().nth(2).unwrap().to_owned()
 }
 
 fn windlass(arguments: &[&str]) -> Ended {

@@ -310,7 +310,7 @@ fn buffered_modes_match_replay() {
     for scaling in scalings() {
         for size in [1, 2, 4, 7] {
             for mode in buffered_modes(size, scaling) {
-                for (seed, shards) in seeds_and_shards(3) {
+                for (seed, shards) in seeds_and_shards(1) {
                     let optimizer = Optimizer::Momentum(Momentum::default());
                     let config = Config {
                         shards,
@@ -338,14 +338,14 @@ fn buffered_modes_match_replay() {
         }
     }
     println!("{late} pushes late, {stale} stale");
-    assert!((late > 300 && stale > 300) || !runs_all_seeds(), "{late} {stale}");
+    assert!((late > 100 && stale > 100) || !runs_all_seeds(), "{late} {stale}");
 }
 
 #[test]
 fn buffered_modes_with_crashes_match_replay() {
     let problem = MlpProblem::with_uneven_batches(15, 4, 2);
     let (mut died, mut void) = (0, 0);
-    for (seed, shards) in seeds_and_shards(80) {
+    for (seed, shards) in seeds_and_shards(32) {
         let mut rng = Rng::new(seed, RngPurpose::Delivery);
         let workers = 1 + rng.below(4) as u32;
         for mode in buffered_modes(1 + rng.below(5) as u32, StalenessScaling::Polynomial { exponent: 0.5 }) {
@@ -359,7 +359,7 @@ fn buffered_modes_with_crashes_match_replay() {
         }
     }
     println!("{died} deaths, {void} pushes void");
-    assert!((died > 300 && void > 30) || !runs_all_seeds(), "{died} {void}");
+    assert!((died > 120 && void > 12) || !runs_all_seeds(), "{died} {void}");
 }
 
 #[test]

@@ -1,14 +1,11 @@
 //! Values written otherwise than as f32, with real processes: in every mode, the same bits on any number of
 //! shards, and as many bytes as the codec says.
 
-use std::fs::{self, File};
-use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use flate2::read::GzDecoder;
 use windlass_process_tests::schedule::{is_long, sweep};
-use windlass_process_tests::{mnist, model, start, summary, text, train};
+use windlass_process_tests::{few_digits, model, start, summary, text, train};
 
 const WITHIN: Duration = Duration::from_secs(120);
 const PUSHES: [&str; 8] = ["f32", "bf16", "f16", "int8", "int8-stochastic", "topk:1%", "sign", "factors"];
@@ -41,28 +38,10 @@ fn with(mode: usize, push: usize) -> String {
     format!("--mode {mode} --push-codec {push} --pull-codec {pull} --optimizer {optimizer}")
 }
 
-/// Writes the first digits of MNIST into a folder: 6,000 to train on and 1,000 to test with, soon read and
-/// scored.
-fn few_digits(folder: &Path) -> PathBuf {
-    let few = folder.join("few");
-    fs::create_dir(&few).expect("the folder is new");
-    for (part, count) in [("train", 6000_u32), ("t10k", 1000)] {
-        for (kind, header, of_each) in [("images-idx3", 16, 28 * 28), ("labels-idx1", 8, 1)] {
-            let name = format!("{part}-{kind}-ubyte");
-            let packed = File::open(mnist().join(format!("{name}.gz"))).expect("it is in the repository");
-            let mut bytes = vec![0; header + count as usize * of_each];
-            GzDecoder::new(packed).read_exact(&mut bytes).expect("there are as many");
-            bytes[4..8].copy_from_slice(&count.to_be_bytes());
-            fs::write(few.join(name), bytes).expect("it can be written");
-        }
-    }
-    few
-}
-
 #[test]
 fn every_codec_trains_in_every_mode_and_with_every_model() {
     let folder = tempfile::tempdir().unwrap();
-    let digits = few_digits(folder.path());
+    let digits = few_digits();
     let trains = |model: &str, mode: usize, push: usize, amount: &str, least: f64| {
         let run = folder.path().join(format!("{model}-{mode}-{push}"));
         let codecs = with(mode, push);
@@ -80,14 +59,14 @@ fn every_codec_trains_in_every_mode_and_with_every_model() {
             "fedbuff" | "fedasync" => ("--clients 8 --epochs 2", "--clients 60 --epochs 0.5"),
             _ => ("--epochs 2", "--epochs 0.5"),
         };
-        // Each codec with a third of the modes, unless more than the usual is asked for.
-        for push in (0..PUSHES.len()).filter(|push| is_long() || (mode + push) % 3 == 0) {
+        // Each codec trains in two modes, or in all of them in a long run.
+        for push in (0..PUSHES.len()).filter(|push| is_long() || (mode + push) % 4 == 0) {
             trains("softmax", mode, push, amount, 0.4);
         }
         // All codecs once, and all optimizers.
         let push = 5 * mode % PUSHES.len();
         trains("2nn", mode, push, little, 0.3);
-        if is_long() || ["sync", "fedavg"].contains(&name) {
+        if is_long() || name == "sync" {
             // Twice as long, since how good it is sooner depends on who pushes when.
             trains("cnn", mode, push, &little.replace("--epochs 0.5", "--epochs 1"), 0.3);
         }

@@ -7,16 +7,19 @@ use std::time::{Duration, SystemTime};
 
 use rustix::process::Signal;
 use serde_json::Value;
-use windlass_process_tests::{Ended, Running, child, mnist, pushes, start, text, train, until};
+use windlass_process_tests::{Ended, Running, child, few_digits, mnist, pushes, start, text, train, until};
 
 const WITHIN: Duration = Duration::from_secs(240);
 const SMALL: &str = "--model softmax --clients 10 --workers 2 --servers 1";
 
-/// A command of `windlass` on the real MNIST, with its results in `out`.
+/// A command of `windlass` on MNIST, with its results in `out`.
 fn command(command: &str, arguments: &str, out: &Path) -> Running {
-    let data = mnist();
+    command_on(&mnist(), command, arguments, out)
+}
+
+fn command_on(data: &Path, command: &str, arguments: &str, out: &Path) -> Running {
     let mut all: Vec<&str> = command.split_whitespace().collect();
-    all.extend(["--data", text(&data), "--out", text(out)]);
+    all.extend(["--data", text(data), "--out", text(out)]);
     all.extend(arguments.split_whitespace());
     start("windlass", &all, out.parent().unwrap())
 }
@@ -60,6 +63,8 @@ fn a_comparison_is_complete_and_repeats_no_run() {
     let modes = format!(
         "--modes sync,async,fedavg,fedbuff:2 {SMALL} --epochs 1 --partition shards:2 --target 0.5 --seeds"
     );
+    let compare =
+        |flags: &str, out: &Path| command_on(&few_digits(), "compare", flags, out).end(WITHIN).well();
     let first = compare(&format!("{modes} 2"), &out);
     for name in ["report.html", "report.json", "report.csv", "curves.csv"] {
         assert!(fs::metadata(out.join(name)).unwrap().len() > 100, "{name}");

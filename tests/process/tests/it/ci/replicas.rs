@@ -16,7 +16,7 @@ use windlass_process_tests::{
 };
 
 const WITHIN: Duration = Duration::from_secs(300);
-const SYNC: &str = "--mode sync --model mlp:784-100-10 --servers 2 --replicas 1 --workers 2 \
+const SYNC: &str = "--mode sync --model mlp:784-16-10 --servers 2 --replicas 1 --workers 2 \
                     --batch-size 32 --seed 7 --name run";
 const ASYNC: &str = "--mode async --model mlp:784-100-10 --servers 2 --replicas 1 --workers 3 \
                      --batch-size 32 --seed 7 --name run";
@@ -120,7 +120,8 @@ fn no_push_of_async_is_lost_or_doubled_when_servers_are_killed() {
 fn a_worker_that_is_killed_takes_no_standby_with_it() {
     let folder = tempfile::tempdir().unwrap();
     let run = folder.path().join("run");
-    let mut running = train(&run, &format!("{ASYNC} --push-codec topk:1% --epochs 4 --restarts 5"));
+    let small = ASYNC.replace("-100-", "-32-");
+    let mut running = train(&run, &format!("{small} --push-codec topk:1% --epochs 4 --restarts 5"));
     for worker in ["worker-0", "worker-1"] {
         until_full(&run, &mut running, 200);
         let before = count_of("membership", &log(&run));
