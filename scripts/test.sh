@@ -9,7 +9,7 @@
 #   --skip-quick   with --ci, omits the quick tier
 #
 # Without a part, all parts of the tier run.
-#   lint           rustfmt, Ruff and import-linter; with --ci also Clippy, rustdoc, mypy and ShellCheck
+#   lint           rustfmt, Ruff and import-linter; with --ci also Clippy, mypy and ShellCheck; with --all also rustdoc
 #   rust           unit tests, simulated clusters, and tests with real processes
 #   hunt           the simulator's search for failures: 200 seeds, 2,000 with --ci, 300,000 with --all
 #   python         pytest against the installed wheel: the API, the examples, the docs and the scripts

@@ -5,6 +5,7 @@ lint_rust() {
     if "$quick"; then run_step "lint: rustfmt" cargo fmt --all --check; fi
     "$ci" || return 0
     run_step "lint: Clippy" nice -n 19 cargo clippy --workspace --locked --all-targets --keep-going -- -D warnings
+    "$all" || return 0
     RUSTDOCFLAGS="-D warnings" run_step "lint: rustdoc" nice -n 19 cargo doc --workspace --locked --no-deps --keep-going
 }
 

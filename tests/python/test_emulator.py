@@ -8,7 +8,7 @@ import pytest
 pytestmark = [*gpus.marks, gpus.emulated_only]
 
 
-@pytest.mark.parametrize("kind", ["cuda", gpus.OTHER])
+@pytest.mark.parametrize("kind", ["cuda", pytest.param(gpus.OTHER, marks=pytest.mark.slow)])
 def test_the_emulator_follows_the_rules_of_cuda(workspace, kind):
     rules = Path(__file__).with_name("emulator") / "rules.py"
     assert "ok test_counters" in workspace.run(gpus.python(kind), rules, env=gpus.environment(2, kind)).stdout

@@ -82,8 +82,8 @@ def measure_costs(workspace, flags, before_join="", after_join=""):
     "flags",
     [
         "--mode fedavg --push-codec topk:10% --pull-codec int4",
-        "--mode async",
         "--mode sync --checkpoint-every 2steps",
+        slow("--mode async"),
         slow("--mode fedavg --servers 2 --replicas 1"),
         slow("--mode fedasync"),
         slow("--mode fedbuff --buffer 2"),

@@ -272,7 +272,7 @@ def test_a_fraction_of_the_clients_takes_part(workspace, strategy, flags, cohort
     "place",
     [
         "train 3 2",
-        "train 3 3",
+        slow("train 3 3"),
         slow("evaluate 2 1"),
         slow("evaluate 4 0"),
         slow("central 2"),

@@ -49,7 +49,9 @@ def test_the_contract_holds(workspace, kind):
     ("kind", "names"),
     [
         ("cuda", REPRESENTATIVE),
-        (gpus.OTHER, [name for name in REPRESENTATIVE[::2] if "scaler" not in name]),
+        pytest.param(
+            gpus.OTHER, [name for name in REPRESENTATIVE[::2] if "scaler" not in name], marks=pytest.mark.slow
+        ),
         pytest.param(
             "cuda", sorted(cases(joined).keys() - {*REPRESENTATIVE, *IMPOSSIBLE}), marks=pytest.mark.slow
         ),

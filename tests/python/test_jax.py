@@ -92,7 +92,7 @@ def test_fedavg_matches_a_plain_implementation(workspace):
         assert_close(load(workspace, f"{name}-1"), load(workspace, f"oracle-{oracle}"))
 
 
-@pytest.mark.parametrize("mode", ["sync", "async"])
+@pytest.mark.parametrize("mode", ["sync", pytest.param("async", marks=pytest.mark.slow)])
 def test_a_first_step_from_other_parameters_is_discarded(workspace, mode):
     source = """
 tree = {"w": jnp.full(3, 100.0 * rank), "z": jnp.array([1 + 2j]), "n": 2**40 + 1, "key": jax.random.key(rank)}

@@ -129,8 +129,9 @@ def test_parameters_may_be_misaligned_as_those_mapped_from_a_file_are(workspace,
 @requires("torch")
 @pytest.mark.parametrize(
     ("share", "of_worker", "of_servers"),
-    [("average", 4.4, 4.9), pytest.param("gradients", 3.6, 9, marks=pytest.mark.slow)],
+    [("average", 4.4, 4.9), ("gradients", 3.6, 9)],
 )
+@pytest.mark.slow
 def test_memory_is_a_few_copies_of_the_model(workspace, share, of_worker, of_servers):
     workspace.train(MEASURED.format(share=share), "--workers 2")
     worker, servers = map(float, re.search(r"copies (\S+) (\S+)", workspace.log(0)).groups())

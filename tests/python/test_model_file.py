@@ -36,8 +36,11 @@ def write_mnist_sample(directory):
 def trained(request, tmp_path_factory):
     """A directory with the run `runs/mine`, some test data, and the accuracy from `windlass eval`."""
     with Workspace(tmp_path_factory.mktemp(request.param)) as workspace:
-        workspace.run(*f"windlass train --model {request.param} --epochs 0.03 --run-dir runs/mine".split())
         images, labels = write_mnist_sample(workspace.path)
+        for file in list(workspace.path.glob("t10k-*")):
+            file.with_name(file.name.replace("t10k", "train")).symlink_to(file)
+        flags = f"--model {request.param} --data . --epochs 2 --run-dir runs/mine"
+        workspace.run("windlass", "train", *flags.split())
         report = json.loads(workspace.run(*"windlass eval runs/mine --json --data .".split()).stdout)
     return workspace.path, images, labels, report["test_accuracy"]
 

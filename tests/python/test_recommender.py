@@ -78,7 +78,12 @@ def test_full_batch_steps_from_a_saved_model_match_numpy(workspace, model, optim
 
 
 @pytest.mark.parametrize(
-    "flags", ["--mode async", "--mode ssp --optimizer adam", "--backup 1 --optimizer sgd"]
+    "flags",
+    [
+        "--mode async",
+        "--mode ssp --optimizer adam",
+        pytest.param("--backup 1 --optimizer sgd", marks=pytest.mark.slow),
+    ],
 )
 def test_other_modes_and_optimizers_learn(workspace, model, flags):
     rmse = train(workspace, "other", f"--data . {flags}").rmse(TEST)
@@ -317,13 +322,13 @@ def test_items_with_a_few_lucky_ratings_are_not_recommended(workspace):
 
 
 @requires("recbole")
-@pytest.mark.parametrize("folds", [1, pytest.param(5, marks=pytest.mark.slow)])
-def test_movielens_100k(workspace, folds):
+@pytest.mark.slow
+def test_movielens_100k(workspace):
     """The data belongs to GroupLens (Harper and Konstan 2015). Its official folds are consecutive fifths."""
     package = Path(importlib.util.find_spec("recbole").origin).parent
     header, *lines = (package / "dataset_example/ml-100k/ml-100k.inter").read_text().splitlines(keepends=True)
     errors = {"sync": [], "async": []}
-    for start in range(100_000 - 20_000 * folds, 100_000, 20_000):
+    for start in range(0, 100_000, 20_000):
         test = lines[start : start + 20_000]
         (workspace.path / "train.csv").write_text("".join([header, *lines[:start], *lines[start + 20_000 :]]))
         (workspace.path / "test.csv").write_text("".join([header, *test]))

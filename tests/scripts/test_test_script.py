@@ -136,7 +136,7 @@ def test_only_the_chosen_parts_run(clone, chosen):
     [
         ("cargo fmt*", ["lint: rustfmt"]),
         ("cargo nextest*--skip ci::*", ["rust: quick tier"]),
-        ("cargo doc*", ["lint: rustdoc"]),
+        ("cargo clippy*", ["lint: Clippy"]),
         ("*-m pytest*", ["python: pytest"]),
     ],
 )
