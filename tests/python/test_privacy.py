@@ -120,7 +120,8 @@ class TestOpacus:
         # The seed and the accountant in state= would each bring back the past.
         kills = random.Random(seed).sample(range(1, 30), 2)
         source = private(kills=kills, setup="torch.manual_seed(0)", state="engine.accountant")
-        done = workspace.train(source, f"--workers 2 --servers 1 {flags}")
+        # An elastic run could finish before the worker has restarted.
+        done = workspace.train(source, f"--workers 2 --servers 1 --membership fixed {flags}")
         steps = steps_of(workspace, 0)
         assert done.stderr.count("restarting it") == 2 and "fixed seed" in done.stderr
         assert counted_steps(workspace, 0) == len(steps)
