@@ -279,8 +279,9 @@ def test_an_interrupted_study_does_not_refund_its_rounds(study):
 def test_a_run_whose_budget_is_spent_gets_no_further_round(workspace, windlass):
     windlass(f"train {FEDAVG} {TABLE} --dp-clip 1 --dp-noise 4 --dp-epsilon 1.5 --rounds 9 --run-dir run")
     before, model = workspace.summary(), workspace.path / "run/model.safetensors"
+    trained = model.read_bytes()
     assert "spent its privacy budget" in windlass("train --resume run", 2).stderr
-    assert workspace.summary() == before
+    assert workspace.summary() == before and model.read_bytes() == trained
 
     # This is the state after a crash in the last moment.
     model.unlink()

@@ -73,7 +73,6 @@ def test_a_pytorch_site_with_epochs_left_ends_with_a_model_file_that_loads(study
 
 
 @requires("keras", "jax")
-@pytest.mark.slow
 def test_the_example_learns_mnist_and_stops_with_the_study(study, monkeypatch):
     monkeypatch.delenv("KERAS_BACKEND")
     example = ROOT / "examples/study"

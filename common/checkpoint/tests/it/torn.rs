@@ -66,7 +66,7 @@ fn assert_matches_oracle(
 fn latest_intact_checkpoint_is_found_despite_torn_writes() {
     let whole = intact_files();
     let mut seen = BTreeMap::new();
-    for seed in 0..1000 {
+    for seed in 0..3000 {
         let store = Arc::new(FaultyStore::new(seed));
         for (fault, per_thousand) in [
             (StoreFault::Full, 30),
