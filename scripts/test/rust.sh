@@ -24,7 +24,7 @@ build() {
             --features windlass/object-store
     fi
     if selected rust; then targets+=(--tests); fi
-    if selected rust hunt mutations || { ! "$all" && selected python clusters; }; then
+    if selected rust mutations || { ! "$all" && selected hunt python clusters; }; then
         step "build: workspace" cargo build "${workspace[@]}" "${targets[@]}"
     fi
 }
@@ -65,11 +65,14 @@ rust_tests() {
 
 hunt() {
     local first=0 end=200
+    if "$all"; then
+        run_step "hunt: seeds 0..300000" nice -n 19 \
+            cargo run --locked --profile hunt --package windlass-tests --bin hunt -- --seeds 0..300000
+        return
+    fi
     "$quick" || first="$end"
     if "$ci"; then end=2000; fi
-    if "$all"; then end=300000; fi
     needs "hunt: seeds $first..$end" "build: workspace" || return 0
-    # This is never the release build, which lacks the cores' assertions.
     run_step "hunt: seeds $first..$end" nice -n 19 "$target/debug/hunt" --seeds "$first..$end"
 }
 
