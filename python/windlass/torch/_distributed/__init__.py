@@ -105,7 +105,10 @@ def _new_group(
         kwargs.pop("device_id", None)
     elif _group.is_implied and dist.is_initialized() and (backend == NAME or _group.size() == 1):
         backend = dist.get_backend()
-    return create(size, rank, ranks, backend, *args, **kwargs)
+    group, store = create(size, rank, ranks, backend, *args, **kwargs)
+    if isinstance(group, ProcessGroup):
+        group.is_registered = True
+    return group, store
 
 
 def _create(options: Any, _: Any) -> ProcessGroup:

@@ -57,6 +57,8 @@ class ProcessGroup(dist.ProcessGroup):
         self._channel = link.channel(f"group {name}", ranks) if ranks else link.world
         self._route_name, self._ranks = name if ranks else WORLD, ranks or list(range(link.size))
         self._routes: dict[tuple[int, int], Route] = {}
+        # Whether PyTorch has finished creating the group.
+        self.is_registered = False
         super().__init__(self._ranks.index(link.rank), len(self._ranks))  # type: ignore[call-arg]
 
     def getBackendName(self) -> str:  # noqa: N802, PyTorch's name
@@ -67,7 +69,9 @@ class ProcessGroup(dist.ProcessGroup):
 
     @property
     def _device_types(self) -> list[torch.device]:
-        return [torch.device(kind) for kind in DEVICE_TYPES]
+        # PyTorch 2.16 attaches its flight recorder to a new group that has devices, which fails for a
+        # group without a C++ backend.
+        return [torch.device(kind) for kind in DEVICE_TYPES] if self.is_registered else []
 
     @property
     def group_name(self) -> Any:
