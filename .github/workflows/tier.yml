@@ -18,7 +18,7 @@ jobs:
       matrix:
         part: ${{ fromJSON(inputs.parts) }}
     runs-on: ubuntu-24.04
-    timeout-minutes: 90
+    timeout-minutes: ${{ inputs.tier == '--all' && 180 || 90 }}
     # A skipped test fails in CI, and the tests that create namespaces and mounts need a privileged root user.
     container:
       image: rust:1.95-bookworm
