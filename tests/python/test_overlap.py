@@ -108,7 +108,8 @@ WATCHED = """
         deadline = time.monotonic() + {seconds}
         while last.bias.grad[0] != 6 and time.monotonic() < deadline:
             time.sleep(0.01)
-        print("during the backward pass:", float(last.bias.grad[0]))
+        # With two arguments, the launcher's warning could appear between them in the log.
+        print("during the backward pass: " + str(float(last.bias.grad[0])))
     if step == 3:
         hidden.register_hook(wait_for_mean)
     (last(hidden).sum() * (1 + windlass.rank())).backward()
