@@ -109,3 +109,68 @@ def test_diloco_script_resumes_and_learns(scripts):
 def test_runs_with_categories_and_tables_resume_to_the_same_models_and_predictions(tmp_path):
     output = run(["bash", RELEASED / "6527de78/scripts/check.sh"], tmp_path)
     assert output.count("predictions agree") == 2
+
+
+@needs("torch", "safetensors")
+@pytest.mark.parametrize("part", ["runs", "federated"])
+@pytest.mark.ci
+def test_hashed_and_federated_runs_resume_to_the_same_models(part, tmp_path):
+    run(["bash", RELEASED / "f2d4cbfb" / part / "check.sh"], tmp_path)
+
+
+@pytest.fixture
+def project(tmp_path):
+    """A writable copy of the interrupted DDP, stream and Flower runs, and of the comparisons."""
+    return shutil.copytree(RELEASED / "f2d4cbfb/scripts", tmp_path / "project")
+
+
+@needs("torch", "safetensors")
+@pytest.mark.parametrize("name", ["ddp-sync", "ddp-async"])
+@pytest.mark.ci
+def test_ddp_script_continues_from_its_own_checkpoint(project, name):
+    script = torch_python(), "-m", "windlass", "ddp.py", f"{name}.pt"
+    output = run(["windlass", "train", "--resume", name, "--", *script], project)
+    assert re.findall(r"^epoch (\d)$", output, re.MULTILINE) == list("4567")
+    if name == "ddp-sync":
+        assert_same_model(project / name)
+
+
+@needs("torch", "safetensors")
+@pytest.mark.ci
+def test_stream_resumes_to_the_same_model(project):
+    resume(project / "stream", "--", torch_python(), "stream.py")
+    assert_same_model(project / "stream")
+
+
+@needs("flwr", "safetensors")
+@pytest.mark.ci
+def test_flower_app_resumes_to_the_same_model(project):
+    app = sys.executable, "-m", "windlass.flower", "app", "--clients", "2", "--run-config", ""
+    resume(project / "flower", "--", *app)
+    assert_same_model(project / "flower")
+
+
+def complete_comparison(out, *arguments):
+    """Returns the directory of each row's run, after checking that the finished run is unchanged."""
+    (finished,) = out.glob("runs/sync-*")
+    before = read_events(finished)
+    flags = f"--modes sync,async --workers 2 --servers 1 --no-baselines --out {out.name}".split()
+    run(["windlass", "compare", *flags, *arguments], out.parent)
+    runs = [mode["runs"][0] for mode in json.loads((out / "report.json").read_text())["modes"]]
+    assert read_events(finished) == before and [run["outcome"] for run in runs] == ["completed"] * 2
+    return [Path(run["directory"]).name for run in runs]
+
+
+def test_comparison_reuses_its_finished_run(project):
+    flags = "--data points.csv --epochs 2 --batch-size 16 --step-time const:50ms".split()
+    assert complete_comparison(project / "compare-table", *flags) == ["sync-0.1-1", "async-0.1-1"]
+
+
+@needs("torch")
+@pytest.mark.ci
+def test_comparison_of_a_ddp_script_is_reported_and_completed(project):
+    run("windlass report compare-ddp --out report".split(), project)
+    _, sync = json.loads((project / "report/report.json").read_text())["modes"]
+    assert len(sync["runs"][0]["curve"]) == 8
+    assert sync["runs"][0]["at_end"]["loss"] == pytest.approx(0.0168, abs=1e-4)
+    complete_comparison(project / "compare-ddp", "--", torch_python(), "-m", "windlass", "ddp.py")

@@ -13,6 +13,7 @@ fn files(name: &str) -> Vec<PathBuf> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let runs = ["efa2f69/runs", "09acf24/scripts", "6527de78/scripts"]
         .into_iter()
+        .chain(["f2d4cbfb/runs", "f2d4cbfb/federated", "f2d4cbfb/scripts"])
         .flat_map(|d| fs::read_dir(root.join(d)).unwrap());
     let files: Vec<_> = runs.map(|run| run.unwrap().path().join(name)).filter(|file| file.exists()).collect();
     assert!(!files.is_empty(), "no release has a file {name}");
@@ -41,7 +42,9 @@ fn summaries_round_trip() {
         let (mut stored, written) = round_trip::<Summary>(&file, &fs::read_to_string(&file).unwrap());
         // Earlier releases did not have these keys.
         stored.as_object_mut().unwrap().entry("repeats").or_insert(false.into());
-        (stored["shared_memory_bytes"], stored["node_sum_bytes"]) = (0.into(), 0.into());
+        for key in ["shared_memory_bytes", "node_sum_bytes"] {
+            stored.as_object_mut().unwrap().entry(key).or_insert(0.into());
+        }
         assert_eq!(written, stored, "{}", file.display());
     }
 }

@@ -166,7 +166,7 @@ fn a_worker_program_with_a_model_of_its_own_learns_digits() {
 
 #[test]
 fn interrupted_runs_go_on() {
-    for release in releases_with("runs") {
+    for release in releases_with("status.json") {
         let status = serde_json::from_slice(&fs::read(release.join("status.json")).unwrap()).unwrap();
         thread::scope(|scope| {
             for run in folders(&release.join("runs")) {
