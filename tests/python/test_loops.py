@@ -130,3 +130,25 @@ def test_parameter_groups_added_in_skipped_epochs_are_restored(workspace):
     done = workspace.train(source, "--workers 2 --checkpoint-every 14steps")
     assert re.findall(r"epoch (\d)", done.stdout)[-4:] in (["2", "2", "3", "4"], ["3", "2", "3", "4"])
     assert result(done) == pytest.approx(result(workspace.run(*workspace.write(source))), abs=1e-5)
+
+
+@pytest.mark.parametrize("length", ["0", "1 / 0"])
+def test_a_loop_in_a_function_resumes_whatever_its_variables_are(workspace, length):
+    source = f"""
+    import os, pathlib, numpy as np, windlass
+    class Odd(list):
+        def __len__(self):
+            return {length}
+    def main():
+        odd, count, run = Odd(), 0, windlass.join({{"w": np.zeros(1)}}, examples=10)
+        for epoch in windlass.epochs(6):
+            if epoch == 3 and not os.path.exists("killed"):
+                pathlib.Path("killed").touch()
+                os.kill(os.getpid(), 9)
+            count += 1
+            run.share([run.arrays()[0] + 1], examples=10)
+    main()
+    """
+    done = workspace.train(source, "--workers 1 --mode fedavg")
+    assert workspace.model()["w"] == [6]
+    assert ("that the loop changes: count" in done.stderr) == (length == "0")

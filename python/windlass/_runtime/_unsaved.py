@@ -1,5 +1,6 @@
 """Finds the variables that a resumed loop carries from one iteration to the next, but has not restored."""
 
+import contextlib
 import dis
 import itertools
 import random
@@ -22,21 +23,30 @@ _ITEMS_MAX, _LEAVES_MAX, _DEPTH_MAX = 32, 256, 6
 
 
 class UnsavedCheck:
-    """Compares the variables of the function that has the loop with their values before the loop."""
+    """Compares the variables of the function that has the loop with their values before the loop.
+
+    This reads arbitrary objects of the script. If that fails, only the warning is lost.
+    """
 
     def __init__(self, frame: FrameType, state: list[Any], replica: Replica) -> None:
         while frame.f_back is not None and frame.f_globals.get("__name__", "").startswith("tqdm"):
             frame = frame.f_back
         self._frame, self._state, self._replica = frame, state, replica
-        self._own_modules = {"__main__", *user_modules().values()}
-        self._before = self._sample(frame.f_locals.keys() - _assigned_first(frame))
+        self._before: dict[tuple[Any, ...], Any] = {}
         self._iterations = 0
+        with contextlib.suppress(Exception):
+            self._own_modules = {"__main__", *user_modules().values()}
+            # Since Python 3.13, the locals of a function are a proxy, whose keys are a list.
+            self._before = self._sample(set(frame.f_locals) - _assigned_first(frame))
 
     def after_iteration(self) -> None:
         """Warns about the variables that have changed. It looks at doubling intervals."""
         self._iterations += 1
-        if self._iterations.bit_count() > 1:
-            return
+        if self._iterations.bit_count() == 1:
+            with contextlib.suppress(Exception):
+                self._compare()
+
+    def _compare(self) -> None:
         replica = self._replica
         own = *replica.read(replica.local).values(), replica.own_state()
         saved = itertools.chain(replica.read_each(replica.kinds()), own, self._state)
