@@ -267,3 +267,21 @@ def test_too_many_calls_at_once_are_rejected(workspace):
         work.wait()
     """
     assert "more than 256 calls in progress" in ranks.train(workspace, source, code=5).stderr
+
+
+def test_a_temporary_group_has_the_monitored_barrier_that_lightning_prepares_data_with(workspace):
+    source = """
+    dist.init_process_group()
+    found = []
+    for name in "fit", "test":
+        group = dist.new_group(backend="gloo", timeout=datetime.timedelta(days=10000))
+        if rank == 0:
+            time.sleep(0.2)
+            touch(name)
+        group.monitored_barrier()
+        found.append(os.path.exists(name))
+        dist.destroy_process_group(group)
+    record(found=found)
+    """
+    ranks.train(workspace, source)
+    assert ranks.records(workspace) == [{"found": [True, True]}] * 2

@@ -2,6 +2,8 @@
 
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
+from datetime import timedelta
+from types import SimpleNamespace
 from typing import Any, NoReturn
 
 import numpy as np
@@ -224,6 +226,10 @@ class ProcessGroup(dist.ProcessGroup):
     def barrier(self, opts: Any = None) -> Work:
         return self._start([("barrier", Call.barrier)], [], [], opts)
 
+    def monitored_barrier(self, timeout: timedelta | None = None, wait_all_ranks: bool = False) -> None:
+        """Blocks, unlike the other calls. The timeout of any barrier names the missing ranks."""
+        self.barrier(timeout and SimpleNamespace(timeout=timeout)).wait()
+
     def send(self, tensors: Tensors, peer: int, tag: int = 0) -> Work:
         (tensor,), route = prepared("send", tensors), self._route(self._link.rank, self._ranks[peer])
         name = f"send to rank {self._ranks[peer]}"
@@ -286,7 +292,6 @@ class ProcessGroup(dist.ProcessGroup):
     alltoall_base = all_to_all_single  # type: ignore[assignment]
 
     allgather_coalesced = _unsupported("all_gather_coalesced")
-    monitored_barrier = _unsupported("monitored_barrier")
     recv_anysource = _unsupported("recv without a source rank")
     split_group = _unsupported("split_group")
 
