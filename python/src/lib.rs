@@ -24,6 +24,7 @@ use pyo3::types::PyBytes;
 use windlass_common::exit::FailureKind;
 use windlass_common::ids::{ClientId, GroupId, WorkerId};
 use windlass_common::plan::{Mode, Model, Plan};
+use windlass_common::records::{InitialModel, Milestone};
 use windlass_common::wire::{self, CallWork, ModelVariable, OnFinished, WorkerReport};
 use windlass_worker::client::{
     BlockingClient, ClientError, Compressor, Departure, Gathered, InPlace, InPlaceReduce, JoinOptions, Next,
@@ -706,6 +707,17 @@ impl Client {
     /// Reports the script's custom metrics.
     fn log(&self, py: Python<'_>, metrics: BTreeMap<String, f64>) -> PyResult<()> {
         self.call(py, |joined| joined.client.log(metrics.into_iter().collect()))
+    }
+
+    /// Records that this worker is about to take its first step, with the shapes and a digest of its parameters.
+    fn report_ready(&self, py: Python<'_>, model: Option<(Vec<Vec<u64>>, String)>) -> PyResult<()> {
+        let model = model.map(|(shapes, weights)| InitialModel::new(&shapes, weights));
+        self.call(py, |joined| joined.client.reach(Milestone::Ready { model }))
+    }
+
+    /// Records that this worker has the final parameters.
+    fn report_finished(&self, py: Python<'_>, steps: u64, coupled_steps: u64) -> PyResult<()> {
+        self.call(py, |joined| joined.client.reach(Milestone::Finished { steps, coupled_steps }))
     }
 
     /// Leaves a run that is over.

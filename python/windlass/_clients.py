@@ -18,7 +18,7 @@ from ._runtime._federation import discard_update
 from ._runtime._generators import Generators
 from ._runtime._launcher import launcher, launcher_if_training
 from ._session import session
-from ._state import _random
+from ._state import _random, _tree
 from ._state._layout import Arrays, Flat, FlatLayout
 from ._windlass import Client, Refused, RunEnded, WindlassError
 
@@ -173,6 +173,8 @@ def train_clients(
     states = (StatesByRound if connection.mode == "fedavg" else LatestStates)(connection.directory)
     trainer = _Trainer(fit, calls, layout, clients, states, run)
     with aborting_on_error(run):
+        if not connection.is_private:
+            run.report_ready((layout.shapes, _tree.digest([values])) if connection.rank == 0 else None)
         step = run.pull(values)
         if connection.mode != "fedavg":
             updates = connection.client_updates or rounds * clients

@@ -31,7 +31,7 @@ from ._strategies import (
 )
 from ._strategies.base import STATE_DICT_FILE
 from ._strategies.checkpoint import FINAL_STATE_FILE
-from ._windlass import Refused, WindlassError
+from ._windlass import Refused, RunEnded, WindlassError
 
 _STRATEGIES: dict[str, type[Strategy]] = {"average": Average, "updates": Updates, "gradients": Gradients}
 
@@ -55,6 +55,10 @@ class Driver:
             strategy.log(metrics)
         elif session.client_log is not None:
             session.client_log(metrics)
+        elif (strategy := session.latest) is not None and not strategy.launcher.is_private:
+            # The script evaluates its final model. If the run has ended meanwhile, that is no error.
+            with contextlib.suppress(RunEnded):
+                strategy.log(metrics)
 
     def deactivate(self) -> None:
         """Called before another driver takes over."""
@@ -151,7 +155,7 @@ def begin(
             link, replica, share, examples, evaluate, optimizer, resume
         )
         strategy.epoch_examples, strategy.validate = own_examples, validate
-        strategy.start()
+        strategy.begin()
     _agreement.compare(link)
     return strategy
 
@@ -377,7 +381,8 @@ def _leave(process: int) -> None:
 def log(**metrics: float) -> None:
     """Reports custom metrics to `windlass top`, TensorBoard (as `train/NAME`) and the run's `events.jsonl`.
 
-    This does nothing without the launcher, before the script has joined, or after it has finished.
+    `windlass compare` ranks the modes by the accuracy or the loss that rank 0 logs. This does nothing without
+    the launcher, or before the script has joined.
 
     Args:
         **metrics: Numbers by name.

@@ -16,7 +16,7 @@ use crate::sweep::split_by_sweep_value;
 /// The largest ratio between two rows' example counts that still counts as the same budget.
 pub const BUDGET_TOLERANCE: f64 = 1.05;
 /// The settings that not every run records.
-const OPTIONAL_SETTINGS: [&str; 3] = ["machine", "command", "script hash"];
+const OPTIONAL_SETTINGS: [&str; 4] = ["machine", "model", "command", "script hash"];
 /// Settings that a user may give each mode, but that can matter more than the mode.
 const CONFOUNDING_SETTINGS: [&str; 3] = ["optimizer", "push-codec", "pull-codec"];
 
@@ -24,21 +24,33 @@ const CONFOUNDING_SETTINGS: [&str; 3] = ["optimizer", "push-codec", "pull-codec"
 pub fn caveats(comparison: &Comparison) -> Vec<String> {
     let all = series(comparison);
     let rows = CaveatChecker { comparison, all: &all };
-    let mut warnings = unequal_conditions(comparison);
+    let mut warnings = Vec::from_iter(rows.unequal_starts());
+    warnings.extend(unequal_conditions(comparison));
     warnings.extend(privacy::warning(&all));
     warnings.extend(all.iter().filter_map(privacy::lost_rounds));
     warnings.extend(rows.unequal_work());
     warnings.extend(rows.unequal_seeds());
+    warnings.extend(rows.ineffective_seeds());
+    warnings.extend(rows.early_evaluations());
     warnings.extend(rows.wasted_runs());
     // These suggest flags of `compare`, which does not run studies.
     warnings.extend(rows.learning_rate_warnings().into_iter().filter(|_| comparison.sites.is_empty()));
     warnings.extend(rows.target_warning());
     warnings.extend(rows.diluted_skew());
     warnings.extend(rows.dense_hashed_weights());
-    warnings.extend(rows.traffic_warnings());
+    warnings.extend(rows.shared_links());
     warnings.extend(rows.oversubscribed_cpus());
     warnings.extend(rows.missing_records());
     warnings
+}
+
+/// The warning about runs that may have started from each other's `files`.
+pub fn inheritance_warning(files: &str) -> String {
+    format!(
+        "Runs with the same seed did not start from the same weights, and these files changed in between: {files}. If the \
+         script continues from them, give it `{{run}}` as its output directory, or delete them and pass `--collect PATH`. \
+         Otherwise, seed it with `{{seed}}`."
+    )
 }
 
 /// Warns about differing settings among rows that are ranked against each other. In a sweep, those are the
@@ -126,11 +138,55 @@ impl CaveatChecker<'_> {
             .max_by(|a, b| (a.1.1 / a.0.1).total_cmp(&(b.1.1 / b.0.1)))?;
         let describe =
             |(row, examples): &(&Series, f64)| format!("{} in {}", with_commas(*examples as u64), row.label);
+        let remedy =
+            if least.0.mode.workers < most.0.mode.workers && self.comparison.budget_examples.is_none() {
+                " Train for epochs of partitioned data, or divide the steps by the number of workers."
+            } else {
+                ""
+            };
         Some(format!(
             "The rows did not process the same number of examples, from {} to {}, so their final results do not \
-             reflect one budget.",
+             reflect one budget.{remedy}",
             describe(least),
             describe(most)
+        ))
+    }
+
+    fn unequal_starts(&self) -> Option<String> {
+        if let Some(files) = &self.comparison.shared_files {
+            return Some(inheritance_warning(files));
+        }
+        // Other models, and the digests of other versions, differ anyway.
+        let runs =
+            self.all.iter().flat_map(|row| row.runs().iter().map(|run| (row.mode.setting("model"), run)));
+        let starts = runs.filter_map(|(model, run)| {
+            Some(((model, &run.version, run.seed), run.initial_weights.as_ref()?))
+        });
+        let starts = Vec::from_iter(BTreeSet::from_iter(starts));
+        let warning = "Runs with the same seed did not start from the same weights, which adds noise to the \
+                       ranking. Seed the script with `{seed}` or `windlass.seed()`, and check that it loads no \
+                       result of an earlier run.";
+        starts.windows(2).any(|pair| pair[0].0 == pair[1].0).then(|| warning.to_owned())
+    }
+
+    fn ineffective_seeds(&self) -> Option<String> {
+        let rows = self.names_matching(|row| row.has_fixed_weights())?;
+        let copies = self.names_matching(|row| row.repeats_one_run());
+        let copies = copies.map(|rows| {
+            format!(" In {rows}, the results are identical too, so they are one run and have no interval.")
+        });
+        Some(format!(
+            "All seeds started from the same weights in {rows}, so the intervals do not cover initialization.{} If the script \
+             fixes its own seed, pass it `{{seed}}`.",
+            copies.unwrap_or_default()
+        ))
+    }
+
+    fn early_evaluations(&self) -> Option<String> {
+        let rows = self.names_matching(|row| row.early_evaluation(self.all).is_some())?;
+        Some(format!(
+            "In {rows}, training continued after the last evaluation on rank 0, so the final result is not that \
+             of the final model. Evaluate `model.safetensors` in the run directory to get that."
         ))
     }
 
@@ -206,7 +262,7 @@ impl CaveatChecker<'_> {
             {
                 let lr = compact_number(row.mode.rate);
                 warnings.push(format!(
-                    "The learning rate of {} ({lr}) is at the edge of the searched grid.",
+                    "The learning rate of {} ({lr}) is at the edge of the searched grid. Continue from it with `--grid`.",
                     row.label
                 ));
             }
@@ -217,12 +273,15 @@ impl CaveatChecker<'_> {
     fn target_warning(&self) -> Option<String> {
         self.comparison.target?;
         if self.comparison.shown_metric() != self.comparison.metric {
-            return Some("`--target` is an accuracy, but the runs report only a loss.".to_owned());
+            return Some(
+                "`--target` is an accuracy, but the runs report only a loss. Add `--metric loss`.".to_owned(),
+            );
         }
-        self.names_matching(|row| row.has_upper_bound()).map(|rows| {
+        self.names_matching(|row| row.has_upper_bound()).filter(|_| !self.comparison.target_is_default).map(|rows| {
+let remedy = if self.comparison.metric_sources.is_empty() { "lower `--evaluate-every`" } else { "have the script evaluate more often" };
             format!(
                 "The first evaluation was already past the target in {rows}, so that cost is only an upper bound (≤). \
-                 Raise `--target` or lower `--evaluate-every`."
+                 Choose a harder `--target`, or {remedy}."
             )
         })
     }
@@ -256,21 +315,14 @@ impl CaveatChecker<'_> {
         sizes.into_iter().filter_map(describe).collect()
     }
 
-    fn traffic_warnings(&self) -> Vec<String> {
-        let overhead = self.names_matching(|row| row.has_high_overhead()).map(|rows| {
-            format!(
-                "Much of the traffic in {rows} is protocol overhead, such as handshakes and path MTU probes. For so \
-                 little data, compare the payload instead."
-            )
-        });
+    fn shared_links(&self) -> Option<String> {
         let shares_link = |row: &Series| row.simulates_clients() && row.mode.setting("link-rate").is_some();
-        let shared_link = self.names_matching(shares_link).map(|rows| {
+        self.names_matching(shares_link).map(|rows| {
             format!(
                 "In {rows}, the clients of a worker share its emulated link and its downloads, so the time differs \
                  from that of separate clients."
             )
-        });
-        overhead.into_iter().chain(shared_link).collect()
+        })
     }
 
     fn oversubscribed_cpus(&self) -> Option<String> {
@@ -355,8 +407,8 @@ mod tests {
             ),
             (|row| row.runs[1].seed = 1, "some are missing in async"),
             (
-                |row| row.runs[0].at_target.as_mut().unwrap().wire_bytes_up *= 9.0,
-                "in async is protocol overhead",
+                |row| row.runs.iter_mut().for_each(|run| run.initial_weights = Some("a".into())),
+                "All seeds started from the same weights in async",
             ),
             (
                 |row| row.runs[0].at_end.as_mut().unwrap().gradient_evaluations *= 1.12,

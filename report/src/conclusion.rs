@@ -1,15 +1,19 @@
 //! Ranks the rows of a report, and states the result in a few sentences.
 //!
 //! Rows are ranked by their final metric, and by their cost to reach the target under each
-//! `RankingCriterion`. A row is ranked by cost only if all its runs reached the target. The text points out
-//! overlapping confidence intervals and single seeds.
+//! `RankingCriterion`. A row is ranked by cost only if all its runs reached the target. A difference within
+//! the noise is a tie.
+
+use std::collections::BTreeSet;
 
 use windlass_common::metric::Direction;
 
 use crate::data::{Comparison, Cost, Sweep};
-use crate::format::{Unit, format_mean, format_value, join_list, pluralize};
+use crate::format::{Unit, compact_percent, format_mean, format_value, join_list, pluralize, with_commas};
 use crate::metric::{describe_goal, describe_target, metric_label, unit_of};
+use crate::ranking::{COST_MARGIN, Entry, Verdict, describe_metric_margin, metric_margin, rank};
 use crate::series::{Series, describe_outcome, series};
+use crate::settings::row_names;
 use crate::statistics::Mean;
 use crate::sweep::{split_by_sweep_value, sweep_lines};
 
@@ -64,38 +68,43 @@ pub(crate) fn conclusion(comparison: &Comparison) -> Vec<String> {
         return vec!["No modes were run.".to_owned()];
     }
     let mut sentences: Vec<String> = all.iter().filter_map(describe_missing_result).collect();
+    if comparison.shared_files.is_some() {
+        sentences
+            .push("There is no winner, because the runs did not start from the same weights.".to_owned());
+        return sentences;
+    }
     match &comparison.sweep {
         Some(sweep) => sentences.extend(summarize_sweep(comparison, sweep, &all)),
         None => {
-            if let Some(target) = comparison.target {
-                let bytes = if all.iter().any(Series::has_high_overhead) { PAYLOAD } else { TRAFFIC };
-                sentences.extend(summarize_cost_to_target(
-                    comparison,
-                    &all,
-                    target,
-                    &[TIME, bytes, EXAMPLES],
-                ));
-            }
-            sentences.extend(describe_best_final_result(comparison, &all));
+            let bytes = if all.iter().any(Series::has_high_overhead) { PAYLOAD } else { TRAFFIC };
+            sentences.extend(summarize(comparison, &all, &[TIME, bytes, EXAMPLES]));
         }
     }
-    if all.len() > 1 && all.iter().any(|row| row.runs().len() == 1) {
-        sentences.push("With a single seed, a ranking may be due to chance.".to_owned());
+    sentences.extend(describe_lockstep(comparison, &all));
+    sentences.extend(describe_clients(comparison, &all));
+    let metric = comparison.shown_metric();
+    if comparison.target_is_default {
+        let name = metric_label(&metric);
+        sentences.push(format!(
+            "Without --target, the target is the best {name} that all converging runs reached."
+        ));
+    }
+    if all.len() > 1 && all.iter().any(|row| row.runs().len() == 1 || row.repeats_one_run()) {
+        let (costs, results) = (compact_percent(COST_MARGIN), describe_metric_margin(&metric));
+        sentences.push(format!(
+            "With a single seed, costs within {costs} and results within {results} are a tie, and larger \
+             differences may be due to chance."
+        ));
     }
     sentences
 }
 
-/// Reports the fastest mode at each sweep value, or the mode with the best final result if there is no
-/// target.
+/// Reports the fastest mode and the best final result at each sweep value.
 fn summarize_sweep(comparison: &Comparison, sweep: &Sweep, all: &[Series]) -> Vec<String> {
     let mut sentences =
         Vec::from_iter(sweep.varies_workers().then(|| summarize_scaling(sweep, all)).flatten());
     for (value, part) in split_by_sweep_value(comparison) {
-        let all = series(&part);
-        let found = match part.target {
-            Some(target) => summarize_cost_to_target(&part, &all, target, &[TIME]),
-            None => Vec::from_iter(describe_best_final_result(&part, &all)),
-        };
+        let found = summarize(&part, &series(&part), &[TIME]);
         if !found.is_empty() {
             sentences.push(format!("At {}={}. {}", sweep.flag, value.unwrap_or_default(), found.join(" ")));
         }
@@ -120,97 +129,137 @@ fn summarize_scaling(sweep: &Sweep, all: &[Series]) -> Option<String> {
     Some(format!("Speedup in throughput from {} to {}: {speedups}.", range.0, pluralize(range.1, "worker")))
 }
 
-fn summarize_cost_to_target(
-    comparison: &Comparison,
-    all: &[Series],
-    target: f64,
-    criteria: &[RankingCriterion],
-) -> Vec<String> {
-    let goal = describe_goal(&comparison.metric, target, comparison.evaluated_on.label());
-    let (ranked, others): (Vec<&Series>, Vec<&Series>) =
-        all.iter().partition(|row| row.always_reached_target());
-    if all.iter().all(|row| row.costs_at_target().is_empty()) {
-        return vec![format!("No run reached {goal}.")];
+/// Ranks rows that ran under the same conditions.
+fn summarize(comparison: &Comparison, all: &[Series], criteria: &[RankingCriterion]) -> Vec<String> {
+    let mut sentences = Vec::new();
+    if let Some(target) = comparison.target {
+        let goal = describe_goal(&comparison.metric, target, comparison.evaluated_on.label());
+        let target = describe_target(&comparison.metric, target);
+        sentences.extend(criteria.iter().filter_map(|criterion| describe_cost(all, *criterion, &target)));
+        let count =
+            |row: &Series| format!("{} ({} of {})", row.label, row.costs_at_target().len(), row.runs().len());
+        let others = Vec::from_iter(all.iter().filter(|row| !row.always_reached_target()).map(count));
+        if all.iter().all(|row| row.costs_at_target().is_empty()) {
+            sentences.push(format!("No run reached {goal}."));
+        } else if !others.is_empty() {
+            sentences
+                .push(format!("Not ranked because not every run reached {goal}: {}.", join_list(&others)));
+        }
     }
-    let mut sentences: Vec<String> = criteria
-        .iter()
-        .filter_map(|criterion| {
-            describe_ranking(&ranked, *criterion, &describe_target(&comparison.metric, target))
-        })
-        .collect();
-    if !others.is_empty() {
-        let count = |row: &&Series| {
-            format!("{} ({} of {})", row.label, row.costs_at_target().len(), row.runs().len())
-        };
-        let counts = join_list(&Vec::from_iter(others.iter().map(count)));
-        sentences.push(format!("Not ranked because not every run reached {goal}: {counts}."));
-    }
+    sentences.extend(describe_final_results(comparison, all));
     sentences
 }
 
-fn describe_ranking(rows: &[&Series], criterion: RankingCriterion, target: &str) -> Option<String> {
+/// Ranks a cost to the target. If the evaluations cannot tell, this adds the cost of the whole run.
+fn describe_cost(all: &[Series], criterion: RankingCriterion, target: &str) -> Option<String> {
     let RankingCriterion { superlative, noun, unit, field } = criterion;
-    let mut order: Vec<(&Series, Mean)> =
-        rows.iter().filter_map(|row| Some((*row, row.mean_at_target(field)?))).collect();
-    order.sort_by(|a, b| a.1.value.total_cmp(&b.1.value));
-    let describe = |row: &Series| {
-        let separate = match row.mean_at_target(|cost| cost.separate_client_bytes) {
-            Some(mean) if unit == Unit::Bytes => {
-                format!(" ({} as separate clients)", format_value(unit, mean.value))
-            }
-            _ => String::new(),
-        };
-        format!("{} with {}{separate}", row.label, row.format_cost_to_target(unit, field))
-    };
-    // A row whose cost is only an upper bound, or was not measured, could be the best.
-    let is_bounded = |row: &Series| {
-        row.has_upper_bound()
-            || unit == Unit::Seconds && row.runs().iter().any(|run| run.time_includes_loading)
-    };
-    let is_undecided = order.len() < rows.len() || order.iter().skip(1).any(|(row, _)| is_bounded(row));
-    Some(match &order[..] {
-        [] => return None,
-        _ if is_undecided => {
-            let all = join_list(&Vec::from_iter(rows.iter().map(|row| describe(row))));
-            format!("{noun} to {target} cannot be ranked: {all}.")
+    // A single worker needs no network.
+    let rows = || all.iter().filter(|row| unit != Unit::Bytes || !row.mode.is_baseline);
+    let includes_loading =
+        |row: &Series| unit == Unit::Seconds && row.runs().iter().any(|run| run.time_includes_loading);
+    let entry = |description, mean: Option<Mean>, is_bound: bool| {
+        // A cost that was not measured could be the lowest.
+        let known = mean.unwrap_or(Mean { value: f64::INFINITY, half_width: None, runs: 0 });
+        Entry {
+            description,
+            mean: known,
+            margin: COST_MARGIN * known.value,
+            is_bound: is_bound || mean.is_none(),
         }
-        [(only, _)] => format!("{noun} to {target}: {}.", describe(only)),
-        _ => format!("{superlative} to {target}: {}", describe_top_two(&order, |(row, _)| describe(row))),
+    };
+    let to_target = |row: &Series| {
+        let separate = row.mean_at_target(|cost| cost.separate_client_bytes).filter(|_| unit == Unit::Bytes);
+        let separate =
+            separate.map(|mean| format!(" ({} as separate clients)", format_value(unit, mean.value)));
+        let cost = row.format_cost_to_target(unit, field) + &separate.unwrap_or_default();
+        entry(
+            format!("{} with {cost}", row.label),
+            row.mean_at_target(field),
+            row.has_upper_bound() || includes_loading(row),
+        )
+    };
+    let in_total = |row: &Series| {
+        let mean = row.mean_at_end(field);
+        entry(format!("{} with {}", row.label, format_mean(unit, mean)), mean, includes_loading(row))
+    };
+    let verdict = |entries: Vec<Entry>| entries.iter().any(|it| it.mean.runs > 0).then(|| rank(entries));
+    let first = verdict(rows().filter(|row| row.always_reached_target()).map(to_target).collect())?;
+    let needs_total = matches!(first, Verdict::Undecided(_)) && unit != Unit::Count;
+    let text = state(first, superlative, noun, &format!("to {target}"));
+    Some(match verdict(rows().filter(|row| !row.completed_runs().is_empty()).map(in_total).collect()) {
+        Some(total @ (Verdict::Winner(_) | Verdict::Tie(_))) if needs_total => {
+            format!("{text} {}", state(total, superlative, noun, "for the whole run"))
+        }
+        _ => text,
     })
 }
 
-fn describe_best_final_result(comparison: &Comparison, all: &[Series]) -> Option<String> {
+fn describe_final_results(comparison: &Comparison, all: &[Series]) -> Option<String> {
     let metric = comparison.shown_metric();
-    let (noun, unit) = (metric_label(&metric), unit_of(&metric));
-    let superlative = if metric.direction == Direction::Max { "Best" } else { "Lowest" };
-    let mut order: Vec<(&Series, Mean)> =
-        all.iter().filter_map(|row| Some((row, row.mean_at_end(|cost| cost.value(&metric))?))).collect();
-    order.sort_by(|a, b| metric.oriented(b.1.value).total_cmp(&metric.oriented(a.1.value)));
-    let describe = |(row, mean): &(&Series, Mean)| match row.runs().len() {
-        runs if runs == mean.runs => format!("{} with {}", row.label, format_mean(unit, Some(*mean))),
-        runs => {
-            format!("{} with {} over {} of {runs} runs", row.label, format_mean(unit, Some(*mean)), mean.runs)
+    let entry = |row: &Series| {
+        let mean = row.mean_at_end(|cost| cost.value(&metric))?;
+        let mut description = format!("{} with {}", row.label, format_mean(unit_of(&metric), Some(mean)));
+        if mean.runs < row.runs().len() {
+            description += &format!(" over {} of {} runs", mean.runs, row.runs().len());
         }
+        let early = row.early_evaluation(all);
+        description
+            .extend(early.map(|fraction| format!(" (after {:.0}% of its examples)", 100.0 * fraction)));
+        let (margin, mean) =
+            (metric_margin(&metric, mean.value), Mean { value: -metric.oriented(mean.value), ..mean });
+        Some(Entry { description, mean, margin, is_bound: early.is_some() })
     };
-    let what = format!("{} {noun}", comparison.evaluated_on.label());
-    Some(match &order[..] {
-        [] => return None,
-        [only] => format!("Final {what}: {}.", describe(only)),
-        _ => format!("{superlative} final {what}: {}", describe_top_two(&order, describe)),
-    })
+    let entries = Vec::from_iter(all.iter().filter_map(entry));
+    let superlative = if metric.direction == Direction::Max { "Best final" } else { "Lowest final" };
+    let what = format!("{} {}", comparison.evaluated_on.label(), metric_label(&metric));
+    (!entries.is_empty()).then(|| state(rank(entries), superlative, "Final", &what))
 }
 
-/// Describes the winner and the runner-up, which is from another mode if possible. `order` must have at least
-/// two rows.
-fn describe_top_two(order: &[(&Series, Mean)], describe: impl Fn(&(&Series, Mean)) -> String) -> String {
-    let first = &order[0];
-    let second = order.iter().find(|(row, _)| row.mode.name != first.0.mode.name).unwrap_or(&order[1]);
-    let gap = (first.1.value - second.1.value).abs();
-    let margin = first.1.half_width.zip(second.1.half_width).map(|(row, other)| row + other);
-    let link = if gap == 0.0 { "tied with" } else { "followed by" };
-    let remark =
-        if margin.is_some_and(|margin| gap <= margin) { " Their confidence intervals overlap." } else { "" };
-    format!("{}, {link} {}.{remark}", describe(first), describe(second))
+/// A sentence that begins with `superlative` if there is a winner, and otherwise with `noun`.
+fn state(verdict: Verdict, superlative: &str, noun: &str, what: &str) -> String {
+    match verdict {
+        Verdict::Winner(rows) => format!("{superlative} {what}: {rows}."),
+        Verdict::Single(rows) | Verdict::Tie(rows) => format!("{noun} {what}: {rows}."),
+        Verdict::Undecided(rows) => format!("{noun} {what} cannot be ranked: {rows}."),
+    }
+}
+
+/// Reports the rows whose workers waited for each other in most steps, although their mode lets them run freely.
+fn describe_lockstep(comparison: &Comparison, all: &[Series]) -> Option<String> {
+    let coupled = |row: &Series| {
+        row.runs().iter().map(|run| run.coupled_steps).find(|(coupled, steps)| 2 * coupled > *steps)
+    };
+    let rows = Vec::from_iter(all.iter().filter(|row| row.mode.workers > 1 && coupled(row).is_some()));
+    let [coupled, steps] = <[u64; 2]>::from(coupled(rows.first()?)?).map(with_commas);
+    Some(format!(
+        "Collectives in the script or its libraries keep the workers of {} in lockstep ({coupled} of {steps} steps), so \
+         they wait for each other as in sync.",
+        join_list(&row_names(comparison, &rows, all))
+    ))
+}
+
+/// Says whether the federated rows have one client on each worker, or simulate a larger population.
+fn describe_clients(comparison: &Comparison, all: &[Series]) -> Vec<String> {
+    let describe = |row: &Series| {
+        let clients = row.mode.clients?;
+        let cohort = row.mode.setting("cohort").filter(|cohort| *cohort != clients.to_string());
+        let cohort =
+            cohort.map(|cohort| format!(", of which each round trains {cohort}")).unwrap_or_default();
+        Some(match clients == row.mode.workers {
+            true if comparison.sweep.as_ref().is_some_and(Sweep::varies_workers) => {
+                format!("each worker is one client{cohort}")
+            }
+            true => {
+                format!("each worker is one client, which makes {}{cohort}", pluralize(clients, "client"))
+            }
+            false => format!("the workers simulate {}{cohort}", pluralize(clients, "client")),
+        })
+    };
+    let sentence = |text: String| {
+        let rows = Vec::from_iter(all.iter().filter(|row| describe(row).as_ref() == Some(&text)));
+        format!("In {}, {text}.", join_list(&row_names(comparison, &rows, all)))
+    };
+    BTreeSet::from_iter(all.iter().filter_map(describe)).into_iter().map(sentence).collect()
 }
 
 /// Reports a row that has no completed run, since the rankings skip such rows.
@@ -258,7 +307,7 @@ mod tests {
         let mut comparison = comparison_with_times([10.0, 30.0, 20.0], 0.1);
         assert_conclusion_contains(
             &comparison,
-            "Shortest time to 97%: sync with 10.0 ± 0.2 s, followed by ssp:4 with 20.0 ± 0.2 s.\n",
+            "Shortest time to 97%: sync with 10.0 ± 0.2 s, followed by ssp:4 with 20.0 ± 0.2 s, then sync:backup=1",
         );
         comparison.modes[0].runs[0].at_target = None;
         assert_conclusion_contains(&comparison, "Shortest time to 97%: ssp:4 with");
@@ -269,7 +318,7 @@ mod tests {
     fn close_results_and_single_seeds_are_flagged() {
         assert_conclusion_contains(
             &comparison_with_times([10.0, 30.0, 11.0], 1.0),
-            "± 2.5 s. Their confidence intervals overlap.",
+            "Time to 97%: a tie between sync with 10.0 ± 2.5 s and ssp:4 with 11.0 ± 2.5 s, followed by",
         );
         assert_conclusion_contains(&sample::comparison(2, 1), "With a single seed");
     }
@@ -284,34 +333,73 @@ mod tests {
     }
 
     #[test]
+    fn rows_that_are_worse_than_every_bound_are_still_ranked() {
+        let mut comparison = comparison_with_times([10.0, 30.0, 20.0], 0.1);
+        comparison.modes[2].runs[0].target_is_upper_bound = true;
+        assert_conclusion_contains(&comparison, "Time to 97%: undecided between sync with 10.0");
+        assert_conclusion_contains(&comparison, "s, followed by sync:backup=1 with 30.0");
+    }
+
+    #[test]
     fn a_time_that_includes_loading_cannot_lose() {
         let mut comparison = comparison_with_times([10.0, 30.0, 20.0], 0.1);
         comparison.modes[1].runs[0].time_includes_loading = true;
         assert_conclusion_contains(&comparison, "Time to 97% cannot be ranked");
-        assert_conclusion_contains(&comparison, "Fewest examples to 97%");
+        assert_conclusion_contains(&comparison, "Examples to 97%: a tie");
     }
 
     #[test]
-    fn the_runner_up_is_another_mode_and_may_be_tied() {
-        let mut comparison = comparison_with_times([10.0, 11.0, 20.0], 0.0);
-        comparison.modes[1].name = "sync".into();
-        assert_conclusion_contains(&comparison, "followed by ssp:4 with 20.0");
-        assert_conclusion_contains(&comparison_with_times([10.0, 30.0, 10.0], 0.0), "tied with ssp:4");
+    fn with_one_seed_small_differences_are_a_tie() {
+        for (seconds, accuracy, time, result) in [
+            (
+                10.9,
+                0.896,
+                "Time to 97%: a tie between sync with 10.0 s and",
+                "Final test accuracy: a tie between",
+            ),
+            (
+                11.1,
+                0.894,
+                "Shortest time to 97%: sync with 10.0 s, followed",
+                "Best final test accuracy: sync with",
+            ),
+        ] {
+            let mut comparison = sample::comparison(2, 1);
+            for (mode, (seconds, accuracy)) in
+                comparison.modes.iter_mut().zip([(10.0, 0.9), (seconds, accuracy)])
+            {
+                mode.runs[0].at_target.as_mut().unwrap().seconds = seconds;
+                mode.runs[0].at_end.as_mut().unwrap().accuracy = accuracy;
+            }
+            assert_conclusion_contains(&comparison, time);
+            assert_conclusion_contains(&comparison, result);
+        }
+    }
+
+    #[test]
+    fn a_result_from_before_the_end_is_labeled_and_cannot_lose() {
+        let mut comparison = sample::comparison(2, 1);
+        let run = &mut comparison.modes[1].runs[0];
+        (run.examples_applied, run.examples_unevaluated, run.at_end.as_mut().unwrap().accuracy) =
+            (100, 40, 0.5);
+        assert_conclusion_contains(&comparison, "Final test accuracy cannot be ranked");
+        assert_conclusion_contains(&comparison, "50.00% (after 60% of its examples)");
     }
 
     #[test]
     fn the_payload_is_ranked_if_handshakes_dominate_the_traffic() {
         let mut comparison = sample::comparison(2, 1);
-        assert_conclusion_contains(&comparison, "Least traffic to 97%");
+        assert_conclusion_contains(&comparison, "Traffic to 97%: a tie");
         comparison.modes[0].runs[0].at_target.as_mut().unwrap().wire_bytes_up *= 9.0;
-        assert_conclusion_contains(&comparison, "Least payload to 97%");
+        assert_conclusion_contains(&comparison, "Payload to 97%: a tie");
     }
 
     #[test]
     fn traffic_is_not_ranked_if_a_row_did_not_record_it() {
         let mut comparison = sample::comparison(2, 2);
         comparison.modes[0].runs[0].at_target.as_mut().unwrap().wire_bytes_up = f64::NAN;
-        assert_conclusion_contains(&comparison, "Traffic to 97% cannot be ranked: sync with missing and");
+        assert_conclusion_contains(&comparison, "Traffic to 97% cannot be ranked");
+        assert_conclusion_contains(&comparison, "and sync with missing. ");
     }
 
     #[test]
@@ -326,8 +414,7 @@ mod tests {
     #[test]
     fn a_sweep_has_a_result_for_each_value() {
         let comparison = sample::sweep(&[2, 8], 2);
-        for part in
-            ["from 2 to 8 workers: 2.0× in sync and 4.0× in async", "At workers=2. Shortest", "At workers=8."]
+        for part in ["from 2 to 8 workers: 2.0× in sync and 4.0× in async", "At workers=2. ", "At workers=8."]
         {
             assert_conclusion_contains(&comparison, part);
         }

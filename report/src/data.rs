@@ -19,6 +19,9 @@ pub struct Comparison {
     pub title: String,
     /// The command that reproduces the comparison.
     pub command: String,
+    /// The version of Windlass that made the report.
+    #[serde(default)]
+    pub version: String,
     /// The model, such as `2nn`.
     pub model: String,
     /// The dataset, such as `MNIST`.
@@ -45,6 +48,15 @@ pub struct Comparison {
     pub metric: Metric,
     /// The target value of `metric`.
     pub target: Option<f64>,
+    /// Whether the target follows from the results, because the user gave none.
+    #[serde(default)]
+    pub target_is_default: bool,
+    /// Descriptions of the metrics that scripts have computed themselves, if the results are such metrics.
+    #[serde(default)]
+    pub metric_sources: Vec<String>,
+    /// The files through which a run may have started from the result of another. The rows are then not ranked.
+    #[serde(default)]
+    pub shared_files: Option<String>,
     /// The training budget of each run, in epochs.
     #[serde(deserialize_with = "number_or_null")]
     pub budget_passes: f64,
@@ -87,6 +99,17 @@ impl Comparison {
         if has_only_loss { loss } else { self.metric.clone() }
     }
 
+    /// Whether a run of any mode has completed, or has reached the target before its time limit.
+    pub fn has_result(&self) -> bool {
+        self.modes.iter().filter(|mode| !mode.is_baseline).flat_map(|mode| &mode.runs).any(|run| {
+            match run.outcome {
+                Outcome::Completed => true,
+                Outcome::TimedOut { .. } => run.at_target.is_some(),
+                Outcome::Diverged { .. } | Outcome::Failed { .. } => false,
+            }
+        })
+    }
+
     /// Whether any evaluation has a value for this metric.
     pub(crate) fn has(&self, metric: &Metric) -> bool {
         let runs = self.modes.iter().flat_map(|mode| &mode.runs);
@@ -105,6 +128,8 @@ pub enum EvaluationSet {
     Validation,
     /// The test set in some runs, and the validation set in others.
     Mixed,
+    /// Whatever a script has evaluated on.
+    Reported,
 }
 
 impl EvaluationSet {
@@ -114,6 +139,7 @@ impl EvaluationSet {
             Self::Test => "test",
             Self::Validation => "validation",
             Self::Mixed => "held-out",
+            Self::Reported => "reported",
         }
     }
 }
@@ -202,6 +228,10 @@ pub enum LearningRateChoice {
 pub struct ModeResult {
     /// The mode as on the command line, such as `ssp:4`, or the name of the row.
     pub name: String,
+    /// Whether this is the single worker that a script's modes are measured against.
+    pub is_baseline: bool,
+    /// The number of clients, if the mode is federated.
+    pub clients: Option<u64>,
     /// The learning rate, or NaN if the script sets its own.
     #[serde(deserialize_with = "number_or_null")]
     pub rate: f64,
@@ -242,6 +272,10 @@ pub struct RunResult {
     pub directory: String,
     /// The run's random seed.
     pub seed: u64,
+    /// The version of Windlass that made the run, if it was recorded.
+    pub version: Option<String>,
+    /// A digest of the weights that a script started from, if it was recorded.
+    pub initial_weights: Option<String>,
     /// How the run ended.
     pub outcome: Outcome,
     /// The cost of reaching the target, or `None` if there is no target or the run never reached it.
@@ -253,6 +287,12 @@ pub struct RunResult {
     pub at_end: Option<Cost>,
     /// The number of examples in applied updates.
     pub examples_applied: u64,
+    /// How many of those the model lacked when the script last evaluated it.
+    pub examples_unevaluated: u64,
+    /// The steps in which rank 0 waited in the script's own collectives although its mode did not need it, and all its steps.
+    pub coupled_steps: (u64, u64),
+    /// The traffic before a script's first step, which distributes the initial model.
+    pub setup_bytes: Option<u64>,
     /// The throughput since the start of training, in applied examples per second.
     #[serde(deserialize_with = "number_or_null")]
     pub examples_per_s: f64,

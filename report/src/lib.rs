@@ -16,6 +16,7 @@ pub mod live;
 mod metric;
 mod narrative;
 mod privacy;
+mod ranking;
 mod series;
 mod settings;
 mod sites;
@@ -23,16 +24,17 @@ mod statistics;
 mod sweep;
 mod table;
 mod tables;
+mod target;
 mod terminal;
 
-pub use caveats::{BUDGET_TOLERANCE, caveats};
+pub use caveats::{BUDGET_TOLERANCE, caveats, inheritance_warning};
 pub use csv_export::{clients_csv, csv, csv_row, curves_csv, sweep_csv};
 pub use data::{
     Baseline, ClientContribution, Comparison, Cost, EvaluationSet, LearningCurvePoint, LearningRateChoice,
     LearningRateSearch, ModeResult, Outcome, RunResult, Setting, SettingKind, Sweep,
 };
 pub use format::with_commas;
-pub use html::html;
+pub use html::{html, is_figure, svg_figures};
 pub use metric::{describe_metric, format_metric, is_accuracy_or_loss, metric_label};
 pub use sites::{SiteResult, sites_csv};
 pub use statistics::{Mean, TargetCrossing, confidence_interval, find_crossing, mean, t_quantile};

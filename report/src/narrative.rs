@@ -3,8 +3,10 @@
 //! `findings` covers baselines, lost work, idle time and failed runs, and `setup_facts` lists the
 //! configuration. Both return plain text, which the terminal and HTML reports share.
 
+use std::collections::BTreeSet;
+
 use crate::data::{Comparison, EvaluationSet, LearningRateChoice, Outcome};
-use crate::format::{Unit, compact_number, format_mean, format_value, pluralize, with_commas};
+use crate::format::{Unit, compact_number, format_mean, format_value, join_list, pluralize, with_commas};
 use crate::metric::{describe_goal, format_metric, metric_label};
 use crate::series::{ClientTotals, Series, mean_client_accuracy, series};
 use crate::settings::collect_settings;
@@ -49,12 +51,65 @@ pub(crate) fn setup_facts(comparison: &Comparison) -> Vec<(&'static str, String)
         ("Seeds", comparison.seeds.iter().map(u64::to_string).collect::<Vec<_>>().join(", ")),
         ("Learning rate", describe_learning_rate_choice(&comparison.rate_choice)),
         ("Target", target.unwrap_or_default()),
+        ("Metric", describe_metric_source(comparison)),
+        ("Examples", describe_examples(&all)),
+        ("Traffic", describe_traffic(&all)),
         ("Emulated", comparison.heterogeneity.clone()),
         ("Machine", comparison.machine.clone()),
+        ("Windlass", describe_versions(comparison)),
         ("In all rows", Vec::from_iter(shared).join("; ")),
     ];
     facts.retain(|(_, value)| !value.is_empty());
     facts
+}
+
+fn describe_metric_source(comparison: &Comparison) -> String {
+    if comparison.metric_sources.is_empty() {
+        return String::new();
+    }
+    format!(
+        "{}. The script's own evaluation is on the clock. Outside sync, it sees the evaluating worker's copy of the model, \
+         which may lack the latest steps of the others.",
+        join_list(&comparison.metric_sources)
+    )
+}
+
+fn describe_examples(all: &[Series]) -> String {
+    match all.iter().any(|row| row.mode.setting("mean batch size") == Some("1")) {
+        true => "each step counts as one, as it does if Windlass cannot see the script's batches".to_owned(),
+        false => String::new(),
+    }
+}
+
+/// Names what makes up a large part of the traffic, other than training.
+fn describe_traffic(all: &[Series]) -> String {
+    const NOTABLE_FRACTION: f64 = 0.1;
+    let runs = all.iter().filter(|row| !row.mode.is_baseline).flat_map(Series::runs);
+    let setups = runs.filter_map(|run| Some((run.setup_bytes? as f64, run.at_end.as_ref()?.wire_bytes())));
+    let setup =
+        setups.filter(|(setup, total)| *setup > NOTABLE_FRACTION * total).map(|it| it.0).reduce(f64::max);
+    let setup = setup.map(|bytes| {
+        format!(
+            "includes up to {} for connecting and for the initial model",
+            format_value(Unit::Bytes, bytes)
+        )
+    });
+    let overhead = all
+        .iter()
+        .any(Series::has_high_overhead)
+        .then(|| "much of it is protocol overhead, so the ranking uses the payload".to_owned());
+    Vec::from_iter(setup.into_iter().chain(overhead)).join("; ")
+}
+
+fn describe_versions(comparison: &Comparison) -> String {
+    let runs = comparison.modes.iter().flat_map(|mode| &mode.runs).filter(|run| run.at_end.is_some());
+    let mut others =
+        BTreeSet::from_iter(runs.map(|run| run.version.as_deref().unwrap_or("an earlier version")));
+    others.remove(comparison.version.as_str());
+    match others.is_empty() {
+        true => comparison.version.clone(),
+        false => format!("{}, with runs of {}", comparison.version, join_list(&Vec::from_iter(others))),
+    }
 }
 
 fn describe_data(comparison: &Comparison) -> String {

@@ -5,7 +5,8 @@
 
 use std::collections::BTreeMap;
 
-use crate::data::{Comparison, Cost, ModeResult, Outcome, RunResult, SettingKind};
+use crate::caveats::BUDGET_TOLERANCE;
+use crate::data::{Comparison, Cost, LearningCurvePoint, ModeResult, Outcome, RunResult, SettingKind};
 use crate::format::{Unit, compact_number, format_mean};
 use crate::statistics::{Mean, mean};
 
@@ -145,7 +146,11 @@ impl<'a> Series<'a> {
     pub(crate) fn has_high_overhead(&self) -> bool {
         const OVERHEAD_MAX: f64 = 1.25;
         let ratio = |cost: &Cost| cost.wire_bytes() / cost.payload_bytes();
-        self.mean_at_target(ratio).or(self.mean_at_end(ratio)).is_some_and(|ratio| ratio.value > OVERHEAD_MAX)
+        !self.mode.is_baseline
+            && self
+                .mean_at_target(ratio)
+                .or(self.mean_at_end(ratio))
+                .is_some_and(|ratio| ratio.value > OVERHEAD_MAX)
     }
 
     /// Whether the row's workers each simulate several clients.
@@ -180,18 +185,56 @@ impl<'a> Series<'a> {
     /// A mean over the runs that reached the target, if all of them recorded the cost.
     pub(crate) fn mean_at_target(&self, field: fn(&Cost) -> f64) -> Option<Mean> {
         let costs: Vec<f64> = self.costs_at_target().into_iter().map(field).collect();
-        mean(&costs).filter(|mean| mean.runs == costs.len())
+        self.mean(&costs).filter(|mean| mean.runs == costs.len())
     }
 
     /// Returns the mean of a final cost or metric over the completed runs.
     pub(crate) fn mean_at_end(&self, field: impl Fn(&Cost) -> f64) -> Option<Mean> {
         let ends = self.completed_runs().into_iter().filter_map(|run| run.at_end.as_ref());
-        mean(&ends.map(field).collect::<Vec<_>>())
+        self.mean(&ends.map(field).collect::<Vec<_>>())
     }
 
     /// A mean over the runs that completed.
     pub(crate) fn mean_over_completed(&self, field: impl Fn(&RunResult) -> f64) -> Option<Mean> {
-        mean(&self.completed_runs().into_iter().map(field).collect::<Vec<_>>())
+        self.mean(&self.completed_runs().into_iter().map(field).collect::<Vec<_>>())
+    }
+
+    /// Copies of one run have no confidence interval.
+    fn mean(&self, values: &[f64]) -> Option<Mean> {
+        mean(values)
+            .map(|mean| Mean { half_width: mean.half_width.filter(|_| !self.repeats_one_run()), ..mean })
+    }
+
+    /// Whether there are several seeds, which are all known to have started from the same weights.
+    pub(crate) fn has_fixed_weights(&self) -> bool {
+        let runs = self.completed_runs();
+        runs.len() > 1
+            && runs
+                .iter()
+                .all(|run| run.initial_weights.is_some() && run.initial_weights == runs[0].initial_weights)
+    }
+
+    /// Whether the seeds have changed neither the initial weights nor any result.
+    pub(crate) fn repeats_one_run(&self) -> bool {
+        let result = |point: &'a LearningCurvePoint| (point.accuracy.to_bits(), point.loss.to_bits());
+        let last = |run: &'a RunResult| run.curve.last().map(|point| &point.metrics);
+        let agree = |pair: &[&'a RunResult]| {
+            let has_standard =
+                pair[0].curve.iter().any(|point| point.accuracy.is_finite() || point.loss.is_finite());
+            // Other metrics may include timings.
+            pair[0].curve.iter().map(result).eq(pair[1].curve.iter().map(result))
+                && (has_standard || last(pair[0]) == last(pair[1]))
+        };
+        self.has_fixed_weights() && self.completed_runs().windows(2).all(agree)
+    }
+
+    /// The fraction of its examples that the row's last evaluated model includes, if another row's includes clearly more.
+    pub(crate) fn early_evaluation(&self, all: &[Series]) -> Option<f64> {
+        let evaluated =
+            |run: &RunResult| 1.0 - run.examples_unevaluated as f64 / run.examples_applied.max(1) as f64;
+        let fraction = |row: &Series| row.mean_over_completed(evaluated).map(|mean| mean.value);
+        let most = if all.len() == 1 { 1.0 } else { all.iter().filter_map(fraction).fold(0.0, f64::max) };
+        fraction(self).filter(|own| own * BUDGET_TOLERANCE < most)
     }
 
     /// Whether clients were asked for updates.

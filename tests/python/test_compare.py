@@ -84,7 +84,8 @@ def test_tuned_modes_and_baselines_share_the_budget_and_the_test_set(workspace):
     assert {mode["name"]: mode["tuning"] for mode in workspace.json("again/report.json")["modes"]} == {
         name: mode["tuning"] for name, mode in modes.items()
     }
-    assert "feature_noise = 0.5" in (workspace.path / "out/baselines/pooled-1/plan.toml").read_text()
+    (plan,) = workspace.path.glob("out/baselines/pooled-*/plan.toml")
+    assert "feature_noise = 0.5" in plan.read_text() and ", tuned lr" in found["baselines"][0]["note"]
 
 
 def test_a_federated_script_has_the_same_budget_in_every_mode(workspace):
@@ -129,7 +130,7 @@ def test_the_comparison_script_runs_with_smaller_settings(workspace, arguments, 
 @pytest.mark.parametrize(
     "flags",
     [
-        pytest.param("--workers 2", marks=pytest.mark.slow),
+        "--workers 2 --seeds 2",
         "--vary workers=1,2",
         pytest.param("--vary partition=iid,dirichlet:0.5,shards:2", marks=pytest.mark.slow),
     ],
@@ -142,6 +143,9 @@ def test_the_first_screen_has_the_conclusion_and_the_main_figure(workspace, flag
     for part in ".summary .findings", ".summary figure > svg.wide":
         box = page.locator(part).bounding_box()
         assert box["height"] > 0 and box["y"] + box["height"] <= 720, part
+    assert not any(
+        page.locator(".scroll").evaluate_all("all => all.map(it => it.scrollWidth > it.clientWidth)")
+    )
     for width in WIDTHS:
         page.set_viewport_size({"width": width, "height": 720})
         assert layout_problems(page) == [], width

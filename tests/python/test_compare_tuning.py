@@ -1,7 +1,6 @@
-"""Tunes a script's learning rate through `{lr}`, and compares torchrun scripts by what they log."""
+"""Tunes a script's learning rate through `{lr}`."""
 
 import pytest
-from workspace import requires
 
 pytestmark = pytest.mark.ci
 
@@ -15,17 +14,6 @@ run = windlass.join({"w": np.zeros(4)}, evaluate=lambda _: metrics)
 for step in windlass.steps(4):
     run.share([run.arrays()[0] + lr], examples=1)
 run.finish()
-"""
-TORCHRUN = """
-import torch, windlass
-torch.distributed.init_process_group("gloo")
-model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 1))
-optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-for step in range(1, 5):
-    optimizer.zero_grad()
-    model(torch.ones(3, 2)).mean().backward()
-    optimizer.step()
-    windlass.log(accuracy=step / 8 / (1 + windlass.rank()))
 """
 
 
@@ -60,9 +48,33 @@ def test_the_flag_and_the_placeholder_need_each_other(workspace, flags, argument
     )
 
 
-@requires("torch")
-def test_a_torchrun_script_is_compared_by_what_rank_0_logs(workspace):
-    python, script = workspace.write(TORCHRUN)
-    compare(workspace, "--modes sync,async", python, "-m", "windlass", script)
-    modes = workspace.json("out/report.json")["modes"]
-    assert [mode["runs"][0]["at_end"]["accuracy"] for mode in modes] == [0.5, 0.5]
+def test_later_searches_start_from_the_first_and_the_best_trials_are_the_reported_runs(workspace):
+    script = workspace.write(SCRIPT.replace("near(0.316)", "near(0.01 * 3.16 ** windlass.world_size())"))
+    command = "windlass compare --workers 2 --modes async,sync --lr auto --out out --".split()
+    lines = workspace.run(*command, *script, "{lr}").stderr.splitlines()
+    assert lines[0].startswith("the comparison has about 14 runs") and lines[1].endswith(" left")
+    assert sum(line.startswith("run ") for line in lines) == 6 + 3 + 3
+    names = ["async-0.1-1", "sync-0.1-1", "alone-0.0316-1"]
+    for _ in range(2):
+        modes = workspace.json("out/report.json")["modes"]
+        assert [mode["runs"][0]["directory"] for mode in modes] == [f"out/runs/{name}" for name in names]
+        assert workspace.run(*command, *script, "{lr}").stderr.count("(cached)") == 12
+
+
+@pytest.mark.parametrize(("flags", "lr"), [("", 2), ("--target 0.8", 3)])
+def test_a_target_makes_the_search_prefer_the_fastest_learning_rate(workspace, flags, lr):
+    source = """
+    import sys, numpy as np, windlass
+    run = windlass.join({"w": np.zeros(4)})
+    for percent in {"2": [10, 50, 95], "3": [10, 85, 85]}.get(sys.argv[1], [0.99] * 3):
+        run.share(run.arrays(), examples=1)
+        windlass.log(val_acc=percent)
+    """
+    compare(workspace, f"--modes sync --lr auto --grid 1,2,3,4 {flags}", *workspace.write(source), "{lr}")
+    assert workspace.json("out/report.json")["modes"][0]["rate"] == lr
+
+
+def test_a_timeout_ends_the_search_and_fails_the_comparison(workspace):
+    script = workspace.write(SCRIPT.replace("run.finish()", "__import__('time').sleep(600)"))
+    done = compare(workspace, "--modes sync --lr auto --time-limit 1s", *script, "{lr}", code=5)
+    assert done.stderr.count(": timed out after") == 1

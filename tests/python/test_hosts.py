@@ -227,6 +227,15 @@ def test_a_comparison_continues_without_repeating_a_finished_run(network, fault)
     assert re.search("vm0: .* cores?; vm1: .*; vm2: ", (network.home / "out/report.html").read_text())
 
 
+def test_the_runs_of_a_comparison_leave_no_files_for_each_other_on_any_host(network):
+    own = 'assert not os.path.exists("result.txt"); open(f"{sys.argv[1]}/own", "x")\nrun.finish()'
+    network.laptop.write({"train.py": SCRIPT.replace("run.finish()", own)})
+    flags = "--modes sync,async --no-baselines --collect result.txt --out out"
+    network.start(f"compare {flags} {PYTHON} {{run}}").finish()
+    for machine, rank in zip([network.laptop, *network.vms], [0, 0, 1, 2], strict=True):
+        assert [file.read_text() for file in machine.home.rglob("output/result.txt")] == [f"rank {rank}"] * 2
+
+
 def test_a_comparison_uses_shared_memory_unless_it_is_turned_off(network):
     for out, flag in ("on", ""), ("off", "--no-shared-memory"):
         network.start(

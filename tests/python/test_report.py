@@ -291,7 +291,7 @@ def test_an_interrupted_sweep_resumes_and_report_gives_the_same_results(workspac
     running.send_signal(signal.SIGINT)
     running.finish(130)
     resumed = windlass(workspace, sweep)
-    assert "run 1 of 4" in resumed.stderr and "(cached)" in resumed.stderr.splitlines()[0]
+    assert "run 1 of 4" in resumed.stderr and "(cached)" in resumed.stderr.splitlines()[1]
     compared, reported = (
         workspace.json("sweep/report.json"),
         report(workspace, "sweep --vary workers --target 0.7"),

@@ -247,6 +247,12 @@ def test_process_groups_go_through_their_patches(spy, request):
     assert wrapped == [(wrapper, wrapper.module)] and hooked[0][0] is wrapper
 
 
+def test_ddp_passes_its_inputs_through_the_patch(spy, ddp):
+    forwarded, wrapper = spy(_patches.DDP_FORWARD), ddp()
+    wrapper(inputs := torch.ones(3, wrapper.module.in_features))
+    assert forwarded == [(wrapper, inputs)]
+
+
 def test_ddp_reveals_join_and_the_python_reducer(ddp):
     wrapper = ddp()
     assert not _compat.is_in_join(wrapper) and not _compat.uses_python_reducer(wrapper)

@@ -194,6 +194,14 @@ impl StatusStream {
         self.session.notify(Body::Conclude).await
     }
 
+    /// Has the coordinator log the run's traffic so far.
+    ///
+    /// # Errors
+    /// If the connection to the coordinator is lost, or sending times out.
+    pub async fn read_traffic(&mut self) -> Result<(), ClientError> {
+        self.session.notify(Body::ReadTraffic).await
+    }
+
     /// Requests an immediate checkpoint. A later status shows the outcome, as either a newer checkpoint or an
     /// additional failure.
     ///

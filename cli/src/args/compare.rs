@@ -8,6 +8,7 @@ use windlass_common::duration;
 use windlass_common::metric::Metric;
 
 use super::hosts::HostFlags;
+use super::metric_pattern::MetricPattern;
 use super::mode::ModeSpec;
 use super::training::TrainingFlags;
 use super::values;
@@ -33,8 +34,23 @@ pub(crate) struct CompareFlags {
     )]
     pub(crate) modes: Vec<ModeSpec>,
     /// Report the cost of reaching this test accuracy, or this value of --metric
+    ///
+    /// The default is the best value that all converging runs have reached.
     #[arg(long, value_name = "VALUE", value_parser = values::target, allow_negative_numbers = true)]
     pub(crate) target: Option<f64>,
+    /// Regular expression that finds the metric in a script's output
+    ///
+    /// One group captures the value of --metric, as in `val loss ([0-9.]+)`. Named groups capture several metrics, as
+    /// in `loss (?<loss>[0-9.]+), acc (?<accuracy>[0-9.]+)`. Only the output of rank 0 is read. If you change the
+    /// pattern, finished runs are reused.
+    #[arg(long, value_name = "REGEX", allow_hyphen_values = true)]
+    pub(crate) metric_pattern: Option<MetricPattern>,
+    /// Move this file or directory into the run's directory after each run; can be repeated
+    ///
+    /// Use this if a script continues from a checkpoint at a fixed path, which must not exist yet. If the script takes
+    /// its output directory as an argument, pass {run} instead. Its arguments can also have {seed} and {workers}.
+    #[arg(long, value_name = "PATH")]
+    pub(crate) collect: Vec<PathBuf>,
     /// Sweep one training flag, such as workers=1,2,4,8
     ///
     /// Every mode runs at each value, and the report plots the results over them. The value `default` omits the
@@ -52,7 +68,8 @@ pub(crate) struct CompareFlags {
     /// Learning rates that --lr auto tries [default: 0.464, 1, 2.15 and 4.64 times the default of --lr]
     ///
     /// If the best one is at either end, the grid is extended, up to three times. For a script, the default is 0.001,
-    /// 0.01 and 0.1, followed by 0.316 and 3.16 times the best of them.
+    /// 0.01 and 0.1, followed by 0.316 and 3.16 times the best of them. Without this flag, a script's other rows and
+    /// the later values of --vary start from an earlier result.
     #[arg(long, value_name = "LR,...", value_delimiter = ',', value_parser = values::positive_lr)]
     pub(crate) grid: Vec<f64>,
     /// Epochs per trial of --lr auto [default: a quarter of the budget, but at least one epoch of it]
@@ -66,9 +83,9 @@ pub(crate) struct CompareFlags {
     /// With more than one, the report shows confidence intervals.
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=100))]
     pub(crate) seeds: u32,
-    /// Stop a run after this time and report it as timed out
-    #[arg(long, value_name = "TIME", default_value = "30min", value_parser = duration::parse)]
-    pub(crate) time_limit: Duration,
+    /// Stop a run after this time and report it as timed out [default: no limit]
+    #[arg(long, value_name = "TIME", value_parser = duration::parse)]
+    pub(crate) time_limit: Option<Duration>,
     /// Skip the baselines
     ///
     /// The baselines are one worker that trains on the pooled data, and clients that each train alone. For a script, the baseline is a
@@ -153,6 +170,8 @@ pub(crate) struct ReportFlags {
     #[arg(long, value_name = "DIR")]
     pub(crate) out: PathBuf,
     /// Report the cost of reaching this test accuracy, or this value of --metric
+    ///
+    /// The default is the best value that all converging runs have reached.
     #[arg(long, value_name = "VALUE", value_parser = values::target, allow_negative_numbers = true)]
     pub(crate) target: Option<f64>,
     /// Metric that ranks the runs: accuracy, logloss, auc, rmse, or one of a script [default: that of the runs]

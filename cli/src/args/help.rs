@@ -16,7 +16,7 @@ const SHORT_HELP: [(&str, &str); 7] = [
     ("join", "host coordinator identity model data mode workers servers epochs batch-size lr"),
     (
         "compare",
-        "modes metric target vary seeds out model data workers epochs batch-size lr clients partition hosts",
+        "modes metric metric-pattern target vary seeds out model data workers epochs lr partition hosts",
     ),
     (
         "serve",
@@ -72,7 +72,7 @@ const EXAMPLES: [(&str, &str); 22] = [
         "windlass compare --modes sync,async,fedavg --epochs 2 --target 0.95
          windlass compare --lr auto --seeds 3 --partition shards:2
          windlass compare --vary workers=1,2,4,8 --step-time exp:20ms --epochs 0.5
-         windlass compare --modes sync,async,fedavg --workers 4 -- python train.py",
+         windlass compare --workers 4 -- python -m windlass train.py --output {run}",
     ),
     (
         "report",

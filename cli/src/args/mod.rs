@@ -8,6 +8,7 @@ mod files;
 mod given;
 mod help;
 mod hosts;
+mod metric_pattern;
 mod mode;
 mod monitor;
 mod privacy;
@@ -30,6 +31,7 @@ pub(crate) use files::{
 };
 pub(crate) use given::Given;
 pub(crate) use hosts::{HostFlags, HostSpec};
+pub(crate) use metric_pattern::MetricPattern;
 pub(crate) use mode::{ModeName, ModeSpec};
 pub(crate) use monitor::{DashboardFlags, DrainFlags, RunFlags, TopFlags, WatchFlags};
 pub(crate) use privacy::PrivacyFlags;

@@ -13,7 +13,7 @@ use crate::args::ReportFlags;
 use crate::error::{Failure, OrExit, Outcome};
 use crate::evaluation::dataset::is_built_in;
 use crate::launcher::check_target_range;
-use crate::reporting::{self, Row, Run, RunRecord, Study};
+use crate::reporting::{self, Row, Run, RunRecord, SINGLE_WORKER, Study};
 use crate::run_dir::{PLAN_FILE, RUNS};
 use crate::ui::shell;
 
@@ -144,8 +144,11 @@ fn sweep(flag: &str, records: &[(Vec<Setting>, RunRecord)]) -> Outcome<Sweep> {
 fn rows(records: Vec<(Vec<Setting>, RunRecord)>, sweep: Option<&Sweep>) -> Vec<Row> {
     let mut rows: Vec<(Vec<Setting>, Row)> = Vec::new();
     for (settings, record) in records {
-        let (mode, row_name) = (record.mode(), record.row_name());
-        let (is_named, name) = (row_name.is_some(), row_name.unwrap_or_else(|| mode.to_string()));
+        // In a sweep, the baseline is an ordinary run of its mode.
+        let row_name = record.row_name().filter(|name| name != SINGLE_WORKER || sweep.is_none());
+        let (mode, is_baseline) = (record.mode(), row_name.as_deref() == Some(SINGLE_WORKER));
+        let (is_named, name) =
+            (row_name.is_some() && !is_baseline, row_name.unwrap_or_else(|| mode.to_string()));
         let sweep_value = sweep.map(|sweep| value(&settings, &sweep.flag).to_owned());
         let index = rows.iter().position(|(of_row, row)| {
             (&row.name, &row.sweep_value) == (&name, &sweep_value)
@@ -154,8 +157,15 @@ fn rows(records: Vec<(Vec<Setting>, RunRecord)>, sweep: Option<&Sweep>) -> Vec<R
         });
         let index = index.unwrap_or_else(|| {
             let tuning = record.tuning();
-            let row =
-                Row { name, is_named, sweep_value, has_own_lr: tuning.is_some(), tuning, ..Row::default() };
+            let row = Row {
+                name,
+                is_named,
+                sweep_value,
+                has_own_lr: tuning.is_some(),
+                tuning,
+                is_baseline,
+                runs: Vec::new(),
+            };
             rows.push((settings, row));
             rows.len() - 1
         });
@@ -165,6 +175,7 @@ fn rows(records: Vec<(Vec<Setting>, RunRecord)>, sweep: Option<&Sweep>) -> Vec<R
     let mut rows = Vec::from_iter(rows.into_iter().map(|(_, row)| row));
     if sweep.is_none() {
         Row::name_after_study_runs(&mut rows);
+        rows.sort_by_key(|row| row.is_baseline);
     }
     rows.sort_by_key(|row| sweep?.values.iter().position(|value| Some(value) == row.sweep_value.as_ref()));
     rows

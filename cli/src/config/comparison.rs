@@ -11,7 +11,7 @@ use super::plan::base_lr;
 use super::rules::{RULES, Rule, Scope};
 use super::run_config::{RunConfig, Workload, workload};
 use super::settings::BATCH_SIZE;
-use super::{hashed, recommender};
+use super::{hashed, placeholders, recommender};
 use crate::args::{self, CompareFlags, Given, LearningRate, ModeName, ModeSetting, ModeSpec, TrainingFlags};
 use crate::error::{Failure, Outcome};
 use crate::ui::format::with_commas;
@@ -22,8 +22,6 @@ const CLIENTS: u32 = 100;
 const SCRIPT_EVALUATIONS_PER_EPOCH: u64 = 10;
 /// The factor by which whole updates may change the budget that the user asked for.
 const ROUNDING_MAX: f64 = 1.25;
-/// Stands for the learning rate in a script's arguments.
-const LR_PLACEHOLDER: &str = "{lr}";
 /// The middle of the search for a script's learning rate, between the usual ones of Adam and of SGD.
 const SCRIPT_LR: f64 = 0.01;
 const PLACEHOLDER_HINT: &str = "put {lr} in the script's arguments, as in `-- python train.py --lr {lr}`";
@@ -38,6 +36,9 @@ const SHARED: &str = "model data label-column drop-column scale missing decimal 
 /// The flags that a baseline takes besides the shared ones, and those that it takes unless all modes are federated.
 const BASELINE: &str = "batch-size compute-threads join-timeout rejoin-timeout lease stall-timeout";
 const BASELINE_OPTIMIZER: &str = "optimizer weight-decay schedule warmup row-penalty";
+/// The settings that the baseline of a script does not share with the modes.
+pub(crate) const OF_SEVERAL_WORKERS: &str = "workers partition slow-workers slow-factor slow-pattern link-rate \
+                                             server-link-rate link-latency push-codec pull-codec";
 
 fn is_in(list: &str, flag: &str) -> bool {
     list.split_whitespace().any(|listed| listed == flag)
@@ -126,7 +127,7 @@ impl Conditions {
 
     /// Whether the script takes its learning rate from `--lr`.
     pub(crate) fn has_lr_placeholder(&self) -> bool {
-        self.workload.command().iter().any(|word| word.contains(LR_PLACEHOLDER))
+        placeholders::has(self.workload.script().unwrap_or_default(), placeholders::LR)
     }
 
     /// Whether a mode's learning rate is tuned.
@@ -183,12 +184,9 @@ impl Conditions {
         self.config_of(flags, script_lr)
     }
 
-    /// One worker that trains on all the data, without emulation or compression. For a built-in model, `clients` is
-    /// the number of clients whose data it pools.
-    ///
-    /// # Errors
-    /// If a flag is invalid.
-    pub(crate) fn baseline(&self, clients: u32) -> Outcome<RunConfig> {
+    /// The conditions of one worker that trains a built-in model on the pooled data of `clients` clients, without
+    /// emulation or compression.
+    pub(crate) fn pooled(&self, clients: u32) -> Self {
         let is_federated = self.modes.iter().all(|mode| mode.name.is_federated());
         let takes = |flag: &str| {
             is_in(SHARED, flag) || is_in(BASELINE, flag) || !is_federated && is_in(BASELINE_OPTIMIZER, flag)
@@ -200,19 +198,15 @@ impl Conditions {
         shared.set("clients", clients);
         shared.set("workers", 1);
         shared.set("servers", 1);
-        let pooled = Self { shared, own: Vec::new(), ..self.clone() };
-        pooled.config(ModeSpec::SYNC, pooled.untuned_lr(ModeSpec::SYNC)?)
+        Self { shared, own: Vec::new(), ..self.clone() }
     }
 
-    /// One worker that runs a script on all the data, under the emulated conditions of the modes but without
-    /// stragglers.
-    ///
-    /// # Errors
-    /// If a flag is invalid.
-    pub(crate) fn single_worker(&self, lr: Option<f64>) -> Outcome<RunConfig> {
-        let mut shared = self.shared.filter(|flag| !flag.starts_with("slow-") && flag != "partition");
+    /// The conditions of one worker that runs a script on all the data. Its steps are emulated like those of the modes,
+    /// but it is no straggler, and needs no network.
+    pub(crate) fn single_worker(&self) -> Self {
+        let mut shared = self.shared.filter(|flag| !is_in(OF_SEVERAL_WORKERS, flag));
         shared.set("workers", 1);
-        Self { shared, own: Vec::new(), ..self.clone() }.config(ModeSpec::SYNC, lr)
+        Self { shared, own: Vec::new(), ..self.clone() }
     }
 
     /// Loads the data of a built-in model and sets the budget. Returns the plan that it is derived from.
@@ -278,9 +272,7 @@ impl Conditions {
     fn config_of(&self, flags: Given, script_lr: Option<f64>) -> Outcome<RunConfig> {
         let mut workload = self.workload.clone();
         if let (Workload::Script { command }, Some(lr)) = (&mut workload, script_lr) {
-            for word in command.iter_mut().filter(|word| word.to_string_lossy().contains(LR_PLACEHOLDER)) {
-                *word = word.to_string_lossy().replace(LR_PLACEHOLDER, &lr.to_string()).into();
-            }
+            placeholders::fill(command, placeholders::LR, lr);
         }
         let command = workload.script().unwrap_or_default().to_vec();
         let settings = TrainingFlags { command, ..parse(&flags)? };
@@ -360,8 +352,12 @@ impl Conditions {
             // It counts examples, and a script's rounds have no known size, so each of them is evaluated.
             "evaluate-every" if is_script && mode.name == ModeName::Fedavg => self.has_only_rounds(),
             "batch-size" if value == Some("inf") => self.trains_clients(mode),
-            // The other modes synchronize in every step, which is what DiLoCo is compared with.
-            "sync-every" if mode.name != ModeName::Diloco => false,
+            // The other modes synchronize in every step, which is what local steps are compared with.
+            "sync-every" if mode.name != ModeName::Diloco && !self.has_own(mode, flag) => {
+                is_script
+                    && mode.name.is_federated()
+                    && self.modes.iter().all(|other| other.name != ModeName::Diloco)
+            }
             "dp-epsilon" | "dp-noise" | "dp-delta" if self.is_nonprivate_reference(mode) => false,
             _ => rule(flag).is_some_and(|rule| rule.check(self.scope(mode), value).is_ok()),
         }
@@ -457,7 +453,7 @@ impl Conditions {
         }
         if self.has_lr_placeholder() && !flags.has("lr") {
             return Err(Failure::usage(format!(
-                "the script's arguments have {LR_PLACEHOLDER}, but {mode} has no `--lr`"
+                "the script's arguments have {{lr}}, but {mode} has no `--lr`"
             ))
             .with_hint("pass `--lr auto`, or a learning rate"));
         }
@@ -523,8 +519,10 @@ impl RunConfig {
     pub(crate) fn script_key(&self) -> Outcome<Value> {
         let command = self.workload.script().unwrap_or_default().iter().map(|word| word.to_string_lossy());
         // The draft covers the defaults. The flags cover settings that depend on what the script declares.
-        let (command, draft) = (command.collect::<Vec<_>>(), self.draft("any")?.to_text());
-        let flags = self.given.filter(|flag| flag != "seed");
+        // The metric does not affect training, so it can be corrected afterward.
+        let (command, draft) =
+            (command.collect::<Vec<_>>(), Plan { metric: None, ..self.draft("any")? }.to_text());
+        let flags = self.given.filter(|flag| !is_in("seed metric", flag));
         Ok(
             json!({ "command": command, "flags": flags, "draft": draft, "client_updates": self.client_updates }),
         )

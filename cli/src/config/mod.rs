@@ -13,6 +13,7 @@ mod memory;
 mod model_choice;
 mod model_spec;
 mod notes;
+pub(crate) mod placeholders;
 mod plan;
 pub(crate) mod privacy;
 mod process_group;
@@ -26,7 +27,7 @@ mod table;
 
 pub(crate) use aggregator::rule_argument;
 pub(crate) use budget::warn_if_never_evaluated;
-pub(crate) use comparison::Conditions;
+pub(crate) use comparison::{Conditions, OF_SEVERAL_WORKERS};
 pub(crate) use data::Planned;
 pub(crate) use memory::{Memory, MemoryFloor};
 pub(crate) use model_spec::ModelSpec;

@@ -97,6 +97,8 @@ pub(crate) struct RunConfig {
     pub(super) evaluations_per_epoch: u64,
     /// Whether the run is part of a comparison, so that its length must not depend on its mode or its workers.
     pub(super) is_compared: bool,
+    /// Whether the run stands for a script on its own, which would pay nothing for traffic.
+    pub(crate) is_alone: bool,
     /// Whether `--data` is only a sample of what the workers have, as in a study.
     pub(crate) has_sample: bool,
     /// In a comparison, this replaces the length and the evaluation interval in `settings`.
@@ -178,6 +180,7 @@ impl RunConfig {
             server_nodes: 0,
             evaluations_per_epoch: 1,
             is_compared: false,
+            is_alone: false,
             has_sample: false,
             budget: None,
             client_updates: None,
@@ -312,7 +315,9 @@ fn expand_diloco(settings: &mut TrainingFlags, given: &Given) {
 
 /// A name for the runs of a command: its first argument that is a file or directory, or else its program.
 pub(crate) fn script_name(command: &[OsString]) -> String {
-    let word = command.iter().skip(1).find(|word| Path::new(word).exists()).or(command.first());
+    // A report can be made in another directory.
+    let is_script = |path: &Path| path.exists() || path.extension().is_some_and(|it| it == "py");
+    let word = command.iter().skip(1).find(|word| is_script(Path::new(word))).or(command.first());
     let stem = word.and_then(|word| Path::new(word).file_stem()).and_then(OsStr::to_str).unwrap_or("script");
     stem.chars().take(100).map(|c| if c.is_ascii_alphanumeric() || c == '_' { c } else { '-' }).collect()
 }

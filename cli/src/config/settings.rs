@@ -121,7 +121,7 @@ impl RunConfig {
 
     pub(super) fn topology(&self) -> Topology {
         // Shared memory would hide the cost of traffic from a comparison that stands for a cluster.
-        let emulates_cluster = self.is_compared && self.nodes.is_empty();
+        let emulates_cluster = self.is_compared && !self.is_alone && self.nodes.is_empty();
         Topology {
             shared_memory: !self.settings.cluster.no_shared_memory && !emulates_cluster,
             nodes: self.nodes_of(self.settings.cluster.workers),

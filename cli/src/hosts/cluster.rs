@@ -21,6 +21,7 @@ use super::files::relative;
 use super::hardware::Hardware;
 use super::message::{AGENT_VARIABLE, Command, Control, Event, FIRST_PORT, Host, Message, PORTS, ProcessId};
 use crate::error::{Failure, OrExit, Outcome};
+use crate::run_dir::script_files::{Collection, CollectionStep};
 use crate::ui::format::pluralize;
 
 /// The hosts of `--hosts`, as the leader on the first of them sees them.
@@ -173,6 +174,14 @@ impl Cluster {
         self.controller.send(Message::ToHost(0, Box::new(Message::Produces(directory.to_owned()))));
     }
 
+    /// Has the other hosts take this step. They have done so after the next [`Self::end_run`].
+    pub(crate) fn collect(&self, collection: &Collection, step: &CollectionStep) {
+        for host in 1..self.hosts.len() {
+            self.controller
+                .send(Message::ToHost(host, Box::new(Message::Collect(collection.clone(), step.clone()))));
+        }
+    }
+
     /// Waits until the results are copied and every host has answered. If one is lost, a signal arrives instead.
     pub(crate) async fn end_run(&self) {
         self.controller.send(Message::EndRun);
@@ -224,6 +233,13 @@ impl RemoteHost {
     pub(crate) fn create_state_directory(&self, run: &Path, is_new: bool) -> PathBuf {
         let path = self.translate(run).join("hosts").join(self.name());
         self.send(Message::Directory { path: path.clone(), is_new }, Vec::new());
+        path
+    }
+
+    /// Creates the directory that corresponds to one of the leader, and returns its path.
+    pub(crate) fn create_directory(&self, path: &Path) -> PathBuf {
+        let path = self.translate(path);
+        self.send(Message::Directory { path: path.clone(), is_new: false }, Vec::new());
         path
     }
 

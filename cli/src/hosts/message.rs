@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::hardware::Hardware;
 use super::local_process::SignalScope;
+use crate::run_dir::script_files::{Collection, CollectionStep};
 
 /// Servers take the first free UDP port from this one on, so that a firewall can allow them.
 pub(crate) const FIRST_PORT: u16 = 7171;
@@ -101,6 +102,7 @@ pub(super) enum Message {
         path: PathBuf,
         is_new: bool,
     },
+    Collect(Collection, CollectionStep),
     /// Makes an identity readable at this path until the end of the run.
     Key {
         path: PathBuf,

@@ -144,6 +144,9 @@ fn resume_hint(
     outcome: &RunOutcome,
     options: &LaunchOptions,
 ) -> Option<String> {
+    if options.is_compared {
+        return Some("run the same command again to reuse the finished runs".to_owned());
+    }
     let is_joined = options.node.is_some();
     let (run, arguments) = (shell::path(directory), options.unstored_arguments() + &config.code_arguments());
     if failure.kind == Some(FailureKind::Diverged) {

@@ -167,6 +167,7 @@ pub(super) fn set_test_metrics(launcher: &mut LauncherSummary, plan: &Plan, metr
 }
 
 fn add_launcher_fields(summary: &mut Summary, measured: LauncherSummary, options: &LaunchOptions) {
+    summary.version = Some(env!("WINDLASS_VERSION").to_owned());
     let first_step = summary.first_step_us.map(|us| UNIX_EPOCH + Duration::from_micros(us));
     // The first step of a resumed run precedes this launch.
     let startup = first_step.and_then(|first_step| first_step.duration_since(options.started).ok());

@@ -49,6 +49,8 @@ pub(crate) struct LaunchOptions {
     pub(crate) modules_file: Option<PathBuf>,
     /// As [`RunConfig::client_updates`](crate::config::RunConfig::client_updates).
     pub(crate) client_updates: Option<u64>,
+    /// Whether the run is one of a series, as under `windlass compare`.
+    pub(crate) is_compared: bool,
 }
 
 impl LaunchOptions {
@@ -69,6 +71,7 @@ impl LaunchOptions {
             cluster: None,
             modules_file: None,
             client_updates: None,
+            is_compared: false,
         }
     }
 

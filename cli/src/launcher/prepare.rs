@@ -28,8 +28,6 @@ use crate::ui::remark;
 pub(crate) struct PreparedRun {
     pub(crate) planned: Planned,
     pub(crate) directory: PathBuf,
-    /// What the script has declared, if the workload is one.
-    pub(super) model_spec: Option<ModelSpec>,
     pub(super) config: RunConfig,
     pub(super) options: LaunchOptions,
     pub(super) programs: Programs,
@@ -144,7 +142,6 @@ async fn start_new(
     Ok(PreparedRun {
         planned,
         directory,
-        model_spec,
         config,
         options,
         programs,
@@ -227,7 +224,6 @@ async fn resume(
     Ok(PreparedRun {
         planned,
         directory,
-        model_spec,
         config,
         options,
         programs,

@@ -4,7 +4,11 @@ mod datasets;
 mod files;
 mod learning;
 mod logged;
+mod metric_choice;
+mod progress;
 mod record;
+mod result;
+mod script_metrics;
 pub(crate) mod settings;
 mod sites;
 mod timeline;
@@ -13,7 +17,7 @@ use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
-use windlass_common::plan::{Mode, Partition, Plan};
+use windlass_common::plan::{Partition, Plan};
 use windlass_common::records::Summary;
 use windlass_report::format::join_list;
 use windlass_report::{
@@ -21,7 +25,8 @@ use windlass_report::{
     Outcome as RunStatus, RunResult, Setting, SettingKind, Sweep, caveats,
 };
 
-use crate::config::script_name;
+use crate::args::is_listed;
+use crate::config::{OF_SEVERAL_WORKERS, script_name};
 use crate::error::{Failure, Outcome};
 use crate::evaluation::dataset::is_built_in;
 use crate::evaluation::scorer::Scorer;
@@ -32,6 +37,8 @@ use crate::ui::summary::overrun_warning;
 use crate::ui::warnings::unreported_metric;
 use datasets::Datasets;
 pub(crate) use files::write;
+pub(crate) use logged::VALIDATION_PREFIX;
+pub(crate) use metric_choice::MetricChoice;
 pub(crate) use record::RunRecord;
 
 /// The settings that describe emulated conditions.
@@ -45,8 +52,10 @@ const EMULATED: [&str; 8] = [
     "server-link-rate",
     "link-latency",
 ];
-/// The settings in which a baseline is meant to differ from the other rows.
-const OF_BASELINE: [&str; 3] = ["workers", "servers", "partition"];
+/// The name of a script's baseline. No other row can have it, because of its spaces.
+pub(crate) const SINGLE_WORKER: &str = "one worker alone";
+/// The settings that follow from a baseline's single worker.
+const OF_BASELINE: [&str; 4] = ["servers", "shards-per-server", "shared memory", "examples per epoch"];
 /// Above this fraction of stolen CPU time, timings are unreliable.
 const STOLEN_MAX: f64 = 0.05;
 
@@ -63,6 +72,8 @@ pub(crate) struct Study {
     pub(crate) search: Option<LearningRateChoice>,
     pub(crate) baselines: Vec<Baseline>,
     pub(crate) warnings: Vec<String>,
+    /// The files through which any run, including a trial, may have started from another.
+    pub(crate) shared_files: Option<String>,
     /// A local copy of the data.
     pub(crate) data: Option<PathBuf>,
 }
@@ -88,19 +99,23 @@ pub(crate) enum Run {
     NotStarted { seed: u64, reason: String },
 }
 
-impl Row {
-    /// Whether any run has trained to its end or to the time limit.
-    pub(crate) fn has_result(&self) -> bool {
-        use windlass_report::Outcome::{Completed, TimedOut};
-        self.records().any(|record| matches!(record.status, Completed | TimedOut { .. }))
+impl Run {
+    pub(crate) fn record(&self) -> Option<&RunRecord> {
+        if let Self::Recorded(record) = self { Some(record) } else { None }
     }
 
+    pub(crate) fn record_mut(&mut self) -> Option<&mut RunRecord> {
+        if let Self::Recorded(record) = self { Some(record) } else { None }
+    }
+}
+
+impl Row {
     /// Saves what a later report needs to know about this row in the directory of one of its runs.
     ///
     /// # Errors
     /// If a file cannot be written.
     pub(crate) fn annotate(&self, run: &RunRecord) -> Outcome<()> {
-        if self.is_named {
+        if self.is_named || self.name == SINGLE_WORKER {
             run.save_row_name(&self.name)?;
         }
         self.tuning.iter().try_for_each(|tuning| run.save_tuning(tuning))
@@ -119,16 +134,18 @@ impl Row {
     }
 
     pub(crate) fn records(&self) -> impl Iterator<Item = &RunRecord> {
-        self.runs
-            .iter()
-            .filter_map(|run| if let Run::Recorded(record) = run { Some(&**record) } else { None })
+        self.runs.iter().filter_map(Run::record)
     }
 }
 
 impl RunRecord {
     /// The run's settings, as the report lists them.
     pub(crate) fn settings(&self) -> Vec<Setting> {
-        settings::of_run(&self.plan, self.summary.as_ref().unwrap_or(&Summary::default()))
+        let initial = self.timeline.initial_model.as_ref();
+        let mut settings =
+            settings::of_run(&self.plan, self.summary.as_ref().unwrap_or(&Summary::default()), initial);
+        settings.retain(|setting| setting.name != "evaluate-every" || !self.has_own_metrics());
+        settings
     }
 }
 
@@ -139,11 +156,9 @@ impl RunRecord {
 pub(crate) fn assemble(mut study: Study) -> Outcome<Comparison> {
     let mut datasets = Datasets::new(study.data.take());
     let mut comparison = describe(&study, &mut datasets);
-    let runs = study.rows.iter_mut().flat_map(|row| &mut row.runs);
-    let mut with_sites = Vec::from_iter(runs.filter_map(|run| match run {
-        Run::Recorded(record) if record.plan.study.is_some() => Some(&mut **record),
-        _ => None,
-    }));
+    RunRecord::agree_on_percent(records_mut(&mut study.rows).collect());
+    let mut with_sites =
+        Vec::from_iter(records_mut(&mut study.rows).filter(|record| record.plan.study.is_some()));
     study.warnings.extend(sites::use_common_sites(&mut with_sites));
     study.warnings.extend(with_sites.iter().filter_map(|record| sites::rejection_warning(record)));
     comparison.sites = sites::results(&with_sites);
@@ -164,33 +179,34 @@ pub(crate) fn assemble(mut study: Study) -> Outcome<Comparison> {
     }
     if comparison.target.is_none() {
         comparison.metric = comparison.shown_metric();
+        if comparison.sites.is_empty() {
+            comparison.choose_target();
+        }
     }
     let modes = &comparison.modes;
     comparison.seeds =
         Vec::from_iter(BTreeSet::from_iter(modes.iter().flat_map(|mode| &mode.runs).map(|run| run.seed)));
     comparison.rate_choice = study.search.clone().unwrap_or_else(|| untuned_choice(modes));
-    comparison.heterogeneity = emulation(modes);
     comparison.machine = shared(modes, "machine").unwrap_or_default().to_owned();
     comparison.budget_examples = comparison.budget_examples.filter(|_| shared(modes, "budget").is_some());
+    let sources = study.rows.iter().flat_map(Row::records).filter_map(|record| record.source.as_ref());
+    comparison.metric_sources =
+        Vec::from_iter(BTreeSet::from_iter(sources.map(|source| source.description.clone())));
     let compared = without_baseline_differences(&comparison, &study.rows);
     comparison.title = title(&compared);
+    comparison.heterogeneity = emulation(&compared.modes);
     if study.rows.iter().flat_map(Row::records).all(|record| record.plan.study.is_some()) {
         sites::describe_study(&mut comparison);
     }
     comparison.warnings = timing_warnings(&study);
+    comparison.warnings.extend(same_data_warning(&study));
     comparison.warnings.extend(caveats(&compared));
-    let is_in_lockstep =
-        |plan: &Plan| matches!(plan.mode, Mode::Sync { .. }) && plan.training.interval.is_none();
-    if study
-        .rows
-        .iter()
-        .flat_map(Row::records)
-        .any(|run| run.has_logged_metrics() && !is_in_lockstep(&run.plan))
-    {
-        comparison.warnings.push(logged::WARNING.to_owned());
-    }
     comparison.warnings.extend(study.warnings);
     Ok(Comparison { baselines: study.baselines, ..comparison })
+}
+
+fn records_mut(rows: &mut [Row]) -> impl Iterator<Item = &mut RunRecord> {
+    rows.iter_mut().flat_map(|row| &mut row.runs).filter_map(Run::record_mut)
 }
 
 /// Adds the mode to the settings of each row, because a name does not show it.
@@ -203,11 +219,13 @@ fn list_modes(results: &mut [ModeResult], rows: &[Row]) {
     }
 }
 
-/// The comparison as if its baseline had the workers and the partition of the first mode.
+/// The comparison as if its baseline had the workers, the partition and the network of the first mode.
 fn without_baseline_differences(comparison: &Comparison, rows: &[Row]) -> Comparison {
     let mut compared = comparison.clone();
     let Some(first) = comparison.modes.iter().find(|mode| !mode.settings.is_empty()) else { return compared };
-    let is_expected = |setting: &Setting| OF_BASELINE.contains(&setting.name.as_str());
+    let is_expected = |setting: &Setting| {
+        OF_BASELINE.contains(&setting.name.as_str()) || is_listed(&setting.name, OF_SEVERAL_WORKERS)
+    };
     for (mode, row) in compared.modes.iter_mut().zip(rows) {
         if row.is_baseline && !mode.settings.is_empty() {
             mode.settings.retain(|setting| !is_expected(setting));
@@ -228,7 +246,9 @@ fn describe(study: &Study, datasets: &mut Datasets) -> Comparison {
     let validated =
         records().filter(|record| record.plan.data.validation > 0 || record.plan.study.is_some()).count();
     let evaluated_on = match validated {
-        0 => EvaluationSet::Test,
+        0 => records()
+            .find_map(|record| record.source.as_ref())
+            .map_or(EvaluationSet::Test, |source| source.set),
         _ if validated == records().count() => EvaluationSet::Validation,
         _ => EvaluationSet::Mixed,
     };
@@ -242,6 +262,8 @@ fn describe(study: &Study, datasets: &mut Datasets) -> Comparison {
     let has_partition = !is_custom || is_script_plan(plan) && plan.clients.partition != Partition::Iid;
     Comparison {
         command: shell::own_command_line(),
+        shared_files: study.shared_files.clone().or_else(|| records().find_map(RunRecord::inherited_files)),
+        version: env!("WINDLASS_VERSION").to_owned(),
         model: if is_custom && !command.is_empty() { script_name(&command) } else { plan.model.name.clone() },
         data: if is_custom { String::new() } else { data_name(plan) },
         train_examples: plan.data.train_examples,
@@ -295,6 +317,10 @@ fn mode_result(row: &Row) -> ModeResult {
     let lr = |plan: &Plan| plan.mode.local().map_or(plan.schedule.rate, |local| local.rate);
     ModeResult {
         name: row.name.clone(),
+        is_baseline: row.is_baseline,
+        clients: plan
+            .filter(|plan| plan.mode.local().is_some() && plan.study.is_none())
+            .map(|plan| plan.clients.count.into()),
         rate: script_lr.or(plan.filter(|plan| !is_script_plan(plan)).map(lr)).unwrap_or(f64::NAN),
         rate_was_chosen: row.has_own_lr,
         tuning: row.tuning.clone(),
@@ -342,7 +368,8 @@ fn emulation(modes: &[ModeResult]) -> String {
 fn title(comparison: &Comparison) -> String {
     let Comparison { model, data, partition, modes, .. } = comparison;
     let is_shared = |name| modes.iter().all(|mode| mode.settings.is_empty()) || shared(modes, name).is_some();
-    let mut title = if is_shared("model") { model.clone() } else { "Several models".to_owned() };
+    let models = BTreeSet::from_iter(modes.iter().filter_map(|mode| mode.setting("model")));
+    let mut title = if models.len() < 2 { model.clone() } else { "Several models".to_owned() };
     if !data.is_empty() && is_shared("data") {
         title.push_str(&format!(" on {data}"));
     }
@@ -390,13 +417,22 @@ fn timing_warnings(study: &Study) -> Vec<String> {
     [overrun_warning, stolen, restarted].into_iter().filter_map(warn).collect()
 }
 
+fn same_data_warning(study: &Study) -> Option<String> {
+    let row = study.rows.iter().find(|row| row.records().any(RunRecord::has_identical_gradients))?;
+    Some(format!(
+        "In {}, all workers computed the same first gradient. If they train on the same data, no mode can gain from \
+         them. Read the data with a DataLoader, or partition it with `windlass.shard()`.",
+        row.name
+    ))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::testing::script_plan;
 
     fn settings_of(flags: &str, share: &str) -> Vec<Setting> {
-        settings::of_run(&script_plan(flags, share), &Summary { rounds: 3, ..Summary::default() })
+        settings::of_run(&script_plan(flags, share), &Summary { rounds: 3, ..Summary::default() }, None)
     }
 
     #[test]

@@ -1,20 +1,17 @@
-//! Reads a run directory, and converts it to a run of the report.
+//! Reads a run directory.
 
 use std::path::{Path, PathBuf};
 
-use windlass_common::codec::{Codec, Patch};
 use windlass_common::exit::{Exit, FailureKind};
-use windlass_common::metric::Metric;
-use windlass_common::plan::{Mode, Plan, Sampler};
-use windlass_common::records::{Evaluation, EvaluationPoint, Metrics, Summary};
-use windlass_report::{
-    ClientContribution, Cost, LearningCurvePoint, LearningRateSearch, Outcome as RunStatus, RunResult,
-    find_crossing, metric_label,
-};
+use windlass_common::metric::{LOSS, Metric};
+use windlass_common::plan::Plan;
+use windlass_common::records::{Evaluation, Metrics, Summary};
+use windlass_report::{EvaluationSet, LearningRateSearch, Outcome as RunStatus};
 use windlass_study::{DEFAULT_RUN, ROSTER_FILE};
 
+use super::logged::Source;
+use super::metric_choice::MetricChoice;
 use super::timeline::Timeline;
-use super::{learning, logged};
 use crate::args::ModeName;
 use crate::error::{Failure, OrExit, Outcome};
 use crate::evaluation::scorer::{Scorer, all_cores};
@@ -22,13 +19,16 @@ use crate::evaluation::sparse;
 use crate::run_dir::ranking::Ranking;
 use crate::run_dir::tail::Tail;
 use crate::run_dir::{
-    EVALUATIONS_FILE, INITIAL_FILE, MODEL_FILE, PLAN_FILE, model_file, privacy, read_plan, summary,
-    write_whole,
+    EVALUATIONS_FILE, INITIAL_FILE, LOGS, MODEL_FILE, PLAN_FILE, is_script_plan, model_file, read_plan,
+    summary, write_whole,
 };
 use crate::ui::warnings::unreported_metric;
 
 const TUNING_FILE: &str = "tuning.json";
 const ROW_NAME_FILE: &str = "row.txt";
+const INHERITED_FILE: &str = "inherited.txt";
+/// From python/windlass/_strategies/average.py.
+const IDENTICAL_GRADIENTS: &str = "warning: all workers computed the same first gradient";
 
 /// What a run directory holds.
 #[derive(Debug)]
@@ -39,9 +39,13 @@ pub(crate) struct RunRecord {
     pub(crate) summary: Option<Summary>,
     pub(crate) status: RunStatus,
     pub(super) evaluations: Vec<Evaluation>,
+    /// Where those come from, if the script has made them itself.
+    pub(super) source: Option<Source>,
+    /// Whether the script reports its accuracy in percent. The evaluations have fractions.
+    pub(crate) is_in_percent: bool,
     pub(super) timeline: Timeline,
     /// Why the final model has no evaluation, if that was attempted.
-    not_evaluated: Option<String>,
+    pub(super) not_evaluated: Option<String>,
 }
 
 impl RunRecord {
@@ -51,6 +55,7 @@ impl RunRecord {
     /// If its plan or its summary is missing or invalid, except that a run need not have a summary yet.
     pub(crate) fn read(directory: &Path) -> Outcome<Self> {
         let mut plan = read_plan(&directory.join(PLAN_FILE))?;
+        plan.metric = MetricChoice::load(directory).map_or(plan.metric, |choice| choice.metric);
         plan.metric = plan.metric.or_else(|| Some(Ranking::load(directory)?.metric));
         let mut summary = summary::read(directory)
             .map_err(|failure| Failure { exit: Exit::Input, ..failure })?
@@ -60,20 +65,117 @@ impl RunRecord {
             summary.launcher.init_from = digest.map(|digest| format!("{INITIAL_FILE} (#{digest:.8})"));
         }
         let (status, timeline) = (status(summary.as_ref()), Timeline::read(directory));
-        let evaluations = match &summary {
-            Some(summary) if plan.is_process_group() => logged::evaluations(&timeline.logged, &plan, summary),
-            Some(summary) if !summary.launcher.evaluations.is_empty() => summary.launcher.evaluations.clone(),
-            _ => recorded_evaluations(directory),
-        };
-        Ok(Self {
-            directory: directory.to_owned(),
+        let (directory, (evaluations, source, is_in_percent, not_evaluated)) =
+            (directory.to_owned(), Default::default());
+        let mut record = Self {
+            directory,
             plan,
             summary,
             status,
             evaluations,
+            source,
+            is_in_percent,
             timeline,
-            not_evaluated: None,
-        })
+            not_evaluated,
+        };
+        record.read_evaluations();
+        Ok(record)
+    }
+
+    fn read_evaluations(&mut self) {
+        (self.source, self.is_in_percent) = (None, false);
+        self.evaluations = match &self.summary {
+            Some(summary) if !summary.launcher.evaluations.is_empty() => summary.launcher.evaluations.clone(),
+            _ => recorded_evaluations(&self.directory),
+        };
+        self.read_script_metrics();
+        // Rounding can take a fraction slightly above 1.
+        if self.plan.study.is_none() && self.best_accuracy() > 1.001 {
+            self.convert_from_percent();
+        }
+        // The servers do not see the parameters of a process group in sync, so nothing else would notice this.
+        let is_diverged = |last: &Metrics| {
+            last.loss
+                .iter()
+                .chain(last.metrics.get(&self.plan.ranking_metric().name))
+                .any(|value| !value.is_finite())
+        };
+        if self.has_own_metrics() && self.final_metrics().is_some_and(is_diverged) {
+            self.status = RunStatus::Diverged { reason: "the script's last result is not finite".into() };
+        }
+    }
+
+    fn convert_from_percent(&mut self) {
+        if !std::mem::replace(&mut self.is_in_percent, true) {
+            for accuracy in self.evaluations.iter_mut().flat_map(|it| &mut it.metrics.accuracy) {
+                // Dividing 29.9 by 100 would give less than 0.299, and miss that target.
+                *accuracy = format!("{accuracy}e-2").parse().unwrap_or(*accuracy);
+            }
+        }
+    }
+
+    /// If one run of a script reports percentages, so do its others, even those that stay below 1%.
+    pub(crate) fn agree_on_percent(mut records: Vec<&mut Self>) {
+        let script = |record: &Self| {
+            record
+                .summary
+                .as_ref()
+                .map(|summary| (summary.launcher.command.clone(), summary.launcher.script_hash.clone()))
+        };
+        let in_percent =
+            Vec::from_iter(records.iter().filter(|record| record.is_in_percent).map(|record| script(record)));
+        records.retain(|record| in_percent.contains(&script(record)));
+        records.into_iter().for_each(Self::convert_from_percent);
+    }
+
+    /// The highest accuracy of any evaluation, or NaN.
+    pub(crate) fn best_accuracy(&self) -> f64 {
+        self.metrics().filter_map(|metrics| metrics.accuracy).fold(f64::NAN, f64::max)
+    }
+
+    /// A digest of the weights that a script has started from.
+    pub(crate) fn initial_weights(&self) -> Option<&str> {
+        self.timeline.initial_model.as_ref().map(|model| model.weights.as_str())
+    }
+
+    /// The files of an earlier run that this one may have started from, as text.
+    pub(crate) fn inherited_files(&self) -> Option<String> {
+        std::fs::read_to_string(self.directory.join(INHERITED_FILE)).ok()
+    }
+
+    /// # Errors
+    /// If the file cannot be written.
+    pub(crate) fn save_inherited_files(&self, files: &str) -> Outcome<()> {
+        write_whole(&self.directory, INHERITED_FILE, files)
+    }
+
+    /// When the clock starts: once all workers that take part from the beginning are ready for their first step.
+    pub(crate) fn started_us(&self) -> Option<u64> {
+        let summary = self.summary.as_ref();
+        let servers_us = summary.and_then(|summary| summary.started_us).or(self.timeline.started_us)?;
+        let first_step_us = summary.and_then(|summary| summary.first_step_us).unwrap_or(u64::MAX);
+        Some(
+            self.timeline
+                .ready_us
+                .iter()
+                .copied()
+                .filter(|&at_us| at_us <= first_step_us)
+                .fold(servers_us, u64::max),
+        )
+    }
+
+    /// Whether this is a script's run from a version that did not record its first step.
+    pub(super) fn predates_milestones(&self) -> bool {
+        is_script_plan(&self.plan)
+            && self.plan.study.is_none()
+            && self.summary.as_ref().is_some_and(|summary| summary.version.is_none())
+    }
+
+    /// Whether the script's workers have warned that their gradients are identical.
+    pub(super) fn has_identical_gradients(&self) -> bool {
+        let mut log = Tail::<bool>::new(self.directory.join(LOGS).join("worker-0.log"));
+        log.follow(|found, line| *found |= line.contains(IDENTICAL_GRADIENTS));
+        log.state
     }
 
     /// The name of a study's run.
@@ -87,14 +189,27 @@ impl RunRecord {
 
     /// Replaces the metric that the run was started with.
     pub(crate) fn rank_by(&mut self, metric: &Metric) {
+        let is_other = self.plan.ranking_metric() != *metric;
         self.plan.metric = Some(metric.clone());
-        if let Some(summary) = self.summary.as_ref().filter(|_| self.plan.is_process_group()) {
-            self.evaluations = logged::evaluations(&self.timeline.logged, &self.plan, summary);
+        if is_other {
+            self.read_evaluations();
         }
     }
 
+    /// The ranking metric. If none was chosen and the run has no accuracy, that is the loss.
+    pub(crate) fn shown_metric(&self) -> Metric {
+        let has_only_loss =
+            self.plan.metric.is_none() && is_script_plan(&self.plan) && self.best_accuracy().is_nan();
+        if has_only_loss { Metric::standard(LOSS) } else { self.plan.ranking_metric() }
+    }
+
+    /// Whether the results are those of a script's validation set.
+    pub(crate) fn reports_validation(&self) -> bool {
+        self.source.as_ref().is_some_and(|source| source.set == EvaluationSet::Validation)
+    }
+
     /// The results of all evaluations.
-    pub(super) fn metrics(&self) -> impl Iterator<Item = &Metrics> {
+    pub(crate) fn metrics(&self) -> impl Iterator<Item = &Metrics> {
         self.evaluations.iter().map(|evaluation| &evaluation.metrics)
     }
 
@@ -116,10 +231,10 @@ impl RunRecord {
         write_whole(&self.directory, TUNING_FILE, &serde_json::to_string(tuning).or_exit(Exit::System)?)
     }
 
-    /// The name that `--modes` gave the run's row, if any.
+    /// The name that `compare` gave the run's row, if it is not that of its mode.
     pub(crate) fn row_name(&self) -> Option<String> {
         let text = std::fs::read_to_string(self.directory.join(ROW_NAME_FILE)).ok()?;
-        text.split_whitespace().next().map(str::to_owned)
+        text.trim().lines().next().map(str::to_owned)
     }
 
     pub(super) fn save_row_name(&self, name: &str) -> Outcome<()> {
@@ -137,9 +252,9 @@ impl RunRecord {
         self.final_evaluation().map(|last| &last.metrics)
     }
 
-    /// Whether the metrics come from `windlass.log`.
-    pub(crate) fn has_logged_metrics(&self) -> bool {
-        self.plan.is_process_group() && !self.evaluations.is_empty()
+    /// Whether the script has made the evaluations itself.
+    pub(crate) fn has_own_metrics(&self) -> bool {
+        self.source.is_some()
     }
 
     /// The summary of a completed run.
@@ -147,10 +262,10 @@ impl RunRecord {
         self.summary.as_ref().filter(|_| self.status == RunStatus::Completed)
     }
 
-    /// The evaluation of the final model, if there is one.
-    fn final_evaluation(&self) -> Option<&Evaluation> {
+    /// The evaluation of the final model, or else the script's own last one.
+    pub(super) fn final_evaluation(&self) -> Option<&Evaluation> {
         let summary = self.completed()?;
-        self.evaluations.last().filter(|last| last.examples >= summary.examples)
+        self.evaluations.last().filter(|last| last.examples >= summary.examples || self.has_own_metrics())
     }
 
     /// Evaluates the final model unless a launcher has. `scorer` is the run's data, or the reason why it is missing.
@@ -180,200 +295,6 @@ impl RunRecord {
             Err(reason) => self.not_evaluated = Some(reason),
         }
     }
-
-    /// The run as the report shows it. `majority` is the accuracy of always predicting the most common class.
-    pub(crate) fn result(&self, target: Option<f64>, majority: Option<f64>) -> RunResult {
-        let empty = Summary::default();
-        let summary = self.summary.as_ref().unwrap_or(&empty);
-        let (curve, end) = (self.curve(), self.end());
-        let crossing = target.and_then(|target| find_crossing(&curve, &self.plan.ranking_metric(), target));
-        let absent = (0..self.plan.cluster.workers).filter(|&worker| {
-            self.plan.study.is_none() && summary.worker_pushes.get(worker as usize) == Some(&0)
-        });
-        RunResult {
-            directory: self.directory.display().to_string(),
-            seed: self.plan.seed,
-            outcome: self.status.clone(),
-            target_is_upper_bound: crossing.as_ref().is_some_and(|crossing| crossing.is_upper_bound),
-            at_target: crossing.map(|crossing| crossing.cost),
-            at_end: end.as_ref().or(curve.last()).map(Cost::from),
-            examples_applied: summary.examples,
-            examples_per_s: end.map_or(f64::NAN, |end| summary.examples as f64 / end.seconds),
-            // The summary of a run that was killed is missing or outdated.
-            privacy: privacy::spent(&self.directory, &self.plan).or(summary.privacy),
-            rounds: summary.rounds,
-            rounds_abandoned: summary.rounds_abandoned,
-            absent_workers: (!summary.worker_pushes.is_empty()).then(|| absent.map(u64::from).collect()),
-            time_includes_loading: self.is_of_earlier_version(),
-            learned_nothing: self.learned_nothing(majority),
-            missing: self.missing(&curve),
-            best_accuracy: curve.iter().map(|point| point.accuracy).fold(f64::NAN, f64::max),
-            staleness_mean: summary.staleness_mean.unwrap_or(f64::NAN),
-            staleness_p95: summary.staleness_p95.map_or(f64::NAN, |staleness| staleness as f64),
-            idle_share: summary.idle_share.iter().map(|idle| idle.unwrap_or(f64::NAN)).collect(),
-            pushes_late: summary.pushes_late,
-            examples_late: summary.examples_wasted,
-            client_contributions: self.contributions(summary),
-            curve,
-        }
-    }
-
-    fn curve(&self) -> Vec<LearningCurvePoint> {
-        let point = |evaluation: &Evaluation| {
-            let recorded = evaluation.point.and_then(|point| self.timeline.point(point));
-            let steps = evaluation.step.unwrap_or(evaluation.pushes);
-            let is_final = self.final_evaluation().is_some_and(|last| std::ptr::eq(last, evaluation));
-            let (at_us, cost) = match (recorded, self.end()) {
-                // This is the time on server 0, like the start. The evaluation's may be by another server's clock.
-                (Some((at_us, cost)), _) => (at_us, Some(cost)),
-                (None, Some(end)) if is_final => return end,
-                (None, _) => (evaluation.at_us, (steps == 0).then(EvaluationPoint::default)),
-            };
-            self.point(at_us, (steps, evaluation.pushes, evaluation.examples), cost, &evaluation.metrics)
-        };
-        self.evaluations.iter().map(point).collect()
-    }
-
-    /// The totals of a completed run, with the metrics of its final model if they are known.
-    fn end(&self) -> Option<LearningCurvePoint> {
-        let summary = self.completed()?;
-        let cost = EvaluationPoint {
-            point: 0,
-            examples_wasted: summary.examples_wasted,
-            payload_bytes_up: summary.payload_bytes_up,
-            payload_bytes_down: summary.payload_bytes_down,
-            wire_bytes_up: summary.wire_bytes_up,
-            wire_bytes_down: summary.wire_bytes_down,
-        };
-        let steps = if matches!(self.plan.mode, Mode::Fedavg(_)) { summary.rounds } else { summary.steps };
-        let last = self.final_evaluation();
-        // An evaluation point can follow the last step of shard 0, for example if the last rounds are abandoned.
-        let points = self.evaluations.iter().filter_map(|evaluation| self.timeline.point(evaluation.point?));
-        let at_us = points.map(|(at_us, _)| at_us).fold(summary.last_step_us, u64::max);
-        let metrics = last.map(|last| last.metrics.clone()).unwrap_or_default();
-        Some(self.point(at_us, (steps, summary.pushes, summary.examples), Some(cost), &metrics))
-    }
-
-    fn point(
-        &self,
-        at_us: u64,
-        (steps, pushes, examples): (u64, u64, u64),
-        cost: Option<EvaluationPoint>,
-        metrics: &Metrics,
-    ) -> LearningCurvePoint {
-        let started_us =
-            self.summary.as_ref().and_then(|summary| summary.started_us).or(self.timeline.started_us);
-        let bytes = cost.filter(|_| !self.timeline.has_pauses());
-        let downloads = match &self.plan.mode {
-            // A selected client downloads the model even if it drops out or is too late.
-            Mode::Fedavg(fedavg) if !matches!(fedavg.sampler, Sampler::List { .. }) => {
-                steps * u64::from(fedavg.asked)
-            }
-            _ => pushes,
-        };
-        let separate = |bytes: EvaluationPoint| {
-            Some(bytes.payload_bytes_up + downloads * separate_download(&self.plan)?)
-        };
-        LearningCurvePoint {
-            seconds: started_us.map_or(f64::NAN, |started_us| self.timeline.seconds(started_us, at_us)),
-            steps,
-            pushes,
-            gradient_evaluations: examples + cost.map_or(0, |cost| cost.examples_wasted),
-            payload_bytes_up: bytes.map(|bytes| bytes.payload_bytes_up),
-            payload_bytes_down: bytes.map(|bytes| bytes.payload_bytes_down),
-            wire_bytes_up: bytes.map(|bytes| bytes.wire_bytes_up),
-            wire_bytes_down: bytes.map(|bytes| bytes.wire_bytes_down),
-            separate_client_bytes: bytes.and_then(separate),
-            accuracy: metrics.accuracy.unwrap_or(f64::NAN),
-            loss: metrics.loss.unwrap_or(f64::NAN),
-            metrics: metrics.metrics.clone().into_iter().filter(|(_, value)| value.is_finite()).collect(),
-        }
-    }
-
-    fn learned_nothing(&self, majority: Option<f64>) -> bool {
-        let Some(summary) = self.completed() else { return false };
-        let initial =
-            self.evaluations.first().filter(|first| first.examples == 0).map(|first| &first.metrics);
-        let Some(last) = self.final_evaluation().filter(|_| summary.examples > 0) else {
-            return summary.examples == 0;
-        };
-        learning::learned_nothing(&self.plan.ranking_metric(), initial, &last.metrics, majority)
-    }
-
-    fn is_of_earlier_version(&self) -> bool {
-        self.summary.as_ref().is_some_and(|summary| summary.worker_pushes.is_empty())
-    }
-
-    /// What the run did not record, and why.
-    fn missing(&self, curve: &[LearningCurvePoint]) -> Vec<String> {
-        let is_earlier = self.is_of_earlier_version();
-        let has_rounds = matches!(self.plan.mode, Mode::Fedavg(_));
-        let has_dropouts = self
-            .plan
-            .mode
-            .local()
-            .is_some_and(|local| self.plan.heterogeneity.dropout + local.stragglers > 0.0);
-        let has_curve = self.evaluations.len() > usize::from(self.final_evaluation().is_some());
-        let is_paused = self.timeline.has_pauses();
-        let notes = [
-            (
-                is_earlier,
-                "when the workers were ready and which of them contributed, so the time includes loading the data (an earlier version made the run)",
-            ),
-            (is_earlier && has_dropouts && !has_rounds, "the dropouts"),
-            (
-                is_paused,
-                "the traffic, because the run was resumed or lost a server (its time omits the pauses)",
-            ),
-            (
-                !is_paused
-                    && self.plan.study.is_none()
-                    && curve.iter().any(|point| point.wire_bytes_up.is_none()),
-                "the traffic and the discarded examples at each evaluation",
-            ),
-            (
-                self.completed().is_some() && self.plan.study.is_none() && !has_curve,
-                "evaluations during training (see `--evaluate-every`, and `windlass watch --record` for plain processes)",
-            ),
-        ];
-        let notes = notes.into_iter().filter(|(applies, _)| *applies).map(|(_, note)| note.to_owned());
-        let metric = self.plan.ranking_metric();
-        // Without an accuracy, the report shows the loss.
-        let lacks_value = metric != Metric::default()
-            && self.final_metrics().is_some_and(|last| metric.value_in(last).is_none());
-        let reason =
-            self.not_evaluated.as_deref().or(lacks_value.then_some("the evaluation has no value for it"));
-        notes
-            .chain(reason.map(|reason| format!("the final {}, because {reason}", metric_label(&metric))))
-            .collect()
-    }
-
-    fn contributions(&self, summary: &Summary) -> Vec<ClientContribution> {
-        let (tallies, accuracies) = (&summary.client_tallies, &summary.launcher.client_accuracy);
-        if tallies.is_empty() && accuracies.is_empty() {
-            return Vec::new();
-        }
-        let clients = &self.plan.clients;
-        let contribution = |client: u32| {
-            // The tallies are sorted by client, and omit clients that were never selected.
-            let found = tallies.binary_search_by_key(&client, |tally| tally.client);
-            let tally = found.map(|index| tallies[index]).unwrap_or_default();
-            ClientContribution {
-                client: client.into(),
-                // Earlier versions did not count selections in modes without rounds.
-                asked: tally.asked.max(tally.aggregated + tally.late + tally.dropped),
-                aggregated: tally.aggregated,
-                late: tally.late,
-                dropped: tally.dropped,
-                examples: clients.sizes.get(client as usize).copied().unwrap_or(0).into(),
-                accuracy: accuracies.get(client as usize).copied().flatten(),
-            }
-        };
-        match self.plan.study {
-            Some(_) => self.timeline.trainers.iter().map(|site| contribution(site.0)).collect(),
-            None => (0..clients.count).map(contribution).collect(),
-        }
-    }
 }
 
 fn status(summary: Option<&Summary>) -> RunStatus {
@@ -400,12 +321,4 @@ fn recorded_evaluations(directory: &Path) -> Vec<Evaluation> {
         evaluations.push(next);
     });
     file.state
-}
-
-/// The bytes that a client on its own machine would download for each update, if workers simulate several clients.
-/// Such a client has no earlier version that a patch could refer to.
-fn separate_download(plan: &Plan) -> Option<u64> {
-    plan.mode.local().filter(|_| plan.study.is_none() && plan.clients.count > plan.cluster.workers)?;
-    let codec = if Patch::for_codec(plan.codecs.pull).is_some() { Codec::F32 } else { plan.codecs.pull };
-    Some(plan.model.variables.iter().map(|variable| codec.bytes_max(variable.shape.iter().product())).sum())
 }

@@ -11,7 +11,7 @@ use windlass_common::plan::{
     Partition, Plan, RatingSchema, STALL_TIMEOUT_S, Sampler, StalenessScaling, StragglerWork, Study,
     SyncInterval, Training,
 };
-use windlass_common::records::{Machine, Summary};
+use windlass_common::records::{InitialModel, Machine, Summary};
 use windlass_common::schedule::{Schedule, ScheduleShape};
 use windlass_report::{BUDGET_TOLERANCE, Setting, SettingKind};
 use windlass_worker::data::LABEL_COLUMN;
@@ -47,7 +47,7 @@ pub(super) fn budget(plan: &Plan) -> Option<u64> {
 }
 
 /// Every setting that applies to a run, except its name and its seed. Those that are off are omitted.
-pub(crate) fn of_run(plan: &Plan, summary: &Summary) -> Vec<Setting> {
+pub(crate) fn of_run(plan: &Plan, summary: &Summary, initial: Option<&InitialModel>) -> Vec<Setting> {
     let Plan {
         format: _,
         name: _,
@@ -114,7 +114,8 @@ pub(crate) fn of_run(plan: &Plan, summary: &Summary) -> Vec<Setting> {
     }
     list.of(SettingKind::Training).mode(mode);
     list.training(plan, training, *codecs);
-    list.of(SettingKind::Model).model(model, summary);
+    list.of(SettingKind::Model).add_some("model", describe_model(plan, initial));
+    list.model(model, summary);
     list.of(SettingKind::Data).data(plan, data, clients);
     list.of(SettingKind::Cluster).cluster(plan, summary);
     if plan.uses_shared_memory() {
@@ -310,18 +311,11 @@ impl List {
         self.of(SettingKind::Cluster).add_unless("compute-threads", compute_threads, 1);
     }
 
-    fn model(&mut self, Model { name, variables, updates: _, untrained, tables }: &Model, summary: &Summary) {
-        if name == CUSTOM_MODEL {
-            // A script names its arrays differently in federated modes, so only their shapes count.
-            let shapes = Vec::from_iter(variables.iter().map(|variable| &variable.shape));
-            let parameters: u64 = shapes.iter().map(|shape| shape.iter().product::<u64>()).sum();
-            self.add(
-                "model",
-                format!("{} parameters ({})", with_commas(parameters), digest(&(shapes, untrained))),
-            );
-        } else {
-            self.add("model", name);
-        }
+    fn model(
+        &mut self,
+        Model { name, variables: _, updates: _, untrained: _, tables }: &Model,
+        summary: &Summary,
+    ) {
         let tables = (name == CUSTOM_MODEL && !tables.is_empty())
             .then(|| format!("{} ({})", tables.len(), digest(tables)));
         self.add_some("embedding tables", tables);
@@ -471,6 +465,18 @@ impl List {
         self.add_some("keep", (keep == KEEP_ALL).then_some("all"));
         self.add_some("log", (log == LogRetention::All).then_some("all"));
     }
+}
+
+/// The name of a built-in model, or the size of another. The plan has only what the servers store, which depends on the
+/// mode, so what a script has recorded takes precedence.
+fn describe_model(plan: &Plan, initial: Option<&InitialModel>) -> Option<String> {
+    if plan.model.name != CUSTOM_MODEL {
+        return Some(plan.model.name.clone());
+    }
+    let shapes = Vec::from_iter(plan.model.variables.iter().map(|variable| variable.shape.clone()));
+    let planned = (!plan.is_process_group()).then(|| InitialModel::new(&shapes, String::new()));
+    let model = initial.or(planned.as_ref())?;
+    Some(format!("{} parameters (#{})", with_commas(model.parameters), model.shapes))
 }
 
 /// The name that a plan has for a variant.

@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use windlass_common::ids::WorkerId;
-use windlass_common::records::{EvaluationPoint, Event, EventLine};
+use windlass_common::records::{EvaluationPoint, Event, EventLine, InitialModel, Milestone, TrafficTotals};
 use windlass_common::wire::Presence;
 use windlass_ps::is_push_event;
 
-use super::logged::Logged;
+use super::logged::{Calls, Logged};
 use crate::run_dir::EVENTS_FILE;
 use crate::run_dir::tail::Tail;
 
@@ -23,9 +23,20 @@ pub(super) struct Timeline {
     /// The time of the last sign of training, or the line about a push if that came later.
     last_activity_us: u64,
     last_push: String,
-    /// The steps and examples at the last report of progress.
-    progress: (u64, u64),
-    pub(super) logged: Vec<Logged>,
+    has_stepped: bool,
+    /// When each worker of a script was ready for its first step.
+    pub(super) ready_us: Vec<u64>,
+    pub(super) initial_model: Option<InitialModel>,
+    /// When rank 0 last got the result of a training.
+    pub(super) finished_us: Option<u64>,
+    /// The steps in which rank 0 has waited in the script's own collectives, and all its steps.
+    pub(super) coupled_steps: (u64, u64),
+    /// When the run last stopped or rolled back before it started again.
+    pub(super) restarted_us: u64,
+    stopped_us: u64,
+    /// The readings of the servers' counters, in order.
+    traffic: Vec<(u64, TrafficTotals)>,
+    pub(super) calls: Calls,
     /// The sites of a study that were enrolled to train at some time.
     pub(super) trainers: BTreeSet<WorkerId>,
     /// The number of each worker's updates that were rejected.
@@ -43,31 +54,28 @@ impl Timeline {
     fn add(&mut self, text: &str) {
         // Nearly all lines are about pushes, so they are parsed only if a pause follows.
         if is_push_event(text.as_bytes()) {
+            self.has_stepped = self.has_stepped || EventLine::is_applied(text);
             return text.clone_into(&mut self.last_push);
         }
         let Some(EventLine { at_us, event }) = EventLine::parse(text) else { return };
         match event {
             // The servers start again when a torchrun script defines its model, before any step.
-            Event::Started
-                if self.started_us.is_some() && (self.progress.0 > 0 || !self.last_push.is_empty()) =>
-            {
+            Event::Started if self.started_us.is_some() && self.has_stepped => {
                 let push_us = EventLine::parse(&self.last_push).map_or(0, |push| push.at_us);
                 self.pauses.push((self.last_activity_us.max(push_us).min(at_us), at_us));
+                self.restarted_us = self.stopped_us;
             }
             Event::Started => self.started_us = Some(at_us),
             Event::EvaluationPoint(point) => _ = self.points.insert(point.point, (at_us, point)),
-            Event::Progress(point) => self.progress = (point.steps, point.examples),
-            Event::Metrics { worker, step, metrics } if worker.0 == 0 => {
-                let examples = match EventLine::parse(&self.last_push).map(|line| line.event) {
-                    Some(Event::Applied(push)) => push.examples_applied.0,
-                    _ => self.progress.1,
-                };
-                return self.logged.push(Logged {
-                    at_us,
-                    examples,
-                    step: step.0.max(self.progress.0),
-                    metrics,
-                });
+            Event::Progress(_) => self.has_stepped = true,
+            Event::RolledBack { .. } | Event::Ended { .. } => {
+                self.stopped_us = at_us;
+                return;
+            }
+            Event::Traffic(totals) => return self.traffic.push((at_us, totals)),
+            Event::Milestone { milestone, .. } => return self.reach(at_us, milestone),
+            Event::Metrics { worker, step, metrics } => {
+                return self.calls.add(worker, Logged { at_us, step: Some(step.0), metrics });
             }
             Event::Sites { sites } => {
                 let trainers =
@@ -81,6 +89,23 @@ impl Timeline {
             _ => return,
         }
         self.last_activity_us = at_us;
+    }
+
+    fn reach(&mut self, at_us: u64, milestone: Milestone) {
+        match milestone {
+            Milestone::Ready { model } => {
+                self.ready_us.push(at_us);
+                self.initial_model = self.initial_model.take().or(model);
+            }
+            Milestone::Finished { steps, coupled_steps } => {
+                (self.finished_us, self.coupled_steps) = (Some(at_us), (coupled_steps, steps))
+            }
+        }
+    }
+
+    /// The first reading of the traffic at or after this time.
+    pub(super) fn traffic_at(&self, at_us: u64) -> Option<TrafficTotals> {
+        self.traffic.get(self.traffic.partition_point(|reading| reading.0 < at_us)).map(|reading| reading.1)
     }
 
     /// Whether the run was resumed, or recovered from a lost server. Servers then count their bytes from zero.

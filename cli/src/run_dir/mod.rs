@@ -11,10 +11,12 @@ pub(crate) mod model_file;
 pub(crate) mod privacy;
 pub(crate) mod ranking;
 pub(crate) mod received;
+pub(crate) mod script_files;
 pub(crate) mod script_result;
 pub(crate) mod summary;
 pub(crate) mod tail;
 pub(crate) mod tensorboard;
+pub(crate) mod transcript;
 pub(crate) mod validations;
 
 use std::fs;

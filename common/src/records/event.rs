@@ -5,11 +5,12 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::evaluation::null_as_nan;
+use super::milestone::Milestone;
 use crate::ids::{
     ClientId, Examples, Incarnation, Lineage, MembershipVersion, Sequence, ServerId, ShardId, Step, Version,
     WorkerId,
 };
-use crate::wire::{ActivityTimes, Outcome, ProfileSource, SettledPushRecord, Site, Validation};
+use crate::wire::{ActivityTimes, Outcome, ProfileSource, ServerMeter, SettledPushRecord, Site, Validation};
 
 /// The description in the [`Event::Membership`] of a site that stops training before its study ends.
 pub const OUT_OF_EPOCHS: &str = "ran out of epochs";
@@ -77,7 +78,15 @@ pub enum Event {
     Times { source: ProfileSource, rounds: Vec<(Step, ActivityTimes)> },
     /// A worker joined, left or was lost. `what` is a human-readable description.
     Membership { worker: WorkerId, what: String },
-    /// Metrics that the script of a worker logged.
+    /// The script of a worker has reached a point that reports depend on.
+    Milestone {
+        worker: WorkerId,
+        #[serde(flatten)]
+        milestone: Milestone,
+    },
+    /// The servers' counters, which were read because a script may just have evaluated its model.
+    Traffic(TrafficTotals),
+    /// Metrics that the script of a worker logged, after `step` steps or rounds.
     Metrics {
         worker: WorkerId,
         step: Step,
@@ -194,13 +203,21 @@ pub struct CurvePoint {
     pub rate: Option<f32>,
 }
 
-/// The cumulative cost of a run at an evaluation point. Bytes are counted from the start of the servers.
+/// The cumulative cost of a run at an evaluation point.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EvaluationPoint {
     /// The number of the point, as in [`Evaluation::point`](super::Evaluation::point).
     pub point: u64,
     /// Examples whose gradients were computed for late or void pushes.
     pub examples_wasted: u64,
+    /// The traffic so far.
+    #[serde(flatten)]
+    pub traffic: TrafficTotals,
+}
+
+/// The bytes between workers and servers, since the servers were started.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TrafficTotals {
     /// Gradient bytes that servers received, after compression.
     pub payload_bytes_up: u64,
     /// Parameter bytes that servers sent, after compression.
@@ -209,6 +226,19 @@ pub struct EvaluationPoint {
     pub wire_bytes_up: u64,
     /// UDP payload bytes that servers sent.
     pub wire_bytes_down: u64,
+}
+
+impl TrafficTotals {
+    /// Adds the counters of one server.
+    #[must_use]
+    pub fn plus(self, meter: &ServerMeter) -> Self {
+        Self {
+            payload_bytes_up: self.payload_bytes_up + meter.payload_up,
+            payload_bytes_down: self.payload_bytes_down + meter.payload_down,
+            wire_bytes_up: self.wire_bytes_up + meter.training_wire_up(),
+            wire_bytes_down: self.wire_bytes_down + meter.wire_down,
+        }
+    }
 }
 
 impl RoundRecord {

@@ -13,12 +13,16 @@
 mod decision;
 mod evaluation;
 mod event;
+mod milestone;
 mod overruns;
 mod summary;
 
 pub use decision::{Decision, LineagePlacement, ReleasedSum};
 pub use evaluation::{Consistency, Evaluation, Metrics};
-pub use event::{CurvePoint, EvaluationPoint, Event, EventLine, OUT_OF_EPOCHS, PushRecord, RoundRecord};
+pub use event::{
+    CurvePoint, EvaluationPoint, Event, EventLine, OUT_OF_EPOCHS, PushRecord, RoundRecord, TrafficTotals,
+};
+pub use milestone::{InitialModel, Milestone};
 pub use overruns::StepTimeOverruns;
 pub use summary::{
     AccuracySpread, COMPLETED, ClientTally, LauncherSummary, Machine, PrivacySpent, PushCpuCosts, Summary,

@@ -19,6 +19,9 @@ pub struct Summary {
     pub name: String,
     /// The run's id, as 16 hexadecimal digits.
     pub run: String,
+    /// The version of Windlass. A launcher adds the identifier of its build. Earlier releases did not record it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub version: Option<String>,
     /// The mode with its settings.
     pub mode: String,
     /// The name of the model.

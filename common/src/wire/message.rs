@@ -82,8 +82,9 @@ pub enum Body {
         profile: Box<Profile>,
         overruns: StepTimeOverruns,
     },
-    /// Named metrics from a worker's script. A new value replaces the previous one of the same name.
-    Metrics { metrics: Vec<(String, f64)> },
+    /// Named metrics from a worker's script, after `step` steps or rounds. A new value replaces the previous one
+    /// of the same name.
+    Metrics { step: Step, metrics: Vec<(String, f64)> },
     /// A notice from a rank of a process group.
     Rank(super::RankNotice),
     /// A worker has finished training. It sends no further pushes, pulls the final parameters from the
@@ -118,6 +119,10 @@ pub enum Body {
     Report { shard: ShardId, report: Report },
     /// A server's cumulative counters since it started.
     ServerReport(ServerMeter),
+    /// An observer asks the coordinator to log the traffic so far, or the coordinator asks a server for its part.
+    ReadTraffic,
+    /// A server's reply to [`Body::ReadTraffic`].
+    TrafficRead(ServerMeter),
     /// The profiles of a server's shards and standbys. The coordinator also uses this message to send the
     /// profiles of the whole run to an observer.
     Profiles(Vec<Profile>),
@@ -487,7 +492,7 @@ pub enum ShardCommand {
     /// A worker makes no further call in a group that needs all its members.
     LeftGroups { worker: WorkerId },
     /// To shard 0 of an averaging run: a rank of a process group has taken a step.
-    CountWork { worker: WorkerId, work: super::CallWork },
+    CountWork { worker: WorkerId, steps: Step, work: super::CallWork },
     /// The run enters this stage, in which no worker is done yet.
     EnterStage { stage: Stage },
     /// A worker's upload replaces the parameters, and the script's state if it has one.

@@ -7,6 +7,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 
 use super::message::WorkerReport;
 use crate::ids::{Examples, Lineage, Stage, Step, WorkerId};
+use crate::records::Milestone;
 
 /// The maximum size of a script's state over all shards, in bytes.
 pub const STATE_BYTES_MAX: u64 = 1 << 40;
@@ -38,6 +39,8 @@ pub enum ControlRequest {
     /// examples. The worker waits for the reply, so the coordinator receives the metrics before the worker's
     /// update. Only a combiner has a [`coverage`](super::Validation::coverage).
     Validated { round: Option<u64>, examples: u64, metrics: Vec<(String, f64)>, coverage: Option<u32> },
+    /// Logs a milestone. The worker waits for the reply, so the logged time precedes whatever it does next.
+    Reached(Milestone),
 }
 
 /// Selects the data that a worker fetches from a shard.
@@ -64,8 +67,8 @@ pub struct ModelVariable {
 /// A one-way notification from a rank of a process group to the coordinator.
 #[derive(Clone, Copy, Debug, PartialEq, Archive, Serialize, Deserialize)]
 pub enum RankNotice {
-    /// In an averaging run, the rank's optimizer has taken a step.
-    Stepped(super::CallWork),
+    /// In an averaging run, the rank's optimizer has taken a step, which makes `steps` in total.
+    Stepped { steps: Step, work: super::CallWork },
     /// The rank will make no further collective calls, but may still push.
     Exiting,
 }
@@ -77,7 +80,7 @@ pub enum ControlResponse {
     BarrierPassed(StageInfo),
     /// Every shard has the published parameters.
     Published,
-    /// The validation result is recorded.
+    /// The validation result or the milestone is recorded.
     Recorded,
     /// The latest value of each worker, by rank.
     Posts(Vec<Option<Vec<u8>>>),

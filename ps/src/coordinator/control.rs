@@ -131,7 +131,7 @@ impl ControlReader {
         if self.control.plan.study.is_some() {
             check_site(self.peer, &body).map_err(SessionError::Rejected)?;
         }
-        if let Body::Metrics { metrics }
+        if let Body::Metrics { metrics, .. }
         | Body::Ask { question: ControlRequest::Validated { metrics, .. }, .. } = &body
         {
             check_metrics(metrics).map_err(|reason| SessionError::Rejected(Reject::Malformed { reason }))?;
@@ -150,11 +150,23 @@ impl ControlReader {
                 }
                 Event::Heartbeat { session, step, local_steps, traffic }
             }
-            (Body::Metrics { metrics }, Role::Worker(_)) => Event::Metrics { session, metrics },
+            (Body::Metrics { step, metrics }, Role::Worker(_)) => Event::Metrics { session, step, metrics },
+            (Body::ReadTraffic, Role::Observer) => {
+                send_input(&self.control.inputs, CoordinatorInput::ReadTraffic).await;
+                return Ok(());
+            }
+            (Body::TrafficRead(meter), Role::Server(_)) => {
+                send_input(&self.control.inputs, CoordinatorInput::TrafficRead { session, meter }).await;
+                return Ok(());
+            }
             (Body::Exited { worker, process, exit_status: exit_reason }, Role::Observer) => {
                 Event::WorkerExited { session, worker, process, exit_reason }
             }
-            (Body::Ask { number, question }, Role::Worker(_)) => {
+            (Body::Ask { number, question }, Role::Worker(worker)) => {
+                if let ControlRequest::Reached(milestone) = &question {
+                    send_input(&self.control.inputs, CoordinatorInput::Milestone(worker, milestone.clone()))
+                        .await;
+                }
                 Event::WorkerRequest { session, number, question }
             }
             (Body::Rank(notice), Role::Worker(_)) => Event::RankNotice { session, notice },

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use windlass_common::ids::{ServerId, ShardId};
-use windlass_common::records::{EvaluationPoint, Event, EventLine};
+use windlass_common::records::{EvaluationPoint, Event, EventLine, TrafficTotals};
 use windlass_common::wire::ServerMeter;
 use windlass_ps_core::shard::SNAPSHOTS_MAX;
 
@@ -58,15 +58,8 @@ impl EvaluationPoints {
             return None;
         }
         let PendingPoint { at_us, examples_wasted, meters, .. } = self.0.remove(&arrival.point)?;
-        let sum = |part: fn(&ServerMeter) -> u64| meters.values().map(part).sum();
-        let point = EvaluationPoint {
-            point: arrival.point,
-            examples_wasted,
-            payload_bytes_up: sum(|meter| meter.payload_up),
-            payload_bytes_down: sum(|meter| meter.payload_down),
-            wire_bytes_up: sum(ServerMeter::training_wire_up),
-            wire_bytes_down: sum(|meter| meter.wire_down),
-        };
+        let traffic = meters.values().fold(TrafficTotals::default(), TrafficTotals::plus);
+        let point = EvaluationPoint { point: arrival.point, examples_wasted, traffic };
         Some(EventLine { at_us, event: Event::EvaluationPoint(point) })
     }
 }
@@ -89,8 +82,11 @@ mod tests {
                 .add(ShardArrival { point, shard: ShardId(shard), server, at_us, meter, examples_wasted }, 3)
         };
         assert_eq!([add(1, 1, 120), add(1, 0, 100), add(2, 0, 900)], [None, None, None]);
-        let point =
-            EvaluationPoint { point: 1, examples_wasted: 5, wire_bytes_up: 127, ..Default::default() };
+        let point = EvaluationPoint {
+            point: 1,
+            examples_wasted: 5,
+            traffic: TrafficTotals { wire_bytes_up: 127, ..Default::default() },
+        };
         assert_eq!(add(1, 2, 7), Some(EventLine { at_us: 70, event: Event::EvaluationPoint(point) }));
     }
 }

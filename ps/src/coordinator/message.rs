@@ -7,11 +7,12 @@ use bytes::Bytes;
 use crossbeam::channel::{Sender, TrySendError};
 use tokio::sync::mpsc;
 use windlass_common::embedding::Tables;
-use windlass_common::ids::{ShardId, Step};
+use windlass_common::ids::{ShardId, Step, WorkerId};
 use windlass_common::plan::Plan;
-use windlass_common::records::ReleasedSum;
-use windlass_common::records::StepTimeOverruns;
-use windlass_common::wire::{Body, Envelope, InitialState, Profile, Replicas, Report, StopReason};
+use windlass_common::records::{Milestone, ReleasedSum, StepTimeOverruns};
+use windlass_common::wire::{
+    Body, Envelope, InitialState, Profile, Replicas, Report, ServerMeter, StopReason,
+};
 use windlass_ps_core::SessionId;
 use windlass_ps_core::coordinator::{Aggregated, Event};
 use windlass_ps_core::shard::{ExportKind, RoundPart};
@@ -45,6 +46,12 @@ pub(crate) enum CoordinatorInput {
     Profiles(Vec<Profile>),
     /// The overruns of a worker's emulated step time since its previous heartbeat.
     Overruns(StepTimeOverruns),
+    /// A worker's script has reached a milestone.
+    Milestone(WorkerId, Milestone),
+    /// An observer wants the traffic so far in the event log.
+    ReadTraffic,
+    /// The counters of the server on this control stream.
+    TrafficRead { session: SessionId, meter: ServerMeter },
     /// A shard's final parameters, as slices in order. For a shard on another server they are empty here,
     /// because they have already been passed to the model file.
     FinalParameters { shard: ShardId, report: Report, values: Vec<SharedSlice>, tables: Tables },

@@ -20,6 +20,7 @@ pub(crate) mod start;
 pub(crate) mod study_link;
 mod summary;
 pub(crate) mod thread;
+mod traffic_readings;
 
 pub use decisions::{DECISIONS_FILE, has_run_started};
 pub use event_log::EVENTS_FILE;

@@ -264,6 +264,7 @@ impl RunTally {
         Summary {
             name: plan.name.clone(),
             run: run.to_string(),
+            version: Some(env!("CARGO_PKG_VERSION").to_owned()),
             mode: self.mode.clone(),
             model: plan.model.name.clone(),
             tables: status.tables.clone(),

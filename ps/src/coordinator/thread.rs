@@ -39,6 +39,7 @@ use crate::coordinator::run_counters::RunCounters;
 use crate::coordinator::start::LineageStart;
 use crate::coordinator::study_link::{StudyReport, StudyReporter};
 use crate::coordinator::summary::RunTally;
+use crate::coordinator::traffic_readings::TrafficReadings;
 use crate::run::directory::RunDirectory;
 use crate::shard::ShardHandle;
 
@@ -139,6 +140,7 @@ pub(crate) fn spawn(
         profiles: ProfileCollector::default(),
         curve: CurveAccumulator::default(),
         evaluation_points: EvaluationPoints::default(),
+        traffic: TrafficReadings::default(),
         next_keepalive: Instant::now() + KEEPALIVE_INTERVAL,
         end_sender: Some(ended),
     };
@@ -213,6 +215,7 @@ struct CoordinatorThread {
     curve: CurveAccumulator,
     /// The evaluation points that some shards have reached, but not yet all.
     evaluation_points: EvaluationPoints,
+    traffic: TrafficReadings,
     next_keepalive: Instant,
     /// Reports how this lineage ended. `None` once it has ended.
     end_sender: Option<oneshot::Sender<LineageEnd>>,
@@ -224,7 +227,9 @@ impl CoordinatorThread {
         self.enforce_budget();
         while self.end_sender.is_some() {
             self.supply_sample();
-            match inputs.recv_deadline(next_tick.min(self.deadline(next_tick))) {
+            self.advance_traffic_reading();
+            let next_reading = self.traffic.due(Instant::now()).unwrap_or(next_tick);
+            match inputs.recv_deadline(next_tick.min(next_reading).min(self.deadline(next_tick))) {
                 // The host of a study is stopping. The connections that it closes must not count as sites that have
                 // left, or the open round would close without them.
                 _ if self.study.is_some()
@@ -287,6 +292,12 @@ impl CoordinatorThread {
             }
             CoordinatorInput::Profiles(profiles) => self.record_profiles(profiles),
             CoordinatorInput::Overruns(overruns) => self.tally.add_overruns(overruns),
+            CoordinatorInput::Milestone(worker, milestone) => {
+                self.log_event(LoggedEvent::Milestone { worker, milestone });
+                self.traffic.request();
+            }
+            CoordinatorInput::ReadTraffic => self.traffic.request(),
+            CoordinatorInput::TrafficRead { session, meter } => self.traffic.add(session, &meter),
             CoordinatorInput::Event(Event::Report {
                 shard,
                 report: Report::EvaluationPoint { point, at_us, meter },
@@ -312,6 +323,7 @@ impl CoordinatorThread {
                     if let Event::SessionLost { session, .. } = &event { Some(*session) } else { None };
                 self.handle_event(event);
                 if let Some(session) = lost {
+                    self.traffic.on_session_lost(session);
                     self.sessions.remove(&session);
                 }
             }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::Context;
 use bytes::Bytes;
 use rkyv::util::AlignedVec;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 use windlass_checkpoint::{Checkpoint, CheckpointError};
 use windlass_common::exit::Exit;
@@ -257,10 +257,10 @@ async fn run_lineage(
     )?;
     let shared = process.connection_context(&plan, envelope, None);
     let _ = shared.served.set(served);
-    let (shut_down, shutting_down) = oneshot::channel();
-    let mut writer = tokio::spawn(send_reports(sender, queue, Arc::clone(&shared), shutting_down));
-    // This becomes `None` when the server is interrupted.
-    let mut shut_down = Some(shut_down);
+    // The coordinator waits for each reading of the traffic, so this holds at most that and `ShutDown`.
+    let (notify, notices) = mpsc::unbounded_channel();
+    let mut writer = tokio::spawn(send_reports(sender, queue, Arc::clone(&shared), notices));
+    let mut is_interrupted = false;
     let mut is_writer_running = true;
     // Every message from the coordinator resets this timer.
     let mut idle_timer = std::pin::pin!(sleep(idle_timeout));
@@ -278,11 +278,10 @@ async fn run_lineage(
     };
     let end = loop {
         tokio::select! {
-            () = &mut process.interrupted, if shut_down.is_some() => {
+            () = &mut process.interrupted, if !is_interrupted => {
                 shutdown_timer.as_mut().reset(Instant::now() + Duration::from_secs(plan.final_checkpoint_timeout_s()));
-                if let Some(shut_down) = shut_down.take() {
-                    let _ = shut_down.send(());
-                }
+                is_interrupted = true;
+                let _ = notify.send(Body::ShutDown);
             }
             incoming = process.endpoint.accept() => match incoming {
                 Some(incoming) => {
@@ -290,7 +289,7 @@ async fn run_lineage(
                 }
                 None => break failed(format!("the socket of {id} was closed")),
             },
-            () = &mut shutdown_timer, if shut_down.is_none() => {
+            () = &mut shutdown_timer, if is_interrupted => {
                 break failed(format!("{id} was interrupted"));
             }
             () = &mut idle_timer => break lost(timeout_error().to_string()),
@@ -302,6 +301,7 @@ async fn run_lineage(
             }
             message = read_header(&mut receiver, &mut buffer) => match message {
                 Ok(Header { body: Body::Alive, .. }) => idle_timer.as_mut().reset(Instant::now() + idle_timeout),
+                Ok(Header { body: Body::ReadTraffic, .. }) => _ = notify.send(Body::TrafficRead(shared.meters.total())),
                 Ok(Header { body: Body::Sample, .. }) => {
                     idle_timer.as_mut().reset(Instant::now() + idle_timeout);
                     shared.meters.sample();
@@ -320,7 +320,7 @@ async fn run_lineage(
         }
     };
     let end = match end {
-        LineageOutcome::CoordinatorLost(why, _) if shut_down.is_none() => failed(why.to_string()),
+        LineageOutcome::CoordinatorLost(why, _) if is_interrupted => failed(why.to_string()),
         end => end,
     };
     writer.abort();
@@ -397,11 +397,10 @@ async fn send_reports(
     mut sender: FrameSender,
     mut queue: mpsc::Receiver<(ShardId, ShardMessage)>,
     shared: Arc<ConnectionContext>,
-    mut shutting_down: oneshot::Receiver<()>,
+    mut notices: mpsc::UnboundedReceiver<Body>,
 ) -> Option<FrameError> {
     let mut buffer = AlignedVec::new();
     let mut meter_interval = tokio::time::interval(METER_REPORT_INTERVAL);
-    let mut may_shut_down = true;
     loop {
         let message = tokio::select! {
             message = queue.recv() => match message {
@@ -409,12 +408,8 @@ async fn send_reports(
                 None => return None,
             },
             _ = meter_interval.tick() => None,
-            notified = &mut shutting_down, if may_shut_down => {
-                may_shut_down = false;
-                if notified.is_err() {
-                    continue;
-                }
-                let notified = send(&mut sender, shared.envelope, &mut buffer, Body::ShutDown, Vec::new());
+            Some(notice) = notices.recv() => {
+                let notified = send(&mut sender, shared.envelope, &mut buffer, notice, Vec::new());
                 if let Err(error) = notified.await {
                     return as_write_timeout(error);
                 }

@@ -33,6 +33,8 @@ class Hello:
     model_copy: str | None
     # In fedbuff and fedasync, `windlass compare` limits the updates of all clients to those of fedavg.
     client_updates: int | None
+    # Whether the run is part of `windlass compare`.
+    is_compared: bool
     # A run that began before plan format 4 keeps its variables, its strategy and its data order.
     is_released_format: bool
     # The strategy of a run that resumes.

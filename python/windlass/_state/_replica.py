@@ -18,6 +18,8 @@ from ._tables import Tables
 Named = dict[str, NDArray[Any]]
 # A float, or a scalar on a GPU. It supports arithmetic, and `float` waits for the device.
 Loss = Any
+# The shapes of a model's trainable parameters, and a hash of their elements.
+Identity = tuple[list[tuple[int, ...]], str]
 
 # A large model is read in parts of about this size, which bounds the extra memory.
 _PART_BYTES = 64 << 20
@@ -138,6 +140,11 @@ class Replica(abc.ABC):
     def checksums(self, names: Collection[str]) -> dict[str, str]:
         """Returns a hash of each tensor, which is the same on any device, but not in every version."""
         return host_checksums(self.read(names))
+
+    def identity(self) -> Identity:
+        """Returns what shows whether two runs start from the same model."""
+        names, outline = self.names_of(Kind.PARAMETER), self.outline()
+        return [outline[name].shape for name in names], _tree.digest(self.checksums(names).values())
 
     def summaries(self, names: Collection[str]) -> dict[str, NDArray[np.float64]]:
         """Returns the sum, the norm and the number of elements of each tensor."""

@@ -18,6 +18,7 @@ from .._state._replica import Kind, Loss, Replica
 from .._state._stopped import StoppedModel
 from .._state._table import Step
 from .._state._variables import large_frozen
+from .milestones import Milestones
 
 # The complete final model, which the launcher puts in place of the servers' variables.
 STATE_DICT_FILE = "state_dict.safetensors"
@@ -66,10 +67,18 @@ class Strategy(abc.ABC):
         self._large_base = replica.checksums(sorted(large_frozen(replica)))
         # The checksums of the untrained variables in this worker's last publication.
         self._published: dict[str, str] = {}
+        self._milestones: Milestones | None = None
 
     @classmethod  # noqa: B027, optional
     def load_restart_point(cls, connection: Connection, starting_digest: str, resume: bool) -> None:
         """Finds out where a script continues, given the digest of its weights at its first `join`."""
+
+    def begin(self) -> None:
+        """Like `start`, but also records the training's milestones, unless this worker's data is private."""
+        if self.launcher.is_private:
+            return self.start()
+        self._milestones = Milestones(self.connection, self.replica, self.progress.training)
+        self._milestones.around_start(self.start)
 
     @abc.abstractmethod
     def start(self) -> None:
@@ -85,6 +94,8 @@ class Strategy(abc.ABC):
         self.launcher.setup.end()
         if not self._is_prepared:
             self._is_prepared = True
+            if self._milestones is not None:
+                self._milestones.after_setup()
             self._prepare()
 
     def prepare_in_join(self) -> None:
@@ -105,6 +116,8 @@ class Strategy(abc.ABC):
     def before_step(self) -> None:
         """Call this before an optimizer changes the replica."""
         self.prepare()
+        if self._milestones is not None:
+            self._milestones.ready()
         self.progress.mark_trained()
         self.is_in_step = True
         if self._stopped_at is not None:
@@ -149,6 +162,9 @@ class Strategy(abc.ABC):
 
     def begin_iteration(self, loop: Loop) -> None:
         """Called before a `windlass.epochs` or `windlass.steps` loop yields."""
+        if self._milestones is not None and self.replica.is_copy:
+            # The next call of such a script may come only after a whole epoch.
+            self._milestones.ready()
         self.progress.begin_iteration(loop)
         self.safe_point(Place.LOOP)
 
@@ -186,6 +202,8 @@ class Strategy(abc.ABC):
             self._finish()
             self.connection.detach_history()
             self.is_finished = True
+            if self._milestones is not None:
+                self._milestones.finished(self.progress.steps)
 
     def _record_loads(self) -> None:
         """A restarted script does not know what it loaded in the steps that it has skipped."""
@@ -294,20 +312,3 @@ def shows_own_checkpoint(has_other_weights: bool, has_other_hardware: bool) -> b
             hint="if it has loaded its own checkpoint, pass resume=False to join()",
         )
     return has_other_weights and not has_other_hardware
-
-
-def weighted_mean(messages: list[bytes], like: NDArray[np.float64]) -> NDArray[np.float64]:
-    """Returns the mean of the arrays that `weighted` has encoded, summed in order."""
-    rows = [np.frombuffer(message, np.float64) for message in messages]
-    if any(len(row) != like.size + 1 for row in rows):
-        raise refused("the workers passed different shapes to windlass.mean()", hint="pass the same shape")
-    rows = [row for row in rows if row[0]]
-    if len(rows) < 2:
-        return rows[0][1:].reshape(like.shape).copy() if rows else np.full(like.shape, np.nan)
-    total = sum(row[0] * row[1:] for row in rows) / sum(row[0] for row in rows)
-    return np.asarray(total, np.float64).reshape(like.shape)
-
-
-def weighted(value: NDArray[np.float64], weight: float) -> bytes:
-    """Encodes a contribution to `weighted_mean`."""
-    return np.float64(weight).tobytes() + value.tobytes()

@@ -8,9 +8,8 @@ from collections import Counter
 import numpy as np
 from numpy.typing import NDArray
 
-from .._errors import warn
+from .._errors import refused, warn
 from .._runtime._connection import Connection
-from .base import weighted, weighted_mean
 
 # A value is stamped with the training, the run's step, and the number of earlier values since that step.
 _STAMP = struct.Struct(">QQQ")
@@ -87,3 +86,20 @@ class Board:
         """Waits until rank 0 has replaced this value, or is gone."""
         while self.announce(key, b"") == value:
             time.sleep(_POLL_SECONDS)
+
+
+def weighted_mean(messages: list[bytes], like: NDArray[np.float64]) -> NDArray[np.float64]:
+    """Returns the mean of the arrays that `weighted` has encoded, summed in order."""
+    rows = [np.frombuffer(message, np.float64) for message in messages]
+    if any(len(row) != like.size + 1 for row in rows):
+        raise refused("the workers passed different shapes to windlass.mean()", hint="pass the same shape")
+    rows = [row for row in rows if row[0]]
+    if len(rows) < 2:
+        return rows[0][1:].reshape(like.shape).copy() if rows else np.full(like.shape, np.nan)
+    total = sum(row[0] * row[1:] for row in rows) / sum(row[0] for row in rows)
+    return np.asarray(total, np.float64).reshape(like.shape)
+
+
+def weighted(value: NDArray[np.float64], weight: float) -> bytes:
+    """Encodes a contribution to `weighted_mean`."""
+    return np.float64(weight).tobytes() + value.tobytes()

@@ -52,6 +52,8 @@ class Pushing(Strategy):
         self.is_snapshot_current = False
         self._snapshot_position = self._pushed_position = self.progress.position(Place.BATCH)
         self._steps_at_safe_point = self._snapshot_position.steps
+        # The examples that the next push reports, if they are not also its weight.
+        self._pushed_work: int | None = None
 
     @property
     def _local(self) -> LocalState:
@@ -402,7 +404,11 @@ class Pushing(Strategy):
             return self._record_step(self.client.pull(self.values))
         examples = min(examples, _WEIGHT_MAX * self.launcher.local_epochs, _EXAMPLES_PER_PUSH_MAX)
         loss = math.nan if loss is None else float(loss)
-        self._record_step(self.client.push_pull(pieces, examples, loss, self.values, None, lr, in_background))
+        self._record_step(
+            self.client.push_pull(
+                pieces, examples, loss, self.values, None, lr, in_background, self._pushed_work
+            )
+        )
 
     def _record_step(self, step: int | None) -> None:
         _exit.failure = None

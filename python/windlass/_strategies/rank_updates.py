@@ -14,6 +14,8 @@ class RankUpdates(Updates):
         super().__init__(connection, replica, 0)
         self._barrier = barrier
         self._is_finishing = False
+        # The examples that the adapter has counted since the last push.
+        self.work = 0
 
     def start(self) -> None:
         if self.launcher.rank == 0:
@@ -38,6 +40,7 @@ class RankUpdates(Updates):
         return examples
 
     def _before_push(self) -> None:
+        self._pushed_work, self.work = self.work, 0
         # A push would wait forever for a rank that is in one of the script's collectives. A barrier fails.
         if self.launcher.is_lockstep and not self._is_finishing:
             self._barrier(f"synchronizing its parameters after step {self.progress.steps}")

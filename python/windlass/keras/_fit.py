@@ -293,6 +293,8 @@ class _Fit:
             self._state["stops"], self._model.stop_training = True, False
 
     def average_logs(self, logs: dict[str, Any]) -> None:
+        # Outside sync, the average can include what other workers got in earlier epochs.
+        _validation.log(logs)
         _metrics.average_logs(self._strategy, self._model, logs, self._state["examples"])
         self._trained_digest = self._digest()
 

@@ -1,8 +1,9 @@
-"""Evaluates each global model of a study on the `validation_data` of `fit`."""
+"""Reports the results on the `validation_data` of `fit`, to a study or for a comparison."""
 
 from collections.abc import Mapping
 from typing import Any
 
+from .._validation_log import log_validation
 from ._internals import attach_state
 from ._replica import KerasReplica, to_numpy
 
@@ -32,10 +33,20 @@ def evaluate(replica: KerasReplica, fit: Mapping[str, Any]) -> tuple[dict[str, f
     examples = int(model._loss_tracker and to_numpy(model._loss_tracker.count) or rows)
     model.reset_metrics()
     replica.assign(variables, saved)
+    return _with_common_names(logs), examples
+
+
+def log(logs: Mapping[str, Any]) -> None:
+    """Logs the validation metrics among those of an epoch."""
+    own = {name.removeprefix("val_"): value for name, value in logs.items() if name.startswith("val_")}
+    log_validation({f"val_{name}": value for name, value in (own | _with_common_names(own)).items()})
+
+
+def _with_common_names(logs: Mapping[str, Any]) -> dict[str, float]:
     metrics = {name: value for name, value in logs.items() if isinstance(value, float)}
     accuracies = [
         name for name in metrics if name == "acc" or name.endswith("accuracy") and "top" not in name
     ]
     if len(accuracies) == 1:
         metrics["accuracy"] = metrics.pop(accuracies[0])
-    return metrics, examples
+    return metrics

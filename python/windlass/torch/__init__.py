@@ -11,7 +11,7 @@ from .._runtime import _island
 from .._runtime._launcher import is_alone, rank
 from .._session import session
 from .._state import _random
-from . import _observer, _validation
+from . import _observer, _trainers, _validation
 from ._data import _huggingface, _stream_random
 from ._drivers._joined import Joined
 from ._drivers._request import Request
@@ -203,6 +203,7 @@ if not is_alone():
     _random.seed_unseeded_torch()
     _observer.install()
     _huggingface.install()
+    _trainers.install()
     _stream_random.install()
 if torch.distributed.is_available():
     from . import _distributed

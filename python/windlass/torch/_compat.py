@@ -23,6 +23,7 @@ LoaderIterator = torch.utils.data.dataloader._BaseDataLoaderIter
 # Private functions that `_patches` replaces, each as its owner and its name. The first is new in 2.6.
 TOTAL_NORM = clip_grad, "_get_total_norm"
 NEXT_INDICES = LoaderIterator, "_next_index"
+DDP_PRE_FORWARD = DistributedDataParallel, "_pre_forward"
 NEW_GROUP = getattr(torch.distributed, "distributed_c10d", None), "_new_process_group_helper"
 # torch.compile puts this before the name of every parameter.
 COMPILED_PREFIX = "_orig_mod."

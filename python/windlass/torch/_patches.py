@@ -88,6 +88,7 @@ DESTROY_PROCESS_GROUP = _ImportedPatch(torch.distributed, "destroy_process_group
 # Every way to create a subgroup, including device meshes, ends in this function.
 NEW_GROUP = Patch(*_compat.NEW_GROUP)
 DDP_INIT = Patch(DistributedDataParallel, "__init__")
+DDP_FORWARD = Patch(*_compat.DDP_PRE_FORWARD, torch.compiler.disable)
 DDP_COMM_HOOK = Patch(DistributedDataParallel, "register_comm_hook")
 JOIN_NOTICE = Patch(Join, "notify_join_context", staticmethod)
 

@@ -55,7 +55,7 @@ pub(crate) fn idle_figure(all: &[Series]) -> Option<Figure> {
         missing_rows_note(NO_DATA_REASON, all.iter().filter(|row| idle_bars(row).is_empty()))
     );
     let draw = |canvas: &Canvas| draw_groups(canvas, &groups, "idle time (%)", 100.0);
-    Some(Figure::new("Idle time per worker", String::new(), caption, draw))
+    Some(Figure::new("Idle time per worker", Vec::new(), caption, draw))
 }
 
 fn idle_bars(row: &Series) -> Vec<Bar> {
@@ -87,7 +87,7 @@ pub(crate) fn staleness_figure(all: &[Series]) -> Option<Figure> {
         missing_rows_note(NO_DATA_REASON, all.iter().filter(|row| staleness_bar(row).is_none()))
     );
     let draw = |canvas: &Canvas| draw_groups(canvas, &groups, "staleness (versions)", high);
-    Some(Figure::new("Staleness of applied pushes", String::new(), caption, draw))
+    Some(Figure::new("Staleness of applied pushes", Vec::new(), caption, draw))
 }
 
 fn staleness_bar(row: &Series) -> Option<Bar> {

@@ -2,6 +2,7 @@
 
 use super::axis::Axis;
 use super::escape::{escape, px};
+use super::legend::LegendEntry;
 
 /// The target size of a drawing. Units are CSS pixels at that size.
 #[derive(Clone, Copy, Debug)]
@@ -37,8 +38,7 @@ pub(crate) struct Drawing {
 #[derive(Debug)]
 pub(crate) struct Figure {
     pub(crate) title: String,
-    /// The legend entries, as HTML.
-    pub(crate) legend: String,
+    pub(crate) legend: Vec<LegendEntry>,
     /// Plain text that explains how to read the figure.
     pub(crate) caption: String,
     /// The drawing for print and wide pages.
@@ -51,7 +51,7 @@ impl Figure {
     /// Draws a figure at both sizes.
     pub(crate) fn new(
         title: &str,
-        legend: String,
+        legend: Vec<LegendEntry>,
         caption: String,
         draw: impl Fn(&Canvas) -> Drawing,
     ) -> Self {
@@ -73,7 +73,10 @@ impl Figure {
         };
         let legend = match self.legend.is_empty() {
             true => String::new(),
-            false => format!("<ul class=\"legend\">{}</ul>\n", self.legend),
+            false => format!(
+                "<ul class=\"legend\">{}</ul>\n",
+                String::from_iter(self.legend.iter().map(LegendEntry::html))
+            ),
         };
         format!(
             "<figure>\n<h3>{number}{title}</h3>\n{legend}{}{}<figcaption>{}</figcaption>\n</figure>\n",

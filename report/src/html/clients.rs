@@ -18,8 +18,8 @@ pub(crate) fn contributions_figure(all: &[Series]) -> Option<Figure> {
     let swatch =
         |class: &str| format!("<g class=\"{first}\"><path class=\"{class}\" d=\"M1 1h12v12h-12z\"/></g>");
     let legend = [("fill", "aggregated"), ("faint", "late"), ("gone", "dropped")]
-        .map(|(class, words)| swatch_entry(&swatch(class), 14, words, ""))
-        .concat();
+        .map(|(class, words)| swatch_entry(&swatch(class), 14, words))
+        .into();
     let caption = "Each column is one client and shows the outcome of its requested updates, summed over all runs. \
                    Clients are in the same order for every mode. A column with little solid color is a client whose \
                    data barely contributed to the model.";

@@ -5,7 +5,7 @@ use windlass_common::metric::{ACCURACY, Direction, LOG_LOSS, LOSS, Metric};
 use super::axis::{Axis, Scale};
 use super::canvas::{Canvas, Drawing, Figure, TextAnchor, axis_below, axis_left, line, text};
 use super::escape::px;
-use super::legend::{dash, line_entry, marker, series_color, swatch_entry};
+use super::legend::{LegendEntry, dash, line_entry, marker, series_color, swatch_entry};
 use crate::data::{Comparison, Cost, LearningCurvePoint, Outcome};
 use crate::format::{byte_tick, compact_number, count_tick};
 use crate::metric::{axis_name, describe_target, format_metric, metric_label, plotted};
@@ -101,19 +101,19 @@ pub(crate) fn learning_curve_figure(
         _ => metric_label(metric),
     };
     let title = format!("{subject} vs. {against}");
-    let mut legend: String = all.iter().map(line_entry).collect();
+    let mut legend = Vec::from_iter(all.iter().map(line_entry));
+    let mut add_reference = |class: &str, words: String| {
+        let entry = swatch_entry(&format!("<path class=\"{class}\" d=\"M1 7H39\"/>"), 40, &words);
+        legend.push(LegendEntry { is_narrow_only: true, ..entry });
+    };
     if let Some(target) = shown_target(comparison) {
-        let swatch = "<path class=\"target\" d=\"M1 7H39\"/>";
-        legend.push_str(&swatch_entry(
-            swatch,
-            40,
-            &format!("T: target {}", describe_target(metric, target)),
-            "small-only",
-        ));
+        add_reference("target", format!("T: target {}", describe_target(metric, target)));
     }
     for (letter, baseline) in letters().zip(&comparison.baselines) {
-        let words = format!("{letter}: {}, {}", baseline.name, format_metric(metric, baseline.metric_value));
-        legend.push_str(&swatch_entry("<path class=\"baseline\" d=\"M1 7H39\"/>", 40, &words, "small-only"));
+        add_reference(
+            "baseline",
+            format!("{letter}: {}, {}", baseline.name, format_metric(metric, baseline.metric_value)),
+        );
     }
     let ends = metric_axis_range(comparison, metric, &lines);
     let mut caption = String::from(

@@ -26,11 +26,11 @@ pub(crate) fn partition_figure(counts: &[Vec<u64>], remark: &str) -> Option<Figu
     };
     let steps =
         [0.0, 0.25, 0.5, 0.75, 1.0].map(|fraction| (fraction, (fraction * count_max as f64).round() as u64));
-    let mut legend: String = steps
+    let mut legend: Vec<_> = steps
         .iter()
-        .map(|(fraction, count)| swatch_entry(&swatch(*fraction), 14, &with_commas(*count), ""))
+        .map(|(fraction, count)| swatch_entry(&swatch(*fraction), 14, &with_commas(*count)))
         .collect();
-    legend.insert_str(0, "<li>examples:</li>");
+    legend.insert(0, swatch_entry("", 0, "examples:"));
     let caption = format!(
         "Each column is a client and each row is a class ({remark}). A stronger color means more examples. Uniform \
          color indicates IID data; a column with a few strong cells is a client that holds only a few classes."

@@ -62,12 +62,12 @@ pub(crate) fn marker(row: &Series, x: f64, y: f64, radius: f64) -> String {
 }
 
 /// The legend entry of a row: its line and marker.
-pub(crate) fn line_entry(row: &Series) -> String {
+pub(crate) fn line_entry(row: &Series) -> LegendEntry {
     named_line_entry(row, &row.label)
 }
 
 /// Returns a legend entry with the row's line and marker, labeled with `name`.
-pub(crate) fn named_line_entry(row: &Series, name: &str) -> String {
+pub(crate) fn named_line_entry(row: &Series, name: &str) -> LegendEntry {
     swatch_entry(
         &format!(
             "<g class=\"{}\"><path class=\"mean\"{} d=\"M1 7H39\"/>{}</g>",
@@ -77,24 +77,53 @@ pub(crate) fn named_line_entry(row: &Series, name: &str) -> String {
         ),
         40,
         name,
-        "",
     )
 }
 
 /// The legend entry of a row: its marker alone.
-pub(crate) fn marker_entry(row: &Series) -> String {
+pub(crate) fn marker_entry(row: &Series) -> LegendEntry {
     let marker = marker(row, 7.0, 7.0, 4.0);
-    swatch_entry(&format!("<g class=\"{}\">{marker}</g>", series_color(row)), 14, &row.label, "")
+    swatch_entry(&format!("<g class=\"{}\">{marker}</g>", series_color(row)), 14, &row.label)
 }
 
 /// Returns a legend entry with a custom swatch of `width` by 14 pixels.
-pub(crate) fn swatch_entry(swatch: &str, width: u32, label: &str, class: &str) -> String {
-    let class = if class.is_empty() { String::new() } else { format!(" class=\"{class}\"") };
-    format!(
-        "<li{class}><svg class=\"swatch\" width=\"{width}\" height=\"14\" viewBox=\"0 0 {width} 14\" \
-         aria-hidden=\"true\">{swatch}</svg>{}</li>",
-        escape(label)
-    )
+pub(crate) fn swatch_entry(swatch: &str, width: u32, label: &str) -> LegendEntry {
+    LegendEntry {
+        swatch: swatch.to_owned(),
+        width,
+        label: label.to_owned(),
+        is_narrow_only: false,
+        is_toggle: false,
+    }
+}
+
+/// A swatch and its label.
+#[derive(Debug)]
+pub(crate) struct LegendEntry {
+    /// The SVG elements of the swatch.
+    pub(crate) swatch: String,
+    pub(crate) width: u32,
+    pub(crate) label: String,
+    /// Whether the wide drawing has this label in itself.
+    pub(crate) is_narrow_only: bool,
+    /// Whether a click hides the line, as on the dashboard.
+    pub(crate) is_toggle: bool,
+}
+
+impl LegendEntry {
+    pub(crate) fn html(&self) -> String {
+        let (Self { swatch, width, .. }, label) = (self, escape(&self.label));
+        let content = format!(
+            "<svg class=\"swatch\" width=\"{width}\" height=\"14\" viewBox=\"0 0 {width} 14\" \
+             aria-hidden=\"true\">{swatch}</svg>{label}"
+        );
+        if self.is_toggle {
+            return format!(
+                "<li><button type=\"button\" data-of=\"{label}\" aria-pressed=\"true\">{content}</button></li>"
+            );
+        }
+        format!("<li{}>{content}</li>", if self.is_narrow_only { " class=\"small-only\"" } else { "" })
+    }
 }
 
 /// Returns the row's colored marker as an inline SVG for use in a table.

@@ -12,7 +12,10 @@ mod curves;
 mod escape;
 pub(crate) mod heatmap;
 pub(crate) mod legend;
+mod standalone;
 mod sweeps;
+
+use windlass_common::metric::{LOG_LOSS, LOSS, Metric};
 
 use crate::conclusion::conclusion;
 use crate::data::Comparison;
@@ -24,19 +27,26 @@ use crate::tables::tables;
 use canvas::Figure;
 use curves::CostAxis;
 pub(crate) use escape::{ellipsize, escape, px};
+pub use standalone::is_figure;
 
 /// Columns with at least this drop priority are omitted in print, where a table cannot scroll.
 const PRINT_DROP_PRIORITY_MIN: u8 = 4;
 
 /// The CSS that is embedded in reports and dashboard pages.
-pub(crate) const STYLE: &str = include_str!("style.css");
+pub(crate) const STYLE: &str = concat!(include_str!("style.css"), include_str!("figure.css"));
+/// The part of it that styles drawings.
+const FIGURE_STYLE: &str = include_str!("figure.css");
 
 /// Generates the repetitive CSS rules for the twelve series colors and the twelve heatmap shades.
 pub(crate) fn generated_css() -> String {
     let colors = (0..12).map(|i| format!(".c{i} {{ --c: var(--c{i}); }}\n"));
-    let shades =
-        (0..=12).map(|i| format!(".h{i} {{ fill: var(--heat); fill-opacity: {:.2}; }}\n", shade_opacity(i)));
-    colors.chain(shades).collect()
+    String::from_iter(colors) + &shade_css()
+}
+
+fn shade_css() -> String {
+    (0..=12)
+        .map(|i| format!(".h{i} {{ fill: var(--heat); fill-opacity: {:.2}; }}\n", shade_opacity(i)))
+        .collect()
 }
 
 /// Returns the opacity of a heatmap shade. The first shade is stronger than one twelfth, so that small counts
@@ -69,7 +79,7 @@ pub fn html(comparison: &Comparison) -> String {
         }
         page.push_str("</div>\n");
     }
-    page.push_str("<h2>Setup</h2>\n<dl>\n");
+    page.push_str("<h2>Setup and method</h2>\n<dl>\n");
     for (name, value) in setup_facts(comparison) {
         page.push_str(&format!("<dt>{}</dt><dd>{}</dd>\n", escape(name), escape(&value)));
     }
@@ -80,6 +90,19 @@ pub fn html(comparison: &Comparison) -> String {
          its gradient is computed, even if that work is discarded.</footer>\n</body>\n</html>\n",
     );
     page
+}
+
+/// Returns the name and the contents of an SVG file for each figure of the page.
+pub fn svg_figures(comparison: &Comparison) -> Vec<(String, String)> {
+    let mut files = Vec::<(String, String)>::new();
+    for (number, figure) in (1..).zip(figures(comparison, &series(comparison))) {
+        let stem = standalone::file_stem(&figure.title);
+        let is_taken = files.iter().any(|(name, _)| name.strip_suffix(".svg") == Some(&stem));
+        let name = if is_taken { format!("{stem}_{number}.svg") } else { format!("{stem}.svg") };
+        let contents = standalone::svg(&name, &figure, &comparison.version);
+        files.push((name, contents));
+    }
+    files
 }
 
 /// Renders the top of the page: the conclusion, the main figure and the warnings.
@@ -112,19 +135,30 @@ fn list(sentences: &[String]) -> String {
 
 /// All figures, with the main one first.
 fn figures(comparison: &Comparison, all: &[Series]) -> Vec<Figure> {
+    let by_loss =
+        (![LOSS, LOG_LOSS].contains(&comparison.shown_metric().name.as_str())).then(|| Comparison {
+            metric: Metric::standard(LOSS),
+            target: None,
+            baselines: Vec::new(),
+            ..comparison.clone()
+        });
     if let Some(sweep) = &comparison.sweep {
-        let curves = split_by_sweep_value(comparison).into_iter().filter_map(|(value, part)| {
+        let parts = [comparison].into_iter().chain(&by_loss).flat_map(split_by_sweep_value);
+        let curves = parts.filter_map(|(value, part)| {
             let figure = curves::learning_curve_figure(&part, &series(&part), CostAxis::Time)?;
             Some(Figure { title: format!("{} at {}={}", figure.title, sweep.flag, value?), ..figure })
         });
         return sweeps::figures(comparison, sweep, all).into_iter().chain(curves).collect();
     }
     let curve = |cost_axis| curves::learning_curve_figure(comparison, all, cost_axis);
+    let loss_curve = |cost_axis| curves::learning_curve_figure(by_loss.as_ref()?, all, cost_axis);
     let figures = [
         (!comparison.sites.is_empty()).then(|| curve(CostAxis::Rounds)).flatten(),
         curve(CostAxis::Time),
         curve(CostAxis::WireBytes),
         curve(CostAxis::GradientEvaluations),
+        loss_curve(CostAxis::Time),
+        loss_curve(CostAxis::GradientEvaluations),
         bars::idle_figure(all),
         bars::staleness_figure(all),
         clients::accuracy_figure(all),
@@ -163,6 +197,13 @@ fn table_html(table: &Table, number: usize, all: &[Series]) -> String {
         for (i, cell) in row.cells.iter().enumerate() {
             html.push_str(&match i {
                 0 => format!("<th scope=\"row\">{badge}{}</th>", escape(cell)),
+                _ if table.columns[i].align == Align::Right => {
+                    format!(
+                        "<td{}><span>{}</span></td>",
+                        classes(i, false),
+                        escape(cell).replace(" ± ", "</span> <span>± ")
+                    )
+                }
                 _ => format!("<td{}>{}</td>", classes(i, false), escape(cell)),
             });
         }

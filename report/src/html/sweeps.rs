@@ -85,7 +85,9 @@ pub(crate) fn figures(comparison: &Comparison, sweep: &Sweep, all: &[Series]) ->
         quantities.extend(scaling(sweep));
         quantities.push(final_result(comparison));
     } else {
-        quantities.extend([final_result(comparison), throughput]);
+        let position = if comparison.target_is_default { 0 } else { quantities.len() };
+        quantities.insert(position, final_result(comparison));
+        quantities.push(throughput);
     }
     quantities.extend(target.map(|target| PlottedMetric {
         format_tick: byte_tick,
@@ -148,9 +150,9 @@ fn figure(sweep: &Sweep, lines: &[SweepLine], quantity: &PlottedMetric) -> Optio
         |line: &SweepLine| Vec::from_iter(line.rows.iter().map(|row| sweep_point(line, (*row)?, quantity)));
     let marks: Vec<Vec<Option<SweepPoint>>> = lines.iter().map(of_line).collect();
     marks.iter().flatten().flatten().next()?;
-    let mut legend: String = lines.iter().map(|line| named_line_entry(line.first_row, &line.name)).collect();
+    let mut legend: Vec<_> = lines.iter().map(|line| named_line_entry(line.first_row, &line.name)).collect();
     if !quantity.ideal.is_empty() {
-        legend.push_str(&swatch_entry("<path class=\"baseline\" d=\"M1 7H39\"/>", 40, "ideal", ""));
+        legend.push(swatch_entry("<path class=\"baseline\" d=\"M1 7H39\"/>", 40, "ideal"));
     }
     let rows = lines.iter().zip(&marks).flat_map(|(line, marks)| line.rows.iter().zip(marks));
     let absent = rows.filter(|(_, mark)| mark.is_none()).filter_map(|(row, _)| *row);

@@ -35,7 +35,7 @@ fn one_to_twelve_modes_can_be_drawn() {
         assert_valid_page(&page);
         assert!(comparison.modes.iter().all(|mode| page.contains(&mode.name)));
         let figures = page.matches("<figure>").count();
-        assert_eq!(figures, [1, 6, 8][usize::from(modes > 0) + usize::from(modes > 6)], "{modes} modes");
+        assert_eq!(figures, [1, 8, 10][usize::from(modes > 0) + usize::from(modes > 6)], "{modes} modes");
     }
 }
 
@@ -108,7 +108,7 @@ fn a_mode_that_cannot_be_drawn_is_named() {
     run.curve.clear();
     let page = html(&comparison);
     assert_valid_page(&page);
-    assert_eq!(page.matches("Not shown because there are no evaluations: sync:backup=1.").count(), 2);
+    assert_eq!(page.matches("Not shown because there are no evaluations: sync:backup=1.").count(), 4);
     assert_eq!(page.matches("no completed run measured it: sync:backup=1.").count(), 2);
 }
 

@@ -6,7 +6,7 @@ use super::view::{View, XAxis};
 use crate::format::{compact_number, count_tick};
 use crate::html::axis::{Axis, Scale};
 use crate::html::canvas::{Canvas, Drawing, Figure, axis_below, axis_left, line};
-use crate::html::legend::nth_dash;
+use crate::html::legend::{LegendEntry, nth_dash, swatch_entry};
 use crate::html::{escape, px};
 
 /// The maximum number of points drawn per line. `CHART_POINTS_MAX` limits the total over all lines. Beyond
@@ -142,10 +142,6 @@ fn stroke(lines: &[ChartLine], i: usize, path: &str) -> String {
     format!("<path class=\"mean {color}\"{dash} d=\"M{path}\"/>")
 }
 
-fn legend_entry(lines: &[ChartLine], i: usize) -> String {
-    let (name, stroke) = (escape(&lines[i].name), stroke(lines, i, "1 7H31"));
-    format!(
-        "<li><button type=\"button\" data-of=\"{name}\" aria-pressed=\"true\"><svg class=\"swatch\" width=\"32\" \
-         height=\"14\" aria-hidden=\"true\">{stroke}</svg>{name}</button></li>"
-    )
+fn legend_entry(lines: &[ChartLine], i: usize) -> LegendEntry {
+    LegendEntry { is_toggle: true, ..swatch_entry(&stroke(lines, i, "1 7H31"), 32, &lines[i].name) }
 }

@@ -6,7 +6,7 @@ use super::data::LiveRun;
 use crate::format::{Unit, format_value};
 use crate::html::axis::Axis;
 use crate::html::canvas::Figure;
-use crate::html::legend::{COLOR_COUNT, swatch_entry};
+use crate::html::legend::{COLOR_COUNT, LegendEntry, swatch_entry};
 use crate::html::{escape, px};
 
 /// A part of a dashboard page that is updated whenever its content changes.
@@ -137,8 +137,8 @@ pub(super) fn mode_color(run: &LiveRun) -> String {
 }
 
 /// Renders a legend of colored squares from pairs of a CSS class and a label.
-pub(super) fn legend<'a>(entries: impl IntoIterator<Item = (&'a str, &'a str)>) -> String {
-    let square = |(class, words)| swatch_entry(&filled_path(class, "M1 1h12v12h-12z"), 14, words, "");
+pub(super) fn legend<'a>(entries: impl IntoIterator<Item = (&'a str, &'a str)>) -> Vec<LegendEntry> {
+    let square = |(class, words)| swatch_entry(&filled_path(class, "M1 1h12v12h-12z"), 14, words);
     entries.into_iter().map(square).collect()
 }
 

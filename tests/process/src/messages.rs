@@ -92,7 +92,7 @@ fn to_coordinator() -> Vec<Body> {
             profile: Box::new(profile()),
             overruns: StepTimeOverruns { steps: 1, ..StepTimeOverruns::default() },
         },
-        Body::Metrics { metrics: metrics() },
+        Body::Metrics { step: STEP, metrics: metrics() },
         Body::Rank(RankNotice::Exiting),
         Body::Done,
         Body::Leave(WorkerReport::default()),
@@ -106,6 +106,8 @@ fn to_coordinator() -> Vec<Body> {
         Body::Exited { worker: WORKER, process: 1, exit_status: "exited with code 1".into() },
         Body::Report { shard: SHARD, report: Report::Flushed { number: 1 } },
         Body::ServerReport(ServerMeter::default()),
+        Body::ReadTraffic,
+        Body::TrafficRead(ServerMeter::default()),
         Body::Profiles(vec![profile()]),
     ]
 }
@@ -121,6 +123,7 @@ fn questions() -> Vec<ControlRequest> {
             is_statistic: false,
         }]),
         ControlRequest::Validated { round: Some(0), examples: 10, metrics: metrics(), coverage: None },
+        ControlRequest::Reached(windlass_common::records::Milestone::Ready { model: None }),
     ]
 }
 

@@ -564,7 +564,8 @@ impl Client {
             self.attached_metrics.splice(..0, metrics.iter().cloned());
             self.attached_metrics.truncate(wire::METRICS_MAX);
         }
-        let sent = self.session.notify(Body::Metrics { metrics }).await;
+        let sent =
+            self.session.notify(Body::Metrics { step: self.core.step().max(self.world.step), metrics }).await;
         self.ignore_if_site_can_rejoin(sent)
     }
 

@@ -15,7 +15,7 @@ impl Client {
         self.world.step = self.world.step.next();
         self.session.set_step(self.world.step);
         self.timeline.record_step(self.world.step);
-        self.notify(RankNotice::Stepped(work)).await
+        self.notify(RankNotice::Stepped { steps: self.world.step, work }).await
     }
 
     /// Announces that this worker will make no more calls in any [`Group`](super::Group), so that other

@@ -6,6 +6,7 @@ use std::time::Instant;
 use tokio::sync::mpsc::UnboundedReceiver;
 use windlass_common::embedding::Tables;
 use windlass_common::ids::{ClientId, GroupId, ShardId, Stage, WorkerId};
+use windlass_common::records::Milestone;
 use windlass_common::wire::{
     self, Constants, ControlRequest, ControlResponse, POST_KEY_BYTES_MAX, POST_VALUE_BYTES_MAX,
     STATE_BYTES_MAX, WorkerReport,
@@ -344,15 +345,26 @@ impl Client {
         }
         ClientError::check_length("the key", key.len(), POST_KEY_BYTES_MAX)?;
         ClientError::check_length("the value", value.len(), POST_VALUE_BYTES_MAX)?;
+        match self.ask(ControlRequest::Post { key: key.to_owned(), value: value.to_vec() }).await? {
+            ControlResponse::Posts(values) => Ok(values),
+            _ => Err(ClientError::protocol(COORDINATOR, "it did not answer the post")),
+        }
+    }
+
+    /// Has the coordinator log a milestone. The sites of a study may not do this.
+    ///
+    /// # Errors
+    /// If the run has ended or rolled back.
+    pub async fn reach(&mut self, milestone: Milestone) -> Result<(), ClientError> {
+        self.ask(ControlRequest::Reached(milestone)).await.map(drop)
+    }
+
+    /// Makes a request that can be repeated after rejoining.
+    async fn ask(&mut self, request: ControlRequest) -> Result<ControlResponse, ClientError> {
         let mut rejoins = 0;
         loop {
-            match self
-                .session
-                .request(ControlRequest::Post { key: key.to_owned(), value: value.to_vec() })
-                .await
-            {
-                Ok(ControlResponse::Posts(values)) => return Ok(values),
-                Ok(_) => return Err(ClientError::protocol(COORDINATOR, "it did not answer the post")),
+            match self.session.request(request.clone()).await {
+                Ok(response) => return Ok(response),
                 Err(error) => self.recover(error, &mut rejoins).await?,
             }
         }

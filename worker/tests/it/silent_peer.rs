@@ -637,6 +637,20 @@ fn observer_cases() -> Vec<Case> {
                 }
             }
         }),
+        case(
+            &["StatusStream::read_traffic"],
+            "a coordinator that reads nothing",
+            STATUS_NOT_READING,
+            async {
+                let (mut statuses, _reader) =
+                    connect_observer(&start_mock(Heartbeats, MockShard::Mute)).await;
+                loop {
+                    if let Err(error) = statuses.read_traffic().await {
+                        return error.to_string();
+                    }
+                }
+            },
+        ),
         case(&["StatusStream::exited"], "a coordinator that reads nothing", STATUS_NOT_READING, async {
             let (mut statuses, _reader) = connect_observer(&start_mock(Heartbeats, MockShard::Mute)).await;
             outcome_message(

@@ -13,13 +13,12 @@ use windlass_worker::emulation::Emulation;
 use windlass_worker::federated::LocalTraining;
 use windlass_worker::models::by_name;
 
-use super::setup::{RunName, Setup};
+use super::setup::Setup;
 use crate::error::{Failure, OrExit, Outcome};
 use crate::evaluation::dataset;
 use crate::evaluation::scorer::{Scorer, all_cores, in_parallel};
-use crate::launcher::experiment::Experiment;
 use crate::launcher::signals::Interrupts;
-use crate::reporting::RunRecord;
+use crate::reporting::{Row, Run, RunRecord};
 use crate::run_dir;
 use crate::ui::remark;
 
@@ -33,34 +32,21 @@ struct Cached {
     baselines: Vec<Baseline>,
 }
 
-/// The run on the pooled data, if the comparison has baselines. A script's baseline is a row instead.
-pub(super) fn pooled(setup: &Setup) -> Outcome<Option<Experiment>> {
-    let group = &setup.groups[0];
-    if !setup.has_baselines() || group.conditions.workload.script().is_some() {
-        return Ok(None);
-    }
-    let name = RunName { head: "pooled".into(), ..RunName::default() };
-    Ok(Some(setup.experiment(
-        group.conditions.baseline(group.clients)?,
-        "baselines",
-        &name,
-        setup.seeds()[0],
-    )))
-}
-
-/// Trains the baselines with the first seed, unless the output directory has them.
-pub(super) async fn train(setup: &Setup, interrupts: &mut Interrupts) -> Outcome<Vec<Baseline>> {
-    let Some(experiment) = pooled(setup)? else { return Ok(Vec::new()) };
-    remark("baseline: one worker on the pooled data");
-    let ended = experiment.run(interrupts).await?;
-    let record = RunRecord::read(&ended.directory)?;
-    if ended.status != RunStatus::Completed {
-        let log = ended.directory.join(run_dir::LOGS);
-        return Err(Failure::new(
-            Exit::Run,
-            format!("the run on the pooled data did not complete (see {})", log.display()),
-        ));
-    }
+/// Adds the clients alone to the run on the pooled data, unless the output directory has their results.
+pub(super) async fn train(
+    setup: &Setup,
+    mut pooled: Row,
+    interrupts: &mut Interrupts,
+) -> Outcome<Vec<Baseline>> {
+    let record = match pooled.runs.remove(0) {
+        Run::Recorded(record) if record.status == RunStatus::Completed => record,
+        Run::Recorded(record) => {
+            let log = record.directory.join(run_dir::LOGS);
+            let message = format!("the run on the pooled data did not complete (see {})", log.display());
+            return Err(Failure::new(Exit::Run, message));
+        }
+        Run::NotStarted { reason, .. } => return Err(Failure::new(Exit::Run, reason)),
+    };
     let key = record.plan.to_text();
     let cached = std::fs::read_to_string(setup.out.join(CACHE_FILE))
         .ok()
@@ -68,11 +54,15 @@ pub(super) async fn train(setup: &Setup, interrupts: &mut Interrupts) -> Outcome
     if let Some(Cached { baselines, .. }) = cached.filter(|cached: &Cached| cached.key == key) {
         return Ok(baselines);
     }
-    let mut baselines = vec![of_pooled(&record)];
+    let mut baselines = vec![of_pooled(&record, pooled.tuning.is_some())];
     let is_dense = record.plan.ratings().is_none() && record.plan.hashed().is_none();
     if is_dense && record.plan.clients.count > 1 {
         remark(&format!("baseline: {} clients alone", record.plan.clients.count));
-        baselines.extend(interrupts.run_blocking(move || clients_alone(&record.plan)).await?);
+        let plan = record.plan;
+        // The learning rate that is best for all the data can be too high for a small part.
+        let has_own_lr = plan.optimizer.name() == "sgd" && pooled.tuning.is_none();
+        let lr = if has_own_lr { plan.schedule.rate } else { LocalWork::default().rate };
+        baselines.extend(interrupts.run_blocking(move || clients_alone(&plan, lr)).await?);
     }
     let cached = Cached { key, baselines };
     run_dir::write_whole(
@@ -83,7 +73,7 @@ pub(super) async fn train(setup: &Setup, interrupts: &mut Interrupts) -> Outcome
     Ok(cached.baselines)
 }
 
-fn of_pooled(record: &RunRecord) -> Baseline {
+fn of_pooled(record: &RunRecord, is_tuned: bool) -> Baseline {
     let (plan, result) = (&record.plan, record.result(None, None));
     let (accuracy, metric) = (Metric::default(), plan.ranking_metric());
     let end = |metric| result.at_end.as_ref().map_or(f64::NAN, |end| end.value(metric));
@@ -97,27 +87,27 @@ fn of_pooled(record: &RunRecord) -> Baseline {
         curve: curve(&accuracy),
         metric_value: end(&metric),
         metric_curve: curve(&metric),
-        note: note("all data on one worker", plan, plan.optimizer.name(), plan.schedule.rate),
+        note: note("all data on one worker", plan, plan.optimizer.name(), plan.schedule.rate, is_tuned),
     }
 }
 
-fn note(data: &str, plan: &Plan, optimizer: &str, lr: f64) -> String {
+fn note(data: &str, plan: &Plan, optimizer: &str, lr: f64, is_tuned: bool) -> String {
+    let tuned = if is_tuned { "tuned" } else { "untuned" };
     let (batch, epochs) = (plan.training.batch, compact_number(plan.training.passes));
     let plural = if epochs == "1" { "" } else { "s" };
     format!(
-        "{data}, {optimizer}, batch size {batch}, untuned lr {lr}, {epochs} epoch{plural}, seed {}",
+        "{data}, {optimizer}, batch size {batch}, {tuned} lr {lr}, {epochs} epoch{plural}, seed {}",
         plan.seed
     )
 }
 
 /// Each client trains with SGD for the plan's epochs on its own data, so together they use the budget.
-fn clients_alone(plan: &Plan) -> Outcome<[Baseline; 2]> {
+fn clients_alone(plan: &Plan, lr: f64) -> Outcome<[Baseline; 2]> {
     let scorer = dataset::of_plan(plan, None)?;
     let mut train = scorer.train().clone();
     plan.data.schema.scale.iter().for_each(|scale| train.apply(scale));
     let data =
         PartitionedDataset::new(train, scorer.clients().to_vec(), plan.seed, plan.clients.feature_noise);
-    let lr = if plan.optimizer.name() == "sgd" { plan.schedule.rate } else { LocalWork::default().rate };
     let train_client =
         |(): &mut (), client: usize| train_alone(plan, &scorer, &data, ClientId(client as u32), lr);
     let results = in_parallel(all_cores(), scorer.clients().len(), || Ok(()), train_client)?;
@@ -131,7 +121,7 @@ fn clients_alone(plan: &Plan) -> Outcome<[Baseline; 2]> {
         curve: Vec::new(),
         metric_value: mean(plan.ranking_metric(), results),
         metric_curve: Vec::new(),
-        note: note(data, plan, "sgd", lr),
+        note: note(data, plan, "sgd", lr, false),
     };
     let count = results.len();
     Ok([

@@ -1,7 +1,12 @@
 //! Implements `windlass compare`: it runs the modes under equal conditions, and reports their run directories.
 
 mod baselines;
+mod countdown;
+mod independence;
+mod missing_metric;
 mod rows;
+mod runner;
+mod search;
 mod setup;
 #[cfg(test)]
 mod tests;
@@ -15,43 +20,61 @@ use crate::args::{CompareFlags, Given};
 use crate::error::{Failure, Outcome};
 use crate::hosts::Cluster;
 use crate::launcher::signals::Interrupts;
-use crate::reporting::{self, Study};
+use crate::reporting::{self, Row, Study};
+use countdown::Countdown;
+use runner::Runner;
 use setup::Setup;
-use tuning::Search;
+use tuning::Tuner;
 
 /// Runs `windlass compare`. A run that fails is a row of the report, and an error only if all do.
 pub(super) async fn run(flags: CompareFlags, given: Given, cluster: Option<Arc<Cluster>>) -> Outcome<()> {
     let interrupts = &mut Interrupts::listen()?;
     let mut setup = interrupts.run_blocking(move || Setup::new(flags, &given)).await?;
     cluster.iter().try_for_each(|cluster| setup.place_on(cluster))?;
-    let (mut search, mut rows) = (Search::default(), Vec::new());
-    for group in &setup.groups {
-        let tuned = search.tune(&setup, group, interrupts).await?;
-        rows.extend(rows::plan(&setup, group, &tuned)?);
-    }
-    let mut study = Study {
-        rows: rows::run(&setup, rows, interrupts).await?,
-        target: setup.flags.target,
-        sweep: setup.sweep(),
-        search: search.summary(),
-        warnings: search.into_warnings(),
-        ..Study::default()
-    };
-    let has_result = study.rows.iter().any(|row| !row.is_baseline && row.has_result());
-    match baselines::train(&setup, interrupts).await {
-        Ok(baselines) => study.baselines = baselines,
-        Err(failure) if failure.exit == Exit::Interrupted => return Err(failure),
-        Err(failure) => study.warnings.push(format!("The baselines failed: {}.", failure.message())),
-    }
+    setup.collection().check()?;
+    let study = run_all(&setup, interrupts).await?;
     let comparison = interrupts.run_blocking(move || reporting::assemble(study)).await?;
     reporting::write(&comparison, &setup.out)?;
     if let Some(cluster) = cluster {
         cluster.produces(&setup.out);
         interrupts.race(cluster.end_run()).await?;
     }
-    match has_result {
+    match comparison.has_result() {
         true => Ok(()),
-        false => Err(Failure::new(Exit::Run, "every run of the comparison has failed or diverged")
-            .with_hint("the report gives the reason for each")),
+        false => {
+            Err(Failure::new(Exit::Run, "every run of the comparison has failed, diverged or timed out")
+                .with_hint("the report gives the reason for each"))
+        }
     }
+}
+
+async fn run_all(setup: &Setup, interrupts: &mut Interrupts) -> Outcome<Study> {
+    let trial_length = setup.trial_epochs(&setup.groups[0]) / setup.groups[0].epochs();
+    let countdown = Countdown::new(rows::count(setup)?, tuning::expected_trials(setup), trial_length);
+    let (mut runner, mut tuner) = (Runner::new(setup, countdown, interrupts), Tuner::default());
+    let planned = rows::plan(setup, tuner.tune(&mut runner).await?)?;
+    let mut rows = rows::run(planned, &mut runner).await?;
+    let pooled = rows.pop_if(|row| row.is_baseline && !setup.is_script());
+    if let Some(failure) =
+        runner.first_failure.filter(|_| rows.iter().flat_map(Row::records).next().is_none())
+    {
+        return Err(failure);
+    }
+    let mut study = Study {
+        rows,
+        target: setup.flags.target,
+        sweep: setup.sweep(),
+        search: tuner.summary(),
+        warnings: tuner.into_warnings(),
+        shared_files: runner.independence.shared_files,
+        ..Study::default()
+    };
+    if let Some(pooled) = pooled {
+        match baselines::train(setup, pooled, interrupts).await {
+            Ok(baselines) => study.baselines = baselines,
+            Err(failure) if failure.exit == Exit::Interrupted => return Err(failure),
+            Err(failure) => study.warnings.push(format!("The baselines failed: {}.", failure.message())),
+        }
+    }
+    Ok(study)
 }

@@ -1,181 +1,124 @@
 //! Lists the rows of a comparison, and runs each of them with every seed.
 
-use windlass_common::exit::Exit;
-use windlass_common::metric::Metric;
+use std::collections::BTreeMap;
+
 use windlass_common::plan::Mode;
-use windlass_report::{LearningRateSearch, Outcome as RunStatus, RunResult, describe_metric};
 
-use super::setup::{Group, RunName, Setup};
-use crate::args::{ModeName, ModeSpec};
-use crate::config::RunConfig;
-use crate::error::{Failure, Outcome};
-use crate::launcher::signals::Interrupts;
+use super::countdown::Kind;
+use super::runner::Runner;
+use super::setup::{Candidate, Setup};
+use super::tuning::Tuned;
+use crate::args::ModeName;
+use crate::error::Outcome;
+use crate::launcher::experiment::Experiment;
 use crate::reporting::{Row, Run, RunRecord};
-use crate::run_dir::RUNS;
-use crate::ui::format::time;
-use crate::ui::remark;
-
-/// The result of a mode's search.
-pub(super) struct TunedLr {
-    pub(super) mode: ModeSpec,
-    pub(super) lr: f64,
-    pub(super) tuning: LearningRateSearch,
-}
 
 /// A row of the report, with what it takes to run it.
-pub(super) struct PlannedRow {
+pub(super) struct PlannedRow<'a> {
     pub(super) row: Row,
-    pub(super) config: RunConfig,
-    pub(super) name: RunName,
-    /// The row in progress messages.
-    label: String,
+    pub(super) candidate: &'a Candidate,
+    pub(super) lr: Option<f64>,
+    /// The trial that is also the row's run with the first seed.
+    trial: Option<Run>,
 }
 
-/// Each mode at its tuned or common learning rate, followed by the same mode at those of `--mode-lrs`.
-pub(super) fn plan(setup: &Setup, group: &Group, tuned: &[TunedLr]) -> Outcome<Vec<PlannedRow>> {
-    let (conditions, mut rows) = (&group.conditions, Vec::new());
-    let value = setup.flags.vary.as_ref().zip(group.sweep_value.as_ref());
-    let value = value.map(|(vary, value)| format!(", {}={value}", vary.flag)).unwrap_or_default();
-    for &mode in conditions.modes() {
-        let tuned = tuned.iter().find(|tuned| tuned.mode == mode);
-        let mut lrs = vec![tuned.map_or(conditions.untuned_lr(mode)?, |tuned| Some(tuned.lr))];
-        for (_, lr) in setup.flags.mode_lrs.iter().filter(|(row, _)| mode.is_called(row)) {
-            if !lrs.contains(&Some(*lr)) {
+/// Each candidate at its tuned or common learning rate, followed by the same at those of `--mode-lrs`.
+pub(super) fn plan(setup: &Setup, tuned: Vec<Option<Tuned>>) -> Outcome<Vec<PlannedRow<'_>>> {
+    let (mut rows, mut tuned) = (Vec::<PlannedRow>::new(), tuned.into_iter());
+    for candidate in &setup.candidates {
+        let (lr, mut tuning, mut trial) = match tuned.next().flatten() {
+            Some(Tuned { lr, tuning, run, .. }) => (Some(lr), tuning, run),
+            // The modes may have their learning rates only from `--set`.
+            None if candidate.is_baseline && setup.is_script() => (rows[0].lr, None, None),
+            None => (candidate.conditions.untuned_lr(candidate.mode)?, None, None),
+        };
+        let mut lrs = vec![lr];
+        for (row, lr) in &setup.flags.mode_lrs {
+            if !candidate.is_baseline && candidate.mode.is_called(row) && !lrs.contains(&Some(*lr)) {
                 lrs.push(Some(*lr));
             }
         }
         for (index, lr) in lrs.into_iter().enumerate() {
-            let tuning = tuned.filter(|_| index == 0).map(|tuned| tuned.tuning.clone());
-            let (name, sweep_value) = (mode.to_string(), group.sweep_value.clone());
-            rows.push(PlannedRow {
-                row: Row {
-                    name,
-                    sweep_value,
-                    is_named: mode.row_name.is_some(),
-                    has_own_lr: index > 0 || tuning.is_some(),
-                    tuning,
-                    ..Row::default()
-                },
-                config: conditions.config(mode, lr)?,
-                name: setup.run_name(group, mode, lr),
-                label: lr.map_or(format!("{mode}{value}"), |lr| format!("{mode} at lr {lr}{value}")),
-            });
+            let row = Row {
+                name: candidate.name.clone(),
+                sweep_value: setup.groups[candidate.group].sweep_value.clone(),
+                is_named: candidate.mode.row_name.is_some(),
+                has_own_lr: index > 0 || tuning.is_some(),
+                tuning: tuning.take(),
+                is_baseline: candidate.is_baseline,
+                runs: Vec::new(),
+            };
+            rows.push(PlannedRow { row, candidate, lr, trial: trial.take() });
         }
-    }
-    let is_data_parallel = conditions.modes().iter().any(|mode| !mode.name.is_federated());
-    let has_several_workers = setup.flags.training.cluster.workers > 1;
-    if conditions.workload.script().is_some()
-        && setup.has_baselines()
-        && is_data_parallel
-        && has_several_workers
-    {
-        let label = "one worker alone".to_owned();
-        let (row, name) = (
-            Row { name: label.clone(), is_baseline: true, ..Row::default() },
-            RunName { head: "alone".into(), ..RunName::default() },
-        );
-        // The baseline is not tuned, and takes the learning rate of the first mode.
-        let lr = rows[0].config.script_lr.as_ref().map(|(lr, _)| *lr);
-        rows.push(PlannedRow { row, config: conditions.single_worker(lr)?, name, label });
     }
     Ok(rows)
 }
 
-/// Runs all rows with one seed before the next, so that a change in the machine's speed affects every mode. A run
-/// that fails is a result.
+/// The number of runs besides the trials.
+pub(super) fn count(setup: &Setup) -> Outcome<usize> {
+    let runs: usize = plan(setup, Vec::new())?.iter().map(|row| setup.seeds_of(row.candidate).len()).sum();
+    Ok(runs - setup.candidates.iter().filter(|it| it.is_tuned && setup.is_script()).count())
+}
+
+/// Runs all rows with one seed before the next, so that a change in the machine's speed affects every mode.
 ///
 /// # Errors
-/// On an interruption, if the flags keep the first run from starting, or if no run starts.
-pub(super) async fn run(
-    setup: &Setup,
-    mut rows: Vec<PlannedRow>,
-    interrupts: &mut Interrupts,
-) -> Outcome<Vec<Row>> {
-    let seeds = setup.seeds();
-    let mut order: Vec<usize> = (0..rows.len()).collect();
-    order.sort_by_key(|&index| !is_script_in(&rows[index].config, &[ModeName::Fedavg]));
-    let (mut first_failure, mut has_started) = (None::<Failure>, false);
-    let runs = seeds.iter().flat_map(|&seed| order.iter().map(move |&index| (seed, index)));
-    for (number, (seed, index)) in runs.enumerate() {
-        let experiment = setup.experiment(rows[index].config.clone(), RUNS, &rows[index].name, seed);
-        let (run, outcome) = match experiment.run(interrupts).await {
-            Ok(ended) => {
-                let mut record = RunRecord::read(&ended.directory)?;
-                record.status = ended.status;
-                rows[index].row.annotate(&record)?;
-                // A script with a strategy trains for its own epochs in every mode.
-                let has_rounds = record.plan.training.share.is_none();
-                if seed == seeds[0] && has_rounds && is_script_in(&experiment.config, &[ModeName::Fedavg]) {
-                    let sweep_value = rows[index].row.sweep_value.clone();
-                    let others = rows.iter_mut().filter(|other| other.row.sweep_value == sweep_value);
-                    others.for_each(|other| match_rounds(&mut other.config, &record));
-                }
-                has_started = true;
-                let outcome =
-                    describe(&record.result(setup.flags.target, None), &setup.metric, setup.flags.target);
-                (Run::Recorded(Box::new(record)), outcome + if ended.is_cached { " (cached)" } else { "" })
+/// As [`Runner::run`].
+pub(super) async fn run(mut rows: Vec<PlannedRow<'_>>, runner: &mut Runner<'_>) -> Outcome<Vec<Row>> {
+    let (setup, mut rounds) = (runner.setup, BTreeMap::<usize, Rounds>::new());
+    let needs_rounds = |row: &PlannedRow| {
+        setup.is_script() && matches!(row.candidate.mode.name, ModeName::Fedbuff | ModeName::Fedasync)
+    };
+    let mut order = Vec::from_iter(&mut rows);
+    order.sort_by_key(|row| needs_rounds(row));
+    for seed in setup.seeds() {
+        for planned in order.iter_mut().filter(|row| setup.seeds_of(row.candidate).contains(&seed)) {
+            let (group, mut trial) = (planned.candidate.group, planned.trial.take());
+            let mut experiment = setup.experiment(planned.candidate, planned.lr, seed)?;
+            if let Some(rounds) = rounds.get(&group).filter(|_| needs_rounds(planned)) {
+                experiment.config.client_updates = Some(rounds.client_updates);
+                experiment.config.settings.optimization.evaluate_every = rounds.examples_each;
+                trial = None;
             }
-            // If the very first run cannot start, the cause is usually common to all: a flag, or the data. A
-            // script, though, may support only some of the modes.
-            Err(failure) if failure.exit == Exit::Interrupted || number == 0 && failure.exit != Exit::Run => {
-                return Err(failure);
+            let label = format!("{}, seed {seed}", planned.candidate.label(planned.lr));
+            let run = match adopt(trial, &experiment).await? {
+                Some(run) => run,
+                None => runner.run(&experiment, Kind::Reported, &label).await?,
+            };
+            if let Some(record) = run.record() {
+                planned.row.annotate(record)?;
+                Rounds::of(record).into_iter().for_each(|found| _ = rounds.entry(group).or_insert(found));
             }
-            Err(failure) => {
-                let reason = failure.message();
-                first_failure.get_or_insert(failure);
-                (Run::NotStarted { seed, reason: reason.clone() }, format!("failed: {reason}"))
-            }
-        };
-        let count = seeds.len() * rows.len();
-        remark(&format!("run {} of {count}: {}, seed {seed}: {outcome}", number + 1, rows[index].label));
-        rows[index].row.runs.push(run);
-    }
-    match first_failure {
-        Some(failure) if !has_started => Err(failure),
-        _ => Ok(rows.into_iter().map(|planned| planned.row).collect()),
-    }
-}
-
-fn is_script_in(config: &RunConfig, modes: &[ModeName]) -> bool {
-    config.workload.script().is_some() && modes.contains(&config.settings.mode.name)
-}
-
-/// Gives a run of `train_clients` without rounds the budget and the evaluation interval of its first `fedavg` run.
-/// Only the script knows its rounds and its clients' data, which is why that run comes first.
-fn match_rounds(config: &mut RunConfig, fedavg: &RunRecord) {
-    if let (Mode::Fedavg(plan), true) =
-        (&fedavg.plan.mode, is_script_in(config, &[ModeName::Fedbuff, ModeName::Fedasync]))
-        && config.client_updates.is_none()
-    {
-        config.client_updates = Some(plan.rounds * u64::from(plan.cohort));
-        let per_round =
-            fedavg.summary.as_ref().and_then(|summary| summary.examples.checked_div(summary.rounds));
-        config.settings.optimization.evaluate_every = per_round.filter(|&examples| examples > 0);
-    }
-}
-
-/// The value of the metric, or the loss if that value is NaN.
-pub(super) fn describe_result(metric: &Metric, value: f64, loss: f64) -> String {
-    if value.is_nan() { format!("loss {loss:.4}") } else { describe_metric(metric, value) }
-}
-
-/// The outcome of a run in a few words.
-fn describe(run: &RunResult, metric: &Metric, target: Option<f64>) -> String {
-    match (&run.outcome, run.curve.last()) {
-        (RunStatus::Completed, Some(end)) => {
-            let result = describe_result(metric, end.value(metric), end.loss);
-            let when = if run.target_is_upper_bound { "within" } else { "after" };
-            let to_target = target.map(|target| match &run.at_target {
-                Some(cost) => {
-                    format!(", reached {} {when} {:.1} s", describe_metric(metric, target), cost.seconds)
-                }
-                None => format!(", never reached {}", describe_metric(metric, target)),
-            });
-            format!("{result} after {:.1} s{}", end.seconds, to_target.unwrap_or_default())
+            planned.row.runs.push(run);
         }
-        (RunStatus::Completed, None) => "no evaluation".into(),
-        (RunStatus::Diverged { reason }, _) => format!("diverged: {reason}"),
-        (RunStatus::TimedOut { after_s }, _) => format!("timed out after {}", time(*after_s as f64)),
-        (RunStatus::Failed { reason }, _) => format!("failed: {reason}"),
+    }
+    Ok(rows.into_iter().map(|planned| planned.row).collect())
+}
+
+/// Moves a trial to the reported runs, unless a row for another value of the sweep has done so.
+async fn adopt(trial: Option<Run>, experiment: &Experiment) -> Outcome<Option<Run>> {
+    let mut trial = trial.filter(|run| run.record().is_none_or(|record| record.directory.exists()));
+    if let Some(record) = trial.as_mut().and_then(Run::record_mut) {
+        record.directory = experiment.adopt(&record.directory).await?;
+    }
+    Ok(trial)
+}
+
+/// The budget and the evaluation interval that `train_clients` gets in the modes without rounds. Only the script knows
+/// its rounds and its clients' data, so these come from its first `fedavg` run.
+struct Rounds {
+    client_updates: u64,
+    examples_each: Option<u64>,
+}
+
+impl Rounds {
+    fn of(record: &RunRecord) -> Option<Self> {
+        // A script with a strategy trains for its own epochs in every mode.
+        let (Mode::Fedavg(plan), None) = (&record.plan.mode, record.plan.training.share) else { return None };
+        let each = record.summary.as_ref().and_then(|summary| summary.examples.checked_div(summary.rounds));
+        Some(Self {
+            client_updates: plan.rounds.saturating_mul(plan.cohort.into()),
+            examples_each: each.filter(|&examples| examples > 0),
+        })
     }
 }

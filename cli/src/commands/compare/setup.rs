@@ -7,12 +7,14 @@ use windlass_common::metric::Metric;
 use windlass_report::Sweep;
 
 use crate::args::{CompareFlags, Given, ModeSpec};
-use crate::config::{Conditions, RunConfig, built_in_name, script_name};
+use crate::config::{Conditions, built_in_name, script_name};
 use crate::error::{Failure, Outcome};
 use crate::hosts::Cluster;
 use crate::launcher::check_target_range;
 use crate::launcher::experiment::Experiment;
+use crate::reporting::SINGLE_WORKER;
 use crate::run_dir::RUNS;
+use crate::run_dir::script_files::Collection;
 
 /// The checked settings of a comparison.
 pub(super) struct Setup {
@@ -22,6 +24,8 @@ pub(super) struct Setup {
     pub(super) metric: Metric,
     /// One for each value of `--vary`, or else a single one.
     pub(super) groups: Vec<Group>,
+    /// The modes of each group, followed by the baseline.
+    pub(super) candidates: Vec<Candidate>,
     cluster: Option<Arc<Cluster>>,
 }
 
@@ -34,6 +38,54 @@ pub(super) struct Group {
     pub(super) clients: u32,
     /// Whether the model has hashed features.
     pub(super) is_hashed: bool,
+}
+
+impl Group {
+    /// The budget of a built-in model in epochs, and 1 for a script.
+    pub(super) fn epochs(&self) -> f64 {
+        self.conditions.budget.map_or(1.0, |budget| budget.examples as f64 / self.examples as f64)
+    }
+}
+
+/// A mode or the baseline in one group, which still needs a learning rate and a seed.
+pub(super) struct Candidate {
+    pub(super) name: String,
+    /// The index of its group.
+    pub(super) group: usize,
+    pub(super) conditions: Conditions,
+    pub(super) mode: ModeSpec,
+    pub(super) is_tuned: bool,
+    pub(super) is_baseline: bool,
+    /// The flag of `--vary`, and its value.
+    varied: Option<(String, String)>,
+}
+
+impl Candidate {
+    /// The candidate in messages.
+    pub(super) fn label(&self, lr: Option<f64>) -> String {
+        let lr = lr.map(|lr| format!(" at lr {lr}")).unwrap_or_default();
+        let varied =
+            self.varied.as_ref().map(|(flag, value)| format!(", {flag}={value}")).unwrap_or_default();
+        format!("{}{lr}{varied}", self.name)
+    }
+
+    /// The directory of one run, within that of the comparison.
+    fn directory(&self, lr: Option<f64>, seed: u64) -> PathBuf {
+        let (parent, name) = match self.conditions.workload.script() {
+            Some(_) if self.is_baseline => (RUNS, "alone"),
+            None if self.is_baseline => ("baselines", "pooled"),
+            _ => (RUNS, self.name.as_str()),
+        };
+        let lr =
+            lr.filter(|_| !self.is_baseline || self.is_tuned).map(|lr| format!("-{lr}")).unwrap_or_default();
+        // If the sweep does not affect the mode, its runs serve for all values.
+        let varied = self
+            .varied
+            .as_ref()
+            .filter(|(flag, _)| flag == "rounds" || self.conditions.inherits(self.mode, flag));
+        let varied = varied.map(|(flag, value)| format!("-{flag}-{value}")).unwrap_or_default();
+        PathBuf::from(parent).join(file_name(&format!("{name}{lr}-{seed}{varied}")))
+    }
 }
 
 impl Setup {
@@ -57,6 +109,7 @@ impl Setup {
             groups.push(Group { sweep_value, conditions, examples: 0, clients: 0, is_hashed: false });
         }
         check_tuning(&flags, given, &groups)?;
+        check_script_flags(&flags, given)?;
         let mut metric = flags.training.optimization.metric.clone();
         for group in groups.iter_mut().filter(|group| group.conditions.workload.script().is_none()) {
             let planned = group.conditions.resolve_budget()?;
@@ -79,7 +132,8 @@ impl Setup {
         };
         name.extend(flags.vary.iter().map(|vary| format!("-by-{}", vary.flag)));
         let out = flags.out.clone().unwrap_or_else(|| PathBuf::from(RUNS).join(file_name(&name)));
-        Ok(Self { flags, out, metric, groups, cluster: None })
+        let candidates = candidates(&flags, &groups);
+        Ok(Self { flags, out, candidates, metric, groups, cluster: None })
     }
 
     /// Moves all runs to these hosts, after checking that each fits.
@@ -108,49 +162,77 @@ impl Setup {
         self.flags.vary.as_ref().map(|vary| Sweep { flag: vary.flag.clone(), values: vary.values.clone() })
     }
 
-    pub(super) fn has_baselines(&self) -> bool {
-        !self.flags.no_baselines && self.flags.vary.is_none()
+    pub(super) fn is_script(&self) -> bool {
+        self.groups[0].conditions.workload.script().is_some()
     }
 
-    /// The run of `config` with one seed, in a subdirectory of the output directory. `name` omits the seed.
+    /// The baseline of a built-in model is not a row, and has only the first seed.
+    pub(super) fn seeds_of(&self, candidate: &Candidate) -> Vec<u64> {
+        let seeds = self.seeds();
+        if candidate.is_baseline && !self.is_script() { seeds[..1].to_vec() } else { seeds }
+    }
+
+    /// The length of a trial, in the unit of [`Group::epochs`].
+    pub(super) fn trial_epochs(&self, group: &Group) -> f64 {
+        self.flags.grid_epochs.unwrap_or((group.epochs() / 4.0).max(group.epochs().min(1.0)))
+    }
+
+    pub(super) fn collection(&self) -> Collection {
+        Collection { out: self.out.clone(), paths: self.flags.collect.clone() }
+    }
+
+    /// One run of a candidate.
+    ///
+    /// # Errors
+    /// If a flag is invalid.
     pub(super) fn experiment(
         &self,
-        mut config: RunConfig,
-        parent: &str,
-        name: &RunName,
+        candidate: &Candidate,
+        lr: Option<f64>,
         seed: u64,
-    ) -> Experiment {
+    ) -> Outcome<Experiment> {
+        let mut config = candidate.conditions.config(candidate.mode, lr)?;
         config.settings.optimization.seed = seed;
+        config.is_alone = candidate.is_baseline && self.is_script();
         config.nodes = self.cluster.iter().flat_map(|cluster| cluster.nodes()).collect();
-        let directory = self.out.join(parent).join(file_name(&format!("{}-{seed}{}", name.head, name.tail)));
-        Experiment {
-            directory,
+        Ok(Experiment {
+            directory: self.out.join(candidate.directory(lr, seed)),
+            adopted_as: None,
             config,
             stop_at: None,
             time_limit: self.flags.time_limit,
+            collection: self.collection(),
             cluster: self.cluster.clone(),
-        }
-    }
-
-    /// The name of a mode's runs. If the sweep does not affect the mode, its runs serve for all values.
-    pub(super) fn run_name(&self, group: &Group, mode: ModeSpec, lr: Option<f64>) -> RunName {
-        let varied = self.flags.vary.as_ref().zip(group.sweep_value.as_ref());
-        let is_affected = |flag: &str| flag == "rounds" || group.conditions.inherits(mode, flag);
-        let tail = varied
-            .filter(|(vary, _)| is_affected(&vary.flag))
-            .map(|(vary, value)| format!("-{}-{value}", vary.flag));
-        RunName {
-            head: lr.map_or(mode.to_string(), |lr| format!("{mode}-{lr}")),
-            tail: tail.unwrap_or_default(),
-        }
+        })
     }
 }
 
-/// The parts of a run directory's name before and after the seed.
-#[derive(Clone, Debug, Default)]
-pub(super) struct RunName {
-    pub(super) head: String,
-    pub(super) tail: String,
+fn candidates(flags: &CompareFlags, groups: &[Group]) -> Vec<Candidate> {
+    let mut all = Vec::new();
+    for (group, Group { conditions, sweep_value, .. }) in groups.iter().enumerate() {
+        all.extend(conditions.modes().iter().map(|&mode| Candidate {
+            name: mode.to_string(),
+            group,
+            conditions: conditions.clone(),
+            mode,
+            is_tuned: conditions.is_tuned(mode),
+            is_baseline: false,
+            varied: flags.vary.as_ref().map(|vary| vary.flag.clone()).zip(sweep_value.clone()),
+        }));
+    }
+    let Group { conditions, clients, .. } = &groups[0];
+    let is_data_parallel = conditions.modes().iter().any(|mode| !mode.name.is_federated());
+    let (name, conditions) = match conditions.workload.script() {
+        _ if flags.no_baselines || flags.vary.is_some() => return all,
+        None => ("one worker on the pooled data", conditions.pooled(*clients)),
+        Some(_) if is_data_parallel && flags.training.cluster.workers > 1 => {
+            (SINGLE_WORKER, conditions.single_worker())
+        }
+        Some(_) => return all,
+    };
+    let (name, mode, is_tuned) = (name.to_owned(), ModeSpec::SYNC, all.iter().any(|it| it.is_tuned));
+    all.push(Candidate { name, group: 0, conditions, mode, is_tuned, is_baseline: true, varied: None });
+    all
 }
 
 fn file_name(text: &str) -> String {
@@ -178,6 +260,23 @@ fn check_tuning(flags: &CompareFlags, given: &Given, groups: &[Group]) -> Outcom
     }
     if flags.grid_epochs.is_some_and(|epochs| !(epochs > 0.0 && epochs.is_finite())) {
         return Err(Failure::usage("`--grid-epochs` must be above 0"));
+    }
+    Ok(())
+}
+
+fn check_script_flags(flags: &CompareFlags, given: &Given) -> Outcome<()> {
+    if flags.training.command.is_empty()
+        && let Some(flag) = ["metric-pattern", "collect"].into_iter().find(|flag| given.has(flag))
+    {
+        return Err(
+            Failure::usage(format!("`--{flag}` requires a script")).with_hint("add its command after `--`")
+        );
+    }
+    if flags.metric_pattern.as_ref().is_some_and(|pattern| !pattern.has_names()) && !given.has("metric") {
+        return Err(Failure::usage("`--metric-pattern` requires `--metric`, which says what the number is")
+            .with_hint(
+                "add `--metric loss` or `--metric accuracy`, or name the group, as in '(?<loss>[0-9.]+)'",
+            ));
     }
     Ok(())
 }

@@ -10,7 +10,7 @@ use windlass_common::records::Summary;
 use windlass_common::schedule::ScheduleShape;
 
 use super::setup::Setup;
-use super::{baselines, rows, tuning};
+use super::{rows, tuning};
 use crate::args::{self, Command};
 use crate::config::RunConfig;
 use crate::config::budget::planned_examples;
@@ -88,9 +88,14 @@ impl Data {
     }
 }
 
+/// The run of each row with the first seed, and that of the baseline.
+fn with_baseline(setup: &Setup) -> Vec<Experiment> {
+    let rows = rows::plan(setup, Vec::new()).unwrap();
+    rows.iter().map(|row| setup.experiment(row.candidate, row.lr, setup.seeds()[0]).unwrap()).collect()
+}
+
 fn runs(setup: &Setup) -> Vec<Experiment> {
-    let rows = setup.groups.iter().flat_map(|group| rows::plan(setup, group, &[]).unwrap());
-    rows.map(|row| setup.experiment(row.config, "runs", &row.name, setup.seeds()[0])).collect()
+    with_baseline(setup).into_iter().filter(|run| run.directory.starts_with(setup.out.join("runs"))).collect()
 }
 
 fn plan(experiment: &Experiment) -> Plan {
@@ -106,13 +111,10 @@ fn lr(plan: &Plan) -> f64 {
 
 /// Everything that a comparison would run and report.
 fn everything(setup: &Setup) -> String {
-    let mut experiments = runs(setup);
-    experiments.extend(baselines::pooled(setup).unwrap());
-    for group in &setup.groups {
-        for &mode in group.conditions.modes().iter().filter(|&&mode| group.conditions.is_tuned(mode)) {
-            let grid = tuning::grid(setup, group, mode).unwrap();
-            experiments.extend(grid.into_iter().map(|lr| tuning::trial(setup, group, mode, lr).unwrap()));
-        }
+    let mut experiments = with_baseline(setup);
+    for candidate in setup.candidates.iter().filter(|candidate| candidate.is_tuned) {
+        let grid = tuning::grid(setup, candidate).unwrap();
+        experiments.extend(grid.into_iter().map(|lr| tuning::trial(setup, candidate, lr).unwrap()));
     }
     let describe =
         |run: &Experiment| format!("{:?} {:?} {}", run.directory, run.time_limit, plan(run).to_text());
@@ -220,7 +222,9 @@ const COMPARISON_FLAGS: [(&str, &str, &str); 14] = [
     ("sync-every", "5", "--modes diloco -- script"),
 ];
 /// The flags that `compare` never takes for a dense model, with a part of the error.
-const REJECTED_FLAGS: [(&str, &str, &str); 13] = [
+const REJECTED_FLAGS: [(&str, &str, &str); 15] = [
+    ("metric-pattern", "(1)", "requires a script"),
+    ("collect", "file", "requires a script"),
     ("nproc-per-worker", "2", "requires a script"),
     ("mode", "sync", "`--modes`"),
     ("staleness", "2", "ssp:4"),
@@ -311,6 +315,7 @@ fn flags_that_would_have_no_effect_or_an_unfair_one_are_rejected() {
         ("--modes sync,async --vary lr=0.1,0.2 --mode-lrs sync=0.3", "sync has its own value"),
         ("--modes sync,async --lr 0.1 -- script", "cannot be used with a script"),
         ("--lr 0.1 -- script", "`--server-lr`"),
+        ("--metric-pattern (1) -- script", "requires `--metric`"),
         ("--partition own -- script", "`--partition own`"),
         ("--modes diloco --lr auto -- script", "put {lr} in"),
         ("--modes sync,diloco:5 --sync-every 9 -- script", "applies to none of the modes"),
@@ -332,7 +337,7 @@ fn all_modes_and_the_baseline_have_one_budget() {
         ("--epochs 4 --client-dropout 0.5", None),
     ] {
         let setup = data.setup(&format!("--modes sync,async,fedavg,fedbuff --batch-size 8 {flags}")).unwrap();
-        let experiments = runs(&setup).into_iter().chain(baselines::pooled(&setup).unwrap());
+        let experiments = with_baseline(&setup).into_iter();
         let budgets = BTreeSet::from_iter(experiments.map(|run| planned_examples(&plan(&run))));
         assert!(
             budgets.len() == 1 && examples.is_none_or(|_| budgets.contains(&examples)),
@@ -402,8 +407,7 @@ fn only_the_trials_are_evaluated_on_the_validation_set() {
     let data = Data::new();
     for (flags, held_out) in [("", EXAMPLES / 5), ("--validation 100", 100)] {
         let setup = data.setup(&format!("--modes fedavg --lr auto {flags}")).unwrap();
-        let group = &setup.groups[0];
-        let trial = plan(&tuning::trial(&setup, group, group.conditions.modes()[0], 0.1).unwrap());
+        let trial = plan(&tuning::trial(&setup, &setup.candidates[0], 0.1).unwrap());
         assert_eq!((trial.data.validation, trial.training.passes), (held_out, 2.0));
         assert_eq!(plan(&runs(&setup)[0]).data.validation, 0);
     }
@@ -439,6 +443,29 @@ fn a_script_is_compared_with_fedavg_and_with_one_worker_on_all_the_data() {
     );
 }
 
+#[test]
+fn rounds_of_a_script_can_be_set_in_steps_and_its_baseline_has_no_network() {
+    let data = Data::new();
+    let has_interval = |flags: &str| {
+        Vec::from_iter(
+            data.plans(&format!("{flags} -- script")).iter().map(|plan| plan.training.interval.is_some()),
+        )
+    };
+    assert_eq!(has_interval("--modes async,fedavg --sync-every 4"), [false, true, false]);
+    assert_eq!(has_interval("--modes diloco,fedavg --sync-every 4"), [true, false, false]);
+    assert_eq!(has_interval("--modes diloco,fedavg --set fedavg:sync-every=4"), [true, true, false]);
+    let plans = data.plans("--modes sync --link-rate 1mbit -- script");
+    assert_eq!(
+        Vec::from_iter(plans.iter().map(|plan| plan.heterogeneity.link_rate.is_some())),
+        [true, false]
+    );
+}
+
+#[test]
+fn there_is_no_time_limit_by_default() {
+    assert_eq!(runs(&Data::new().setup("--modes sync").unwrap())[0].time_limit, None);
+}
+
 mod ci {
     use super::*;
 
@@ -458,8 +485,8 @@ mod ci {
                 if data.train_accepts(&format!("--mode {mode} {alone} {clients}")) {
                     changed += 1;
                     assert_ne!(*before, after, "--{flag} in {mode}");
-                    let [before, after] =
-                        [before, &after].map(|plan| (plan.seed, settings::of_run(plan, &Summary::default())));
+                    let [before, after] = [before, &after]
+                        .map(|plan| (plan.seed, settings::of_run(plan, &Summary::default(), None)));
                     assert_ne!(before, after, "--{flag} is not reported in {mode}");
                 }
             }

@@ -1,39 +1,41 @@
-//! Tunes each mode's learning rate on a grid, by the ranking metric on held-out examples.
+//! Tunes each row's learning rate, by the ranking metric on held-out examples.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
-use windlass_common::exit::Exit;
-use windlass_common::metric::{LOSS, Metric};
-use windlass_common::records::Metrics;
-use windlass_report::{LearningRateChoice, LearningRateSearch, Outcome as RunStatus};
+use windlass_common::metric::{ACCURACY, LOSS, Metric};
+use windlass_report::{LearningRateChoice, LearningRateSearch, Outcome as RunStatus, find_crossing};
 
-use super::rows::{TunedLr, describe_result};
-use super::setup::{Group, Setup};
-use crate::args::ModeSpec;
+use super::countdown::Kind;
+use super::runner::Runner;
+use super::search::{self, DECADE, HALF, Score, Search, Start, THIRD, Trial, shifted};
+use super::setup::{Candidate, Setup};
+use crate::args::ModeName;
 use crate::error::Outcome;
 use crate::launcher::experiment::Experiment;
-use crate::launcher::signals::Interrupts;
-use crate::reporting::RunRecord;
-use crate::ui::remark;
+use crate::reporting::{Run, RunRecord, VALIDATION_PREFIX};
 
 /// By default, one in this many training examples is held out, up to a limit.
 const VALIDATION_PARTS: u64 = 5;
 const VALIDATION_MAX: u64 = 5_000;
 /// The limit for models with hashed features, whose data often has few positives.
 const HASHED_VALIDATION_MAX: u64 = 50_000;
-/// The ratio between neighbors on the default grid: a third of a decade (McMahan et al. 2017, section 3).
-const RATIO: f64 = 2.154_434_690_031_884;
-/// The same for a script, whose optimizer is unknown, in such steps.
-const DECADE: i32 = 3;
-/// The prefix of the metrics with which a script reports on its validation set.
-const VALIDATION_PREFIX: &str = "val_";
-/// How many times a grid may be extended.
-const EXTENSIONS_MAX: usize = 3;
+/// The usual number of trials of a search that starts from a neighbor.
+const TRIALS_FROM_NEIGHBOR: usize = 4;
+
+/// The result of a row's search.
+pub(super) struct Tuned {
+    pub(super) lr: f64,
+    /// `None` if no trial has a result.
+    pub(super) tuning: Option<LearningRateSearch>,
+    /// The trial of a script, which is also its run with the first seed.
+    pub(super) run: Option<Run>,
+    score: Option<Score>,
+}
 
 /// All trials of a comparison so far.
 #[derive(Default)]
-pub(super) struct Search {
+pub(super) struct Tuner {
     lrs: Vec<f64>,
     validation_examples: u64,
     /// The trials that count toward the cost. In a sweep, one may serve several values.
@@ -45,38 +47,60 @@ pub(super) struct Search {
     script_metric: Option<(String, bool)>,
 }
 
-/// A learning rate, with the validation metric and loss that it gave unless its run failed. One of the two is NaN
-/// if a script does not report it.
-type Trial = (f64, Option<(f64, f64)>);
+/// The tuned candidates in the order of their searches, each with the one whose result it starts from. Neither depends on
+/// the order of `--modes`, and no mode with reproducible results starts from one without.
+fn schedule(setup: &Setup) -> Vec<(usize, Option<usize>)> {
+    let all = &setup.candidates;
+    let mut order = Vec::from_iter((0..all.len()).filter(|&index| all[index].is_tuned));
+    order.sort_by_key(|&index| {
+        let Candidate { group, is_baseline, mode, .. } = all[index];
+        let is_exact = mode.name == ModeName::Sync && mode.parameter.is_none();
+        (group, is_baseline, !is_exact, mode.name != ModeName::Fedavg, mode.to_string())
+    });
+    let neighbor = |position: usize| {
+        let (own, earlier) = (&all[order[position]], &order[..position]);
+        let at_previous_value = earlier.iter().rfind(|&&other| all[other].name == own.name);
+        // The modes of a built-in model can have different optimizers.
+        at_previous_value.or(earlier.first().filter(|_| setup.is_script())).copied()
+    };
+    (0..order.len()).map(|at| (order[at], neighbor(at).filter(|_| setup.flags.grid.is_empty()))).collect()
+}
 
-impl Search {
-    /// Tunes the modes of a group that have `--lr auto`. A mode whose trials all fail stays untuned.
-    pub(super) async fn tune(
-        &mut self,
-        setup: &Setup,
-        group: &Group,
-        interrupts: &mut Interrupts,
-    ) -> Outcome<Vec<TunedLr>> {
-        let mut tuned = Vec::new();
-        for &mode in group.conditions.modes().iter().filter(|&&mode| group.conditions.is_tuned(mode)) {
-            let trials = self.search(setup, group, mode, interrupts).await?;
-            self.lrs.extend(trials.iter().map(|(lr, _)| lr));
-            match trials[best_index(&setup.metric, &trials)] {
-                (lr, Some(_)) => {
-                    let trials = trials
-                        .iter()
-                        .map(|(lr, result)| (*lr, result.map(|(value, _)| value).filter(|it| !it.is_nan())))
-                        .collect();
-                    tuned.push(TunedLr {
-                        mode,
-                        lr,
-                        tuning: LearningRateSearch { metric: setup.metric.clone(), trials },
-                    });
-                }
-                (_, None) => self
-                    .warnings
-                    .push(format!("Every trial of {mode} failed, so it has the default learning rate.")),
-            }
+/// The number of trials that all searches usually take.
+pub(super) fn expected_trials(setup: &Setup) -> usize {
+    schedule(setup).iter().map(|(_, neighbor)| usual_trials(setup, neighbor.is_some())).sum()
+}
+
+fn usual_trials(setup: &Setup, has_neighbor: bool) -> usize {
+    match setup.flags.grid.len() {
+        _ if has_neighbor => TRIALS_FROM_NEIGHBOR,
+        // The default grids are usually extended once, and a script's is then refined.
+        0 => 5 + usize::from(setup.is_script()),
+        given => given,
+    }
+}
+
+impl Tuner {
+    /// Returns the result for each candidate that has `--lr auto`.
+    pub(super) async fn tune(&mut self, runner: &mut Runner<'_>) -> Outcome<Vec<Option<Tuned>>> {
+        let setup = runner.setup;
+        let mut tuned = Vec::from_iter(setup.candidates.iter().map(|_| None::<Tuned>));
+        for (index, neighbor) in schedule(setup) {
+            let candidate = &setup.candidates[index];
+            let is_coarse = setup.is_script() && setup.flags.grid.is_empty();
+            let search = match neighbor.and_then(|other| tuned[other].as_ref()) {
+                Some(&Tuned { lr, score: Some(Score { metric, .. }), .. }) => Search {
+                    start: Start::Neighbor { lr, metric },
+                    step: if is_coarse { HALF } else { THIRD },
+                },
+                _ => Search {
+                    start: Start::Grid(grid(setup, candidate)?),
+                    step: if is_coarse { DECADE } else { THIRD },
+                },
+            };
+            runner.countdown.begin_search(usual_trials(setup, neighbor.is_some()));
+            tuned[index] = Some(self.search(candidate, &search, runner).await?);
+            runner.countdown.end_search();
         }
         Ok(tuned)
     }
@@ -97,192 +121,147 @@ impl Search {
     pub(super) fn into_warnings(mut self) -> Vec<String> {
         if let Some((name, false)) = self.script_metric {
             let plain = name.trim_start_matches(VALIDATION_PREFIX);
+            // A logged `loss` would be taken for the training loss.
+            let prefix = if name == plain { "" } else { "test_" };
             self.warnings.push(format!(
                 "The learning rates were chosen by the same {name} that is reported, which flatters every mode. To tune \
-                 on separate data, have the script report both {VALIDATION_PREFIX}{plain} and {plain}."
+                 on separate data, have the script report both {VALIDATION_PREFIX}{plain} and {prefix}{plain}."
             ));
         }
         self.warnings
     }
 
-    /// Tries the grid, and extends it while the best learning rate is at one of its ends. A grid of decades is then
-    /// refined around the best one.
     async fn search(
         &mut self,
-        setup: &Setup,
-        group: &Group,
-        mode: ModeSpec,
-        interrupts: &mut Interrupts,
-    ) -> Outcome<Vec<Trial>> {
-        let mut trials = Vec::<Trial>::new();
-        let mut try_all = async |lrs: Vec<f64>, trials: &mut Vec<Trial>| {
-            for lr in lrs {
-                let result = self.run(&trial(setup, group, mode, lr)?, interrupts).await?;
-                let outcome = match result {
-                    Some((value, loss)) => describe_result(&setup.metric, value, loss),
-                    None => "no result".into(),
-                };
-                let value = group.sweep_value.iter().fold(String::new(), |_, value| format!(" at {value}"));
-                remark(&format!("tuning {mode}{value}: lr {lr} gives {outcome}"));
-                trials.push((lr, result));
-            }
-            trials.sort_by(|a, b| a.0.total_cmp(&b.0));
-            Outcome::Ok(())
-        };
-        try_all(grid(setup, group, mode)?, &mut trials).await?;
-        let step = if is_by_decades(setup, group) { DECADE } else { 1 };
-        for _ in 0..EXTENSIONS_MAX {
-            let (best, last) = (best_index(&setup.metric, &trials), trials.len() - 1);
-            let ends = [(0, -step), (last, step)].into_iter().filter(|(end, _)| *end == best);
-            try_all(ends.map(|(end, step)| neighbor(trials[end].0, step)).collect(), &mut trials).await?;
-        }
-        if let (DECADE, (best, Some(_))) = (step, trials[best_index(&setup.metric, &trials)]) {
-            try_all([-0.5, 0.5].map(|decades| rounded(best * 10_f64.powf(decades))).into(), &mut trials)
+        candidate: &Candidate,
+        search: &Search,
+        runner: &mut Runner<'_>,
+    ) -> Outcome<Tuned> {
+        let (setup, mut runs, mut trials) = (runner.setup, Vec::<Run>::new(), Vec::<Trial>::new());
+        let mut has_failed = false;
+        while let Some(lr) = search.next(&trials).filter(|_| !has_failed) {
+            let experiment = trial(setup, candidate, lr)?;
+            self.validation_examples = experiment.config.settings.data.validation;
+            let run = runner
+                .run(&experiment, Kind::Trial, &format!("tuning {}", candidate.label(Some(lr))))
                 .await?;
+            // Any other failure would recur with every learning rate.
+            has_failed = !matches!(
+                run.record().map(|it| &it.status),
+                Some(RunStatus::Completed | RunStatus::Diverged { .. })
+            );
+            run.record().into_iter().for_each(|record| self.add_cost(record));
+            runs.push(run);
+            trials.push((lr, None));
+            // This can change the earlier results.
+            RunRecord::agree_on_percent(runs.iter_mut().filter_map(Run::record_mut).collect());
+            for (trial, run) in trials.iter_mut().zip(&runs) {
+                trial.1 = run.record().and_then(|record| self.score(setup, record));
+            }
         }
-        Ok(trials)
+        self.lrs.extend(trials.iter().map(|(lr, _)| lr));
+        let (best, last, row) = (search::best(&trials), trials.len() - 1, candidate.label(None));
+        let (mut lr, score) = trials[best.unwrap_or(last)];
+        if best.is_some() && has_failed {
+            self.warnings.push(format!(
+                "The search for {row} ended early, because its trial at lr {} failed or timed out. Fix that, or choose \
+                 other learning rates with `--grid`.",
+                trials[last].0
+            ));
+        } else if best.is_none() && !setup.is_script() {
+            self.warnings.push(format!("Every trial of {row} failed, so it has the default learning rate."));
+            lr = candidate.conditions.untuned_lr(candidate.mode)?.unwrap_or(lr);
+        }
+        let run = runs.swap_remove(best.unwrap_or(last));
+        let tuning = best.map(|_| {
+            let is_by_loss =
+                self.script_metric.as_ref().is_some_and(|(name, _)| !name.ends_with(&setup.metric.name));
+            let metric = if is_by_loss { Metric::standard(LOSS) } else { setup.metric.clone() };
+            trials.sort_by(|a, b| a.0.total_cmp(&b.0));
+            let value = |&(lr, score): &Trial| (lr, score.map(|score| metric.oriented(score.metric)));
+            LearningRateSearch { trials: trials.iter().map(value).collect(), metric }
+        });
+        Ok(Tuned { lr, tuning, run: setup.is_script().then_some(run), score })
     }
 
-    async fn run(&mut self, trial: &Experiment, interrupts: &mut Interrupts) -> Outcome<Option<(f64, f64)>> {
-        self.validation_examples = trial.config.settings.data.validation;
-        let ended = match trial.run(interrupts).await {
-            // A script that has run before may not support this mode or this learning rate.
-            Err(failure) if failure.exit == Exit::Run && self.script_metric.is_some() => return Ok(None),
-            ended => ended?,
-        };
-        let record = RunRecord::read(&ended.directory)?;
-        if let (Some(end), true) =
-            (record.result(None, None).at_end, self.directories.insert(ended.directory))
+    fn add_cost(&mut self, record: &RunRecord) {
+        if let Some(end) = record.result(None, None).at_end
+            && self.directories.insert(record.directory.clone())
         {
             self.examples += end.gradient_evaluations;
             self.seconds += end.seconds;
         }
-        let Some(metrics) = record.final_metrics().filter(|_| ended.status == RunStatus::Completed) else {
-            return Ok(None);
+    }
+
+    /// The result of a trial, unless it has diverged or failed.
+    fn score(&mut self, setup: &Setup, record: &RunRecord) -> Option<Score> {
+        let last = record.final_metrics()?;
+        let [metric, loss] = match setup.is_script() {
+            true => self.metrics_of_script(record)?,
+            false => last.loss.map(|_| [setup.metric.clone(), Metric::standard(LOSS)])?,
         };
-        let is_script = trial.config.script_lr.is_some();
-        let metric = record.plan.ranking_metric();
-        // Without `--metric`, a script need not report an accuracy.
-        let may_use_loss = is_script && record.plan.metric.is_none();
-        let pair = match is_script {
-            true => self.of_script(&metric, metrics, may_use_loss, record.has_logged_metrics()),
-            false => [metric.value_in(metrics), metrics.loss],
-        };
-        let is_valid = pair.iter().flatten().all(|it| it.is_finite())
-            && can_choose(pair, may_use_loss)
-            && (is_script || metrics.loss.is_some());
-        Ok(is_valid.then(|| pair.map(|it| it.unwrap_or(f64::NAN)).into()))
+        // Only the reported accuracy has been converted to a fraction.
+        let is_percent =
+            record.is_in_percent && metric.name.strip_prefix(VALIDATION_PREFIX) == Some(ACCURACY);
+        let scale = if is_percent { 100.0 } else { 1.0 };
+        let (value, loss) = (metric.value_in(last)? / scale, loss.value_in(last));
+        // Within a mode, the examples stand for the time, and do not depend on the load of the machine.
+        let target =
+            setup.flags.target.filter(|_| setup.is_script() && metric.name.ends_with(&setup.metric.name));
+        let crossing = target
+            .and_then(|target| find_crossing(&record.result(None, None).curve, &metric, target * scale));
+        (value.is_finite() && loss.is_none_or(f64::is_finite)).then(|| Score {
+            speed: crossing.map(|crossing| -crossing.cost.gradient_evaluations),
+            metric: metric.oriented(value),
+            fit: loss.map(|loss| -loss),
+        })
     }
 
     /// The metric and the loss on a script's validation set, or else those that the report shows.
-    fn of_script(
-        &mut self,
-        metric: &Metric,
-        metrics: &Metrics,
-        may_use_loss: bool,
-        is_logged: bool,
-    ) -> [Option<f64>; 2] {
-        let names = [metric.name.as_str(), LOSS];
-        let on_validation = |name: &str| metrics.metrics.get(&format!("{VALIDATION_PREFIX}{name}")).copied();
-        let (validation, reported) = (names.map(on_validation), [metric.value_in(metrics), metrics.loss]);
-        let has_validation = can_choose(validation, may_use_loss);
-        let (pair, prefix) = if has_validation { (validation, VALIDATION_PREFIX) } else { (reported, "") };
-        // A script that logs only validation metrics is also reported by them.
-        let shown = usize::from(reported[0].is_none());
-        let is_separate = has_validation && (!is_logged || reported[shown] != validation[shown]);
-        let was_separate = self.script_metric.as_ref().is_some_and(|(_, is_separate)| *is_separate);
-        let name = names[usize::from(may_use_loss && pair[0].is_none())];
-        self.script_metric = Some((format!("{prefix}{name}"), is_separate || was_separate));
-        pair
+    fn metrics_of_script(&mut self, record: &RunRecord) -> Option<[Metric; 2]> {
+        let (last, shown) = (record.final_metrics()?, [record.shown_metric(), Metric::standard(LOSS)]);
+        let [metric, loss] =
+            shown.clone().map(|it| Metric { name: format!("{VALIDATION_PREFIX}{}", it.name), ..it });
+        // Without `--metric`, a script need not validate its accuracy.
+        let choices = [Some(metric), record.plan.metric.is_none().then(|| loss.clone())];
+        let on_validation = choices.into_iter().flatten().find(|it| it.value_in(last).is_some());
+        let is_separate = on_validation.is_some() && !record.reports_validation();
+        let chosen = on_validation.map_or(shown, |metric| [metric, loss]);
+        self.script_metric = Some((chosen[0].name.clone(), is_separate));
+        Some(chosen)
     }
 }
 
-/// Whether a value of the metric and a loss are enough to choose a learning rate.
-fn can_choose([value, loss]: [Option<f64>; 2], may_use_loss: bool) -> bool {
-    value.is_some() || may_use_loss && loss.is_some()
-}
-
-fn is_by_decades(setup: &Setup, group: &Group) -> bool {
-    group.conditions.has_lr_placeholder() && setup.flags.grid.is_empty()
-}
-
-/// The learning rates that are tried first.
-pub(super) fn grid(setup: &Setup, group: &Group, mode: ModeSpec) -> Outcome<Vec<f64>> {
-    Ok(match group.conditions.untuned_lr(mode)? {
-        Some(lr) if is_by_decades(setup, group) => {
-            (-1..=1).map(|steps| neighbor(lr, DECADE * steps)).collect()
-        }
-        Some(lr) if setup.flags.grid.is_empty() => (-1..=2).map(|steps| neighbor(lr, steps)).collect(),
-        _ => sorted(setup.flags.grid.clone()),
+/// The learning rates that are tried first, if no similar row has been tuned.
+pub(super) fn grid(setup: &Setup, candidate: &Candidate) -> Outcome<Vec<f64>> {
+    Ok(match candidate.conditions.untuned_lr(candidate.mode)?.filter(|_| setup.flags.grid.is_empty()) {
+        Some(lr) if setup.is_script() => [-DECADE, 0.0, DECADE].map(|decades| shifted(lr, decades)).into(),
+        Some(lr) => (-1..=2).map(|steps| shifted(lr, THIRD * f64::from(steps))).collect(),
+        None => sorted(setup.flags.grid.clone()),
     })
 }
 
-/// A shorter run of a mode with the first seed, whose final model is evaluated on the validation set.
-pub(super) fn trial(setup: &Setup, group: &Group, mode: ModeSpec, lr: f64) -> Outcome<Experiment> {
-    let mut config = group.conditions.config(mode, Some(lr))?;
-    let experiment =
-        |config| setup.experiment(config, "rates", &setup.run_name(group, mode, Some(lr)), setup.seeds()[0]);
-    if config.script_lr.is_some() {
+/// A run with the first seed. That of a built-in model is shorter, and is evaluated on a validation set.
+pub(super) fn trial(setup: &Setup, candidate: &Candidate, lr: f64) -> Outcome<Experiment> {
+    let mut run = setup.experiment(candidate, Some(lr), setup.seeds()[0])?;
+    let directory = setup.out.join("rates").join(run.directory.file_name().unwrap_or_default());
+    if setup.is_script() {
         // Only the script could shorten its run, or hold out examples.
-        return Ok(experiment(config));
+        return Ok(Experiment { directory, adopted_as: Some(run.directory), ..run });
     }
-    let epochs = config.budget.take().map_or(1.0, |budget| budget.examples as f64 / group.examples as f64);
-    let settings = &mut config.settings;
+    let (group, settings) = (&setup.groups[candidate.group], &mut run.config.settings);
     let held_out_max = if group.is_hashed { HASHED_VALIDATION_MAX } else { VALIDATION_MAX };
     let held_out = (group.examples / VALIDATION_PARTS).clamp(1, held_out_max);
     settings.data.validation = group.conditions.validation.unwrap_or(held_out);
     settings.federated.rounds = None;
-    settings.optimization.epochs =
-        Some(setup.flags.grid_epochs.unwrap_or((epochs / 4.0).max(epochs.min(1.0))));
+    settings.optimization.epochs = Some(setup.trial_epochs(group));
     settings.optimization.evaluate_every = Some(windlass_common::plan::EVALUATE_NEVER);
-    Ok(experiment(config))
+    run.config.budget = None;
+    Ok(Experiment { directory, ..run })
 }
 
 fn sorted(mut lrs: Vec<f64>) -> Vec<f64> {
     lrs.sort_by(f64::total_cmp);
     lrs.dedup();
     lrs
-}
-
-/// The best value wins. Small validation sets often tie, and then the lowest loss wins.
-fn best_index(metric: &Metric, trials: &[Trial]) -> usize {
-    let rank = |index: usize| {
-        trials[index].1.map(|(value, loss)| [metric.oriented(value), -loss].map(|it| it.max(f64::MIN)))
-    };
-    (1..trials.len()).fold(0, |best, index| if rank(index) > rank(best) { index } else { best })
-}
-
-/// The learning rate so many thirds of a decade away, rounded to three digits so that directory names stay readable. The
-/// series 0.1, 0.215, 0.464, 1 continues without rounding drift.
-fn neighbor(lr: f64, steps: i32) -> f64 {
-    let in_series = 10_f64.powf((3.0 * lr.log10()).round() / 3.0);
-    let exact = RATIO.powi(steps) * if (in_series / lr - 1.0).abs() < 0.01 { in_series } else { lr };
-    rounded(exact)
-}
-
-fn rounded(lr: f64) -> f64 {
-    format!("{lr:.2e}").parse().unwrap_or(lr)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn accuracy_decides_and_loss_breaks_ties() {
-        assert_eq!(
-            best_index(&Metric::default(), &[(0.1, Some((0.9, 0.1))), (0.2, Some((0.95, 0.2))), (0.4, None)]),
-            1
-        );
-        assert_eq!(
-            best_index(&Metric::default(), &[(0.1, None), (0.2, Some((0.9, 0.3))), (0.4, Some((0.9, 0.2)))]),
-            2
-        );
-    }
-
-    #[test]
-    fn the_grid_is_extended_by_a_third_of_a_decade() {
-        assert_eq!([0.1, 0.215, 0.464, 0.05].map(|lr| neighbor(lr, 1)), [0.215, 0.464, 1.0, 0.108]);
-        assert_eq!(neighbor(0.0464, -1), 0.0215);
-    }
 }

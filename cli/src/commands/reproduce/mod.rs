@@ -97,7 +97,9 @@ fn experiment(flags: &ReproduceFlags, row: &Row, lr: f64, seed: u64) -> Outcome<
         directory: flags.out.join(format!("{}-rate-{lr}-seed-{seed}", row.directory_name())),
         config: RunConfig::without_checkpoints(Workload::BuiltIn, settings, Given::default()),
         stop_at: Some(row.target),
-        time_limit: TIME_LIMIT,
+        time_limit: Some(TIME_LIMIT),
+        adopted_as: None,
+        collection: Default::default(),
     })
 }
 

@@ -92,6 +92,7 @@ impl Workspace {
                 }
                 run_dir::create(&path)?;
             }
+            Message::Collect(collection, step) => collection.take(&step)?,
             Message::Produces(directory) => self.results.push(directory),
             Message::Wanted { paths, .. } => {
                 files::send(&paths, &self.controller).await?;

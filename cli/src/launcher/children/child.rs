@@ -20,6 +20,7 @@ use super::rule_output::RuleOutput;
 use super::tail::{Lines, Tail};
 use crate::error::{OrExit, Outcome};
 use crate::hosts::{self, LocalProcess, RemoteEvent, RemoteHost};
+use crate::run_dir::transcript::{Transcript, TranscriptWriter};
 
 /// How long output is still read after the process exits. It takes longer only if another process has inherited
 /// the pipes.
@@ -49,11 +50,13 @@ struct Log {
 struct Output {
     log: Arc<Mutex<Log>>,
     lines: Lines,
+    transcript: Option<TranscriptWriter>,
     first_line: Option<oneshot::Sender<String>>,
 }
 
 impl Output {
     fn add(&mut self, bytes: &[u8]) {
+        self.transcript.iter_mut().for_each(|transcript| transcript.add(bytes));
         let mut log = self.log.lock();
         // A full disk must not stop the run.
         let _ = log.file.write_all(bytes);
@@ -81,8 +84,12 @@ pub(super) fn start(
     let file = file.or_fail(Exit::System, format!("could not write the log {}", log.display()))?;
     let log = Arc::new(Mutex::new(Log { file, tail: Tail::default() }));
     let (first_sender, first_line) = oneshot::channel();
-    let output = |first_line| Output { log: Arc::clone(&log), lines: Lines::default(), first_line };
-    let (out, errors) = (output(Some(first_sender)), output(None));
+    let output = |first_line| {
+        let transcript = program.transcript.as_ref().map(Transcript::writer).transpose();
+        let transcript = transcript.or_fail(Exit::System, "could not store the script's output")?;
+        Outcome::Ok(Output { log: Arc::clone(&log), lines: Lines::default(), transcript, first_line })
+    };
+    let (out, errors) = (output(Some(first_sender))?, output(None)?);
     if let Some(host) = &program.host {
         return Ok((start_remote(role, program, host, [out, errors], exits), first_line));
     }

@@ -9,6 +9,7 @@ use rustix::process::Signal;
 use windlass_transport::Role;
 
 use crate::hosts::{RemoteHost, SignalScope};
+use crate::run_dir::transcript::Transcript;
 
 /// A program with its arguments.
 #[derive(Clone, Debug, Default)]
@@ -19,6 +20,8 @@ pub(crate) struct Program {
     pub(crate) environment: Vec<(OsString, OsString)>,
     /// Whether its output goes to the terminal as well as to its log.
     pub(crate) echoes_output: bool,
+    /// Where its lines are also stored with their times.
+    pub(crate) transcript: Option<Transcript>,
     /// The host that it runs on, if not this one.
     pub(crate) host: Option<RemoteHost>,
     /// The socket on which the launcher waits for a script.

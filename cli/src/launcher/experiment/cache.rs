@@ -1,6 +1,6 @@
 //! Finds the finished run of an experiment, or a directory for a new one. It never deletes a finished run.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -20,8 +20,10 @@ use crate::ui::remark;
 /// The file in a run directory that holds a [`Record`].
 const RECORD_FILE: &str = "outcome.json";
 
-/// Runs that an earlier format recorded are not reused, because their clock includes loading the data.
-const FORMAT: u32 = 2;
+/// Runs that an earlier format recorded are not reused, because their clock may include loading the data.
+const FORMAT: u32 = 3;
+/// For built-in models, the clock has been the same since this format.
+const BUILT_IN_FORMAT_MIN: u32 = 2;
 
 /// The hash of each file's content, by path.
 pub(super) type FileHashes = BTreeMap<String, String>;
@@ -35,13 +37,15 @@ pub(super) enum Key {
 }
 
 impl Key {
-    /// Extends a script's settings by its working directory, and by the files that its command names.
-    pub(super) fn for_script(settings: Value, command: &[OsString]) -> Self {
+    /// Extends a script's settings by its working directory, the files that its command names, and the paths of
+    /// `--collect`, without which it may have read the files of another run.
+    pub(super) fn for_script(settings: Value, command: &[OsString], collected: &[PathBuf]) -> Self {
         let values = command.iter().filter_map(|word| Some(word.to_str()?.split_once('=')?.1.into()));
         let files = hash_files(command.iter().map(PathBuf::from).chain(values));
-        let directory = std::env::current_dir().unwrap_or_default();
+        let directory = std::env::current_dir().unwrap_or_default().to_string_lossy().into_owned();
+        let collected = Vec::from_iter(collected.iter().map(|path| path.to_string_lossy()));
         Self::Script(
-            json!({ "settings": settings, "directory": directory.to_string_lossy(), "files": files }),
+            json!({ "settings": settings, "directory": directory, "files": files, "collect": collected }),
         )
     }
 }
@@ -65,14 +69,15 @@ struct Record {
 }
 
 impl Record {
-    fn is_reusable(&self, directory: &Path, key: &Key, time_limit: Duration) -> bool {
+    fn is_reusable(&self, directory: &Path, key: &Key, time_limit: Option<Duration>) -> bool {
         let is_final = match self.ended {
             RunStatus::Completed | RunStatus::Diverged { .. } => true,
-            RunStatus::TimedOut { after_s } => after_s >= time_limit.as_secs(),
+            RunStatus::TimedOut { after_s } => time_limit.is_some_and(|limit| after_s >= limit.as_secs()),
             RunStatus::Failed { .. } => false,
         };
+        let format_min = if matches!(key, Key::Plan(_)) { BUILT_IN_FORMAT_MIN } else { FORMAT };
         is_final
-            && self.format == FORMAT
+            && (format_min..=FORMAT).contains(&self.format)
             && hash_files(self.sources.keys().map(PathBuf::from)) == self.sources
             && match key {
                 Key::Plan(plan) => run_dir::read_plan(&directory.join(PLAN_FILE)).is_ok_and(|stored| {
@@ -84,37 +89,43 @@ impl Record {
     }
 }
 
-pub(super) enum Lookup {
-    Finished(PathBuf, RunStatus),
-    /// A directory that does not exist.
-    Free(PathBuf),
+/// The directories `base`, `base.2`, `base.3` and so on that exist, and the first that does not. There may be gaps,
+/// because the best trial of a search is moved.
+fn numbered(base: &Path) -> (Vec<PathBuf>, PathBuf) {
+    let nth = |number: u32| {
+        if number == 1 { base.to_owned() } else { base.with_added_extension(number.to_string()) }
+    };
+    let siblings = base.parent().and_then(|parent| fs::read_dir(parent).ok()).into_iter().flatten().flatten();
+    let numbers = siblings.filter_map(|entry| entry.path().extension()?.to_str()?.parse().ok());
+    let existing = BTreeSet::from_iter(numbers.chain([1])).into_iter().map(nth).filter(|path| path.exists());
+    (existing.collect(), (1..u32::MAX).map(nth).find(|path| !path.exists()).unwrap_or_default())
 }
 
-/// Looks for a matching run in `base`, `base.2`, `base.3` and so on. Failing that, it frees the first directory
-/// whose run left no result, or names the next one.
-pub(super) async fn look_up(
+/// Looks for a matching run in `base`, `base.2`, `base.3` and so on.
+pub(super) fn find(
     base: &Path,
     (key, hosts): (&Key, &Value),
-    time_limit: Duration,
-) -> Outcome<Lookup> {
-    let (mut directory, mut without_result) = (base.to_owned(), None);
-    for number in 2.. {
-        if !directory.exists() {
-            break;
+    time_limit: Option<Duration>,
+) -> Outcome<Option<(PathBuf, RunStatus)>> {
+    for directory in numbered(base).0 {
+        if let Some(record) = read_record(&directory)?
+            && record.hosts == *hosts
+            && record.is_reusable(&directory, key, time_limit)
+        {
+            return Ok(Some((directory, record.ended)));
         }
-        let has_result = match read_record(&directory)? {
-            Some(record) if record.hosts == *hosts && record.is_reusable(&directory, key, time_limit) => {
-                return Ok(Lookup::Finished(directory, record.ended));
-            }
-            Some(record) if !matches!(record.ended, RunStatus::Failed { .. }) => true,
-            _ => directory.join(MODEL_FILE).exists(),
-        };
-        if !has_result {
-            without_result.get_or_insert(directory);
-        }
-        directory = base.with_added_extension(number.to_string());
     }
-    let Some(directory) = without_result else { return Ok(Lookup::Free(directory)) };
+    Ok(None)
+}
+
+/// Frees the first of those directories whose run left no result, or names the next one.
+pub(super) async fn free_directory(base: &Path) -> Outcome<PathBuf> {
+    let lacks_result = |directory: &PathBuf| {
+        matches!(read_record(directory), Ok(None | Some(Record { ended: RunStatus::Failed { .. }, .. })))
+            && !directory.join(MODEL_FILE).exists()
+    };
+    let (existing, next) = numbered(base);
+    let Some(directory) = existing.into_iter().find(lacks_result) else { return Ok(next) };
     discovery::check_not_running(&directory).await?;
     if let Ok(plan) = read_plan(&directory.join(PLAN_FILE))
         && let Some(spent) = privacy::spent(&directory, &plan).filter(|spent| spent.releases > 0)
@@ -126,7 +137,7 @@ pub(super) async fn look_up(
     }
     fs::remove_dir_all(&directory)
         .or_fail(Exit::System, format!("could not remove {}", directory.display()))?;
-    Ok(Lookup::Free(directory))
+    Ok(directory)
 }
 
 /// Records how a run has ended.

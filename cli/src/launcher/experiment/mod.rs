@@ -14,11 +14,12 @@ use super::options::{LaunchOptions, Start};
 use super::prepare::prepare;
 use super::signals::Interrupts;
 use crate::config::RunConfig;
-use crate::error::{Failure, Outcome};
+use crate::error::{OrExit, Outcome};
 use crate::evaluation::evaluator::EvalTiming;
 use crate::hosts::Cluster;
-use crate::reporting::RunRecord;
-use cache::{Key, Lookup};
+use crate::run_dir;
+use crate::run_dir::script_files::{Collection, CollectionStep};
+use cache::Key;
 use modules::ImportedModules;
 
 /// How many times a worker that dies is restarted.
@@ -31,10 +32,13 @@ const CONNECT_TIMEOUT_S: u64 = 20;
 pub(crate) struct Experiment {
     /// The run directory. If it holds a finished run with other settings, a number is appended.
     pub(crate) directory: PathBuf,
+    /// Where an earlier invocation may have moved the finished run, with [`Self::adopt`].
+    pub(crate) adopted_as: Option<PathBuf>,
     pub(crate) config: RunConfig,
     /// The value of the ranking metric at which the run stops early.
     pub(crate) stop_at: Option<f64>,
-    pub(crate) time_limit: Duration,
+    pub(crate) time_limit: Option<Duration>,
+    pub(crate) collection: Collection,
     pub(crate) cluster: Option<Arc<Cluster>>,
 }
 
@@ -55,7 +59,9 @@ impl Experiment {
     pub(crate) async fn run(&self, interrupts: &mut Interrupts) -> Outcome<ExperimentResult> {
         // A script is not started just to look up its result, so its plan is not known yet.
         let (key, planned) = match self.config.workload.script() {
-            Some(command) => (Key::for_script(self.config.script_key()?, command), None),
+            Some(command) => {
+                (Key::for_script(self.config.script_key()?, command, &self.collection.paths), None)
+            }
             None => {
                 let config = self.config.clone();
                 let planned = interrupts.run_blocking(move || config.plan("any", None)).await?;
@@ -63,47 +69,70 @@ impl Experiment {
             }
         };
         let hosts = self.cluster.as_deref().map(Cluster::key).unwrap_or_default();
-        let directory = match cache::look_up(&self.directory, (&key, &hosts), self.time_limit).await? {
-            Lookup::Free(directory) => directory,
-            Lookup::Finished(directory, status) => {
+        for base in self.adopted_as.iter().chain([&self.directory]) {
+            if let Some((directory, status)) = cache::find(base, (&key, &hosts), self.time_limit)? {
                 return Ok(ExperimentResult { directory, status, is_cached: true });
             }
-        };
+        }
+        let directory = cache::free_directory(&self.directory).await?;
         let start = match planned {
             Some(planned) => Start::Planned { planned: Box::new(planned), directory: directory.clone() },
             None => Start::New { name: None, directory: Some(directory.clone()) },
         };
         let modules = ImportedModules::new()?;
-        let run = prepare(&self.config, start, self.options(modules.file()), interrupts).await?;
-        let logs_metrics = run.planned.plan.is_process_group();
-        let has_script_metric = run.model_spec.is_some() && run.planned.plan.metric.is_some();
-        if run.model_spec.as_ref().is_some_and(|script| !script.evaluates && !logs_metrics) {
-            return Err(Failure::usage("`compare` requires an evaluation function")
-                .with_hint("pass `evaluate=` to `join()`"));
+        self.collect(CollectionStep::Begin(directory.clone()), interrupts).await?;
+        let status = self.launch(start, modules.file(), interrupts).await;
+        // The next command would otherwise take what the user has saved there in the meantime for this run's.
+        let status = status.inspect_err(|_| drop(self.collection.check()))?;
+        self.collect(CollectionStep::End(directory.clone()), interrupts).await?;
+        cache::store(&directory, (key, hosts), modules.hashes()?, &status)?;
+        Ok(ExperimentResult { directory, status, is_cached: false })
+    }
+
+    /// Makes the finished run of another experiment with the same settings this one's. Returns its new directory.
+    ///
+    /// # Errors
+    /// If it cannot be moved.
+    pub(crate) async fn adopt(&self, run: &Path) -> Outcome<PathBuf> {
+        if run.parent() == self.directory.parent() {
+            return Ok(run.to_owned());
         }
+        let directory = cache::free_directory(&self.directory).await?;
+        directory.parent().into_iter().try_for_each(run_dir::create)?;
+        std::fs::rename(run, &directory)
+            .or_fail(Exit::System, format!("could not move {}", run.display()))?;
+        Ok(directory)
+    }
+
+    async fn launch(
+        &self,
+        start: Start,
+        modules_file: &Path,
+        interrupts: &mut Interrupts,
+    ) -> Outcome<RunStatus> {
+        let run = prepare(&self.config, start, self.options(modules_file), interrupts).await?;
         let status = match run.execute(interrupts).await {
             Ok(_) => RunStatus::Completed,
             Err(failure) if failure.exit == Exit::Interrupted => return Err(failure),
             Err(failure) => match failure.kind {
-                Some(FailureKind::TimedOut) => RunStatus::TimedOut { after_s: self.time_limit.as_secs() },
+                Some(FailureKind::TimedOut) => {
+                    RunStatus::TimedOut { after_s: self.time_limit.unwrap_or_default().as_secs() }
+                }
                 Some(FailureKind::Diverged) => RunStatus::Diverged { reason: failure.message() },
                 None => RunStatus::Failed { reason: failure.message() },
             },
         };
         // A run that is already shutting down takes a signal only as a request to hurry.
-        interrupts.check()?;
-        if let Some(cluster) = &self.cluster {
-            // Some modes complete without a lost host, and such a run must not be reused.
-            interrupts.race(cluster.end_run()).await?;
-        }
-        if has_script_metric && status == RunStatus::Completed {
-            check_script_metric(&directory)?;
-        }
-        if logs_metrics && status == RunStatus::Completed {
-            check_logged_metrics(&directory)?;
-        }
-        cache::store(&directory, (key, hosts), modules.hashes()?, &status)?;
-        Ok(ExperimentResult { directory, status, is_cached: false })
+        interrupts.check().map(|()| status)
+    }
+
+    /// Takes this step on every host.
+    async fn collect(&self, step: CollectionStep, interrupts: &mut Interrupts) -> Outcome<()> {
+        self.collection.take(&step)?;
+        let Some(cluster) = &self.cluster else { return Ok(()) };
+        cluster.collect(&self.collection, &step);
+        // Some modes complete without a lost host. This notices that, so that such a run is not reused.
+        interrupts.race(cluster.end_run()).await
     }
 
     fn options(&self, modules_file: &Path) -> LaunchOptions {
@@ -115,7 +144,8 @@ impl Experiment {
             nproc_per_worker: self.config.settings.cluster.processes.nproc_per_worker,
             connect_timeout_s: CONNECT_TIMEOUT_S,
             target: self.stop_at,
-            time_limit: Some(self.time_limit),
+            time_limit: self.time_limit,
+            is_compared: true,
             evaluation: if can_defer { EvalTiming::Deferred } else { EvalTiming::Live },
             client_updates: self.config.client_updates,
             quiet: true,
@@ -125,22 +155,5 @@ impl Experiment {
             cluster: self.cluster.clone(),
             modules_file: Some(modules_file.to_owned()),
         }
-    }
-}
-
-fn check_script_metric(directory: &Path) -> Outcome<()> {
-    let Some(problem) = RunRecord::read(directory)?.unreported_metric() else { return Ok(()) };
-    Err(Failure::usage(format!("the script cannot be compared by `--metric`: {problem}"))
-        .with_hint("return the metric from `evaluate`, or under torchrun, pass it to `windlass.log`"))
-}
-
-fn check_logged_metrics(directory: &Path) -> Outcome<()> {
-    match RunRecord::read(directory)?.final_metrics().map(|metrics| metrics.accuracy) {
-        None => Err(Failure::usage("`compare` requires a torchrun script to log a metric")
-            .with_hint("after each evaluation, call `windlass.log(accuracy=...)` or `windlass.log(test_loss=...)` on rank 0")),
-        Some(Some(accuracy)) if accuracy > 1.0 => {
-            Err(Failure::usage(format!("the script logged an accuracy of {accuracy}")).with_hint("log a fraction from 0 to 1"))
-        }
-        Some(_) => Ok(()),
     }
 }

@@ -61,7 +61,7 @@ pub(super) struct Hello {
     /// Whether the worker keeps training while its last push is answered.
     syncs_in_background: bool,
     /// The run directory, where the worker saves what it needs after a restart.
-    directory: PathBuf,
+    pub(super) directory: PathBuf,
     /// The name of the run directory in the user's command.
     directory_name: String,
     /// A site's top directory, which all runs of its study share.
@@ -80,6 +80,7 @@ pub(super) struct Hello {
     pub(super) sends_parameters: bool,
     /// In federated modes without rounds, a limit on the updates of all clients together.
     client_updates: Option<u64>,
+    is_compared: bool,
     /// What torchrun would tell a process about its node and its restarts.
     local_rank: u32,
     local_size: u32,
@@ -139,6 +140,7 @@ impl Hello {
             is_evaluator: false,
             sends_parameters: options.sends_parameters,
             client_updates: options.client_updates,
+            is_compared: options.is_compared,
             local_rank: local.index,
             local_size: local.count,
             restarts: 0,

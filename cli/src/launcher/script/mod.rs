@@ -32,10 +32,12 @@ use super::children::{Children, Program, name_of};
 use super::programs::find_installed;
 use super::rendezvous::Node;
 use super::signals::Interrupts;
-use crate::config::ModelSpec;
+use crate::config::{ModelSpec, placeholders};
 use crate::error::{Failure, OrExit, Outcome, interrupted};
 use crate::hosts::{Hardware, RemoteHost, SignalScope};
-use crate::run_dir::MODEL_FILE;
+use crate::run_dir::script_files::OUTPUT;
+use crate::run_dir::transcript::Transcript;
+use crate::run_dir::{self, MODEL_FILE};
 use crate::ui::remark_once;
 use evaluator::ScriptEvaluator;
 use hello::Hello;
@@ -71,6 +73,8 @@ pub(super) struct Script {
     sockets: Sockets,
     requests: Arc<Requests>,
     evaluator: Option<ScriptEvaluator>,
+    /// What worker 0 prints, in a comparison.
+    pub(super) transcript: Option<Transcript>,
     /// A process that has not joined after this long is reported as loading, well before any timeout.
     report_after: Duration,
     // Dropped last, because it contains the sockets.
@@ -112,6 +116,7 @@ impl ScriptWorkers {
         let sockets = Sockets::listen(directory.path(), run, greetings, &requests)?;
         let script = Script {
             command: command.to_vec(),
+            transcript: options.is_compared.then(|| Transcript::new(run)),
             hello,
             workers,
             options,
@@ -304,12 +309,15 @@ impl Script {
         let defaults = [("PYTHONUNBUFFERED", 1), ("PYTHONHASHSEED", self.hello.seed % (1 << 32))];
         let unset = defaults.into_iter().filter(|(name, _)| std::env::var_os(name).is_none());
         environment.extend(unset.map(|(name, value)| (name.into(), value.to_string().into())));
-        let (file, arguments) = self.command.split_first().expect("a command is not empty");
+        let command = self.command_on(host.as_ref())?;
+        let is_first = role == Role::Worker(WorkerId(0));
+        let (file, arguments) = command.split_first().expect("a command is not empty");
         let program = Program {
             file: file.into(),
             arguments: arguments.to_vec(),
             environment,
-            echoes_output: role == Role::Worker(WorkerId(0)),
+            echoes_output: is_first,
+            transcript: self.transcript.clone().filter(|_| is_first),
             host,
             socket: Some(socket.to_owned()),
             signal_scope: SignalScope::Process,
@@ -320,6 +328,23 @@ impl Script {
         }
     }
 
+    /// The command for this host or another, with the placeholders of a comparison replaced.
+    fn command_on(&self, host: Option<&RemoteHost>) -> Outcome<Vec<OsString>> {
+        let mut command = self.command.clone();
+        if !self.options.is_compared {
+            return Ok(command);
+        }
+        placeholders::fill(&mut command, placeholders::SEED, self.hello.seed);
+        placeholders::fill(&mut command, placeholders::WORKERS, self.hello.size);
+        if placeholders::has(&command, placeholders::RUN) {
+            let output = self.hello.directory.join(OUTPUT);
+            run_dir::create(&output)?;
+            let output = host.map(|host| host.create_directory(&output)).unwrap_or(output);
+            placeholders::fill(&mut command, placeholders::RUN, output.display());
+        }
+        Ok(command)
+    }
+
     /// Has [`worker_processes`] run this many processes of the script.
     fn replicate(&self, mut program: Program, role: Role, count: u32) -> Outcome<Program> {
         let file = match &program.host {
@@ -327,7 +352,8 @@ impl Script {
             None => find_installed(OWN_PROGRAM)?,
         };
         let mut arguments = vec!["worker-processes".into(), count.to_string().into(), "--".into()];
-        arguments.extend_from_slice(&self.command);
+        arguments.push(program.file.into());
+        arguments.extend(program.arguments);
         let variables = [
             ("TORCHELASTIC_RUN_ID", self.hello.name.clone()),
             ("TORCHELASTIC_RESTART_COUNT", self.requests.restarts_so_far(role).to_string()),

@@ -26,6 +26,7 @@ pub(crate) struct ScriptOptions {
     pub(super) nproc_per_worker: Option<u32>,
     pub(super) modules_file: Option<PathBuf>,
     pub(super) client_updates: Option<u64>,
+    pub(super) is_compared: bool,
     /// Whether the script is a site of a study, or is described for one. It then sees no other worker.
     pub(super) is_site: bool,
     /// Whether only worker 0 runs, until it declares its model.
@@ -46,6 +47,7 @@ impl ScriptOptions {
             nproc_per_worker: launch.nproc_per_worker,
             modules_file: launch.modules_file.clone(),
             client_updates: launch.client_updates,
+            is_compared: launch.is_compared,
             ..Self::default()
         }
     }

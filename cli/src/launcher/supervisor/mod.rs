@@ -35,7 +35,7 @@ use crate::ui::format::pluralize;
 use crate::ui::progress::ProgressReporter;
 use final_checkpoint::FinalCheckpoint;
 pub(super) use monitor::until;
-use monitor::{MonitorEvent, RunMonitor};
+use monitor::{MonitorEvent, RunMonitor, or_never};
 pub(super) use shutdown::RunOutcome;
 use target::Target;
 
@@ -82,6 +82,8 @@ enum SupervisorEvent {
     Interrupted,
     Exited(Exited),
     Observed(MonitorEvent),
+    /// The script has printed a line, which may be the result of an evaluation.
+    Printed,
     ExplanationTimeout,
     RestartDue,
     FinalCheckpointTimeout,
@@ -170,10 +172,14 @@ impl Supervisor {
 
     async fn next_event(&mut self, interrupts: &mut Interrupts) -> SupervisorEvent {
         let explanation_due = self.unexplained.iter().map(|(due, _)| *due).min();
+        let transcript = self.processes.script.as_ref().and_then(|script| script.transcript.as_ref());
+        let printed =
+            transcript.filter(|_| self.monitor.statuses().is_some()).map(|it| it.printed.notified());
         tokio::select! {
             () = interrupts.next() => SupervisorEvent::Interrupted,
             exited = self.processes.children.next_exit() => SupervisorEvent::Exited(exited),
             event = self.monitor.next() => SupervisorEvent::Observed(event),
+            () = or_never(printed) => SupervisorEvent::Printed,
             () = until(explanation_due) => SupervisorEvent::ExplanationTimeout,
             () = until(self.processes.restarts.next_due()) => SupervisorEvent::RestartDue,
             () = until(self.final_checkpoint.deadline()) => SupervisorEvent::FinalCheckpointTimeout,
@@ -203,6 +209,12 @@ impl Supervisor {
                 return self.on_exit(exited, false);
             }
             SupervisorEvent::Observed(event) => self.on_observed(event).await?,
+            SupervisorEvent::Printed => {
+                // If the connection is lost, the next status shows that.
+                if let Some(statuses) = self.monitor.statuses() {
+                    let _ = statuses.read_traffic().await;
+                }
+            }
             SupervisorEvent::ExplanationTimeout => {
                 let now = Instant::now();
                 let due: Vec<_> = self.unexplained.extract_if(.., |(due, _)| *due <= now).collect();

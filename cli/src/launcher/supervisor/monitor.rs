@@ -209,7 +209,7 @@ pub(crate) async fn until(deadline: Option<Instant>) {
     or_never(deadline.map(sleep_until)).await;
 }
 
-async fn or_never<F: Future>(future: Option<F>) -> F::Output {
+pub(super) async fn or_never<F: Future>(future: Option<F>) -> F::Output {
     match future {
         Some(future) => future.await,
         None => pending().await,

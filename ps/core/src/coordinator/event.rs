@@ -101,6 +101,8 @@ pub enum Event {
     Metrics {
         /// The worker's control stream.
         session: SessionId,
+        /// The steps or rounds that the worker has completed.
+        step: Step,
         /// The name and value of each metric.
         metrics: Vec<(String, f64)>,
     },

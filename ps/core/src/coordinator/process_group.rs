@@ -12,10 +12,10 @@ impl Coordinator {
             return;
         };
         match notice {
-            RankNotice::Stepped(work) => {
+            RankNotice::Stepped { steps, work } => {
                 out.push(Effect::Command {
                     shard: ShardId(0),
-                    command: ShardCommand::CountWork { worker, work },
+                    command: ShardCommand::CountWork { worker, steps, work },
                 });
             }
             RankNotice::Exiting => {

@@ -85,6 +85,8 @@ impl Coordinator {
                 self.on_validation(id, round, (examples, metrics, coverage), out);
                 self.send_answer(id, request, Ok(ControlResponse::Recorded), out);
             }
+            // The shell has logged it, and no decision depends on it.
+            ControlRequest::Reached(_) => self.send_answer(id, request, Ok(ControlResponse::Recorded), out),
             ControlRequest::DefineModel(variables) => self.define_model((id, request), variables, out),
             ControlRequest::Barrier { stage, .. } if stage > self.stages.stage => {
                 let current = self.stages.stage.training();

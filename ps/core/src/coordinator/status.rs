@@ -106,18 +106,18 @@ impl Coordinator {
     pub(super) fn on_worker_metrics(
         &mut self,
         session: SessionId,
-        mut metrics: Vec<(String, f64)>,
+        step: Step,
+        metrics: Vec<(String, f64)>,
         out: &mut Vec<Effect>,
     ) {
         let Some(id) = self.worker_for_session(session) else { return };
         let Some(worker) = self.workers.get_mut(&id) else { return };
-        // The run's log is JSON, which supports only finite numbers.
-        metrics.retain(|(_, value)| value.is_finite());
-        worker.metrics.extend(metrics.iter().cloned());
+        // The status is JSON, which supports only finite numbers.
+        worker.metrics.extend(metrics.iter().filter(|(_, value)| value.is_finite()).cloned());
         while worker.metrics.len() > METRICS_MAX {
             worker.metrics.pop_last();
         }
-        out.push(Effect::Metrics { worker: id, step: worker.step, metrics });
+        out.push(Effect::Metrics { worker: id, step, metrics });
     }
 
     /// The status of the run at the time of the last event.

@@ -87,9 +87,8 @@ impl<B: PushedGradient> Shard<B> {
                 self.ledger.mark_returned(worker);
             }
             ShardCommand::LeftGroups { worker } => drop(self.exiting_workers.insert(worker)),
-            ShardCommand::CountWork { worker, work } => {
-                let sequence = self.averaging.as_ref().map_or(0, |run| run.counts.records);
-                self.count_work(now, &[(worker, sequence, work)], out);
+            ShardCommand::CountWork { worker, steps, work } => {
+                self.count_work(now, &[(worker, steps.0, work)], out);
             }
             ShardCommand::EnterStage { stage } => self.enter_stage(now, stage, out),
             ShardCommand::Assign { worker, upload, publication, counts } => {

@@ -33,6 +33,9 @@ impl CoordinatorThread {
             Effect::Metrics { worker, step, metrics } => {
                 let metrics = metrics.into_iter().collect();
                 self.log_event(LoggedEvent::Metrics { worker, step, metrics });
+                if self.plan.study.is_none() {
+                    self.traffic.request();
+                }
             }
             Effect::UpdateRejected { worker, client, step, reason: why } => {
                 tracing::info!(%worker, %client, %step, why, "rejected an update");

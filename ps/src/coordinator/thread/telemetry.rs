@@ -4,7 +4,7 @@
 
 use std::time::Instant;
 
-use windlass_common::ids::ShardId;
+use windlass_common::ids::{ServerId, ShardId};
 use windlass_common::records::{CurvePoint, Event};
 use windlass_common::wire::{Body, Profile, ServerMeter};
 use windlass_ps_core::SessionId;
@@ -78,6 +78,22 @@ impl CoordinatorThread {
         let (server, examples_wasted) = (self.core.primary(shard), self.tally.wasted_examples());
         let arrival = ShardArrival { point, shard, server, at_us, meter, examples_wasted };
         if let Some(line) = self.evaluation_points.add(arrival, self.plan.cluster.shards()) {
+            self.log.write(&line);
+        }
+    }
+
+    /// Begins a reading of the servers' traffic if one is due, and logs one that is complete.
+    pub(super) fn advance_traffic_reading(&mut self) {
+        let now = Instant::now();
+        if self.traffic.due(now).is_some_and(|due| due <= now) {
+            let others =
+                (1..self.plan.cluster.servers).filter_map(|server| self.core.session_of(ServerId(server)));
+            let others =
+                Vec::from_iter(others.filter(|id| self.sessions.get(id).is_some_and(|it| it.is_admitted)));
+            others.iter().for_each(|&session| self.send(session, Body::ReadTraffic));
+            self.traffic.begin(now, clock::now().0, &self.meters.total(), others);
+        }
+        if let Some(line) = self.traffic.take_complete() {
             self.log.write(&line);
         }
     }

@@ -94,7 +94,7 @@ class ProcessGroup(dist.ProcessGroup):
             channel, waits = link.channel(f"saves of {self._route_name}", self._ranks), Waits(lambda _: None)
         else:
             channel, waits = self._channel, link.waits
-            link.calls += 1
+            link.on_call()
         # An unset timeout is negative.
         timeout = opts.timeout.total_seconds() if hasattr(opts, "timeout") else 0
         task = channel.submit(run, timeout if timeout > 0 else self._timeout)
@@ -243,6 +243,7 @@ class ProcessGroup(dist.ProcessGroup):
     def average_gradients(self, bucket: Tensor, sizes: list[int], residuals: Residuals) -> Future[None]:
         """Averages concatenated gradients of these sizes in place, through the run's codecs."""
         (tensor,) = prepared("compressed gradients", bucket)
+        self._link.on_call()
         activity, handover = f"averaging a DDP bucket of {describe(tensor)}", Handover([tensor])
 
         def run(group: Group) -> None:

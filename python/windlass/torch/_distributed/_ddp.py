@@ -9,7 +9,7 @@ from torch import nn
 from torch.distributed import GradBucket
 from torch.nn.parallel import DistributedDataParallel
 
-from ..._state._replica import Kind
+from ..._state._replica import Identity, Kind
 from ..._state._variables import FROZEN_MAX
 from .._model._replica import TorchReplica
 
@@ -43,6 +43,11 @@ class Wrapped:
             shares_buffers=wrapper.broadcast_buffers,
             is_replicated=is_whole and wrapper.process_group.size() == ranks,
         )
+
+
+def identity_of(models: Sequence[Wrapped]) -> Identity | None:
+    """Like `Replica.identity`, but None unless every rank has the whole model."""
+    return DdpReplica(models).identity() if models and all(m.is_replicated for m in models) else None
 
 
 def is_sharded(parameter: torch.Tensor) -> bool:

@@ -35,6 +35,8 @@ class Link:
         self.waits = Waits(lambda seconds: self.client.waited_for_group(seconds))
         # The collective calls that the script has made.
         self.calls = 0
+        # Runs once, before the next of them.
+        self.before_next_call: Callable[[], None] | None = None
         # Whether the connection is expected to end, because the model is being replaced.
         self.is_reconnecting = False
         self._channels: dict[tuple[str, tuple[int, ...]], Channel] = {}
@@ -42,6 +44,13 @@ class Link:
         self._free_streams = threading.Semaphore(client.concurrent_calls_max())
         self.world = self.channel(WORLD, range(self.size))
         self._meet(is_fresh=True)
+
+    def on_call(self) -> None:
+        """Called before each of the script's collective calls."""
+        self.calls += 1
+        callback, self.before_next_call = self.before_next_call, None
+        if callback is not None:
+            callback()
 
     def channel(self, name: str, ranks: Sequence[int]) -> "Channel":
         """Returns the channel with this name among these ranks. It outlives the group that asks for it."""

@@ -19,7 +19,7 @@ from ..._strategies import RankUpdates
 from .. import _registry, _validation
 from .._compat import is_in_join, uses_python_reducer
 from .._transfer import future_for
-from ._ddp import DdpReplica, Wrapped, is_sharded
+from ._ddp import DdpReplica, Wrapped, identity_of, is_sharded
 from ._trainer import Trainer
 
 _USE_SYNC = "use `--mode sync` without `--sync-every`"
@@ -40,7 +40,8 @@ class LocalTrainer(Trainer):
         self._strategy: RankUpdates | None = None
         # The models whose gradients DDP has handed over in this backward pass.
         self._active: list[Wrapped] = []
-        self._calls_before = 0
+        # The script's collective calls as of the training's start and last step, and the steps that had any.
+        self._calls_before = self._calls_at_step = self._coupled_steps = 0
         # The checksums of the weights before the script loaded others. It may load the old ones again.
         self._before_load: dict[str, str] | None = None
         self._observe_ddp(self._keep_local, self._flag)
@@ -95,6 +96,7 @@ class LocalTrainer(Trainer):
                 "summary covers only the steps from here on",
                 hint="to keep them, wrap the model only once",
             )
+        initial = identity_of(models) if link.rank == 0 else None
         replica = DdpReplica(models, link.client.parameters_min())
         variables = Variables(replica, "updates", is_released_format=False)
         declared = [(name, shape, name in variables.statistics) for name, shape in variables.declared]
@@ -105,9 +107,10 @@ class LocalTrainer(Trainer):
         if link.launcher.mode == "fedavg":
             self._strategy.validate = _validation.in_eval_mode(_validation.registered(), replica.modules)
         self._strategy.start()
+        connection.client.report_ready(initial)
         # With a stream, Accelerate has rank 0 load the batches of all ranks.
         self.loaders.are_shared = link.barrier("comparing loaders", self.loaders.current is None)
-        self._calls_before = link.calls
+        self._calls_before, self._calls_at_step, self._coupled_steps = link.calls, link.calls, 0
 
     def load_state_dict(self, load: Callable[[], Any], module: nn.Module) -> Any:
         if self._strategy is not None and self._owns(module):
@@ -140,13 +143,16 @@ class LocalTrainer(Trainer):
             hint=f"wrap the model and call the wrapper, or {_USE_SYNC}",
         )
 
-    def _step(self, examples: int, loss: Loss | None) -> None:
+    def _step(self, examples: int, work: int, loss: Loss | None) -> None:
         assert self._strategy is not None
         if self._has_epoch_rounds and self.loaders.trained is None:
             raise refused(
                 f"{self._flag} pushes after each epoch, but not every rank reads a DataLoader",
                 hint=_SET_ROUND,
             )
+        self._coupled_steps += self.link.calls > max(self._calls_at_step, self._calls_before + _SETUP_CALLS)
+        self._calls_at_step = self.link.calls
+        self._strategy.work += work
         self._strategy.after_step(examples, loss)
 
     def _end_epoch(self) -> None:
@@ -165,6 +171,7 @@ class LocalTrainer(Trainer):
         strategy.finish_after_script()
         if self.link.rank > 0:
             return None
+        strategy.client.report_finished(strategy.progress.steps, self._coupled_steps)
         if (calls := self.link.calls - self._calls_before) > _SETUP_CALLS:
             note(
                 f"besides its {strategy.progress.steps:,} local steps, the script made {calls:,} collective "

@@ -12,12 +12,12 @@ from torch.optim import Optimizer
 from ..._errors import refused
 from ..._runtime._connection import restarting
 from ..._runtime._launcher import Launcher
-from ..._state._replica import Loss, Replica
+from ..._state._replica import Identity, Loss, Replica
 from ..._windlass import Residuals
 from .. import _registry
 from .._transfer import Download
 from ._backend import ProcessGroup
-from ._ddp import DdpReplica, Wrapped
+from ._ddp import DdpReplica, Wrapped, identity_of
 from ._trainer import Trainer
 from ._work import torch_future
 
@@ -35,10 +35,22 @@ class SynchronousTrainer(Trainer):
         self._residuals: dict[int, tuple[list[int], Residuals]] = {}
         self._has_compressed = False
         self._losses = deque[Download]()
+        self._initial: Identity | None = None
+        self._is_ready = False
         self._observe_ddp(self._average if self._is_compressed else None, _CODECS)
 
     def _on_wrap(self, model: Wrapped, wrapper: torch.nn.parallel.DistributedDataParallel) -> None:
         self._residuals.clear()
+
+    def _before_first_backward(self) -> None:
+        # As in the other modes, the clock starts between the first gradient and its exchange.
+        self._initial = identity_of(self.latest) if self.link.rank == 0 else None
+        self.link.before_next_call = self._report_ready
+
+    def _report_ready(self) -> None:
+        if not self._is_ready:
+            self._is_ready = True
+            self._client.report_ready(self._initial)
 
     def _average(self, model: Wrapped, bucket: GradBucket) -> torch.futures.Future[torch.Tensor]:
         wrapper, parameters = model.wrapper(), bucket.parameters()
@@ -60,12 +72,13 @@ class SynchronousTrainer(Trainer):
         if self._is_compressed and not self.latest:
             raise _codecs_unused()
 
-    def _step(self, examples: int, loss: Loss | None) -> None:
+    def _step(self, examples: int, work: int, loss: Loss | None) -> None:
+        self._report_ready()
         if isinstance(loss, torch.Tensor):
             # A step reports an earlier step's loss, or none, instead of waiting for the GPU.
             self._losses.append(Download([loss]))
             loss = float(self._losses.popleft().wait()[0]) if self._losses[0].is_done() else None
-        self._client.report_step(examples, math.nan if loss is None else loss, self.link.rank == 0)
+        self._client.report_step(work, math.nan if loss is None else loss, self.link.rank == 0)
 
     def _finish_model(self) -> Replica | None:
         if self._is_compressed and not self._has_compressed:

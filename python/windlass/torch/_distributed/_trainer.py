@@ -6,6 +6,7 @@ from collections.abc import Callable
 from datetime import timedelta
 from typing import Any
 
+import torch
 from torch import nn
 from torch.optim import Optimizer
 
@@ -14,8 +15,9 @@ from ..._runtime import _agreement
 from ..._runtime._launcher import Launcher
 from ..._state._replica import Loss
 from .. import _patches, _privacy, _registry, _validation
+from .._compat import uses_python_reducer
 from .._patches import Function
-from .._steps import StepTracker, loss_of
+from .._steps import StepTracker, examples_in, loss_of
 from ._ddp import Hook, Wrapped
 from ._loaders import Loaders
 from ._rank import Rank
@@ -32,6 +34,8 @@ class Trainer(Rank):
         # The models that were wrapped with no backward pass in between, such as the two of a GAN.
         self.latest: list[Wrapped] = []
         self._has_run_backward, self._step_count = False, 0
+        # The rows of the input of DDP's latest forward pass, and those of the step's backward passes.
+        self._input_rows = self._step_rows = 0
         self._privacy: _privacy.Privacy | None = None
         _patches.SCALER_STEP.install(self._step_with_scaler)
         self._join_calls = weakref.WeakKeyDictionary[nn.Module, Any]()
@@ -51,6 +55,8 @@ class Trainer(Rank):
         def on_init(initialize: Function, wrapper: Any, module: nn.Module, *args: Any, **kwargs: Any) -> None:
             self._before_wrap(module)
             initialize(wrapper, module, *args, **kwargs)
+            if not (self.latest or uses_python_reducer(wrapper)):
+                _patches.DDP_FORWARD.install(self._count_input)
             model = Wrapped.of(wrapper, self.link.size)
             self._on_wrap(model, wrapper)
             self.latest = [model] if self._has_run_backward else [*self.latest, model]
@@ -69,6 +75,14 @@ class Trainer(Rank):
         if hook is not None:
             _patches.DDP_COMM_HOOK.install(reject_hook)
 
+    def _count_input(self, forward: Function, wrapper: Any, *args: Any, **kwargs: Any) -> Any:
+        if torch.is_grad_enabled() and self.loaders.trained is None:
+            inputs = (*args, *kwargs.values())
+            first = next(iter(inputs), None)
+            is_unbatched = isinstance(first, torch.Tensor) and first.is_floating_point() and first.ndim == 1
+            self._input_rows = 1 if is_unbatched else examples_in(inputs)
+        return forward(wrapper, *args, **kwargs)
+
     def _before_wrap(self, module: nn.Module) -> None:
         """Called before DDP gives every rank the tensors of rank 0."""
 
@@ -79,7 +93,10 @@ class Trainer(Rank):
         waits, loss = self.link.waits, loss_of(roots)
         waits.last_future = None
         self._steps.before_backward()
+        if not (self._has_run_backward or self._step_count):
+            self._before_first_backward()
         run_backward()
+        self._step_rows, self._input_rows = self._step_rows + self._input_rows, 0
         waits.end(waits.last_future)
         self._has_run_backward = True
         self._steps.on_backward(loss)
@@ -99,10 +116,13 @@ class Trainer(Rank):
             self.loaders.after_step(self._report_step)
 
     def _report_step(self, examples: int) -> None:
+        rows, self._step_rows = self._step_rows, 0
         if self._privacy is None:
-            self._step(examples, self._steps.loss)
+            # The rows may not be examples, so they are only reported, and never weight an update.
+            self._step(examples, rows if rows and not self.loaders.trained else examples, self._steps.loss)
         else:
-            self._step(self._privacy.after_step(self._steps.stepped), None)
+            examples = self._privacy.after_step(self._steps.stepped)
+            self._step(examples, examples, None)
         self._step_count += 1
         if self._step_count == 1 and _validation.registered() and self.link.launcher.mode != "fedavg":
             warn(
@@ -124,6 +144,9 @@ class Trainer(Rank):
             self.after_step(optimizer)
         return result
 
+    def _before_first_backward(self) -> None:
+        """Called when the script has finished its setup."""
+
     def _after_backward(self) -> None:
         """Called after each backward pass."""
 
@@ -138,5 +161,5 @@ class Trainer(Rank):
         """Raises `Refused` if the run's flags do not apply to what an optimizer trains."""
 
     @abc.abstractmethod
-    def _step(self, examples: int, loss: Loss | None) -> None:
-        """Called once per step."""
+    def _step(self, examples: int, work: int, loss: Loss | None) -> None:
+        """Called once per step, with its weight in an average, and the examples to report."""

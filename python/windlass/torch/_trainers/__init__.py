@@ -2,11 +2,18 @@
 
 import traceback
 
+from . import _lightning, _transformers
 from ._base import TrainerAdapter
 from ._lightning import LightningAdapter
 from ._transformers import TransformersAdapter
 
-__all__ = ["TrainerAdapter", "calling_trainer", "is_called_by_accelerate"]
+__all__ = ["TrainerAdapter", "calling_trainer", "install", "is_called_by_accelerate"]
+
+
+def install() -> None:
+    """Starts to observe each library when the script imports it."""
+    _lightning.install()
+    _transformers.install()
 
 
 def calling_trainer() -> TrainerAdapter | None:

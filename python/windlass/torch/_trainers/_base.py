@@ -8,10 +8,8 @@ from numbers import Real
 from typing import Any
 
 from ..._errors import warn
+from ..._validation_log import METRICS_MAX, NAME_BYTES_MAX
 from .._islands._training import IslandTraining
-
-# The limits of `check_metrics` in common/src/wire/message.rs.
-_METRICS_MAX, _NAME_BYTES_MAX = 32, 64
 
 
 class TrainerAdapter(abc.ABC):
@@ -54,11 +52,11 @@ def study_metrics(logged: Mapping[str, Any]) -> dict[str, float]:
         short = "accuracy" if short == "acc" else short
         if isinstance(value, Real):
             metrics[name if short in logged or short in metrics else short] = float(value)
-    sent = [name for name in metrics if len(name.encode()) <= _NAME_BYTES_MAX][:_METRICS_MAX]
+    sent = [name for name in metrics if len(name.encode()) <= NAME_BYTES_MAX][:METRICS_MAX]
     if omitted := [name for name in metrics if name not in sent]:
         warn(
             f"the study does not get {len(omitted)} of the trainer's metrics, such as {omitted[0]}",
-            hint=f"compute at most {_METRICS_MAX}, with names of up to {_NAME_BYTES_MAX} bytes",
+            hint=f"compute at most {METRICS_MAX}, with names of up to {NAME_BYTES_MAX} bytes",
         )
     return {name: metrics[name] for name in sent}
 

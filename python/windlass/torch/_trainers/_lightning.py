@@ -6,12 +6,20 @@
 # ruff: noqa: SLF001
 
 import copy
+import os
 import sys
 from collections import defaultdict
+from collections.abc import Sequence
+from types import ModuleType
 from typing import Any
 
+from ..._errors import note
+from ..._runtime._launcher import launcher
+from ..._runtime._torchrun import is_inside_torchrun
+from ..._validation_log import log_validation
 from .._islands import _group
 from .._islands._training import IslandTraining
+from .._patches import Function, Patch, after_import
 from .._steps import examples_in
 from ._base import TrainerAdapter, replaced, study_metrics
 
@@ -78,3 +86,39 @@ class LightningAdapter(TrainerAdapter):
             loop._seen_batches_per_dataloader = defaultdict(int)
             loop.run()
             return {name: float(value) for name, value in trainer.callback_metrics.items()}, sum(counts)
+
+
+def install() -> None:
+    """Logs the results of every validation, and fits each trainer to the workers of a comparison."""
+
+    def patch(module: ModuleType) -> None:
+        Patch(module.Trainer, "__init__").install(_create_trainer)
+        # A callback would see these metrics only mixed with those of training.
+        if hasattr(connector := getattr(module, "_LoggerConnector", None), "log_eval_end_metrics"):
+            Patch(connector, "log_eval_end_metrics").install(_log_results)
+
+    for name in LightningAdapter.modules:
+        after_import(name, patch)
+
+
+def _log_results(log: Function, connector: Any, metrics: dict[str, Any], *args: Any, **kwargs: Any) -> Any:
+    if connector.trainer.validating:
+        log_validation({name.removesuffix("_epoch"): value for name, value in metrics.items()})
+    return log(connector, metrics, *args, **kwargs)
+
+
+def _create_trainer(create: Function, trainer: Any, *args: Any, **kwargs: Any) -> None:
+    """A comparison chooses the workers of each run, and Lightning fails unless its arguments agree."""
+    is_rank = "RANK" in os.environ and not is_inside_torchrun()
+    if is_rank and (link := launcher()) is not None and link.is_compared:
+        devices, strategy = kwargs.get("devices", "auto"), kwargs.get("strategy", "auto")
+        is_list = isinstance(devices, Sequence) and not isinstance(devices, str)
+        fitted = {
+            "devices": devices[: link.local_size] if is_list else link.local_size,
+            "num_nodes": link.size // link.local_size,
+            "strategy": "ddp" if strategy in ("auto", "ddp_spawn") else strategy,
+        }
+        if changed := [f"{n}={value!r}" for n, value in fitted.items() if kwargs.get(n, value) != value]:
+            note(f"Lightning's Trainer gets {', '.join(changed)}, to match the workers of this run")
+        kwargs |= fitted
+    create(trainer, *args, **kwargs)

@@ -3,10 +3,13 @@
 import copy
 import sys
 import traceback
+from types import ModuleType
 from typing import Any
 
+from ..._validation_log import log_validation
 from .._data._order import length_of
 from .._islands._training import IslandTraining
+from .._patches import Function, Patch, after_import
 from ._base import TrainerAdapter, replaced, study_metrics
 
 _EVALUATING_METHODS = ("evaluate", "predict", "evaluation_loop")
@@ -56,8 +59,24 @@ class TransformersAdapter(TrainerAdapter):
             replaced(trainer.state, log_history=[]),
         ):
             logged = trainer.evaluate()
-        metrics = {
-            n: value for n, value in logged.items() if n.startswith("eval") and not n.endswith(_TIMINGS)
-        }
         # A subclass may evaluate in a loop of its own.
-        return study_metrics(metrics), sum(counts) or length_of(trainer.eval_dataset) or 1
+        return study_metrics(_results(logged)), sum(counts) or length_of(trainer.eval_dataset) or 1
+
+
+def install() -> None:
+    """Logs the results of every evaluation."""
+
+    def patch(module: ModuleType) -> None:
+        Patch(module.CallbackHandler, "call_event").install(_call_event)
+
+    after_import("transformers.trainer_callback", patch)
+
+
+def _call_event(call: Function, handler: Any, event: str, *args: Any, **kwargs: Any) -> Any:
+    if event == "on_evaluate":
+        log_validation(_results(kwargs.get("metrics") or {}))
+    return call(handler, event, *args, **kwargs)
+
+
+def _results(logged: dict[str, Any]) -> dict[str, Any]:
+    return {n: value for n, value in logged.items() if n.startswith("eval") and not n.endswith(_TIMINGS)}

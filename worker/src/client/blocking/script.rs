@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use windlass_common::ids::WorkerId;
+use windlass_common::records::Milestone;
 use windlass_common::wire::{self, CallWork, ModelVariable, WorkerReport};
 use windlass_worker_core::collective::{Compressor, Gathered, Reduce, Tensors};
 
@@ -153,6 +154,15 @@ impl BlockingClient {
     pub fn post(&mut self, key: &str, value: &[u8]) -> Result<Vec<Option<Vec<u8>>>, ClientError> {
         let inner = reclaim_client(&mut self.slot, &self.driver)?;
         self.driver.drive(inner.interrupt.race(inner.client.post(key, value)))
+    }
+
+    /// The blocking version of [`Client::reach`](crate::client::Client::reach).
+    ///
+    /// # Errors
+    /// The same as for the async version.
+    pub fn reach(&mut self, milestone: Milestone) -> Result<(), ClientError> {
+        let inner = reclaim_client(&mut self.slot, &self.driver)?;
+        self.driver.drive(inner.interrupt.race(inner.client.reach(milestone)))
     }
 
     /// The blocking version of [`Client::report_step`](crate::client::Client::report_step).

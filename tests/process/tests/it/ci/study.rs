@@ -42,7 +42,7 @@ fn allowed(role: Role, stream: Stream) -> &'static str {
         (Role::Worker(_), Stream::Calls) => "Fetch",
         (Role::Viewer(_), Stream::Pooling | Stream::Control) => "Watch WatchProfiles",
         (Role::Observer, Stream::Control) => {
-            "Watch WatchProfiles Observe Checkpoint Drain Conclude Exited Open"
+            "Watch WatchProfiles Observe Checkpoint Drain Conclude ReadTraffic Exited Open"
         }
         (Role::Observer, Stream::Shard) => "PullSnapshot LookupSnapshot",
         _ => "",

@@ -1,0 +1,96 @@
+//! Notices a run that may have started from the files of an earlier one.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, Metadata};
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use ignore::{DirEntry, WalkBuilder};
+use windlass_report::format::join_list;
+use windlass_report::inheritance_warning;
+
+use super::setup::Setup;
+use crate::error::Outcome;
+use crate::reporting::RunRecord;
+use crate::ui::remark;
+
+/// The most entries that are examined in each directory tree, which may hold a dataset, and the most files that are named.
+const ENTRIES_MAX: usize = 200_000;
+const NAMED_MAX: usize = 3;
+
+/// The initial weights of a comparison's runs.
+#[derive(Default)]
+pub(super) struct Independence {
+    /// For each seed, the initial weights and the start of its first run.
+    first: BTreeMap<u64, (String, SystemTime)>,
+    /// The files that some run may have started from, as text.
+    pub(super) shared_files: Option<String>,
+}
+
+impl Independence {
+    /// Adds the files of earlier runs to the reason why a script has ended before its first step, which they may explain.
+    pub(super) fn explain(&self, setup: &Setup, reason: &mut String) {
+        if let Some(files) = self.first.values().next().and_then(|(_, since)| changed_files(setup, *since)) {
+            *reason += &format!(
+                "; if the script continues from files of earlier runs ({files}), use `{{run}}` or `--collect`"
+            );
+        }
+    }
+
+    /// Marks a run whose initial weights differ from the first of its seed, if files have changed since that began.
+    pub(super) fn check(&mut self, setup: &Setup, record: &RunRecord, is_cached: bool) -> Outcome<()> {
+        let weights = record.initial_weights();
+        if let (Some(weights), Some(started_us)) = (weights, record.started_us()) {
+            let started = UNIX_EPOCH + Duration::from_micros(started_us);
+            self.first.entry(record.plan.seed).or_insert_with(|| (weights.to_owned(), started));
+        }
+        // A script that finds a complete checkpoint takes no step at all.
+        let has_skipped =
+            record.summary.as_ref().is_some_and(|summary| summary.steps == 0 && summary.completed);
+        if let Some((first, since)) = self.first.get(&record.plan.seed).filter(|_| !is_cached)
+            && weights.map_or(has_skipped, |weights| weights != first)
+            && let Some(files) = self.shared_files.clone().or_else(|| changed_files(setup, *since))
+        {
+            record.save_inherited_files(&files)?;
+        }
+        if self.shared_files.is_none() {
+            self.shared_files = record.inherited_files();
+            self.shared_files
+                .iter()
+                .for_each(|files| remark(&format!("warning: {}", inheritance_warning(files))));
+        }
+        Ok(())
+    }
+}
+
+/// Names the largest files that have changed in the working directory, or in a path among the script's arguments.
+fn changed_files(setup: &Setup, since: SystemTime) -> Option<String> {
+    let identity = |file: Metadata| (file.dev(), file.ino());
+    // The output of this command may be redirected to a file.
+    let own = [setup.out.as_path(), Path::new("/dev/stdout"), Path::new("/dev/stderr")];
+    let own = own.map(|path| fs::metadata(path).ok().map(identity));
+    let is_of_script = move |entry: &DirEntry| {
+        !["__pycache__", ".git"].iter().any(|&name| entry.file_name() == name)
+            && !own.contains(&entry.metadata().ok().map(identity))
+    };
+    let command = setup.groups[0].conditions.workload.command();
+    let named = command.iter().skip(1).filter_map(|word| word.rsplit('=').next());
+    let roots =
+        named.filter(|word| word.starts_with("..") || word.starts_with('/') && *word != "/").chain(["."]);
+    let walk = |root| {
+        WalkBuilder::new(root).standard_filters(false).filter_entry(is_of_script).build().take(ENTRIES_MAX)
+    };
+    let changed: BTreeSet<(u64, PathBuf)> = roots
+        .flat_map(walk)
+        .flatten()
+        .filter_map(|entry| {
+            let file = entry.metadata().ok().filter(Metadata::is_file)?;
+            (file.modified().ok()? >= since).then(|| (file.len(), entry.into_path()))
+        })
+        .collect();
+    let name = |(_, path): &(u64, PathBuf)| path.strip_prefix(".").unwrap_or(path).display().to_string();
+    let mut names = Vec::from_iter(changed.iter().rev().take(NAMED_MAX).map(name));
+    names.extend((changed.len() > NAMED_MAX).then(|| format!("{} more", changed.len() - NAMED_MAX)));
+    (!names.is_empty()).then(|| join_list(&names))
+}

@@ -1,0 +1,130 @@
+//! Runs the experiments of a comparison, and checks and announces each result.
+
+use std::time::Instant;
+
+use windlass_common::exit::Exit;
+use windlass_common::metric::Metric;
+use windlass_report::{Outcome as RunStatus, RunResult, describe_metric};
+
+use super::countdown::{Countdown, Kind};
+use super::independence::Independence;
+use super::missing_metric;
+use super::setup::Setup;
+use crate::error::{Failure, Outcome};
+use crate::launcher::experiment::{Experiment, ExperimentResult};
+use crate::launcher::signals::Interrupts;
+use crate::reporting::{MetricChoice, Run, RunRecord};
+use crate::ui::format::time;
+use crate::ui::remark;
+
+/// What a comparison has learned from its runs so far.
+pub(super) struct Runner<'a> {
+    pub(super) setup: &'a Setup,
+    pub(super) interrupts: &'a mut Interrupts,
+    pub(super) countdown: Countdown,
+    /// Why the first run that could not start has failed.
+    pub(super) first_failure: Option<Failure>,
+    pub(super) independence: Independence,
+    has_seen_metric: bool,
+}
+
+impl<'a> Runner<'a> {
+    pub(super) fn new(setup: &'a Setup, countdown: Countdown, interrupts: &'a mut Interrupts) -> Self {
+        remark(&countdown.announcement());
+        Self {
+            setup,
+            interrupts,
+            countdown,
+            first_failure: None,
+            independence: Independence::default(),
+            has_seen_metric: false,
+        }
+    }
+
+    /// Runs an experiment, or reuses its result. A run that fails is a result too.
+    ///
+    /// # Errors
+    /// On an interruption, if the flags keep the first run from starting, or if the script reports no metric.
+    pub(super) async fn run(&mut self, experiment: &Experiment, kind: Kind, label: &str) -> Outcome<Run> {
+        let began = Instant::now();
+        let ended = match experiment.run(self.interrupts).await {
+            Ok(ended) => ended,
+            // If the very first run cannot start, the cause is usually common to all: a flag, or the data. A
+            // script, though, may support only some of the modes.
+            Err(failure)
+                if failure.exit == Exit::Interrupted
+                    || self.countdown.is_at_first_run() && failure.exit != Exit::Run =>
+            {
+                return Err(failure);
+            }
+            Err(failure) => {
+                let (seed, mut reason) = (experiment.config.settings.optimization.seed, failure.message());
+                if failure.exit == Exit::Run {
+                    self.independence.explain(self.setup, &mut reason);
+                }
+                remark(&self.countdown.count(kind, None, &format!("{label}: failed: {reason}")));
+                self.first_failure.get_or_insert(failure);
+                return Ok(Run::NotStarted { seed, reason });
+            }
+        };
+        let took = (!ended.is_cached && ended.status == RunStatus::Completed).then(|| began.elapsed());
+        let cached = if ended.is_cached { " (cached)" } else { "" };
+        let record = self.read(&ended)?;
+        let metric = record.shown_metric();
+        let is_whole = kind == Kind::Reported || self.setup.is_script();
+        let target = self.setup.flags.target.filter(|_| is_whole && metric == self.setup.metric);
+        let outcome = describe(&record.result(target, None), &metric, target);
+        remark(&self.countdown.count(kind, took, &format!("{label}: {outcome}{cached}")));
+        self.independence.check(self.setup, &record, ended.is_cached)?;
+        Ok(Run::Recorded(Box::new(record)))
+    }
+
+    fn read(&mut self, ended: &ExperimentResult) -> Outcome<RunRecord> {
+        if self.setup.is_script() {
+            let flags = &self.setup.flags;
+            let pattern = flags.metric_pattern.as_ref().map(|pattern| pattern.as_str().to_owned());
+            MetricChoice { metric: flags.training.optimization.metric.clone(), pattern }
+                .save(&ended.directory)?;
+        }
+        let mut record = RunRecord::read(&ended.directory)?;
+        if ended.status != RunStatus::Completed {
+            record.status = ended.status.clone();
+        }
+        if record.initial_weights().is_none()
+            && let RunStatus::Failed { reason } = &mut record.status
+        {
+            self.independence.explain(self.setup, reason);
+        }
+        if record.status == RunStatus::Completed && self.setup.is_script() {
+            match missing_metric::check(&record, self.setup) {
+                Ok(()) => self.has_seen_metric = true,
+                Err(failure) if self.has_seen_metric => {
+                    record.status = RunStatus::Failed { reason: failure.message() }
+                }
+                Err(failure) => return Err(failure),
+            }
+        }
+        Ok(record)
+    }
+}
+
+/// The outcome of a run in a few words.
+fn describe(run: &RunResult, metric: &Metric, target: Option<f64>) -> String {
+    match (&run.outcome, run.curve.last()) {
+        (RunStatus::Completed, Some(end)) => {
+            let result = describe_metric(metric, end.value(metric));
+            let when = if run.target_is_upper_bound { "within" } else { "after" };
+            let to_target = target.map(|target| match &run.at_target {
+                Some(cost) => {
+                    format!(", reached {} {when} {:.1} s", describe_metric(metric, target), cost.seconds)
+                }
+                None => format!(", never reached {}", describe_metric(metric, target)),
+            });
+            format!("{result} after {:.1} s{}", end.seconds, to_target.unwrap_or_default())
+        }
+        (RunStatus::Completed, None) => "no evaluation".into(),
+        (RunStatus::Diverged { reason }, _) => format!("diverged: {reason}"),
+        (RunStatus::TimedOut { after_s }, _) => format!("timed out after {}", time(*after_s as f64)),
+        (RunStatus::Failed { reason }, _) => format!("failed: {reason}"),
+    }
+}

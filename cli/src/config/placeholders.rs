@@ -1,0 +1,41 @@
+//! Replaces the words in a script's arguments that stand for a setting of one run of a comparison.
+
+use std::ffi::OsString;
+use std::fmt::Display;
+
+pub(crate) const LR: &str = "{lr}";
+pub(crate) const RUN: &str = "{run}";
+pub(crate) const SEED: &str = "{seed}";
+pub(crate) const WORKERS: &str = "{workers}";
+
+/// Where a placeholder occurs in a word, last first. `${seed}` is a variable of a shell or of Hydra instead.
+fn positions(word: &str, placeholder: &str) -> Vec<usize> {
+    word.rmatch_indices(placeholder).map(|(at, _)| at).filter(|&at| !word[..at].ends_with('$')).collect()
+}
+
+pub(crate) fn has(command: &[OsString], placeholder: &str) -> bool {
+    command.iter().any(|word| !positions(&word.to_string_lossy(), placeholder).is_empty())
+}
+
+pub(crate) fn fill(command: &mut [OsString], placeholder: &str, value: impl Display) {
+    for word in command {
+        let mut text = word.to_string_lossy().into_owned();
+        for at in positions(&text, placeholder) {
+            text.replace_range(at..at + placeholder.len(), &value.to_string());
+            *word = text.as_str().into();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_occurrence_is_replaced_except_variables() {
+        let mut command = ["{seed}", "é{seed}-{seed}", "name=${seed}", "{other}"].map(OsString::from);
+        fill(&mut command, SEED, 12);
+        assert_eq!(command, ["12", "é12-12", "name=${seed}", "{other}"]);
+        assert!(!has(&command, SEED));
+    }
+}

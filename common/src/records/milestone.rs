@@ -1,0 +1,40 @@
+//! Defines what only a script can tell about its run.
+
+// The types that rkyv derives cannot be documented, and do not implement `Debug`.
+#![allow(missing_docs, missing_debug_implementations)]
+
+use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::xxh3_64;
+
+/// A point that a worker's script has reached.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
+#[serde(tag = "reached", rename_all = "lowercase")]
+pub enum Milestone {
+    /// The worker is about to take its first step. Rank 0 describes its model, unless that is sharded.
+    Ready { model: Option<InitialModel> },
+    /// Rank 0 has the final parameters. In `coupled_steps` of its `steps`, it has waited for the other workers in the
+    /// script's own collectives, which its mode did not require.
+    Finished { steps: u64, coupled_steps: u64 },
+}
+
+/// The trainable parameters that a script starts with.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
+pub struct InitialModel {
+    /// The number of parameters.
+    pub parameters: u64,
+    /// A digest of the shapes of the tensors, in order.
+    pub shapes: String,
+    /// A digest of their elements, which is comparable within one version of Windlass.
+    pub weights: String,
+}
+
+impl InitialModel {
+    /// Describes tensors of these shapes, whose elements have the digest `weights`.
+    pub fn new(shapes: &[Vec<u64>], weights: String) -> Self {
+        let digest = xxh3_64(&serde_json::to_vec(shapes).unwrap_or_default()) as u32;
+        let parameters = shapes.iter().map(|shape| shape.iter().product::<u64>()).sum();
+        Self { parameters, shapes: format!("{digest:08x}"), weights }
+    }
+}

@@ -1,0 +1,205 @@
+"""Where `windlass compare` finds a script's metric, and how it keeps the script's runs independent."""
+
+import re
+import shlex
+from xml.etree import ElementTree
+
+import pytest
+import ranks
+from workspace import requires, until
+
+pytestmark = pytest.mark.ci
+
+# The arguments are the checkpoint that it continues from, and the seed.
+WARM = """
+import os, sys, time, numpy as np, windlass
+path, seed = sys.argv[1], int(sys.argv[2])
+start = np.load(path) if os.path.exists(path) else np.random.default_rng(seed).uniform(1, 2, 4)
+run = windlass.join({"w": start}, examples=windlass.world_size())
+for epoch in windlass.epochs(3):
+    (w,) = run.share([run.arrays()[0] / (2 + windlass.rank())], examples=1)
+    print(f"epoch {epoch}: train loss 9.9, val loss {w.mean():.6f}, correct {29 + epoch}.9%")
+if windlass.rank() == 0:
+    np.save(path, run.finish()[0])
+    while os.path.exists("hold"):
+        time.sleep(0.05)
+"""
+PATTERN = "--metric loss --metric-pattern 'val loss ([0-9.]+)'"
+
+
+def command(workspace, flags, arguments="{run}/w.npy 0", source=WARM):
+    python, script = workspace.write(source)
+    return shlex.split(
+        f"windlass compare --workers 2 --no-baselines {flags} -- {python} {script} {arguments}"
+    )
+
+
+def compare(workspace, flags, *script, code=0, out="out"):
+    return workspace.run(*command(workspace, f"--out {out} {flags}", *script), code=code)
+
+
+def runs(workspace, out="out"):
+    return {mode["name"]: mode["runs"] for mode in workspace.json(f"{out}/report.json")["modes"]}
+
+
+def test_the_suggested_pattern_and_a_corrected_one_reuse_the_run(workspace):
+    error = compare(workspace, "--modes sync,async", code=2).stderr
+    assert "    epoch 2: train loss 9.9" in error and "run 2" not in error
+    suggested = re.search("hint: try `(.*)`", error)[1]
+    assert "(cached)" in compare(workspace, f"--modes sync {suggested}").stderr
+    (run,) = runs(workspace)["sync"]
+    assert run["at_end"]["loss"] == pytest.approx(workspace.model(run["directory"])["w"].mean(), abs=1e-5)
+
+    named = r"--metric-pattern 'val loss (?<loss>\S+), correct (?<accuracy>[0-9.]+)'"
+    assert "(cached)" in compare(workspace, f"--modes sync {named}").stderr
+    workspace.run(*"windlass report out --out again".split())
+    assert [point["accuracy"] for point in runs(workspace, "again")["sync"][0]["curve"]] == [
+        0.299,
+        0.309,
+        0.319,
+    ]
+
+
+def test_a_later_report_knows_the_baseline(workspace):
+    words = command(workspace, f"--out out --modes sync {PATTERN}")
+    workspace.run(*(word for word in words if word != "--no-baselines"))
+    assert "same conditions" not in workspace.run(*"windlass report out --out again".split()).stdout
+    assert list(runs(workspace, "again")) == list(runs(workspace)) == ["sync", "one worker alone"]
+
+
+def test_every_figure_is_a_file_and_the_report_names_its_origin(workspace):
+    compare(workspace, r"--modes sync --metric-pattern 'val loss (?<loss>\S+), correct (?<accuracy>[0-9.]+)'")
+    page, figures = (workspace.path / "out/report.html").read_text(), workspace.path / "out/figures"
+    assert workspace.run("windlass", "--version").stdout.removeprefix("windlass ").strip() in page
+    assert "windlass compare --workers 2" in page and page.count("<figure>") == len(list(figures.iterdir()))
+    for name in "accuracy-vs-time.svg", "loss-vs-time.svg":
+        texts = [text.text for text in ElementTree.parse(figures / name).iterfind(".//{*}text")]
+        assert "sync" in texts and "var(" not in (figures / name).read_text()
+    (figures / "accuracy-vs-time.svg").rename(figures / "accuracy-copy.svg")
+    compare(workspace, f"--modes sync {PATTERN}")
+    assert [file.name for file in figures.glob("accuracy*")] == ["accuracy-copy.svg"]
+
+
+@pytest.mark.parametrize(("flags", "path"), [("", "{run}/w.npy"), ("--collect w.npy", "w.npy")])
+def test_the_order_of_the_modes_does_not_change_their_models(workspace, flags, path):
+    for out, modes in ("a", "sync,fedavg"), ("b", "fedavg,sync"):
+        done = compare(workspace, f"--modes {modes} {PATTERN} {flags}", f"{path} {{workers}}", out=out)
+        assert "same weights" not in done.stdout and "the comparison has 2 runs" in done.stderr
+    for mode in "sync", "fedavg":
+        for file in "model.safetensors", "output/w.npy":
+            assert len({(workspace.path / f"{out}/runs/{mode}-1/{file}").read_bytes() for out in "ab"}) == 1
+
+
+def test_runs_that_continue_from_each_other_have_no_winner_until_their_file_is_collected(workspace):
+    done = compare(workspace, f"--modes sync,async {PATTERN}", "w.npy 0")
+    assert "changed in between: w.npy." in done.stderr and "Lowest final" not in done.stdout
+    assert "There is no winner" in workspace.run(*"windlass report out --out again".split()).stdout
+    flags = f"--modes sync,async {PATTERN} --collect w.npy"
+    assert "already exists" in compare(workspace, flags, "w.npy 0", code=2).stderr
+    (workspace.path / "w.npy").unlink()
+    assert "no winner" not in compare(workspace, flags, "w.npy 0").stdout
+
+
+def test_a_script_that_finds_its_work_done_gets_a_hint(workspace):
+    source = WARM.replace("np.load(path)", "sys.exit()")
+    done = compare(workspace, f"--modes sync,async {PATTERN}", "w.npy 0", source)
+    assert "files of earlier runs (w.npy)" in done.stderr
+
+
+@pytest.mark.parametrize("stop", ["terminate", "kill"])
+def test_the_file_of_an_interrupted_run_is_set_aside(workspace, stop):
+    (workspace.path / "hold").touch()
+    words = command(workspace, f"--out out --modes sync {PATTERN} --collect w.npy", "w.npy 0")
+    process = workspace.start(*words)
+    process.until((workspace.path / "w.npy").exists)
+    getattr(process, stop)()
+    process.finish(None)
+    (workspace.path / "hold").unlink()
+    until(lambda: workspace.events("ended", "out/runs/sync-1"))
+    workspace.run(*words)
+    assert (workspace.path / "out/unfinished/1/w.npy").exists()
+    assert runs(workspace)["sync"][0]["curve"][0]["loss"] > 0.4
+
+
+@pytest.mark.parametrize("seed", ["0", "{seed}"])
+def test_only_real_seeds_have_an_interval(workspace, seed):
+    summary = compare(
+        workspace, f"--modes sync --seeds 2 {PATTERN}", f"{{run}}/w.npy {seed}"
+    ).stdout.partition("Summary")[2]
+    assert ("±" in summary, "All seeds started" in summary) == (seed != "0", seed == "0")
+
+
+@pytest.mark.parametrize("flags", ["", PATTERN])
+def test_a_last_result_of_nan_is_divergence(workspace, flags):
+    source = WARM.replace("    print(", "    w *= [1, 1, np.nan][epoch]; windlass.log(loss=w.mean()); print(")
+    assert "diverged" in compare(workspace, f"--modes sync {flags}", "{run}/w 0", source, code=5).stdout
+
+
+DATA = """
+import torch
+torch.manual_seed(0)
+x = torch.randn(32, 4)
+y = x.sum(1, keepdim=True)
+"""
+TRAINERS = {
+    "lightning": """
+import lightning
+class Model(lightning.LightningModule):
+    def __init__(self):
+        super().__init__()
+        self.linear = torch.nn.Linear(4, 1)
+    def prepare_data(self):
+        pass
+    def training_step(self, batch):
+        self.log("loss", 100.0)
+        return torch.nn.functional.mse_loss(self.linear(batch[0]), batch[1])
+    def validation_step(self, batch):
+        self.log("val/loss", torch.nn.functional.mse_loss(self.linear(batch[0]), batch[1]))
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters(), lr=0.05)
+loader = torch.utils.data.DataLoader(list(zip(x, y)), 4)
+trainer = lightning.Trainer(devices=2, max_epochs=2, logger=False, enable_checkpointing=False)
+trainer.fit(Model(), loader, loader)
+""",
+    "transformers": """
+import sys, transformers
+class Model(torch.nn.Linear):
+    def forward(self, x, labels):
+        return {"loss": torch.nn.functional.mse_loss(super().forward(x), labels)}
+data = [{"x": a, "labels": b} for a, b in zip(x, y)]
+settings = transformers.TrainingArguments(
+    sys.argv[1], use_cpu=True, num_train_epochs=2, eval_strategy="epoch", learning_rate=0.1
+)
+transformers.Trainer(Model(4, 1), settings, train_dataset=data, eval_dataset=data).train()
+""",
+    "keras": """
+import keras, windlass.keras
+model = keras.Sequential([keras.Input((4,)), keras.layers.Dense(1)])
+model.compile("sgd", "mse")
+own = windlass.shard(x.numpy(), y.numpy())
+model.fit(*own, 4, 2, validation_data=(x, y), callbacks=[windlass.keras.Share()])
+""",
+}
+
+
+@pytest.mark.parametrize(
+    ("library", "flags"),
+    [
+        pytest.param("lightning", "--modes sync,fedavg --workers 2", marks=requires("lightning")),
+        pytest.param("lightning", "--modes fedavg --vary workers=1,4", marks=requires("lightning")),
+        pytest.param("transformers", "--modes sync,fedavg --workers 2", marks=requires("transformers")),
+        pytest.param("keras", "--modes fedavg --workers 2", marks=requires("keras", "torch")),
+    ],
+)
+def test_a_trainer_s_validation_is_that_of_the_model_on_the_whole_set(workspace, library, flags):
+    python, script = workspace.write(DATA + TRAINERS[library])
+    words = f"windlass compare --out out {flags} -- {python} {'-m windlass' * (library != 'keras')} {script}"
+    workspace.run(*words.split(), "{run}", env=ranks.ENVIRONMENT)
+    exec(DATA, data := {})
+    report = workspace.json("out/report.json")
+    assert not [text for text in report["warnings"] if "differ" in text or "same" in text]
+    for (run,) in (mode["runs"] for mode in report["modes"]):
+        bias, weight = sorted(workspace.model(run["directory"]).values(), key=lambda array: array.size)
+        errors = data["x"].numpy() @ weight.reshape(4, 1) + bias - data["y"].numpy()
+        assert [point["gradient_evaluations"] for point in run["curve"]] == [32, 64]
+        assert run["at_end"]["loss"] == pytest.approx((errors**2).mean(), rel=1e-4)
