@@ -88,13 +88,13 @@ fn a_comparison_is_complete_and_repeats_no_run() {
 
     let before = written(&out.join("runs"));
     let second = compare(&format!("{modes} 2"), &out);
-    assert_eq!(second.stderr.matches("(cached)").count(), 8, "{}", second.stderr);
+    assert_eq!(second.stderr.matches("(cached)").count(), 9, "{}", second.stderr);
     assert_eq!(before, written(&out.join("runs")));
     assert_eq!(found["modes"], report(&out)["modes"]);
     assert_eq!(found["baselines"], report(&out)["baselines"]);
 
     let third = compare(&format!("{modes} 3"), &out);
-    assert_eq!(third.stderr.matches("(cached)").count(), 8, "{}", third.stderr);
+    assert_eq!(third.stderr.matches("(cached)").count(), 9, "{}", third.stderr);
     let after = written(&out.join("runs"));
     assert!(before.iter().all(|(file, time)| after[file] == *time), "what was there is as it was");
     assert_eq!(rows(&report(&out)).len(), 12);
@@ -104,7 +104,7 @@ fn a_comparison_is_complete_and_repeats_no_run() {
     assert!(!other.stderr.contains("(cached)") && out.join("runs/sync-0.1-1.2/model.safetensors").exists());
     let last = written(&out.join("runs"));
     assert!(after.iter().all(|(file, time)| last[file] == *time), "finished runs are untouched");
-    assert_eq!(compare(&format!("{modes} 2"), &out).stderr.matches("(cached)").count(), 8);
+    assert_eq!(compare(&format!("{modes} 2"), &out).stderr.matches("(cached)").count(), 9);
     assert_eq!(found["modes"], report(&out)["modes"]);
 }
 
@@ -158,9 +158,9 @@ fn each_mode_chooses_its_rate_from_a_grid() {
     assert_eq!(ended.stderr.matches("tuning sync").count(), tried.len(), "{}", ended.stderr);
     // The best of its trials, by the lines that a person reads.
     let score = |rate: f64| -> f64 {
-        let head = format!("tuning sync: lr {rate} gives ");
-        let line = ended.stderr.lines().find_map(|line| line.strip_prefix(&head)).unwrap();
-        line.trim_end_matches('%').parse().unwrap()
+        let head = format!("tuning sync at lr {rate}: ");
+        let (_, rest) = ended.stderr.split_once(&head).unwrap();
+        rest.split_once('%').unwrap().0.parse().unwrap()
     };
     let highest = tried.iter().map(|&lr| score(lr)).fold(0.0, f64::max);
     let modes = found["modes"].as_array().unwrap();
