@@ -118,6 +118,21 @@ def test_every_step_counts_between_the_script_s_own_collectives(workspace, flags
     assert workspace.model()["weight"].tolist() == [[expected] * 2]
 
 
+def test_a_model_s_keyword_arguments_can_have_any_name(workspace):
+    source = """
+    class Flow(nn.Linear):
+        def forward(self, x, forward, wrapper):
+            return super().forward(x)
+    dist.init_process_group("gloo")
+    model = DDP(Flow(2, 1))
+    optimizer = torch.optim.SGD(model.parameters(), lr=1)
+    model(torch.ones(3, 2), forward=True, wrapper=None).sum().backward()
+    optimizer.step()
+    """
+    ranks.train(workspace, source, "--workers 2")
+    assert workspace.summary()["examples"] == 6
+
+
 @slow
 def test_frozen_parameters_and_constant_buffers_survive_compression(workspace):
     source = """

@@ -75,7 +75,7 @@ class Trainer(Rank):
         if hook is not None:
             _patches.DDP_COMM_HOOK.install(reject_hook)
 
-    def _count_input(self, forward: Function, wrapper: Any, *args: Any, **kwargs: Any) -> Any:
+    def _count_input(self, forward: Function, wrapper: Any, /, *args: Any, **kwargs: Any) -> Any:
         if torch.is_grad_enabled() and self.loaders.trained is None:
             inputs = (*args, *kwargs.values())
             first = next(iter(inputs), None)
