@@ -74,16 +74,44 @@ pub(crate) fn rank(mut entries: Vec<Entry>) -> Verdict {
         named += group.len();
         groups.push(group);
     }
-    if last_bound > 0 && groups.len() == 1 {
+    // A bound that is close to another row may be far better than it, so they are not known to tie.
+    let is_undecided = groups[0].len() > 1 && groups[0].iter().any(|entry| entry.is_bound);
+    if is_undecided && groups.len() == 1 {
         return Verdict::Undecided(list(&groups[0]));
     }
     let mut text = String::new();
     for (index, group) in groups.iter().enumerate() {
         text += ["", ", followed by ", ", then "][index.min(2)];
         if group.len() > 1 {
-            text += if index == 0 && last_bound > 0 { "undecided between " } else { "a tie between " };
+            text += if index == 0 && is_undecided { "undecided between " } else { "a tie between " };
         }
         text += &list(group);
     }
     if groups[0].len() > 1 { Verdict::Tie(text) } else { Verdict::Winner(text) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn verdict(rows: &[&str]) -> Verdict {
+        let entry = |row: &&str| Entry {
+            description: row.to_string(),
+            mean: Mean { value: row.trim_start_matches('≤').parse().unwrap(), half_width: None, runs: 1 },
+            margin: 1.0,
+            is_bound: row.starts_with('≤'),
+        };
+        rank(rows.iter().map(entry).collect())
+    }
+
+    #[test]
+    fn an_upper_bound_can_win_but_cannot_tie() {
+        assert_eq!(verdict(&["10", "11"]), Verdict::Tie("a tie between 10 and 11".into()));
+        assert_eq!(verdict(&["≤10", "20"]), Verdict::Winner("≤10, followed by 20".into()));
+        assert_eq!(verdict(&["≤10", "11"]), Verdict::Undecided("≤10 and 11".into()));
+        assert_eq!(
+            verdict(&["≤10", "11", "20"]),
+            Verdict::Tie("undecided between ≤10 and 11, followed by 20".into())
+        );
+    }
 }
