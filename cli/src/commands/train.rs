@@ -152,11 +152,7 @@ fn describe_strategy(plan: &Plan) -> Option<String> {
             "workers push gradients, and the servers run the optimizer; clipping applies to each worker's gradient"
         }
     };
-    // No framework reveals every loss and every hook for which averaging is not exact.
-    let condition = (is_sync && plan.cluster.workers > 1).then_some(
-        "\n  as under DDP, an average is exact only if the loss is a mean of per-example losses, and no hook clips gradients",
-    );
-    Some(format!("strategy: share=\"{share}\" ({description}){}", condition.unwrap_or_default()))
+    Some(format!("strategy: share=\"{share}\" ({description})"))
 }
 
 /// The command that repeats a run which is not a script. `flags` are those that its plan does not store.
