@@ -16,6 +16,7 @@ mod hardware;
 mod keys;
 mod local_process;
 mod message;
+mod scratch;
 mod selection;
 
 pub(crate) use cluster::{Cluster, RemoteEvent, RemoteHost};
@@ -23,3 +24,4 @@ pub(crate) use hardware::{Hardware, host_and_port, hostname, note_small_buffers}
 pub(crate) use keys::UnnamedKeys;
 pub(crate) use local_process::{LocalProcess, SignalScope};
 pub(crate) use message::{Command, FIRST_PORT, PORTS};
+pub(crate) use scratch::ScratchDirectory;

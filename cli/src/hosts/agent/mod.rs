@@ -6,14 +6,12 @@ mod workspace;
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
-use std::fs::{File, Permissions};
+use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
-use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::Stdio;
 
-use tempfile::TempDir;
 use tokio::net::UnixStream;
 use windlass_common::exit::Exit;
 use windlass_process::ShutdownSignals;
@@ -23,6 +21,7 @@ use super::hardware::Hardware;
 use super::keys::UnnamedKeys;
 use super::local_process::SignalScope;
 use super::message::{AGENT_VARIABLE, Command, GREETING, HostInfo, LEADER, Message, VERSION};
+use super::scratch::ScratchDirectory;
 use crate::error::{Failure, OrExit, Outcome};
 use crate::ui::print;
 use probe::Prober;
@@ -32,9 +31,7 @@ use workspace::Workspace;
 /// Serves the controller on standard input and output, and stops all processes when it is gone.
 pub(crate) async fn serve() -> Outcome<()> {
     let mut signals = ShutdownSignals::listen().or_exit(Exit::System)?;
-    let scratch =
-        tempfile::Builder::new().prefix("windlass-").permissions(Permissions::from_mode(0o700)).tempdir();
-    let scratch = scratch.or_fail(Exit::System, "could not create a temporary directory")?;
+    let scratch = ScratchDirectory::create()?;
     print(&format!("\n{GREETING}{VERSION}\n"))?;
     let [input, output] = [io::stdin().as_fd(), io::stdout().as_fd()]
         .map(|stream| stream.try_clone_to_owned().map(|fd| tokio::fs::File::from(File::from(fd))));
@@ -76,7 +73,7 @@ struct Agent {
     processes: Processes,
     leader: Option<Sender>,
     keys: UnnamedKeys,
-    scratch: TempDir,
+    scratch: ScratchDirectory,
 }
 
 impl Agent {

@@ -19,7 +19,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use tempfile::TempDir;
 use windlass_common::exit::Exit;
 use windlass_common::ids::WorkerId;
 use windlass_common::plan::{Plan, final_checkpoint_timeout_s};
@@ -34,7 +33,7 @@ use super::rendezvous::Node;
 use super::signals::Interrupts;
 use crate::config::{ModelSpec, placeholders};
 use crate::error::{Failure, OrExit, Outcome, interrupted};
-use crate::hosts::{Hardware, RemoteHost, SignalScope};
+use crate::hosts::{Hardware, RemoteHost, ScratchDirectory, SignalScope};
 use crate::run_dir::script_files::OUTPUT;
 use crate::run_dir::transcript::Transcript;
 use crate::run_dir::{self, MODEL_FILE};
@@ -78,7 +77,7 @@ pub(super) struct Script {
     /// A process that has not joined after this long is reported as loading, well before any timeout.
     report_after: Duration,
     // Dropped last, because it contains the sockets.
-    directory: TempDir,
+    directory: ScratchDirectory,
 }
 
 /// A script together with its running processes.
@@ -102,9 +101,7 @@ impl ScriptWorkers {
             None if options.is_site || options.is_inspected => vec![WorkerId(0)],
             None => plan.cluster.worker_ids().collect(),
         };
-        let directory = tempfile::Builder::new().prefix("windlass-").tempdir();
-        let directory =
-            directory.or_fail(Exit::System, "could not create a directory for the script's sockets")?;
+        let directory = ScratchDirectory::create()?;
         if let (Some(result), true) = (&mut options.init_from, options.extends) {
             *result = preserve(result, directory.path())?;
         }

@@ -1,0 +1,87 @@
+//! Provides a private temporary directory whose path is short enough for Unix sockets.
+
+use std::fs::Permissions;
+use std::io;
+use std::os::unix::fs::{PermissionsExt, symlink};
+use std::path::{Path, PathBuf};
+
+use tempfile::TempDir;
+use windlass_common::exit::Exit;
+
+use crate::error::{Failure, OrExit, Outcome};
+
+/// The limit on macOS. Linux allows 107.
+const SOCKET_PATH_BYTES_MAX: usize = 103;
+/// The room for a socket's name, such as `worker-12`.
+const SOCKET_NAME_BYTES_MAX: usize = 20;
+/// Where a link to the directory can be. In a container, some of these may be read-only.
+const SHORT_PARENTS: [&str; 3] = ["/tmp", "/var/tmp", "/dev/shm"];
+
+/// A directory in TMPDIR, which is removed when this value is dropped.
+///
+/// If its path is too long, it is reached through a symbolic link, so that large files still go to TMPDIR.
+#[derive(Debug)]
+pub(crate) struct ScratchDirectory {
+    path: PathBuf,
+    _link_parent: Option<TempDir>,
+    _directory: TempDir,
+}
+
+impl ScratchDirectory {
+    pub(crate) fn create() -> Outcome<Self> {
+        Self::create_in(&std::env::temp_dir())
+    }
+
+    /// The short path. Resolving its links may make it too long for a socket.
+    pub(crate) fn path(&self) -> &Path {
+        &self.path
+    }
+
+    fn create_in(parent: &Path) -> Outcome<Self> {
+        let directory = create_private(parent)
+            .or_fail(Exit::System, "could not create a temporary directory")
+            .map_err(|failure| failure.with_hint("set TMPDIR to a writable directory"))?;
+        if directory.path().as_os_str().len() + 1 + SOCKET_NAME_BYTES_MAX <= SOCKET_PATH_BYTES_MAX {
+            return Ok(Self { path: directory.path().to_owned(), _link_parent: None, _directory: directory });
+        }
+        for link_parent in SHORT_PARENTS.iter().flat_map(|parent| create_private(Path::new(parent))) {
+            let path = link_parent.path().join("scratch");
+            if symlink(directory.path(), &path).is_ok() {
+                return Ok(Self { path, _link_parent: Some(link_parent), _directory: directory });
+            }
+        }
+        let message =
+            format!("{} is too long for a socket's path, and /tmp is not writable", parent.display());
+        Err(Failure::new(Exit::System, message).with_hint("set TMPDIR to a shorter path"))
+    }
+}
+
+fn create_private(parent: &Path) -> io::Result<TempDir> {
+    tempfile::Builder::new().prefix("windlass-").permissions(Permissions::from_mode(0o700)).tempdir_in(parent)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+    use std::os::unix::net::UnixListener;
+
+    use super::*;
+
+    #[test]
+    fn a_parent_of_any_length_holds_private_sockets_until_the_drop() {
+        let root = tempfile::tempdir().unwrap();
+        for length in 1..150 {
+            let parent = root.path().canonicalize().unwrap().join("d".repeat(length));
+            fs::create_dir(&parent).unwrap();
+            let scratch = ScratchDirectory::create_in(&parent).unwrap();
+            let path = scratch.path().to_owned();
+            let socket = path.join("s".repeat(SOCKET_NAME_BYTES_MAX));
+            assert!(socket.as_os_str().len() <= SOCKET_PATH_BYTES_MAX);
+            UnixListener::bind(&socket).unwrap();
+            assert!(socket.canonicalize().unwrap().starts_with(&parent));
+            assert_eq!(path.metadata().unwrap().permissions().mode() & 0o777, 0o700);
+            drop(scratch);
+            assert!(!path.is_symlink() && parent.read_dir().unwrap().next().is_none());
+        }
+    }
+}
