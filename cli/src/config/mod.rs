@@ -21,6 +21,7 @@ mod recommender;
 mod resume;
 mod rules;
 mod run_config;
+mod script_hints;
 mod settings;
 pub(crate) mod study;
 mod table;
@@ -35,6 +36,7 @@ pub(crate) use plan::lower_lr_flag;
 pub(crate) use recommender::{columns_in, note_columns};
 pub(crate) use rules::requires_script;
 pub(crate) use run_config::{RunConfig, Workload, built_in_name, script_name};
+pub(crate) use script_hints::ScriptHints;
 pub(crate) use settings::default_shards_per_server;
 
 #[cfg(test)]

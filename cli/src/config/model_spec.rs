@@ -130,7 +130,8 @@ impl ModelSpec {
         let message = format!(
             "cannot resume with a different strategy: the run uses {in_run}, but the script uses {in_script}"
         );
-        Err(Failure::new(Exit::Run, message).with_hint(format!("use {in_run} as before, or start a new run")))
+        Err(Failure::new(Exit::Run, message)
+            .with_hint("resume with the script and the flags that started the run, or start a new run"))
     }
 
     /// The number of parameters; `None` if it exceeds what a plan allows.

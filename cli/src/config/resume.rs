@@ -37,6 +37,12 @@ impl RunConfig {
             self.apply_process_group_defaults(&mut plan);
             process_group::check(&plan)?;
         }
+        if let Some(flag) = plan.averaging_obstacle().filter(|_| plan.is_averaging()) {
+            return Err(Failure::usage(format!(
+                "`{flag}` cannot be used with a run whose strategy is \"average\""
+            ))
+            .with_hint("omit the flag, or start a new run with it"));
+        }
         plan.check().or_exit(Exit::Usage)?;
         privacy::check_extension(before, &plan)?;
         Ok(plan)

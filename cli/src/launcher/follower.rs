@@ -234,7 +234,13 @@ fn handle_exit(exited: Exited, processes: &mut Processes) -> Outcome<()> {
     };
     match on_exit(exited.role, exited.status, context) {
         ExitAction::Fail(Exit::Interrupted) => Err(interrupted().with_details(vec![exited.message()])),
-        ExitAction::Fail(exit) => Err(Failure::new(exit, exited.message()).with_details(exited.last_lines)),
+        ExitAction::Fail(exit) => {
+            let failure = Failure::new(exit, exited.message()).with_details(exited.last_lines);
+            Err(match &processes.script {
+                Some(script) => script.with_crash_hint(failure, exited.role),
+                None => failure,
+            })
+        }
         ExitAction::Restart => match processes.restart(&exited)? {
             Some(notice) => {
                 remark(&notice);

@@ -16,7 +16,7 @@ use super::options::{LaunchOptions, Start};
 use super::programs::Programs;
 use super::script::{Declared, ScriptOptions, ScriptWorkers};
 use super::signals::Interrupts;
-use crate::config::{ModelSpec, Planned, RunConfig};
+use crate::config::{ModelSpec, Planned, RunConfig, ScriptHints};
 use crate::error::{Failure, OrExit, Outcome, interrupted};
 use crate::run_dir::{
     self, CHECKPOINTS_DIRECTORY, DECISIONS_FILE, MODEL_FILE, PLAN_FILE, RunLocation, aborted_start,
@@ -116,7 +116,7 @@ async fn start_new(
             interrupts.run_blocking(move || config.plan(&draft.name, spec.as_ref())).await?
         }
     };
-    check_target(&options, &planned, model_spec.as_ref())?;
+    check_target(config, &options, &planned, model_spec.as_ref())?;
     check_memory(&options, &planned.plan, model_spec.as_ref())?;
 
     let (name, directory) = claimed.map_or_else(claim, Ok)?;
@@ -190,7 +190,8 @@ async fn resume(
         config.check_declaration(&model.spec, &draft)?;
         for (name, planned, asked) in model.spec.changed_counts(&draft) {
             remark(&format!(
-                "warning: the resumed run keeps its {planned} {name}, although the script asks for {asked}"
+                "warning: the resumed run keeps its {planned} {name}, although the script asks for {asked} \
+                 [resumed-settings]"
             ));
         }
         declared = Some(model);
@@ -200,7 +201,7 @@ async fn resume(
     let mut planned = interrupts.run_blocking(move || planning.resumed_plan(&before)).await?;
     rule::adopt(config.rule_source(), &mut planned.plan)?;
     model_spec.iter().try_for_each(|script| config.adapt_to_process_group(script, &mut planned.plan))?;
-    check_target(&options, &planned, model_spec.as_ref())?;
+    check_target(config, &options, &planned, model_spec.as_ref())?;
     check_memory(&options, &planned.plan, model_spec.as_ref())?;
 
     run_dir::privacy::check_releases(&directory, &planned.plan)?;
@@ -273,7 +274,12 @@ pub(crate) fn check_target_range(target: Option<f64>, metric: &Metric) -> Outcom
         .with_hint("pass a fraction such as `0.95`, or choose another `--metric`"))
 }
 
-fn check_target(options: &LaunchOptions, planned: &Planned, script: Option<&ModelSpec>) -> Outcome<()> {
+fn check_target(
+    config: &RunConfig,
+    options: &LaunchOptions,
+    planned: &Planned,
+    script: Option<&ModelSpec>,
+) -> Outcome<()> {
     let plan = &planned.plan;
     check_target_range(options.target, &plan.ranking_metric())?;
     if options.target.is_some() && plan.aggregator.privacy.is_some() {
@@ -285,8 +291,11 @@ fn check_target(options: &LaunchOptions, planned: &Planned, script: Option<&Mode
     let is_built_in = planned.scorer.is_some() || planned.sparse.is_some();
     let is_evaluated = is_built_in || script.is_some_and(|script| script.evaluates);
     if options.target.is_some() && !is_evaluated {
-        return Err(Failure::usage("`--target` requires a model that is evaluated")
-            .with_hint("use a built-in model, or pass `evaluate=` to `join()` in the script"));
+        let hint = match config.workload.script() {
+            Some(command) => ScriptHints::new(command).unevaluated_target(plan),
+            None => "use a built-in model, or remove `--target`".to_owned(),
+        };
+        return Err(Failure::usage("`--target` requires a model that is evaluated").with_hint(hint));
     }
     Ok(())
 }

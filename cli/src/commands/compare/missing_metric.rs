@@ -7,6 +7,7 @@ use windlass_common::metric::{ACCURACY, LOSS};
 use windlass_report::format::{compact_number, join_list};
 
 use super::setup::Setup;
+use crate::config::ScriptHints;
 use crate::error::{Failure, Outcome};
 use crate::reporting::RunRecord;
 use crate::run_dir::transcript;
@@ -50,10 +51,13 @@ pub(super) fn check(record: &RunRecord, setup: &Setup) -> Outcome<()> {
         _ => format!("`compare` requires `--metric`, because the script logged only {}", join_list(&logged)),
     };
     let hint = match suggester.best {
-        Some((_, metric, pattern)) => format!("try `--metric {metric} --metric-pattern {}`; {REUSE}", shell::word(&pattern)),
-        None if record.plan.training.share.is_none() => "pass `evaluate=` to `train_clients()`".to_owned(),
-        None => "turn on the trainer's validation, call `windlass.log(val_loss=...)`, pass `evaluate=` to `join()`, or \
-                 match a printed number with `--metric-pattern`".to_owned(),
+        Some((_, metric, pattern)) => {
+            format!("try `--metric {metric} --metric-pattern {}`; {REUSE}", shell::word(&pattern))
+        }
+        None => {
+            let command = setup.groups[0].conditions.workload.script().unwrap_or_default();
+            ScriptHints::new(command).missing_metric(&record.plan)
+        }
     };
     let heading = (!lines.is_empty()).then(|| "its last lines with numbers were:".to_owned());
     Err(Failure::usage(problem).with_details(heading.into_iter().chain(lines).collect()).with_hint(hint))

@@ -31,7 +31,7 @@ use super::children::{Children, Program, name_of};
 use super::programs::find_installed;
 use super::rendezvous::Node;
 use super::signals::Interrupts;
-use crate::config::{ModelSpec, placeholders};
+use crate::config::{ModelSpec, ScriptHints, placeholders};
 use crate::error::{Failure, OrExit, Outcome, interrupted};
 use crate::hosts::{Hardware, RemoteHost, ScratchDirectory, SignalScope};
 use crate::run_dir::script_files::OUTPUT;
@@ -170,13 +170,10 @@ impl ScriptWorkers {
             }
         };
         let failure = match exited.status.success() {
-            true => Script::never_joined(),
+            true => self.script.never_joined(),
             false => {
                 let message = format!("{} before the script joined the run", exited.message());
-                with_torchrun_hint(
-                    Failure::new(Exit::Run, message),
-                    &self.script.requests.log_of(exited.role),
-                )
+                self.script.with_crash_hint(Failure::new(Exit::Run, message), exited.role)
             }
         };
         Err(failure.with_details(exited.last_lines))
@@ -190,11 +187,19 @@ impl ScriptWorkers {
 
 impl Script {
     /// The failure of a script that has exited normally without joining.
-    pub(super) fn never_joined() -> Failure {
-        Failure::new(Exit::Run, "the script exited without joining the run").with_hint(
-            "call windlass.torch.join, windlass.jax.join, windlass.join or windlass.train_clients, use the \
-             windlass.keras.Share callback, or run a PyTorch script with `python -m windlass`",
-        )
+    pub(super) fn never_joined(&self) -> Failure {
+        Failure::new(Exit::Run, "the script exited without joining the run")
+            .with_hint(ScriptHints::new(&self.command).never_joined())
+    }
+
+    /// Sets the hint of a failed process, if its log shows why the script has not joined.
+    pub(super) fn with_crash_hint(&self, failure: Failure, role: Role) -> Failure {
+        if self.has_declared_model() {
+            return failure;
+        }
+        let log = fs::read(self.requests.log_of(role)).unwrap_or_default();
+        let hint = ScriptHints::new(&self.command).crashed(&String::from_utf8_lossy(&log));
+        Failure { hint: hint.or(failure.hint), ..failure }
     }
 
     /// The script's calls before training, if its run pools them.
@@ -358,22 +363,6 @@ impl Script {
         ];
         program.environment.extend(variables.map(|(name, value)| (name.into(), value.into())));
         Ok(Program { file, arguments, signal_scope: SignalScope::Children, ..program })
-    }
-}
-
-/// Adds a hint if a script's last lines of output show that it lacked a variable of torchrun.
-fn with_torchrun_hint(failure: Failure, log: &Path) -> Failure {
-    let is_missing = |line: &str| {
-        let mut names = ["RANK", "WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT"].into_iter();
-        line.contains("Error") && names.any(|name| line.contains(name))
-    };
-    let output = fs::read(log).unwrap_or_default();
-    match String::from_utf8_lossy(&output).lines().rev().take(5).any(is_missing) {
-        true => failure.with_hint(
-            "start a script that is written for torchrun with `python -m windlass train.py`, or add \
-             `--nproc-per-worker N` if it calls `windlass.torch.join`",
-        ),
-        false => failure,
     }
 }
 

@@ -121,7 +121,7 @@ impl Trainer {
 
     fn check_joined(&self) -> Outcome<()> {
         match &self.source {
-            Source::Script(script) if !script.has_declared_model() => Err(Script::never_joined()),
+            Source::Script(script) if !script.has_declared_model() => Err(script.never_joined()),
             _ => Ok(()),
         }
     }
@@ -139,11 +139,15 @@ impl Trainer {
             source => {
                 let is_input =
                     matches!(source, Source::BuiltIn(_)) && code == Some(Exit::Input.code().into());
-                Err(Failure::new(
+                let failure = Failure::new(
                     if is_input { Exit::Input } else { Exit::Run },
                     format!("the training process {}", exited.how()),
                 )
-                .with_hint("once the problem is fixed, repeat the command to rejoin the study"))
+                .with_hint("once the problem is fixed, repeat the command to rejoin the study");
+                Err(match source {
+                    Source::Script(script) => script.with_crash_hint(failure, ROLE),
+                    Source::BuiltIn(_) => failure,
+                })
             }
         }
     }
